@@ -131,7 +131,7 @@ class Node(SimulatedPNode):
             alive=alive,
             memory_bytes=self.says_bytes,
             memory_used_bytes=used,
-            neighbours=self.neighbours.kinds(),
+            neighbours=() if self.neighbours is None else self.neighbours.kinds(),
             fingerprint=self.host.fingerprint,
             authorities=self.authorities,
         )

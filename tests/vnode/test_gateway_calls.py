@@ -1,4 +1,4 @@
-"""Calls to other networks through gateways: the way to a gateway and back, and its limits."""
+"""Calls to external experts through attached gateways, and their limits."""
 
 from __future__ import annotations
 
@@ -36,7 +36,7 @@ def begin(neighbours: AttachedGateways) -> asyncio.Future[list[Array]]:
     return asyncio.ensure_future(neighbours.call(KIND, "ffn.0", [X], backward=False, timeout_s=9.0))
 
 
-async def test_tensors_go_and_come_back() -> None:
+async def test_tensors_make_a_round_trip() -> None:
     told: list[tuple[str, ...]] = []
 
     neighbours = AttachedGateways(told.append)
@@ -79,11 +79,11 @@ async def test_a_refusal_is_an_error(
         neighbours.answer(answer_to(call, attached, refusal=no))
         with pytest.raises(error, match="never") as raised:
             await asking
-        # What a stranger says is not taken for news of our own states.
+        # An external refusal must not be mistaken for a report about our own states.
         assert getattr(raised.value, "code", 0) != common_pb2.REFUSAL_CODE_STATE_LOST
 
 
-async def test_bytes_that_are_no_tensor_are_no_mistake_of_the_callers() -> None:
+async def test_an_invalid_reply_is_not_the_callers_fault() -> None:
     neighbours = AttachedGateways()
     async with aclosing(neighbours.attach(KIND)) as stream:
         attached = (await anext(stream)).attached
@@ -98,7 +98,7 @@ async def test_bytes_that_are_no_tensor_are_no_mistake_of_the_callers() -> None:
             await asking
 
 
-async def test_a_gateway_that_is_silent_or_goes_leaves_nobody_waiting() -> None:
+async def test_calls_fail_if_the_gateway_is_silent_or_detaches() -> None:
     neighbours = AttachedGateways()
     loop = asyncio.get_running_loop()
     with pytest.raises(UnreachableError, match="no gateway to hivemind is attached"):
@@ -118,7 +118,7 @@ async def test_a_gateway_that_is_silent_or_goes_leaves_nobody_waiting() -> None:
     assert loop.time() - before == pytest.approx(3.0)
 
 
-async def test_whoever_gives_up_takes_no_room() -> None:
+async def test_abandoned_calls_free_their_slots() -> None:
     neighbours = AttachedGateways()
     async with aclosing(neighbours.attach(KIND)) as stream:
         await anext(stream)
@@ -136,20 +136,20 @@ async def test_whoever_gives_up_takes_no_room() -> None:
         await asyncio.gather(*asking, return_exceptions=True)
 
 
-async def test_a_call_that_fits_no_message_is_the_callers_mistake() -> None:
+async def test_an_oversized_call_is_the_callers_fault() -> None:
     large = np.zeros((calls.CALL_BYTES_MAX // 4 + 1,), np.float32)
     with pytest.raises(MalformedError, match="smaller batches"):
         await AttachedGateways().call(KIND, "ffn.0", [large], backward=False, timeout_s=3.0)
 
 
-async def test_gateways_lead_to_what_there_is() -> None:
+async def test_unknown_gateway_kinds_are_refused() -> None:
     neighbours = AttachedGateways()
     with pytest.raises(UsageError, match="lead to hivemind, not to 'petals'"):
         await anext(neighbours.attach("petals"))
     assert neighbours.kinds() == ()
 
 
-async def test_the_gateway_with_fewer_calls_is_asked_and_it_alone_may_answer() -> None:
+async def test_the_least_busy_gateway_is_called_and_only_it_may_answer() -> None:
     neighbours = AttachedGateways()
     async with aclosing(neighbours.attach(KIND)) as one, aclosing(neighbours.attach(KIND)) as other:
         tokens = [(await anext(stream)).attached for stream in (one, other)]
@@ -166,7 +166,7 @@ async def test_the_gateway_with_fewer_calls_is_asked_and_it_alone_may_answer() -
             np.testing.assert_array_equal(found, X)
 
 
-async def test_a_gateway_that_goes_leaves_its_calls_alone() -> None:
+async def test_a_detaching_gateway_fails_only_its_own_calls() -> None:
     told: list[tuple[str, ...]] = []
     neighbours = AttachedGateways(told.append)
     async with aclosing(neighbours.attach(KIND)) as one:

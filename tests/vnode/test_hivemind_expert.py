@@ -1,6 +1,6 @@
-"""An expert of another network as a VNode: trained with, asked, and what goes wrong with it.
+"""A hivemind expert as a VNode: training, inference and failures.
 
-The gateway is made up here: it computes the expert in plain torch, as a hivemind server does.
+A fake gateway computes the expert in plain torch, like a hivemind server.
 """
 
 from __future__ import annotations
@@ -34,6 +34,7 @@ from p2pnet.graph.compiler import from_json
 from p2pnet.graph.spec import load_spec
 from p2pnet.graph.stages import stages_of
 from p2pnet.hops.tensors import Array, pack_inline, unpack_inline
+from p2pnet.testing.nodes.pnode import SimulatedPNode
 from p2pnet.v1 import common_pb2, control_pb2
 from p2pnet.vnode.layers.components import init_seed
 
@@ -49,7 +50,8 @@ SPEC: dict[str, Any] = {
         {"id": "far", "type": "HivemindExpert", "config": {"uid": "ffn.0", "output": [5]}},
         {"id": "act", "type": "ReLU"},
         {"id": "fc2", "type": "Linear", "config": {"in_features": 5, "out_features": 5}},
-        {"id": "sum", "type": "Add", "inputs": ["fc2", "far"]},  # two take the expert's output
+        # the expert's output has two consumers
+        {"id": "sum", "type": "Add", "inputs": ["fc2", "far"]},
         {"id": "out", "type": "Linear", "config": {"in_features": 5, "out_features": 3}},
     ],
     "loss": {"id": "loss", "type": "CrossEntropyLoss"},
@@ -59,6 +61,11 @@ SPEC: dict[str, Any] = {
     "cut_every": 3,
 }
 ORDER = ("fc1", "far", "act", "fc2", "sum", "out", "loss")
+
+
+@pytest.fixture(autouse=True)
+def _nodes_accept_gateways(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(SimulatedPNode, "make_gateways", AttachedGateways)
 
 
 def mixed(**changes: Any) -> CompiledGraph:
@@ -77,9 +84,9 @@ def make_expert() -> nn.Linear:
 
 
 class Gateway:
-    """Offers one expert to a node, and does to it what a hivemind server would.
+    """A fake gateway that serves one expert.
 
-    `refuse` are the refusals of the next calls; `silent`: it answers nothing.
+    `refuse` lists refusals for the next calls. If `silent`, it never answers.
     """
 
     def __init__(self, neighbours: AttachedGateways) -> None:
@@ -93,7 +100,7 @@ class Gateway:
 
     @asynccontextmanager
     async def attached(self) -> AsyncIterator[None]:
-        """Attached within the block."""
+        """Attaches the gateway for the duration of the block."""
         ready = asyncio.Event()
         task = asyncio.create_task(self._run(ready))
         await ready.wait()
@@ -136,8 +143,8 @@ class Gateway:
         return x.grad
 
 
-def plainly(steps: int, expert: nn.Module) -> tuple[dict[str, Array], list[float]]:
-    """The same in one torch process: our weights, and the losses; `expert` is trained."""
+def train_in_torch(steps: int, expert: nn.Module) -> tuple[dict[str, Array], list[float]]:
+    """Trains the same network, and `expert`, in plain torch. Returns the weights and losses."""
     model = nn.ModuleDict()
     for node in SPEC["nodes"]:
         if node["type"] == "Linear":
@@ -164,7 +171,7 @@ async def submit(session: Session, orchestrator: str, **changes: Any) -> Network
 
 
 async def train(session: Session, network: NetworkInfo, steps: int) -> tuple[Any, list[float], Any]:
-    """Weights, losses, and why it had to recover."""
+    """Returns the weights, the losses, and the reasons for any recoveries."""
     run = TrainingRun(session, network)
     try:
         losses = []
@@ -194,22 +201,22 @@ async def with_gateway(
 
 
 @pytest.mark.parametrize("names", ["b", "abc"], ids=["one host", "three hosts"])
-async def test_training_gives_to_the_bit_what_torch_gives(tmp_path: Path, names: str) -> None:
+async def test_training_matches_torch_bit_for_bit(tmp_path: Path, names: str) -> None:
     async with with_gateway(tmp_path, names) as (swarm, session, gateway):
         network = await submit(session, swarm["b"].peer_id)
         weights, losses, recoveries = await train(session, network, 7)
         expert = make_expert()
-        expected, plain_losses = plainly(7, expert)
+        expected, plain_losses = train_in_torch(7, expert)
         assert same(weights, expected)
         assert losses == pytest.approx(plain_losses, rel=1e-6)
         assert torch.equal(gateway.expert.weight, expert.weight)
         assert gateway.calls == ["forward", "backward"] * 7
         assert not recoveries
-        located = {it.vnode: it.host for it in (await session.status(network)).locations}
+        located = {row.vnode: row.host for row in (await session.status(network)).locations}
         assert located["far"] == swarm["b"].peer_id
 
 
-async def test_forward_passes_go_through_it(tmp_path: Path) -> None:
+async def test_inference_calls_the_expert(tmp_path: Path) -> None:
     async with with_gateway(tmp_path) as (swarm, session, gateway):
         network = await submit(session, swarm["a"].peer_id)
         passes = Passes(session, network, mixed())
@@ -228,7 +235,7 @@ async def test_forward_passes_go_through_it(tmp_path: Path) -> None:
         assert set(gateway.calls) == {"forward"}
 
 
-async def test_a_call_that_fails_is_made_again_and_nothing_is_lost(tmp_path: Path) -> None:
+async def test_a_failed_call_is_retried_without_losing_steps(tmp_path: Path) -> None:
     async with with_gateway(tmp_path) as (swarm, session, gateway):
         network = await submit(session, swarm["a"].peer_id)
         no = common_pb2.Refusal(code=common_pb2.REFUSAL_CODE_FAILED, detail="too busy")
@@ -236,10 +243,10 @@ async def test_a_call_that_fails_is_made_again_and_nothing_is_lost(tmp_path: Pat
         weights, _, recoveries = await train(session, network, 3)
         assert not recoveries
         assert gateway.calls == ["forward"] * 3 + ["backward"] + ["forward", "backward"] * 2
-        assert same(weights, plainly(3, make_expert())[0])
+        assert same(weights, train_in_torch(3, make_expert())[0])
 
 
-async def test_where_no_try_helps_the_network_waits_and_goes_on_when_it_is_back(
+async def test_training_waits_for_an_unavailable_expert_and_resumes(
     tmp_path: Path,
 ) -> None:
     async with with_gateway(tmp_path) as (swarm, session, gateway):
@@ -249,10 +256,10 @@ async def test_where_no_try_helps_the_network_waits_and_goes_on_when_it_is_back(
         weights, _, recoveries = await train(session, network, 3)
         assert recoveries
         assert "far: the hivemind expert ffn.0 cannot be used: the gateway" in recoveries[0]
-        assert same(weights, plainly(3, make_expert())[0])
+        assert same(weights, train_in_torch(3, make_expert())[0])
 
 
-async def test_a_gateway_that_goes_is_replaced_by_another_hosts(tmp_path: Path) -> None:
+async def test_a_lost_gateway_is_replaced_by_another_hosts(tmp_path: Path) -> None:
     async with MemorySwarm(tmp_path, "abc") as swarm:
         session = MemorySession(swarm)
         first, second = Gateway(swarm["b"].neighbours), Gateway(swarm["c"].neighbours)
@@ -271,13 +278,13 @@ async def test_a_gateway_that_goes_is_replaced_by_another_hosts(tmp_path: Path) 
                 losses.append((await run.step({"x": x}, y)).loss)
             await run.finish()
             await run.close()
-            located = {it.vnode: it.host for it in (await session.status(network)).locations}
+            located = {row.vnode: row.host for row in (await session.status(network)).locations}
         assert located["far"] == swarm["c"].peer_id
         assert any("no gateway to hivemind is attached" in why for why in run.recoveries)
-        assert losses == pytest.approx(plainly(6, make_expert())[1], rel=1e-6)
+        assert losses == pytest.approx(train_in_torch(6, make_expert())[1], rel=1e-6)
 
 
-async def test_a_standby_with_a_gateway_takes_over_and_no_step_is_made_twice(
+async def test_a_standby_with_a_gateway_takes_over_without_repeating_a_step(
     tmp_path: Path,
 ) -> None:
     async with MemorySwarm(tmp_path, "abcd") as swarm:
@@ -294,16 +301,16 @@ async def test_a_standby_with_a_gateway_takes_over_and_no_step_is_made_twice(
                 losses.append((await run.step({"x": x}, y)).loss)
                 if step == 3:
                     located = (await session.status(network)).locations
-                    [host] = [it.host for it in located if it.vnode == "far" and not it.standby]
+                    [host] = [row.host for row in located if row.vnode == "far" and not row.standby]
                     swarm.kill(host)
             await run.finish()
             await run.close()
-        assert losses == pytest.approx(plainly(6, make_expert())[1], rel=1e-6)
+        assert losses == pytest.approx(train_in_torch(6, make_expert())[1], rel=1e-6)
         backward = sum(gateway.calls.count("backward") for gateway in gateways.values())
         assert backward == 6
 
 
-async def test_micro_batches_are_calls_of_their_own(tmp_path: Path) -> None:
+async def test_each_micro_batch_is_a_separate_call(tmp_path: Path) -> None:
     async with with_gateway(tmp_path) as (swarm, session, gateway):
         network = await submit(session, swarm["a"].peer_id, micro_batches=2)
         _, losses, _ = await train(session, network, 3)
@@ -311,7 +318,7 @@ async def test_micro_batches_are_calls_of_their_own(tmp_path: Path) -> None:
         assert gateway.calls.count("forward") == gateway.calls.count("backward") == 6
 
 
-async def test_what_it_will_never_take_is_the_callers_mistake(tmp_path: Path) -> None:
+async def test_a_permanent_refusal_is_a_usage_error(tmp_path: Path) -> None:
     async with with_gateway(tmp_path) as (swarm, session, gateway):
         network = await submit(session, swarm["a"].peer_id)
         why = "ffn.0 takes float32[7] a sample"
@@ -329,7 +336,7 @@ async def test_what_it_will_never_take_is_the_callers_mistake(tmp_path: Path) ->
     ],
     ids=["shape", "infinity"],
 )
-async def test_what_it_gives_is_checked(
+async def test_the_experts_output_is_validated(
     tmp_path: Path, gives: Callable[[torch.Tensor], torch.Tensor], why: str
 ) -> None:
     async with with_gateway(tmp_path) as (swarm, session, gateway):
@@ -339,14 +346,14 @@ async def test_what_it_gives_is_checked(
             await Passes(session, network, mixed()).try_once({"x": batch(1)[0]})
 
 
-async def test_without_a_gateway_it_is_not_placed_and_says_what_to_do(tmp_path: Path) -> None:
+async def test_placement_without_a_gateway_fails_with_advice(tmp_path: Path) -> None:
     async with MemorySwarm(tmp_path, "ab") as swarm:
         session = MemorySession(swarm)
         with pytest.raises(UsageError, match="run `p2pnet gateway hivemind` there"):
             await submit(session, swarm["a"].peer_id)
 
 
-async def test_a_host_without_a_gateway_does_not_take_it(tmp_path: Path) -> None:
+async def test_a_host_without_a_gateway_refuses_the_expert(tmp_path: Path) -> None:
     async with MemorySwarm(tmp_path, "ab") as swarm:
         graph = mixed()
         reply = await allocate(swarm, "a", graph, ORDER)
@@ -356,7 +363,7 @@ async def test_a_host_without_a_gateway_does_not_take_it(tmp_path: Path) -> None
             await place(swarm, graph, dict.fromkeys(ORDER, "a"), by="b", term=2)
 
 
-async def test_a_host_that_stops_waits_for_no_answer(tmp_path: Path) -> None:
+async def test_a_stopping_host_does_not_wait_for_the_expert(tmp_path: Path) -> None:
     async with MemorySwarm(tmp_path, "abc") as swarm:
         node: Node = swarm["b"]
         gateway = Gateway(node.neighbours)
@@ -376,7 +383,7 @@ async def test_a_host_that_stops_waits_for_no_answer(tmp_path: Path) -> None:
             await run.close()
 
 
-def test_it_is_a_stage_of_its_own() -> None:
+def test_the_expert_is_its_own_stage() -> None:
     graph = mixed()
     stages = stages_of(graph, ORDER)
     assert [stage.nodes for stage in stages] == [
@@ -394,18 +401,18 @@ def test_it_is_a_stage_of_its_own() -> None:
         ({"inputs": ["fc1", "x"]}, "takes 1 input, not 2"),
     ],
 )
-def test_what_a_spec_may_say(changes: dict[str, Any], why: str) -> None:
+def test_invalid_specs_are_refused(changes: dict[str, Any], why: str) -> None:
     nodes = [node | (changes if node["id"] == "far" else {}) for node in SPEC["nodes"]]
     with pytest.raises(SpecError, match=why):
         mixed(nodes=nodes)
 
 
-def test_local_learning_has_no_use_for_it() -> None:
+def test_local_learning_is_refused() -> None:
     with pytest.raises(SpecError, match="learning: chain"):
         mixed(learning="local")
 
 
-def test_its_graph_comes_back_from_its_json() -> None:
+def test_the_graph_survives_a_json_round_trip() -> None:
     for output in ([5], 5):
         nodes = [
             node | ({"config": {"uid": "a/b.0.7", "output": output}} if node["id"] == "far" else {})

@@ -12,7 +12,6 @@ from google.protobuf.message import Message
 
 from p2pnet.base.keys import KeyPair
 from p2pnet.errors import NotFoundError, RefusedError
-from p2pnet.features.hivemind.gateway_calls import AttachedGateways
 from p2pnet.gossip.statements import open_member_record
 from p2pnet.hops.frames import Buffer, Request
 from p2pnet.hops.hops_shell import Answer
@@ -43,6 +42,7 @@ from p2pnet.v1 import Asks, common_pb2, data_pb2, pnode_pb2
 from p2pnet.vnode.executor import ComputeThread
 from p2pnet.vnode.hosting.breakpoints import Breakpoints
 from p2pnet.vnode.hosting.draining import Draining
+from p2pnet.vnode.hosting.extensions import Gateways
 from p2pnet.vnode.hosting.host_shell import Host
 from p2pnet.vnode.hosting.hosted_vnodes import Usage
 from p2pnet.vnode.hosting.tenancy_events import Persist as PersistTenancy
@@ -206,6 +206,8 @@ class SimulatedPNode(Process):
         disk: its persistent storage; in memory by default.
     """
 
+    make_gateways: Callable[[], Gateways] | None = None  # for tests of remote layers
+
     def __init__(
         self,
         machine: Machine,
@@ -222,7 +224,7 @@ class SimulatedPNode(Process):
     ) -> None:
         super().__init__(machine)
         self.records = records
-        self.neighbours = AttachedGateways()
+        self.neighbours = None if self.make_gateways is None else self.make_gateways()
         self._view = view
         self._nodes = nodes
         self._compute = compute
