@@ -1,4 +1,4 @@
-"""What a node logs on standard error: its events and its problems, a line each, as text or JSON."""
+"""A node's log on standard error: one line of text or JSON per event or problem."""
 
 from __future__ import annotations
 
@@ -21,21 +21,21 @@ LEVELS = ("debug", "info", "warning", "error")
 TEXT, JSON = "text", "json"
 
 _TEXT_CHARS_MAX = 16 << 10
-_WAITING_MAX = 10_000  # lines; more are lost
-_CLOSE_S = 2.0  # to write the last lines
-_FIELDS = "p2pnet_fields"  # of a record that is an event
+_WAITING_MAX = 10_000  # queued lines; further ones are dropped
+_CLOSE_S = 2.0  # time to flush the queue on close
+_FIELDS = "p2pnet_fields"  # the LogRecord attribute with an event's fields
 
 
 def log_options(command: F) -> F:
-    """--log-level and --log-format."""
+    """Adds --log-level and --log-format."""
     command = option(
         "--log-format", advanced=True, type=click.Choice((TEXT, JSON)),
-        help="Log a sentence or a JSON object a line, on standard error.",
+        help="Log to standard error, as text or as one JSON object per line.",
     )(command)  # fmt: skip
     return option(
         "--log-level", advanced=True, type=click.Choice(LEVELS),
-        help="Log events and problems from this level on. Default: info with --log-format, else "
-        "problems alone.",
+        help="Log events and problems at this level and above. Default: info with --log-format, "
+        "otherwise only problems.",
     )(command)  # fmt: skip
 
 
@@ -52,7 +52,7 @@ def begin_log(level: str | None, form: str | None) -> Callable[[str, str], None]
 
 
 def log_event(event: str, line: str) -> None:
-    """Logs an event of the node, which is a line of JSON."""
+    """Logs a node event, given as a line of JSON."""
     from p2pnet.client.inspection.event_messages import ROUTINE, TROUBLE, sentence
     from p2pnet.client.inspection.timeline import parse_happening
 
@@ -61,13 +61,13 @@ def log_event(event: str, line: str) -> None:
     level = (logging.DEBUG, logging.INFO, logging.WARNING)[rank]
     if ours.isEnabledFor(level):
         fields = dict(parse_happening(line, "here").fields)
-        told = ours.makeRecord(event, level, "", 0, sentence(event, fields), (), None)
-        setattr(told, _FIELDS, fields)
-        ours.handle(told)
+        event_record = ours.makeRecord(event, level, "", 0, sentence(event, fields), (), None)
+        setattr(event_record, _FIELDS, fields)
+        ours.handle(event_record)
 
 
 def print_error(text: str) -> None:
-    """The sentence with which a command fails; among JSON, as JSON."""
+    """Prints a command's error message, through the log if one is set up."""
     if any(isinstance(handler, LogWriter) for handler in logging.getLogger().handlers):
         logging.getLogger("p2pnet").error("%s", text)
     else:
@@ -75,25 +75,25 @@ def print_error(text: str) -> None:
 
 
 class TextLines(logging.Formatter):
-    """A line for each record. What peers have sent can neither begin one nor control a terminal.
+    """Formats a record as one line. Text from peers cannot inject lines or terminal escapes.
 
     Args:
-        tell: the line of a record with that text.
+        template: builds the line from a record and its sanitized message.
     """
 
-    def __init__(self, tell: Callable[[logging.LogRecord, str], str]) -> None:
+    def __init__(self, template: Callable[[logging.LogRecord, str], str]) -> None:
         super().__init__()
-        self._tell = tell
+        self._template = template
 
     def format(self, record: logging.LogRecord) -> str:
         """See `logging.Formatter`."""
-        lines = [self._tell(record, _text(record))]
+        lines = [self._template(record, _text(record))]
         lines += ["    " + printable(line) for line in _traceback(self, record).splitlines()]
         return "\n".join(lines)
 
 
 class JsonLines(logging.Formatter):
-    """An object for each record: `time`, `level`, `name`, `text`, `fields`, perhaps `traceback`."""
+    """Formats a record as JSON: `time`, `level`, `name`, `text`, `fields`, optional `traceback`."""
 
     def format(self, record: logging.LogRecord) -> str:
         """See `logging.Formatter`."""
@@ -111,12 +111,12 @@ class JsonLines(logging.Formatter):
 
 
 def plain(record: logging.LogRecord, text: str) -> str:
-    """A record for somebody who uses a command."""
+    """The line format for interactive commands."""
     return f"p2pnet: {text}"
 
 
 def dated(record: logging.LogRecord, text: str) -> str:
-    """A record for somebody who reads a log."""
+    """The line format for logs, with time and level."""
     when = datetime.fromtimestamp(record.created).isoformat(" ", "milliseconds")
     return f"{when} {record.levelname.lower():7} {record.name}: {text}"
 
@@ -130,7 +130,7 @@ def _traceback(formatter: logging.Formatter, record: logging.LogRecord) -> str:
 
 
 class LogWriter(logging.Handler):
-    """Writes on standard error, on a thread of its own: a node must not wait for who reads it."""
+    """Writes to standard error on its own thread, so that a slow reader cannot block the node."""
 
     def __init__(self, waiting_max: int = _WAITING_MAX) -> None:
         super().__init__()
@@ -147,7 +147,7 @@ class LogWriter(logging.Handler):
             self._lost += 1
 
     def close(self) -> None:
-        """Writes the queued lines; waits briefly for that."""
+        """Flushes the queued lines, with a short timeout."""
         with suppress(queue.Full):
             self._lines.put(None, timeout=_CLOSE_S)
         self._thread.join(_CLOSE_S)
@@ -158,11 +158,11 @@ class LogWriter(logging.Handler):
             _write(line)
             if self._lost and self._lines.empty():
                 lost, self._lost = self._lost, 0
-                text = f"{lost} lines were lost, as nobody read the log"
+                text = f"{lost} lines were dropped: the log was not being read"
                 _write(self.format(logging.makeLogRecord({"name": "p2pnet", "msg": text})))
 
 
 def _write(line: str) -> None:
-    with suppress(OSError, ValueError):  # it is closed
+    with suppress(OSError, ValueError):  # standard error is closed
         sys.stderr.write(line + "\n")
         sys.stderr.flush()

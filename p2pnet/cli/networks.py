@@ -1,4 +1,4 @@
-"""The verbs that change or export a network: submit, train, export, cancel."""
+"""Commands that change or export a network: submit, access, revert, export and cancel."""
 
 from __future__ import annotations
 
@@ -9,66 +9,59 @@ from typing import TYPE_CHECKING, Any
 import click
 
 from p2pnet.base.units import parse_duration
-from p2pnet.cli.options import AnyPath, CommonOptions, Integer, Parsed, client_options
+from p2pnet.cli.options import AnyPath, CommonOptions, F, Integer, Parsed, client_options, option
 from p2pnet.errors import UsageError
 
 if TYPE_CHECKING:
     from p2pnet.graph.compiled import CompiledGraph
 
 
-may_train_option = click.option(
-    "--train", "may_train", multiple=True, metavar="owner|anyone|PEER",
-    help="Who may train it; repeatable for several peers.",
-)  # fmt: skip
-may_infer_option = click.option(
-    "--infer", "may_infer", multiple=True, metavar="owner|anyone|PEER",
-    help="Who may ask it for outputs; repeatable for several peers.",
-)  # fmt: skip
-may_export_option = click.option(
-    "--export", "may_export", multiple=True, metavar="owner|anyone|PEER",
-    help="Who may have its weights; repeatable for several peers.",
-)  # fmt: skip
+_USES = {"train": "train it", "infer": "run inference", "export": "export its weights"}
+
+
+def access_options(command: F) -> F:
+    """Adds --train, --infer and --export, as `may_train` and so on; see `access_of`."""
+    for use, action in reversed(_USES.items()):
+        command = option(
+            f"--{use}", f"may_{use}", multiple=True, metavar="owner|anyone|PEER",
+            help=f"Who may {action}; repeatable for several peers.",
+        )(command)  # fmt: skip
+    return command
 
 
 @click.command()
 @click.argument("spec", type=AnyPath(path_type=Path))
 @click.option("--name", default=None, show_default="as in the spec", help="The network's name.")
-@click.option(
-    "--orchestrator", default="", metavar="PEER",
-    help="The first orchestrator. If it dies meanwhile, the next one is asked. Default: the local "
-    "node, or with --bootstrap the member closest to the name.",
+@option(
+    "--orchestrator", default="", metavar="PEER", advanced=True,
+    help="The first orchestrator; if it fails, the next one is tried. Default: the local node, or "
+    "with --bootstrap the member closest to the name.",
 )  # fmt: skip
-@click.option(
-    "--allow", multiple=True, metavar="PEER",
+@option(
+    "--allow", multiple=True, metavar="PEER", advanced=True,
     help="Allow only this peer to orchestrate it; repeatable. Default: any peer.",
 )  # fmt: skip
-@may_train_option
-@may_infer_option
-@may_export_option
-@click.option(
-    "--charter", "charter_id", default="", metavar="ID",
-    help="Who may use it is as this charter says, whose volunteers host it (docs/governance.md).",
+@access_options
+@option(
+    "--charter", "charter_id", default="", metavar="ID", advanced=True,
+    help="Let this charter control access, and its volunteers host it (docs/governance.md).",
 )  # fmt: skip
-@click.option(
-    "--keep", type=Integer(2, 16), default=None, metavar="N",
-    show_default="as in the spec, else 2",
-    help="Keep the states of so many commits, to which `p2pnet revert` can return.",
+@option(
+    "--keep", type=Integer(2, 16), metavar="N", show_default="as in the spec, else 2",
+    help="Keep the states of the last N commits, for `p2pnet revert`.",
 )  # fmt: skip
-@click.option(
-    "--hosts-min", type=Integer(1), default=None, metavar="N",
-    help="Spread it over at least N hosts, though one may be faster.",
+@option(
+    "--hosts-min", type=Integer(1), metavar="N",
+    help="Spread it over at least N hosts, even if fewer would be faster.",
 )  # fmt: skip
-@click.option(
-    "--hosts-max", type=Integer(1), default=None, metavar="N",
-    help="Use at most N hosts at a time.",
-)  # fmt: skip
-@click.option(
-    "--claims-max", type=Integer(1), default=None, metavar="N",
+@option("--hosts-max", type=Integer(1), metavar="N", help="Use at most N hosts at a time.")
+@option(
+    "--claims-max", type=Integer(1), metavar="N", advanced=True,
     help="Allow at most N placements over its lifetime.",
 )  # fmt: skip
-@click.option(
+@option(
     "--expires", type=Parsed("duration", parse_duration), default=0.0, metavar="DURATION",
-    show_default="never",
+    show_default="never", advanced=True,
     help="Allow no new placements after this time, such as 30d.",
 )  # fmt: skip
 @client_options
@@ -90,11 +83,12 @@ def submit(
 ) -> None:
     """Submit a network and wait until it is placed.
 
-    SPEC is a YAML file, or `digits`, which comes with p2pnet.
+    SPEC is a YAML file, or `digits`, which comes with p2pnet. The network is signed with the key
+    `owner` in --data-dir.
 
-    The key `owner` in --data-dir signs it. Batches of a network that several machines
-    share are cut into `micro_batches`, if the spec does not say how many and that is faster; and
-    `batch_max` is 32 or less if there is no memory for 1024.
+    Unless the spec sets them, `micro_batches` is chosen to pipeline a network that spans several
+    machines if that is faster, and `batch_max` is lowered to 32 or less if 1024 does not fit in
+    memory.
 
     JSON: {"network_id", "name", "vnodes", "orchestrator", "micro_batches", "batch_max"}.
     """
@@ -117,42 +111,33 @@ def submit(
             keep=keep or 0,
             charter=charter_id,
         )
-        made = network.graph
+        placed_graph = network.graph
     info = network.info
     row = {"network_id": info.network_id, "name": info.name, "vnodes": list(info.vnodes)}
     placed = f"{info.name} ({info.network_id}) is placed: {len(info.vnodes)} VNodes."
-    lines = [f"{placed} {_what_next(made)}", *_who_may(made.access.shown())]
-    lines += explain(graph, made)
-    chosen = {"micro_batches": made.micro_batches, "batch_max": made.batch_max}
+    lines = [f"{placed} {_what_next(placed_graph)}", *_who_may(placed_graph.access.shown())]
+    lines += explain(graph, placed_graph)
+    chosen = {"micro_batches": placed_graph.micro_batches, "batch_max": placed_graph.batch_max}
     common.print(row | {"orchestrator": info.orchestrator} | chosen, lines)
 
 
 def access_of(
     train: tuple[str, ...], infer: tuple[str, ...], export: tuple[str, ...]
 ) -> dict[str, tuple[str, ...]]:
-    """What --train, --infer and --export say, as `access` in a spec."""
+    """Converts --train, --infer and --export to the `access` of a spec."""
     uses = {"train": train, "infer": infer, "export": export}
     return {use: who for use, who in uses.items() if who}
-
-
-_USES = {
-    "train": "May train it",
-    "infer": "May ask it for outputs",
-    "export": "May have its weights",
-}
 
 
 def _who_may(access: Mapping[str, str | list[str]]) -> Iterator[str]:
     for use, what in _USES.items():
         who = access[use]
-        yield f"{what}: {who if isinstance(who, str) else ', '.join(('owner', *who))}."
+        yield f"May {what}: {who if isinstance(who, str) else ', '.join(('owner', *who))}."
 
 
 @click.command()
 @click.argument("name")
-@may_train_option
-@may_infer_option
-@may_export_option
+@access_options
 @client_options
 def access(
     name: str,
@@ -161,12 +146,13 @@ def access(
     may_export: tuple[str, ...],
     common: CommonOptions,
 ) -> None:
-    """Show who may use a network, or change it if you submitted it.
+    """Show who may use a network, or change that if you submitted it.
 
-    Hosts know of a change within seconds. A change of --export counts for commits from then on:
-    earlier ones may have been fetched. All keepers of the network's log must run this version.
+    Hosts learn of a change within seconds. A change of --export only protects later commits, since
+    earlier ones may already have been fetched. All of the network's log replicas must run p2pnet
+    0.1.0 or later.
 
-    JSON: {"train", "infer", "export"}, as `access` in a spec.
+    JSON: {"train", "infer", "export"}, like `access` in a spec.
     """
     with common.connect() as client:
         terms = client.network(name).access(**access_of(may_train, may_infer, may_export))
@@ -195,16 +181,17 @@ def _what_next(graph: CompiledGraph) -> str:
     "--to", type=Integer(1), default=None, metavar="STEP", show_default="the one before the last",
     help="Return to the commit of this step, and undo all later ones.",
 )  # fmt: skip
-@click.option("--list", "only_list", is_flag=True, help="Only show which commits there are.")
+@click.option("--list", "only_list", is_flag=True, help="Only list the available commits.")
 @client_options
 def revert(name: str, to: int | None, only_list: bool, common: CommonOptions) -> None:
     """Undo the last commits of your network.
 
-    It goes on from an earlier one. A training run that goes on meanwhile fails, and a job that
-    began later is stopped. Peers keep the last two commits, those of `train --keep`, and with
-    `submit --keep N` earlier ones, as long as they have space.
+    The network continues from an earlier commit. A training run in progress fails, and a job that
+    started after that commit is stopped. Peers keep the last two commits, those of `train --keep`,
+    and with `submit --keep N` earlier ones, as long as they have space.
 
-    JSON: {"step"}; with --list a list of {"step", "feeder", "loss"}; feeder: who trained it.
+    JSON: {"step"}; with --list, a list of {"step", "feeder", "loss"}, where `feeder` is the peer
+    that trained the commit.
     """
     if only_list and to is not None:
         raise UsageError("--list only shows commits: leave out --to, or --list")
@@ -231,17 +218,17 @@ def _commit_line(row: dict[str, Any]) -> str:
 @click.argument("name")
 @click.option(
     "--output", required=True, type=AnyPath(path_type=Path),
-    help="The file to write: .safetensors, .npz or, for torch.load, .pt; or .onnx, for programs "
-    "that compute the network. Of an imported model also a new directory, for transformers.",
+    help="The file to write: .safetensors, .npz, .pt (for torch.load) or .onnx. For an imported "
+    "model, also a new directory in the format of transformers.",
 )  # fmt: skip
 @click.option(
-    "--step", type=Integer(1), help="Of an earlier commit, if peers keep it (`train --keep`); of a "
-    "charter, an earlier release.",
+    "--step", type=Integer(1),
+    help="Export an earlier commit that was kept (`train --keep`), or a charter's earlier release.",
 )  # fmt: skip
 @click.option(
     "--sign", "key_file", type=AnyPath(dir_okay=False, exists=True, path_type=Path), metavar="KEY",
-    help="The private key, as PEM, to the release key of the charter NAME. Writes OUTPUT.sig, or "
-    "model.sig into a directory, which `model_signing verify key` checks.",
+    help="Sign with the private release key (PEM) of the charter NAME. Writes OUTPUT.sig, or "
+    "model.sig in a directory, for `model_signing verify key`.",
 )  # fmt: skip
 @client_options
 def export(
@@ -249,16 +236,15 @@ def export(
 ) -> None:
     """Write a network's weights, as of its last commit, to a file.
 
-    Names are VNODE.PARAM. Of an adapter, the output may also be a directory, for peft. An ONNX file
-    has the network's inputs by their names, takes any number of samples, and gives "output".
+    Tensors are named VNODE.PARAM. An adapter can also be written to a directory, in peft's format.
+    An ONNX file has the network's named inputs, a dynamic batch size, and one output, "output".
 
-    A release is first verified against the digest that its governors signed, and `p2pnet charter
-    verify` does that for what was written.
+    A release is first verified against the digest that its governors signed; `p2pnet charter
+    verify` does the same for the written file.
 
-    JSON: {"tensors", "model_digest", "release_digest"}. The digest is SHA-256 over the tensors in
-    the order of their names: name, dtype and shape, each with a zero byte after it, and
-    little-endian data. `release_digest`: the signed one, or null; it also covers the weights that
-    an adapter's directory leaves out.
+    JSON: {"tensors", "model_digest", "release_digest"}. The digest is the SHA-256 of the tensors in
+    name order: name, dtype and shape, each followed by a zero byte, then the little-endian data.
+    `release_digest` is the signed digest or null; for an adapter it also covers the base weights.
     """
     from p2pnet.client.extensions.release_signing import signature_path
     from p2pnet.client.release_checks import signed_digest
@@ -298,11 +284,11 @@ def export(
 )
 @client_options
 def cancel(name: str, reason: str, common: CommonOptions) -> None:
-    """End a network that you submitted, permanently.
+    """Cancel a network that you submitted, permanently.
 
-    Export its weights first: members delete them, except those that another network uses, such as
-    an adapter or a release. Members that are off do so when they return. Its name is free again
-    within a minute.
+    Export its weights first: members delete them, unless another network such as an adapter or a
+    release uses them. Offline members do so when they return. The name is free again within a
+    minute.
 
     JSON: {"network_id", "name", "closed": true}.
     """

@@ -1,4 +1,4 @@
-"""What `join --log-level --log-format` writes: a line a record, whatever peers have sent."""
+"""`join --log-level --log-format` writes one line per record, whatever peers have sent."""
 
 from __future__ import annotations
 
@@ -21,8 +21,8 @@ Stderr = pytest.CaptureFixture[str]
 
 
 @pytest.fixture(autouse=True)
-def as_before() -> Iterator[None]:
-    """Nothing of what a test sets up stays."""
+def restore_logging() -> Iterator[None]:
+    """Restores the logging configuration after each test."""
     root, ours = logging.getLogger(), logging.getLogger("p2pnet")
     handlers, level = root.handlers[:], ours.level
     yield
@@ -30,8 +30,8 @@ def as_before() -> Iterator[None]:
     ours.setLevel(level)
 
 
-def told(capsys: Stderr, level: str | None, form: str | None) -> str:
-    """What is logged of three events, a problem and an error."""
+def logged(capsys: Stderr, level: str | None, form: str | None) -> str:
+    """The log output for three events, a problem and an error."""
     events = EventBus(on_event=begin_log(level, form))
     events.emit("decided", network="n", step=3, loss=float("nan"))
     events.emit("member_failed", peer=FORGED)
@@ -61,8 +61,8 @@ def told(capsys: Stderr, level: str | None, form: str | None) -> str:
         ("error", ["p2pnet.net.mdns"]),
     ],
 )
-def test_json_has_an_object_a_line(capsys: Stderr, level: str | None, names: list[str]) -> None:
-    text = told(capsys, level, "json")
+def test_json_has_one_object_per_line(capsys: Stderr, level: str | None, names: list[str]) -> None:
+    text = logged(capsys, level, "json")
     assert text.isascii()
     assert all(character >= " " or character == "\n" for character in text)
     lines = [json.loads(line, parse_constant=pytest.fail) for line in text.splitlines()]
@@ -81,8 +81,8 @@ def test_json_has_an_object_a_line(capsys: Stderr, level: str | None, names: lis
         assert by_name["decided"]["fields"]["loss"] is None
 
 
-def test_text_has_a_line_that_no_peer_can_forge(capsys: Stderr) -> None:
-    lines = told(capsys, "info", "text").splitlines()
+def test_peers_cannot_forge_text_lines(capsys: Stderr) -> None:
+    lines = logged(capsys, "info", "text").splitlines()
     assert all(line.isprintable() for line in lines)
     ours = [line for line in lines if not line.startswith("    ")]
     levels = ["info", "warning", "info", "error", "error"]
@@ -96,9 +96,9 @@ def test_without_these_options_nothing_changes(capsys: Stderr) -> None:
     assert begin_log(None, None) is None
     assert logging.getLogger().handlers == before
     print_error(f"the port is taken {FORGED}")
-    said = capsys.readouterr().err
-    assert said.startswith("p2pnet: the port is taken gone\n")
-    assert "\x1b" not in said
+    output = capsys.readouterr().err
+    assert output.startswith("p2pnet: the port is taken gone\n")
+    assert "\x1b" not in output
 
 
 def test_problems_of_any_command_are_plain_text() -> None:
@@ -108,8 +108,8 @@ def test_problems_of_any_command_are_plain_text() -> None:
         assert formatter.format(record).isprintable()
 
 
-def test_nobody_reads_the_log(monkeypatch: pytest.MonkeyPatch) -> None:
-    """The node goes on; lines beyond a limit are lost, and counted once somebody reads again."""
+def test_a_blocked_reader_does_not_block_the_node(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Lines beyond a limit are dropped, and their count is logged once reading resumes."""
 
     class Stuck(io.StringIO):
         stuck, read = threading.Event(), threading.Event()
@@ -131,6 +131,6 @@ def test_nobody_reads_the_log(monkeypatch: pytest.MonkeyPatch) -> None:
         logger.warning("%d", number)
     stderr.read.set()
     writer.close()
-    said = stderr.getvalue().splitlines()
-    assert said[:4] == [f"p2pnet: {number}" for number in (1, 2, 3, 4)]
-    assert said[4:] == ["p2pnet: 5 lines were lost, as nobody read the log"]
+    output = stderr.getvalue().splitlines()
+    assert output[:4] == [f"p2pnet: {number}" for number in (1, 2, 3, 4)]
+    assert output[4:] == ["p2pnet: 5 lines were dropped: the log was not being read"]

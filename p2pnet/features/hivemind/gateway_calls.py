@@ -61,7 +61,7 @@ class AttachedGateways(Gateways):
         self._numbers = count(1)
 
     def kinds(self) -> tuple[str, ...]:
-        """The kinds of systems that gateways lead to, sorted; may be called from any thread."""
+        """The sorted kinds of the attached gateways. May be called from any thread."""
         return self._kinds
 
     async def attach(self, kind: str) -> AsyncGenerator[control_pb2.NeighbourCall, None]:
@@ -97,7 +97,7 @@ class AttachedGateways(Gateways):
             logger.info("the gateway to %s was disconnected", kind)
 
     def answer(self, answer: control_pb2.NeighbourAnswer) -> None:
-        """Takes the answer to a call; ignored if nobody waits for it."""
+        """Delivers the answer to a call. It is ignored if the caller has given up."""
         gateway = self._gateways.get(answer.attached)
         if gateway is None or answer.id not in gateway.pending:
             return  # too late, or from another gateway
@@ -170,7 +170,9 @@ class AttachedGateways(Gateways):
                 f"no gateway to {kind} is attached to this node: run `p2pnet gateway {kind}` "
                 "beside it"
             )
-        sizes = [size for it in self._gateways.values() for size, _ in it.pending.values()]
+        sizes = [
+            size for gateway in self._gateways.values() for size, _ in gateway.pending.values()
+        ]
         if len(sizes) >= CALLS_MAX or sum(sizes) + size_bytes > BYTES_MAX:
             raise ResourceError(f"this node has too many pending calls to {kind}: try again later")
         return min(able, key=lambda gateway: len(gateway.pending))

@@ -78,11 +78,11 @@ class RemoteStages(RemoteLayers):
             ((-self._position[edge.consumer], edge.slot, place) for place, edge in
              enumerate(bringing)),
         )  # fmt: skip
-        in_order = [it for _, _, place in arrived if (it := gradients[place]) is not None]
+        in_order = [grad for _, _, place in arrived if (grad := gradients[place]) is not None]
         total = await self._compute.run(do_sum, in_order, f"the gradient of {node.id}")
         found = await self._ask(node, (given, total), given.shape, backward=True)
         what = f"the gradient of {node.id} in step {step}"
-        seen = await self._compute.run(do_see, found, self._graph.codec_of(source), what)
+        seen = await self._compute.run(do_round_trip, found, self._graph.codec_of(source), what)
         return (seen,) * len(shape.gradients_out)
 
     async def infer(self, stage: Stage, parts: Sequence[BatchItem]) -> list[Result]:
@@ -107,7 +107,7 @@ class RemoteStages(RemoteLayers):
         shape = (len(given), *node.output.shape)
         found = await self._ask(node, (given,), shape, backward=False)
         codec = self._graph.codec_of(node.id)
-        return await self._compute.run(do_see, found, codec, f"{node.id}{where}")
+        return await self._compute.run(do_round_trip, found, codec, f"{node.id}{where}")
 
     async def _ask(
         self, node: Node, tensors: Sequence[Array], shape: tuple[int, ...], *, backward: bool
@@ -149,8 +149,8 @@ def do_check(array: Array, what: str) -> None:
         raise MalformedError(f"{what} has NaN or infinity")
 
 
-def do_see(array: Array, codec: str, what: str) -> Array:
-    """The array as receivers have it after its codec; raises MalformedError like `do_check`."""
+def do_round_trip(array: Array, codec: str, what: str) -> Array:
+    """The array after a round trip through its codec. Raises MalformedError like `do_check`."""
     do_check(array, what)
     if codec not in LOSSY:
         return array

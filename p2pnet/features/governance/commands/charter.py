@@ -12,7 +12,7 @@ from typing import Any
 import click
 
 from p2pnet.base.units import parse_duration
-from p2pnet.cli.networks import access_of, may_export_option, may_infer_option, may_train_option
+from p2pnet.cli.networks import access_of, access_options
 from p2pnet.cli.options import (
     AnyPath,
     CommandGroup,
@@ -61,9 +61,7 @@ def key(data_dir: Path, as_json: bool) -> None:
     help="A governor's public key; repeatable, up to 16.",
 )  # fmt: skip
 @click.option("--threshold", type=Integer(1), required=True, help="How many governors must sign.")
-@may_train_option
-@may_infer_option
-@may_export_option
+@access_options
 @why_option
 @client_options
 def new(
@@ -177,9 +175,7 @@ def history(charter_id: str, common: CommonOptions) -> None:
     "--release-key", "key_file", type=AnyPath(dir_okay=False, exists=True, path_type=Path),
     metavar="FILE", help="The public P-256 key, as PEM, that signs exported releases.",
 )  # fmt: skip
-@may_train_option
-@may_infer_option
-@may_export_option
+@access_options
 @why_option
 @click.option("--for", "for_s", type=Parsed("duration", parse_duration), default="14d",
               show_default=True, metavar="DURATION", help="Time to expiry, up to 90d.")  # fmt: skip

@@ -34,13 +34,13 @@ logger = logging.getLogger(__name__)
 
 T = TypeVar("T")
 
-TURN_S = 20.0  # to wait while somebody else trains the network
+TURN_S = 20.0  # time to wait while another client trains the network
 COMMIT_IDLE_S = 5.0  # commit when nobody has trained for this long
 COMMIT_S = 60.0
 PARTS_BYTES_MAX = 128 << 20  # per step; the rest waits for the next one
 
 
-class _Through:
+class _SessionClient:
     """The client that `AsyncNetwork` needs."""
 
     def __init__(self, session: Session) -> None:
@@ -51,8 +51,8 @@ class _Through:
         raise LocalError("a gateway owns no network")
 
 
-@dataclass(frozen=True, slots=True, eq=False)  # arrays do not compare as a whole
-class _Wish:
+@dataclass(frozen=True, slots=True, eq=False)  # arrays have no boolean equality
+class _PartRequest:
     """A request to train a part."""
 
     part: str
@@ -69,9 +69,9 @@ class Trainer:
 
     def __init__(self, session: Session, info: NetworkInfo) -> None:
         self._info = info
-        self._network = AsyncNetwork(_Through(session), info)
-        self._turn = asyncio.Lock()
-        self._wishes: list[_Wish] = []
+        self._network = AsyncNetwork(_SessionClient(session), info)
+        self._lock = asyncio.Lock()
+        self._requests: list[_PartRequest] = []
         self._commit: asyncio.TimerHandle | None = None
         self._committing: asyncio.Task[None] | None = None
 
@@ -82,7 +82,7 @@ class Trainer:
 
     async def train(self, inputs: Mapping[str, Array], gradient: Array) -> dict[str, Array]:
         """Trains the whole network for a step; returns the gradients of its float inputs."""
-        async with self._turn:
+        async with self._lock:
             return await self._step(lambda: self._network.backward(inputs, gradient))
 
     async def train_part(self, part: str, tensors: Sequence[Array]) -> Sequence[Array | None]:
@@ -91,17 +91,17 @@ class Trainer:
         Returns the gradients of its inputs, None for integer inputs.
         """
         answer: asyncio.Future[Sequence[Array | None]] = asyncio.get_running_loop().create_future()
-        wish = _Wish(part, tensors, answer)
-        self._wishes.append(wish)
+        request = _PartRequest(part, tensors, answer)
+        self._requests.append(request)
         try:
-            async with self._turn:
+            async with self._lock:
                 if not answer.done():  # else another caller's step included it
-                    await self._grant(self._next())
+                    await self._train_parts(self._next())
             return await answer
         finally:
             answer.cancel()
-            if wish in self._wishes:
-                self._wishes.remove(wish)
+            if request in self._requests:
+                self._requests.remove(request)
 
     async def close(self) -> None:
         """Commits the training."""
@@ -111,45 +111,45 @@ class Trainer:
             await self._committing
         await self._finish()
 
-    def _next(self) -> list[_Wish]:
+    def _next(self) -> list[_PartRequest]:
         """The requests of the next step: the oldest ones, each part once."""
-        chosen: dict[str, _Wish] = {}
+        chosen: dict[str, _PartRequest] = {}
         size_bytes = 0
-        for wish in self._wishes:
-            size_bytes += sum(tensor.nbytes for tensor in wish.tensors)
+        for request in self._requests:
+            size_bytes += sum(tensor.nbytes for tensor in request.tensors)
             if len(chosen) == PARTS_MAX or (chosen and size_bytes > PARTS_BYTES_MAX):
                 break
-            chosen.setdefault(wish.part, wish)
+            chosen.setdefault(request.part, request)
         taken = list(chosen.values())
-        self._wishes = [wish for wish in self._wishes if wish not in taken]
+        self._requests = [request for request in self._requests if request not in taken]
         return taken
 
-    async def _grant(self, wishes: Sequence[_Wish]) -> None:
+    async def _train_parts(self, requests: Sequence[_PartRequest]) -> None:
         """Takes a step of several parts; if it is refused, one step for each."""
-        batches = {wish.part: wish.tensors for wish in wishes}
+        batches = {request.part: request.tensors for request in requests}
         try:
             found = await self._step(lambda: self._network.backward_parts(batches))
         except Exception as error:
-            if isinstance(error, RefusedError) and len(wishes) > 1:
-                for wish in wishes:
-                    await self._grant([wish])
+            if isinstance(error, RefusedError) and len(requests) > 1:
+                for request in requests:
+                    await self._train_parts([request])
                 return
-            for wish in wishes:
-                if not wish.answer.done():
-                    wish.answer.set_exception(error)
+            for request in requests:
+                if not request.answer.done():
+                    request.answer.set_exception(error)
         else:
-            for wish in wishes:
-                if not wish.answer.done():
-                    wish.answer.set_result(found[wish.part])
+            for request in requests:
+                if not request.answer.done():
+                    request.answer.set_result(found[request.part])
         finally:
-            for wish in wishes:
-                wish.answer.cancel()  # no effect if set; otherwise the gateway is shutting down
+            for request in requests:
+                request.answer.cancel()  # no effect if set; otherwise the gateway is shutting down
 
     async def _step(self, take: Callable[[], Awaitable[T]]) -> T:
         if self._commit is not None:
             self._commit.cancel()
         try:
-            return await self._in_turn(take)
+            return await self._when_free(take)
         except BatchError as error:  # no step was taken; single calls may still succeed
             raise RefusedError(str(error)) from None
         except RefusedError as error:  # the step may have been taken: do not repeat it
@@ -158,8 +158,8 @@ class Trainer:
             loop = asyncio.get_running_loop()
             self._commit = loop.call_later(COMMIT_IDLE_S, self._begin_commit)
 
-    async def _in_turn(self, take: Callable[[], Awaitable[T]]) -> T:
-        """Waits while somebody else is training the network."""
+    async def _when_free(self, take: Callable[[], Awaitable[T]]) -> T:
+        """Runs a step, retrying while another client is training the network."""
         patience = Patience(f"its turn to train {self._info.name}", TURN_S)
         while True:
             try:
@@ -185,7 +185,7 @@ class Trainer:
             logger.warning("%s: the training is not committed: %s", self._info.name, error)
 
 
-ASTRAY_S = 20.0  # to wait for a relocated VNode; a relocation takes less
+RELOCATION_S = 20.0  # time to wait for a VNode's relocation
 
 
 class OfferedNetwork:
@@ -214,16 +214,18 @@ class OfferedNetwork:
         async def whole(tensors: Sequence[Array]) -> Sequence[Array]:
             named = dict(zip((slot.of for slot in expert.inputs), tensors, strict=True))
             step = self._trainer.step
-            return [await self._patiently(lambda: self._passes.try_once(named, after_step=step))]
+            return [await self._with_retries(lambda: self._passes.try_once(named, after_step=step))]
 
         async def part(tensors: Sequence[Array]) -> Sequence[Array]:
             step = self._trainer.step
-            return await self._patiently(
+            return await self._with_retries(
                 lambda: self._parts.forward(expert.part, tensors, after_step=step)
             )
 
         queue = BatchQueue(expert.uid, False, expert.samples_max)
-        return await _in_words(self._batcher.ask(queue, inputs, whole if expert.whole else part))
+        return await _as_call_error(
+            self._batcher.ask(queue, inputs, whole if expert.whole else part)
+        )
 
     async def backward(self, expert: Expert, tensors: Sequence[Array]) -> Sequence[Array]:
         """The gradients of the inputs, zeros for integers; also trains if the owner allows it.
@@ -249,7 +251,7 @@ class OfferedNetwork:
             found = await self._gradients(expert, order, joined)
             return [_or_zeros(*pair) for pair in zip(found, joined[: len(order)], strict=True)]
 
-        found = await _in_words(self._batcher.ask(queue, ordered, work))
+        found = await _as_call_error(self._batcher.ask(queue, ordered, work))
         gradients = dict(zip(order, found, strict=True))
         return [gradients[name] for name in names]
 
@@ -259,7 +261,9 @@ class OfferedNetwork:
         """The gradients of the inputs, in this order; None for integers."""
         inputs, outer = tensors[: len(order)], tensors[len(order) :]
         if expert.backward != TRAIN:
-            return await self._patiently(lambda: self._parts.backward(expert.part, inputs, outer))
+            return await self._with_retries(
+                lambda: self._parts.backward(expert.part, inputs, outer)
+            )
         if expert.part:
             return await self._trainer.train_part(expert.part, tensors)
         found = await self._trainer.train(dict(zip(order, inputs, strict=True)), *outer)
@@ -269,8 +273,8 @@ class OfferedNetwork:
         """Commits the training."""
         await self._trainer.close()
 
-    async def _patiently(self, ask: Callable[[], Awaitable[T]]) -> T:
-        patience = Patience(f"an answer of network {self.info.name}", ASTRAY_S)
+    async def _with_retries(self, ask: Callable[[], Awaitable[T]]) -> T:
+        patience = Patience(f"an answer of network {self.info.name}", RELOCATION_S)
         while True:
             try:
                 return await ask()
@@ -283,7 +287,7 @@ def _or_zeros(gradient: Array | None, tensor: Array) -> Array:
     return np.zeros_like(tensor) if gradient is None else gradient
 
 
-async def _in_words(answer: Awaitable[T]) -> T:
+async def _as_call_error(answer: Awaitable[T]) -> T:
     try:
         return await answer
     except P2PNetError as error:
