@@ -1,6 +1,6 @@
-"""A network that adapts another one: the same weights, frozen, and low-rank changes of them.
+"""Builds a LoRA network from a base network: its weights frozen, plus trainable low-rank updates.
 
-Every linear layer but the last gets an `Adapter` beside it; see `p2pnet.vnode.layers.lora`.
+Every linear layer except the last gets an `Adapter` node; see `p2pnet.vnode.layers.lora`.
 """
 
 from __future__ import annotations
@@ -16,19 +16,19 @@ from p2pnet.graph.compiler import changed, draft_of
 from p2pnet.graph.draft import CHAIN, FORWARD, TRAIN, Draft, Settings, usual_warmup
 
 RANK_MAX = 1024
-BATCH_MAX = 8  # samples, if the adapted network was not made for training
+BATCH_MAX = 8  # samples, if the base network is not trainable
 
 
 @dataclass(frozen=True, slots=True)
 class Adaptation:
-    """How a network is adapted.
+    """The settings of LoRA fine-tuning.
 
     Attributes:
-        rank: of the changes: more can learn more.
-        alpha: the changes are multiplied by alpha / rank; 0: twice the rank.
+        rank: of the updates; a higher rank has more capacity.
+        alpha: the updates are scaled by alpha / rank; 0: twice the rank.
         lr: the learning rate.
         name: of the new network; "": NAME-adapter.
-        rounds: how many steps each peer trains alone; 0: as in the adapted network.
+        rounds: inner steps per DiLoCo round; 0: as in the base network.
     """
 
     rank: int = 8
@@ -42,7 +42,7 @@ _KEYS = {"r": "rank", "alpha": "alpha", "lr": "lr", "name": "name", "rounds": "r
 
 
 def parse_adaptation(text: str) -> Adaptation:
-    """What users write: r=8, or r=8,alpha=16,lr=0.0002,name=pirate. Raises SpecError."""
+    """Parses `r=8` or `r=8,alpha=16,lr=0.0002,name=pirate`; raises SpecError."""
     given: dict[str, str | int | float] = {}
     for part in text.split(","):
         key, _, value = part.strip().partition("=")
@@ -58,19 +58,19 @@ def parse_adaptation(text: str) -> Adaptation:
 
 
 def adapters_of(graph: CompiledGraph) -> dict[str, Node]:
-    """The adapters of a network, by the nodes that they adapt."""
+    """A network's adapters, by the id of the node that each one adapts."""
     found = {node.id: node for node in graph.nodes if node.type == ADAPTER}
     return {node.id: found[ref] for node in graph.nodes for ref in node.inputs[1:] if ref in found}
 
 
-def with_adapters(graph: CompiledGraph, how: Adaptation) -> CompiledGraph:
-    """The network that adapts another one.
+def with_adapters(graph: CompiledGraph, adaptation: Adaptation) -> CompiledGraph:
+    """Builds the LoRA network for a base network.
 
     Raises:
-        SpecError: there is nothing to adapt, or an invalid setting.
+        SpecError: there is nothing to adapt, or a setting is invalid.
     """
-    if not 1 <= how.rank <= RANK_MAX:
-        raise SpecError(f"an adapter has a rank r of 1 to {RANK_MAX}, not {how.rank}")
+    if not 1 <= adaptation.rank <= RANK_MAX:
+        raise SpecError(f"an adapter has a rank r of 1 to {RANK_MAX}, not {adaptation.rank}")
     if adapters_of(graph):
         raise SpecError(f"{graph.name} has adapters already: train it as it is")
     if graph.learning != CHAIN:
@@ -85,7 +85,11 @@ def with_adapters(graph: CompiledGraph, how: Adaptation) -> CompiledGraph:
         if COMPONENTS[node.type].adapted and node.id != graph.head:
             group = node.group or node.id  # both need the same host
             sizes = [size for layer in matrices(node.param_shapes).values() for size in layer]
-            config = {"rank": how.rank, "alpha": how.alpha or 2.0 * how.rank, "layers": sizes}
+            config = {
+                "rank": adaptation.rank,
+                "alpha": adaptation.alpha or 2.0 * adaptation.rank,
+                "layers": sizes,
+            }
             id = f"{node.id}.adapter"
             drafts.append(Draft(id, ADAPTER, config, node.inputs[:1], group, codec="raw"))
             draft = dataclasses.replace(draft, inputs=(*node.inputs, id), group=group)
@@ -96,12 +100,15 @@ def with_adapters(graph: CompiledGraph, how: Adaptation) -> CompiledGraph:
     settings["trainable"] = True
     settings["batch_max"] = graph.batch_max if graph.trainable else BATCH_MAX
     settings["experts"] = FORWARD if graph.experts == TRAIN else graph.experts
-    if how.rounds:
-        usual = Settings()
+    if adaptation.rounds:
+        defaults = Settings()
         shared = ("lanes", "micro_batches", "replicas", "exchange", "checked", "staleness")
-        settings |= {name: getattr(usual, name) for name in shared}
-        settings |= {"rounds": how.rounds, "cut_every": how.rounds}
+        settings |= {name: getattr(defaults, name) for name in shared}
+        settings |= {"rounds": adaptation.rounds, "cut_every": adaptation.rounds}
         settings["round_check"] = graph.round_check if graph.rounds else graph.checked
-    name, optimizer = how.name or f"{graph.name}-adapter", Optimizer("AdamW", {"lr": how.lr})
+    name, optimizer = (
+        adaptation.name or f"{graph.name}-adapter",
+        Optimizer("AdamW", {"lr": adaptation.lr}),
+    )
     settings["round_warmup"] = usual_warmup(settings["rounds"], optimizer.type)
     return changed(graph, Settings(**settings), name=name, nodes=drafts, optimizer=optimizer)

@@ -1,14 +1,14 @@
-"""What a host says of its part of a step, so that others can check it (DESIGN D14).
+"""The format of a host's attestation: what it states about its part of a step, for verification.
 
-It names tensors as all copies of the network do, whoever computes them:
+Tensors have the same names on all replicas, regardless of which one computes them:
 
     3/fc1           the output of fc1 for micro-batch 3, a network input, or the target
     3/fc2/0         the gradient that fc2 returns for its first input
-    fc1+0+2-4       part 0 of fc1's gradients, summed over lanes 2 and 3
+    fc1+0+2-4       part 0 of fc1's gradients, summed over shards 2 and 3
     fc1|            the squared norms of fc1's gradients
-    2%              loss, correct answers and samples of lane 2
+    2%              loss, correct predictions and samples of shard 2
 
-The last two are the numbers themselves, the others digests.
+For the last two an attestation has the values themselves; for the others, digests.
 """
 
 from __future__ import annotations
@@ -21,8 +21,9 @@ from dataclasses import dataclass
 from p2pnet.errors import MalformedError
 from p2pnet.graph.data_parallel import Span
 
-DIGEST_BYTES = 16  # of SHA-256
-STEPS_CHARS = 8  # of a fingerprint (`p2pnet.vnode.fingerprint`)
+DIGEST_BYTES = 16  # a truncated SHA-256
+# the part of a fingerprint that covers optimizer steps (`p2pnet.vnode.fingerprint`)
+STEPS_CHARS = 8
 _ID = r"([A-Za-z0-9_.-]{1,64})"
 _NUMBER = r"(\d{1,4})"
 _NAME = re.compile(
@@ -32,7 +33,7 @@ _RESULT = struct.Struct("<dQQ")
 
 
 def output_name(micro_batch: int, ref: str) -> str:
-    """The name of a node's output, or of what the network gets."""
+    """The name of a node's output, a network input or the target."""
     return f"{micro_batch}/{ref}"
 
 
@@ -42,7 +43,7 @@ def gradient_name(micro_batch: int, node: str, slot: int) -> str:
 
 
 def sum_name(vnode: str, part: int, span: Span) -> str:
-    """The name of a sum over lanes of a part of a VNode's gradients."""
+    """The name of one part of a VNode's gradients, summed over a range of shards."""
     return f"{vnode}+{part}+{span[0]}-{span[1]}"
 
 
@@ -52,23 +53,23 @@ def norms_name(vnode: str) -> str:
 
 
 def result_name(shard: int) -> str:
-    """The name of a lane's loss."""
+    """The name of a shard's loss."""
     return f"{shard}%"
 
 
 def may_compare(fingerprints: Iterable[str]) -> bool:
-    """Whether machines keep copies of a VNode equal to the bit, though sums may differ."""
-    return len({it[:STEPS_CHARS] for it in fingerprints}) == 1
+    """Whether machines apply optimizer steps bit-identically, even if their sums differ."""
+    return len({fingerprint[:STEPS_CHARS] for fingerprint in fingerprints}) == 1
 
 
 def is_coarse(fingerprint: str) -> bool:
-    """Whether a machine multiplies float32 with fewer digits."""
+    """Whether a machine multiplies float32 matrices at reduced precision."""
     return fingerprint[STEPS_CHARS - 1 : STEPS_CHARS] == "1"
 
 
 @dataclass(frozen=True, slots=True)
 class Named:
-    """What a name stands for. `node` is "" for the loss of a lane."""
+    """A parsed tensor name. `node` is "" for the loss of a shard."""
 
     node: str
     micro_batch: int | None = None
@@ -77,7 +78,7 @@ class Named:
 
 
 def parse_name(name: str) -> Named:
-    """Raises MalformedError."""
+    """Parses a tensor name; raises MalformedError."""
     if (found := _NAME.fullmatch(name)) is None:
         raise MalformedError(f"{name[:80]!r} names no tensor of a step")
     batch, ref, slot, vnode, first, end, rest, shard = found.groups()
@@ -89,12 +90,12 @@ def parse_name(name: str) -> Named:
 
 
 def pack_result(loss: float, correct: int, samples: int) -> bytes:
-    """The loss of a lane as a statement has it."""
+    """Encodes a shard's loss for an attestation."""
     return _RESULT.pack(loss, correct, samples)
 
 
 def unpack_result(data: bytes) -> tuple[float, int, int]:
-    """Raises MalformedError."""
+    """Decodes a shard's loss, correct predictions and samples; raises MalformedError."""
     if len(data) != _RESULT.size:
         raise MalformedError("a host stated no valid loss")
     loss, correct, samples = _RESULT.unpack(data)
@@ -102,12 +103,12 @@ def unpack_result(data: bytes) -> tuple[float, int, int]:
 
 
 def pack_norms(squares: Sequence[float]) -> bytes:
-    """Squared norms as a statement has them."""
+    """Encodes squared gradient norms for an attestation."""
     return struct.pack(f"<{len(squares)}d", *squares)
 
 
 def unpack_norms(data: bytes) -> tuple[float, ...]:
-    """Raises MalformedError."""
+    """Decodes squared gradient norms; raises MalformedError."""
     if len(data) % 8:
         raise MalformedError("a host stated no valid norms")
     return struct.unpack(f"<{len(data) // 8}d", data)

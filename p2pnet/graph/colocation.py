@@ -1,7 +1,10 @@
-"""Puts a norm beside the layers that it serves, so that less crosses where a network is cut. Pure.
+"""Co-locates norms with the layers that consume them, to cut traffic between pipeline stages.
 
-A traced model's cheap operations share the group of their input. But a residual is needed on both
-sides of a norm: with that in the group before it, each cut would send the residual and its norm.
+In a traced model, cheap operations join the group of their input. But the residual stream is needed
+on both sides of a norm: with the norm in the earlier group, each stage boundary would send both the
+residual and its normalized copy.
+
+Sans-I/O.
 """
 
 from __future__ import annotations
@@ -12,14 +15,13 @@ import math
 from p2pnet.graph.compiled import CompiledGraph, Node
 from p2pnet.graph.draft import CHAIN, CLOSED, FORWARD
 
-CHEAP_FLOPS = 16  # for each value of the output: a norm takes 8, a layer of 64 inputs 128
+CHEAP_FLOPS = 16  # per output value: a norm takes 8, a linear layer with 64 inputs 128
 
 
 def regrouped(graph: CompiledGraph) -> CompiledGraph:
-    """The same network, with such nodes in the only group that they serve.
+    """The same network, with each such node moved to the only group that consumes it.
 
-    Only among groups that are named after a node, as those of traced models are: others are as
-    somebody wants them.
+    This affects only groups named after a node, as in traced models; others were chosen by a user.
     """
     if graph.learning != CHAIN or graph.experts not in (CLOSED, FORWARD):
         return graph  # their results depend on groups
@@ -38,7 +40,7 @@ def regrouped(graph: CompiledGraph) -> CompiledGraph:
 
 
 def is_same(one: CompiledGraph, other: CompiledGraph) -> bool:
-    """Whether two networks differ in their groups at most."""
+    """Whether two networks are equal except for their groups."""
     return _ungrouped(one).digest == _ungrouped(other).digest
 
 
@@ -53,7 +55,7 @@ def _is_cheap(graph: CompiledGraph, node: Node) -> bool:
 
 
 def _leaves(graph: CompiledGraph, ref: str, taker: Node) -> bool:
-    """Whether others outside the taker's group need what it takes, which is no larger."""
+    """Whether an input of `taker`, no larger than its output, leaves its group anyway."""
     if ref in graph.inputs or graph.tensor(ref).size_bytes > taker.output.size_bytes:
         return False
     return any(graph.node(end).group != taker.group for end, _ in graph.consumers(ref))

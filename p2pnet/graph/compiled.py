@@ -1,8 +1,8 @@
-"""`CompiledGraph`, a checked network with its shapes and costs, and its parts.
+"""`CompiledGraph`: a validated network with its shapes, costs and callable subgraphs.
 
 `p2pnet.graph.compiler` creates it from a spec or from JSON. The JSON is canonical, so that one
-digest (the manifest's `spec_digest`) identifies one graph. So a change to any formula needs a
-new FORMAT_VERSION. A new key does not if it is omitted at its default value, like a node's
+digest (the manifest's `spec_digest`) identifies one graph. Changing any cost formula therefore
+needs a new FORMAT_VERSION. A new key does not, if it is omitted at its default value like a node's
 `group`: existing graphs keep their bytes.
 """
 
@@ -42,24 +42,24 @@ from p2pnet.graph.draft import (
 
 FORMAT_VERSION = 1
 
-# Memory of a hosted VNode beside its tensors: objects, queues and buffers.
+# Memory of a hosted VNode besides its tensors: objects, queues and buffers.
 VNODE_OVERHEAD_BYTES = 256 << 10
 # Micro-batches between forward and backward, for which a VNode keeps activations (1F1B's bound).
 IN_FLIGHT_MAX = 8
-INPUT_GRADIENTS_KEPT = 4  # steps whose gradients of network inputs a host keeps
-PART_GRADIENTS_KEPT = 2  # the same for parts that callers train
-SNAPSHOTS_HELD = 3  # states after a cut, which local learning keeps until the next ones are there
-# Its `within` is what plain C would unroll pictures into; the kernels that torch ships do not.
+INPUT_GRADIENTS_KEPT = 4  # steps for which a host keeps the gradients of network inputs
+PART_GRADIENTS_KEPT = 2  # the same for subgraphs that callers train
+SNAPSHOTS_HELD = 3  # snapshots that local learning holds until newer ones exist
+# Their `within` counts im2col buffers, which torch's kernels do not allocate.
 _KEEP_NOTHING = ("Conv2d",)
-LOADING_SHARE = 8  # of weights that were received: about what that leaves in the heap
-_SLOW_FLOPS, _STEP_S_MAX = 5 * 10**9, 300  # a second, on a busy old core; seconds
-BY_TOKEN = ("Linear", "TiedLinear")  # the output for a token depends on no other
-_USUAL = Settings()
+LOADING_SHARE = 8  # loading leaves about 1/8 of the received weights' size in the heap
+_SLOW_FLOPS, _STEP_S_MAX = 5 * 10**9, 300  # FLOP/s of a busy old core; seconds
+BY_TOKEN = ("Linear", "TiedLinear")  # each token's output depends only on that token
+_DEFAULTS = Settings()
 
 
 @dataclass(frozen=True, slots=True)
 class Node:
-    """A component or the loss. Sizes are in bytes; activations and FLOPs are for one sample."""
+    """A layer or the loss. Sizes are in bytes; activations and FLOPs are per sample."""
 
     id: str
     type: str
@@ -89,10 +89,11 @@ class Optimizer:
 
 @dataclass(frozen=True, kw_only=True)  # no slots: the cached properties live in __dict__
 class CompiledGraph(Settings):
-    """A checked network. `nodes` are in topological order, without the loss.
+    """A validated network. `nodes` are in topological order, without the loss.
 
-    A *node* computes; a *VNode* is hosted, and named after a node. They are the same, except
-    that a tied node is a second entry of the VNode whose weight it shares (its `home`).
+    A *node* is a unit of computation; a *VNode* is a unit of hosting, named after a node. They are
+    the same, except that a weight-tied node is a second entry point of the VNode whose weight it
+    shares (its `home`).
     """
 
     name: str
@@ -110,7 +111,7 @@ class CompiledGraph(Settings):
 
     @cached_property
     def head(self) -> str:
-        """The last layer: the output node, or the one before a SoftCap that is always beside it."""
+        """The last layer: the output node, or the one before a SoftCap in the same group."""
         last = self._by_id[self.output]
         before = self._by_id.get(last.inputs[0], last)
         capped = last.type == SOFT_CAP and last.group and last.group == before.group
@@ -118,14 +119,14 @@ class CompiledGraph(Settings):
 
     @property
     def hidden(self) -> str:
-        """What the output is a projection of, token by token; "" if it is none."""
+        """The node with the final hidden states, which the head projects per token; "" if none."""
         last = self._by_id[self.head]
         by_token = last.type in BY_TOKEN and len(last.output.shape) == 2
         return last.inputs[0] if by_token and last.inputs[0] in self._by_id else ""
 
     @property
     def kept_optimizer(self) -> Optimizer:
-        """The one whose state commits have: with `rounds`, that which applies them."""
+        """The optimizer whose state is committed: with `rounds`, DiLoCo's outer optimizer."""
         if not self.rounds:
             return self.optimizer
         momentum = self.round_momentum
@@ -167,7 +168,7 @@ class CompiledGraph(Settings):
     def gradient_flows(self, node_id: str, slot: int) -> bool:
         """Whether the node sends a gradient back to its input in this slot."""
         ref = self._by_id[node_id].inputs[slot]
-        if _is_blind(self._by_id[node_id]):
+        if _stops_gradient(self._by_id[node_id]):
             return False
         if ref not in self._by_id:  # a network input, or "y"
             return self.experts == TRAIN and ref != TARGET and self.inputs[ref].dtype == DTYPE
@@ -176,14 +177,11 @@ class CompiledGraph(Settings):
         return self.block(ref) == self.block(node_id) and node_id in self.taught
 
     def is_frozen(self, vnode: str) -> bool:
-        """Whether its state never changes: it is always that after step 0."""
+        """Whether a VNode's state never changes from that of step 0."""
         return not self.trainable or self._by_id[vnode].frozen
 
     def is_reached(self, node_id: str) -> bool:
-        """Whether a training step has a backward pass of the node.
-
-        It ends where nothing that can be trained is left.
-        """
+        """Whether the backward pass reaches a node; it stops where nothing trainable remains."""
         return node_id in self._reached
 
     def codec_of(self, ref: str) -> str:
@@ -199,48 +197,51 @@ class CompiledGraph(Settings):
     def memory_bytes(self, vnode: str) -> int:
         """The memory that a host needs for a VNode while training with the largest batches.
 
-        That is its state, and once more what a commit stores of it; what is kept of all
-        micro-batches between forward and backward; another copy of the weights per step of
-        `staleness`; and with `local`, outputs that wait for a slower block. Copies exchange
-        gradients: then it has its own sums, those that it adds up for others, and the result.
+        This covers its state and a snapshot of it; the activations of all micro-batches in flight;
+        a stashed copy of the weights per step of `staleness`; and with `local`, outputs queued for
+        a slower block. With replicas it also covers the all-reduce: the host's own sums, those that
+        it reduces for others, and the result.
         """
         home = self._by_id[vnode]
-        if not self.trainable:  # one batch at a time, and the cache of one long text
+        if not self.trainable:  # one batch at a time, and the KV cache of one full context
             passing = self._passing_bytes.get(vnode, 0) * self.batch_max
             passing += home.state_bytes // LOADING_SHARE
             if len(self.entries(vnode)) > 1 and self.weights != "float32":
-                passing += home.state_bytes  # tied weights: by row, and as they are multiplied
+                # tied weights are held in two layouts: for lookup and for matmul
+                passing += home.state_bytes
             return home.state_bytes + passing + self.session_bytes(vnode) + VNODE_OVERHEAD_BYTES
         samples = -(-self.batch_max // self.micro_batches)
         in_flight = min(self.micro_batches * (1 + self.staleness), IN_FLIGHT_MAX)
         if self.checked != OFF:
             in_flight = self.micro_batches
-        flying = 0
+        active = 0
         for entry in self.entries(vnode):
             kept, passing = self._step_bytes(entry)
-            if self.checked != OFF:  # hosts that round differently keep all of a step
+            if self.checked != OFF:  # verification across different hardware keeps a whole step
                 kept, passing = self._by_id[entry].activation_bytes, 0
-            flying += kept * (in_flight if self.is_reached(entry) else 1) + passing
-        stored = (home.state_bytes - home.param_bytes) * 3 // 2  # no gradients; encoding copies it
+            active += kept * (in_flight if self.is_reached(entry) else 1) + passing
+        # without gradients; serializing makes a copy
+        stored = (home.state_bytes - home.param_bytes) * 3 // 2
         stored *= SNAPSHOTS_HELD if self.learning == LOCAL else 1
-        stored += 2 * home.param_bytes if self.rounds else 0  # what a round began with, and changed
+        # a round's initial weights and its pseudo-gradient
+        stored += 2 * home.param_bytes if self.rounds else 0
         stashed = 0 if home.frozen else home.param_bytes * self.staleness
-        waiting = self._given_away_bytes(vnode) * self.window if self.learning == LOCAL else 0
-        waiting += self._given_back_bytes(vnode) * INPUT_GRADIENTS_KEPT
-        waiting += self._parts_given_back.get(vnode, 0) * PART_GRADIENTS_KEPT
-        flying = (flying + waiting) * samples
+        waiting = self._outgoing_bytes(vnode) * self.window if self.learning == LOCAL else 0
+        waiting += self._input_gradient_bytes(vnode) * INPUT_GRADIENTS_KEPT
+        waiting += self._part_gradient_bytes.get(vnode, 0) * PART_GRADIENTS_KEPT
+        active = (active + waiting) * samples
         sums = 2 if self.replicas_max > 1 else 0
-        sums += self.lanes if self.is_rounded else 0  # only added up when rounded
+        sums += self.lanes if self.is_rounded else 0  # quantized sums are added only after rounding
         shared = sums * 4 * self.held_values(vnode) * (1 + self.staleness)
         shared += self.session_bytes(vnode)
-        return home.state_bytes + stored + stashed + flying + shared + VNODE_OVERHEAD_BYTES
+        return home.state_bytes + stored + stashed + active + shared + VNODE_OVERHEAD_BYTES
 
     def _step_bytes(self, node_id: str) -> tuple[int, int]:
-        """Bytes per sample that a node's forward leaves for its backward, and that pass meanwhile.
+        """Bytes per sample that a node saves for its backward pass, and that are transient.
 
-        Between nodes of a block, which are on one host, a tensor is there once, and its gradient
-        gone at once. What crosses blocks may come from another host: then each has it, and for a
-        while its gradient.
+        Within a block, which is on one host, each tensor exists once and its gradient is freed
+        immediately. A tensor that crosses blocks may cross hosts: then both hold it, and briefly
+        its gradient.
         """
         node, block = self._by_id[node_id], self.block(node_id)
         if node_id == self.loss.id:
@@ -248,7 +249,7 @@ class CompiledGraph(Settings):
         taken = {ref: self.tensor(ref) for ref in node.inputs}
         times = 2 if self.is_reached(node_id) else 1  # `activation_bytes` has all gradients
         edges = [*(taken[ref] for ref in node.inputs), node.output]
-        counted = sum(it.size_bytes * (times if it.dtype == DTYPE else 1) for it in edges)
+        counted = sum(edge.size_bytes * (times if edge.dtype == DTYPE else 1) for edge in edges)
         kept = node.output.size_bytes
         if node.type not in _KEEP_NOTHING:
             kept += (node.activation_bytes - counted) // times
@@ -261,9 +262,9 @@ class CompiledGraph(Settings):
 
     @cached_property
     def _passing_bytes(self) -> dict[str, int]:
-        """Bytes per sample of inputs and outputs, which are kept only while a VNode computes.
+        """Bytes per sample of inputs and outputs, which live only while a VNode computes.
 
-        The VNodes of a group are on one host, one after another: only the largest counts.
+        The VNodes of a group run one after another on one host, so only the largest counts.
         """
         largest: dict[str, tuple[int, str]] = {}
         for node in (*self.nodes, self.loss):
@@ -273,26 +274,26 @@ class CompiledGraph(Settings):
         return {vnode: size_bytes for size_bytes, vnode in largest.values()}
 
     def cache_bytes(self, vnode: str) -> int:
-        """What a session keeps for each token."""
+        """The size of a VNode's KV cache per token."""
         node = self._by_id[vnode]
         kept = COMPONENTS[node.type].cached(node.config) if node.type in COMPONENTS else 0
         return kept * DTYPE_BYTES[DTYPE]
 
     def session_bytes(self, vnode: str) -> int:
-        """What is set aside for one long text, if the network is made for that."""
+        """The memory reserved for one session at full context, if the network has sessions."""
         longest = self.context if self.trainable else self.context_tokens
         return self.cache_bytes(vnode) * longest + self.fixed_bytes(vnode)
 
     def fixed_bytes(self, vnode: str) -> int:
-        """What a session keeps however long it is; if anything, it cannot go back."""
+        """The size of a session's recurrent state; a session that has any cannot be rewound."""
         node = self._by_id[vnode]
         kept = COMPONENTS[node.type].state(node.config) if node.type in COMPONENTS else 0
         return kept * DTYPE_BYTES[DTYPE]
 
     def held_values(self, vnode: str) -> int:
-        """How many numbers a step leaves for a VNode's optimizer, and its statistics.
+        """How many values a step holds for a VNode's optimizer: gradients and statistics.
 
-        The latter, of batch normalisation, only if it is `copied`: see `Component`.
+        Batch normalization statistics count only if the network is `copied`: see `Component`.
         """
         node = self._by_id[vnode]
         statistics = 0
@@ -301,12 +302,12 @@ class CompiledGraph(Settings):
         return self.gradient_values(vnode) + statistics
 
     def gradient_values(self, vnode: str) -> int:
-        """How many numbers the gradients of a VNode's parameters have."""
+        """The number of values in the gradients of a VNode's parameters."""
         if self._by_id[vnode].frozen:
             return 0
         return sum(map(math.prod, self._by_id[vnode].param_shapes.values()))
 
-    def _given_away_bytes(self, vnode: str) -> int:
+    def _outgoing_bytes(self, vnode: str) -> int:
         """Bytes per sample of a VNode's outputs for other blocks."""
         return sum(
             self._by_id[entry].output.size_bytes
@@ -314,8 +315,8 @@ class CompiledGraph(Settings):
             if any(self.block(end) != self.block(entry) for end, _ in self.consumers(entry))
         )
 
-    def _given_back_bytes(self, vnode: str) -> int:
-        """Bytes per sample of gradients of network inputs, which wait for the caller."""
+    def _input_gradient_bytes(self, vnode: str) -> int:
+        """Bytes per sample of input gradients, which are held until the caller fetches them."""
         return sum(
             self.inputs[ref].size_bytes
             for entry in self.entries(vnode)
@@ -324,8 +325,8 @@ class CompiledGraph(Settings):
         )
 
     @cached_property
-    def _parts_given_back(self) -> dict[str, int]:
-        """Bytes per sample, by VNode, of input gradients of parts that callers can train."""
+    def _part_gradient_bytes(self) -> dict[str, int]:
+        """Bytes per sample, by VNode, of the input gradients of trainable subgraphs."""
         found: dict[str, int] = {}
         for part in self.parts.values() if self.experts == TRAIN else ():
             if learns(self, part):
@@ -337,18 +338,18 @@ class CompiledGraph(Settings):
 
     @cached_property
     def slow_step_s(self) -> int:
-        """How long a slow machine works on a batch: nobody may call a step lost before."""
-        work = sum(it.flops_forward + it.flops_backward for it in (*self.nodes, self.loss))
+        """How long a slow machine takes for a batch; no step may time out sooner."""
+        work = sum(node.flops_forward + node.flops_backward for node in (*self.nodes, self.loss))
         return min(work * min(self.batch_max, USUAL_BATCH) // _SLOW_FLOPS, _STEP_S_MAX)
 
     @property
     def part_tokens(self) -> int:
-        """The most tokens that it takes at a time; 0 if it does not take sequences."""
+        """The most tokens in one prompt chunk; 0 if the network does not take sequences."""
         return max(spec.shape[0] if spec.shape else 0 for spec in self.inputs.values())
 
     @property
     def context_tokens(self) -> int:
-        """The length of the longest sequence that it takes, in parts or at once."""
+        """The context length: the longest sequence, whether in chunks or at once."""
         return self.context or self.part_tokens
 
     def at_length(self, length: int) -> CompiledGraph:
@@ -401,12 +402,12 @@ class CompiledGraph(Settings):
 
     @cached_property
     def _reached(self) -> dict[str, None]:
-        """With `chain`: the nodes with a backward pass.
+        """With `chain`: the nodes that have a backward pass.
 
-        Without frozen ones, and without any that give their inputs no gradient, all have one.
+        That is all of them, unless some are frozen or stop the gradient.
         """
         everything = dict.fromkeys(self._by_id)
-        ends = any(_is_blind(node) and node.type != ADAPTER for node in self.nodes)
+        ends = any(_stops_gradient(node) and node.type != ADAPTER for node in self.nodes)
         if not ends and (self.experts == TRAIN or not any(node.frozen for node in self.nodes)):
             return everything
         begins = {self.loss.id: None}
@@ -415,7 +416,7 @@ class CompiledGraph(Settings):
         for node in self.nodes:
             home = self._by_id[self.home(node.id)]
             learns = not home.frozen and (home.param_shapes or home.buffers)
-            follows = not _is_blind(node) and any(ref in begins for ref in node.inputs)
+            follows = not _stops_gradient(node) and any(ref in begins for ref in node.inputs)
             if learns or neighbour_of(node.type) or follows:
                 begins[node.id] = None
         if not ends:
@@ -423,8 +424,10 @@ class CompiledGraph(Settings):
         reached = {self.loss.id: None}
         for node in reversed(self.nodes):
             takers = (taker for taker, _ in self.consumers(node.id))
-            is_asked = any(it in reached and not _is_blind(self._by_id[it]) for it in takers)
-            if node.id in begins and (is_asked or self.takes_target(node.id)):
+            gets_gradient = any(
+                taker in reached and not _stops_gradient(self._by_id[taker]) for taker in takers
+            )
+            if node.id in begins and (gets_gradient or self.takes_target(node.id)):
                 reached[node.id] = None
         return reached
 
@@ -440,7 +443,7 @@ class CompiledGraph(Settings):
 
     @cached_property
     def parts(self) -> Mapping[str, GraphPart]:
-        """The parts that can be called by themselves, by name; see `parts_of`."""
+        """The subgraphs that can be called on their own, by name; see `parts_of`."""
         return parts_of(self)
 
     @cached_property
@@ -454,14 +457,14 @@ class CompiledGraph(Settings):
         # existing networks do not change.
         top = dataclasses.asdict(self)
         for key in LATER_SETTINGS:
-            if top[key] == getattr(_USUAL, key):
+            if top[key] == getattr(_DEFAULTS, key):
                 del top[key]
         for node in (*top["nodes"], top["loss"]):
             for key in _LATER_KEYS:
                 if not node[key]:
                     del node[key]
-            for key, usual in _LATER_CONFIG.items():
-                if node["config"].get(key) == usual:
+            for key, default in _LATER_CONFIG.items():
+                if node["config"].get(key) == default:
                     del node["config"][key]
         return json.dumps(top, sort_keys=True, separators=(",", ":"), allow_nan=False).encode()
 
@@ -480,21 +483,22 @@ _LATER_CONFIG = {
 }  # fmt: skip
 
 
-def _is_blind(node: Node) -> bool:
-    """Whether it gives its inputs no gradient."""
+def _stops_gradient(node: Node) -> bool:
+    """Whether a node stops the gradient: it passes none to its inputs."""
     return node.type in COMPONENTS and COMPONENTS[node.type].blind
 
 
-# Parts: nodes and groups that callers can use by themselves (`PartRequest`), if the owner allows it
-# (`Settings.experts`). All nodes of a part live on one host.
+# Parts: subgraphs (single nodes or groups) that callers can run on their own (`PartRequest`), if
+# the owner allows it (`Settings.experts`). All nodes of a part are on one host.
 
 
 @dataclass(frozen=True, slots=True)
 class GraphPart:
-    """A node or a group. `name` is its id; `nodes` are in topological order, without losses.
+    """A callable subgraph: one node or one group, named by its id.
 
-    `inputs` come from outside the part, each once, in order of first use. `outputs` are the
-    nodes whose output is used outside, or is the network's.
+    `nodes` are in topological order, without losses. `inputs` come from outside the part, each
+    once, in order of first use. `outputs` are the nodes whose output is used outside, or is the
+    network's.
     """
 
     name: str
@@ -510,8 +514,8 @@ class GraphPart:
 def parts_of(graph: CompiledGraph) -> dict[str, GraphPart]:
     """All parts by name, in topological order of their first nodes.
 
-    If a group and a node have the same name, only the group is a part. Nodes that another
-    system computes, and groups with such nodes, are not parts: they can be called there.
+    If a group and a node have the same name, only the group is a part. Nodes computed by an
+    external system, and groups that contain them, are not parts: they can be called on that system.
     """
     members: dict[str, list[str]] = {}
     groups = {node.group for node in graph.nodes if node.group}
@@ -558,5 +562,5 @@ def learns(graph: CompiledGraph, part: GraphPart) -> bool:
 
 
 def allows(graph: CompiledGraph, use: str) -> bool:
-    """Whether the owner allows a use of single parts, one of `EXPERTS`."""
+    """Whether the owner allows this use of parts, one of `EXPERTS`."""
     return EXPERTS.index(graph.experts) >= EXPERTS.index(use)

@@ -1,7 +1,7 @@
-"""Compiles a spec into a `CompiledGraph`: checks it, and computes shapes, bytes and FLOPs.
+"""Compiles a spec into a `CompiledGraph`: validates it, and infers shapes, bytes and FLOPs.
 
-`from_json` recompiles a peer's graph, and accepts only exactly the same bytes: so a peer
-cannot lie about derived numbers.
+`from_json` recompiles a peer's graph and accepts it only if the bytes are identical, so a peer
+cannot misstate derived numbers.
 """
 
 from __future__ import annotations
@@ -52,7 +52,7 @@ from p2pnet.graph.draft import (
 
 JSON_BYTES_MAX = 4 << 20
 _LENGTHS_KEPT = 32
-_USUAL = Settings()
+_DEFAULTS = Settings()
 
 T = TypeVar("T")
 
@@ -65,7 +65,7 @@ def compile_graph(
     loss: Draft,
     optimizer: str,
     optimizer_config: Mapping[str, object],
-    settings: Settings = _USUAL,
+    settings: Settings = _DEFAULTS,
 ) -> CompiledGraph:
     """Checks a network, and computes its shapes, bytes and FLOPs.
 
@@ -130,7 +130,7 @@ def compile_graph(
     return graph
 
 
-@lru_cache(maxsize=8)  # who follows a network gets its graph with each answer
+@lru_cache(maxsize=8)  # every status reply repeats the graph
 def from_json(data: bytes) -> CompiledGraph:
     """Parses a peer's graph, which must be exactly what we would have compiled ourselves.
 
@@ -178,11 +178,11 @@ def from_json(data: bytes) -> CompiledGraph:
 
 
 def _is_newer(top: object) -> bool:
-    """Whether a graph has what only later versions know: a format, a key or a type of nodes."""
+    """Whether a graph uses a format, key or node type that only later versions know."""
     if not isinstance(top, dict) or type(version := top.get("format_version")) is not int:
         return False
     nodes = top.get("nodes")
-    rows = [it for it in nodes if isinstance(it, dict)] if isinstance(nodes, list) else []
+    rows = [node for node in nodes if isinstance(node, dict)] if isinstance(nodes, list) else []
     return (
         version > FORMAT_VERSION
         or not top.keys() <= {field.name for field in dataclasses.fields(CompiledGraph)}
@@ -195,7 +195,7 @@ def _is_newer(top: object) -> bool:
 
 
 def _check_constants(nodes: Sequence[Draft]) -> None:
-    """Raises SpecError for constants that are huge together, before they are looked at."""
+    """Raises SpecError if all constants together are too large, before decompressing any."""
     total = 0
     for draft in nodes:
         if draft.type == "Constant":
@@ -269,7 +269,7 @@ def _compile_node(
     try:
         output = TensorSpec(component.shape(own, shapes))
     except ShapeError as error:
-        raise _misfit(draft, str(error), known) from None
+        raise _shape_error(draft, str(error), known) from None
     check_tensor(draft.id, output)
     params = component.params(own)
     buffers = {
@@ -277,7 +277,7 @@ def _compile_node(
     }
     values = sum(math.prod(shape) for shape in params.values())
     kind = find_optimizer(optimizer.type)
-    # With packed ones, a backward pass would not be torch's.
+    # With quantized weights, the backward pass would not match torch's.
     weights = "float32" if settings.trainable else settings.weights
     weights = packed_as(component, weights, draft.type)
     param_bytes = values * WEIGHTS[weights] // 8
@@ -331,7 +331,7 @@ def _partly_frozen(graph: CompiledGraph) -> CompiledGraph:
 
 
 def packed_as(component: Component, weights: str, type: str) -> str:
-    """How a component's matrices are kept: an Embedding, whose rows are outputs, not in int4."""
+    """A layer's weight format. An Embedding, whose rows are outputs, never uses int4."""
     if not component.packed:
         return "float32"
     return "bfloat16" if weights == "int4" and type == TIED_HOME else weights
@@ -359,7 +359,7 @@ def _compile_loss(
     try:
         target = TensorSpec(*kind.target(config, prediction.shape))
     except ShapeError as error:
-        raise _misfit(draft, str(error), known) from None
+        raise _shape_error(draft, str(error), known) from None
     count = math.prod(prediction.shape)
     node = Node(
         id=draft.id,
@@ -383,7 +383,7 @@ def _with_gradient(*tensors: TensorSpec) -> int:
     return sum(spec.size_bytes * (2 if spec.dtype == DTYPE else 1) for spec in tensors)
 
 
-def _misfit(draft: Draft, expected: str, known: Mapping[str, TensorSpec]) -> SpecError:
+def _shape_error(draft: Draft, expected: str, known: Mapping[str, TensorSpec]) -> SpecError:
     given = " and ".join(f"{ref} gives {show(known[ref].shape)}" for ref in draft.inputs[:8])
     return SpecError(f"{draft.id}: {draft.type} expects {expected}, but {given}")
 
@@ -404,7 +404,7 @@ def _check_all_used(graph: CompiledGraph) -> None:
     for node in graph.nodes if graph.learning != LOCAL else ():
         if node.param_shapes and not node.frozen and not graph.is_reached(node.id):
             raise SpecError(
-                f"{node.id} would not learn, as no gradient comes back from what follows it: "
+                f"{node.id} would not learn, as no gradient flows back from its consumers: "
                 "freeze it (trainable: false, or requires_grad_(False))"
             )
 
@@ -458,7 +458,7 @@ def changed(
     nodes: Sequence[Draft] = (),
     optimizer: Optimizer | None = None,
 ) -> CompiledGraph:
-    """A network like another one, but for what is given. Raises SpecError."""
+    """Recompiles a network with the given parts replaced. Raises SpecError."""
     optimizer = optimizer or graph.optimizer
     return compile_graph(
         name=name or graph.name,
@@ -472,7 +472,7 @@ def changed(
 
 
 def draft_of(node: Node) -> Draft:
-    """A node as a spec has it."""
+    """Converts a compiled node back to its form in a spec."""
     return Draft(**{key.name: getattr(node, key.name) for key in dataclasses.fields(Draft)})
 
 

@@ -1,10 +1,11 @@
-"""Lanes: groups of a step's micro-batches that different copies of VNodes compute. Pure.
+"""Data parallelism: a step's micro-batches are divided into shards, which replicas compute.
 
-Gradients are added in order of micro-batches within a lane, and over lanes by a fixed binary tree:
+Gradients are added in micro-batch order within a shard, and across shards by a fixed binary tree:
 
-    ((lane 0 + lane 1) + (lane 2 + lane 3)) + lane 4
+    ((shard 0 + shard 1) + (shard 2 + shard 3)) + shard 4
 
-So a step's result has the same bits however many hosts computed it (DESIGN D13).
+A step's result is therefore bit-identical for any number of hosts (architecture.md, D13). Specs and
+the wire call shards `lanes`. Sans-I/O.
 """
 
 from __future__ import annotations
@@ -18,20 +19,20 @@ from p2pnet.errors import MalformedError
 from p2pnet.v1 import pnode_pb2
 
 T = TypeVar("T")
-Span = tuple[int, int]  # lanes from the first up to, without, the second
-# VNode -> the hosts with a copy of it. The first one stands for the VNode: callers find that one.
+Span = tuple[int, int]  # a half-open range of shards
+# VNode -> the hosts of its replicas. The first is the primary, which lookups return.
 Copies = Mapping[str, tuple[str, ...]]
 
 
 def halves(span: Span) -> tuple[Span, Span]:
-    """The two spans whose sums make up that of `span`, which has at least two lanes."""
+    """The two children of `span` in the reduction tree; it must have at least two shards."""
     first, end = span
     middle = first + (1 << ((end - first - 1).bit_length() - 1))
     return (first, middle), (middle, end)
 
 
 def is_sum(span: Span, shards: int) -> bool:
-    """Whether the tree has a sum of just these lanes."""
+    """Whether `span` is a node of the reduction tree."""
     at = (0, shards)
     while at != span:
         if not at[0] <= span[0] < span[1] <= at[1] or at[1] - at[0] == 1:
@@ -42,30 +43,30 @@ def is_sum(span: Span, shards: int) -> bool:
 
 
 def covers(spans: Iterable[Span], span: Span) -> bool:
-    """Whether one of the spans has all these lanes."""
+    """Whether one of `spans` contains all shards of `span`."""
     return any(first <= span[0] and span[1] <= end for first, end in spans)
 
 
 def fold(sums: MutableMapping[Span, T], shards: int, plus: Callable[[T, T], T]) -> None:
-    """Replaces sums of neighbouring lanes by the sum of both, as far as the tree has that.
+    """Merges sibling partial sums in place, as far up the reduction tree as possible.
 
-    `plus` may change and return its first argument.
+    `plus` may modify and return its first argument.
     """
     _fold(sums, (0, shards), plus)
 
 
 def _fold(sums: MutableMapping[Span, T], span: Span, plus: Callable[[T, T], T]) -> bool:
-    """Whether the sum of `span` is there now.
+    """Merges below `span`; returns whether its sum is now available.
 
-    Not a function inside `fold`: one that calls itself keeps `sums`, and so gradients, in memory
-    until the garbage collector runs.
+    This is not nested in `fold`, because a recursive closure would keep `sums`, and so the
+    gradients, alive until the garbage collector runs.
     """
     if span in sums:
         return True
     if span[1] - span[0] == 1:
         return False
     left, right = halves(span)
-    # Both, so that each side is folded as far as possible.
+    # No short circuit, so that each side is merged as far as possible.
     if not _fold(sums, left, plus) & _fold(sums, right, plus):
         return False
     sums[span] = plus(sums.pop(left), sums.pop(right))
@@ -74,17 +75,17 @@ def _fold(sums: MutableMapping[Span, T], span: Span, plus: Callable[[T, T], T]) 
 
 @dataclass(frozen=True)  # no slots: the cached property lives in __dict__
 class ReplicaAssignment:
-    """Which copy of each VNode computes which lane.
+    """Which replica of each VNode computes which data-parallel shard.
 
     Attributes:
-        lanes: the number of lanes.
-        copies: as claimed.
-        gone: hosts that have failed since that claim. Others compute their lanes, from
+        shards: the number of shards.
+        copies: the replicas, as in the claim.
+        gone: hosts that have failed since that claim. Others compute their shards from
             `from_step` on; `number` counts such changes.
-        attempts: by lane, the number of the last change that moved it.
-        rows: by lane, which copy computes it; by default all have as many lanes.
-        repeats: how often other copies were asked to compute a step again, to check it.
-        keeps: copies round differently, so hosts keep the tensors of each step for comparisons.
+        attempts: for each shard, the number of the last change that moved it.
+        rows: for each shard, the index of the replica that computes it; evenly spread by default.
+        repeats: how often other replicas were asked to recompute a step, for verification.
+        keeps: replicas round differently, so hosts keep each step's tensors for comparison.
     """
 
     shards: int
@@ -100,20 +101,20 @@ class ReplicaAssignment:
     def __post_init__(self) -> None:
         if not self.attempts:
             object.__setattr__(self, "attempts", (0,) * self.shards)
-        if not self.rows:  # by the VNodes with the most copies, so that lanes stay together
+        if not self.rows:  # follow the most replicated VNodes, so that shards stay together
             most = max(map(len, self.copies.values()), default=1)
             rows = tuple(shard * most // self.shards for shard in range(self.shards))
             object.__setattr__(self, "rows", rows)
 
     @cached_property
     def copied(self) -> bool:
-        """Whether a VNode has several copies."""
+        """Whether any VNode has several replicas."""
         return any(len(hosts) > 1 for hosts in self.copies.values())
 
     def workers(self, holds: Callable[[str], int]) -> tuple[str, ...]:
-        """The hosts that a step needs, sorted: they compute, or hold something for an optimizer.
+        """The hosts that a step needs, sorted: those that compute a shard or apply gradients.
 
-        `holds`: whether a VNode has anything to hold.
+        `holds` returns whether a VNode holds anything for its optimizer.
         """
         found: dict[str, None] = {}
         for vnode in self.copies:
@@ -124,7 +125,7 @@ class ReplicaAssignment:
 
     @cached_property
     def left(self) -> Copies:
-        """The copies whose hosts have not failed."""
+        """The replicas whose hosts have not failed."""
         return {
             vnode: tuple(host for host in hosts if host not in self.gone)
             for vnode, hosts in self.copies.items()
@@ -132,26 +133,26 @@ class ReplicaAssignment:
 
     @cached_property
     def placement(self) -> Mapping[str, str]:
-        """VNode -> the first host that is left."""
+        """The first surviving host of each VNode."""
         return {vnode: hosts[0] for vnode, hosts in self.left.items() if hosts}
 
     def living(self, vnode: str) -> tuple[str, ...]:
-        """The hosts that have a copy still."""
+        """The surviving hosts of a VNode."""
         return self.left.get(vnode, ())
 
     def copy(self, vnode: str, number: int) -> str:
-        """The host of a copy by its number, as callers know it from the claim; "" if none."""
+        """The host of a replica by its index in the claim, or a substitute; "" if there is none."""
         host = "".join(self.copies.get(vnode, ())[number : number + 1])
         return "".join(self.living(vnode)[:1]) if host in self.gone else host
 
     def host(self, vnode: str, shard: int) -> str:
-        """The host that computes a lane of a VNode; "" if there is none."""
+        """The host that computes a shard of a VNode; "" if there is none."""
         return self.responsible_host(vnode, self.rows[shard], shard)
 
     def responsible_host(self, vnode: str, row: int, number: int) -> str:
-        """The host of a VNode's copy in that row; if it is gone, the others take turns by `number`.
+        """The host of a VNode's replica `row`; "" if there is none.
 
-        "" if there is none.
+        If that host has failed, `number` picks one of the survivors, round-robin.
         """
         copies = self.copies.get(vnode, ())
         if not copies:
@@ -163,23 +164,23 @@ class ReplicaAssignment:
         return left[number % len(left)] if left else ""
 
     def here(self, host: str, shard: int) -> tuple[str, ...]:
-        """The VNodes of which a host computes a lane."""
+        """The VNodes for which a host computes this shard."""
         return tuple(vnode for vnode in self.copies if self.host(vnode, shard) == host)
 
     def without(self, host: str, from_step: int) -> ReplicaAssignment:
-        """The lineup after a host has failed."""
+        """The assignment after a host has failed."""
         return self._moved(replace(self, gone=(*self.gone, host)), from_step)
 
     def with_rows(self, rows: tuple[int, ...], from_step: int) -> ReplicaAssignment:
-        """The lineup with other copies for some lanes."""
+        """The assignment with some shards moved to other replicas."""
         return self._moved(replace(self, rows=rows), from_step)
 
     def repeated(self, from_step: int) -> ReplicaAssignment | None:
-        """The lineup in which other copies compute every lane of a step; None if there is none."""
+        """An assignment in which other replicas recompute every shard; None if there is none."""
         most = max(map(len, self.copies.values()), default=1)
         for turn in range(1, most):
             rows = tuple((row + turn) % most for row in self.rows)
-            after = replace(self._anew(from_step), rows=rows)
+            after = replace(self._retried(from_step), rows=rows)
             if all(
                 after.host(vnode, shard) not in ("", self.host(vnode, shard))
                 for vnode in self.copies
@@ -189,10 +190,10 @@ class ReplicaAssignment:
         return None
 
     def keeping(self, from_step: int) -> ReplicaAssignment:
-        """The lineup in which the same hosts compute a step again, and keep its tensors."""
-        return replace(self._anew(from_step), keeps=True)
+        """The assignment in which the same hosts recompute a step and keep its tensors."""
+        return replace(self._retried(from_step), keeps=True)
 
-    def _anew(self, from_step: int) -> ReplicaAssignment:
+    def _retried(self, from_step: int) -> ReplicaAssignment:
         number = self.number + 1
         return replace(
             self,
@@ -213,7 +214,7 @@ class ReplicaAssignment:
         return replace(after, number=number, from_step=from_step, attempts=attempts)
 
     def to_proto(self) -> pnode_pb2.LanesMoved:
-        """What has changed since the claim."""
+        """The changes since the claim, as a message."""
         return pnode_pb2.LanesMoved(
             number=self.number,
             from_step=self.from_step,
@@ -225,9 +226,9 @@ class ReplicaAssignment:
         )
 
     def after(self, moved: pnode_pb2.LanesMoved) -> ReplicaAssignment:
-        """The lineup with those changes since the claim; raises MalformedError."""
+        """The assignment with the given changes since the claim; raises MalformedError."""
         if not len(moved.attempts) == len(moved.rows) == self.shards:
-            raise MalformedError(f"{len(moved.attempts)} lanes were moved, of {self.shards}")
+            raise MalformedError(f"{len(moved.attempts)} shards were moved, of {self.shards}")
         return replace(
             self,
             gone=tuple(moved.gone),
@@ -241,10 +242,10 @@ class ReplicaAssignment:
 
 
 def copies_of(placement: Mapping[str, str], standbys: Mapping[str, Sequence[str]]) -> Copies:
-    """The copies of a claim, which names the hosts of the first ones apart."""
+    """Combines a claim's `placement` (first hosts) and `standbys` (further hosts)."""
     return {vnode: (host, *standbys.get(vnode, ())) for vnode, host in placement.items()}
 
 
 def others(copies: Copies) -> Copies:
-    """All but the first copies."""
+    """The replicas of each VNode except the first."""
     return {vnode: hosts[1:] for vnode, hosts in copies.items()}

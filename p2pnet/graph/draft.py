@@ -1,4 +1,4 @@
-"""A network's spec before it is compiled; checks settings, names and references, sorts nodes."""
+"""A spec before compilation: its settings, validation of names, and topological sorting."""
 
 from __future__ import annotations
 
@@ -18,8 +18,7 @@ NODES_MAX = 10_000
 INPUTS_MAX = 64
 NODE_BYTES_MAX = 1 << 50
 CONTEXT_MAX = 1 << 24  # tokens
-# The forms of weights that are not trained, with bits for each number; groups of int4 have a scale
-# each.
+# Storage formats for frozen weights, with their bits per value; int4 includes a scale per group.
 WEIGHTS = {"float32": 32, "bfloat16": 16, "int8": 8, "int4": 5}
 SNAPSHOT_EVERY = 20  # steps
 SNAPSHOT_EVERY_MAX = 10_000
@@ -28,18 +27,18 @@ KEEP_MIN, KEEP_MAX = 2, 16  # commits
 SEED_MAX = 2**63 - 1
 MICRO_BATCHES_MAX = 64
 BATCH_MAX = 1024  # samples
-USUAL_BATCH = 32  # that most networks are trained with
+USUAL_BATCH = 32  # a typical training batch
 STALENESS_MAX = 8  # steps
 REPLICAS_MAX = 16
-AUTO = 0  # replicas: as many as make a step faster
+AUTO = 0  # for `replicas`: as many as speed up a step
 CHAIN, LOCAL = "chain", "local"
 CODECS = ("auto", "raw", "zstd", "fp16", "int8")
 EXCHANGES = ("raw", "fp16", "int8")
-# Which steps other copies compute again, before they count: none, some at random, or all.
-REPEATED_MIN = 0.02  # of steps, at random, beside the one between two cuts
-UNITS_REPEATED_MIN = 0.05  # of what peers train in rounds
+# Verification: other replicas recompute none, a random sample, or all of the steps.
+REPEATED_MIN = 0.02  # share of steps sampled, besides one per snapshot interval
+UNITS_REPEATED_MIN = 0.05  # share of DiLoCo pseudo-gradients
 OFF, SOME, ALL = CHECKS = ("off", "auto", "all")
-# What callers may do with a network's parts; each includes those before it.
+# What callers may do with a network's subgraphs; each level includes the previous ones.
 CLOSED, FORWARD, GRADIENTS, TRAIN = EXPERTS = ("closed", "forward", "gradients", "train")
 # Steps in progress at a time: one is applied while the next is fed.
 CHAIN_WINDOW, LOCAL_WINDOW = 2, 32
@@ -84,38 +83,37 @@ class Settings:
     """How a network is trained.
 
     Attributes:
-        learning: "chain": ordinary backpropagation from one loss; "local": every block
-            has its own head.
+        learning: "chain": ordinary backpropagation from one loss; "local": every block has its own
+            auxiliary head.
         micro_batches: the number of micro-batches per batch, 1 to 64.
-        lanes: into how many groups they are divided, each of which another copy can compute.
-        cut_every: steps between two commits.
-        keep: how many commits the network can return to, the last one included.
+        lanes: the number of data-parallel shards into which they are divided.
+        cut_every: steps between two snapshots, each of which is committed.
+        keep: how many commits are retained, including the last.
         batch_max: the largest batch, in samples, for which hosts reserve memory.
         clip_norm: the limit of the gradients' global norm; 0: no clipping.
-        staleness: how many steps old the weights of a forward pass are.
-        replicas: the number of hosts with a copy of each VNode; 0 ("auto"): as many as make a step
-            faster.
+        staleness: by how many steps the weights of a forward pass may lag.
+        replicas: the number of hosts for each VNode; 0 ("auto"): as many as speed up a step.
         codec: for tensors on the wire.
-        exchange: for the sums of gradients that copies send each other; also rounds where there are
-            no copies, so that the result does not depend on their number.
-        checked: which steps other copies compute again before they count.
-        trusted: authorities whose registered hosts are checked less: peer ids, sorted, with spaces.
-        experts: what callers may do with the network and its parts: nothing ("closed"), get
-            outputs ("forward"), also gradients of the inputs ("gradients"), or train it with
-            gradients of its output ("train").
-        may_train, may_infer, may_export: who may do that; see `p2pnet.records.access`.
-        trainable: false: the weights stay as they are, so hosts need memory for nothing else.
-        context: the longest sequence that the network takes in parts (see `Sessions`), each as
-            long as its inputs at most; 0: as long as its inputs.
-        weights: how those that are not trained are sent, and kept by a network that is not trained
-            at all: see WEIGHTS.
-        tokenizer: the id of the dataset with the files of its tokenizer; "": it reads bytes.
-        rounds: how many steps each peer trains alone before all share what has changed; 0: they
-            share each step.
-        round_rate, round_momentum: of the optimizer that applies what a round has changed.
-        round_warmup: steps in which each peer's optimizer gets going in a round: its rate rises,
-            and Adam's momentum is of about half as many; 0: it is at once as the spec says.
-        round_check: whose work of a round others repeat, instead of `checked`.
+        exchange: the codec of the gradient all-reduce. It is applied even without replicas, so that
+            the result does not depend on their number.
+        checked: which steps other replicas recompute before they are accepted.
+        trusted: authorities whose registered hosts are verified less often: sorted peer ids,
+            separated by spaces.
+        experts: what callers may do with the network and its subgraphs: nothing ("closed"), get
+            outputs ("forward"), also get input gradients ("gradients"), or train it by sending
+            output gradients ("train").
+        may_train, may_infer, may_export: the access lists; see `p2pnet.records.access`.
+        trainable: if false, the weights are frozen and hosts reserve no memory for training.
+        context: the context length. Sequences arrive in chunks, each at most as long as the
+            network's inputs; 0: the length of the inputs.
+        weights: the format in which frozen weights are sent, and in which a fully frozen network
+            keeps them; see WEIGHTS.
+        tokenizer: the id of the dataset with the tokenizer's files; "": tokens are bytes.
+        rounds: DiLoCo's inner steps per round; 0: synchronize at every step.
+        round_rate, round_momentum: of DiLoCo's outer optimizer.
+        round_warmup: warm-up steps of the inner optimizer in each round: its learning rate rises,
+            and Adam's momentum averages over about half as many steps; 0: no warm-up.
+        round_check: which pseudo-gradients other peers recompute; replaces `checked`.
     """
 
     learning: str = CHAIN
@@ -153,17 +151,17 @@ class Settings:
 
     @property
     def in_rows(self) -> bool:
-        """Whether each copy of the network has hosts of its own, and can compute a step alone."""
+        """Whether each replica of the network has its own hosts, and can compute a step alone."""
         return self.lanes > 1 or self.checked != OFF
 
     @property
     def check_mode(self) -> str:
-        """What others repeat: `checked`, or `round_check`."""
+        """The verification mode: `round_check` when training in rounds, otherwise `checked`."""
         return self.round_check if self.rounds else self.checked
 
     @property
     def repeated(self) -> float:
-        """The share of steps that are computed again to check them, at least."""
+        """The minimum share of the work that is recomputed for verification."""
         if self.rounds and self.check_mode == SOME:
             return UNITS_REPEATED_MIN
         if self.check_mode != SOME:
@@ -172,33 +170,33 @@ class Settings:
 
     @property
     def is_rounded(self) -> bool:
-        """Whether sums of gradients are rounded."""
+        """Whether the all-reduce quantizes gradient sums."""
         return self.exchange != EXCHANGES[0]
 
     @property
     def access(self) -> Access:
-        """Who may use the network, unless its log says otherwise."""
+        """The spec's access lists, which the log can override."""
         return Access(self.may_train, self.may_infer, self.may_export)
 
     @property
     def replicas_max(self) -> int:
-        """The most copies that a VNode may have."""
+        """The maximum number of replicas of a VNode."""
         return min(self.lanes, REPLICAS_MAX) if self.replicas == AUTO else self.replicas
 
     @property
     def window(self) -> int:
         """How many steps may be in progress at a time."""
         if self.learning == LOCAL:
-            return min(LOCAL_WINDOW, self.cut_every)  # hosts keep the states of two cuts
+            return min(LOCAL_WINDOW, self.cut_every)  # hosts keep two snapshots
         return CHAIN_WINDOW + self.staleness
 
     def why_frozen(self, name: str) -> str:
-        """Why nobody can train network `name`; "" if it can be trained."""
+        """Why network `name` cannot be trained; "" if it can."""
         if self.trainable:
             return ""
         return (
             f"{name} cannot be trained, as it was submitted with trainable: false: train an "
-            "adapter beside it (`p2pnet train --adapter r=8`)"
+            "adapter for it (`p2pnet train --adapter r=8`)"
         )
 
     def check(self) -> None:
@@ -243,7 +241,7 @@ class Settings:
                     f"{name} needs learning: chain, as local learning has no global step"
                 )
         if self.checked != OFF and self.replicas_max < 2:
-            raise SpecError("check needs another copy that computes steps again: replicas: 2")
+            raise SpecError("check needs another replica to recompute steps: replicas: 2")
         if self.checked != OFF and self.staleness:
             raise SpecError("check needs a staleness of 0")
         plain = self.learning == CHAIN and self.experts != TRAIN
@@ -281,19 +279,19 @@ class Settings:
             )
         if not self.rounds:
             return
-        for said, is_so, why in (
-            ("learning: local", self.learning != CHAIN, "each trainer has the whole network"),
-            ("staleness", self.staleness, "a trainer waits for nobody between two steps"),
+        for setting, conflicts, why in (
+            ("learning: local", self.learning != CHAIN, "each worker has the whole network"),
+            ("staleness", self.staleness, "workers do not wait for each other between steps"),
             ("experts: train", self.experts == TRAIN, "nobody else can train it meanwhile"),
-            ("lanes, replicas or exchange", self.copied, "every peer that takes part is a copy"),
+            ("lanes, replicas or exchange", self.copied, "every worker is already a replica"),
             ("trainable: false", not self.trainable, "nothing changes"),
         ):
-            if is_so:
-                raise SpecError(f"a network that trains in rounds has no {said}, as {why}")
+            if conflicts:
+                raise SpecError(f"a network that trains in rounds has no {setting}, as {why}")
 
 
 def usual_warmup(steps: int, optimizer: str) -> int:
-    """`Settings.round_warmup` unless a spec says otherwise. Only Adam was seen to gain by it."""
+    """The default of `Settings.round_warmup`. Only Adam was observed to benefit from it."""
     return min(steps // 5, 20) if optimizer in ("Adam", "AdamW") else 0
 
 
@@ -351,9 +349,9 @@ def _cycle(nodes: Sequence[Draft], place: Mapping[str, int], waiting: Sequence[i
             place[ref] for ref in nodes[position].inputs if ref in place and waiting[place[ref]]
         )
     ids = list(path)
-    ring = ids[ids.index(nodes[position].id) :][::-1]
-    ring = [*ring, ring[0]]
-    return " -> ".join(ring if len(ring) <= 10 else [*ring[:5], "...", *ring[-4:]])
+    cycle = ids[ids.index(nodes[position].id) :][::-1]
+    cycle = [*cycle, cycle[0]]
+    return " -> ".join(cycle if len(cycle) <= 10 else [*cycle[:5], "...", *cycle[-4:]])
 
 
 def check_names(

@@ -1,4 +1,4 @@
-"""Learning rates that change during a training job: by the number of its step alone. Pure."""
+"""Learning-rate schedules, which depend only on the step number. Sans-I/O."""
 
 from __future__ import annotations
 
@@ -15,8 +15,8 @@ STEPS_MAX = 2**53
 class Schedule:
     """The factor by which the optimizer's learning rate is multiplied.
 
-    It rises in equal parts during the first `warmup` steps; then it stays, falls to 0 as a cosine
-    until the job's last step, or is multiplied by `factor` after every so many steps (`every`).
+    It rises linearly during the first `warmup` steps. Then it stays constant, decays to 0 along a
+    cosine until the job's last step, or is multiplied by `factor` every `every` steps.
     """
 
     kind: str = CONSTANT
@@ -25,7 +25,7 @@ class Schedule:
     factor: float = 1.0
 
     def check(self) -> None:
-        """Raises SpecError for an invalid one."""
+        """Raises SpecError if the schedule is invalid."""
         if self.kind not in KINDS or not 0 <= self.warmup <= STEPS_MAX:
             raise SpecError(f"a schedule is one of {', '.join(KINDS)}, with a warm-up of steps")
         if self.kind == STEP and not (1 <= self.every <= STEPS_MAX and 0 < self.factor <= 10):
@@ -33,7 +33,7 @@ class Schedule:
 
     @property
     def changes(self) -> bool:
-        """Whether the rate is not always the same."""
+        """Whether the learning rate ever changes."""
         return self.kind != CONSTANT or self.warmup > 0
 
     def rate(self, number: int, steps: int) -> float:
@@ -49,7 +49,7 @@ class Schedule:
 
 
 def parse_schedule(text: str, warmup: int = 0) -> Schedule:
-    """A schedule as users write it: constant, cosine, or step:EVERY:FACTOR. Raises SpecError."""
+    """Parses `constant`, `cosine` or `step:EVERY:FACTOR`; raises SpecError."""
     if not isinstance(text, str):
         raise SpecError(
             f"a schedule is constant, cosine or step:STEPS:FACTOR, not a {type(text).__name__}: "

@@ -1,14 +1,13 @@
-"""Reads specs in YAML, and adds the heads for local learning. Without torch.
+"""Parses YAML specs, and adds the auxiliary heads for local learning. Does not import torch.
 
-Only this module uses YAML and pydantic, so only submitting processes load them. Errors
-are one sentence that names the file and the node. `compile_graph` checks shapes, names
-and config values.
+Only this module uses YAML and pydantic, so only submitting processes load them. Errors are one
+sentence that names the file and the node. `compile_graph` checks shapes, names and config values.
 
-Local learning is greedy and decoupled (Belilovsky et al., "Decoupled Greedy Learning of
-CNNs", ICML 2020): each block is trained by an auxiliary head with the same kind of loss as
-the network's, so no gradient leaves a block, and none waits for later blocks. A block is a
-group, and lives on one host. Heads are ordinary nodes of the compiled graph, which take the
-end of their block and "y", and return a loss.
+Local learning is greedy and decoupled (Belilovsky et al., "Decoupled Greedy Learning of CNNs", ICML
+2020): each block is trained by an auxiliary head with the same kind of loss as the network's, so no
+gradient leaves a block, and no block waits for later ones. A block is a group, and is on one host.
+Heads are ordinary nodes of the compiled graph, which take the block's output and "y", and return a
+loss.
 """
 
 from __future__ import annotations
@@ -169,17 +168,17 @@ SHIPPED = "digits"
 SPEC_BYTES_MAX = 1 << 20
 DEPTH_MAX = 16
 _FENCE = re.compile(r"^```[a-z]*\s*$", re.MULTILINE)
-_USUAL = Settings()
+_DEFAULTS = Settings()
 
 
-# One of a few words, in any case.
+# A case-insensitive keyword.
 _Word = Annotated[
     StrictStr, BeforeValidator(lambda given: given.lower() if isinstance(given, str) else given)
 ]
 
 
 def _switch(given: object) -> object:
-    """YAML takes `off` and `on` for truth values."""
+    """Maps booleans back to words, since YAML parses `off` and `on` as booleans."""
     return {False: OFF, True: SOME}[given] if isinstance(given, bool) else given
 
 
@@ -218,8 +217,8 @@ class _Optimizer(BaseModel):
 
 class _Rounds(_Model):
     steps: StrictInt = ROUND_STEPS
-    rate: StrictFloat = _USUAL.round_rate
-    momentum: StrictFloat = _USUAL.round_momentum
+    rate: StrictFloat = _DEFAULTS.round_rate
+    momentum: StrictFloat = _DEFAULTS.round_momentum
     warmup: StrictInt | None = None
 
 
@@ -229,25 +228,25 @@ class _Spec(_Model):
     nodes: list[_Node] = Field(min_length=1)
     loss: _Node
     optimizer: _Optimizer
-    learning: _Word = _USUAL.learning
+    learning: _Word = _DEFAULTS.learning
     head: _Word | None = None  # only for learning: local
-    seed: StrictInt = _USUAL.seed
-    lanes: StrictInt = _USUAL.lanes
+    seed: StrictInt = _DEFAULTS.seed
+    lanes: StrictInt = _DEFAULTS.lanes
     micro_batches: StrictInt | None = None  # as many as lanes
-    cut_every: StrictInt = _USUAL.cut_every
-    keep: StrictInt = _USUAL.keep
-    batch_max: StrictInt = _USUAL.batch_max
-    clip_norm: StrictFloat = _USUAL.clip_norm
-    staleness: StrictInt = _USUAL.staleness
-    replicas: Annotated[StrictInt, BeforeValidator(_number)] = _USUAL.replicas
-    codec: StrictStr = _USUAL.codec
-    experts: _Word = _USUAL.experts
-    exchange: StrictStr = _USUAL.exchange
-    check: Annotated[_Word, BeforeValidator(_switch)] = _USUAL.checked
-    trainable: bool = _USUAL.trainable
-    context: StrictInt = _USUAL.context
-    weights: _Word = _USUAL.weights
-    tokenizer: StrictStr = _USUAL.tokenizer
+    cut_every: StrictInt = _DEFAULTS.cut_every
+    keep: StrictInt = _DEFAULTS.keep
+    batch_max: StrictInt = _DEFAULTS.batch_max
+    clip_norm: StrictFloat = _DEFAULTS.clip_norm
+    staleness: StrictInt = _DEFAULTS.staleness
+    replicas: Annotated[StrictInt, BeforeValidator(_number)] = _DEFAULTS.replicas
+    codec: StrictStr = _DEFAULTS.codec
+    experts: _Word = _DEFAULTS.experts
+    exchange: StrictStr = _DEFAULTS.exchange
+    check: Annotated[_Word, BeforeValidator(_switch)] = _DEFAULTS.checked
+    trainable: bool = _DEFAULTS.trainable
+    context: StrictInt = _DEFAULTS.context
+    weights: _Word = _DEFAULTS.weights
+    tokenizer: StrictStr = _DEFAULTS.tokenizer
     trust: Annotated[list[StrictStr], BeforeValidator(_several)] = Field(default_factory=list)
     access: dict[StrictStr, Any] = Field(default_factory=dict)
     rounds: _Rounds | None = None
@@ -258,8 +257,8 @@ def load_spec(
 ) -> CompiledGraph:
     """Compiles a spec: a path, a mapping, or YAML text (with at least one line break).
 
-    `digits` is the spec that comes with p2pnet, unless there is a file of that name.
-    `chosen` are settings where the spec leaves them open.
+    `digits` is the spec that ships with p2pnet, unless there is a file of that name. `chosen`
+    supplies settings that the spec omits.
 
     Raises:
         SpecError: one sentence that names the file, the node and what was expected.
@@ -276,7 +275,7 @@ def load_spec(
 
 
 def with_access(graph: CompiledGraph, access: Mapping[str, object]) -> CompiledGraph:
-    """The graph with `access` as in a spec; uses that it does not name stay. Raises SpecError."""
+    """The graph with the given access lists, in a spec's format, replaced. Raises SpecError."""
     terms = graph.access.changed(access)
     return dataclasses.replace(
         graph, may_train=terms.train, may_infer=terms.infer, may_export=terms.export
@@ -333,8 +332,8 @@ def _parse_yaml(data: bytes) -> Mapping[str, Any]:
     if len(data) > SPEC_BYTES_MAX:
         raise SpecError(f"a spec has at most {SPEC_BYTES_MAX >> 20} MiB")
     try:
-        # Copied from a page, it may have no-break spaces, which YAML takes for letters, or the
-        # fence of a block of code.
+        # Text pasted from a web page may have no-break spaces, which YAML treats as letters, or a
+        # Markdown code fence.
         text = _FENCE.sub("", decode_text(data).replace("\u00a0", " "))
     except MalformedError as error:
         raise SpecError(f"is not YAML: {error}") from None
@@ -354,7 +353,7 @@ def _parse_yaml(data: bytes) -> Mapping[str, Any]:
 
 
 def _check_events(text: str) -> None:
-    """Refuses aliases and deep nesting, with which a small text can become a huge value."""
+    """Rejects aliases and deep nesting, which can expand a small text into a huge value."""
     depth = 0
     for event in yaml.parse(text, Loader=_SafeLoader):
         if isinstance(event, yaml.AliasEvent):
@@ -395,8 +394,8 @@ def _compile(content: Mapping[str, Any], chosen: Mapping[str, int]) -> CompiledG
     rounds = spec.rounds or _Rounds(steps=0)
     if spec.rounds is not None:
         if rounds.steps < 1:
-            raise SpecError("rounds: a round has at least 1 step, which each peer trains alone")
-        if spec.cut_every not in (_USUAL.cut_every, rounds.steps):
+            raise SpecError("rounds: a round has at least 1 step (DiLoCo's inner steps)")
+        if spec.cut_every not in (_DEFAULTS.cut_every, rounds.steps):
             raise SpecError("every round is committed: leave out cut_every, or rounds")
         spec.cut_every = rounds.steps
     if rounds.warmup is None:
@@ -461,9 +460,11 @@ def _sentence(error: ValidationError, content: Mapping[str, Any]) -> str:
     *parents, last = _place(first["loc"], content)
     where = ".".join(parents) or "the spec"
     if first["type"] == "missing":
-        beside = [str(it["loc"][-1]) for it in others if it["loc"][:-1] == first["loc"][:-1]]
-        meant = get_close_matches(last, beside, 1)
-        return f"{where} has no {last}" + "".join(f": write it so, not {it!r}" for it in meant)
+        siblings = [
+            str(other["loc"][-1]) for other in others if other["loc"][:-1] == first["loc"][:-1]
+        ]
+        meant = get_close_matches(last, siblings, 1)
+        return f"{where} has no {last}" + "".join(f": write it so, not {key!r}" for key in meant)
     if first["type"] == "extra_forbidden":
         model: type[_Model] = _Node if parents else _Spec
         if first["loc"][0] in ("inputs", "rounds"):
@@ -472,7 +473,7 @@ def _sentence(error: ValidationError, content: Mapping[str, Any]) -> str:
     what = _EXPECTED.get(first["type"], first["msg"])
     got = "" if first["type"] == "too_short" else f", not {repr(first['input'])[:60]}"
     if first["type"] == "string_type" and isinstance(first["input"], bool):
-        got += " (what YAML takes yes, no, on and off for: put it in quotes)"
+        got += " (YAML reads yes, no, on and off as booleans: put it in quotes)"
     return f"{'.'.join((*parents, last))}: {what}{got}"
 
 

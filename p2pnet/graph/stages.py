@@ -1,15 +1,14 @@
-"""Divides a host's VNodes into stages, which it computes in one go. Pure.
+"""Divides a host's VNodes into pipeline stages, each computed in one call. Sans-I/O.
 
-A stage (as in pipeline parallelism) is a VNode, and all others on the same host that need
-only what that one takes, outputs of the stage, and network inputs. Within a stage nothing is
-sent, copied or waited for.
+A stage is a VNode plus all others on the same host that need only that VNode's inputs, outputs of
+the stage, and network inputs. Within a stage nothing is sent, copied or awaited.
 
-A stage only waits for the inputs of its first VNode and for network inputs, never for
-something that depends on the stage itself. So stages cannot deadlock, whatever the
-placement, forward or backward. (If other VNodes of a stage waited for more, they might:
-a1 -> b1 and b2 -> a2, with a1, a2 on one host and b1, b2 on another.)
+A stage waits only for the inputs of its first VNode and for network inputs, never for something
+that depends on the stage itself. Stages therefore cannot deadlock under any placement, forward or
+backward. (They could if other VNodes of a stage waited for more: a1 -> b1 and b2 -> a2, with a1, a2
+on one host and b1, b2 on another.)
 
-A node that another system computes is a stage of its own: its host calls that system.
+A node computed by an external system is a stage of its own: its host calls that system.
 """
 
 from __future__ import annotations
@@ -45,11 +44,12 @@ class OutputEdge:
 
 @dataclass(frozen=True, slots=True)
 class Stage:
-    """Nodes that one host computes in one go, in topological order.
+    """Nodes that one host computes in one call, in topological order.
 
-    `learns`: whether it has a backward pass. `has_loss`: whether it contains a loss, which
-    weights a micro-batch by its share of the samples. `elsewhere`: the other system that
-    computes it; "": the host itself.
+    Attributes:
+        learns: whether it has a backward pass.
+        has_loss: whether it contains a loss, which weights a micro-batch by its size.
+        elsewhere: the external system that computes it; "": the host itself.
     """
 
     nodes: tuple[str, ...]
@@ -75,24 +75,26 @@ def stages_of(graph: CompiledGraph, here: Collection[str]) -> tuple[Stage, ...]:
     hosted = dict.fromkeys(here)
     inner = dict.fromkeys((*(node.id for node in graph.nodes), graph.loss.id))
     members: list[list[str]] = []
-    there: list[dict[str, None]] = []  # by stage: the outputs that are there when it needs them
-    having: dict[str, list[int]] = {}  # the same by output
+    available: list[dict[str, None]] = []  # by stage: the outputs available to it
+    stages_with: dict[str, list[int]] = {}  # the inverse: the stages that have each output
     for node in (*graph.nodes, graph.loss):
         if graph.home(node.id) not in hosted:
             continue
         sources = dict.fromkeys(ref for ref in node.inputs if ref in inner)
         alone = bool(neighbour_of(node.type))
-        may_join = [] if alone or not sources else having.get(next(iter(sources)), [])
-        index = next((it for it in may_join if sources.keys() <= there[it].keys()), len(members))
+        may_join = [] if alone or not sources else stages_with.get(next(iter(sources)), [])
+        index = next(
+            (stage for stage in may_join if sources.keys() <= available[stage].keys()), len(members)
+        )
         if index == len(members):
             members.append([])
-            there.append(sources)
+            available.append(sources)
             for ref in () if alone else sources:
-                having.setdefault(ref, []).append(index)
+                stages_with.setdefault(ref, []).append(index)
         members[index].append(node.id)
-        there[index][node.id] = None
+        available[index][node.id] = None
         if not alone:
-            having.setdefault(node.id, []).append(index)
+            stages_with.setdefault(node.id, []).append(index)
     return tuple(_stage(graph, tuple(nodes)) for nodes in members)
 
 
@@ -116,11 +118,11 @@ def _stage(graph: CompiledGraph, nodes: tuple[str, ...]) -> Stage:
 
 
 def sums_of(graph: CompiledGraph, stage: Stage) -> list[tuple[int, ...]]:
-    """Which gradients a stage adds up before it returns them; indexes in its `gradients_out`.
+    """Which gradients a stage sums before returning them, as indexes into `gradients_out`.
 
-    torch adds the gradients of an output from its last consumer to the first, and those of one
-    consumer by slot. So the first of them can be added where they are made, without changing a
-    bit of the total.
+    torch accumulates the gradients of an output from its last consumer to its first, and those of
+    one consumer by slot. A prefix of that order can therefore be summed where it is computed, with
+    a bit-identical total.
     """
     places = {(edge.node, edge.slot): index for index, edge in enumerate(stage.gradients_out)}
     sums = []
@@ -129,13 +131,14 @@ def sums_of(graph: CompiledGraph, stage: Stage) -> list[tuple[int, ...]]:
         order = {consumer: -number for number, (consumer, _) in enumerate(ends)}
         in_order = sorted(ends, key=lambda end: order[end[0]])
         here = tuple(places[end] for end in takewhile(places.__contains__, in_order))
-        if len(here) > 1 and source not in graph.inputs:  # callers get those of each input
+        # callers get the gradients of network inputs separately
+        if len(here) > 1 and source not in graph.inputs:
             sums.append(here)
     return sums
 
 
 def part_stage(graph: CompiledGraph, part: GraphPart) -> Stage:
-    """The stage for training a part by itself; the caller takes each of its outputs once."""
+    """The stage for training a subgraph on its own; the caller consumes each output once."""
     stage = _stage(graph, part.nodes)
     outputs = tuple(OutputEdge(node, graph.loss.id, 0, True) for node in part.outputs)
     return Stage(stage.nodes, stage.inputs, outputs, True, False)
@@ -143,12 +146,12 @@ def part_stage(graph: CompiledGraph, part: GraphPart) -> Stage:
 
 def inference_stages_of(graph: CompiledGraph, here: Collection[str]) -> tuple[Stage, ...]:
     """The stages for inference: without losses and heads."""
-    graded = {node.id for node in (*graph.nodes, graph.loss) if TARGET in node.inputs}
+    losses = {node.id for node in (*graph.nodes, graph.loss) if TARGET in node.inputs}
     stages = []
     for stage in stages_of(graph, here):
-        nodes = tuple(node for node in stage.nodes if node not in graded)
+        nodes = tuple(node for node in stage.nodes if node not in losses)
         if nodes:
-            inputs = tuple(edge for edge in stage.inputs if edge.node not in graded)
-            outputs = tuple(edge for edge in stage.outputs if edge.consumer not in graded)
+            inputs = tuple(edge for edge in stage.inputs if edge.node not in losses)
+            outputs = tuple(edge for edge in stage.outputs if edge.consumer not in losses)
             stages.append(Stage(nodes, inputs, outputs, False, False, stage.elsewhere))
     return tuple(stages)

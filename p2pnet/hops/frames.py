@@ -1,8 +1,8 @@
-"""Frames of the hop protocol: encoding, interleaving, reassembly and memory limits. No I/O.
+"""Frames of the hop protocol: encoding, interleaving, reassembly and memory limits. Sans-I/O.
 
-Protobuf would copy a tensor three times when sending and twice when receiving. So the
-message's last field, `data`, is encoded and decoded here (protobuf.dev, "Encoding"): it is
-copied once into a sent frame, and is a view on a received one.
+Protobuf would copy a tensor three times when sending and twice when receiving. So the message's
+last field, `data`, is encoded and decoded here (protobuf.dev, "Encoding"): it is copied once into a
+sent frame, and is a zero-copy view of a received one.
 """
 
 from __future__ import annotations
@@ -21,10 +21,10 @@ HEAD_BYTES_MAX = 256 << 10  # per frame, without its data
 CHUNK_BYTES = 512 << 10  # measured: docs/performance.md
 EXCHANGES_MAX = 256  # concurrent requests per peer
 PAYLOAD_BYTES_MAX = 256 << 20
-QUOTA_BYTES = 320 << 20  # received from one peer and not yet released: over one payload
+QUOTA_BYTES = 320 << 20  # received from one peer and not yet released; above one payload
 WAITING_MAX = 2 * EXCHANGES_MAX  # messages queued for a peer
-# A payload may have PARTS_FREE parts, plus one per PART_BYTES_MIN received bytes. A part
-# this small costs half as much again as its data.
+# A payload may have PARTS_FREE parts, plus one per PART_BYTES_MIN received bytes. A part this small
+# has a memory overhead of half its size.
 PARTS_FREE = 64
 PART_BYTES_MIN = 512
 
@@ -144,7 +144,7 @@ def _varint(value: int) -> bytes:
 
 
 class Outbox:
-    """The send queue of a stream. Messages take turns, frame by frame; payloads are not copied."""
+    """A stream's send queue, which interleaves messages round-robin without copying payloads."""
 
     def __init__(self, chunk_bytes: int = CHUNK_BYTES) -> None:
         self.unsent_bytes = 0  # of payloads
@@ -164,7 +164,7 @@ class Outbox:
 
     @property
     def is_full(self) -> bool:
-        """Whether the receiver causes messages faster than it reads them."""
+        """Whether the peer triggers replies faster than it reads them."""
         return len(self._turns) > WAITING_MAX
 
     def put(self, head: vnode_pb2.HopFrame, payload: memoryview) -> None:
@@ -204,7 +204,7 @@ class Outbox:
         return self._heads.pop(id, None) is None
 
     def give_up(self, id: int) -> None:
-        """Like `drop`, but also tells the receiver."""
+        """Like `drop`, but also notifies the receiver."""
         if self.drop(id):
             self._rest[id] = NOTHING  # sends a frame without header and data
             self._turns.append(id)
@@ -247,7 +247,7 @@ class Assembly:
 
 
 class Quota:
-    """A limit on concurrent exchanges and the memory they hold; it counts towards all `within`."""
+    """A limit on concurrent requests and their memory; usage also counts against all `within`."""
 
     def __init__(self, exchanges_max: int, bytes_max: int, *within: Quota) -> None:
         self.exchanges = 0

@@ -60,7 +60,7 @@ class Hops:
 
     def __init__(self, dialer: Dialer) -> None:
         self._dialer = dialer
-        self._lines: dict[tuple[str, bytes], _ClientStream] = {}
+        self._streams: dict[tuple[str, bytes], _ClientStream] = {}
         self._closed = False
 
     async def hop(
@@ -85,12 +85,12 @@ class Hops:
                 f"{PAYLOAD_BYTES_MAX}: use smaller batches"
             )
         began = asyncio.get_running_loop().time()
-        line = self._line(contact)
+        client = self._stream_to(contact)
         try:
-            return await line.ask(request, data, began + timeout_s)
+            return await client.ask(request, data, began + timeout_s)
         except TimeoutError:
-            if line.heard_at < began + timeout_s / 2:  # the connection may be dead
-                self._drop(line)
+            if client.heard_at < began + timeout_s / 2:  # the connection may be dead
+                self._drop(client)
                 await self._dialer.forget(contact.peer_id)
             raise UnreachableError(
                 f"peer {short(contact.peer_id)} did not answer in time"
@@ -98,34 +98,34 @@ class Hops:
 
     def renew(self) -> None:
         """Opens new streams for later requests."""
-        for line in list(self._lines.values()):
-            self._drop(line)
+        for client in list(self._streams.values()):
+            self._drop(client)
 
     async def close(self) -> None:
         """Closes all streams; pending calls raise CancelledByUs."""
         self._closed = True
-        lines = list(self._lines.values())
-        for line in lines:
-            line.end(CancelledByUs("this node is shutting down"))
-        await asyncio.gather(*(line.over for line in lines), return_exceptions=True)
+        clients = list(self._streams.values())
+        for client in clients:
+            client.end(CancelledByUs("this node is shutting down"))
+        await asyncio.gather(*(client.over for client in clients), return_exceptions=True)
 
-    def _line(self, contact: PeerContact) -> _ClientStream:
+    def _stream_to(self, contact: PeerContact) -> _ClientStream:
         if self._closed:
             raise CancelledByUs("the request was not sent: this node is shutting down")
         key = (contact.peer_id, contact.certificate_der)
-        line = self._lines.get(key)
-        if line is None or not line.takes_more() or line.contact.has_moved(contact):
-            if line is not None:
-                self._drop(line)
-            while len(self._lines) >= CLIENT_STREAMS_MAX:
-                self._drop(next(iter(self._lines.values())))
-            line = self._lines[key] = _ClientStream(self._dialer, contact, self._drop)
-        return line
+        client = self._streams.get(key)
+        if client is None or not client.takes_more() or client.contact.has_moved(contact):
+            if client is not None:
+                self._drop(client)
+            while len(self._streams) >= CLIENT_STREAMS_MAX:
+                self._drop(next(iter(self._streams.values())))
+            client = self._streams[key] = _ClientStream(self._dialer, contact, self._drop)
+        return client
 
-    def _drop(self, line: _ClientStream) -> None:
-        if self._lines.get(line.key) is line:
-            del self._lines[line.key]
-        line.retire()
+    def _drop(self, client: _ClientStream) -> None:
+        if self._streams.get(client.key) is client:
+            del self._streams[client.key]
+        client.retire()
 
 
 class _ClientStream:
@@ -322,7 +322,7 @@ class HopsServer:
         self._hop = hop
         self._bytes_max = bytes_max
         self._room = Quota(ALL_EXCHANGES_MAX, ALL_BYTES_MAX)
-        self._strange = Quota(ALL_EXCHANGES_MAX, ALL_UNKNOWN_QUOTA_BYTES)
+        self._unknown = Quota(ALL_EXCHANGES_MAX, ALL_UNKNOWN_QUOTA_BYTES)
         self._callers: dict[str, tuple[Quota, Quota, int]] = {}  # and open streams
         self._served: dict[asyncio.Task[None], None] = {}
         self.method = Method(self._serve, False, STREAM_S)
@@ -337,13 +337,13 @@ class HopsServer:
     async def _serve(
         self, requests: RawRequests, caller: Caller, write: Callable[[bytes], Awaitable[None]]
     ) -> None:
-        room, strange, streams = self._callers.get(caller.peer_id) or (*self._rooms(), 0)
+        room, unknown, streams = self._callers.get(caller.peer_id) or (*self._quotas(), 0)
         if streams >= STREAMS_MAX:
             raise RefusedError(
                 f"you have {streams} streams open already, the most allowed; close one first"
             )
-        self._callers[caller.peer_id] = room, strange, streams + 1
-        serving = _Serving(self._hop, Responder(self._bytes_max, room, strange), caller, write)
+        self._callers[caller.peer_id] = room, unknown, streams + 1
+        serving = _Serving(self._hop, Responder(self._bytes_max, room, unknown), caller, write)
         task = asyncio.ensure_future(serving.run(requests))
         self._served[task] = None
         try:
@@ -360,11 +360,11 @@ class HopsServer:
             if streams == 1:
                 del self._callers[caller.peer_id]
             else:
-                self._callers[caller.peer_id] = room, strange, streams - 1
+                self._callers[caller.peer_id] = room, unknown, streams - 1
 
-    def _rooms(self) -> tuple[Quota, Quota]:
+    def _quotas(self) -> tuple[Quota, Quota]:
         room = Quota(EXCHANGES_MAX, QUOTA_BYTES, self._room)
-        return room, Quota(EXCHANGES_MAX, UNKNOWN_QUOTA_BYTES, room, self._strange)
+        return room, Quota(EXCHANGES_MAX, UNKNOWN_QUOTA_BYTES, room, self._unknown)
 
 
 class _Serving:
@@ -391,10 +391,10 @@ class _Serving:
         """Runs until the caller closes the stream; raises MalformedError if it breaks the rules."""
         core, idle_at = self._core, self._loop.time() + SERVED_IDLE_S
         try:
-            async with asyncio.timeout_at(idle_at) as patience:
+            async with asyncio.timeout_at(idle_at) as idle_timeout:
                 async for raw in requests:
                     now = self._loop.time()
-                    self._heard(core.receive(raw, now))
+                    self._dispatch(core.receive(raw, now))
                     self._alarm.by(core.until)
                     if core.outbox and self._sending is None:
                         # Send one frame from here: waking another task costs more than the rest.
@@ -404,9 +404,10 @@ class _Serving:
                     while core.outbox.is_full or core.outbox.unsent_bytes > UNSENT_BYTES_MAX:
                         self._sent.clear()
                         await self._sent.wait()
-                    if idle_at - now < 0.75 * SERVED_IDLE_S:  # seldom: it costs a timer
+                    # only occasionally: rescheduling costs a timer
+                    if idle_at - now < 0.75 * SERVED_IDLE_S:
                         idle_at = now + SERVED_IDLE_S
-                        patience.reschedule(idle_at)
+                        idle_timeout.reschedule(idle_at)
         except TimeoutError:
             pass  # idle: the caller opens a new stream when it needs one
         finally:
@@ -418,43 +419,45 @@ class _Serving:
                 await asyncio.wait(tasks)
             core.close()
 
-    def _heard(self, event: Requested | Cancelled | None) -> None:
+    def _dispatch(self, event: Requested | Cancelled | None) -> None:
         if isinstance(event, Requested):
-            self._asked(event)
+            self._on_request(event)
         elif event is not None:
-            self._given_up(event)
+            self._on_cancel(event)
 
-    def _given_up(self, event: Cancelled) -> None:
+    def _on_cancel(self, event: Cancelled) -> None:
         if event.id in self._tasks:
             self._tasks[event.id].cancel()
 
     def _late(self) -> float:
         for event in self._core.late(self._loop.time()):
-            self._given_up(event)
+            self._on_cancel(event)
         self._send_on()
         return self._core.until
 
-    def _asked(self, asked: Requested) -> None:
+    def _on_request(self, requested: Requested) -> None:
         who = self._caller
         if who.causality is not None:
-            who.causality.incoming(asked.hlc, who.peer_id)
+            who.causality.incoming(requested.hlc, who.peer_id)
         try:
-            caller = Caller(who.peer_id, asked.timeout_s, who.causality, who.also, who.tickets)
-            found = self._hop(asked.request, asked.payload, caller)
+            caller = Caller(who.peer_id, requested.timeout_s, who.causality, who.also, who.tickets)
+            found = self._hop(requested.request, requested.payload, caller)
         except Exception as error:
-            self._answer(asked.id, *self._refused(error))
+            self._answer(requested.id, *self._refused(error))
             return
         if isinstance(found, tuple):
-            self._answer(asked.id, *found)
+            self._answer(requested.id, *found)
             return
         handler = found  # closed below: a task cancelled before its first step does not do it
 
         def ended(task: asyncio.Task[None]) -> None:
             handler.close()
-            self._tasks.pop(asked.id, None)
-            self._core.end(asked.id)
+            self._tasks.pop(requested.id, None)
+            self._core.end(requested.id)
 
-        task = self._tasks[asked.id] = self._loop.create_task(self._wait_for(asked.id, handler))
+        task = self._tasks[requested.id] = self._loop.create_task(
+            self._wait_for(requested.id, handler)
+        )
         task.add_done_callback(ended)
 
     async def _wait_for(self, id: int, handler: Coroutine[Any, Any, ServedAnswer]) -> None:
@@ -462,7 +465,7 @@ class _Serving:
             reply, payload = await handler
         except Exception as error:
             reply, payload = self._refused(error)
-        del self._tasks[id]  # it can no longer be cancelled: it may send for others
+        del self._tasks[id]  # from here on it must not be cancelled: it may send other replies
         self._answer(id, reply, payload)
         if self._sending is None:
             # Send from this task: waking another one costs more than the rest of a reply.

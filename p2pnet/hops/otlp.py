@@ -1,7 +1,7 @@
-"""Sends spans to an OpenTelemetry collector, by OTLP over HTTP: the only user of its packages.
+"""Exports spans to an OpenTelemetry collector by OTLP over HTTP; the only user of its packages.
 
-A collector that does not answer costs nothing but the spans: they wait on a thread of their own,
-and the oldest are dropped.
+An unreachable collector costs only the spans: they are queued on a separate thread, and the oldest
+are dropped.
 """
 
 from __future__ import annotations
@@ -28,19 +28,19 @@ logger = logging.getLogger(__name__)
 _VARIABLES = ("OTEL_EXPORTER_OTLP_TRACES_ENDPOINT", "OTEL_EXPORTER_OTLP_ENDPOINT")
 _PATH = "/v1/traces"
 _SEND_S = 5.0
-_CLOSE_S = 2.0  # for the last spans
+_CLOSE_S = 2.0  # to flush the last spans
 _SEND_EVERY_MS = 1000
 
 
 def begin_tracing(url: str = "") -> None:
-    """Traces from now on what this process does, unless it does so already.
+    """Enables tracing in this process, unless it is already enabled.
 
     Args:
-        url: the collector, such as http://127.0.0.1:4318. Default: as OpenTelemetry's variables
-            say; without them nothing is traced.
+        url: the collector, such as http://127.0.0.1:4318. By default it comes from OpenTelemetry's
+            environment variables; without them, tracing stays off.
 
     Raises:
-        UsageError: the URL is none, or the packages are not installed.
+        UsageError: the URL is invalid, or the packages are not installed.
     """
     asked = next((name for name in _VARIABLES if os.environ.get(name)), "")
     if Tracing.spans is not None or not (url or asked):
@@ -48,7 +48,7 @@ def begin_tracing(url: str = "") -> None:
     if not url and (os.environ.get("OTEL_SDK_DISABLED", "").lower() == "true" or not _is_otlp()):
         return
     if url and not _is_url(url):
-        raise UsageError(f"--traces: {url!r} is no URL such as http://127.0.0.1:4318")
+        raise UsageError(f"--traces: {url!r} is not a URL such as http://127.0.0.1:4318")
     try:
         writer = _Writer(url)
     except ImportError:
@@ -61,9 +61,9 @@ def begin_tracing(url: str = "") -> None:
 
 
 def _is_otlp() -> bool:
-    """Whether the variables for all programs ask for what we send; says if for something else."""
+    """Whether $OTEL_TRACES_EXPORTER allows OTLP; warns if it asks for another exporter."""
     asked = os.environ.get("OTEL_TRACES_EXPORTER") or "otlp"
-    exporters = [it.strip() for it in asked.split(",")]
+    exporters = [name.strip() for name in asked.split(",")]
     if "otlp" not in exporters and "none" not in exporters:
         logger.warning("nothing is traced: $OTEL_TRACES_EXPORTER is %r, not otlp", asked)
     return "otlp" in exporters
@@ -78,11 +78,11 @@ def _is_url(text: str) -> bool:
 
 
 def resource_of(peer: str) -> Resource:
-    """Where the spans of a peer come from; "": of a client. What the variables say holds."""
+    """The OpenTelemetry resource for a peer ("" for a client); the environment overrides it."""
     from opentelemetry.sdk.resources import OTELResourceDetector, Resource
 
     about = {"service.name": "p2pnet"} | ({"service.instance.id": peer} if peer else {})
-    # `create` also asks the variables, but puts what it is given above them.
+    # `create` also reads the environment, but gives its argument precedence.
     return Resource.create(about).merge(OTELResourceDetector().detect())
 
 
@@ -93,19 +93,21 @@ class _Writer:
         from opentelemetry.sdk.trace.id_generator import IdGenerator
 
         class Exporter(OTLPSpanExporter):
-            """Says once that the collector does not answer, instead of each time."""
+            """Warns once per outage of the collector, instead of at every export."""
 
-            troubled = False
+            failing = False
 
             def export(self, spans: Sequence[ReadableSpan]) -> SpanExportResult:
                 result = super().export(spans)
-                if result.name != "SUCCESS" and not self.troubled:
-                    logger.warning("no collector takes traces at %s: they are lost", self._endpoint)
-                self.troubled = result.name != "SUCCESS"
+                if result.name != "SUCCESS" and not self.failing:
+                    logger.warning(
+                        "cannot reach a trace collector at %s: traces are lost", self._endpoint
+                    )
+                self.failing = result.name != "SUCCESS"
                 return result
 
         class Ids(IdGenerator):
-            """Gives a span the ids that it has, where others would get random ones."""
+            """Supplies each span's deterministic ids instead of random ones."""
 
             def generate_trace_id(self) -> int:
                 return next_ids.trace
@@ -120,17 +122,17 @@ class _Writer:
         self._next_ids = next_ids = _NextIds()
         self._ids = Ids()
         self._tracers: dict[str, Tracer] = {}  # by peer
-        self._troubled = False
+        self._failed = False
         atexit.register(self._close)
 
     def write(self, span: Span) -> None:
-        """Queues a span; thread-safe. Whatever is wrong with it, the step goes on."""
+        """Queues a span; thread-safe. Errors never interrupt the step being traced."""
         try:
             self._write(span)
         except Exception:
-            if not self._troubled:
-                self._troubled = True
-                logger.exception("a span cannot be written; the node goes on without")
+            if not self._failed:
+                self._failed = True
+                logger.exception("cannot write a span; continuing without it")
 
     def _write(self, span: Span) -> None:
         from opentelemetry import trace
@@ -145,15 +147,15 @@ class _Writer:
             above = trace.set_span_in_context(trace.NonRecordingSpan(known), above)
         kind = trace.SpanKind.CLIENT if span.name.startswith("hop ") else trace.SpanKind.INTERNAL
         fields = {f"p2pnet.{name}": value for name, value in span.fields.items()}
-        told = self._tracer(span.peer).start_span(
+        exported = self._tracer(span.peer).start_span(
             span.name, above, kind, fields, start_time=span.began_ns
         )
         if span.failed:
-            told.set_status(trace.Status(trace.StatusCode.ERROR, span.failed))
-        told.end(span.ended_ns)
+            exported.set_status(trace.Status(trace.StatusCode.ERROR, span.failed))
+        exported.end(span.ended_ns)
 
     def _tracer(self, peer: str) -> Tracer:
-        """Collectors tell hosts apart by the resource that a span comes from."""
+        """One tracer per peer, since collectors distinguish hosts by their resource."""
         if peer not in self._tracers:
             from opentelemetry.sdk.trace import TracerProvider
             from opentelemetry.sdk.trace.sampling import ALWAYS_ON

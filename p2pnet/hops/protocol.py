@@ -1,9 +1,9 @@
-"""The hop protocol: the calling side (`Requester`) and the serving side (`Responder`). No I/O.
+"""The hop protocol: the calling side (`Requester`) and the serving side (`Responder`). Sans-I/O.
 
-Many requests and replies share a stream. Their frames take turns, so a small message waits for
-one frame of each large one, not for all of it. What a peer sends is checked against the size in
-its first frame before anything is allocated. A peer that breaks the protocol loses its stream
-(MalformedError) and nothing else.
+Many requests and replies are multiplexed on one stream. Their frames are interleaved, so a small
+message waits for only one frame of each large one (no head-of-line blocking). Incoming data is
+checked against the size in its first frame before anything is allocated. A peer that violates the
+protocol loses its stream (MalformedError) and nothing else.
 """
 
 from __future__ import annotations
@@ -32,7 +32,7 @@ from p2pnet.v1 import common_pb2, vnode_pb2
 
 UNKNOWN_BYTES_MAX = 64 << 20  # payload for a network that this host does not know (yet)
 ARRIVE_S_MAX = 600.0  # to receive a payload
-REPLY_S = 0.5  # kept of a caller's timeout, to tell it that the request timed out
+REPLY_S = 0.5  # reserved from a caller's timeout for replying that it expired
 ID_MAX = (1 << 63) - 1
 NO_ROOM = "too many of your requests are in progress; retry later"
 
@@ -55,8 +55,8 @@ class Requester:
         self.until = math.inf
         self._last = 0
         self._open: dict[int, tuple[int, float]] = {}  # largest reply allowed, deadline
-        self._coming: dict[int, tuple[vnode_pb2.HopFrame, Assembly]] = {}
-        self._coming_bytes = 0
+        self._incoming: dict[int, tuple[vnode_pb2.HopFrame, Assembly]] = {}
+        self._incoming_bytes = 0
 
     @property
     def open(self) -> int:
@@ -97,9 +97,9 @@ class Requester:
         """Cancels a request; does nothing if its reply has arrived."""
         if self._open.pop(id, None) is None:
             return
-        coming = self._coming.pop(id, None)
+        coming = self._incoming.pop(id, None)
         if coming is not None:
-            self._coming_bytes -= coming[0].size_bytes
+            self._incoming_bytes -= coming[0].size_bytes
         self.outbox.give_up(id)
 
     def receive(self, raw: bytes) -> Replied | None:
@@ -115,7 +115,7 @@ class Requester:
         if id not in self._open:
             return None  # cancelled
         if frame.HasField("reply"):
-            if id in self._coming:
+            if id in self._incoming:
                 raise MalformedError(f"received two replies to hop {id}")
             size_bytes = frame.size_bytes
             most_bytes, _ = self._open[id]
@@ -123,18 +123,20 @@ class Requester:
                 raise MalformedError(
                     f"the reply to hop {id} has {size_bytes} bytes, {most_bytes} are allowed"
                 )
-            self._coming[id] = frame, Assembly(size_bytes)
-            self._coming_bytes += size_bytes
-            if self._coming_bytes > QUOTA_BYTES:
-                raise MalformedError(f"{self._coming_bytes} bytes of replies are arriving at once")
-        elif id not in self._coming or not data:
+            self._incoming[id] = frame, Assembly(size_bytes)
+            self._incoming_bytes += size_bytes
+            if self._incoming_bytes > QUOTA_BYTES:
+                raise MalformedError(
+                    f"{self._incoming_bytes} bytes of replies are arriving at once"
+                )
+        elif id not in self._incoming or not data:
             raise MalformedError(f"received a frame of hop {id} before the start of its reply")
-        head, assembly = self._coming[id]
+        head, assembly = self._incoming[id]
         payload = assembly.add(data)
         if payload is None:
             return None
-        del self._coming[id], self._open[id]
-        self._coming_bytes -= head.size_bytes
+        del self._incoming[id], self._open[id]
+        self._incoming_bytes -= head.size_bytes
         if id in self.outbox:  # refused early: do not send the rest of the request
             self.outbox.give_up(id)
         return Replied(id, head.reply, payload if head.size_bytes else None, head.hlc)
@@ -147,7 +149,7 @@ class Requested:
     id: int
     request: Request
     payload: memoryview | None
-    timeout_s: float  # the caller's timeout, less the time for a reply
+    timeout_s: float  # the caller's timeout, minus the time reserved for the reply
     hlc: str
 
 
@@ -180,15 +182,15 @@ class Responder:
     Args:
         bytes_max: returns the largest payload allowed for a request, or None if its network is
             unknown.
-        room: the caller's capacity.
-        strange: the part of it that requests for unknown networks may use.
+        room: the caller's quota.
+        unknown: the part of that quota that requests for unknown networks may use.
     """
 
     def __init__(
         self,
         bytes_max: Callable[[Request], int | None],
         room: Quota,
-        strange: Quota,
+        unknown: Quota,
         *,
         chunk_bytes: int = CHUNK_BYTES,
     ) -> None:
@@ -196,10 +198,10 @@ class Responder:
         self.until = math.inf
         self._bytes_max = bytes_max
         self._room = room
-        self._strange = strange
+        self._unknown = unknown
         self._last = 0
         self._open: dict[int, _Open] = {}
-        self._refused: dict[int, int] = {}  # bytes still to come of each
+        self._refused: dict[int, int] = {}  # remaining bytes to skip, by request
 
     def receive(self, raw: bytes, now: float) -> Requested | Cancelled | None:
         """Processes a received frame; refusals are sent from here.
@@ -219,17 +221,17 @@ class Responder:
         if id in self._refused:
             self._drain(id, data)
             return None
-        there = self._open.get(id)
-        if there is None or there.assembly is None:
+        entry = self._open.get(id)
+        if entry is None or entry.assembly is None:
             raise MalformedError(f"received {len(data)} bytes for hop {id}, which expects none")
-        return self._add(id, there, there.assembly, data, len(raw), now)
+        return self._add(id, entry, entry.assembly, data, len(raw), now)
 
     def answer(
         self, id: int, reply: vnode_pb2.HopReply, payload: memoryview | None, hlc: str
     ) -> None:
         """Sends the reply of a handler that has ended, unless the request was cancelled."""
-        there = self._leave(id)
-        if there is not None and not there.unwanted:
+        entry = self._leave(id)
+        if entry is not None and not entry.unwanted:
             head = vnode_pb2.HopFrame(id=id, reply=reply, hlc=hlc)
             self.outbox.put(head, NOTHING if payload is None else payload)
 
@@ -240,19 +242,19 @@ class Responder:
     def late(self, now: float) -> list[Cancelled]:
         """Refuses requests that did not arrive, or were not answered, in time."""
         out = []
-        for id in [id for id, there in self._open.items() if there.until <= now]:
-            there = self._open[id]
-            there.until = math.inf
-            if there.assembly is not None:
+        for id in [id for id, entry in self._open.items() if entry.until <= now]:
+            entry = self._open[id]
+            entry.until = math.inf
+            if entry.assembly is not None:
                 self._refuse(
-                    id, there.assembly.left_bytes, BUSY, "the request did not arrive in time"
+                    id, entry.assembly.left_bytes, BUSY, "the request did not arrive in time"
                 )
                 self._leave(id)
             else:
                 self._reply(id, BUSY, "the request timed out")
-                there.unwanted = True
+                entry.unwanted = True
                 out.append(Cancelled(id))
-        self.until = min((it.until for it in self._open.values()), default=math.inf)
+        self.until = min((pending.until for pending in self._open.values()), default=math.inf)
         return out
 
     def close(self) -> None:
@@ -276,7 +278,7 @@ class Responder:
             raise MalformedError(f"the caller keeps sending {len(self._refused)} refused requests")
         limit_bytes, room = self._bytes_max(request), self._room
         if limit_bytes is None:
-            limit_bytes, room = UNKNOWN_BYTES_MAX, self._strange
+            limit_bytes, room = UNKNOWN_BYTES_MAX, self._unknown
         if size_bytes > min(limit_bytes, PAYLOAD_BYTES_MAX):
             detail = f"a payload of {size_bytes} bytes is over the limit of {limit_bytes}"
             self._refuse(id, size_bytes, TOO_LARGE, detail)
@@ -289,38 +291,38 @@ class Responder:
         timeout_s, assembly = frame.timeout_ms / 1000, Assembly(size_bytes)
         until = now + min(timeout_s, ARRIVE_S_MAX)
         self.until = min(self.until, until)
-        there = self._open[id] = _Open(request, timeout_s, frame.hlc, until, room, assembly)
-        return self._add(id, there, assembly, data, raw_bytes, now)
+        entry = self._open[id] = _Open(request, timeout_s, frame.hlc, until, room, assembly)
+        return self._add(id, entry, assembly, data, raw_bytes, now)
 
     def _add(
         self,
         id: int,
-        there: _Open,
+        entry: _Open,
         assembly: Assembly,
         data: memoryview,
         raw_bytes: int,
         now: float,
     ) -> Requested | None:
-        if not there.room.take(0, raw_bytes):
+        if not entry.room.take(0, raw_bytes):
             self._refuse(id, assembly.left_bytes, BUSY, NO_ROOM)
             self._leave(id)
             self._drain(id, data)
             return None
-        there.held_bytes += raw_bytes
+        entry.held_bytes += raw_bytes
         payload = assembly.add(data)
         if payload is None:
             return None
-        there.assembly = None
-        timeout_s = there.timeout_s - min(REPLY_S, there.timeout_s / 10)
-        there.until = now + timeout_s
-        self.until = min(self.until, there.until)
-        return Requested(id, there.request, payload if payload else None, timeout_s, there.hlc)
+        entry.assembly = None
+        timeout_s = entry.timeout_s - min(REPLY_S, entry.timeout_s / 10)
+        entry.until = now + timeout_s
+        self.until = min(self.until, entry.until)
+        return Requested(id, entry.request, payload if payload else None, timeout_s, entry.hlc)
 
     def _leave(self, id: int) -> _Open | None:
-        there = self._open.pop(id, None)
-        if there is not None:
-            there.room.give_back(1, there.held_bytes)
-        return there
+        entry = self._open.pop(id, None)
+        if entry is not None:
+            entry.room.give_back(1, entry.held_bytes)
+        return entry
 
     def _refuse(self, id: int, left_bytes: int, code: common_pb2.RefusalCode, detail: str) -> None:
         """Refuses a request and skips the rest of it, for which no capacity is needed."""
@@ -345,12 +347,12 @@ class Responder:
         if not 0 < id <= self._last:
             raise MalformedError(f"hop {id} was cancelled before it was started")
         self._refused.pop(id, None)
-        there = self._open.get(id)
-        if there is None or there.unwanted:
+        entry = self._open.get(id)
+        if entry is None or entry.unwanted:
             self.outbox.drop(id)  # the rest of its reply, if any
             return None
-        if there.assembly is not None:
+        if entry.assembly is not None:
             self._leave(id)
             return None
-        there.unwanted = True  # its capacity is released when its handler ends
+        entry.unwanted = True  # its capacity is released when its handler ends
         return Cancelled(id)

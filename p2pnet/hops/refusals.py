@@ -1,4 +1,4 @@
-"""What a refusal means to whoever is refused. Pure."""
+"""Refusals: their codes, how a caller should react to each, and helpers to build them."""
 
 from __future__ import annotations
 
@@ -30,10 +30,10 @@ NO_ACCESS = common_pb2.REFUSAL_CODE_NO_ACCESS
 class Meaning(Enum):
     """What to do after a refusal."""
 
-    AGAIN = auto()  # ask the same peer again, soon
-    ELSEWHERE = auto()  # another peer has it, or will: find out which
-    NEVER = auto()  # nobody will do it: the request is wrong, or not allowed
-    FAILED = auto()  # it went wrong there; whoever needs the result decides what then
+    AGAIN = auto()  # retry the same peer soon
+    ELSEWHERE = auto()  # another peer has or will have it: look that peer up
+    NEVER = auto()  # do not retry: the request is invalid or not allowed
+    FAILED = auto()  # it failed on that peer; the caller decides how to recover
 
 
 _MEANINGS: dict[int, Meaning] = {
@@ -58,7 +58,7 @@ _MEANINGS: dict[int, Meaning] = {
 
 
 def meaning(code: int) -> Meaning:
-    """What a `RefusalCode` means; one that only newer peers know is a failure."""
+    """Classifies a `RefusalCode`; codes from newer versions count as failures."""
     return _MEANINGS.get(code, Meaning.FAILED)
 
 
@@ -79,7 +79,7 @@ def refused(error: Exception) -> RefusedError:
     """Converts a local failure to a FAILED refusal, unless it already has a refusal code."""
     if isinstance(error, RefusedError) and error.code:
         return error
-    detail = str(error) or "it was not done in time"
+    detail = str(error) or "the operation timed out"
     return RefusedError(clip(detail), code=FAILED)
 
 

@@ -1,10 +1,10 @@
-"""What is traced of training steps and answers, under ids that all hosts know by themselves.
+"""Distributed tracing of training steps and inference requests, without context propagation.
 
-A trace is one step, or one answer. Its id and that of its first span follow from the network and
-the step, or from the request. So hosts add to the same trace without a byte more on the wire.
+A trace is one step or one request. Its id and that of its root span are hashes of the network and
+the step or request id, so hosts add to the same trace with no extra bytes on the wire.
 
-They also choose the same ones: of fast steps those with round numbers, the rounder the faster.
-Where two hosts measure another pace, one of them traces all that the other does, and more.
+Hosts also sample the same traces: those whose number is a multiple of a power of two that grows
+with the step rate. If two hosts measure different rates, one traces a superset of the other's.
 """
 
 from __future__ import annotations
@@ -18,8 +18,8 @@ from dataclasses import dataclass
 
 from p2pnet.base.core import keep_latest
 
-APART_S = 0.5  # between the traces of a network, at least
-_REMEMBERED = 256  # steps or answers whose choice is known, and networks
+APART_S = 0.5  # the minimum interval between a network's traces
+_REMEMBERED = 256  # how many sampling decisions, and networks, are remembered
 _ID_BYTES = 8
 
 Fields = Mapping[str, str | int | float]
@@ -28,7 +28,7 @@ _NAMED = 4
 
 @dataclass(frozen=True, slots=True)
 class Span:
-    """Something that was done. `parent`: b"" for the first span of a trace."""
+    """A finished span. `parent` is b"" for the root span of a trace."""
 
     trace: bytes
     id: bytes
@@ -37,14 +37,14 @@ class Span:
     began_ns: int
     ended_ns: int
     peer: str
-    """Who did it; "": a client."""
+    """The peer id that did the work; "" for a client."""
     fields: Fields
     failed: str
 
 
 @dataclass(frozen=True, slots=True)
 class SpanContext:
-    """A span in a trace, which may not have ended yet."""
+    """Identifies a span within a trace; the span may still be open."""
 
     trace: bytes
     id: bytes
@@ -52,13 +52,13 @@ class SpanContext:
     write: Callable[[Span], None]
 
     def below(self, *what: str | int) -> SpanContext:
-        """A span that this one contains; `what` tells it from the others."""
+        """A child span; `what` distinguishes it from its siblings."""
         return SpanContext(self.trace, _hash(self.trace, *what)[:_ID_BYTES], self.id, self.write)
 
     def ended(
         self, name: str, began_ns: int, fields: Fields, *, peer: str = "", failed: str = ""
     ) -> None:
-        """Writes the span."""
+        """Ends the span now, and exports it."""
         now = time.time_ns()
         self.write(
             Span(self.trace, self.id, self.parent, name, began_ns, now, peer, fields, failed)
@@ -66,37 +66,37 @@ class SpanContext:
 
 
 class Spans:
-    """Chooses what is traced. Thread-safe."""
+    """Decides which steps and requests are sampled. Thread-safe."""
 
     def __init__(self, write: Callable[[Span], None], now: Callable[[], float] = time.monotonic):
         self._write = write
         self._now = now
-        self._paces: dict[tuple[str, str], _Pace] = {}
+        self._samplers: dict[tuple[str, str], _Sampler] = {}
         self._lock = threading.Lock()
 
     def step(self, network_id: str, step: int) -> SpanContext | None:
-        """The first span of a step; None: it is not traced."""
-        return self._first("step", network_id, step, str(step))
+        """The root span of a step; None if it is not sampled."""
+        return self._root("step", network_id, step, str(step))
 
     def answer(self, network_id: str, request_id: bytes) -> SpanContext | None:
-        """The first span of an inference; None: it is not traced."""
+        """The root span of an inference request; None if it is not sampled."""
         number = int.from_bytes(request_id[-4:], "big")
-        return self._first("answer", network_id, number, request_id.hex())
+        return self._root("answer", network_id, number, request_id.hex())
 
-    def _first(self, kind: str, network_id: str, number: int, which: str) -> SpanContext | None:
+    def _root(self, kind: str, network_id: str, number: int, which: str) -> SpanContext | None:
         with self._lock:
-            pace = self._paces.get((kind, network_id))
-            if pace is None:
-                pace = _Pace()
-                keep_latest(self._paces, (kind, network_id), pace, _REMEMBERED)
-            if not pace.chooses(number, self._now()):
+            sampler = self._samplers.get((kind, network_id))
+            if sampler is None:
+                sampler = _Sampler()
+                keep_latest(self._samplers, (kind, network_id), sampler, _REMEMBERED)
+            if not sampler.chooses(number, self._now()):
                 return None
         ids = _hash(b"p2pnet", kind, network_id, which)
         return SpanContext(ids[:16], ids[16 : 16 + _ID_BYTES], b"", self._write)
 
 
-class _Pace:
-    """How fast numbers come, and which of them are chosen."""
+class _Sampler:
+    """An adaptive sampler: estimates the rate of steps or requests, and picks some by number."""
 
     def __init__(self) -> None:
         self._chosen: dict[int, bool] = {}
@@ -104,10 +104,11 @@ class _Pace:
         self._gap_s = 2 * APART_S
 
     def chooses(self, number: int, now: float) -> bool:
-        """Whether this one is traced; the same whenever it is asked."""
+        """Whether this number is sampled; repeated calls give the same result."""
         if number not in self._chosen:
             gap_s = min(now - self._came_at, 2 * APART_S)
-            # Quickly towards more, slowly towards fewer a second: rather too few traces.
+            # Adapt quickly to a rising rate and slowly to a falling one, to err towards fewer
+            # traces.
             share = 2 if gap_s < self._gap_s else 8
             self._gap_s += (gap_s - self._gap_s) / share
             self._came_at = now
@@ -117,16 +118,16 @@ class _Pace:
 
 
 def named(what: str, nodes: Sequence[str]) -> str:
-    """A span's name, with the nodes that it is about."""
+    """Formats a span name that lists the first few nodes involved."""
     more = f" and {len(nodes) - _NAMED} more" if nodes[_NAMED:] else ""
     return f"{what} {', '.join(nodes[:_NAMED])}{more}"
 
 
 def _hash(first: bytes, *what: str | int) -> bytes:
-    return hashlib.sha256(b"\0".join((first, *(str(it).encode() for it in what)))).digest()
+    return hashlib.sha256(b"\0".join((first, *(str(part).encode() for part in what)))).digest()
 
 
 class Tracing:
-    """Whether this process traces; None: it does not, which costs nothing."""
+    """The process-wide sampler; None if tracing is off, which then has no overhead."""
 
     spans: Spans | None = None

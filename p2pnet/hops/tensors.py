@@ -1,33 +1,33 @@
 """Encodes tensors for the wire (raw, zstd, fp16, int8), and chooses a codec.
 
-The payload is sent beside the message, so nothing has to copy it. Nothing is allocated for a
-peer's tensor before its size is checked: the shape's product is bounded first, the payload must
-then fill it exactly, and a decompressor never writes past it.
+The payload is sent separately from the message, so nothing has to copy it. Nothing is allocated for
+a peer's tensor before its size is checked: the product of the shape is bounded first, the payload
+must then fill it exactly, and a decompressor never writes past it.
 
 numpy has no bfloat16: such a tensor is an array of uint16 with the same bits, and only the
-message's dtype tells.
+message's dtype distinguishes it.
 
 Codecs:
 
-raw    little-endian, row-major
-zstd   the same, compressed (RFC 8878)
-fp16   of float32: IEEE half precision, little-endian; relative error at most 2**-11
-       (below 2**-14 absolute, 2**-25). Larger values than fp16 has are an error.
-int8   of float32, in blocks of 256 values (the last may have fewer): a float32 scale,
-       little-endian, then a signed byte q for each value, which is q * scale. With
-       absmax the block's largest magnitude the scale is absmax / 127, rounded up to 17
-       significant bits: so every q * scale is exact, and encoding what was decoded
-       changes nothing. Error at most 0.501 scale, that is 0.4 % of absmax. Blockwise
-       absmax quantisation is Dettmers et al., "8-bit Optimizers" (2022), section 2.1.
+    raw    little-endian, row-major
+    zstd   the same, compressed (RFC 8878)
+    fp16   float32 as IEEE half precision, little-endian; relative error at most 2**-11
+           (absolute error 2**-25 below 2**-14). Values beyond fp16's range are an error.
+    int8   float32 in blocks of 256 values (the last may have fewer): a float32 scale,
+           little-endian, then a signed byte q for each value, which is q * scale. The scale
+           is the block's largest magnitude (absmax) / 127, rounded up to 17 significant
+           bits, so every q * scale is exact and re-encoding changes nothing. Error at most
+           0.501 scale, which is 0.4 % of absmax. This is the blockwise absmax quantization
+           of Dettmers et al., "8-bit Optimizers" (2022), section 2.1.
 
-fp16 and int8 lose precision, so they are used only if a network's spec asks for them, and only
-for float32; other tensors are sent raw. `through` returns what the receiver will have.
+fp16 and int8 are lossy, so they are used only if a network's spec asks for them, and only for
+float32; other tensors are sent raw. `through` returns what the receiver will see.
 
-`codec: auto` compares the time that a tensor takes raw and compressed. One of n bytes takes n/w
-raw, with w the connection's bytes a second; compressed it takes n/z + r n/w + n/u, with z and u
-the CPU's bytes a second for packing and unpacking, and r the compressed part. w is the largest of
-the last delivery rates (as BBR estimates a bottleneck, Cardwell et al. 2016: whatever else a
-message waits for makes its rate smaller); z and r come from compressing a sample now and then.
+`codec: auto` compares transfer times. A tensor of n bytes takes n/w raw, where w is the link's
+bandwidth. Compressed it takes n/z + r n/w + n/u, where z and u are the compression and
+decompression speeds, and r is the compression ratio. w is the maximum of recent delivery rates, as
+in BBR's bottleneck estimate (Cardwell et al. 2016), since any other delay only lowers a rate. z and
+r are measured by compressing an occasional sample.
 """
 
 from __future__ import annotations
@@ -84,19 +84,22 @@ def applies(codec: pb.Codec, dtype: np.dtype[Any]) -> bool:
 
 
 def through(array: Array, codec: str, noise: Array | None = None, grain: int = 1) -> Array:
-    """The array as a receiver will have it: decoded from what it is encoded to.
+    """The array after a round trip through a codec, exactly as a receiver will see it.
 
-    `noise` has a number between -0.5 and 0.5 for each value, which `int8` adds before it rounds;
-    encoding the result again needs none, and changes nothing. With a larger `grain`, all but a
-    block's largest become multiples of that many steps, which zstd then makes small.
+    `noise` has a number between -0.5 and 0.5 for each value, which `int8` adds for stochastic
+    rounding; re-encoding the result needs no noise and changes nothing. With a larger `grain`, all
+    values but a block's largest become multiples of that many quantization steps, which zstd
+    compresses well.
 
     Raises:
-        UsageError: it has a value that the codec cannot represent.
+        UsageError: the array has a value that the codec cannot represent.
     """
     chosen = codec_of(codec)
     if chosen not in (FP16, INT8) or array.dtype != _FLOAT32:
         return array
-    payload = _to_bytes(flat(array), noise, grain) if chosen == INT8 else pack(flat(array), chosen)
+    payload = (
+        _quantize_int8(flat(array), noise, grain) if chosen == INT8 else pack(flat(array), chosen)
+    )
     return unpack(payload, chosen, _FLOAT32, array.nbytes).reshape(array.shape)
 
 
@@ -120,7 +123,7 @@ def pack(values: Array, codec: pb.Codec) -> Buffer:
     if codec == FP16:
         return _to_half(values)
     if codec == INT8:
-        return _to_bytes(values)
+        return _quantize_int8(values)
     raise ValueError(f"no codec {codec}")
 
 
@@ -143,7 +146,7 @@ def unpack(payload: Buffer, codec: pb.Codec, dtype: np.dtype[Any], size_bytes: i
         return np.frombuffer(payload, dtype)
     if codec == FP16:
         return np.frombuffer(payload, "<f2").astype(dtype)
-    return _from_bytes(payload, size_bytes // dtype.itemsize)
+    return _dequantize_int8(payload, size_bytes // dtype.itemsize)
 
 
 def packed_bytes(size_bytes: int, codec: pb.Codec) -> int:
@@ -174,7 +177,7 @@ def _to_half(values: Array) -> Buffer:
     return _bytes_of(halves)
 
 
-def _to_bytes(values: Array, noise: Array | None = None, grain: int = 1) -> Buffer:
+def _quantize_int8(values: Array, noise: Array | None = None, grain: int = 1) -> Buffer:
     blocks, tail = divmod(values.size, BLOCK)
     padded = np.zeros((blocks + bool(tail), BLOCK), _FLOAT32)
     padded.reshape(-1)[: values.size] = values
@@ -191,7 +194,7 @@ def _to_bytes(values: Array, noise: Array | None = None, grain: int = 1) -> Buff
     out = np.empty(len(padded), _BLOCK_TYPE)
     out["scale"] = scales
     padded /= np.where(scales > 0, scales, np.float32(1))[:, None]
-    if noise is not None:  # but a block's largest value stays 127, which its scale depends on
+    if noise is not None:  # a block's largest value stays 127, since the scale depends on it
         inner = padded.reshape(-1)[: values.size]
         others = np.abs(inner) < _LARGEST
         if grain > 1:
@@ -203,7 +206,7 @@ def _to_bytes(values: Array, noise: Array | None = None, grain: int = 1) -> Buff
     return _bytes_of(out)[: packed_bytes(values.nbytes, INT8)]
 
 
-def _from_bytes(payload: Buffer, count: int) -> Array:
+def _dequantize_int8(payload: Buffer, count: int) -> Array:
     blocks, tail = divmod(count, BLOCK)
     out = np.empty(count, _FLOAT32)
     whole = np.frombuffer(payload, _BLOCK_TYPE, blocks)
@@ -234,7 +237,7 @@ def _bytes_of(array: Array) -> memoryview:
 
 
 def compressed(data: bytes) -> bytes | None:
-    """Bytes of any kind, by zstd; None: that would not save much."""
+    """Compresses arbitrary bytes with zstd; None if that would save little."""
     values = np.frombuffer(data, np.uint8)
     return bytes(pack(values, ZSTD)) if probe(values)[1] < _WORTH_IT else None
 
@@ -417,7 +420,7 @@ def digest_of(array: Array) -> bytes:
 
 
 def short_digest(array: Array) -> bytes:
-    """The digest of a tensor in what hosts state about a step."""
+    """The truncated digest of a tensor that hosts put in their attestations."""
     return digest_of(array)[:DIGEST_BYTES]
 
 
@@ -427,11 +430,11 @@ RATES_KEPT = 16
 PEERS_MAX = 1024
 EDGES_MAX = 4096
 SAMPLE_EVERY = 64  # tensors per edge
-MEASURED_BYTES_MIN = 64 << 10  # smaller tensors say nothing about bandwidth
+MEASURED_BYTES_MIN = 64 << 10  # smaller tensors are useless for measuring bandwidth
 QUICK_BYTES_MAX = 4 << 10  # up to this size a message measures the round-trip time
-GAIN_MIN = 0.9  # compressed must take less than this part of the time
-UNPACKS_FASTER = 3.0  # unpacking compared with packing: zstd's own figures, level 1
-WEIGHT = 0.25  # of a new sample
+GAIN_MIN = 0.9  # compress only if it takes less than this share of the raw time
+UNPACKS_FASTER = 3.0  # decompression speed / compression speed, per zstd's figures at level 1
+WEIGHT = 0.25  # of a new sample in the moving average
 ELAPSED_S_MIN = 50e-6
 
 
@@ -440,29 +443,29 @@ class CodecChooser:
 
     def __init__(self) -> None:
         self._rates: dict[str, deque[float]] = {}  # bytes/s, by peer
-        self._away_s: dict[str, float] = {}  # round-trip time, by peer
+        self._rtt_s: dict[str, float] = {}  # round-trip time, by peer
         self._pack_rate = 0.0  # bytes/s; 0: unknown
         self._edges: dict[str, tuple[float, int]] = {}  # compressed/raw, tensors to next sample
 
     def delivered(self, peer_id: str, size_bytes: int, elapsed_s: float) -> None:
         """Notes the round-trip time of a message to a peer."""
-        away_s = self._away_s.get(peer_id, 0.0)
+        rtt_s = self._rtt_s.get(peer_id, 0.0)
         if size_bytes <= QUICK_BYTES_MAX:
-            nearest_s = min(away_s, elapsed_s) if away_s else elapsed_s
-            keep_latest(self._away_s, peer_id, nearest_s, PEERS_MAX)
+            nearest_s = min(rtt_s, elapsed_s) if rtt_s else elapsed_s
+            keep_latest(self._rtt_s, peer_id, nearest_s, PEERS_MAX)
         elif size_bytes >= MEASURED_BYTES_MIN:
             rates = self._rates.get(peer_id) or deque[float](maxlen=RATES_KEPT)
-            rates.append(size_bytes / max(elapsed_s - away_s, ELAPSED_S_MIN))
+            rates.append(size_bytes / max(elapsed_s - rtt_s, ELAPSED_S_MIN))
             keep_latest(self._rates, peer_id, rates, PEERS_MAX)
 
     def sampled(self, edge: str, size_bytes: int, left: float, elapsed_s: float) -> None:
-        """Notes a sample: `size_bytes` of an edge's tensor were compressed to `left` (0 to 1)."""
+        """Records that `size_bytes` of an edge's tensor compressed to the ratio `left` (0 to 1)."""
         if not size_bytes:
             return
         rate = size_bytes / max(elapsed_s, 1e-9)
-        self._pack_rate = _mixed(self._pack_rate, rate) if self._pack_rate else rate
+        self._pack_rate = _moving_average(self._pack_rate, rate) if self._pack_rate else rate
         known = self._edges.get(edge)
-        left = left if known is None else _mixed(known[0], left)
+        left = left if known is None else _moving_average(known[0], left)
         keep_latest(self._edges, edge, (left, SAMPLE_EVERY), EDGES_MAX)
 
     def wants_sample(self, peer_id: str, edge: str, size_bytes: int) -> bool:
@@ -494,7 +497,7 @@ class CodecChooser:
         return packed_s < GAIN_MIN * raw_s
 
 
-def _mixed(old: float, new: float) -> float:
+def _moving_average(old: float, new: float) -> float:
     return (1 - WEIGHT) * old + WEIGHT * new
 
 

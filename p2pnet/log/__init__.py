@@ -1,1 +1,1 @@
-"""The order that is decided for a network, and who keeps it (DESIGN D6)."""
+"""Each network's replicated log, which orders its claims and commits (architecture.md, D6)."""

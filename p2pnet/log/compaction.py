@@ -1,7 +1,7 @@
-"""Summaries of a log: which entries still matter when the others are forgotten.
+"""Log compaction: which entries a checkpoint must retain when the others are dropped.
 
-A checkpoint is an entry like any other, which keepers accept only if it says what they know. It
-has those earlier entries that something later follows from; whoever reads the log begins with it.
+A checkpoint is an ordinary log entry, which replicas accept only if it matches their own history.
+It embeds the earlier entries that the current state depends on, and new readers start from it.
 """
 
 from __future__ import annotations
@@ -11,14 +11,14 @@ from collections.abc import Iterator, Mapping, Sequence
 from p2pnet.log.jobs import Job, TrainingTerms
 from p2pnet.v1 import common_pb2, log_pb2
 
-ENTRIES_MAX = 1000  # after a checkpoint; a reader checks as many in a second
-BYTES_MAX = 4 << 20  # of these
+ENTRIES_MAX = 1000  # since the last checkpoint; a reader verifies about this many per second
+BYTES_MAX = 4 << 20  # of those entries
 
-Told = Sequence[tuple[common_pb2.Signed, log_pb2.LogEntry]]
+ParsedEntries = Sequence[tuple[common_pb2.Signed, log_pb2.LogEntry]]
 
 
 def still_needed(
-    told: Told,
+    told: ParsedEntries,
     *,
     commits: Mapping[int, log_pb2.Commit],
     access: common_pb2.Signed | None,
@@ -26,16 +26,17 @@ def still_needed(
     job: Job | None,
     terms: TrainingTerms,
 ) -> list[common_pb2.Signed]:
-    """The entries that count and that the state of a log still follows from.
+    """Selects the valid entries that the log's current state depends on.
 
-    Besides, it needs those that name other keepers: only they show who may decide the next one.
+    Reconfigurations are always included, because only they prove which replicas may decide the next
+    slot.
 
     Args:
-        told: the entries, in order.
-        commits: those with states that are kept, by step.
-        access, verdicts, job, terms: what holds now.
+        entries: the valid entries, in order.
+        commits: the commits whose states are retained, by step.
+        access, verdicts, job, terms: the current values in the history.
     """
-    last: dict[str, int] = {}  # the slots of the last claim, and the last commit of each step
+    last: dict[str, int] = {}  # slots of the last claim and of each step's last commit
     for _, entry in told:
         if entry.HasField("claim"):
             last["claim"] = entry.slot
@@ -63,9 +64,9 @@ def still_needed(
 def handovers(
     checkpoint: log_pb2.Checkpoint, first: Sequence[str]
 ) -> Iterator[tuple[int, common_pb2.Signed, tuple[str, ...]]]:
-    """The entries that name other keepers: slot, entry, and who has decided it.
+    """Yields a checkpoint's reconfigurations as (slot, entry, the replicas that decided it).
 
-    `first`: the keepers of slot 1.
+    `first` is the replica set of slot 1.
     """
     log_replicas = tuple(first)
     for signed in checkpoint.entries:

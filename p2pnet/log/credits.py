@@ -1,4 +1,4 @@
-"""What each host has computed in committed steps, as a network's log says."""
+"""Credits: how much work each host has contributed to committed steps, according to the log."""
 
 from __future__ import annotations
 
@@ -12,10 +12,10 @@ from p2pnet.v1 import log_pb2
 
 
 def credits(entries: Iterable[log_pb2.LogEntry], graph: CompiledGraph) -> list[log_pb2.Credit]:
-    """The work of each host according to the entries that count, in order; sorted by peer id.
+    """Totals each host's work over a log's valid entries; the result is sorted by peer id.
 
-    With copies, a VNode's work counts in equal shares. What a host has lied about still counts as
-    committed only if two others agreed, so lies earn nothing.
+    The replicas of a VNode get equal shares of its work. A step with a wrong result is committed
+    only after two other hosts have agreed on it, so wrong results earn nothing.
     """
     work = _Work(graph)
     for entry in entries:
@@ -27,9 +27,9 @@ class _Work:
     def __init__(self, graph: CompiledGraph) -> None:
         self._graph = graph
         self._totals: dict[str, log_pb2.Credit] = {}
-        self._claim = log_pb2.Claim()  # the last one
-        self._step = 0  # the last commit's
-        self._steps = self._commits = 0  # under that claim
+        self._claim = log_pb2.Claim()  # the last claim
+        self._step = 0  # of the last commit
+        self._steps = self._commits = 0  # under the last claim
 
     def add(self, entry: log_pb2.LogEntry) -> None:
         match entry.WhichOneof("what"):
@@ -41,17 +41,21 @@ class _Work:
                 self._steps += entry.commit.step - self._step
                 self._commits += 1
                 self._step = entry.commit.step
-            case "checkpoint":  # counts what came before, of which a part may be forgotten
+            case "checkpoint":  # has the totals so far, including compacted entries
                 self._steps = self._commits = 0
-                self._totals = {it.peer_id: deepcopy(it) for it in entry.checkpoint.credits}
+                self._totals = {
+                    credit.peer_id: deepcopy(credit) for credit in entry.checkpoint.credits
+                }
 
     def done(self) -> list[log_pb2.Credit]:
         self._settle()
-        most = sorted(self._totals.values(), key=lambda it: (-it.flops_per_sample, it.peer_id))
-        return sorted(most[:HOSTS_MAX], key=lambda it: it.peer_id)
+        largest = sorted(
+            self._totals.values(), key=lambda credit: (-credit.flops_per_sample, credit.peer_id)
+        )
+        return sorted(largest[:HOSTS_MAX], key=lambda credit: credit.peer_id)
 
     def _settle(self) -> None:
-        """Shares out the work done under a claim."""
+        """Credits the work done under the last claim to its hosts."""
         steps, commits = self._steps, self._commits
         self._steps = self._commits = 0
         if not commits:
@@ -62,9 +66,9 @@ class _Work:
         for vnode, host in placement_of(self._claim).items():
             peers = (host, *standbys.get(vnode, ()))
             nodes = [self._graph.node(node) for node in self._graph.entries(vnode)]
-            a_sample = sum(node.flops_forward + node.flops_backward for node in nodes)
+            per_sample = sum(node.flops_forward + node.flops_backward for node in nodes)
             for peer in peers:
-                flops[peer] += steps * a_sample // len(peers)
+                flops[peer] += steps * per_sample // len(peers)
                 states[peer] += commits * self._graph.node(vnode).state_bytes
         for peer in flops:
             total = self._totals.setdefault(peer, log_pb2.Credit(peer_id=peer))

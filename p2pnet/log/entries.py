@@ -1,7 +1,7 @@
-"""The entries of a network's log: their format and limits.
+"""The format and limits of log entries.
 
-Entries are canonical protobuf, so each has exactly one digest. All limits on what they
-contain are checked here, before anything else uses it.
+Entries are canonical protobuf, so each has exactly one digest. All limits on their content are
+checked here, before any other code uses it.
 """
 
 from __future__ import annotations
@@ -25,23 +25,23 @@ from p2pnet.records.manifest import check_log_replicas, check_network_id
 from p2pnet.v1 import common_pb2, log_pb2, records_pb2
 
 ENTRY_BYTES_MAX = 4 << 20
-STATES_MAX = 10_000  # VNodes of a network
+STATES_MAX = 10_000  # one per VNode of a network
 HOSTS_MAX = 10_000
 HOLDERS_MAX = 16
-LOSSES_MAX = 128  # in a commit
+LOSSES_MAX = 128  # per commit
 FINGERPRINT_CHARS_MAX = 64
-STANDBYS_MAX = 15  # of one VNode
+STANDBYS_MAX = 15  # further replicas per VNode
 VNODE_CHARS_MAX = 64
-NUMBER_MAX = 2**53  # of epochs, steps and slots
+NUMBER_MAX = 2**53  # for terms, steps and slots
 _CANCELLATION_BYTES_MAX = 2 << 10
 _ACCESS_BYTES_MAX = 256 << 10
-STATEMENTS_MAX = 16  # of a verdict
+STATEMENTS_MAX = 16  # per verdict
 _SHORT_BYTES = 16 << 10
-QUARANTINE_STEPS = 1000  # a host that has lied gets nothing for so many; 4 times as many each time
+QUARANTINE_STEPS = 1000  # quarantine of a faulty host; quadruples with each further verdict
 
 
 def parse_entry(signed: common_pb2.Signed) -> log_pb2.LogEntry:
-    """Parses the entry inside a signed one; checks its limits, but not its signature.
+    """Parses a signed entry and checks its limits, but not its signature.
 
     Raises:
         MalformedError: too large, not an entry, or beyond its limits.
@@ -55,7 +55,7 @@ def parse_entry(signed: common_pb2.Signed) -> log_pb2.LogEntry:
 
 @lru_cache(maxsize=512)
 def _check_short(payload: bytes) -> None:
-    # Cached, because an entry comes from several keepers, and again with each later one.
+    # Cached, because the same entry arrives from several replicas, and again with later entries.
     _parse(payload)
 
 
@@ -78,7 +78,7 @@ def _parse(payload: bytes) -> log_pb2.LogEntry:
             raise MalformedError("a verdict has an invalid step or too many statements")
     elif what == "checkpoint":
         if max(len(entry.checkpoint.entries), len(entry.checkpoint.credits)) > HOSTS_MAX:
-            raise MalformedError("a summary has too many entries or hosts")
+            raise MalformedError("a checkpoint has too many entries or hosts")
     elif what not in ("closing", "access", "job"):
         raise MalformedError("a log entry is neither a claim nor of another known kind")
     return entry
@@ -87,7 +87,7 @@ def _parse(payload: bytes) -> log_pb2.LogEntry:
 def open_cancellation(
     signed: common_pb2.Signed, network_id: str, manifest: records_pb2.Manifest
 ) -> log_pb2.Cancellation:
-    """Opens the owner's cancellation of a network.
+    """Parses and verifies the owner's cancellation of a network.
 
     Raises:
         MalformedError: not a cancellation.
@@ -101,12 +101,13 @@ def open_cancellation(
 
 
 def open_access(signed: common_pb2.Signed, network_id: str, owner: bytes) -> tuple[int, Access]:
-    """Opens the terms for users of a network; returns when they were signed, and the terms.
+    """Parses and verifies access terms; returns their issue time and their access lists.
 
-    They are the owner's, or of governors to whom the owner has left them (`p2pnet.log.governed`).
+    They are signed by the owner, or by governors to whom the owner has delegated access control
+    (`p2pnet.log.governed`).
 
     Raises:
-        MalformedError: no such terms.
+        MalformedError: not access terms.
         ForgedError: not signed by the network's owner, or for another network.
     """
     terms = parse_canonical(log_pb2.AccessTerms, signed.payload, _ACCESS_BYTES_MAX)
@@ -126,9 +127,9 @@ def open_access(signed: common_pb2.Signed, network_id: str, owner: bytes) -> tup
 
 
 def access_in(signed: common_pb2.Signed) -> Access:
-    """Who may use the network; terms of earlier versions do not say who may `export`.
+    """The access lists in signed terms, without verifying the owner; raises as `governed`.
 
-    Raises as `governed`.
+    Terms from earlier versions have no `export` list, which means anyone.
     """
     terms = log_pb2.AccessTerms.FromString(signed.payload)
     revoked = tuple(sorted(terms.revoked.items()))
@@ -144,7 +145,7 @@ def access_in(signed: common_pb2.Signed) -> Access:
 def _check_owner(
     domain: bytes, signed: common_pb2.Signed, meant: str, network_id: str, owner: bytes
 ) -> None:
-    """Raises ForgedError unless the network's owner has signed it, and meant this network."""
+    """Raises ForgedError unless the owner signed the statement for this network."""
     keys.verify(domain, signed)
     if signed.public_key != owner:
         raise ForgedError("a statement is not signed by the network's owner")
@@ -154,7 +155,7 @@ def _check_owner(
 
 def _check_claim(claim: log_pb2.Claim) -> None:
     if not 1 <= claim.epoch <= NUMBER_MAX or len(claim.reason) > REASON_CHARS_MAX:
-        raise MalformedError("a claim has no number or too long a reason")
+        raise MalformedError("a claim has an invalid term or too long a reason")
     keys.public_key_of(claim.orchestrator)
     hosts = list(claim.hosts)
     if len(hosts) > HOSTS_MAX or hosts != sorted(dict.fromkeys(hosts)):
@@ -174,7 +175,7 @@ def _check_claim(claim: log_pb2.Claim) -> None:
             or len(dict.fromkeys((claim.placement[vnode], *following))) <= len(following)
             or max(following) >= len(hosts)
         ):
-            raise MalformedError("a claim has invalid copies (standbys)")
+            raise MalformedError("a claim has invalid replicas (standbys)")
     if claim.from_step > NUMBER_MAX:
         raise MalformedError("a claim goes back to an invalid step")
     if claim.genesis.step > NUMBER_MAX:
@@ -186,14 +187,14 @@ def _check_claim(claim: log_pb2.Claim) -> None:
 
 def _check_commit(commit: log_pb2.Commit) -> None:
     if not 1 <= commit.epoch <= NUMBER_MAX or commit.step > NUMBER_MAX:
-        raise MalformedError("a commit has an invalid claim number or step")
+        raise MalformedError("a commit has an invalid term or step")
     if not 1 <= len(commit.states) <= STATES_MAX:
         raise MalformedError(f"a commit names 1 to {STATES_MAX} states")
     _check_states(commit.states)
     if commit.HasField("journal"):
         _check_reference(commit.journal)
     if len(commit.losses.losses) > LOSSES_MAX or not all(map(isfinite, commit.losses.losses)):
-        raise MalformedError("a commit has too many losses, or one that is no number")
+        raise MalformedError("a commit has too many losses, or one that is not finite")
     if len(commit.losses.fingerprint) > FINGERPRINT_CHARS_MAX:
         raise MalformedError("a commit has too long a fingerprint")
 
@@ -215,7 +216,7 @@ def _check_vnodes(names: Iterable[str]) -> None:
 
 
 def first_claim(entry: log_pb2.LogEntry) -> log_pb2.Claim:
-    """The network's first claim, from its first entry or a checkpoint."""
+    """Extracts the network's first claim from its first entry or from a checkpoint."""
     if entry.checkpoint.entries:
         entry = log_pb2.LogEntry.FromString(entry.checkpoint.entries[0].payload)
     return entry.claim
@@ -233,7 +234,7 @@ def peek(graph: bytes, key: str) -> object:
 
 
 def quarantine_ends(verdicts: Iterable[log_pb2.Verdict]) -> dict[str, int]:
-    """The hosts that have lied, each with the step until which it gets no VNodes."""
+    """Maps each faulty host to the step at which its quarantine ends."""
     times: dict[str, int] = {}
     until: dict[str, int] = {}
     for verdict in verdicts:
@@ -244,12 +245,12 @@ def quarantine_ends(verdicts: Iterable[log_pb2.Verdict]) -> dict[str, int]:
 
 
 def placement_of(claim: log_pb2.Claim) -> dict[str, str]:
-    """VNode -> peer id, sorted by VNode."""
+    """Maps each VNode, in sorted order, to its first host's peer id."""
     return {vnode: claim.hosts[claim.placement[vnode]] for vnode in sorted(claim.placement)}
 
 
 def standbys_of(claim: log_pb2.Claim) -> dict[str, tuple[str, ...]]:
-    """VNode -> peer ids of its standbys, for VNodes that have any."""
+    """Maps each replicated VNode to the hosts of its further replicas."""
     return {
         vnode: tuple(claim.hosts[index] for index in claim.standbys[vnode].hosts)
         for vnode in sorted(claim.standbys)
@@ -263,12 +264,12 @@ STORED_BYTES_MAX = ENTRY_BYTES_MAX + 1024
 
 
 def name_of(slot: int) -> str:
-    """The name of a slot's file or object; names sort like slots."""
+    """The file or object name for a slot; names sort in slot order."""
     return f"{slot:08d}.entry"
 
 
 def open_stored(data: bytes, network_id: str, slot: int, where: str) -> common_pb2.Signed:
-    """Opens the entry of that slot; raises LocalError if that cannot be read."""
+    """Parses and verifies a stored entry; raises LocalError if it is damaged or misplaced."""
     try:
         signed = common_pb2.Signed.FromString(data)
         keys.verify(keys.LOG_ENTRY, signed)
@@ -277,5 +278,5 @@ def open_stored(data: bytes, network_id: str, slot: int, where: str) -> common_p
         otherwise = f"the log is damaged: {where} is not an entry ({error})"
         raise unusable(where, error, otherwise) from None
     if (entry.network_id, entry.slot) != (network_id, slot):
-        raise LocalError(f"the log is damaged: {where} holds another entry than its name says")
+        raise LocalError(f"the log is damaged: {where} holds an entry that does not match its name")
     return signed

@@ -1,11 +1,13 @@
-"""Frozen networks (`trainable: false`) keep the states that their first claim names. Pure.
+"""Frozen networks (`trainable: false`) always keep the states that their first claim names.
 
-Imported models and releases are frozen. Their states are addressed by SHA-256, so whoever has read
-the first entry of the log can verify each one alone, whatever an orchestrator says later.
+Imported models and releases are frozen. States are addressed by SHA-256, so any peer that has read
+the first log entry can verify them, regardless of what an orchestrator commits later.
 
-The first claim is itself an orchestrator's. So the manifest of a release also *pins* the states and
-their model digest, and with them the network's id, which governors sign. The pin is the manifest's
-nonce, as earlier versions refuse a manifest with a field that they do not know.
+The first claim is itself written by an orchestrator. A release's manifest therefore also *pins* the
+states and their model digest, which makes them part of the network id that governors sign. The pin
+is stored in the manifest's nonce, because earlier versions reject manifests with unknown fields.
+
+Sans-I/O.
 """
 
 from __future__ import annotations
@@ -30,43 +32,43 @@ class Pin(NamedTuple):
 
     @property
     def nonce(self) -> bytes:
-        """As it stands in a manifest; other nonces are shorter."""
+        """The pin encoded as a manifest's nonce; ordinary nonces are shorter."""
         return self.states_digest + bytes.fromhex(self.model_digest)
 
 
 def pin_of(manifest: records_pb2.Manifest) -> Pin | None:
-    """What a manifest pins; None unless it is that of a release, made by this version or later."""
+    """The pin in a manifest; None unless it is a release from a version that writes pins."""
     if len(manifest.nonce) != 2 * _DIGEST_BYTES:
         return None
     return Pin(manifest.nonce[:_DIGEST_BYTES], manifest.nonce[_DIGEST_BYTES:].hex())
 
 
 def states_digest(digests: Mapping[str, bytes]) -> bytes:
-    """One digest over the digests of states by VNode."""
+    """Combines the digests of all VNodes' states into one."""
     return sha256(b"".join(sha256(vnode.encode()) + digests[vnode] for vnode in sorted(digests)))
 
 
 def matches_pin(manifest: records_pb2.Manifest, genesis: log_pb2.Genesis) -> bool:
-    """Whether a network begins with the states that its manifest pins, if it pins any."""
+    """Whether the initial states match the manifest's pin; True if there is no pin."""
     pin = pin_of(manifest)
     digests = {vnode: ref.digest for vnode, ref in genesis.states.items()}
     return pin is None or (pin.states_digest, 0) == (states_digest(digests), genesis.step)
 
 
 def is_frozen(genesis: log_pb2.Genesis) -> bool:
-    """Whether nobody can train a network, by its compiled graph, without checking the rest."""
+    """Whether the network's graph has `trainable: false`; the graph is not validated."""
     return b'"trainable":false' in genesis.graph and peek(genesis.graph, "trainable") is False
 
 
 def frozen_states(genesis: log_pb2.Genesis | None) -> States:
-    """The states that never change; none if the network can be trained."""
+    """The immutable states of a frozen network; empty for a trainable one."""
     return genesis.states if genesis is not None and is_frozen(genesis) else {}
 
 
 def with_frozen(states: States, frozen: States) -> States:
-    """The states, with the frozen one for each that is missing or differs from it.
+    """Returns `states` with each missing or differing entry replaced by the frozen one.
 
-    One with the right digest stays, since it names newer holders.
+    A reference with the right digest is kept, because its list of holders is newer.
     """
     wrong = {
         vnode: ref

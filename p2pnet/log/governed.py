@@ -1,9 +1,11 @@
-"""Terms for a network's users that governors decide, once its owner has left that to them. Pure.
+"""Access terms of a network whose owner has delegated access control to a charter's governors.
 
-The owner's terms then name the lists of a charter (`p2pnet.records.charter`). From there on anybody
-may write its newer lists into the log, as enough governors have signed them. The owner can still
-take back tickets, pardon hosts and return to earlier commits, and ends the network only if the
-charter does not list it.
+The owner's terms then embed the charter's signed lists, one per version (`p2pnet.records.charter`).
+From then on, any peer may forward newer lists to the log, provided that enough governors have
+signed them. The owner can still revoke tickets, pardon hosts and revert to earlier commits, but can
+close the network only if the charter does not list it.
+
+Sans-I/O.
 """
 
 from __future__ import annotations
@@ -26,9 +28,10 @@ LISTS_MAX = 64
 
 @dataclass(frozen=True, slots=True)
 class Governed:
-    """Whose governors decide on a network.
+    """The charter that governs a network.
 
-    `begun_as`: the id of the first list's governors; `lists`: from that one to `newest`, signed.
+    `begun_as` is the id of the first list's governors; `lists` is the signed chain from that list
+    to `newest`.
     """
 
     begun_as: str
@@ -37,23 +40,23 @@ class Governed:
 
 
 def owner_signed_terms(signed: common_pb2.Signed) -> common_pb2.Signed:
-    """The last terms that the owner itself has signed; also in those that somebody passed on."""
+    """The last terms signed by the owner: `signed` itself, or those embedded in forwarded terms."""
     terms = AccessTerms.FromString(signed.payload)
     return terms.owners if terms.HasField("owners") else signed
 
 
 def governed(signed: common_pb2.Signed | None) -> Governed | None:
-    """Which governors decide by these terms; None: the owner does.
+    """The charter that these terms delegate to; None if the owner controls access.
 
     Raises:
-        MalformedError, ForgedError: the lists do not follow each other, or say something else.
+        MalformedError, ForgedError: the lists do not form a chain, or do not match the terms.
     """
     return None if signed is None else _governed(signed.payload)
 
 
 @lru_cache(maxsize=64)
 def _governed(payload: bytes) -> Governed | None:
-    # Cached, because each commit and heartbeat needs it, and a list has many signatures.
+    # Cached, because every commit and heartbeat needs it, and each list has many signatures.
     terms = AccessTerms.FromString(payload)
     lists = tuple(terms.charter)
     if terms.HasField("owners"):
@@ -70,7 +73,7 @@ def _governed(payload: bytes) -> Governed | None:
             raise ForgedError("the lists of a charter do not follow each other")
     service = newest.service
     if service is None or service.charter is None:
-        raise MalformedError("terms name a list that is no charter")
+        raise MalformedError("terms name a list that is not a charter")
     access = access_of(service.charter)
     if (terms.train, terms.infer, terms.export or ANYONE) != (
         access.train, access.infer, access.export
@@ -84,28 +87,28 @@ def _opened(data: bytes) -> Service:
 
 
 def check_forwarded(signed: common_pb2.Signed, terms: AccessTerms) -> None:
-    """Checks terms that somebody has passed on for governors, apart from the owner's in them.
+    """Verifies terms forwarded on behalf of governors, except for the owner's embedded terms.
 
     Raises:
-        MalformedError, ForgedError: they say more than the governors have signed.
+        MalformedError, ForgedError: they contain more than the governors have signed.
     """
     keys.verify(keys.ACCESS, signed)
     given = AccessTerms.FromString(terms.owners.payload)
     by = governed(signed)
     if by is None or not terms.charter or not given.charter:
-        raise ForgedError("the owner has not left these terms to a charter")
+        raise ForgedError("the owner has not delegated access control to a charter")
     if terms.pardoned or terms.revert_to or terms.revoked != given.revoked:
-        raise ForgedError("only the owner says more than who may use the network")
+        raise ForgedError("only the owner can pardon hosts, revert commits or revoke tickets")
     if terms.issued_at_ms != max(by.newest.version, given.issued_at_ms + 1):
-        raise MalformedError("terms that were passed on have another time than their list")
+        raise MalformedError("the time of forwarded terms does not match their list")
 
 
 def forward_terms(
-    somebody: KeyPair, last: common_pb2.Signed, lists: Sequence[bytes]
+    forwarder: KeyPair, last: common_pb2.Signed, lists: Sequence[bytes]
 ) -> common_pb2.Signed:
-    """Terms by newer lists of the charter that decides already.
+    """Builds access terms from newer lists of the charter that already governs the network.
 
-    `last`: those in the log; `lists`: what follows the newest in the owner's terms, in order.
+    `last` is the terms in the log; `lists` continues the chain in the owner's terms, in order.
     """
     owners = owner_signed_terms(last)
     given = AccessTerms.FromString(owners.payload)
@@ -122,19 +125,19 @@ def forward_terms(
         charter=lists,
         owners=owners,
     )
-    return somebody.sign(keys.ACCESS, body.SerializeToString(deterministic=True))
+    return forwarder.sign(keys.ACCESS, body.SerializeToString(deterministic=True))
 
 
 def why_void(signed: common_pb2.Signed, last: common_pb2.Signed | None) -> str:
-    """Why valid terms do not count after the last ones, or ""."""
+    """Why correctly signed terms cannot replace the last ones; "" if they can."""
     before, now = governed(last), governed(signed)
     if last is None or before is None:
         return ""
     name = before.newest.name
     if now is None or now.begun_as != before.begun_as:
-        return f"the governors of {name} say who may use this network: `p2pnet propose` asks them"
+        return f"the governors of {name} control access to this network: use `p2pnet propose`"
     if now.newest.version < before.newest.version:
-        return f"the governors of {name} have decided something newer"
+        return f"the governors of {name} have signed a newer charter"
     owners = owner_signed_terms(signed)
     if owners != signed and owners != owner_signed_terms(last):
         return "the owner has signed newer terms"
@@ -142,7 +145,7 @@ def why_void(signed: common_pb2.Signed, last: common_pb2.Signed | None) -> str:
 
 
 def why_not_closed(last: common_pb2.Signed | None, network_id: str) -> str:
-    """Why the owner may not end a network, or ""."""
+    """Why the owner may not close a network; "" if nothing prevents it."""
     by = governed(last)
     if by is None or network_id not in by.newest.networks:
         return ""

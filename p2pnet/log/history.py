@@ -1,39 +1,42 @@
-"""The history of a network's log: which entries count, and what follows from them. Pure.
+"""The state machine of a network's log: which entries are valid, and the state that they produce.
 
-Entry n exists at most once, wherever the log lives; the rules here decide whether it counts.
-A claim takes the next epoch and needs the owner's grant. A commit counts only under the last
-claim's epoch and by the last claim's orchestrator. After the owner's closing nothing counts.
-Keepers refuse entries that would not count. In a directory or an object store such an entry
-may have been written nevertheless, and remains there as void.
+Each slot holds at most one entry, wherever the log is stored. A claim takes the next term, as in a
+leader election, and needs the owner's grant. A commit is valid only in the last claim's term and
+from that claim's orchestrator, which fences off earlier ones. Nothing is valid after the owner's
+closing. Replicas refuse invalid entries; in a directory or object store they can still be written,
+and remain there as *void* entries.
 
-The first claim contains the network's initial state, and every claim a full placement, so the
-log alone is enough for any orchestrator to continue the network.
+The first claim contains the network's initial state, and every claim a full placement, so any
+orchestrator can continue the network from the log alone.
 
-If the states of the last commit are lost, a claim may return to the commit before it
-(`from_step`): the last commit is undone, and new ones continue from there. The owner may return to
-any commit whose states are kept.
+If the states of the last commit are lost, a claim may roll back to the commit before it
+(`from_step`), and new commits continue from there. The owner may revert to any commit whose states
+are retained.
 
-A summary (`checkpoint`) stands for all entries before it. A history that comes to one forgets
-them, and one that lacks them goes on from there.
+A checkpoint replaces all entries before it (log compaction). A history that reaches one drops those
+entries, and a history that lacks them starts from the checkpoint.
 
-Why there is one history, although keepers crash and return with their disks, messages are lost,
-delayed, doubled and reordered, clocks are wrong, and processes freeze:
+Why there is only one history, although replicas crash and restart from their disks, messages are
+lost, delayed, duplicated and reordered, clocks are wrong, and processes stall:
 
-1. *One entry per slot*. On peers by Paxos: the manifest names the keepers of slot 1, and each entry
-   those of the next slot, so two proposers never ask disjoint sets. In stores by create-only names.
-2. *One claimant per number*. A claim counts only with the previous one's number + 1.
-3. *No stale commit*. That of a superseded orchestrator competes with the newer claim for a slot. If
-   it wins, the claim's author must read it, and starts there. If it comes later, it does not count.
-4. *No commit is lost or doubled*. Slots never change, a claimant has read every slot before its
-   claim, and the steps of commits grow. Only `from_step` undoes some, for everybody the same.
-5. *Each commit builds on the one before*. Under a claim VNodes start from its cut, or from the last
-   step decided under the claim directly before, and apply only decided steps, which need every
-   VNode's gradients under that claim. Two hosts may briefly run the same VNode, but a cut has
-   states of one claim only.
-6. *The feeder counts nothing twice*. It ignores older claims, and delivers each step once.
+1. *One entry per slot*. On peers, by Paxos: the manifest names the replicas of slot 1 and each
+   entry those of the next, so two proposers never use disjoint quorums. In stores, by create-only
+   names.
+2. *One orchestrator per term*. A claim is valid only with the previous term + 1.
+3. *No stale commit*. A superseded orchestrator's commit competes with the newer claim for a slot.
+   If it wins, the claim's author must read it and start from it. In a later slot it is invalid.
+4. *No commit is lost or duplicated*. Slots never change, a claimant has read every slot before its
+   claim, and commit steps increase. Only `from_step` undoes commits, identically for all readers.
+5. *Each commit builds on the previous one*. In a new term, VNodes start from the claim's snapshot
+   or from the last step decided in the term directly before. They apply only decided steps, which
+   need every VNode's gradients from that term. Two hosts may briefly run the same VNode, but a
+   snapshot contains states from only one term.
+6. *The feeder counts nothing twice*. It ignores older terms, and delivers each step once.
 
-Keepers that lie about what they accepted are not tolerated: that takes 3f + 1 of them (Castro and
-Liskov, "Practical Byzantine fault tolerance", 1999).
+Byzantine replicas, which misreport what they accepted, are not tolerated: that would take 3f + 1
+replicas (Castro and Liskov, "Practical Byzantine fault tolerance", 1999).
+
+Sans-I/O.
 """
 
 from __future__ import annotations
@@ -91,54 +94,55 @@ class History:
         """An empty history. Raises MalformedError if `network_id` is invalid."""
         check_network_id(network_id)
         self.network_id = network_id
-        self.entries: list[common_pb2.Signed] = []  # from the last checkpoint on, if there is one
-        self._last = 0  # the slot of the last one
-        self._kept: dict[int, common_pb2.Signed] = {}  # earlier ones, from the checkpoint, by slot
-        self._void: dict[int, None] = {}  # slots of entries that do not count
-        self.claims: list[tuple[int, log_pb2.Claim]] = []  # (slot, claim), only those that count
-        self.term = 0  # of the last claim that counts; 0: unclaimed
-        self.orchestrator = ""  # its claimant's peer id
+        self.entries: list[common_pb2.Signed] = []  # since the last checkpoint, if any
+        self._last = 0  # the last decided slot
+        self._kept: dict[int, common_pb2.Signed] = {}  # embedded in the checkpoint, by slot
+        self._void: dict[int, None] = {}  # slots of void entries
+        self.claims: list[tuple[int, log_pb2.Claim]] = []  # (slot, claim) of valid claims
+        self.term = 0  # of the last valid claim; 0: unclaimed
+        self.orchestrator = ""  # peer id of that claim's author
         self.manifest: common_pb2.Signed | None = None
         self._charter: records_pb2.Manifest | None = None
-        self._placed: tuple[int, Mapping[str, str]] = (0, {})  # by the claim in that slot
-        self.commits = RetainedCommits()  # those that count and can be returned to
-        self._frozen: States = {}  # states that never change
+        self._placed: tuple[int, Mapping[str, str]] = (0, {})  # cached, with its claim's slot
+        self.commits = RetainedCommits()  # valid commits that can be restored
+        self._frozen: States = {}  # a frozen network's states
         self.journals: tuple[common_pb2.BlobRef, ...] = ()  # of the last commits, for audits
         self.closing: log_pb2.Cancellation | None = None  # set if the owner has closed the network
-        self.access: common_pb2.Signed | None = None  # the owner's last terms for users
-        self.revert_to = 0  # the step to which the owner returns with the next claim
-        self.job: Job | None = None  # the last one
-        self.terms = NO_TERMS  # by which hosts train from the next claim on
-        self.is_complete = True  # whether it knows all that it follows from
-        self._made: tuple[int, log_pb2.Checkpoint | None] = (0, None)  # `checkpoint` by slot
-        self.verdicts: tuple[log_pb2.Verdict, ...] = ()  # on hosts that the owner has not pardoned
-        self.log_replicas: tuple[str, ...] = ()  # of the next slot
-        self.deciders: tuple[str, ...] = ()  # the keepers of the last one
+        self.access: common_pb2.Signed | None = None  # the last access terms
+        self.revert_to = 0  # the step that the next claim reverts to, at the owner's request
+        self.job: Job | None = None  # the last job
+        self.terms = NO_TERMS  # training settings for hosts, from the next claim on
+        self.is_complete = True  # False if it started mid-log, without the earlier state
+        # cached `checkpoint`, with its slot
+        self._made: tuple[int, log_pb2.Checkpoint | None] = (0, None)
+        self.verdicts: tuple[log_pb2.Verdict, ...] = ()  # against hosts that are not pardoned
+        self.log_replicas: tuple[str, ...] = ()  # the acceptors of the next slot
+        self.deciders: tuple[str, ...] = ()  # the acceptors of the last slot
         self.previous = b""  # SHA-256 of the last entry's payload
         self.size_bytes = 0  # of all entries
 
     @property
     def charter(self) -> records_pb2.Manifest | None:
-        """The manifest's content; None: unclaimed."""
+        """The parsed manifest; None until the first claim."""
         if self._charter is None and self.manifest is not None:
             self._charter = open_manifest_of(self.network_id, self.manifest)  # it never changes
         return self._charter
 
     @property
     def commit(self) -> log_pb2.Commit | None:
-        """The last commit that counts."""
+        """The last valid commit."""
         return self.commits.last
 
     @property
     def before(self) -> log_pb2.Commit | None:
-        """The one before it, for a rollback."""
+        """The commit before the last one, which a rollback restores."""
         return self.commits.before
 
     @property
     def states(self) -> States:
-        """The states to go on from: the last commit's, or else the first claim's.
+        """The states to resume from: those of the last commit, or else of the first claim.
 
-        A frozen network keeps the first claim's, whatever a commit says.
+        A frozen network keeps those of the first claim, regardless of commits.
         """
         genesis = self.genesis
         if self.commit is None:
@@ -147,7 +151,7 @@ class History:
 
     @property
     def placement(self) -> Mapping[str, str]:
-        """VNode -> peer id, from the last claim."""
+        """The first host of each VNode, from the last claim."""
         if not self.claims:
             return {}
         slot, claim = self.claims[-1]
@@ -157,7 +161,7 @@ class History:
 
     @property
     def standbys(self) -> Mapping[str, tuple[str, ...]]:
-        """VNode -> peer ids of its standbys, from the last claim."""
+        """The hosts of each VNode's further replicas, from the last claim."""
         return standbys_of(self.claims[-1][1]) if self.claims else {}
 
     @property
@@ -167,22 +171,22 @@ class History:
 
     @property
     def next_slot(self) -> int:
-        """The first slot that is not decided; slots count from 1."""
+        """The first undecided slot; slots start at 1."""
         return self._last + 1
 
     def entry(self, slot: int) -> common_pb2.Signed | None:
-        """The decided entry of a slot; None if there is none, or it is forgotten."""
+        """The decided entry of a slot; None if it is undecided or was compacted."""
         index = slot - self.next_slot
         return self.entries[index] if -len(self.entries) <= index < 0 else self._kept.get(slot)
 
     def since(self, slot: int) -> list[common_pb2.Signed]:
-        """The entries from a slot on. If that is forgotten, they begin with a checkpoint."""
+        """The entries from a slot on. If it was compacted, they start with the checkpoint."""
         return self.entries[max(0, len(self.entries) + slot - self.next_slot) :]
 
     def add(self, signed: common_pb2.Signed) -> str:
-        """Adds the decided entry of the next slot. Returns "", or why it does not count.
+        """Adds the decided entry of the next slot; returns why it is void, or "".
 
-        A checkpoint may be of a later slot: then the history goes on from there.
+        A checkpoint may be for a later slot, in which case the history skips ahead to it.
 
         Raises:
             MalformedError, ForgedError: it cannot be this log's next entry.
@@ -195,7 +199,7 @@ class History:
             signer = _check_chain(signed, entry, self)
             void = _void(signer, entry, self)
         if void and self.log_replicas:
-            raise ForgedError(void)  # no keeper accepts it, so it cannot be decided
+            raise ForgedError(void)  # no replica accepts it, so it cannot have been decided
         self.entries.append(signed)
         self._last = entry.slot
         self.size_bytes += signed.ByteSize()
@@ -207,7 +211,7 @@ class History:
         return void
 
     def _apply(self, signed: common_pb2.Signed, entry: log_pb2.LogEntry) -> None:
-        """Takes the effects of an entry that counts."""
+        """Applies a valid entry to the state."""
         what = entry.WhichOneof("what")
         if what == "claim":
             self.term = entry.claim.epoch
@@ -220,7 +224,7 @@ class History:
                 self.commits = RetainedCommits(retention_of(genesis.graph))
                 self._frozen = frozen_states(genesis)
             if genesis.step:
-                self.commits = self.commits.committed(_begun_with(genesis))
+                self.commits = self.commits.committed(_genesis_commit(genesis))
             if entry.claim.from_step:
                 self._return_to(int(entry.claim.from_step))
         elif what == "commit":
@@ -233,7 +237,9 @@ class History:
         elif what == "access":
             self.access = entry.access.terms
             terms = log_pb2.AccessTerms.FromString(self.access.payload)
-            self.verdicts = tuple(it for it in self.verdicts if it.host not in terms.pardoned)
+            self.verdicts = tuple(
+                verdict for verdict in self.verdicts if verdict.host not in terms.pardoned
+            )
             self.revert_to = terms.revert_to
         elif what == "verdict":
             self.verdicts = (*self.verdicts, entry.verdict)
@@ -250,9 +256,9 @@ class History:
             elif self.job is not None and job.HasField("end"):
                 self.job = replace(self.job, end=job.end)
             if self.revert_to not in self.restorable:
-                self.revert_to = 0  # only the job before kept it
+                self.revert_to = 0  # only the previous job retained that commit
         elif what == "checkpoint":
-            self._forget(signed, entry.checkpoint)
+            self._compact(signed, entry.checkpoint)
         else:
             charter = self.charter
             assert charter is not None
@@ -262,7 +268,7 @@ class History:
 
     def _return_to(self, step: int) -> None:
         """Undoes the commits after that of `step`."""
-        found = self.restorable.get(step)  # perhaps only a job keeps it
+        found = self.restorable.get(step)  # may be retained only by a job
         if found is None and not self.is_complete:
             found = log_pb2.Commit(step=step)
         self.commits = self.commits.back_to(step)
@@ -271,57 +277,57 @@ class History:
         if self.job is not None:
             self.job = self.job.back_to(step)
 
-    # Checkpoints
+    # Compaction
 
     @property
     def is_long(self) -> bool:
-        """Whether it is time for a checkpoint."""
+        """Whether the log has grown enough to need a checkpoint."""
         size_bytes = self.size_bytes - self.entries[0].ByteSize() if self.entries else 0
         return len(self.entries) > compaction.ENTRIES_MAX or size_bytes > compaction.BYTES_MAX
 
     def lacks_entries_before(self, entry: log_pb2.LogEntry) -> bool:
-        """Whether it is a checkpoint that tells more than is known of the entries before it."""
+        """Whether `entry` is a checkpoint that covers entries which this history lacks."""
         is_next = self.is_complete and entry.slot == self.next_slot
         return entry.HasField("checkpoint") and entry.slot >= self.next_slot and not is_next
 
     def checkpoint(self) -> log_pb2.Checkpoint | None:
-        """What stands for all entries so far; None if they cannot be forgotten now."""
+        """A checkpoint of all entries so far; None if the log cannot be compacted now."""
         if self._made[0] != self.next_slot:
             self._made = self.next_slot, self._checkpoint()
         return self._made[1]
 
     def _checkpoint(self) -> log_pb2.Checkpoint | None:
-        told = [
+        valid = [
             (signed, log_pb2.LogEntry.FromString(signed.payload))
             for slot, signed in (*self._kept.items(), *enumerate(self.entries, self._first))
             if slot not in self._void
         ]
-        entries = [entry for _, entry in told]
+        entries = [entry for _, entry in valid]
         kept = compaction.still_needed(
-            [(signed, entry) for signed, entry in told if not entry.HasField("checkpoint")],
+            [(signed, entry) for signed, entry in valid if not entry.HasField("checkpoint")],
             commits=self.restorable,
             access=self.access,
             verdicts=self.verdicts,
             job=self.job,
             terms=self.terms,
         )
-        steps: list[int] = []  # of two commits they follow from the entries
+        steps: list[int] = []  # with only two retained commits, the entries imply them
         if self.commits.most > KEEP_MIN:
             steps = [int(commit.step) for commit in self.commits.commits]
-        if not self.claims or self._retold(kept, steps)._state != self._state:
+        if not self.claims or self._replay(kept, steps)._state != self._state:
             return None  # the last commit was just undone, for example
         assert self.genesis is not None
         try:
             graph = from_json(self.genesis.graph)
-        except MalformedError:  # of another version
+        except MalformedError:  # a graph from another version
             return log_pb2.Checkpoint(entries=kept, commits=steps)
         return log_pb2.Checkpoint(entries=kept, credits=credits(entries, graph), commits=steps)
 
     def before_checkpoint(self, signed: common_pb2.Signed) -> History:
-        """The history that a checkpoint of a later slot stands for, up to the slot before it.
+        """Rebuilds the history that a later checkpoint replaces, up to the slot before it.
 
         Raises:
-            MalformedError, ForgedError: it is none, or contradicts what is known.
+            MalformedError, ForgedError: not a checkpoint, or it contradicts known entries.
         """
         entry = parse_entry(signed)
         signer = keys.verify(keys.LOG_ENTRY, signed)
@@ -338,15 +344,15 @@ class History:
                 or earlier.HasField("checkpoint")
                 or (known is not None and known.payload != kept.payload)
             ):
-                raise ForgedError("a summary holds entries that are not this log's")
+                raise ForgedError("a checkpoint holds entries that are not this log's")
             last = earlier.slot
-        past = self._retold(entry.checkpoint.entries, entry.checkpoint.commits)
+        past = self._replay(entry.checkpoint.entries, entry.checkpoint.commits)
         if past.closing is not None or past.charter is None or signer != past.orchestrator:
-            raise ForgedError("a summary is not signed by the network's orchestrator")
+            raise ForgedError("a checkpoint is not signed by the network's orchestrator")
         if not grants(past.charter, signer):
             raise ForgedError(f"the owner does not let {signer} write this log")
         if past.log_replicas != tuple(entry.keepers):
-            raise ForgedError("a summary names other keepers")
+            raise ForgedError("a checkpoint names different replicas")
         past._last, past.previous = entry.slot - 1, entry.previous
         return past
 
@@ -357,29 +363,29 @@ class History:
 
     @property
     def _state(self) -> tuple[object, ...]:
-        """All that later entries are judged by, and what orchestrators go on from."""
+        """Everything that the validity of later entries, and a resuming orchestrator, depend on."""
         claims = (self.claims[0], self.claims[-1]) if self.claims else ()
         last = (self.commits, self.job, self.terms, self.verdicts)
         return (claims, *last, self.access, self.revert_to, self.closing, self.log_replicas)
 
-    def _retold(self, entries: Sequence[common_pb2.Signed], commits: Sequence[int]) -> History:
-        """The history of a log of just these entries, which have counted once.
+    def _replay(self, entries: Sequence[common_pb2.Signed], commits: Sequence[int]) -> History:
+        """Replays entries that are known to be valid into a new history.
 
-        `commits`: the steps of those that it can return to, unless they follow from the entries.
+        `commits` lists the steps of the retained commits, unless the entries imply them.
         """
         past = History(self.network_id)
         for signed in entries:
             if past.claims:
                 past._apply(signed, parse_entry(signed))
             else:
-                past.add(signed)  # whether it is the beginning that the network's id stands for
+                past.add(signed)  # verifies that the first claim matches the network id
         if commits:
             known = _commits_in(entries)
             kept = tuple(known[step] for step in commits if step in known)
             past.commits = replace(past.commits, commits=kept)
         return past
 
-    def _forget(self, signed: common_pb2.Signed, checkpoint: log_pb2.Checkpoint) -> None:
+    def _compact(self, signed: common_pb2.Signed, checkpoint: log_pb2.Checkpoint) -> None:
         kept = {parse_entry(earlier).slot: earlier for earlier in checkpoint.entries}
         self.claims = [(slot, claim) for slot, claim in self.claims if slot in kept]
         self.entries, self._kept, self._void = [signed], kept, {}
@@ -400,7 +406,7 @@ class History:
                 self.add(signed)
                 new += 1
             elif known is not None and known.payload != signed.payload:
-                raise ForgedError(f"two entries are said to be decided for slot {slot}")
+                raise ForgedError(f"two different entries are reported as decided for slot {slot}")
         return new
 
     def copy(self) -> Self:
@@ -412,19 +418,19 @@ class History:
 
     @property
     def restorable(self) -> dict[int, log_pb2.Commit]:
-        """The commits whose states are kept, also those that only a job keeps, by step."""
+        """The retained commits by step, including those that only a job retains."""
         kept = () if self.job is None else self.job.kept
         return {int(commit.step): commit for commit in (*kept, *self.commits.commits)}
 
     @property
     def earlier(self) -> list[int]:
-        """The steps of commits to which the owner can return."""
+        """The steps of the commits that the owner can revert to."""
         here = 0 if self.commit is None else self.commit.step
         return sorted(step for step in self.restorable if step < here)
 
 
-def _begun_with(genesis: log_pb2.Genesis) -> log_pb2.Commit:
-    """What a copy of a trained network begins with, as a commit."""
+def _genesis_commit(genesis: log_pb2.Genesis) -> log_pb2.Commit:
+    """The initial states of a network forked from a trained one, as a commit."""
     return log_pb2.Commit(step=genesis.step, states=genesis.states)
 
 
@@ -434,7 +440,7 @@ def _commits_in(entries: Sequence[common_pb2.Signed]) -> dict[int, log_pb2.Commi
     for signed in entries:
         entry = log_pb2.LogEntry.FromString(signed.payload)
         if entry.claim.genesis.step:
-            found[int(entry.claim.genesis.step)] = _begun_with(entry.claim.genesis)
+            found[int(entry.claim.genesis.step)] = _genesis_commit(entry.claim.genesis)
         elif entry.HasField("commit"):
             found[int(entry.commit.step)] = entry.commit
     return found
@@ -446,11 +452,11 @@ def claims_left(history: History, limits: records_pb2.Limits) -> bool:
 
 
 def check_entry(signed: common_pb2.Signed, history: History) -> log_pb2.LogEntry:
-    """Checks that an entry would count as the next of `history`, and returns it parsed.
+    """Checks that an entry is valid as the next one of `history`, and returns it parsed.
 
     Raises:
-        MalformedError: it can never be an entry.
-        ForgedError: it is not signed, not granted, not next, or not under the last claim.
+        MalformedError: not a well-formed entry for the next slot.
+        ForgedError: it is not signed, not granted, not chained, or not in the current term.
     """
     entry = parse_entry(signed)
     signer = _check_chain(signed, entry, history)
@@ -460,7 +466,7 @@ def check_entry(signed: common_pb2.Signed, history: History) -> log_pb2.LogEntry
 
 
 def log_replicas_of_next(history: History, signed: common_pb2.Signed) -> tuple[str, ...]:
-    """The keepers that decide `signed`, the next entry: named by the entry before or the manifest.
+    """The acceptors for `signed`, the next entry, as named by the previous entry or the manifest.
 
     Empty for a log in a store. Raises MalformedError or ForgedError.
     """
@@ -470,7 +476,7 @@ def log_replicas_of_next(history: History, signed: common_pb2.Signed) -> tuple[s
 
 
 def _check_chain(signed: common_pb2.Signed, entry: log_pb2.LogEntry, history: History) -> str:
-    """Checks network, slot, signature and the chain of digests; returns the signer."""
+    """Checks network, slot, signature and hash chain; returns the signer."""
     signer = keys.verify(keys.LOG_ENTRY, signed)
     if entry.network_id != history.network_id:
         raise ForgedError(f"a log entry is network {entry.network_id}'s, not this one's")
@@ -482,11 +488,11 @@ def _check_chain(signed: common_pb2.Signed, entry: log_pb2.LogEntry, history: Hi
 
 
 def _void(signer: str, entry: log_pb2.LogEntry, history: History) -> str:
-    """Why a correctly chained entry does not count, or ""."""
+    """Why a correctly chained entry is void; "" if it is valid."""
     if history.closing is not None:
-        return "the network's owner has closed it: nothing counts any more"
+        return "the network's owner has closed it: no further entries are valid"
     if history.log_replicas and not entry.keepers:
-        return "a log entry names no keepers for the next"
+        return "a log entry names no replicas for the next slot"
     what = entry.WhichOneof("what")
     if what == "claim":
         return _void_claim(signer, entry, history)
@@ -500,16 +506,16 @@ def _void(signer: str, entry: log_pb2.LogEntry, history: History) -> str:
         return _void_job(signer, entry.job, history)
     charter = history.charter
     if charter is None:
-        return "a network that nobody has claimed cannot be closed, nor its terms changed"
+        return "an unclaimed network cannot be closed, nor its access terms changed"
     try:
         if what == "access":
             issued, _ = open_access(entry.access.terms, history.network_id, charter.owner)
             back = log_pb2.AccessTerms.FromString(entry.access.terms.payload).revert_to
             if back and history.is_complete and back not in history.earlier:
-                return f"the owner returns to step {back}, but no earlier commit of it is kept"
+                return f"cannot revert to step {back}: no earlier commit of that step is retained"
             last = history.access
             if last and issued <= open_access(last, history.network_id, charter.owner)[0]:
-                return "the owner has signed newer terms for users"
+                return "the owner has signed newer access terms"
             if why := why_void(entry.access.terms, last):
                 return why
         else:
@@ -526,7 +532,7 @@ def _void_claim(signer: str, entry: log_pb2.LogEntry, history: History) -> str:
     if claim.orchestrator != signer:
         return f"a claim for {claim.orchestrator} is signed by {signer}"
     if claim.epoch != history.term + 1:
-        return f"a claim has number {claim.epoch}, but the next is {history.term + 1}"
+        return f"a claim has term {claim.epoch}, but the next is {history.term + 1}"
     try:
         charter = open_manifest_of(history.network_id, claim.manifest)
     except (MalformedError, ForgedError) as error:
@@ -540,11 +546,11 @@ def _void_claim(signer: str, entry: log_pb2.LogEntry, history: History) -> str:
         return f"the owner allows {limits.claims_max} claims, and all are used"
     before = 0 if history.before is None else history.before.step
     known = claim.from_step in (0, before, history.revert_to)
-    if not known and history.is_complete:  # else its keepers have judged it
+    if not known and history.is_complete:  # otherwise its replicas checked it
         there = f"the commit before the last is of step {before}" if before else "none is before it"
         return f"a claim goes back from the last commit to step {claim.from_step}, but {there}"
     if bool(charter.keepers) != bool(entry.keepers):
-        return "a log is kept by peers, or in a store, as its manifest says"
+        return "a log must be on peers or in a store, as its manifest specifies"
     if history.term:
         return (
             "only a network's first claim may have a genesis" if claim.HasField("genesis") else ""
@@ -558,7 +564,7 @@ def _void_claim(signer: str, entry: log_pb2.LogEntry, history: History) -> str:
 
 def _void_commit(signer: str, commit: log_pb2.Commit, history: History) -> str:
     if not history.term or commit.epoch != history.term:
-        return f"a commit is under claim {commit.epoch}, but the last is {history.term}"
+        return f"a commit has term {commit.epoch}, but the last is {history.term}"
     if signer != history.orchestrator:
         return f"a commit is signed by {signer}, but {history.orchestrator} holds the claim"
     if history.commit is not None and commit.step <= history.commit.step:
@@ -569,7 +575,7 @@ def _void_commit(signer: str, commit: log_pb2.Commit, history: History) -> str:
 def _void_job(signer: str, job: log_pb2.Job, history: History) -> str:
     charter = history.charter
     if not history.is_complete:
-        return ""  # its keepers have judged it
+        return ""  # its replicas checked it
     if charter is None or signer != history.orchestrator:
         return f"a job is written by {signer}, who does not hold the claim"
     here = 0 if history.commit is None else int(history.commit.step)
@@ -586,13 +592,13 @@ def _void_verdict(signer: str, verdict: log_pb2.Verdict, history: History) -> st
         except (MalformedError, ForgedError) as error:
             return str(error)
         if (author == verdict.host) != (number == 0):
-            return "a verdict does not begin with what its host has stated"
+            return "a verdict does not begin with the accused host's own statement"
     return ""
 
 
 def _void_checkpoint(signer: str, entry: log_pb2.LogEntry, history: History) -> str:
     if signer != history.orchestrator:
-        return f"a summary is signed by {signer}, but {history.orchestrator} holds the claim"
+        return f"a checkpoint is signed by {signer}, but {history.orchestrator} holds the claim"
     if entry.checkpoint != history.checkpoint() or tuple(entry.keepers) != history.log_replicas:
-        return "a summary does not say what the log says"
+        return "a checkpoint does not match the log"
     return ""

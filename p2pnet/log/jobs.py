@@ -1,6 +1,7 @@
-"""Training jobs and runs: statements in a network's log, by which hosts train it. Pure.
+"""Training jobs and runs, as signed statements in a network's log. Sans-I/O.
 
-A job goes on without whoever began it. A run is fed by somebody's program, and ends with that.
+A *job* is detached: it continues after its submitter has left. A *run* is fed by a user's program,
+and ends with that program.
 """
 
 from __future__ import annotations
@@ -19,12 +20,12 @@ from p2pnet.records.manifest import check_network_id
 from p2pnet.v1 import common_pb2, log_pb2
 
 JOB_ENDS = DONE, STOPPED, FAILED = ("done", "stopped", "failed")
-BY_PROGRAM = "fed by a program"  # stands for the end of a run without one: no node feeds it
+BY_PROGRAM = "fed by a program"  # placeholder end state of an open run: no node feeds it
 STEPS_MAX = 2**53
-KEPT_MAX = 16  # commits
+KEPT_MAX = 16  # commits that a job may retain
 SCORES_KEPT = 1000
 _BYTES_MAX = 4 << 10
-_FIRST_FIELDS = {"JobTerms": 5, "JobBegin": 11}  # the last ones that the first nodes know
+_FIRST_FIELDS = {"JobTerms": 5, "JobBegin": 11}  # highest field numbers in the first release
 
 
 @dataclass(frozen=True, slots=True)
@@ -32,10 +33,10 @@ class Job:
     """A training job, or a run.
 
     Attributes:
-        signer: the peer id of who has begun it, with the statement `signed`.
-        end: None while nodes go on with it.
-        scores: on the validation data, the last ones.
-        kept: commits whose states are kept: that with the best score, and the last ones.
+        signer: the peer id that started it, with the statement `signed`.
+        end: None while nodes are running it.
+        scores: the most recent validation scores.
+        best, last: the retained commits: the one with the best score, and the latest ones.
     """
 
     signer: str
@@ -47,10 +48,10 @@ class Job:
     last: tuple[log_pb2.Commit, ...] = ()
 
     def scored(self, score: log_pb2.JobScore, commit: log_pb2.Commit | None) -> Job:
-        """A copy with a new score of that commit."""
+        """A copy with a new validation score for `commit`."""
         best = self.best
-        is_of_it = commit is not None and commit.step == score.step
-        if self.begin.keep_best and is_of_it and (best is None or score.loss < best[0]):
+        is_for_commit = commit is not None and commit.step == score.step
+        if self.begin.keep_best and is_for_commit and (best is None or score.loss < best[0]):
             assert commit is not None
             best = score.loss, commit
         return replace(self, scores=(*self.scores, score)[-SCORES_KEPT:], best=best)
@@ -63,12 +64,14 @@ class Job:
         return replace(self, last=(*self.last, commit)[-int(self.begin.keep_last) :])
 
     def back_to(self, step: int) -> Job:
-        """Without the commits after that of `step`, which are undone."""
+        """A copy without the commits after `step`, which were undone."""
         best = self.best if self.best is None or self.best[1].step <= step else None
-        return replace(self, best=best, last=tuple(it for it in self.last if it.step <= step))
+        return replace(
+            self, best=best, last=tuple(commit for commit in self.last if commit.step <= step)
+        )
 
     def follows_from(self, signed: common_pb2.Signed) -> bool:
-        """Whether a statement has begun or ended it, or is a score that is remembered."""
+        """Whether a statement started or ended this job, or is a score that it still records."""
         terms = log_pb2.JobTerms.FromString(signed.payload)
         if terms.HasField("end"):
             return terms.end == self.end
@@ -79,28 +82,30 @@ class Job:
 
     @property
     def is_run(self) -> bool:
-        """Whether a program feeds it, or was interrupted, and may go on."""
+        """Whether it is fed by a program, which may have been interrupted and may resume."""
         return self.end is not None and self.end.state == BY_PROGRAM
 
     @property
     def kept(self) -> tuple[log_pb2.Commit, ...]:
-        """Commits whose states are kept longer than usual, the earliest first."""
-        found = {it.step: it for it in (*self.last, *([self.best[1]] if self.best else []))}
+        """The commits that this job retains, the earliest first."""
+        found = {
+            commit.step: commit for commit in (*self.last, *([self.best[1]] if self.best else []))
+        }
         return tuple(found[step] for step in sorted(found))
 
     @property
     def last_step(self) -> int:
-        """The step with which it is done."""
+        """The job's final step."""
         return int(self.begin.after_step + self.begin.steps)
 
 
 def begun(terms: log_pb2.JobTerms) -> log_pb2.JobBegin:
-    """What begins with a statement, a job or a run."""
+    """The parameters of the job or run that a statement starts."""
     return terms.begin if terms.HasField("begin") else terms.run
 
 
 def schedule_of(begin: log_pb2.JobBegin) -> Schedule:
-    """How a job changes the learning rate; not checked."""
+    """A job's learning-rate schedule; not validated."""
     if not begin.HasField("schedule"):
         return Schedule()
     given = begin.schedule
@@ -108,10 +113,10 @@ def schedule_of(begin: log_pb2.JobBegin) -> Schedule:
 
 
 class _Settings(NamedTuple):
-    """What statements say on how to train."""
+    """The training settings that result from a sequence of statements."""
 
-    scheduled: log_pb2.JobBegin | None = None  # a job whose learning rate changes
-    lr: float | None = None  # instead of the spec's
+    scheduled: log_pb2.JobBegin | None = None  # the job with a learning-rate schedule
+    lr: float | None = None  # overrides the spec's
 
 
 def _settings(signed: Sequence[common_pb2.Signed]) -> _Settings:
@@ -129,35 +134,35 @@ def _settings(signed: Sequence[common_pb2.Signed]) -> _Settings:
 
 @dataclass(frozen=True)
 class TrainingTerms:
-    """How hosts train: those signed statements of a log that matter for it now.
+    """The signed statements of a log that currently affect how hosts train.
 
-    They go to hosts, and to whoever repeats steps, as they are. What computes a step reads its
-    settings here, so a new one concerns only `_settings` and the method that gives it.
+    They are sent unchanged to hosts and to verifiers. All code that computes a step reads its
+    settings here, so a new setting touches only `_settings` and the method that returns it.
 
-    `share`: of the learning rate, for who trains alone in a round.
+    `share` scales the learning rate, for DiLoCo's inner steps.
     """
 
     signed: tuple[common_pb2.Signed, ...] = ()
     share: float = 1.0
 
     def after(self, statement: common_pb2.Signed) -> TrainingTerms:
-        """A copy with the log's next statement, and without those that no longer matter."""
-        told = (*self.signed, statement)
-        settings = _settings(told)
+        """A copy with the log's next statement added, and superseded ones removed."""
+        statements = (*self.signed, statement)
+        settings = _settings(statements)
         if settings == self._found:
             return self
-        for each in told:
-            rest = tuple(it for it in told if it is not each)
+        for each in statements:
+            rest = tuple(other for other in statements if other is not each)
             if _settings(rest) == settings:
-                told = rest
-        return TrainingTerms(told)
+                statements = rest
+        return TrainingTerms(statements)
 
     @cached_property
     def _found(self) -> _Settings:
         return _settings(self.signed)
 
     def optimizer(self, config: Mapping[str, Any], step: int) -> dict[str, Any]:
-        """The optimizer's config in a step, from that of the network's spec."""
+        """The optimizer's config for a step, given the config in the network's spec."""
         job, lr = self._found
         lr = config["lr"] if lr is None else lr
         if job is not None and 1 <= (number := step - int(job.after_step)) <= job.steps:
@@ -165,11 +170,11 @@ class TrainingTerms:
         return {**config, "lr": lr * self.share}
 
 
-NO_TERMS = TrainingTerms()  # as the network's spec says
+NO_TERMS = TrainingTerms()  # train as the spec says
 
 
 def open_terms(signed: Sequence[common_pb2.Signed], network_id: str) -> TrainingTerms:
-    """What an orchestrator names as a network's terms; raises as `open_job`."""
+    """Verifies the training terms that an orchestrator sent; raises as `open_job`."""
     for each in signed:
         open_job(each, network_id)
     return TrainingTerms(tuple(signed))
@@ -179,7 +184,8 @@ def open_terms(signed: Sequence[common_pb2.Signed], network_id: str) -> Training
 class OpenJob:
     """A job that this node has to feed, and the network that it trains.
 
-    `waits`: tells the network's status why the job cannot be fed; "": it can again. Thread-safe.
+    `waits` reports to the network's status why the job is blocked, or "" once it is not.
+    Thread-safe.
     """
 
     network_id: str
@@ -192,10 +198,10 @@ class OpenJob:
 
 
 def open_job(signed: common_pb2.Signed, network_id: str) -> tuple[str, log_pb2.JobTerms]:
-    """Opens a statement that a job begins or ends; returns who has signed it.
+    """Parses and verifies a job statement; returns its signer and its content.
 
     Raises:
-        MalformedError: no such statement.
+        MalformedError: not a job statement.
         ForgedError: the signature is invalid, or it is for another network.
     """
     terms = parse_canonical(log_pb2.JobTerms, signed.payload, _BYTES_MAX)
@@ -207,18 +213,18 @@ def open_job(signed: common_pb2.Signed, network_id: str) -> tuple[str, log_pb2.J
     elif terms.HasField("end") and terms.end.state in JOB_ENDS:
         pass
     elif not terms.HasField("score") or terms.score.step > STEPS_MAX:
-        raise MalformedError("a job neither begins nor ends, nor is it judged")
+        raise MalformedError("a job statement is not a start, an end or a score")
     return signer, terms
 
 
 def _check_begin(begin: log_pb2.JobBegin, *, is_run: bool) -> None:
-    """Raises MalformedError for invalid terms. The data of a run is its program's own affair."""
+    """Raises MalformedError for invalid parameters. A run has no dataset: its program feeds it."""
     if not 0 <= begin.lr < math.inf:
         raise MalformedError("a learning rate is a number of at least 0")
     if is_run and begin == log_pb2.JobBegin(lr=begin.lr):
         return
     if is_run == bool(begin.dataset) or (is_run and begin.validation):
-        raise MalformedError("a job names its data, and a run does not")
+        raise MalformedError("a job must name its data, and a run must not")
     for dataset in filter(None, (begin.dataset, begin.validation)):
         check_network_id(dataset)
     try:
@@ -227,9 +233,9 @@ def _check_begin(begin: log_pb2.JobBegin, *, is_run: bool) -> None:
         raise MalformedError(str(error)) from None
     if not (begin.epochs and begin.batch_size and 1 <= begin.steps <= STEPS_MAX):
         raise MalformedError("a job has no epochs, batches or steps")
-    is_judged = is_run or bool(begin.validation) == bool(begin.validate_every)
-    if not is_judged or begin.keep_last > KEPT_MAX:
-        raise MalformedError("a job has invalid terms for validation, or keeps too much")
+    is_validated = is_run or bool(begin.validation) == bool(begin.validate_every)
+    if not is_validated or begin.keep_last > KEPT_MAX:
+        raise MalformedError("a job has invalid validation settings, or retains too many commits")
 
 
 def sign_job(
@@ -242,7 +248,7 @@ def sign_job(
     score: log_pb2.JobScore | None = None,
     run: log_pb2.JobBegin | None = None,
 ) -> common_pb2.Signed:
-    """The statement that a job begins or ends, of its score, or of a run from elsewhere."""
+    """Signs a statement that starts, ends or scores a job, or starts a run."""
     terms = log_pb2.JobTerms(
         network_id=network_id, issued_at_ms=issued_at_ms, begin=begin, end=end, score=score, run=run
     )
@@ -250,7 +256,7 @@ def sign_job(
 
 
 def job_entry(signed: common_pb2.Signed) -> log_pb2.Job:
-    """The statement as it stands in a log."""
+    """Wraps a statement for the log, and marks it if it has fields that older nodes lack."""
     terms = log_pb2.JobTerms.FromString(signed.payload)
     newer = any(
         field.number > _FIRST_FIELDS[message.DESCRIPTOR.name]
@@ -263,13 +269,15 @@ def job_entry(signed: common_pb2.Signed) -> log_pb2.Job:
 def void_job(
     signed: common_pb2.Signed, last: Job | None, here: int, network_id: str, others: Sequence[str]
 ) -> str:
-    """Why a statement about a job does not count, or "".
+    """Why a job statement is void; "" if it is valid.
 
-    `last`: the job before; `here`: the last commit's step; `others`: the peer ids of the network's
-    owner and orchestrator, who may end a job.
+    Args:
+        last: the previous job.
+        here: the last commit's step.
+        others: the peer ids of the owner and the orchestrator, which may also end a job.
 
     Raises:
-        NewerError: this version cannot know, and must not train without these terms.
+        NewerError: this version cannot interpret the statement, and must not train without it.
     """
     try:
         author, terms = open_job(signed, network_id)
@@ -287,12 +295,12 @@ def void_job(
     if last is None or not (last.end is None or last.is_run):
         return "no job trains the network"
     if terms.HasField("score"):
-        judges = (last.signer,) if last.is_run else others
-        return "" if author in judges else "only its orchestrator judges a job, or who feeds it"
+        scorers = (last.signer,) if last.is_run else others
+        return "" if author in scorers else "only a job's orchestrator or feeder can score it"
     if terms.issued_at_ms < log_pb2.JobTerms.FromString(last.signed.payload).issued_at_ms:
-        return "an earlier job was to end"
+        return "the request to stop is for an earlier job"
     if author not in (last.signer, *others):
-        return "only who began a job, the network's owner or its orchestrator can end it"
+        return "only a job's submitter, the network's owner or its orchestrator can end it"
     if terms.end.state == DONE and here < last.last_step < STEPS_MAX:
         return f"a job is done with step {last.last_step}, but the network is at {here}"
     return ""

@@ -1,4 +1,4 @@
-"""The interface `Log` to a network's log, and its implementation on peers."""
+"""`Log`, the interface to a network's log, and its implementation on Paxos replicas."""
 
 from __future__ import annotations
 
@@ -34,25 +34,26 @@ class Log(ABC):
     async def append(self, history: History, entry: common_pb2.Signed) -> common_pb2.Signed:
         """Proposes an entry for the next slot of `history`; returns the slot's decided entry.
 
-        That is `entry`, another peer's, or an earlier one of ours that seemed to have failed.
-        `history` must not change meanwhile.
+        That is `entry`, another peer's entry, or an earlier one of ours that seemed to have failed.
+        `history` must not change during the call.
 
         Raises:
-            MalformedError, ForgedError: the entry could not count.
-            UnreachableError: no majority, or no store. It may still be decided.
+            MalformedError, ForgedError: the entry is invalid.
+            UnreachableError: no quorum, or no store. The entry may still be decided.
         """
 
     async def read(self, from_slot: int = 1) -> list[common_pb2.Signed]:
-        """The decided entries from a slot on, in order, each checked. Raises as `history`."""
+        """The verified entries from a slot on, in order. Raises as `history`."""
         return (await self.history()).since(from_slot)
 
     async def history(self) -> History:
-        """All decided entries, each checked once; read-only, and later calls extend it.
+        """Reads all decided entries, verifying each only once.
 
-        An entry that is being decided now may be missing.
+        The result is read-only, and later calls extend it. An entry that is just being decided may
+        be missing.
 
         Raises:
-            UnreachableError: no majority, or no store.
+            UnreachableError: no quorum, or no store.
             ForgedError, MalformedError: the store does not have this network's log.
         """
         async with self._one_at_a_time:
@@ -67,12 +68,12 @@ class Log(ABC):
     async def confirm(self, entry: common_pb2.Signed) -> History:
         """Confirms that this entry is decided; returns the history, at least up to its slot.
 
-        Slots that have been read before need no call. The history is read-only, and later
-        calls extend it.
+        Slots that were read before need no RPC. The history is read-only, and later calls extend
+        it.
 
         Raises:
             ForgedError: the slot has another entry.
-            UnreachableError: it is not decided, as far as can be determined.
+            UnreachableError: the slot is not known to be decided.
             MalformedError: not an entry.
         """
         slot = parse_entry(entry).slot
@@ -88,7 +89,7 @@ class Log(ABC):
 
     @abstractmethod
     async def _sync(self, *, at_least: int = 0) -> None:
-        """Adds what is decided to the known entries, up to that slot or later."""
+        """Fetches newly decided entries, at least up to slot `at_least`."""
 
     @property
     def is_busy(self) -> bool:
@@ -97,7 +98,7 @@ class Log(ABC):
 
     @property
     def genesis(self) -> log_pb2.Genesis | None:
-        """What the network begins with; None until the first claim is read."""
+        """The graph and initial states; None until the first claim has been read."""
         return self._known.genesis
 
     @property
@@ -107,7 +108,7 @@ class Log(ABC):
 
     @abstractmethod
     async def close(self) -> None:
-        """Cancels what is being appended; who only reads need not call this."""
+        """Cancels appends in progress. Readers need not call this."""
 
 
 logger = logging.getLogger(__name__)
@@ -119,11 +120,11 @@ ReadDriver = Driver[reading.Event, reading.Effect, None]
 
 
 class LogOnPeers(Log):
-    """A log on keepers, which the log itself replaces when they leave or fail.
+    """A log replicated by Paxos, whose entries reconfigure the replica set as peers come and go.
 
     Args:
-        first: the keepers of slot 1, from the manifest.
-        hints: newer ones, as far as known.
+        first: the replicas of slot 1, from the manifest.
+        hints: newer replicas, as far as known.
     """
 
     def __init__(
@@ -138,9 +139,8 @@ class LogOnPeers(Log):
         self._tasks = TaskSet(f"the log of network {network_id}")
 
     async def append(self, history: History, entry: common_pb2.Signed) -> common_pb2.Signed:
-        """See `Log`."""
         async with self._one_at_a_time:
-            if self._known.next_slot < history.next_slot:  # to update keepers that lag
+            if self._known.next_slot < history.next_slot:  # needed to catch up lagging replicas
                 await self._sync(at_least=history.next_slot - 1)
             core = writing.Proposer(
                 self._swarm.keypair.peer_id, history, entry, rng=self._rng, proofs=self._proofs
@@ -167,7 +167,6 @@ class LogOnPeers(Log):
             return decided.entry
 
     async def close(self) -> None:
-        """See `Log`."""
         await self._tasks.close()
 
     async def _sync(self, *, at_least: int = 0) -> None:
@@ -179,7 +178,7 @@ class LogOnPeers(Log):
         end: asyncio.Future[None] = asyncio.get_running_loop().create_future()
 
         def carry_out(effect: reading.Effect) -> None:
-            if end.cancelled():  # with who waits for it, who has not come to know yet
+            if end.cancelled():  # the reader was cancelled, but has not cleaned up yet
                 return
             match effect:
                 case reading.Ask():
@@ -218,7 +217,7 @@ class LogOnPeers(Log):
                 driver.feed(writing.Missed(send.log_replica, send.requests[-1], str(error)))
             return
         except P2PNetError as error:
-            logger.info("cannot ask a keeper: %s", error)
+            logger.info("cannot call a log replica: %s", error)
             return
         if isinstance(reply, log_pb2.PrepareReply | log_pb2.AcceptReply):
             driver.feed(writing.Answered(send.log_replica, request, reply))

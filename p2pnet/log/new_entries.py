@@ -1,4 +1,7 @@
-"""New entries for a network's log, and the owner's statements in them."""
+"""Builds and signs log entries, and the owner's statements that they carry.
+
+Each entry is for the next slot of `history`. The replica set stays the same unless one is given.
+"""
 
 from __future__ import annotations
 
@@ -27,14 +30,14 @@ def new_claim(
     genesis: log_pb2.Genesis | None = None,
     from_step: int = 0,
 ) -> common_pb2.Signed:
-    """A claim of the next epoch by `key`, for the next slot; by default the keepers stay.
+    """A claim by which `key` becomes the orchestrator for the next term.
 
     Args:
-        placement: VNode -> peer id.
-        standbys: VNode -> peer ids of its standbys.
-        keepers: of the slot after this one.
+        placement: the first host of each VNode.
+        standbys: the hosts of each VNode's further replicas.
+        log_replicas: the acceptors of the slot after this one.
         genesis: required in a network's first claim, and only allowed there.
-        from_step: the step of the commit before the last, to return to it; 0: keep the last.
+        from_step: the step of an earlier commit to roll back to; 0: keep the last commit.
     """
     followed = {vnode: peers for vnode, peers in (standbys or {}).items() if peers}
     following = (peer for peers in followed.values() for peer in peers)
@@ -70,13 +73,13 @@ def new_commit(
     losses: log_pb2.Losses | None = None,
     journal: common_pb2.BlobRef | None = None,
 ) -> common_pb2.Signed:
-    """A commit of a cut under the last claim, for the next slot; by default the keepers stay.
+    """A commit of a snapshot, in the current term.
 
     Args:
-        feeder: the peer id of who has trained the network.
-        losses, journal: see `verification.journal`. Keepers of earlier versions refuse a
-            commit with one of these three.
-        result: loss, correct and samples of the cut's last step.
+        result: loss, correct predictions and samples of the snapshot's last step.
+        feeder: the peer id that trained the network.
+        losses, journal: records for audits. Replicas of earlier versions refuse a commit that
+            has a feeder, losses or a journal.
     """
     loss, correct, samples = result or (0.0, 0, 0)
     commit = log_pb2.Commit(
@@ -102,22 +105,22 @@ def new_closing(
 
 
 def new_access_entry(history: History, key: KeyPair, terms: common_pb2.Signed) -> common_pb2.Signed:
-    """The owner's new terms for users, for the next slot; the keepers stay."""
+    """The entry that records new access terms."""
     return _sign(history, key, log_pb2.LogEntry(access=log_pb2.Access(terms=terms)))
 
 
 def new_job_entry(history: History, key: KeyPair, terms: common_pb2.Signed) -> common_pb2.Signed:
-    """The statement that a job begins or ends, for the next slot; the keepers stay."""
+    """The entry that records a job statement."""
     return _sign(history, key, log_pb2.LogEntry(job=job_entry(terms)))
 
 
 def new_verdict(history: History, key: KeyPair, verdict: log_pb2.Verdict) -> common_pb2.Signed:
-    """A verdict on a host, for the next slot; the keepers stay."""
+    """The entry that records a verdict against a faulty host."""
     return _sign(history, key, log_pb2.LogEntry(verdict=verdict))
 
 
 def new_checkpoint(history: History, key: KeyPair) -> common_pb2.Signed | None:
-    """What stands for all entries so far, for the next slot; None if they cannot be forgotten."""
+    """The entry that compacts the log; None if it cannot be compacted now."""
     checkpoint = history.checkpoint()
     if checkpoint is None or checkpoint.ByteSize() > ENTRY_BYTES_MAX // 2:
         return None
@@ -133,9 +136,9 @@ def new_access(
     revert_to: int = 0,
     charter: Sequence[bytes] = (),
 ) -> common_pb2.Signed:
-    """The statement by which an owner changes who may use a network, or undoes something.
+    """Signs access terms, with which an owner can also pardon hosts or revert to a commit.
 
-    `charter`: the lists of a charter, to whose governors it leaves that (`p2pnet.log.governed`).
+    `charter`: the lists of the charter to delegate access control to (`p2pnet.log.governed`).
     """
     body = log_pb2.AccessTerms(
         network_id=network_id,
@@ -154,7 +157,7 @@ def new_access(
 def new_cancellation(
     owner: KeyPair, network_id: str, reason: str, issued_at_ms: int
 ) -> common_pb2.Signed:
-    """The statement by which an owner ends a network."""
+    """Signs the statement by which an owner closes a network."""
     body = log_pb2.Cancellation(
         network_id=network_id, reason=reason[:REASON_CHARS_MAX], issued_at_ms=issued_at_ms
     )

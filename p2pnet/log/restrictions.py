@@ -1,9 +1,10 @@
-"""Entries that nobody may add to a log, although they count once they are decided. Pure.
+"""Rules that block new log entries, although such entries are valid once decided. Sans-I/O.
 
-A frozen network is not trained, and a network whose charter lists datasets is trained only by jobs
-on these. Earlier versions had neither rule. Their logs must still open, and all versions must agree
-on one history, so these rules are checked when an entry is proposed and accepted, not when it is
-read. Weights that such an entry gave a frozen network are never used: see `History.states`.
+A frozen network is never trained, and a network whose charter lists datasets is trained only by
+jobs on those datasets. Earlier versions had neither rule. Their logs must still open, and all
+versions must agree on one history, so the rules apply when an entry is proposed and accepted, not
+when it is read. Weights that such an entry gave a frozen network are never used: see
+`History.states`.
 """
 
 from __future__ import annotations
@@ -26,7 +27,7 @@ def check_new_entry(signed: common_pb2.Signed, history: History) -> log_pb2.LogE
 
 
 def why_refused(entry: log_pb2.LogEntry, history: History) -> str:
-    """Why an entry that would count may not be added, or ""."""
+    """Why an otherwise valid entry may not be added; "" if it may."""
     if not (entry.HasField("commit") or entry.HasField("job")):
         return ""
     return _why_frozen(entry, history) or _why_unlisted(entry, history)
@@ -36,7 +37,7 @@ def _why_frozen(entry: log_pb2.LogEntry, history: History) -> str:
     genesis, states = history.genesis, entry.commit.states
     if genesis is None or not is_frozen(genesis):
         return ""
-    # Its one commit names more holders of the same states.
+    # Its only commit just adds holders of the same states.
     is_same = entry.commit.step == genesis.step and with_frozen(states, genesis.states) is states
     if entry.HasField("commit") and is_same:
         return ""
@@ -52,6 +53,6 @@ def _why_unlisted(entry: log_pb2.LogEntry, history: History) -> str:
     job, step = history.job, entry.commit.step
     if not step:  # the initial weights
         return ""
-    # The steps that a job had decided are committed after it is stopped.
+    # Steps that a job had already decided are committed after it is stopped.
     by_job = job is not None and step <= job.last_step and not (job.end and job.end.state == DONE)
     return access.why_dataset_denied(name, job.begin.dataset if job is not None and by_job else "")

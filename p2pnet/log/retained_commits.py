@@ -1,8 +1,10 @@
-"""The commits that a network can return to: those whose states are kept. Pure.
+"""The retention policy for commits: which ones keep their states, and so can be restored.
 
-The last two always are, as states can be lost, and hosts can lie. An owner may want more of them
-(`keep` in a spec), to undo what was noticed late. These are the further apart the older they are:
-so a few reach back almost to the beginning, and little that was right is undone as well.
+The last two are always retained, because states can be lost and hosts can be faulty. An owner may
+ask for more (`keep` in a spec), to undo damage that is noticed late. Their spacing grows with their
+age, so a few commits reach back almost to the beginning, yet a revert loses little good work.
+
+Sans-I/O.
 """
 
 from __future__ import annotations
@@ -18,7 +20,7 @@ from p2pnet.v1 import log_pb2
 
 @dataclass(frozen=True, slots=True)
 class RetainedCommits:
-    """The commits of a network whose states are kept, in order; `most`: how many there may be."""
+    """A network's retained commits, in order; at most `most` of them."""
 
     most: int = KEEP_MIN
     commits: tuple[log_pb2.Commit, ...] = ()
@@ -30,26 +32,29 @@ class RetainedCommits:
 
     @property
     def before(self) -> log_pb2.Commit | None:
-        """The one before it; None if there is none, or its states are not kept."""
+        """The commit before the last; None if there is none, or it is not retained."""
         return self.commits[-2] if len(self.commits) > 1 else None
 
     def committed(self, commit: log_pb2.Commit) -> Self:
-        """A copy with a new commit, for which an earlier one may be given up."""
+        """A copy with a new commit, which may evict an earlier one."""
         kept = [*self.commits, commit]
         if len(kept) > self.most:
-            del kept[_least_missed([int(it.step) for it in kept])]
+            del kept[_index_to_evict([int(earlier.step) for earlier in kept])]
         return replace(self, commits=tuple(kept))
 
     def back_to(self, step: int) -> Self:
-        """Without the commits after that of `step`, which are undone."""
-        kept = tuple(it for it in self.commits if it.step <= step)
-        if self.most == KEEP_MIN:  # nobody has the states of the one before it any more
+        """A copy without the commits after `step`, which were undone."""
+        kept = tuple(commit for commit in self.commits if commit.step <= step)
+        if self.most == KEEP_MIN:  # the states of the commit before it are already deleted
             kept = kept[-1:]
         return replace(self, commits=kept)
 
 
-def _least_missed(steps: Sequence[int]) -> int:
-    """The index of the commit that leaves the smallest gap for its age; never of the last two."""
+def _index_to_evict(steps: Sequence[int]) -> int:
+    """The index of the commit whose removal leaves the smallest gap relative to its age.
+
+    It is never one of the last two.
+    """
     before = (0, *steps)
     return min(
         range(len(steps) - KEEP_MIN),
@@ -58,6 +63,6 @@ def _least_missed(steps: Sequence[int]) -> int:
 
 
 def retention_of(graph: bytes) -> int:
-    """How many commits a network keeps, by its compiled graph, without checking the rest."""
+    """How many commits a network retains, read from its graph without validating that."""
     keep = peek(graph, "keep")
     return min(max(keep, KEEP_MIN), KEEP_MAX) if type(keep) is int else KEEP_MIN

@@ -1,4 +1,4 @@
-"""Logs in a directory or an object store, for networks whose manifest names a store."""
+"""Logs in a shared directory or an object store, for networks whose manifest names one."""
 
 from __future__ import annotations
 
@@ -29,25 +29,24 @@ _AT_ONCE = 32
 
 
 def open_store(state_url: str) -> StoredLogs:
-    """The store of logs below a state URL; raises UsageError if this node cannot use it."""
+    """Opens the logs under a state URL; raises UsageError if this node cannot use it."""
     is_bucket = state_url.startswith("s3://")
     return StoredLogs(open_bucket(state_url) if is_bucket else Folder(path_of(state_url)))
 
 
 class LogInStore(Log):
-    """The log in a store. Every entry there is decided, though some may be void."""
+    """A log in a store. Every stored entry is decided, though some may be void."""
 
     def __init__(self, store: StoredLogs, network_id: str) -> None:
         super().__init__(network_id)
         self._store = store
 
     async def append(self, history: History, entry: common_pb2.Signed) -> common_pb2.Signed:
-        """See `Log`."""
         slot = int(check_new_entry(entry, history).slot)
         decided = await asyncio.to_thread(self._append, entry, slot)
         first = parse_entry(history.entries[0]) if history.entries else None
         if parse_entry(decided).HasField("checkpoint") and first and first.slot > 1:
-            # Two checkpoints stay, so that nobody who reads slowly meets a gap.
+            # Two checkpoints are retained, so that a slow reader does not run into a gap.
             await asyncio.to_thread(self._forget, history.network_id, first.slot)
         return decided
 
@@ -55,7 +54,7 @@ class LogInStore(Log):
         try:
             self._store.forget(network_id, before_slot)
         except LocalError as error:
-            logger.warning("cannot delete what a log has forgotten: %s", error)
+            logger.warning("cannot delete compacted log entries: %s", error)
 
     def _append(self, entry: common_pb2.Signed, slot: int) -> common_pb2.Signed:
         try:
@@ -71,87 +70,86 @@ class LogInStore(Log):
             raise UnreachableError(str(error)) from error
         for first in range(0, len(entries), _AT_ONCE):
             known.extend(entries[first : first + _AT_ONCE])
-            await asyncio.sleep(0)  # each takes a signature check, so let other tasks run
+            await asyncio.sleep(0)  # each entry takes a signature check, so let other tasks run
 
     async def close(self) -> None:
-        """See `Log`."""
+        """Does nothing: a log in a store has no background tasks."""
 
 
-# Entry n is `log/<network id>/<n as 8 digits>.entry`, a serialized Signed, created on condition
-# that it does not exist: that is the compare-and-set (DESIGN D6). Methods block: call them in a
-# worker thread.
+# Entry n is `log/<network id>/<n as 8 digits>.entry`, a serialized Signed. It is created only if it
+# does not exist, which acts as a compare-and-set. Methods block: call them in a worker thread.
 
 TRIES = 3
 _READ_AT_ONCE = 8
 _NAME = re.compile(r"(\d{8})\.entry")
 
 
-class Place(Protocol):
-    """Where logs are: a `Folder` or a `Bucket`. Its errors are ResourceErrors."""
+class Backend(Protocol):
+    """A key-value backend for logs: a `Folder` or a `Bucket`. Methods raise ResourceError."""
 
     url: str  # for messages
 
     def create(self, key: str, data: bytes) -> bool:
-        """Writes something for good; returns False if it is there already."""
+        """Durably creates an object; returns False if it already exists."""
 
     def get(self, key: str, size_bytes_max: int) -> bytes | None:
-        """What is there, or None."""
+        """The object's content, or None."""
 
     def size(self, key: str) -> int | None:
-        """Its size in bytes, or None."""
+        """The object's size in bytes, or None."""
 
     def delete(self, key: str) -> None:
-        """Deletes it if it is there."""
+        """Deletes the object if it exists."""
 
     def folders(self, prefix: str) -> list[str]:
-        """The names of the folders in a folder, sorted."""
+        """The names of the folders directly under a prefix, sorted."""
 
     def list(self, prefix: str, after: str = "") -> list[str]:
-        """The keys below a folder, optionally after one of them, sorted."""
+        """The keys under a prefix, optionally only those after `after`, sorted."""
 
 
 class StoredLogs:
-    """The logs of any number of networks in one place."""
+    """The logs of any number of networks in one backend."""
 
-    def __init__(self, place: Place) -> None:
-        self._place = place
+    def __init__(self, backend: Backend) -> None:
+        self._backend = backend
 
     def append(self, signed: common_pb2.Signed, slot: int) -> common_pb2.Signed:
-        """Puts an entry into its slot; returns the entry that is there now, ours or another's.
+        """Writes an entry to its slot; returns the slot's entry, which may be another writer's.
 
-        `History` decides whether it counts.
+        `History` decides whether it is valid.
 
         Raises:
             MalformedError: not an entry.
-            LocalError: the slot before is empty, or the winner's entry is damaged.
-            ResourceError: the place cannot be used. The entry may have been written anyway.
+            LocalError: the previous slot is empty, or the winner's entry is damaged.
+            ResourceError: the backend failed. The entry may have been written anyway.
         """
         entry = parse_entry(signed)
         if entry.slot != slot or slot > SLOT_MAX:
             raise LocalError(f"a log entry for slot {entry.slot} was to be put into slot {slot}")
-        where = f"{self._place.url}/log/{entry.network_id}"
-        key, before = (_key(entry.network_id, it) for it in (slot, slot - 1))
-        if slot > 1 and self._place.size(before) is None:
+        where = f"{self._backend.url}/log/{entry.network_id}"
+        key, before = (_key(entry.network_id, number) for number in (slot, slot - 1))
+        if slot > 1 and self._backend.size(before) is None:
             raise LocalError(
                 f"cannot write slot {slot} of the log in {where}: the one before is empty"
             )
         for _ in range(TRIES):
-            if self._place.create(key, signed.SerializeToString(deterministic=True)):
-                if slot > 1 and self._place.size(before) is None:
-                    self._place.delete(key)  # the log is far beyond, and has just forgotten it
+            if self._backend.create(key, signed.SerializeToString(deterministic=True)):
+                if slot > 1 and self._backend.size(before) is None:
+                    self._backend.delete(key)  # the slot was just compacted away
                     raise LocalError(
-                        f"slot {slot} of the log in {where} is forgotten: it has gone on"
+                        f"slot {slot} of the log in {where} was compacted: the log has moved on"
                     )
                 return signed
-            data = self._place.get(key, STORED_BYTES_MAX)
-            if data is not None:  # may be ours, if an answer was lost and the request repeated
-                return open_stored(data, entry.network_id, slot, f"{self._place.url}/{key}")
-            # Of two simultaneous writers, both may get a conflict before any object exists.
-        raise ResourceError(f"the store neither created nor found {self._place.url}/{key}")
+            data = self._backend.get(key, STORED_BYTES_MAX)
+            if data is not None:  # may be ours, if a reply was lost and the request retried
+                return open_stored(data, entry.network_id, slot, f"{self._backend.url}/{key}")
+            # Two concurrent writers may both get a conflict before any object exists.
+        raise ResourceError(f"the store neither created nor found {self._backend.url}/{key}")
 
     def networks(self) -> list[str]:
         """The ids of the networks that have a log here, sorted; raises ResourceError."""
-        return [name for name in self._place.folders("log") if is_network_id(name)]
+        return [name for name in self._backend.folders("log") if is_network_id(name)]
 
     def read(self, network_id: str, from_slot: int = 1) -> list[common_pb2.Signed]:
         """The entries from a slot on, in order; empty if there are none.
@@ -159,35 +157,35 @@ class StoredLogs:
         Raises:
             MalformedError: not a network id.
             LocalError: names an entry that is missing or damaged.
-            ResourceError: the place cannot be read.
+            ResourceError: the backend cannot be read.
         """
         check_network_id(network_id)
         slots = self._slots(network_id, _key(network_id, from_slot - 1) if from_slot > 1 else "")
 
         def load(slot: int) -> common_pb2.Signed:
             key = _key(network_id, slot)
-            where = f"{self._place.url}/{key}"
-            data = self._place.get(key, STORED_BYTES_MAX)
+            where = f"{self._backend.url}/{key}"
+            data = self._backend.get(key, STORED_BYTES_MAX)
             if data is None:
                 raise LocalError(f"the log is damaged: {where} is missing")
             return open_stored(data, network_id, slot, where)
 
         with ThreadPoolExecutor(_READ_AT_ONCE) as pool:
-            entries = list(pool.map(load, _whole(slots)))
+            entries = list(pool.map(load, _contiguous_tail(slots)))
         first = parse_entry(entries[0]) if entries else None
         if first and first.slot > max(1, from_slot) and not first.HasField("checkpoint"):
-            where = f"{self._place.url}/{_key(network_id, first.slot - 1)}"
+            where = f"{self._backend.url}/{_key(network_id, first.slot - 1)}"
             raise LocalError(f"the log is damaged: {where} is missing")
         return entries
 
     def forget(self, network_id: str, before_slot: int) -> None:
-        """Deletes a log's entries before a slot, the first ones first; raises ResourceError."""
+        """Deletes a log's entries before a slot, oldest first; raises ResourceError."""
         for slot in self._slots(network_id):
             if slot < before_slot:
-                self._place.delete(_key(network_id, slot))
+                self._backend.delete(_key(network_id, slot))
 
     def _slots(self, network_id: str, after: str = "") -> list[int]:
-        names = (it.rpartition("/")[2] for it in self._place.list(f"log/{network_id}", after))
+        names = (key.rpartition("/")[2] for key in self._backend.list(f"log/{network_id}", after))
         return sorted(int(match[1]) for name in names if (match := _NAME.fullmatch(name)))
 
 
@@ -195,8 +193,8 @@ def _key(network_id: str, slot: int) -> str:
     return f"log/{network_id}/{name_of(slot)}"
 
 
-def _whole(slots: Sequence[int]) -> Sequence[int]:
-    """The last of these sorted slots, without a gap; others were about to be deleted."""
+def _contiguous_tail(slots: Sequence[int]) -> Sequence[int]:
+    """The final gap-free run of sorted slots; earlier ones are being deleted by compaction."""
     first = len(slots)
     while first and slots[first - 1] == slots[-1] - (len(slots) - first):
         first -= 1
@@ -204,9 +202,9 @@ def _whole(slots: Sequence[int]) -> Sequence[int]:
 
 
 class Folder:
-    """A directory as a `Place`, created if missing.
+    """A directory as a `Backend`, created if missing.
 
-    Works on any file system with hard links, shared ones too.
+    Works on any file system with hard links, including shared ones.
     """
 
     def __init__(self, root: Path) -> None:
@@ -214,17 +212,17 @@ class Folder:
         self.url = str(root)
 
     def create(self, key: str, data: bytes) -> bool:
-        """See `Place`; it is on disk when this returns."""
+        """Creates a file and syncs it to disk; returns False if it already exists."""
         path = self._root / key
-        with self._said("write", key):
+        with self._translating_errors("write", key):
             if not path.parent.is_dir():
                 path.parent.mkdir(parents=True, exist_ok=True)
                 sync_folder(path.parent.parent)
-            return create_whole(path, data, 0o644)  # signed, not secret: others read it, too
+            return create_whole(path, data, 0o644)  # not secret, and other users' nodes read it
 
     def get(self, key: str, size_bytes_max: int) -> bytes | None:
-        """See `Place`."""
-        with self._said("read", key):
+        """Reads at most one byte more than the limit; None if the file does not exist."""
+        with self._translating_errors("read", key):
             try:
                 file = (self._root / key).open("rb")
             except FileNotFoundError:
@@ -233,28 +231,28 @@ class Folder:
                 return file.read(size_bytes_max + 1)
 
     def size(self, key: str) -> int | None:
-        """See `Place`."""
-        with self._said("read", key), suppress(FileNotFoundError):
+        """The file's size in bytes, or None."""
+        with self._translating_errors("read", key), suppress(FileNotFoundError):
             return (self._root / key).stat().st_size
         return None
 
     def delete(self, key: str) -> None:
-        """See `Place`."""
-        with self._said("write", key):
+        """Deletes the file if it exists."""
+        with self._translating_errors("write", key):
             (self._root / key).unlink(missing_ok=True)
 
     def folders(self, prefix: str) -> list[str]:
-        """See `Place`; files, too."""
-        with self._said("read", prefix), suppress(FileNotFoundError):
+        """The sorted names in a folder, including those of files."""
+        with self._translating_errors("read", prefix), suppress(FileNotFoundError):
             return sorted(os.listdir(self._root / prefix))
         return []
 
     def list(self, prefix: str, after: str = "") -> list[str]:
-        """See `Place`."""
+        """The sorted keys in a folder that come after `after`."""
         return [key for name in self.folders(prefix) if (key := f"{prefix}/{name}") > after]
 
     @contextmanager
-    def _said(self, verb: str, key: str) -> Iterator[None]:
+    def _translating_errors(self, verb: str, key: str) -> Iterator[None]:
         try:
             yield
         except OSError as error:

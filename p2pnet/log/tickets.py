@@ -1,7 +1,10 @@
-"""Tickets: a network's owner lets a peer use it for a time, without a word in its log. Pure.
+"""Tickets: signed, expiring permissions that an owner grants a peer without a log entry.
 
-Whoever has one shows it when it proves its keys (`p2pnet.net.rpc.authentication`), and a ticket is
-for whoever holds one of these. To revoke it takes a word in the log (`Access.revoked`).
+A caller presents its tickets when it authenticates (`p2pnet.net.rpc.authentication`). A ticket is
+valid only for the holder of the key that it names. Revoking one does take a log entry
+(`Access.revoked`).
+
+Sans-I/O.
 """
 
 from __future__ import annotations
@@ -25,12 +28,12 @@ _REMEMBERED = 4096
 class Ticket:
     """A ticket whose signature is valid."""
 
-    owner: bytes  # public key of who has signed it
+    owner: bytes  # the signer's public key
     network_id: str
     peer_id: str
     uses: tuple[str, ...]
     until_ms: int
-    issued_at_ms: int = 0  # 0: not known
+    issued_at_ms: int = 0  # 0: unknown
 
 
 def new_ticket(
@@ -41,11 +44,11 @@ def new_ticket(
     until_ms: int,
     issued_at_ms: int = 0,
 ) -> common_pb2.Signed:
-    """Lets a peer use a network until then.
+    """Signs a ticket that lets a peer use a network until `until_ms`.
 
     Raises:
-        SpecError: there are no such uses.
-        MalformedError: this is no peer id.
+        SpecError: a use is unknown, or none is given.
+        MalformedError: the peer id is invalid.
     """
     unknown = [use for use in uses if use not in USES]
     if unknown or not uses:
@@ -62,23 +65,24 @@ def new_ticket(
 
 
 def open_ticket(signed: common_pb2.Signed) -> Ticket:
-    """Opens a ticket; whether its signer owns the network is for the caller to check.
+    """Parses a ticket and verifies its signature. The caller must check that the signer is the
+    owner.
 
     Raises:
-        MalformedError: it is none.
+        MalformedError: not a ticket.
         ForgedError: its signature is invalid.
     """
     body = parse_canonical(session_pb2.Ticket, signed.payload, TICKET_BYTES_MAX)
     keys.verify(keys.TICKET, signed)
     if not body.uses or not 0 <= body.until_ms <= UNTIL_MS_MAX:
-        raise MalformedError("a ticket is for nothing, or for ever")
+        raise MalformedError("a ticket has no uses, or an invalid expiry time")
     uses, until_ms, at_ms = tuple(body.uses), body.until_ms, body.issued_at_ms
     return Ticket(signed.public_key, body.network_id, body.peer_id, uses, until_ms, at_ms)
 
 
 @lru_cache(maxsize=_REMEMBERED)
 def _opened(signed: bytes) -> Ticket | None:
-    """A ticket as a caller shows it again and again; None: it does not count."""
+    """Opens a ticket, cached because callers present it with every request; None if invalid."""
     try:
         return open_ticket(common_pb2.Signed.FromString(signed))
     except RemoteError:
@@ -93,16 +97,16 @@ def ticket_grants(
     wall_ms: int,
     revoked: Sequence[tuple[str, int]] = (),
 ) -> Mapping[str, str]:
-    """What tickets let a caller do with a network: the peer id that each use is for.
+    """Maps each use that a caller's tickets permit to the peer id that the ticket names.
 
     Args:
-        tickets: as it has shown them, serialised.
-        owner: the network's, a public key.
-        proven: the caller's peer ids.
+        tickets: as the caller presented them, serialized.
+        owner: the public key of the network's owner.
+        proven: the caller's authenticated peer ids.
         revoked: see `Access`.
     """
     until = dict(revoked)
-    opened = [ticket for it in tickets if (ticket := _opened(it)) is not None]
+    opened = [ticket for data in tickets if (ticket := _opened(data)) is not None]
     return {
         use: ticket.peer_id
         for ticket in opened

@@ -1,11 +1,11 @@
-"""Access to S3-compatible object stores (DESIGN D6, D12). Only this module uses one.
+"""The adapter for S3-compatible object stores; only this module imports obstore.
 
-URLs are `s3://bucket/prefix`; for keys, region and endpoint see `s3_settings`. Exclusive
+URLs are `s3://bucket/prefix`; for credentials, region and endpoint see `s3_settings`. Exclusive
 creation uses `If-None-Match: *`, which some stores ignore
 (docs.aws.amazon.com/AmazonS3/latest/userguide/conditional-writes.html).
 
-Large objects go in parts: each has a deadline of its own, and only a part that fails is sent
-or fetched again.
+Large objects are transferred in parts, each with its own deadline, and only a failed part is
+retried.
 
 Methods block, so call them in a worker thread. They are thread-safe.
 """
@@ -44,11 +44,11 @@ _BUCKET = re.compile(r"[a-z0-9][a-z0-9.-]{1,61}[a-z0-9]")
 _PREFIX_CHARS_MAX = 400
 _DETAIL_CHARS_MAX = 160
 _PROBE = "p2pnet-probe"
-# What obstore asks the cloud for where it has no keys.
+# The instance metadata paths that obstore queries when it has no credentials.
 _METADATA_SERVICE = re.compile(r"/latest/(api/token|meta-data)")
 _REGION = re.compile(r"<Region>([a-z0-9-]+)</Region>|expecting '([a-z0-9-]+)'")
 _STATUS = re.compile(r"status code: (\d{3}) ?([A-Za-z ]*[A-Za-z])?")
-_ADDRESS = re.compile(r"https?://[^\s,]+")  # has users' words in it
+_ADDRESS = re.compile(r"https?://[^\s,]+")  # removed from errors: URLs contain user-chosen text
 
 
 class Bucket:
@@ -57,21 +57,21 @@ class Bucket:
     def __init__(self, store: S3Store, transfers: S3Store, url: str) -> None:
         self.url = url
         self._store = store
-        self._transfers = transfers  # the same store, with more time for each request
+        self._transfers = transfers  # the same store, with a longer timeout
         self._probing = threading.Lock()
         self._is_exclusive = False
 
     def create(self, key: str, data: bytes) -> bool:
         """Creates an object; returns False if it already exists.
 
-        It may return False although this call has created it, if an answer was lost and the
-        request repeated: then compare the content.
+        It may return False even though this call created the object, if a reply was lost and the
+        request retried. Callers then compare the content.
 
         Raises:
-            ResourceError: the store cannot be written, or replaces what is there already.
+            ResourceError: the store cannot be written, or does not support exclusive creation.
         """
         with self._probing:
-            # The first is refused where an earlier process has made the probe.
+            # The first attempt also fails if an earlier process has created the probe object.
             if not self._is_exclusive and self._create(_PROBE, b"") and self._create(_PROBE, b""):
                 raise ResourceError(
                     f"the object store of {self.url} ignores If-None-Match, so that two peers "
@@ -83,7 +83,7 @@ class Bucket:
     def _create(self, key: str, data: bytes) -> bool:
         from obstore.exceptions import AlreadyExistsError
 
-        with self._said("write", key):
+        with self._translating_errors("write", key):
             try:
                 self._store.put(key, data, mode="create", use_multipart=False)
             except AlreadyExistsError:
@@ -92,7 +92,7 @@ class Bucket:
 
     def put(self, key: str, data: bytes) -> None:
         """Writes or replaces an object; raises as `create`."""
-        with self._said("write", key):
+        with self._translating_errors("write", key):
             self._transfers.put(key, data, chunk_size=PART_BYTES, max_concurrency=PARTS_AT_ONCE)
 
     def get(self, key: str, size_bytes_max: int) -> bytes | None:
@@ -101,7 +101,7 @@ class Bucket:
         Raises:
             ResourceError: the store cannot be read, or the object is truncated or too large.
         """
-        with self._said("read", key):
+        with self._translating_errors("read", key):
             try:
                 found = self._store.get(key)
             except FileNotFoundError:
@@ -122,8 +122,8 @@ class Bucket:
         return data
 
     def part(self, key: str, start: int, stop: int, tag: str | None = None) -> bytes:
-        """These bytes of an object, if it is still the one with that tag; raises ResourceError."""
-        with self._said("read", key):
+        """A byte range of an object, if its ETag is still `tag`; raises ResourceError."""
+        with self._translating_errors("read", key):
             return self._parts(key, start, stop, tag)
 
     def _parts(self, key: str, start: int, stop: int, tag: str | None) -> bytes:
@@ -137,7 +137,7 @@ class Bucket:
         return b"".join(parts)
 
     def has(self, key: str, size_bytes: int, age_s_max: float) -> bool:
-        """Whether there is an object of that size, written lately. Raises as `get`."""
+        """Whether a recently written object of that size exists. Raises as `get`."""
         found = self.about(key)
         if found is None:
             return False
@@ -150,8 +150,8 @@ class Bucket:
         return None if found is None else int(found["size"])
 
     def about(self, key: str) -> ObjectMeta | None:
-        """An object's size, its `e_tag` and more; None if it does not exist. Raises as `get`."""
-        with self._said("read", key):
+        """An object's metadata (size, ETag, ...); None if it does not exist. Raises as `get`."""
+        with self._translating_errors("read", key):
             try:
                 return self._store.head(key)
             except FileNotFoundError:
@@ -159,13 +159,13 @@ class Bucket:
 
     def folders(self, prefix: str) -> list[str]:
         """The names of the folders directly below a prefix, sorted."""
-        with self._said("list", prefix):
+        with self._translating_errors("list", prefix):
             found = self._store.list_with_delimiter(prefix)
         return sorted(str(path).rpartition("/")[2] for path in found["common_prefixes"])
 
     def list(self, prefix: str, after: str = "") -> list[str]:
         """The keys below a prefix (whole path components), optionally after one of them, sorted."""
-        with self._said("list", prefix):
+        with self._translating_errors("list", prefix):
             names: list[str] = []
             for page in self._store.list(prefix, offset=after or None):
                 names += [str(meta["path"]) for meta in page]
@@ -175,7 +175,7 @@ class Bucket:
 
     def written_at(self, prefix: str) -> dict[str, float]:
         """When each object below a prefix was written, by key; seconds since 1970."""
-        with self._said("list", prefix):
+        with self._translating_errors("list", prefix):
             return {
                 str(meta["path"]): meta["last_modified"].timestamp()
                 for page in self._store.list(prefix)
@@ -184,11 +184,11 @@ class Bucket:
 
     def delete(self, key: str) -> None:
         """Deletes an object if it exists."""
-        with self._said("delete", key):
+        with self._translating_errors("delete", key):
             self._store.delete(key)
 
     @contextmanager
-    def _said(self, verb: str, key: str) -> Iterator[None]:
+    def _translating_errors(self, verb: str, key: str) -> Iterator[None]:
         """Converts errors of the object store to ResourceError with one sentence."""
         from obstore.exceptions import BaseError, PermissionDeniedError, UnauthenticatedError
 
@@ -196,11 +196,11 @@ class Bucket:
             with waiting(f"the object store {self.url}"):
                 yield
         except (PermissionDeniedError, UnauthenticatedError):
-            raise ResourceError(self._sentence(verb, key, "status code: 403")) from None
+            raise ResourceError(self._describe(verb, key, "status code: 403")) from None
         except (BaseError, OSError) as error:
-            raise ResourceError(self._sentence(verb, key, str(error))) from None
+            raise ResourceError(self._describe(verb, key, str(error))) from None
 
-    def _sentence(self, verb: str, key: str, detail: str) -> str:
+    def _describe(self, verb: str, key: str, detail: str) -> str:
         if _METADATA_SERVICE.search(detail):
             return f"no credentials for {self.url}: set AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY"
         detail = _ADDRESS.sub("", detail)

@@ -1,7 +1,7 @@
-"""Where an object store is and with which keys: AWS's usual variables and files.
+"""Reads the endpoint, region and credentials for S3 from the standard AWS variables and files.
 
-docs.aws.amazon.com/sdkref/latest/guide/settings-reference.html. Variables go before the
-profile of AWS_PROFILE, or `default`, in ~/.aws/config and ~/.aws/credentials.
+See docs.aws.amazon.com/sdkref/latest/guide/settings-reference.html. Environment variables take
+precedence over the profile (AWS_PROFILE, or `default`) in ~/.aws/config and ~/.aws/credentials.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ from p2pnet.errors import UsageError
 
 @dataclass(frozen=True)
 class S3Settings:
-    """Empty: not set; then the cloud's own defaults hold."""
+    """S3 connection settings. An empty value means unset, so that AWS's default applies."""
 
     endpoint: str = ""
     region: str = ""
@@ -26,28 +26,28 @@ class S3Settings:
 
 
 def s3_settings() -> S3Settings:
-    """Of this process's environment.
+    """Reads the settings for this process.
 
     Raises:
-        UsageError: the profile of AWS_PROFILE does not exist, or has no keys of its own.
+        UsageError: the profile in AWS_PROFILE does not exist, or has no access keys of its own.
     """
     profile = _profile()
 
-    def said(*names: str) -> str:
+    def from_env(*names: str) -> str:
         return next((value for name in names if (value := os.environ.get(name, ""))), "")
 
     keys = profile
-    if said("AWS_ACCESS_KEY_ID"):  # never one half from here and one from there
+    if from_env("AWS_ACCESS_KEY_ID"):  # never mix credentials from two sources
         names = ("aws_access_key_id", "aws_secret_access_key", "aws_session_token")
-        keys = {name: said(name.upper()) for name in names}
+        keys = {name: from_env(name.upper()) for name in names}
     elif os.environ.get("AWS_PROFILE") and "aws_access_key_id" not in profile:
         raise UsageError(
             f"the profile {os.environ['AWS_PROFILE']!r} has no aws_access_key_id: p2pnet reads no "
             "other kind of login; set AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY"
         )
     return S3Settings(
-        said("AWS_ENDPOINT_URL_S3", "AWS_ENDPOINT_URL") or profile.get("endpoint_url", ""),
-        said("AWS_REGION", "AWS_DEFAULT_REGION") or profile.get("region", ""),
+        from_env("AWS_ENDPOINT_URL_S3", "AWS_ENDPOINT_URL") or profile.get("endpoint_url", ""),
+        from_env("AWS_REGION", "AWS_DEFAULT_REGION") or profile.get("region", ""),
         keys.get("aws_access_key_id", ""),
         keys.get("aws_secret_access_key", ""),
         keys.get("aws_session_token", ""),

@@ -1,8 +1,7 @@
-"""Who may train a network, ask it, and have its weights. Pure.
+"""Access lists: who may train a network, run inference on it, and export its weights. Sans-I/O.
 
-The owner says so in the spec's `access`, which the signed manifest covers, and later in the
-network's log (`p2pnet.log.history`). Each orchestrator and host checks it by the keys that a caller
-has proven (`p2pnet.net.rpc.authentication`).
+The owner sets them in the spec's `access`, which the signed manifest covers, and changes them in
+the network's log. `p2pnet.log.permissions` enforces them.
 """
 
 from __future__ import annotations
@@ -19,19 +18,19 @@ ANYONE, OWNER = "anyone", "owner"
 PEERS_MAX = 64
 AUTHORITIES_MAX = 8
 REVOKED_MAX = 128
-TICKET_MS_MAX = 365 * 86400 * 1000  # for so long a ticket can be valid
+TICKET_MS_MAX = 365 * 86400 * 1000  # the longest validity of a ticket
 
 
 @dataclass(frozen=True, slots=True)
 class Access:
-    """Who may train a network, ask it for outputs, and fetch its weights.
+    """The access lists of a network.
 
-    Each is `anyone`, `owner`, or peer ids, sorted, with spaces between them.
-
-    `revoked`: peer ids, with when the owner has revoked their tickets, in ms since 1970; sorted.
-
-    Under a charter: `governors` (peer ids) may do all that the owner may, and if there are
-    `datasets` (ids), only jobs on these train the network.
+    Attributes:
+        train, infer, export: `anyone`, `owner`, or sorted peer ids separated by spaces.
+        revoked: sorted pairs of a peer id and the Unix time in ms at which the owner revoked its
+            tickets.
+        governors: under a charter, the peer ids with the same access as the owner.
+        datasets: under a charter, the ids of the only datasets allowed for training, if any.
     """
 
     train: str = ANYONE
@@ -42,7 +41,7 @@ class Access:
     datasets: tuple[str, ...] = ()
 
     def check(self) -> None:
-        """Raises SpecError for anything else."""
+        """Raises SpecError if a list is malformed or too long."""
         for use, who in self._by_use():
             peers = [] if who in (ANYONE, OWNER) else who.split(" ")
             if len(peers) > PEERS_MAX:
@@ -56,7 +55,7 @@ class Access:
             raise SpecError(f"the tickets of at most {REVOKED_MAX} peers can be revoked in a year")
 
     def changed(self, given: Mapping[str, object]) -> Access:
-        """With what a user wrote for some uses, as in a spec; raises SpecError."""
+        """A copy with some lists replaced by user input in a spec's format; raises SpecError."""
         for use in given:
             if use not in USES:
                 raise SpecError(f"access has the unknown key {use!r}: it takes {', '.join(USES)}")
@@ -66,14 +65,14 @@ class Access:
         return access
 
     def without_tickets(self, peer_id: str, at_ms: int) -> Access:
-        """With the tickets revoked that a peer has got until then."""
+        """A copy that revokes all tickets issued to a peer up to `at_ms`."""
         known = {peer: at for peer, at in self.revoked if at > at_ms - TICKET_MS_MAX}
         access = replace(self, revoked=tuple(sorted({**known, peer_id: at_ms}.items())))
         access.check()
         return access
 
     def shown(self) -> dict[str, str | list[str]]:
-        """As a user would write it."""
+        """The lists in a spec's format."""
         return {
             use: who if who in (ANYONE, OWNER) else who.split(" ") for use, who in self._by_use()
         }
@@ -93,7 +92,7 @@ class Access:
     def why_dataset_denied(self, name: str, dataset_id: str = "") -> str:
         """Why network `name` may not be trained on a dataset; "" if it may.
 
-        Without `dataset_id`: on batches that a caller sends, which nobody can verify.
+        An empty `dataset_id` stands for batches sent by a caller, which cannot be verified.
         """
         if not self.datasets or dataset_id in self.datasets:
             return ""
@@ -105,7 +104,7 @@ class Access:
 
 
 def check_authorities(trusted: str) -> None:
-    """Checks `Settings.trusted`; raises SpecError."""
+    """Validates `Settings.trusted`; raises SpecError."""
     names = trusted.split(" ") if trusted else []
     if len(names) > AUTHORITIES_MAX or names != sorted(dict.fromkeys(names)):
         raise SpecError(f"trust names at most {AUTHORITIES_MAX} authorities, each once")

@@ -1,7 +1,8 @@
-"""Keeps states of networks that this node has promised to fetch, in the background.
+"""Replicates a network's states in the background, along a chain of peers.
 
-So a large model goes over the line of whoever submits it once: the first of these peers fetches its
-weights, and the next one fetches them from there. A file for each promise outlives a restart.
+A large model therefore crosses its submitter's uplink only once: the first peer fetches the weights
+from the submitter, and each further peer from the previous one. Pending requests are saved to
+files, and survive a restart.
 """
 
 from __future__ import annotations
@@ -31,15 +32,15 @@ FILE_BYTES_MAX = 4 << 20
 HOLDERS_MAX = 8
 ASK_TIMEOUT_S = 10.0
 RETRY_S, RETRY_MAX_S = 2.0, 600.0
-TRIES_MAX = 200  # a day, at the longest pauses
+TRIES_MAX = 200  # about a day, at the longest backoff
 _KIND, _VERSION = b"prom", 1
 
 
 class BackgroundFetcher:
-    """The states that this node still has to fetch. Lives on the gRPC thread.
+    """Fetches the states that this node has agreed to store. Lives on the gRPC thread.
 
     Args:
-        lends: whether this node keeps anything for others.
+        lends: whether this node contributes storage.
     """
 
     def __init__(self, swarm: Peers, blobs: BlobService, directory: Path, *, lends: bool) -> None:
@@ -48,7 +49,7 @@ class BackgroundFetcher:
         self._directory = directory
         self._lends = lends
         self._fetching: dict[str, asyncio.Task[None]] = {}  # by network
-        self._line = asyncio.Lock()  # one state at a time: others need the line, too
+        self._downlink = asyncio.Lock()  # one state at a time, to leave bandwidth for other traffic
         self._tasks = TaskSet("promised states")
 
     def services(self) -> dict[str, Method]:
@@ -56,7 +57,7 @@ class BackgroundFetcher:
         return served(self._keep_states)
 
     def start(self) -> None:
-        """Goes on with what was promised before a restart."""
+        """Resumes the fetches that were pending before a restart."""
         for path in finished_files(self._directory):
             try:
                 data = read_whole(path, FILE_BYTES_MAX) or b""
@@ -65,17 +66,17 @@ class BackgroundFetcher:
                     versioned_files.unseal_message(message, _KIND, _VERSION, data, FILE_BYTES_MAX)
                 )
             except LocalError as error:
-                logger.warning("%s, which names states to fetch, is not used: %s", path, error)
+                logger.warning("ignoring the list of states to fetch in %s: %s", path, error)
 
     async def close(self) -> None:
-        """Stops until the next start."""
+        """Cancels all fetches; they resume at the next start."""
         await self._tasks.close()
 
     async def _keep_states(
         self, request: data_pb2.KeepStatesRequest, caller: Caller
     ) -> data_pb2.KeepStatesReply:
         check_network_id(request.network_id)
-        if why := self._unwilling(request):
+        if why := self._why_refused(request):
             raise RefusedError(why, code=NO_MEMORY)
         if request.states and request.network_id not in self._fetching:
             try:
@@ -85,9 +86,9 @@ class BackgroundFetcher:
             self._fetch_later(request)
         return data_pb2.KeepStatesReply()
 
-    def _unwilling(self, request: data_pb2.KeepStatesRequest) -> str:
+    def _why_refused(self, request: data_pb2.KeepStatesRequest) -> str:
         if not self._lends:
-            return "this peer keeps nothing for others"
+            return "this peer contributes no storage"
         if request.network_id not in self._fetching and len(self._fetching) >= NETWORKS_MAX:
             return "this peer fetches states of too many networks: try again later"
         states = request.states
@@ -95,9 +96,9 @@ class BackgroundFetcher:
             len(states) > STATES_MAX
             or request.ByteSize() > FILE_BYTES_MAX - versioned_files.HEAD_BYTES
         )
-        if too_many or any(it.size_bytes > BLOB_BYTES_MAX for it in states):
-            return "these are too many states, or too large ones"
-        if any(len(it.digest) != 32 or len(it.holders) > HOLDERS_MAX for it in states):
+        if too_many or any(ref.size_bytes > BLOB_BYTES_MAX for ref in states):
+            return "the states are too many or too large"
+        if any(len(ref.digest) != 32 or len(ref.holders) > HOLDERS_MAX for ref in states):
             return "a state is not named by its SHA-256 and at most 8 holders"
         return ""
 
@@ -114,9 +115,9 @@ class BackgroundFetcher:
         for _ in range(TRIES_MAX):
             try:
                 for ref in request.states:
-                    async with self._line:
+                    async with self._downlink:
                         await self._blobs.fetch(ref, network_id, "")
-            except P2PNetError as error:  # also if all holders are away: they may come back
+            except P2PNetError as error:  # even if all holders are offline: they may return
                 logger.info("states of network %s are not here yet: %s", network_id, error)
                 await asyncio.sleep(backoff.failed())
             else:
@@ -125,7 +126,7 @@ class BackgroundFetcher:
         await asyncio.to_thread((self._directory / network_id).unlink, missing_ok=True)
 
     async def _ask_next(self, request: data_pb2.KeepStatesRequest) -> None:
-        """Has the next peer that is willing fetch the same from here."""
+        """Asks the next willing peer in the chain to fetch the same states from this node."""
         me, left = self._swarm.keypair.peer_id, list(request.next)
         states = [
             common_pb2.BlobRef(
@@ -143,7 +144,7 @@ class BackgroundFetcher:
             try:
                 reply = await self._swarm.call(peer_id, asked, timeout_s=ASK_TIMEOUT_S)
             except RemoteError as error:
-                logger.info("peer %s fetches no states: %s", short(peer_id), error)
+                logger.info("cannot ask peer %s to fetch states: %s", short(peer_id), error)
                 continue
             if not reply.HasField("refusal"):
                 return

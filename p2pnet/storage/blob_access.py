@@ -1,10 +1,12 @@
-"""Who gets the states on this peer, if their network's owner does not let everybody have them.
+"""Access control for stored states of networks that restrict `export`.
 
-Whoever stores such a state here also shows its network's manifest. The network's log then says who
-may fetch it: those whom the owner lets `export`, the orchestrator, and the VNode's hosts.
+A peer that stores such a state here also presents the network's manifest, its *guard*. The
+network's log then determines who may fetch the state: those with the `export` permission, the
+orchestrator, and the VNode's hosts.
 
-A host fetches states for others: any peer may submit a network of its own, and say that it begins
-with another's states. So hosts name the network that they need a state for, and get only its own.
+Hosts could become confused deputies: any peer may submit a network whose initial states are those
+of another network. So a host names the network that it needs a state for, and gets only states of
+that network.
 """
 
 from __future__ import annotations
@@ -35,9 +37,9 @@ from p2pnet.v1 import common_pb2, kept_pb2, records_pb2
 
 logger = logging.getLogger(__name__)
 
-NETWORKS_MAX = 16  # with the same state
-FRESH_S = 5.0  # how long a log counts as read
-LEARNS_S = 0.5  # keepers may know a claim so much later than its hosts
+NETWORKS_MAX = 16  # that share one state
+FRESH_S = 5.0  # how long the result of reading a log is reused
+LEARNS_S = 0.5  # replicas may learn of a claim this much later than its hosts
 READ_TIMEOUT_S = 10.0
 LOOKUP_TIMEOUT_S = 3.0
 FILE_BYTES_MAX = 1 << 20
@@ -50,7 +52,8 @@ class _Rights:
 
     permissions: Permissions | None = None
     orchestrator: str = ""
-    hosts: dict[bytes, dict[str, None]] = field(default_factory=dict)  # that need each state
+    # by digest: the hosts that need that state
+    hosts: dict[bytes, dict[str, None]] = field(default_factory=dict)
     next_slot: int = 0
     read_at: float = -math.inf
     lock: asyncio.Lock = field(default_factory=asyncio.Lock)
@@ -71,10 +74,10 @@ class _Rights:
 
 
 class BlobAccess:
-    """The networks whose states are guarded here. Lives on the gRPC thread.
+    """The access-restricted states on this node. Lives on the gRPC thread.
 
     Args:
-        directory: has a file for each such state; None: they are forgotten at the end.
+        directory: holds a file for each restricted state; None: nothing is persisted.
         stored: the digests of the states on disk, in hex.
     """
 
@@ -88,23 +91,23 @@ class BlobAccess:
         self._logs = LogCache(swarm)
         for path in () if directory is None else finished_files(directory):
             if path.name in stored:
-                self._manifests[bytes.fromhex(path.name)] = _recall(path)
+                self._manifests[bytes.fromhex(path.name)] = _load(path)
             else:
                 path.unlink()
 
     def covers(self, digest: bytes) -> bool:
-        """Whether not everybody may have a state."""
+        """Whether access to a state is restricted."""
         return digest in self._manifests
 
     def is_for(self, digest: bytes, network_id: str) -> bool:
-        """Whether a host may use a state that is on its disk for this network."""
+        """Whether this host may use a state on its own disk for this network."""
         return network_id in self._manifests.get(digest, {network_id: None})
 
     async def put(self, digest: bytes, manifest: common_pb2.Signed) -> None:
-        """Guards a state, before it is stored; it may belong to several networks.
+        """Restricts a state before it is stored; it may belong to several networks.
 
         Raises:
-            ResourceError: that cannot be written down.
+            ResourceError: the restriction cannot be saved.
         """
         manifests = dict(self._manifests.get(digest, {}))
         keep_latest(manifests, network_id_of(manifest), manifest, NETWORKS_MAX)
@@ -115,26 +118,26 @@ class BlobAccess:
         self._manifests[digest] = manifests
 
     async def drop(self, digest: bytes) -> None:
-        """Everybody may have the state, or it is deleted."""
+        """Lifts the restriction, because the state is public or was deleted."""
         if self._manifests.pop(digest, None) is not None and self._directory is not None:
             path = self._directory / digest.hex()
             await asyncio.to_thread(path.unlink, missing_ok=True)
 
     async def check(self, digest: bytes, network_id: str, caller: Caller) -> None:
-        """Raises RefusedError if a caller does not get a state.
+        """Raises RefusedError unless the caller may fetch a state.
 
-        `network_id`: for which network it needs it; "": for any.
+        `network_id` is the network that the caller needs it for; "" means any.
         """
         if digest not in self._manifests:
             return
-        why = "the state is of another network, whose owner says who may have it"
+        why = "the state belongs to another network, which restricts access to it"
         no = RefusedError(why, code=NO_ACCESS)
-        for its_id, manifest in list(self._manifests[digest].items()):
-            if network_id in ("", its_id):
+        for owner_id, manifest in list(self._manifests[digest].items()):
+            if network_id in ("", owner_id):
                 try:
-                    await self._check(digest, its_id, manifest, caller)
+                    await self._check(digest, owner_id, manifest, caller)
                     return
-                except RefusedError as error:  # it may be of another network, too
+                except RefusedError as error:  # another network with this state may allow it
                     no = error
         raise no
 
@@ -156,8 +159,8 @@ class BlobAccess:
                 if rights.read_at < since:
                     await self._refresh(rights, network_id, manifest)
         except (P2PNetError, TimeoutError) as error:
-            why = "the network's log, which says who may have the state, cannot be read now"
-            raise RefusedError(f"{why}: {str(error) or 'not in time'}", code=BUSY) from None
+            why = "cannot check access to the state, because the network's log cannot be read"
+            raise RefusedError(f"{why}: {str(error) or 'timed out'}", code=BUSY) from None
         return rights
 
     async def _refresh(self, rights: _Rights, network_id: str, manifest: common_pb2.Signed) -> None:
@@ -174,25 +177,29 @@ class BlobAccess:
         rights.read_at = now
 
     async def _log_replicas(self, network_id: str) -> Sequence[str]:
-        """The log's newest keepers, by the DHT: the first ones may be gone."""
+        """Looks up the log's current replicas in the DHT, since the first ones may be gone."""
         try:
             found = await self._swarm.find_records(
                 network_key(network_id), timeout_s=LOOKUP_TIMEOUT_S
             )
         except P2PNetError:
             return ()
-        known = (it.content for it in found if isinstance(it.content, records_pb2.NetworkRecord))
-        return next((tuple(it.keepers) for it in known), ())
+        known = (
+            record.content
+            for record in found
+            if isinstance(record.content, records_pb2.NetworkRecord)
+        )
+        return next((tuple(record.keepers) for record in known), ())
 
 
-def _recall(path: Path) -> dict[str, common_pb2.Signed]:
-    """What `BlobAccess.put` has written; nobody gets a state of which that is damaged."""
+def _load(path: Path) -> dict[str, common_pb2.Signed]:
+    """Loads a file written by `BlobAccess.put`. If it is damaged, nobody gets that state."""
     try:
         data = read_whole(path, FILE_BYTES_MAX) or b""
         kept = versioned_files.unseal_message(
             kept_pb2.KeptGuard, _KIND, _VERSION, data, FILE_BYTES_MAX
         )
     except LocalError as error:
-        logger.warning("%s, which says who may have a state, cannot be used: %s", path, error)
+        logger.warning("cannot read the access restrictions of a state from %s: %s", path, error)
         return {}
     return {network_id_of(manifest): manifest for manifest in kept.manifests}

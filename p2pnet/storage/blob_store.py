@@ -1,10 +1,10 @@
-"""Content-addressed storage for states: one file per blob, named by its SHA-256 (DESIGN D12).
+"""Content-addressed storage for states: one file per blob, named by its SHA-256.
 
-Files are complete: a blob is written to a temporary file, synced, and then renamed. Later
-disk errors are detected when it is read. Nothing is cached in memory, so several processes
-can share a directory.
+Writes are atomic: a blob is written to a temporary file, synced, and then renamed. Later disk
+corruption is detected when it is read. Nothing is cached in memory, so several processes can share
+a directory.
 
-All methods block: call them from a thread.
+All methods block: call them from a worker thread.
 """
 
 from __future__ import annotations
@@ -29,10 +29,10 @@ from p2pnet.net.object_store import Bucket, check_bucket_url, open_bucket, path_
 logger = logging.getLogger(__name__)
 
 _DIGEST = re.compile(r"[0-9a-f]{64}")
-_ASIDE = ".put-"
+_TEMPORARY = ".put-"
 _DISK_FULL = (errno.ENOSPC, errno.EDQUOT)
-AS_NEW_S = 900.0  # an older object is written again: it may be about to be deleted
-_WRITERS_MAX = 8  # processes that share a directory, each as busy as this one
+AS_NEW_S = 900.0  # an older object is rewritten, because cleanup may be about to delete it
+_WRITERS_MAX = 8  # assumed number of equally busy processes that share a directory
 
 
 class NoRoomError(ResourceError):
@@ -53,7 +53,7 @@ class BlobStore:
         self.path = path
         self.bytes_max = bytes_max
         self._lock = threading.Lock()  # one writer at a time, to enforce the quota
-        self._free_bytes = 0  # of the quota, when it was last counted
+        self._free_bytes = 0  # left in the quota at the last count
         self._written_bytes = 0  # since then
         try:
             path.mkdir(mode=0o700, parents=True, exist_ok=True)
@@ -71,8 +71,8 @@ class BlobStore:
         """
         digest = digest or hashlib.sha256(data).hexdigest()
         with self._lock:
-            if self._is_whole(digest, data):
-                with suppress(OSError):  # as new: nobody may delete it now
+            if self._is_intact(digest, data):
+                with suppress(OSError):  # touch it, so that cleanup does not delete it now
                     os.utime(self.path / digest)
                 return digest
             self._check_room(len(data))
@@ -107,7 +107,7 @@ class BlobStore:
         return data
 
     def has(self, digest: str) -> bool:
-        """Whether a blob exists; only `get` detects damage."""
+        """Whether a blob exists; only `get` detects corruption."""
         return self._file(digest).is_file()
 
     def drop(self, digest: str) -> None:
@@ -122,7 +122,7 @@ class BlobStore:
         """Deletes partial files left by a crash. Only if no other process uses the directory."""
         with self._lock:
             for name in sorted(os.listdir(self.path)):
-                if name.startswith(_ASIDE):
+                if name.startswith(_TEMPORARY):
                     (self.path / name).unlink(missing_ok=True)
 
     def used_bytes(self) -> int:
@@ -138,8 +138,8 @@ class BlobStore:
     def _check_room(self, size_bytes: int) -> None:
         """Raises an error if the quota is full.
 
-        A directory may have a state of each checkpoint since training began, so it is counted
-        anew only when the quota could have filled up since the last time.
+        A directory may hold the states of every commit since training began, so it is recounted
+        only when the quota could have filled up since the last count.
         """
         if _WRITERS_MAX * (self._written_bytes + size_bytes) > self._free_bytes:
             used_bytes = self.used_bytes()
@@ -155,22 +155,22 @@ class BlobStore:
     def _file(self, digest: str) -> Path:
         return self.path / _check_digest(digest)
 
-    def _is_whole(self, digest: str, data: bytes) -> bool:
+    def _is_intact(self, digest: str, data: bytes) -> bool:
         try:
             return self._file(digest).read_bytes() == data
         except OSError:
             return False
 
     def _write(self, path: Path, data: bytes) -> None:
-        handle, aside = tempfile.mkstemp(prefix=_ASIDE, dir=self.path)
+        handle, temporary = tempfile.mkstemp(prefix=_TEMPORARY, dir=self.path)
         try:
             with os.fdopen(handle, "wb") as file:
                 file.write(data)
                 file.flush()
                 os.fsync(file.fileno())
-            os.replace(aside, path)
+            os.replace(temporary, path)
         except BaseException:
-            Path(aside).unlink(missing_ok=True)
+            Path(temporary).unlink(missing_ok=True)
             raise
         sync_folder(self.path)
 
@@ -199,7 +199,7 @@ class BlobsInBucket:
         self._bytes_max = bytes_max
 
     def put(self, data: bytes, digest: str = "") -> str:
-        """See `StateStore`; an existing blob is not sent again, unless it is old."""
+        """Stores a blob; an existing one is uploaded again only if it is old."""
         digest = digest or hashlib.sha256(data).hexdigest()
         key = f"states/{_check_digest(digest)}"
         if not self._bucket.has(key, len(data), AS_NEW_S):
@@ -207,16 +207,16 @@ class BlobsInBucket:
         return digest
 
     def written_at(self) -> dict[str, float]:
-        """See `StateStore`."""
+        """The modification time of each blob, by digest."""
         found = self._bucket.written_at("states")
         return {key.rpartition("/")[2]: at for key, at in found.items()}
 
     def drop(self, digest: str) -> None:
-        """See `StateStore`."""
+        """Deletes a blob if it exists."""
         self._bucket.delete(f"states/{_check_digest(digest)}")
 
     def get(self, digest: str) -> bytes:
-        """See `StateStore`."""
+        """Downloads a blob and verifies its digest."""
         data = self._bucket.get(f"states/{_check_digest(digest)}", self._bytes_max)
         if data is None:
             raise NotFoundError(f"the state {digest[:12]}… is not in {self._bucket.url}")

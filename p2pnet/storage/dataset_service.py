@@ -1,9 +1,9 @@
-"""Keeps datasets for others: all their parts, as long as their owners do not give them up.
+"""Stores complete datasets for other peers until their owners delete them.
 
-Each keeper says in the DHT that it has a dataset. If too few do, the first of them asks another
-member to keep it, too; so data stays when its source and its keepers go. Who feeds a network keeps
-its data as well (`p2pnet.client.training.job_feeder`); if there are too many for long, the farthest
-give it up.
+Each holder announces its datasets in the DHT. If a dataset has too few holders, the first of them
+asks another member to store it, so data outlives its source and its original holders. A node that
+feeds a job also stores that job's data; if there are too many holders for a long time, those
+farthest from the dataset's key drop it.
 """
 
 from __future__ import annotations
@@ -38,22 +38,22 @@ COPIES = 3
 DATASETS_MAX = 256
 KEPT_BYTES_MAX = 32 << 30  # of all datasets, on this disk
 UPKEEP_S = 20.0
-SPARE_S = 3600.0  # how long one keeper too many stays one
+SPARE_S = 3600.0  # how long a surplus holder keeps its copy
 LOOKUP_TIMEOUT_S = 5.0
 KEEP_TIMEOUT_S = 600.0
 TTL_S = 120
-STATES_DIRECTORY = "promised"  # beside that of datasets
-_DROPPED = ".dropped"  # ends the name of a file
+STATES_DIRECTORY = "promised"  # a sibling of the datasets' directory
+_DROPPED = ".dropped"  # file name suffix of a tombstone
 
 
 class DatasetService:
-    """The datasets that this node keeps. Lives on the gRPC thread.
+    """The datasets that this node holds. Lives on the gRPC thread.
 
-    Files: `<dir>/<dataset id>`, a Signed; once its owner has given it up `<dataset id>.dropped`
-    with what the owner has signed, so that nobody can bring it back.
+    `<dir>/<dataset id>` has a dataset's signed description. After deletion, `<dataset id>.dropped`
+    has the owner's signed request, as a tombstone that stops others from restoring the dataset.
 
     Args:
-        lends: whether this node keeps anything for others.
+        lends: whether this node contributes storage.
     """
 
     def __init__(
@@ -65,18 +65,18 @@ class DatasetService:
         lends: bool = True,
         serves: Serves = anything,
     ) -> None:
-        """Reads what it has kept; raises LocalError if a file is damaged."""
+        """Loads the stored datasets; raises LocalError if a file is damaged."""
         self._swarm = swarm
         self._blobs = blobs
         self._directory = directory
         self._lends = lends
         self._serves = serves
         self._kept: dict[str, OpenDataset] = {}
-        # Those from before a restart that may lack parts, and whether that was said.
-        self._unsure: dict[str, bool] = {}
+        # Datasets from before a restart that may lack shards, and whether that was logged.
+        self._unverified: dict[str, bool] = {}
         self._dropped: dict[str, common_pb2.Signed] = {}
         self._busy: dict[str, None] = {}
-        self._asked_at: dict[str, float] = {}  # when somebody last wanted it kept here
+        self._asked_at: dict[str, float] = {}  # when a peer last asked this node to hold it
         self._records = OwnRecords(swarm.keypair)
         self._tasks = TaskSet("kept datasets")
         self._states = BackgroundFetcher(
@@ -93,10 +93,10 @@ class DatasetService:
             else:
                 found = open_dataset(signed)
                 self._kept[found.dataset_id] = found
-                self._unsure[found.dataset_id] = False
+                self._unverified[found.dataset_id] = False
         except (DecodeError, RemoteError, OSError) as error:
             file = self._directory / name
-            otherwise = f"cannot use {file}: {error}; delete it to give it up"
+            otherwise = f"cannot use {file}: {error}; delete the file to drop the dataset"
             raise unusable(file, error, otherwise) from None
 
     def services(self) -> dict[str, Mapping[str, Method]]:
@@ -110,12 +110,12 @@ class DatasetService:
         }
 
     def start(self) -> None:
-        """Begins to look after what is kept."""
+        """Starts background maintenance."""
         self._states.start()
         self._tasks.spawn(self._run())
 
     async def close(self) -> None:
-        """Stops that. Records in the DHT expire."""
+        """Stops background maintenance; the DHT records then expire."""
         await self._states.close()
         await self._tasks.close()
 
@@ -124,19 +124,21 @@ class DatasetService:
     async def _list(
         self, request: data_pb2.ListDatasetsRequest, caller: Caller
     ) -> data_pb2.ListDatasetsReply:
-        whole = (it.signed for name, it in self._kept.items() if name not in self._unsure)
-        return data_pb2.ListDatasetsReply(datasets=whole)
+        complete = (
+            dataset.signed for name, dataset in self._kept.items() if name not in self._unverified
+        )
+        return data_pb2.ListDatasetsReply(datasets=complete)
 
     async def _keep(self, request: data_pb2.KeepRequest, caller: Caller) -> data_pb2.KeepReply:
         dataset = open_dataset(request.dataset)
         name = dataset.dataset_id
         if name in self._dropped:
-            no = refusal(CLOSED, "its owner has given this dataset up")
+            no = refusal(CLOSED, "the owner has deleted this dataset")
             return data_pb2.KeepReply(refusal=no, dropped=self._dropped[name])
         self._asked_at[name] = self._swarm.now()
-        if name in self._kept and name not in self._unsure:
+        if name in self._kept and name not in self._unverified:
             return data_pb2.KeepReply()
-        if why := self._unwilling(dataset):
+        if why := self._why_refused(dataset):
             raise RefusedError(why, code=NO_MEMORY)
         self._busy[name] = None
         try:
@@ -148,20 +150,20 @@ class DatasetService:
             raise RefusedError(str(error), code=NO_MEMORY) from None
         finally:
             self._busy.pop(name, None)
-        self._unsure.pop(name, None)
+        self._unverified.pop(name, None)
         self._kept[name] = dataset
         await self._announce(dataset)
         self._swarm.emit("data_kept", dataset=name, name=dataset.about.name)
         return data_pb2.KeepReply()
 
-    def _unwilling(self, dataset: OpenDataset) -> str:
+    def _why_refused(self, dataset: OpenDataset) -> str:
         if not self._lends:
-            return "this peer keeps nothing for others"
+            return "this peer contributes no storage"
         if why := self._serves(dataset.dataset_id, dataset.about.owner):
             return why
         if dataset.dataset_id in self._busy or len(self._kept) >= DATASETS_MAX:
             return "this peer is busy with datasets"
-        kept = sum(it.about.size_bytes for it in self._kept.values())
+        kept = sum(held.about.size_bytes for held in self._kept.values())
         if kept + dataset.about.size_bytes > KEPT_BYTES_MAX:
             return f"this peer keeps at most {KEPT_BYTES_MAX >> 30} GiB of datasets"
         return ""
@@ -176,17 +178,17 @@ class DatasetService:
         return data_pb2.DropDatasetReply()
 
     async def _give_up(self, drop: common_pb2.Signed) -> None:
-        """Deletes a dataset whose owner says so; ignores one that is not here.
+        """Deletes a dataset at its owner's request; ignores one that is not stored here.
 
         Raises:
-            RefusedError: somebody else says so.
+            RefusedError: the request is not signed by the owner.
         """
         name, owner = open_drop(drop)
         known = self._kept.get(name)
         if known is None:
             return
         if known.about.owner != owner:
-            raise RefusedError("only its owner can give a dataset up")
+            raise RefusedError("only its owner can delete a dataset")
         await asyncio.to_thread(self._write, f"{name}{_DROPPED}", drop)
         self._dropped[name] = drop
         await self._delete(known)
@@ -195,7 +197,7 @@ class DatasetService:
         name = dataset.dataset_id
         await asyncio.to_thread(self._unlink, name)
         del self._kept[name]
-        self._unsure.pop(name, None)
+        self._unverified.pop(name, None)
         self._asked_at.pop(name, None)
         await self._blobs.give_up(name)
         for key in dataset.keys:
@@ -207,26 +209,28 @@ class DatasetService:
     def _unlink(self, name: str) -> None:
         (self._directory / name).unlink(missing_ok=True)
 
-    # Looking after it
+    # Maintenance
 
     async def _run(self) -> None:
         while True:
-            for name in list(self._unsure):
+            for name in list(self._unverified):
                 await self._restore(name)
             await asyncio.sleep(UPKEEP_S)
             for dataset in list(self._kept.values()):
                 try:
                     if 0 < dataset.about.expires_at_ms < wall_ms():
                         await self._delete(dataset)
-                    elif dataset.dataset_id not in self._unsure:
-                        await self._look_after(dataset)
+                    elif dataset.dataset_id not in self._unverified:
+                        await self._repair(dataset)
                 except P2PNetError as error:
-                    logger.info("dataset %s has no new keeper: %s", dataset.dataset_id, error)
+                    logger.info(
+                        "cannot find another holder for dataset %s: %s", dataset.dataset_id, error
+                    )
 
     async def _restore(self, name: str) -> None:
-        """Keeps a dataset as before a restart; what is lost here comes from its other keepers.
+        """Restores a dataset after a restart, fetching lost shards from its other holders.
 
-        Tried again until it is whole.
+        It is retried until the dataset is complete.
         """
         dataset = self._kept.get(name)
         if dataset is None:
@@ -236,26 +240,26 @@ class DatasetService:
             try:
                 await self._blobs.keep_all(name, parts, ())
             except NotFoundError:
-                if self._unsure.get(name) is False:
-                    self._unsure[name] = True
-                    logger.warning("parts of dataset %s are lost here: asking its keepers", name)
+                if self._unverified.get(name) is False:
+                    self._unverified[name] = True
+                    logger.warning("shards of dataset %s are missing: asking its holders", name)
                 key, me = dataset_key(name), self._swarm.keypair.peer_id
                 found = await self._swarm.find_records(key, timeout_s=LOOKUP_TIMEOUT_S)
-                others = [it.author for it in found if it.author != me]
+                others = [record.author for record in found if record.author != me]
                 await self._blobs.keep_all(name, parts, others)
         except P2PNetError as error:
-            logger.info("dataset %s is not whole here yet: %s", name, error)
+            logger.info("dataset %s is not complete here yet: %s", name, error)
             return
-        if self._unsure.pop(name, None) is not None:  # nobody has given it up meanwhile
+        if self._unverified.pop(name, None) is not None:  # it was not deleted in the meantime
             await self._announce(dataset)
 
-    async def _look_after(self, dataset: OpenDataset) -> None:
-        """Finds another keeper if there are too few, and this is the first of them."""
+    async def _repair(self, dataset: OpenDataset) -> None:
+        """Repairs replication: the first holder recruits another, and surplus holders drop out."""
         key = dataset_key(dataset.dataset_id)
         found = await self._swarm.find_records(key, timeout_s=LOOKUP_TIMEOUT_S)
         members = {member.peer_id: member for member in self._swarm.members() if member.alive}
         me = self._swarm.keypair.peer_id
-        holders = sorted({me, *(it.author for it in found if it.author in members)})
+        holders = sorted({me, *(record.author for record in found if record.author in members)})
         if me not in nearest(dataset.dataset_id, holders)[:COPIES]:
             now = self._swarm.now()
             if now > self._asked_at.setdefault(dataset.dataset_id, now) + SPARE_S:
@@ -263,7 +267,9 @@ class DatasetService:
             return
         if len(holders) >= COPIES or holders[0] != me:
             return
-        others = [peer for peer, it in members.items() if it.hosting and peer not in holders]
+        others = [
+            peer for peer, member in members.items() if member.hosting and peer not in holders
+        ]
         for peer_id in nearest(dataset.dataset_id, others)[:COPIES]:
             request = data_pb2.KeepRequest(dataset=dataset.signed, holders=holders)
             reply = await self._swarm.call(peer_id, request, timeout_s=KEEP_TIMEOUT_S)
@@ -273,7 +279,7 @@ class DatasetService:
                 return
 
     async def _announce(self, dataset: OpenDataset) -> None:
-        """Says in the DHT that this node keeps a dataset, from now on."""
+        """Announces in the DHT, from now on, that this node holds a dataset."""
         body = dataset.signed.SerializeToString(deterministic=True)
 
         def make(key: bytes) -> common_pb2.Signed:
@@ -283,10 +289,12 @@ class DatasetService:
         for key in dataset.keys:
             try:
                 await self._swarm.keep_record(key, partial(make, key))
-            except P2PNetError as error:  # it is put until it is there
+            except P2PNetError as error:  # publishing is retried in the background
                 logger.info("a dataset's record did not reach the DHT: %s", error)
 
 
 def nearest(dataset_id: str, peers: Sequence[str]) -> list[str]:
-    """Peers in the order in which they are asked to keep a dataset, the same for everybody."""
+    """Sorts peers into the order, the same on every node, in which they are asked to hold a
+    dataset.
+    """
     return by_distance(dataset_key(dataset_id), peers)

@@ -1,11 +1,11 @@
 """Frees the disk space of networks that were cancelled, or whose upload was never finished.
 
-It is a mark-and-sweep collection over the swarm's logs. Networks share states (an adapter or a
-release begins with references to another network's), and this node may have been off when the
-second one was submitted. So before it deletes a blob, it reads the log of every open network.
+This is mark-and-sweep garbage collection over the swarm's logs. Networks share states (an adapter
+or a release starts with references to another network's), and this node may have been offline when
+the second one was submitted. So before it deletes a blob, it reads the log of every open network.
 
-A cancellation counts only if a log proves it. `Blob.Reclaim` only makes this node look at once;
-otherwise it looks soon after its start, and then at growing intervals.
+A cancellation counts only if a log proves it. `Blob.Reclaim` is just a hint to collect at once;
+otherwise collection runs soon after the node starts, and then at growing intervals.
 """
 
 from __future__ import annotations
@@ -47,22 +47,22 @@ FIRST_CHECK_S, CHECK_EVERY_S_MAX, CHECK_GROWTH = 5.0, 1800.0, 4
 SAVE_EVERY_S = 5.0
 LOOKUP_TIMEOUT_S = 5.0
 HINT_TRIES, HINT_RETRY_S = 3, 0.5  # replicas learn of a cancellation a moment after its owner
-HINT_AGAIN_S = 10.0  # hints about the same network are refused for so long
+HINT_AGAIN_S = 10.0  # repeated hints about a network are refused for this long
 HINTS_MAX = 256
-LOGS_MAX = 16_384  # remembered as read
+LOGS_MAX = 16_384  # how many logs are remembered as read
 FILE_BYTES_MAX = 64 << 20
 _KIND, _VERSION = b"ownr", 1
 
 Listings = Sequence[tuple[str, log_pb2.LogSummary]]
-"""The replicas of a log with what each says of it, the longest log first."""
+"""The replicas of a log, each with its summary of it; the longest log first."""
 
 
 class GarbageCollector:
     """Deletes the blobs that no network needs any more. Lives on the gRPC thread.
 
     Args:
-        delete: deletes a blob that `ages` has given up.
-        file: where the blobs' owners are saved; None: they are forgotten at the end.
+        delete: deletes a blob that `ages` has released.
+        file: where the blobs' owners are saved; None: they are not persisted.
     """
 
     def __init__(
@@ -86,11 +86,11 @@ class GarbageCollector:
         self._saved = ages.owners()
 
     def methods(self) -> dict[str, Method]:
-        """Its part of the gRPC service Blob."""
+        """This class's methods of the gRPC service Blob."""
         return served(self._reclaim)
 
     def start(self) -> None:
-        """Begins the periodic checks; membership and DHT must run."""
+        """Starts periodic collection; membership and the DHT must be running."""
         self._tasks.spawn(self._check_periodically())
         self._tasks.spawn(self._save_periodically())
 
@@ -110,7 +110,7 @@ class GarbageCollector:
             raise RefusedError("this peer has just checked that network", code=BUSY)
         keep_latest(self._hinted_at, network_id, now, HINTS_MAX)
         self._ages.withdraw(network_id, caller.peer_id)
-        self._hinted.set()  # for blobs that are still on their way, and if this sweep fails
+        self._hinted.set()  # check again soon: blobs may be in transit, or this sweep may fail
         for _ in range(HINT_TRIES):
             await self._sweep()
             if network_id not in self._ages.owners():
@@ -137,13 +137,13 @@ class GarbageCollector:
                 logger.info("cannot find out now which states are still needed: %s", error)
 
     async def _may_have_garbage(self) -> bool:
-        """A cheap test, which spares most nodes the calls to all members."""
+        """A cheap test that saves most nodes from calling every member."""
         owners = self._ages.owners()
         active = await ask_each(owners, self._is_active)
         return bool(self._ages.without_owner()) or not all(active.get(owner) for owner in owners)
 
     async def _is_active(self, owner: str) -> bool:
-        """Whether the DHT has a network or dataset, and no replica of its log says it is closed."""
+        """Whether the DHT lists a network or dataset, and no log replica reports it closed."""
         records = await self._swarm.find_records(network_key(owner), timeout_s=LOOKUP_TIMEOUT_S)
         for record in records:
             if isinstance(record.content, records_pb2.NetworkRecord):
@@ -177,7 +177,7 @@ class GarbageCollector:
                 logger.info("deleted %d states that no network needs any more", len(gone))
 
     async def _all_logs(self) -> dict[str, Listings]:
-        """The logs that members keep, by network; raises UnreachableError without a majority."""
+        """Lists all members' logs, by network; raises UnreachableError without a majority."""
         members = [member.peer_id for member in self._swarm.members() if member.alive]
         replies = await self._list_logs(members)
         if 2 * len(replies) <= len(members):
@@ -186,7 +186,9 @@ class GarbageCollector:
         for replica, reply in replies.items():
             for log in reply.logs:
                 logs.setdefault(log.network_id, []).append((replica, log))
-        return {it: sorted(found, key=lambda row: -row[1].next_slot) for it, found in logs.items()}
+        return {
+            key: sorted(found, key=lambda row: -row[1].next_slot) for key, found in logs.items()
+        }
 
     async def _list_logs(
         self, peers: Collection[str], network_id: str = ""
@@ -215,7 +217,7 @@ class GarbageCollector:
         return [network_id for network_id in closed if network_id in owners]
 
     async def _mark(self, network_id: str, listings: Listings) -> None:
-        """Makes an open network an owner of the blobs that its log names."""
+        """Marks the blobs that an open network's log references as owned by that network."""
         replicas = [replica for replica, _ in listings]
         try:
             history = await read_from_any(self._swarm, network_id, replicas)
@@ -239,7 +241,9 @@ class GarbageCollector:
         keep_latest(self._read, history.network_id, None, LOGS_MAX)
 
     async def _save_periodically(self) -> None:
-        """Not at every change: commits would wait for it, and the logs make up for a crash."""
+        """Saves in the background, so that commits do not wait; after a crash the logs fill the
+        gap.
+        """
         while True:
             await asyncio.sleep(SAVE_EVERY_S)
             await self._save()
@@ -263,9 +267,7 @@ class GarbageCollector:
 
 
 def _load(file: Path) -> dict[str, Owner]:
-    """What `GarbageCollector` has saved; nothing if that is unusable, as the logs say most of it,
-    too.
-    """
+    """Loads the saved owners; returns none on an error, as most can be recovered from the logs."""
     try:
         data = read_whole(file, FILE_BYTES_MAX)
         if data is None:
@@ -274,6 +276,6 @@ def _load(file: Path) -> dict[str, Owner]:
             kept_pb2.KeptBlobOwners, _KIND, _VERSION, data, FILE_BYTES_MAX
         )
     except LocalError as error:
-        logger.warning("%s, which says whose the states here are, is ignored: %s", file, error)
+        logger.warning("ignoring the owners of stored states in %s: %s", file, error)
         return {}
     return {owner.id: Owner(tuple(owner.digests), owner.uploader) for owner in kept.owners}

@@ -1,6 +1,6 @@
-"""Which states in a shared directory or bucket are still needed, by the logs beside them.
+"""Finds the states in a shared directory or bucket that the logs in it still reference.
 
-Several networks may share a state, so nobody can say alone that one is no longer needed.
+Several networks may share a state, so no single network can decide that it is garbage.
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ from p2pnet.log.stores import open_store
 from p2pnet.storage.blob_store import StateStore, open_state
 from p2pnet.v1 import common_pb2
 
-GRACE_S = 3600.0  # a state may be stored long before its commit is in the log, or be read just now
+GRACE_S = 3600.0  # a state may be stored long before its commit, or be in use by a reader
 _BYTES_MAX = 64 << 30
 
 
@@ -23,8 +23,8 @@ _BYTES_MAX = 64 << 30
 class StoredNetwork:
     """A network whose log and states are in a store.
 
-    `steps`: by VNode, the states that it may go on from, or that a job keeps, by their step.
-    `journals`: for audits. A closed network needs neither.
+    `steps` has the states that it can resume from or that a job retains, by step and VNode.
+    `journals` are needed for audits. A closed network needs neither.
     """
 
     network_id: str
@@ -55,7 +55,7 @@ def _stored(network_id: str, entries: list[common_pb2.Signed]) -> StoredNetwork:
 
 
 def needed_states(history: History) -> dict[int, Mapping[str, common_pb2.BlobRef]]:
-    """The states from which a network may continue, or that a job keeps, by step and VNode."""
+    """The states that a network can resume from or that a job retains, by step and VNode."""
     steps: dict[int, Mapping[str, common_pb2.BlobRef]]
     steps = {step: commit.states for step, commit in history.restorable.items()}
     if history.genesis is not None and (history.before is None or history.commit is None):
@@ -71,7 +71,7 @@ def clean(url: str, *, now: float | None = None, grace_s: float = GRACE_S) -> in
     """
     store = open_state(url, _BYTES_MAX)
     old = (time.time() if now is None else now) - grace_s
-    # Before the logs are read: so a state that is stored meanwhile is none of these.
+    # Listed before the logs are read, so that a state stored in between is not a candidate.
     candidates = [digest for digest, at in store.written_at().items() if at < old]
     networks = stored_networks(url)
     used = {digest: None for network in networks for digest in network.digests}

@@ -1,8 +1,8 @@
-"""Tracks which networks need which blobs, and so which may be deleted. No I/O.
+"""Tracks which networks need which blobs, and therefore which may be deleted. Sans-I/O.
 
-A blob may belong to several networks: those with the same initial weights share states. Blobs
-found on disk at the start belong to the networks that they were saved with, or to none until one
-names them. Datasets own blobs as networks do.
+A blob may belong to several networks, because networks with the same initial weights share states.
+Blobs found on disk at startup belong to their saved owners, or to none until a network references
+them. Datasets own blobs in the same way as networks.
 """
 
 from __future__ import annotations
@@ -12,28 +12,28 @@ from dataclasses import dataclass, field
 from enum import IntEnum
 from math import inf
 
-# A commit may be about to name a new blob.
+# Grace period for a new blob, which a commit may be about to reference.
 UNNAMED_KEPT_S = 60.0
-# So long a node runs before it deletes what it found at its start and nobody has named since. If
-# space is short, that goes earlier.
+# Uptime after which blobs found at startup, and not referenced since, are deleted. They are evicted
+# earlier if space is short.
 UNKNOWN_KEPT_S = 30 * 24 * 3600.0
-SETTLING_S = 600.0  # but not before its networks had time to come back after the start
-# So long after its last blob an interrupted upload can be resumed without sending them again.
+SETTLING_S = 600.0  # but only after their networks have had time to come back
+# How long after its last blob an interrupted upload can resume without resending.
 UPLOAD_KEPT_S = 3600.0
 
 
 class Need(IntEnum):
-    """What a network needs a blob for."""
+    """How much a network needs a blob."""
 
-    UNKNOWN = -1  # it has not said since this node's start
-    UNNAMED = 0  # perhaps a commit is about to name it
-    SPARE = 1  # an earlier commit names it, to which the owner may want to return
+    UNKNOWN = -1  # not reported since this node started
+    UNNAMED = 0  # a commit may be about to reference it
+    SPARE = 1  # referenced by an earlier commit, which the owner may revert to
     NAMED = 2
 
 
 @dataclass(frozen=True, slots=True)
 class Owner:
-    """The blobs of a network; `uploader`: the peer that has sent them and has yet to submit it."""
+    """A network's blobs; `uploader` is the peer that sent them, until it submits the network."""
 
     digests: tuple[bytes, ...]
     uploader: str = ""
@@ -46,16 +46,16 @@ class _Blob:
 
     @property
     def is_unknown(self) -> bool:
-        """Whether no network has said since the start that it needs it."""
+        """Whether no network has reported needing it since startup."""
         return all(need is Need.UNKNOWN for need in self.networks.values())
 
     def note(self, network_id: str, need: Need) -> None:
-        """Adds an owner; what a network has said since the start stays."""
+        """Adds an owner, without overriding a need that it has reported since startup."""
         if self.networks.get(network_id, Need.UNKNOWN) is Need.UNKNOWN:
             self.networks[network_id] = need
 
-    def may_go(self, now: float) -> bool:
-        """Whether it may be deleted if space is short."""
+    def is_evictable(self, now: float) -> bool:
+        """Whether it may be evicted when space is short."""
         needs = self.networks.values()
         if Need.NAMED in needs:
             return False
@@ -63,11 +63,11 @@ class _Blob:
 
 
 class BlobRetention:
-    """The blobs on this disk. Times in seconds of the node's clock.
+    """The ownership of the blobs on this disk. Times are in seconds on the node's clock.
 
     Args:
-        found: digests of the blobs on disk at the start, with their times.
-        now: when that is.
+        found: the digests of the blobs on disk at startup, with their write times.
+        now: the time of startup.
     """
 
     def __init__(self, found: Mapping[bytes, float], now: float) -> None:
@@ -79,7 +79,7 @@ class BlobRetention:
         return digest in self._blobs
 
     def put(self, network_id: str, digest: bytes, now: float, uploader: str = "") -> None:
-        """Notes that a blob was stored for a network; `uploader`: see `Owner`."""
+        """Records that a blob was stored for a network; for `uploader` see `Owner`."""
         if not uploader:
             self.submitted(network_id)
         elif network_id in self._uploads:
@@ -91,7 +91,7 @@ class BlobRetention:
         blob.note(network_id, Need.UNNAMED)
 
     def adopt(self, network_id: str, digest: bytes, *, is_holder: bool = False) -> None:
-        """Notes that a network uses a blob, if it is here; `is_holder`: it relies on this copy."""
+        """Records that a network uses a stored blob; `is_holder`: it relies on this copy."""
         if digest in self._blobs:
             self.submitted(network_id)
             self._blobs[digest].note(network_id, Need.NAMED if is_holder else Need.UNKNOWN)
@@ -103,9 +103,9 @@ class BlobRetention:
         now: float,
         spare: Collection[bytes] = (),
     ) -> list[bytes]:
-        """Sets which blobs a network's commits name; returns the blobs to delete.
+        """Sets which blobs a network's commits reference; returns the blobs to delete.
 
-        `spare`: those of `digests` that may go if space is short.
+        `spare` is the subset of `digests` that may be evicted when space is short.
         """
         self.submitted(network_id)
         named = dict.fromkeys(digests, Need.NAMED) | dict.fromkeys(spare, Need.SPARE)
@@ -127,7 +127,9 @@ class BlobRetention:
         return gone
 
     def release(self, network_id: str, digest: bytes) -> bool:
-        """Gives up a blob that no commit of the network names; returns whether to delete it."""
+        """Releases a blob that none of the network's commits reference; returns whether to delete
+        it.
+        """
         blob = self._blobs.get(digest)
         if blob is None or blob.networks.get(network_id) != Need.UNNAMED:
             return False
@@ -138,15 +140,16 @@ class BlobRetention:
         return True
 
     def least_needed(self, now: float, network_id: str) -> bytes | None:
-        """Removes and returns the blob to delete first for one of a network; None: all are needed.
+        """Removes and returns the best blob to evict for a network's new one; None if all are
+        needed.
 
-        An upload never displaces its own blobs, however long it takes.
+        An upload never evicts its own blobs, however long it takes.
         """
         upload = network_id if network_id in self._uploads else None
         least = [
             (max((Need.UNNAMED, *blob.networks.values())), blob.since, digest)
             for digest, blob in self._blobs.items()
-            if blob.may_go(now)
+            if blob.is_evictable(now)
             and upload not in blob.networks
             and (not blob.is_unknown or now >= self._began + SETTLING_S)
         ]
@@ -165,10 +168,12 @@ class BlobRetention:
             for network_id in blob.networks:
                 digests.setdefault(network_id, []).append(digest)
         uploaders = {network_id: peer for network_id, (peer, _) in self._uploads.items()}
-        return {name: Owner(tuple(its), uploaders.get(name, "")) for name, its in digests.items()}
+        return {
+            name: Owner(tuple(blobs), uploaders.get(name, "")) for name, blobs in digests.items()
+        }
 
     def recall(self, owners: Mapping[str, Owner]) -> None:
-        """Takes the `owners` of an earlier run. Uploads get their full time again."""
+        """Restores the `owners` saved before a restart. Uploads get a full grace period again."""
         for network_id, owner in owners.items():
             for digest in owner.digests:
                 self.adopt(network_id, digest)
@@ -176,11 +181,11 @@ class BlobRetention:
                 self._uploads[network_id] = owner.uploader, self._began
 
     def without_owner(self) -> list[bytes]:
-        """The blobs of unknown networks, as those that an earlier version has stored."""
+        """The blobs with no known owner, such as those stored by an earlier version."""
         return [digest for digest, blob in self._blobs.items() if not blob.networks]
 
     def forget(self, network_ids: Iterable[str]) -> list[bytes]:
-        """Networks have ended; returns the blobs to delete, which no other one has."""
+        """Removes closed networks; returns the blobs that no other network owns, for deletion."""
         gone = []
         for network_id in network_ids:
             self._uploads.pop(network_id, None)
@@ -194,14 +199,14 @@ class BlobRetention:
     # Uploads
 
     def submitted(self, network_id: str) -> None:
-        """A network is known to exist, so its blobs are no longer those of an upload."""
+        """Records that a network exists, so its blobs are no longer a provisional upload."""
         self._uploads.pop(network_id, None)
 
     def withdraw(self, network_id: str, peer_id: str) -> None:
-        """Gives an upload up at once, if this peer is its uploader."""
+        """Abandons an upload immediately, if `peer_id` is its uploader."""
         if network_id in self._uploads and self._uploads[network_id][0] == peer_id:
             self._uploads[network_id] = peer_id, -inf
 
     def abandoned(self, now: float) -> list[str]:
-        """The networks whose uploads were withdrawn, or have stopped long ago."""
+        """The networks whose uploads were withdrawn or have timed out."""
         return [name for name, (_, at) in self._uploads.items() if at < now - UPLOAD_KEPT_S]

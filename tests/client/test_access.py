@@ -169,7 +169,7 @@ async def test_an_owner_undoes_the_last_commit(tmp_path: Path) -> None:
         key, back = keypair_of("owner"), 2 * SNAPSHOT_EVERY
         with pytest.raises(UsageError, match="only its owner can do that"):
             await ownership.change_access(friend, network, keypair_of("friend"), {}, revert_to=back)
-        with pytest.raises(RefusedError, match="no earlier commit of it is kept"):
+        with pytest.raises(RefusedError, match="no earlier commit of that step is retained"):
             await ownership.change_access(owner, network, key, {}, revert_to=SNAPSHOT_EVERY)
         await ownership.change_access(owner, network, key, {}, revert_to=back)
         done = await train(owner, network, 3 * SNAPSHOT_EVERY, first=back + 1)

@@ -90,7 +90,7 @@ async def test_a_peer_knows_after_a_restart_whose_states_it_has(tmp_path: Path) 
         (guards / ref.digest.hex()).write_bytes(b"?")
         damaged.machine.restart()
         only = common_pb2.BlobRef(digest=ref.digest, holders=ref.holders[:1])
-        with pytest.raises(RefusedError, match="of another network"):
+        with pytest.raises(RefusedError, match="belongs to another network"):
             await owner.fetch(only, "")  # others have it
 
 
@@ -125,7 +125,7 @@ async def test_no_host_fetches_another_networks_states_for_somebody(tmp_path: Pa
         for name in "ab":  # both host VNodes or keep states, and could have them all
             node = swarm[name]
             for ref in states.values():
-                with pytest.raises(RefusedError, match="of another network"):
+                with pytest.raises(RefusedError, match="belongs to another network"):
                     await node.blobs.fetch(ref, "0" * 32, "")
                 with pytest.raises(RefusedError, match=ONLY_OWNER):
                     await thief.fetch(ref, "")

@@ -251,7 +251,7 @@ async def test_a_silent_host_costs_a_bounded_time_and_no_memory() -> None:
         unsent = 0
         while not all(task.done() for task in tasks):
             await asyncio.wait(tasks, timeout=0.05)
-            for line in hops._lines.values():
+            for line in hops._streams.values():
                 unsent = max(unsent, line._core.outbox.unsent_bytes)
         assert all(isinstance(task.exception(), UnreachableError) for task in tasks)
         assert UNSENT_BYTES_MAX / 2 < unsent <= UNSENT_BYTES_MAX + len(payload)
@@ -412,7 +412,7 @@ class Wire:
             self.frames.task_done()
 
     async def _write(self, raw: bytes) -> None:
-        replied = self.asker.heard(raw)
+        replied = self.asker.receive(raw)
         assert replied is not None
         self.replies.append(replied.reply)
         self.replied.set()

@@ -81,5 +81,5 @@ def test_without_the_packages_it_says_what_to_install(
 
 @pytest.mark.parametrize("url", ["127.0.0.1:4318", "grpc://127.0.0.1:4317", "http://", "http://["])
 def test_an_invalid_url_is_named(url: str) -> None:
-    with pytest.raises(UsageError, match="is no URL such as http"):
+    with pytest.raises(UsageError, match="is not a URL such as http"):
         begin_tracing(url)

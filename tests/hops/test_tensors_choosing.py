@@ -86,5 +86,5 @@ def test_tables_are_bounded() -> None:
         it.delivered(f"peer{number}", 10, 0.1)
         it.sampled(f"edge{number}", 1000, 0.5, 0.001)
     assert len(it._rates) <= 1024
-    assert len(it._away_s) <= 1024
+    assert len(it._rtt_s) <= 1024
     assert len(it._edges) <= 4096

@@ -76,7 +76,7 @@ def test_governors_decide_from_then_on(people: tuple[Person, Person]) -> None:
     history = given.claimed(A)
     first = held(people[0])
     assert add(history, owners(Access(), 5, first)) == ""
-    refused(history, owners(Access(train=OWNER), 6), "the governors of club say")
+    refused(history, owners(Access(train=OWNER), 6), "the governors of club control access")
     refused(history, owners(Access(train=OWNER), 6, first), "not those of the charter")
     new = decide(people, LATER_MS, access={"train": "owner"})
     assert history.access is not None
@@ -85,7 +85,7 @@ def test_governors_decide_from_then_on(people: tuple[Person, Person]) -> None:
     owner = given.OWNER.public_key
     at_ms, access = open_access(terms, given.NETWORK, owner)
     assert (at_ms, access.shown()) == (LATER_MS, Access(train=OWNER).shown())
-    refused(history, owners(Access(), LATER_MS + 1, first), "decided something newer")
+    refused(history, owners(Access(), LATER_MS + 1, first), "signed a newer charter")
     kept = Access(train=OWNER, revoked=((A.peer_id, 9),))
     assert add(history, owners(kept, LATER_MS + 1, first, new)) == "", "the owner revokes tickets"
 

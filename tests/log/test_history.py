@@ -51,10 +51,10 @@ def test_a_commit_counts_only_under_the_last_claim() -> None:
     assert history.add(given.claim(history, B)) == ""
     stale = new_commit(late, A, 40, given.states("stale"))
     stale, _ = given.resign(A, stale, slot=history.next_slot, previous=history.previous)
-    with pytest.raises(ForgedError, match="is under claim 1, but the last is 2"):
+    with pytest.raises(ForgedError, match="has term 1, but the last is 2"):
         check_entry(stale, history)
     # Written to a directory all the same, it stands there and does not count.
-    assert "is under claim 1, but the last is 2" in history.add(stale)
+    assert "has term 1, but the last is 2" in history.add(stale)
     assert history.next_slot == 5
     assert history.commit is not None
     assert history.commit.step == 20
@@ -102,8 +102,8 @@ def refusals() -> list[object]:
         (given.resign(B, claim, placement={"fc1": 1})[0], MalformedError, "does not name"),
         (given.resign(B, claim, placement={"x" * 65: 0})[0], MalformedError, "64 characters"),
         (given.resign(B, claim, placement={"": 0})[0], MalformedError, "64 characters"),
-        (given.resign(B, claim, keepers=[A.peer_id])[0], ForgedError, "as its manifest says"),
-        (given.claim(skipped, B), ForgedError, "has number 3, but the next is 2"),
+        (given.resign(B, claim, keepers=[A.peer_id])[0], ForgedError, "as its manifest specifies"),
+        (given.claim(skipped, B), ForgedError, "has term 3, but the next is 2"),
         (
             B.sign(keys.LOG_ENTRY, other_name.SerializeToString()),
             ForgedError,
@@ -114,7 +114,7 @@ def refusals() -> list[object]:
         (
             given.resign(A, commit, keepers=[B.peer_id, B.peer_id])[0],
             MalformedError,
-            "sorted, each once",
+            "sorted and unique",
         ),
         (given.resign(A, commit, keepers=["nobody!"])[0], MalformedError, "not base58"),
         (A.sign(keys.LOG_ENTRY, b"\xff\xff"), MalformedError, "not a LogEntry"),
@@ -165,13 +165,13 @@ def test_extend_takes_known_entries_and_refuses_another_past() -> None:
     with pytest.raises(MalformedError, match="for slot 4, not 1"):
         History(given.NETWORK).extend(long.entries[3:])
     other = given.claimed(B)
-    with pytest.raises(ForgedError, match="two entries"):
+    with pytest.raises(ForgedError, match="two different entries"):
         other.extend(long.entries)
 
 
 def test_a_log_on_peers_cannot_lose_its_keepers() -> None:
     history = given.claimed(A, given.manifest(anybody=True, log_replicas=[A.peer_id]))
-    with pytest.raises(ForgedError, match="names no keepers"):
+    with pytest.raises(ForgedError, match="names no replicas"):
         check_entry(new_commit(history, A, 20, given.states(), log_replicas=()), history)
 
 
@@ -268,7 +268,7 @@ def test_the_owners_newest_terms_for_users_count() -> None:
         5,
         Access(train=OWNER),
     )
-    for wrong, words in ((entry(5), "newer terms"), (entry(6, B), "the network's owner")):
+    for wrong, words in ((entry(5), "newer access terms"), (entry(6, B), "the network's owner")):
         with pytest.raises(ForgedError, match=words):
             check_entry(wrong, history)
     assert history.add(given.claim(history, B)) == ""  # whoever has the network
@@ -287,5 +287,5 @@ def test_terms_of_training_that_this_version_cannot_read_are_not_skipped() -> No
 def test_what_nobody_has_claimed_cannot_be_closed() -> None:
     history = History(given.NETWORK)
     word = new_cancellation(given.OWNER, given.NETWORK, "", 5)
-    with pytest.raises(ForgedError, match="nobody has claimed"):
+    with pytest.raises(ForgedError, match="an unclaimed network"):
         check_entry(new_closing(history, A, word), history)

@@ -492,7 +492,7 @@ async def test_a_minority_of_keepers_neither_hides_the_log_nor_speaks_for_it(on:
         swarm["a"].machine.kill()
         assert len(await place.log("d").read()) == 3
         swarm["b"].machine.kill()
-        with pytest.raises(UnreachableError, match="1 of 3 keepers answer, and it takes 2"):
+        with pytest.raises(UnreachableError, match="1 of 3 replicas answer, and it takes 2"):
             await place.log("d").read()
         with pytest.raises((UnreachableError, RemoteError)):
             await spoken.commit(40)

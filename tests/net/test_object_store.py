@@ -165,7 +165,7 @@ def test_large_objects_go_in_parts_and_only_a_lost_one_goes_again(s3: S3Server) 
     ],
 )
 def test_a_stores_hint_is_passed_on(s3: S3Server, said: str, words: str) -> None:
-    assert words in open_bucket("s3://states")._sentence("read", "k", said)
+    assert words in open_bucket("s3://states")._describe("read", "k", said)
 
 
 def test_a_bucket_that_is_not_there_is_said(s3: S3Server) -> None:

@@ -359,7 +359,7 @@ async def test_without_a_majority_of_keepers_steps_go_on_and_count_later(
         running = asyncio.ensure_future(train(session, network, STEPS))
         status = await said(session, network, "uncommitted")
         assert "steps after 0 would be lost with a host" in status.detail
-        assert "2 of 3 keepers" in status.detail
+        assert "2 of 3 replicas" in status.detail
         await swarm.until(lambda: decided_by(swarm) == STEPS)  # nobody waits for the log
         assert (await session.status(network)).committed_step == 0
         assert not running.done()  # but the end does

@@ -1,8 +1,8 @@
-"""The closed catalogue of components, by the names of torch.nn (DESIGN D9). Without torch.
+"""The closed catalogue of layer types, named as in torch.nn. Does not import torch.
 
-Shapes are for one sample, without torch's dimension 0, the batch. FLOPs count additions and
-multiplications as one each; those of elementwise components are rough, as they only guide
-placement.
+Peers run only these types, never code from the network (architecture.md, D9). Shapes are for one
+sample, without torch's batch dimension 0. FLOPs count additions and multiplications as one each;
+those of elementwise layers are rough, as they only guide placement.
 """
 
 from __future__ import annotations
@@ -46,8 +46,8 @@ from p2pnet.graph.catalogue.shapes import show as show
 INPUTS_MAX = 64
 TIED_HOME = "Embedding"  # whose weight a tied node shares
 LOCAL_HEAD = "LocalHead"  # a block's own loss, which takes "y" like the network's loss
-ADAPTER = "Adapter"  # gives low-rank changes of another node's weights
-HIVEMIND = "hivemind"  # another system, whose experts are called through a gateway
+ADAPTER = "Adapter"  # LoRA: supplies low-rank updates of another node's weights
+HIVEMIND = "hivemind"  # an external system, whose experts are called through a gateway
 SOFT_CAP = "SoftCap"  # cap * tanh(x / cap), for logits
 _POSITIONS = (
     whole("window", 0, default=0),  # tokens; 0: all
@@ -190,7 +190,7 @@ COMPONENTS: dict[str, Component] = {
         mixed=True,
         blind=True,
     ),
-    # weights that a forward uses itself: alone, the same for each sample, or with its input
+    # bare parameters: returned as they are for each sample, or combined with the input
     "Parameter": Component(
         keys=kinds.OWN_WEIGHT,
         shape=functions.parameter_shape,
@@ -309,7 +309,7 @@ COMPONENTS: dict[str, Component] = {
         backward=2,
     ),
     "MaskedAttention": Component(
-        # the same, of which a second input says which tokens are seen
+        # the same, with a key padding mask as its second input
         keys=_ATTENTION,
         inputs_min=2,
         inputs_max=2,
@@ -320,7 +320,7 @@ COMPONENTS: dict[str, Component] = {
         backward=2,
     ),
     "ScaledDotProductAttention": Component(
-        # `scale`: 0: torch's own; `mask`: what the fourth input does, where there is one
+        # `scale` 0 is torch's default; `mask` is how an optional fourth input is applied
         keys=(
             flag("causal", False),
             kinds.probability("dropout", 0.0),
@@ -347,11 +347,11 @@ COMPONENTS: dict[str, Component] = {
             flag("qk_norm", False),
             number("eps", 1e-6, above_zero=True),
             *_POSITIONS,
-            whole("turned", 0, default=0),  # values of each head; 0: all
+            whole("turned", 0, default=0),  # rotated values per head (partial RoPE); 0: all
             flag("gated", False),
             flag("sinks", False),
-            flag("ahead", False),  # tokens see those after them, too
-            whole("distances", 0, default=0),  # that have a weight for each head, with `ahead`
+            flag("ahead", False),  # bidirectional attention
+            whole("distances", 0, default=0),  # relative position buckets per head, with `ahead`
         ),
         shape=shapes.adapted(sequences.rotary_shape, sequences.rotary_params),
         params=sequences.rotary_params,
@@ -433,7 +433,7 @@ COMPONENTS: dict[str, Component] = {
         flops=mixture_of_experts.router_flops,
         backward=2,
     ),
-    # `count` of them, from number `first` on; the second input is the Router's output
+    # experts `first` to `first + count - 1`; the second input is the Router's output
     "Experts": Component(
         keys=(
             whole("in_features"),
@@ -490,7 +490,7 @@ COMPONENTS: dict[str, Component] = {
     ),
 }
 
-# The second entry of an Embedding.
+# The second entry point of a weight-tied Embedding.
 TIED = COMPONENTS["TiedLinear"]
 
 
@@ -502,12 +502,12 @@ def find_component(where: str, name: str) -> Component:
 
 
 def neighbour_of(type: str) -> str:
-    """The other system that computes a type, or "" if its host does."""
+    """The external system that computes a layer type, or "" if its host does."""
     return COMPONENTS[type].neighbour if type in COMPONENTS else ""
 
 
 def needs_gateway(neighbour: str) -> str:
-    """The requirement for hosts of nodes that another system computes, for messages."""
+    """Describes, for messages, what a node computed by an external system requires of its host."""
     return (
         f"needs a peer with a gateway to {neighbour} beside it "
         f"(run `p2pnet gateway {neighbour}` there)"

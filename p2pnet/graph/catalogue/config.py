@@ -1,7 +1,7 @@
-"""The keys of a component's config, with their types, ranges and defaults.
+"""The keys of a layer's config, with their types, ranges and defaults.
 
-These are the same as in torch's constructors. Values are plain data (numbers, booleans,
-text, tuples), so that a config can be sent as JSON.
+They match the arguments of torch's constructors. Values are plain data (numbers, booleans, strings,
+tuples), so that a config can be sent as JSON.
 """
 
 from __future__ import annotations
@@ -72,7 +72,7 @@ def whole(
     but: int | None = None,
     as_key: str = "",
 ) -> Key:
-    """A whole number in low..high, except `but`."""
+    """An integer in low..high, except `but`."""
 
     def parse(value: object) -> int:
         if type(value) is not int or not low <= value <= high or value == but:
@@ -121,9 +121,9 @@ def choice(name: str, *choices: str) -> Key:
 def pair(
     name: str, low: int = 1, default: int | None = None, as_key: str = "", *, sides: int = 2
 ) -> Key:
-    """A height and a width, whole numbers from `low`; a single number is used for both.
+    """A height and a width, integers of at least `low`; a single number is used for both.
 
-    `sides`: 1 for sequences, which have a length alone.
+    `sides` is 1 for sequences, which have only a length.
     """
 
     def parse(value: object) -> tuple[int, ...]:
@@ -143,7 +143,7 @@ def whole_numbers(
     default: tuple[int, ...] | None = None,
     most: int = DIMS_MAX,
 ) -> Key:
-    """1 to `most` whole numbers in low..high, or a single number."""
+    """1 to `most` integers in low..high, or a single integer."""
 
     expected = f"1 to {most} whole numbers from {low} to {high}"
     return Key(name, expected, lambda value: _several(value, 1, most, low, high), default)
@@ -191,7 +191,7 @@ def betas(name: str, first: float, second: float) -> Key:
 
 
 def numbers(name: str, most: int, *, any_sign: bool = False) -> Key:
-    """Up to `most` numbers above 0, or with `any_sign` of any; none by default."""
+    """Up to `most` positive numbers (any numbers with `any_sign`); empty by default."""
 
     def parse(value: object) -> tuple[float, ...]:
         if not isinstance(value, list | tuple) or len(value) > most:
@@ -206,7 +206,7 @@ def numbers(name: str, most: int, *, any_sign: bool = False) -> Key:
 
 
 def text(name: str, most: int) -> Key:
-    """Up to `most` printable characters of ASCII."""
+    """Up to `most` ASCII characters."""
 
     def parse(value: object) -> str:
         if not isinstance(value, str) or len(value) > most or not value.isascii():
@@ -219,7 +219,7 @@ def text(name: str, most: int) -> Key:
 def _several(
     value: object, least: int, most: int, low: int = 1, high: int = LENGTH_MAX
 ) -> tuple[int, ...]:
-    """`least` to `most` whole numbers in low..high, or a single number; raises ValueError."""
+    """`least` to `most` integers in low..high, or a single integer; raises ValueError."""
     items = value if isinstance(value, list | tuple) else [value]
     if not least <= len(items) <= most:
         raise ValueError

@@ -1,6 +1,6 @@
-"""The catalogue's formulas for convolutions and pooling, of pictures and of sequences.
+"""Shape and cost formulas for convolution and pooling, over images and sequences.
 
-As in torch, a sample has its channels first, then a height and a width, or a length alone.
+As in torch, a sample has its channels first, then a height and a width, or only a length.
 """
 
 from __future__ import annotations
@@ -14,7 +14,7 @@ _SIDES = {1: "channels with a length", 2: "channels with a height and a width"}
 
 
 def _sides(config: Config, key: str, given: Shape) -> Shape:
-    """A sample's sides, of which `key` says how many there are."""
+    """A sample's spatial dimensions; there must be as many as config `key` has values."""
     sides = len(as_shape(config[key]))
     if len(given) != 1 + sides:
         raise ShapeError(_SIDES[sides])
@@ -41,7 +41,7 @@ def conv_shape(config: Config, inputs: Shapes) -> Shape:
 
 
 def _slid(length: int, kernel: int, stride: int, padding: int, dilation: int) -> int:
-    """How often a window fits (torch.nn.Conv2d's formula)."""
+    """The output length of a sliding window (torch.nn.Conv2d's formula)."""
     room = length + 2 * padding - dilation * (kernel - 1) - 1
     if room < 0:
         raise ShapeError(f"at least the kernel's size (but {length} + 2 x {padding} is less)")
@@ -129,7 +129,7 @@ def window_flops(config: Config, inputs: Shapes, output: Shape) -> int:
 
 
 def upsampled_shape(config: Config, inputs: Shapes) -> Shape:
-    """Of torch.nn.Upsample: `size` says the sides, or `scale_factor` how much longer they get."""
+    """The output shape of torch.nn.Upsample, from either `size` or `scale_factor`."""
     given, size = inputs[0], as_shape(config["size"])
     scales, mode = as_shape(config["scale_factor"]), str(config["mode"])
     wanted = {"linear": 1, "bilinear": 2, "bicubic": 2}.get(mode, len(given) - 1)

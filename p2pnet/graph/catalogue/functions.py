@@ -1,11 +1,12 @@
-"""Functions without weights of their own, and what else a forward works with: numbers, weights.
+"""Shape rules for parameter-free functions, bare parameters and constants.
 
-A `Function` is any of a closed list, with numbers and a dimension as it needs them:
+A `Function` node applies one operation from a closed list, with the scalar arguments and the
+dimension that it needs:
 
-    {id: scaled, type: Function, config: {function: add, values: [1.0]}}
+    {id: scaled, type: Function, config: {function: add_number, values: [1.0]}}
 
-Dimensions count like torch's, with 0 for the batch, which none can use. Inputs are broadcast, but
-have as many dimensions each.
+Dimensions are numbered as in torch; 0, the batch, cannot be used. Inputs are broadcast, but must
+have the same number of dimensions.
 """
 
 from __future__ import annotations
@@ -33,12 +34,12 @@ Rule = Callable[[Config, Shapes], Shape]
 
 CONSTANT_BYTES_MAX = 16 << 20
 DATA_CHARS_MAX = 1 << 20
-CONSTANTS_MAX = 64 << 20  # bytes of all in a network: few characters can stand for many
+CONSTANTS_MAX = 64 << 20  # bytes of all constants in a network, after decompression
 
 
 @dataclass(frozen=True, slots=True)
 class Function:
-    """What a function takes: so many inputs and numbers; `dim`: also a dimension."""
+    """A function's signature: its number of inputs and of scalars, and whether it takes `dim`."""
 
     inputs: int = 1
     values: int = 0
@@ -47,7 +48,7 @@ class Function:
 
 
 def broadcast(shapes: Shapes) -> Shape:
-    """The shape of all together; raises ShapeError if they have none."""
+    """The broadcast shape; raises ShapeError if the shapes are incompatible."""
     sides = [set(lengths) - {1} for lengths in zip(*shapes, strict=False)]
     if len(set(map(len, shapes))) > 1 or any(len(side) > 1 for side in sides):
         raise ShapeError("inputs whose lengths are equal or 1")
@@ -59,7 +60,7 @@ def _together(config: Config, inputs: Shapes) -> Shape:
 
 
 def product(one: Shape, other: Shape) -> Shape:
-    """The shape of a product of matrices, which are the last two dimensions."""
+    """The shape of a batched matrix product over the last two dimensions."""
     if len(one) < 2 or len(other) < 2 or one[-1] != other[-2]:
         raise ShapeError("matrices [rows, n] and [n, columns]")
     return (*broadcast((one[:-2], other[:-2])), one[-2], other[-1])
@@ -92,22 +93,22 @@ def _with_length(config: Config, given: Shape, length: float) -> Shape:
 
 
 def _expanded(config: Config, inputs: Shapes) -> Shape:
-    """`values`: how long a dimension of length 1 becomes."""
+    """The shape of `expand`; `values` is the new length of a dimension of length 1."""
     if inputs[0][_place(config, inputs[0])] != 1:
         raise ShapeError(f"a length of 1 in dimension dim={config['dim']}")
     return _with_length(config, inputs[0], _values(config)[0])
 
 
 def _padded(config: Config, inputs: Shapes) -> Shape:
-    """`values`: how many to add before and after, and what."""
+    """The shape of `pad`; `values` is the padding before, the padding after, and the fill value."""
     before, after, _ = _values(config)
     return _with_length(config, inputs[0], inputs[0][_place(config, inputs[0])] + before + after)
 
 
 def _indexed(config: Config, inputs: Shapes) -> Shape:
-    """The second input says which entries of a dimension to take, for all samples the same."""
+    """The shape of `index_select`; the second input has the indexes, the same for all samples."""
     if len(inputs[1]) != 1:
-        raise ShapeError("a list of places as its second input")
+        raise ShapeError("a list of indexes as its second input")
     return _with_length(config, inputs[0], inputs[1][0])
 
 
@@ -120,7 +121,7 @@ def _values(config: Config) -> tuple[float, ...]:
 _ONE, _NUMBER, _TWO = Function(), Function(values=1), Function(inputs=2, shape=_together)
 _REDUCED, _ALONG = Function(dim=True, shape=_without), Function(dim=True, shape=_kept)
 
-# By torch's names; those with a number or a dimension are called so.
+# Named as in torch, except for those that take a scalar.
 FUNCTIONS: dict[str, Function] = {
     **dict.fromkeys(
         ("float", "abs", "exp", "log", "log1p", "sqrt", "rsqrt", "reciprocal", "sin", "cos", "erf"),
@@ -136,13 +137,14 @@ FUNCTIONS: dict[str, Function] = {
     # of several inputs
     **dict.fromkeys(("add", "sub", "mul", "div", "maximum", "minimum"), _TWO),
     "matmul": Function(inputs=2, shape=_product),
-    "where": Function(inputs=3, shape=_together),  # the first is 1 for the second, 0 for the third
-    "hide": _TWO,  # minus infinity where the second is not 0, for a softmax on the same host
+    # the first input selects the second (1) or the third (0)
+    "where": Function(inputs=3, shape=_together),
+    "hide": _TWO,  # masked_fill with -inf, for a softmax on the same host
     # along a dimension
     **dict.fromkeys(("sum", "amax", "amin", "max", "min", "logsumexp"), _REDUCED),
     **dict.fromkeys(("cumsum", "flip"), _ALONG),
-    "norm": Function(values=1, dim=True, shape=_without),  # the power
-    "normalize": Function(values=2, dim=True, shape=_kept),  # the power, and the smallest norm
+    "norm": Function(values=1, dim=True, shape=_without),  # the order p
+    "normalize": Function(values=2, dim=True, shape=_kept),  # the order p, and eps
     "roll": Function(values=1, dim=True, shape=_kept),
     "expand": Function(values=1, dim=True, shape=_expanded),
     "pad": Function(values=3, dim=True, shape=_padded),
@@ -168,9 +170,9 @@ def function_flops(config: Config, inputs: Shapes, output: Shape) -> int:
     return sum(map(math.prod, inputs))
 
 
-# --- weights that a forward uses itself ---------------------------------------
+# --- bare parameters ---
 
-# What a `Weighted` does with its input and its weight.
+# How a `Weighted` node combines its input with its weight.
 USES = ("add", "sub", "mul", "div", "matmul")
 
 
@@ -198,12 +200,12 @@ def parameter_params(config: Config) -> dict[str, Shape]:
 
 
 def pack_constant(data: bytes) -> str:
-    """A `Constant`'s float32 numbers as its config has them."""
+    """Encodes a `Constant`'s float32 data for its config: zlib, then base64."""
     return base64.b64encode(zlib.compress(data, 9)).decode()
 
 
 def unpack_constant(data: str, values: int) -> bytes:
-    """The reverse, of so many numbers; raises ShapeError."""
+    """Decodes a `Constant`'s data, which must be `values` numbers; raises ShapeError."""
     try:
         packed = base64.b64decode(data, validate=True)
         found = zlib.decompressobj().decompress(packed, 4 * values + 1)

@@ -1,4 +1,4 @@
-"""What the catalogue says of a type of component, and types that are much alike."""
+"""`Component`, the description of a layer type, and factories for families of similar types."""
 
 from __future__ import annotations
 
@@ -22,17 +22,21 @@ from p2pnet.graph.catalogue.shapes import Shape, Shapes
 
 @dataclass(frozen=True, slots=True)
 class Component:
-    """A type of component: config, shape rule, parameters (by torch's names), cost per sample.
+    """A layer type: its config, shape rule, parameters (by torch's names) and cost per sample.
 
-    `shape` raises ShapeError. `flops` is for a forward pass; a backward pass takes `backward`
-    times as many. `within`: the number of values that a forward keeps for its backward, beside
-    inputs and output. `whole`: it takes integers (int64). `tied`: it shares an Embedding's
-    weight, and its rules get that config. `neighbour`: the other system that computes it; "":
-    its host. `packed`: its weights can be kept in fewer bits (`Settings.weights`).
-    `cached`: the number of values that a session keeps for each token; `state`: and however long
-    it is, of its last token alone. `adapted`: it can have an
-    Adapter as a further input. `mixed`: it takes integers and other numbers alike. `blind`: its
-    inputs get no gradient.
+    Attributes:
+        shape: infers the output shape; raises ShapeError.
+        within: how many intermediate values are saved for the backward pass.
+        whole: it takes integers (int64).
+        tied: it shares an Embedding's weight, and its rules get that Embedding's config.
+        neighbour: the external system that computes it; "": its host.
+        packed: its weights can be quantized (`Settings.weights`).
+        cached: the values per token in a session's KV cache.
+        state: the values in a session's fixed-size recurrent state.
+        adapted: it accepts a LoRA Adapter as a further input.
+        mixed: it takes both integers and floats.
+        blind: it passes no gradient to its inputs.
+        flops: of a forward pass; a backward pass takes `backward` times as many.
     """
 
     keys: tuple[Key, ...] = ()
@@ -59,7 +63,7 @@ EPS = number("eps", 1e-5, above_zero=True)
 
 
 def dim(name: str, default: int | None = None) -> Key:
-    """A dimension as torch counts them; not 0, the batch."""
+    """A dimension, numbered as in torch; not 0, the batch."""
     return whole(name, -DIMS_MAX, DIMS_MAX, default=default, but=0)
 
 
@@ -172,10 +176,10 @@ def activation(*keys: Key, flops: int = 2) -> Component:
 EMBEDDING = (
     whole("num_embeddings"),
     whole("embedding_dim"),
-    whole("padding_idx", -1, default=-1),  # whose row does not learn; -1: none
+    whole("padding_idx", -1, default=-1),  # its row gets no gradient; -1: none
 )
 OWN_WEIGHT = (
     lengths("shape", default=()),
-    number("std", 0.02),  # how far its first values are from 0
+    number("std", 0.02),  # of the initial values
     choice("kept_as", "parameter", "batched parameter"),  # its form in the torch model
 )

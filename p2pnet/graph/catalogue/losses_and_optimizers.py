@@ -1,4 +1,4 @@
-"""Losses and optimizers, by torch's names. Without torch."""
+"""Losses and optimizers, named as in torch. Does not import torch."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from p2pnet.graph.catalogue.shapes import Shape, class_target, same_target
 
 GIVEN_GRADIENT = "GivenGradient"  # the loss whose target is the gradient of the output
 IGNORED = -100  # torch's usual `ignore_index`
-CLASSES_MAX = 1 << 16  # with a weight each
+CLASSES_MAX = 1 << 16  # for per-class weights
 _LISTED_MAX = 8
 
 
@@ -27,7 +27,7 @@ class Loss:
 
 @dataclass(frozen=True, slots=True)
 class OptimizerType:
-    """An optimizer. `copies`, `scalars`: the tensors and numbers that it keeps per parameter."""
+    """An optimizer; its state per parameter is `copies` tensors and `scalars` numbers."""
 
     keys: tuple[Key, ...]
     copies: Callable[[Config], int]
@@ -124,7 +124,7 @@ def find_optimizer(name: str) -> OptimizerType:
 
 
 def nearest(name: str, names: Iterable[str]) -> str:
-    """What to use instead of an unknown name."""
+    """Suggests known names for an unknown one."""
     by_lower = {known.lower(): known for known in names}
     wanted = name[:64].lower()
     near = difflib.get_close_matches(wanted, list(by_lower), n=3, cutoff=0.5)

@@ -1,4 +1,4 @@
-"""The rules of layers that are a mixture of experts: a Router, and Experts on one or more hosts."""
+"""Rules for mixture-of-experts layers: a Router, and Experts on one or more hosts."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from p2pnet.graph.catalogue.shapes import Shape, ShapeError, Shapes, as_int, fea
 
 
 def router_shape(config: Config, inputs: Shapes) -> Shape:
-    """A share for each expert."""
+    """One routing weight per expert."""
     given = feature_shape(config, inputs)
     experts, top = as_int(config["experts"]), as_int(config["top"])
     if top > experts:
@@ -19,19 +19,19 @@ def router_shape(config: Config, inputs: Shapes) -> Shape:
 
 
 def router_params(config: Config) -> dict[str, Shape]:
-    """A row for each expert."""
+    """A linear layer with one row per expert."""
     experts = as_int(config["experts"])
     bias: dict[str, Shape] = {"bias": (experts,)} if config["bias"] else {}
     return {"weight": (experts, as_int(config["in_features"])), **bias}
 
 
 def router_flops(config: Config, inputs: Shapes, output: Shape) -> int:
-    """Those of a linear layer."""
+    """The FLOPs of a linear layer."""
     return 2 * math.prod(inputs[0]) * as_int(config["experts"])
 
 
 def experts_shape(config: Config, inputs: Shapes) -> Shape:
-    """That of the first input; the second has the shares of all experts."""
+    """The first input's shape; the second input has the routing weights of all experts."""
     x, shares = feature_shape(config, inputs), inputs[1]
     end = as_int(config["first"]) + as_int(config["count"])
     if shares[:-1] != x[:-1] or shares[-1] < end:
@@ -40,7 +40,7 @@ def experts_shape(config: Config, inputs: Shapes) -> Shape:
 
 
 def experts_params(config: Config) -> dict[str, Shape]:
-    """Those of a GatedMLP for each expert, by its number."""
+    """The parameters of one GatedMLP per expert, prefixed with the expert's number."""
     each = gated_params(config)
     first = as_int(config["first"])
     return {
@@ -51,16 +51,16 @@ def experts_params(config: Config) -> dict[str, Shape]:
 
 
 def _used(config: Config, inputs: Shapes) -> int:
-    """How often one of them computes a token, on average."""
+    """The expected number of (token, expert) pairs that this node computes."""
     tokens = math.prod(inputs[0][:-1])
     return max(1, tokens * as_int(config["count"]) * as_int(config["top"]) // inputs[1][-1])
 
 
 def experts_flops(config: Config, inputs: Shapes, output: Shape) -> int:
-    """Only some of them compute each token."""
+    """The expected FLOPs, given that each token goes to only `top` experts."""
     return 6 * _used(config, inputs) * as_int(config["in_features"]) * as_int(config["hidden"])
 
 
 def experts_within(config: Config, inputs: Shapes) -> int:
-    """What is kept of each token that one of them computes."""
+    """The expected number of activations saved for the backward pass."""
     return 4 * _used(config, inputs) * as_int(config["hidden"])

@@ -1,4 +1,4 @@
-"""The catalogue's formulas for tokens, attention and recurrent layers."""
+"""Shape and cost formulas for embeddings, attention and recurrent layers."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ def embedding_params(config: Config) -> dict[str, Shape]:
 
 
 def tied_shape(config: Config, inputs: Shapes) -> Shape:
-    """From embeddings to a score for each entry; the config is that of the tied Embedding."""
+    """From hidden states to logits; the config is that of the tied Embedding."""
     given, wanted = inputs[0], as_int(config["embedding_dim"])
     if not given or given[-1] != wanted:
         raise ShapeError(f"the embedding's embedding_dim={wanted} values in the last dimension")
@@ -87,7 +87,7 @@ def attention_cached(config: Config) -> int:
 
 def masked_shape(config: Config, inputs: Shapes) -> Shape:
     if inputs[1] != inputs[0][:1]:
-        raise ShapeError("a sequence, and for each token whether it is seen")
+        raise ShapeError("a sequence, and a mask with one value per token")
     return attention_shape(config, inputs[:1])
 
 
@@ -102,9 +102,9 @@ def product_shape(config: Config, inputs: Shapes) -> Shape:
         key[:-2] == value[:-2] and query[-1] == key[-1] and key[-2] == value[-2]
     ):
         raise ShapeError("a query, a key and a value of matching shapes [..., tokens, values]")
-    heads = query[-3] % key[-3] if len(query) > 2 else 0  # several may share a key
+    heads = query[-3] % key[-3] if len(query) > 2 else 0  # grouped-query attention
     if heads or query[:-3] != key[:-3]:
-        raise ShapeError("as many heads in keys and values as in queries, or a part of them")
+        raise ShapeError("as many heads in keys and values as in queries, or a divisor of that")
     return (*query[:-1], value[-1])
 
 
@@ -116,21 +116,21 @@ def product_within(config: Config, inputs: Shapes) -> int:
     return math.prod(inputs[0][:-1]) * inputs[1][-2]
 
 
-BLOCK = 64  # keys that kernels read and write as one, so a cache has room for a multiple
-GATE_LIMIT, GATE_STEEP = 7.0, 1.702  # of the activation "clamped", which is gpt-oss's
-DELTA_TOKENS = 64  # that a GatedDeltaNet computes at once
-DELTA_LEAST = 1e-6  # that it adds to the square of a key's length
+BLOCK = 64  # keys that kernels process together; KV caches are a multiple of this
+GATE_LIMIT, GATE_STEEP = 7.0, 1.702  # of gpt-oss's activation, "clamped"
+DELTA_TOKENS = 64  # the chunk size of a GatedDeltaNet
+DELTA_LEAST = 1e-6  # the epsilon in its L2 normalization of keys
 
-# How a RotaryAttention's positions are scaled, with how many numbers each.
+# RoPE scaling methods, with the number of parameters of each.
 ROPES = {
     "default": 0, "linear": 1, "llama3": 4, "yarn": 5, "none": 0, "yarn_exact": 5,
-    "proportional": 2, "longrope": 1,  # and one for each pair of values that turns
+    "proportional": 2, "longrope": 1,  # plus one per rotated pair of values
 }  # fmt: skip
 ROPE_SCALING_MAX = 1 + 256
 
 
 def check_rope(config: Config, turned: int) -> None:
-    """Raises ShapeError unless `rope_scaling` fits its kind and so many values that turn."""
+    """Raises ShapeError unless `rope_scaling` fits its method and the `turned` rotated values."""
     kind, scaling = str(config["rope"]), as_shape(config["rope_scaling"])
     count = ROPES[kind] + (turned // 2 if kind == "longrope" else 0)
     if len(scaling) != count or (kind == "llama3" and scaling[1] >= scaling[2]):
@@ -142,14 +142,16 @@ def rotary_shape(config: Config, inputs: Shapes) -> Shape:
     if heads % as_int(config["num_kv_heads"]):
         raise ShapeError(f"num_heads={heads} to be a multiple of num_kv_heads")
     if as_int(config["head_dim"]) % 2 or as_int(config["turned"]) % 2:
-        raise ShapeError("an even head_dim, and of these an even number turned")
+        raise ShapeError("even values of head_dim and turned")
     if as_int(config["turned"]) > as_int(config["head_dim"]):
         raise ShapeError("turned to be at most head_dim")
     check_rope(config, as_int(config["turned"] or config["head_dim"]))
     if config["ahead"] and (config["window"] or config["sinks"]):
-        raise ShapeError("neither a window nor sinks where tokens see those after them")
+        raise ShapeError("neither a window nor sinks with bidirectional attention (ahead)")
     if as_int(config["distances"]) % 4 or (config["distances"] and not config["ahead"]):
-        raise ShapeError("distances in fours, and where tokens see those after them")
+        raise ShapeError(
+            "distances to be a multiple of 4, and only with bidirectional attention (ahead)"
+        )
     return sequence_shape(config, inputs)
 
 
@@ -197,7 +199,7 @@ def delta_shape(config: Config, inputs: Shapes) -> Shape:
 
 
 def _delta_widths(config: Config) -> tuple[int, int, int]:
-    """The values of all keys, of all heads, and those that its convolution takes."""
+    """The total widths of the keys, of the values, and of the convolution's input."""
     keys = as_int(config["num_key_heads"]) * as_int(config["key_dim"])
     values = as_int(config["num_heads"]) * as_int(config["value_dim"])
     return keys, values, 2 * keys + values
@@ -225,7 +227,7 @@ def _delta_matrices(config: Config) -> int:
 
 
 def delta_state(config: Config) -> int:
-    """A matrix for each head, and the last inputs of the convolution."""
+    """The recurrent state: a matrix per head, and the convolution's last inputs."""
     return _delta_matrices(config) + (as_int(config["kernel_size"]) - 1) * _delta_widths(config)[2]
 
 
@@ -267,7 +269,7 @@ def recurrent_shape(config: Config, inputs: Shapes) -> Shape:
 
 
 def recurrent_params(gates: int) -> Callable[[Config], dict[str, Shape]]:
-    """Those of torch.nn.LSTM, which has four gates, and GRU, which has three."""
+    """The parameters of torch.nn.LSTM (four gates) or GRU (three)."""
 
     def params(config: Config) -> dict[str, Shape]:
         width, ways = as_int(config["hidden_size"]), 1 + bool(config["bidirectional"])

@@ -16,7 +16,7 @@ Shapes = tuple[Shape, ...]
 
 
 class ShapeError(Exception):
-    """A shape rule refuses its inputs; the message says what was expected."""
+    """The inputs of a layer have the wrong shape; the message says what was expected."""
 
 
 def show(shape: Shape) -> str:
@@ -142,7 +142,7 @@ def linear_flops(config: Config, inputs: Shapes, output: Shape) -> int:
 
 
 def matrices(params: Mapping[str, Shape]) -> dict[str, tuple[int, int]]:
-    """The linear layers of a component: their inputs and outputs, by the weight's name."""
+    """The (inputs, outputs) of each linear layer in a component, by the weight's name."""
     return {
         name: (shape[1], shape[0])
         for name, shape in params.items()
@@ -153,7 +153,7 @@ def matrices(params: Mapping[str, Shape]) -> dict[str, tuple[int, int]]:
 def adapted(
     shape: Callable[[Config, Shapes], Shape], params: Callable[[Config], dict[str, Shape]]
 ) -> Callable[[Config, Shapes], Shape]:
-    """The rule of a component whose second input can be the output of an Adapter."""
+    """Extends a shape rule to accept the output of an Adapter as a second input."""
 
     def rule(config: Config, inputs: Shapes) -> Shape:
         if len(inputs) > 1:

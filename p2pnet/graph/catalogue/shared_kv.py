@@ -1,8 +1,8 @@
-"""The rules of attention whose keys and values are a node of their own, which layers can share.
+"""Shape and cost rules for attention layers that share one key-value projection node.
 
-Cross-layer attention (Brandon et al., "Reducing Transformer Key-Value Cache Size with Cross-Layer
-Attention", 2024), as Gemma 4 has it. Each layer has a KV cache all the same, since layers may be
-on different hosts.
+This is cross-layer attention (Brandon et al., "Reducing Transformer Key-Value Cache Size with
+Cross-Layer Attention", 2024), as in Gemma 4. Each layer still has its own KV cache, since layers
+may be on different hosts.
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ from p2pnet.graph.catalogue.shapes import Shape, ShapeError, Shapes, adapted, as
 
 
 def kv_width(config: Config) -> int:
-    """The values of a token's keys and values together."""
+    """The combined width of a token's keys and values."""
     return 2 * as_int(config["num_kv_heads"]) * as_int(config["head_dim"])
 
 

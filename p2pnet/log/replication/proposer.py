@@ -1,9 +1,10 @@
-"""The Paxos proposer: gets one entry into one slot of a log on peers. A pure core (DESIGN D6).
+"""The Paxos proposer: gets one entry decided in one slot of a replicated log. Sans-I/O.
 
-In a round, it asks the slot's keepers to promise a ballot. With promises from a majority, it
-proposes the entry that was accepted under the highest ballot they report, or its own if there is
-none. With acceptances from a majority, that entry is decided. A round that meets a higher ballot,
-timeouts or refusals ends, and another follows after a random backoff, up to a limit.
+In each round it asks the slot's acceptors to promise a ballot (phase 1). With promises from a
+quorum, it proposes the entry accepted under the highest ballot that they report, or its own if
+there is none (phase 2). Once a quorum accepts, that entry is decided and sent to all replicas as
+learners. A round fails on a higher ballot, timeouts or refusals, and is retried after a randomized
+backoff, a limited number of times.
 """
 
 from __future__ import annotations
@@ -45,7 +46,7 @@ class Begin:
 
 @dataclass(frozen=True, slots=True)
 class Answered:
-    """A keeper's answer to the last request of a `Send`."""
+    """A replica's reply to the last request of a `Send`."""
 
     log_replica: str
     request: log_pb2.PrepareRequest | log_pb2.AcceptRequest
@@ -54,7 +55,7 @@ class Answered:
 
 @dataclass(frozen=True, slots=True)
 class Missed:
-    """A keeper did not answer the last request of a `Send`, or refused it."""
+    """A replica did not reply to the last request of a `Send`, or refused it."""
 
     log_replica: str
     request: log_pb2.PrepareRequest | log_pb2.AcceptRequest
@@ -63,10 +64,10 @@ class Missed:
 
 @dataclass(frozen=True, slots=True)
 class Send:
-    """Requests to one keeper, each sent after the answer to the one before.
+    """Requests to one replica, each sent after the reply to the previous one.
 
-    The answer to a final Prepare or Accept comes back as `Answered` or `Missed`; answers to
-    Learns are ignored.
+    The outcome of a final Prepare or Accept comes back as `Answered` or `Missed`; replies to Learn
+    requests are ignored.
     """
 
     log_replica: str
@@ -84,7 +85,7 @@ class Decided:
 
 @dataclass(frozen=True, slots=True)
 class Failed:
-    """No majority after all rounds. The next proposer may still get the entry decided."""
+    """No quorum in any round. A later proposer may still get the entry decided."""
 
     reason: str
 
@@ -96,8 +97,8 @@ Effect = Send | Decided | Failed
 class Proposer:
     """Proposes for the next slot of `history` until it is decided or the rounds are used up.
 
-    `proofs`, by slot, are those of the history's entries, to send to keepers that lack them.
-    The history is only read, and must not change meanwhile.
+    `proofs` has the proofs of the history's entries by slot, for catching up lagging replicas. The
+    history is only read, and must not change in the meantime.
     """
 
     def __init__(
@@ -127,18 +128,18 @@ class Proposer:
         self._rounds_left = rounds_max
         self._rounds = 0
         self._ballot: BallotKey = (0, me)
-        # the highest round that each has reported
+        # the highest round that each acceptor has reported
         self._seen = dict.fromkeys(self._replicas, 0)
-        self._value: common_pb2.Signed | None = None  # proposed in this round; None: preparing
+        self._value: common_pb2.Signed | None = None  # proposed in this round; None: in phase 1
         self._yes: dict[str, log_pb2.PrepareReply | log_pb2.AcceptReply] = {}
         self._no: dict[str, str] = {}
-        self._taught: dict[str, None] = {}
+        self._caught_up: dict[str, None] = {}
         self._waiting = False  # between two rounds
         self._deadline: float | None = None
         self._done = False
 
     def handle(self, event: Event, now: float) -> list[Effect]:
-        """Handles an answer or a tick; does nothing after `Decided` or `Failed`."""
+        """Handles a reply or a tick; does nothing after `Decided` or `Failed`."""
         if self._done:
             return []
         if isinstance(event, Begin):
@@ -155,7 +156,7 @@ class Proposer:
         if to_key(event.request.ballot) != self._ballot or preparing != (self._value is None):
             return []  # late: that round or phase is over
         if isinstance(event, Missed):
-            return self._on_no(event.log_replica, event.reason, now)
+            return self._on_rejection(event.log_replica, event.reason, now)
         return self._on_accept(event.log_replica, event.reply, now)
 
     def deadline(self) -> float | None:
@@ -177,7 +178,7 @@ class Proposer:
         self._rounds_left -= 1
         self._ballot = (max(self._ballot[0], self._round_of_a_majority()) + 1, self._me)
         self._value = None
-        self._yes, self._no, self._taught = {}, {}, {}
+        self._yes, self._no, self._caught_up = {}, {}, {}
         self._waiting = False
         self._deadline = now + ROUND_TIMEOUT_S
         return [Send(replica, (self._prepare(),)) for replica in self._replicas]
@@ -188,7 +189,7 @@ class Proposer:
                 self._no.setdefault(replica, why)
         if self._rounds_left == 0:
             return self._fail()
-        # Growing random waits let one of several proposers through (as in Ethernet).
+        # Randomized exponential backoff lets one of several duelling proposers through.
         mean_s = min(BACKOFF_S * 2 ** (self._rounds - 1), BACKOFF_MAX_S)
         self._waiting = True
         self._deadline = now + mean_s * self._rng.uniform(0.5, 1.5)
@@ -199,7 +200,8 @@ class Proposer:
         return [
             Failed(
                 f"slot {self._slot} of the log was not decided in {self._rounds} rounds: it takes "
-                f"{self._majority} of {len(self._replicas)} keepers ({describe_failures(self._no)})"
+                f"{self._majority} of {len(self._replicas)} replicas "
+                f"({describe_failures(self._no)})"
             )
         ]
 
@@ -211,7 +213,7 @@ class Proposer:
             request.manifest.CopyFrom(parse_entry(self._entry).claim.manifest)
         return request
 
-    # --- answers ---
+    # --- replies ---
 
     def _on_prepare(
         self,
@@ -220,27 +222,27 @@ class Proposer:
         reply: log_pb2.PrepareReply,
         now: float,
     ) -> list[Effect]:
-        if reply.decided:  # valid whatever round it answers
+        if reply.decided:  # valid for a reply from any round
             try:
                 check_decided(reply.entry, reply.proof, self._history)
             except RemoteError as error:
-                return self._on_no(replica, f"its decided entry is invalid: {error}", now)
+                return self._on_rejection(replica, f"its decided entry is invalid: {error}", now)
             return self._decided(reply.entry, reply.proof)
         self._see(replica, reply.ballot)
         if to_key(request.ballot) != self._ballot or self._value is not None or self._waiting:
             return []
         if not reply.HasField("ballot"):
-            # It lacks earlier entries: send them and ask again, once per round.
-            if replica in self._taught:
-                return self._on_no(replica, "does not know the log", now)
-            self._taught[replica] = None
+            # The replica lacks earlier entries: send them and retry, once per round.
+            if replica in self._caught_up:
+                return self._on_rejection(replica, "does not know the log", now)
+            self._caught_up[replica] = None
             unknown = self._history.since(reply.next_slot)
-            lessons = learn_requests(self._network_id, unknown, self._proofs)
-            return [Send(replica, (*lessons, self._prepare()))]
+            catch_up = learn_requests(self._network_id, unknown, self._proofs)
+            return [Send(replica, (*catch_up, self._prepare()))]
         if not reply.promised:
-            return self._on_no(replica, "has promised a higher ballot", now)
-        if reply.HasField("accepted") and not self._holds(reply.entry):
-            return self._on_no(replica, "its accepted entry is invalid", now)
+            return self._on_rejection(replica, "has promised a higher ballot", now)
+        if reply.HasField("accepted") and not self._is_valid(reply.entry):
+            return self._on_rejection(replica, "its accepted entry is invalid", now)
         self._no.pop(replica, None)
         self._yes[replica] = reply
         if not (quorum := self._quorum()):
@@ -261,10 +263,10 @@ class Proposer:
         return [Send(other, (proposal,)) for other in self._replicas]
 
     def _quorum(self) -> list[log_pb2.PrepareReply]:
-        """A majority of promises to choose the entry by; empty while there is none.
+        """A quorum of promises from which to choose the entry; empty until there is one.
 
-        Any majority is safe. Keepers of earlier versions accept entries that others refuse, and
-        proposing one of these again would block the slot, unless a majority has accepted it.
+        Any quorum is safe. Replicas of earlier versions accept entries that newer ones refuse, and
+        proposing such an entry again would block the slot, unless a majority has accepted it.
         """
         by_refusal: dict[bool, list[log_pb2.PrepareReply]] = {False: [], True: []}
         for promise in self._yes.values():
@@ -282,12 +284,12 @@ class Proposer:
         assert self._value is not None
         self._see(replica, reply.ballot)
         if not reply.accepted:
-            return self._on_no(replica, "has promised a higher ballot", now)
+            return self._on_rejection(replica, "has promised a higher ballot", now)
         ballot = to_ballot(self._ballot)
         try:
             check_vote(replica, reply.vote, ballot, self._value)
         except RemoteError as error:
-            return self._on_no(replica, str(error), now)
+            return self._on_rejection(replica, str(error), now)
         self._no.pop(replica, None)
         self._yes[replica] = reply
         if len(self._yes) < self._majority:
@@ -300,7 +302,7 @@ class Proposer:
         proof = with_handovers(prove(ballot, votes), self._value, self._history, self._proofs)
         return self._decided(self._value, proof)
 
-    def _on_no(self, replica: str, why: str, now: float) -> list[Effect]:
+    def _on_rejection(self, replica: str, why: str, now: float) -> list[Effect]:
         if self._waiting or replica in self._yes:
             return []
         self._no[replica] = why
@@ -315,7 +317,7 @@ class Proposer:
         proofs = {**self._proofs, parse_entry(entry).slot: proof}
         tail = learn_requests(self._network_id, [entry], proofs)
         everything = learn_requests(self._network_id, [*self._history.entries, entry], proofs)
-        # Former keepers learn that others keep the log now, and may evict it.
+        # Former replicas learn that the log has moved, and may then evict it.
         former = [replica for replica in self._history.deciders if replica not in old]
         return [
             Decided(entry, proof, ours=entry.payload == self._entry.payload),
@@ -328,15 +330,15 @@ class Proposer:
             self._seen[replica] = max(self._seen[replica], ballot.round)
 
     def _round_of_a_majority(self) -> int:
-        """The lowest round that a majority has not exceeded, by their own reports.
+        """The lowest round that a majority of acceptors reports not having exceeded.
 
-        Not the highest reported round: one lying keeper could drive all proposers to the last
-        possible round, and the slot would never be decided.
+        Using the highest reported round would let one faulty acceptor drive all proposers to the
+        last possible round, so that the slot could never be decided.
         """
         return sorted(self._seen.values())[self._majority - 1]
 
-    def _holds(self, entry: common_pb2.Signed) -> bool:
-        """Whether the entry that a keeper reports could count; keepers may lie."""
+    def _is_valid(self, entry: common_pb2.Signed) -> bool:
+        """Whether an entry reported by an untrusted acceptor is valid."""
         try:
             check_entry(entry, self._history)
         except RemoteError:
@@ -349,9 +351,9 @@ def learn_requests(
     entries: Sequence[common_pb2.Signed],
     proofs: Mapping[int, log_pb2.Proof],
 ) -> tuple[log_pb2.LearnRequest, ...]:
-    """Decided entries, in order, as messages of bounded size (or with a single entry).
+    """Batches decided entries, in order, into messages of bounded size (or of a single entry).
 
-    Stops before an entry without a proof, since no keeper would believe it.
+    Stops before an entry without a proof, since no replica would accept it.
     """
     requests: list[log_pb2.LearnRequest] = []
     size_bytes = 0

@@ -1,4 +1,4 @@
-"""Chooses the keepers of a log, and proves that they decided an entry."""
+"""Chooses a log's replicas, and builds and verifies quorum certificates for decided entries."""
 
 from __future__ import annotations
 
@@ -20,9 +20,10 @@ LOG_REPLICAS_MIN = 3
 def first_log_replicas(
     name: str, alive: Sequence[str], granted: Sequence[str] = (), relayed: Collection[str] = ()
 ) -> tuple[str, ...]:
-    """The keepers of the first slot, sorted: those closest to the network's name.
+    """The replicas of the first slot, sorted: the peers closest to the network's name.
 
-    The id cannot be used, as it depends on them. `granted`, `relayed` as for `next_keepers`.
+    The network id cannot be used, because it depends on this choice. For `granted` and `relayed`,
+    see `next_log_replicas`.
     """
     return _choose(name_key(name), (), alive, granted, relayed)
 
@@ -34,12 +35,15 @@ def next_log_replicas(
     granted: Sequence[str] = (),
     relayed: Collection[str] = (),
 ) -> tuple[str, ...]:
-    """The keepers of the slot after the next one, sorted; `alive` is not empty.
+    """Reconfiguration: the replicas of the slot after the next one, sorted.
 
-    Living keepers stay, dead ones are replaced by the members closest to the network.
-    `granted`: peers that may orchestrate the network, if not all may. They come first, since
-    only a peer that knows a network can take it over. `relayed`: peers that nobody can dial, which
-    come last.
+    Live replicas stay, and dead ones are replaced by the members closest to the network's id.
+
+    Args:
+        alive: the live members; not empty.
+        granted: the peers that may orchestrate the network, if that is restricted. They are
+            preferred, since only a peer that knows a network can take it over.
+        relayed: peers that cannot be dialled directly; they are chosen last.
     """
     return _choose(network_key(network_id), present, alive, granted, relayed)
 
@@ -51,10 +55,10 @@ def _choose(
     granted: Sequence[str],
     relayed: Collection[str],
 ) -> tuple[str, ...]:
-    """An odd number, at most KEEPERS: an even one would tolerate no more failures.
+    """Chooses an odd number of replicas: an even one would tolerate no more failures.
 
-    So up to nine machines keep the log together, and any majority of them can go on after a night.
-    A node may know too few members, so three keepers never become fewer; dead ones fill up.
+    With up to LOG_REPLICAS machines, any majority of them can continue after a shutdown overnight.
+    A node may know too few members, so a set of three never shrinks; dead replicas fill it up.
     """
     target = position(key)
     may, stay = dict.fromkeys(granted), dict.fromkeys(present)
@@ -77,30 +81,30 @@ def _choose(
 
 
 def _odd(number: int) -> int:
-    """The next odd number that is not above this one; 1 at least."""
+    """The largest odd number not above `number`, and at least 1."""
     return max(1, number - 1 + number % 2)
 
 
-# Proofs that an entry was decided
+# Quorum certificates: proofs that an entry was decided
 #
-# A keeper signs what it accepts. The votes of a majority of a slot's keepers under one ballot are
-# what Paxos calls chosen, so they prove the decision even to a node that trusts none of the peers
-# that report it. The manifest, whose digest is the network's id, names the keepers of the first
-# slot, and every entry those of the next. So a log can be verified from the network's id alone:
-# neither a lying keeper nor an orchestrator can append to it alone, and former keepers need not
-# be asked about the slots that they decided. A proof does not tell whether more has been decided
+# An acceptor signs what it accepts. Votes from a majority of a slot's acceptors under one ballot
+# mean that the entry is chosen, and prove it even to a node that trusts none of the peers that
+# report it. The manifest, whose digest is the network id, names the acceptors of the first slot,
+# and every entry names those of the next. A log can therefore be verified from the network id
+# alone: neither a faulty replica nor an orchestrator can append on its own, and former replicas
+# need not be asked about their slots. A proof does not show whether more entries have been decided
 # since: see `reader`.
 #
-# Among the keepers themselves the assumption is that of Paxos: they may crash, pause and return,
-# but forget nothing and do not lie to a proposer. One that hides what it has accepted while two
-# orchestrators race for a slot could split that slot; tolerating that takes 3f+1 keepers and
+# Among the acceptors, Paxos' failure model applies: they may crash, pause and restart, but they
+# forget nothing and report truthfully to proposers. One that hides what it has accepted while two
+# orchestrators race for a slot could split that slot; tolerating this takes 3f+1 replicas and
 # larger quorums (Castro and Liskov 1999).
 
 BallotKey = tuple[int, str]
 
 
 def majority(replicas: Sequence[str]) -> int:
-    """The quorum: how many of a slot's keepers must accept."""
+    """The quorum size: how many of a slot's acceptors must accept."""
     return len(replicas) // 2 + 1
 
 
@@ -110,14 +114,14 @@ def describe_failures(reasons: Mapping[str, str]) -> str:
 
 
 def vote(replica: KeyPair, ballot: log_pb2.Ballot, signed: common_pb2.Signed) -> bytes:
-    """A keeper's signature that it has accepted an entry under a ballot."""
+    """An acceptor's signature that it has accepted an entry under a ballot."""
     return replica.sign(keys.VOTE, _payload(ballot, signed)).signature
 
 
 def check_vote(
     replica: str, signature: bytes, ballot: log_pb2.Ballot, signed: common_pb2.Signed
 ) -> None:
-    """Raises ForgedError or MalformedError unless the vote is that keeper's."""
+    """Raises ForgedError or MalformedError unless that replica signed the vote."""
     _check(replica, signature, _payload(ballot, signed))
 
 
@@ -127,29 +131,29 @@ def prove(ballot: log_pb2.Ballot, votes: Mapping[str, bytes]) -> log_pb2.Proof:
 
 
 def check_proof(proof: log_pb2.Proof, signed: common_pb2.Signed, replicas: Sequence[str]) -> None:
-    """Checks that `keepers`, those of the entry's slot, have decided it.
+    """Checks that a quorum of `replicas`, the acceptors of the entry's slot, decided the entry.
 
     Raises:
-        ForgedError, MalformedError: the proof does not show it.
+        ForgedError, MalformedError: the proof is invalid.
     """
     if len(proof.votes) > len(replicas) or not majority(replicas) <= len(proof.votes):
         raise ForgedError(
-            f"a log entry has {len(proof.votes)} votes, but {len(replicas)} keepers decide"
+            f"a log entry has {len(proof.votes)} votes, but {len(replicas)} replicas decide"
         )
     payload = _payload(proof.ballot, signed)
     for replica in sorted(proof.votes):
         if replica not in replicas:
-            raise ForgedError(f"a log entry has a vote of {replica[:64]}, which is not a keeper")
+            raise ForgedError(f"a log entry has a vote of {replica[:64]}, which is not a replica")
         _check(replica, proof.votes[replica], payload)
 
 
 def check_decided(
     signed: common_pb2.Signed, proof: log_pb2.Proof, history: History
 ) -> log_pb2.LogEntry:
-    """Checks that an entry is the next of `history` and decided by its keepers; returns it.
+    """Checks that an entry is the next of `history` and was decided; returns it parsed.
 
     Raises:
-        MalformedError, ForgedError: it would not count, or is not proved.
+        MalformedError, ForgedError: the entry or its proof is invalid.
     """
     entry = parse_entry(signed)
     if history.lacks_entries_before(entry):
@@ -167,13 +171,13 @@ def add_decided(signed: common_pb2.Signed, proof: log_pb2.Proof, history: Histor
         check_decided(signed, proof, history)
     else:
         check_proof(proof, signed, log_replicas_of_next(history, signed))
-    history.add(signed)  # refuses entries that would not count
+    history.add(signed)  # refuses invalid entries
 
 
 def add_proof(
     proofs: dict[int, log_pb2.Proof], signed: common_pb2.Signed, proof: log_pb2.Proof
 ) -> None:
-    """Adds an entry's proof to those of its log, by slot; forgets what a checkpoint stands for."""
+    """Stores an entry's proof by slot; a checkpoint drops the proofs of compacted entries."""
     entry = parse_entry(signed)
     if entry.HasField("checkpoint"):
         proofs.clear()
@@ -187,27 +191,27 @@ def with_handovers(
     history: History,
     proofs: Mapping[int, log_pb2.Proof],
 ) -> log_pb2.Proof:
-    """The proof that `signed`, the next entry, was decided, for peers that know no other entry.
+    """Extends a checkpoint's proof with those of all reconfigurations, so that it stands alone.
 
     Raises:
-        ForgedError: `proofs`, those of the history's entries, are not complete.
+        ForgedError: `proofs`, those of the history's entries, lacks one of them.
     """
     entry = parse_entry(signed)
     if entry.HasField("checkpoint"):
         assert history.charter is not None
         for slot, _, _ in handovers(entry.checkpoint, history.charter.keepers):
             if slot not in proofs:
-                raise ForgedError(f"nobody can prove any more who decided slot {slot}")
+                raise ForgedError(f"the proof of the reconfiguration in slot {slot} is lost")
             proof.handovers[slot].CopyFrom(proofs[slot])
     return proof
 
 
 def _check_handovers(proof: log_pb2.Proof, entry: log_pb2.LogEntry, history: History) -> None:
-    """Checks that each set of keepers was named by the one before it, from the manifest's on."""
+    """Checks that each replica set was named by the previous one, starting from the manifest."""
     first = () if history.charter is None else history.charter.keepers
     changes = list(handovers(entry.checkpoint, first))
     if sorted(proof.handovers) != [slot for slot, _, _ in changes]:
-        raise ForgedError("a log entry does not prove who its keepers are")
+        raise ForgedError("a log entry does not prove its replica set")
     for slot, signed, replicas in changes:
         if proof.handovers[slot].handovers:
             raise ForgedError("a log entry has a proof within a proof")

@@ -1,13 +1,13 @@
-"""Reads a log on peers: collects all decided entries that its keepers know. A pure core.
+"""The Paxos learner: a quorum read of all decided entries of a replicated log. Sans-I/O.
 
-One keeper's answer proves that an entry is decided, as it includes the keepers' votes
-(`keepers`). So a liar cannot lengthen the log, but could shorten it by withholding entries.
-Therefore a read ends only when a majority of the newest slot's keepers have sent all they know:
-at least one of them has voted for each earlier entry.
+One replica's reply proves that an entry is decided, because it includes the acceptors' votes
+(`quorum`). A faulty replica therefore cannot extend the log, but could truncate it by withholding
+entries. So a read ends only when a majority of the newest slot's replicas have sent all their
+entries: at least one of them has voted for each earlier entry.
 
-A read may miss an entry that was just decided, if no keeper that answers has heard of it: its
-proposer is still telling them, or has died. This is harmless. The next proposer finds the votes;
-and a caller that needs a certain slot passes `at_least`, and waits a little.
+A read may miss an entry that was just decided, if none of the replying replicas has learned it: its
+proposer is still notifying them, or has crashed. This is harmless. The next proposer finds the
+votes, and a caller that needs a certain slot passes `at_least` and waits briefly.
 """
 
 from __future__ import annotations
@@ -24,11 +24,11 @@ from p2pnet.log.replication.replica_store import BYTES_MAX
 from p2pnet.records.manifest import check_log_replicas
 from p2pnet.v1 import common_pb2, log_pb2
 
-GRACE_S = 0.3  # wait this long for further answers after a majority's
+GRACE_S = 0.3  # how long to wait for further replies after a quorum
 ROUNDS_MAX = 4
 PAUSE_S = 0.1  # before the second round; doubles each round
 ROUND_TIMEOUT_S = 2.0
-NAMED_MAX = 32  # how many peers are asked because others named them as keepers
+NAMED_MAX = 32  # how many hinted replicas are followed up
 
 
 @dataclass(frozen=True, slots=True)
@@ -38,7 +38,7 @@ class Begin:
 
 @dataclass(frozen=True, slots=True)
 class Answered:
-    """A keeper's answer to an `Ask`."""
+    """A replica's reply to an `Ask`."""
 
     log_replica: str
     reply: log_pb2.ReadLogReply
@@ -46,7 +46,7 @@ class Answered:
 
 @dataclass(frozen=True, slots=True)
 class Missed:
-    """A keeper did not answer an `Ask`, or refused."""
+    """A replica did not reply to an `Ask`, or refused it."""
 
     log_replica: str
     reason: str
@@ -54,7 +54,7 @@ class Missed:
 
 @dataclass(frozen=True, slots=True)
 class Ask:
-    """A request to one keeper; answered by `Answered` or `Missed`."""
+    """A request to one replica; its outcome is `Answered` or `Missed`."""
 
     log_replica: str
     request: log_pb2.ReadLogRequest
@@ -62,7 +62,7 @@ class Ask:
 
 @dataclass(frozen=True, slots=True)
 class Found:
-    """The next decided entry, proved; it is in the history already."""
+    """The next decided entry, verified and already added to the history."""
 
     slot: int
     entry: common_pb2.Signed
@@ -71,12 +71,12 @@ class Found:
 
 @dataclass(frozen=True, slots=True)
 class Done:
-    """A majority of the newest keepers has sent all it knows."""
+    """A quorum of the newest replicas has sent all its entries."""
 
 
 @dataclass(frozen=True, slots=True)
 class Failed:
-    """No majority answers, or as far as they know the requested slot is not decided."""
+    """No quorum replied, or the requested slot is not known to be decided."""
 
     reason: str
 
@@ -86,13 +86,13 @@ Effect = Ask | Found | Done | Failed
 
 
 class LogReader:
-    """Extends `history` with the entries that the log's keepers prove.
+    """Extends `history` with the entries for which replicas supply proofs.
 
     Args:
         history: the known entries; extended in place, and valid even after `Failed`.
-        first: the keepers of slot 1, from the manifest.
-        hints: other peers that may know more, such as newer keepers from records.
-        at_least: the slot that must be read; 0: as far as there are entries.
+        first: the replicas of slot 1, from the manifest.
+        hints: other peers that may know more, such as newer replicas from DHT records.
+        at_least: the slot that must be read; 0: read to the end.
     """
 
     def __init__(
@@ -112,20 +112,21 @@ class LogReader:
         self._at_least = at_least
         self._rounds_left = rounds_max
         self._pause_s = PAUSE_S
-        self._asked: dict[str, int] = {}  # awaited keepers -> first requested slot
-        self._told: dict[str, None] = {}  # keepers that have sent all they know, in this round
+        self._asked: dict[str, int] = {}  # pending replicas -> first requested slot
+        self._complete: dict[str, None] = {}  # replicas that have sent everything in this round
         self._no: dict[str, str] = {}
-        self._teller = ""  # the last keeper that sent something new
-        self._later: dict[str, None] = {}  # keepers that sent only known entries, and may know more
-        self._grace: float | None = None  # with a majority's answers: when to stop waiting for more
+        self._fastest = ""  # the last replica that sent new entries
+        # replicas that sent only known entries, but may have more
+        self._later: dict[str, None] = {}
+        self._grace: float | None = None  # after a quorum: when to stop waiting for the others
         self._round_ends = 0.0
         self._resumes: float | None = None  # between two rounds
         self._named = 0
-        self._newer = ""  # what is said of an entry that this version does not know
+        self._newer = ""  # the error for an entry from a newer version
         self._done = False
 
     def handle(self, event: Event, now: float) -> list[Effect]:
-        """Handles an answer or a tick; does nothing after `Done` or `Failed`."""
+        """Handles a reply or a tick; does nothing after `Done` or `Failed`."""
         if self._done:
             return []
         if isinstance(event, Begin):
@@ -134,18 +135,18 @@ class LogReader:
             if self._resumes is not None:
                 return self._start_round(now) if now >= self._resumes else []
             if now < self._round_ends:
-                return self._judge(now)
+                return self._check_done(now)
             self._no |= dict.fromkeys(self._asked, "no answer")
             self._asked = {}
-            return [*self._ask_later(now), *self._judge(now)]
+            return [*self._ask_later(now), *self._check_done(now)]
         if event.log_replica not in self._asked:
-            return []  # late, or unasked
+            return []  # late or unsolicited
         from_slot = self._asked.pop(event.log_replica)
         if isinstance(event, Missed):
             self._no[event.log_replica] = event.reason
-            return [*self._ask_later(now), *self._judge(now)]
+            return [*self._ask_later(now), *self._check_done(now)]
         effects = self._entries_received(event.log_replica, from_slot, event.reply, now)
-        return [*effects, *self._ask_later(now), *self._judge(now)]
+        return [*effects, *self._ask_later(now), *self._check_done(now)]
 
     def deadline(self) -> float | None:
         """When the grace period, the round, or the wait before the next ends."""
@@ -158,15 +159,15 @@ class LogReader:
     def check(self) -> None:
         """Raises AssertionError if an invariant does not hold."""
         assert self._rounds_left >= 0
-        assert not any(replica in self._told for replica in self._asked)
+        assert not any(replica in self._complete for replica in self._asked)
 
     def _replicas(self) -> tuple[str, ...]:
-        """The keepers of the next slot."""
+        """The replicas of the next slot."""
         return self._history.log_replicas or self._first
 
     def _start_round(self, now: float) -> list[Effect]:
         self._rounds_left -= 1
-        self._asked, self._told, self._no, self._later = {}, {}, {}, {}
+        self._asked, self._complete, self._no, self._later = {}, {}, {}, {}
         self._grace = self._resumes = None
         self._round_ends = now + ROUND_TIMEOUT_S
         return self._ask(dict.fromkeys((*self._replicas(), *self._hints)))
@@ -183,21 +184,21 @@ class LogReader:
         if reply.keepers:
             return self._hint_received(replica, reply.keepers)
         if not reply.entries:
-            self._told[replica] = None
+            self._complete[replica] = None
             return []
         history = self._history
         found: list[Effect] = []
         try:
             if len(reply.proofs) != len(reply.entries):
-                raise ForgedError("it gives no proofs")
+                raise ForgedError("it sent entries without proofs")
             for signed, proof in zip(reply.entries, reply.proofs, strict=True):
                 slot = parse_entry(signed).slot
                 if slot < from_slot:
-                    raise ForgedError("it sends what it was not asked for")
+                    raise ForgedError("it sent entries that were not requested")
                 if slot < history.next_slot:
-                    continue  # another keeper has sent it meanwhile
+                    continue  # another replica sent it in the meantime
                 if history.size_bytes + len(signed.payload) > BYTES_MAX:
-                    raise ForgedError("it is longer than any log may be")
+                    raise ForgedError("the log exceeds the size limit")
                 add_decided(signed, proof, history)
                 found.append(Found(slot, signed, proof))
         except RemoteError as error:
@@ -208,48 +209,52 @@ class LogReader:
         if not found:
             self._later[replica] = None
             return []
-        # It may know more; and an entry may have named new keepers.
-        self._teller = replica
+        # This replica may have more entries, and an entry may have named new replicas.
+        self._fastest = replica
         self._round_ends = now + ROUND_TIMEOUT_S
-        unheard = [who for who in self._replicas() if not self._is_heard(who)]
-        return [*found, *self._ask(dict.fromkeys((replica, *unheard)))]
+        uncontacted = [other for other in self._replicas() if not self._is_contacted(other)]
+        return [*found, *self._ask(dict.fromkeys((replica, *uncontacted)))]
 
     def _hint_received(self, replica: str, named: Sequence[str]) -> list[Effect]:
-        """A former keeper names the present ones: only a hint whom to ask."""
-        self._no[replica] = "keeps it no longer"
+        """Follows a former replica's redirect, which is only an unverified hint."""
+        self._no[replica] = "is no longer a replica"
         try:
             check_log_replicas(named)
         except RemoteError as error:
             self._no[replica] = str(error)
             return []
-        unheard = [who for who in named if not self._is_heard(who)][: NAMED_MAX - self._named]
-        self._named += len(unheard)
-        return self._ask(dict.fromkeys(unheard))
+        uncontacted = [other for other in named if not self._is_contacted(other)][
+            : NAMED_MAX - self._named
+        ]
+        self._named += len(uncontacted)
+        return self._ask(dict.fromkeys(uncontacted))
 
     def _ask_later(self, now: float) -> list[Effect]:
-        """Asks slower keepers again once the fastest has sent all: a long log is sent only once."""
-        if not self._later or self._teller in self._asked:
+        """Asks slower replicas again once the fastest is done, so a long log is sent only once."""
+        if not self._later or self._fastest in self._asked:
             return []
         later, self._later = self._later, {}
         self._round_ends = now + ROUND_TIMEOUT_S
         return self._ask(later)
 
-    def _is_heard(self, replica: str) -> bool:
-        return any(replica in them for them in (self._asked, self._told, self._no, self._later))
+    def _is_contacted(self, replica: str) -> bool:
+        return any(
+            replica in group for group in (self._asked, self._complete, self._no, self._later)
+        )
 
-    def _judge(self, now: float) -> list[Effect]:
+    def _check_done(self, now: float) -> list[Effect]:
         replicas = self._replicas()
-        told = sum(1 for replica in replicas if replica in self._told)
-        there = self._history.next_slot > self._at_least
-        if told >= majority(replicas) and there:
+        complete = sum(1 for replica in replicas if replica in self._complete)
+        reached = self._history.next_slot > self._at_least
+        if complete >= majority(replicas) and reached:
             if self._grace is None:
                 self._grace = now + GRACE_S
             if now < self._grace and self._asked and not self._at_least:
                 return []
             self._done = True
             return [Done()]
-        self._grace = None  # an entry has named other keepers since
-        if there and self._at_least:  # proved: no more has to be known
+        self._grace = None  # a reconfiguration has changed the quorum
+        if reached and self._at_least:  # the requested slot is proven, which suffices
             self._done = True
             return [Done()]
         if self._asked:
@@ -259,13 +264,13 @@ class LogReader:
             self._pause_s *= 2
             return []
         self._done = True
-        if told >= majority(replicas):
+        if complete >= majority(replicas):
             return [Failed(f"slot {self._at_least} of the log is not decided")]
         if self._newer:
             return [Failed(f"the log cannot be read: {self._newer}")]
         return [
             Failed(
-                f"the log cannot be read: {told} of {len(replicas)} keepers answer, "
+                f"the log cannot be read: {complete} of {len(replicas)} replicas answer, "
                 f"and it takes {majority(replicas)} ({describe_failures(self._no)})"
             )
         ]

@@ -1,18 +1,18 @@
-"""A keeper of logs: the Paxos acceptor for each slot. A pure core (DESIGN D6).
+"""A log replica: the Paxos acceptor and learner for each slot. Sans-I/O.
 
-Each slot is decided by single-decree Paxos (Lamport 2001, "Paxos made simple"). Its acceptors
-are the keepers that the previous entry names (for the first slot, the manifest), as in CASPaxos
-(Rystsov 2018). Only the next slot of a log is open; decided entries stay and are told to any
-peer that asks. Beyond Paxos, a keeper knows the log's rules and refuses entries that would not
-count, signs what it accepts, and believes a decision only with a majority's votes (`keepers`).
+Each slot is decided by single-decree Paxos (Lamport 2001, "Paxos made simple"). Its acceptors are
+the replicas that the previous entry names (for the first slot, the manifest), as in CASPaxos
+(Rystsov 2018). Only the next slot of a log is open; decided entries are stored and served to any
+peer. Beyond Paxos, a replica refuses entries that break the log's rules, signs what it accepts, and
+learns a decision only with a quorum's votes (`quorum`).
 
-Nobody can use up the ballots: rounds are limited by this keeper's clock (`ROUND_AHEAD`), so a
-proposer that jumps to the limit can be outbid a millisecond later. Limiting how far one Prepare
-may jump would not work: two keepers driven to different heights would leave no round that both
-accept and the third keeper can reach.
+Ballot numbers cannot be exhausted: this replica's clock bounds the round (`ROUND_AHEAD`), so a
+proposer that jumps to the limit can be outbid a millisecond later. Limiting how far one Prepare may
+jump would not work: two replicas driven to different rounds would leave no round that both accept
+and the third can reach.
 
 A `Persist` or `Forget` precedes the `Reply` that depends on it, and must be on disk before the
-reply is sent. An event that is refused raises a RemoteError and changes nothing.
+reply is sent. A refused event raises a RemoteError and changes nothing.
 """
 
 from __future__ import annotations
@@ -53,15 +53,15 @@ from p2pnet.records.manifest import check_network_id
 from p2pnet.v1 import common_pb2, log_pb2
 
 ROUND_AHEAD = 24 * 3600 * 1000  # ms: a round is at most the wall clock (ms since 1970) plus this
-ROUND_STEP = 2**16  # whatever the clock says, a round may exceed the promised one by this
+ROUND_STEP = 2**16  # regardless of the clock, a round may exceed the promised one by this
 ROUND_MAX = 2**62
 READ_BYTES_MAX = 2 << 20  # per reply to ReadLog, unless its first entry is larger
-BATCH_ENTRIES = 32  # per Learn or ReadLog: checking each takes about 1 ms
+BATCH_ENTRIES = 32  # per Learn or ReadLog: verifying each takes about 1 ms
 
 
 @dataclass(frozen=True, slots=True)
 class Prepare:
-    """`caller` is the authenticated peer id. `wall_ms`: time since 1970; 0: unknown."""
+    """Phase 1 of Paxos. `caller` is authenticated; `wall_ms` is Unix time, or 0 if unknown."""
 
     caller: str
     request: log_pb2.PrepareRequest
@@ -70,7 +70,7 @@ class Prepare:
 
 @dataclass(frozen=True, slots=True)
 class Accept:
-    """See `Prepare`."""
+    """Phase 2 of Paxos; fields as in `Prepare`."""
 
     caller: str
     request: log_pb2.AcceptRequest
@@ -79,7 +79,7 @@ class Accept:
 
 @dataclass(frozen=True, slots=True)
 class Learn:
-    """See `Prepare`."""
+    """Decided entries with their proofs, from the authenticated `caller`."""
 
     caller: str
     request: log_pb2.LearnRequest
@@ -87,14 +87,14 @@ class Learn:
 
 @dataclass(frozen=True, slots=True)
 class Read:
-    """Any peer may read."""
+    """A request for decided entries, open to any peer."""
 
     request: log_pb2.ReadLogRequest
 
 
 @dataclass(frozen=True, slots=True)
 class List:
-    """Any peer may ask which logs are kept here."""
+    """A request for the list of logs stored here, open to any peer."""
 
     request: log_pb2.ListLogsRequest
 
@@ -106,16 +106,15 @@ class Persist:
     network_id: str
     slot: int
     data: bytes
-    begins: bool = False  # with a checkpoint, which stands for the slots before it
+    begins: bool = False  # it is a checkpoint, which replaces the earlier slots
 
 
 @dataclass(frozen=True, slots=True)
 class Forget:
-    """Delete the stored slots of a network from 1 on, highest first.
+    """Delete a network's stored slots from 1 on, highest first.
 
-    Do this after syncing earlier `Persist`s. A crash in between leaves a shorter log.
-
-    `before`: only slots before this one, for which a checkpoint stands, lowest first.
+    Do this after syncing earlier `Persist`s. A crash in between leaves a shorter log. With
+    `before`, delete only the compacted slots before that one, lowest first.
     """
 
     network_id: str
@@ -128,7 +127,7 @@ class Forget:
 
 @dataclass(frozen=True, slots=True)
 class Reply:
-    """The answer to the event."""
+    """The reply to the event."""
 
     message: (
         log_pb2.PrepareReply
@@ -142,12 +141,12 @@ class Reply:
 Event = Prepare | Accept | Learn | Read | List | Tick
 Effect = Persist | Forget | Reply
 
-_FLOOR = ("floor", 0)  # the key of the stored `Keeper._floor`
-_GONE = 0  # the slot under which a network's `Tombstone` is stored
+_FLOOR = ("floor", 0)  # the storage key of `LogReplica._floor`
+_TOMBSTONE = 0  # the slot under which a network's `Tombstone` is stored
 
 
 class LogReplica:
-    """Keeps the logs of any number of networks, within limits. `key`: signs its votes."""
+    """Replicates the logs of any number of networks, within limits. `key` signs its votes."""
 
     def __init__(self, key: KeyPair) -> None:
         self._key = key
@@ -156,16 +155,16 @@ class LogReplica:
         self._gone: dict[str, Tombstone] = {}
         self._floor: BallotKey | None = None  # the highest ballot promised in deleted logs
         self._began: float | None = None
-        self.leftovers: list[Forget] = []  # what a crash has kept from being deleted
+        self.leftovers: list[Forget] = []  # deletions that a crash interrupted
 
     # --- the core ---
 
     def handle(self, event: Event, now: float) -> list[Effect]:
-        """Answers one request.
+        """Handles one request.
 
         Raises:
             MalformedError, ForgedError: the request is invalid.
-            RefusedError: not granted, not kept here, or full.
+            RefusedError: the caller has no grant, this peer is not a replica, or it is full.
         """
         if self._began is None:
             self._began = now
@@ -182,7 +181,7 @@ class LogReplica:
         return []
 
     def deadline(self) -> float | None:
-        """None: a keeper only answers."""
+        """None: a replica has no timers."""
         return None
 
     def check(self) -> None:
@@ -196,19 +195,21 @@ class LogReplica:
         assert len(self._gone) <= GONE_MAX
 
     def history(self, network_id: str) -> History | None:
-        """The decided entries known of a log, or None; read-only."""
+        """The known decided entries of a log, or None; read-only."""
         log = self._logs.get(network_id)
         return None if log is None else log.history
 
     def histories(self) -> list[History]:
-        """The decided entries known of every log, sorted by network id; read-only."""
+        """The known decided entries of every log, sorted by network id; read-only."""
         return [log.history for _, log in sorted(self._logs.items())]
 
     # --- durable state ---
 
     def dump(self) -> dict[tuple[str, int], bytes]:
         """The durable state after all effects so far, by (network id, slot)."""
-        records = {(network_id, _GONE): gone.record() for network_id, gone in self._gone.items()}
+        records = {
+            (network_id, _TOMBSTONE): gone.record() for network_id, gone in self._gone.items()
+        }
         if self._floor is not None:
             records[_FLOOR] = _floor_record(self._floor)
         for network_id, log in sorted(self._logs.items()):
@@ -220,20 +221,20 @@ class LogReplica:
 
     @classmethod
     def load(cls, key: KeyPair, records: Mapping[tuple[str, int], bytes]) -> Self:
-        """A keeper with the state from `dump` or from the effects.
+        """Restores a replica from the output of `dump`, or from its persisted effects.
 
         Raises:
             LocalError: names the record that is damaged or missing.
         """
         replica = cls(key)
-        orphans: dict[str, int] = {}  # the first slot of logs without a beginning so far
+        orphans: dict[str, int] = {}  # first slot of each log whose start is still missing
         for network_id, slot in sorted(records):
             try:
                 data = records[network_id, slot]
                 if (network_id, slot) == _FLOOR:
                     replica._floor = to_key(log_pb2.PrepareReply.FromString(data).ballot)
                     continue
-                if slot == _GONE:
+                if slot == _TOMBSTONE:
                     replica._gone[network_id] = Tombstone.parse(data)
                     continue
                 record = log_pb2.PrepareReply.FromString(data)
@@ -269,11 +270,11 @@ class LogReplica:
     def _prepare(self, event: Prepare, now: float) -> list[Effect]:
         caller, request = event.caller, event.request
         log = self._find(caller, request.network_id)
-        for decided, proof in log.since(request.slot):  # the first says enough
+        for decided, proof in log.since(request.slot):  # the first entry suffices
             return [Reply(log_pb2.PrepareReply(decided=True, entry=decided, proof=proof))]
         if request.slot != log.history.next_slot:
             behind = log_pb2.PrepareReply(next_slot=log.history.next_slot)
-            return [Reply(behind)]  # without a ballot, this asks for the earlier entries
+            return [Reply(behind)]  # a reply without a ballot requests the earlier entries
         if not log.history.entries:
             # Otherwise any peer could create logs here for networks that do not exist.
             self._check_granted(request.network_id, request.manifest, caller)
@@ -304,7 +305,7 @@ class LogReplica:
         ballot = self._ballot(caller, request.ballot, log, event.wall_ms)
         if log.promised is not None and ballot < log.promised:
             return [Reply(log_pb2.AcceptReply(ballot=to_ballot(log.promised)))]
-        # What it accepted under an earlier version may be decided already.
+        # An entry that it accepted under an earlier version may already be decided.
         check = check_entry if request.entry == log.entry else check_new_entry
         entry = check(request.entry, log.history)
         if not log.history.entries:
@@ -313,7 +314,7 @@ class LogReplica:
         signature = vote(self._key, request.ballot, request.entry)
         reply = Reply(log_pb2.AcceptReply(accepted=True, ballot=to_ballot(ballot), vote=signature))
         if log.accepted == ballot and log.entry is not None:
-            # A ballot has only one entry, unless its proposer lies.
+            # A correct proposer proposes only one entry per ballot.
             if log.entry.payload != request.entry.payload:
                 raise ForgedError("two entries were proposed under one ballot")
             return [reply]
@@ -338,11 +339,13 @@ class LogReplica:
                 entry = parse_entry(signed)
                 slot, known = entry.slot, log.history.entry(entry.slot)
                 if known is not None and known.payload != signed.payload:
-                    raise ForgedError(f"two entries are said to be decided for slot {slot}")
+                    raise ForgedError(
+                        f"two different entries are reported as decided for slot {slot}"
+                    )
                 if slot < log.history.next_slot:
                     continue
                 if slot > log.history.next_slot and not entry.HasField("checkpoint"):
-                    break  # a gap: a proposer sends the missing entries when asked
+                    break  # a gap: a proposer sends the missing entries on request
                 to_evict = self._to_evict(log, caller, now, signed)
                 log.decide(signed, proof)
             except RemoteError:
@@ -374,7 +377,7 @@ class LogReplica:
             reply.proofs.append(proof)
         gone = self._gone.get(request.network_id)
         if gone is not None and next_slot < gone.next_slot and not reply.entries:
-            # Empty replies would mean that no more exists; from a majority, that the log is empty.
+            # An empty reply means "no more entries"; from a quorum it would mean an empty log.
             if not gone.log_replicas or gone.closed:
                 raise evicted_error(gone)
             reply.keepers.extend(gone.log_replicas)
@@ -392,13 +395,13 @@ class LogReplica:
             for history in self.histories()
             if history.charter is not None
         ]
-        wanted = [it for it in summaries if name in ("", it.name, it.network_id)]
+        wanted = [log for log in summaries if name in ("", log.name, log.network_id)]
         return log_pb2.ListLogsReply(logs=wanted)
 
     # --- checks ---
 
     def _find(self, caller: str, network_id: str) -> AcceptorLog:
-        """The log, or a new one, not stored yet; refuses callers without the owner's grant."""
+        """Finds the log or creates an unstored one; refuses callers without the owner's grant."""
         check_network_id(network_id)
         log = self._logs.get(network_id)
         if log is None:
@@ -416,7 +419,7 @@ class LogReplica:
 
     def _check_named(self, replicas: Sequence[str]) -> None:
         if self._me not in replicas:
-            raise RefusedError("the network's manifest names other keepers", code=NOT_HOSTED)
+            raise RefusedError("the network's manifest names other replicas", code=NOT_HOSTED)
 
     def _ballot(
         self, caller: str, ballot: log_pb2.Ballot, log: AcceptorLog, wall_ms: int
@@ -427,10 +430,10 @@ class LogReplica:
         if ballot.round > max(wall_ms + ROUND_AHEAD, step_max):
             raise MalformedError("a ballot's round is too far in the future")
         if log.history.log_replicas and self._me not in log.history.log_replicas:
-            raise RefusedError("this peer is not a keeper of that slot", code=NOT_HOSTED)
+            raise RefusedError("this peer is not a replica for that slot", code=NOT_HOSTED)
         gone = self._gone.get(log.history.network_id)
         if gone is not None and log.history.next_slot < gone.next_slot:
-            raise evicted_error(gone)  # this keeper may have voted in that slot
+            raise evicted_error(gone)  # this replica may have voted in that slot
         return to_key(ballot)
 
     # --- eviction ---
@@ -439,8 +442,8 @@ class LogReplica:
         self, log: AcceptorLog, caller: str, now: float, entry: common_pb2.Signed | None = None
     ) -> list[str]:
         assert self._began is not None
-        places = EvictionPolicy(self._me, self._logs, self._gone, self._began)
-        return places.to_evict(log, caller, now, entry)
+        policy = EvictionPolicy(self._me, self._logs, self._gone, self._began)
+        return policy.to_evict(log, caller, now, entry)
 
     def _evict(self, networks: Sequence[str]) -> list[Effect]:
         effects: list[Effect] = []
@@ -453,7 +456,7 @@ class LogReplica:
             else:
                 gone = Tombstone.of(log, self._gone.get(network_id))
                 self._gone[network_id] = gone
-                effects.append(Persist(network_id, _GONE, gone.record()))
+                effects.append(Persist(network_id, _TOMBSTONE, gone.record()))
             effects.append(Forget(network_id))
         return effects
 

@@ -1,4 +1,4 @@
-"""The shell of `Keeper`: a gRPC service that stores its state on disk before each answer."""
+"""The shell of `LogReplica`: a gRPC service that persists its state before each reply."""
 
 from __future__ import annotations
 
@@ -32,15 +32,15 @@ _FILE_BYTES_MAX = 8 << 20
 
 
 class LogReplicaService:
-    """The service `Keeper`. Lives on the gRPC thread and handles one request at a time.
+    """The gRPC service `Keeper`. Lives on the gRPC thread and handles one request at a time.
 
-    Files: `<dir>/<network id>/<slot>`, each written whole and synced.
+    Files: `<dir>/<network id>/<slot>`, each written atomically and synced.
     """
 
     def __init__(
         self, key: KeyPair, directory: Path, emit: Callable[..., None] | None = None
     ) -> None:
-        """Reads the stored state. `emit` gets an event for each entry that is learned.
+        """Loads the stored state. `emit` receives an event for each learned entry.
 
         Raises:
             LocalError: names a damaged file; nothing is deleted.
@@ -50,7 +50,7 @@ class LogReplicaService:
         self._core = LogReplica.load(key, _read_all(directory))
         self._write(self._core.leftovers)
         self._one_at_a_time = asyncio.Lock()
-        self._unwritten: list[Persist | Forget] = []  # the disk was full, for example
+        self._unwritten: list[Persist | Forget] = []  # left over if the disk was full, for example
 
     def services(self) -> dict[str, Mapping[str, Method]]:
         """The gRPC methods."""
@@ -58,7 +58,7 @@ class LogReplicaService:
         return {"Keeper": served(*calls)}
 
     def histories(self) -> list[History]:
-        """Every log that is kept here, sorted by network id; read-only."""
+        """Every log stored here, sorted by network id; read-only."""
         return self._core.histories()
 
     async def _prepare(
@@ -94,7 +94,7 @@ class LogReplicaService:
 
     async def _one_answer(self, event: Event) -> object:
         async with self._one_at_a_time:
-            await self._persist()  # while the core is ahead of the disk, it answers nothing
+            await self._persist()  # never reply while the core is ahead of the disk
             effects = self._core.handle(event, clock.now())
             kept = [effect for effect in effects if isinstance(effect, Persist | Forget)]
             self._unwritten = kept
@@ -110,14 +110,14 @@ class LogReplicaService:
             try:
                 await asyncio.to_thread(self._write, self._unwritten)
             except OSError as error:
-                raise ResourceError(f"this keeper cannot write: {error.strerror}") from error
+                raise ResourceError(f"this log replica cannot write: {error.strerror}") from error
             self._unwritten = []
 
     def _write(self, kept: Sequence[Persist | Forget]) -> None:
-        """Writes in order, so after a crash the first effects are there; again after an error.
+        """Writes effects in order, so that a crash leaves a prefix of them. Safe to retry.
 
-        This relies on journaling file systems creating names in order. Otherwise `_read_all`
-        and `Keeper.load` would report a missing record.
+        This relies on journaling file systems creating names in order. Otherwise `_read_all` and
+        `LogReplica.load` would report a missing record.
         """
         for number, effect in enumerate(kept):
             folder = self._directory / effect.network_id
@@ -125,9 +125,7 @@ class LogReplicaService:
                 self._forget(folder, effect)
                 continue
             new = not folder.is_dir()
-            if (
-                new and effect.slot > 1 and not effect.begins
-            ):  # somebody has deleted the slots before it
+            if new and effect.slot > 1 and not effect.begins:  # the earlier slots were deleted
                 raise FileNotFoundError(errno.ENOENT, f"{folder} is gone")
             folder.mkdir(parents=True, exist_ok=True)
             temporary = folder / f".{effect.slot}"
@@ -138,7 +136,7 @@ class LogReplicaService:
             os.replace(temporary, folder / str(effect.slot))
             following = kept[number + 1] if number + 1 < len(kept) else None
             if not isinstance(following, Persist) or following.network_id != effect.network_id:
-                sync_folder(folder)  # the new names, too
+                sync_folder(folder)  # makes the new names durable
             if new:
                 sync_folder(self._directory)
 
@@ -149,7 +147,7 @@ class LogReplicaService:
         going = [slot for slot in slots if effect.covers(folder.name, slot)]
         for slot in sorted(going, reverse=not effect.before):
             (folder / str(slot)).unlink()
-        if len(going) == len(slots):  # else slot 0 has the `Gone` record, which stays
+        if len(going) == len(slots):  # otherwise slot 0 holds the `Tombstone`, which stays
             folder.rmdir()
 
 

@@ -1,4 +1,4 @@
-"""Logs as a keeper stores them, and which are evicted when space runs out."""
+"""How a replica stores logs, and which ones it evicts when space runs out."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ class AcceptorLog:
     promised: BallotKey | None = None
     accepted: BallotKey | None = None
     entry: common_pb2.Signed | None = None  # the accepted entry
-    used_at: float | None = None  # when it last changed; None: before this process
+    used_at: float | None = None  # when it last changed; None: before this process started
 
     @property
     def size_bytes(self) -> int:
@@ -53,10 +53,10 @@ class AcceptorLog:
         return record.SerializeToString(deterministic=True)
 
     def use(self, me: str) -> int:
-        """How much this copy is needed; logs below `NEEDED` may be evicted.
+        """This copy's eviction priority; logs below `NEEDED` may be evicted.
 
-        0: only promises. 1: closed. 2: others keep it, and have proved it: a majority of them
-        has decided a slot, and so has all slots before it. 3: an accepted, undecided entry.
+        0: only promises. 1: closed. 2: moved to other replicas, a majority of which has decided a
+        slot and so has all earlier ones. 3: has an accepted but undecided entry.
         """
         history = self.history
         if not history.entries:
@@ -70,11 +70,11 @@ class AcceptorLog:
 
 @dataclass(frozen=True, slots=True)
 class Tombstone:
-    """What a keeper remembers of an evicted log.
+    """What a replica remembers of an evicted log.
 
     Attributes:
-        next_slot: this keeper never again votes in a slot before this one.
-        keepers: the log's keepers at that time.
+        next_slot: this replica never again votes in a slot before this one.
+        log_replicas: the log's replicas at the time of eviction.
     """
 
     next_slot: int
@@ -83,10 +83,10 @@ class Tombstone:
 
     @classmethod
     def of(cls, log: AcceptorLog, before: Tombstone | None) -> Tombstone:
-        """The record for `log`; `before`: the record of an earlier eviction."""
+        """The tombstone for `log`; `before` is the one from an earlier eviction, if any."""
         history = log.history
-        # For a log without entries this includes the open slot: it may have been decided with
-        # this keeper's vote.
+        # For a log without entries this includes the open slot, which may have been decided with
+        # this replica's vote.
         next_slot = max(2, history.next_slot)
         if before is not None and before.next_slot > next_slot:
             return before
@@ -126,36 +126,36 @@ def evicted_error(gone: Tombstone) -> RefusedError:
     """The refusal for an evicted log."""
     if gone.closed:
         return RefusedError(
-            "the network's owner has ended it, and its log is gone here", code=CLOSED
+            "the network's owner has closed it, and this peer has evicted its log", code=CLOSED
         )
     return RefusedError("this peer does not keep that slot any more", code=NOT_HOSTED)
 
 
-# Eviction: how many logs are kept, and which make way for another
+# Eviction: how many logs are stored, and which make room for another
 #
-# An acceptor that forgets would break Paxos, so none does:
-# - Of logs with only promises, the highest ballot is kept, one for all of them
-#   (`Keeper._floor`): promising more than was asked for is always safe.
-# - In all slots of other logs in which this keeper may have voted, it never votes again
-# (`Tombstone`):   Paxos tolerates dead keepers. It may learn them again from proofs, like any peer,
-# and be named   as a keeper of later slots.
-# - A log that others keep is evicted only after they have decided a slot: then a majority of them
-#   has all earlier slots, so there are as many copies as of any entry.
+# An acceptor that forgets its promises would break Paxos, so eviction preserves them:
+# - For logs with only promises, one highest ballot is stored for all of them (`LogReplica._floor`):
+#   promising more than was asked is always safe.
+# - For other logs, this replica never votes again in any slot in which it may have voted
+#   (`Tombstone`); Paxos tolerates dead acceptors. Like any peer, it may learn those slots again
+#   from proofs, and be named as a replica of later slots.
+# - A log that has moved is evicted only after its new replicas have decided a slot: a majority of
+#   them then has all earlier slots, so these have as many copies as any entry.
 #
-# The least needed logs go first (`AcceptorLog.use`). A log that somebody may want to read is
-# evicted only after an hour without changes. Later readers are told that the network has ended, or
-# who keeps its log now, but never that there is none.
+# The least needed logs go first (`AcceptorLog.use`). A log that may still have readers is evicted
+# only after an hour without changes. Later readers are told that the network is closed, or which
+# replicas have its log now, but never that there is no log.
 
 NETWORKS_MAX = 1_024
 UNCLAIMED_MAX = 16  # logs without an entry, per caller
 BYTES_MAX = 256 << 20  # of all logs; a single one may use half
-GONE_MAX = 16_384  # evicted logs that must be remembered
+GONE_MAX = 16_384  # tombstones
 KEPT_S = 3600.0  # how long an unneeded log stays readable
 
 
 @dataclass(frozen=True, slots=True)
 class EvictionPolicy:
-    """The logs that keeper `me` has, and those evicted; `began`: when its process started."""
+    """Chooses among the logs of replica `me`, whose process started at time `began`."""
 
     me: str
     logs: Mapping[str, AcceptorLog]
@@ -165,10 +165,10 @@ class EvictionPolicy:
     def to_evict(
         self, wanted: AcceptorLog, caller: str, now: float, entry: common_pb2.Signed | None = None
     ) -> list[str]:
-        """The logs to evict for `wanted`, or for an entry in it.
+        """The logs to evict to make room for `wanted`, or for an entry in it.
 
         Raises:
-            RefusedError: evicting all that may go does not free enough.
+            RefusedError: evicting every eligible log would not free enough.
         """
         going: list[str] = []
         if wanted.history.network_id not in self.logs:
@@ -183,8 +183,8 @@ class EvictionPolicy:
         held = sum(
             log.size_bytes for network_id, log in self.logs.items() if network_id not in going
         )
-        # A log may grow until it uses as much as is free (Choudhury and Hahne 1998, "Dynamic
-        # queue length thresholds"): a single one gets half, and others always have space.
+        # A log may grow until it uses as much as is free (Choudhury and Hahne 1998, "Dynamic queue
+        # length thresholds"): a single one gets half, and others always have space.
         room = BYTES_MAX - max(len(entry.payload), wanted.size_bytes)
         for network_id in self._spare(wanted, now) if held > room else ():
             size_bytes = self.logs[network_id].size_bytes
@@ -196,7 +196,7 @@ class EvictionPolicy:
         return going
 
     def _unclaimed(self, caller: str) -> int:
-        """The number of logs that exist only because `caller` has asked for a promise."""
+        """The number of logs that exist only because `caller` requested a promise."""
         return sum(
             1
             for log in self.logs.values()
@@ -204,7 +204,7 @@ class EvictionPolicy:
         )
 
     def _spare(self, wanted: AcceptorLog, now: float) -> list[str]:
-        """The logs that may be evicted: least needed first, then longest unused."""
+        """The logs eligible for eviction: least needed first, then least recently used."""
         found: list[tuple[int, float, str]] = []
         for network_id, log in self.logs.items():
             used_at = self.began if log.used_at is None else log.used_at

@@ -1,6 +1,6 @@
 """Reads a network's log from a single replica, without a quorum.
 
-Every entry comes with its proof, so what is read is true; but later entries may be missing.
+Every entry comes with its proof, so the result is a valid prefix, but may lack later entries.
 """
 
 from __future__ import annotations
@@ -28,7 +28,7 @@ class Calls(Protocol):
 
 
 async def read_from_any(peers: Calls, network_id: str, replicas: Sequence[str]) -> History:
-    """The log as the first of these replicas has it that answers and proves it.
+    """Reads the log from the first of these replicas that replies with valid proofs.
 
     Raises:
         RemoteError: none does.

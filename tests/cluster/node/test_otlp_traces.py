@@ -137,5 +137,5 @@ def test_unresponsive_collector_blocks_nothing(tmp_path: Path) -> None:
         until(lambda: node.process.err, START_S, "it says so")
         node.process.popen.send_signal(2)
         assert node.process.wait(STOP_S) == 0
-        assert node.process.err.count("no collector takes traces at http://127.0.0.1:") == 1
+        assert node.process.err.count("cannot reach a trace collector at http://127.0.0.1:") == 1
         assert "opentelemetry" not in node.process.err

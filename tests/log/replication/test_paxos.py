@@ -205,7 +205,7 @@ def test_a_keeper_refuses_what_cannot_count() -> None:
         (prepare(A, 2**32, slot=3), MalformedError, "too far in the future"),
         (Prepare(B.peer_id, prepare(A, 1, slot=3).request), MalformedError, "its sender's own"),
         (prepare(A, 1, network="x"), MalformedError, "not a network id"),
-        (learn(A, log_of(B)), ForgedError, "two entries"),
+        (learn(A, log_of(B)), ForgedError, "two different entries"),
     ]:
         with pytest.raises(kind, match=words):
             log_replica.handle(event, 0.0)
@@ -231,11 +231,11 @@ def test_whom_the_log_does_not_name_does_not_keep_it() -> None:
     claim = given.claim(History(given.network_of(other)), A, other, log_replicas=[K1])
     request = accept(A, 1, claim).request
     request.network_id = given.network_of(other)
-    with pytest.raises(RefusedError, match="manifest names other keepers"):
+    with pytest.raises(RefusedError, match="manifest names other replicas"):
         log_replica_of(K1).handle(Accept(A.peer_id, request), 0.0)
     stranger = log_replica_of(K1)
     ask(stranger, learn(A, log_of(A, K2, K3)))
-    with pytest.raises(RefusedError, match="not a keeper of that slot"):
+    with pytest.raises(RefusedError, match="not a replica for that slot"):
         stranger.handle(prepare(A, 1, slot=2, network=given.network_of(other)), 0.0)
 
 
@@ -247,11 +247,11 @@ def lies() -> list[object]:
     alone = log_pb2.Proof()
     alone.CopyFrom(honest)
     del alone.votes[sorted(alone.votes)[0]]
-    cases.append(("has 1 votes, but 3 keepers decide", alone))
+    cases.append(("has 1 votes, but 3 replicas decide", alone))
     padded = log_pb2.Proof()
     padded.CopyFrom(alone)
     padded.votes[A.peer_id] = bytes(64)
-    cases.append(("is not a keeper", padded))
+    cases.append(("is not a replica", padded))
     forged = log_pb2.Proof()
     forged.CopyFrom(honest)
     forged.votes[sorted(forged.votes)[0]] = bytes(64)
@@ -448,7 +448,7 @@ def test_a_minority_of_dead_keepers_does_not_matter_and_a_majority_does() -> Non
         result = run_quietly(proposer, log_replicas, dead)
         assert isinstance(result, kind)
     assert isinstance(result, Failed)
-    assert "not decided in 4 rounds: it takes 2 of 3 keepers" in result.reason
+    assert "not decided in 4 rounds: it takes 2 of 3 replicas" in result.reason
 
 
 def test_who_comes_late_is_told_who_won() -> None:

@@ -114,7 +114,7 @@ def test_without_a_majority_it_fails_in_bounded_time_and_what_was_found_is_true(
     log_replicas: dict[str, LogReplica | None] = {K[0]: taught(K[0], told, 4)}
     _, end, now = run(LogReader(history, first=K[:3]), log_replicas)
     assert isinstance(end, Failed)
-    assert "1 of 3 keepers answer, and it takes 2" in end.reason
+    assert "1 of 3 replicas answer, and it takes 2" in end.reason
     assert now < ROUNDS_MAX * (ROUND_TIMEOUT_S + 1)
     assert history.entries == told.entries
 

@@ -143,11 +143,11 @@ def read(kept: Kept, network_id: str, from_slot: int = 1) -> log_pb2.ReadLogRepl
 @pytest.mark.parametrize(
     ("event", "kind", "words"),
     [
-        (prepare(network(1, TWO, THREE)), RefusedError, "names other keepers"),
+        (prepare(network(1, TWO, THREE)), RefusedError, "names other replicas"),
         (prepare(network(1, anybody=False)), RefusedError, "does not let"),
         (Prepare(A.peer_id, prepare(network(1)).request), ForgedError, "not that of network"),
     ],
-    ids=["other keepers", "not granted", "another manifest"],
+    ids=["other replicas", "not granted", "another manifest"],
 )
 def test_a_first_promise_takes_the_owners_word(
     event: Prepare, kind: type[RemoteError], words: str
@@ -263,7 +263,7 @@ def test_a_closed_log_answers_for_a_while_and_then_goes_when_room_is_needed(
             accept(first_claim(network(1), A, reason="again"), round_=50),
             learn(ended),
         ):
-            with pytest.raises(RefusedError, match="owner has ended it") as refused:
+            with pytest.raises(RefusedError, match="owner has closed it") as refused:
                 kept(event)
             assert refused.value.code == common_pb2.REFUSAL_CODE_CLOSED
     kept.now += 2 * KEPT_S
@@ -440,7 +440,7 @@ def test_a_log_that_is_gone_is_not_an_empty_one(monkeypatch: pytest.MonkeyPatch)
     reader = reading.LogReader(history, first=given.keys_of(LOG_REPLICAS), rounds_max=1)
     [failed] = answers(reader, reader.handle(reading.Begin(), 0.0), peers)
     assert isinstance(failed, reading.Failed)
-    assert "owner has ended it" in failed.reason
+    assert "owner has closed it" in failed.reason
 
 
 @pytest.mark.parametrize("liar", ["endless", "nonsense"])
