@@ -16,7 +16,7 @@ from p2pnet.client.signed_lists import find, find_all, find_names, publish
 from p2pnet.errors import UsageError
 from p2pnet.features.governance import charters
 from p2pnet.features.verification import verdicts
-from p2pnet.graph.compiled import CompiledGraph
+from p2pnet.graph.compiler import from_json
 from p2pnet.net import identity
 from p2pnet.records.display_names import choose
 
@@ -35,7 +35,7 @@ async def credits(session: Session, data_dir: Path, network: NetworkInfo) -> lis
     Raises:
         RemoteError: the network's log cannot be read.
     """
-    graph = CompiledGraph.from_json((await session.status(network)).graph)
+    graph = from_json((await session.status(network)).graph)
     rows = verdicts.credits(await read_log(session, network), graph)
     total: dict[str, dict[str, int]] = {}
     for row in (*rows, *await _inherited(session, data_dir, network.network_id)):

@@ -39,7 +39,7 @@ from p2pnet.features.language.text.tokenizer import (
 from p2pnet.graph.adapters import adapters_of
 from p2pnet.graph.catalogue.components import find_component
 from p2pnet.graph.compiled import CompiledGraph
-from p2pnet.graph.compiler import packed_as
+from p2pnet.graph.compiler import from_json, packed_as
 from p2pnet.hops.tensors import Array
 from p2pnet.vnode.quantization import can_quantize, quantize
 from p2pnet.vnode.state import PARAM, encode_state
@@ -168,7 +168,7 @@ async def is_import(
     session: Session, network: NetworkInfo, graph: CompiledGraph, files: Mapping[str, str]
 ) -> bool:
     """Whether a network has the graph and text files that this import would give it."""
-    theirs = CompiledGraph.from_json((await session.status(network)).graph)
+    theirs = from_json((await session.status(network)).graph)
     return replace(theirs, tokenizer="") == graph and await files_of(session, theirs) == dict(files)
 
 
