@@ -16,8 +16,7 @@ from typing import TYPE_CHECKING, Any, Self, TypedDict, Unpack
 from p2pnet.base.clock import wall_ms
 from p2pnet.base.datadir import DataDir, default_data_dir
 from p2pnet.base.keys import KeyPair
-from p2pnet.client import datasets as kept_datasets
-from p2pnet.client import names, submission, tickets
+from p2pnet.client import datasets, names, submission, tickets
 from p2pnet.client.auto_settings import OPEN, choose
 from p2pnet.client.connection import limited
 from p2pnet.client.delegation import delegate
@@ -307,22 +306,18 @@ class AsyncClient:
         """
         owner = self.owner()
         dataset = await (await opened(data)).register(self.session, owner, name)
-        return kept_datasets.dataset_json(
-            dataset, await kept_datasets.keepers(self.session, dataset)
-        )
+        return datasets.dataset_json(dataset, await datasets.keepers(self.session, dataset))
 
     async def datasets(self) -> list[dict[str, Any]]:
         """Lists the datasets that members store, as `p2pnet data list --json` prints them."""
-        found = await limited(kept_datasets.kept(self.session), LIST_TIMEOUT_S)
+        found = await limited(datasets.kept(self.session), LIST_TIMEOUT_S)
         data = [row for row in found.values() if not names.is_of_network(row[0])]
-        rows = [kept_datasets.dataset_json(*row) for row in data]
+        rows = [datasets.dataset_json(*row) for row in data]
         return sorted(rows, key=lambda row: (row["name"], row["dataset_id"]))
 
     async def dataset(self, name: str) -> dict[str, Any]:
         """Returns one row of `datasets`, by name or id; raises NotFoundError."""
-        return kept_datasets.dataset_json(
-            *await limited(kept_datasets.existing(self.session, name))
-        )
+        return datasets.dataset_json(*await limited(datasets.existing(self.session, name)))
 
     async def samples(self, data: Data) -> tuple[Array, Array]:
         """Returns samples and targets as numpy arrays. `data` is as for `register_data`."""
@@ -330,7 +325,7 @@ class AsyncClient:
 
     async def drop_data(self, name: str) -> None:
         """Deletes a dataset that you registered from all peers, by name or id."""
-        await limited(kept_datasets.drop(self.session, self.owner(), name))
+        await limited(datasets.drop(self.session, self.owner(), name))
 
     async def jobs(self) -> list[dict[str, Any]]:
         """Lists each network's latest training job, as `p2pnet jobs --json` prints them."""

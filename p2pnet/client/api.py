@@ -400,10 +400,7 @@ class Network:
     finish = blocking(AsyncNetwork.finish)
     abandon = blocking(AsyncNetwork.abandon)
 
-    def __call__(self, x: Any) -> Any:
-        """Returns the output for a batch: a Tensor for a Tensor, otherwise an array."""
-        return self._wait(self._twin(x))
-
+    __call__ = blocking(AsyncNetwork.__call__)
     infer = streaming(AsyncNetwork.infer)
     generate = streaming(AsyncNetwork.generate)
     tokenizer = blocking(AsyncNetwork.tokenizer)
@@ -421,10 +418,7 @@ class Network:
     ticket = blocking(AsyncNetwork.ticket)
     revoke_tickets = blocking(AsyncNetwork.revoke_tickets)
 
-    def access(self, **change: str | Sequence[str]) -> dict[str, str | list[str]]:
-        """Returns who may use the network. Its owner can change that: `access(train="anyone")`."""
-        return self._wait(self._twin.access(**change))
-
+    access = blocking(AsyncNetwork.access)
     quarantined = blocking(AsyncNetwork.quarantined)
     lies = blocking(AsyncNetwork.lies)
     pardon = blocking(AsyncNetwork.pardon)

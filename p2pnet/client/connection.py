@@ -11,9 +11,9 @@ from google.protobuf.message import Message
 
 from p2pnet.base.backoff import Backoff
 from p2pnet.errors import (
-    RefusedError,
     UnreachableError,
 )
+from p2pnet.hops import refusals
 from p2pnet.v1 import (
     Asks,
     gossip_pb2,
@@ -74,9 +74,7 @@ def raise_refusal(reply: object) -> None:
     """Raises RefusedError if a reply contains a refusal."""
     refusal = getattr(reply, "refusal", None)
     if isinstance(reply, Message) and refusal is not None and reply.HasField("refusal"):
-        raise RefusedError(
-            refusal.detail, code=refusal.code, epoch=refusal.epoch, host=refusal.host
-        )
+        refusals.raise_refusal(refusal)
 
 
 async def limited(work: Awaitable[T], timeout_s: float = CALL_TIMEOUT_S) -> T:

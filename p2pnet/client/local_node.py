@@ -12,7 +12,7 @@ import random
 import tempfile
 import threading
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from pathlib import Path
 
 from p2pnet.base.datadir import DataDir
@@ -137,8 +137,6 @@ def _temporary_node(
     finally:
         if handle and thread.is_alive():
             token, stop = handle[0]
-            try:
+            with suppress(trio.RunFinishedError):
                 trio.from_thread.run_sync(stop.set, trio_token=token)
-            except trio.RunFinishedError:
-                pass
             thread.join(STOP_TIMEOUT_S)

@@ -9,8 +9,6 @@ import subprocess
 import sys
 import threading
 import time
-from collections.abc import Callable, Iterator
-from contextlib import contextmanager
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import IO, Any
@@ -110,9 +108,12 @@ class LocalSwarm:
     def wait_ready(self, node: LocalNode) -> None:
         """Waits for a node's first line of output; raises LocalError if it does not start."""
         assert node.process.stdout is not None
-        watchdog = _after(READY_TIMEOUT_S, node.process.kill)
-        with watchdog:
+        watchdog = threading.Timer(READY_TIMEOUT_S, node.process.kill)
+        watchdog.start()
+        try:
             line = node.process.stdout.readline()
+        finally:
+            watchdog.cancel()
         if not line:
             raise LocalError(f"node {node.number} did not start:\n{self.log_of(node)}")
         event = json.loads(line)
@@ -148,14 +149,3 @@ class LocalSwarm:
             for pipe in (node.process.stdin, node.process.stdout, node.log):
                 if pipe is not None:
                     pipe.close()
-
-
-@contextmanager
-def _after(seconds: float, action: Callable[[], None]) -> Iterator[None]:
-    """Calls `action` if the block takes longer than `seconds`."""
-    timer = threading.Timer(seconds, action)
-    timer.start()
-    try:
-        yield
-    finally:
-        timer.cancel()

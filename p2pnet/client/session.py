@@ -16,16 +16,9 @@ from pathlib import Path
 from p2pnet.base.core import keep_latest
 from p2pnet.base.keys import KeyPair, sha256, short
 from p2pnet.base.waits import waiting
+from p2pnet.client import networks
 from p2pnet.client.connection import Patience, ReplyT, raise_refusal
-from p2pnet.client.networks import (
-    NetworkInfo,
-    find,
-    find_orchestrator,
-    list_networks,
-    look_up,
-    where_is,
-    who_serves,
-)
+from p2pnet.client.networks import NetworkInfo, find_orchestrator
 from p2pnet.client.replicated_logs import kept_logs, read_kept_log, status_of
 from p2pnet.client.training.orchestrator_link import is_not_orchestrator
 from p2pnet.errors import (
@@ -207,11 +200,11 @@ class Session(Transfers):
 
     # Networks
 
-    find = find
-    look_up = look_up
-    networks = list_networks
-    where_is = where_is
-    who_serves = who_serves
+    find = networks.find
+    look_up = networks.look_up
+    where_is = networks.where_is
+    who_serves = networks.who_serves
+    networks = networks.list_networks
 
     # Orchestrators
 

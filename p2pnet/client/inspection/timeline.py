@@ -249,17 +249,14 @@ def _names(node: str, pid: int) -> list[Record]:
     return records
 
 
+def _record(phase: str, name: str, pid: int, track: str, ts: int, **more: Any) -> Record:
+    tid = TRACKS.index(track) + 1
+    return {"ph": phase, "name": name, "cat": track, "pid": pid, "tid": tid, "ts": ts, **more}
+
+
 def _span(name: str, of: Happening, pid: int, since: int, until: int, track: str) -> Record:
-    return {
-        "ph": "X",
-        "name": name,
-        "cat": track,
-        "pid": pid,
-        "tid": _tid(track),
-        "ts": since,
-        "dur": max(until - since, _RESOLUTION_US),
-        "args": _args(of),
-    }
+    duration = max(until - since, _RESOLUTION_US)
+    return _record("X", name, pid, track, since, dur=duration, args=_args(of))
 
 
 def _moment(happening: Happening, pid: int, ts: int) -> Record:
@@ -267,33 +264,12 @@ def _moment(happening: Happening, pid: int, ts: int) -> Record:
     track = _TRACK_OF.get(happening.event, "orchestrator")
     if track in ("log", "host"):
         return _span(happening.event, happening, pid, ts, ts, track)
-    return {
-        "ph": "i",
-        "s": "p",
-        "name": happening.event,
-        "cat": track,
-        "pid": pid,
-        "tid": _tid(track),
-        "ts": ts,
-        "args": _args(happening),
-    }
+    return _record("i", happening.event, pid, track, ts, s="p", args=_args(happening))
 
 
-def _arrow(ph: str, number: int, pid: int, ts: int, track: str) -> Record:
-    record = {
-        "ph": ph,
-        "id": number,
-        "name": "claim",
-        "cat": "claim",
-        "pid": pid,
-        "tid": _tid(track),
-        "ts": ts,
-    }
-    return {**record, "bp": "e"} if ph == "f" else record
-
-
-def _tid(track: str) -> int:
-    return TRACKS.index(track) + 1
+def _arrow(phase: str, number: int, pid: int, ts: int, track: str) -> Record:
+    record = _record(phase, "claim", pid, track, ts, cat="claim", id=number)
+    return {**record, "bp": "e"} if phase == "f" else record
 
 
 def _args(happening: Happening) -> Record:

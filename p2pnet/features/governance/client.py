@@ -34,6 +34,7 @@ class CharterGovernance(Governance):
 
     def __init__(self, client: Connected, data_dir: Path) -> None:
         self._client, self._session, self._data_dir = client, client.session, data_dir
+        self._me = client.owner
 
     async def new_charter(
         self,
@@ -44,7 +45,7 @@ class CharterGovernance(Governance):
         access: Uses | None = None,
         why: str = "",
     ) -> dict[str, Any]:
-        founder, keys = self._client.owner(), [parse_public_key(key) for key in _as_list(governors)]
+        founder, keys = self._me(), [parse_public_key(key) for key in _as_list(governors)]
         if founder.public_key not in keys:
             raise UsageError(f"the founder must be a governor: add --governor {founder.peer_id}")
         changes = Changes(access=access)
@@ -75,13 +76,13 @@ class CharterGovernance(Governance):
         return await self.govern(await self._find(network), charter_id)
 
     async def govern(self, network: NetworkInfo, charter: str) -> dict[str, str | list[str]]:
-        work = governed_networks.apply(self._session, self._client.owner(), network, charter)
+        work = governed_networks.apply(self._session, self._me(), network, charter)
         return dict(await limited(work))
 
     async def submission_access(self, charter: str) -> Uses:
         state = await self._find_charter(charter)
         last = charters.standing_list(state)
-        if self._client.owner().public_key not in last.owners:
+        if self._me().public_key not in last.owners:
             raise UsageError(
                 f"the volunteers of {last.name} host only what its governors submit, and you are "
                 "not one: ask a governor, or submit without --charter and have one run `p2pnet "
@@ -96,7 +97,7 @@ class CharterGovernance(Governance):
         original = (
             None if charter else await limited(charters.left_by_fork(self._session, lists, state))
         )
-        if original is not None and charters.awaits(original, self._client.owner()):
+        if original is not None and charters.awaits(original, self._me()):
             logger.warning(
                 "%s, which you have forked, has proposals for you to sign: `p2pnet proposals "
                 "--charter %s`", original.standing[0].name, original.charter_id,
@@ -124,7 +125,7 @@ class CharterGovernance(Governance):
     ) -> dict[str, Any]:
         if release is None and (name or allow or (of and not train_on)):
             raise UsageError("--of, --as and --allow describe a release: add --release STEP")
-        session, me, state = self._session, self._client.owner(), await self._find_charter(charter)
+        session, me, state = self._session, self._me(), await self._find_charter(charter)
         state.check_governor(me)  # before anything is registered or submitted
         add = tuple(map(parse_public_key, _as_list(add_governors)))
         remove = tuple(map(parse_public_key, _as_list(remove_governors)))
@@ -146,16 +147,12 @@ class CharterGovernance(Governance):
         return await self._propagate(await limited(work))
 
     async def sign(self, proposal: str, charter: str = "") -> dict[str, Any]:
-        work = charters.sign(
-            self._session, self._client.owner(), self._charter_id(charter), proposal
-        )
+        work = charters.sign(self._session, self._me(), self._charter_id(charter), proposal)
         return await self._propagate(await limited(work, WEIGHTS_TIMEOUT_S))
 
     async def object_to(self, proposal: str, why: str, charter: str = "") -> dict[str, Any]:
         charter_id = self._charter_id(charter)
-        return await limited(
-            charters.oppose(self._session, self._client.owner(), charter_id, proposal, why)
-        )
+        return await limited(charters.oppose(self._session, self._me(), charter_id, proposal, why))
 
     async def verify_release(
         self, path: str | Path = "", charter: str = "", *, step: int | None = None
@@ -174,7 +171,7 @@ class CharterGovernance(Governance):
     ) -> dict[str, Any]:
         session, me, original = (
             self._session,
-            self._client.owner(),
+            self._me(),
             await self._find_charter(charter),
         )
         trained = await self._find(of or charters.governed_network(original))
@@ -200,9 +197,7 @@ class CharterGovernance(Governance):
     async def _propagate(self, proposal: dict[str, Any]) -> dict[str, Any]:
         """Returns a proposal, after writing it to the charter's networks if it is decided."""
         if proposal["stage"] == Stage.DECIDED:
-            work = governed_networks.apply_to_all(
-                self._session, self._client.owner(), proposal["charter"]
-            )
+            work = governed_networks.apply_to_all(self._session, self._me(), proposal["charter"])
             await limited(work, WEIGHTS_TIMEOUT_S)
         return proposal
 
@@ -212,7 +207,7 @@ class CharterGovernance(Governance):
     async def _release(
         self, state: Governed, of: str, step: int, name: str, allow: Sequence[str]
     ) -> Release:
-        session, me, access = self._session, self._client.owner(), charters.access_terms(state)
+        session, me, access = self._session, self._me(), charters.access_terms(state)
         trained = await self._find(of or charters.governed_network(state))
         work = releases.release(session, me, trained, step, access, name, _as_list(allow))
         release = await limited(work, WEIGHTS_TIMEOUT_S)
