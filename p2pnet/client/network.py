@@ -244,7 +244,7 @@ class AsyncNetwork:
 
     # For the owner
 
-    async def access(self, **change: str | Sequence[str]) -> dict[str, str | list[str]]:
+    async def access(self, /, **change: str | Sequence[str]) -> dict[str, str | list[str]]:
         """Returns who may `train`, `infer` and `export`, in the format of `access` in a spec.
 
         The owner can change this by passing arguments: `await network.access(train="anyone")`.
