@@ -1,4 +1,4 @@
-"""`p2pnet data`: training data that peers keep."""
+"""`p2pnet data`: datasets stored on peers."""
 
 from __future__ import annotations
 
@@ -14,15 +14,15 @@ from p2pnet.cli.options import CommandGroup, CommonOptions, client_options
 
 @click.group(cls=CommandGroup)
 def data() -> None:
-    """Have peers keep training data, and list what they keep.
+    """Store datasets on peers, and list them.
 
-    Each dataset is on three peers, and with whoever feeds a job with it; if one goes, another takes
-    its place. JSON of a dataset:
+    Each dataset is stored on three peers, and on the feeder of any job that uses it. If a holder
+    leaves, another peer replaces it. JSON of a dataset:
 
     \b
     name, dataset_id, samples, size_bytes, parts, source, owner, keepers
     x, y: {"dtype", "shape"} of a sample
-    digest: the same for the same samples
+    digest: equal for equal samples
     """
 
 
@@ -31,9 +31,9 @@ def data() -> None:
 @click.argument("ref")
 @client_options
 def register(name: str, ref: str, common: CommonOptions) -> None:
-    """Have peers keep the data REF, as for `train --data`, under a name.
+    """Store the data REF (as for `train --data`) on peers, under a name.
 
-    At most 16 GiB. Your machine reads files and URLs, and sends peers what is in them.
+    The limit is 16 GiB. Your machine reads the files and URLs, and sends their contents to peers.
     JSON: the dataset.
     """
     from p2pnet.client.training.data_sources import TrainingData
@@ -52,7 +52,7 @@ def register(name: str, ref: str, common: CommonOptions) -> None:
 @data.command("list")
 @client_options
 def list_(common: CommonOptions) -> None:
-    """List the datasets that members keep."""
+    """List the datasets that the swarm's members store."""
     with common.connect() as client:
         rows = client.datasets()
     none = "No member keeps a dataset: register one with `p2pnet data register`."
@@ -63,7 +63,7 @@ def list_(common: CommonOptions) -> None:
 @click.argument("name")
 @client_options
 def show(name: str, common: CommonOptions) -> None:
-    """Show a dataset and who keeps it, or what other data has, named as for `train --data`."""
+    """Show a stored dataset and its holders, or local data named as for `train --data`."""
     from p2pnet.client.training.data_sources import TrainingData
 
     row = TrainingData(name).about()
@@ -80,7 +80,7 @@ def show(name: str, common: CommonOptions) -> None:
 @click.argument("name")
 @client_options
 def drop(name: str, common: CommonOptions) -> None:
-    """Have peers delete a dataset that you registered.
+    """Delete a dataset that you registered from its holders.
 
     JSON: {"name"}.
     """

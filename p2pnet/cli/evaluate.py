@@ -1,4 +1,4 @@
-"""`p2pnet evaluate`: how a network does on data that it was not trained on."""
+"""`p2pnet evaluate`: a network's metrics on held-out data."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from p2pnet.cli.options import (
 )
 from p2pnet.errors import UsageError
 
-WIDE = 12  # classes whose table fits into a terminal
+WIDE = 12  # the most classes whose confusion matrix fits a terminal
 PAIRS_SHOWN = 20
 
 
@@ -26,23 +26,21 @@ PAIRS_SHOWN = 20
     help="Samples and labels, as for `train`.",
 )  # fmt: skip
 @table_options
-@click.option(
-    "--confusion", is_flag=True, help="Also how often each class was taken for each other."
-)
+@click.option("--confusion", is_flag=True, help="Also print the confusion matrix.")
 @release_option
 @client_options
 def evaluate(name: str, ref: str, confusion: bool, common: CommonOptions) -> None:
-    """Judge a network, as of its last commit, by data that it was not trained on.
+    """Evaluate a network's last commit on held-out data.
 
-    Its hosts compute the outputs, this machine the loss.
+    The network's hosts compute the outputs, and this machine the loss.
 
     \b
     JSON: {"step", "samples", "loss", "accuracy", "perplexity", "mean_absolute_error",
         "answers", "classes", "confusion"}; null where it does not apply
-    step: for a charter, that of its release
-    answers: one a sample, or a token
-    classes: their names; empty if they are numbers
-    confusion: with --confusion, a row for each class, with how often it was taken for each
+    step: for a charter, the step of its release
+    answers: the number of predictions, one per sample or token
+    classes: the class names; empty if labels are numbers
+    confusion: with --confusion, a row per true class and a column per predicted class
     """
     from p2pnet.client.training.data_sources import TrainingData
 
@@ -50,12 +48,16 @@ def evaluate(name: str, ref: str, confusion: bool, common: CommonOptions) -> Non
     with common.connect() as client:
         found = client.network(name).evaluate(data)
     if confusion and not found["confusion"]:
-        raise UsageError(f"{name} does not tell up to 1,000 classes: leave out --confusion")
+        raise UsageError(
+            f"{name} is not a classifier of up to 1,000 classes: leave out --confusion"
+        )
     figures = ("loss", "accuracy", "perplexity", "mean_absolute_error")
-    said = [f"{it.replace('_', ' ')} {found[it]:.4f}" for it in figures if found[it] is not None]
+    metrics = [
+        f"{key.replace('_', ' ')} {found[key]:.4f}" for key in figures if found[key] is not None
+    ]
     step = f"after step {found['step']}, " if found["step"] else ""  # an imported model has none
     where = f"{step}on {found['samples']} samples"
-    lines = [f"{name} {where}: {', '.join(said)}"]
+    lines = [f"{name} {where}: {', '.join(metrics)}"]
     if confusion:
         count = len(found["confusion"])
         names = [*found["classes"], *map(str, range(len(found["classes"]), count))]
@@ -65,20 +67,22 @@ def evaluate(name: str, ref: str, confusion: bool, common: CommonOptions) -> Non
 
 
 def _table(counts: Sequence[Sequence[int]], names: Sequence[str]) -> Iterator[str]:
-    width = max(len(str(it)) for it in (*names, *(count for row in counts for count in row))) + 2
-    yield "Rows: what it is; columns: what the network says"
-    yield "".join(f"{it:>{width}}" for it in ("", *names))
-    for its_name, row in zip(names, counts, strict=True):
-        yield "".join(f"{it:>{width}}" for it in (its_name, *row))
+    width = (
+        max(len(str(cell)) for cell in (*names, *(count for row in counts for count in row))) + 2
+    )
+    yield "Rows: true class; columns: predicted class"
+    yield "".join(f"{cell:>{width}}" for cell in ("", *names))
+    for row_name, row in zip(names, counts, strict=True):
+        yield "".join(f"{cell:>{width}}" for cell in (row_name, *row))
 
 
 def _mistakes(counts: Sequence[Sequence[int]], names: Sequence[str]) -> Iterator[str]:
     pairs = [
-        (count, right, said)
-        for right, row in enumerate(counts)
+        (count, actual, said)
+        for actual, row in enumerate(counts)
         for said, count in enumerate(row)
-        if count and right != said
+        if count and actual != said
     ]
     yield f"The most frequent mistakes of {len(pairs)} kinds:"
-    for count, right, said in sorted(pairs, key=lambda it: -it[0])[:PAIRS_SHOWN]:
-        yield f"  {count} times {names[right]} was taken for {names[said]}"
+    for count, actual, said in sorted(pairs, key=lambda pair: -pair[0])[:PAIRS_SHOWN]:
+        yield f"  {count} times {names[actual]} was classified as {names[said]}"

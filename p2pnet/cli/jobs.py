@@ -1,4 +1,4 @@
-"""`p2pnet jobs`, `attach` and `stop`: training that the swarm goes on with by itself."""
+"""`p2pnet jobs`, `attach` and `stop`: detached training jobs."""
 
 from __future__ import annotations
 
@@ -15,9 +15,9 @@ from p2pnet.cli.options import AnyPath, CommonOptions, client_options
 @click.command()
 @client_options
 def jobs(common: CommonOptions) -> None:
-    """List the training jobs of the swarm: the last one of each network.
+    """List the swarm's training jobs: the last one of each network.
 
-    Also those that a program feeds, if they have a schedule, a learning rate or --validate.
+    Attached runs are listed too, if they have a schedule, a learning rate or --validate.
 
     JSON: a list of {"network", "network_id", "state", "detail", "waits_for", "feeder", "began",
     "dataset", "epochs", "step", "steps", "model_digest", "scores", "best", "kept"}.
@@ -25,8 +25,8 @@ def jobs(common: CommonOptions) -> None:
     \b
     state: running, waiting, interrupted, done, stopped or failed
     feeder: the peer that sends the batches
-    steps: null if only the program knows
-    scores: {"step", "loss", "accuracy"} by the data of --validate; best: the best of them
+    steps: null if only the feeding program knows
+    scores: {"step", "loss", "accuracy"} on the --validate data; best: the best of them
     kept: steps whose weights `export --step` can read
     """
     with common.connect() as client:
@@ -44,7 +44,7 @@ def _jobs_text(rows: list[dict[str, Any]]) -> Iterator[str]:
 
 
 def scores_of(job: dict[str, Any]) -> Iterator[str]:
-    """What a job's scores say, a line each."""
+    """Yields a line each for a job's last score, its best score, and how to export the best."""
     from p2pnet.client.callbacks import score_line
     from p2pnet.client.training.jobs import export_of
 
@@ -61,14 +61,14 @@ def scores_of(job: dict[str, Any]) -> Iterator[str]:
 @click.argument("name")
 @click.option(
     "--log", type=AnyPath(path_type=Path), metavar="FILE.csv|DIRECTORY",
-    help="Write scores there: a table, or events for TensorBoard.",
+    help="Log metrics as CSV or for TensorBoard.",
 )  # fmt: skip
 @client_options
 def attach(name: str, log: Path | None, common: CommonOptions) -> None:
-    """Follow a training job as if it had been started here. Ctrl-C leaves it alone.
+    """Follow a training job's progress. Ctrl-C leaves the job running.
 
-    An epoch's figures lack steps that an earlier feeder has seen. JSON: as of `p2pnet train`, with
-    the events validated, done or stopped.
+    An epoch's metrics omit steps that an earlier feeder sent. JSON: as for `p2pnet train`, with the
+    events validated, done or stopped.
     """
     from p2pnet.cli.training import Progress
     from p2pnet.client.callbacks import log_to
@@ -92,9 +92,9 @@ def attach(name: str, log: Path | None, common: CommonOptions) -> None:
 @click.argument("name")
 @client_options
 def stop(name: str, common: CommonOptions) -> None:
-    """End a training job; what it has trained stays.
+    """Stop a training job, and keep the steps trained so far.
 
-    Only who began it, and the network's owner, can do that. JSON: {"network"}.
+    Only the user who started it and the network's owner may. JSON: {"network"}.
     """
     with common.connect() as client:
         client.network(name).stop_job()

@@ -1,4 +1,4 @@
-"""The verbs that train a network, and repeat its training."""
+"""`p2pnet train`."""
 
 from __future__ import annotations
 
@@ -27,12 +27,12 @@ if TYPE_CHECKING:
     from p2pnet.client.training.jobs import TrainingOptions
 
 
-def training_options(verb: Callable[..., None]) -> Callable[..., None]:
-    """What is trained on, and in which order."""
+def training_options(command: Callable[..., None]) -> Callable[..., None]:
+    """Adds the options that select the data and its order."""
     for option in (
         click.option(
             "--seed", type=Integer(0), default=0, show_default=True,
-            help="Of the order of samples, which depends on nothing else but the epoch.",
+            help="Seed for shuffling. The order depends only on this and the epoch.",
         ),
         click.option(
             "--batch-size", type=Integer(1, 1024), default=None,
@@ -45,14 +45,14 @@ def training_options(verb: Callable[..., None]) -> Callable[..., None]:
         click.option(
             "--data", "ref", required=True, metavar="REF", callback=apply_table_options,
             help="digits:train or :test; an .npz, .csv, .parquet or .safetensors file, its URL, or "
-            "several by a 'pattern*'; a folder with one of pictures for each class; a dataset of "
+            "several by a 'pattern*'; a folder with an image folder per class; a dataset of "
             "`p2pnet data`; for a language model a .jsonl file of conversations, text:FILE, "
             "python-reference:train or :test. docs/cli.md has all forms.",
         ),
         table_options,
     ):  # fmt: skip
-        verb = option(verb)
-    return verb
+        command = option(command)
+    return command
 
 
 @click.command()
@@ -60,31 +60,31 @@ def training_options(verb: Callable[..., None]) -> Callable[..., None]:
 @training_options
 @click.option(
     "--adapter", default="", metavar="r=N,...",
-    help="Leave NAME as it is, and train low-rank changes (LoRA) in a network NAME-adapter: r=8, "
+    help="Freeze NAME, and train a LoRA adapter in a new network NAME-adapter: r=8, "
     "or r=8,alpha=16,lr=0.0002,name=OTHER.",
 )  # fmt: skip
 @click.option(
     "--detach", is_flag=True,
-    help="Have the swarm go on with it by itself; `p2pnet jobs` shows how it is.",
+    help="Run as a job that needs no client; `p2pnet jobs` shows its progress.",
 )  # fmt: skip
 @click.option(
     "--lr", type=FiniteFloat(0), metavar="RATE", show_default="as before",
-    help="The learning rate from this run on, also in later ones.",
+    help="The learning rate for this run and later ones.",
 )  # fmt: skip
 @click.option(
     "--schedule", default="constant", show_default=True, metavar="constant|cosine|step:N:FACTOR",
-    help="How the learning rate changes, `cosine` to 0 at the end.",
+    help="The learning rate schedule; `cosine` decays to 0.",
 )  # fmt: skip
 @click.option(
     "--warmup", type=Integer(0), default=0, show_default=True, metavar="STEPS",
-    help="In how many steps the learning rate rises at first.",
+    help="Learning rate warm-up steps.",
 )  # fmt: skip
 @click.option(
-    "--validate", "unseen", metavar="REF", callback=apply_table_options,
-    help="Judge the network by this data after every epoch, for which training pauses.",
+    "--validate", "validation_ref", metavar="REF", callback=apply_table_options,
+    help="Validation data. Training pauses to evaluate it after every epoch.",
 )  # fmt: skip
 @click.option(
-    "--validate-every", type=Integer(1), metavar="STEPS", help="Instead of after every epoch."
+    "--validate-every", type=Integer(1), metavar="STEPS", help="Validate by steps, not epochs."
 )
 @click.option(
     "--keep", default="", metavar="best|last:N",
@@ -93,14 +93,14 @@ def training_options(verb: Callable[..., None]) -> Callable[..., None]:
 )  # fmt: skip
 @click.option(
     "--stop-after", type=Integer(1), metavar="N",
-    help="End after N scores by --validate without a better one.",
+    help="Early stopping: stop after N validations without a lower loss.",
 )  # fmt: skip
 @click.option(
     "--log", type=AnyPath(path_type=Path), metavar="FILE.csv|DIRECTORY",
-    help="Write scores there: a table, or events for TensorBoard. With --detach, "
-    "`p2pnet attach` has it.",
+    help="Log metrics as CSV or for TensorBoard. With --detach, use "
+    "`p2pnet attach --log`.",
 )  # fmt: skip
-@click.option("--again", is_flag=True, help="Begin anew, even if the same command was interrupted.")
+@click.option("--again", is_flag=True, help="Start over, even if the same command was interrupted.")
 @traced
 @client_options
 def train(
@@ -110,7 +110,7 @@ def train(
     adapter: str,
     detach: bool,
     lr: float | None,
-    unseen: str | None,
+    validation_ref: str | None,
     log: Path | None,
     again: bool,
     common: CommonOptions,
@@ -118,37 +118,41 @@ def train(
 ) -> None:
     """Train a submitted network.
 
-    It goes on from its current weights. Ctrl-C still commits what was decided, and the same command
-    then goes on at the sample where it stopped, also after a crash; in rounds, with that epoch. If
-    the orchestrator dies, this waits up to 10 minutes for another one.
+    Training continues from the current weights. Ctrl-C commits the decided steps. The same command
+    then resumes at the same sample, even after a crash; in rounds, at the start of that epoch. If
+    the orchestrator fails, this waits up to 10 minutes for another.
 
     \b
     JSON, one line each:
     {"epoch", "loss", "accuracy", "samples_per_s"}: accuracy is null unless the loss
-        classifies, and of sequences it is that of tokens; with --validate also
-        "val_loss", "val_accuracy"
-    {"event": "validated", "step", "loss", "accuracy"}: by the data of --validate
-    {"event": "done", "steps", "model_digest"}: model_digest is null if you may not have
+        classifies, and per token for sequences; with --validate also "val_loss",
+        "val_accuracy"
+    {"event": "validated", "step", "loss", "accuracy"}: on the --validate data
+    {"event": "done", "steps", "model_digest"}: model_digest is null if you may not read
         the weights; with --adapter also "network", the adapter's name
     """
     from p2pnet.client.training.data_sources import TrainingData
     from p2pnet.client.training.jobs import terms_of
     from p2pnet.graph.adapters import parse_adaptation
 
-    options["validation"] = TrainingData(unseen) if unseen else None
+    options["validation"] = TrainingData(validation_ref) if validation_ref else None
     terms_of(epochs=epochs, lr=lr, **options)  # reports invalid ones before connecting
     if detach and log:
         raise UsageError(
             f"--log writes on this machine, which --detach does not need: `p2pnet attach {name} "
             f"--log {log}` follows the job"
         )
-    how = parse_adaptation(adapter) if adapter else None
+    adaptation = parse_adaptation(adapter) if adapter else None
     data = TrainingData(ref)
     with common.connect() as client:
         network = client.network(name)
-        if how is not None:
+        if adaptation is not None:
             network = network.adapter(
-                how.rank, alpha=how.alpha, lr=how.lr, name=how.name, rounds=how.rounds
+                adaptation.rank,
+                alpha=adaptation.alpha,
+                lr=adaptation.lr,
+                name=adaptation.name,
+                rounds=adaptation.rounds,
             )
             name = network.name
         if detach:
@@ -178,14 +182,14 @@ def train(
     lines = [f"Recovered from: {reason}" for reason in network.recoveries]
     digest = done["model_digest"]
     lines += [f"Done after step {done['steps']}." + (f" Model digest {digest}." if digest else "")]
-    if how is not None:
+    if adaptation is not None:
         done["network"] = name
         lines += [f"{name} is trained. `p2pnet export {name} --output DIRECTORY` is for peft."]
     common.print(done, lines)
 
 
 def _digest_of(network: Network) -> str | None:
-    """The `model_digest`; None for whom the owner does not let have the weights."""
+    """Returns the `model_digest`, or None if the owner does not let this user read the weights."""
     from p2pnet.errors import RefusedError
     from p2pnet.v1.common_pb2 import REFUSAL_CODE_NO_ACCESS
 
@@ -198,7 +202,7 @@ def _digest_of(network: Network) -> str | None:
 
 
 class Progress(ProgressBar, Callback):
-    """The progress of training: a bar and lines for people, or JSON."""
+    """Shows training progress: a bar and text lines, or JSON."""
 
     def on_begin(self, steps: int | None, done: int) -> None:
         """See `Callback`."""
@@ -210,20 +214,20 @@ class Progress(ProgressBar, Callback):
 
     def on_validation(self, score: Mapping[str, Any]) -> None:
         """See `Callback`."""
-        self._say({"event": "validated", **score}, score_line(score))
+        self._print({"event": "validated", **score}, score_line(score))
 
     def on_epoch(self, row: dict[str, Any]) -> None:
         """See `Callback`."""
-        self._say(row, epoch_line(row))
+        self._print(row, epoch_line(row))
 
     def notice(self, text: str) -> None:
-        """Something that the user should know."""
+        """Prints a message for the user."""
         if self._bar is None:
             click.echo(f"p2pnet: {text}", err=True)
         else:
             self._bar.console.print(f"p2pnet: {text}", highlight=False, markup=False)
 
-    def _say(self, row: Mapping[str, Any], text: str) -> None:
+    def _print(self, row: Mapping[str, Any], text: str) -> None:
         if self._bar is None:
             print_json(row)
         else:

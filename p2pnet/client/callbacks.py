@@ -1,4 +1,4 @@
-"""What a program hears of a run of training, and what shows it: tables, TensorBoard, notebooks."""
+"""Training callbacks, and the built-in ones: CSV and TensorBoard logs, and a notebook bar."""
 
 from __future__ import annotations
 
@@ -17,32 +17,33 @@ SHOWN_EVERY_S = 0.2  # in notebooks
 
 
 class Callback:
-    """Is told what happens in a run: override what you need. Methods may be coroutine functions.
+    """Receives the events of a training run. Override what you need; methods may be `async`.
 
     Attributes:
-        steps_done: of the run. Where peers train in rounds, `on_step` is called for many at once.
+        steps_done: the number of steps of the run so far. For training in rounds, one call of
+            `on_step` covers many steps.
     """
 
     steps_done = 0
 
     def on_begin(self, steps: int | None, done: int) -> object:
-        """It begins, or goes on after `done` steps. `steps`: in all; None: nobody knows."""
+        """The run starts, or resumes after `done` steps. `steps` is the total; None if unknown."""
 
     def on_step(self, step: int, loss: float) -> object:
-        """The network's step is decided."""
+        """A step of the network is decided."""
 
     def on_validation(self, score: Mapping[str, Any]) -> object:
-        """It was judged by unseen data: step, loss, accuracy (or None)."""
+        """The network was evaluated on the validation data: step, loss, accuracy (or None)."""
 
     def on_epoch(self, row: dict[str, Any]) -> object:
-        """An epoch is over; see `AsyncNetwork.train`. False ends the run."""
+        """An epoch is over; see `AsyncNetwork.train`. Returning False stops the run."""
 
     def on_end(self) -> object:
         """The run is over, or has failed."""
 
 
 class FunctionCallback(Callback):
-    """Hears by functions alone."""
+    """Adapts the `on_step` and `on_epoch` functions of `train` to a callback."""
 
     def __init__(
         self,
@@ -60,24 +61,24 @@ class FunctionCallback(Callback):
         return self._on_epoch and self._on_epoch(row)
 
 
-async def run_callbacks(answers: Iterable[object]) -> bool:
-    """Waits for what callbacks answer, one after another; whether one of them ends the run."""
-    heard = [await answer if isinstance(answer, Awaitable) else answer for answer in answers]
-    return any(answer is False for answer in heard)
+async def run_callbacks(returned: Iterable[object]) -> bool:
+    """Awaits the callbacks' results in order. Returns whether one of them stops the run."""
+    results = [await result if isinstance(result, Awaitable) else result for result in returned]
+    return any(result is False for result in results)
 
 
-async def report_step(listeners: Sequence[Callback], done: int, step: int, loss: float) -> None:
-    """Tells of the network's step, after which so many steps of the run are done."""
-    for it in listeners:
-        it.steps_done = done
-    await run_callbacks(it.on_step(step, loss) for it in listeners)
+async def report_step(callbacks: Sequence[Callback], done: int, step: int, loss: float) -> None:
+    """Calls `on_step` for the network's `step`, after which `done` steps of the run are done."""
+    for callback in callbacks:
+        callback.steps_done = done
+    await run_callbacks(callback.on_step(step, loss) for callback in callbacks)
 
 
 COLUMNS = ("step", "epoch", "loss", "accuracy", "val_loss", "val_accuracy", "samples_per_s")
 
 
 class CsvLogger(Callback):
-    """Adds a line to a .csv file for each epoch and each judgement between."""
+    """Appends a row to a .csv file for each epoch and each validation."""
 
     def __init__(self, path: Path) -> None:
         try:
@@ -95,12 +96,14 @@ class CsvLogger(Callback):
 
     def on_validation(self, score: Mapping[str, Any]) -> None:
         """See `Callback`."""
-        judged = {"val_loss": score["loss"], "val_accuracy": score["accuracy"]}
-        self._write({"step": score["step"], **judged})
+        metrics = {"val_loss": score["loss"], "val_accuracy": score["accuracy"]}
+        self._write({"step": score["step"], **metrics})
 
     def on_epoch(self, row: dict[str, Any]) -> None:
         """See `Callback`."""
-        self._write({"step": self._step, **{k: it for k, it in row.items() if k[:4] != "val_"}})
+        self._write(
+            {"step": self._step, **{k: value for k, value in row.items() if k[:4] != "val_"}}
+        )
 
     def on_end(self) -> None:
         """See `Callback`."""
@@ -108,7 +111,7 @@ class CsvLogger(Callback):
 
     def _write(self, row: Mapping[str, Any]) -> None:
         self._lines.writerow(row)
-        self._file.flush()  # whoever looks at it meanwhile sees the last epoch
+        self._file.flush()  # so that readers see the last epoch during the run
 
 
 class TensorBoardLogger(Callback):
@@ -153,10 +156,10 @@ class TensorBoardLogger(Callback):
 
 
 def log_to(path: str | Path) -> Callback:
-    """What keeps a log there: a .csv file, or a directory with TensorBoard's events.
+    """Returns a logger: for a .csv file, or for a directory of TensorBoard events.
 
     Raises:
-        UsageError: it is neither, or a package is missing.
+        UsageError: the path is neither, or a package is missing.
         ResourceError: it cannot be written.
     """
     path = Path(path)
@@ -174,7 +177,7 @@ class NotebookBar(Callback):
         self._display: Any = import_module("IPython.display")
         self._bar: Any = None
         self._text: Any = None
-        self._said = ""
+        self._history = ""
         self._shown_at = -math.inf
 
     def on_begin(self, steps: int | None, done: int) -> None:
@@ -189,26 +192,26 @@ class NotebookBar(Callback):
     def on_step(self, step: int, loss: float) -> None:
         """See `Callback`."""
         if time.monotonic() > self._shown_at + SHOWN_EVERY_S:
-            self._say(f"step {step}: loss {loss:.4f}")
+            self._show(f"step {step}: loss {loss:.4f}")
 
     def on_validation(self, score: Mapping[str, Any]) -> None:
         """See `Callback`."""
-        self._said += f"{score_line(score)}\n"
+        self._history += f"{score_line(score)}\n"
 
     def on_epoch(self, row: dict[str, Any]) -> None:
         """See `Callback`."""
-        self._said += f"{epoch_line(row)}\n"
-        self._say("")
+        self._history += f"{epoch_line(row)}\n"
+        self._show("")
 
-    def _say(self, line: str) -> None:
+    def _show(self, line: str) -> None:
         self._shown_at = time.monotonic()
         if self._bar is not None:
             self._bar.progress = self.steps_done
-        self._text.update(self._display.Pretty(self._said + line))
+        self._text.update(self._display.Pretty(self._history + line))
 
 
 def in_notebook() -> bool:
-    """Whether this program is a notebook's."""
+    """Whether this program runs in a Jupyter notebook."""
     ipython = sys.modules.get("IPython")
     shell = None if ipython is None else ipython.get_ipython()
     return type(shell).__name__ == "ZMQInteractiveShell"
@@ -217,7 +220,7 @@ def in_notebook() -> bool:
 def all_callbacks(
     callbacks: Sequence[Callback], log: str | Path | None, progress: bool | None
 ) -> list[Callback]:
-    """All that hears of a run; see `AsyncNetwork.train`. Raises as `log_to`."""
+    """Adds the callbacks for `train`'s `log` and `progress` options. Raises as `log_to`."""
     found = [*callbacks, *([log_to(log)] if log else [])]
     if in_notebook() if progress is None else progress:
         found.append(NotebookBar())
@@ -225,14 +228,14 @@ def all_callbacks(
 
 
 def epoch_line(row: Mapping[str, Any]) -> str:
-    """An epoch in a line."""
+    """Formats an epoch's metrics as one line."""
     accuracy = "" if row["accuracy"] is None else f", accuracy {row['accuracy']:.4f}"
-    # Nobody has timed the first step of a job, which may be all of an epoch.
+    # A job's first step is not timed, and may be a whole epoch.
     speed = "" if row["samples_per_s"] is None else f", {row['samples_per_s']:.0f} samples/s"
     return f"epoch {row['epoch']}: loss {row['loss']:.4f}{accuracy}{speed}"
 
 
 def score_line(score: Mapping[str, Any]) -> str:
-    """A judgement in a line."""
+    """Formats a validation score as one line."""
     accuracy = "" if score["accuracy"] is None else f", accuracy {score['accuracy']:.4f}"
     return f"unseen data after step {score['step']}: loss {score['loss']:.4f}{accuracy}"

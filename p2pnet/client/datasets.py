@@ -1,4 +1,4 @@
-"""Registers training data with peers that keep it, and fetches it from them."""
+"""Stores datasets on peers (their holders), looks them up, and downloads them."""
 
 from __future__ import annotations
 
@@ -82,20 +82,20 @@ async def sign(owner: KeyPair, name: str, samples: Samples, source: str) -> Open
 async def upload(session: Session, dataset: OpenDataset, samples: Samples) -> None:
     """Stores a signed dataset on the peers nearest to its id. Raises UnreachableError."""
     candidates = nearest(dataset.dataset_id, await session.hosting())
-    keepers: list[str] = []
+    holders: list[str] = []
     why: RemoteError | None = None
     for peer_id in candidates[: 2 * COPIES]:
         try:
-            if not keepers:  # the others fetch it from the first
+            if not holders:  # the others fetch it from the first
                 await _send_shards(session, peer_id, dataset, samples)
-            await _ask_to_keep(session, peer_id, dataset, keepers)
-            keepers.append(peer_id)
+            await _ask_to_hold(session, peer_id, dataset, holders)
+            holders.append(peer_id)
         except RemoteError as error:
             logger.info("peer %s does not keep the data: %s", short(peer_id), error)
             why = error
-        if len(keepers) == COPIES:
+        if len(holders) == COPIES:
             break
-    if not keepers:
+    if not holders:
         raise UnreachableError(f"no peer can keep the data: {why or 'none is here that hosts'}")
 
 
@@ -124,7 +124,7 @@ async def _send_shards(
         await put(peer_id, await asyncio.to_thread(next, shards), digest=digest)
 
 
-async def _ask_to_keep(
+async def _ask_to_hold(
     session: Session, peer_id: str, dataset: OpenDataset, holders: Sequence[str]
 ) -> None:
     request = data_pb2.KeepRequest(dataset=dataset.signed, holders=holders)
@@ -133,21 +133,21 @@ async def _ask_to_keep(
 
 
 async def find(session: Session, name: str) -> OpenDataset | None:
-    """The dataset with that name or id; None if nobody keeps such a one.
+    """Returns the dataset with that name or id, or None if no peer stores one.
 
     Raises:
-        UsageError: several have that name.
+        UsageError: several datasets have that name.
     """
     return (await look_up(session, name))[0]
 
 
 async def keepers(session: Session, dataset: OpenDataset) -> list[str]:
-    """The peers that say that they keep a dataset."""
+    """Returns the peers that announce that they hold a dataset."""
     return (await look_up(session, dataset.dataset_id))[1]
 
 
 async def look_up(session: Session, name: str) -> tuple[OpenDataset | None, list[str]]:
-    """What `find` returns, and the peers that say that they keep it. Raises as `find`."""
+    """Returns the result of `find` and the dataset's announced holders. Raises as `find`."""
     found = await all_named(session, name)
     if len(found) > 1:
         raise UsageError(f"several datasets are named {name!r}: use an id, one of {sorted(found)}")
@@ -155,25 +155,25 @@ async def look_up(session: Session, name: str) -> tuple[OpenDataset | None, list
 
 
 async def all_named(session: Session, name: str) -> dict[str, tuple[OpenDataset, list[str]]]:
-    """The datasets with that name or id, by id, each with the peers that say that they keep it."""
+    """Returns all datasets with that name or id, by id, each with its announced holders."""
     records = await _records(session, name)
     if not records:  # the DHT may have lost them, or not have them yet
         records = [
-            (dataset, keeper)
+            (dataset, holder)
             for dataset, holders in (await kept(session)).values()
-            for keeper in holders
+            for holder in holders
             if name in (dataset.dataset_id, dataset.about.name)
         ]
     found: dict[str, tuple[OpenDataset, list[str]]] = {}
-    for dataset, keeper in records:
+    for dataset, holder in records:
         holders = found.setdefault(dataset.dataset_id, (dataset, []))[1]
-        if keeper not in holders:
-            holders.append(keeper)
+        if holder not in holders:
+            holders.append(holder)
     return found
 
 
 async def existing(session: Session, name: str) -> tuple[OpenDataset, list[str]]:
-    """As `look_up`; raises NotFoundError if no peer keeps it."""
+    """Like `look_up`, but raises NotFoundError if no peer stores the dataset."""
     dataset, holders = await look_up(session, name)
     if dataset is None:
         raise NotFoundError(
@@ -185,7 +185,7 @@ async def existing(session: Session, name: str) -> tuple[OpenDataset, list[str]]
 
 
 async def _records(session: Session, name: str) -> list[tuple[OpenDataset, str]]:
-    """What the DHT has under a name or id: a dataset and who keeps it."""
+    """Returns the DHT records under a name or id, each as a dataset and one holder."""
     key = dataset_key(name) if is_network_id(name) else dataset_name_key(name)
     found = []
     for held in await session.dht_records(key):
@@ -196,11 +196,11 @@ async def _records(session: Session, name: str) -> list[tuple[OpenDataset, str]]
 
 
 async def fetch(session: Session, name: str) -> tuple[OpenDataset, AssembledDataset]:
-    """The samples and targets of a dataset, by name or id.
+    """Downloads a dataset by name or id.
 
     Raises:
-        NotFoundError: nobody keeps it.
-        UnreachableError: a part cannot be fetched now.
+        NotFoundError: no peer stores it.
+        UnreachableError: a shard cannot be fetched now.
         ResourceError: there is not enough space on this disk.
     """
     dataset, holders = await existing(session, name)
@@ -208,24 +208,24 @@ async def fetch(session: Session, name: str) -> tuple[OpenDataset, AssembledData
 
 
 async def fetch_near(session: Session, name: str, here: str) -> AssembledDataset:
-    """As `fetch`, for who reads it again and again: `here`, a peer close by, keeps it from now on.
+    """Like `fetch`, but first asks the nearby peer `here` to become a holder.
 
-    So whoever feeds a network has its data on the same machine, also after a restart.
+    This keeps a job's data on its feeder's machine, also across restarts.
     """
     dataset, holders = await existing(session, name)
     try:
-        await _ask_to_keep(session, here, dataset, holders)
+        await _ask_to_hold(session, here, dataset, holders)
         holders = [here]
-    except RemoteError as error:  # it has no space, or keeps nothing for others
+    except RemoteError as error:  # it has no space, or stores nothing for others
         logger.info("peer %s does not keep the data: %s", short(here), error)
     return await download(session, dataset, holders)
 
 
 async def fetch_rows(session: Session, name: str, rows: slice) -> tuple[AssembledDataset, slice]:
-    """Some samples of a dataset: whole parts, and where in them these are. Raises as `fetch`.
+    """Downloads the shards that contain some rows. Returns them, and the rows' slice in them.
 
     Raises:
-        UsageError: it has none of these samples.
+        UsageError: the dataset has none of these rows. See also `fetch`.
     """
     dataset, holders = await existing(session, name)
     samples, in_part = int(dataset.about.samples), int(dataset.about.part_samples)
@@ -243,28 +243,28 @@ async def download(
     holders: Sequence[str],
     parts_wanted: range | None = None,
 ) -> AssembledDataset:
-    """Fetches parts of a dataset, by default all, from these peers; raises as `fetch`."""
+    """Downloads some shards of a dataset, by default all, from its holders. Raises as `fetch`."""
     about = dataset.about
-    columns = [(it.dtype, tuple(map(int, it.shape))) for it in about.columns]
+    columns = [(column.dtype, tuple(map(int, column.shape))) for column in about.columns]
     wanted = parts_wanted or range(len(about.parts))
     before = wanted.start * about.part_samples
     size = min(wanted.stop * about.part_samples, about.samples) - before
     data = await asyncio.to_thread(AssembledDataset, int(size), columns)
-    turns = asyncio.Semaphore(FETCHED_AT_ONCE)
+    slots = asyncio.Semaphore(FETCHED_AT_ONCE)
 
     async def part(number: int, digest: bytes) -> None:
         start = number * about.part_samples
         samples = min(about.part_samples, about.samples - start)
-        async with turns:
+        async with slots:
             turned = number % len(holders)
-            found = await _part(session, digest, [*holders[turned:], *holders[:turned]])
+            found = await _fetch_shard(session, digest, [*holders[turned:], *holders[:turned]])
             await asyncio.to_thread(data.put, start - before, samples, found)
 
     await all_of(part(number, about.parts[number]) for number in wanted)
     return data
 
 
-async def _part(session: Session, digest: bytes, holders: Sequence[str]) -> bytes:
+async def _fetch_shard(session: Session, digest: bytes, holders: Sequence[str]) -> bytes:
     why: RemoteError | None = None
     for holder in holders:
         try:
@@ -275,7 +275,7 @@ async def _part(session: Session, digest: bytes, holders: Sequence[str]) -> byte
 
 
 async def kept(session: Session) -> dict[str, tuple[OpenDataset, list[str]]]:
-    """All datasets that members keep, by id, with their keepers; of up to ASKED_MAX members."""
+    """Returns all stored datasets by id, with their holders. Asks up to ASKED_MAX members."""
 
     async def ask(peer_id: str) -> data_pb2.ListDatasetsReply:
         return await session.call(peer_id, data_pb2.ListDatasetsRequest(), timeout_s=LIST_TIMEOUT_S)
@@ -293,26 +293,26 @@ async def kept(session: Session) -> dict[str, tuple[OpenDataset, list[str]]]:
 
 
 async def drop(session: Session, owner: KeyPair, name: str) -> OpenDataset:
-    """Has all peers that keep a dataset delete it; only for who registered it.
+    """Asks all holders to delete a dataset. Only the user who registered it may.
 
     Raises:
-        NotFoundError: nobody keeps it.
+        NotFoundError: no peer stores it.
         UsageError: somebody else registered it.
-        UnreachableError: none of its keepers can be reached.
+        UnreachableError: none of its holders can be reached.
     """
     dataset, holders = await existing(session, name)
     if dataset.about.owner != owner.public_key:
         raise UsageError(f"{name} was registered with another key than that of this data directory")
     request = data_pb2.DropDatasetRequest(drop=sign_drop(owner, dataset.dataset_id))
-    heard = 0
-    _, unsaid = (await kept(session)).get(dataset.dataset_id, (dataset, []))
-    for peer_id in dict.fromkeys((*holders, *unsaid)):
+    dropped = 0
+    _, unannounced = (await kept(session)).get(dataset.dataset_id, (dataset, []))
+    for peer_id in dict.fromkeys((*holders, *unannounced)):
         try:
             raise_refusal(await session.call(peer_id, request, timeout_s=LIST_TIMEOUT_S))
-            heard += 1
+            dropped += 1
         except RemoteError as error:
             logger.info("peer %s did not drop the dataset: %s", short(peer_id), error)
-    if not heard:
+    if not dropped:
         raise UnreachableError(f"none of the peers that keep {name} can be reached")
     return dataset
 
@@ -329,7 +329,9 @@ def dataset_json(dataset: OpenDataset, holders: Sequence[str]) -> dict[str, Any]
 
 
 def _content_json(about: records_pb2.Dataset) -> dict[str, Any]:
-    x, y = ({"dtype": it.dtype, "shape": list(map(int, it.shape))} for it in about.columns)
+    x, y = (
+        {"dtype": column.dtype, "shape": list(map(int, column.shape))} for column in about.columns
+    )
     return {
         "name": about.name,
         "dataset_id": "",

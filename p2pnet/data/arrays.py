@@ -1,4 +1,4 @@
-"""Training data in files as people have them: arrays and tables."""
+"""Reads samples and labels from array and table files, and converts their shapes and dtypes."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ Array = np.ndarray[Any, np.dtype[Any]]
 
 SUFFIXES = (".npz", ".npy", ".safetensors", *tables.SUFFIXES)
 BY_ROWS = (*ROW_SUFFIXES, ".parquet")
-"""Formats of which some samples can be read without the rest."""
+"""Formats from which a range of samples can be read without reading the whole file."""
 _ARCHIVES = (".zip", ".tar", ".gz", ".tgz", ".bz2", ".xz", ".7z", ".rar", ".zst")
 _SAMPLES = ("x", "x_train", "features", "inputs", "data", "images")
 
@@ -29,9 +29,9 @@ log = logging.getLogger(__name__)
 
 
 class Samples(NamedTuple):
-    """Samples and labels, equally many, samples first.
+    """Samples and their labels, batch dimension first.
 
-    If labels are text in the file, `y` has their places in `names.classes`.
+    If the file has text labels, `y` has their indexes in `names.classes`.
     """
 
     x: Array
@@ -47,21 +47,21 @@ def read_samples(
     needs_labels: bool = True,
     choice: ColumnSelection = ALL,
 ) -> Samples:
-    """The samples and labels in a file. Both are numbers.
+    """Reads the samples and labels in a file as numbers.
 
     Args:
-        rows: only these, with as little of the file as its format allows.
-        file: the file's content, if it is not at `path`, whose name says the format.
-        needs_labels: else they are left out, and `y` has no numbers for a sample.
-        choice: of a table's columns.
+        rows: only these, reading as little of the file as its format allows.
+        file: the file's content, if it is not at `path`. `path` still determines the format.
+        needs_labels: if False, labels are not read, and `y` has zero columns.
+        choice: the columns to take from a table.
 
     Raises:
         UsageError: the file cannot be read, or it is not clear which array is which.
     """
-    with _said(path), nullcontext(file) if file else path.open("rb") as content:
+    with _read_errors(path), nullcontext(file) if file else path.open("rb") as content:
         columns = _columns(path, content, choice, needs_labels=needs_labels)
-        x = _chosen(path, columns, _SAMPLES, alone=not needs_labels)
-        y = _chosen(path, columns, LABELS) if needs_labels else ""
+        x = _find_array(path, columns, _SAMPLES, alone=not needs_labels)
+        y = _find_array(path, columns, LABELS) if needs_labels else ""
         for key in filter(None, (x, y)):
             if not columns[key].shape:
                 raise UsageError(f"{key} in {path} is a single number, but needs samples first")
@@ -81,7 +81,7 @@ def read_samples(
             return Samples(inputs, np.empty((len(inputs), 0), np.float32), names)
         if columns[y].dtype.kind not in "US":
             return Samples(inputs, as_numbers(path, y, columns[y].read(start, stop)), names)
-        try:  # their numbers depend on all of them
+        try:  # class numbers depend on all labels, not only on these rows
             labels, classes = read_labels(columns[y].read(0, samples))
         except UsageError as error:
             raise UsageError(f"{y} in {path}: {error}") from None
@@ -93,11 +93,13 @@ def read_samples(
 def _columns(
     path: Path, file: BinaryIO, choice: ColumnSelection, *, needs_labels: bool
 ) -> dict[str, Column]:
-    """The arrays in a file, to be read in part; those of other formats are read whole."""
+    """Opens the arrays in a file; lazily if its format allows partial reads."""
     if path.suffix.lower() in tables.SUFFIXES:
         return tables.table_in(path, file, choice, needs_labels=needs_labels)
     if choice != ALL:
-        raise UsageError(f"{path} is no table: --columns and --label are for .csv, .xlsx and such")
+        raise UsageError(
+            f"{path} is not a table: --columns and --label are for .csv, .xlsx and such"
+        )
     match path.suffix.lower():
         case suffix if suffix in ROW_SUFFIXES:
             return columns_of(file, suffix)
@@ -114,16 +116,16 @@ def _columns(
     *others, last = SUFFIXES
     raise UsageError(
         f"{path} has an unknown file type: its name must end in {', '.join(others)} or {last}; "
-        f"pictures go into a folder for each class, and a text is text:{path}"
+        f"images go into a folder for each class, and a text is text:{path}"
     )
 
 
-def _chosen(
+def _find_array(
     path: Path, arrays: Collection[str], names: tuple[str, ...], *, alone: bool = False
 ) -> str:
-    """The one array with one of these names; `x` itself goes before all others.
+    """Returns the one array that has one of these names. The first name takes precedence.
 
-    `alone`: if there is no other, its name does not matter.
+    `alone`: if the file has a single array, accept it under any name.
     """
     found = [key for key in arrays if key.lower() in names]
     if names[0] in found:
@@ -132,13 +134,13 @@ def _chosen(
         found = list(arrays)
     if len(found) == 1:
         return found[0]
-    all_of_them = ", ".join(sorted(arrays)[:8]) or "nothing"
+    available = ", ".join(sorted(arrays)[:8]) or "nothing"
     needed = "x (samples first)" if alone else "the arrays x (samples first) and y"
-    raise UsageError(f"{path} has {all_of_them}, but needs {needed}")
+    raise UsageError(f"{path} has {available}, but needs {needed}")
 
 
 def as_numbers(place: object, key: str, array: Array) -> Array:
-    """As float32 or int64; raises UsageError if a value does not fit."""
+    """Converts an array to float32 or int64. Raises UsageError if a value does not fit."""
     if array.dtype.kind == "f":
         if not np.isfinite(array).all():
             first = int(np.argwhere(~np.isfinite(array))[0][0])
@@ -165,8 +167,8 @@ def _narrowed(place: object, key: str, array: Array, dtype: type[Any], most: flo
 
 
 @contextmanager
-def _said(path: Path) -> Iterator[None]:
-    """Converts errors of reading to UsageError with one sentence."""
+def _read_errors(path: Path) -> Iterator[None]:
+    """Converts read errors to a one-sentence UsageError."""
     try:
         yield
     except FileNotFoundError:
@@ -177,7 +179,7 @@ def _said(path: Path) -> Iterator[None]:
         raise UsageError(f"{path} cannot be read: {error.strerror or error}") from None
     except (ValueError, EOFError, zipfile.BadZipFile) as error:
         why = str(error)
-        # numpy's advice is to trust the file.
+        # numpy's own message advises unpickling the file.
         if "pickle" in why or isinstance(error, zipfile.BadZipFile):
             why = "it has other things than numbers, or is damaged: use numpy.savez"
         raise UsageError(f"{path} cannot be read as {path.suffix}: {why}") from None
@@ -188,9 +190,9 @@ def _is_one_hot(y: Array) -> bool:
 
 
 def fit_inputs(x: Array, taken: tuple[int, ...], dtype: str) -> Array:
-    """Converts samples to that shape and dtype, where there is no doubt how.
+    """Converts samples to a shape and dtype, if the conversion is unambiguous.
 
-    Images are flattened, and rows become images.
+    Images are flattened, and flat rows are reshaped to images.
     """
     if x.shape[1:] != taken and np.prod(x.shape[1:]) == np.prod(taken):
         log.warning("samples of %s are taken as %s", list(x.shape[1:]), list(taken))
@@ -201,7 +203,7 @@ def fit_inputs(x: Array, taken: tuple[int, ...], dtype: str) -> Array:
 
 
 def fit_targets(y: Array, wanted: tuple[int, ...], dtype: str) -> Array:
-    """Converts labels to targets of that shape and dtype, where there is no doubt how."""
+    """Converts labels to targets of a shape and dtype, if the conversion is unambiguous."""
     if y.shape[1:] == (*wanted, 1):
         y = y[..., 0]
     elif (*y.shape[1:], 1) == wanted:

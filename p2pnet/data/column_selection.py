@@ -1,4 +1,4 @@
-"""Which columns of a table have the samples, and which has the labels: by their names."""
+"""Selects a table's feature columns and its label column by name."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from p2pnet.data.labels import normalize_name, places
 from p2pnet.errors import UsageError
 
 LABELS = ("y", "y_train", "labels", "label", "targets", "target", "classes", "class")
-_NAMELESS_FIRST = "Unnamed: 0"  # as `unique_names` calls it, and pandas
+_NAMELESS_FIRST = "Unnamed: 0"  # as `unique_names` and pandas name it
 _FLAG_MAX = 200  # characters
 
 log = logging.getLogger(__name__)
@@ -21,10 +21,10 @@ log = logging.getLogger(__name__)
 
 @dataclass(frozen=True, slots=True)
 class ColumnSelection:
-    """Which columns of a table a user wants.
+    """The columns that a user has selected from a table.
 
-    `label`: that with the labels; "": the one that is called so. `columns`: those with the samples,
-    in this order; (): all others.
+    `label`: the label column; "" for the one named like `LABELS`. `columns`: the feature columns,
+    in order; () for all others.
     """
 
     label: str = ""
@@ -35,21 +35,21 @@ ALL = ColumnSelection()
 
 
 class ColumnsError(UsageError):
-    """Some columns of a table are not for learning; others may be, if they are named."""
+    """Some columns of a table are not numeric. Selecting other columns may succeed."""
 
 
 def chosen_columns(
     path: object, names: Sequence[str], choice: ColumnSelection, *, needs_labels: bool
 ) -> tuple[list[int], int]:
-    """The places of the columns with the samples, and that of the labels; -1: there is none.
+    """Returns the indexes of the feature columns, and that of the label column or -1.
 
     Raises:
-        UsageError: one is missing, or several may have the labels.
+        UsageError: a column is missing, or several could be the label column.
     """
     label_at = _label_column(path, names, choice, needs_labels=needs_labels)
-    taken = [_place(path, names, name) for name in choice.columns]
+    taken = [_index_of(path, names, name) for name in choice.columns]
     if not taken:
-        # pandas and R write the rows' names first, without a name of their own.
+        # pandas and R write the row index as an unnamed first column.
         taken = [at for at, name in enumerate(names) if not name.startswith(_NAMELESS_FIRST)]
         if len(taken) < len(names):
             log.warning(
@@ -64,7 +64,7 @@ def chosen_columns(
 def reject_text_columns(
     path: object, names: Sequence[str], taken: Sequence[int], texts: Mapping[int, str]
 ) -> None:
-    """Raises ColumnsError if there are columns without numbers: by place, with what they have."""
+    """Raises ColumnsError if `texts` has non-numeric columns: a sample value for each index."""
     if texts:
         shown = ", ".join(f"{names[at]} ({what})" for at, what in list(texts.items())[:8])
         others = [names[at] for at in taken if at not in texts]
@@ -73,7 +73,7 @@ def reject_text_columns(
 
 
 def columns_flag(names: Sequence[str]) -> str:
-    """The option that chooses these columns."""
+    """Returns the command-line option that selects these columns."""
     line = io.StringIO()
     csv.writer(line, lineterminator="").writerow(names)
     value = line.getvalue()
@@ -81,12 +81,12 @@ def columns_flag(names: Sequence[str]) -> str:
 
 
 def unique_names(names: Sequence[str]) -> list[str]:
-    """Names for columns that have none, or that of another, as pandas makes them."""
+    """Names unnamed and duplicate columns, as pandas does."""
     found: list[str] = []
     for at, name in enumerate(names):
         name = name or f"Unnamed: {at}"
         free = (name, *(f"{name}.{number}" for number in range(1, len(names))))
-        found.append(next(it for it in free if it not in found))
+        found.append(next(candidate for candidate in free if candidate not in found))
     return found
 
 
@@ -94,7 +94,7 @@ def _label_column(
     path: object, names: Sequence[str], choice: ColumnSelection, *, needs_labels: bool
 ) -> int:
     if choice.label and (needs_labels or places(names, [choice.label]) != [-1]):
-        return _place(path, names, choice.label)
+        return _index_of(path, names, choice.label)
     found = [at for at, name in enumerate(names) if name.lower() in LABELS]
     found = [at for at in found if names[at] not in choice.columns]
     if len(found) > 1:
@@ -108,7 +108,7 @@ def _label_column(
     return found[0] if found else -1
 
 
-def _place(path: object, names: Sequence[str], name: str) -> int:
+def _index_of(path: object, names: Sequence[str], name: str) -> int:
     (found,) = places(names, [normalize_name(name)])
     if found < 0:
         raise UsageError(f"{path} has no column {name!r}: it has {_shown(names)}")

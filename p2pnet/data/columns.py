@@ -1,7 +1,7 @@
-"""Arrays in files, of which some rows can be read without the rest.
+"""Reads ranges of rows from arrays in files, without reading the whole file.
 
-That needs a format that says where a row is: .safetensors, .npz as `numpy.savez` writes it (not
-compressed), and tables in .parquet, by groups of rows.
+This needs a format with known row offsets: .safetensors, uncompressed .npz as `numpy.savez` writes
+it, or .parquet, by row group.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ Array = np.ndarray[Any, np.dtype[Any]]
 ROW_SUFFIXES = (".npz", ".safetensors")
 _NPY: Any = np.lib.format  # has no types
 _LOCAL_HEADER_BYTES = 30  # of a member of a zip file, before its name
-_HEADER_BYTES_MAX = 100 << 20  # as safetensors has it
+_HEADER_BYTES_MAX = 100 << 20  # the limit of safetensors
 _DTYPES = {"F16": "f2", "F32": "f4", "F64": "f8", "BOOL": "?"} | {
     f"{kind}{8 * size}": f"{code}{size}"
     for kind, code in (("I", "i"), ("U", "u"))
@@ -31,9 +31,9 @@ _DTYPES = {"F16": "f2", "F32": "f4", "F64": "f8", "BOOL": "?"} | {
 
 @dataclass(frozen=True, slots=True)
 class Column:
-    """An array in a file; `read(start, stop)` returns these of its rows.
+    """An array in a file. `read(start, stop)` returns a range of its rows.
 
-    `names`: those of a table's columns, if it is one.
+    `names`: the column names, if the array is a table.
     """
 
     dtype: np.dtype[Any]
@@ -43,12 +43,12 @@ class Column:
 
     @classmethod
     def of(cls, array: Array, names: tuple[str, ...] = ()) -> Column:
-        """One that is in memory."""
+        """Wraps an array that is in memory."""
         return cls(array.dtype, array.shape, lambda start, stop: array[start:stop], names)
 
 
 def columns_of(file: BinaryIO, suffix: str) -> dict[str, Column]:
-    """The arrays in a file whose name ends in one of `ROW_SUFFIXES`; it must stay open.
+    """Opens the arrays in a file with one of `ROW_SUFFIXES`. The file must stay open.
 
     Raises:
         ValueError, BadZipFile: it has another format.
@@ -106,7 +106,7 @@ def _safetensors(file: BinaryIO) -> dict[str, Column]:
 
 
 def _raw(file: BinaryIO, offset: int, dtype: np.dtype[Any], shape: tuple[int, ...]) -> Column:
-    """An array whose rows lie one after the other from `offset` on."""
+    """Wraps a row-major array that starts at `offset`."""
     row_bytes = math.prod(shape[1:]) * dtype.itemsize
 
     def read(start: int, stop: int) -> Array:

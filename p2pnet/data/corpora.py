@@ -1,7 +1,7 @@
-"""Texts as training data for byte-level language models, and sampling (public).
+"""Text data for byte-level language models, and token sampling. Part of the public API.
 
-Tokens are the bytes of UTF-8, 0 to 255: no vocabulary, nothing to download. `x` is a piece of the
-text, and `y` the same shifted by one byte, so that the model learns to predict the next byte.
+Tokens are the bytes of UTF-8, 0 to 255, so there is no vocabulary to download. `x` is a piece of
+the text, and `y` is the same piece shifted by one byte, for next-token prediction.
 """
 
 from __future__ import annotations
@@ -19,8 +19,8 @@ Array = np.ndarray[Any, np.dtype[Any]]
 
 TOKENS = 256
 SORTED_MAX = 1024  # tokens
-_COLD = 1e-30  # a temperature that is as good as 0
-NEVER = 60.0  # e to the power of minus this is no probability
+_COLD = 1e-30  # lower temperatures count as 0
+NEVER = 60.0  # tokens this far below the top logit have negligible probability
 
 
 def encode(text: str) -> Array:
@@ -61,13 +61,13 @@ def is_text(ref: str) -> bool:
 
 
 def open_text(ref: str, dtype: type[np.integer[Any]] = np.int64) -> Array:
-    """A text's tokens [n]: its bytes in UTF-8. As np.uint8 they take an eighth of the memory.
+    """Returns a text's tokens [n]: its UTF-8 bytes. As np.uint8 they take an eighth of the memory.
 
-    `ref` is text:FILE, or python-reference:train or python-reference:test, the language
-    reference that comes with Python (some 700 KB): the first nine tenths, or the last.
+    `ref` is text:FILE, python-reference:train or python-reference:test. The last two are the first
+    nine tenths and the last tenth of the language reference that comes with Python (about 700 KB).
 
     Raises:
-        UsageError: no such text.
+        UsageError: there is no such text.
     """
     if ref.startswith(TEXT):
         path = Path(ref.removeprefix(TEXT)).expanduser()
@@ -75,7 +75,7 @@ def open_text(ref: str, dtype: type[np.integer[Any]] = np.int64) -> Array:
             text = decode_text(_read(path))
         except MalformedError as error:
             raise UsageError(f"{path} cannot be used: {error}") from None
-        # Lines end alike, wherever it was saved.
+        # Normalize line endings, so that every platform gives the same tokens.
         data = text.replace("\r\n", "\n").replace("\r", "\n").encode()
         return np.frombuffer(data, np.uint8).astype(dtype, copy=False)
     part = ref.removeprefix(REFERENCE)
@@ -100,7 +100,7 @@ def samples(tokens: Array, length: int) -> tuple[Array, Array]:
 
 
 def pieces(x: Array, y: Array, length: int, text_bytes: int) -> tuple[Array, Array]:
-    """Cuts a text's tokens and their answers [n] as `samples` does; raises the same error."""
+    """Cuts a text's tokens and their targets [n] as `samples` does. Raises the same error."""
     count = len(x) // length
     if count < 1:
         raise UsageError(
@@ -131,28 +131,28 @@ def sample_token(
     (Fan et al., ACL 2018); 0: among all. `top_p`: only among the likeliest ones that together
     have this probability (Holtzman et al., ICLR 2020).
     """
-    if temperature < _COLD or not logits.max() < np.inf:  # shares would be no numbers
+    if temperature < _COLD or not logits.max() < np.inf:  # the softmax would be NaN
         return int(logits.argmax())
     order = _likeliest(logits, temperature, top_k, top_p)
     scaled = logits[order].astype(np.float64) / temperature
-    shares = np.exp(scaled - scaled.max())
-    sums = np.cumsum(shares)
+    weights = np.exp(scaled - scaled.max())
+    sums = np.cumsum(weights)
     count = int(np.searchsorted(sums, top_p * sums[-1])) + 1 if top_p < 1.0 else len(order)
     if len(logits) <= SORTED_MAX:
         return int(order[np.searchsorted(sums, rng.random() * sums[count - 1], side="right")])
-    # A race in which each token has luck of its own (the Gumbel-max trick): so a small model that
-    # guesses for a large one with the same seed is right far more often (Daliri et al., "Coupling
-    # without Communication and Drafter-Invariant Speculative Decoding", 2024).
-    order, shares = order[:count], shares[:count]
+    # The Gumbel-max trick gives each token its own noise. A draft model that uses the same seed
+    # then agrees with the target model far more often (Daliri et al., "Coupling without
+    # Communication and Drafter-Invariant Speculative Decoding", 2024).
+    order, weights = order[:count], weights[:count]
     times = np.random.default_rng(rng.integers(1 << 63)).standard_exponential(order.max() + 1)
-    return int(order[(shares / times[order]).argmax()])
+    return int(order[(weights / times[order]).argmax()])
 
 
 def _likeliest(logits: Array, temperature: float, top_k: int, top_p: float) -> Array:
-    """The tokens to sample among; the likeliest first if `top_k` or `top_p` counts."""
+    """Returns the candidate tokens, sorted by probability if `top_k` or `top_p` applies."""
     if len(logits) <= SORTED_MAX:
         return np.argsort(-logits, kind="stable")[: top_k or None]
-    # A large vocabulary takes too long for each token. So those go first that never come up.
+    # Sorting a large vocabulary for each token is too slow, so drop negligible tokens first.
     found = np.flatnonzero(logits >= logits.max() - NEVER * temperature)
     if top_k or top_p < 1.0:
         found = found[np.argsort(-logits[found], kind="stable")[: top_k or None]]

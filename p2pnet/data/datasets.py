@@ -32,22 +32,22 @@ Array = np.ndarray[Any, np.dtype[Any]]
 
 DIGITS_TRAIN = "digits:train"
 DIGITS_TEST = "digits:test"
-READ_BYTES = 256 << 10  # at a time, of a file of which a part is read
+READ_BYTES = 256 << 10  # the buffer size for ranged reads
 _DIGITS_TRAINED = 1437
 
 log = logging.getLogger(__name__)
 
 
 def open_data(ref: str) -> tuple[Array, Array]:
-    """Samples and targets, `x` [n, ...] float32 and `y` [n, ...] int64 or float32.
+    """Loads samples `x` [n, ...] as float32, and targets `y` [n, ...] as int64 or float32.
 
-    `ref` is digits:train, digits:test (handwritten digits, pixels scaled to 0..1,
-    80/20 with all classes alike), or the path or URL (file, http, https, s3) of a file
-    for `read_samples`, or a pattern for several. Numbers of other widths are converted, and labels
-    that are text numbered. For what may follow it see `p2pnet.data.references`.
+    `ref` is digits:train or digits:test (handwritten digits, pixels scaled to 0..1, a stratified
+    80/20 split), the path or URL (file, http, https, s3) of a file for `read_samples`, or a glob
+    pattern for several files. Numbers of other widths are converted, and text labels are numbered.
+    For selecting rows and columns, see `p2pnet.data.references`.
 
     Raises:
-        UsageError: the data does not exist, or has another form.
+        UsageError: the data does not exist, or has an unsupported form.
     """
     x, y, names = open_samples(ref)
     if names.classes:
@@ -56,9 +56,9 @@ def open_data(ref: str) -> tuple[Array, Array]:
 
 
 def open_samples(ref: str, *, needs_labels: bool = True) -> Samples:
-    """As `open_data`, and what its numbers stand for.
+    """Like `open_data`, but also returns the class and column names.
 
-    `needs_labels`: as for `read_samples`.
+    `needs_labels`: see `read_samples`.
     """
     named = parse_reference(ref)
     place, rows = named.place, named.rows
@@ -75,16 +75,18 @@ def open_samples(ref: str, *, needs_labels: bool = True) -> Samples:
     if is_pattern(place):
         if named.sha256:
             raise UsageError(f"{ref}: a SHA-256 is that of one file, not of several")
-        found = _joined(place, named.choice, needs_labels=needs_labels)
+        found = _read_files(place, named.choice, needs_labels=needs_labels)
         found = found._replace(x=found.x[rows or slice(None)], y=found.y[rows or slice(None)])
     else:
         pinned = f"{place}{PINNED}{named.sha256}" if named.sha256 else place
-        found = _one(pinned, rows, named.choice, needs_labels=needs_labels)
+        found = _read_file(pinned, rows, named.choice, needs_labels=needs_labels)
     return found._replace(x=found.x.astype(np.float32, copy=False))
 
 
-def _one(ref: str, rows: slice | None, choice: ColumnSelection, *, needs_labels: bool) -> Samples:
-    """The samples in one file, whose SHA-256 may stand behind its name."""
+def _read_file(
+    ref: str, rows: slice | None, choice: ColumnSelection, *, needs_labels: bool
+) -> Samples:
+    """Reads one file, whose name may be followed by its SHA-256."""
     if ref.startswith(URLS):
         return _from_url(ref, rows, choice, needs_labels=needs_labels)
     place, _, digest = ref.partition(PINNED)
@@ -94,10 +96,10 @@ def _one(ref: str, rows: slice | None, choice: ColumnSelection, *, needs_labels:
     return read_samples(path, rows, needs_labels=needs_labels, choice=choice)
 
 
-def _joined(pattern: str, choice: ColumnSelection, *, needs_labels: bool) -> Samples:
-    """The samples of several files, one after the other; their columns and labels go by name."""
+def _read_files(pattern: str, choice: ColumnSelection, *, needs_labels: bool) -> Samples:
+    """Concatenates several files, matching their columns and classes by name."""
     files = files_of(pattern, SUFFIXES)
-    parts = [_one(it, None, choice, needs_labels=needs_labels) for it in files]
+    parts = [_read_file(file, None, choice, needs_labels=needs_labels) for file in files]
     log.warning(
         "%s is %s with %s", pattern, counted(len(files), "file"),
         counted(sum(len(part.x) for part in parts), "sample"),
@@ -141,7 +143,7 @@ def _from_url(
 
 
 def is_local(ref: str) -> bool:
-    """Whether `open_data` is meant, and not a dataset that peers keep."""
+    """Whether `ref` is for `open_data`, as opposed to a dataset stored on peers."""
     place = parse_reference(ref).place
     if place in (DIGITS_TRAIN, DIGITS_TEST) or place.startswith(("file:", *URLS)):
         return True
@@ -177,11 +179,10 @@ def steps_of(samples: int, batch_size: int, smallest: int) -> int:
 def batches(
     x: Any, y: Array, batch_size: int, seed: int, epoch: int, *, smallest: int = 1, skip: int = 0
 ) -> Iterator[tuple[Any, Array]]:
-    """An epoch's batches, in order, without the first `skip`. Each is a copy.
+    """Yields an epoch's shuffled batches, except the first `skip`. Each is a copy.
 
-    `x` has the samples: an array, or several by the inputs' names.
-
-    The last one may be smaller; with fewer than `smallest` samples it is dropped.
+    `x` is an array, or a dict of arrays by input name. The last batch may be smaller, and is
+    dropped if it has fewer than `smallest` samples.
     """
     if batch_size < 1:
         raise UsageError(f"a batch must have at least 1 sample, not {batch_size}")
@@ -189,7 +190,11 @@ def batches(
     for start in range(skip * batch_size, len(order), batch_size):
         chosen = order[start : start + batch_size]
         if len(chosen) >= smallest:
-            parts = {name: it[chosen] for name, it in x.items()} if isinstance(x, Mapping) else None
+            parts = (
+                {name: array[chosen] for name, array in x.items()}
+                if isinstance(x, Mapping)
+                else None
+            )
             yield parts or x[chosen], y[chosen]
 
 

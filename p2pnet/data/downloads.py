@@ -1,6 +1,6 @@
-"""Fetches files from the web and from object stores, for the user who names them.
+"""Downloads files from the web and from object stores, on the machine of the user who names them.
 
-Nodes never do: what a job needs, its user gives to peers (`p2pnet.client.datasets`).
+Nodes never download URLs: the user uploads a job's data to peers (`p2pnet.client.datasets`).
 """
 
 from __future__ import annotations
@@ -34,19 +34,19 @@ TIMEOUT_S = 30.0  # without any bytes
 TRIES = 5  # in a row, without any progress
 RETRY_S, RETRY_MAX_S = 0.2, 5.0
 _CHUNK_BYTES = 1 << 20
-_MEANT = "%!$&'()*+,/:;=?@[]~"  # in a URL, unless they are escaped
-_WAIT_MAX_S = 60.0  # if a server says when to ask again
+_RESERVED = "%!$&'()*+,/:;=?@[]~"  # reserved characters, which stay unescaped in a URL
+_WAIT_MAX_S = 60.0  # the limit for a server's Retry-After
 _BROKEN = (urllib.error.URLError, http.client.HTTPException, TimeoutError, ConnectionError)
 
 
 @contextmanager
 def downloaded(url: str) -> Iterator[Path]:
-    """A temporary copy of the file at a URL, with its name.
+    """Downloads a URL to a temporary file of the same name.
 
-    `#sha256=DIGEST` at the end says which file it has to be.
+    A trailing `#sha256=DIGEST` pins the file's content.
 
     Raises:
-        UsageError: there is no such file, or it must not be read.
+        UsageError: there is no such file, or access is denied.
         ResourceError: it cannot be fetched now, or there is no space for it.
     """
     with tempfile.TemporaryDirectory(prefix="p2pnet-") as folder:
@@ -64,16 +64,16 @@ def downloaded(url: str) -> Iterator[Path]:
 
 
 def check_digest(path: Path, digest: str, ref: str) -> None:
-    """Raises UsageError if a file has another SHA-256 than it should; "" is any."""
+    """Raises UsageError if a file's SHA-256 is not `digest`. "" accepts any file."""
     if digest:
         with path.open("rb") as file:
             found = hashlib.file_digest(file, "sha256").hexdigest()
         if found != digest.lower():
-            raise UsageError(f"{ref} is another file than was meant: its SHA-256 is {found}")
+            raise UsageError(f"{ref} is not the expected file: its SHA-256 is {found}")
 
 
 def name_in(url: str) -> Path:
-    """The name of the file at a URL, which some have among the parameters."""
+    """Returns the file name in a URL's path, or else in its query parameters."""
     parts = urlsplit(url)
     names = [unquote(parts.path), *(value for _, value in parse_qsl(parts.query))]
     name = next((name for name in names if Path(name).suffix), names[0])
@@ -89,32 +89,32 @@ def _from_bucket(url: str, path: Path) -> None:
 
 
 def _from_web(url: str, path: Path) -> None:
-    """Goes on where a connection breaks, if the server can and the file is still the same."""
+    """Downloads a file, resuming broken connections if the server can and the file is unchanged."""
     tag, coding = "", ""
-    with path.open("wb") as file, _tries_of(url) as tries:
+    with path.open("wb") as file, _retries(url) as tries:
         while True:
             had = file.tell()
             headers = {"Range": f"bytes={had}-", "If-Range": tag} if had and tag else {}
             try:
-                with _ask(url, headers) as answer:
-                    if answer.status != 206:
+                with _request(url, headers) as response:
+                    if response.status != 206:
                         file.seek(0)
                         file.truncate()
-                    tag = _tag(answer)
-                    coding = answer.headers.get("Content-Encoding", "").lower()
-                    _copy(answer, file, url)
+                    tag = _tag(response)
+                    coding = response.headers.get("Content-Encoding", "").lower()
+                    _copy(response, file, url)
                 break
             except _BROKEN as error:
                 tries.failed(error, progress=file.tell() > had)
 
-    if coding not in ("", "identity"):  # though nobody has asked for that
+    if coding not in ("", "identity"):  # although the request did not accept an encoding
         _decode(url, path, coding)
 
 
 def _decode(url: str, path: Path, coding: str) -> None:
-    """Unpacks what a server has packed for the way."""
+    """Undoes a server's Content-Encoding."""
     if coding not in ("gzip", "x-gzip"):
-        raise UsageError(f"{url} comes packed as {coding}: fetch it with a browser")
+        raise UsageError(f"{url} has the unsupported encoding {coding}: fetch it with a browser")
     packed = path.rename(path.with_name(f"{path.name}.packed"))
     try:
         with gzip.open(packed) as source, path.open("wb") as file:
@@ -124,14 +124,14 @@ def _decode(url: str, path: Path, coding: str) -> None:
     packed.unlink()
 
 
-def _ask(url: str, headers: Mapping[str, str]) -> http.client.HTTPResponse:
+def _request(url: str, headers: Mapping[str, str]) -> http.client.HTTPResponse:
     request = urllib.request.Request(_escaped(url), headers={"User-Agent": "p2pnet", **headers})
-    answer: http.client.HTTPResponse = urllib.request.urlopen(request, timeout=TIMEOUT_S)
-    return answer
+    response: http.client.HTTPResponse = urllib.request.urlopen(request, timeout=TIMEOUT_S)
+    return response
 
 
 def _escaped(url: str) -> str:
-    """A URL as servers take it, of one that was typed, or copied from a browser's address bar."""
+    """Escapes a URL that was typed, or copied from a browser's address bar."""
     parts = urlsplit(url)
     host = parts.netloc
     if not host.isascii():
@@ -141,27 +141,27 @@ def _escaped(url: str) -> str:
             raise UsageError(f"{url} has no valid host name") from None
     rest = urlunsplit(("", "", parts.path, parts.query, ""))
     rest = re.sub("%(?![0-9A-Fa-f]{2})", "%25", rest)
-    return f"{parts.scheme}://{host}{quote(rest, safe=_MEANT)}"
+    return f"{parts.scheme}://{host}{quote(rest, safe=_RESERVED)}"
 
 
-def _tag(answer: http.client.HTTPResponse) -> str:
-    """What changes with the file."""
-    return answer.headers.get("ETag") or answer.headers.get("Last-Modified") or ""
+def _tag(response: http.client.HTTPResponse) -> str:
+    """Returns a validator that changes whenever the file does."""
+    return response.headers.get("ETag") or response.headers.get("Last-Modified") or ""
 
 
-class _Tries:
-    """Decides whether a request that failed is made again, and waits before that."""
+class _Retries:
+    """The retry policy of a download, with exponential backoff."""
 
     def __init__(self, url: str, wait: Wait) -> None:
         self._url, self._wait, self._number = url, wait, 0
         self._backoff = Backoff(RETRY_S, RETRY_MAX_S)
 
     def failed(self, error: Exception, *, progress: bool = False) -> None:
-        """Returns when it is time for the next try.
+        """Sleeps until the next try.
 
         Raises:
-            UsageError: the server refuses it.
-            ResourceError: it was tried often enough.
+            UsageError: the server refuses the request.
+            ResourceError: the tries are used up.
         """
         cause = getattr(error, "reason", error)
         why = getattr(cause, "strerror", None) or str(cause) or "no answer in time"
@@ -182,17 +182,17 @@ class _Tries:
 
 
 @contextmanager
-def _tries_of(url: str) -> Iterator[_Tries]:
-    """The tries of a download, which is reported if it takes long; a query may be a secret."""
+def _retries(url: str) -> Iterator[_Retries]:
+    """Yields a download's retry policy, and reports long waits without the URL's secret query."""
     with waiting(f"the download of {name_in(url)} from {urlsplit(url).hostname}") as wait:
-        yield _Tries(url, wait)
+        yield _Retries(url, wait)
 
 
 class RemoteFile(io.RawIOBase):
-    """A file at a URL, of which only the parts are fetched that are read.
+    """A seekable file at a URL, read with range requests.
 
-    Raises, also when it is read:
-        UsageError: there is no such file, it must not be read, or has changed meanwhile.
+    Raises, also while it is read:
+        UsageError: there is no such file, access is denied, or it has changed meanwhile.
         ResourceError: it cannot be fetched now.
     """
 
@@ -211,7 +211,7 @@ class RemoteFile(io.RawIOBase):
 
     @property
     def has_parts(self) -> bool:
-        """Whether the server sends parts; otherwise fetch the whole file."""
+        """Whether the server supports range requests. If not, download the whole file."""
         return self.size_bytes >= 0
 
     def readable(self) -> bool:
@@ -242,8 +242,8 @@ class RemoteFile(io.RawIOBase):
         return len(data)
 
     def _fetch(self, start: int, stop: int, *, first: bool = False) -> tuple[bytes, int]:
-        """These bytes, and the size of the file; -1 if the server does not send parts."""
-        with _tries_of(self._url) as tries:
+        """Returns a byte range and the file's size, which is -1 without support for ranges."""
+        with _retries(self._url) as tries:
             while True:
                 try:
                     return self._fetch_once(start, stop, first=first)
@@ -251,28 +251,28 @@ class RemoteFile(io.RawIOBase):
                     tries.failed(error)
 
     def _fetch_once(self, start: int, stop: int, *, first: bool) -> tuple[bytes, int]:
-        with _ask(self._url, {"Range": f"bytes={start}-{stop - 1}"}) as answer:
-            _, _, size = answer.headers.get("Content-Range", "").partition("/")
-            packed = answer.headers.get("Content-Encoding", "identity") != "identity"
-            if first and (answer.status != 206 or packed or not size.isdigit()):
+        with _request(self._url, {"Range": f"bytes={start}-{stop - 1}"}) as response:
+            _, _, size = response.headers.get("Content-Range", "").partition("/")
+            packed = response.headers.get("Content-Encoding", "identity") != "identity"
+            if first and (response.status != 206 or packed or not size.isdigit()):
                 return b"", -1
-            if not first and _tag(answer) != self._tag:
+            if not first and _tag(response) != self._tag:
                 raise UsageError(f"{self._url} has changed while it was read: try again")
-            self._tag = _tag(answer)
-            if answer.status != 206:  # all of it, as some servers do if all is wanted
-                answer.read(start)
-            data = answer.read(stop - start)
+            self._tag = _tag(response)
+            if response.status != 206:  # some servers ignore a range that covers the whole file
+                response.read(start)
+            data = response.read(stop - start)
             if len(data) < stop - start:
                 raise http.client.IncompleteRead(data, stop - start - len(data))
             return data, int(size or 0)
 
 
-def _copy(answer: http.client.HTTPResponse, file: BinaryIO, url: str) -> None:
-    size = answer.headers.get("Content-Length")
+def _copy(response: http.client.HTTPResponse, file: BinaryIO, url: str) -> None:
+    size = response.headers.get("Content-Length")
     began = file.tell()
     if began + int(size or 0) > min(BYTES_MAX, began + shutil.disk_usage(file.name).free):
         raise UsageError(f"{url} is too large for this disk")
-    _copy_all(answer, file, url)
+    _copy_all(response, file, url)
     if size is not None and file.tell() - began < int(size):
         raise http.client.IncompleteRead(b"", int(size) - (file.tell() - began))
 

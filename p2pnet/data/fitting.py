@@ -1,7 +1,8 @@
-"""The one path by which data reaches a network, wherever it is trained, evaluated or asked.
+"""Converts data to a network's shapes and dtypes, for training, evaluation and inference alike.
 
-`fit` shapes a dataset into samples, and refuses what the network will never take. It does not widen
-them, as datasets may be memory-mapped. `fitted` then converts each batch to the network's dtype.
+`fit` shapes a dataset into samples, and refuses data that the network can never take. It does not
+widen dtypes, because datasets may be memory-mapped. `fitted` then converts each batch to the
+network's dtype.
 """
 
 from __future__ import annotations
@@ -16,10 +17,10 @@ from p2pnet.graph.draft import TARGET
 
 
 def fit(graph: CompiledGraph, x: Array, y: Array) -> tuple[Array, Array]:
-    """Samples and targets in the shapes that a network takes; raises UsageError if in doubt.
+    """Reshapes samples and targets for a network. Raises UsageError if that is ambiguous.
 
-    A text is cut into sequences as long as the network's input. If the network has several inputs,
-    `x` stays as it is: see `fit_input`.
+    A text is cut into sequences of the network's input length. If the network has several inputs,
+    `x` is unchanged: see `fit_input`.
     """
     if len(graph.inputs) == 1:
         if holds_text(str(x.dtype), x.shape[1:]):
@@ -32,7 +33,7 @@ def fit(graph: CompiledGraph, x: Array, y: Array) -> tuple[Array, Array]:
 
 
 def fit_input(graph: CompiledGraph, name: str, x: Array) -> Array:
-    """The samples of one input in the shape that a network takes; raises as `fit`."""
+    """Reshapes the samples of one input for a network. Raises as `fit`."""
     check_has_input(graph, name)
     spec = graph.tensor(name)
     x = fit_inputs(x, spec.shape, spec.dtype) if x.ndim else x
@@ -41,10 +42,10 @@ def fit_input(graph: CompiledGraph, name: str, x: Array) -> Array:
 
 
 def fitted(graph: CompiledGraph, name: str, array: Array) -> Array:
-    """Checks an input's or the target's batch, and converts it to the graph's dtype.
+    """Validates a batch of an input or the target, and converts it to the graph's dtype.
 
     Raises:
-        UsageError: says what was expected.
+        UsageError: with the expected form.
     """
     array = np.asarray(array)
     _check_batch(graph, name, array)
@@ -119,11 +120,11 @@ def sequence_length(graph: CompiledGraph) -> int:
 
 
 def reads_tokens(graph: CompiledGraph) -> bool:
-    """Whether it is a language model: its one input is a piece of text."""
+    """Whether the network is a language model: its only input is a sequence of tokens."""
     specs = list(graph.inputs.values())
     return len(specs) == 1 and specs[0].dtype == "int64" and len(specs[0].shape) == 1
 
 
 def holds_text(dtype: str, shape: tuple[int, ...]) -> bool:
-    """Whether samples are the bytes of a text: nothing else is as narrow."""
+    """Whether samples are the bytes of a text. No other data has one byte per sample."""
     return dtype == "uint8" and not shape

@@ -1,7 +1,7 @@
-"""What numbers stand for: labels as people write them, and the columns of tables.
+"""Class names and column names, and their mapping to indexes.
 
-Networks know classes by number. Names are numbered in the order of the alphabet, over all labels of
-a file; whoever reads a second file goes by the names of the first (`remap_labels`).
+Networks know classes by number. Class names are numbered in alphabetical order, over all labels of
+a file. A second file is mapped to the names of the first (`remap_labels`).
 """
 
 from __future__ import annotations
@@ -30,10 +30,10 @@ _AMOUNT = re.compile(r"[-+]?[$€£¥]\s?[\d.,]+|[-+]?[\d.,]+\s?[$€£¥%]")
 
 
 class Names(NamedTuple):
-    """What the numbers of samples stand for, as far as their file says it.
+    """The class and column names of a dataset, if its file has them.
 
-    `classes`: by the numbers of labels; () if labels are numbers themselves. `columns`: of a table,
-    without that of the labels.
+    `classes`: by label number; () if the labels are numbers. `columns`: a table's feature columns,
+    without the label column.
     """
 
     classes: tuple[str, ...] = ()
@@ -44,20 +44,20 @@ NAMELESS = Names()
 
 
 def read_labels(text: Array) -> tuple[Array, tuple[str, ...]]:
-    """Labels that are text as numbers, and their names; () if they are numbers themselves.
+    """Converts text labels to numbers. Returns them and the class names; () if they are numeric.
 
     Raises:
-        UsageError: some are numbers and others, as it seems, should be.
+        UsageError: most labels are numbers, and others seem to be missing or malformed.
     """
     text = np.char.decode(text, "utf-8", "replace") if text.dtype.kind == "S" else text
     cells, places = np.unique(text, return_inverse=True)
     texts = [normalize_name(cell) for cell in cells.tolist()]
-    numbers = [finite(it) for it in texts]
+    numbers = [finite(label) for label in texts]
     names = sorted(dict.fromkeys(texts))
     words = [name for name in names if finite(name) is None]
     if not words:
         return _plain(np.array(numbers))[places].reshape(text.shape), ()
-    fractions = any(it is not None and not it.is_integer() for it in numbers)
+    fractions = any(number is not None and not number.is_integer() for number in numbers)
     gaps = [word for word in words if word.lower() in _MISSING]
     if "" in names or fractions or (gaps and len(words) < len(names)):
         wrong = "" if "" in names else (gaps or words)[0]
@@ -70,17 +70,17 @@ def read_labels(text: Array) -> tuple[Array, tuple[str, ...]]:
             "it is the name of a class"
         )
     order = {name: number for number, name in enumerate(names)}
-    table = np.array([order[it] for it in texts], np.int64)
+    table = np.array([order[label] for label in texts], np.int64)
     return table[places].reshape(text.shape), tuple(names)
 
 
 def normalize_name(text: str) -> str:
-    """The same name however it was typed: accents as one character or two, and any space."""
+    """Normalizes a name's Unicode composition and whitespace, so that equal names compare equal."""
     return " ".join(printable(unicodedata.normalize("NFC", text)).split())
 
 
 def finite(text: str) -> float | None:
-    """The number that a text is; Python's own 1_000 and infinity are none."""
+    """Parses a finite number; None for other text, including Python's 1_000 and infinity."""
     try:
         found = float(text)
     except ValueError:
@@ -89,16 +89,16 @@ def finite(text: str) -> float | None:
 
 
 def _plain(numbers: Array) -> Array:
-    """Whole numbers as such."""
+    """Converts an array to int64 if all its values are integers."""
     whole = (numbers == np.round(numbers)).all() and (np.abs(numbers) < 2**53).all()
     return numbers.astype(np.int64) if whole else numbers
 
 
 def remap_labels(y: Array, names: Sequence[str], known: Sequence[str], whose: str) -> Array:
-    """Labels by the order of `known` instead of `names`; `whose` classes these are, for errors.
+    """Maps labels from the order of `names` to that of `known`. `whose` names `known` in errors.
 
     Raises:
-        UsageError: there is a label that is not known; names it.
+        UsageError: a label is not in `known`; the message names it.
     """
     place = {name: number for number, name in enumerate(known)}
     used = np.unique(y)
@@ -113,26 +113,26 @@ def remap_labels(y: Array, names: Sequence[str], known: Sequence[str], whose: st
 
 
 def places(names: Sequence[str], wanted: Sequence[str]) -> list[int]:
-    """Where columns are; -1: nowhere. Their names may differ in upper and lower case alone."""
+    """Returns the index of each wanted column, or -1. Case is ignored if that is unambiguous."""
     exact = {name: at for at, name in enumerate(names)}
-    folded, both = [it.casefold() for it in names], [it.casefold() for it in wanted]
+    folded, both = [name.casefold() for name in names], [name.casefold() for name in wanted]
     return [
         exact[name]
         if name in exact
         else folded.index(low)
-        if folded.count(low) == both.count(low) == 1  # T and t may be two
+        if folded.count(low) == both.count(low) == 1  # T and t may be different columns
         else -1
         for name, low in zip(wanted, both, strict=True)
     ]
 
 
 def reorder_columns(x: Array, columns: Sequence[str], known: Sequence[str], whose: str) -> Array:
-    """The columns of a table in the order of `known`, if it has any of these; else as they are.
+    """Reorders a table's columns to match `known`. If no name matches, the order is unchanged.
 
-    `whose` columns these are, for messages.
+    `whose` names the owner of `known` in messages.
 
     Raises:
-        UsageError: some are missing.
+        UsageError: some columns are missing.
     """
     order = places(columns, known)
     if not (columns and known) or order == list(range(len(columns))):
@@ -155,14 +155,14 @@ def reorder_columns(x: Array, columns: Sequence[str], known: Sequence[str], whos
 
 
 def listed(names: Sequence[str]) -> str:
-    """Names for a message, the first ones if they are many."""
+    """Formats names for a message; only the first few if there are many."""
     shown = ", ".join(repr(name[:40]) for name in names[:_SHOWN])
     return f"{shown} and {len(names) - _SHOWN} more" if len(names) > _SHOWN else shown
 
 
 def numbering(names: Sequence[str]) -> str:
-    """For example "bee = 0, cat = 1", and whether two seem to be the same."""
-    shown = ", ".join(f"{printable(it)} = {number}" for number, it in enumerate(names[:_SHOWN]))
+    """Formats classes as "bee = 0, cat = 1", with a warning if two look like the same name."""
+    shown = ", ".join(f"{printable(name)} = {number}" for number, name in enumerate(names[:_SHOWN]))
     shown += " …" * (len(names) > _SHOWN)
     known: dict[str, str] = {}
     for name in names:

@@ -1,9 +1,9 @@
-"""What users name as data: a file or URL, several by a pattern, and what they want of it.
+"""Parses data references: a file, URL or glob pattern, with an optional selection.
 
     houses.csv#label=price&columns=rooms,area[0:1000]
     s3://bucket/sales/year=2026/*
 
-Behind `#` are the column with the labels, those with the samples, and the SHA-256 that a file has.
+After `#` come the label column, the feature columns, and the file's SHA-256.
 """
 
 from __future__ import annotations
@@ -29,7 +29,7 @@ _PATTERN = re.compile(r"[*?]|\[[^\]]+\]")
 
 @dataclass(frozen=True, slots=True)
 class Reference:
-    """A reference in its parts; `rows`: None: all samples; `sha256`: "": any file."""
+    """A parsed data reference. `rows` is None for all samples, and `sha256` is "" for any file."""
 
     place: str
     rows: slice | None = None
@@ -38,19 +38,19 @@ class Reference:
 
 
 def parse_reference(ref: str) -> Reference:
-    """The parts of what a user has written, or what `with_choice` has made of it."""
+    """Parses a reference that a user has written, or that `with_choice` has built."""
     ref, rows = rows_of(ref)
     match = None if os.path.exists(ref) else _WANTED.fullmatch(ref)
     if match is None:
         return Reference(ref, rows)
     wanted = dict(part.split("=", 1) for part in match[2].split("&") if part)
-    columns = tuple(unquote(it) for it in wanted.get("columns", "").split(",") if it)
+    columns = tuple(unquote(name) for name in wanted.get("columns", "").split(",") if name)
     choice = ColumnSelection(unquote(wanted.get("label", "")), columns)
     return Reference(match[1], rows, wanted.get("sha256", ""), choice)
 
 
 def with_choice(ref: str, label: str = "", columns: Sequence[str] = ()) -> str:
-    """The same data, with these columns of its tables."""
+    """Adds a selection of table columns to a reference."""
     place, _ = rows_of(ref)
     known = parse_reference(place)
     if (label and known.choice.label) or (columns and known.choice.columns):
@@ -64,7 +64,7 @@ def with_choice(ref: str, label: str = "", columns: Sequence[str] = ()) -> str:
 
 
 def rows_of(ref: str) -> tuple[str, slice | None]:
-    """What comes before a `[START:STOP]` at the end, and these numbers; None: all samples."""
+    """Splits a trailing `[START:STOP]` off a reference. The slice is None for all samples."""
     match = _ROWS.fullmatch(ref)
     if match is None or os.path.exists(ref):
         return ref, None
@@ -72,23 +72,25 @@ def rows_of(ref: str) -> tuple[str, slice | None]:
 
 
 def is_pattern(place: str) -> bool:
-    """Whether it may stand for several files."""
+    """Whether `place` is a glob pattern."""
     if place.startswith(("http://", "https://")) or os.path.exists(Path(place).expanduser()):
         return False
     return _PATTERN.search(place) is not None
 
 
 def files_of(pattern: str, suffixes: Sequence[str]) -> list[str]:
-    """The files that a pattern stands for, in the order of their names.
+    """Returns the files that match a glob pattern, sorted by name.
 
-    `**` stands for any folders. Hidden files, and those of other types, are left out.
+    `**` matches any number of folders. Hidden files and files of other types are left out.
 
     Raises:
         UsageError: there are none, or too many.
         ResourceError: an object store cannot be read.
     """
-    found = _in_bucket(pattern) if pattern.startswith("s3://") else _here(pattern)
-    files = [it for it in found if not _is_hidden(it) and Path(it).suffix.lower() in suffixes]
+    found = _glob_bucket(pattern) if pattern.startswith("s3://") else _glob_local(pattern)
+    files = [
+        path for path in found if not _is_hidden(path) and Path(path).suffix.lower() in suffixes
+    ]
     if not files:
         others = f", but {len(found)} others" if found else ""
         raise UsageError(
@@ -96,34 +98,34 @@ def files_of(pattern: str, suffixes: Sequence[str]) -> list[str]:
             "it in quotes"
         )
     if len(files) > FILES_MAX:
-        raise UsageError(f"{pattern} stands for {len(files)} files, more than {FILES_MAX}")
+        raise UsageError(f"{pattern} matches {len(files)} files, more than {FILES_MAX}")
     return sorted(files)
 
 
-def _here(pattern: str) -> list[str]:
+def _glob_local(pattern: str) -> list[str]:
     found = glob.glob(os.path.expanduser(pattern), recursive=True)
-    return [it for it in found if os.path.isfile(it)]
+    return [path for path in found if os.path.isfile(path)]
 
 
-def _in_bucket(pattern: str) -> list[str]:
+def _glob_bucket(pattern: str) -> list[str]:
     before = pattern[: _PATTERN.search(pattern).start()]  # type: ignore[union-attr]
     folder = before.rpartition("/")[0]
     if folder in ("s3:/", "s3:"):
         raise UsageError(f"{pattern} has no bucket: it cannot be a pattern")
     wanted = pattern[len(folder) + 1 :].split("/")
     keys = open_bucket(folder).list("")
-    return [f"{folder}/{key}" for key in keys if _fits(key.split("/"), wanted)]
+    return [f"{folder}/{key}" for key in keys if _matches(key.split("/"), wanted)]
 
 
-def _fits(parts: Sequence[str], wanted: Sequence[str]) -> bool:
-    """Whether a path, in its parts, is one that a pattern stands for."""
+def _matches(parts: Sequence[str], wanted: Sequence[str]) -> bool:
+    """Whether a path's components match a pattern's."""
     if not wanted or not parts:
-        return not parts and all(it == "**" for it in wanted)
+        return not parts and all(component == "**" for component in wanted)
     if wanted[0] == "**":
-        return _fits(parts, wanted[1:]) or _fits(parts[1:], wanted)
-    return fnmatchcase(parts[0], wanted[0]) and _fits(parts[1:], wanted[1:])
+        return _matches(parts, wanted[1:]) or _matches(parts[1:], wanted)
+    return fnmatchcase(parts[0], wanted[0]) and _matches(parts[1:], wanted[1:])
 
 
 def _is_hidden(path: str) -> bool:
-    """As tools leave them beside data: .part.crc, _SUCCESS."""
+    """Whether a file is one that tools leave next to data, such as .part.crc or _SUCCESS."""
     return path.rpartition("/")[2].startswith((".", "_"))

@@ -1,4 +1,4 @@
-"""Divides training data into parts that peers can keep, and puts it together again."""
+"""Splits a dataset into shards that peers can store, and reassembles it."""
 
 from __future__ import annotations
 
@@ -16,12 +16,12 @@ from p2pnet.errors import ForgedError, ResourceError, UsageError
 Array = np.ndarray[Any, np.dtype[Any]]
 
 NAMES_BYTES_MAX = 1 << 20
-PART_BYTES = 4 << 20  # small enough to be sent anew, unless that makes more parts than allowed
+PART_BYTES = 4 << 20  # cheap to resend; larger only if there would be too many shards
 
 
 def part_samples(x: Array, y: Array, parts_max: int, part_bytes_max: int) -> int:
-    """How many samples each part has; raises UsageError if the data is too large."""
-    sample_bytes = max(1, sum(_narrow(it)[:1].nbytes for it in (x, y)))
+    """Returns the number of samples per shard. Raises UsageError if the dataset is too large."""
+    sample_bytes = max(1, sum(_narrow(array)[:1].nbytes for array in (x, y)))
     samples = max(PART_BYTES // sample_bytes, -(-len(x) // parts_max), 1)
     if samples * sample_bytes > part_bytes_max:
         limit = parts_max * part_bytes_max >> 30
@@ -30,15 +30,16 @@ def part_samples(x: Array, y: Array, parts_max: int, part_bytes_max: int) -> int
 
 
 def encode_shards(x: Array, y: Array, samples: int, names: Names = NAMELESS) -> Iterator[bytes]:
-    """The parts, in order: safetensors of x and y, with what their numbers stand for.
+    """Yields the shards in order: safetensors of x and y, with the class and column names.
 
     Raises:
-        UsageError: these are too many.
+        UsageError: there are too many names.
     """
     from safetensors.numpy import save
 
     x, y = _narrow(x), _narrow(y)
-    # One entry: safetensors writes several in any order, and the same data must be the same bytes.
+    # One metadata key: safetensors writes several in random order, and equal data needs equal
+    # bytes.
     about = None if names == NAMELESS else {"names": json.dumps(names._asdict())}
     if about and len(about["names"]) > NAMES_BYTES_MAX:
         raise UsageError(
@@ -50,15 +51,17 @@ def encode_shards(x: Array, y: Array, samples: int, names: Names = NAMELESS) -> 
 
 
 def _narrow(array: Array) -> Array:
-    """Integers in one byte, where they fit: tokens and labels take an eighth of the space."""
+    """Converts integers to uint8 if they fit, so that tokens and labels take an eighth of the
+    space.
+    """
     is_small = array.dtype.kind == "i" and len(array) and array.min() >= 0 and array.max() < 256
     return array.astype(np.uint8) if is_small else array
 
 
 class AssembledDataset:
-    """Samples and targets, on disk: as large as they may be, they need no memory.
+    """Samples and targets in memory-mapped temporary files, so that their size is not bound by RAM.
 
-    `names`: what their numbers stand for; known as soon as there is a part.
+    `names` has the class and column names as soon as one shard was added.
 
     Args:
         columns: dtype and shape of one sample, for `x` and `y`.
@@ -70,7 +73,8 @@ class AssembledDataset:
         self._arrays = []
         try:
             with tempfile.TemporaryDirectory(prefix="p2pnet-data-") as folder:
-                for number, (dtype, shape) in enumerate(columns):  # files without names stay
+                # the mappings outlive the deleted files
+                for number, (dtype, shape) in enumerate(columns):
                     path = Path(folder, str(number))
                     self._arrays.append(
                         np.memmap(path, np.dtype(dtype), "w+", shape=(samples, *shape))
@@ -89,7 +93,7 @@ class AssembledDataset:
         return self._arrays[1]
 
     def put(self, start: int, samples: int, part: bytes) -> None:
-        """Takes the part that begins with a sample; raises ForgedError if it is none."""
+        """Adds the shard that starts at sample `start`. Raises ForgedError if it is invalid."""
         from safetensors import SafetensorError
         from safetensors.numpy import load
 
@@ -101,11 +105,13 @@ class AssembledDataset:
                 array[start : start + samples] = found[name]
             self.names = _names_in(part)
         except (SafetensorError, KeyError, ValueError) as error:
-            raise ForgedError(f"a part of the dataset is not as its owner said: {error}") from None
+            raise ForgedError(
+                f"a shard does not match its dataset's description: {error}"
+            ) from None
 
 
 def _names_in(part: bytes) -> Names:
-    """Raises ValueError for anything but names."""
+    """Reads the names in a shard's metadata. Raises ValueError if they are malformed."""
     header = json.loads(part[8 : 8 + int.from_bytes(part[:8], "little")])
     about = json.loads(header.get("__metadata__", {}).get("names", "{}"))
     found: list[Any] = [

@@ -1,7 +1,8 @@
-"""Tables as people, programs and spreadsheets save them: .csv, .tsv, .xlsx, .ods and .parquet.
+"""Reads tables: .csv, .tsv, .xlsx, .ods and .parquet.
 
-The first line names the columns, one of which has the labels. Spreadsheets write empty rows and
-columns, in some countries semicolons and decimal commas, and people a title above the names.
+The header names the columns, one of which has the labels. The reader tolerates what spreadsheets
+and their users produce: empty rows and columns, semicolons and decimal commas, and a title above
+the header.
 """
 
 from __future__ import annotations
@@ -34,7 +35,7 @@ from p2pnet.errors import MalformedError, UsageError
 
 Array = np.ndarray[Any, np.dtype[Any]]
 Rows = list[tuple[int, list[str]]]
-"""The cells of each row, after its line's number."""
+"""Each row's line number and cells."""
 
 SHEETS = (".xlsx", ".xlsm", ".xls", ".ods")
 SUFFIXES = (".csv", ".tsv", ".parquet", *SHEETS)
@@ -43,22 +44,23 @@ _TITLE_LINES_MAX = 10
 _BETWEEN_THOUSANDS = re.compile(r"(?<=\d)[\s'’](?=\d{3}(\D|$))")
 _TOTALS = ("total", "sum", "grand total", "totals", "summe", "gesamt", "gesamtsumme")
 _NUMBERING = ("id", "index", "row", "no", "nr", "number")
-# As spreadsheets write them in English, German, French, Spanish, Italian, Portuguese and Dutch.
+# Booleans as spreadsheets write them in English, German, French, Spanish, Italian, Portuguese and
+# Dutch.
 _TRUE = ("true", "wahr", "vrai", "verdadero", "vero", "verdadeiro", "waar")
 _FALSE = ("false", "falsch", "faux", "falso", "onwaar")
-_TRUTH = dict.fromkeys(_TRUE, 1.0) | dict.fromkeys(_FALSE, 0.0)
+_BOOLEANS = dict.fromkeys(_TRUE, 1.0) | dict.fromkeys(_FALSE, 0.0)
 _LIKE_NUMBER = re.compile(r"[-+\u2212]?[\d\s'’.,]+(e[-+]?\d+)?", re.IGNORECASE)
-_CELLS_TRIED = 1000  # before a column is taken for text
+_CELLS_TRIED = 1000  # before a column counts as text
 log = logging.getLogger(__name__)
 
 
 def table_in(
     path: Path, file: BinaryIO, choice: ColumnSelection, *, needs_labels: bool
 ) -> dict[str, Column]:
-    """The samples `x` of a table, which are numbers, and the labels `y`, which may be text.
+    """Opens a table's numeric features `x`, and its labels `y`, which may be text.
 
     Raises:
-        UsageError: it cannot be read, or a cell is not a number; names the line.
+        UsageError: it cannot be read, or a cell is not a number; the message names the line.
     """
     if path.suffix.lower() == ".parquet":
         return _parquet(path, file, choice, needs_labels=needs_labels)
@@ -70,9 +72,9 @@ def table_in(
     taken, label_at = chosen_columns(path, names, choice, needs_labels=needs_labels)
 
     def numbers(at: int) -> Array:
-        """A column; raises ColumnsError for a cell that is no number."""
+        """Parses a column. Raises ColumnsError for a cell that is not a number."""
         cells = [row[at] for _, row in rows]
-        if marks[at] == "." and "_" not in "".join(cells):  # nearly all, and a third of the time
+        if marks[at] == "." and "_" not in "".join(cells):  # the common case, 3 times faster
             with suppress(ValueError):
                 found = np.array(cells, np.float64)
                 if np.isfinite(found).all():
@@ -91,7 +93,7 @@ def table_in(
             ) from None
 
     def label(line: int, cell: str) -> str:
-        """As Python writes it, if it is a number."""
+        """Returns a label cell; a number in Python's notation."""
         if cell.isdecimal():
             return cell
         if not cell:
@@ -105,12 +107,14 @@ def table_in(
             return cell
 
     if not choice.columns:
-        texts = {at: cell for at in taken if (cell := _text_alone(rows, at, marks[at])) is not None}
+        texts = {
+            at: cell for at in taken if (cell := _text_sample(rows, at, marks[at])) is not None
+        }
         reject_text_columns(path, names, taken, texts)
     samples = np.column_stack([numbers(at) for at in taken])
     columns = tuple(names[at] for at in taken)
     if not choice.columns:
-        _mention_numbering(path, columns, samples)
+        _warn_of_row_ids(path, columns, samples)
     found = {"x": Column.of(samples, columns)}
     if not needs_labels:
         return found
@@ -125,7 +129,7 @@ def _text(path: Path) -> str:
 
 
 def _sheet(path: Path) -> str:
-    """The first sheet with anything in it, as CSV, with all digits of its numbers."""
+    """Converts the first non-empty sheet to CSV, with numbers at full precision."""
     try:
         import python_calamine as calamine
     except ImportError:
@@ -148,7 +152,7 @@ def _sheet(path: Path) -> str:
 
 
 def _shown(cell: Any) -> str:
-    """A cell of a sheet as text, in one line, so that lines are its rows."""
+    """Formats a sheet's cell on one line, so that line numbers equal row numbers."""
     is_whole = isinstance(cell, float) and cell.is_integer() and abs(cell) < 2**53
     return " ".join(str(int(cell) if is_whole else cell).split())
 
@@ -156,8 +160,8 @@ def _shown(cell: Any) -> str:
 def _cells(
     path: Path, text: str, choice: ColumnSelection, *, needs_labels: bool
 ) -> tuple[list[str], Rows, list[str]]:
-    """The columns' names, the rows below them, and for each column its `_decimal_marks`."""
-    found = _heading(text, choice, needs_labels=needs_labels)
+    """Returns the column names, the data rows, and each column's decimal mark."""
+    found = _find_header(text, choice, needs_labels=needs_labels)
     if found is None:
         raise UsageError(f"{path} needs a first line with the columns' names")
     names, separator, begin = found
@@ -175,28 +179,28 @@ def _cells(
     return names, rows, _decimal_marks(path, rows, separator)
 
 
-def _heading(
+def _find_header(
     text: str, choice: ColumnSelection, *, needs_labels: bool
 ) -> tuple[list[str], str, int] | None:
-    """The columns' names, what separates them, and the number of their last line.
+    """Finds the header. Returns the column names, the separator, and its last line's number.
 
-    It has a column that is wanted or named as labels are, or else is the first line of words alone
-    that is as wide as what comes below it.
+    The header is the first line with a selected column or one named like `LABELS`, or that has only
+    words and is as wide as the rows below it.
     """
-    wanted = [it.lower() for it in (choice.label, *choice.columns) if it]
-    said, lines = "", _lines(text)[: 3 * _TITLE_LINES_MAX]
+    wanted = [column.lower() for column in (choice.label, *choice.columns) if column]
+    declared, lines = "", _lines(text)[: 3 * _TITLE_LINES_MAX]
     for at, line in enumerate(lines[:_TITLE_LINES_MAX]):
         if re.fullmatch("sep=.", line.strip(), re.IGNORECASE):  # as Excel writes it
-            said = line.strip()[-1]
+            declared = line.strip()[-1]
             continue
-        separator = said or max(",;\t|", key=line.count)
+        separator = declared or max(",;\t|", key=line.count)
         # numpy.savetxt writes "# " in front.
-        rest = (f"{it}\n" for it in (line.lstrip("# "), *lines[at + 1 :]))
-        reader = csv.reader(rest, delimiter=separator)  # a name may have several lines
-        names = [normalize_name(it) for it in _filled(next(reader, []), 0)]
+        rest = (f"{following}\n" for following in (line.lstrip("# "), *lines[at + 1 :]))
+        reader = csv.reader(rest, delimiter=separator)  # a name may span several lines
+        names = [normalize_name(cell) for cell in _filled(next(reader, []), 0)]
         lower = [name.lower() for name in names]
         end = at + reader.line_num
-        if len(names) > 1 and any(it in lower for it in wanted or LABELS):
+        if len(names) > 1 and any(column in lower for column in wanted or LABELS):
             return names, separator, end
         is_words = any(names) and all(re.match(r"[^\W\d]", name) for name in names if name)
         widest = max((len(_filled(row, 0)) for row in reader), default=0)
@@ -206,7 +210,7 @@ def _heading(
 
 
 def _rows(text: str, separator: str, begin: int, columns: int) -> Rows:
-    """The rows after line `begin` that have something in them."""
+    """Returns the non-empty rows after line `begin`."""
     below = csv.reader((f"{line}\n" for line in _lines(text)[begin:]), delimiter=separator)
     rows = [(begin + below.line_num, _filled(row, columns)) for row in below]
     return [(line, cells) for line, cells in rows if any(cells)]
@@ -217,15 +221,15 @@ def _lines(text: str) -> list[str]:
 
 
 def _filled(row: list[str], columns: int) -> list[str]:
-    """A row without empty cells beyond the last column."""
+    """Strips a row's cells, and drops empty ones beyond the last column."""
     cells = [cell.strip() for cell in row]
     while len(cells) > columns and not cells[-1]:
         cells.pop()
     return cells
 
 
-def _text_alone(rows: Rows, at: int, decimal: str) -> str | None:
-    """What a column begins with, if its first cells have no number at all."""
+def _text_sample(rows: Rows, at: int, decimal: str) -> str | None:
+    """Returns a column's first cell if none of its first cells is a number; otherwise None."""
     for _, row in rows[:_CELLS_TRIED]:
         try:
             _number(row[at], decimal)
@@ -235,29 +239,29 @@ def _text_alone(rows: Rows, at: int, decimal: str) -> str | None:
     return repr(rows[0][1][at][:20])
 
 
-def _mention_numbering(path: Path, columns: Sequence[str], samples: Array) -> None:
-    """Says if a column seems to tell the rows apart, from which nothing can be learnt."""
+def _warn_of_row_ids(path: Path, columns: Sequence[str], samples: Array) -> None:
+    """Warns if a feature column looks like a row id, from which nothing can be learned."""
     for name, values in zip(columns, samples.T, strict=True):
         is_number = re.split(r"[\W_]+", name.lower())[-1] in _NUMBERING and len(values) > 1
         if is_number and len(np.unique(values)) == len(values):
             log.warning(
                 "%s: the column %s is taken as a number to learn from, but seems to be that of the "
                 "row: %s leaves it out",
-                path, name, columns_flag([it for it in columns if it != name]),
+                path, name, columns_flag([column for column in columns if column != name]),
             )  # fmt: skip
 
 
 def _decimal_marks(path: Path, rows: Rows, separator: str) -> list[str]:
-    """What the numbers of each column have before their fraction.
+    """Infers each column's decimal mark.
 
-    Where all in a column might be thousands, other columns tell.
+    If every mark in a column could be a thousands separator, the other columns decide.
 
     Raises:
-        UsageError: they do not.
+        UsageError: it remains ambiguous.
     """
     width = len(rows[0][1])
     if separator == "," and not any("," in cell for _, row in rows for cell in row):
-        return ["."] * width  # nearly all
+        return ["."] * width  # the common case
     marked = [
         [
             (line, row[at])
@@ -285,7 +289,7 @@ def _decimal_marks(path: Path, rows: Rows, separator: str) -> list[str]:
 
 
 def _has_fraction(cell: str, mark: str) -> bool:
-    """Whether a number can only be meant with `mark` before its fraction."""
+    """Whether a number is only valid with `mark` as its decimal mark."""
     whole, found, fraction = cell.lstrip("-+\u2212").rpartition(mark)
     other = "." if mark == "," else ","
     if cell.count(other) > 1 and not found:
@@ -302,15 +306,15 @@ def _has_thousands(cell: str, mark: str) -> bool:
 
 
 def _number(cell: str, decimal: str) -> float:
-    """A cell's number; raises ValueError with what is wrong."""
-    if decimal == "." or "." not in cell:  # nearly all
+    """Parses a cell. Raises ValueError with the reason."""
+    if decimal == "." or "." not in cell:  # the common case
         found = finite(cell if decimal == "." else cell.replace(",", "."))
         if found is not None:
             return found
     if not cell:
         raise ValueError("the cell is empty")
-    if cell.lower() in _TRUTH:
-        return _TRUTH[cell.lower()]
+    if cell.lower() in _BOOLEANS:
+        return _BOOLEANS[cell.lower()]
     plain = unicodedata.normalize("NFKC", cell.replace("\u2212", "-"))
     plain = _BETWEEN_THOUSANDS.sub("", plain)
     other = "." if decimal == "," else ","
@@ -326,15 +330,15 @@ def _number(cell: str, decimal: str) -> float:
 def _parquet(
     path: Path, file: BinaryIO, choice: ColumnSelection, *, needs_labels: bool
 ) -> dict[str, Column]:
-    """Columns with numbers, or one with lists of them, of which some rows can be read."""
+    """Opens numeric columns, or one column of lists, for reading by row group."""
     try:
         from pyarrow import parquet
     except ImportError:
         raise UsageError(f"{path} needs the package pyarrow: pip install p2pnet[parquet]") from None
     table = parquet.ParquetFile(file)
-    # pandas writes an index that way.
-    fields = [it for it in table.schema_arrow if not it.name.startswith("__index_level_")]
-    names = [normalize_name(it.name) for it in fields]
+    # pandas stores its index under that name.
+    fields = [field for field in table.schema_arrow if not field.name.startswith("__index_level_")]
+    names = [normalize_name(field.name) for field in fields]
     taken, label_at = chosen_columns(path, names, choice, needs_labels=needs_labels)
     reject_text_columns(
         path,
@@ -383,7 +387,7 @@ def _has_numbers(field: Any) -> bool:
     import pyarrow as pa
 
     kind = field.type
-    while hasattr(kind, "value_type"):  # of lists, and of what pandas calls categories
+    while hasattr(kind, "value_type"):  # of lists, and of pandas' categoricals
         kind = kind.value_type
     return bool(pa.types.is_decimal(kind) or _is_plain(kind))
 
@@ -395,7 +399,7 @@ def _is_plain(kind: Any) -> bool:
 
 
 def _array(column: Any) -> Array:
-    """A column of a Parquet file: numbers, lists of them, or text, such as that of dates."""
+    """Converts a Parquet column to numbers, lists of numbers, or text (also for dates)."""
     import pyarrow as pa
 
     if pa.types.is_dictionary(column.type):

@@ -39,7 +39,7 @@ class ComputeThread:
     """Runs functions one at a time, in order, off the event loop.
 
     Args:
-        threads: torch's threads within one operation. The last bits of results depend on it, so
+        threads: torch's intra-op threads. The last bits of results depend on this number, so
             machines must agree on it to reproduce a run exactly. torch starts no other threads
             on the CPU: one operation runs at a time, and a backward pass runs in this thread.
         queue_max: how many functions may wait or run at a time.
@@ -50,13 +50,14 @@ class ComputeThread:
         now, used: the node's clock, and the calling thread's CPU time, in seconds.
 
     Attributes:
-        paused: set while this machine's owner needs it. Callers then compute no steps and answers,
-            but still store the VNodes' states, so that other hosts can go on.
-        busy_s: how long it has computed since its start.
-        steps: how many training steps of a network were computed here since then.
+        paused: set while this machine's owner needs it. Callers then run no training or inference,
+            but still store the VNodes' states, so that other hosts can continue.
+        busy_s: the total compute time so far.
+        steps: the number of training steps computed so far.
     """
 
-    # Makes what computes stages, of (graph, VNodes, device); None: `StageRunner`, with torch.
+    # Creates a stage runner from (graph, VNodes, device). None means `StageRunner`, which uses
+    # torch.
     make_runner: Callable[..., Any] | None = None
     paused = False
 
@@ -73,7 +74,7 @@ class ComputeThread:
     ) -> None:
         self.threads = threads
         self.device = device
-        self.fingerprint = ""  # of how it rounds, once `warm` or `ensure_fingerprint` was called
+        self.fingerprint = ""  # set by `warm` or `ensure_fingerprint`
         self.busy_s = 0.0
         self.steps = 0
         self._niceness = niceness
@@ -82,7 +83,7 @@ class ComputeThread:
         self._used = used
         self._pool = ThreadPoolExecutor(1, thread_name_prefix="p2pnet-compute")
         self._queue_max = queue_max
-        self._queued: set[Future[Any]] = set()  # with the one that runs
+        self._queued: set[Future[Any]] = set()  # including the running one
         self._ready = False
         self._closed = threading.Event()
 
@@ -111,7 +112,7 @@ class ComputeThread:
 
     @property
     def is_wanted(self) -> bool:
-        """Whether the function that runs should end if it can: another waits, or the owner."""
+        """Whether to return early: another function is queued, or the node pauses or stops."""
         return len(self._queued) > 1 or self.paused or self._closed.is_set()
 
     async def warm(self) -> None:
@@ -119,12 +120,12 @@ class ComputeThread:
         await self.ensure_fingerprint()
 
     async def ensure_fingerprint(self) -> None:
-        """Finds out the thread's fingerprint, unless it is known."""
+        """Computes this thread's rounding fingerprint, unless it is known."""
         if not self.fingerprint and self.make_runner is None:
             self.fingerprint = await self.run(_fingerprint, self.device)
 
     def refuse_if_paused(self) -> None:
-        """Raises ResourceError while this node has paused."""
+        """Raises ResourceError while this node is paused."""
         if self.paused:
             raise ResourceError("this peer has paused and computes nothing now")
 
@@ -164,8 +165,8 @@ class ComputeThread:
             return
         if self.device != CPU:
             os.environ.update(CUDA_ENVIRONMENT)
-        # By default torch's threads wait for each other at full speed: where other programs need
-        # the cores too, two were up to six times slower than one.
+        # By default torch's threads spin while they wait for each other. On cores shared with other
+        # programs, two threads were up to six times slower than one.
         os.environ.setdefault("OMP_WAIT_POLICY", "PASSIVE")
         keep_memory()
         torch = _import_torch()
@@ -174,7 +175,7 @@ class ComputeThread:
         if self.device != CPU:
             torch.cuda.set_device(self.device)
             _make_deterministic(torch)
-        # After the import, which would take minutes while other programs are busy.
+        # Only after the import, which would otherwise take minutes on a busy machine.
         if self._niceness:
             lower_thread(self._niceness)
         self._ready = True
@@ -184,7 +185,7 @@ class ComputeThread:
 
 
 def _make_deterministic(torch: Any) -> None:
-    """Has a GPU give the same bits each time, since equal GPUs verify each other bit for bit."""
+    """Makes a GPU deterministic, because GPUs of one model verify each other bit for bit."""
     torch.use_deterministic_algorithms(True)  # with `warn_only`, attention would not be
     torch.utils.deterministic.fill_uninitialized_memory = False  # nothing reads it
     torch.backends.cudnn.benchmark = False
@@ -201,13 +202,13 @@ def keep_memory() -> None:
 
 
 def share_heap() -> None:
-    """Makes all threads of this process share one heap. Call it before starting any thread.
+    """Makes all threads of this process share one malloc arena. Call it before starting any thread.
 
-    Only for a process that is nothing but a node.
+    Only for a process that runs nothing but a node.
 
-    By default each thread has its own heaps of 64 MiB, which glibc returns to the kernel as soon
-    as they are empty, despite `keep_memory`. With layers of 1024 x 4096 that happened once a step
-    in every other run (measured: 34 ms of compute instead of 13).
+    By default each thread has its own heaps of 64 MiB, which glibc returns to the kernel as soon as
+    they are empty, despite `keep_memory`. With layers of 1024 x 4096 that happened once per step in
+    every other run (measured: 34 ms of compute instead of 13).
     """
     _set_malloc(_M_ARENA_MAX, 1)
 

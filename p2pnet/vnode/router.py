@@ -1,8 +1,8 @@
-"""Sends messages to VNodes, wherever they live now.
+"""Routes hops to the current hosts of VNodes.
 
-Locations are cached, from the claim's placement; missing or wrong ones are looked up in the DHT. If
-a host is busy, the sender retries. So a slow VNode slows down its senders, which keep only a few
-messages for it.
+Locations are cached from the claim's placement; missing or stale ones are looked up in the DHT. If
+a host is busy, the sender retries. This is the backpressure: a slow VNode slows down its senders,
+which keep only a few messages in transit to it.
 """
 
 from __future__ import annotations
@@ -33,7 +33,7 @@ if TYPE_CHECKING:
 logger = logging.getLogger(__name__)
 
 HOP_TIMEOUT_S = 5.0  # plus the time for the payload at SLOWEST_BYTES_S
-SLOWEST_BYTES_S = 128 << 10  # slower lines are too slow for training
+SLOWEST_BYTES_S = 128 << 10  # slower links are too slow for training
 BUSY_LIMIT_S = 60.0  # how long to retry while a host is busy; see `_busy_limit_s`
 HOSTS_MAX = 1024
 UNDER_WAY_MAX = 8  # messages in transit per edge; more wait
@@ -43,7 +43,8 @@ _BUSY_PAUSE_S = 0.02
 _BUSY_PAUSE_S_MAX = 0.5
 
 BACKWARD = vnode_pb2.DIRECTION_BACKWARD
-_NOTHING_TO_ADD = b"\0\0\0\x80"  # -0.0 as float32: it leaves every sum as it is, 0.0 does not
+# -0.0 as float32, which unlike 0.0 is the exact identity of addition
+_NEGATIVE_ZERO = b"\0\0\0\x80"
 
 Hop = vnode_pb2.TrainRequest | vnode_pb2.ForwardRequest
 Here = Callable[[], Awaitable[common_pb2.Refusal | None]]  # or raises RefusedError
@@ -51,13 +52,13 @@ Edge = tuple[str, str, str]  # network id, sender, receiver
 
 
 class TermEnded(Exception):
-    """The network has a newer epoch, so the message is obsolete."""
+    """The network has a newer term, so the message is obsolete."""
 
 
 class HopFailed(Exception):
-    """The message was not delivered; `host` is the peer that failed, or "" if unknown.
+    """The message was not delivered. `host` is the peer that failed, or "" if unknown.
 
-    `repeatable`: it cannot be sent to any peer, as it is too large.
+    `repeatable`: a retry would fail with any peer, because the message is too large.
     """
 
     def __init__(self, host: str, reason: str, *, repeatable: bool = False) -> None:
@@ -67,13 +68,13 @@ class HopFailed(Exception):
 
 
 class HopRouter:
-    """Sends messages between VNodes. Lives on the gRPC thread."""
+    """Sends hops between VNodes. Runs on the gRPC thread."""
 
     def __init__(self, swarm: Peers, traffic: Traffic | None = None) -> None:
         self._swarm = swarm
         self._traffic = traffic or Traffic()
         self._chooser = CodecChooser()
-        self._read_also: dict[str, None] = {}  # hosts to which a tensor for several nodes goes once
+        self._supports_also: dict[str, None] = {}  # hosts that support a request's `also` field
         self._in_transit = WeakValueDictionary[Edge, asyncio.Semaphore]()  # of the edges in use
 
     async def encode(
@@ -84,20 +85,20 @@ class HopRouter:
         codec: common_pb2.Codec,
         host: str = "",
     ) -> tuple[common_pb2.Tensor, Buffer]:
-        """Encodes a tensor for a node, or for its copy on a `host`; see `tensors.encode`.
+        """Encodes a tensor for a node, or for its replica on `host`; see `tensors.encode`.
 
         With AUTO it chooses the codec that was measured to be faster for that host.
         """
         from p2pnet.hops.tensors import AUTO, RAW, encode, probe
 
         if codec == AUTO:
-            there = host or net.locations.get(net.graph.home(node), "")
+            destination = host or net.locations.get(net.graph.home(node), "")
             edge = f"{net.network_id} {node}"
-            if self._chooser.wants_sample(there, edge, array.nbytes):
+            if self._chooser.wants_sample(destination, edge, array.nbytes):
                 began = self._swarm.now()
                 size_bytes, left = probe(array.reshape(-1))
                 self._chooser.sampled(edge, size_bytes, left, self._swarm.now() - began)
-            packs = self._chooser.compresses(there, edge, array.nbytes)
+            packs = self._chooser.compresses(destination, edge, array.nbytes)
             codec = common_pb2.CODEC_ZSTD if packs else RAW
         if codec == RAW or array.nbytes < PACKED_BYTES_MIN:
             return encode(array, codec)
@@ -106,17 +107,16 @@ class HopRouter:
     async def send(
         self, net: HostedNetwork, request: Hop, payload: Buffer | None, here: Here
     ) -> str:
-        """Delivers `request` to its node, and returns its host; calls `here` if that is this one.
+        """Delivers `request` to its node and returns the host. Calls `here` if the node is local.
 
-        An inference request follows its VNode into a newer epoch, which is then set in `request`. A
-        training message ends with its epoch. An inference request uses only the replica that it
-        names.
+        An inference request follows its VNode into a newer term, which is then set in `request`,
+        but only uses the replica that it names. A training message expires with its term.
 
         Raises:
             HopFailed: it could not be delivered.
-            TermEnded: the network has a newer epoch.
+            TermEnded: the network has a newer term.
         """
-        async with self._turn((net.network_id, request.source, request.vnode)):
+        async with self._edge_slots((net.network_id, request.source, request.vnode)):
             return await self._send(net, request, payload, here)
 
     async def send_to(
@@ -126,27 +126,27 @@ class HopRouter:
         request: vnode_pb2.TrainRequest | vnode_pb2.FollowRequest,
         payload: Buffer | None,
     ) -> None:
-        """Delivers `request` to the copy of a VNode on one host; retries while it is busy.
+        """Delivers `request` to the replica on one host, and retries while that host is busy.
 
         Raises:
             HopFailed: it could not be delivered.
-            TermEnded: the network has a newer epoch.
+            TermEnded: the network has a newer term.
         """
         source = request.source if isinstance(request, vnode_pb2.TrainRequest) else ""
-        async with self._turn((net.network_id, source, host)):
+        async with self._edge_slots((net.network_id, source, host)):
             until = self._swarm.now() + _busy_limit_s(net, request)
             backoff = Backoff(_BUSY_PAUSE_S)
             while (refusal := await self._deliver(net, host, request, payload, None)) is not None:
                 if refusal.epoch > net.term:
                     raise TermEnded
                 means = meaning(refusal.code)
-                # A host that does not know our epoch yet hears of it in a moment.
+                # A host that does not know our term yet will learn of it shortly.
                 early = means is Meaning.ELSEWHERE and refusal.epoch < net.term
                 if not (early or means is Meaning.AGAIN) or self._swarm.now() >= until:
                     raise HopFailed(host, refusal.detail)
                 await asyncio.sleep(min(backoff.failed(), _BUSY_PAUSE_S_MAX))
 
-    def _turn(self, edge: Edge) -> asyncio.Semaphore:
+    def _edge_slots(self, edge: Edge) -> asyncio.Semaphore:
         """Returns the semaphore that limits the messages in transit over an edge."""
         if (slots := self._in_transit.get(edge)) is None:
             slots = self._in_transit[edge] = asyncio.Semaphore(UNDER_WAY_MAX)
@@ -157,51 +157,52 @@ class HopRouter:
     ) -> str:
         vnode = net.graph.home(request.vnode)
         term = net.term
-        there = _known_host(net, vnode, request)
+        destination = _known_host(net, vnode, request)
         loop = asyncio.get_running_loop()
         tries, busy_until = 0, loop.time() + _busy_limit_s(net, request)
         busy, behind = Backoff(_BUSY_PAUSE_S, _BUSY_PAUSE_S_MAX), Backoff(2 * _BUSY_PAUSE_S)
         while tries < _TRIES:
-            if not there:
-                there, found = await self.locate(net, vnode, term)
+            if not destination:
+                destination, found = await self.locate(net, vnode, term)
                 term = _follow(request, net, found)
-            refusal = await self._deliver(net, there, request, payload, here)
+            refusal = await self._deliver(net, destination, request, payload, here)
             if refusal is None:
-                return there
+                return destination
             means = meaning(refusal.code)
             if means is Meaning.AGAIN and loop.time() < busy_until:
                 await asyncio.sleep(busy.failed())
                 continue
-            # Without a lease a host has its VNode still, until there is a newer epoch.
+            # A host whose lease has expired still owns its VNode until there is a newer term.
             expired = refusal.code == LEASE_EXPIRED
             stays = (expired and refusal.epoch <= term) or getattr(request, "replica", 0) > 0
             if means is not Meaning.ELSEWHERE or stays:
-                raise HopFailed(there, refusal.detail)  # who asks tries another replica
+                raise HopFailed(destination, refusal.detail)  # the caller tries another replica
             tries += 1
             net.locations.pop(vnode, None)
-            there = ""
+            destination = ""
             if refusal.epoch > term:
                 term = _follow(request, net, refusal.epoch)
-                there = refusal.host
+                destination = refusal.host
             elif refusal.code == NOT_HOSTED:
                 if refusal.host and refusal.epoch == term:
-                    there = refusal.host
+                    destination = refusal.host
             else:
-                # Older than ours: that host hears of ours in a moment, or was left out of it.
+                # The host's term is older than ours: it will learn ours shortly, or has no role in
+                # it.
                 await asyncio.sleep(behind.failed())
-            if there and term == net.term:
-                net.locations[vnode] = there
+            if destination and term == net.term:
+                net.locations[vnode] = destination
         raise HopFailed(
             net.locations.get(vnode, ""), f"the host of {vnode} was not found after {_TRIES} tries"
         )
 
     async def locate(self, net: HostedNetwork, vnode: str, term: int) -> tuple[str, int]:
-        """Looks up a VNode's host in the DHT; returns it with its epoch, `epoch` or a newer one.
+        """Looks up a VNode's host in the DHT, and returns it with its term: `term` or a newer one.
 
-        The result is cached if it is of the network's own epoch.
+        The result is cached if it belongs to the network's current term.
 
         Raises:
-            HopFailed: the DHT has no record of such an epoch.
+            HopFailed: the DHT has no record of such a term.
         """
         try:
             found = await find_allocations(
@@ -241,24 +242,24 @@ class HopRouter:
             if here is not None and host == self._swarm.keypair.peer_id:
                 try:
                     return await here()
-                except RefusedError as no:
-                    return refusal_for(no)
+                except RefusedError as refused:
+                    return refusal_for(refused)
             began = self._swarm.now()
             timeout_s = HOP_TIMEOUT_S + size_bytes / SLOWEST_BYTES_S
             if (
                 isinstance(request, vnode_pb2.FollowRequest)
                 or not request.also
-                or host in self._read_also
+                or host in self._supports_also
             ):
                 reply, _ = await self._swarm.hop(host, request, payload, timeout_s=timeout_s)
             else:
-                reply = await self._one_by_one(host, request, payload, timeout_s)
+                reply = await self._send_separately(host, request, payload, timeout_s)
         except RemoteError as error:
             raise HopFailed(host, str(error)) from None
         except P2PNetError as error:  # our own failure: do not blame the host
             raise HopFailed("", str(error), repeatable=size_bytes > PAYLOAD_BYTES_MAX) from None
-        if reply.reads_also and host not in self._read_also:
-            keep_latest(self._read_also, host, None, HOSTS_MAX)
+        if reply.reads_also and host not in self._supports_also:
+            keep_latest(self._supports_also, host, None, HOSTS_MAX)
         if reply.HasField("refusal"):
             return reply.refusal
         now = self._swarm.now()
@@ -268,43 +269,43 @@ class HopRouter:
             self._traffic.add(net.network_id, net.graph.name, edge, size_bytes, now)
         return None
 
-    async def _one_by_one(
+    async def _send_separately(
         self, host: str, request: Hop, payload: Buffer | None, timeout_s: float
     ) -> vnode_pb2.HopReply:
-        """Sends a tensor to each of its inputs by itself; returns a refusal, if there is one."""
+        """Sends a separate hop for each receiving input. Returns a refusal if any is refused."""
         hops = [
             self._swarm.hop(host, *one, timeout_s=timeout_s)
             for one in _without_also(request, payload)
         ]
         replies = [reply for reply, _ in await asyncio.gather(*hops)]
-        return next((it for it in replies if it.HasField("refusal")), replies[0])
+        return next((reply for reply in replies if reply.HasField("refusal")), replies[0])
 
 
 def _without_also(request: Hop, payload: Buffer | None) -> Iterator[tuple[Hop, Buffer | None]]:
-    """A message for each input, for hosts that do not read `also`."""
+    """Yields one message per receiving input, for hosts that do not support `also`."""
     first = type(request).FromString(request.SerializeToString())
     del first.also[:]
     yield first, payload
-    for it in request.also:
+    for receiver in request.also:
         other = type(first).FromString(first.SerializeToString())
-        other.slot = it.slot
+        other.slot = receiver.slot
         if isinstance(other, vnode_pb2.TrainRequest) and other.direction == BACKWARD:
-            other.source, other.tensor.codec = it.vnode, common_pb2.CODEC_RAW
-            yield other, _NOTHING_TO_ADD * math.prod(other.tensor.shape)
+            other.source, other.tensor.codec = receiver.vnode, common_pb2.CODEC_RAW
+            yield other, _NEGATIVE_ZERO * math.prod(other.tensor.shape)
         else:
-            other.vnode = it.vnode
+            other.vnode = receiver.vnode
             yield other, payload
 
 
 def _busy_limit_s(net: HostedNetwork, request: Hop | vnode_pb2.FollowRequest) -> float:
-    """The last of the messages in transit waits for a step of each of the others."""
+    """The time to retry: the last message in transit waits one step for each of the others."""
     if isinstance(request, vnode_pb2.ForwardRequest):
         return BUSY_LIMIT_S
     return BUSY_LIMIT_S + UNDER_WAY_MAX * net.graph.slow_step_s
 
 
 def _edge(net: HostedNetwork, request: Hop | vnode_pb2.FollowRequest) -> tuple[str, str]:
-    """The VNodes between which a tensor goes; copies of one exchange their gradients."""
+    """The source and destination VNodes of a tensor. They are the same for an all-reduce."""
     to = net.graph.home(request.vnode)
     if isinstance(request, vnode_pb2.FollowRequest) or request.source in net.graph.inputs:
         return to, to
@@ -312,17 +313,17 @@ def _edge(net: HostedNetwork, request: Hop | vnode_pb2.FollowRequest) -> tuple[s
 
 
 def _known_host(net: HostedNetwork, vnode: str, request: Hop) -> str:
-    """The known host of a VNode, or of the copy that a request names; "" if unknown."""
+    """The cached host of a VNode, or of the replica that a request names; "" if unknown."""
     replica = request.replica if isinstance(request, vnode_pb2.ForwardRequest) else 0
     if not replica:
         return net.locations.get(vnode, "")
     if host := net.assignment.copy(vnode, replica):
         return host
-    raise HopFailed("", f"{vnode} has no copy number {replica}")
+    raise HopFailed("", f"{vnode} has no replica number {replica}")
 
 
 def _follow(request: Hop, net: HostedNetwork, term: int) -> int:
-    """Moves an inference request to a newer epoch; raises TermEnded for training messages."""
+    """Moves an inference request to a newer term. Raises TermEnded for training messages."""
     if term > net.term:
         if not isinstance(request, vnode_pb2.ForwardRequest):
             raise TermEnded

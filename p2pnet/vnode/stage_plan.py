@@ -1,4 +1,4 @@
-"""What a host does for a stage, worked out once: its nodes, and where their tensors go. Pure."""
+"""The precomputed execution plan of a pipeline stage: its nodes and their data flow. Sans-I/O."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ class Operation:
     """A node of a stage, with the sources of its inputs."""
 
     node: str
-    vnode: str  # its component computes the node
+    vnode: str  # the VNode whose component computes the node
     entry: int  # which use of the component: above 0 for tied weights
     sources: tuple[str, ...]  # by slot
     inner: tuple[bool, ...]  # by slot: whether the source is in the same stage
@@ -24,13 +24,13 @@ class Operation:
     codec: str  # the lossy codec of its output, or ""
     source_codecs: tuple[str, ...]  # by slot, likewise
     is_loss: bool  # a backward pass starts here
-    is_graphs_loss: bool  # its metrics are the network's
-    is_reached: bool  # by a backward pass
+    is_graphs_loss: bool  # its metrics are reported for the network
+    is_reached: bool  # a backward pass reaches it
 
 
 @dataclass(frozen=True, slots=True)
 class StagePlan:
-    """A stage, or a part that is trained alone, with its nodes."""
+    """The operations of a stage, or of a subgraph that is trained alone."""
 
     shape: Stage
     ops: tuple[Operation, ...]
@@ -38,22 +38,23 @@ class StagePlan:
 
 
 class StagePlanner:
-    """The runs of a network's stages and parts. `position`: of each node in the graph."""
+    """Plans a network's stages and subgraphs. `position` is each node's index in the graph."""
 
     def __init__(self, graph: CompiledGraph) -> None:
         self._graph = graph
         self.position = {node.id: at for at, node in enumerate((*graph.nodes, graph.loss))}
 
     def of_stage(self, stage: Stage) -> StagePlan:
-        """A stage in a step of the whole network."""
+        """Plans a stage of a step of the whole network."""
         graph = self._graph
-        sums = [] if graph.checked != OFF else sums_of(graph, stage)  # else hosts state each one
-        # After a lossy codec, a sum is not the sum of what receivers have.
-        exact = (it for it in sums if not self._lossy(stage.gradients_out[it[0]].source))
+        # verified hosts attest each gradient
+        sums = [] if graph.checked != OFF else sums_of(graph, stage)
+        # With a lossy codec, a sum at the sender would differ from the sum at the receiver.
+        exact = (group for group in sums if not self._lossy(stage.gradients_out[group[0]].source))
         return StagePlan(stage, self._operations(stage), tuple(exact))
 
     def of_part(self, part: GraphPart) -> StagePlan:
-        """A part that is trained alone."""
+        """Plans a subgraph that is trained alone."""
         stage = part_stage(self._graph, part)
         return StagePlan(stage, self._operations(stage))
 

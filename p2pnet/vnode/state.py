@@ -95,7 +95,7 @@ def check_state(tensors: Mapping[str, Array], expected: Mapping[str, Expected]) 
 
 
 def weights_of(vnode: str, tensors: Mapping[str, Array]) -> dict[str, Array]:
-    """The parameters and buffers of a VNode's state under their export names, `VNODE.NAME`."""
+    """Returns the parameters and buffers of a VNode's state by their export names, `VNODE.NAME`."""
     tensors = plain(tensors)
     return {
         f"{vnode}.{name.removeprefix(kind)}": tensors[name]
@@ -112,12 +112,12 @@ def encode_export(tensors: Mapping[str, Array]) -> bytes:
 
 
 def model_digest(tensors: Mapping[str, Array]) -> str:
-    """The digest of a network's weights, lower-case hex (DESIGN section 5).
+    """Returns the digest of a network's weights, in lower-case hex.
 
-    SHA-256 over, for every parameter and buffer in order of name (by code point):
-    `name \\0 dtype \\0 shape \\0` in UTF-8, then the tensor's row-major little-endian
-    bytes. The name is `VNODE.PARAM`; dtype is written as numpy and torch name it,
-    "float32"; shape as its lengths with commas, "64,128", and "" for a scalar.
+    It is SHA-256 over, for every parameter and buffer in order of name (by code point): `name \\0
+    dtype \\0 shape \\0` in UTF-8, then the tensor's row-major little-endian bytes. The name is
+    `VNODE.PARAM`. The dtype is written as numpy and torch name it, "float32". The shape is written
+    with commas, "64,128", and as "" for a scalar.
     """
     digest = hashlib.sha256()
     hash_weights(digest, tensors)
@@ -125,7 +125,7 @@ def model_digest(tensors: Mapping[str, Array]) -> str:
 
 
 def hash_weights(digest: hashlib._Hash, tensors: Mapping[str, Array]) -> None:
-    """Adds tensors to a `model_digest`; their names must follow those that it has."""
+    """Adds tensors to a running `model_digest`. Their names must sort after the earlier ones."""
     for name in sorted(tensors):
         array = tensors[name]
         digest.update(f"{name}\0{array.dtype.name}\0{shape_text(array.shape)}\0".encode())
@@ -152,7 +152,7 @@ def _step_of(data: bytes) -> int:
     try:
         header: Any = json.loads(data[8 : 8 + length])
         about = header["__metadata__"]
-        if isinstance(about, dict) and about.keys() - {"step"}:  # later formats say so there
+        if isinstance(about, dict) and about.keys() - {"step"}:  # later formats add a key here
             raise NewerError("a state")
         text = about["step"]
     except (ValueError, KeyError, TypeError, RecursionError):
@@ -165,15 +165,15 @@ def _step_of(data: bytes) -> int:
     return step
 
 
-# Held gradients, in the compute thread
+# Gradient accumulation, in the compute thread
 
 
 @dataclass(slots=True)
 class ShardSum:
-    """The gradients of a VNode's parameters, summed over micro-batches in order.
+    """Gradient accumulation for one data-parallel shard: sums micro-batches in a fixed order.
 
-    With several entries (tied weights), the gradients of one micro-batch are summed first, from
-    the last entry in the graph to the first, like in torch's autograd. With `entries` 0 they are
+    With several entries (tied weights), the gradients of one micro-batch are summed first, from the
+    last entry in the graph to the first, as in torch's autograd. If `entries` is 0, gradients are
     summed as they arrive.
     """
 
@@ -193,7 +193,7 @@ class ShardSum:
                 self.own.append(_memory(gradient) not in taken)
                 taken.add(_memory(gradient))
         if not self.entries:
-            self._fold(gradients)
+            self._accumulate(gradients)
             return
         self.waiting.setdefault(micro_batch, {})[entry] = gradients
         while len(parts := self.waiting.get(self.next, {})) == self.entries:
@@ -204,14 +204,14 @@ class ShardSum:
                     whole = part
                 else:
                     whole = [one + other for one, other in zip(whole, part, strict=True)]
-            self._fold(whole)
+            self._accumulate(whole)
 
     def plus(self, other: ShardSum) -> ShardSum:
-        """Adds the sum of later lanes to this one."""
+        """Adds the sum of later shards to this one."""
         self._add(other.total)
         return self
 
-    def _fold(self, gradients: list[Tensor]) -> None:
+    def _accumulate(self, gradients: list[Tensor]) -> None:
         self.next += 1
         if self.total:
             self._add(gradients)
@@ -227,22 +227,22 @@ class ShardSum:
 
 @dataclass(slots=True)
 class HeldGradients:
-    """What a host holds of a VNode for one step: its parameters' gradients, summed.
+    """The accumulated parameter gradients of one VNode in one step, held until the step is applied.
 
-    By default the VNode rests in that step, or is trained as a part of its own: then all that
-    arrives is summed.
+    The defaults are for a step in which the VNode is idle or trained as part of a subgraph. Then
+    all gradients are summed as they arrive.
     """
 
     entries: int = 0
     micro_batches: int = 0
     shards: int = 1
-    apart: bool = False  # keep the sum of each lane, to be rounded
-    sums: dict[Span, ShardSum] = field(default_factory=dict)  # of complete lanes
+    apart: bool = False  # keep each shard's sum separate, to be quantized
+    sums: dict[Span, ShardSum] = field(default_factory=dict)  # of complete shards
     bound: float = 0.0  # an upper bound of the values in `sums`, up to rounding
     buffers: dict[str, Tensor] = field(default_factory=dict)
-    shared: dict[int, None] = field(default_factory=dict)  # lanes that other copies were given
-    taken: bool = False  # the sum over all lanes came from the exchange
-    _open: dict[int, ShardSum] = field(default_factory=dict)  # lanes that are not complete
+    shared: dict[int, None] = field(default_factory=dict)  # shards already passed to the all-reduce
+    taken: bool = False  # the all-reduce has delivered the total
+    _open: dict[int, ShardSum] = field(default_factory=dict)  # incomplete shards
 
     @property
     def complete(self) -> bool:
@@ -268,7 +268,7 @@ class HeldGradients:
         in_shard = self.micro_batches // self.shards
         shard = micro_batch // in_shard
         if shard in self.shared or covers(self.sums, (shard, shard + 1)):
-            return  # computed again for others
+            return  # recomputed only for other hosts
         part = self._open.setdefault(shard, ShardSum(self.entries, shard * in_shard))
         part.add(micro_batch, entry, gradients, others)
         if part.next == (shard + 1) * in_shard:
@@ -277,12 +277,12 @@ class HeldGradients:
                 fold(self.sums, self.shards, ShardSum.plus)
 
     def restart(self, shards: Iterable[int]) -> None:
-        """Drops lanes that are not complete."""
+        """Drops the incomplete sums of these shards."""
         for shard in shards:
             self._open.pop(shard, None)
 
     def share(self, here: Collection[int]) -> dict[Span, Array]:
-        """Removes and returns the sums as rows of numbers, once all lanes `here` are complete."""
+        """Removes the sums and returns them flattened, once all shards in `here` are complete."""
         done = {shard for first, end in self.sums for shard in range(first, end)}
         open = any(shard not in done and shard not in self.shared for shard in here)
         if self.taken or not done or open:
@@ -293,7 +293,7 @@ class HeldGradients:
         return rows
 
     def hold(self, row: Array, like: Sequence[Tensor]) -> None:
-        """Sets the sum over all lanes; `like` are tensors of the gradients' shapes."""
+        """Sets the all-reduced total. `like` are tensors with the gradients' shapes."""
         whole, at, total = to_tensor(row), 0, []
         for tensor in like:
             total.append(whole[at : at + tensor.numel()].view(tensor.shape))
@@ -302,7 +302,7 @@ class HeldGradients:
 
 
 def flat(tensors: Sequence[Tensor]) -> Array:
-    """Tensors as one row of numbers; shares the memory of a single one."""
+    """Flattens and concatenates tensors. A single tensor is not copied."""
     import torch
 
     rows = [tensor.reshape(-1) for tensor in tensors]
@@ -327,10 +327,8 @@ def to_array(tensor: Tensor) -> Array:
     return array
 
 
-# Gradients of inputs, for callers outside the network
-#
-# A network with `experts: train` returns, for each step, the gradients of its inputs, or of the
-# inputs of the parts that were trained alone.
+# Input gradients for callers outside the network. With `experts: train`, each step returns the
+# gradients of the network's inputs, or of the inputs of the subgraphs that it trained.
 
 T = TypeVar("T")
 Place = tuple[str, int]  # the node that takes an input, and the slot
@@ -344,7 +342,7 @@ class InputGradients:
         self._inputs = tuple(inputs)
         self._wanted: dict[str, list[Place]] = {}
         self._kept: dict[int, dict[Place, Array]] = {}  # by step
-        self._of_parts: dict[int, Mapping[str, Sequence[Array]]] = {}  # by step and part
+        self._of_parts: dict[int, Mapping[str, Sequence[Array]]] = {}  # by step and subgraph
 
     def set_stages(self, stages: Sequence[Stage]) -> None:
         """Sets the stages that this host computes."""
@@ -360,14 +358,14 @@ class InputGradients:
         _trim(self._kept, step - INPUT_GRADIENTS_KEPT)
 
     def put_parts(self, step: int, gradients: Mapping[str, Sequence[Array]]) -> None:
-        """Stores the gradients of each trained part's float inputs, likewise."""
+        """Stores the gradients of each trained subgraph's float inputs."""
         self._of_parts[step] = gradients
         _trim(self._of_parts, step - PART_GRADIENTS_KEPT)
 
     def of(self, step: int, name: str, part: str = "") -> Sequence[Array] | None:
-        """The gradients of a part's float inputs, or of a network input; None if incomplete.
+        """Returns the gradients of a subgraph's float inputs, or of a network input, if complete.
 
-        That of a network input is summed over its consumers here, from the last to the first, like
+        A network input's gradient is summed over its local consumers from the last to the first, as
         in torch's autograd.
         """
         if part:

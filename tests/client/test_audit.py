@@ -207,7 +207,7 @@ async def test_whoever_feeds_something_else_is_no_lying_host(tmp_path: Path) -> 
         at = SNAPSHOT_EVERY + 2
         found = await checked(session, network, lie_at=at, commits=(0, STEPS), check="auto")
         assert (found.verdict, found.wrong_steps, found.host) == ("different", (at, at), "")
-        assert found.why == "it was trained with something else than these batches"
+        assert found.why == "it was trained on other batches than these"
 
 
 async def test_a_stretch_begins_where_somebody_has_the_states(tmp_path: Path) -> None:

@@ -78,7 +78,7 @@ class World:
 def step(number: int, *, term: int = 1, samples: int = 7, **changes: Any) -> FeedStep:
     x, y = batch(number, samples)
     content = StepBatch({"x": x}, y)
-    usual = {"lineup": WHERE, "decided_step": 0, "norms": ()}
+    usual = {"assignment": WHERE, "decided_step": 0, "norms": ()}
     return FeedStep(term, number, Batch(content, 0), **{**usual, **changes})
 
 

@@ -181,9 +181,9 @@ async def test_all_forms_of_data_may_have_several_inputs(tmp_path: Path) -> None
         assert len(digests) == 1
         with pytest.raises(UsageError, match=r"24 targets, but other numbers of .*'facts'"):
             await net.train(({"words": words, "facts": facts[1:]}, y))
-        with pytest.raises(UsageError, match=r"a pair \(x, y\), not a tuple of 3: of several"):
+        with pytest.raises(UsageError, match=r"a pair \(x, y\), not a tuple of 3: with several"):
             await net.train([(words, facts, y)])
-        with pytest.raises(UsageError, match="peers keep samples for one input"):
+        with pytest.raises(UsageError, match="a stored dataset has one input"):
             await net.begin_job(whole)  # type: ignore[arg-type]
         with pytest.raises(UsageError, match="training has no option 'amp': it has epochs, lr, "):
             await net.train(whole, amp=True)  # type: ignore[call-arg]

@@ -63,7 +63,7 @@ def test_samples_of_a_text_are_as_long_as_the_networks_input(
     assert np.array_equal(some_x, x[part])
     assert np.array_equal(some_y, y[part])
     assert len(taken("python-reference:train[0:640]", reader(32))[0]) == 640
-    with pytest.raises(UsageError, match="only a network divides a text into samples"):
+    with pytest.raises(UsageError, match="samples depend on the network"):
         TrainingData(f"text:{path}{rows}").about()
 
 
@@ -83,7 +83,7 @@ def test_conversations_are_a_language_models(tmp_path: Path) -> None:
     assert len(taken(f"{tmp_path}/*.jsonl", reader(8))[0]) == 2
     with pytest.raises(UsageError, match="small is not a language model"):
         taken(str(path), small_graph())
-    with pytest.raises(UsageError, match=r"only a network says how to make samples of .*a\.jsonl"):
+    with pytest.raises(UsageError, match=r"the samples of .*a\.jsonl depend on the network"):
         TrainingData(str(path)).about()
 
 
@@ -115,7 +115,7 @@ def test_what_is_not_there_is_said_before_anybody_is_asked(ref: str) -> None:
 
 
 def test_what_peers_keep_has_its_columns_already() -> None:
-    with pytest.raises(UsageError, match=r"houses is no file, .* 'new\.csv#label=price'"):
+    with pytest.raises(UsageError, match=r"houses is not a file, .* 'new\.csv#label=price'"):
         TrainingData("houses#label=price")
 
 

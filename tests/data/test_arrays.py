@@ -14,7 +14,7 @@ from safetensors.numpy import save_file
 
 from p2pnet.data.arrays import fit_inputs, fit_targets, read_samples
 from p2pnet.data.datasets import open_data, open_samples
-from p2pnet.data.labels import ordered, places
+from p2pnet.data.labels import places, reorder_columns
 from p2pnet.errors import UsageError
 
 rng = np.random.default_rng(0)
@@ -310,10 +310,10 @@ def test_a_columns_name_that_is_missing_or_twice(tmp_path: Path) -> None:
 
 def test_data_without_a_networks_columns_is_refused(caplog: pytest.LogCaptureFixture) -> None:
     x = np.array([[1, 2]])
-    assert ordered(x, ["b", "c", "A"][::2], ["a", "b"], "net").tolist() == [[2, 1]]
+    assert reorder_columns(x, ["b", "c", "A"][::2], ["a", "b"], "net").tolist() == [[2, 1]]
     with pytest.raises(UsageError, match=r"net has the columns 'a', 'b', but .* 'c': 'b' missing"):
-        ordered(x, ["a", "c"], ["a", "b"], "net")
-    assert ordered(x, ["u", "v"], ["a", "b"], "net") is x
+        reorder_columns(x, ["a", "c"], ["a", "b"], "net")
+    assert reorder_columns(x, ["u", "v"], ["a", "b"], "net") is x
     assert "'u', 'v', are taken for them" in caplog.text
 
 

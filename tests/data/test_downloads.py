@@ -106,7 +106,7 @@ def test_what_is_packed_for_the_way_is_unpacked(server: Server, rows: str) -> No
     with pytest.raises(ResourceError, match="came damaged"):
         open_data(server.url)
     server.coding = "br"
-    with pytest.raises(UsageError, match="comes packed as br"):
+    with pytest.raises(UsageError, match="unsupported encoding br"):
         open_data(server.url)
 
 
@@ -153,7 +153,7 @@ def test_a_file_is_the_one_that_was_meant(server: Server) -> None:
     digest = hashlib.sha256(server.data).hexdigest()
     assert len(open_data(f"{server.url}#sha256={digest}")[0]) == len(X)
     server.data = server.data[:-1] + b"!"
-    with pytest.raises(UsageError, match="another file than was meant: its SHA-256 is"):
+    with pytest.raises(UsageError, match="not the expected file: its SHA-256 is"):
         open_data(f"{server.url}#sha256={digest}[:10]")
 
 

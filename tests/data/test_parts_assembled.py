@@ -28,7 +28,7 @@ def test_parts_are_the_same_each_time_and_come_back(names: Names) -> None:
 @pytest.mark.parametrize("about", ["[]", "7", '{"classes": 1}', '{"classes": [1]}', "{"])
 def test_names_that_are_none_are_a_peers_fault(about: str) -> None:
     part = save({"x": X, "y": Y}, {"names": about})
-    with pytest.raises(ForgedError, match="not as its owner said"):
+    with pytest.raises(ForgedError, match="does not match its dataset"):
         AssembledDataset(10, [("float32", (3,)), ("int64", ())]).put(0, 10, part)
 
 

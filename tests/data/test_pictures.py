@@ -31,7 +31,7 @@ def test_each_folder_is_a_class(tmp_path: Path, caplog: pytest.LogCaptureFixture
     assert found.names.classes == ("cats", "dogs")
     assert found.y.tolist() == [0, 1]
     assert found.x[1, :, 2, 2].tolist() == [1, 0, np.float32(0.2)]
-    assert "2 pictures of cats = 0, dogs = 1" in caplog.text
+    assert "2 images of cats = 0, dogs = 1" in caplog.text
 
 
 def test_a_network_says_how_large_they_get(tmp_path: Path) -> None:
@@ -42,7 +42,7 @@ def test_a_network_says_how_large_they_get(tmp_path: Path) -> None:
         found = pictures.samples((colours, 5, 5)).x
         assert found.shape == (2, colours, 5, 5)
         assert (found == 1).all(), "what is transparent is white"
-    with pytest.raises(UsageError, match="only a network says what size"):
+    with pytest.raises(UsageError, match="their size depends on the network"):
         pictures.samples()
     with pytest.raises(UsageError, match=r"takes samples of \[64\]"):
         pictures.samples((64,))
@@ -68,14 +68,16 @@ def test_what_is_no_picture_is_named(tmp_path: Path) -> None:
     Image.effect_noise((64, 64), 50).save(tmp_path / "b/3.png")
     whole = (tmp_path / "b/3.png").read_bytes()
     (tmp_path / "b/3.png").write_bytes(whole[: len(whole) // 2])
-    with pytest.raises(UsageError, match=r"2\.png is no picture; .*3\.png is damaged"):
+    with pytest.raises(UsageError, match=r"2\.png is not an image; .*3\.png is damaged"):
         ImageFolder(str(tmp_path)).samples((1, 2, 2))
 
 
 def test_folders_that_divide_the_data_are_no_classes(tmp_path: Path) -> None:
     for name in ("train/a", "train/b", "Test/a", "Test/b"):
         saved(tmp_path / name / "1.png", 0, mode="L")
-    with pytest.raises(UsageError, match=r"no classes: name one of these folders, such as .*train"):
+    with pytest.raises(
+        UsageError, match=r"not classes: name one of these folders, such as .*train"
+    ):
         ImageFolder(str(tmp_path))
     assert ImageFolder(f"{tmp_path}/train").classes == ("a", "b")
 

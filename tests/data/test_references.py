@@ -102,7 +102,7 @@ def test_two_columns_that_may_be_the_label(tmp_path: Path) -> None:
 
 def test_columns_are_those_of_tables(tmp_path: Path) -> None:
     np.savez(tmp_path / "a.npz", x=np.ones((2, 3)), y=np.arange(2))
-    with pytest.raises(UsageError, match="is no table"):
+    with pytest.raises(UsageError, match="is not a table"):
         open_samples(f"{tmp_path / 'a.npz'}#label=y")
 
 

@@ -104,7 +104,7 @@ class Shuffled:
             assert core.applied_step == self.last_step, f"{host} is stuck"
             assert not core._samples, "something is kept for nothing"
             assert not core._parts
-            assert not any(inbox.payloads for line in core._lines for inbox in line.inboxes)
+            assert not any(inbox.payloads for line in core._pipeline for inbox in line.inboxes)
 
     def _one_event(self) -> bool:
         ready = [host for host, queue in self.queues.items() if queue]

@@ -353,7 +353,7 @@ async def test_a_forward_pass_stays_on_its_replica(tmp_path: Path) -> None:
         await router.send(net, forward(0), PAYLOAD, nowhere)
         await router.send(net, forward(1), PAYLOAD, nowhere)
         assert asked == ["b", "c"]
-        with pytest.raises(HopFailed, match="no copy number 2"):
+        with pytest.raises(HopFailed, match="no replica number 2"):
             await router.send(net, forward(2), PAYLOAD, nowhere)
         answering(swarm, lambda it: refusal("REFUSAL_CODE_NOT_HOSTED", "not here"))
         with pytest.raises(HopFailed, match="not here") as failed:

@@ -116,7 +116,7 @@ def test_one_that_stands_still_is_left_out() -> None:
     core = three()
     assert core.deadline() == STALL_S
     assert feed(core, 5, InnerProgress("a", 1), InnerProgress("b", 1)) == []
-    assert feed(core, STALL_S + 5, Tick()) == [GiveUp("stands still")]
+    assert feed(core, STALL_S + 5, Tick()) == [GiveUp("has stalled")]
 
 
 def test_a_result_needs_two_where_there_are_two() -> None:

@@ -278,7 +278,7 @@ def test_local_learning_runs_ahead_of_decisions_and_changes_nothing(seed: int) -
 class RunsDoublesAgain(StepCore):
     def _store(self, event: Arrival) -> None:
         _, inbox = self._place(event)
-        inbox.digests.pop(self._lines.number(event), None)
+        inbox.digests.pop(self._pipeline.number(event), None)
         super()._store(event)
 
 
@@ -308,9 +308,9 @@ class BeginsBeforeItIsApplied(StepCore):
 
 class TakesWhatIsThere(StepCore):
     def _next_forward(self) -> Effect | None:
-        for line in self._lines:
+        for line in self._pipeline:
             for number in sorted({n for box in line.into for n in box.payloads}, reverse=True):
-                step, part = self._lines.where(line, number)
+                step, part = self._pipeline.where(line, number)
                 if self._may_begin(step) and all(number in box.payloads for box in line.into):
                     line.begun += 1
                     inputs = tuple(box.payloads.pop(number) for box in line.into)
@@ -414,7 +414,7 @@ LOSS = Stage(
 
 def activation(step: int = 1, slot: int = 0, **changes: object) -> ActivationArrived:
     fields: dict[str, object] = {
-        "epoch": EPOCH, "step": step, "micro_batch": 0, "node": "v", "sender": "ax"[slot],
+        "term": EPOCH, "step": step, "micro_batch": 0, "node": "v", "sender": "ax"[slot],
         "slot": slot, "payload": f"p{step}{slot}", "digest": b"d%d%d" % (step, slot),
         "decided_step": 0, "batch_samples": 8,
     }  # fmt: skip
@@ -423,7 +423,7 @@ def activation(step: int = 1, slot: int = 0, **changes: object) -> ActivationArr
 
 def gradient(step: int = 1, **changes: object) -> GradientArrived:
     fields: dict[str, object] = {
-        "epoch": EPOCH, "step": step, "micro_batch": 0, "node": "v", "sender": "w", "slot": 1,
+        "term": EPOCH, "step": step, "micro_batch": 0, "node": "v", "sender": "w", "slot": 1,
         "payload": f"g{step}", "digest": b"g%d" % step, "decided_step": 0, "batch_samples": 8,
     }  # fmt: skip
     return GradientArrived(**(fields | changes))  # type: ignore[arg-type]

@@ -7,7 +7,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 
 from p2pnet.client.training.data_sources import Data
-from p2pnet.client.training.epochs import Batches, Epochs
+from p2pnet.client.training.epochs import Batches, EpochBatches, Epochs
 from p2pnet.client.training.network_data import NetworkData
 
 
@@ -53,7 +53,7 @@ class AuditedRun:
     """The training run that an audit replays; see `AsyncNetwork.audit`."""
 
     data: NetworkData
-    batches: Batches | Epochs | Data
+    batches: Batches | Epochs | Data | EpochBatches
     epochs: int = 1
     batch_size: int | None = None
     seed: int | None = None

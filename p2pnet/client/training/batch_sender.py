@@ -32,13 +32,13 @@ SLOWEST_BYTES_PER_S = 128 << 10  # slower connections are too slow for training
 BUSY_S = 15.0  # how long to retry while a host is busy and nothing is decided, plus a slow step
 BUSY_PAUSE_S = 0.01  # between tries; doubles up to BUSY_PAUSE_MAX_S
 BUSY_PAUSE_MAX_S = 0.5
-HOLD_S = 0.002  # a decision waits so long for a batch that carries it: a hop a host less
+HOLD_S = 0.002  # a decision waits this long to piggyback on a batch, saving a hop per host
 
 Request = vnode_pb2.TrainRequest | vnode_pb2.PartsRequest | vnode_pb2.DecidedRequest
 
 
 class BatchSender:
-    """Feeds one network's VNodes. Lives on the session's loop.
+    """Feeds one network's VNodes. Runs on the session's event loop.
 
     Args:
         on_failed: called if a host was unreachable, or refused.
@@ -57,7 +57,7 @@ class BatchSender:
         self._network = network
         self._graph = graph
         fed = (node for name in (*graph.inputs, TARGET) for node, _ in graph.consumers(name))
-        # VNodes whose hosts are told decisions.
+        # VNodes whose hosts receive decisions from the feeder.
         self._decision_vnodes = (
             graph.vnodes()
             if graph.experts == TRAIN or graph.copied
@@ -66,7 +66,7 @@ class BatchSender:
         self._on_failed = on_failed
         self._on_error = on_error
         self._patience_s = BUSY_S + graph.slow_step_s
-        self._decided = 0, 0  # epoch and step
+        self._decided = 0, 0  # term and step
         self._decided_at = 0.0
         self._term = 0
         self._steps: asyncio.Queue[FeedStep] = asyncio.Queue()  # limited by the window
@@ -79,28 +79,28 @@ class BatchSender:
         self._unsent_decisions: dict[str, SendDecision] = {}  # the newest, by host
         self._decision_tasks: dict[asyncio.Task[None], None] = {}  # one per host
 
-    def feed(self, out: FeedStep) -> None:
+    def feed(self, feed_step: FeedStep) -> None:
         """Queues a batch; cancels messages that it makes obsolete."""
-        self._note_decision(out.term, out.decided_step)
-        if out.term != self._term:
+        self._note_decision(feed_step.term, feed_step.decided_step)
+        if feed_step.term != self._term:
             self._stop()
-            self._term, self._steps = out.term, asyncio.Queue()
+            self._term, self._steps = feed_step.term, asyncio.Queue()
         for hop, step in self._hops.items():
-            if step <= out.decided_step:
+            if step <= feed_step.decided_step:
                 hop.cancel()
         if self._held is not None:
-            told, _ = self._held
-            if told.term != out.term or told.step <= out.decided_step:
+            decision, _ = self._held
+            if decision.term != feed_step.term or decision.step <= feed_step.decided_step:
                 self._drop_held_decision()
-        self._steps.put_nowait(out)
+        self._steps.put_nowait(feed_step)
         if self._worker is None:
             self._worker = self._spawn(self._send_batches(self._steps))
 
     def send_decision(self, decided: SendDecision) -> None:
-        """Tells hosts a decision, unless a batch that includes it follows within HOLD_S.
+        """Sends a decision to hosts, unless a batch that carries it follows within HOLD_S.
 
-        Only the newest decision is sent. If callers may train the network (`experts: train`), all
-        hosts are told at once, since callers may ask for the result next.
+        Only the newest decision is sent. If callers may train the network (`experts: train`), it
+        goes to all hosts immediately, since callers may request the result next.
         """
         self._note_decision(decided.term, decided.step)
         self._drop_held_decision()
@@ -167,27 +167,27 @@ class BatchSender:
         task.add_done_callback(done)
         return task
 
-    def _host(self, out: FeedStep, node: str, shard: int = 0) -> str:
-        return out.assignment.host(self._graph.home(node), shard)
+    def _host(self, feed_step: FeedStep, node: str, shard: int = 0) -> str:
+        return feed_step.assignment.host(self._graph.home(node), shard)
 
     # Batches
 
     async def _send_batches(self, steps: asyncio.Queue[FeedStep]) -> None:
         while True:
-            out = await steps.get()
-            content = out.batch.content
+            feed_step = await steps.get()
+            content = feed_step.batch.content
             if isinstance(content, PartsBatch):
-                await self._feed_parts(out, content)
+                await self._feed_parts(feed_step, content)
             else:
                 assert isinstance(content, StepBatch)
-                await self._feed_all(out, content)
+                await self._feed_all(feed_step, content)
 
-    async def _feed_all(self, out: FeedStep, content: StepBatch) -> None:
+    async def _feed_all(self, feed_step: FeedStep, content: StepBatch) -> None:
         parts, shards = split(content, self._graph.micro_batches), self._graph.lanes
         in_shard = len(parts) // shards
-        # One of each lane at a time, so that all hosts can begin.
+        # Interleave the shards, so that all hosts can start.
         for place, shard in product(
-            range(in_shard), range(shards) if out.shards is None else out.shards
+            range(in_shard), range(shards) if feed_step.shards is None else feed_step.shards
         ):
             index = shard * in_shard + place
             part = parts[index]
@@ -195,41 +195,52 @@ class BatchSender:
                 tensor, payload = await self._encode(name, array)
                 for node, slot in self._graph.consumers(name):
                     request = vnode_pb2.TrainRequest(
-                        id=self._id(out, index, out.assignment.attempts[shard]),
+                        id=self._id(feed_step, index, feed_step.assignment.attempts[shard]),
                         vnode=node,
                         direction=vnode_pb2.DIRECTION_FORWARD,
                         source=name,
                         slot=slot,
                         tensor=tensor,
-                        decided_step=out.decided_step,
+                        decided_step=feed_step.decided_step,
                         batch_samples=len(content.target),
-                        norms=out.norms,
+                        norms=feed_step.norms,
                     )
-                    await self._send(out, self._host(out, node, shard), node, request, payload)
+                    await self._send(
+                        feed_step, self._host(feed_step, node, shard), node, request, payload
+                    )
 
-    async def _feed_parts(self, out: FeedStep, apart: PartsBatch) -> None:
-        """Tells every host of the step, and sends the parts' batches to their hosts."""
-        at: dict[str, list[str]] = {self._host(out, it): [] for it in self._graph.vnodes()}
-        for part in apart.batches:
-            at[self._host(out, self._graph.parts[part].nodes[0])].append(part)
+    async def _feed_parts(self, feed_step: FeedStep, subgraphs: PartsBatch) -> None:
+        """Announces a subgraph step to every host, with the batches of that host's subgraphs."""
+        at: dict[str, list[str]] = {
+            self._host(feed_step, vnode): [] for vnode in self._graph.vnodes()
+        }
+        for part in subgraphs.batches:
+            at[self._host(feed_step, self._graph.parts[part].nodes[0])].append(part)
         for host, parts in at.items():
-            heads, payload = encode_all([it for part in parts for it in apart.batches[part]])
+            heads, payload = encode_all(
+                [array for part in parts for array in subgraphs.batches[part]]
+            )
             left = iter(heads)
             batches = [
-                vnode_pb2.PartBatch(part=part, tensors=[next(left) for _ in apart.batches[part]])
+                vnode_pb2.PartBatch(
+                    part=part, tensors=[next(left) for _ in subgraphs.batches[part]]
+                )
                 for part in parts
             ]
             request = vnode_pb2.PartsRequest(
-                id=self._id(out), parts=batches, decided_step=out.decided_step, norms=out.norms
+                id=self._id(feed_step),
+                parts=batches,
+                decided_step=feed_step.decided_step,
+                norms=feed_step.norms,
             )
             what = ", ".join(parts) or f"the host of {self._graph.name}"
-            await self._send(out, host, what, request, payload)
+            await self._send(feed_step, host, what, request, payload)
 
-    def _id(self, out: FeedStep, micro_batch: int = 0, attempt: int = 0) -> vnode_pb2.StepId:
+    def _id(self, feed_step: FeedStep, micro_batch: int = 0, attempt: int = 0) -> vnode_pb2.StepId:
         return vnode_pb2.StepId(
             network_id=self._network.network_id,
-            epoch=out.term,
-            step=out.step,
+            epoch=feed_step.term,
+            step=feed_step.step,
             micro_batch=micro_batch,
             attempt=attempt,
         )
@@ -242,7 +253,7 @@ class BatchSender:
         return await asyncio.to_thread(encode, array, codec)
 
     async def _send(
-        self, out: FeedStep, host: str, what: str, request: Request, payload: Buffer
+        self, feed_step: FeedStep, host: str, what: str, request: Request, payload: Buffer
     ) -> None:
         """Starts to send a request, once fewer than HOPS_MAX are in transit."""
 
@@ -252,14 +263,14 @@ class BatchSender:
 
         await self._room.acquire()
         before = self._newest.get((host, what))
-        task = self._spawn(self._hop(out, host, what, request, payload, before))
+        task = self._spawn(self._hop(feed_step, host, what, request, payload, before))
         self._newest[host, what] = task
-        self._hops[task] = out.step
+        self._hops[task] = feed_step.step
         task.add_done_callback(done)
 
     async def _hop(
         self,
-        out: FeedStep,
+        feed_step: FeedStep,
         host: str,
         what: str,
         request: Request,
@@ -269,11 +280,13 @@ class BatchSender:
         size_bytes, began_ns = memoryview(payload).nbytes, time.time_ns()
         self._bytes += size_bytes
         try:
-            await self._send_with_retries(out, out.step, host, what, request, payload, before)
+            await self._send_with_retries(
+                feed_step, feed_step.step, host, what, request, payload, before
+            )
         finally:
             self._bytes -= size_bytes
         if Tracing.spans is not None:
-            step = Tracing.spans.step(self._network.network_id, out.step)
+            step = Tracing.spans.step(self._network.network_id, feed_step.step)
             if step is not None:
                 hop = step.below(what, request.SerializeToString(deterministic=True).hex())
                 hop.ended(f"hop to {what}", began_ns, {"bytes": size_bytes})
@@ -281,18 +294,20 @@ class BatchSender:
     # Decisions
 
     async def _send_decisions_to(self, host: str) -> None:
-        told: SendDecision | None = None
+        decision: SendDecision | None = None
         try:
-            while self._unsent_decisions[host] is not told:
-                told = self._unsent_decisions[host]
+            while self._unsent_decisions[host] is not decision:
+                decision = self._unsent_decisions[host]
                 request = vnode_pb2.DecidedRequest(
                     network_id=self._network.network_id,
-                    epoch=told.term,
-                    step=told.step,
-                    norms=told.norms,
+                    epoch=decision.term,
+                    step=decision.step,
+                    norms=decision.norms,
                 )
                 what = f"the host of {self._graph.name}"
-                await self._send_with_retries(told, told.step + 1, host, what, request, None)
+                await self._send_with_retries(
+                    decision, decision.step + 1, host, what, request, None
+                )
         finally:
             del self._unsent_decisions[host]
 
@@ -300,7 +315,7 @@ class BatchSender:
 
     async def _send_with_retries(
         self,
-        out: FeedStep | SendDecision,
+        feed_step: FeedStep | SendDecision,
         step: int,
         host: str,
         what: str,
@@ -308,10 +323,10 @@ class BatchSender:
         payload: Buffer | None,
         before: asyncio.Task[None] | None = None,
     ) -> None:
-        """Sends a request with retries; calls `on_failed` for `step` if it fails.
+        """Sends a request with retries. Calls `on_failed` for `step` if it fails.
 
-        A busy host computes earlier steps, and has not failed as long as they are decided. It has
-        no room before it has taken the message `before` this one.
+        A busy host is computing earlier steps, and has not failed as long as those get decided. A
+        retry waits for the previous message, `before`, since the host has no room until then.
 
         Raises:
             BatchError: the batch is invalid.
@@ -319,7 +334,7 @@ class BatchSender:
         """
 
         def failed(reason: str, newer_term: int = 0) -> None:
-            self._on_failed(FeedFailed(out.term, step, host, reason, newer_term))
+            self._on_failed(FeedFailed(feed_step.term, step, host, reason, newer_term))
 
         loop = asyncio.get_running_loop()
         began, backoff = loop.time(), Backoff(BUSY_PAUSE_S, BUSY_PAUSE_MAX_S)
@@ -335,18 +350,18 @@ class BatchSender:
                 return
             refusal = reply.refusal
             means = meaning(refusal.code)
-            # The orchestrator has just said that the VNode is there: the host hears of it, too.
+            # The orchestrator has just placed the VNode there; the host will learn that shortly.
             early = refusal.code == common_pb2.REFUSAL_CODE_UNKNOWN_EPOCH
             if not (early or means is Meaning.AGAIN):
                 break
             if loop.time() >= max(began, self._decided_at) + patience_s:
-                # Perhaps its steps are only slower than thought.
+                # Its steps may only be slower than estimated.
                 self._patience_s = max(patience_s, min(2 * patience_s, STALL_MAX_S))
                 break
             await asyncio.sleep(backoff.failed())
             if before is not None:
                 await asyncio.wait([before])
-        # Whoever hosts it next would say the same. Why it is closed is for the orchestrator to say.
+        # Any other host would refuse too. If the network is closed, the orchestrator reports why.
         if means is Meaning.NEVER and refusal.code != common_pb2.REFUSAL_CODE_CLOSED:
             raise BatchError(f"network {self._network.name}: {refusal.detail}")
         stale = refusal.code == common_pb2.REFUSAL_CODE_STALE_EPOCH

@@ -1,4 +1,4 @@
-"""Checks and converts batches for a network's graph. No I/O."""
+"""Validates and converts batches for a network's graph. Sans-I/O."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from p2pnet.graph.compiled import CompiledGraph
 from p2pnet.graph.draft import TARGET
 from p2pnet.hops.tensors import LOSSY, Array, short_digest, through
 
-PARTS_MAX = 256  # trained alone in one step
+PARTS_MAX = 256  # subgraphs in one step
 
 
 @dataclass(frozen=True, slots=True)
@@ -34,9 +34,9 @@ class StepBatch:
 
 @dataclass(frozen=True, slots=True)
 class PartsBatch:
-    """The batch of a step of single parts.
+    """The batch of a step that trains single subgraphs.
 
-    For each part it has the inputs, then the gradients of the outputs, samples first.
+    For each subgraph it has the inputs, then the gradients of the outputs, samples first.
     """
 
     batches: Mapping[str, Sequence[Array]]
@@ -55,10 +55,10 @@ def as_array(value: Any) -> Array:
 
 
 def table_of(x: Any) -> tuple[Array, tuple[str, ...]]:
-    """An array, and the names of its columns if `x` is a DataFrame of pandas or polars.
+    """Converts `x` to an array, with its column names if it is a pandas or polars DataFrame.
 
     Raises:
-        UsageError: some of these have no numbers.
+        UsageError: some columns are not numeric.
     """
     array, names = as_array(x), [*getattr(x, "columns", ())]
     if not names or not all(isinstance(name, str) for name in names):
@@ -67,7 +67,7 @@ def table_of(x: Any) -> tuple[Array, tuple[str, ...]]:
     if array.dtype.kind != "O":
         return array, columns
     found, texts = [], []
-    for at, name in enumerate(columns):  # numbers and truth, or text
+    for at, name in enumerate(columns):  # numbers and booleans, or text
         try:
             found.append(array[:, at].astype(np.float64))
         except (TypeError, ValueError):
@@ -80,7 +80,7 @@ def table_of(x: Any) -> tuple[Array, tuple[str, ...]]:
 async def async_batches(
     batches: Iterable[tuple[Any, Any]] | AsyncIterable[tuple[Any, Any]],
 ) -> AsyncGenerator[tuple[Any, Any], None]:
-    """Yields the batches, from either kind of iterable; raises UsageError for what is no pair."""
+    """Yields batches from a sync or async iterable. Raises UsageError if one is not a pair."""
     if isinstance(batches, AsyncIterable):
         async for batch in batches:
             yield _pair(batch)
@@ -93,18 +93,18 @@ def _pair(batch: Any) -> tuple[Any, Any]:
     if not isinstance(batch, tuple | list) or len(batch) != 2:
         parts = f" of {len(batch)}" if isinstance(batch, tuple | list) else ""
         raise UsageError(
-            f"a batch is a pair (x, y), not a {type(batch).__name__}{parts}: of several inputs x "
-            "is a dict by name"
+            f"a batch is a pair (x, y), not a {type(batch).__name__}{parts}: with several inputs, "
+            "x is a dict by name"
         )
     return batch[0], batch[1]
 
 
 def joined(how: Callable[[list[Array]], Array], xs: Sequence[Any]) -> Any:
-    """Joins samples, input by input if they have several: dicts by name, or tuples."""
+    """Combines samples with `how`; input by input if they are dicts by name, or tuples."""
     if isinstance(xs[0], Mapping):
         return {name: how([as_array(x[name]) for x in xs]) for name in xs[0]}
     if isinstance(xs[0], tuple):
-        return tuple(how([as_array(it) for it in parts]) for parts in zip(*xs, strict=True))
+        return tuple(how([as_array(values) for values in parts]) for parts in zip(*xs, strict=True))
     return how([as_array(x) for x in xs])
 
 
@@ -138,11 +138,7 @@ def named(graph: CompiledGraph, x: Any) -> dict[str, Array]:
 
 
 def checked(graph: CompiledGraph, inputs: dict[str, Array], target: Array) -> StepBatch:
-    """Checks a batch against the graph.
-
-    Raises:
-        UsageError: says what was expected.
-    """
+    """Validates a batch against the graph. Raises UsageError with the expected form."""
     inputs = {name: fitted(graph, name, array) for name, array in inputs.items()}
     target = fitted(graph, TARGET, target)
     missing = [name for name in graph.inputs if name not in inputs]
@@ -167,11 +163,7 @@ def checked(graph: CompiledGraph, inputs: dict[str, Array], target: Array) -> St
 
 
 def checked_parts(graph: CompiledGraph, batches: Mapping[str, Sequence[Array]]) -> PartsBatch:
-    """Checks batches of single parts against the graph; their sizes may differ.
-
-    Raises:
-        UsageError: says what was expected.
-    """
+    """Validates the batches of single subgraphs, whose sizes may differ. Raises UsageError."""
     found = {}
     for name, arrays in batches.items():
         part = graph.parts.get(name)
@@ -194,12 +186,12 @@ def split(content: StepBatch, micro_batches: int) -> list[StepBatch]:
 
 
 def answers(target: Array) -> int:
-    """How many answers a batch has, as losses count them."""
+    """Returns the number of predictions that the loss averages over."""
     return len(target) if target.dtype.kind == "f" else target.size
 
 
 def digests(graph: CompiledGraph, content: StepBatch) -> dict[str, bytes]:
-    """The digests of a batch by name, as hosts state what they got."""
+    """Returns a batch's digests by name, in the form in which hosts attest their inputs."""
     found = {}
     for index, part in enumerate(split(content, graph.micro_batches)):
         for name, array in (*part.inputs.items(), (TARGET, part.target)):
@@ -211,10 +203,10 @@ def digests(graph: CompiledGraph, content: StepBatch) -> dict[str, bytes]:
 
 
 def fitted_all(graph: CompiledGraph, refs: Sequence[str], tensors: Sequence[Array]) -> list[Array]:
-    """Checks a batch of the outputs `refs`, or of their gradients; returns contiguous arrays.
+    """Validates a batch of the outputs `refs`, or of their gradients. Returns contiguous arrays.
 
     Raises:
-        UsageError: says what was expected.
+        UsageError: with the expected form.
     """
     if len(tensors) != len(refs):
         raise UsageError(f"expected {len(refs)} tensors ({', '.join(refs)}), not {len(tensors)}")

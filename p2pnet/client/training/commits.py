@@ -1,4 +1,4 @@
-"""The commits that a network's owner can return to, and who has fed them."""
+"""Lists a network's retained commits, and reverts to one of them."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ States = Mapping[str, BlobRef]
 
 
 async def kept(session: Session, network: NetworkInfo) -> list[dict[str, Any]]:
-    """The commits whose states are kept, as `p2pnet revert NAME --list --json` prints them."""
+    """Returns the commits whose states are kept, as `p2pnet revert NAME --list --json` does."""
     history = await history_of(session, network)
     return [
         {
@@ -48,12 +48,12 @@ async def kept(session: Session, network: NetworkInfo) -> list[dict[str, Any]]:
 async def revert(
     session: Session, network: NetworkInfo, owner: KeyPair, step: int | None = None
 ) -> int:
-    """Returns to an earlier commit, by default the one before the last; returns its step.
+    """Reverts to an earlier commit, by default the one before the last. Returns its step.
 
-    A training job that began after it is stopped, and the learning rate is that of then.
+    A training job that began after that commit is stopped, and its learning rate is restored.
 
     Raises:
-        UsageError: `owner` is not its owner, or there is no such commit.
+        UsageError: `owner` is not the network's owner, or there is no such commit.
         NotFoundError: its states are not kept.
         RemoteError: there is no orchestrator, or the log cannot be written.
     """
@@ -63,7 +63,7 @@ async def revert(
     states = history.restorable[step].states
     if lost := await _lost(session, states, network.state_url):
         raise NotFoundError(
-            f"nobody who is here has the state of {lost[0]} after step {step}: choose another step "
+            f"no online peer has the state of {lost[0]} after step {step}: choose another step "
             f"of `p2pnet revert {network.name} --list`"
         )
     job = history.job
@@ -75,30 +75,30 @@ async def revert(
     if then != rate_of(history.terms, graph):
         run = sign_job(owner, network.network_id, wall_ms(), run=log_pb2.JobBegin(lr=then))
         patience = Patience(f"the orchestrator of {network.name}", RATE_S)
-        # Hosts that are just taking up the earlier commit would not hear of it.
+        # Hosts that are still loading the earlier commit would miss the new rate.
         while (state := (await session.status(network)).state) not in ("ready", "training"):
             await patience.wait(UnreachableError(f"it is {state}"))
         while True:
             try:
                 await jobs.write(session, network, run)
                 break
-            except UsageError as error:  # whoever trains it has not heard yet that this is undone
+            except UsageError as error:  # a feeder has not noticed the revert yet
                 await patience.wait(error)
     return step
 
 
 def rate_of(terms: TrainingTerms, graph: CompiledGraph) -> float:
-    """The learning rate, but for a schedule."""
+    """Returns the base learning rate, before any schedule."""
     return float(terms.optimizer(graph.optimizer.config, 0)["lr"])
 
 
 async def rate(session: Session, network: NetworkInfo, graph: CompiledGraph) -> float:
-    """The learning rate that holds now, but for a schedule; raises RemoteError."""
+    """Returns the current base learning rate, before any schedule. Raises RemoteError."""
     return rate_of((await history_of(session, network)).terms, graph)
 
 
 async def _terms_then(session: Session, network: NetworkInfo, step: int) -> TrainingTerms:
-    """The learning rate and schedule when the last commit of that step was made."""
+    """Returns the learning rate and schedule at the time of the last commit of that step."""
     terms = then = NO_TERMS
     for each in await read_log(session, network):
         if each.void:
@@ -111,22 +111,22 @@ async def _terms_then(session: Session, network: NetworkInfo, step: int) -> Trai
 
 
 async def _lost(session: Session, states: States, state_url: str) -> list[str]:
-    """The VNodes whose states cannot be had now; asks for no more than their beginnings."""
+    """Returns the VNodes whose states are unavailable. Downloads only the first chunk of each."""
     if state_url:
-        if not store_exists(state_url):  # only its hosts can see it
+        if not store_exists(state_url):  # only the network's hosts can read it
             return []
         written = await asyncio.to_thread(open_state(state_url, BLOBS_BYTES_MAX).written_at)
         return [vnode for vnode, ref in states.items() if ref.digest.hex() not in written]
 
-    async def is_there(vnode: str) -> bool:
+    async def is_available(vnode: str) -> bool:
         for holder in states[vnode].holders:
             with suppress(RemoteError):
                 if await _holds(session, holder, states[vnode].digest):
                     return True
         return False
 
-    there = await ask_each(states, is_there)
-    return [vnode for vnode in states if not there.get(vnode)]
+    available = await ask_each(states, is_available)
+    return [vnode for vnode in states if not available.get(vnode)]
 
 
 async def _holds(session: Session, holder: str, digest: bytes) -> bool:
@@ -138,7 +138,7 @@ async def _holds(session: Session, holder: str, digest: bytes) -> bool:
 
 
 def _chosen(name: str, history: History, asked: int | None) -> int:
-    """The step to return to; says which ones there are, if there is none like that."""
+    """Returns the step to revert to. If `asked` is not kept, the error names the nearest steps."""
     steps = history.earlier
     if not steps:
         raise UsageError(f"{name} has no earlier commit whose states are kept")
@@ -150,7 +150,10 @@ def _chosen(name: str, history: History, asked: int | None) -> int:
     here = 0 if history.commit is None else int(history.commit.step)
     if asked >= here:
         raise UsageError(f"the last commit of {name} is of step {here}: choose an earlier one")
-    near = [*[it for it in steps if it < asked][-1:], *[it for it in steps if it > asked][:1]]
+    near = [
+        *[step for step in steps if step < asked][-1:],
+        *[step for step in steps if step > asked][:1],
+    ]
     nearest = "nearest is" if len(near) == 1 else "nearest are"
     raise NotFoundError(
         f"no commit of step {asked} of {name} is kept: the {nearest} {' and '.join(map(str, near))}"

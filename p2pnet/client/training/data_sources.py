@@ -1,4 +1,4 @@
-"""Training data as users name it: a file, a URL, or a dataset that peers keep."""
+"""Opens the training data that a user names: a file, a URL, or a dataset stored on peers."""
 
 from __future__ import annotations
 
@@ -36,7 +36,7 @@ from p2pnet.hops.tensors import Array
 from p2pnet.records.datasets import OpenDataset
 from p2pnet.wiring import Slot
 
-KEPT = "mem://"  # before a dataset's id, as a URL
+KEPT = "mem://"  # optional prefix of a stored dataset's id
 
 SampleMaker = Callable[[Session, CompiledGraph], Awaitable[Samples]]
 
@@ -57,17 +57,21 @@ _LANGUAGE = Slot[type[LanguageData]]("training data")
 
 
 class TrainingData:
-    """The data that `ref` names. What is not kept by peers is opened at once, and so checked.
+    """The data that `ref` names. Local data is opened, and so validated, immediately.
 
-    `arrays`: samples and targets; None: not fetched yet, or only a network says how large they are.
-    `names`: what their numbers stand for. `unread`: why columns of a table have to be chosen, which
-    a network may know. `files`: of pictures, one each.
+    Attributes:
+        arrays: samples and targets. None if they are not fetched yet, or if their size depends on
+            the network.
+        names: the class and column names.
+        unread: why a table could not be read without a selection of columns, which the network's
+            own column names may supply.
+        files: the file of each sample, for images.
 
     Args:
-        needs_labels: else the samples alone will do.
+        needs_labels: False if only the samples are needed.
 
     Raises:
-        UsageError: it does not exist, or has another form.
+        UsageError: the data does not exist, or has an unsupported form.
     """
 
     def __init__(
@@ -94,18 +98,18 @@ class TrainingData:
                 samples = open_samples(ref, needs_labels=needs_labels)
             except ColumnsError as error:
                 self.unread = error
-            self._rows = None  # they are these
+            self._rows = None  # already applied
         elif samples is None and parse_reference(ref).choice != ALL:
             place = parse_reference(ref).place
             raise UsageError(
-                f"{place} is no file, so its columns are chosen already: leave out --label and "
-                "--columns, and name those of another file behind it: 'new.csv#label=price'"
+                f"{place} is not a file, so its columns are already chosen: leave out --label and "
+                "--columns, and select another file's columns after its name: 'new.csv#label=price'"
             )
         if samples is not None:
             self.arrays, self.names = (samples.x, samples.y), samples.names
 
     def with_columns(self, columns: Sequence[str]) -> TrainingData:
-        """The same, with these columns of a table; raises `unread` if there are none to choose."""
+        """Reopens an unread table with these columns. Raises `unread` if there are none."""
         if self.unread is None:
             return self
         if not columns or parse_reference(self._given).choice.columns:
@@ -114,16 +118,16 @@ class TrainingData:
         return TrainingData(ref, needs_labels=self._needs_labels)
 
     async def inputs(self, session: Session, graph: CompiledGraph) -> Array:
-        """The samples alone, for `fit_input` once columns are ordered; raises as `samples`."""
+        """Returns only the samples, before `fit_input`. Raises the same errors as `samples`."""
         return (await self._rows_for(session, graph))[0]
 
     def about(self) -> dict[str, Any] | None:
-        """What `p2pnet data show` says of it; None: peers keep it, and must be asked."""
+        """Returns the summary for `p2pnet data show`; None for a dataset stored on peers."""
         self.with_columns(())
         if isinstance(self._raw, ImageFolder):
             self._use(self._raw.samples())
         if self._raw is not None:
-            raise _needs_network(self.ref)
+            raise _network_needed_error(self.ref)
         if self.arrays is None:
             return None
         self._check_whole()
@@ -132,17 +136,17 @@ class TrainingData:
     async def samples(
         self, session: Session, graph: CompiledGraph | None = None
     ) -> tuple[Array, Array]:
-        """Samples and targets, for a network if given.
+        """Returns samples and targets, converted for a network if `graph` is given.
 
         Raises:
-            UsageError: they do not fit.
-            NotFoundError: no peer keeps a dataset of that name.
+            UsageError: they do not fit the network.
+            NotFoundError: no peer stores a dataset of that name.
         """
         x, y = await self._rows_for(session, graph)
         return (x, y) if graph is None else fit(graph, x, y)
 
     async def _rows_for(self, session: Session, graph: CompiledGraph | None) -> tuple[Array, Array]:
-        """The chosen samples and targets; for a network, a text as sequences of its tokens."""
+        """Returns the selected rows. Given a network, it cuts a text into token sequences."""
         rows = await self._choose(session, graph)
         assert self.arrays is not None
         x, y = self.arrays
@@ -152,20 +156,21 @@ class TrainingData:
             return sequences(graph, x, y)
         tokens = await _LANGUAGE["language"]().tokenize(session, graph, np.append(x, y[-1:]))
         x, y = corpora.samples(tokens, sequence_length(graph))
-        return self._some(x, y, rows)
+        return self._select(x, y, rows)
 
-    def _some(self, x: Array, y: Array, rows: slice) -> tuple[Array, Array]:
+    def _select(self, x: Array, y: Array, rows: slice) -> tuple[Array, Array]:
         """Raises UsageError if a slice leaves no samples."""
         if not len(x[rows]):
             raise UsageError(f"{self._given} selects no samples: choose another [START:STOP]")
         return x[rows], y[rows]
 
     async def _choose(self, session: Session, graph: CompiledGraph | None) -> slice:
-        """Has `arrays` be what is wanted, and returns what is left to choose of the samples.
+        """Loads the selected rows into `arrays`, and returns the selection that is still to apply.
 
-        Those of a text are as long as the network's input, in its own tokens.
+        A text's samples are sequences of the network's input length, so with a tokenizer they can
+        only be selected after tokenization.
         """
-        await self._make(session, graph)
+        await self._convert_raw(session, graph)
         rows, later = self._rows or slice(None), slice(None)
         if self._rows is not None and await self._has_text(session):
             if graph is None:
@@ -181,12 +186,12 @@ class TrainingData:
             stored, part = await datasets.fetch_rows(session, name, rows)
             self.arrays, self.names = (stored.x[part], stored.y[part]), stored.names
         elif rows != slice(None):
-            self.arrays = self._some(*self.arrays, rows)
+            self.arrays = self._select(*self.arrays, rows)
         self._rows = later if later != slice(None) else None
         return later
 
-    async def _make(self, session: Session, graph: CompiledGraph | None) -> None:
-        """Makes samples for a network of conversations or pictures."""
+    async def _convert_raw(self, session: Session, graph: CompiledGraph | None) -> None:
+        """Converts conversations or images to samples for a network."""
         self.with_columns(())
         raw = self._raw
         if isinstance(raw, ImageFolder):
@@ -194,7 +199,7 @@ class TrainingData:
             self._use(await asyncio.to_thread(raw.samples, wanted))
         elif raw is not None:
             if graph is None:
-                raise _needs_network(self.ref)
+                raise _network_needed_error(self.ref)
             self._use(await raw(session, graph))
 
     def _use(self, samples: Samples) -> None:
@@ -208,27 +213,27 @@ class TrainingData:
         return holds_text(column.dtype, tuple(column.shape))
 
     def _check_whole(self) -> None:
-        """Raises UsageError for a part of a text."""
+        """Raises UsageError if only some rows of a text are selected."""
         if self._rows is not None:
             raise UsageError(
-                f"only a network divides a text into samples: take all of {self.ref} here, and "
+                f"a text's samples depend on the network: take all of {self.ref} here, and "
                 "choose samples when you train with it"
             )
 
     async def find_names(self, session: Session) -> Names:
-        """`names`, also of data that peers keep."""
+        """Returns `names`, fetching them if the dataset is stored on peers."""
         if self.arrays is None and self._raw is None:
             name = self.ref.removeprefix(KEPT)
             return (await datasets.fetch_rows(session, name, slice(1)))[0].names
         return self.names
 
     async def by(self, session: Session, known: Names, whose: str) -> TrainingData:
-        """The same data with the numbers that `known` gives to classes and columns.
+        """Returns the same data with classes and columns numbered as in `known`.
 
-        `whose` these are, for errors.
+        `whose` names the owner of `known` in errors.
 
         Raises:
-            UsageError: there are other classes; names them.
+            UsageError: the data has other classes; the message names them.
         """
         names = await self.find_names(session)
         if all(given in ((), meant) for given, meant in zip(names, known, strict=True)):
@@ -241,13 +246,13 @@ class TrainingData:
         if names.classes:
             y = remap_labels(y, names.classes, known.classes, whose)
         x = reorder_columns(x, names.columns, known.columns, whose)
-        again = TrainingData("", Samples(x, y, known))
-        again.ref = self.ref
-        return again
+        aligned = TrainingData("", Samples(x, y, known))
+        aligned.ref = self.ref
+        return aligned
 
     async def register(self, session: Session, owner: KeyPair, name: str) -> OpenDataset:
-        """Has peers keep the data; `name` may be empty. Raises as `kept_datasets.register`."""
-        await self._make(session, None)
+        """Stores the data on peers. `name` may be empty. Raises as `datasets.register`."""
+        await self._convert_raw(session, None)
         if self.arrays is None:
             raise UsageError(f"{self.ref!r} is neither a file, a URL nor a text")
         self._check_whole()
@@ -256,23 +261,23 @@ class TrainingData:
     async def upload(
         self, session: Session, owner: KeyPair, graph: CompiledGraph, *, held_out: bool = False
     ) -> tuple[str, int]:
-        """The id of a dataset that peers keep, and how many samples a network gets from it.
+        """Ensures that peers store the data. Returns its id, and its number of samples for `graph`.
 
-        What the network cannot take is refused now, and not by a job. `held_out`: it is not trained
-        on, so it may have one class.
+        Data that the network cannot take is refused here, instead of failing in the job.
+        `held_out`: the data is not trained on, so it may have a single class.
         """
-        await self._make(session, graph)
+        await self._convert_raw(session, graph)
         if self.arrays is None and self._rows is None and not graph.tokenizer:
             dataset, holders = await datasets.existing(session, self.ref.removeprefix(KEPT))
             first = await datasets.download(session, dataset, holders, range(1))
             _, y = fit(graph, first.x, first.y)
-            if not held_out and len(dataset.about.parts) == 1:  # the first may be sorted by class
+            if not held_out and len(dataset.about.parts) == 1:  # a first shard may have one class
                 check_learnable(y)
         else:
             x, y = await self.samples(session, graph)
             if not held_out:
                 check_learnable(y)
-            if graph.tokenizer:  # whoever feeds the job has no tokenizer
+            if graph.tokenizer:  # the job's feeder has no tokenizer
                 dataset = await datasets.register(session, owner, "", x, y, self.ref)
             else:
                 dataset = await self.register(session, owner, "")
@@ -282,7 +287,7 @@ class TrainingData:
 
 
 Data = str | TrainingData | tuple[Any, Any] | list[Any]
-"""Training data: as `--data` names it, or samples and targets, arrays or tensors."""
+"""Training data: a reference as for `--data`, or samples and targets as arrays or tensors."""
 
 
 async def opened(data: Data) -> TrainingData:
@@ -290,7 +295,7 @@ async def opened(data: Data) -> TrainingData:
     if isinstance(data, tuple | list):
         if isinstance(data[0], Mapping):
             raise UsageError(
-                "peers keep samples for one input: a network with several is trained by `train`, "
+                "a stored dataset has one input: train a network with several inputs by `train`, "
                 "while this program runs"
             )
         (x, columns), y = table_of(data[0]), as_array(data[1])
@@ -300,8 +305,8 @@ async def opened(data: Data) -> TrainingData:
         if y.dtype.kind in "OUS":
             y, classes = read_labels(_as_text(y))
         x, y = (
-            as_numbers("the data", key, it) if it.dtype.kind == "f" else it
-            for key, it in (("x", x), ("y", y))
+            as_numbers("the data", key, array) if array.dtype.kind == "f" else array
+            for key, array in (("x", x), ("y", y))
         )
         names = Names(classes, columns)
         return TrainingData("", Samples(x, y, names))
@@ -309,35 +314,35 @@ async def opened(data: Data) -> TrainingData:
 
 
 def _as_text(labels: Array) -> Array:
-    """Labels as text; "" where pandas has none."""
+    """Converts labels to text, with "" for pandas' missing values."""
     if labels.dtype.kind != "O":
         return labels.astype(str)
     none = ("None", "nan", "<NA>", "NaT")
     texts = [
-        it if isinstance(it, str) else "" if str(it) in none else str(it)
-        for it in labels.reshape(-1)
+        label if isinstance(label, str) else "" if str(label) in none else str(label)
+        for label in labels.reshape(-1)
     ]
     return np.array(texts).reshape(labels.shape)
 
 
 def _raw(ref: str, *, needs_labels: bool) -> SampleMaker | ImageFolder | None:
-    """What only a network says how to make samples of; None: it is something else."""
+    """Opens images or conversations, whose samples depend on the network; None for other data."""
     place = parse_reference(ref).place
     if not place.startswith(URLS) and has_images(place):
         return ImageFolder(place, needs_labels=needs_labels)
     return _LANGUAGE["language"]().open_conversations(place) if "language" in _LANGUAGE else None
 
 
-def _needs_network(ref: str) -> UsageError:
+def _network_needed_error(ref: str) -> UsageError:
     return UsageError(
-        f"only a network says how to make samples of {ref}: name the file when you train with it"
+        f"the samples of {ref} depend on the network: name the file when you train with it"
     )
 
 
 def text_samples(ref: str) -> tuple[Array, Array]:
-    """The bytes of a text, and for each the next one; see `p2pnet.data.corpora.open_text`.
+    """Returns a text's bytes and each byte's successor; see `p2pnet.data.corpora.open_text`.
 
-    After `text:` there may be a URL, too.
+    `text:` may also be followed by a URL.
     """
     url = ref.removeprefix(TEXT)
     with downloaded(url) if url.startswith(URLS) else nullcontext() as path:

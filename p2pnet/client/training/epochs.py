@@ -1,4 +1,4 @@
-"""The batches of each epoch, of whatever a program gives to `train`. Without importing torch."""
+"""Turns the data that a program passes to `train` into batches per epoch. Does not import torch."""
 
 from __future__ import annotations
 
@@ -30,8 +30,9 @@ class EpochBatches:
     """The batches of each epoch.
 
     Attributes:
-        steps: how many an epoch has; 0: nobody knows yet.
-        samples: all of them, with their targets, if the batches are made of these.
+        of: returns the batches of an epoch, counted from 1.
+        steps: the number of batches per epoch; 0 if unknown.
+        samples: all samples and targets, if the batches are cut from arrays.
     """
 
     of: Epochs
@@ -42,15 +43,15 @@ class EpochBatches:
 async def epochs_of(
     data: NetworkData, given: Any, epochs: int, size: int | None = None, seed: int | None = None
 ) -> EpochBatches:
-    """The batches of each epoch, of what a program gives to `train`.
+    """Converts the data that a program passes to `train` to batches per epoch.
 
     Args:
-        given: `Batches`, `Epochs` or `Data`, or what other libraries call a dataset.
-        size: of batches that are made here; None: the usual one.
-        seed: of the order of samples; by default 0.
+        given: `Batches`, `Epochs` or `Data`, or a Dataset of torch or Hugging Face.
+        size: the batch size, if batches are cut here; None for the default.
+        seed: for shuffling; by default 0.
 
     Raises:
-        UsageError: it does not fit, or can be read only once.
+        UsageError: the data does not fit the network, or can be read only once.
     """
     if isinstance(given, EpochBatches):
         return given
@@ -80,7 +81,7 @@ async def epochs_of(
 
 
 async def all_samples(data: NetworkData, given: Any, *, held_out: bool = True) -> tuple[Any, Array]:
-    """All samples and targets of what a program gives to `train`, in their order.
+    """Collects all samples and targets, in order, from any data that `train` accepts.
 
     `held_out`: see `NetworkData.samples`.
     """
@@ -90,9 +91,9 @@ async def all_samples(data: NetworkData, given: Any, *, held_out: bool = True) -
     if isinstance(given, AsyncIterable):
         found = [batch async for batch in given]
     else:
-        found = await asyncio.to_thread(_gathered, given)
+        found = await asyncio.to_thread(_collect, given)
     if not found:
-        raise UsageError("there is no data to judge by")
+        raise UsageError("there is no data to evaluate on")
     xs, ys = zip(*found, strict=True)
     return joined(np.concatenate, xs), joined(np.concatenate, ys)
 
@@ -109,8 +110,8 @@ async def job_data(data: NetworkData, given: Any) -> Data:
     return given if is_data(given) else await all_samples(data, given, held_out=False)
 
 
-def _gathered(given: Any) -> list[tuple[Any, Any]]:
-    """Its batches, in their order."""
+def _collect(given: Any) -> list[tuple[Any, Any]]:
+    """Collects the batches of one epoch, in order."""
     if is_dataset(given):
         samples = map(given.__getitem__, range(len(given))) if _length(given) else iter(given)
         return [_stacked([(x, y)]) for x, y in samples]
@@ -119,7 +120,7 @@ def _gathered(given: Any) -> list[tuple[Any, Any]]:
 
 
 async def _opened(given: Any) -> Any:
-    """A dataset of Hugging Face's library as the table that it is; all else stays."""
+    """Converts a Hugging Face dataset to a table, and returns anything else unchanged."""
     kind = type(given)
     if kind.__module__.partition(".")[0] != "datasets":
         return given
@@ -131,8 +132,12 @@ async def _opened(given: Any) -> Any:
     await asyncio.to_thread(given.to_parquet, table)
     table.seek(0)
     samples = await asyncio.to_thread(read_samples, Path("the dataset.parquet"), None, table)
-    labels = [it.names for it in given.features.values() if type(it).__name__ == "ClassLabel"]
-    if len(labels) == 1:  # numbers, which have names beside the table
+    labels = [
+        feature.names
+        for feature in given.features.values()
+        if type(feature).__name__ == "ClassLabel"
+    ]
+    if len(labels) == 1:  # the table has numbers, and the class names are separate
         samples = samples._replace(names=samples.names._replace(classes=tuple(labels[0])))
     return TrainingData("", samples)
 
@@ -140,35 +145,36 @@ async def _opened(given: Any) -> Any:
 def _length(given: Any) -> int:
     try:
         return len(given)
-    except TypeError:  # a stream, or a loader of one
+    except TypeError:  # a stream, or a DataLoader over one
         return 0
 
 
 def is_data(given: object) -> TypeGuard[Data]:
-    """Whether it is all samples and targets, and not batches of them."""
+    """Whether `given` is a whole dataset of samples and targets, as opposed to batches."""
     if isinstance(given, tuple | list) and len(given) == 2:
         return not all(isinstance(part, tuple | list) and len(part) == 2 for part in given)
     return isinstance(given, str | TrainingData)
 
 
 def is_dataset(given: object) -> bool:
-    """Whether it is a `torch.utils.data.Dataset`, which has single samples."""
+    """Whether `given` is a `torch.utils.data.Dataset`, which yields single samples."""
     kinds = type(given).__mro__
     return any(
-        it.__module__.startswith("torch.utils.data") and it.__name__ == "Dataset" for it in kinds
+        kind.__module__.startswith("torch.utils.data") and kind.__name__ == "Dataset"
+        for kind in kinds
     )
 
 
 def by_epoch(given: Any, epochs: int, size: int, smallest: int, seed: int = 0) -> Epochs:
-    """The batches of each epoch; `size`, `smallest` and `seed`: if there are single samples.
+    """Returns a function from epoch to batches. `size`, `smallest`, `seed` are for a Dataset.
 
     Raises:
-        UsageError: it can be read only once, but is needed more often.
+        UsageError: `given` can be read only once, but there are several epochs.
     """
     if is_dataset(given):
         return lambda epoch: _batched(given, epoch, size, smallest, seed)
-    comes = isinstance(given, Iterable | AsyncIterable) or hasattr(given, "__getitem__")
-    if hasattr(given, "shape") or not comes:
+    is_iterable = isinstance(given, Iterable | AsyncIterable) or hasattr(given, "__getitem__")
+    if hasattr(given, "shape") or not is_iterable:
         raise UsageError(
             f"a {type(given).__name__} alone is nothing to learn from: pass samples and targets, "
             "(x, y), or batches of them"
@@ -184,10 +190,10 @@ def by_epoch(given: Any, epochs: int, size: int, smallest: int, seed: int = 0) -
 def _batched(
     dataset: Any, epoch: int, size: int, smallest: int, seed: int
 ) -> Iterator[tuple[Any, Array]]:
-    """Samples of a dataset in batches, in the order that `p2pnet.data.datasets.batches` has."""
-    has_places = hasattr(dataset, "__getitem__") and hasattr(dataset, "__len__")
-    order = sample_order(len(dataset), seed, epoch).tolist() if has_places else ()
-    samples = (dataset[place] for place in order) if has_places else iter(dataset)
+    """Batches a Dataset's samples in the same order as `p2pnet.data.datasets.batches`."""
+    is_indexable = hasattr(dataset, "__getitem__") and hasattr(dataset, "__len__")
+    order = sample_order(len(dataset), seed, epoch).tolist() if is_indexable else ()
+    samples = (dataset[place] for place in order) if is_indexable else iter(dataset)
     waiting: list[tuple[Any, Any]] = []
     for sample in samples:
         if not isinstance(sample, tuple | list) or len(sample) != 2:

@@ -1,4 +1,4 @@
-"""Judges a network by data that it is not trained on."""
+"""Evaluates a network on held-out data."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ from p2pnet.v1 import log_pb2
 from p2pnet.vnode.executor import ComputeThread
 
 CLASSIFICATION_LOSSES = ("CrossEntropyLoss", "NLLLoss")
-CLASSES_MAX = 1000  # of which is counted how often each is taken for each other
+CLASSES_MAX = 1000  # for a confusion matrix
 LIMIT_S = 120.0  # for an answer from the network's hosts
 
 
@@ -32,13 +32,13 @@ async def evaluate(
     step: int,
     seen: Callable[[Array, Array], object] = lambda output, target: None,
 ) -> log_pb2.JobScore:
-    """The mean loss, and the correct answers, with the weights after `step`.
+    """Returns the mean loss and the number of correct predictions, with the weights after `step`.
 
-    The network's hosts compute its outputs, this machine only the loss.
+    The network's hosts compute the outputs, and this machine only the loss.
 
     Args:
-        x: an array, or for several inputs arrays by name.
-        seen: gets the outputs and their targets, a part after another.
+        x: an array, or a dict of arrays by name if there are several inputs.
+        seen: called with the outputs and targets of each batch.
 
     Raises:
         UsageError: the data does not fit.
@@ -46,7 +46,7 @@ async def evaluate(
     """
     graph = passes.graph
     if not len(y):
-        raise UsageError("there is no data to judge by")
+        raise UsageError("there is no data to evaluate on")
     found = log_pb2.JobScore(step=step)
     inputs = named(graph, x)
     total = 0.0
@@ -61,7 +61,7 @@ async def evaluate(
             batch = {name: fitted(graph, name, array[part]) for name, array in inputs.items()}
             target = fitted(graph, TARGET, y[part])
             output = await _output(passes, batch, step)
-            arrays = [target if it == TARGET else output for it in sources]
+            arrays = [target if source == TARGET else output for source in sources]
             _, metrics = await compute.run(runner.do_forward, 0, number + 1, 0, arrays, len(output))
             assert metrics is not None
             total += metrics.loss * metrics.samples
@@ -92,39 +92,36 @@ def score_json(score: log_pb2.JobScore, graph: CompiledGraph) -> dict[str, Any]:
 
 
 class ErrorMetrics:
-    """What outputs and targets say beside the loss.
-
-    For classes: how often each is taken for each other. For numbers: how far they are off.
-    """
+    """Metrics besides the loss: confusion matrix and perplexity, or mean absolute error."""
 
     def __init__(self, graph: CompiledGraph) -> None:
         self._classes = self._values = 0
-        self._off = 0.0
+        self._absolute_error = 0.0
         self._axis: int | None = None
-        self._tells_tokens = False
+        self._predicts_tokens = False
         if graph.loss.type in CLASSIFICATION_LOSSES:
-            self._tells_tokens = graph.loss.config["class_dim"] == -1
-            self._axis = -1 if self._tells_tokens else 1
+            self._predicts_tokens = graph.loss.config["class_dim"] == -1
+            self._axis = -1 if self._predicts_tokens else 1
             shape = graph.tensor(graph.output).shape
-            self._classes = shape[-1 if self._tells_tokens else 0]
+            self._classes = shape[-1 if self._predicts_tokens else 0]
         few = self._classes if self._classes <= CLASSES_MAX else 0
         self._confusion = np.zeros((few, few), np.int64)
 
     def add(self, output: Array, target: Array) -> None:
-        """Counts a part."""
+        """Adds a batch."""
         if self._axis is None:
             if output.shape == target.shape:
-                self._off += float(np.abs(output.astype(np.float64) - target).sum())
+                self._absolute_error += float(np.abs(output.astype(np.float64) - target).sum())
                 self._values += target.size
         elif self._confusion.size:
-            said, right = output.argmax(self._axis).reshape(-1), target.reshape(-1)
-            known = (right >= 0) & (right < self._classes)  # the loss ignores others, too
-            np.add.at(self._confusion, (right[known], said[known]), 1)
+            predicted, actual = output.argmax(self._axis).reshape(-1), target.reshape(-1)
+            known = (actual >= 0) & (actual < self._classes)  # the loss ignores others, too
+            np.add.at(self._confusion, (actual[known], predicted[known]), 1)
 
     def figures(self, score: log_pb2.JobScore) -> dict[str, Any]:
-        """What there is to say, by name; None: not of this kind of network."""
+        """Returns the metrics by name; None for those that do not apply to this network."""
         return {
-            "perplexity": math.exp(min(score.loss, 700.0)) if self._tells_tokens else None,
-            "mean_absolute_error": self._off / self._values if self._values else None,
+            "perplexity": math.exp(min(score.loss, 700.0)) if self._predicts_tokens else None,
+            "mean_absolute_error": self._absolute_error / self._values if self._values else None,
             "confusion": self._confusion.tolist() or None,
         }

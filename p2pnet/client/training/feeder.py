@@ -1,9 +1,9 @@
-"""Decides how a client feeds a training run. No I/O.
+"""The feeder's state machine for a training run. Sans-I/O.
 
-The client sends batches to VNodes. Step numbers and results come from the current orchestrator
-(`p2pnet.client.training.orchestrator_link`). Several steps may be in progress at a time, as many as
-the network can use. A batch is kept until a commit covers its step. After a failure, the steps
-since the last commit are repeated; callers only wait longer.
+The feeder sends batches to VNodes. Step numbers and results come from the current orchestrator
+(`p2pnet.client.training.orchestrator_link`). As many steps are in flight as the network can use. A
+batch is kept until a commit covers its step. After a failure, the steps since the last commit are
+repeated; callers only wait longer.
 """
 
 from __future__ import annotations
@@ -31,9 +31,9 @@ from p2pnet.v1 import common_pb2, pnode_pb2
 from p2pnet.v1 import orchestrator_pb2 as pb
 
 RESULT_S = 2.0  # to wait for results of steps that were decided while disconnected
-STALL_S = 20.0  # without news after sending a batch, before asking the orchestrator to check
+STALL_S = 20.0  # without a decision after sending a batch, before reporting a failure
 STALL_MAX_S = 160.0  # the wait doubles up to this: a recovery may take longer than STALL_S
-RECOVERIES_QUIET = 3  # between two commits; the user is told about more
+RECOVERIES_QUIET = 3  # between two commits; further ones are reported to the user
 HELD_STEPS_MAX = 4096
 HELD_BYTES_MAX = 1 << 30
 NORMS_MAX = 9
@@ -101,14 +101,14 @@ class FeederCore:
         self._sure = 0  # the last commit, or the one before it: see `FeederConfig.keeps_more`
         self._keeps_more = False
         self._committed = 0
-        self._decided = 0  # in this epoch
+        self._decided = 0  # in this term
         self._results = Results(self._emit)
         self._fed = 0  # the newest step that was ever sent
         self._last = 0  # the newest step with a batch
-        self._out = 0  # the newest step sent in this epoch, or `decided`
+        self._out = 0  # the newest step sent in this term, or `decided`
         self._window = 1  # the most undecided steps at a time
         self._since = 0.0  # when the last step was decided, or the first undecided one was sent
-        self._sent_decision = 0  # the newest decision that hosts were told in this epoch
+        self._sent_decision = 0  # the newest decision sent to hosts in this term
         self._norms: tuple[float, ...] = ()  # of the last decided steps
         self._norms_kept = 0
         self._usual_stall_s = self._stall_s = STALL_S
@@ -205,8 +205,8 @@ class FeederCore:
                     self._ending = True
                     self._repeat_end()
             case ev.FeedFailed() if event.host in self._assignment.gone:
-                pass  # others have its lanes
-            case ev.FeedFailed() if event.term == link.term and self._is_out(event.step):
+                pass  # its shards have moved to other hosts
+            case ev.FeedFailed() if event.term == link.term and self._is_in_flight(event.step):
                 self._report_failure(event.step, event.host, event.reason)
                 if event.newer_term > link.term:
                     link.newer_term_seen(now)
@@ -215,7 +215,7 @@ class FeederCore:
         if not link.ready:
             self._out, self._pausing_since = self._decided, None
 
-    def _is_out(self, step: int) -> bool:
+    def _is_in_flight(self, step: int) -> bool:
         return self._decided < step <= self._out
 
     def _orchestrator_event_received(self, event: pb.TrainEvent, now: float) -> None:
@@ -235,7 +235,7 @@ class FeederCore:
         elif what == "recovering":
             reason = event.recovering.reason[:REASON_CHARS_MAX]
             self._link.not_ready(reason, now)
-            if self._started:  # else the network only gets ready for this run
+            if self._started:  # otherwise the network is only preparing for this run
                 self._recovery_began(reason)
         elif what == "moved":
             self._feed_moved(event.moved)
@@ -261,9 +261,9 @@ class FeederCore:
             raise RefusedError(detail, code=refusal.code)
 
     def _resume(self, ready: pb.TrainReady, now: float) -> None:
-        """Continues after the network's present step, and repeats later ones.
+        """Resumes after the network's current step, and repeats later ones.
 
-        That step is committed, or a later one that all VNodes still have (`live_step`).
+        That step is the last commit, or a later step that all VNodes still have (`live_step`).
         """
         term, why, step = self._link.term, self._link.why, max(ready.step, ready.live_step)
         if not self._link.accept(ready.epoch, now):
@@ -287,10 +287,10 @@ class FeederCore:
                 f"this run was at {self._results.delivered}"
             )
         self._committed = min(self._committed, step)
-        copies: dict[str, tuple[str, ...]] = {}
+        replicas: dict[str, tuple[str, ...]] = {}
         for location in sorted(ready.locations, key=lambda location: location.standby):
-            copies[location.vnode] = (*copies.get(location.vnode, ()), location.host)
-        self._assignment = ReplicaAssignment(self._assignment.shards, copies)
+            replicas[location.vnode] = (*replicas.get(location.vnode, ()), location.host)
+        self._assignment = ReplicaAssignment(self._assignment.shards, replicas)
         self._recovery_reported = False
         self._decided = self._out = self._sent_decision = step
         self._norms = tuple(ready.norms[-NORMS_MAX:])
@@ -304,7 +304,7 @@ class FeederCore:
         result = ev.StepResult(step, decided.loss, decided.correct, decided.samples)
         if step <= self._decided:  # a repeated decision
             self._results.deliver(result)
-        elif step == self._decided + 1 and self._is_out(step):
+        elif step == self._decided + 1 and self._is_in_flight(step):
             self._results.give_up()
             self._decided, self._since = step, now
             if self._norms_kept:
@@ -325,13 +325,13 @@ class FeederCore:
             self._uncommitted = False
             self._emit(ev.Notice(f"the network's log is writable again: step {step} is committed"))
 
-    def _log_unwritable(self, said: pb.Uncommitted) -> None:
+    def _log_unwritable(self, report: pb.Uncommitted) -> None:
         if not self._uncommitted:
             self._uncommitted = True
             self._emit(
                 ev.Notice(
                     f"the network's log cannot be written: if a host fails, steps since "
-                    f"{said.step} are lost ({said.reason[:REASON_CHARS_MAX]})"
+                    f"{report.step} are lost ({report.reason[:REASON_CHARS_MAX]})"
                 )
             )
 
@@ -358,12 +358,12 @@ class FeederCore:
     # Actions
 
     def _advance(self, now: float) -> None:
-        """Acts on the state and the time."""
+        """Emits the effects that are due in the current state and at this time."""
         link = self._link
         if self._results.due is not None and now >= self._results.due:
             self._results.give_up()
-        is_out = self._out > self._decided
-        if is_out and now >= self._since + self._stall_s:
+        is_in_flight = self._out > self._decided
+        if is_in_flight and now >= self._since + self._stall_s:
             reason = f"nothing was decided for {self._stall_s:g} s"
             self._report_failure(self._decided + 1, "", reason)
             self._since = now
@@ -402,7 +402,7 @@ class FeederCore:
             self._emit(ev.SendDecision(term, decided, self._assignment, self._norms))
 
     def _feed_moved(self, moved: pnode_pb2.LanesMoved) -> None:
-        """Sends what undecided steps have of lanes that other hosts compute now."""
+        """Resends the shards of undecided steps that have moved to other hosts."""
         before = self._assignment
         if not self._link.ready or moved.number <= before.number:
             return

@@ -42,7 +42,7 @@ class StepResult:
 
 @dataclass(frozen=True, slots=True)
 class OrchestratorFound:
-    """The network's orchestrator, and its epoch as far as known. Also starts a run."""
+    """The network's orchestrator and its last known term. This event also starts a run."""
 
     peer: str
     term: int
@@ -82,11 +82,13 @@ class StreamEnded:
 class FeederConfig:
     """The graph's settings for its feeder. Comes after `Started`, before the first batch.
 
-    `window`: how many undecided steps are allowed at a time, at least 1. `norms`: for how many
-    decided steps the VNodes need the gradients' norms; 0 without clipping. `lanes`: into how many
-    lanes a step is divided. `slow_step_s`: how long a batch can take on slow machines.
-    `keeps_more`: the last commit may turn out to have lies of a host, so batches are kept until
-    there is another one.
+    Attributes:
+        window: how many undecided steps are allowed at a time, at least 1.
+        norms: for how many decided steps the VNodes need gradient norms; 0 without clipping.
+        shards: the number of data-parallel shards of a step.
+        slow_step_s: how long a step can take on slow machines.
+        keeps_more: verification may still undo the last commit, so its batches are kept until the
+            next commit.
     """
 
     window: int
@@ -105,14 +107,14 @@ class BatchGiven:
 
 @dataclass(frozen=True, slots=True)
 class BatchesEnded:
-    """There are no more batches: commit, and end."""
+    """There are no more batches: commit and finish."""
 
 
 @dataclass(frozen=True, slots=True)
 class FeedFailed:
     """A host was unreachable, or refused a batch or decision that `step` needs.
 
-    `newer_epoch`: the newer epoch that the host knows, or 0.
+    `newer_term`: a newer term that the host knows of, or 0.
     """
 
     term: int
@@ -123,8 +125,8 @@ class FeedFailed:
 
 
 Event = (
-    OrchestratorFound | NotFound | StreamOpened | EventReceived | StreamEnded | FeederConfig | BatchGiven
-    | BatchesEnded | FeedFailed | Tick
+    OrchestratorFound | NotFound | StreamOpened | EventReceived | StreamEnded | FeederConfig
+    | BatchGiven | BatchesEnded | FeedFailed | Tick
 )  # fmt: skip
 
 
@@ -166,9 +168,9 @@ class Send:
 class FeedStep:
     """Send a batch to the VNodes that take inputs, after the batches of earlier steps.
 
-    Every step up to `decided_step` is decided: cancel what is still being sent for those, or for
-    another epoch. For `norms` see `TrainRequest` in `vnode.proto`. `lanes`: send only these, as
-    they have moved since.
+    Every step up to `decided_step` is decided: cancel the sends for those steps, and for other
+    terms. For `norms` see `TrainRequest` in `vnode.proto`. If `shards` is set, send only these
+    shards, which have moved to other hosts.
     """
 
     term: int
@@ -182,7 +184,7 @@ class FeedStep:
 
 @dataclass(frozen=True, slots=True)
 class SendDecision:
-    """Tell a decision to the hosts that take inputs, since no batch is sent to them now."""
+    """Send a decision to the hosts that take inputs, since no batch carries it now."""
 
     term: int
     step: int
@@ -192,7 +194,7 @@ class SendDecision:
 
 @dataclass(frozen=True, slots=True)
 class SendDigests:
-    """Tell the orchestrator the digests of a step's batch, which is being checked."""
+    """Send the orchestrator the digests of a step's batch, for verification."""
 
     term: int
     step: int
@@ -237,7 +239,7 @@ class Finished:
 
 @dataclass(frozen=True, slots=True)
 class GiveUp:
-    """The run has failed; all who wait for it get this error."""
+    """The run has failed. All waiting callers get this error."""
 
     error: P2PNetError
 

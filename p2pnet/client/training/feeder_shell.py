@@ -1,6 +1,6 @@
-"""`TrainingRun`, which feeds a network.
+"""`TrainingRun`: feeds batches to a network.
 
-This is the shell of `FeederCore` (`p2pnet.client.training.feeder`): it has the stream to the
+This is the shell of `FeederCore` (`p2pnet.client.training.feeder`): it owns the stream to the
 orchestrator, finds new orchestrators, and returns results to callers.
 `p2pnet.client.training.batch_sender` sends the batches.
 """
@@ -56,7 +56,7 @@ T = TypeVar("T")
 STREAM_TIMEOUT_S = 7 * 24 * 3600.0
 STATUS_S = 3.0
 COPYING_S = 5.0
-COPYING = "all steps are done: what was learned goes to other machines, so that it stays"
+COPYING = "all steps are done: replicating the weights to other machines"
 
 
 class TrainingRun:
@@ -136,9 +136,9 @@ class TrainingRun:
     async def give_parts(
         self, batches: Mapping[str, Sequence[Array]]
     ) -> asyncio.Future[ev.StepResult]:
-        """Like `give`, for a step that trains single parts.
+        """Like `give`, for a step that trains single subgraphs.
 
-        `batches` has for each part its inputs, then the gradients of its outputs.
+        `batches` has each subgraph's inputs, then the gradients of its outputs.
         """
         return await self._queue(checked_parts(await self.start(), batches))
 
@@ -206,13 +206,13 @@ class TrainingRun:
             for waiting in futures:
                 if not waiting.done():
                     waiting.set_exception(error)
-                    waiting.exception()  # marks it as retrieved: nobody may wait for it
+                    waiting.exception()  # marks it as retrieved, in case nobody awaits it
             self._results.clear()
         self._wait.end()
         self._driver.close()
 
     async def _why_waiting(self) -> str:
-        """Why no step is decided, by the orchestrator."""
+        """Asks the orchestrator why no step is being decided."""
         orchestrator = self._session.newest(self._network).orchestrator
         request = pb.StatusRequest(network_id=self._network.network_id)
         try:
@@ -226,7 +226,7 @@ class TrainingRun:
         return status.detail or usual
 
     def _progressed(self) -> None:
-        """The run waits from now on, if a step is not decided yet."""
+        """Restarts the timer that reports long waits, or stops it if no step is pending."""
         if self._results:
             self._wait.restart()
         else:
@@ -280,7 +280,7 @@ class TrainingRun:
                 self._end(effect.error)
 
     def _trace(self, result: ev.StepResult) -> None:
-        """Writes the span that contains all that hosts did for a step."""
+        """Records a step's root span, which contains the spans of all hosts."""
         began_ns = self._fed_ns.pop(result.step, 0)
         if not began_ns or Tracing.spans is None:
             return
@@ -340,9 +340,9 @@ class TrainingRun:
             self._end(error)
 
     def _close_stream(self) -> None:
-        talking, self._stream_task = self._stream_task, None
-        if talking is not None and talking is not asyncio.current_task():
-            talking.cancel()
+        task, self._stream_task = self._stream_task, None
+        if task is not None and task is not asyncio.current_task():
+            task.cancel()
 
     async def _find_orchestrator(self) -> None:
         try:

@@ -1,4 +1,4 @@
-"""Follows a training job until it ends, as if it were fed from here."""
+"""Follows a detached job until it ends, and reports its progress like an attached run's."""
 
 from __future__ import annotations
 
@@ -24,24 +24,24 @@ _USUAL_REASONS = {
 async def follow(
     name: str,
     status: Callable[[], Awaitable[orchestrator_pb2.StatusReply]],
-    listeners: Sequence[Callback],
+    callbacks: Sequence[Callback],
     on_notice: Callable[[str], None],
     *,
     epochs_before: int = 0,
 ) -> list[dict[str, Any]]:
-    """Tells listeners of steps, epochs and scores; returns a row for each epoch.
+    """Reports a job's steps, epochs and scores to callbacks. Returns a row of metrics per epoch.
 
-    `on_notice` is told why network `name` makes no progress. `epochs_before`: those of the same
-    run that earlier jobs have trained.
+    `on_notice` is called with the reason whenever network `name` makes no progress.
+    `epochs_before`: the epochs of the same run that earlier jobs have trained.
 
     Raises:
         NotFoundError: the network has no job.
-        RemoteError: the job has failed, or nobody orchestrates the network for too long.
+        RemoteError: the job has failed, or the network has had no orchestrator for too long.
     """
     now = asyncio.get_running_loop().time
     rows: dict[int, dict[str, Any]] = {}
-    judged: dict[int, None] = {}
-    done, heard_at = -1, now()
+    reported_scores: dict[int, None] = {}
+    done, replied_at = -1, now()
     progress: tuple[int, ...] = ()
     wait = Wait(f"the training of {name}", on_notice)
     wait.restart()
@@ -51,11 +51,11 @@ async def follow(
                 reply = await status()
             except UnreachableError as error:
                 wait.why = str(error)
-                if now() > heard_at + SILENT_S:
+                if now() > replied_at + SILENT_S:
                     raise
                 await asyncio.sleep(EVERY_S)
                 continue
-            heard_at, job = now(), job_json(reply)
+            replied_at, job = now(), job_json(reply)
             if job is None:
                 how = f"`p2pnet train {reply.name} --data REF --detach` begins one"
                 raise NotFoundError(f"{reply.name} has no job: {how}")
@@ -66,22 +66,22 @@ async def follow(
             begin = begun(log_pb2.JobTerms.FromString(reply.job.begin.payload))
             if done < 0:
                 done = job["step"]
-                await run_callbacks(it.on_begin(job["steps"], done) for it in listeners)
+                await run_callbacks(callback.on_begin(job["steps"], done) for callback in callbacks)
             for score in job["scores"]:
-                if score["step"] not in judged:
-                    judged[score["step"]] = None
-                    await run_callbacks(it.on_validation(score) for it in listeners)
+                if score["step"] not in reported_scores:
+                    reported_scores[score["step"]] = None
+                    await run_callbacks(callback.on_validation(score) for callback in callbacks)
             for row in epochs_json(reply):
                 if (epoch := row["epoch"]) not in rows:
                     rows[epoch], row["epoch"] = row, epochs_before + epoch
                     done = epoch * (begin.steps // max(1, begin.epochs))
-                    await report_step(listeners, done, begin.after_step + done, row["loss"])
-                    if await run_callbacks(it.on_epoch(row) for it in listeners):
+                    await report_step(callbacks, done, begin.after_step + done, row["loss"])
+                    if await run_callbacks(callback.on_epoch(row) for callback in callbacks):
                         return list(rows.values())
             if job["step"] != done and reply.job.epochs:
                 done, last = job["step"], reply.job.epochs[-1]
                 loss = last.loss / max(1, last.answers)
-                await report_step(listeners, done, begin.after_step + done, loss)
+                await report_step(callbacks, done, begin.after_step + done, loss)
             if job["state"] == FAILED:
                 raise RemoteError(f"the training of {reply.name} has failed: {job['detail']}")
             if job["state"] not in (RUNNING, WAITING):
@@ -89,10 +89,10 @@ async def follow(
             await asyncio.sleep(EVERY_S)
     finally:
         wait.end()
-        await run_callbacks(it.on_end() for it in listeners)
+        await run_callbacks(callback.on_end() for callback in callbacks)
 
 
 def _progress_of(status: orchestrator_pb2.StatusReply) -> tuple[int, ...]:
-    """What changes as long as a job gets on, also within a round."""
+    """Returns counters that change while a job makes progress, even within a round."""
     in_round = sum(trainer.steps for trainer in status.round.trainers)
     return status.step, len(status.job.scores), in_round

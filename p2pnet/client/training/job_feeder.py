@@ -1,8 +1,9 @@
-"""Feeds the training jobs of networks that this node orchestrates.
+"""Feeds the detached training jobs of the networks that this node orchestrates.
 
-So a job needs nobody who began it: whoever takes the network over goes on with its job, from the
-last commit, with the same batches. It waits for what is away; the network's status says for
-what. Only data that the network cannot take ends it, or an error that every retry repeats.
+A job therefore does not need the client that started it: after a leader takeover, the new
+orchestrator resumes it from the last commit, with the same batches. A job waits for offline peers,
+and the network's status names them. It only fails on data that the network cannot take, or on an
+error that every retry repeats.
 """
 
 from __future__ import annotations
@@ -43,15 +44,15 @@ from p2pnet.vnode.state import model_digest
 logger = logging.getLogger(__name__)
 
 RETRY_S, RETRY_MAX_S = 1.0, 30.0
-TRIES = 3  # of what fails although nothing is away
+TRIES = 3  # for errors that are not caused by offline peers
 
 
 class Feeding:
-    """The jobs that a node feeds. Lives on an asyncio loop.
+    """The jobs that a node feeds. Runs on an asyncio loop.
 
     Args:
-        connect: makes a session that proves the node's identity, by which its networks know it.
-        key: that identity.
+        connect: creates a session that authenticates as the node, the networks' orchestrator.
+        key: the node's key.
     """
 
     def __init__(self, connect: Callable[[], Session], key: KeyPair) -> None:
@@ -61,22 +62,22 @@ class Feeding:
 
     async def feed_only(self, open_jobs: Sequence[OpenJob]) -> None:
         """Feeds these jobs from now on, and no others."""
-        wanted = {it.job.signed.payload: it for it in open_jobs}
+        wanted = {open_job.job.signed.payload: open_job for open_job in open_jobs}
         for key in [key for key in self._running if key not in wanted]:
             self._running.pop(key).cancel()
-        for key, it in wanted.items():
+        for key, open_job in wanted.items():
             if key not in self._running:
-                self._running[key] = self._tasks.spawn(self._feed_one(it))
+                self._running[key] = self._tasks.spawn(self._feed_one(open_job))
 
     async def close(self) -> None:
-        """Feeds nothing any more."""
+        """Stops feeding all jobs."""
         self._running.clear()
         await self._tasks.close()
 
-    async def _feed_one(self, it: OpenJob) -> None:
+    async def _feed_one(self, open_job: OpenJob) -> None:
         session = self._connect()
         try:
-            await feed_job(session, self._key, it)
+            await feed_job(session, self._key, open_job)
         finally:
             await session.close()
 
@@ -94,7 +95,7 @@ class Feeder:
         self._thread.submit(self._feeding.feed_only, open_jobs)
 
     def close(self) -> None:
-        """Stops; whoever orchestrates the networks then goes on."""
+        """Stops feeding. The networks' next orchestrators resume the jobs."""
         self._thread.stop()
 
 
@@ -109,30 +110,36 @@ class _NodeClient:
         return self.key
 
 
-async def feed_job(session: Session, key: KeyPair, it: OpenJob) -> None:
-    """Feeds one job until it is done or has failed for good, which the log then says."""
-    state_url = open_manifest(it.manifest).state_url
+async def feed_job(session: Session, key: KeyPair, open_job: OpenJob) -> None:
+    """Feeds one job until it is done or has failed permanently, and logs its end."""
+    state_url = open_manifest(open_job.manifest).state_url
     me = key.peer_id
     info = NetworkInfo(
-        it.network_id, it.name, me, it.vnodes, it.epoch, state_url, manifest=it.manifest
+        open_job.network_id,
+        open_job.name,
+        me,
+        open_job.vnodes,
+        open_job.epoch,
+        state_url,
+        manifest=open_job.manifest,
     )
     network = NetworkHandle(_NodeClient(session, key), info)
     backoff = Backoff(RETRY_S, RETRY_MAX_S)
-    told, crashes = "", 0
+    last_reason, crashes = "", 0
     while True:
         try:
-            end = await _feed(network, it)
+            end = await _feed(network, open_job)
         except BatchError as error:  # other data or settings would be needed
             end = _failed(str(error))
         except P2PNetError as error:
-            it.waits(str(error))
-            if str(error) != told:
-                told = str(error)
-                logger.warning("the job of network %s waits: %s", it.name, told)
+            open_job.waits(str(error))
+            if str(error) != last_reason:
+                last_reason = str(error)
+                logger.warning("the job of network %s waits: %s", open_job.name, last_reason)
             await asyncio.sleep(backoff.failed())
             continue
         except Exception as error:
-            logger.exception("the job of network %s failed here", it.name)
+            logger.exception("the job of network %s failed here", open_job.name)
             crashes += 1
             if crashes < TRIES:
                 await asyncio.sleep(backoff.failed())
@@ -141,7 +148,7 @@ async def feed_job(session: Session, key: KeyPair, it: OpenJob) -> None:
         try:
             await jobs.append(network, end=end)
             return
-        except P2PNetError as error:  # others may have ended it; then nobody asks for it again
+        except P2PNetError as error:  # if somebody else has ended the job, this task is cancelled
             logger.info("the end of a job is not in the log yet: %s", error)
             await asyncio.sleep(backoff.failed())
 

@@ -1,4 +1,4 @@
-"""Training jobs: begins them, ends them, and says how they are."""
+"""Starts and stops detached training jobs, and reports their status."""
 
 from __future__ import annotations
 
@@ -29,12 +29,12 @@ RUNNING, WAITING, INTERRUPTED = "running", "waiting", "interrupted"
 
 
 def default_batch_size(graph: CompiledGraph) -> int:
-    """The size of batches, if nobody has chosen one."""
+    """Returns the batch size that is used if none is given."""
     return min(USUAL_BATCH, graph.batch_max)
 
 
 def steps_in_epoch(graph: CompiledGraph, samples: int, batch_size: int) -> int:
-    """The number of batches of an epoch; raises UsageError if the network cannot take them."""
+    """Returns the number of batches per epoch. Raises UsageError for an unusable batch size."""
     size, least = min(batch_size, samples), graph.micro_batches
     if size < least:
         cause = "the data has" if samples < least else "the batch size is"
@@ -51,7 +51,7 @@ def steps_in_epoch(graph: CompiledGraph, samples: int, batch_size: int) -> int:
 
 
 class TrainingOptions(TypedDict, total=False):
-    """How a network is trained: keyword arguments of `AsyncNetwork.train` and `begin_job`."""
+    """The keyword arguments that `AsyncNetwork.train` and `begin_job` share."""
 
     batch_size: int | None
     seed: int | None
@@ -78,7 +78,7 @@ def terms_of(**options: Unpack[JobOptions]) -> log_pb2.JobBegin:
             known = ", ".join(["epochs", "lr", *TrainingOptions.__annotations__])
             raise UsageError(f"training has no option {name!r}: it has {known}")
     rates = parse_schedule(options.get("schedule", CONSTANT), options.get("warmup", 0))
-    is_judged = options.get("validation") is not None or options.get("validate") is not None
+    has_validation = options.get("validation") is not None or options.get("validate") is not None
     batch_size, lr, keep = options.get("batch_size"), options.get("lr"), options.get("keep", "")
     try:
         terms = log_pb2.JobBegin(
@@ -101,14 +101,14 @@ def terms_of(**options: Unpack[JobOptions]) -> log_pb2.JobBegin:
     what, _, count = keep.partition(":")
     if what == "last" and count.isdecimal() and 1 <= int(count) <= KEPT_MAX:
         terms.keep_last = int(count)
-    elif keep == "best" and is_judged:
+    elif keep == "best" and has_validation:
         terms.keep_best = True
     elif keep:
         raise UsageError(
             f"training keeps `best`, which needs data to validate with, or last:1 to "
             f"last:{KEPT_MAX}, not {keep!r}"
         )
-    if (terms.validate_every or terms.stop_after) and not is_judged:
+    if (terms.validate_every or terms.stop_after) and not has_validation:
         raise UsageError("there is no data to validate with")
     return terms
 
@@ -116,10 +116,10 @@ def terms_of(**options: Unpack[JobOptions]) -> log_pb2.JobBegin:
 async def begin(
     session: Session, network: NetworkInfo, key: KeyPair, terms: log_pb2.JobBegin, samples: int
 ) -> int:
-    """Has a network trained on a dataset from now on, by itself; returns the number of steps.
+    """Starts a detached job on a stored dataset. Returns its number of steps.
 
     Raises:
-        UsageError: another job trains it, or this user may not.
+        UsageError: another job is training the network, or this user lacks permission.
         RemoteError: there is no orchestrator, or the log cannot be written.
     """
     status = await session.status(network)
@@ -134,7 +134,7 @@ async def begin(
 
 
 async def _as_listed(session: Session, dataset_id: str, listed: Sequence[str]) -> str:
-    """The id under which a charter lists the same samples: each registration has another."""
+    """Returns the id under which a charter lists the same samples. Each upload gets a new id."""
     if not listed or dataset_id in listed:
         return dataset_id
     given = (await datasets.existing(session, dataset_id))[0].about
@@ -146,13 +146,13 @@ async def _as_listed(session: Session, dataset_id: str, listed: Sequence[str]) -
 
 
 async def stop(session: Session, network: NetworkInfo, key: KeyPair) -> None:
-    """Ends a network's job; what it has trained stays. Raises as `begin`."""
+    """Stops a network's job, and keeps the steps trained so far. Raises as `begin`."""
     end = log_pb2.JobEnd(state=STOPPED)
     await write(session, network, sign_job(key, network.network_id, wall_ms(), end=end))
 
 
 async def all_jobs(session: Session) -> list[dict[str, Any]]:
-    """The last job of each network that members host."""
+    """Returns the last job of each network that the swarm's members host."""
 
     async def job(name: str) -> dict[str, Any] | None:
         try:
@@ -172,7 +172,7 @@ async def append(network: NetworkHandle, **statement: Any) -> None:
 
 
 async def write(session: Session, network: NetworkInfo, terms: common_pb2.Signed) -> None:
-    """Has a statement about a job written into the network's log."""
+    """Asks the orchestrator to append a signed job statement to the network's log."""
     try:
         await session.ask(
             network, orchestrator_pb2.JobRequest(terms=terms), timeout_s=CANCEL_TIMEOUT_S
@@ -182,7 +182,7 @@ async def write(session: Session, network: NetworkInfo, terms: common_pb2.Signed
 
 
 def job_json(status: orchestrator_pb2.StatusReply) -> dict[str, Any] | None:
-    """The last job or run of a network as `p2pnet jobs --json` prints it; None: there was none."""
+    """Returns a network's last job or logged run as `p2pnet jobs --json` prints it, or None."""
     if not status.HasField("job"):
         return None
     job = status.job
@@ -191,12 +191,12 @@ def job_json(status: orchestrator_pb2.StatusReply) -> dict[str, Any] | None:
     graph = CompiledGraph.from_json(status.graph)
     is_run = job.end.state == BY_PROGRAM
     is_over = job.HasField("end") and not is_run
-    going = RUNNING if status.state == "training" else INTERRUPTED if is_run else WAITING
-    scores = [score_json(it, graph) for it in job.scores]
+    active_state = RUNNING if status.state == "training" else INTERRUPTED if is_run else WAITING
+    scores = [score_json(score, graph) for score in job.scores]
     return {
         "network": status.name,
         "network_id": status.network_id,
-        "state": job.end.state if is_over else going,
+        "state": job.end.state if is_over else active_state,
         "detail": job.end.detail if is_over else status.detail,
         "waits_for": [] if is_over else list(status.waits_for),
         "feeder": status.orchestrator if begin.dataset else peer_id_of(job.begin.public_key),
@@ -213,7 +213,7 @@ def job_json(status: orchestrator_pb2.StatusReply) -> dict[str, Any] | None:
 
 
 def export_of(job: Mapping[str, Any]) -> str | None:
-    """The command that writes a job's best weights, if they are kept."""
+    """Returns the command that exports a job's best weights, if they are kept."""
     best = job["best"]
     if best is None or best["step"] not in job["kept"]:
         return None
@@ -221,15 +221,15 @@ def export_of(job: Mapping[str, Any]) -> str | None:
 
 
 def best_of(scores: Sequence[Mapping[str, Any]]) -> Mapping[str, Any] | None:
-    """The score with the lowest loss; None: there is none."""
+    """Returns the score with the lowest loss, or None."""
     known = [score for score in scores if not math.isnan(score["loss"])]
     return min(known, key=lambda score: score["loss"], default=None)
 
 
 def epochs_json(status: orchestrator_pb2.StatusReply) -> list[dict[str, Any]]:
-    """The epochs that are over, as `p2pnet train --json` prints them.
+    """Returns the completed epochs, as `p2pnet train --json` prints them.
 
-    Their figures are of those steps that the present orchestrator has seen.
+    Their metrics only cover the steps that the current orchestrator has seen.
     """
     begin = begun(log_pb2.JobTerms.FromString(status.job.begin.payload))
     graph = CompiledGraph.from_json(status.graph)

@@ -1,8 +1,8 @@
-"""Finds the orchestrator for a training run, and keeps the stream to it. No I/O.
+"""Finds the orchestrator for a training run, and manages the stream to it. Sans-I/O.
 
 `p2pnet.client.training.feeder` uses it. A run stays with one orchestrator while that is alive and
-has the newest epoch. If its stream ends, is refused or stays silent, the link looks for the
-network's present orchestrator. It never goes back to one with an older epoch than it has seen.
+has the newest term. If its stream ends, is refused or stays silent, the link looks for the
+network's current orchestrator. It never returns to an orchestrator with an older term (fencing).
 """
 
 from __future__ import annotations
@@ -18,16 +18,16 @@ from p2pnet.v1 import common_pb2
 OPEN_S = 15.0  # to open a stream
 RETRY_S = 0.5  # between tries to find the orchestrator; doubles up to RETRY_MAX_S
 RETRY_MAX_S = 4.0
-SILENT_S = 45.0  # without news on an open stream, before looking for another orchestrator
-ORCHESTRATOR_GONE_S = 600.0  # without news from any orchestrator, before giving up
+SILENT_S = 45.0  # of silence on an open stream, before looking for another orchestrator
+ORCHESTRATOR_GONE_S = 600.0  # of silence from all orchestrators, before giving up
 BEGIN_S = 120.0  # likewise, before the run has started
-REPORT_AFTER_S = 2.0  # the user is told about longer waits
+REPORT_AFTER_S = 2.0  # longer waits are reported to the user
 REASON_CHARS_MAX = 500
 
 
 def is_not_orchestrator(code: int) -> bool:
-    """Whether a peer that refuses so does not orchestrate the network, or soon will not."""
-    # An orchestrator that lacks a grant speaks of itself: the owner lets others do it.
+    """Whether a refusal code means that the peer is not the orchestrator, or soon will not be."""
+    # NOT_GRANTED applies to this orchestrator only: the owner may allow other peers.
     return code == common_pb2.REFUSAL_CODE_NOT_GRANTED or meaning(code) is Meaning.ELSEWHERE
 
 
@@ -43,14 +43,14 @@ class OrchestratorLink:
         self.term = 0  # of the last `ready`
         self.why = ""  # the last failure: why the run is waiting
         self._name = name
-        self._floor = 0  # orchestrators with an older epoch are ignored
+        self._floor = 0  # orchestrators with an older term are ignored
         self._open_by: float | None = None
         self._finding = False
         self._find_at: float | None = None
         self._asked_at: float | None = None
         self._retry_s = RETRY_S
         self._waiting_since: float | None = None  # for `ready`
-        self._has_answered = False  # whether the orchestrator sent anything on the present stream
+        self._has_answered = False  # the orchestrator has sent something on the current stream
         self._answered_at = 0.0
         self._wait_reported = False
 
@@ -60,7 +60,7 @@ class OrchestratorLink:
         """Handles an answer to `FindOrchestrator`, or the start of the run."""
         self._finding = False
         newer = found.term > max(self.term, self._floor - 1)
-        # The record of our present orchestrator may be older than its last claim.
+        # Our current orchestrator's DHT record may be older than its last claim.
         same = found.peer == self.peer and self._floor <= self.term
         if self.up and found.peer != self.peer and newer:
             self.close_stream("the network has another orchestrator now", now)
@@ -93,7 +93,7 @@ class OrchestratorLink:
         self._has_answered, self._answered_at = True, now
 
     def accept(self, term: int, now: float) -> bool:
-        """Notes that the orchestrator is ready; if its epoch is old, hangs up and returns False."""
+        """Records that the orchestrator is ready. A stale term disconnects, and returns False."""
         if term < self._floor:
             self.close_stream(f"{short(self.peer)} is still at an older claim", now)
             return False
@@ -122,7 +122,7 @@ class OrchestratorLink:
             self._floor = self.term + 1
 
     def newer_term_seen(self, now: float) -> None:
-        """A host says that there is a newer epoch: looks for the orchestrator."""
+        """Looks for the orchestrator, because a host has reported a newer term."""
         if self._asked_at is None or now >= self._asked_at + RETRY_MAX_S:
             self._find_at = now
 
@@ -146,7 +146,7 @@ class OrchestratorLink:
     # Time
 
     def tick(self, waiting: bool, now: float) -> None:
-        """Does what is due; `waiting`: the run expects news from the orchestrator.
+        """Runs the timers. `waiting`: the run expects a message from the orchestrator.
 
         Raises:
             UnreachableError: no orchestrator was found for too long.
@@ -183,7 +183,7 @@ class OrchestratorLink:
         return ORCHESTRATOR_GONE_S if self.term else BEGIN_S
 
     def _gone_at(self) -> float | None:
-        """When to give up; None while the orchestrator has sent anything on the open stream."""
+        """When to give up; None once the orchestrator has answered on the open stream."""
         if self._waiting_since is None or self._has_answered:
             return None
         return max(self._waiting_since, self._answered_at) + self._limit_s

@@ -21,6 +21,7 @@ from p2pnet.client.training.batches import as_array
 from p2pnet.client.training.data_sources import Data
 from p2pnet.client.training.epochs import (
     Batches,
+    EpochBatches,
     Epochs,
     all_samples,
     epochs_of,
@@ -203,7 +204,7 @@ class NetworkTrainer:
 
     async def audit(
         self,
-        batches: Batches | Epochs | Data,
+        batches: Batches | Epochs | Data | EpochBatches,
         *,
         epochs: int = 1,
         batch_size: int | None = None,

@@ -1,7 +1,7 @@
-"""What a peer trains alone in a round.
+"""DiLoCo's inner loop: the local steps that one peer trains in a round.
 
-It follows from a commit, the data and the peer's name: so whoever rounds alike can repeat it, and
-see whether it is true to the bit.
+The result depends only on a commit, the data and the peer's id. So any machine with the same
+rounding fingerprint can replay it, and verify it bit for bit.
 """
 
 from __future__ import annotations
@@ -35,9 +35,9 @@ if TYPE_CHECKING:
 
 @dataclass(frozen=True, slots=True)
 class RoundStart:
-    """A commit, and the terms by which peers train from it.
+    """The commit that a round starts from, and its training terms.
 
-    `states`: those of frozen VNodes may be missing once something was trained.
+    `states` may lack frozen VNodes once `InnerLoop.has_frozen` is true.
     """
 
     graph: CompiledGraph
@@ -47,9 +47,9 @@ class RoundStart:
 
 
 class InnerLoop:
-    """Trains one network on this machine, for itself or to repeat what others have trained.
+    """Runs inner loops of one network on this machine: its own, or replays of other peers'.
 
-    What never changes stays in memory from one time to the next.
+    Frozen VNodes stay in memory between rounds.
 
     Args:
         make_runner: see `Breakpoints`.
@@ -64,7 +64,7 @@ class InnerLoop:
 
     @property
     def has_frozen(self) -> bool:
-        """Whether the states of frozen VNodes are not needed any more."""
+        """Whether the frozen VNodes are in memory, so that their states are not needed again."""
         return self._frozen is not None
 
     async def train(
@@ -74,17 +74,17 @@ class InnerLoop:
         data: Data,
         steps: int,
         samples: int,
-        told: Callable[[int], None] = lambda step: None,
+        on_step: Callable[[int], None] = lambda step: None,
     ) -> tuple[bytes, pnode_pb2.Unit]:
-        """What a peer has to make of its part: the update, and a unit that lacks only that.
+        """Runs a peer's inner loop. Returns its pseudo-gradient, and its `Unit` without `update`.
 
         Args:
-            data: the peer's, see `load_shard`.
-            samples: in each step.
-            told: called after each step with how many were done.
+            data: the peer's dataset shard; see `load_shard`.
+            samples: per step.
+            on_step: called after each step with the number of steps done.
 
         Raises:
-            RefusedError: a step fails, or the weights are not finite any more (code BAD_REQUEST).
+            RefusedError: a step fails, or the weights are no longer finite (code BAD_REQUEST).
         """
         from p2pnet.features.verification.replay import Replay  # torch
 
@@ -103,7 +103,7 @@ class InnerLoop:
             share = outer_step.warmup_factor(start.graph.round_warmup, len(done))
             await run(_step, graph, replay, (x[row], y[row]), replace(start.terms, share=share))
             done.append(replay.metrics)
-            told(len(done))
+            on_step(len(done))
         after = await run(replay.states, outer_step.trained(graph))
         try:
             update = await asyncio.to_thread(
@@ -136,12 +136,14 @@ def _step(graph: CompiledGraph, replay: Replay, batch: Data, terms: TrainingTerm
 
 
 def time_inner_step(graph: CompiledGraph, batch_size: int) -> float:
-    """How long this machine takes for a step of a network that is trained in rounds."""
+    """Measures how long one inner step takes on this machine, in seconds."""
     from p2pnet.features.verification.replay import Replay  # torch
 
     size = max(1, batch_size // graph.micro_batches)
     tensors = {**graph.inputs, TARGET: graph.target}
-    micro_batch = {name: np.zeros((size, *it.shape), it.dtype) for name, it in tensors.items()}
+    micro_batch = {
+        name: np.zeros((size, *spec.shape), spec.dtype) for name, spec in tensors.items()
+    }
     batch = [micro_batch] * graph.micro_batches
     replay = Replay(outer_step.alone(graph, "", 0), {}, 0)
     replay.step(batch)  # the first one takes longer
@@ -151,10 +153,10 @@ def time_inner_step(graph: CompiledGraph, batch_size: int) -> float:
 
 
 def _without_optimizer(graph: CompiledGraph, states: Mapping[str, bytes]) -> dict[str, bytes]:
-    """The weights alone: each round begins with an optimizer that knows nothing."""
+    """Strips the optimizer state, because the inner optimizer is reset every round."""
     found = dict(states)
     for vnode in outer_step.trained(graph):
         tensors = decode_state(states[vnode])[0]
-        kept = {name: it for name, it in tensors.items() if not name.startswith(OPTIMIZER)}
+        kept = {name: tensor for name, tensor in tensors.items() if not name.startswith(OPTIMIZER)}
         found[vnode] = encode_state(kept, 0)
     return found

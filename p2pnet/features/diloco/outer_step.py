@@ -1,8 +1,9 @@
-"""What a network's peers have changed while they trained apart, and the next commit from all of it.
+"""DiLoCo's pseudo-gradients and outer step (Douillard et al., arXiv 2311.08105).
 
-An update is rounded up or down at random, so that errors cancel out and nobody has to keep any. All
-updates together are one gradient for SGD with Nesterov's momentum (DiLoCo, arXiv 2311.08105). How
-they are added up does not depend on how a machine rounds otherwise: all get the same bits.
+A peer's pseudo-gradient (`update` in the protocol) is the change of its weights in the inner loop.
+It is quantized with stochastic rounding, so that errors cancel out without error feedback. The
+outer step is SGD with Nesterov momentum on the weighted mean of all pseudo-gradients. It uses only
+elementwise operations in a fixed order, so all machines get the same bits.
 """
 
 from __future__ import annotations
@@ -30,12 +31,12 @@ from p2pnet.vnode.state import (
 )
 from p2pnet.vnode.training.all_reduce import rounded
 
-GRAIN = 18  # of int8: a block of an update has 17 different numbers, under 4 bits each
-NORM_MAX = 2.0  # of an update, compared with the others'
-# How far updates of the same samples may be apart, as a share of their size. Measured after 30 and
-# 300 steps, of a transformer and an MLP: 0.0004 with other threads or instructions, 0.02 where
-# float32 is multiplied in bfloat16; with other samples, 0.36 and more. Rounded, that is 0.01, 0.1
-# and 0.38.
+GRAIN = 18  # int8 step size: a block has 17 distinct values, under 4 bits each when compressed
+NORM_MAX = 2.0  # a pseudo-gradient's norm is clipped to this multiple of the others' median
+# The largest relative distance between two pseudo-gradients of the same samples. Measured after 30
+# and 300 steps of a transformer and an MLP: 0.0004 with other threads or instructions, 0.02 where
+# float32 is multiplied in bfloat16, and at least 0.36 with other samples. After quantization these
+# are 0.01, 0.1 and 0.38.
 APART_MAX = 0.15
 _FLOAT32 = np.dtype("<f4")
 
@@ -44,12 +45,12 @@ _Tensors = Mapping[str, Array]
 
 
 def trained(graph: CompiledGraph) -> tuple[str, ...]:
-    """The VNodes whose states a round changes."""
+    """Returns the VNodes that are not frozen."""
     return tuple(vnode for vnode in graph.vnodes() if not graph.is_frozen(vnode))
 
 
 def alone(graph: CompiledGraph, peer: str, step: int) -> CompiledGraph:
-    """The network as a peer trains it alone after a step: with random numbers of its own."""
+    """Returns the graph for a peer's inner loop after `step`, seeded by that peer and step."""
     digest = hashlib.sha256(f"{graph.seed}\0{peer}\0{step}".encode()).digest()
     config = dict(graph.optimizer.config)
     if isinstance(betas := config.get("betas"), tuple):
@@ -65,28 +66,28 @@ def alone(graph: CompiledGraph, peer: str, step: int) -> CompiledGraph:
 
 
 def inner_beta1(given: float, warmup: int) -> float:
-    """The first of Adam's betas in a round.
+    """Returns Adam's beta1 for the inner loop.
 
-    With the usual 0.9, an optimizer that begins anew counts the first of 30 gradients nearly three
-    times and the last ones hardly at all; and the rounds have a momentum of their own.
+    With the usual 0.9, a reset optimizer weights the first of 30 gradients nearly three times and
+    the last ones barely; and the outer step has its own momentum.
     """
     return min(given, max(0.5, 1 - 2 / warmup)) if warmup else given
 
 
 def warmup_factor(warmup: int, done: int) -> float:
-    """Of the learning rate, after so many steps of a round."""
+    """Returns the learning rate factor after `done` steps of an inner loop."""
     return min(1.0, (done + 1) / max(1, warmup))
 
 
 def encode_pseudo_gradient(graph: CompiledGraph, before: States, after: States, step: int) -> bytes:
-    """What has changed between two states: parameters in int8, and buffers as they are now.
+    """Encodes the change between two states: parameter differences in int8, and the new buffers.
 
     Args:
         graph: from `alone`.
-        step: that of the state before.
+        step: the step of `before`.
 
     Raises:
-        UsageError: a parameter is not finite any more.
+        UsageError: a parameter is no longer finite.
     """
     found: dict[str, Array] = {}
     coarse = replace(graph, exchange="int8")
@@ -105,15 +106,15 @@ def encode_pseudo_gradient(graph: CompiledGraph, before: States, after: States, 
 def apply_outer_step(
     graph: CompiledGraph, states: States, updates: Mapping[str, tuple[int, bytes]], step: int
 ) -> tuple[dict[str, bytes], dict[str, str]]:
-    """The states after a round, and whose updates were left out because they are invalid.
+    """Applies the outer step. Returns the new states, and the reason for each invalid update.
 
     Args:
-        states: those that the round began with, of all VNodes in `trained`.
-        updates: by peer, with how many samples it has trained on.
-        step: after which the new states are.
+        states: of all VNodes in `trained`, at the start of the round.
+        updates: each peer's number of samples and pseudo-gradient.
+        step: the step of the new states.
 
     Raises:
-        MalformedError: no update is valid.
+        MalformedError: no pseudo-gradient is valid.
     """
     before = {vnode: decode_state(states[vnode])[0] for vnode in trained(graph)}
     opened: dict[str, _Tensors] = {}
@@ -143,27 +144,27 @@ def apply_outer_step(
             else:
                 total = np.zeros_like(array)
                 for peer, packed in each.items():
-                    total += _change(packed, array) * np.float32(weights[peer])
+                    total += _dequantize(packed, array) * np.float32(weights[peer])
                 if graph.round_momentum:
                     kept = f"{OPTIMIZER}{name.removeprefix(PARAM)}.momentum_buffer"
-                    speed = total if kept not in old else old[kept] * momentum + total
-                    new[kept] = speed
-                    total = total + speed * momentum
+                    velocity = total if kept not in old else old[kept] * momentum + total
+                    new[kept] = velocity
+                    total = total + velocity * momentum
                 new[name] = array - total * rate
         after[vnode] = encode_state(new, step)
     return after, invalid
 
 
 def outer_momentum(most: float, steps: int, step: int) -> float:
-    """That of the round that ends with a step: it rises, as the first updates differ most.
+    """Returns the outer momentum for the round of `steps` steps that ends with `step`.
 
-    `steps`: of each round.
+    It warms up to `most`, because the first pseudo-gradients differ most from each other.
     """
     return max(0.0, min(most, 1 - steps / step))
 
 
 def is_near(graph: CompiledGraph, states: States, mine: bytes, theirs: bytes) -> bool:
-    """Whether machines that round differently can have made these updates of the same samples."""
+    """Whether two pseudo-gradients of the same samples could differ by rounding alone."""
     from p2pnet.features.verification.comparison import is_within  # torch
 
     before = {vnode: decode_state(states[vnode])[0] for vnode in trained(graph)}
@@ -174,7 +175,9 @@ def is_near(graph: CompiledGraph, states: States, mine: bytes, theirs: bytes) ->
 
     def tensors(update: _Tensors, kind: str) -> list[Array]:
         return [
-            _change(update[f"{vnode}/{name}"], like) if kind == PARAM else update[f"{vnode}/{name}"]
+            _dequantize(update[f"{vnode}/{name}"], like)
+            if kind == PARAM
+            else update[f"{vnode}/{name}"]
             for vnode, state in before.items()
             for name, like in state.items()
             if name.startswith(kind)
@@ -186,7 +189,7 @@ def is_near(graph: CompiledGraph, states: States, mine: bytes, theirs: bytes) ->
 
 
 def weights_of(samples: Mapping[str, int], norms: Mapping[str, float]) -> dict[str, float]:
-    """By how much each update counts: by its samples, less if it is far larger than the others."""
+    """Weights each pseudo-gradient by its samples, and clips those far larger than the others."""
     whole = sum(samples.values())
     found = {}
     for peer, count in samples.items():
@@ -198,7 +201,7 @@ def weights_of(samples: Mapping[str, int], norms: Mapping[str, float]) -> dict[s
 
 
 def _open_update(before: Mapping[str, _Tensors], data: bytes) -> _Tensors:
-    """Raises MalformedError unless it is an update of just these states."""
+    """Decodes a pseudo-gradient. Raises MalformedError unless it matches these states exactly."""
     expected = {
         f"{vnode}/{name}": Expected(array.dtype.name, array.shape)
         if name.startswith(BUFFER)
@@ -209,26 +212,26 @@ def _open_update(before: Mapping[str, _Tensors], data: bytes) -> _Tensors:
     }
     found = decode_state(data)[0]
     check_state(found, expected)
-    if any(it.dtype.kind == "f" and not np.isfinite(it).all() for it in found.values()):
+    if any(array.dtype.kind == "f" and not np.isfinite(array).all() for array in found.values()):
         raise MalformedError("an update has NaN or infinity")
     return found
 
 
-def _change(packed: Array, like: Array) -> Array:
+def _dequantize(packed: Array, like: Array) -> Array:
     return unpack(packed.data, INT8, _FLOAT32, like.nbytes).reshape(like.shape)
 
 
 def _norm(before: Mapping[str, _Tensors], update: _Tensors) -> float:
-    """The norm of all changes, the same on all machines: they are whole multiples of few numbers.
+    """Returns a pseudo-gradient's norm. It sums the int8 codes, so all machines get the same bits.
 
-    Raises MalformedError for a change that is no number.
+    Raises MalformedError if a value is not finite.
     """
     squares: list[float] = []
     for vnode, tensors in before.items():
         for name, like in tensors.items():
             if not name.startswith(PARAM):
                 continue
-            values = _change(update[f"{vnode}/{name}"], like).reshape(-1)
+            values = _dequantize(update[f"{vnode}/{name}"], like).reshape(-1)
             blocks = np.zeros((-(-len(values) // BLOCK), BLOCK), np.float32)
             blocks.reshape(-1)[: len(values)] = values
             scales = np.abs(blocks).max(axis=1) / np.float32(127)
@@ -238,7 +241,7 @@ def _norm(before: Mapping[str, _Tensors], update: _Tensors) -> float:
 
 
 def _mean(before: Array, given: Mapping[str, Array], samples: Mapping[str, int]) -> Array:
-    """The mean of a buffer; of one that counts, the largest."""
+    """Returns the weighted mean of a buffer, or the maximum of an integer counter."""
     if before.dtype.kind != "f":
         return np.asarray(np.maximum.reduce(list(given.values())), before.dtype)
     total, whole = np.zeros_like(before), sum(samples.values())

@@ -1,12 +1,13 @@
-"""A round of a network whose peers train apart: who takes part, and what counts. Pure.
+"""One round of DiLoCo: who takes part, and which results count. Sans-I/O.
 
-Each peer trains the whole network alone for some steps, from the last commit on. What that has
-changed is its update. Once most of them are there the round ends, and all updates together give the
-next commit: see `p2pnet.features.diloco.outer_step`.
+Starting from the last commit, each peer trains the whole network locally for some steps (the inner
+loop). The change of its weights is its pseudo-gradient, or `update`. Once most of them have arrived
+the round ends, and the outer step combines them into the next commit: see
+`p2pnet.features.diloco.outer_step`.
 
-That outer step is deterministic, and every peer that is ready computes it, also those that were
-late or had no share of the batch: so being fast gives no say. The orchestrator's own result decides
-if it has one; else that of a majority.
+The outer step is deterministic, and every ready peer computes it, including those that were late or
+had no share of the batch. So being fast gives a peer no extra influence. The orchestrator's own
+result decides if it has one; otherwise the majority's.
 """
 
 from __future__ import annotations
@@ -28,21 +29,21 @@ from p2pnet.log.history import History
 from p2pnet.v1 import common_pb2, log_pb2, pnode_pb2
 
 TRAINERS_MAX = 64
-STEPS_MAX, SAMPLES_MAX = 10_000, 1 << 20  # of a unit
+STEPS_MAX, SAMPLES_MAX = 10_000, 1 << 20  # of one inner loop
 
 
-# Who computes how much
+# Dividing the batch
 
 
 def divide_batch(
     batch_size: int, speeds: Mapping[str, float], smallest: int = 1, most: int = TRAINERS_MAX
 ) -> dict[str, int]:
-    """How many samples of a step each peer takes, so that all need the same time.
+    """Divides a step's samples among peers in proportion to their speeds.
 
     Args:
-        speeds: in any unit; 0: not known, so as fast as the others.
-        smallest: the fewest samples that the network takes. If a batch does not suffice for all,
-            the fastest peers take part.
+        speeds: in any unit. 0 means unknown, and counts as the median.
+        smallest: the fewest samples that the network takes. If the batch is too small for all
+            peers, the fastest ones take part.
     """
     known = [speed for speed in speeds.values() if speed > 0]
     usual = statistics.median(known) if known else 1.0
@@ -58,63 +59,63 @@ def divide_batch(
     return found
 
 
-# What a peer has trained
+# Units: a peer's signed description of its inner loop
 
 
 def base_of(
-    step: int, states: Mapping[str, common_pb2.BlobRef], told: Iterable[common_pb2.Signed]
+    step: int, states: Mapping[str, common_pb2.BlobRef], statements: Iterable[common_pb2.Signed]
 ) -> bytes:
-    """What a round begins with: SHA-256 of a commit's step and states, and of how to train.
+    """Identifies a round's starting point: SHA-256 of a commit's step, states and `statements`.
 
-    `told`: the job, and what else is said of that.
+    `statements`: see `job_statements`.
     """
     whole = hashlib.sha256(str(step).encode())
     for vnode in sorted(states):
         whole.update(b"\0" + vnode.encode() + b"\0" + states[vnode].digest)
-    for signed in told:
+    for signed in statements:
         whole.update(keys.sha256(signed.payload))
     return whole.digest()
 
 
 def job_statements(history: History) -> tuple[common_pb2.Signed, ...]:
-    """The job of a network's log, and what else is said of how to train."""
+    """Returns the log's signed job, and its statements on learning rate and schedule."""
     job = () if history.job is None else (history.job.signed,)
     return (*job, *history.terms.signed)
 
 
 def base_in(history: History, commit: log_pb2.Commit) -> bytes:
-    """See `base_of`: of a commit of a network's log."""
+    """Returns `base_of` for a commit in a network's log."""
     return base_of(int(commit.step), commit.states, job_statements(history))
 
 
 def open_unit(
     signed: common_pb2.Signed, network_id: str, bases: Container[bytes], trainer: str = ""
 ) -> tuple[str, pnode_pb2.Unit]:
-    """Who has trained a unit, and the unit.
+    """Verifies and parses a signed unit. Returns its signer and the unit.
 
     Args:
-        trainer: whose unit it repeats; "": nobody's.
+        trainer: the peer whose inner loop the signer has replayed; "" for the signer's own.
 
     Raises:
-        MalformedError, ForgedError: it is not one of a round that begins with one of `bases`.
+        MalformedError, ForgedError: it is invalid, or its round starts from none of `bases`.
     """
     peer = keys.verify(keys.UNIT, signed)
     try:
         unit = pnode_pb2.Unit.FromString(signed.payload)
     except DecodeError:
-        raise MalformedError("what a peer has trained in a round cannot be read") from None
+        raise MalformedError("a peer's result of a round cannot be parsed") from None
     if (unit.network_id, unit.trainer) != (network_id, trainer) or unit.base not in bases:
-        raise ForgedError("a peer shows something else than what it had to train")
+        raise ForgedError("a peer's result is not the one that it was asked for")
     if not (0 < unit.steps <= STEPS_MAX and 0 < unit.samples <= SAMPLES_MAX):
         raise MalformedError("a peer has trained no steps, or too many")
     if len(unit.update.digest) != 32 or not math.isfinite(unit.loss):
-        raise MalformedError("a peer has trained something without an update or a loss")
+        raise MalformedError("a peer's result lacks an update or a loss")
     return peer, unit
 
 
-# The course of a round
+# The state machine of a round
 
-PATIENCE = 1.0  # how long the rest is waited for: its share of the work, times the time so far
+PATIENCE = 1.0  # scales the wait for stragglers: their share of the work, times the time so far
 GRACE_S = 5.0
 STALL_S = 600.0  # without a step, or an answer
 NO_MAJORITY = "no majority of the peers has the same result"
@@ -123,7 +124,7 @@ INVALID = "its update is invalid"
 
 @dataclass(frozen=True, slots=True)
 class InnerProgress:
-    """A peer trains, and has done so many steps."""
+    """A peer has done this many steps of its inner loop."""
 
     peer: str
     steps: int
@@ -131,7 +132,7 @@ class InnerProgress:
 
 @dataclass(frozen=True, slots=True)
 class Finished:
-    """A peer has an update of so many samples. `unsure`: it only counts once it is `Verified`."""
+    """A peer has a pseudo-gradient over `samples`. If `unsure`, it only counts once `Verified`."""
 
     peer: str
     samples: int
@@ -140,7 +141,7 @@ class Finished:
 
 @dataclass(frozen=True, slots=True)
 class Verified:
-    """Others have trained the same as a peer. `why`: its update does not count."""
+    """Other peers have replayed a peer's inner loop. `why` is set if its result was rejected."""
 
     peer: str
     why: str = ""
@@ -148,7 +149,7 @@ class Verified:
 
 @dataclass(frozen=True, slots=True)
 class Failed:
-    """A peer does not take part, or does not answer now."""
+    """A peer refuses to take part, or does not answer."""
 
     peer: str
     why: str
@@ -156,10 +157,10 @@ class Failed:
 
 @dataclass(frozen=True, slots=True)
 class OuterStepDone:
-    """A peer has the states after the round, of this digest.
+    """A peer has computed the outer step, and its new states have this digest.
 
-    Or it has none yet, as it cannot fetch the updates of `missing`. `invalid`: those that it has
-    left out.
+    Without a digest, it could not fetch the pseudo-gradients of the peers in `missing`. `invalid`
+    are the peers whose pseudo-gradients it has left out.
     """
 
     peer: str
@@ -173,7 +174,7 @@ Event = InnerProgress | Finished | Verified | Failed | OuterStepDone | Tick
 
 @dataclass(frozen=True, slots=True)
 class RequestOuterStep:
-    """The updates of these peers count, and no others: all `Round.peers` are to fold them."""
+    """Ask all `Round.peers` for the outer step over exactly these peers' pseudo-gradients."""
 
     peers: tuple[str, ...]
 
@@ -187,7 +188,7 @@ class Commit:
 
 @dataclass(frozen=True, slots=True)
 class GiveUp:
-    """The round has no result: another one begins with the same commit."""
+    """The round has no result. Another one starts from the same commit."""
 
     why: str
 
@@ -196,7 +197,7 @@ Effect = RequestOuterStep | Commit | GiveUp
 
 
 class Phase(Enum):
-    """How far a round is."""
+    """The phase of a round."""
 
     TRAINING = auto()
     OUTER_STEP = auto()
@@ -204,26 +205,26 @@ class Phase(Enum):
 
 
 @dataclass(slots=True)
-class Part:
-    """What a peer has done in a round. `why`: why it does not count."""
+class Contribution:
+    """One peer's contribution to a round. `why` is set if it does not count."""
 
-    samples: int  # in each step
+    samples: int  # per step
     steps: int = 0
-    update: int = 0  # the samples of its update; 0: it has none yet, or a false one
+    update: int = 0  # the samples of its pseudo-gradient; 0: none yet, or rejected
     unsure: bool = False
     why: str = ""
-    heard_at: float = 0.0  # that it has got further
+    progress_at: float = 0.0  # when it last made progress
 
 
 @dataclass(slots=True)
 class Round:
-    """One round of the peers that take part.
+    """Tracks one round, from the inner loops to the vote on the outer step.
 
     Args:
-        shares: how many samples of a step each takes; see `divide_batch`.
+        shares: each peer's samples per step; see `divide_batch`.
         me: the orchestrator's node.
         idle: peers that are ready but have no share.
-        verified: no majority stands in for `me` while that is present.
+        verified: while `me` is present, wait for its result instead of accepting a majority.
     """
 
     shares: Mapping[str, int]
@@ -232,20 +233,21 @@ class Round:
     idle: Collection[str] = ()
     verified: bool = False
     phase: Phase = Phase.TRAINING
-    parts: dict[str, Part] = field(init=False)
-    counted: tuple[str, ...] = ()  # whose updates are folded
+    parts: dict[str, Contribution] = field(init=False)
+    counted: tuple[str, ...] = ()  # the peers whose pseudo-gradients enter the outer step
     _until: float = math.inf
     _absent: set[str] = field(default_factory=set)
     _votes: dict[str, OuterStepDone] = field(default_factory=dict)
 
     def __post_init__(self) -> None:
         self.parts = {
-            peer: Part(share, heard_at=self.began) for peer, share in sorted(self.shares.items())
+            peer: Contribution(share, progress_at=self.began)
+            for peer, share in sorted(self.shares.items())
         }
 
     @property
     def peers(self) -> tuple[str, ...]:
-        """Everybody who computes the outer step."""
+        """All peers that compute the outer step."""
         return (*self.parts, *self.idle)
 
     def handle(self, event: Event, now: float) -> list[Effect]:
@@ -260,23 +262,23 @@ class Round:
             case InnerProgress(peer, steps) if self.phase is Phase.TRAINING:
                 part = self.parts[peer]
                 if steps != part.steps or part.why:
-                    part.steps, part.why, part.heard_at = steps, "", now
+                    part.steps, part.why, part.progress_at = steps, "", now
             case Verified(peer, why):
                 part = self.parts[peer]
                 part.unsure = False
                 if why:
                     part.update, part.why = 0, why
                     if peer in self.counted:
-                        return self._fold_others((peer,), now) or self._give_up(why)
+                        return self._request_without((peer,), now) or self._give_up(why)
                 elif self.phase is Phase.TRAINING:
-                    self._wait_for_rest(now)
+                    self._wait_for_stragglers(now)
             case Finished(peer, samples, unsure) if not self.parts[peer].update:
                 part = self.parts[peer]
-                part.update, part.unsure, part.why, part.heard_at = samples, unsure, "", now
+                part.update, part.unsure, part.why, part.progress_at = samples, unsure, "", now
                 if self.phase is Phase.OUTER_STEP:
                     self.parts[peer].why = "came too late"
                 else:
-                    self._wait_for_rest(now)
+                    self._wait_for_stragglers(now)
             case Failed(peer, why) if peer in (self.counted or self.parts):
                 self.parts[peer].why = why
             case OuterStepDone(peer) if self.phase is Phase.OUTER_STEP:
@@ -291,7 +293,7 @@ class Round:
         """See `p2pnet.base.core.Core`."""
         if self.phase is Phase.OVER:
             return None
-        times = [part.heard_at + STALL_S for part in self._working() if not part.unsure]
+        times = [part.progress_at + STALL_S for part in self._working() if not part.unsure]
         if self._until < math.inf:
             times.append(self._until)
         return min(times, default=None)
@@ -301,17 +303,17 @@ class Round:
         assert all(self.parts[peer].update for peer in self.counted)
         assert self.phase is Phase.TRAINING or self.counted or self.phase is Phase.OVER
 
-    def _wait_for_rest(self, now: float) -> None:
-        """Sets a deadline once half of the work is there.
+    def _wait_for_stragglers(self, now: float) -> None:
+        """Sets a deadline for stragglers once half of the work has arrived.
 
-        To wait costs all others as much of the time as it takes, and gains the share of the rest.
+        Waiting idles all other peers, and only gains the stragglers' share of the work.
         """
         whole = sum(part.samples for part in self.parts.values() if not part.why)
         left = sum(part.samples for part in self._working()) / whole
         if left <= 0.5:
             self._until = now + (now - self.began) * left * PATIENCE + GRACE_S
 
-    def _working(self) -> list[Part]:
+    def _working(self) -> list[Contribution]:
         if self.phase is not Phase.TRAINING:
             return []
         parts = self.parts.values()
@@ -319,29 +321,29 @@ class Round:
 
     def _training(self, now: float) -> list[Effect]:
         for part in self._working():
-            if now >= part.heard_at + STALL_S and not part.unsure:
-                part.why = "stands still"
-        done = {it: part for it, part in self.parts.items() if part.update and not part.unsure}
+            if now >= part.progress_at + STALL_S and not part.unsure:
+                part.why = "has stalled"
+        done = {peer: part for peer, part in self.parts.items() if part.update and not part.unsure}
         if self._working() and now < self._until:
             return []
         if not done:
-            why = next((part.why for part in self.parts.values() if part.why), "nobody is here")
+            why = next((part.why for part in self.parts.values() if part.why), "no peer is online")
             return self._give_up(why)
         for part in self._working():
             part.why = f"is late: {part.steps} steps were done"
             if part.unsure:
-                part.why = "was not checked in time"
-        return self._fold(tuple(done), now)
+                part.why = "was not verified in time"
+        return self._request_outer_step(tuple(done), now)
 
-    def _fold(self, peers: tuple[str, ...], now: float) -> list[Effect]:
+    def _request_outer_step(self, peers: tuple[str, ...], now: float) -> list[Effect]:
         self.phase, self.counted, self._until = Phase.OUTER_STEP, peers, now + STALL_S
         self.began = now
         self._votes.clear()
         return [RequestOuterStep(peers)]
 
-    def _fold_others(self, without: Collection[str], now: float) -> list[Effect]:
+    def _request_without(self, without: Collection[str], now: float) -> list[Effect]:
         left = tuple(peer for peer in self.counted if peer not in without)
-        return self._fold(left, now) if left else []
+        return self._request_outer_step(left, now) if left else []
 
     def _tally(self, now: float) -> list[Effect]:
         """Counts the results of the outer step: commits, repeats it, gives up, or waits."""
@@ -357,7 +359,7 @@ class Round:
         needed = len(cast) / 2 if is_final else (len(voters) + 1) / 2
         if unusable := self._missed_by(needed, cast):
             return self._drop(unusable, cast, now)
-        return self._give_up(NO_MAJORITY if cast else "nobody is left") if is_final else []
+        return self._give_up(NO_MAJORITY if cast else "no peer is left") if is_final else []
 
     def _commit_or_wait(
         self, digest: bytes, votes: Mapping[str, OuterStepDone], now: float
@@ -377,14 +379,14 @@ class Round:
     def _drop(
         self, unusable: Sequence[str], votes: Sequence[OuterStepDone], now: float
     ) -> list[Effect]:
-        """Folds again without updates that most voters cannot use."""
+        """Repeats the outer step without the pseudo-gradients that most voters cannot use."""
         for peer in unusable:
             is_invalid = any(peer in vote.invalid for vote in votes)
             self.parts[peer].why = INVALID if is_invalid else "its update could not be fetched"
         if len(self.counted) == 1:
             return self._give_up("no update can be used")
         largest = max(unusable, key=lambda peer: self.parts[peer].update)
-        return self._fold_others(unusable, now) or self._fold((largest,), now)
+        return self._request_without(unusable, now) or self._request_outer_step((largest,), now)
 
     def _commit(self, digest: bytes, votes: Mapping[str, OuterStepDone]) -> list[Effect]:
         holders = tuple(peer for peer, vote in votes.items() if vote.digest == digest)

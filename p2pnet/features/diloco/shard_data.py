@@ -16,13 +16,13 @@ from p2pnet.hops.refusals import BAD_REQUEST
 from p2pnet.hops.tensors import Array
 from p2pnet.records.datasets import OpenDataset
 
-SHARD_BYTES_MAX = 256 << 20  # of a larger dataset each peer takes other parts
+SHARD_BYTES_MAX = 256 << 20  # of a larger dataset, each peer takes its own subset
 
 Data = tuple[Array, Array]
 
 
 def parts_of(dataset: OpenDataset, peer: str) -> Sequence[int]:
-    """The parts of a dataset that a peer trains on: all if it is small, else some of its own."""
+    """Returns the stored parts that a peer trains on: all, or a subset chosen by its id."""
     parts, size_bytes = range(len(dataset.about.parts)), int(dataset.about.size_bytes)
     count = max(1, SHARD_BYTES_MAX * len(parts) // max(1, size_bytes))
     if count >= len(parts):
@@ -35,11 +35,11 @@ def parts_of(dataset: OpenDataset, peer: str) -> Sequence[int]:
 async def load_shard(
     graph: CompiledGraph, dataset: OpenDataset, peer: str, fetch: Callable[[int], Awaitable[bytes]]
 ) -> Data:
-    """A peer's samples and targets, from the parts that `fetch` returns by number.
+    """Loads a peer's samples and targets from the parts that `fetch` returns by number.
 
     Raises:
         RefusedError: the network cannot take them (code BAD_REQUEST).
-        ForgedError: a part is not as the dataset describes it.
+        ForgedError: a part does not match the dataset's description.
     """
     columns = [(column.dtype, tuple(map(int, column.shape))) for column in dataset.about.columns]
     in_part = int(dataset.about.part_samples)
@@ -64,7 +64,7 @@ async def load_shard(
 
 
 def select_shard(graph: CompiledGraph, dataset: OpenDataset, peer: str, data: Data) -> Data:
-    """What `load_shard` returns, for whoever has all samples as `fit` makes them."""
+    """Selects the rows that `load_shard` would return from the whole dataset, after `fit`."""
     size = _rows_per_sample(graph, dataset)
     ranges = _row_ranges(graph, dataset, peer)
     x, y = ([array[rows.start // size : rows.stop // size] for rows in ranges] for array in data)
@@ -72,7 +72,7 @@ def select_shard(graph: CompiledGraph, dataset: OpenDataset, peer: str, data: Da
 
 
 def _row_ranges(graph: CompiledGraph, dataset: OpenDataset, peer: str) -> list[range]:
-    """The stored rows of a peer's shard. Of a text it has the sequences that lie within a part."""
+    """Returns the stored rows of a peer's shard. A text's sequences never span parts."""
     parts, total = parts_of(dataset, peer), int(dataset.about.samples)
     if len(parts) == len(dataset.about.parts):
         return [range(total)]
@@ -83,7 +83,7 @@ def _row_ranges(graph: CompiledGraph, dataset: OpenDataset, peer: str) -> list[r
 
 
 def _rows_per_sample(graph: CompiledGraph, dataset: OpenDataset) -> int:
-    """A text is stored as one row a byte."""
+    """Returns the stored rows per sample: 1, or the sequence length for a text stored by byte."""
     x = dataset.about.columns[0]
     return sequence_length(graph) if holds_text(x.dtype, tuple(x.shape)) else 1
 

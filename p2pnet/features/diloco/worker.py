@@ -1,8 +1,8 @@
-"""Trains whole networks alone, for a round at a time, while their orchestrators ask for it.
+"""A host's side of DiLoCo: runs inner loops and outer steps on the orchestrator's request.
 
-This host reads a network's log itself. What it computes follows from that, from the data that the
-log names and from this host's own name: a caller only says which commit to begin with, and how many
-samples to use. Between two rounds it keeps nothing that others could not have. See `rounds`.
+This host reads a network's log itself. Its results depend only on that log, the dataset that it
+names, and this host's id; a caller only chooses the starting commit and the number of samples.
+Between rounds it keeps no state that other peers lack. See `rounds`.
 """
 
 from __future__ import annotations
@@ -29,7 +29,12 @@ from p2pnet.errors import (
 from p2pnet.features.diloco import outer_step, rounds
 from p2pnet.features.diloco.inner_loop import InnerLoop, RoundStart
 from p2pnet.features.diloco.shard_data import Data, load_shard, parts_of
-from p2pnet.features.diloco.worker_state import FETCHED_AT_ONCE, Part, RoundBase, WorkerNetwork
+from p2pnet.features.diloco.worker_state import (
+    FETCHED_AT_ONCE,
+    LocalRound,
+    RoundBase,
+    WorkerNetwork,
+)
 from p2pnet.graph.compiled import CompiledGraph
 from p2pnet.hops.peers import Peers
 from p2pnet.hops.refusals import (
@@ -61,16 +66,16 @@ logger = logging.getLogger(__name__)
 
 NETWORKS_MAX = 4
 LEASE_S = 60.0  # after the last call
-IDLE_S = 15.0  # without a call, after which a network gives way to another: its job is likely over
-WAITS_S = 5.0  # for something to tell; after that the caller asks again
+IDLE_S = 15.0  # without a call, after which a network may be evicted: its job is probably over
+WAITS_S = 5.0  # how long a call waits for progress (long polling)
 LOOKUP_TIMEOUT_S = 5.0
 
 
 class DilocoWorker(RoundWorker):
-    """The networks that this host trains in rounds. Lives on the gRPC thread.
+    """Trains networks in rounds on this host. Runs on the gRPC thread.
 
     Args:
-        faults: of tests.
+        faults: fault injection, for tests.
     """
 
     def __init__(
@@ -88,7 +93,7 @@ class DilocoWorker(RoundWorker):
         self._compute = compute
         self._memory = memory
         self._faults = faults
-        self._trained: dict[str, WorkerNetwork] = {}
+        self._networks: dict[str, WorkerNetwork] = {}
         self._logs = LogCache(swarm)
         self._alarm = Alarm(self._expire)
         self._tasks = TaskSet("networks trained in rounds")
@@ -100,12 +105,12 @@ class DilocoWorker(RoundWorker):
         await self._tasks.close()
 
     def end_all(self) -> None:
-        """Gives up what is under way, until somebody asks again."""
-        for network_id in list(self._trained):
+        """Cancels all work in progress. Later requests start it again."""
+        for network_id in list(self._networks):
             self._end(network_id)
 
     async def round(self, request: pnode_pb2.RoundRequest, caller: str) -> pnode_pb2.RoundReply:
-        """Does this host's part of a round, and says how far it is; see `RoundRequest`.
+        """Advances this host's work on a round, and reports its progress; see `RoundRequest`.
 
         Raises:
             MalformedError, ForgedError: the manifest is invalid.
@@ -115,183 +120,197 @@ class DilocoWorker(RoundWorker):
         if self._compute.paused:
             raise RefusedError("this peer has paused", code=DRAINING)
         if request.steps > rounds.STEPS_MAX or request.samples > rounds.SAMPLES_MAX:
-            raise RefusedError("a round has fewer steps and samples", code=BAD_REQUEST)
-        it = self._trained.get(network_id)
-        if it is None:
-            if len(self._trained) >= NETWORKS_MAX and not self._end_idlest():
+            raise RefusedError("the round has too many steps or samples", code=BAD_REQUEST)
+        network = self._networks.get(network_id)
+        if network is None:
+            if len(self._networks) >= NETWORKS_MAX and not self._end_idlest():
                 why = f"this peer trains {NETWORKS_MAX} networks in rounds already"
                 raise RefusedError(why, code=NO_MEMORY)
             log = self._logs.open(network_id, request.manifest, request.keepers)
-            alone = InnerLoop(self._compute, self._faults.make_runner)
-            it = self._trained[network_id] = WorkerNetwork(log, alone)
-        elif it.log.is_stuck:
-            it.log = self._logs.open(network_id, request.manifest, request.keepers)
-        if caller != it.caller:
+            inner_loop = InnerLoop(self._compute, self._faults.make_runner)
+            network = self._networks[network_id] = WorkerNetwork(log, inner_loop)
+        elif network.log.is_stuck:
+            network.log = self._logs.open(network_id, request.manifest, request.keepers)
+        if caller != network.caller:
             try:
-                await self._check_caller(it, caller)
+                await self._check_caller(network, caller)
             except RefusedError:
-                if not it.caller:
-                    self._trained.pop(network_id, None)
+                if not network.caller:
+                    self._networks.pop(network_id, None)
                 raise
-        it.until = loop_time() + LEASE_S
-        self._alarm.by(it.until)
-        self._go_on(network_id, it, request)
-        works = (it.part.work, it.part.trains, it.again)
+        network.until = loop_time() + LEASE_S
+        self._alarm.by(network.until)
+        self._advance(network_id, network, request)
+        works = (network.local.work, network.local.trains, network.replay)
         under_way = [work for work in works if work is not None and not work.done()]
         if under_way:
             await asyncio.wait(under_way, timeout=WAITS_S, return_when=asyncio.FIRST_COMPLETED)
-            self._go_on(network_id, it, request)  # the next thing to do, if there is one
-        part = it.part
-        if part.problem is not None:
-            problem, part.problem = part.problem, None
+            self._advance(network_id, network, request)  # starts the next phase, if any
+        local = network.local
+        if local.problem is not None:
+            problem, local.problem = local.problem, None
             raise problem
         reply = pnode_pb2.RoundReply(
-            ready=part.begun is not None,
-            steps=part.steps,
-            seconds=part.seconds,
-            unit=part.unit,
+            ready=local.base is not None,
+            steps=local.steps,
+            seconds=local.seconds,
+            unit=local.unit,
             fingerprint=self._compute.fingerprint,
         )
-        if request.over and part.folded is not None:
-            reply.MergeFrom(part.folded)
-        if it.repeated is not None and request.repeat.payload == it.repeats:
-            reply.repeated.CopyFrom(it.repeated)
+        if request.over and local.result is not None:
+            reply.MergeFrom(local.result)
+        if network.repeated is not None and request.repeat.payload == network.repeats:
+            reply.repeated.CopyFrom(network.repeated)
         return reply
 
-    async def _check_caller(self, it: WorkerNetwork, caller: str) -> None:
-        """Refuses whoever does not orchestrate the network: he could end others' work."""
+    async def _check_caller(self, network: WorkerNetwork, caller: str) -> None:
+        """Refuses callers other than the orchestrator, which could otherwise cancel its rounds."""
         try:
-            history = await it.log.history()
+            history = await network.log.history()
         except P2PNetError as error:
             raise RefusedError(clip(str(error)), code=FAILED) from None
         if history.orchestrator != caller:
             why = "the caller does not orchestrate that network"
             raise RefusedError(why, code=NOT_GRANTED)
-        it.caller = caller
+        network.caller = caller
 
-    def _go_on(self, network_id: str, it: WorkerNetwork, request: pnode_pb2.RoundRequest) -> None:
-        """Begins what is asked for, unless it is done or under way."""
-        if self._trained.get(network_id) is not it:  # paused or evicted while the caller waited
+    def _advance(
+        self, network_id: str, network: WorkerNetwork, request: pnode_pb2.RoundRequest
+    ) -> None:
+        """Starts the requested work, unless it is done or in progress."""
+        if (
+            self._networks.get(network_id) is not network
+        ):  # paused or evicted while the caller waited
             raise RefusedError("this peer has stopped training it: ask again", code=BUSY)
-        part = it.part
-        if part.problem is not None:
+        local = network.local
+        if local.problem is not None:
             return
-        if request.HasField("repeat") and request.repeat.payload != it.repeats:
-            if it.again is not None:
-                it.again.cancel()
-            it.repeats, it.repeated = request.repeat.payload, None
-            it.again = self._do(None, self._repeat(network_id, it, request.repeat))
-        other = part.begun is not None and request.base not in (b"", part.begun.base)
-        # A new orchestrator shares the round out anew: smaller units count, larger ones do not.
-        too_large = 0 < request.samples < part.samples
-        if request.after_step != part.after_step or other or too_large:
-            part = it.turn_to(int(request.after_step))
-        busy = part.work is not None and not part.work.done()
-        if part.begun is None:
+        if request.HasField("repeat") and request.repeat.payload != network.repeats:
+            if network.replay is not None:
+                network.replay.cancel()
+            network.repeats, network.repeated = request.repeat.payload, None
+            network.replay = self._spawn(None, self._replay(network_id, network, request.repeat))
+        other = local.base is not None and request.base not in (b"", local.base.digest)
+        # A new orchestrator divides the batch again: a smaller unit still counts, a larger one does
+        # not.
+        too_large = 0 < request.samples < local.samples
+        if request.after_step != local.after_step or other or too_large:
+            local = network.switch_to(int(request.after_step))
+        busy = local.work is not None and not local.work.done()
+        if local.base is None:
             if not busy:
-                part.work = self._do(part, self._begin(network_id, it, part))
+                local.work = self._spawn(local, self._begin(network_id, network, local))
             return
         if request.over:
             asked = tuple(unit.payload for unit in request.units)
-            if asked != part.asked:
-                # It is too late for a unit of its own, or others count.
-                for work in filter(None, (part.work, part.trains)):
+            if asked != local.asked:
+                # It is too late for this host's own result, or the set of counted results has
+                # changed.
+                for work in filter(None, (local.work, local.trains)):
                     work.cancel()
-                it.drop_ahead()
-                part.asked, part.folded = asked, None
+                network.drop_ahead()
+                local.asked, local.result = asked, None
                 busy = False
-            if part.folded is None and not busy:
-                part.work = self._do(part, self._fold(it, part, part.begun, request))
+            if local.result is None and not busy:
+                local.work = self._spawn(
+                    local, self._outer_step(network, local, local.base, request)
+                )
             return
-        if request.samples and part.unit is None and (part.trains is None or part.trains.done()):
-            unit = self._train_own(it, part, part.begun, request.steps, request.samples)
-            part.trains = self._do(part, unit)
-        if not busy and len(request.units) > len(part.updates):
-            part.work = self._do(part, self._fetch(part, part.begun, request.units))
+        if request.samples and local.unit is None and (local.trains is None or local.trains.done()):
+            unit = self._train_own(network, local, local.base, request.steps, request.samples)
+            local.trains = self._spawn(local, unit)
+        if not busy and len(request.units) > len(local.updates):
+            local.work = self._spawn(local, self._fetch(local, local.base, request.units))
 
-    def _do(self, part: Part | None, work: Coroutine[Any, Any, object]) -> asyncio.Task[None]:
-        """Works on this host's part of a round; None: on another's."""
+    def _spawn(
+        self, local: LocalRound | None, work: Coroutine[Any, Any, object]
+    ) -> asyncio.Task[None]:
+        """Spawns work on this host's own round, or on a replay if `local` is None."""
 
         async def run() -> None:
             try:
                 await work
             except P2PNetError as error:
-                if part is not None:
-                    part.problem = refused(error)
-                else:  # the caller asks somebody else
-                    logger.info("cannot repeat what a peer has trained: %s", error)
+                if local is not None:
+                    local.problem = refused(error)
+                else:  # the caller asks another peer
+                    logger.info("cannot replay a peer's inner loop: %s", error)
             except Exception as error:  # from torch, probably
                 logger.exception("a round failed here")
-                if part is not None:
+                if local is not None:
                     why = clip(f"{type(error).__name__}: {error}")
-                    part.problem = RefusedError(why, code=BAD_REQUEST)
+                    local.problem = RefusedError(why, code=BAD_REQUEST)
 
         return self._tasks.spawn(run())
 
     def _expire(self) -> float:
         now = loop_time()
-        for network_id in [name for name, it in self._trained.items() if it.until <= now]:
+        for network_id in [
+            name for name, network in self._networks.items() if network.until <= now
+        ]:
             self._end(network_id)
-        return min((it.until for it in self._trained.values()), default=math.inf)
+        return min((network.until for network in self._networks.values()), default=math.inf)
 
     def _end_idlest(self) -> bool:
-        """Gives up the network that has been idle longest; False: none is idle."""
-        network_id = min(self._trained, key=lambda name: self._trained[name].until)
-        is_idle = self._trained[network_id].until - LEASE_S + IDLE_S <= loop_time()
+        """Evicts the network that has been idle longest. Returns False if none is idle."""
+        network_id = min(self._networks, key=lambda name: self._networks[name].until)
+        is_idle = self._networks[network_id].until - LEASE_S + IDLE_S <= loop_time()
         if is_idle:
             self._end(network_id)
         return is_idle
 
     def _end(self, network_id: str) -> None:
-        it = self._trained.pop(network_id)
-        self._logs.evict(self._trained.__contains__)
+        network = self._networks.pop(network_id)
+        self._logs.evict(self._networks.__contains__)
         self._memory.release(Use.ROUNDS, network_id)
-        it.drop_ahead()
-        it.part.cancel()
-        if it.again is not None:
-            it.again.cancel()
+        network.drop_ahead()
+        network.local.cancel()
+        if network.replay is not None:
+            network.replay.cancel()
 
-    # The beginning of a round
+    # The start of a round
 
-    async def _begin(self, network_id: str, it: WorkerNetwork, part: Part) -> None:
-        history = await it.log.history()
+    async def _begin(self, network_id: str, network: WorkerNetwork, local: LocalRound) -> None:
+        history = await network.log.history()
         commit, job = history.commit, history.job
         if history.closing is not None:
             why = "the network's owner has closed it"
             raise RefusedError(why, code=CLOSED)
-        if history.orchestrator != it.caller or history.genesis is None:
+        if history.orchestrator != network.caller or history.genesis is None:
             raise RefusedError("the caller does not orchestrate that network", code=NOT_GRANTED)
-        if commit is None or commit.step != part.after_step or job is None or job.end is not None:
+        if commit is None or commit.step != local.after_step or job is None or job.end is not None:
             raise RefusedError("this peer knows no such round of the network yet", code=BUSY)
-        net = self._examined(network_id, it, history)
+        net = self._admit(network_id, network, history)
         net.check_dataset(job.begin.dataset)
-        await self._data(it, net.graph, job.begin.dataset, self._swarm.keypair.peer_id)
-        foreseen = part.foreseen
-        is_so = foreseen is not None and foreseen.base == rounds.base_in(history, commit)
-        if foreseen is None or not is_so or foreseen.net.guard != net.guard:
-            if part.trains is not None:
-                part.trains.cancel()
-            part.trains = part.unit = None
-            part.samples = part.steps = 0
-            foreseen = await self._start(it, net, history, commit)
-        part.begun = foreseen
+        await self._data(network, net.graph, job.begin.dataset, self._swarm.keypair.peer_id)
+        expected = local.expected
+        is_expected = expected is not None and expected.digest == rounds.base_in(history, commit)
+        if expected is None or not is_expected or expected.net.guard != net.guard:
+            if local.trains is not None:
+                local.trains.cancel()
+            local.trains = local.unit = None
+            local.samples = local.steps = 0
+            expected = await self._start(network, net, history, commit)
+        local.base = expected
         needed = {ref.digest for ref in commit.states.values()}
-        for old in it.stored[:-1]:  # others may still ask for what the last round has made
-            await self._blobs.release([it for it in old if it not in needed], network_id)
-        del it.stored[:-1]
+        for old in network.stored[:-1]:  # others may still fetch the last round's blobs
+            await self._blobs.release(
+                [digest for digest in old if digest not in needed], network_id
+            )
+        del network.stored[:-1]
 
     async def _start(
-        self, it: WorkerNetwork, net: HostedNetwork, history: History, commit: log_pb2.Commit
+        self, network: WorkerNetwork, net: HostedNetwork, history: History, commit: log_pb2.Commit
     ) -> RoundBase:
-        """Fetches the states of a commit, but for those that are here already."""
-        turns = asyncio.Semaphore(FETCHED_AT_ONCE)
+        """Fetches the states of a commit, except for frozen ones that are in memory."""
+        fetch_slots = asyncio.Semaphore(FETCHED_AT_ONCE)
 
         async def fetch(vnode: str) -> bytes:
-            async with turns:
+            async with fetch_slots:
                 ref = commit.states[vnode]
                 return await self._blobs.fetch(ref, net.network_id, net.state_url, net.guard)
 
-        here = net.graph.is_frozen if it.alone.has_frozen else lambda vnode: False
+        here = net.graph.is_frozen if network.inner_loop.has_frozen else lambda vnode: False
         wanted = [vnode for vnode in commit.states if not here(vnode)]
         states = await asyncio.gather(*map(fetch, wanted))
         await self._compute.warm()
@@ -300,165 +319,178 @@ class DilocoWorker(RoundWorker):
         dataset = "" if history.job is None else history.job.begin.dataset
         return RoundBase(net, start, dataset, dict(commit.states), rounds.job_statements(history))
 
-    def _examined(self, network_id: str, it: WorkerNetwork, history: History) -> HostedNetwork:
+    def _admit(self, network_id: str, network: WorkerNetwork, history: History) -> HostedNetwork:
         offer = validate_history(history, self._limits, wall_ms())
         if not offer.graph.rounds:
             raise RefusedError("that network does not train in rounds")
         evict = partial(self._end, network_id)
         reserve_or_refuse(self._memory, Use.ROUNDS, network_id, offer.size_bytes, evict)
-        net = offer.network(it.part.after_step)
+        net = offer.network(network.local.after_step)
         if history.access is not None:
             net.access_changed(history.access)
         return net
 
     async def _data(
-        self, it: WorkerNetwork, graph: CompiledGraph, dataset_id: str, peer: str
+        self, network: WorkerNetwork, graph: CompiledGraph, dataset_id: str, peer: str
     ) -> Data:
-        """A peer's share of a dataset, as the network takes it."""
+        """Returns a peer's shard of a dataset, converted for the network."""
         me = self._swarm.keypair.peer_id
-        known = it.dataset if it.dataset and it.dataset.dataset_id == dataset_id else None
+        known = (
+            network.dataset
+            if network.dataset and network.dataset.dataset_id == dataset_id
+            else None
+        )
         if known is not None and parts_of(known, peer) == parts_of(known, me):
-            assert it.data is not None
-            return it.data
+            assert network.data is not None
+            return network.data
         found = await self._swarm.find_records(dataset_key(dataset_id), timeout_s=LOOKUP_TIMEOUT_S)
         holders = [record.author for record in found]
         if not found:
-            raise UnreachableError(f"no peer that is here now keeps the dataset {dataset_id}")
+            raise UnreachableError(f"no online peer stores the dataset {dataset_id}")
         dataset = open_dataset(common_pb2.Signed.FromString(found[0].body))
         if dataset.dataset_id != dataset_id:
-            raise ForgedError("a peer says that it keeps a dataset, but shows another")
+            raise ForgedError("a peer announces a dataset, but serves another")
 
         async def fetch(number: int) -> bytes:
-            turned = [*holders[number % len(holders) :], *holders[: number % len(holders)]]
-            ref = common_pb2.BlobRef(digest=dataset.about.parts[number], holders=turned)
+            rotated = [*holders[number % len(holders) :], *holders[: number % len(holders)]]
+            ref = common_pb2.BlobRef(digest=dataset.about.parts[number], holders=rotated)
             return await self._blobs.fetch(ref, dataset_id, "")
 
         made = await load_shard(graph, dataset, peer, fetch)
         if peer == me:
-            it.dataset, it.data = dataset, made
+            network.dataset, network.data = dataset, made
         return made
 
-    # Training and folding
+    # Inner loop and outer step
 
     async def _train(
         self,
-        it: WorkerNetwork,
-        begun: RoundBase,
+        network: WorkerNetwork,
+        base: RoundBase,
         peer: str,
         steps: int,
         samples: int,
         stated: pnode_pb2.Unit | None = None,
-        part: Part | None = None,
+        local: LocalRound | None = None,
     ) -> common_pb2.Signed:
-        """Makes a peer's update from the commit: this host's, or another's to see if it is true.
+        """Runs a peer's inner loop and signs the result: this host's own, or a replay to verify it.
 
-        `stated`: what the other has made of it; `part`: this host's own.
+        `stated` is the other peer's claimed result, and `local` this host's own round.
         """
 
-        def told(done: int) -> None:
+        def on_step(done: int) -> None:
             self._compute.steps += 1
-            if part is not None:
-                part.steps, part.seconds = done, loop_time() - began
+            if local is not None:
+                local.steps, local.seconds = done, loop_time() - began
 
-        data = await self._data(it, begun.net.graph, begun.dataset, peer)
-        async with it.turn:
+        data = await self._data(network, base.net.graph, base.dataset, peer)
+        async with network.lock:
             began = loop_time()
-            update, unit = await it.alone.train(begun.start, peer, data, steps, samples, told)
-        if part is not None:
-            ref = await self._blobs.store(update, begun.net.network_id, (), "", begun.net.guard)
-            part.stored.append(ref.digest)
+            update, unit = await network.inner_loop.train(
+                base.start, peer, data, steps, samples, on_step
+            )
+        if local is not None:
+            ref = await self._blobs.store(update, base.net.network_id, (), "", base.net.guard)
+            local.stored.append(ref.digest)
         else:
             ref, unit.trainer = common_pb2.BlobRef(digest=keys.sha256(update)), peer
         if stated is not None and unit.fingerprint != stated.fingerprint:
-            theirs = await self._update_of(it.part, begun, peer, stated)
-            near, start = outer_step.is_near, begun.start
+            theirs = await self._update_of(network.local, base, peer, stated)
+            near, start = outer_step.is_near, base.start
             if await asyncio.to_thread(near, start.graph, start.states, update, theirs):
                 ref.digest = stated.update.digest
         unit.update.CopyFrom(ref)
-        unit.network_id, unit.base = begun.net.network_id, begun.base
+        unit.network_id, unit.base = base.net.network_id, base.digest
         return self._swarm.keypair.sign(keys.UNIT, unit.SerializeToString(deterministic=True))
 
     async def _train_own(
-        self, it: WorkerNetwork, part: Part, begun: RoundBase, steps: int, samples: int
+        self, network: WorkerNetwork, local: LocalRound, base: RoundBase, steps: int, samples: int
     ) -> None:
-        me, part.samples = self._swarm.keypair.peer_id, samples
-        part.unit = await self._train(it, begun, me, steps, samples, part=part)
+        me, local.samples = self._swarm.keypair.peer_id, samples
+        local.unit = await self._train(network, base, me, steps, samples, local=local)
 
-    async def _repeat(self, network_id: str, it: WorkerNetwork, signed: common_pb2.Signed) -> None:
-        """Trains what another peer has trained, in this round or one before."""
-        history = await it.log.history()
-        commits = {rounds.base_in(history, it): it for it in history.commits.commits}
+    async def _replay(
+        self, network_id: str, network: WorkerNetwork, signed: common_pb2.Signed
+    ) -> None:
+        """Replays another peer's inner loop, of this round or an earlier one."""
+        history = await network.log.history()
+        commits = {rounds.base_in(history, commit): commit for commit in history.commits.commits}
         peer, unit = rounds.open_unit(signed, network_id, commits)
-        begun = it.part.begun
-        if begun is None or begun.base != unit.base:
-            net = self._examined(network_id, it, history)
-            begun = await self._start(it, net, history, commits[unit.base])
-        it.repeated = await self._train(it, begun, peer, unit.steps, unit.samples, unit)
+        base = network.local.base
+        if base is None or base.digest != unit.base:
+            net = self._admit(network_id, network, history)
+            base = await self._start(network, net, history, commits[unit.base])
+        network.repeated = await self._train(network, base, peer, unit.steps, unit.samples, unit)
 
     async def _fetch(
-        self, part: Part, begun: RoundBase, units: Sequence[common_pb2.Signed]
+        self, local: LocalRound, base: RoundBase, units: Sequence[common_pb2.Signed]
     ) -> list[str]:
-        """Fetches the updates that are not here yet; returns whose can't be had."""
+        """Fetches the missing pseudo-gradients. Returns the peers whose fetch failed."""
         wanted: dict[str, asyncio.Task[None]] = {}
         for signed in units[: rounds.TRAINERS_MAX]:
-            peer, unit = rounds.open_unit(signed, begun.net.network_id, (begun.base,))
-            if peer in part.updates:
+            peer, unit = rounds.open_unit(signed, base.net.network_id, (base.digest,))
+            if peer in local.updates:
                 continue
-            if peer not in part.coming or part.coming[peer].done():
-                part.coming[peer] = self._tasks.spawn(self._fetch_one(part, begun, peer, unit))
-            wanted[peer] = part.coming[peer]
+            if peer not in local.fetches or local.fetches[peer].done():
+                local.fetches[peer] = self._tasks.spawn(self._fetch_one(local, base, peer, unit))
+            wanted[peer] = local.fetches[peer]
         if wanted:
             await asyncio.wait(wanted.values())
-        return [peer for peer in wanted if peer not in part.updates]
+        return [peer for peer in wanted if peer not in local.updates]
 
     async def _fetch_one(
-        self, part: Part, begun: RoundBase, peer: str, unit: pnode_pb2.Unit
+        self, local: LocalRound, base: RoundBase, peer: str, unit: pnode_pb2.Unit
     ) -> None:
-        async with part.turns:
+        async with local.fetch_slots:
             try:
-                data = await self._update_of(part, begun, peer, unit)
+                data = await self._update_of(local, base, peer, unit)
             except P2PNetError as error:
                 logger.info("peer %s does not send its update: %s", short(peer), error)
             else:
-                part.updates[peer] = unit.samples * unit.steps, data
+                local.updates[peer] = unit.samples * unit.steps, data
 
     async def _update_of(
-        self, part: Part, begun: RoundBase, peer: str, unit: pnode_pb2.Unit
+        self, local: LocalRound, base: RoundBase, peer: str, unit: pnode_pb2.Unit
     ) -> bytes:
-        """What a peer has made, from itself if it is not here yet."""
+        """Fetches a peer's pseudo-gradient from that peer, unless it is stored here."""
         ref = common_pb2.BlobRef(digest=unit.update.digest, holders=[peer])
-        data = await self._blobs.fetch(ref, begun.net.network_id, "", begun.net.guard)
-        part.stored.append(unit.update.digest)
+        data = await self._blobs.fetch(ref, base.net.network_id, "", base.net.guard)
+        local.stored.append(unit.update.digest)
         return data
 
-    async def _fold(
-        self, it: WorkerNetwork, part: Part, begun: RoundBase, request: pnode_pb2.RoundRequest
+    async def _outer_step(
+        self,
+        network: WorkerNetwork,
+        local: LocalRound,
+        base: RoundBase,
+        request: pnode_pb2.RoundRequest,
     ) -> None:
-        """Makes the states after the round from all updates that count."""
-        if missing := await self._fetch(part, begun, request.units):
-            part.folded = pnode_pb2.RoundReply(missing=sorted(missing))
+        """Applies the outer step to the pseudo-gradients that count, and stores the new states."""
+        if missing := await self._fetch(local, base, request.units):
+            local.result = pnode_pb2.RoundReply(missing=sorted(missing))
             return
         counted = [keys.peer_id_of(unit.public_key) for unit in request.units]
-        counted_updates = {peer: part.updates[peer] for peer in counted}
-        step, net = part.after_step + request.steps, begun.net
+        counted_updates = {peer: local.updates[peer] for peer in counted}
+        step, net = local.after_step + request.steps, base.net
         try:
             states, invalid = await asyncio.to_thread(
-                outer_step.apply_outer_step, net.graph, begun.start.states, counted_updates, step
+                outer_step.apply_outer_step, net.graph, base.start.states, counted_updates, step
             )
         except (MalformedError, UsageError) as error:
-            # A refusal would take this host out of the vote, and leave it to the updates' authors.
+            # A refusal would remove this host from the vote, and leave it to the updates' authors.
             logger.warning("the updates of a round cannot be applied: %s", error)
-            part.folded = pnode_pb2.RoundReply(missing=counted, invalid=counted)
+            local.result = pnode_pb2.RoundReply(missing=counted, invalid=counted)
             return
         if request.next_samples:
-            # Storing and committing them takes a second or more.
-            then = await asyncio.to_thread(begun.then, step, states)
-            ahead = it.ahead = Part(step, foreseen=then)
-            work = self._train_own(it, ahead, then, request.steps, request.next_samples)
-            ahead.trains = self._do(ahead, work)
+            # Start the next inner loop now: storing and committing the states takes a second or
+            # more.
+            next_base = await asyncio.to_thread(base.next_base, step, states)
+            ahead = network.ahead = LocalRound(step, expected=next_base)
+            work = self._train_own(network, ahead, next_base, request.steps, request.next_samples)
+            ahead.trains = self._spawn(ahead, work)
         refs = {
             vnode: await self._blobs.store(data, net.network_id, (), net.state_url, net.guard)
             for vnode, data in states.items()
         }
-        part.stored += [ref.digest for ref in refs.values()]
-        part.folded = pnode_pb2.RoundReply(states=refs, invalid=sorted(invalid))
+        local.stored += [ref.digest for ref in refs.values()]
+        local.result = pnode_pb2.RoundReply(states=refs, invalid=sorted(invalid))

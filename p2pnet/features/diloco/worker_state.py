@@ -1,4 +1,4 @@
-"""What a host has of the rounds that it takes part in, and what is under way for them."""
+"""The state and the running tasks of a DiLoCo worker, per network and round."""
 
 from __future__ import annotations
 
@@ -20,44 +20,46 @@ FETCHED_AT_ONCE = 4
 
 @dataclass(frozen=True, slots=True)
 class RoundBase:
-    """What a round begins with here. `refs`, `told`, `base`: see `rounds.base_of`."""
+    """The starting point of a round. For `refs` and `statements`, see `rounds.base_of`."""
 
     net: HostedNetwork
     start: RoundStart
     dataset: str
     refs: Mapping[str, common_pb2.BlobRef]
-    told: tuple[common_pb2.Signed, ...]
+    statements: tuple[common_pb2.Signed, ...]
 
     @property
-    def base(self) -> bytes:
-        """What names it."""
-        return rounds.base_of(self.start.step, self.refs, self.told)
+    def digest(self) -> bytes:
+        """Identifies this starting point."""
+        return rounds.base_of(self.start.step, self.refs, self.statements)
 
-    def then(self, step: int, states: Mapping[str, bytes]) -> RoundBase:
-        """What the next round begins with, if nobody says anything else. Slow."""
-        made = {it: common_pb2.BlobRef(digest=keys.sha256(data)) for it, data in states.items()}
+    def next_base(self, step: int, states: Mapping[str, bytes]) -> RoundBase:
+        """Predicts the next round's starting point, if the terms stay. Hashes all states."""
+        made = {
+            vnode: common_pb2.BlobRef(digest=keys.sha256(data)) for vnode, data in states.items()
+        }
         start = replace(self.start, step=step, states={**self.start.states, **states})
         return replace(self, start=start, refs={**self.refs, **made})
 
 
 @dataclass(slots=True)
-class Part:
-    """This host's part of a round.
+class LocalRound:
+    """This host's work on one round.
 
     Attributes:
-        begun: what the round begins with; None: not here yet. `foreseen`: what it should be.
-        work: fetching or folding.
-        trains: makes the unit, of so many samples in each step.
-        steps, seconds, unit: how far this host is, how long that took, and what it has made.
-        updates: those that are here, by peer, with how many samples each is of; others are
-            `coming`, in their turns.
-        asked, folded: which units are to be folded, and what came of it.
-        stored: digests of what was stored for it.
+        base: the starting point; None until it is loaded. `expected`: its prediction.
+        work: the task that fetches, or applies the outer step.
+        trains: the task that runs the inner loop, with `samples` per step.
+        steps, seconds, unit: the inner loop's progress, duration and signed result.
+        updates: the fetched pseudo-gradients by peer, each with its number of samples.
+        fetches: the tasks that fetch the others, limited by `fetch_slots`.
+        asked, result: the units of the requested outer step, and its result.
+        stored: digests of the blobs stored for this round.
     """
 
     after_step: int = -1
-    begun: RoundBase | None = None
-    foreseen: RoundBase | None = None
+    base: RoundBase | None = None
+    expected: RoundBase | None = None
     work: asyncio.Task[None] | None = None
     trains: asyncio.Task[None] | None = None
     samples: int = 0
@@ -65,56 +67,58 @@ class Part:
     seconds: float = 0.0
     unit: common_pb2.Signed | None = None
     updates: dict[str, tuple[int, bytes]] = field(default_factory=dict)
-    coming: dict[str, asyncio.Task[None]] = field(default_factory=dict)
-    turns: asyncio.Semaphore = field(default_factory=lambda: asyncio.Semaphore(FETCHED_AT_ONCE))
+    fetches: dict[str, asyncio.Task[None]] = field(default_factory=dict)
+    fetch_slots: asyncio.Semaphore = field(
+        default_factory=lambda: asyncio.Semaphore(FETCHED_AT_ONCE)
+    )
     asked: tuple[bytes, ...] = ()
-    folded: pnode_pb2.RoundReply | None = None
+    result: pnode_pb2.RoundReply | None = None
     stored: list[bytes] = field(default_factory=list)
     problem: RefusedError | None = None
 
     def cancel(self) -> None:
-        """Ends what is under way."""
-        for work in filter(None, (self.work, self.trains, *self.coming.values())):
+        """Cancels all tasks."""
+        for work in filter(None, (self.work, self.trains, *self.fetches.values())):
             work.cancel()
 
 
 @dataclass(slots=True)
 class WorkerNetwork:
-    """A network that is trained here.
+    """A network that this host trains in rounds.
 
     Attributes:
-        caller: the network's orchestrator; "": nobody has shown that yet.
-        part: of the present round; `ahead`: of the next one, while that is being committed.
-        alone: what trains it here; `again`: where that repeats what another peer has trained.
-        repeats, repeated: another peer's unit, and what has come of it here.
-        turn: held during an inner loop, as there is memory for one.
-        stored: digests of what was stored for earlier rounds.
+        caller: the network's orchestrator; "" until a caller has proven to be it.
+        local: the current round. `ahead`: the next one, while the current one is committed.
+        replay: the task that replays another peer's inner loop.
+        repeats, repeated: that peer's unit, and the result of the replay.
+        lock: held during an inner loop, since there is only memory for one.
+        stored: digests of the blobs stored for earlier rounds.
     """
 
     log: Log
-    alone: InnerLoop
+    inner_loop: InnerLoop
     caller: str = ""
     until: float = 0.0
-    part: Part = field(default_factory=Part)
-    ahead: Part | None = None
-    again: asyncio.Task[None] | None = None
+    local: LocalRound = field(default_factory=LocalRound)
+    ahead: LocalRound | None = None
+    replay: asyncio.Task[None] | None = None
     repeats: bytes = b""
     repeated: common_pb2.Signed | None = None
     dataset: OpenDataset | None = None
-    data: Data | None = None  # this host's parts of it
-    turn: asyncio.Lock = field(default_factory=asyncio.Lock)
+    data: Data | None = None  # this host's shard
+    lock: asyncio.Lock = field(default_factory=asyncio.Lock)
     stored: list[list[bytes]] = field(default_factory=list)
 
-    def turn_to(self, after_step: int) -> Part:
-        """Another round begins, unless it has begun ahead."""
-        ahead, before = self.drop_ahead(after_step), self.part
+    def switch_to(self, after_step: int) -> LocalRound:
+        """Switches to another round, and adopts the work on it that was started ahead."""
+        ahead, before = self.drop_ahead(after_step), self.local
         before.cancel()
         self.stored.append(before.stored)
-        self.part = ahead or Part(after_step)
-        return self.part
+        self.local = ahead or LocalRound(after_step)
+        return self.local
 
-    def drop_ahead(self, but: int = -1) -> Part | None:
-        """Gives up the next round, unless it is the one after step `but`, which it returns."""
+    def drop_ahead(self, but: int = -1) -> LocalRound | None:
+        """Cancels the round started ahead, unless it follows step `but`; then returns it."""
         ahead, self.ahead = self.ahead, None
         if ahead is None or ahead.after_step == but:
             return ahead

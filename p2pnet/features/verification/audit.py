@@ -37,15 +37,15 @@ _NAMED_MAX = 12  # commits, in messages
 
 @dataclass(frozen=True, slots=True)
 class Commit:
-    """A step, and the states after it."""
+    """A commit, with what an audit needs to know about it."""
 
     step: int
     states: Mapping[str, common_pb2.BlobRef]
-    terms: TrainingTerms = NO_TERMS  # by which hosts trained until then
+    terms: TrainingTerms = NO_TERMS  # the learning rate and schedule up to this commit
     term: int = 0
     loss: float | None = None  # of the step
     log: log_pb2.Commit = field(default_factory=log_pb2.Commit)
-    hosts: Mapping[str, str] = field(default_factory=dict)  # by VNode, and others as ""
+    hosts: Mapping[str, str] = field(default_factory=dict)  # by VNode; other hosts map to ""
 
 
 class Replayer(ABC):
@@ -119,7 +119,7 @@ class ReplayAuditor(Auditor):
 
 
 def difference(ours: bytes, theirs: bytes) -> float:
-    """The largest difference between two states; see `Audit`."""
+    """Returns the largest relative difference between two states; see `Audit.differences`."""
     (mine, _), (other, _) = decode_state(ours), decode_state(theirs)
     if sorted(mine) != sorted(other):
         return float("inf")
@@ -136,9 +136,9 @@ def difference(ours: bytes, theirs: bytes) -> float:
 def commits_between(
     name: str, commits: Sequence[Commit], asked: tuple[int, int] | None
 ) -> Sequence[Commit]:
-    """The commits from one step to another, by default the last two; raises UsageError."""
+    """Selects the commits from one step to another, by default the last two. Raises UsageError."""
     if len(commits) < 2:
-        raise UsageError(f"{name} has no commit yet: there is nothing to repeat")
+        raise UsageError(f"{name} has no commit yet: there is nothing to replay")
     if asked is None:
         return commits[-2:]
     steps = [commit.step for commit in commits]

@@ -1,8 +1,8 @@
-"""Finds the step and the VNode with which a wrong commit went wrong. Pure.
+"""Locates the first faulty step and VNode within a wrong commit. Sans-I/O.
 
-It compares what was kept of each step since the commit before
-(`p2pnet.orchestrator.training.journal`) with what should have come out. Nothing follows from later
-steps: whoever gets something wrong computes something else, too, without any fault.
+It compares the journal of each step since the previous commit
+(`p2pnet.orchestrator.training.journal`) with the replayed values. Later steps prove nothing: a
+correct host that receives wrong inputs also produces wrong outputs.
 """
 
 from __future__ import annotations
@@ -18,19 +18,19 @@ from p2pnet.graph.draft import TARGET
 from p2pnet.orchestrator.training.journal import Statement, steps_of
 
 OTHER_KIND = "its hosts round differently than this machine"
-OTHER_BATCHES = "it was trained with something else than these batches"
+OTHER_BATCHES = "it was trained on other batches than these"
 Values = Mapping[str, bytes]  # see `p2pnet.graph.attestations`
 
 
 @dataclass(frozen=True, slots=True)
 class Fault:
-    """What was the first to go wrong.
+    """The first fault that an audit has found.
 
     Attributes:
-        steps: the first and the last of those of which it was one.
+        steps: the inclusive range that contains it.
         vnode, host: "" if unknown.
-        why: why it is not known exactly, or who else is to blame.
-        is_sure: whether that follows from what hosts have signed.
+        why: why the result is imprecise, or who else is at fault.
+        is_sure: whether the hosts' signatures prove it.
     """
 
     steps: tuple[int, int]
@@ -43,16 +43,17 @@ class Fault:
 def bisect_by_losses(
     after: int, step: int, theirs: Sequence[float], ours: Mapping[int, float]
 ) -> tuple[int, int]:
-    """The steps of which one was the first to go wrong, by the losses in a commit.
+    """Returns the range that contains the first wrong step, according to a commit's losses.
 
-    A loss shows what became of the weights in the step before. Only for machines that round alike.
+    A loss reflects the weight update of the previous step. This only works between machines that
+    round alike.
     """
-    right = after
+    expected = after
     for at, loss in zip(steps_of(after, step), theirs, strict=False):
         if loss != ours[at]:
-            return max(right, after + 1), at
-        right = at
-    return max(right, after + 1), step
+            return max(expected, after + 1), at
+        expected = at
+    return max(expected, after + 1), step
 
 
 def bisect_by_statements(
@@ -62,46 +63,57 @@ def bisect_by_statements(
     ours: Mapping[int, Values],
     fingerprint: str,
 ) -> Fault:
-    """Finds the first step that went wrong, by what hosts have signed since the commit before."""
+    """Finds the first wrong step in what the hosts have signed since the previous commit."""
     order = TensorOrder(graph)
     for step in steps:
-        left, said = (max(step - 1, steps[0]), steps[-1]), journal.get(step, ())
-        if not said:
-            return Fault(left, why=f"nobody has what hosts have signed about step {step}")
-        if not fingerprint or any(it.fingerprint != fingerprint for it in said):
+        left, attested = (max(step - 1, steps[0]), steps[-1]), journal.get(step, ())
+        if not attested:
+            return Fault(left, why=f"no peer has the signed results of step {step}")
+        if not fingerprint or any(statement.fingerprint != fingerprint for statement in attested):
             return Fault(left, why=OTHER_KIND)
-        right = ours[step]
-        if not any(_differ(it.made, right) or _differ(it.got, right) for it in said):
+        expected = ours[step]
+        if not any(
+            _differ(statement.made, expected) or _differ(statement.got, expected)
+            for statement in attested
+        ):
             continue
         given = {*graph.inputs, TARGET}
-        if any(parse_name(name).node in given for it in said for name in _differ(it.got, right)):
+        if any(
+            parse_name(name).node in given
+            for statement in attested
+            for name in _differ(statement.got, expected)
+        ):
             return Fault((step, step), why=OTHER_BATCHES, is_sure=True)
-        lies = {
-            name: it.host
-            for it in said
-            if order.lied(it, right)
-            for name in _differ(it.made, right)
+        wrong_outputs = {
+            name: statement.host
+            for statement in attested
+            if order.lied(statement, expected)
+            for name in _differ(statement.made, expected)
         }
-        if not lies:
-            return Fault((step, step), why=_contradiction(said, right), is_sure=True)
-        name = order.first(lies)
+        if not wrong_outputs:
+            return Fault((step, step), why=_contradiction(attested, expected), is_sure=True)
+        name = order.first(wrong_outputs)
         tensor = parse_name(name)
-        # An output may also be wrong because of what became of the weights in the step before.
+        # A wrong output may also come from a wrong weight update in the previous step.
         is_output = tensor.micro_batch is not None and tensor.slot is None
         first = max(step - 1, steps[0]) if is_output else step
         vnode = graph.home(tensor.node or graph.loss.id)
-        return Fault((first, step), vnode, lies[name], is_sure=True)
-    # All was right but for what somebody has made of the last gradients.
+        return Fault((first, step), vnode, wrong_outputs[name], is_sure=True)
+    # All attested values were correct, so the last optimizer step was wrong.
     return Fault((steps[-1], steps[-1]))
 
 
-def _differ(said: Values, right: Values) -> list[str]:
-    return [name for name, value in said.items() if right.get(name, value) != value]
+def _differ(attested: Values, expected: Values) -> list[str]:
+    return [name for name, value in attested.items() if expected.get(name, value) != value]
 
 
-def _contradiction(said: Sequence[Statement], right: Values) -> str:
-    """Somebody got something wrong that its sender says to have made right."""
-    name, host = next((name, it.host) for it in said for name in _differ(it.got, right))
-    senders = [short(it.host) for it in said if name in it.made]
+def _contradiction(attested: Sequence[Statement], expected: Values) -> str:
+    """Describes a receiver that attests a wrong tensor which its sender attests as correct."""
+    name, host = next(
+        (name, statement.host)
+        for statement in attested
+        for name in _differ(statement.got, expected)
+    )
+    senders = [short(statement.host) for statement in attested if name in statement.made]
     who = f"peers {' and '.join(senders)} and {short(host)}" if senders else f"peer {short(host)}"
-    return f"{who} do not agree on what one has sent the other, so one of them has lied"
+    return f"{who} disagree on what one sent to the other, so one of them is faulty"

@@ -1,7 +1,7 @@
-"""Repeats training steps of a whole network in one place (DESIGN D14).
+"""Replays training steps of a whole network in one process (architecture.md, D14).
 
-What is trained between two commits follows from the states of the first one and the batches alone,
-to the bit on machines of one kind. So anybody can check it, also long after.
+Training between two commits depends only on the first commit's states and the batches, and is
+bit-identical on machines of one kind. So anybody can verify it, even much later.
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ _HERE = "here"
 
 
 class Replay:
-    """All VNodes of a network, from the states after some step on."""
+    """All VNodes of a network in one process, starting from the states after some step."""
 
     def __init__(
         self,
@@ -37,15 +37,15 @@ class Replay:
         make_runner: Callable[..., StageRunner] | None = None,
         like: Replay | None = None,
     ) -> None:
-        """Gets ready for the step after `after_step`.
+        """Prepares for the step after `after_step`.
 
         Args:
-            states: safetensors by VNode; others are initialised from the seed.
+            states: safetensors by VNode; other VNodes are initialized from the seed.
             make_runner: see `Breakpoints`.
-            like: an earlier one of the network, whose frozen VNodes it takes over.
+            like: an earlier replay of the network, whose frozen VNodes this one shares.
 
         Raises:
-            UsageError: steps of this network do not follow from states and batches alone.
+            UsageError: this network's steps do not depend on states and batches alone.
             MalformedError: a state is invalid.
         """
         self._runner = (make_runner or StageRunner)(graph, graph.vnodes(), device)
@@ -57,7 +57,7 @@ class Replay:
         elif len(self._runner.stages) > 1:
             why = "other systems compute parts of it"
         if why:
-            raise UsageError(f"{graph.name} cannot be repeated: {why}")
+            raise UsageError(f"{graph.name} cannot be replayed: {why}")
         self._graph = graph
         for vnode in graph.vnodes():
             if like is not None and graph.is_frozen(vnode):
@@ -66,16 +66,18 @@ class Replay:
                 self._runner.do_make(vnode, states.get(vnode))
         self._numbers: dict[str, bytes] = {}
         self.metrics = Metrics(math.nan, 0, 0)  # of the last step
-        self._unchanged = {it: state for it, state in states.items() if graph.is_frozen(it)}
+        self._unchanged = {
+            vnode: state for vnode, state in states.items() if graph.is_frozen(vnode)
+        }
         self._runner.step = after_step
-        self._exchange: AllReduce | None = None
-        self._notes: DigestRecorder | None = None
+        self._all_reduce: AllReduce | None = None
+        self._recorder: DigestRecorder | None = None
         if graph.checked != OFF:
-            self._notes = self._runner.statements = DigestRecorder()
+            self._recorder = self._runner.statements = DigestRecorder()
             self._runner.shards_separately = True
-        if graph.is_rounded or graph.checked != OFF:  # as a host without other copies does
+        if graph.is_rounded or graph.checked != OFF:  # like a host without other replicas
             assignment = ReplicaAssignment(graph.lanes, dict.fromkeys(graph.vnodes(), (_HERE,)))
-            self._exchange = exchange = AllReduce(graph, _HERE, assignment)
+            self._all_reduce = exchange = AllReduce(graph, _HERE, assignment)
             self._runner.shared = dict.fromkeys(exchange.vnodes, range(graph.lanes))
             self._runner.on_sums = self._summed
 
@@ -84,7 +86,7 @@ class Replay:
         micro_batches: Sequence[Mapping[str, Array]],
         terms: TrainingTerms = NO_TERMS,
     ) -> float:
-        """Trains the next step by the terms that its hosts had, and returns its loss.
+        """Trains the next step under the terms that its hosts had, and returns its loss.
 
         A micro-batch has the network's inputs and the target by name.
 
@@ -104,60 +106,60 @@ class Replay:
             found.append(metrics)
             runner.do_backward(0, number, index, ())
         shards = self._shards(found)
-        if self._exchange is not None:
-            runner.do_hold(number, self._exchange.totals(number))
-            self._exchange.applied(number)
-        self._note_numbers(number, shards)
+        if self._all_reduce is not None:
+            runner.do_hold(number, self._all_reduce.totals(number))
+            self._all_reduce.applied(number)
+        self._record_numbers(number, shards)
         self.metrics = shards[0] if len(shards) == 1 else combined(shards)
         runner.do_apply(number, math.sqrt(math.fsum(runner.do_squared_norms(number))))
         return self.metrics.loss
 
     def noted(self, step: int) -> dict[str, bytes]:
-        """What hosts state of a step if all do as they should, by name; of a checked network."""
-        if self._notes is None:
+        """Returns, by name, what correct hosts attest for a step of a verified network."""
+        if self._recorder is None:
             return {}
-        got, made = self._notes.of(0, step)
-        self._notes.forget(step)
+        got, made = self._recorder.of(0, step)
+        self._recorder.forget(step)
         return got | made | self._numbers
 
     def _shards(self, found: Sequence[Metrics]) -> list[Metrics]:
         in_shard = len(found) // self._graph.lanes
         return [combined(found[at : at + in_shard]) for at in range(0, len(found), in_shard)]
 
-    def _note_numbers(self, step: int, shards: Sequence[Metrics]) -> None:
-        """Notes what statements have as numbers, not as digests."""
+    def _record_numbers(self, step: int, shards: Sequence[Metrics]) -> None:
+        """Records the attested values that are numbers instead of digests."""
         self._numbers = {
-            result_name(shard): pack_result(it.loss, it.correct, it.samples)
-            for shard, it in enumerate(shards)
+            result_name(shard): pack_result(metrics.loss, metrics.correct, metrics.samples)
+            for shard, metrics in enumerate(shards)
         }
         for vnode in self._graph.vnodes() if self._graph.clip_norm else ():
             squares = self._runner.do_squared_norms(step, (vnode,))
             self._numbers[norms_name(vnode)] = pack_norms(squares)
 
     def _summed(self, step: int, vnode: str, sums: Mapping[Span, Array]) -> None:
-        """Adds up lanes, and notes all sums that a copy may have sent another."""
-        assert self._exchange is not None
-        self._exchange.computed(step, vnode, sums)
-        if self._notes is None:
+        """Adds up the shards, and records every sum that a replica may have sent to another."""
+        assert self._all_reduce is not None
+        self._all_reduce.computed(step, vnode, sums)
+        if self._recorder is None:
             return
-        parts = {part: None for part, _, _ in self._exchange.own(step, vnode)}
+        parts = {part: None for part, _, _ in self._all_reduce.own(step, vnode)}
         every = dict(sums)
-        if not self._graph.is_rounded:  # else only lanes are sent
+        if not self._graph.is_rounded:  # with quantization, only single shards are sent
             _add_up(every, (0, self._graph.lanes))
         for span, row in every.items():
             for part in parts:
-                begin, end = self._exchange.range(vnode, part)
-                self._notes.made(0, step, sum_name(vnode, part, span), row[begin:end])
+                begin, end = self._all_reduce.range(vnode, part)
+                self._recorder.made(0, step, sum_name(vnode, part, span), row[begin:end])
 
     def states(self, vnodes: Sequence[str] = ()) -> dict[str, bytes]:
-        """The states after the last step, by VNode, as safetensors; of some, or of all."""
+        """Returns the states after the last step as safetensors, for `vnodes` or all VNodes."""
         wanted = vnodes or self._graph.vnodes()
         changed = [vnode for vnode in wanted if vnode not in self._unchanged]
         return self._unchanged | self._runner.do_save(self._runner.step, changed)
 
 
 def _add_up(sums: dict[Span, Array], span: Span) -> Array:
-    """Adds the sums of all branches of the tree below `span`."""
+    """Computes all partial sums of the reduction tree below `span`."""
     if span not in sums:
         left, right = halves(span)
         sums[span] = _add_up(sums, left) + _add_up(sums, right)

@@ -194,15 +194,15 @@ class StepReplayer(Replayer):
 
 
 async def _commits_of(session: Session, network: NetworkInfo) -> list[Commit]:
-    """The commits that count and are not forgotten; what the network began with is one, too.
+    """Reads the valid commits that compaction has left in the log, including the initial states.
 
     Raises:
         ForgedError: the log contradicts itself.
     """
     commits: list[Commit] = []
     terms = NO_TERMS
-    told: dict[int, TrainingTerms] = {}  # what hosts know since each claim
-    hosts: dict[int, Mapping[str, str]] = {}  # by epoch
+    terms_by_term: dict[int, TrainingTerms] = {}  # as of each term's claim
+    hosts: dict[int, Mapping[str, str]] = {}  # by term
     for each in await read_log(session, network):
         if not each.signer:
             raise ForgedError(f"the log of {network.name} has a forged entry: {each.void}")
@@ -212,7 +212,7 @@ async def _commits_of(session: Session, network: NetworkInfo) -> list[Commit]:
             terms = terms.after(each.entry.job.terms)
         elif each.entry.HasField("claim"):
             claim = each.entry.claim
-            told[claim.epoch] = terms
+            terms_by_term[claim.epoch] = terms
             hosts[claim.epoch] = {**dict.fromkeys(claim.hosts, ""), **placement_of(claim)}
             if claim.HasField("genesis"):
                 commits.append(Commit(claim.genesis.step, claim.genesis.states))
@@ -221,10 +221,11 @@ async def _commits_of(session: Session, network: NetworkInfo) -> list[Commit]:
                     commits.pop()  # its states are lost
         elif each.entry.HasField("commit"):
             commit = each.entry.commit
-            known = told.get(commit.epoch, terms)  # of a forgotten claim: those that hold now
+            # the current ones if the claim was compacted
+            known = terms_by_term.get(commit.epoch, terms)
             loss = commit.loss if commit.samples else None
-            there = hosts.get(commit.epoch, {})
+            placement = hosts.get(commit.epoch, {})
             commits.append(
-                Commit(commit.step, commit.states, known, commit.epoch, loss, commit, there)
+                Commit(commit.step, commit.states, known, commit.epoch, loss, commit, placement)
             )
     return commits

@@ -1,19 +1,21 @@
-"""The exchange of gradients between copies of VNodes. No I/O (DESIGN D13).
+"""All-reduce of gradients between the replicas of a VNode, for data parallelism. Sans-I/O.
 
-A VNode's gradients are one row of numbers, which is cut into parts. Each part has an owner among
-the copies. For every step::
+The algorithm is a direct reduce-scatter followed by an all-gather (hivemind's "butterfly
+all-reduce"). A VNode's gradients are flattened and split into parts, and each part has an owner
+among the replicas. In every step::
 
-    each copy ── sums of its lanes ──► the owner adds all lanes ── the total ──► every copy
+    each replica ── its shards' sums ──► the owner adds all shards ── total ──► every replica
 
-The order of additions is fixed (`p2pnet.graph.data_parallel`), so the total does not depend on who
-computed what. A VNode that rests in a step has no numbers at all. With a lossy codec, sums of
-lanes come rounded, and totals are rounded, too, whoever needs them; statistics never are.
+The order of additions is fixed (`p2pnet.graph.data_parallel`), so the total does not depend on
+which replica computed which shard. A VNode that is not trained in a step sends empty arrays. With a
+lossy codec, both the shard sums and the totals are quantized, even for local use; buffer statistics
+never are.
 
-In a network that is checked, each copy adds all lanes itself, so that none has to trust another's
-addition. With two copies that sends as much.
+In a verified network, every replica adds all shards itself, so that none has to trust another's
+addition. With two replicas this sends no more data.
 
-If a host fails, others own its parts and compute its lanes; whatever they had sent it is sent
-again. Duplicates are ignored, since they have the same bits.
+If a host fails, others take over its parts and shards, and what was sent to it is sent again.
+Duplicates are ignored, since they are bit-identical.
 """
 
 from __future__ import annotations
@@ -33,12 +35,12 @@ from p2pnet.hops.tensors import BLOCK, RAW, Array, codec_of, through
 from p2pnet.v1 import common_pb2
 
 PART_VALUES_MAX = 1 << 20  # 4 MiB: adding two of them delays the event loop by less than 1 ms
-PART_VALUES_MIN = 1 << 13  # smaller ones cost more to send than to add
+PART_VALUES_MIN = 1 << 13  # smaller parts cost more to send than to add
 
 
 @dataclass(frozen=True, slots=True)
 class Send:
-    """Send other copies the sum over some lanes of a part of a VNode's gradients."""
+    """Send another replica one part of a VNode's gradients, summed over a span of shards."""
 
     to: str
     step: int
@@ -51,15 +53,15 @@ class Send:
 
 @dataclass(slots=True)
 class _Step:
-    """One step's sums for the VNodes here."""
+    """One step's partial sums for the local VNodes."""
 
     missing: dict[tuple[str, int], None]  # parts without a total
     own: dict[str, dict[Span, Array]] = field(default_factory=dict)
     sums: dict[tuple[str, int], dict[Span, Array]] = field(default_factory=dict)  # of owned parts
     totals: dict[str, Array] = field(default_factory=dict)
-    # What others lack before the step is gathered: part of a VNode, lanes, to whom.
+    # Sends that must arrive before the step is complete: (VNode, part, shards, receiver).
     undelivered: dict[tuple[str, int, Span, str], None] = field(default_factory=dict)
-    taken: bool = False  # by `gathered`
+    taken: bool = False  # already returned by `gathered`
 
 
 def rounded(
@@ -71,24 +73,24 @@ def rounded(
     begin: int = 0,
     grain: int = 1,
 ) -> Array:
-    """The sum over some lanes as all copies have it, if the network rounds its gradients.
+    """Quantizes a sum over some shards with the network's lossy codec, as every replica does.
 
-    int8 rounds up or down at random, in proportion to what is nearer, so that errors cancel out
-    over many steps (Alistarh et al., "QSGD", 2017). The random numbers depend on the network's
-    seed and on what is rounded alone: any number of copies, and of parts, gives the same bits.
+    int8 uses stochastic rounding, so that errors cancel out over many steps (Alistarh et al.,
+    "QSGD", 2017). The noise depends only on the network's seed and on which values are rounded, so
+    any number of replicas and parts gives the same bits.
 
     Args:
-        begin: where the values begin in the VNode's gradients, a multiple of `BLOCK`.
+        begin: the offset of `values` in the VNode's gradients, a multiple of `BLOCK`.
         grain: see `through`.
 
     Raises:
-        UsageError: there is a value that the codec cannot represent.
+        UsageError: the codec cannot represent a value.
     """
     if graph.exchange != "int8":
         return through(values, graph.exchange)
     about = f"{graph.seed}\0{vnode}\0{step}\0{span[0]}\0{span[1]}"
     key = int.from_bytes(hashlib.sha256(about.encode()).digest()[:16], "little")
-    # Each count of Philox gives 256 bits, for 16 values.
+    # Each Philox counter value gives 256 bits, enough for 16 values.
     random = np.random.Philox(counter=begin // 16, key=key).random_raw(-(-len(values) // 4))
     noise = random.astype("<u8", copy=False).view("<u2")[: len(values)].astype(np.float32)
     noise -= np.float32(32767.5)
@@ -97,7 +99,7 @@ def rounded(
 
 
 class AllReduce:
-    """The gradients of a network's VNodes that have a copy here and elsewhere, in one epoch."""
+    """One host's side of the all-reduce for a network's replicated VNodes, in one term."""
 
     def __init__(self, graph: CompiledGraph, me: str, assignment: ReplicaAssignment) -> None:
         self.vnodes = tuple(
@@ -111,64 +113,64 @@ class AllReduce:
         self._shards = graph.lanes
         self._assignment = assignment
         self._graph = graph
-        self._all_add = graph.checked != OFF
+        self._everyone_adds = graph.checked != OFF
         self._sizes = {vnode: graph.held_values(vnode) for vnode in self.vnodes}
         self._gradients = {vnode: graph.gradient_values(vnode) for vnode in self.vnodes}
-        self._cuts = {vnode: self._cut(vnode) for vnode in self.vnodes}
-        # By which VNodes of one part take turns with their owners.
+        self._bounds = {vnode: self._split(vnode) for vnode in self.vnodes}
+        # Offsets that spread the ownership of single-part VNodes over the replicas.
         shared = (vnode for vnode in graph.vnodes() if graph.held_values(vnode))
         self._first = {vnode: number for number, vnode in enumerate(shared)}
         self._steps: dict[int, _Step] = {}
         self._applied = 0
 
     def computed(self, step: int, vnode: str, sums: Mapping[Span, Array]) -> list[Send]:
-        """This host has the sums of its lanes; they must not change any more."""
+        """Adds the sums of this host's shards. The caller must not modify them afterwards."""
         state = self._step(step)
         own = state.own.setdefault(vnode, {})
         fresh = {span: values for span, values in sums.items() if not covers(own, span)}
         own |= fresh
         sends: list[Send] = []
-        for part in range(len(self._cuts[vnode]) - 1):
+        for part in range(len(self._bounds[vnode]) - 1):
             sends += self._send_sums(step, vnode, part, fresh)
         return sends
 
     def parts(self, vnode: str) -> list[tuple[int, int]]:
-        """Where the parts of a VNode's gradients begin and end; none if it has no gradients."""
-        return list(pairwise(self._cuts.get(vnode, ())))
+        """Returns the bounds of each part of a VNode's gradients; empty if it has no gradients."""
+        return list(pairwise(self._bounds.get(vnode, ())))
 
     def own(self, step: int, vnode: str) -> Iterator[tuple[int, Span, Array]]:
-        """This host's sums of a step, by part."""
-        for part in range(len(self._cuts[vnode]) - 1):
+        """Yields this host's sums for a step, part by part."""
+        for part in range(len(self._bounds[vnode]) - 1):
             begin, end = self.range(vnode, part)
             for span, values in self._step(step).own.get(vnode, {}).items():
                 yield part, span, values[begin:end]
 
     def arrived(self, step: int, vnode: str, part: int, span: Span, values: Array) -> list[Send]:
-        """Another copy has sent a sum.
+        """Adds a sum from another replica.
 
         Raises:
-            MalformedError: it is not one that this host can use.
+            MalformedError: its size or span is invalid.
         """
         begin, end = self.range(vnode, part)
         if len(values) not in (0, end - begin) or not is_sum(span, self._shards):
-            raise MalformedError(f"a copy sent {len(values)} numbers of {vnode}, lanes {span}")
+            raise MalformedError(f"a replica sent {len(values)} values of {vnode}, shards {span}")
         return [] if step <= self._applied else self._add(step, vnode, part, span, values)
 
     def delivered(self, send: Send) -> None:
-        """The receiver has taken it."""
+        """Records that the receiver has accepted a send."""
         if (state := self._steps.get(send.step)) is not None:
             state.undelivered.pop((send.vnode, send.part, send.span, send.to), None)
 
     def assignment_changed(self, assignment: ReplicaAssignment) -> list[Send]:
-        """Hosts have failed. Sends what their successors may lack."""
+        """Handles host failures: resends what the hosts that take over may lack."""
         before, self._assignment = self._assignment, assignment
         sends: list[Send] = []
         for step, state in self._steps.items():
             state.taken = False
             for place in [place for place in state.undelivered if place[3] in assignment.gone]:
                 del state.undelivered[place]
-            for vnode in () if self._all_add else self.vnodes:
-                for part in range(len(self._cuts[vnode]) - 1):
+            for vnode in () if self._everyone_adds else self.vnodes:
+                for part in range(len(self._bounds[vnode]) - 1):
                     if self._owner(vnode, part, before) == self._owner(vnode, part):
                         continue
                     if (vnode, part) in state.missing:
@@ -178,13 +180,13 @@ class AllReduce:
         return sends
 
     def repeat(self, assignment: ReplicaAssignment) -> None:
-        """Other copies compute steps again, to check them."""
+        """Discards the steps that other replicas recompute for verification."""
         self._assignment = assignment
         for step in [step for step in self._steps if step >= assignment.from_step]:
             del self._steps[step]
 
     def gathered(self) -> list[int]:
-        """The steps whose totals have all become known here, and to others as far as ours."""
+        """Returns the newly completed steps: all totals are here, and our sends are delivered."""
         found = [
             step
             for step, state in sorted(self._steps.items())
@@ -195,36 +197,36 @@ class AllReduce:
         return found
 
     def totals(self, step: int) -> Mapping[str, Array]:
-        """The sums over all lanes, by VNode."""
+        """Returns the sums over all shards, by VNode."""
         return self._steps[step].totals
 
     def applied(self, step: int) -> None:
-        """The step is applied: nobody needs its gradients any more."""
+        """Discards the gradients of the steps up to an applied one."""
         self._applied = step
         for old in [old for old in self._steps if old <= step]:
             del self._steps[old]
 
     def range(self, vnode: str, part: int) -> tuple[int, int]:
-        """Where a part begins and ends; raises MalformedError if there is none."""
-        cuts = self._cuts.get(vnode, ())
-        if not 0 <= part < len(cuts) - 1:
-            raise MalformedError(f"a copy sent a sum of {vnode[:80]}, part {part}: there is none")
-        return cuts[part], cuts[part + 1]
+        """Returns the bounds of a part. Raises MalformedError if it does not exist."""
+        bounds = self._bounds.get(vnode, ())
+        if not 0 <= part < len(bounds) - 1:
+            raise MalformedError(f"a replica sent a sum of {vnode[:80]}, unknown part {part}")
+        return bounds[part], bounds[part + 1]
 
     def codec(self, vnode: str, part: int) -> common_pb2.Codec:
-        """How a part is sent."""
-        exact = self._cuts[vnode][part] >= self._gradients[vnode]
+        """Returns a part's wire codec."""
+        exact = self._bounds[vnode][part] >= self._gradients[vnode]
         return RAW if exact else codec_of(self._graph.exchange)
 
-    def _cut(self, vnode: str) -> tuple[int, ...]:
-        """Cuts gradients into as many parts for each copy, or into one; statistics are another."""
-        size, copies = self._gradients[vnode], len(self._assignment.copies[vnode])
-        copies = 1 if self._all_add else copies
-        parts = copies * -(-size // (copies * PART_VALUES_MAX))
-        if size < copies * PART_VALUES_MIN:
+    def _split(self, vnode: str) -> tuple[int, ...]:
+        """Splits gradients into equally many parts per replica, or one. Statistics are separate."""
+        size, replicas = self._gradients[vnode], len(self._assignment.copies[vnode])
+        replicas = 1 if self._everyone_adds else replicas
+        parts = replicas * -(-size // (replicas * PART_VALUES_MAX))
+        if size < replicas * PART_VALUES_MIN:
             parts = 1
-        cuts = [size * part // parts // BLOCK * BLOCK for part in range(parts)]
-        return tuple(dict.fromkeys((*cuts, size, self._sizes[vnode])))
+        bounds = [size * part // parts // BLOCK * BLOCK for part in range(parts)]
+        return tuple(dict.fromkeys((*bounds, size, self._sizes[vnode])))
 
     def _owner(self, vnode: str, part: int, assignment: ReplicaAssignment | None = None) -> str:
         number = self._first[vnode] + part
@@ -233,7 +235,9 @@ class AllReduce:
     def _step(self, step: int) -> _Step:
         if step not in self._steps:
             missing = (
-                (vnode, part) for vnode in self.vnodes for part in range(len(self._cuts[vnode]) - 1)
+                (vnode, part)
+                for vnode in self.vnodes
+                for part in range(len(self._bounds[vnode]) - 1)
             )
             self._steps[step] = _Step(dict.fromkeys(missing))
         return self._steps[step]
@@ -241,9 +245,11 @@ class AllReduce:
     def _send_sums(
         self, step: int, vnode: str, part: int, sums: Mapping[Span, Array]
     ) -> list[Send]:
-        """Gives own sums of a part to its owner."""
+        """Passes this host's sums of a part to whichever replicas add them."""
         begin, end = self.range(vnode, part)
-        adds = self._assignment.living(vnode) if self._all_add else (self._owner(vnode, part),)
+        adds = (
+            self._assignment.living(vnode) if self._everyone_adds else (self._owner(vnode, part),)
+        )
         sends: list[Send] = []
         for span, values in sums.items():
             for peer in adds:
@@ -251,7 +257,7 @@ class AllReduce:
                     sends += self._add(step, vnode, part, span, values[begin:end])
                     continue
                 sends.append(self._send(peer, step, vnode, part, span, values[begin:end]))
-                if self._all_add:
+                if self._everyone_adds:
                     self._step(step).undelivered[vnode, part, span, peer] = None
         return sends
 
@@ -273,18 +279,18 @@ class AllReduce:
         if span != (0, self._shards) and self.codec(vnode, part) != RAW:
             try:
                 total = rounded(total, self._graph, vnode, step, (0, self._shards), begin)
-            except UsageError:  # it is too large; whoever applies it says so
+            except UsageError:  # overflow; reported when the step is applied
                 total = np.full_like(total, np.nan)
         if vnode not in state.totals:
             size = self._sizes[vnode] if len(total) else 0
             state.totals[vnode] = np.empty(size, np.float32)
         state.totals[vnode][begin:end] = total
-        if self._all_add or self._owner(vnode, part) != self._me:
+        if self._everyone_adds or self._owner(vnode, part) != self._me:
             return []
         return self._send_total(step, vnode, part)
 
     def _send_total(self, step: int, vnode: str, part: int) -> list[Send]:
-        """Gives a total to the other copies, or to its owner, who does that."""
+        """Sends a total to the other replicas, or to the part's owner, which forwards it."""
         owner, state = self._owner(vnode, part), self._steps[step]
         others: Iterable[str] = (
             peer for peer in self._assignment.living(vnode) if peer != self._me

@@ -1,4 +1,4 @@
-"""Carries sums of gradients between copies of VNodes; the shell of `AllReduce`."""
+"""Sends and receives the messages of the all-reduce. This is the shell of `AllReduce`."""
 
 from __future__ import annotations
 
@@ -18,19 +18,19 @@ from p2pnet.vnode.training.all_reduce import AllReduce, Send
 from p2pnet.vnode.training.attestations import DigestRecorder
 
 Decision = Callable[[], tuple[int, tuple[float, ...]]]
-Gathered = Callable[[int, int, Mapping[str, Array]], None]
+OnGathered = Callable[[int, int, Mapping[str, Array]], None]
 Trouble = Callable[[int, str, str, str], Coroutine[Any, Any, None]]
-NUMBERS = np.dtype("<f4")  # on the wire
+NUMBERS = np.dtype("<f4")  # the wire format
 
 
 class AllReduceShell:
-    """The exchange for one network's VNodes here. Lives on the gRPC thread.
+    """The all-reduce for one network's VNodes on this host. Runs on the gRPC thread.
 
     Args:
-        decision: returns the last decided step and norms, which go along.
-        gathered: takes a step, the lineup's number and the sums over all lanes, by VNode.
-        trouble: is told the step, the VNode, why, and which host cannot be reached.
-        statements: takes note of the sums, if the network is checked.
+        decision: returns the last decided step and gradient norms, which every message carries.
+        gathered: called with a step, the replica assignment's number, and the totals by VNode.
+        trouble: called with the step, the VNode, the reason and the unreachable host.
+        statements: records the sums' digests, if the network is verified.
     """
 
     def __init__(
@@ -38,7 +38,7 @@ class AllReduceShell:
         net: HostedNetwork,
         around: HostContext,
         decision: Decision,
-        gathered: Gathered,
+        gathered: OnGathered,
         trouble: Trouble,
         statements: DigestRecorder | None,
     ) -> None:
@@ -52,12 +52,13 @@ class AllReduceShell:
         self._trouble = trouble
         self._statements = statements
         self._repeats = net.assignment.repeats
-        self._came_at: dict[int, dict[str, float]] = {}  # the last own sum of a host, by step
+        # arrival of each host's last sum, by step
+        self._arrived_at: dict[int, dict[str, float]] = {}
         self._tasks = TaskSet(f"gradients of network {net.graph.name}")
 
     @property
     def vnodes(self) -> tuple[str, ...]:
-        """The VNodes whose gradients are exchanged."""
+        """The VNodes whose gradients are all-reduced."""
         return self._core.vnodes
 
     def parts(self, vnode: str) -> list[tuple[int, int]]:
@@ -71,32 +72,33 @@ class AllReduceShell:
     def computed(
         self, repeats: int, step: int, vnode: str, sums: Mapping[tuple[int, int], Array]
     ) -> None:
-        """See `AllReduce`; `repeats` is that of the lineup in which the sums were computed."""
+        """See `AllReduce`. `repeats` is that of the assignment that the sums belong to."""
         if repeats != self._repeats:
             return
-        self._came_at.setdefault(step, {})[self._me] = self._now()
+        self._arrived_at.setdefault(step, {})[self._me] = self._now()
         sends = self._core.computed(step, vnode, sums)
-        if self._statements is not None:  # also if there is no other copy: later ones compare it
+        # even without other replicas: later ones compare against it
+        if self._statements is not None:
             for part, span, values in self._core.own(step, vnode):
                 self._statements.made(self._repeats, step, sum_name(vnode, part, span), values)
         self._carry_out(sends)
 
     def late(self, step: int) -> dict[str, float]:
-        """How many seconds after ours the sums of other copies came, by host; negative: before."""
-        times = dict(self._came_at.get(step, {}))
+        """Returns, by host, how many seconds after ours its sums arrived; negative if before."""
+        times = dict(self._arrived_at.get(step, {}))
         ours = times.pop(self._me, None)
         return {} if ours is None else {host: at - ours for host, at in times.items()}
 
     def arrived(
         self, request: vnode_pb2.FollowRequest, payload: Buffer | None, caller: str
     ) -> None:
-        """Takes another copy's sum; raises MalformedError."""
+        """Handles a sum from another replica. Raises MalformedError."""
         span = request.first_lane, request.end_lane
         if span != (0, self._net.graph.lanes):
-            self._came_at.setdefault(request.id.step, {})[caller] = self._now()
+            self._arrived_at.setdefault(request.id.step, {})[caller] = self._now()
         step, vnode, part = request.id.step, request.vnode, request.part
         begin, end = self._core.range(vnode, part)
-        values = np.empty(0, NUMBERS)  # it rests
+        values = np.empty(0, NUMBERS)  # the VNode is not trained in this step
         if payload:
             codec = self._core.codec(vnode, part)
             values = unpack(payload, codec, NUMBERS, (end - begin) * NUMBERS.itemsize)
@@ -106,7 +108,7 @@ class AllReduceShell:
         self._carry_out(self._core.arrived(step, vnode, part, span, values))
 
     def assignment_changed(self) -> None:
-        """The network's lineup has changed."""
+        """Handles a new replica assignment."""
         assignment = self._net.assignment
         if assignment.repeats == self._repeats:
             self._carry_out(self._core.assignment_changed(assignment))
@@ -117,7 +119,7 @@ class AllReduceShell:
     def applied(self, step: int) -> None:
         """See `AllReduce`."""
         self._core.applied(step)
-        self._came_at = {at: came for at, came in self._came_at.items() if at > step}
+        self._arrived_at = {at: arrivals for at, arrivals in self._arrived_at.items() if at > step}
 
     def _carry_out(self, sends: Iterable[Send]) -> None:
         for send in sends:
@@ -151,7 +153,7 @@ class AllReduceShell:
             return
         except HopFailed as error:
             if send.to not in self._net.assignment.gone:
-                why = f"its copy cannot be reached: {error}"
+                why = f"its replica cannot be reached: {error}"
                 await self._trouble(send.step, send.vnode, why, error.host)
             return
         self._core.delivered(send)

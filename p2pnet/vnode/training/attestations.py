@@ -1,4 +1,4 @@
-"""Takes note of what a host got and made in each step (see `p2pnet.graph.attestations`)."""
+"""Records digests of a host's inputs and outputs in each step (see `p2pnet.graph.attestations`)."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from dataclasses import dataclass, field
 
 from p2pnet.hops.tensors import Array, short_digest
 
-_BACKGROUND_BYTES_MIN = 64 << 10  # smaller tensors are digested where they are
+_BACKGROUND_BYTES_MIN = 64 << 10  # smaller tensors are hashed in the calling thread
 
 
 @dataclass(slots=True)
@@ -19,12 +19,12 @@ class _Step:
 
 
 class DigestRecorder:
-    """Digests of a host's steps that are not applied yet. May be used from several threads.
+    """The tensor digests of a host's steps that are not applied yet. Thread-safe.
 
-    `repeats` is that of the lineup in which it was so.
+    `repeats` is always that of the replica assignment under which a step was computed.
 
     Attributes:
-        keeps: the tensors are kept, too, and all are stated, also those that do not leave the host.
+        keeps: also keep the tensors, and attest those that do not leave the host as well.
     """
 
     def __init__(self) -> None:
@@ -33,26 +33,26 @@ class DigestRecorder:
         self._pool = ThreadPoolExecutor(1, "digests")
 
     def got(self, repeats: int, step: int, name: str, array: Array) -> None:
-        """A tensor came from another host, or from the feeder."""
+        """Records a tensor received from another host or the feeder."""
         known = self._step(repeats, step)
         known.got[name] = self._digest(array)
         if self.keeps:
             known.kept[name] = array
 
     def made(self, repeats: int, step: int, name: str, array: Array) -> None:
-        """This host has computed a tensor, which must not change any more."""
+        """Records a tensor computed here. The caller must not modify it afterwards."""
         known = self._step(repeats, step)
         known.made[name] = self._digest(array)
         if self.keeps:
             known.kept[name] = array
 
     def kept(self, repeats: int, step: int, name: str) -> Array | None:
-        """A tensor that was stated, if it is kept."""
+        """Returns an attested tensor, if it is kept."""
         known = self._steps.get((repeats, step))
         return None if known is None else known.kept.get(name)
 
     def of(self, repeats: int, step: int) -> tuple[dict[str, bytes], dict[str, bytes]]:
-        """What was got and made, by name. Waits until all is digested."""
+        """Returns the digests of received and of computed tensors, by name. Waits for hashing."""
         known = self._step(repeats, step)
         return _done(known.got), _done(known.made)
 
@@ -62,7 +62,7 @@ class DigestRecorder:
             self._steps.pop(at, None)
 
     def close(self) -> None:
-        """Ends the thread."""
+        """Stops the hashing thread."""
         self._pool.shutdown(wait=False, cancel_futures=True)
 
     def _step(self, repeats: int, step: int) -> _Step:

@@ -1,7 +1,7 @@
-"""Optimizers, with the same results as torch's to the bit.
+"""Optimizers whose results are bit-identical to torch's.
 
-They call torch's functions. Its classes import its compiler at first use, which a node never needs
-(measured: 2.4 s of CPU and 72 MiB).
+They call torch's functional API, because its optimizer classes import its compiler at first use,
+which a node never needs (measured: 2.4 s of CPU and 72 MiB).
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ from p2pnet.graph.catalogue.components import find_optimizer
 from p2pnet.graph.catalogue.config import fill
 from p2pnet.log.jobs import NO_TERMS, TrainingTerms
 
-# Torch's functions, with what they keep for a parameter in the order of their arguments.
+# torch's functions, with the keys of their per-parameter state in the order of their arguments.
 _ADAM = ("exp_avg", "exp_avg_sq", "max_exp_avg_sq", "step")
 _KINDS: dict[str, tuple[Callable[..., None], Sequence[str]]] = {
     "RMSprop": (rmsprop, ("square_avg", "grad_avg", "momentum_buffer", "step")),
@@ -46,8 +46,8 @@ class Optimizer:
         self.state: dict[str, dict[str, Tensor]] = {}
 
     def kept(self, shape: Sequence[int]) -> dict[str, tuple[int, ...]]:
-        """The shapes of its float32 state for a parameter, from the first step on."""
-        config, all_of_it = self._config, tuple(shape)
+        """Returns the shapes of a parameter's float32 optimizer state after the first step."""
+        config, full_shape = self._config, tuple(shape)
         match self.type:
             case "SGD":
                 names = ["momentum_buffer"] if config["momentum"] else []
@@ -56,7 +56,7 @@ class Optimizer:
                 names += ["grad_avg"] if config["centered"] else []
             case _:
                 names = ["exp_avg", "exp_avg_sq"]
-        return dict.fromkeys(names, all_of_it) | ({} if self.type == "SGD" else {"step": ()})
+        return dict.fromkeys(names, full_shape) | ({} if self.type == "SGD" else {"step": ()})
 
     @torch.no_grad()
     def step(
@@ -66,7 +66,7 @@ class Optimizer:
         terms: TrainingTerms = NO_TERMS,
         step: int = 0,
     ) -> None:
-        """Changes the parameters in place, in a step of the network that has these terms.
+        """Updates the parameters in place, at the learning rate that `terms` give for `step`.
 
         Gradients are in the order of the parameters.
         """

@@ -1,6 +1,6 @@
-"""How far each lane of a network is in each stage on this host, and what has arrived for it. Pure.
+"""Tracks each data-parallel shard through each pipeline stage on this host. Sans-I/O.
 
-Each stage processes a lane's micro-batches strictly in sequence, numbered through all steps.
+Each stage processes a shard's micro-batches strictly in sequence, numbered through all steps.
 """
 
 from __future__ import annotations
@@ -14,7 +14,7 @@ from p2pnet.vnode.training import step_events as m
 
 @dataclass(slots=True)
 class Inbox:
-    """What arrived over an edge, by number. Digests are kept until the step is applied."""
+    """The tensors received over one edge, by number. Digests are kept until the step is applied."""
 
     payloads: dict[int, object] = field(default_factory=dict)
     digests: dict[int, bytes] = field(default_factory=dict)
@@ -30,9 +30,9 @@ class Inbox:
 
 @dataclass(slots=True)
 class ShardProgress:
-    """The progress of a lane through a stage: how many of its micro-batches are so far.
+    """The progress of one shard through one stage: how many micro-batches have reached each phase.
 
-    Each goes through these in order: forward begun, done, sent; backward begun, done.
+    The phases, in order: forward begun, done and sent; backward begun and done.
     """
 
     shard: int
@@ -52,18 +52,18 @@ class ShardProgress:
 
 
 class PipelineProgress:
-    """All lines on this host, in the order of lanes and stages.
+    """The progress of all local stages, ordered by shard and stage.
 
     Attributes:
-        in_lane: the number of micro-batches per lane and step.
-        attempts: for each lane, how often it has started again.
+        in_shard: the number of micro-batches per shard and step.
+        attempts: how often each shard has restarted.
     """
 
     def __init__(self, micro_batches: int, shards: int) -> None:
         self.in_shard = micro_batches // shards
         self.attempts = [0] * shards
-        self._lines: dict[tuple[int, int], ShardProgress] = {}  # by lane and stage
-        # By lane, and kind, receiver, sender and slot of what arrives.
+        self._lines: dict[tuple[int, int], ShardProgress] = {}  # by shard and stage
+        # By shard, and by the kind, receiver, sender and slot of the arriving tensor.
         self._inboxes: dict[
             tuple[int, type[m.Arrival], str, str, int], tuple[ShardProgress, Inbox]
         ] = {}
@@ -77,7 +77,7 @@ class PipelineProgress:
     def start(
         self, shard: int, stages: Sequence[Stage], here: Iterable[int], after_step: int
     ) -> None:
-        """Starts a lane after a step, with the stages that this host computes of it."""
+        """Starts a shard after a step. `here` are the stages that this host computes for it."""
         self._lines = {at: line for at, line in self._lines.items() if at[0] != shard}
         self._inboxes = {at: to for at, to in self._inboxes.items() if at[0] != shard}
         for index in here:
@@ -110,27 +110,27 @@ class PipelineProgress:
                     inbox.digests.pop(number, None)
 
     def shard(self, micro_batch: int) -> int:
-        """The lane of a micro-batch."""
+        """Returns a micro-batch's shard."""
         return micro_batch // self.in_shard
 
     def started_again(self, of: m.Arrival | m.ForwardDone | m.BackwardDone | m.Sent) -> bool:
-        """Whether the lane has started again since an event."""
+        """Whether an event's shard has restarted since the event."""
         return of.attempt < self.attempts[self.shard(of.micro_batch)]
 
-    def line(self, event: m.ForwardDone | m.BackwardDone | m.Sent) -> ShardProgress:
-        """The line of a result."""
+    def progress(self, event: m.ForwardDone | m.BackwardDone | m.Sent) -> ShardProgress:
+        """Returns the progress record of a result."""
         return self._lines[self.shard(event.micro_batch), event.stage]
 
     def inbox(self, event: m.Arrival) -> tuple[ShardProgress, Inbox] | None:
-        """Where an arrival belongs; None if no stage here waits for such."""
+        """Returns the progress record and inbox for a tensor; None if no local stage expects it."""
         shard = self.shard(event.micro_batch)
         return self._inboxes.get((shard, type(event), event.node, event.sender, event.slot))
 
     def number(self, event: m.Arrival | m.ForwardDone | m.BackwardDone) -> int:
-        """The number of an event's micro-batch in its lane."""
+        """Returns the sequence number of an event's micro-batch within its shard."""
         return (event.step - 1) * self.in_shard + event.micro_batch % self.in_shard
 
     def where(self, line: ShardProgress, number: int) -> tuple[int, int]:
-        """The step and micro-batch of a number."""
+        """Returns the step and micro-batch of a sequence number."""
         step, place = divmod(number, self.in_shard)
         return step + 1, line.shard * self.in_shard + place

@@ -1,4 +1,4 @@
-"""The states after steps, between who asks for them and the compute thread."""
+"""Hands snapshots of VNode states from the compute thread to the tasks that request them."""
 
 from __future__ import annotations
 
@@ -11,23 +11,23 @@ States = dict[str, bytes]  # by VNode, as safetensors
 
 
 class StateSnapshots:
-    """The states of some VNodes. Lives on the gRPC thread.
+    """The state snapshots of some VNodes. Used on the gRPC thread.
 
-    `kept`: of so many steps they stay here, as steps go on before somebody asks for them.
+    `kept`: how many snapshots are retained, because training continues before they are requested.
     """
 
     def __init__(self, vnodes: tuple[str, ...], *, kept: int) -> None:
         self._vnodes = vnodes
         self._kept_max = kept
         self._kept: dict[int, States] = {}
-        # By step: of which VNodes, and who waits for them.
+        # By step: the requested VNodes, and the future that their requesters await.
         self._wanted: dict[int, tuple[dict[str, None], asyncio.Future[States]]] = {}
 
     async def after(self, step: int, vnodes: Collection[str], ask: Callable[[], None]) -> States:
-        """Waits for the states after a step, of these VNodes at least; `ask` has them saved.
+        """Waits for the states after a step, of at least these VNodes. `ask` triggers the save.
 
         Raises:
-            P2PNetError: there are none.
+            P2PNetError: the states cannot be saved.
         """
         while True:
             if (kept := self._kept.get(step)) is not None:
@@ -39,11 +39,12 @@ class StateSnapshots:
             of, done = self._wanted[step]
             of.update(dict.fromkeys(vnodes))
             states = await asyncio.shield(done)
-            if all(vnode in states for vnode in vnodes):  # else it had begun without them
+            # otherwise the save started before this request
+            if all(vnode in states for vnode in vnodes):
                 return states
 
     def wanted(self, step: int) -> tuple[str, ...]:
-        """Whose states to save after a step; makes room for them."""
+        """Returns the VNodes to save after a step, and evicts old snapshots to make room."""
         if self._kept_max or step not in self._wanted:
             for old in sorted(self._kept)[: len(self._kept) + 1 - self._kept_max]:
                 del self._kept[old]
@@ -51,20 +52,20 @@ class StateSnapshots:
         return tuple(self._wanted[step][0])
 
     def put(self, step: int, states: States) -> None:
-        """They are saved."""
+        """Delivers the saved states."""
         if self._kept_max:
             self._kept[step] = states
         if step in self._wanted:
             self._wanted.pop(step)[1].set_result(states)
 
     def failed(self, step: int, error: P2PNetError) -> None:
-        """They cannot be saved."""
+        """Fails the requests for a step's states."""
         if step in self._wanted:
             done = self._wanted.pop(step)[1]
             done.set_exception(error)
-            done.exception()  # marks it as retrieved: nobody may wait for it any more
+            done.exception()  # marks it as retrieved, in case all requesters are gone
 
     def end(self, error: P2PNetError) -> None:
-        """There will be none."""
+        """Fails all pending requests."""
         for step in list(self._wanted):
             self.failed(step, error)

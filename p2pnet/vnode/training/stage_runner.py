@@ -36,48 +36,48 @@ if TYPE_CHECKING:
     from p2pnet.graph.compiled import GraphPart
     from p2pnet.vnode.training.component import Component
 
-NO_GRADIENTS: Array = np.empty(0, np.float32)  # in the place of gradients: the VNode stays as it is
+NO_GRADIENTS: Array = np.empty(0, np.float32)  # stands in for the gradients of an idle VNode
 _CLEARLY_FINITE = 1e37  # float32's maximum is 3.4e38
 
 
 class StageRunner(InferenceRunner):
-    """The VNodes of one network on this host, in one epoch. Lives in the compute thread.
+    """Runs one network's VNodes on this host, in one term. Used in the compute thread.
 
     It starts empty; `do_make` creates components.
     """
 
     def __init__(self, graph: CompiledGraph, vnodes: Sequence[str], device: str = "cpu") -> None:
         super().__init__(graph, vnodes, device)
-        self.step = 0  # of the states
-        self._base_step = 0  # of those that it began with
-        # Called with a step, a VNode and the sums of the lanes that are computed here, once they
-        # are complete; for the VNodes in `shared`, whose lanes those are.
+        self.step = 0  # the step of the current states
+        self._base_step = 0  # the step of the initial states
+        # Called with a step, a VNode in `shared` and its shard sums, once all shards that `shared`
+        # lists for that VNode are complete.
         self.on_sums: Callable[[int, str, Mapping[Span, Array]], object] | None = None
         self.shared: Mapping[str, Collection[int]] = {}
-        # Takes note of what crosses hosts, if the network is checked; and of everything in a step
-        # that is computed again.
+        # In a verified network, records the tensors that cross hosts, and all tensors of a
+        # recomputed step.
         self.statements: DigestRecorder | None = None
         self.repeats = 0  # see `ReplicaAssignment`
-        self.shards_separately = False  # give `on_sums` the sum of each lane by itself
-        self.terms = NO_TERMS  # by which steps are applied
-        self._again = 0  # the last step that was computed again
-        self._spoilt = False  # a step failed after it was applied to some VNodes
+        self.shards_separately = False  # pass `on_sums` a separate sum for each shard
+        self.terms = NO_TERMS  # the learning rate and schedule
+        self._again = 0  # the last step that was recomputed
+        self._partly_applied = False  # a step failed after it was applied to some VNodes
         self._held: dict[int, dict[str, HeldGradients]] = {}
         self._weights: dict[tuple[int, int, int], float] = {}  # of micro-batches in progress
-        self._apart: dict[str, StagePlan] = {}  # parts that were trained alone
+        self._subgraph_plans: dict[str, StagePlan] = {}  # plans of subgraphs trained alone
 
     def beside(self, vnode: str, step: int) -> Self:
-        """Another runner for a VNode's component, which repeats a step and changes nothing here."""
+        """Returns a runner that shares a VNode's component, to recompute a step without effects."""
         other = type(self)(self.graph, (vnode,), self._device)
         other._components, other._again = {vnode: self._components[vnode]}, step
         return other
 
     def share(self, vnode: str, other: StageRunner) -> None:
-        """Takes over another runner's component, which is not trained."""
+        """Shares another runner's frozen component."""
         self._components[vnode] = other._components[vnode]
 
     def open(self, vnodes: Sequence[str]) -> tuple[int, ...]:
-        """The indexes of the stages for just those VNodes; adds them if they are new.
+        """Returns the indexes of the stages for exactly these VNodes, and adds any new stages.
 
         May be called outside the compute thread.
         """
@@ -91,12 +91,12 @@ class StageRunner(InferenceRunner):
     # Components and their states
 
     def do_make(self, vnode: str, state: bytes | None) -> int:
-        """Creates a component from a state or the seed; returns the state's step.
+        """Creates a component from a state, or else from the seed. Returns the state's step.
 
-        That of a frozen VNode is always 0, whatever the others' is.
+        The step of a frozen VNode is always 0.
 
         Raises:
-            MalformedError: the state is invalid, or of another component.
+            MalformedError: the state is invalid, or belongs to another component.
             SpecError, ResourceError: the component cannot be created.
         """
         frozen = self.graph.is_frozen(vnode)
@@ -107,7 +107,8 @@ class StageRunner(InferenceRunner):
         step = 0
         if state is not None:
             tensors, step = decode_state(state)
-            if self.graph.trainable and frozen:  # packed, a backward pass would not be torch's
+            # a quantized backward pass would differ from torch's
+            if self.graph.trainable and frozen:
                 tensors = plain(tensors)
             component.load(tensors, step, may_rest=self.graph.experts == TRAIN)
         self._add(vnode, component)
@@ -116,12 +117,12 @@ class StageRunner(InferenceRunner):
         return step
 
     def do_save(self, step: int, vnodes: Collection[str] | None = None) -> dict[str, bytes]:
-        """The states after `step` by VNode, as safetensors; of `vnodes`, or of all here.
+        """Returns the states after `step` as safetensors, for `vnodes` or all local VNodes.
 
         Raises:
             LocalError: they are at another step.
         """
-        if self._spoilt:
+        if self._partly_applied:
             raise LocalError(f"step {self.step + 1} was applied only in part here")
         if step != self.step:
             raise LocalError(f"{self.graph.name} is at step {self.step} here, not {step}")
@@ -168,8 +169,9 @@ class StageRunner(InferenceRunner):
         outside = self._outside(run.shape, inputs, step)
         values: dict[str, Tensor] = {}
         metrics: Metrics | None = None
-        # Not the newest weights: how far this host is would change the result. Local learning has
-        # no staleness, and its steps may be applied before they are decided.
+        # Use weights of a fixed age, not the newest, so that the result does not depend on this
+        # host's speed. Local learning has no staleness, and may apply steps before they are
+        # decided.
         staleness = self.graph.staleness
         age = self.step - max(self._base_step, step - 1 - staleness) if staleness else 0
         for op in run.ops:
@@ -180,7 +182,7 @@ class StageRunner(InferenceRunner):
             ]
             draw = self._draw(component, op, step, micro_batch)
             key = (step, micro_batch, op.node)
-            output, said = component.forward(
+            output, node_metrics = component.forward(
                 key,
                 tensors,
                 op.wants_gradient,
@@ -192,11 +194,11 @@ class StageRunner(InferenceRunner):
             if not (run.shape.learns and op.is_reached):
                 component.discard(key)
             if op.is_graphs_loss:
-                metrics = said
+                metrics = node_metrics
             values[op.node] = as_received(output, op.codec, op.node, step)
             if last and (buffers := component.held_buffers()):
                 self._holding(step, op.vnode).buffers = buffers
-        self._check_numbers(run.shape, values, step)
+        self._check_finite(run.shape, values, step)
         if self.statements is not None:
             got = zip(run.shape.inputs, inputs, strict=True)
             for ref, array in {edge.source: array for edge, array in got}.items():
@@ -211,10 +213,11 @@ class StageRunner(InferenceRunner):
     def do_backward(
         self, stage: int, step: int, micro_batch: int, gradients: Sequence[Array | None]
     ) -> tuple[Array | None, ...]:
-        """Runs a stage's backward pass; returns a gradient per input edge that wants one.
+        """Runs a stage's backward pass, and returns a gradient for each input edge that needs one.
 
-        `gradients` has one array per output edge that returns one. Parameters' gradients are held.
-        None, in both: it is already in the gradient of a later consumer.
+        `gradients` has one array per output edge that returns a gradient. In both lists, None means
+        that the gradient is already summed into that of a later consumer. Parameter gradients are
+        accumulated and held.
 
         Raises:
             MalformedError: a gradient does not have its output's shape, or has NaN or infinity.
@@ -239,8 +242,8 @@ class StageRunner(InferenceRunner):
     ) -> tuple[Array, ...]:
         arrived: dict[str, list[tuple[int, int, Tensor]]] = {}
         inside: dict[tuple[str, int], Tensor] = {}  # gradients that do not leave this host
-        stated = self.statements
-        whole = stated is not None and (step == self._again or stated.keeps)
+        recorder = self.statements
+        whole = recorder is not None and (step == self._again or recorder.keeps)
         for out, array in zip(run.shape.gradients_wanted, gradients, strict=True):
             if array is not None:
                 place = (-self._made.position[out.consumer], out.slot, to_tensor(array))
@@ -278,10 +281,10 @@ class StageRunner(InferenceRunner):
         wanted = run.shape.gradients_out
         for edge in wanted:
             if not finite(leaving[edge.node, edge.slot]):
-                raise MalformedError(_no_number(f"the gradient of {edge.node}", step))
+                raise MalformedError(_not_finite(f"the gradient of {edge.node}", step))
         if self.statements is not None:
             for out, array in zip(run.shape.gradients_wanted, gradients, strict=True):
-                assert array is not None  # where hosts state gradients, they send each
+                assert array is not None  # verified hosts send each gradient separately
                 name = gradient_name(micro_batch, out.consumer, out.slot)
                 self.statements.got(self.repeats, step, name, array)
             for (node, slot), gradient in (inside | leaving).items():
@@ -303,13 +306,13 @@ class StageRunner(InferenceRunner):
             self.on_sums(step, vnode, sums)
 
     def do_hold(self, step: int, totals: Mapping[str, Array]) -> None:
-        """Holds the sums over all lanes, by VNode, which copies have added up together.
+        """Holds the all-reduced gradients, by VNode.
 
         Raises:
             MalformedError: one has NaN or infinity.
         """
         if step <= self.step:
-            return  # it was applied before this copy heard who computes what now
+            return  # applied before this replica learned of the new assignment
         for vnode, row in totals.items():
             if not len(row):
                 self._held.setdefault(step, {})[vnode] = HeldGradients()
@@ -326,10 +329,10 @@ class StageRunner(InferenceRunner):
         shared: Mapping[str, Collection[int]],
         repeats: int = 0,
     ) -> None:
-        """Forgets what was computed of some lanes from a step on.
+        """Discards the work on some shards, from a step on.
 
-        What is complete stays, unless all is to be computed again: then `repeats` has grown.
-        `shared` is new: which lanes are computed here from now on.
+        Complete sums stay, unless `repeats` has grown, which means that everything is recomputed.
+        `shared` lists the shards that are computed here from now on.
         """
         self.shared = shared
         if repeats != self.repeats:
@@ -349,13 +352,13 @@ class StageRunner(InferenceRunner):
                     self._share(step, vnode, held)
 
     def do_attest_all(self, step: int) -> None:
-        """Takes note of everything in a step, as if it were computed again."""
+        """Records digests of all tensors of a step, as for a recomputed step."""
         self._again = step
 
     def do_squared_norms(self, step: int, vnodes: Collection[str] | None = None) -> list[float]:
-        """The squared norms of a step's held gradients, from which the global norm is computed.
+        """Returns the squared norms of a step's held gradients, for `vnodes` or all local VNodes.
 
-        Of those of `vnodes`, or of all here.
+        The global norm for gradient clipping is computed from them.
         """
         from p2pnet.vnode.training.optimizers import gradient_squares
 
@@ -368,7 +371,7 @@ class StageRunner(InferenceRunner):
         ]
 
     def do_apply(self, step: int, norm: float) -> None:
-        """Applies the held gradients of `step`; `norm` is that of all gradients of the network.
+        """Runs the optimizer on the held gradients of `step`. `norm` is the global gradient norm.
 
         Raises:
             LocalError: `step` is not the next one, or gradients are missing.
@@ -383,7 +386,7 @@ class StageRunner(InferenceRunner):
                 vnode in by_vnode and by_vnode[vnode].complete
             ):
                 raise LocalError(f"{vnode} holds no gradients for step {step}")
-        self._spoilt = True  # until all VNodes have applied it
+        self._partly_applied = True  # until all VNodes have applied it
         for vnode in self.vnodes:
             held = by_vnode.get(vnode) or HeldGradients()
             self._components[vnode].apply(
@@ -394,20 +397,20 @@ class StageRunner(InferenceRunner):
                 terms=self.terms,
                 step=step,
             )
-        self._spoilt = False
+        self._partly_applied = False
         self._held.pop(step, None)
         self.step = step
 
-    # Single parts
+    # Subgraphs that are trained alone
 
     def do_parts(
         self, step: int, parts: Sequence[tuple[GraphPart, Sequence[Array]]]
     ) -> dict[str, list[Array]]:
-        """Trains single parts in a step in which all other VNodes rest.
+        """Trains single subgraphs, in a step in which all other VNodes are idle.
 
-        Each part comes with its inputs and the gradients of its outputs. Parameters' gradients are
-        held, and summed if a VNode is in several parts. Returns the gradients of float inputs by
-        part. Raises the same errors as `do_forward` and `do_backward`.
+        Each subgraph comes with its inputs and the gradients of its outputs. Parameter gradients
+        are held, and summed if a VNode is in several subgraphs. Returns the gradients of the float
+        inputs, by subgraph. Raises the same errors as `do_forward` and `do_backward`.
         """
         self._held[step] = {vnode: HeldGradients() for vnode in self.vnodes}
         found = {
@@ -423,9 +426,9 @@ class StageRunner(InferenceRunner):
     def _train_part(
         self, part: GraphPart, tensors: Sequence[Array], step: int, index: int
     ) -> list[Array]:
-        if part.name not in self._apart:
-            self._apart[part.name] = self._made.of_part(part)
-        run = self._apart[part.name]
+        if part.name not in self._subgraph_plans:
+            self._subgraph_plans[part.name] = self._made.of_part(part)
+        run = self._subgraph_plans[part.name]
         count = len(part.inputs)
         given = dict(zip(part.inputs, tensors[:count], strict=True))
         inputs = [given[edge.source] for edge in run.shape.inputs]
@@ -468,7 +471,7 @@ class StageRunner(InferenceRunner):
                 )
             tensor = found[edge.node, edge.slot] = to_tensor(array)
             if not finite(tensor):
-                raise MalformedError(_no_number(f"the input {edge.source} of {edge.node}", step))
+                raise MalformedError(_not_finite(f"the input {edge.source} of {edge.node}", step))
         return found
 
     def _check_held(self, component: Component, held: HeldGradients, step: int) -> None:
@@ -481,15 +484,15 @@ class StageRunner(InferenceRunner):
         for name, gradient in zip(component.params, held.total, strict=False):
             if not finite(gradient):
                 what = f"the gradient of {component.vnode}'s {name}"
-                raise MalformedError(_no_number(what, step))
+                raise MalformedError(_not_finite(what, step))
 
-    def _check_numbers(self, stage: Stage, values: Mapping[str, Tensor], step: int) -> None:
+    def _check_finite(self, stage: Stage, values: Mapping[str, Tensor], step: int) -> None:
         """Raises MalformedError if an output has NaN or infinity; names the first such node."""
         ends = [edge.node for edge in stage.outputs] + [stage.nodes[-1]]
         if all(finite(values[node]) for node in dict.fromkeys(ends)):
             return
         culprit = next(node for node in stage.nodes if not finite(values[node]))
-        raise MalformedError(_no_number(culprit, step))
+        raise MalformedError(_not_finite(culprit, step))
 
 
 def make_component(
@@ -522,5 +525,5 @@ def make_component(
     )
 
 
-def _no_number(what: str, step: int) -> str:
+def _not_finite(what: str, step: int) -> str:
     return f"{what} has NaN or infinity in step {step}"

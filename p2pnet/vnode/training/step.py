@@ -1,25 +1,25 @@
-"""Decides the order of forward, backward and apply on a host. No I/O.
+"""The 1F1B pipeline schedule: orders forward, backward and optimizer steps on a host. Sans-I/O.
 
     activations ─► RunForward ─► SendActivations …  … gradients ─► RunBackward ─► SendGradients
                                                                        │ all of the step
                               next step ◄── RunApply ◄── decided ◄── Report (gradients held)
 
-One `StepCore` runs all stages (`p2pnet.graph.stages`) of a network on its host. Messages may be
-late, early, duplicate or out of order; that never changes results. Each stage processes
-micro-batches strictly in sequence, numbered through all steps. A backward pass precedes a forward
-pass, and few forward passes wait for their backward pass, so no more activations are kept than
-the pipeline needs (1F1B: Narayanan et al., "PipeDream", SOSP 2019).
+One `StepCore` runs all pipeline stages (`p2pnet.graph.stages`) of a network on its host. Messages
+may be late, early, duplicated or reordered; that never changes results. Each stage processes
+micro-batches strictly in sequence, numbered through all steps. Backward passes have priority over
+forward passes, and few forward passes may await their backward pass, so no more activations are
+kept than the pipeline needs (1F1B: Narayanan et al., "PipeDream", SOSP 2019).
 
 `PipelineConfig` determines when a step is applied:
-- usually once it is decided: every VNode has reported that it holds its gradients. The state
-  after step s stays intact until step s+1 is decided, which messages of the next step say. With
-  a staleness of k, forward passes of the next k steps run meanwhile, and their backward passes use
-  the same weights as their forward passes;
-- with local learning at once, since no other VNode's gradients matter; but no step begins more
+- usually once it is decided: every VNode has reported that it holds its gradients. The state after
+  step s stays intact until step s+1 is decided, which messages of the next step announce. With a
+  staleness of k, forward passes of the next k steps run meanwhile, and their backward passes use
+  the same weights as their forward passes (weight stashing);
+- with local learning immediately, since no other VNode's gradients matter; but no step begins more
   than `ahead` steps after the last decided one.
 
-A step may also train single parts (`PartsArrived`). All stages skip it together, once the parts on
-this host are computed.
+A step may instead train single subgraphs (`PartsArrived`). All stages skip it together, once the
+subgraphs on this host are computed.
 
 The shell runs `Run...` effects one at a time, in order, returns each result as a `...Done` event,
 and answers a message with a refusal if its effects include a `Refuse`.
@@ -40,20 +40,20 @@ AHEAD_STEPS_MAX = 2  # messages are accepted up to this far beyond the present s
 QUEUE_MAX = 8  # waiting micro-batches per edge
 IN_FLIGHT_MAX = 8  # forward passes per stage that wait for their backward pass
 UNSENT_MAX = 4  # forward passes per stage with undelivered outputs; `ahead` if that is more
-# Computations given to the shell at a time: one runs, one is next. Those that other systems
-# compute do not count, so that nothing here waits for them.
+# Computations given to the shell at a time: one runs and one is next. Stages that run on external
+# systems do not count, so that local work never waits for them.
 RUNNING_MAX = 2
 
 
 class StepCore:
-    """The training steps of a network's VNodes on this host, in one epoch.
+    """Schedules the training steps of a network's VNodes on this host (1F1B), in one term.
 
-    It starts from the state after `base_step`. Each epoch has a new core.
+    It starts from the state after `base_step`. Each term has a new core.
 
     Attributes:
         applied_step, reported_step, decided_step: the last step that was applied, reported, and
             known to be decided.
-        failed: why training has stopped until the next epoch, or "".
+        failed: why training has stopped until the next term, or "".
     """
 
     def __init__(
@@ -66,7 +66,7 @@ class StepCore:
         base_step: int,
         shards: Sequence[Sequence[int]] | None = None,
     ) -> None:
-        """`lanes` has for each lane the indexes of the stages that this host computes of it."""
+        """`shards` lists, for each data-parallel shard, the stages that this host computes."""
         self.term = term
         self.stages = tuple(stages)
         self.pace = pace
@@ -78,18 +78,18 @@ class StepCore:
         self._applying = False
         self._running = 0
         self._save_step = -1  # to be saved as soon as it is applied
-        self._kept_step = -1  # whose states the shell keeps, or is about to
+        self._kept_step = -1  # the step whose snapshot the shell has or is taking
         self._norms: dict[int, float] = {}  # of decided steps that are not applied
-        self._samples: dict[int, int] = {}  # of the whole batch, by step; 0: a step of parts
-        self._parts: dict[int, object] = {}  # payloads of steps of parts; None: it has begun
-        self._metrics: dict[int, dict[int, list[m.Metrics]]] = {}  # by step and lane
-        self._gathered: dict[int, None] = {}  # steps, see `AllReduceDone`
-        self._number_of_moves = 0
-        self._began_after = base_step  # the last step before those of the present lineup
-        self._lines = PipelineProgress(pace.micro_batches, pace.shards)
+        self._samples: dict[int, int] = {}  # of the whole batch, by step; 0: a subgraph step
+        self._parts: dict[int, object] = {}  # payloads of subgraph steps; None once started
+        self._metrics: dict[int, dict[int, list[m.Metrics]]] = {}  # by step and shard
+        self._gathered: dict[int, None] = {}  # steps whose all-reduce is done
+        self._assignment_number = 0
+        self._began_after = base_step  # the last step before the current replica assignment
+        self._pipeline = PipelineProgress(pace.micro_batches, pace.shards)
         for shard in range(pace.shards):
             here = range(len(self.stages)) if shards is None else shards[shard]
-            self._lines.start(shard, self.stages, here, base_step)
+            self._pipeline.start(shard, self.stages, here, base_step)
 
     def handle(self, event: m.Event, now: float) -> Sequence[m.Effect]:
         """Processes an event. Raises ValueError for a result that was not asked for."""
@@ -118,7 +118,7 @@ class StepCore:
             case m.BackwardDone():
                 return self._backward_done(event)
             case m.AllReduceDone():
-                if event.number == self._number_of_moves:
+                if event.number == self._assignment_number:
                     self._gathered[event.step] = None
                 return [*self._reports(), *self._advance()]
             case m.LanesMoved():
@@ -143,7 +143,7 @@ class StepCore:
             return False
         if self._is_late(event):
             return False
-        known = self._lines.number(event) in self._place(event)[1].digests
+        known = self._pipeline.number(event) in self._place(event)[1].digests
         return not (known and event.digest)  # a duplicate is recognised by its stated digest
 
     def decision(self) -> tuple[int, tuple[float, ...]]:
@@ -162,31 +162,38 @@ class StepCore:
         pace = self.pace
         if not pace.ahead:
             assert self.applied_step <= self.decided_step <= self.reported_step
-            # Who had nothing to do before others failed catches up from where it is.
+            # A standby that takes over after a failure catches up from its own step.
             since = max(self.applied_step, self._began_after)
-            works = self._lines or pace.shared
+            works = self._pipeline or pace.shared
             assert not works or self.reported_step <= since + 1 + pace.staleness
             assert not self._applying or self.decided_step > self.applied_step
         assert self.applied_step <= self.reported_step
         assert 0 <= self._running <= RUNNING_MAX
-        applied = self.applied_step * self._lines.in_shard
-        for line in self._lines:
-            assert applied <= line.backwarded <= line.turned <= line.forwarded <= line.begun
-            assert line.sent <= line.forwarded
-            assert line.begun - line.backwarded <= IN_FLIGHT_MAX
-            before = (line.begun - 1) // self._lines.in_shard  # the step before the newest begun
+        applied = self.applied_step * self._pipeline.in_shard
+        for progress in self._pipeline:
+            assert (
+                applied
+                <= progress.backwarded
+                <= progress.turned
+                <= progress.forwarded
+                <= progress.begun
+            )
+            assert progress.sent <= progress.forwarded
+            assert progress.begun - progress.backwarded <= IN_FLIGHT_MAX
+            # the step before the newest begun
+            before = (progress.begun - 1) // self._pipeline.in_shard
             allowed = max(self.applied_step, self._began_after) + self._applying + pace.staleness
-            assert line.begun == applied or before <= allowed
-            for inbox in line.inboxes:
+            assert progress.begun == applied or before <= allowed
+            for inbox in progress.inboxes:
                 assert len(inbox.payloads) <= QUEUE_MAX
-                assert len(inbox.digests) <= self._horizon * self._lines.in_shard
+                assert len(inbox.digests) <= self._steps_accepted * self._pipeline.in_shard
 
-    # Messages from peers: what follows raises RefusedError
+    # Messages from peers. These methods raise RefusedError.
 
     def _note_decision(self, event: m.Arrival | m.PartsArrived | m.Decided) -> None:
-        """Notes the decision that a message includes, if it is of this epoch."""
+        """Records the decision that a message carries, if it is of this term."""
         step = event.step if isinstance(event, m.Decided) else event.decided_step
-        if not self._lines and not self.pace.shared:  # there is nothing to compute or to hold
+        if not self._pipeline and not self.pace.shared:  # there is nothing to compute or to hold
             self.reported_step = max(self.reported_step, step)
         self._check_decision(event.term, step, event.norms)
         self.decided_step = max(self.decided_step, step)
@@ -198,19 +205,19 @@ class StepCore:
     def _check_decision(self, term: int, step: int, norms: Sequence[float]) -> None:
         if term != self.term:
             code = STALE_TERM if term < self.term else UNKNOWN_TERM
-            raise self._no(f"is at claim {self.term} here, not {term}", code)
-        # A step is decided when *every* VNode has reported it. A message that says so before we
-        # have reported is wrong.
+            raise self._refusal(f"is in term {self.term} here, not {term}", code)
+        # A step is decided when *every* VNode has reported it, so it cannot be decided before this
+        # host has reported it.
         if step > self.reported_step:
-            raise self._no(f"has not reported step {step}, so it cannot be decided")
+            raise self._refusal(f"has not reported step {step}, so it cannot be decided")
         if any(not 0 <= norm < math.inf for norm in norms):  # nor NaN
-            raise self._no("received an invalid norm")
+            raise self._refusal("received an invalid norm")
         for back, norm in enumerate(reversed(norms)):
             if self._norms.get(step - back, norm) != norm:
-                raise self._no(f"received two norms for step {step - back}")
+                raise self._refusal(f"received two norms for step {step - back}")
         new = range(max(self.decided_step, self.applied_step) + 1, step + 1)
         if self.pace.clips and any(step - each >= len(norms) for each in new):
-            raise self._no(f"clips gradients, but did not receive all norms up to step {step}")
+            raise self._refusal(f"clips gradients, but did not receive all norms up to step {step}")
 
     def _arrived(self, event: m.Arrival) -> None:
         self._check_place(event)
@@ -218,60 +225,64 @@ class StepCore:
         self._store(event)
 
     def _check_place(self, event: m.Arrival) -> None:
-        """Refuses what belongs nowhere here."""
+        """Refuses a tensor that no local stage expects."""
         if not 0 <= event.micro_batch < self.pace.micro_batches:
-            raise self._no(f"has no micro-batch {event.micro_batch}")
-        shard = self._lines.shard(event.micro_batch)
-        if event.attempt > self._lines.attempts[shard]:
-            raise self._no(f"has lane {shard} elsewhere as far as this peer has heard", BUSY)
-        if self._lines.started_again(event):
+            raise self._refusal(f"has no micro-batch {event.micro_batch}")
+        shard = self._pipeline.shard(event.micro_batch)
+        if event.attempt > self._pipeline.attempts[shard]:
+            raise self._refusal(
+                f"has shard {shard} on another host, as far as this peer knows", BUSY
+            )
+        if self._pipeline.started_again(event):
             return  # late, and ignored
-        if self._lines.inbox(event) is None:
+        if self._pipeline.inbox(event) is None:
             receiver, sender = event.node[:80], event.sender[:80]
             what = f"input {event.slot} of {receiver} from {sender}"
             if isinstance(event, m.GradientArrived):
                 what = f"{receiver} that feeds input {event.slot} of {sender}"
-            raise self._no(f"has no {what}")
+            raise self._refusal(f"has no {what}")
         if event.batch_samples < 1:
-            raise self._no(f"got a batch size of {event.batch_samples} in step {event.step}")
+            raise self._refusal(f"got a batch size of {event.batch_samples} in step {event.step}")
         self._check_batch(event.step, event.batch_samples)
 
     def _check_batch(self, step: int, samples: int) -> None:
         if step < 1:
-            raise self._no(f"has no step {step}: steps count from 1")
+            raise self._refusal(f"has no step {step}: steps count from 1")
         if samples != self._samples.get(step, samples):
-            raise self._no(f"got different batch sizes in step {step}")
+            raise self._refusal(f"got different batch sizes in step {step}")
 
     def check_step(self, step: int) -> None:
-        """Refuses what is of a step that cannot be accepted now, but never of an applied one."""
+        """Refuses a step's messages if they cannot be accepted now, unless it is applied."""
         if step <= self.applied_step:
             return  # late: it can no longer change anything
         if self.failed:
-            raise self._no(f"failed here and waits for the next claim: {self.failed}", FAILED)
-        if step > self.applied_step + self._horizon:
-            raise self._no(f"is at step {self.applied_step + 1} here: try again later", BUSY)
+            raise self._refusal(f"failed here and waits for the next term: {self.failed}", FAILED)
+        if step > self.applied_step + self._steps_accepted:
+            raise self._refusal(f"is at step {self.applied_step + 1} here: try again later", BUSY)
 
     def _is_late(self, event: m.Arrival) -> bool:
-        """Whether it can no longer change anything."""
-        return event.step <= self.applied_step or self._lines.started_again(event)
+        """Whether a message is too late to change anything."""
+        return event.step <= self.applied_step or self._pipeline.started_again(event)
 
     def _check_time(self, event: m.Arrival) -> None:
         if self._is_late(event):
             return
         self.check_step(event.step)
-        line, _ = self._place(event)
-        begun = line.begun if isinstance(event, m.ActivationArrived) else line.turned
+        progress, _ = self._place(event)
+        begun = progress.begun if isinstance(event, m.ActivationArrived) else progress.turned
         # The next ones due are always accepted, so that no sender waits forever.
-        if self._lines.number(event) >= begun + QUEUE_MAX:
-            raise self._no(f"has {QUEUE_MAX} micro-batches waiting for {event.node}", BUSY)
+        if self._pipeline.number(event) >= begun + QUEUE_MAX:
+            raise self._refusal(f"has {QUEUE_MAX} micro-batches waiting for {event.node}", BUSY)
 
     def _store(self, event: m.Arrival) -> None:
         self._check_time(event)
         if self._is_late(event):
             return
         _, inbox = self._place(event)
-        if not inbox.put(self._lines.number(event), event.payload, event.digest):
-            raise self._no(f"got two different tensors for the same input in step {event.step}")
+        if not inbox.put(self._pipeline.number(event), event.payload, event.digest):
+            raise self._refusal(
+                f"got two different tensors for the same input in step {event.step}"
+            )
         self._samples[event.step] = event.batch_samples
 
     def _parts_arrived(self, event: m.PartsArrived) -> None:
@@ -283,12 +294,12 @@ class StepCore:
             self._parts.setdefault(event.step, event.payload)  # ignores duplicates
 
     def _place(self, event: m.Arrival) -> tuple[ShardProgress, Inbox]:
-        found = self._lines.inbox(event)
-        assert found is not None, "else `_check_place` has refused it"
+        found = self._pipeline.inbox(event)
+        assert found is not None, "`_check_place` has refused it otherwise"
         return found
 
     @property
-    def _horizon(self) -> int:
+    def _steps_accepted(self) -> int:
         """How many steps after the applied one may send messages."""
         return 1 + self.pace.staleness + AHEAD_STEPS_MAX
 
@@ -296,7 +307,7 @@ class StepCore:
         if step == self._kept_step:
             return []
         if step < self.applied_step or (step == self.applied_step and self._applying):
-            raise self._no(f"no longer has the state after step {step}")
+            raise self._refusal(f"no longer has the state after step {step}")
         if step == self.applied_step:
             return [m.RunSave(step)]
         self._save_step = step
@@ -305,37 +316,37 @@ class StepCore:
     # Results from the shell
 
     def _forward_done(self, event: m.ForwardDone) -> Sequence[m.Effect]:
-        if (line := self._line(event)) is None:
+        if (progress := self._progress_of(event)) is None:
             return self._advance()
-        self._check_due(event, line.forwarded, line.begun)
-        line.forwarded += 1
+        self._check_due(event, progress.forwarded, progress.begun)
+        progress.forwarded += 1
         if event.metrics is not None:
             of_step = self._metrics.setdefault(event.step, {})
-            of_step.setdefault(line.shard, []).append(event.metrics)
+            of_step.setdefault(progress.shard, []).append(event.metrics)
         effects: list[m.Effect] = []
-        if line.stage.outputs:
+        if progress.stage.outputs:
             effects.append(self._sending(m.SendActivations, event, event.outputs))
         else:
-            line.sent += 1
-        if not line.stage.learns:
-            line.turned += 1
-            line.backwarded += 1
+            progress.sent += 1
+        if not progress.stage.learns:
+            progress.turned += 1
+            progress.backwarded += 1
         return [*effects, *self._reports(), *self._advance()]
 
     def _sent(self, event: m.Sent) -> Sequence[m.Effect]:
-        if self._lines.started_again(event):
+        if self._pipeline.started_again(event):
             return []
-        line = self._lines.line(event)
-        if line.sent >= line.forwarded:
+        progress = self._pipeline.progress(event)
+        if progress.sent >= progress.forwarded:
             raise ValueError(f"micro-batch {event.micro_batch} was sent, but not to be sent")
-        line.sent += 1  # in any order: they are only counted
+        progress.sent += 1  # in any order: they are only counted
         return self._advance()
 
     def _backward_done(self, event: m.BackwardDone) -> Sequence[m.Effect]:
-        if (line := self._line(event)) is None:
+        if (progress := self._progress_of(event)) is None:
             return self._advance()
-        self._check_due(event, line.backwarded, line.turned)
-        line.backwarded += 1
+        self._check_due(event, progress.backwarded, progress.turned)
+        progress.backwarded += 1
         effects: list[m.Effect] = []
         if event.gradients:
             effects.append(self._sending(m.SendGradients, event, event.gradients))
@@ -352,7 +363,7 @@ class StepCore:
         if not begun or event.step != self.reported_step + 1:
             raise ValueError(f"unexpected result of parts in step {event.step}")
         self._computed(event)
-        self._lines.skip_step()
+        self._pipeline.skip_step()
         return [*self._reports(), *self._advance()]
 
     def _reports(self) -> list[m.Effect]:
@@ -366,29 +377,31 @@ class StepCore:
             if len(shards) > 1:
                 metrics = m.combined([found for _, found in shards])
             shards = shards if self.pace.shards > 1 else ()
-            effects.append(m.Report(self.reported_step, metrics, shards, self._number_of_moves))
+            effects.append(m.Report(self.reported_step, metrics, shards, self._assignment_number))
         return effects
 
     def _is_held(self, step: int) -> bool:
-        if step not in self._gathered if self.pace.shared else not self._lines:
+        if step not in self._gathered if self.pace.shared else not self._pipeline:
             return False
-        return all(line.backwarded >= step * self._lines.in_shard for line in self._lines)
+        return all(
+            progress.backwarded >= step * self._pipeline.in_shard for progress in self._pipeline
+        )
 
     def _shards_moved(self, event: m.LanesMoved) -> Sequence[m.Effect]:
-        """Starts lanes again that other copies were computing, or that others need again."""
+        """Restarts shards that this host takes over, or whose results other hosts need again."""
         before = event.from_step - 1
         if before < self.applied_step or self.failed:
             return []
-        self._number_of_moves, self.stages = event.number, tuple(event.stages)
+        self._assignment_number, self.stages = event.number, tuple(event.stages)
         for shard, (attempt, here) in event.shards.items():
-            self._lines.attempts[shard] = attempt
-            self._lines.start(shard, self.stages, here, before)
+            self._pipeline.attempts[shard] = attempt
+            self._pipeline.start(shard, self.stages, here, before)
             for step, metrics in self._metrics.items():
                 if step > before:
                     metrics.pop(shard, None)
         self._parts = {step: parts for step, parts in self._parts.items() if step <= before}
-        # All before it is decided. What was reported after that is reported again, as another host
-        # may need what this one holds.
+        # All earlier steps are decided. Later ones are reported again, because another host may
+        # need the gradients that this one holds.
         self.reported_step = self._began_after = before
         self._gathered = {step: None for step in self._gathered if step <= before}
         return [m.RunRestart(tuple(event.shards), event.from_step), *self._advance()]
@@ -404,7 +417,7 @@ class StepCore:
         self._metrics.pop(event.step, None)
         self._gathered.pop(event.step, None)
         self._trim_norms()
-        self._lines.forget(event.step)
+        self._pipeline.forget(event.step)
         every = self.pace.snapshot_every
         if self._save_step == event.step or (every and event.step % every == 0):
             self._kept_step = event.step if every else -1
@@ -421,12 +434,12 @@ class StepCore:
             effect = effect or self._next_backward() or self._next_forward()
             if effect is None:
                 break
-            if not self._is_elsewhere(effect):
+            if not self._is_external(effect):
                 self._running += 1
             effects.append(effect)
         return effects
 
-    def _is_elsewhere(self, of: m.Effect | m.Event) -> bool:
+    def _is_external(self, of: m.Effect | m.Event) -> bool:
         return isinstance(of, m.OfStage) and bool(self.stages[of.stage].elsewhere)
 
     def _next_apply(self) -> m.Effect | None:
@@ -438,42 +451,47 @@ class StepCore:
         return m.RunApply(step, self._norms.get(step, 0.0))
 
     def _next_parts(self) -> m.Effect | None:
-        step = self.reported_step + 1  # all before it is computed
+        step = self.reported_step + 1  # all earlier steps are computed
         if (payload := self._parts.get(step)) is None or not self._may_begin(step):
             return None
         self._parts[step] = None
         return m.RunParts(step, payload)
 
     def _next_backward(self) -> m.Effect | None:
-        for line in self._lines:
-            number = line.turned
-            if number < line.forwarded and all(number in inbox.payloads for inbox in line.back):
-                line.turned += 1
-                gradients = tuple(inbox.payloads.pop(number) for inbox in line.back)
-                where, attempt = self._lines.where(line, number), self._lines.attempts[line.shard]
-                return m.RunBackward(line.index, *where, gradients, attempt)
+        for progress in self._pipeline:
+            number = progress.turned
+            if number < progress.forwarded and all(
+                number in inbox.payloads for inbox in progress.back
+            ):
+                progress.turned += 1
+                gradients = tuple(inbox.payloads.pop(number) for inbox in progress.back)
+                where, attempt = (
+                    self._pipeline.where(progress, number),
+                    self._pipeline.attempts[progress.shard],
+                )
+                return m.RunBackward(progress.index, *where, gradients, attempt)
         return None
 
     def _next_forward(self) -> m.Effect | None:
-        for line in self._lines:
-            number = line.begun
-            step, micro_batch = self._lines.where(line, number)
-            if not self._may_begin(step) or number - line.backwarded >= self._in_flight_max:
+        for progress in self._pipeline:
+            number = progress.begun
+            step, micro_batch = self._pipeline.where(progress, number)
+            if not self._may_begin(step) or number - progress.backwarded >= self._in_flight_max:
                 continue
             # Consumers acknowledge outputs after a round trip. That costs nothing if gradients
             # are awaited anyway, but would limit the speed with local learning.
-            if line.forwarded - line.sent >= max(UNSENT_MAX, self.pace.ahead):
+            if progress.forwarded - progress.sent >= max(UNSENT_MAX, self.pace.ahead):
                 continue
-            if all(number in inbox.payloads for inbox in line.into):
-                line.begun += 1
-                inputs = tuple(inbox.payloads.pop(number) for inbox in line.into)
-                samples, attempt = self._samples[step], self._lines.attempts[line.shard]
-                return m.RunForward(line.index, step, micro_batch, inputs, samples, attempt)
+            if all(number in inbox.payloads for inbox in progress.into):
+                progress.begun += 1
+                inputs = tuple(inbox.payloads.pop(number) for inbox in progress.into)
+                samples, attempt = self._samples[step], self._pipeline.attempts[progress.shard]
+                return m.RunForward(progress.index, step, micro_batch, inputs, samples, attempt)
         return None
 
     @property
     def _in_flight_max(self) -> int:
-        """How many micro-batches may be in flight for each lane, so that none blocks another."""
+        """The micro-batches in flight per shard, limited so that no shard blocks another."""
         return max(1, IN_FLIGHT_MAX // self.pace.shards)
 
     def _may_begin(self, step: int) -> bool:
@@ -488,22 +506,22 @@ class StepCore:
         oldest = min(self.applied_step + 1, self.decided_step - self.pace.staleness)
         self._norms = {step: norm for step, norm in self._norms.items() if step >= oldest}
 
-    def _line(self, event: m.ForwardDone | m.BackwardDone) -> ShardProgress | None:
-        """The line of a result; None if the lane has started again since."""
+    def _progress_of(self, event: m.ForwardDone | m.BackwardDone) -> ShardProgress | None:
+        """Returns the progress record of a result, or None if its shard has restarted since."""
         self._computed(event)
-        return None if self._lines.started_again(event) else self._lines.line(event)
+        return None if self._pipeline.started_again(event) else self._pipeline.progress(event)
 
     def _check_due(self, event: m.ForwardDone | m.BackwardDone, done: int, begun: int) -> None:
-        if self._lines.number(event) != done or done >= begun:
+        if self._pipeline.number(event) != done or done >= begun:
             where = f"micro-batch {event.micro_batch} of step {event.step}"
             raise ValueError(f"unexpected result of {where}")
 
     def _computed(self, event: m.ForwardDone | m.BackwardDone | m.PartsDone | m.ApplyDone) -> None:
-        if self._is_elsewhere(event):
+        if self._is_external(event):
             return
         if not self._running:
             raise ValueError("a result without a computation")
         self._running -= 1
 
-    def _no(self, what: str, code: int = BAD_REQUEST) -> RefusedError:
+    def _refusal(self, what: str, code: int = BAD_REQUEST) -> RefusedError:
         return RefusedError(f"{self._name} {what}", code=code, epoch=self.term)

@@ -22,17 +22,17 @@ from p2pnet.v1 import common_pb2, vnode_pb2
 
 @dataclass(frozen=True, slots=True)
 class PipelineConfig:
-    """How far the steps of a network may overlap (DESIGN D11).
+    """How far the steps of a network may overlap in the pipeline.
 
     Attributes:
         staleness: how many steps old the weights of a forward pass are.
         ahead: 0: a step is applied once it is decided. Above 0 (local learning): as soon as its
-            gradients are held, at most so many steps before it is decided.
-        snapshot_every: every how many steps the states are kept, as steps go on before they are
-            stored; 0: never.
+            gradients are held, up to this many steps before it is decided.
+        snapshot_every: the number of steps between in-memory snapshots, which let training
+            continue while states are stored; 0: none.
         clips: whether gradients are clipped.
-        shared: whether VNodes here have copies elsewhere. Then a step is held here once the
-            gradients of all lanes are (`AllReduceDone`).
+        shared: whether local VNodes have replicas. Then a step's gradients only count as held
+            after the all-reduce (`AllReduceDone`).
     """
 
     micro_batches: int = 1
@@ -46,7 +46,7 @@ class PipelineConfig:
 
 @dataclass(frozen=True, slots=True)
 class Metrics:
-    """The mean loss of a batch, and how many answers were correct out of `samples`."""
+    """The mean loss of a batch, and how many of its `samples` predictions were correct."""
 
     loss: float
     correct: int
@@ -54,7 +54,7 @@ class Metrics:
 
 
 def combined(metrics: Sequence[Metrics]) -> Metrics:
-    """The metrics of a batch, from those of its parts, in their order."""
+    """Combines the metrics of a batch's parts, in their order."""
     samples = sum(part.samples for part in metrics)
     loss = 0.0
     for part in metrics:  # `sum` rounds floats in another way from Python 3.12 on
@@ -88,19 +88,19 @@ class Arrival:
 
 @dataclass(frozen=True, slots=True)
 class ActivationArrived(Arrival):
-    """An input."""
+    """An input activation."""
 
 
 @dataclass(frozen=True, slots=True)
 class GradientArrived(Arrival):
-    """The gradient of an output. It has no payload if that of a later consumer has it already."""
+    """An output's gradient. It has no payload if it is summed into that of a later consumer."""
 
 
 @dataclass(frozen=True, slots=True)
 class PartsArrived:
-    """This step trains single parts instead of the whole network.
+    """A step that trains single subgraphs instead of the whole network.
 
-    `payload` has the parts on this host; all other VNodes rest.
+    `payload` has the subgraphs on this host. All other VNodes are idle.
     """
 
     term: int
@@ -126,11 +126,11 @@ class SaveRequested(Decided):
 
 @dataclass(frozen=True, slots=True)
 class LanesMoved:
-    """Other copies compute some lanes from `from_step` on, which is not decided.
+    """Some shards move to other replicas from `from_step` on, which is not decided yet.
 
-    `number` counts such changes. `lanes` has the lanes that start again: the `attempt` that
-    messages about them have from now on, and the indexes of the stages that this host computes of
-    them, in `stages`.
+    `number` counts such changes. `shards` maps each restarted shard to the `attempt` that its
+    messages carry from now on, and to the indexes in `stages` of the stages that this host computes
+    for it.
     """
 
     number: int
@@ -141,7 +141,7 @@ class LanesMoved:
 
 @dataclass(frozen=True, slots=True)
 class OfStage:
-    """What belongs to a micro-batch in a stage."""
+    """Identifies a micro-batch in a stage."""
 
     stage: int
     step: int
@@ -173,9 +173,9 @@ class BackwardDone(OfStage):
 
 @dataclass(frozen=True, slots=True)
 class AllReduceDone:
-    """The gradients of all lanes are held for the VNodes here, and other copies have ours.
+    """The all-reduce is complete: the totals are held here, and other replicas have our sums.
 
-    That was so under the `LanesMoved` of that number.
+    `number` is that of the replica assignment at the time.
     """
 
     step: int
@@ -184,7 +184,7 @@ class AllReduceDone:
 
 @dataclass(frozen=True, slots=True)
 class PartsDone:
-    """The gradients of a step of parts are held."""
+    """The gradients of a subgraph step are held."""
 
     step: int
 
@@ -196,7 +196,7 @@ class ApplyDone:
 
 @dataclass(frozen=True, slots=True)
 class ComputeFailed:
-    """A `Run...` effect failed; the VNodes wait for a new epoch."""
+    """A `Run...` effect failed. The VNodes wait for a new term."""
 
     reason: str
 
@@ -225,7 +225,7 @@ class RunBackward(OfStage):
 
 @dataclass(frozen=True, slots=True)
 class RunRestart:
-    """Forget what was computed of some lanes from a step on."""
+    """Discard the work on some shards, from a step on."""
 
     shards: tuple[int, ...]
     from_step: int
@@ -233,7 +233,7 @@ class RunRestart:
 
 @dataclass(frozen=True, slots=True)
 class Send(OfStage):
-    """Send a stage's tensors on: one for each edge."""
+    """Send a stage's tensors, one per edge."""
 
     tensors: tuple[object, ...]
     batch_samples: int
@@ -244,12 +244,12 @@ class Send(OfStage):
 
 @dataclass(frozen=True, slots=True)
 class SendActivations(Send):
-    """Over all output edges."""
+    """Send activations over all output edges."""
 
 
 @dataclass(frozen=True, slots=True)
 class SendGradients(Send):
-    """Over the input edges that want one."""
+    """Send gradients over the input edges that need one."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -260,9 +260,10 @@ class RunParts:
 
 @dataclass(frozen=True, slots=True)
 class Report:
-    """All gradients of the step are held.
+    """Report that all gradients of the step are held.
 
-    `metrics` are those of the lanes whose loss is on this host; with several `lanes` also by lane.
+    `metrics` cover the shards whose loss is on this host. With several shards, `shards` has them
+    separately.
     """
 
     step: int
@@ -273,7 +274,7 @@ class Report:
 
 @dataclass(frozen=True, slots=True)
 class RunApply:
-    """Apply a step; `norm` is that of all gradients of the network, if they are clipped."""
+    """Run the optimizer step. `norm` is the global gradient norm, if gradients are clipped."""
 
     step: int
     norm: float
@@ -296,17 +297,15 @@ Effect = (
 )  # fmt: skip
 
 
-# Training messages
-#
-# A message is checked by what it says about its tensor before the tensor is decoded.
+# Training messages. A message's header is validated before its tensor is decoded.
 
 FORWARD, BACKWARD = vnode_pb2.DIRECTION_FORWARD, vnode_pb2.DIRECTION_BACKWARD
 
 
 def keeps_states(graph: CompiledGraph) -> bool:
-    """Whether hosts keep the states that a cut will ask for, until the next ones are there.
+    """Whether hosts keep an in-memory snapshot of their states until they take the next one.
 
-    Not where it may ask for what never changes, or where steps that count are computed again.
+    They do not if some states are frozen, or if decided steps may be recomputed for verification.
     """
     if graph.learning == LOCAL:
         return True
@@ -314,7 +313,7 @@ def keeps_states(graph: CompiledGraph) -> bool:
 
 
 def pace_of(graph: CompiledGraph, *, shared: bool = False) -> PipelineConfig:
-    """The `PipelineConfig` of a network; see there for `shared`."""
+    """Returns a network's `PipelineConfig`; see that class for `shared`."""
     return PipelineConfig(
         micro_batches=graph.micro_batches,
         shards=graph.lanes,
@@ -327,15 +326,15 @@ def pace_of(graph: CompiledGraph, *, shared: bool = False) -> PipelineConfig:
 
 
 def headers_of(request: vnode_pb2.TrainRequest) -> list[Arrival]:
-    """The events of a training message, without its tensor; raises MalformedError."""
+    """Converts a training message to events, without decoding its tensor. Raises MalformedError."""
     step, norms = request.id, tuple(request.norms)
     kind: type[Arrival]
     if request.direction == FORWARD:
         kind, places = ActivationArrived, [(request.vnode, request.source, request.slot)]
-        places += [(it.vnode, request.source, it.slot) for it in request.also]
+        places += [(other.vnode, request.source, other.slot) for other in request.also]
     elif request.direction == BACKWARD:
         kind, places = GradientArrived, [(request.vnode, request.source, request.slot)]
-        places += [(request.vnode, it.vnode, it.slot) for it in request.also]
+        places += [(request.vnode, other.vnode, other.slot) for other in request.also]
     else:
         raise MalformedError("a training message has no valid direction")
     return [
@@ -380,7 +379,7 @@ def bytes_max(graph: CompiledGraph, ref: str) -> int:
 
 
 def arrival_of(term: int, edge: OutputEdge | InputEdge, effect: Send, tensor: object) -> Arrival:
-    """What the node at the other end of an edge gets of an effect."""
+    """Converts a send effect to the event for the node at the other end of an edge."""
     kind: type[Arrival] = GradientArrived
     if isinstance(edge, OutputEdge):
         kind, to = ActivationArrived, edge.consumer
@@ -393,9 +392,9 @@ def arrival_of(term: int, edge: OutputEdge | InputEdge, effect: Send, tensor: ob
 
 
 def request_of(network_id: str, events: Sequence[Arrival]) -> vnode_pb2.TrainRequest:
-    """The message with which events reach another host, without its tensor.
+    """Builds the message that carries events to another host, without the tensor.
 
-    They share the first one's: see `also` in the protocol.
+    All events share the first one's tensor: see `also` in the protocol.
     """
     first, *others = events
     forward = isinstance(first, ActivationArrived)
@@ -415,7 +414,8 @@ def request_of(network_id: str, events: Sequence[Arrival]) -> vnode_pb2.TrainReq
         batch_samples=first.batch_samples,
         norms=first.norms,
         also=[
-            vnode_pb2.Slot(vnode=it.node if forward else it.sender, slot=it.slot) for it in others
+            vnode_pb2.Slot(vnode=other.node if forward else other.sender, slot=other.slot)
+            for other in others
         ],
     )
 
@@ -450,12 +450,12 @@ def misfit(
 
 
 def array_of(payload: object) -> Array:
-    """A payload of the step core as the tensor that it is."""
+    """Casts a payload of the step core to a tensor."""
     return payload  # type: ignore[return-value]
 
 
 def batches_of(payload: object) -> Sequence[tuple[GraphPart, Sequence[Array]]]:
-    """The payload of a step of parts, as what it is."""
+    """Casts the payload of a subgraph step to its batches."""
     return payload  # type: ignore[return-value]
 
 

@@ -18,14 +18,14 @@ from p2pnet.vnode.training import step_events as m
 
 
 class StepSender:
-    """The outgoing tensors of one network's steps on this host. Lives on the gRPC thread.
+    """Sends the outgoing tensors of one network's steps on this host. Runs on the gRPC thread.
 
     Args:
         here: the VNodes on this host.
-        in_lanes: whether copies share the steps, so that the lineup says who takes what.
-        deliver: gives events to the VNodes here; raises RefusedError.
-        on_failed: is told the step, the sending VNode, why, which host cannot be reached, and
-            whether a retry would fail alike.
+        in_shards: whether steps are data-parallel, so that the replica assignment names receivers.
+        deliver: passes events to the local VNodes; raises RefusedError.
+        on_failed: called with the step, the sending VNode, the reason, the unreachable host, and
+            whether a retry would fail in the same way.
     """
 
     def __init__(
@@ -47,7 +47,7 @@ class StepSender:
         self._on_failed = on_failed
 
     async def activations(self, edges: Sequence[OutputEdge], effect: m.SendActivations) -> bool:
-        """Sends a stage's outputs, each once to a host; returns whether all have arrived."""
+        """Sends a stage's outputs, each at most once per host. Returns whether all arrived."""
         place = self._place(effect)
         together: dict[tuple[str, str], list[m.Arrival]] = {}  # by tensor and host, or receiver
         for edge, output in zip(edges, effect.tensors, strict=True):
@@ -59,7 +59,7 @@ class StepSender:
         )
 
     async def gradients(self, edges: Sequence[InputEdge], effect: m.Send) -> None:
-        """Sends the gradients of a stage's inputs; None: a later consumer's has it already."""
+        """Sends the gradients of a stage's inputs. None is summed into a later consumer's."""
         place = self._place(effect)
         events = [
             m.arrival_of(self._net.term, edge, effect, gradient)
@@ -100,8 +100,8 @@ class StepSender:
         if host == self._me:
             try:
                 await self._deliver(events)
-            except RefusedError as no:
-                await self._on_failed(event.step, sender, f"{to}: {no}", "", False)
+            except RefusedError as refused:
+                await self._on_failed(event.step, sender, f"{to}: {refused}", "", False)
                 return False
             return True
         began_ns, request = time.time_ns(), m.request_of(net.network_id, events)
@@ -116,7 +116,7 @@ class StepSender:
         except TermEnded:
             return False
         except HopFailed as error:
-            # else its lane began elsewhere
+            # Ignore a failed host: its shard has restarted elsewhere.
             if not (error.host and error.host in net.assignment.gone):
                 why = f"{to}: {error}"
                 await self._on_failed(event.step, sender, why, error.host, error.repeatable)
@@ -135,7 +135,7 @@ class StepSender:
         began_ns: int,
         problem: str,
     ) -> None:
-        """Writes a span for what was computed, if the step is traced."""
+        """Records a span for a computation, if the step is traced."""
         if (place := self._place(effect)) is None:
             return
         name, vnodes = "update", self._here
@@ -149,7 +149,7 @@ class StepSender:
     def _place(
         self, effect: m.RunForward | m.RunBackward | m.RunApply | m.Send
     ) -> SpanContext | None:
-        """Where in its step's trace something was computed; None: it is not traced."""
+        """Returns a computation's position in its step's trace, or None if it is not traced."""
         if Tracing.spans is None:
             return None
         if (step := Tracing.spans.step(self._net.network_id, effect.step)) is None:

@@ -42,7 +42,7 @@ SETTLE_S = 3.0  # how long an inference request waits for a step
 
 @dataclass(frozen=True, slots=True)
 class HoldSums:
-    """Hold the sums over all lanes, as of the `LanesMoved` of that number."""
+    """Hold the all-reduced gradients, computed under the replica assignment `number`."""
 
     step: int
     number: int
@@ -53,16 +53,16 @@ Work = m.RunForward | m.RunBackward | m.RunRestart | HoldSums | m.RunParts | m.R
 
 
 class TrainingVNodes(LoadedVNodes):
-    """The trained VNodes of one network on this host, in one epoch. Lives on the gRPC thread."""
+    """The trained VNodes of one network on this host, in one term. Runs on the gRPC thread."""
 
     def __init__(self, net: HostedNetwork, vnodes: Sequence[str], around: HostContext) -> None:
         super().__init__(net, vnodes, around)
         self._me = around.swarm.keypair.peer_id
-        self._exchange: AllReduceShell | None = None
+        self._all_reduce: AllReduceShell | None = None
         self._statements = DigestRecorder() if net.graph.checked != OFF else None
         self._hosted.statements = self._statements
         if net.assignment.copied or net.graph.is_rounded or net.graph.checked != OFF:
-            self._exchange = AllReduceShell(
+            self._all_reduce = AllReduceShell(
                 net,
                 around,
                 lambda: self._core.decision(),
@@ -86,34 +86,34 @@ class TrainingVNodes(LoadedVNodes):
             net,
             self.vnodes,
             around,
-            in_shards=self._exchange is not None,
-            deliver=self._locally,
+            in_shards=self._all_reduce is not None,
+            deliver=self._deliver_locally,
             on_failed=self._trouble,
         )
-        # Bounded, because the core limits what it keeps and asks for.
+        # Unbounded in type only: the core limits the effects that it emits.
         self._effects: asyncio.Queue[Work] = asyncio.Queue()
-        # Calls to other systems are slow, so each stage that makes them has its own queue.
+        # Calls to external systems are slow, so each stage that makes them has its own queue.
         self._elsewhere: dict[int, asyncio.Queue[Work]] = {
             index: asyncio.Queue()
             for index, stage in enumerate(self._hosted.stages)
             if stage.elsewhere
         }
-        self._progress = asyncio.Event()  # set and replaced when something has been computed
-        pace = self._core.pace  # who runs ahead may be two cuts further when the first is stored
+        self._progress = asyncio.Event()  # set and replaced after each computation
+        pace = self._core.pace  # a host that runs ahead may be two snapshots further
         self._saved = StateSnapshots(self.vnodes, kept=bool(pace.snapshot_every) + bool(pace.ahead))
-        self._given_back = InputGradients(tuple(net.graph.inputs))
-        self._given_back.set_stages([self._hosted.stages[index] for index in shards[0]])
-        self._lost_state = False  # the state that a VNode starts with is lost
+        self._input_gradients = InputGradients(tuple(net.graph.inputs))
+        self._input_gradients.set_stages([self._hosted.stages[index] for index in shards[0]])
+        self._lost_state = False  # a VNode's initial state is lost
         self._closed = False
         self._loop = asyncio.get_running_loop()
         self._tasks = TaskSet(f"network {net.graph.name}")
         for effects in (self._effects, *self._elsewhere.values()):
             self._tasks.spawn(self._work(effects))
-        if not net.graph.trainable:  # whoever asks first should not wait for the weights
+        if not net.graph.trainable:  # so that the first request does not wait for the weights
             self._tasks.spawn(self._load_early())
 
     async def _load_early(self) -> None:
-        with suppress(P2PNetError):  # noted in `errors`, and tried again when asked
+        with suppress(P2PNetError):  # recorded in `errors`, and retried on the next request
             await self.ready()
 
     @property
@@ -122,14 +122,14 @@ class TrainingVNodes(LoadedVNodes):
         return self._core.applied_step
 
     async def close(self) -> None:
-        """Stops, because the epoch has ended or the VNodes have moved."""
+        """Stops, because the term has ended or the VNodes have moved."""
         self._closed = True
         self.release()
         self._saved.end(self._over())
         self._progress.set()
         await self._tasks.close()
-        if self._exchange is not None:
-            await self._exchange.close()
+        if self._all_reduce is not None:
+            await self._all_reduce.close()
         if self._statements is not None:
             self._statements.close()
 
@@ -147,7 +147,7 @@ class TrainingVNodes(LoadedVNodes):
         events = m.headers_of(request)
         if any(map(self._core.wants, events)):
             events = m.arrivals_of(self.net.graph, events, request, payload)
-        self._feed_all(events)  # refuses what is unwanted
+        self._feed_all(events)  # raises the refusal, if any
 
     async def _when_room(self, feed: Callable[[], None]) -> None:
         """Calls `feed` until it is no longer refused as BUSY, for at most ROOM_S."""
@@ -156,22 +156,22 @@ class TrainingVNodes(LoadedVNodes):
             progress = self._progress
             try:
                 return feed()
-            except RefusedError as no:
-                if no.code != BUSY or self._closed:
+            except RefusedError as refused:
+                if refused.code != BUSY or self._closed:
                     raise
                 try:
                     async with asyncio.timeout_at(deadline):
                         await progress.wait()
                 except TimeoutError:
-                    raise no from None
+                    raise refused from None
 
     async def input_gradients(self, step: int, name: str, part: str = "") -> Sequence[Array]:
-        """Waits for the gradient of a network input in a step, or for those of a part's inputs.
+        """Waits for the gradient of a network input in a step, or those of a subgraph's inputs.
 
         Raises:
-            RefusedError: it is no longer kept, or the epoch has ended.
+            RefusedError: it is no longer kept, or the term has ended.
         """
-        while (found := self._given_back.of(step, name, part)) is None:
+        while (found := self._input_gradients.of(step, name, part)) is None:
             if not 0 < step - self._core.applied_step <= INPUT_GRADIENTS_KEPT:
                 detail = f"the gradient of {part or name} in step {step} is not kept here"
                 raise RefusedError(detail, code=FAILED)
@@ -198,41 +198,41 @@ class TrainingVNodes(LoadedVNodes):
         self.feed(m.Decided(self.net.term, step, tuple(norms)))
 
     def feed(self, event: m.Event) -> None:
-        """Gives the core an event; raises RefusedError if it refuses that.
+        """Passes an event to the core. Raises RefusedError if the core refuses it.
 
-        What is to be computed is queued, what is to be sent leaves at once.
+        Computations are queued; messages are sent immediately.
         """
-        no: RefusedError | None = None
+        refused: RefusedError | None = None
         for effect in self._core.handle(event, self._around.swarm.now()):
             match effect:
                 case m.Refuse():
-                    no = RefusedError(effect.detail, code=effect.code, epoch=self.net.term)
+                    refused = RefusedError(effect.detail, code=effect.code, epoch=self.net.term)
                 case m.Send() | m.Report():
-                    self._tell(self._send(effect))
+                    self._start_send(self._send(effect))
                 case m.RunForward() | m.RunBackward():
                     self._elsewhere.get(effect.stage, self._effects).put_nowait(effect)
                 case _:
                     self._effects.put_nowait(effect)
-        if no is not None:
-            raise no
+        if refused is not None:
+            raise refused
 
     def _feed_all(self, events: Sequence[m.Arrival]) -> None:
-        """Like `feed`, up to the first refusal; those before it may come again."""
+        """Like `feed`, up to the first refusal. The events before it may be fed again."""
         for event in events:
             self.feed(event)
 
     async def receive_parts(self, event: m.PartsArrived) -> None:
-        """Like `receive`, for a step of parts."""
+        """Like `receive`, for a subgraph step."""
         await self._when_room(lambda: self.feed(event))
 
     async def save(
         self, step: int, norms: Sequence[float], vnodes: Collection[str]
     ) -> dict[str, bytes]:
-        """The states of VNodes after `step`, which is decided, as safetensors; perhaps of more.
+        """Returns the states after the decided `step` as safetensors, of at least these VNodes.
 
         Raises:
             TimeoutError: the step was not applied in time.
-            RefusedError: the epoch has ended.
+            RefusedError: the term has ended.
             P2PNetError: the state does not exist.
         """
         await self.ready()
@@ -244,40 +244,40 @@ class TrainingVNodes(LoadedVNodes):
 
     def _over(self) -> RefusedError:
         return RefusedError(
-            f"claim {self.net.term} of {self.net.graph.name} has ended on this host",
+            f"term {self.net.term} of {self.net.graph.name} has ended on this host",
             code=STALE_TERM,
         )
 
-    # Lanes: see `p2pnet.graph.data_parallel`
+    # Data parallelism: see `p2pnet.graph.data_parallel`
 
     def sum_received(
         self, request: vnode_pb2.FollowRequest, payload: Buffer | None, caller: str
     ) -> None:
-        """Takes another copy's sum of gradients.
+        """Handles an all-reduce message from another replica.
 
         Raises:
-            RefusedError, MalformedError: it is not one that this host can use, or not now.
+            RefusedError, MalformedError: it is invalid, or cannot be accepted now.
         """
-        if self._exchange is None:
-            detail = f"{self.net.graph.name} has no lanes that copies could share"
+        if self._all_reduce is None:
+            detail = f"{self.net.graph.name} has no data-parallel shards"
             raise RefusedError(detail, code=BAD_REQUEST)
         self.decided(request.decided_step, request.norms)
         self._core.check_step(request.id.step)
         repeats = self.net.assignment.repeats
         if request.id.attempt > repeats:
-            detail = "that step is computed again, which this peer has not heard yet"
+            detail = "this peer does not know yet that the step is recomputed"
             raise RefusedError(detail, code=BUSY, epoch=self.net.term)
         if request.id.attempt == repeats:
-            self._exchange.arrived(request, payload, caller)
+            self._all_reduce.arrived(request, payload, caller)
 
     def shards_moved(self, moved: pnode_pb2.LanesMoved) -> None:
-        """Other copies compute some lanes from now on.
+        """Handles the reassignment of some shards to other replicas.
 
         Raises:
-            MalformedError: it has other lanes.
+            MalformedError: the message has another number of shards.
         """
         before = self.net.assignment
-        if moved.number <= before.number or self._exchange is None or self._closed:
+        if moved.number <= before.number or self._all_reduce is None or self._closed:
             return
         after = before.after(moved)
         self.net.assignment_changed(after)
@@ -289,12 +289,14 @@ class TrainingVNodes(LoadedVNodes):
             if attempt != before.attempts[shard]
         }
         self.feed(m.LanesMoved(moved.number, moved.from_step, self._hosted.stages, shards))
-        self._given_back.set_stages([self._hosted.stages[index] for index in self._stages_in(0)])
-        self._exchange.assignment_changed()
+        self._input_gradients.set_stages(
+            [self._hosted.stages[index] for index in self._stages_in(0)]
+        )
+        self._all_reduce.assignment_changed()
         self._progressed()
 
     def stated(self, repeats: int, step: int, name: str) -> Array:
-        """A tensor that this host has stated; raises RefusedError if it is not kept."""
+        """Returns a tensor that this host has attested. Raises RefusedError if it is not kept."""
         found = None if self._statements is None else self._statements.kept(repeats, step, name)
         if found is None:
             detail = f"{name[:80]} of step {step} is not kept here"
@@ -302,9 +304,9 @@ class TrainingVNodes(LoadedVNodes):
         return found
 
     async def compare(self, request: vnode_pb2.CompareRequest) -> list[str]:
-        """See `ResultComparison.wrong`; raises P2PNetError if it cannot be said."""
-        statements, exchange, around = self._statements, self._exchange, self._around
-        if exchange is None or statements is None or not await self.settled(request.step - 1):
+        """See `ResultComparison.wrong`. Raises P2PNetError if this host cannot compare."""
+        statements, all_reduce, around = self._statements, self._all_reduce, self._around
+        if all_reduce is None or statements is None or not await self.settled(request.step - 1):
             raise LocalError(f"this host is not at step {request.step}")
 
         def kept(name: str) -> Array | None:
@@ -312,33 +314,34 @@ class TrainingVNodes(LoadedVNodes):
 
         runner = await self.ready()
         comparison = COMPARISONS["tolerant"](
-            request, runner, exchange.parts, kept, around.compute, around.swarm
+            request, runner, all_reduce.parts, kept, around.compute, around.swarm
         )
         return await comparison.wrong()
 
     def _stages_in(self, shard: int) -> Sequence[int]:
-        if self._exchange is None:
+        if self._all_reduce is None:
             return range(len(self._hosted.stages))
         return self._hosted.open(self.net.assignment.here(self._me, shard))
 
     def _shards_here(self) -> dict[str, tuple[int, ...]]:
-        """The lanes that this host computes, by VNode whose gradients are exchanged."""
-        assert self._exchange is not None
+        """Returns the shards that this host computes, for each all-reduced VNode."""
+        assert self._all_reduce is not None
         assignment, shards = self.net.assignment, range(self.net.graph.lanes)
         return {
             vnode: tuple(shard for shard in shards if assignment.host(vnode, shard) == self._me)
-            for vnode in self._exchange.vnodes
+            for vnode in self._all_reduce.vnodes
         }
 
     def _computed(self, step: int, vnode: str, sums: Mapping[Span, Array]) -> None:
         """Called in the compute thread."""
-        assert self._exchange is not None
+        assert self._all_reduce is not None
         self._loop.call_soon_threadsafe(
-            self._exchange.computed, self._hosted.repeats, step, vnode, sums
+            self._all_reduce.computed, self._hosted.repeats, step, vnode, sums
         )
 
     def _gathered(self, step: int, number: int, totals: Mapping[str, Array]) -> None:
-        self._effects.put_nowait(HoldSums(step, number, totals))  # in turn with `RunRestart`
+        # keeps its order with `RunRestart`
+        self._effects.put_nowait(HoldSums(step, number, totals))
 
     # Effects
 
@@ -374,12 +377,14 @@ class TrainingVNodes(LoadedVNodes):
         self.feed(m.ComputeFailed(reason))
         step = 0 if isinstance(effect, m.RunRestart) else effect.step
         sender = self._sent_by(effect) if bad_input and self._statements is not None else ""
-        self._tell(self._trouble(step, vnode, reason, sender, repeatable, bad_input=bad_input))
+        self._start_send(
+            self._trouble(step, vnode, reason, sender, repeatable, bad_input=bad_input)
+        )
 
     async def _compute(self, effect: Work) -> None:
         run, hosted = self._around.compute.run, self._hosted
         if self._around.compute.paused and not isinstance(effect, m.RunApply | m.RunSave):
-            return  # others repeat the step; what is decided is stored for them
+            return  # other hosts repeat the step; decided steps are still saved for them
         if not isinstance(effect, m.RunRestart):
             await self.ready()
         match effect:
@@ -411,15 +416,15 @@ class TrainingVNodes(LoadedVNodes):
                 self.feed(m.AllReduceDone(step, number))
             case m.RunParts(step, payload):
                 parts = m.batches_of(payload)
-                self._given_back.put_parts(step, await run(hosted.do_parts, step, parts))
+                self._input_gradients.put_parts(step, await run(hosted.do_parts, step, parts))
                 nodes = (node for part, _ in parts for node in part.nodes)
                 await self._reach_backward(dict.fromkeys(map(self.net.graph.home, nodes)), step)
                 self.feed(m.PartsDone(step))
             case m.RunApply(step, norm):
                 await run(hosted.do_apply, step, norm)
                 self._around.compute.steps += 1
-                if self._exchange is not None:
-                    self._exchange.applied(step)
+                if self._all_reduce is not None:
+                    self._all_reduce.applied(step)
                 if self._statements is not None:
                     self._statements.forget(step)
                 self.feed(m.ApplyDone(step))
@@ -432,7 +437,7 @@ class TrainingVNodes(LoadedVNodes):
             await self._around.faults.reach("backward", vnode, step)
 
     def _sent_by(self, effect: Work) -> str:
-        """The other host that sent NaN or infinity, which honest ones never do; "" if none did."""
+        """Returns the other host that sent NaN or infinity, which correct hosts never do, or ""."""
         net, refs, shards = self.net, list[str](), range(self.net.graph.lanes)
         if isinstance(effect, HoldSums):
             refs = [vnode for vnode, row in effect.totals.items() if not m.is_finite(row)]
@@ -449,14 +454,14 @@ class TrainingVNodes(LoadedVNodes):
         return next((host for host in hosts if host != self._me), "")
 
     def _progressed(self) -> None:
-        """Wakes whoever waits for room in a queue, for gradients, or for a step to be applied."""
+        """Wakes the tasks that wait for queue space, for gradients, or for a step to be applied."""
         progress, self._progress = self._progress, asyncio.Event()
         progress.set()
 
     # Sending
 
-    def _tell(self, sending: Coroutine[Any, Any, None]) -> None:
-        """Sends something, unless others compute the steps by now."""
+    def _start_send(self, sending: Coroutine[Any, Any, None]) -> None:
+        """Starts a send, unless this host is closed or paused."""
         if self._closed or self._around.compute.paused:
             sending.close()
         else:
@@ -471,7 +476,7 @@ class TrainingVNodes(LoadedVNodes):
             case m.Send():
                 await self._send_gradients(effect)
             case m.Report():
-                late = {} if self._exchange is None else self._exchange.late(effect.step)
+                late = {} if self._all_reduce is None else self._all_reduce.late(effect.step)
                 await self._reporter.report_held(effect, late)
 
     async def _send_gradients(self, effect: m.Send) -> None:
@@ -479,19 +484,19 @@ class TrainingVNodes(LoadedVNodes):
         inputs = self.net.graph.inputs
         for edge, gradient in zip(edges, effect.tensors, strict=True):
             if edge.source in inputs:
-                self._given_back.put(effect.step, (edge.node, edge.slot), m.array_of(gradient))
+                self._input_gradients.put(effect.step, (edge.node, edge.slot), m.array_of(gradient))
                 self._progressed()
         others = [place for place, edge in enumerate(edges) if edge.source not in inputs]
         effect = replace(effect, tensors=tuple(effect.tensors[place] for place in others))
-        await self._sender.gradients([edges[it] for it in others], effect)
+        await self._sender.gradients([edges[place] for place in others], effect)
 
-    async def _locally(self, events: Sequence[m.Arrival]) -> None:
-        """Like `receive`, for what comes from a VNode here: it waits however long that takes."""
+    async def _deliver_locally(self, events: Sequence[m.Arrival]) -> None:
+        """Like `receive`, for tensors from a local VNode, and without a time limit."""
         while True:
             try:
                 return await self._when_room(lambda: self._feed_all(events))
-            except RefusedError as no:
-                if no.code != BUSY or self._closed:
+            except RefusedError as refused:
+                if refused.code != BUSY or self._closed:
                     raise
 
     async def _trouble(

@@ -103,22 +103,22 @@ async def test_an_audit_names_the_first_wrong_update(
 
 
 @pytest.mark.parametrize("check", ["off", "all"])
-@pytest.mark.parametrize("slow_at", ["_begin", "_train_own", "_fold"])
+@pytest.mark.parametrize("slow_at", ["_begin", "_train_own", "_outer_step"])
 async def test_two_fast_peers_cannot_commit_weights_of_their_choice(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, check: str, slow_at: str
 ) -> None:
     async with FedSwarm(tmp_path) as swarm:
         colluders = {swarm[name].peer_id for name in "cd"}
-        apply_outer_step = DilocoWorker._fold
+        apply_outer_step = DilocoWorker._outer_step
 
         async def untrained(
             self: DilocoWorker, trained: Any, part: Any, start: Any, asked: Any
         ) -> None:
             await apply_outer_step(self, trained, part, start, asked)
             if self._swarm.keypair.peer_id in colluders:
-                part.folded = RoundReply(states=start.refs)
+                part.result = RoundReply(states=start.refs)
 
-        monkeypatch.setattr(DilocoWorker, "_fold", untrained)
+        monkeypatch.setattr(DilocoWorker, "_outer_step", untrained)
         usual = getattr(DilocoWorker, slow_at)
 
         async def slow(self: DilocoWorker, *given: Any) -> None:

@@ -26,12 +26,12 @@ if TYPE_CHECKING:
 @training_options
 @click.option(
     "--began-after", type=Integer(), default=0, show_default=True, metavar="STEP",
-    help="The network's step when that training began.",
+    help="The network's step when the audited run began.",
 )  # fmt: skip
 @click.option(
     "--commits", type=Parsed("commits", parse_stretch), metavar="A:B", show_default="the last two",
-    help="From which step to which, such as 0:200. The states of the first must still be there: "
-    "`p2pnet revert --list` shows which are. 0 follows from the seed.",
+    help="The range of steps, such as 0:200. The states of the first must still exist: "
+    "`p2pnet revert --list` shows which do. Step 0 follows from the seed.",
 )  # fmt: skip
 @client_options
 def audit(
@@ -40,22 +40,23 @@ def audit(
     common: CommonOptions,
     **options: Any,
 ) -> None:
-    """Check commits: repeat their steps here, with the options of `train`.
+    """Verify commits by replaying their steps on this machine.
 
-    Finds the first wrong one. Exits with 1 if hosts have committed something else.
+    Pass the options that `train` had. Finds the first wrong commit, and exits with 1 if there is
+    one.
 
     \b
     JSON:
-    after_step, step: the last right commit, and the first wrong one
-    verdict: same (to the bit), rounding (machines of different kinds), different,
-        or unclear: nobody has the states that would tell
-    differences: the largest of each VNode that is not the same, as a share of the tensor's
-        largest value; null if nobody has its state
-    wrong_steps: the first wrong step is one of these, first and last
-    vnode, host: in networks that are checked, the first that has signed something wrong; in others
-        the VNode is only known if a commit's last step is to blame: its host has lied, or that of
-        the VNode after it
-    why: why it is not known exactly, or that the network was trained with other batches
+    after_step, step: the last correct commit, and the first wrong one
+    verdict: same (bit-identical), rounding (different kinds of machine), different,
+        or unclear (the states that would decide it are gone)
+    differences: for each VNode that differs, the largest difference relative to the
+        tensor's largest value; null if no peer has its state
+    wrong_steps: the first and last step of the range with the first wrong step
+    vnode, host: in a verified network, the first to sign a wrong result. Otherwise the
+        VNode is only known if a commit's last step is wrong: then its host is faulty,
+        or that of the next VNode
+    why: why the result is imprecise, or that the network was trained on other batches
     """
     from p2pnet.client.inspection.describe import fields
     from p2pnet.client.training.data_sources import TrainingData
@@ -66,7 +67,7 @@ def audit(
     row = {
         **fields(found, "after_step step verdict wrong_steps"),
         "differences": dict(found.differences),
-        **{name: it or None for name, it in fields(found, "vnode host why").items()},
+        **{name: value or None for name, value in fields(found, "vnode host why").items()},
     }
     lines = [f"Steps {found.after_step + 1} to {found.step}: {_VERDICTS[found.verdict]}."]
     if found.verdict == "different":
@@ -79,7 +80,8 @@ def audit(
 
 
 def _wrong_text(found: Audit) -> Iterator[str]:
-    by_size = sorted(found.differences.items(), key=lambda it: -it[1])  # where it began, mostly
+    # the largest is usually the origin
+    by_size = sorted(found.differences.items(), key=lambda entry: -entry[1])
     for vnode, apart in by_size:
         size = f"off by up to {apart:.1%} of its largest value"
         yield f"    {vnode}: {size if isfinite(apart) else 'not the same'}"
@@ -94,6 +96,6 @@ _VERDICTS = {
     "same": "the same result, to the bit",
     "rounding": "the same result, but for rounding, as between machines of different kinds",
     "different": "hosts have committed another result than these batches give",
-    "unclear": "not the same bits, but nobody has the states any more that would show whether that "
-    "is only rounding: choose a shorter stretch",
+    "unclear": "the bits differ, but no peer still has the states that would show whether that "
+    "is only rounding: choose a shorter range",
 }
