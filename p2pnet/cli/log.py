@@ -54,13 +54,13 @@ def begin_log(level: str | None, form: str | None) -> Callable[[str, str], None]
 def log_event(event: str, line: str) -> None:
     """Logs a node event, given as a line of JSON."""
     from p2pnet.client.inspection.event_messages import ROUTINE, TROUBLE, sentence
-    from p2pnet.client.inspection.timeline import parse_happening
+    from p2pnet.client.inspection.timeline import parse_event
 
     ours = logging.getLogger("p2pnet")
     rank = (event not in ROUTINE) + (event in TROUBLE)
     level = (logging.DEBUG, logging.INFO, logging.WARNING)[rank]
     if ours.isEnabledFor(level):
-        fields = dict(parse_happening(line, "here").fields)
+        fields = dict(parse_event(line, "here").fields)
         event_record = ours.makeRecord(event, level, "", 0, sentence(event, fields), (), None)
         setattr(event_record, _FIELDS, fields)
         ours.handle(event_record)

@@ -18,7 +18,7 @@ from p2pnet.base.datadir import DataDir, default_data_dir
 from p2pnet.base.keys import KeyPair
 from p2pnet.client import datasets, names, submission, tickets
 from p2pnet.client.auto_settings import OPEN, choose
-from p2pnet.client.connection import limited
+from p2pnet.client.connection import with_timeout
 from p2pnet.client.delegation import delegate
 from p2pnet.client.extensions.governance import Governance
 from p2pnet.client.extensions.model_import import ModelImporter
@@ -175,12 +175,12 @@ class AsyncClient:
 
     async def members(self) -> list[dict[str, Any]]:
         """Lists the members of the swarm, as `p2pnet members --json` prints them."""
-        rows = await limited(self.session.members())
+        rows = await with_timeout(self.session.members())
         return [member_json(row) for row in rows]
 
     async def networks(self) -> list[dict[str, Any]]:
         """Lists the networks that members host, as `p2pnet networks --json` prints them."""
-        return await limited(self.session.networks(), LIST_TIMEOUT_S)
+        return await with_timeout(self.session.networks(), LIST_TIMEOUT_S)
 
     async def submit(
         self,
@@ -276,18 +276,18 @@ class AsyncClient:
             made.check()
             return regrouped(made)
 
-        if exist_ok and (known := await limited(self.session.look_up(name))) is not None:
+        if exist_ok and (known := await with_timeout(self.session.look_up(name))) is not None:
             network = AsyncNetwork(self, known)
             there = await network.graph()
             if not is_same(there, compile_with({key: getattr(there, key) for key in OPEN})):
                 raise UsageError(f"another network is named {name!r}: use another name")
         else:
-            graph, _ = await limited(choose(self.session, compile_with), SUBMIT_TIMEOUT_S)
+            graph, _ = await with_timeout(choose(self.session, compile_with), SUBMIT_TIMEOUT_S)
             terms = Terms(tuple(allow), hosts_max, claims_max, expires_in_s, hosts_min)
             submitting = submission.submit(
                 self.session, graph, self.owner(), states, orchestrator, terms
             )
-            network = AsyncNetwork(self, await limited(submitting, SUBMIT_TIMEOUT_S))
+            network = AsyncNetwork(self, await with_timeout(submitting, SUBMIT_TIMEOUT_S))
         if charter:
             await self._governance.govern(network.info, charter)
         return network
@@ -310,14 +310,14 @@ class AsyncClient:
 
     async def datasets(self) -> list[dict[str, Any]]:
         """Lists the datasets that members store, as `p2pnet data list --json` prints them."""
-        found = await limited(datasets.kept(self.session), LIST_TIMEOUT_S)
+        found = await with_timeout(datasets.kept(self.session), LIST_TIMEOUT_S)
         data = [row for row in found.values() if not names.is_of_network(row[0])]
         rows = [datasets.dataset_json(*row) for row in data]
         return sorted(rows, key=lambda row: (row["name"], row["dataset_id"]))
 
     async def dataset(self, name: str) -> dict[str, Any]:
         """Returns one row of `datasets`, by name or id; raises NotFoundError."""
-        return datasets.dataset_json(*await limited(datasets.existing(self.session, name)))
+        return datasets.dataset_json(*await with_timeout(datasets.existing(self.session, name)))
 
     async def samples(self, data: Data) -> tuple[Array, Array]:
         """Returns samples and targets as numpy arrays. `data` is as for `register_data`."""
@@ -325,11 +325,11 @@ class AsyncClient:
 
     async def drop_data(self, name: str) -> None:
         """Deletes a dataset that you registered from all peers, by name or id."""
-        await limited(datasets.drop(self.session, self.owner(), name))
+        await with_timeout(datasets.drop(self.session, self.owner(), name))
 
     async def jobs(self) -> list[dict[str, Any]]:
         """Lists each network's latest training job, as `p2pnet jobs --json` prints them."""
-        return await limited(training_jobs.all_jobs(self.session), LIST_TIMEOUT_S)
+        return await with_timeout(training_jobs.all_jobs(self.session), LIST_TIMEOUT_S)
 
     async def network(self, name: str) -> AsyncNetwork:
         """Finds a network by name, by id, or by the id of the charter that released it.
@@ -337,7 +337,7 @@ class AsyncClient:
         Raises:
             NotFoundError: there is no such network.
         """
-        return AsyncNetwork(self, await limited(self.session.find(name)))
+        return AsyncNetwork(self, await with_timeout(self.session.find(name)))
 
     new_charter = delegate("_governance", Governance.new_charter)
     choose_charter = delegate("_governance", Governance.choose_charter)

@@ -46,7 +46,7 @@ class Connection(Protocol):
     async def hosting_member_records(self) -> list[gossip_pb2.Advert]: ...
 
 
-class Patience:
+class RetryBudget:
     """Exponential backoff with a time limit. Logs long waits, naming `what` is awaited."""
 
     def __init__(self, what: str, limit_s: float) -> None:
@@ -77,7 +77,7 @@ def raise_refusal(reply: object) -> None:
         refusals.raise_refusal(refusal)
 
 
-async def limited(work: Awaitable[T], timeout_s: float = CALL_TIMEOUT_S) -> T:
+async def with_timeout(work: Awaitable[T], timeout_s: float = CALL_TIMEOUT_S) -> T:
     """Awaits `work`. After `timeout_s` it cancels it and raises UnreachableError."""
     try:
         async with asyncio.timeout(timeout_s):

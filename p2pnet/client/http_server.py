@@ -16,7 +16,7 @@ from p2pnet.errors import UsageError
 from p2pnet.net.multiaddr import in_url, is_loopback
 
 
-def stranger(request: web.Request, allowed_origin: str = "") -> str:
+def rejection_reason(request: web.Request, allowed_origin: str = "") -> str:
     """Returns the reason to reject a request as foreign, or "" if it is from the local user."""
     if not is_loopback(request.url.host or ""):
         return "use the address that the server printed"

@@ -9,7 +9,7 @@ from pathlib import Path
 from typing import Any
 
 from p2pnet.client import datasets, names, ownership, tickets
-from p2pnet.client.connection import limited
+from p2pnet.client.connection import with_timeout
 from p2pnet.client.delegation import delegate
 from p2pnet.client.extensions.language import LanguageModel, Tokenizer
 from p2pnet.client.extensions.release_signing import ReleaseSigner
@@ -75,7 +75,7 @@ class AsyncNetwork:
         VNodes without a DHT record are omitted: they have just moved, or have no host.
         """
         vnodes = () if vnode is None else (vnode,)
-        rows = await limited(self._client.session.where_is(self.info, vnodes))
+        rows = await with_timeout(self._client.session.where_is(self.info, vnodes))
         return [where_json(row) for row in rows]
 
     # Data
@@ -95,7 +95,7 @@ class AsyncNetwork:
         """
         session, owner = self._client.session, self._client.owner()
         dataset_id, _ = await self._data.upload(data)
-        dataset, holders = await limited(datasets.existing(session, dataset_id))
+        dataset, holders = await with_timeout(datasets.existing(session, dataset_id))
         if not dataset.about.expires_at_ms:
             return dataset_id
         found = await datasets.download(session, dataset, holders)
@@ -133,11 +133,11 @@ class AsyncNetwork:
 
     async def learning_rate(self) -> float:
         """Returns the learning rate that a run last set, or the spec's. A schedule scales it."""
-        return await limited(commits.rate(self._client.session, self.info, await self.graph()))
+        return await with_timeout(commits.rate(self._client.session, self.info, await self.graph()))
 
     async def commits(self) -> list[dict[str, Any]]:
         """Lists the commits that peers still keep, as `p2pnet revert --list --json` does."""
-        return await limited(commits.kept(self._client.session, self.info))
+        return await with_timeout(commits.kept(self._client.session, self.info))
 
     # Inference
 
@@ -178,7 +178,9 @@ class AsyncNetwork:
             if not self.info.charter:
                 raise UsageError("only a release is signed: name the model by its charter's id")
             session, charter_id = self._client.session, self.info.charter.partition("@")[0]
-            signer = await limited(_SIGNING["release signer"].load(session, charter_id, Path(sign)))
+            signer = await with_timeout(
+                _SIGNING["release signer"].load(session, charter_id, Path(sign))
+            )
         is_checkpoint = (await self.graph()).tokenizer and path.suffix.lower() not in FILE_SUFFIXES
         if is_checkpoint or await asyncio.to_thread(path.is_dir):
             weights = await self._language.export_checkpoint(path, step)
@@ -254,7 +256,9 @@ class AsyncNetwork:
             UsageError: you are not the network's owner.
         """
         session, owner = self._client.session, self._client.owner()
-        return (await limited(ownership.change_access(session, self.info, owner, change))).shown()
+        return (
+            await with_timeout(ownership.change_access(session, self.info, owner, change))
+        ).shown()
 
     async def ticket(self, peer_id: str, uses: Sequence[str], for_s: float) -> str:
         """Issues a ticket that lets a peer `train`, `infer` or `export` for `for_s` seconds.
@@ -275,7 +279,7 @@ class AsyncNetwork:
             UsageError: you are not the network's owner, or `peer_id` is invalid.
         """
         session, owner = self._client.session, self._client.owner()
-        await limited(ownership.revoke_tickets(session, self.info, owner, peer_id))
+        await with_timeout(ownership.revoke_tickets(session, self.info, owner, peer_id))
 
     async def revert(self, to: int | None = None) -> int:
         """Rolls the network back to an earlier commit, and returns that commit's step.
@@ -289,7 +293,7 @@ class AsyncNetwork:
         """
         await self.abandon()
         session, owner = self._client.session, self._client.owner()
-        return await limited(commits.revert(session, self.info, owner, to))
+        return await with_timeout(commits.revert(session, self.info, owner, to))
 
     async def cancel(self, reason: str = "") -> None:
         """Cancels the network permanently: it can no longer be hosted, trained or used.
@@ -300,5 +304,5 @@ class AsyncNetwork:
         """
         await self.abandon()
         session, owner = self._client.session, self._client.owner()
-        await limited(ownership.cancel(session, self.info, owner, reason))
+        await with_timeout(ownership.cancel(session, self.info, owner, reason))
         await names.forget(session, self.info.network_id, owner)

@@ -6,7 +6,7 @@ from pathlib import Path
 from typing import Protocol
 
 from p2pnet.base.keys import KeyPair
-from p2pnet.client.connection import limited
+from p2pnet.client.connection import with_timeout
 from p2pnet.client.session import NetworkInfo, Session
 from p2pnet.graph.compiled import CompiledGraph
 from p2pnet.graph.compiler import from_json
@@ -53,7 +53,7 @@ class NetworkHandle:
 
     async def status(self) -> orchestrator_pb2.StatusReply:
         """Returns the network's status, as its orchestrator reports it."""
-        return await limited(self.session.status(self.info))
+        return await with_timeout(self.session.status(self.info))
 
     async def graph(self) -> CompiledGraph:
         """Returns the network's compiled graph."""

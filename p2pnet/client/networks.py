@@ -18,7 +18,7 @@ from typing import Any
 from p2pnet.base.keys import KeyPair, short
 from p2pnet.base.tasks import ask_each
 from p2pnet.client.connection import Connection
-from p2pnet.client.replicated_logs import ASKED_MAX, KeptLog, kept_logs, read_kept_log
+from p2pnet.client.replicated_logs import ASKED_MAX, ReplicatedLog, find_logs, read_replicated_log
 from p2pnet.client.signed_lists import released
 from p2pnet.errors import (
     NotFoundError,
@@ -112,9 +112,9 @@ async def look_up(connection: Connection, name: str) -> NetworkInfo | None:
         known = found.get(info.network_id)
         if known is None or known.term < info.term:
             found[info.network_id] = info
-    for log in () if found else (await kept_logs(connection, name)).values():
+    for log in () if found else (await find_logs(connection, name)).values():
         with suppress(RemoteError):
-            found[log.network_id] = _info_of(log, await read_kept_log(connection, log))
+            found[log.network_id] = _info_of(log, await read_replicated_log(connection, log))
     if len(found) > 1:
         ids = ", ".join(sorted(found))
         raise UsageError(f"several networks are named {name!r}: use an id instead, one of {ids}")
@@ -133,7 +133,7 @@ async def list_networks(connection: Connection) -> list[dict[str, Any]]:
     for peer_id, reply in (await ask_each(asked, partial(describe, connection))).items():
         for network_id in dict.fromkeys(row.network_id for row in reply.vnodes):
             hosts.setdefault(network_id, []).append(peer_id)
-    waits_for = {log.network_id: log.waits_for for log in (await kept_logs(connection)).values()}
+    waits_for = {log.network_id: log.waits_for for log in (await find_logs(connection)).values()}
     found = await ask_each(dict.fromkeys((*hosts, *waits_for)), partial(look_up, connection))
     rows = [
         {
@@ -286,7 +286,7 @@ def check_owner(network: NetworkInfo, owner: KeyPair, what: str) -> None:
         )
 
 
-def _info_of(log: KeptLog, history: History) -> NetworkInfo:
+def _info_of(log: ReplicatedLog, history: History) -> NetworkInfo:
     """Describes a network from its log."""
     charter = history.charter
     return NetworkInfo(

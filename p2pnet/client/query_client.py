@@ -13,7 +13,7 @@ from typing import Any, TypeVar
 
 from p2pnet.base.clock import wall_ms
 from p2pnet.client import tickets
-from p2pnet.client.connection import CALL_TIMEOUT_S, limited
+from p2pnet.client.connection import CALL_TIMEOUT_S, with_timeout
 from p2pnet.client.local_node import control_socket
 from p2pnet.client.session import Session
 from p2pnet.errors import LocalError
@@ -32,7 +32,7 @@ class QueryClient:
 
     def run(self, coro: Coroutine[Any, Any, T], timeout_s: float = CALL_TIMEOUT_S) -> T:
         """Runs a coroutine of the session; raises UnreachableError after `timeout_s`."""
-        return self.thread.run(limited(coro, timeout_s), None)
+        return self.thread.run(with_timeout(coro, timeout_s), None)
 
 
 @contextmanager

@@ -25,7 +25,7 @@ NEAREST_TIMEOUT_S = 1.0  # short, because every submission of an unused name wai
 
 
 @dataclass(frozen=True, slots=True)
-class KeptLog:
+class ReplicatedLog:
     """The log of an open network. `sources` are the peers that have it, most complete first."""
 
     network_id: str
@@ -49,7 +49,7 @@ class KeptLog:
         )
 
 
-async def kept_logs(connection: Connection, name: str = "") -> dict[str, KeptLog]:
+async def find_logs(connection: Connection, name: str = "") -> dict[str, ReplicatedLog]:
     """Returns the logs that members replicate, by network id, optionally for one name or id."""
     members = await connection.live_member_records()
     alive = {record.peer_id for record in members}
@@ -71,18 +71,20 @@ async def kept_logs(connection: Connection, name: str = "") -> dict[str, KeptLog
     for source, reply in (await ask_each([*asked][:ASKED_MAX], ask)).items():
         for log in reply.logs:
             summaries.setdefault(log.network_id, []).append((log, source))
-    found: dict[str, KeptLog] = {}
+    found: dict[str, ReplicatedLog] = {}
     for network_id, rows in summaries.items():
         rows.sort(key=lambda row: -row[0].next_slot)
         most = rows[0][0]
         if not most.closed:
             away = tuple(replica for replica in most.keepers if replica not in alive)
             sources = tuple(source for _, source in rows)
-            found[network_id] = KeptLog(network_id, most.name, tuple(most.keepers), sources, away)
+            found[network_id] = ReplicatedLog(
+                network_id, most.name, tuple(most.keepers), sources, away
+            )
     return found
 
 
-async def read_kept_log(connection: Connection, log: KeptLog) -> History:
+async def read_replicated_log(connection: Connection, log: ReplicatedLog) -> History:
     """Reads a log from one replica. Every entry is verified, but later ones may be missing.
 
     Raises:
@@ -91,7 +93,7 @@ async def read_kept_log(connection: Connection, log: KeptLog) -> History:
     return await read_from_any(connection, log.network_id, log.sources)
 
 
-def status_of(log: KeptLog, history: History) -> orchestrator_pb2.StatusReply:
+def status_of(log: ReplicatedLog, history: History) -> orchestrator_pb2.StatusReply:
     """Builds a network's status from its log alone."""
     genesis, commit, job = history.genesis, history.commit, history.job
     assert genesis is not None

@@ -17,9 +17,9 @@ from p2pnet.base.core import keep_latest
 from p2pnet.base.keys import KeyPair, sha256, short
 from p2pnet.base.waits import waiting
 from p2pnet.client import networks
-from p2pnet.client.connection import Patience, ReplyT, raise_refusal
+from p2pnet.client.connection import ReplyT, RetryBudget, raise_refusal
 from p2pnet.client.networks import NetworkInfo, find_orchestrator
-from p2pnet.client.replicated_logs import kept_logs, read_kept_log, status_of
+from p2pnet.client.replicated_logs import find_logs, read_replicated_log, status_of
 from p2pnet.client.training.orchestrator_link import is_not_orchestrator
 from p2pnet.errors import (
     ForgedError,
@@ -230,7 +230,7 @@ class Session(Transfers):
             RefusedError: the orchestrator refused.
             UnreachableError: no orchestrator was found in time.
         """
-        patience = Patience(f"the orchestrator of {network.name}", ASK_LIMIT_S)
+        patience = RetryBudget(f"the orchestrator of {network.name}", ASK_LIMIT_S)
         network = self.newest(network)
         while True:
             problem: P2PNetError
@@ -275,11 +275,11 @@ class Session(Transfers):
             raise_refusal(reply)
             if reply.state not in _STALLED_STATES:
                 return reply
-        log = (await kept_logs(self, network.network_id)).get(network.network_id)
+        log = (await find_logs(self, network.network_id)).get(network.network_id)
         if log is not None and log.waits_for:
             if reply is None or reply.HasField("refusal"):
                 with suppress(RemoteError):
-                    return status_of(log, await read_kept_log(self, log))
+                    return status_of(log, await read_replicated_log(self, log))
             else:
                 reply.waits_for.extend(log.waits_for)
         if reply is not None and not reply.HasField("refusal"):

@@ -15,7 +15,7 @@ import numpy as np
 from p2pnet.base.datadir import write_whole
 from p2pnet.base.keys import KeyPair
 from p2pnet.client import names, submission
-from p2pnet.client.connection import STEP_TIMEOUT_S, limited
+from p2pnet.client.connection import STEP_TIMEOUT_S, with_timeout
 from p2pnet.client.release_checks import check_digest, check_states, committed, signed_digest
 from p2pnet.client.session import NetworkInfo, Session
 from p2pnet.client.training.trainer import NetworkTrainer
@@ -71,7 +71,7 @@ class NetworkWeights:
     async def of_vnodes(self, vnodes: list[str], step: int | None) -> dict[str, Array]:
         """Returns some VNodes' weights. A release is verified in full, as its digest covers all."""
         network, states = self._network, await self._states(step)
-        await limited(check_states(network.session, network.info, states), STEP_TIMEOUT_S)
+        await with_timeout(check_states(network.session, network.info, states), STEP_TIMEOUT_S)
         return await self._fetch({vnode: states[vnode] for vnode in vnodes})
 
     async def export_file(self, path: Path, step: int | None) -> dict[str, Array]:
@@ -92,11 +92,13 @@ class NetworkWeights:
         await self._steps.finish()
         network = self._network
         work = committed(network.session, network.info, await network.graph(), step)
-        return (await limited(work))[1]
+        return (await with_timeout(work))[1]
 
     async def _fetch(self, states: States) -> dict[str, Array]:
         network = self._network
-        return await limited(fetch_weights(network.session, network.info, states), STEP_TIMEOUT_S)
+        return await with_timeout(
+            fetch_weights(network.session, network.info, states), STEP_TIMEOUT_S
+        )
 
 
 async def fetch_weights(session: Session, network: NetworkInfo, states: States) -> dict[str, Array]:

@@ -15,7 +15,7 @@ from small_network import SNAPSHOT_EVERY, batch, plain, plain_output, small_grap
 from p2pnet.base.clock import wall_ms
 from p2pnet.client import ownership
 from p2pnet.client.inference import batched
-from p2pnet.client.inference.routing import Passes
+from p2pnet.client.inference.routing import InferenceRouter
 from p2pnet.errors import RefusedError, UsageError
 from p2pnet.hops.tensors import encode
 from p2pnet.log.entries import parse_entry
@@ -32,7 +32,7 @@ NO_ACCESS = common_pb2.REFUSAL_CODE_NO_ACCESS
 
 async def output(session: Any, network: Any) -> Any:
     x, _ = batch(1)
-    passes = Passes(session, network, small_graph(access=ACCESS))
+    passes = InferenceRouter(session, network, small_graph(access=ACCESS))
     return (await batched.infer_all(passes, {"x": x})).output
 
 

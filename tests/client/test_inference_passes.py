@@ -17,7 +17,7 @@ from virtual_time import InlineCompute
 from p2pnet.client import submission
 from p2pnet.client.inference import batched as client
 from p2pnet.client.inference.batched import Chunk, Missing
-from p2pnet.client.inference.routing import Passes
+from p2pnet.client.inference.routing import InferenceRouter
 from p2pnet.errors import UnreachableError, UsageError
 from p2pnet.graph.spec import load_spec
 from p2pnet.hops.tensors import Array
@@ -43,7 +43,7 @@ async def test_chunks_come_in_order_and_no_faster_than_they_are_taken(tmp_path: 
         network = await submit(session, swarm["a"].peer_id)
         x = samples(256 * 9 + 7)
         found, first = [], 0
-        async for item in client.infer(Passes(session, network, GRAPH), {"x": x}):
+        async for item in client.infer(InferenceRouter(session, network, GRAPH), {"x": x}):
             assert isinstance(item, Chunk)
             assert item.first == first
             first += len(item.output)
@@ -76,13 +76,16 @@ async def test_clients_that_ask_at_once_are_computed_together(
     async with MemorySwarm(tmp_path, "a") as swarm:
         session = MemorySession(swarm)
         network = await submit(session, swarm["a"].peer_id)
-        await client.infer_all(Passes(session, network, GRAPH), {"x": samples(1)})  # it is made now
+        # it is made now
+        await client.infer_all(InferenceRouter(session, network, GRAPH), {"x": samples(1)})
         monkeypatch.setattr(StageRunner, "do_infer", counted)
         monkeypatch.setattr(InlineCompute, "run", slow)
         given = [samples(3, seed=n) for n in range(16)]
         outcomes = await asyncio.gather(
             *(
-                client.infer_all(Passes(MemorySession(swarm, f"c{n}"), network, GRAPH), {"x": x})
+                client.infer_all(
+                    InferenceRouter(MemorySession(swarm, f"c{n}"), network, GRAPH), {"x": x}
+                )
                 for n, x in enumerate(given)
             )
         )
@@ -100,7 +103,7 @@ async def test_one_bad_sample_costs_one_row(tmp_path: Path) -> None:
         x[300, 2] = np.inf
         x[599, 0] = np.nan
         began = swarm.loop.time()
-        outcome = await client.infer_all(Passes(session, network, GRAPH), {"x": x})
+        outcome = await client.infer_all(InferenceRouter(session, network, GRAPH), {"x": x})
         assert swarm.loop.time() - began < 5, "what can never be is not tried for a minute"
         assert [(it.first, it.last) for it in outcome.missing] == [(300, 300), (599, 599)]
         assert "NaN or infinity" in outcome.missing[0].reason
@@ -123,7 +126,9 @@ async def test_what_is_missing_is_said_with_where_and_why(tmp_path: Path) -> Non
                 raise UnreachableError("a tree fell on the line")
 
         swarm.before.append(hook)
-        async for item in client.infer(Passes(session, network, GRAPH), {"x": samples(2048)}):
+        async for item in client.infer(
+            InferenceRouter(session, network, GRAPH), {"x": samples(2048)}
+        ):
             items.append(item)
         assert lost
         done = [item for item in items if isinstance(item, Chunk)]
@@ -143,7 +148,7 @@ async def test_inputs_need_as_many_samples(tmp_path: Path) -> None:
         network = await submit(session, swarm["a"].peer_id)
         with pytest.raises(UsageError, match="no input 'z'"):
             await client.infer_all(
-                Passes(session, network, GRAPH), {"x": samples(3), "z": samples(4)}
+                InferenceRouter(session, network, GRAPH), {"x": samples(3), "z": samples(4)}
             )
 
 
@@ -178,7 +183,7 @@ async def test_several_inputs_each_with_its_dtype(tmp_path: Path) -> None:
         rng = np.random.default_rng(1)
         tokens = rng.integers(0, 9, (300, 4)).astype(np.int32)  # a width that fits is taken
         x = rng.standard_normal((300, 4, 6)).astype(np.float32)
-        passes = Passes(session, network, graph)
+        passes = InferenceRouter(session, network, graph)
         outcome = await client.infer_all(passes, {"x": x, "tokens": tokens})
         torch.manual_seed(init_seed(1, "embed"))
         embedded = torch.nn.Embedding(9, 6)(torch.from_numpy(tokens)).detach().numpy()
@@ -200,7 +205,7 @@ async def test_nobody_waits_long_while_vnodes_move(tmp_path: Path) -> None:
         async def ask(number: int) -> float:
             await asyncio.sleep(number * 0.001)
             began = loop.time()
-            outcome = await client.infer_all(Passes(session, network, GRAPH), {"x": x})
+            outcome = await client.infer_all(InferenceRouter(session, network, GRAPH), {"x": x})
             assert is_right(outcome.output, x)
             return loop.time() - began
 

@@ -17,7 +17,7 @@ from torch import nn
 from p2pnet.client import submission
 from p2pnet.client.from_torch.models import spec_of, states_of, torch_names
 from p2pnet.client.inference.batched import infer_all
-from p2pnet.client.inference.routing import Passes
+from p2pnet.client.inference.routing import InferenceRouter
 from p2pnet.client.session import NetworkInfo
 from p2pnet.client.weights import fetch_weights
 from p2pnet.errors import SpecError
@@ -177,7 +177,7 @@ async def test_a_submitted_model_goes_on_from_its_own_weights(tmp_path: Path, ki
         expected = mlp()
         assert trained.digest == plainly(expected, 5)
         x, _ = batch(9)
-        passes = Passes(session, network, load_spec(spec(mlp())))
+        passes = InferenceRouter(session, network, load_spec(spec(mlp())))
         output = (await infer_all(passes, {"x": x})).output
         with torch.no_grad():
             wanted = expected(torch.from_numpy(x)).numpy()

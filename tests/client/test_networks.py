@@ -17,7 +17,7 @@ from small_network import batch, plain, plain_output, small_graph, submit, train
 from p2pnet.client import ownership, submission
 from p2pnet.client import session as module
 from p2pnet.client.inference.batched import infer_all
-from p2pnet.client.inference.routing import Passes
+from p2pnet.client.inference.routing import InferenceRouter
 from p2pnet.client.weights import fetch_weights
 from p2pnet.errors import UnreachableError, UsageError
 from p2pnet.orchestrator.controller_shell import (
@@ -56,7 +56,7 @@ async def test_every_verb_works_after_the_orchestrator_has_died(
         weights = await fetch_weights(session, network, await session.cut(network))
         assert model_digest(weights) == plain(4)[0]
         x, _ = batch(1)
-        outcome = await infer_all(Passes(session, network, small_graph()), {"x": x})
+        outcome = await infer_all(InferenceRouter(session, network, small_graph()), {"x": x})
         assert not outcome.missing
         assert outcome.output == pytest.approx(plain_output(4, x), rel=1e-5)
         rows = await session.where_is(network)

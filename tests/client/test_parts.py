@@ -20,8 +20,8 @@ from virtual_time import InlineCompute
 
 from p2pnet.base.keys import KeyPair
 from p2pnet.client import submission
-from p2pnet.client.inference.routing import NotReached, Passes
-from p2pnet.client.inference.subgraphs import PartCalls
+from p2pnet.client.inference.routing import InferenceRouter, TransientError
+from p2pnet.client.inference.subgraphs import SubgraphCalls
 from p2pnet.client.network import AsyncNetwork
 from p2pnet.client.session import NetworkInfo, Session
 from p2pnet.errors import RefusedError, RemoteError, UnreachableError, UsageError
@@ -86,7 +86,7 @@ async def test_a_part_gives_what_torch_gives(tmp_path: Path) -> None:
     async with MemorySwarm(tmp_path, "abc") as swarm:
         session = MemorySession(swarm)
         graph = small_graph(experts="gradients")
-        calls = PartCalls(session, await submit(session, graph, swarm["a"].peer_id), graph)
+        calls = SubgraphCalls(session, await submit(session, graph, swarm["a"].peer_id), graph)
         model = modules()
         for samples in (1, 32):
             x = torch.from_numpy(some(samples, 6, seed=samples)).requires_grad_()
@@ -114,7 +114,7 @@ async def test_a_group_is_asked_as_one(tmp_path: Path) -> None:
     async with MemorySwarm(tmp_path, "abc") as swarm:
         session = MemorySession(swarm)
         graph = small_graph(nodes=nodes, experts="gradients")
-        calls = PartCalls(session, await submit(session, graph, swarm["a"].peer_id), graph)
+        calls = SubgraphCalls(session, await submit(session, graph, swarm["a"].peer_id), graph)
         model = modules()
         x = torch.from_numpy(some(5, 6)).requires_grad_()
         y = model["fc2"](torch.relu(model["fc1"](x)))
@@ -154,7 +154,7 @@ async def test_whole_numbers_have_no_gradient(tmp_path: Path) -> None:
 
     async with MemorySwarm(tmp_path, "a") as swarm:
         session = MemorySession(swarm)
-        calls = PartCalls(session, await submit(session, graph, swarm["a"].peer_id), graph)
+        calls = SubgraphCalls(session, await submit(session, graph, swarm["a"].peer_id), graph)
         tokens = np.array([[0, 4], [1, 1]])
         assert await calls.backward("emb", [tokens], [some(2, 2, 6)]) == [None]
         emb = (await calls.forward("emb", [tokens]))[0]
@@ -175,7 +175,7 @@ async def test_the_owner_says_what_is_allowed(
         session = MemorySession(swarm)
         graph = small_graph(experts=experts)
         info = await submit(session, graph, swarm["a"].peer_id)
-        calls = PartCalls(session, info, graph)
+        calls = SubgraphCalls(session, info, graph)
         x, y = some(2, 6), some(2, 8)
         for allowed, call in (
             (forward, calls.forward("fc1", [x])),
@@ -194,7 +194,7 @@ async def test_wrong_tensors_are_named_before_they_are_sent(tmp_path: Path) -> N
     async with MemorySwarm(tmp_path, "a") as swarm:
         session = MemorySession(swarm)
         graph = small_graph(experts="gradients", batch_max=8)
-        calls = PartCalls(session, await submit(session, graph, swarm["a"].peer_id), graph)
+        calls = SubgraphCalls(session, await submit(session, graph, swarm["a"].peer_id), graph)
         before = len(swarm.letters)
         for inputs, why in (
             ([some(2, 5)], r"x must be float32\[6\] per sample, not float32\[5\]"),
@@ -215,7 +215,7 @@ async def test_a_host_refuses_what_no_honest_client_sends(tmp_path: Path) -> Non
         session = MemorySession(swarm)
         graph = small_graph(experts="gradients", batch_max=8)
         info = await submit(session, graph, swarm["a"].peer_id)
-        calls = PartCalls(session, info, graph)
+        calls = SubgraphCalls(session, info, graph)
         await calls.forward("fc1", [some(2, 6)])
         good = next(it.request for it in reversed(swarm.letters) if it.method == "VNode/Part")
         host = swarm["a"].peer_id
@@ -310,7 +310,7 @@ async def test_a_part_is_found_again_where_it_has_gone(tmp_path: Path) -> None:
         session = MemorySession(swarm)
         graph = small_graph()
         info = await submit(session, graph, swarm["a"].peer_id)
-        calls = PartCalls(session, info, graph)
+        calls = SubgraphCalls(session, info, graph)
         x = some(4, 6)
         before = await calls.forward("fc1", [x])
         row = next(row for row in await session.where_is(info) if row.vnode == "fc1")
@@ -320,7 +320,7 @@ async def test_a_part_is_found_again_where_it_has_gone(tmp_path: Path) -> None:
                 try:
                     after = await calls.forward("fc1", [x])
                     break
-                except NotReached:
+                except TransientError:
                     await asyncio.sleep(0.5)  # of virtual time
         np.testing.assert_array_equal(after[0], before[0])
 
@@ -348,7 +348,7 @@ async def test_callers_train_a_network_as_torch_would(
         graph = small_graph(**TRAINED, **changes)
         info = await submit(session, graph, swarm["a"].peer_id)
         network = AsyncNetwork(Connected(session), info)
-        passes = Passes(session, info, graph)
+        passes = InferenceRouter(session, info, graph)
         model = modules()
         optimizer = torch.optim.SGD(model.parameters(), lr=0.1, momentum=0.9)
         for step in range(1, 9):
@@ -461,10 +461,10 @@ async def test_who_has_trained_sees_it_also_while_steps_are_done_again(tmp_path:
             while True:
                 try:
                     return await call()
-                except NotReached:
+                except TransientError:
                     await asyncio.sleep(0.1)
 
-        parts, passes = await network.parts(), Passes(session, info, graph)
+        parts, passes = await network.parts(), InferenceRouter(session, info, graph)
         async with asyncio.timeout(120):
             [hidden], output = await asyncio.gather(
                 ask(lambda: parts.forward("fc1", [x], after_step=5)),
@@ -533,7 +533,7 @@ async def test_a_host_is_not_asked_for_gradients_that_are_not_near(tmp_path: Pat
             await network.backward(some(2, 6), some(2, 3))
         for step in (0, 1, 11, 10**9):
             with pytest.raises(
-                NotReached, match=f"the gradient of x in step {step} is not kept here"
+                TransientError, match=f"the gradient of x in step {step} is not kept here"
             ):
                 await calls.input_gradients(step, 2)
         early = asyncio.ensure_future(calls.input_gradients(7, 2))
@@ -541,7 +541,7 @@ async def test_a_host_is_not_asked_for_gradients_that_are_not_near(tmp_path: Pat
         assert not early.done(), "that of the next step is waited for"
         found = await network.backward(some(2, 6), some(2, 3))
         np.testing.assert_array_equal((await early)["x"], found["x"])
-        with pytest.raises(NotReached, match=r"float32\[2, 6\] instead of x"):
+        with pytest.raises(TransientError, match=r"float32\[2, 6\] instead of x"):
             await calls.input_gradients(7, 3)
 
 
@@ -602,11 +602,11 @@ async def test_no_consumers_gradient_is_lost_or_doubled_by_a_move(
     )
 
     session = Moving()
-    calls = PartCalls(cast(Session, session), cast(NetworkInfo, _Info()), graph)
+    calls = SubgraphCalls(cast(Session, session), cast(NetworkInfo, _Info()), graph)
     for step, (term, here) in enumerate([(1, before), (2, after), (3, before)], 1):
         session.term, session.here = term, here
         if step > 1:
-            with pytest.raises(NotReached):  # where they are is out of date, and asked anew
+            with pytest.raises(TransientError):  # where they are is out of date, and asked anew
                 await calls.input_gradients(step, 2)
         found = await calls.input_gradients(step, 2)
         np.testing.assert_array_equal(found["x"], np.full((2, 4), 11, np.float32))
@@ -632,7 +632,7 @@ async def test_a_host_that_answers_with_anything_is_not_believed(tmp_path: Path)
     async with MemorySwarm(tmp_path, "a") as swarm:
         session = MemorySession(swarm)
         graph = small_graph()
-        calls = PartCalls(session, await submit(session, graph, swarm["a"].peer_id), graph)
+        calls = SubgraphCalls(session, await submit(session, graph, swarm["a"].peer_id), graph)
         x = some(2, 6)
         for reply, payload in _lies():
 
@@ -640,7 +640,7 @@ async def test_a_host_that_answers_with_anything_is_not_believed(tmp_path: Path)
                 return answer
 
             session.hop = lie  # type: ignore[method-assign]
-            with pytest.raises(NotReached, match="sent an invalid answer"):
+            with pytest.raises(TransientError, match="sent an invalid answer"):
                 await calls.forward("fc1", [x])
 
 

@@ -17,7 +17,7 @@ from small_network import plain_output, small_graph, submit, train
 
 from p2pnet.client import ownership
 from p2pnet.client.inference import batched, serving
-from p2pnet.client.inference.routing import FAILED_S, Passes, RouteChooser
+from p2pnet.client.inference.routing import FAILED_S, InferenceRouter, LoadBalancer
 from p2pnet.client.inference.serving import LEASE_S, Serving, Volunteer, choose
 from p2pnet.errors import UsageError
 from p2pnet.vnode.inference.serving import CALLERS_MAX, SERVED_MAX, Leases
@@ -67,7 +67,7 @@ def hosts(swarm: MemorySwarm) -> list[str]:
 
 async def ask_only(swarm: MemorySwarm, session: Any, network: Any, peers: Any) -> Any:
     """The output when every request must go to one of these peers."""
-    passes = Passes(session, network, GRAPH)
+    passes = InferenceRouter(session, network, GRAPH)
     passes._ways = [way for way in await passes._found_serving() if way.host("fc1") in peers]
     passes._served = []
     return (await batched.infer_all(passes, {"x": X})).output
@@ -85,7 +85,7 @@ async def test_each_commit_is_taken_over_and_requests_are_spread(tmp_path: Path)
             assert state.peers == first.peers
             found = await ask_only(swarm, session, network, state.peers)
             np.testing.assert_allclose(found, plain_output(4, X), rtol=1e-5, atol=1e-6)
-            passes = Passes(session, network, GRAPH)
+            passes = InferenceRouter(session, network, GRAPH)
             del swarm.letters[:]
             for _ in range(30):
                 await batched.infer_all(passes, {"x": X})
@@ -131,7 +131,7 @@ async def test_a_dead_one_is_replaced_and_one_whose_caller_died_ends(tmp_path: P
         network = await submit(session, swarm["a"].peer_id)
         async with serve(session, network, 1) as until:
             (peer,) = (await until(1, 0)).peers
-            passes = Passes(session, network, GRAPH)
+            passes = InferenceRouter(session, network, GRAPH)
             await batched.infer_all(passes, {"x": X})
             swarm.kill(peer)
             for _ in range(4):
@@ -214,7 +214,7 @@ def test_the_same_peers_are_chosen_by_everybody() -> None:
 
 
 def test_a_slower_route_gets_fewer_requests_and_a_broken_one_another_chance() -> None:
-    turns, routes = RouteChooser(0), ["quick", "slow", "broken"]
+    turns, routes = LoadBalancer(0), ["quick", "slow", "broken"]
     took = {"quick": 0.01, "slow": 0.05, "broken": FAILED_S}
     chosen = []
     for _ in range(400):

@@ -18,7 +18,7 @@ from p2pnet.base.hlc import Timestamp
 from p2pnet.base.keys import short
 from p2pnet.cli import options
 from p2pnet.cli.events import events, trace
-from p2pnet.client.inspection.timeline import parse_happening, read_clock
+from p2pnet.client.inspection.timeline import parse_event, read_clock
 from p2pnet.client.inspection.trace import fields_text, since_of, time_of
 from p2pnet.client.session import NetworkInfo
 from p2pnet.errors import UsageError
@@ -89,7 +89,7 @@ class Told:
 
     async def ask_node(self, request: control_pb2.TraceRequest) -> control_pb2.TraceReply:
         assert request.network_id == ID
-        told = [parse_happening(kept.line, A) for kept in self.bus.kept(network=ID)]
+        told = [parse_event(kept.line, A) for kept in self.bus.kept(network=ID)]
         ahead = 5000
         told += [
             read_clock(A, each.at, each.wall_ms + ahead, each.wall_ms, each.wall_ms)

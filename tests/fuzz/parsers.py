@@ -37,7 +37,7 @@ from p2pnet.client.inspection.timeline import (
     chrome_trace,
     mentioned,
     out_of_order,
-    parse_happening,
+    parse_event,
     timeline_of,
 )
 from p2pnet.client.inspection.trace import fields_text
@@ -733,7 +733,7 @@ EVENTS = tuple(
 
 def read_event(data: bytes) -> None:
     """An event, which is text on the wire, and everything that a trace makes of it."""
-    event = parse_happening(data.decode(errors="replace"), OWNER.peer_id)
+    event = parse_event(data.decode(errors="replace"), OWNER.peer_id)
     timeline = timeline_of([event])
     json.dumps(chrome_trace(timeline))
     out_of_order(timeline.happenings)

@@ -15,7 +15,7 @@ from torch import Tensor
 
 from p2pnet.client.from_torch.builder import (
     Builder,
-    Places,
+    ConstantLookup,
     Ref,
     Weight,
     number_in,
@@ -41,7 +41,7 @@ class Arguments(dict[str, Any]):
         self.read[name] = None
         return super().get(name, default)
 
-    def left_out(self) -> str:
+    def unread(self) -> str:
         """Returns an argument that affects the result but was never read, or ""."""
         for name, value in self.items():
             usual = value is None or value is False or value is torch.float32
@@ -63,7 +63,7 @@ class RandomMask:
 
 
 # Alternative names of the same functions.
-ALSO_NAMED = {
+ALIASES = {
     "multiply": "mul", "rmul": "mul", "radd": "add", "rsub": "sub", "subtract": "sub",
     "rdiv": "div", "rtruediv": "div", "truediv": "div", "true_divide": "div", "divide": "div",
     "negative": "neg",
@@ -81,9 +81,13 @@ ALSO_NAMED = {
 def add(builder: Builder, call: Call, given: Arguments) -> Any:
     """Converts an addition of tensors, of a scalar, or of a positional embedding."""
     one, other = _operands(call, given)
-    if isinstance(one, Places | Weight):
+    if isinstance(one, ConstantLookup | Weight):
         one, other = other, one
-    if isinstance(one, Ref) and isinstance(other, Places) and _is_position_range(one, other):
+    if (
+        isinstance(one, Ref)
+        and isinstance(other, ConstantLookup)
+        and _is_position_range(one, other)
+    ):
         config = {key: other.config[key] for key in ("num_embeddings", "embedding_dim")}
         return builder.add(other.id, "PositionalEmbedding", config, [one], one.shape)
     if (
@@ -101,7 +105,7 @@ def add(builder: Builder, call: Call, given: Arguments) -> Any:
     return _binary(builder, call, "add", one, other)
 
 
-def _is_position_range(x: Ref, places: Places) -> bool:
+def _is_position_range(x: Ref, places: ConstantLookup) -> bool:
     """Whether the indices are the positions 0, 1, 2, ... of the sequence `x`."""
     given = places.given
     return (
@@ -246,7 +250,7 @@ def compare(builder: Builder, call: Call, given: Arguments) -> Any:
     number = number_in(given["rest"][0] if given["rest"] else given.get("other"))
     if number is None:
         raise unsupported(call, "a comparison of two tensors", "compare with a number")
-    config = {"function": ALSO_NAMED.get(call.name, call.name), "value": number}
+    config = {"function": ALIASES.get(call.name, call.name), "value": number}
     return builder.emit(call, "Compare", config, [given["x"]])
 
 
@@ -294,7 +298,7 @@ def masked_fill(builder: Builder, call: Call, given: Arguments) -> Any:
 def convert(builder: Builder, call: Call, given: Arguments) -> Any:
     """Converts a dtype conversion: to, float, long, bool and so on."""
     x, dtype = given["x"], call.value.dtype
-    if isinstance(x, Weight | Places):
+    if isinstance(x, Weight | ConstantLookup):
         return x
     if dtype == torch.bool and call.args[0].value.dtype != torch.bool:
         return builder.emit(call, "Compare", {"function": "ne", "value": 0.0}, [x])

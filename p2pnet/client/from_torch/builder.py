@@ -70,7 +70,7 @@ class Weight:
 
 
 @dataclass(frozen=True, slots=True)
-class Places:
+class ConstantLookup:
     """An Embedding lookup with constant indices, possibly a positional embedding."""
 
     id: str
@@ -80,7 +80,7 @@ class Places:
 
 
 @dataclass(frozen=True, slots=True)
-class Parts:
+class Split:
     """The result of chunk, split or unbind: the pieces of a tensor along a dimension."""
 
     whole: Ref
@@ -235,7 +235,7 @@ class Builder:
             return value
         if isinstance(value, Weight):
             return self._bare_weight(value)
-        if isinstance(value, Places):
+        if isinstance(value, ConstantLookup):
             return self.lookup(value.call, value.id, value.config, value.given)
         if isinstance(value, bool | int | float):
             value = torch.tensor(float(value))
@@ -464,7 +464,7 @@ def unsupported(call: Call, what: str, instead: str) -> SpecError:
     return SpecError(f"{call.place}: {what}: {instead}")
 
 
-def is_batch_first(call: Call, x: Ref) -> None:
+def check_batch_first(call: Call, x: Ref) -> None:
     """Raises SpecError unless the forward sees exactly the batch as dimension 0."""
     if not x.is_plain:
         raise unsupported(

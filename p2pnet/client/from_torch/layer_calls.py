@@ -9,16 +9,16 @@ from torch import Tensor, nn
 
 from p2pnet.client.from_torch.builder import (
     Builder,
-    Places,
+    ConstantLookup,
     Ref,
     Weight,
+    check_batch_first,
     config_of,
-    is_batch_first,
     plain,
     unsupported,
 )
 from p2pnet.client.from_torch.recording import Call
-from p2pnet.client.from_torch.reshaping import States
+from p2pnet.client.from_torch.reshaping import RecurrentResult
 from p2pnet.graph.catalogue.components import COMPONENTS
 
 # Elementwise functions, and the component for each.
@@ -30,7 +30,7 @@ ELEMENTWISE = {
 }  # fmt: skip
 # Layers that act only on the trailing dimensions.
 _TRAILING_DIM_LAYERS = ("Linear", "LayerNorm", "RMSNorm")
-COMPUTED = (
+USE_PLAIN_LAYER = (
     "use a layer of torch.nn with its own weights; if it has parametrizations, remove them with "
     "torch.nn.utils.parametrize.remove_parametrizations(layer, 'weight')"
 )
@@ -54,20 +54,20 @@ def module_call(builder: Builder, call: Call, module: nn.Module, args: Any, kwar
         if x.at is not None and x.at >= x.ndim - len(weight):
             raise unsupported(call, f"{kind} works on the batch", "keep it as dimension 0")
     elif COMPONENTS[kind].keys and kind not in (*ELEMENTWISE.values(), "Dropout"):
-        is_batch_first(call, x)
+        check_batch_first(call, x)
     return builder.layer(path, module, [x], builder.sample(call, x))
 
 
 def _embedding_module(builder: Builder, call: Call, module: nn.Embedding, indices: Any) -> Any:
     config = config_of(call.name, module)
     if isinstance(indices, Tensor):
-        return Places(builder.use_id(call.name, module), config, call, indices)
+        return ConstantLookup(builder.use_id(call.name, module), config, call, indices)
     if indices.id in builder.tokens:
         return builder.layer(call.name, module, [indices], builder.sample(call, indices))
     return builder.lookup(call, builder.use_id(call.name, module), config, indices)
 
 
-def _recurrent(builder: Builder, call: Call, module: nn.RNNBase, x: Ref) -> States:
+def _recurrent(builder: Builder, call: Call, module: nn.RNNBase, x: Ref) -> RecurrentResult:
     if module.batch_first != (x.at == 0) or x.fold or len(x.shape) != 2:
         raise unsupported(
             call,
@@ -77,7 +77,9 @@ def _recurrent(builder: Builder, call: Call, module: nn.RNNBase, x: Ref) -> Stat
     directions = 1 + module.bidirectional
     shape = (x.shape[0], directions * module.hidden_size)
     output = builder.layer(call.name, module, [x], shape)
-    return States(output, module.num_layers, directions, has_cell=isinstance(module, nn.LSTM))
+    return RecurrentResult(
+        output, module.num_layers, directions, has_cell=isinstance(module, nn.LSTM)
+    )
 
 
 # Functional calls with weights
@@ -92,10 +94,12 @@ def _owning_layer(builder: Builder, call: Call, weights: Mapping[str, Any]) -> s
         name = value.name if isinstance(value, Weight) else _buffer_name(builder, value)
         path, _, last = name.rpartition(".")
         if last != key or not path or (isinstance(value, Weight) and value.call.kind != "weight"):
-            raise unsupported(call, f"{call.name} with weights that are not a layer's", COMPUTED)
+            raise unsupported(
+                call, f"{call.name} with weights that are not a layer's", USE_PLAIN_LAYER
+            )
         paths.add(path)
     if len(paths) > 1:
-        raise unsupported(call, f"{call.name} with weights of several layers", COMPUTED)
+        raise unsupported(call, f"{call.name} with weights of several layers", USE_PLAIN_LAYER)
     if not paths:
         return builder.free_id(call, call.name)
     path = paths.pop()
@@ -119,7 +123,7 @@ def _linear(builder: Builder, call: Call, given: Mapping[str, Any]) -> Ref:
             return builder.tied(id, whole, [x], builder.sample(call, x), "function")
     id = _owning_layer(builder, call, {"weight": weight, "bias": bias})
     if not isinstance(weight, Weight):
-        raise unsupported(call, "a linear function with its own weights", COMPUTED)
+        raise unsupported(call, "a linear function with its own weights", USE_PLAIN_LAYER)
     n_out, n_in = weight.value.shape
     config = {"in_features": n_in, "out_features": n_out, "bias": bias is not None}
     return builder.add(id, "Linear", config, [x], builder.sample(call, x), like=x)
@@ -130,7 +134,7 @@ def _norm(kind: str) -> Callable[[Builder, Call, Mapping[str, Any]], Ref]:
         weight, bias = given.get("weight"), given.get("bias")
         x, config = builder.ref(call, given["x"]), {}
         if kind == "GroupNorm":
-            is_batch_first(call, x)
+            check_batch_first(call, x)
             config = {"num_groups": given["num_groups"], "num_channels": x.shape[0]}
             config["affine"] = weight is not None
         else:
@@ -150,7 +154,7 @@ def _norm(kind: str) -> Callable[[Builder, Call, Mapping[str, Any]], Ref]:
 
 def _batch_norm(builder: Builder, call: Call, given: Mapping[str, Any]) -> Ref:
     x = builder.ref(call, given["x"])
-    is_batch_first(call, x)
+    check_batch_first(call, x)
     keys = ("running_mean", "running_var", "weight", "bias")
     id = _owning_layer(builder, call, {key: given.get(key) for key in keys})
     module: Any = builder.model.get_submodule(id) if id in builder.paths else None
@@ -170,9 +174,9 @@ def _batch_norm(builder: Builder, call: Call, given: Mapping[str, Any]) -> Ref:
 def _conv(kind: str) -> Callable[[Builder, Call, Mapping[str, Any]], Ref]:
     def apply(builder: Builder, call: Call, given: Mapping[str, Any]) -> Ref:
         x, weight, bias = builder.ref(call, given["x"]), given["weight"], given.get("bias")
-        is_batch_first(call, x)
+        check_batch_first(call, x)
         if not isinstance(weight, Weight):
-            raise unsupported(call, "a convolution with weights that are computed", COMPUTED)
+            raise unsupported(call, "a convolution with weights that are computed", USE_PLAIN_LAYER)
         id = _owning_layer(builder, call, {"weight": weight, "bias": bias})
         config: dict[str, Any] = {
             key: plain(given[key])

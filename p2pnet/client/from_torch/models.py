@@ -19,11 +19,11 @@ from p2pnet.client.from_torch.builder import Builder, Ref, unsupported
 from p2pnet.client.from_torch.operations import apply_operation
 from p2pnet.client.from_torch.recording import (
     Recording,
+    ancestors_of,
     argument_names,
     first_difference,
     input_names,
     record,
-    sources_of,
 )
 from p2pnet.errors import SpecError
 from p2pnet.graph.catalogue.components import COMPONENTS, LOCAL_HEAD
@@ -177,7 +177,7 @@ def decompose(
     renamed = {name: name if len(names) > 1 else "x" for name in names}
     tokens = frozenset(renamed[name] for name in recording.whole)
     builder = Builder(recording.model, recording.batch, fuse, tokens)
-    for call in sources_of(recording.prediction):
+    for call in ancestors_of(recording.prediction):
         if call.kind == "input":
             builder.values[call] = Ref(renamed[call.name], tuple(inputs[call.name].shape))
         elif call.kind != "constant":

@@ -12,19 +12,24 @@ from dataclasses import replace
 from typing import Any
 
 from p2pnet.client.from_torch import arithmetic, reshaping
-from p2pnet.client.from_torch.arithmetic import ALSO_NAMED, Arguments, RandomMask
+from p2pnet.client.from_torch.arithmetic import ALIASES, Arguments, RandomMask
 from p2pnet.client.from_torch.attention_calls import attention, encoder, encoder_layer, product
 from p2pnet.client.from_torch.builder import (
     Builder,
-    Parts,
-    Places,
+    ConstantLookup,
     Ref,
+    Split,
     Weight,
-    is_batch_first,
+    check_batch_first,
     plain,
     unsupported,
 )
-from p2pnet.client.from_torch.layer_calls import COMPUTED, ELEMENTWISE, FUNCTIONAL, module_call
+from p2pnet.client.from_torch.layer_calls import (
+    ELEMENTWISE,
+    FUNCTIONAL,
+    USE_PLAIN_LAYER,
+    module_call,
+)
 from p2pnet.client.from_torch.recording import Call, flat, replaced
 from p2pnet.client.from_torch.reshaping import aligned
 from p2pnet.graph.catalogue.components import COMPONENTS, find_component
@@ -46,7 +51,7 @@ def _component(builder: Builder, call: Call, given: Arguments) -> Any:
     kind = (ELEMENTWISE | _POOLS)[call.name]
     x = builder.ref(call, given["x"])
     if call.name in _POOLS:
-        is_batch_first(call, x)
+        check_batch_first(call, x)
     config = {key: plain(given[key]) for key in _settings(kind) if given.get(key) is not None}
     return builder.emit(call, kind, config, [x])
 
@@ -223,14 +228,14 @@ def apply_operation(builder: Builder, call: Call) -> Any:
     )
     if call.kind == "item":
         return reshaping.item(builder, call)
-    name = ALSO_NAMED.get(call.name, call.name)
-    if call.by_chance:
+    name = ALIASES.get(call.name, call.name)
+    if call.is_random:
         if name == "bernoulli" and call.value.numel() == len(call.value) == builder.batch:
             return RandomMask(float(args[1] if len(args) > 1 else kwargs["p"]))
         raise unsupported(
             call, "random numbers", "use nn.Dropout, or turn them off in the settings"
         )
-    taken = (Ref, Weight, Places, Parts, RandomMask)
+    taken = (Ref, Weight, ConstantLookup, Split, RandomMask)
     if not any(isinstance(value, taken) for value in flat((args, kwargs))):
         if call.kind != "module":
             return call.value  # depends only on constants
@@ -257,7 +262,7 @@ def apply_operation(builder: Builder, call: Call) -> Any:
     if name in _OPERATIONS:
         given = _bind(name, args, kwargs)
         found = _OPERATIONS[name](builder, call, given)
-        if name not in _BY_VALUE and (argument := given.left_out()):
+        if name not in _BY_VALUE and (argument := given.unread()):
             raise unsupported(call, f"{name} with {argument}", "leave that argument out")
         return found
     _check_layer(builder, call)
@@ -267,7 +272,7 @@ def apply_operation(builder: Builder, call: Call) -> Any:
 def _check_layer(builder: Builder, call: Call) -> None:
     """Raises a SpecError that names the layer, if the call is inside an unsupported torch layer."""
     if ".parametrizations." in call.path:
-        raise unsupported(call, "weights that are computed", COMPUTED)
+        raise unsupported(call, "weights that are computed", USE_PLAIN_LAYER)
     if call.path:
         module = builder.model.get_submodule(call.path)
         if type(module).__module__.startswith("torch.nn"):

@@ -75,7 +75,7 @@ class Call:
     path: str = ""
     line: str = ""
     apart: str = ""
-    by_chance: bool = False
+    is_random: bool = False
     users: int = 0
     number: int = field(default_factory=itertools.count().__next__)
 
@@ -218,7 +218,7 @@ class _Recorder(TorchFunctionMode):
         if rng_state is not None:
             if torch.equal(rng_state, torch.default_generator.get_state()):
                 return result
-            call.by_chance = True
+            call.is_random = True
         if name in ("bool", "contains") and _is_transformers_mask_check():
             return False
         if not any(isinstance(value, Tensor) for value in flat(result)) and name != "setitem":
@@ -306,7 +306,7 @@ class _Recorder(TorchFunctionMode):
         source = next(iter(call.sources), None) if embeds else None
         if source is not None and source.value.is_floating_point():
             names = frozenset(
-                ancestor.name for ancestor in sources_of(source) if ancestor.kind == "input"
+                ancestor.name for ancestor in ancestors_of(source) if ancestor.kind == "input"
             )
             raise _NeedsIntegerInputs(names)
 
@@ -323,7 +323,7 @@ class _Recorder(TorchFunctionMode):
 def _depends_on_values(call: Call) -> SpecError:
     """Builds the error for data-dependent control flow."""
     cause = "values of tensors", "use torch.where"
-    if any(source.by_chance for source in sources_of(call)):
+    if any(source.is_random for source in ancestors_of(call)):
         cause = "random numbers", "turn that off in the model's settings (such as layerdrop=0)"
     return SpecError(
         f"{call.place}: the control flow depends on {cause[0]}, but a network runs a fixed graph: "
@@ -344,9 +344,9 @@ def _deterministic_calls(recording: Recording) -> list[Call]:
     """Returns the calls that do not involve random numbers."""
     drawn: dict[Call, None] = {}
     found = []
-    for call in sources_of(recording.prediction):
+    for call in ancestors_of(recording.prediction):
         sources = call.sources
-        if call.by_chance or (sources and all(source in drawn for source in sources)):
+        if call.is_random or (sources and all(source in drawn for source in sources)):
             drawn[call] = None
         elif "dropout" not in call.name and not any(source in drawn for source in sources):
             found.append(call)
@@ -361,7 +361,7 @@ def _changed_weight(call: Call) -> SpecError:
     )
 
 
-def sources_of(call: Call) -> list[Call]:
+def ancestors_of(call: Call) -> list[Call]:
     """Returns a call and all its ancestors, in execution order."""
     found = {call: None}
     waiting = [call]

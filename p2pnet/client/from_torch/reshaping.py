@@ -10,7 +10,7 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from p2pnet.client.from_torch.builder import Builder, Parts, Ref, Weight, unsupported
+from p2pnet.client.from_torch.builder import Builder, Ref, Split, Weight, unsupported
 from p2pnet.client.from_torch.recording import Call
 
 _INDEX = "use x[:, number], x[:, from:to] or x[:, indices]"
@@ -116,21 +116,21 @@ def stack(builder: Builder, call: Call, tensors: Any, dim: int) -> Ref:
     return builder.emit(call, "Concat", {"dim": node_dim}, separate, layout)
 
 
-def split(builder: Builder, call: Call, x: Any, dim: int, *, drop: bool = False) -> Parts:
+def split(builder: Builder, call: Call, x: Any, dim: int, *, drop: bool = False) -> Split:
     """Converts chunk, split and unbind along any dimension except the batch."""
     x = builder.ref(call, x)
     sizes = [1 if drop else value.shape[dim] for value in call.value]
     if x.is_plain and dim % x.ndim == 0:
         raise unsupported(call, "it splits the batch", "split another dimension than 0")
-    return Parts(x, dim, tuple(sizes), drop)
+    return Split(x, dim, tuple(sizes), drop)
 
 
 def item(builder: Builder, call: Call) -> Any:
     """Converts access to one element of another call's result."""
     whole, place = builder.values[call.args[0]], call.args[1]
-    if isinstance(whole, States):
+    if isinstance(whole, RecurrentResult):
         return _state(builder, call, whole, place)
-    if isinstance(whole, Parts):
+    if isinstance(whole, Split):
         return part(builder, call, whole, place)
     if isinstance(whole, tuple | list):
         return whole[place]
@@ -138,7 +138,7 @@ def item(builder: Builder, call: Call) -> Any:
 
 
 @dataclass(frozen=True, slots=True)
-class States:
+class RecurrentResult:
     """The result of a recurrent layer: the output, and the hidden state or (hidden state, cell)."""
 
     output: Ref
@@ -148,7 +148,7 @@ class States:
     inner: bool = False
 
 
-def _state(builder: Builder, call: Call, states: States, place: int) -> Any:
+def _state(builder: Builder, call: Call, states: RecurrentResult, place: int) -> Any:
     """Converts access to one element of a recurrent layer's result."""
     if not states.inner and place == 0:
         return states.output
@@ -175,7 +175,7 @@ def _state(builder: Builder, call: Call, states: States, place: int) -> Any:
     return builder.add(id, "Concat", {"dim": 1}, ends, shape, like=Ref("", (), 1))
 
 
-def part(builder: Builder, call: Call, parts: Parts, index: int) -> Ref:
+def part(builder: Builder, call: Call, parts: Split, index: int) -> Ref:
     """Adds the node for one piece of a split."""
     x, length = parts.whole, parts.sizes[index]
     dim = builder.dim(call, x, parts.dim)

@@ -15,8 +15,8 @@ from dataclasses import dataclass
 
 import numpy as np
 
-from p2pnet.client.connection import Patience
-from p2pnet.client.inference.routing import NotReached, Passes
+from p2pnet.client.connection import RetryBudget
+from p2pnet.client.inference.routing import InferenceRouter, TransientError
 from p2pnet.data.fitting import fitted
 from p2pnet.errors import NotFoundError, RefusedError, UnreachableError, UsageError
 from p2pnet.graph.compiled import CompiledGraph
@@ -63,7 +63,7 @@ class Outcome:
 
 
 async def infer(
-    passes: Passes, inputs: Mapping[str, Array]
+    passes: InferenceRouter, inputs: Mapping[str, Array]
 ) -> AsyncGenerator[Chunk | Missing, None]:
     """Yields the network's outputs, in order, for a batch of any size (batch dimension first).
 
@@ -96,7 +96,7 @@ async def infer(
         await asyncio.gather(*running, return_exceptions=True)
 
 
-async def infer_all(passes: Passes, inputs: Mapping[str, Array]) -> Outcome:
+async def infer_all(passes: InferenceRouter, inputs: Mapping[str, Array]) -> Outcome:
     """Like `infer`, but returns all outputs at once, together with the missing samples."""
     graph = passes.graph
     arrays = _checked(graph, inputs)
@@ -127,7 +127,7 @@ def _checked(graph: CompiledGraph, inputs: Mapping[str, Array]) -> dict[str, Arr
 class _ChunkRunner:
     """Runs the chunks of one batch, with retries."""
 
-    def __init__(self, passes: Passes, arrays: Mapping[str, Array]) -> None:
+    def __init__(self, passes: InferenceRouter, arrays: Mapping[str, Array]) -> None:
         self._passes = passes
         self._graph = passes.graph
         self._arrays = arrays
@@ -139,7 +139,7 @@ class _ChunkRunner:
         part = {name: array[first:end] for name, array in self._arrays.items()}
         # After one chunk has timed out, the others are tried only once.
         limit_s = 0.0 if self._failures else GIVE_UP_S
-        patience = Patience(f"an answer of network {self._graph.name}", limit_s)
+        patience = RetryBudget(f"an answer of network {self._graph.name}", limit_s)
         while True:
             try:
                 output = await self._passes.try_once(part)
@@ -147,7 +147,7 @@ class _ChunkRunner:
                 if error.code == NO_ACCESS:
                     raise
                 return await self._bisect(first, end, error)
-            except NotReached as error:
+            except TransientError as error:
                 try:
                     await self._passes.wait_to_retry(patience, error)
                 except UnreachableError as timeout:

@@ -6,10 +6,10 @@ from collections.abc import AsyncGenerator, Mapping
 from contextlib import aclosing
 from typing import Any
 
-from p2pnet.client.connection import STEP_TIMEOUT_S, limited
+from p2pnet.client.connection import STEP_TIMEOUT_S, with_timeout
 from p2pnet.client.inference import batched
 from p2pnet.client.inference.batched import Chunk, Missing
-from p2pnet.client.inference.routing import Passes
+from p2pnet.client.inference.routing import InferenceRouter
 from p2pnet.client.inference.serving import COPIES_MAX, Serving, serve
 from p2pnet.client.release_checks import check_hosted
 from p2pnet.client.training.epochs import all_samples
@@ -25,15 +25,15 @@ class NetworkInference:
 
     def __init__(self, trainer: NetworkTrainer) -> None:
         self._network, self._data, self._steps = trainer.network, trainer.data, trainer.steps
-        self._passes: Passes | None = None
+        self._passes: InferenceRouter | None = None
 
-    async def passes(self) -> Passes:
+    async def passes(self) -> InferenceRouter:
         """Returns the sender of forward passes. The first call verifies a release's weights."""
         if self._passes is None:
             session, info = self._network.session, self._network.info
-            await limited(check_hosted(session, info), STEP_TIMEOUT_S)
+            await with_timeout(check_hosted(session, info), STEP_TIMEOUT_S)
             graph = await self._network.graph()
-            self._passes = self._passes or Passes(session, info, graph)
+            self._passes = self._passes or InferenceRouter(session, info, graph)
         return self._passes
 
     async def __call__(self, x: Any) -> Any:
@@ -47,7 +47,7 @@ class NetworkInference:
         """
         await self._steps.finish()
         work = batched.infer_all(await self.passes(), await self._data.named_inputs(x))
-        outcome = await limited(work, STEP_TIMEOUT_S)
+        outcome = await with_timeout(work, STEP_TIMEOUT_S)
         if outcome.missing:
             first = outcome.missing[0]
             raise RemoteError(

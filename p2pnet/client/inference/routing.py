@@ -18,7 +18,7 @@ from p2pnet.base.driver import loop_time
 from p2pnet.base.keys import short
 from p2pnet.base.tasks import all_of
 from p2pnet.base.waits import waiting
-from p2pnet.client.connection import Patience
+from p2pnet.client.connection import RetryBudget
 from p2pnet.client.session import NetworkInfo, Session
 from p2pnet.errors import MalformedError, NotFoundError, P2PNetError, RefusedError, UnreachableError
 from p2pnet.graph.compiled import CompiledGraph
@@ -50,7 +50,7 @@ Request = (
 )
 
 
-class NotReached(Exception):
+class TransientError(Exception):
     """A request failed, but a retry may succeed. `vnode` and `host` say where, if known."""
 
     def __init__(self, reason: str, vnode: str = "", host: str = "") -> None:
@@ -76,7 +76,7 @@ async def send_to_vnode(
             followed.
 
     Raises:
-        NotReached: the request failed, but a retry may succeed.
+        TransientError: the request failed, but a retry may succeed.
         RefusedError: a host refused the request permanently.
         UsageError: the local node has stopped.
     """
@@ -91,7 +91,7 @@ async def send_to_vnode(
             with waiting(f"peer {short(host)} to compute an answer"):
                 answer = await session.hop(host, request, payload, timeout_s=timeout_s)
         except UnreachableError as error:
-            raise NotReached(str(error), vnode, host) from None
+            raise TransientError(str(error), vnode, host) from None
         if not answer[0].HasField("refusal"):
             return answer
         refusal = answer[0].refusal
@@ -107,8 +107,8 @@ async def send_to_vnode(
         elif means is Meaning.NEVER:
             raise RefusedError(refusal.detail, code=refusal.code, host=host)
         else:
-            raise NotReached(refusal.detail, vnode, host)
-    raise NotReached(why, vnode)
+            raise TransientError(refusal.detail, vnode, host)
+    raise TransientError(why, vnode)
 
 
 HOP_TIMEOUT_S = 5.0
@@ -120,7 +120,7 @@ _ROUTES_MAX = 256
 
 
 @dataclass(frozen=True, slots=True)
-class Part:
+class TokenChunk:
     """A chunk of tokens in a KV-cache session.
 
     Attributes:
@@ -144,7 +144,7 @@ class Part:
     writing: vnode_pb2.Writing | None = None
 
 
-_NO_SESSION = Part(b"", 0)  # complete samples, without a KV cache
+_NO_SESSION = TokenChunk(b"", 0)  # complete samples, without a KV cache
 
 
 @dataclass(frozen=True, slots=True)
@@ -164,7 +164,7 @@ class _Route:
         return self.places.get(vnode, ("", 0))[0]
 
 
-class RouteChooser:
+class LoadBalancer:
     """Load balancer: picks the route with the lowest expected latency. Sans-I/O.
 
     Estimates decay, so a route that was slow or has failed is eventually tried again.
@@ -206,7 +206,7 @@ class RouteChooser:
         return self._took_s.get(route, unknown_s) * (asked + 1), asked
 
 
-class Passes:
+class InferenceRouter:
     """Sends a client's inference requests (forward passes) to a network. Runs on an asyncio loop.
 
     Reuse one instance for all requests to a network, because it caches the VNodes' locations.
@@ -231,7 +231,7 @@ class Passes:
         self._moved: dict[str, Place] = {}  # from redirects, which may be newer than the DHT
         self._served: list[_Route] = []  # one for each peer that serves the whole network
         self._looked_at = -math.inf  # when `_served` was last refreshed
-        self._chooser = RouteChooser(os.urandom(1)[0])
+        self._chooser = LoadBalancer(os.urandom(1)[0])
         self._long = asyncio.Semaphore(LONG_AT_ONCE)
         self._slow_s = max(OUTPUT_TIMEOUT_S, graph.slow_step_s)
         self._edges = tuple(
@@ -242,7 +242,7 @@ class Passes:
         )
 
     async def try_once(
-        self, inputs: Mapping[str, Array], part: Part | None = None, *, after_step: int = 0
+        self, inputs: Mapping[str, Array], part: TokenChunk | None = None, *, after_step: int = 0
     ) -> Array:
         """Returns the network's output, batch first, using the weights after `after_step` or later.
 
@@ -250,7 +250,7 @@ class Passes:
         over them. All chunks of a session take the same route.
 
         Raises:
-            NotReached: there was no output. The next attempt looks up the VNodes' hosts again.
+            TransientError: there was no output. The next attempt looks up the VNodes' hosts again.
             RefusedError: a host refused the inputs permanently.
             UsageError: the local node has stopped.
         """
@@ -272,13 +272,13 @@ class Passes:
                 return output
             finally:
                 self._chooser.ended(hosts[chosen], took_s)
-        except (NotReached, MalformedError, NotFoundError, UnreachableError) as error:
+        except (TransientError, MalformedError, NotFoundError, UnreachableError) as error:
             self._routes, self._looked_at = [], -math.inf
-            if isinstance(error, NotReached):
+            if isinstance(error, TransientError):
                 raise
-            raise NotReached(str(error)) from None
+            raise TransientError(str(error)) from None
 
-    async def wait_to_retry(self, patience: Patience, error: NotReached) -> None:
+    async def wait_to_retry(self, patience: RetryBudget, error: TransientError) -> None:
         """Waits before a retry.
 
         Raises:
@@ -357,7 +357,7 @@ class Passes:
         return self._served
 
     async def _send(
-        self, inputs: Mapping[str, Array], part: Part, route: _Route, output_s: float
+        self, inputs: Mapping[str, Array], part: TokenChunk, route: _Route, output_s: float
     ) -> Array:
         graph, began_ns = self.graph, time.time_ns()
         request_id = os.urandom(REQUEST_ID_BYTES)
@@ -416,7 +416,7 @@ class Passes:
                 place.ended("answer", began_ns, {"network": self._network.name})
         return self._checked(outputs[0], inputs, part)
 
-    def _checked(self, answer: Answer, inputs: Mapping[str, Array], part: Part) -> Array:
+    def _checked(self, answer: Answer, inputs: Mapping[str, Array], part: TokenChunk) -> Array:
         """Validates and decodes the output, which comes from an untrusted host."""
         reply, payload = answer
         name, array = next(iter(inputs.items()))
@@ -430,7 +430,7 @@ class Passes:
         if part.last and received[0][1:2] == (1,):  # older hosts send all tokens' outputs
             shape = (1, *shape[1:])
         if received != ((len(array), *shape), spec.dtype):
-            raise NotReached("a host sent something other than an output", self.graph.output)
+            raise TransientError("a host sent something other than an output", self.graph.output)
         return decode(reply.tensor, payload, bytes_max=len(array) * spec.size_bytes)
 
     async def _reach(
@@ -443,7 +443,7 @@ class Passes:
     ) -> Answer:
         """Sends a request to a VNode's host. Follows redirects only on the primaries' route."""
         if vnode not in route.places:
-            raise NotReached(f"the DHT has no host for {vnode}", vnode)
+            raise TransientError(f"the DHT has no host for {vnode}", vnode)
 
         def moved(place: Place) -> None:
             route.places[vnode] = self._moved[vnode] = place

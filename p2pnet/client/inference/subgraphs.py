@@ -14,8 +14,8 @@ from p2pnet.client.inference.routing import (
     OUTPUT_TIMEOUT_S,
     STANDBY,
     Answer,
-    NotReached,
     Place,
+    TransientError,
     send_to_vnode,
 )
 from p2pnet.client.session import NetworkInfo, Session
@@ -26,7 +26,7 @@ from p2pnet.hops.tensors import Array, decode_all, dtype_name, encode_all
 from p2pnet.v1 import vnode_pb2
 
 
-class PartCalls:
+class SubgraphCalls:
     """Sends a client's calls to a network's subgraphs. Runs on an asyncio loop.
 
     Reuse one instance for all calls to a network, because it caches the VNodes' locations.
@@ -45,7 +45,7 @@ class PartCalls:
         """Returns a subgraph's outputs, batch first, using the weights after `after_step` or later.
 
         Raises:
-            NotReached: there was no answer. The next attempt looks up the subgraph's host again.
+            TransientError: there was no answer. The next attempt looks up the subgraph's host again.
             RefusedError: the owner does not allow the call, or the inputs are invalid.
             UsageError: a shape or dtype is wrong, the subgraph is unknown, or the local node has
                 stopped.
@@ -112,13 +112,13 @@ class PartCalls:
         try:
             places = [await self._place(home) for home in homes]
             if len({term for _, term in places}) > 1:
-                raise NotReached(f"VNodes that take {name} are being moved")
+                raise TransientError(f"VNodes that take {name} are being moved")
             # A host answers for all of its VNodes, so each host is asked once. All places must be
             # from the same term; otherwise a consumer's gradient could be missed or counted twice.
             hosts = {host: home for home, (host, _) in zip(homes, places, strict=True)}
             asked = (self._gradient_at(home, name, step, samples) for home in hosts.values())
             parts = await asyncio.gather(*asked)
-        except NotReached:
+        except TransientError:
             for home in homes:
                 self._places.pop(home, None)
             raise
@@ -178,18 +178,18 @@ class PartCalls:
                 ", ".join(f"{dtype}{list(shape[:16])}" for shape, dtype in received) or "nothing"
             )
             what = f"{shapes} instead of {', '.join(wanted)}"
-            raise NotReached(f"a host sent an invalid answer: {what}", vnode)
+            raise TransientError(f"a host sent an invalid answer: {what}", vnode)
         try:
             return decode_all(heads, data)
         except MalformedError as error:
-            raise NotReached(f"a host sent an invalid answer: {error}", vnode) from None
+            raise TransientError(f"a host sent an invalid answer: {error}", vnode) from None
 
     async def _place(self, vnode: str) -> Place:
         if vnode not in self._places:
             try:
                 rows = await self._session.where_is(self._network, (vnode,))
             except (NotFoundError, UnreachableError) as error:
-                raise NotReached(str(error), vnode) from None
+                raise TransientError(str(error), vnode) from None
             # When a host dies, a replica takes over at once, but the DHT lists the old primary for
             # a while.
             failed = self._unreached.pop(vnode, None)
@@ -198,7 +198,7 @@ class PartCalls:
                 row = min(able, key=lambda row: (row.peer_id == failed, row.role == STANDBY))
                 self._places[vnode] = (row.peer_id, row.epoch)
         if vnode not in self._places:
-            raise NotReached(f"the DHT has no host for {vnode}", vnode)
+            raise TransientError(f"the DHT has no host for {vnode}", vnode)
         return self._places[vnode]
 
     async def _send(
@@ -220,8 +220,8 @@ class PartCalls:
                 session, vnode, place, request, payload, timeout_s=limit_s, moved=follow
             )
         except MalformedError as error:
-            raise NotReached(str(error), vnode, place[0]) from None
-        except NotReached:
+            raise TransientError(str(error), vnode, place[0]) from None
+        except TransientError:
             self._places.pop(vnode, None)
             self._unreached[vnode] = place[0]
             raise

@@ -22,7 +22,7 @@ from p2pnet.v1 import common_pb2, control_pb2, log_pb2
 
 
 @dataclass(frozen=True, slots=True)
-class Checked:
+class VerifiedEntry:
     """A verified entry. `signer` is "" if its signature is invalid; `void` is why it is ignored."""
 
     entry: log_pb2.LogEntry
@@ -32,7 +32,7 @@ class Checked:
 
 def check_log(
     network_id: str, entries: Sequence[common_pb2.Signed], history: History | None = None
-) -> list[Checked]:
+) -> list[VerifiedEntry]:
     """Verifies entries in order, and stops after the first that cannot belong to this log.
 
     If an empty `history` is given, the entries are added to it.
@@ -41,27 +41,27 @@ def check_log(
         MalformedError: `network_id` is invalid, or an entry cannot be parsed.
     """
     history = history or History(network_id)
-    checked: list[Checked] = []
+    checked: list[VerifiedEntry] = []
     for signed in entries:
         entry = parse_entry(signed)
         try:
             signer = keys.verify(keys.LOG_ENTRY, signed)
         except (ForgedError, MalformedError) as error:
-            return [*checked, Checked(entry, "", str(error))]
+            return [*checked, VerifiedEntry(entry, "", str(error))]
         try:
             void = history.add(signed)
         except (ForgedError, MalformedError) as error:
-            return [*checked, Checked(entry, signer, str(error))]
+            return [*checked, VerifiedEntry(entry, signer, str(error))]
         if not checked and entry.HasField("checkpoint"):  # earlier entries were compacted
             checked = [
-                Checked(parse_entry(kept), keys.peer_id_of(kept.public_key), "")
+                VerifiedEntry(parse_entry(kept), keys.peer_id_of(kept.public_key), "")
                 for kept in entry.checkpoint.entries
             ]
-        checked.append(Checked(entry, signer, void))
+        checked.append(VerifiedEntry(entry, signer, void))
     return checked
 
 
-def vnode_history(checked: Sequence[Checked], vnode: str) -> list[dict[str, Any]]:
+def vnode_history(checked: Sequence[VerifiedEntry], vnode: str) -> list[dict[str, Any]]:
     """Returns a row for each claim, with the VNode's host, and for each void entry."""
     rows: list[dict[str, Any]] = []
     before: str | None = None
@@ -86,7 +86,9 @@ def vnode_history(checked: Sequence[Checked], vnode: str) -> list[dict[str, Any]
     return rows
 
 
-def network_history(checked: Sequence[Checked], kept: Container[int] = ()) -> list[dict[str, Any]]:
+def network_history(
+    checked: Sequence[VerifiedEntry], kept: Container[int] = ()
+) -> list[dict[str, Any]]:
     """Returns a row for each entry. A claim's row lists the VNodes that it moved.
 
     `kept` has the steps of the commits that peers still keep.
@@ -130,7 +132,7 @@ def _undo(rows: list[dict[str, Any]], from_step: int) -> None:
             row |= {"undone": True, "kept": False}
 
 
-async def read_log(session: Session, network: NetworkInfo) -> list[Checked]:
+async def read_log(session: Session, network: NetworkInfo) -> list[VerifiedEntry]:
     """Reads a network's log and verifies it with `check_log`; raises RemoteError."""
     return check_log(network.network_id, await entries_of(session, network))
 
@@ -202,16 +204,16 @@ async def _now(
     }
 
 
-def _last_commit(checked: Sequence[Checked]) -> log_pb2.Commit | None:
+def _last_commit(checked: Sequence[VerifiedEntry]) -> log_pb2.Commit | None:
     kept = [item.entry.commit for item in checked if _kind(item) == "commit" and not item.void]
     return kept[-1] if kept else None
 
 
-def _kind(item: Checked) -> str:
+def _kind(item: VerifiedEntry) -> str:
     return item.entry.WhichOneof("what") or ""
 
 
-def _row(item: Checked) -> dict[str, Any]:
+def _row(item: VerifiedEntry) -> dict[str, Any]:
     entry, kind = item.entry, _kind(item)
     term = {"claim": entry.claim.epoch, "commit": entry.commit.epoch}.get(kind)
     return {

@@ -31,7 +31,7 @@ _CAUSES = (("claimed", "allocated"), ("claimed", "placed"))
 
 
 @dataclass(frozen=True, slots=True)
-class Happening:
+class NodeEvent:
     """One event of one node. `wall_ms` is according to that node's clock."""
 
     at: Timestamp
@@ -51,7 +51,7 @@ class Happening:
         }
 
 
-def parse_happening(line: str, node: str = "") -> Happening:
+def parse_event(line: str, node: str = "") -> NodeEvent:
     """Parses an event from a line of JSON. `node` is its sender, by default the line's `node`.
 
     Raises:
@@ -76,14 +76,14 @@ def parse_happening(line: str, node: str = "") -> Happening:
     if not isinstance(sender, str):
         raise MalformedError("an event has no valid node")
     fields = {name: value for name, value in data.items() if name not in _STAMPED}
-    return Happening(parse_timestamp(at), sender, event, wall_ms, fields)
+    return NodeEvent(parse_timestamp(at), sender, event, wall_ms, fields)
 
 
 @dataclass(frozen=True, slots=True)
 class Timeline:
     """Events in causal order, and how far each node's clock is ahead of the collecting node's."""
 
-    happenings: tuple[Happening, ...]
+    happenings: tuple[NodeEvent, ...]
     ahead_ms: Mapping[str, int]
 
     def times_ms(self) -> list[int]:
@@ -99,13 +99,13 @@ class Timeline:
 
 def read_clock(
     node: str, at: Timestamp, wall_ms: int, asked_ms: int, answered_ms: int
-) -> Happening:
+) -> NodeEvent:
     """Records a reading of a node's clock, taken between two local times."""
     here_ms = (asked_ms + answered_ms) // 2
-    return Happening(at, node, CLOCK_READ, wall_ms, {"here_ms": here_ms})
+    return NodeEvent(at, node, CLOCK_READ, wall_ms, {"here_ms": here_ms})
 
 
-def timeline_of(happenings: Iterable[Happening]) -> Timeline:
+def timeline_of(happenings: Iterable[NodeEvent]) -> Timeline:
     """Sorts events in causal order. The peer id breaks ties."""
     ordered = sorted(happenings, key=lambda happening: (happening.at, happening.node))
     ahead_ms = {
@@ -117,14 +117,14 @@ def timeline_of(happenings: Iterable[Happening]) -> Timeline:
     return Timeline(events, dict(sorted(ahead_ms.items())))
 
 
-def out_of_order(happenings: Sequence[Happening]) -> list[str]:
+def out_of_order(happenings: Sequence[NodeEvent]) -> list[str]:
     """Describes each effect that is ordered before its cause.
 
     That happens only if a clock was so far off (hours) that others ignored it, or if a peer is
     faulty.
     """
     found = []
-    causes: dict[tuple[str, str, str], Happening] = {}
+    causes: dict[tuple[str, str, str], NodeEvent] = {}
     for happening in happenings:
         key = _key(happening)
         if any(happening.event == cause for cause, _ in _CAUSES):
@@ -142,12 +142,12 @@ def out_of_order(happenings: Sequence[Happening]) -> list[str]:
     return found
 
 
-def _key(happening: Happening) -> tuple[str, str]:
+def _key(happening: NodeEvent) -> tuple[str, str]:
     fields = happening.fields
     return str(fields.get("network_id")), str(fields.get("epoch"))
 
 
-def mentioned(happenings: Iterable[Happening], peers: Sequence[str]) -> list[str]:
+def mentioned(happenings: Iterable[NodeEvent], peers: Sequence[str]) -> list[str]:
     """Returns those of `peers` that appear in the events."""
     strings: dict[str, None] = {}
     for happening in happenings:
@@ -202,9 +202,9 @@ def chrome_trace(timeline: Timeline) -> Record:
     nodes = sorted(dict.fromkeys(happening.node for happening in happenings))
     pids = {node: number for number, node in enumerate(nodes, start=1)}
     records = [record for node in nodes for record in _names(node, pids[node])]
-    placing: dict[tuple[str, str], tuple[Happening, int]] = {}  # by node and network
+    placing: dict[tuple[str, str], tuple[NodeEvent, int]] = {}  # by node and network
     deciding: dict[tuple[str, str], int] = {}  # when the last step was decided
-    claims: dict[tuple[str, str], tuple[Happening, int]] = {}  # by network and term
+    claims: dict[tuple[str, str], tuple[NodeEvent, int]] = {}  # by network and term
     arrows = 0
     for happening, ms in zip(happenings, timeline.times_ms(), strict=True):
         pid, ts = pids[happening.node], ms * 1000
@@ -254,12 +254,12 @@ def _record(phase: str, name: str, pid: int, track: str, ts: int, **more: Any) -
     return {"ph": phase, "name": name, "cat": track, "pid": pid, "tid": tid, "ts": ts, **more}
 
 
-def _span(name: str, of: Happening, pid: int, since: int, until: int, track: str) -> Record:
+def _span(name: str, of: NodeEvent, pid: int, since: int, until: int, track: str) -> Record:
     duration = max(until - since, _RESOLUTION_US)
     return _record("X", name, pid, track, since, dur=duration, args=_args(of))
 
 
-def _moment(happening: Happening, pid: int, ts: int) -> Record:
+def _moment(happening: NodeEvent, pid: int, ts: int) -> Record:
     """Returns an instant, or a minimal span on tracks with arrows, which can join only spans."""
     track = _TRACK_OF.get(happening.event, "orchestrator")
     if track in ("log", "host"):
@@ -272,9 +272,9 @@ def _arrow(phase: str, number: int, pid: int, ts: int, track: str) -> Record:
     return {**record, "bp": "e"} if phase == "f" else record
 
 
-def _args(happening: Happening) -> Record:
+def _args(happening: NodeEvent) -> Record:
     return {"at": str(happening.at), "wall_ms": happening.wall_ms, **happening.fields}
 
 
-def _text(happening: Happening, field: str) -> str:
+def _text(happening: NodeEvent, field: str) -> str:
     return str(happening.fields.get(field, ""))

@@ -11,10 +11,10 @@ from p2pnet.base.hlc import Timestamp, parse_timestamp
 from p2pnet.base.keys import short
 from p2pnet.base.text import printable
 from p2pnet.client.inspection.timeline import (
-    Happening,
+    NodeEvent,
     Timeline,
     out_of_order,
-    parse_happening,
+    parse_event,
     timeline_of,
 )
 from p2pnet.client.session import Session
@@ -50,7 +50,7 @@ def since_of(text: str, wall_ms: int) -> str:
 
 async def events(
     session: Session, *, follow: bool = False, since: str = "", network: str = ""
-) -> AsyncGenerator[Happening]:
+) -> AsyncGenerator[NodeEvent]:
     """Yields the node's stored events. With `follow`, then yields `following` and each new event.
 
     Args:
@@ -65,7 +65,7 @@ async def events(
     try:
         async with session.control_stream(request, timeout_s) as stream:
             async for reply in stream:
-                event = parse_happening(reply.json, "here")
+                event = parse_event(reply.json, "here")
                 names = (event.fields.get("network"), event.fields.get("network_id"))
                 if not network or network in names or event.event == "following":
                     yield event
@@ -82,7 +82,7 @@ async def trace(session: Session, name: str) -> tuple[dict[str, Any], Timeline]:
     network = await session.find(name)
     request = control_pb2.TraceRequest(network_id=network.network_id)
     reply = await session.ask_node(request)
-    timeline = timeline_of(parse_happening(line) for line in reply.json)
+    timeline = timeline_of(parse_event(line) for line in reply.json)
     rows = [
         {"ms": ms, **event.to_json()}
         for event, ms in zip(timeline.happenings, timeline.times_ms(), strict=True)

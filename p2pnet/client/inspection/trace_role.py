@@ -9,9 +9,9 @@ from itertools import islice, pairwise
 from p2pnet.base import clock
 from p2pnet.client.inspection.timeline import (
     CLOCK_READ,
-    Happening,
+    NodeEvent,
     mentioned,
-    parse_happening,
+    parse_event,
     read_clock,
 )
 from p2pnet.errors import MalformedError, P2PNetError, ResourceError
@@ -66,7 +66,7 @@ class TraceRole(Role):
         """Collects a network's events from all members."""
         me = self._swarm.keypair.peer_id
         members = {member.peer_id: member.alive for member in self._swarm.members()}
-        told = [parse_happening(kept.line, me) for kept in self._bus.kept(network=network_id)]
+        told = [parse_event(kept.line, me) for kept in self._bus.kept(network=network_id)]
         silent: dict[str, None] = {}
         gate = asyncio.Semaphore(ASKED_AT_ONCE)
         room = _Room(TRACE_BYTES_MAX)
@@ -92,7 +92,7 @@ class TraceRole(Role):
             silent=sorted(silent),
         )
 
-    async def _ask(self, peer_id: str, network_id: str, told: list[Happening], room: _Room) -> None:
+    async def _ask(self, peer_id: str, network_id: str, told: list[NodeEvent], room: _Room) -> None:
         """Adds a member's events, page by page; raises RemoteError if it fails midway."""
         since = ""
         for _ in range(PAGES_MAX):
@@ -103,7 +103,7 @@ class TraceRole(Role):
             reply = await self._swarm.call(peer_id, request, timeout_s=MEMBER_TIMEOUT_S)
             room.reserve(sum(map(len, reply.json)))
             answered_ms = clock.wall_ms()
-            page = [parse_happening(line, peer_id) for line in reply.json[: PAGE_EVENTS_MAX + 1]]
+            page = [parse_event(line, peer_id) for line in reply.json[: PAGE_EVENTS_MAX + 1]]
             if not page or page[-1].event != CLOCK_READ:
                 raise MalformedError("a peer did not send the time of its clock")
             now = page.pop()
@@ -118,13 +118,13 @@ class TraceRole(Role):
                 return
             since = str(page[-1].at)
 
-    def _seen_of(self, peers: list[str], told: list[Happening]) -> list[Happening]:
+    def _seen_of(self, peers: list[str], told: list[NodeEvent]) -> list[NodeEvent]:
         """This node's membership events about the peers, since the network's first event."""
         if not told:
             return []
         start = min(happening.at for happening in told)
         me = self._swarm.keypair.peer_id
-        seen = [parse_happening(kept.line, me) for kept in self._bus.kept(since=str(start))]
+        seen = [parse_event(kept.line, me) for kept in self._bus.kept(since=str(start))]
         return [
             event
             for event in seen

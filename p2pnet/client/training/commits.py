@@ -11,7 +11,7 @@ from p2pnet.base.clock import wall_ms
 from p2pnet.base.keys import KeyPair
 from p2pnet.base.tasks import ask_each
 from p2pnet.client import ownership
-from p2pnet.client.connection import Patience
+from p2pnet.client.connection import RetryBudget
 from p2pnet.client.inspection.explain import history_of, read_log
 from p2pnet.client.networks import NetworkInfo, check_owner
 from p2pnet.client.session import Session
@@ -74,7 +74,7 @@ async def revert(
     then = rate_of(await _terms_then(session, network, step), graph)
     if then != rate_of(history.terms, graph):
         run = sign_job(owner, network.network_id, wall_ms(), run=log_pb2.JobBegin(lr=then))
-        patience = Patience(f"the orchestrator of {network.name}", RATE_S)
+        patience = RetryBudget(f"the orchestrator of {network.name}", RATE_S)
         # Hosts that are still loading the earlier commit would miss the new rate.
         while (state := (await session.status(network)).state) not in ("ready", "training"):
             await patience.wait(UnreachableError(f"it is {state}"))

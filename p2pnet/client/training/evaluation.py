@@ -9,8 +9,8 @@ from typing import Any
 
 import numpy as np
 
-from p2pnet.client.connection import Patience
-from p2pnet.client.inference.routing import NotReached, Passes
+from p2pnet.client.connection import RetryBudget
+from p2pnet.client.inference.routing import InferenceRouter, TransientError
 from p2pnet.client.training.batches import named
 from p2pnet.data.fitting import fitted
 from p2pnet.errors import UsageError
@@ -26,7 +26,7 @@ LIMIT_S = 120.0  # for an answer from the network's hosts
 
 
 async def evaluate(
-    passes: Passes,
+    passes: InferenceRouter,
     x: Any,
     y: Array,
     step: int,
@@ -72,12 +72,12 @@ async def evaluate(
     return found
 
 
-async def _output(passes: Passes, inputs: dict[str, Array], step: int) -> Array:
-    patience = Patience(f"the hosts of {passes.graph.name}", LIMIT_S)
+async def _output(passes: InferenceRouter, inputs: dict[str, Array], step: int) -> Array:
+    patience = RetryBudget(f"the hosts of {passes.graph.name}", LIMIT_S)
     while True:
         try:
             return await passes.try_once(inputs, after_step=step)
-        except NotReached as error:
+        except TransientError as error:
             await patience.wait(error)
 
 

@@ -18,7 +18,7 @@ from pathlib import Path
 from p2pnet.base.backoff import Backoff
 from p2pnet.base.driver import TaskSet
 from p2pnet.base.keys import KeyPair
-from p2pnet.client.inference.routing import Passes
+from p2pnet.client.inference.routing import InferenceRouter
 from p2pnet.client.network_handle import NetworkHandle
 from p2pnet.client.session import NetworkInfo, Session
 from p2pnet.client.training import jobs
@@ -185,7 +185,7 @@ async def _feed(network: NetworkHandle, opened: OpenJob) -> log_pb2.JobEnd:
 async def _validate(network: NetworkHandle, data: AssembledDataset, step: int) -> log_pb2.JobScore:
     """Scores a step. Raises BatchError if the hosts or the loss keep rejecting the data."""
     graph = await network.graph()
-    passes = Passes(network.session, network.info, graph)
+    passes = InferenceRouter(network.session, network.info, graph)
     x, y = fit_job_data(graph, data, graph.micro_batches)
     for _ in range(TRIES):
         try:

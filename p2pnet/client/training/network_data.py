@@ -8,7 +8,7 @@ from typing import Any
 import numpy as np
 
 from p2pnet.client import names
-from p2pnet.client.connection import limited
+from p2pnet.client.connection import with_timeout
 from p2pnet.client.network_handle import NetworkHandle
 from p2pnet.client.training.batches import named, table_of
 from p2pnet.client.training.data_sources import Data, TrainingData, opened
@@ -76,7 +76,7 @@ class NetworkData:
     async def names(self) -> Names:
         """Returns the network's class and column names."""
         network = self.network
-        return await limited(names.find(network.session, network.info, await network.graph()))
+        return await with_timeout(names.find(network.session, network.info, await network.graph()))
 
     async def upload(self, data: Data, *, held_out: bool = False) -> tuple[str, int]:
         """Stores data on peers in the form that a job reads; see `TrainingData.upload`."""
@@ -104,7 +104,7 @@ class NetworkData:
         if held_out:
             known = names.for_held_out(network.name, await self.names(), given)
         else:
-            known = await limited(
+            known = await with_timeout(
                 names.settle(session, network.info, graph, network.owner(), given)
             )
         return await source.by(session, known, network.name)

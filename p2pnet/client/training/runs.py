@@ -19,7 +19,7 @@ import numpy as np
 from p2pnet.base.datadir import write_whole
 from p2pnet.client import datasets
 from p2pnet.client.callbacks import Callback
-from p2pnet.client.inference.routing import Passes
+from p2pnet.client.inference.routing import InferenceRouter
 from p2pnet.client.inspection.explain import read_log
 from p2pnet.client.network_handle import NetworkHandle
 from p2pnet.client.session import Session
@@ -114,7 +114,7 @@ class AttachedRun:
 
     async def _score(self, x: Any, y: Array, step: int) -> log_pb2.JobScore:
         network = self._network
-        passes = Passes(network.session, network.info, await network.graph())
+        passes = InferenceRouter(network.session, network.info, await network.graph())
         return await evaluate(passes, x, y, step)
 
     async def _begin(self, *, resume: bool) -> None:

@@ -7,7 +7,7 @@ from collections.abc import Awaitable, Callable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any
 
-from p2pnet.client.connection import STEP_TIMEOUT_S, limited
+from p2pnet.client.connection import STEP_TIMEOUT_S, with_timeout
 from p2pnet.client.network_handle import NetworkHandle
 from p2pnet.client.training.batches import as_array, named
 from p2pnet.client.training.feeder_events import StepResult
@@ -88,7 +88,7 @@ class StepQueue:
                 return TrainDone()
             run, self._run = self._run, None
             try:
-                return await limited(run.finish(), STEP_TIMEOUT_S)
+                return await with_timeout(run.finish(), STEP_TIMEOUT_S)
             finally:
                 await self._close(run)
 
@@ -118,7 +118,7 @@ class StepQueue:
         if self._run is None:
             session, info = self.network.session, self.network.info
             self._run = TrainingRun(session, info, self.on_notice, for_job=self._for_job)
-            await limited(self._run.start(), STEP_TIMEOUT_S)
+            await with_timeout(self._run.start(), STEP_TIMEOUT_S)
         return self._run
 
     async def _close(self, run: TrainingRun) -> None:

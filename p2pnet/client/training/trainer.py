@@ -10,9 +10,9 @@ from pathlib import Path
 from typing import Any, TypeVar, Unpack
 
 from p2pnet.client.callbacks import Callback, FunctionCallback, all_callbacks, run_callbacks
-from p2pnet.client.connection import STEP_TIMEOUT_S, Patience, limited
-from p2pnet.client.inference.routing import NotReached
-from p2pnet.client.inference.subgraphs import PartCalls
+from p2pnet.client.connection import STEP_TIMEOUT_S, RetryBudget, with_timeout
+from p2pnet.client.inference.routing import TransientError
+from p2pnet.client.inference.subgraphs import SubgraphCalls
 from p2pnet.client.network_handle import NetworkHandle
 from p2pnet.client.networks import access_of
 from p2pnet.client.training import jobs
@@ -54,7 +54,7 @@ class NetworkTrainer:
         self.network = network
         self.data = NetworkData(network)
         self.steps = StepQueue(network)
-        self._parts: PartCalls | None = None
+        self._parts: SubgraphCalls | None = None
 
     async def train(
         self,
@@ -144,7 +144,7 @@ class NetworkTrainer:
         samples = await self._upload(terms, data, validation, options.get("batch_size"))
         if not resume:
             file.delete()
-        done = await limited(begin_or_resume_job(network, terms, samples, notify))
+        done = await with_timeout(begin_or_resume_job(network, terms, samples, notify))
         try:
             rows = await follow(network.name, network.status, callbacks, notify, epochs_before=done)
         finally:
@@ -191,7 +191,7 @@ class NetworkTrainer:
         samples = await self._upload(terms, data, validation, options.get("batch_size"))
         ResumeFile(network).delete()
         begin = jobs.begin(network.session, network.info, network.owner(), terms, samples)
-        return await limited(begin)
+        return await with_timeout(begin)
 
     async def job(self) -> dict[str, Any] | None:
         """Returns the last training job as `p2pnet jobs --json` prints it, or None."""
@@ -200,7 +200,7 @@ class NetworkTrainer:
     async def stop_job(self) -> None:
         """Stops the training job. Only the user who started it and the network's owner may."""
         network = self.network
-        await limited(jobs.stop(network.session, network.info, network.owner()))
+        await with_timeout(jobs.stop(network.session, network.info, network.owner()))
 
     async def audit(
         self,
@@ -233,7 +233,7 @@ class NetworkTrainer:
         ResumeFile(self.network).delete()
         try:
             queued = await self.steps.give(x, y)
-            return float((await limited(queued.result, STEP_TIMEOUT_S)).loss)
+            return float((await with_timeout(queued.result, STEP_TIMEOUT_S)).loss)
         except BaseException as error:
             await self.steps.step_failed(error)
             raise
@@ -278,14 +278,14 @@ class NetworkTrainer:
 
         return await self._step_with_gradients(lambda: self.steps.give_parts(arrays), fetch)
 
-    async def parts(self) -> PartCalls:
+    async def parts(self) -> SubgraphCalls:
         """Returns an object that calls single nodes and groups, if the owner allows that."""
         if self._parts is None:
             network = self.network
-            self._parts = PartCalls(network.session, network.info, await network.graph())
+            self._parts = SubgraphCalls(network.session, network.info, await network.graph())
         return self._parts
 
-    async def _trainable_parts(self) -> PartCalls:
+    async def _trainable_parts(self) -> SubgraphCalls:
         graph = await self.network.graph()
         if graph.experts != TRAIN:
             raise UsageError(
@@ -305,7 +305,7 @@ class NetworkTrainer:
             queued = await give()
             # A step is computed well before it is decided, so fetching now saves a round trip.
             early = asyncio.ensure_future(fetch(queued))
-            await limited(queued.result, STEP_TIMEOUT_S)
+            await with_timeout(queued.result, STEP_TIMEOUT_S)
             await self.steps.flush(queued.step)
         except BaseException as error:
             if early is not None:
@@ -314,12 +314,12 @@ class NetworkTrainer:
             await self.steps.step_failed(error)
             raise
         step = f"step {queued.step} of {self.network.name}"
-        patience = Patience(f"the gradients of {step}", GRADIENTS_S)
+        patience = RetryBudget(f"the gradients of {step}", GRADIENTS_S)
         try:
             while True:
                 try:
                     return await (early or fetch(queued))
-                except NotReached as error:
+                except TransientError as error:
                     early = None
                     await patience.wait(error)
         except (RefusedError, UsageError, UnreachableError) as error:

@@ -18,7 +18,7 @@ from urllib.parse import quote, urlsplit
 from aiohttp import web
 
 from p2pnet.base.datadir import DataDir
-from p2pnet.client.http_server import listen, parse_address, run_app, stranger
+from p2pnet.client.http_server import listen, parse_address, rejection_reason, run_app
 from p2pnet.client.inspection.explain import explain
 from p2pnet.client.session import Session
 from p2pnet.errors import LocalError, NotFoundError, P2PNetError, UsageError
@@ -140,7 +140,7 @@ class Dashboard:
     async def charter(self, request: web.Request) -> web.Response:
         """GET /charter: what holds, and what governors can sign; null if this node follows none."""
         async with asyncio.timeout(ANSWER_S):
-            return web.json_response(await charters.whole_json(self._session, self._data_dir))
+            return web.json_response(await charters.dashboard_json(self._session, self._data_dir))
 
     async def credits(self, request: web.Request) -> web.Response:
         """GET /credits?of=NETWORK, as `p2pnet credits`; with `&as=csv` for spreadsheets."""
@@ -157,7 +157,7 @@ class Dashboard:
 @web.middleware
 async def _guard(request: web.Request, handler: Handler) -> web.StreamResponse:
     """Refuses strangers, and says every error as one sentence."""
-    if no := stranger(request):
+    if no := rejection_reason(request):
         return _no(403, no)
     try:
         response = await handler(request)

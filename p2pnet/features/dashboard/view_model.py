@@ -13,7 +13,7 @@ from typing import Any
 from p2pnet.base.keys import short
 from p2pnet.client.inspection.describe import status_json
 from p2pnet.client.inspection.event_messages import ROUTINE, sentence
-from p2pnet.client.inspection.timeline import Happening
+from p2pnet.client.inspection.timeline import NodeEvent
 from p2pnet.graph.compiled import CompiledGraph
 from p2pnet.graph.draft import TARGET
 from p2pnet.log.jobs import begun
@@ -167,7 +167,7 @@ def _mean(values: Iterable[float | None]) -> float | None:
     return float(f"{math.fsum(known) / len(known):.5g}") if known else None
 
 
-def step_of(event: Happening) -> Step | None:
+def step_of(event: NodeEvent) -> Step | None:
     """What a `decided` event says, if it is one of this version."""
     step, loss, accuracy = (event.fields.get(name) for name in ("step", "loss", "accuracy"))
     if event.event != "decided" or not isinstance(step, int):
@@ -179,7 +179,7 @@ def _number(value: object) -> float | None:
     return float(value) if isinstance(value, (int, float)) and math.isfinite(value) else None
 
 
-def event_of(event: Happening, who: str) -> dict[str, Any]:
+def event_of(event: NodeEvent, who: str) -> dict[str, Any]:
     """An event in words. `who`: the node that tells it."""
     return {
         "at": str(event.at),

@@ -22,7 +22,7 @@ from p2pnet.base.keys import short
 from p2pnet.client.inspection.describe import member_json
 from p2pnet.client.inspection.event_messages import ROUTINE
 from p2pnet.client.inspection.explain import read_log
-from p2pnet.client.inspection.timeline import CLOCK_READ, Happening, parse_happening
+from p2pnet.client.inspection.timeline import CLOCK_READ, NodeEvent, parse_event
 from p2pnet.client.inspection.trace import events, since_of
 from p2pnet.client.session import NetworkInfo, Session
 from p2pnet.errors import P2PNetError, RemoteError
@@ -162,7 +162,7 @@ class _Events:
         self._told: tuple[_Told, _Told] = {}, {}
         self._showing: asyncio.TimerHandle | None = None
 
-    def take(self, event: Happening, who: str) -> None:
+    def take(self, event: NodeEvent, who: str) -> None:
         """Adds an event, which may come twice if this node is an orchestrator."""
         told = self._told[event.event in ROUTINE]
         told.setdefault((event.at, event.event), picture.event_of(event, who))
@@ -314,7 +314,7 @@ class _Network:
             since = self._heard.get(orchestrator, "")
             request = pnode_pb2.NetworkEventsRequest(network_id=self._id, since=since)
             reply = await self._session.call(orchestrator, request, timeout_s=ASK_S)
-            told = [parse_happening(line, orchestrator) for line in reply.json]
+            told = [parse_event(line, orchestrator) for line in reply.json]
             told = [event for event in told if event.event != CLOCK_READ]
             for event in told:
                 self._take(event, orchestrator)
@@ -338,7 +338,7 @@ class _Network:
         reply = await self._session.call(orchestrator, request, timeout_s=ASK_S)
         self._board.put(f"traffic/{self._id}", picture.traffic_of(reply.traffic, drawn))
 
-    def _take(self, event: Happening, orchestrator: str) -> None:
+    def _take(self, event: NodeEvent, orchestrator: str) -> None:
         if step := picture.step_of(event):
             while self._steps and self._steps[-1][0] >= step[0]:
                 self._steps.pop()  # it has returned to its last commit

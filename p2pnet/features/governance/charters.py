@@ -74,7 +74,7 @@ async def find_charter(session: Session, charter_id: str) -> tuple[Lists, Govern
     return lists, state
 
 
-def standing_list(state: Governed) -> Service:
+def current_version(state: Governed) -> Service:
     """Returns the version in force; raises NotFoundError if there is none yet."""
     if not state.standing:
         raise NotFoundError(
@@ -89,7 +89,7 @@ def standing_list(state: Governed) -> Service:
 
 def charter_json(state: Governed) -> dict[str, Any]:
     """Returns the terms in force, as `p2pnet charter show --json` prints them."""
-    last, clash = standing_list(state), state.newest.clash
+    last, clash = current_version(state), state.newest.clash
     return {
         "id": state.charter_id,
         "name": last.name,
@@ -155,14 +155,14 @@ def awaits(state: Governed, governor: KeyPair) -> bool:
     """Whether a charter has an open proposal that a governor has not signed or objected to."""
     me = governor.public_key
     return any(
-        me in standing_list(state).governors
+        me in current_version(state).governors
         and me not in (*proposal.signers, *proposal.objections)
         and state.stage_of(proposal, wall_ms()) is Stage.OPEN
         for proposal in state.proposals
     )
 
 
-async def left_by_fork(session: Session, lists: Lists, state: Governed) -> Governed | None:
+async def forked_from(session: Session, lists: Lists, state: Governed) -> Governed | None:
     """Returns the charter that this one was forked from, or None if there is none to be found."""
     for each in await find_all(session, lists, state.standing[0]) if state.standing else ():
         if each.charter is not None and (left := each.charter.origin.charter_id):
@@ -171,7 +171,7 @@ async def left_by_fork(session: Session, lists: Lists, state: Governed) -> Gover
     return None
 
 
-async def whole_json(session: Session, data_dir: Path) -> dict[str, Any] | None:
+async def dashboard_json(session: Session, data_dir: Path) -> dict[str, Any] | None:
     """Returns the dashboard's view of the user's default charter, or else of the node's charter.
 
     "holds" and "proposals" are as `p2pnet charter show` and `p2pnet proposals` print them, and
@@ -283,7 +283,7 @@ async def begin_fork(
         left: the original's charter, whose terms are kept.
         origin: the fork's provenance.
     """
-    last = standing_list(left)
+    last = current_version(left)
     assert last.charter is not None
     changes = Changes(
         access=access_terms(left),
@@ -315,7 +315,7 @@ def origin_of(
 
 def governed_network(state: Governed) -> str:
     """Returns the id of a charter's main network; raises UsageError if that is ambiguous."""
-    last = standing_list(state)
+    last = current_version(state)
     assert last.charter is not None
     if last.charter.HasField("release"):
         return last.charter.release.of
@@ -326,6 +326,6 @@ def governed_network(state: Governed) -> str:
 
 def access_terms(state: Governed) -> Mapping[str, str | list[str]]:
     """Returns who may use the model, in the format of `access` in a spec."""
-    charter = standing_list(state).charter
+    charter = current_version(state).charter
     assert charter is not None
     return charters.access_of(charter).shown()

@@ -8,7 +8,7 @@ from pathlib import Path
 from typing import Any
 
 from p2pnet.client import datasets
-from p2pnet.client.connection import limited
+from p2pnet.client.connection import with_timeout
 from p2pnet.client.extensions.governance import Governance, Uses
 from p2pnet.client.network import AsyncNetwork
 from p2pnet.client.network_handle import Connected
@@ -49,7 +49,7 @@ class CharterGovernance(Governance):
         if founder.public_key not in keys:
             raise UsageError(f"the founder must be a governor: add --governor {founder.peer_id}")
         changes = Changes(access=access)
-        first = await limited(
+        first = await with_timeout(
             charters.begin(self._session, founder, name, keys, threshold, why=why, changes=changes)
         )
         charters.choose(self._data_dir, first["charter"])
@@ -62,11 +62,11 @@ class CharterGovernance(Governance):
         return charters.charter_json(await self._find_charter(charter))
 
     async def charter_history(self, charter: str = "") -> list[dict[str, Any]]:
-        lists, state = await limited(
+        lists, state = await with_timeout(
             charters.find_charter(self._session, self._charter_id(charter))
         )
-        last = charters.standing_list(state)
-        return charters.history_json(await limited(find_all(self._session, lists, last)))
+        last = charters.current_version(state)
+        return charters.history_json(await with_timeout(find_all(self._session, lists, last)))
 
     async def release_key(self, charter: str = "") -> str:
         return release_keys.pem_of(await self._find_charter(charter))
@@ -77,11 +77,11 @@ class CharterGovernance(Governance):
 
     async def govern(self, network: NetworkInfo, charter: str) -> dict[str, str | list[str]]:
         work = governed_networks.apply(self._session, self._me(), network, charter)
-        return dict(await limited(work))
+        return dict(await with_timeout(work))
 
     async def submission_access(self, charter: str) -> Uses:
         state = await self._find_charter(charter)
-        last = charters.standing_list(state)
+        last = charters.current_version(state)
         if self._me().public_key not in last.owners:
             raise UsageError(
                 f"the volunteers of {last.name} host only what its governors submit, and you are "
@@ -91,11 +91,13 @@ class CharterGovernance(Governance):
         return charters.access_terms(state)
 
     async def proposals(self, charter: str = "", *, closed: bool = False) -> list[dict[str, Any]]:
-        lists, state = await limited(
+        lists, state = await with_timeout(
             charters.find_charter(self._session, self._charter_id(charter))
         )
         original = (
-            None if charter else await limited(charters.left_by_fork(self._session, lists, state))
+            None
+            if charter
+            else await with_timeout(charters.forked_from(self._session, lists, state))
         )
         if original is not None and charters.awaits(original, self._me()):
             logger.warning(
@@ -144,15 +146,17 @@ class CharterGovernance(Governance):
         )
         lapse_ms = round(lapses_in_s * 1000)
         work = charters.propose(session, me, state.charter_id, changes, why=why, lapse_ms=lapse_ms)
-        return await self._propagate(await limited(work))
+        return await self._propagate(await with_timeout(work))
 
     async def sign(self, proposal: str, charter: str = "") -> dict[str, Any]:
         work = charters.sign(self._session, self._me(), self._charter_id(charter), proposal)
-        return await self._propagate(await limited(work, WEIGHTS_TIMEOUT_S))
+        return await self._propagate(await with_timeout(work, WEIGHTS_TIMEOUT_S))
 
     async def object_to(self, proposal: str, why: str, charter: str = "") -> dict[str, Any]:
         charter_id = self._charter_id(charter)
-        return await limited(charters.oppose(self._session, self._me(), charter_id, proposal, why))
+        return await with_timeout(
+            charters.oppose(self._session, self._me(), charter_id, proposal, why)
+        )
 
     async def verify_release(
         self, path: str | Path = "", charter: str = "", *, step: int | None = None
@@ -163,7 +167,7 @@ class CharterGovernance(Governance):
         if path:
             await check_export(AsyncNetwork(self._client, info), Path(path))
         else:
-            await limited(releases.verify(self._session, info), WEIGHTS_TIMEOUT_S)
+            await with_timeout(releases.verify(self._session, info), WEIGHTS_TIMEOUT_S)
         return release_shown(info.release)
 
     async def fork(
@@ -175,30 +179,34 @@ class CharterGovernance(Governance):
             await self._find_charter(charter),
         )
         trained = await self._find(of or charters.governed_network(original))
-        credits = await limited(credited.credits(session, self._data_dir, trained))
+        credits = await with_timeout(credited.credits(session, self._data_dir, trained))
         work = copy_network(session, me, trained, name, step)
-        copy, at = await limited(work, WEIGHTS_TIMEOUT_S)
+        copy, at = await with_timeout(work, WEIGHTS_TIMEOUT_S)
         origin = charters.origin_of(original.charter_id, trained, at, credits)
-        begun = (await limited(charters.begin_fork(session, me, original, copy, origin)))["charter"]
+        begun = (await with_timeout(charters.begin_fork(session, me, original, copy, origin)))[
+            "charter"
+        ]
         charters.choose(self._data_dir, begun)
         await self.govern(copy, begun)
         made = {"charter": begun, "network_id": copy.network_id, "name": name, "step": at}
         return made | {"forked_from": original.charter_id}
 
     async def _find(self, name: str) -> NetworkInfo:
-        return await limited(self._session.find(name))
+        return await with_timeout(self._session.find(name))
 
     def _charter_id(self, given: str) -> str:
         return charters.chosen_id(self._data_dir, given)
 
     async def _find_charter(self, given: str) -> Governed:
-        return (await limited(charters.find_charter(self._session, self._charter_id(given))))[1]
+        return (await with_timeout(charters.find_charter(self._session, self._charter_id(given))))[
+            1
+        ]
 
     async def _propagate(self, proposal: dict[str, Any]) -> dict[str, Any]:
         """Returns a proposal, after writing it to the charter's networks if it is decided."""
         if proposal["stage"] == Stage.DECIDED:
             work = governed_networks.apply_to_all(self._session, self._me(), proposal["charter"])
-            await limited(work, WEIGHTS_TIMEOUT_S)
+            await with_timeout(work, WEIGHTS_TIMEOUT_S)
         return proposal
 
     async def _network_ids(self, names: Sequence[str]) -> tuple[str, ...]:
@@ -210,7 +218,7 @@ class CharterGovernance(Governance):
         session, me, access = self._session, self._me(), charters.access_terms(state)
         trained = await self._find(of or charters.governed_network(state))
         work = releases.release(session, me, trained, step, access, name, _as_list(allow))
-        release = await limited(work, WEIGHTS_TIMEOUT_S)
+        release = await with_timeout(work, WEIGHTS_TIMEOUT_S)
         await self.apply_charter(release.network_id, state.charter_id)
         return release
 
@@ -219,7 +227,7 @@ class CharterGovernance(Governance):
         network = await self._trained(state, of) if refs else None
         if network is not None:
             return tuple([await network.register_data(ref) for ref in _as_list(refs)])
-        found = [await limited(datasets.find(self._session, ref)) for ref in _as_list(refs)]
+        found = [await with_timeout(datasets.find(self._session, ref)) for ref in _as_list(refs)]
         if None in found:
             raise NotFoundError(
                 f"{_as_list(refs)[found.index(None)]!r} is not a registered dataset: name the "
@@ -231,7 +239,7 @@ class CharterGovernance(Governance):
         """Returns the named network, or else the charter's only trainable one, if any."""
         if of:
             return AsyncNetwork(self._client, await self._find(of))
-        under = await limited(governed_networks.under(self._session, state.charter_id))
+        under = await with_timeout(governed_networks.under(self._session, state.charter_id))
         networks = [AsyncNetwork(self._client, info) for info in under]
         trainable = [network for network in networks if (await network.graph()).trainable]
         return trainable[0] if len(trainable) == 1 else None

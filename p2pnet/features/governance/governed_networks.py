@@ -14,7 +14,7 @@ from p2pnet.client.session import NetworkInfo, Session
 from p2pnet.client.signed_lists import find_all
 from p2pnet.errors import RemoteError, UsageError
 from p2pnet.features.governance.charter_actions import SHORT
-from p2pnet.features.governance.charters import access_terms, find_charter, standing_list
+from p2pnet.features.governance.charters import access_terms, current_version, find_charter
 from p2pnet.log.governed import Governed, forward_terms, governed, owner_signed_terms
 from p2pnet.log.new_entries import new_access
 from p2pnet.records.access import Access
@@ -39,7 +39,7 @@ async def apply(
         RemoteError: there is no orchestrator, or the log cannot be written.
     """
     lists, state = await find_charter(session, charter_id)
-    last = standing_list(state)
+    last = current_version(state)
     status = await session.status(network)
     if (by := _governed(status)) is None:
         check_owner(network, user, "put it under a charter")
@@ -71,7 +71,7 @@ async def apply(
 async def apply_to_all(session: Session, user: KeyPair, charter_id: str) -> None:
     """Forwards the latest decision to all of a charter's networks; warns where that fails."""
     lists, state = await find_charter(session, charter_id)
-    last = standing_list(state)
+    last = current_version(state)
     assert last.charter is not None
     restricts = last.charter.datasets or access_terms(state) != Access().shown()
     decisions = await _decisions(session, lists, last)
@@ -90,7 +90,7 @@ async def apply_to_all(session: Session, user: KeyPair, charter_id: str) -> None
 async def under(session: Session, charter_id: str) -> list[NetworkInfo]:
     """Returns the networks that are under a charter, omitting those that do not answer."""
     lists, state = await find_charter(session, charter_id)
-    decisions = await _decisions(session, lists, standing_list(state))
+    decisions = await _decisions(session, lists, current_version(state))
     found = []
     for network in await _candidates(session, decisions):
         try:

@@ -23,7 +23,7 @@ from p2pnet.client.extensions.release_signing import ReleaseSigner, signature_pa
 from p2pnet.client.session import Session
 from p2pnet.errors import MalformedError, NotFoundError, UsageError
 from p2pnet.features.governance.charter_actions import Governed
-from p2pnet.features.governance.charters import find_charter, standing_list
+from p2pnet.features.governance.charters import current_version, find_charter
 
 _PEM_BYTES_MAX = 4096
 _STATEMENT = "application/vnd.in-toto+json"
@@ -45,11 +45,11 @@ def read_public(path: Path) -> bytes:
 
 def pem_of(state: Governed) -> str:
     """Returns a charter's release key as PEM; raises NotFoundError."""
-    charter = standing_list(state).charter
+    charter = current_version(state).charter
     assert charter is not None
     if not charter.release_key:
         raise NotFoundError(
-            f"{standing_list(state).name} has no release key: set one with `p2pnet propose "
+            f"{current_version(state).name} has no release key: set one with `p2pnet propose "
             "--release-key`"
         )
     try:
@@ -73,7 +73,7 @@ def read_private(path: Path, state: Governed) -> ec.EllipticCurvePrivateKey:
         raise UsageError(f"{path} has no private key, as PEM and without a password") from None
     if not isinstance(key, ec.EllipticCurvePrivateKey) or _pem(key.public_key()) != named:
         raise UsageError(
-            f"{path} is not the release key of {standing_list(state).name}, whose public one "
+            f"{path} is not the release key of {current_version(state).name}, whose public one "
             "`p2pnet charter show --release-key` prints"
         )
     return key

@@ -10,7 +10,7 @@ from pathlib import Path
 from typing import Any
 
 from p2pnet.client import submission
-from p2pnet.client.connection import limited
+from p2pnet.client.connection import with_timeout
 from p2pnet.client.extensions.language import LanguageModel
 from p2pnet.client.extensions.model_import import ModelImporter
 from p2pnet.client.inference.network_inference import NetworkInference
@@ -72,7 +72,7 @@ class CheckpointImporter(ModelImporter):
         tokenizer = await asyncio.to_thread(PretrainedTokenizer, files)
         tokenizer.check()
         if draft_model:
-            await limited(find_draft_model(session, draft_model, tokenizer))
+            await with_timeout(find_draft_model(session, draft_model, tokenizer))
         sizes = {node.id: node.param_bytes for node in graph.nodes if node.id in states}
         uploaded: list[int] = []
 
@@ -82,7 +82,7 @@ class CheckpointImporter(ModelImporter):
             stored(sum(uploaded), sum(sizes.values()))
 
         graph = with_access(graph, access or {})
-        if (taken := await limited(session.look_up(name))) is not None:
+        if (taken := await with_timeout(session.look_up(name))) is not None:
             is_same = await import_export.is_import(session, taken, graph, files)
             if is_same and await import_export.has_states(session, taken, states, report):
                 return AsyncNetwork(self._client, taken, tokenizer)

@@ -11,7 +11,7 @@ from typing import Any
 
 from p2pnet.base import keys
 from p2pnet.client.inspection.describe import fields
-from p2pnet.client.inspection.explain import Checked
+from p2pnet.client.inspection.explain import VerifiedEntry
 from p2pnet.errors import NotFoundError
 from p2pnet.graph.compiled import CompiledGraph
 from p2pnet.log.credits import credits as log_credits
@@ -19,7 +19,7 @@ from p2pnet.log.entries import quarantine_ends
 from p2pnet.v1 import log_pb2, orchestrator_pb2
 
 
-def quarantined(checked: Sequence[Checked]) -> list[dict[str, Any]]:
+def quarantined(checked: Sequence[VerifiedEntry]) -> list[dict[str, Any]]:
     """The hosts that get no VNodes because they have lied, with the last step of that."""
     verdicts, step = _verdicts(checked)
     until = quarantine_ends(verdicts)
@@ -35,7 +35,7 @@ def quarantined(checked: Sequence[Checked]) -> list[dict[str, Any]]:
     ]
 
 
-def lies(checked: Sequence[Checked], peer_id: str) -> list[dict[str, Any]]:
+def lies(checked: Sequence[VerifiedEntry], peer_id: str) -> list[dict[str, Any]]:
     """All verdicts on a host: what it had stated differently from whom. Raises NotFoundError."""
     found = [it for it in _verdicts(checked)[0] if it.host == peer_id]
     if not found:
@@ -47,7 +47,7 @@ def lies(checked: Sequence[Checked], peer_id: str) -> list[dict[str, Any]]:
     ]
 
 
-def _verdicts(checked: Sequence[Checked]) -> tuple[list[log_pb2.Verdict], int]:
+def _verdicts(checked: Sequence[VerifiedEntry]) -> tuple[list[log_pb2.Verdict], int]:
     """The verdicts that count, and the last committed step."""
     verdicts: list[log_pb2.Verdict] = []
     step = 0
@@ -83,7 +83,7 @@ def _differences(verdict: log_pb2.Verdict) -> tuple[list[str], list[str]]:
     return [host for host, _ in said[1:]], sorted(names)
 
 
-def credits(checked: Sequence[Checked], graph: CompiledGraph) -> list[dict[str, Any]]:
+def credits(checked: Sequence[VerifiedEntry], graph: CompiledGraph) -> list[dict[str, Any]]:
     """What each host has computed in committed steps, the most first."""
     found = log_credits((each.entry for each in checked if not each.void), graph)
     found.sort(key=lambda it: (-it.flops_per_sample, it.peer_id))

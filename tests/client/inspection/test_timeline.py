@@ -17,12 +17,12 @@ from p2pnet.base.hlc import Timestamp
 from p2pnet.client.inspection.timeline import (
     LINE_CHARS_MAX,
     TRACKS,
-    Happening,
+    NodeEvent,
     Timeline,
     chrome_trace,
     mentioned,
     out_of_order,
-    parse_happening,
+    parse_event,
     read_clock,
     timeline_of,
 )
@@ -56,12 +56,12 @@ class Swarm:
 
     def timeline(self) -> Timeline:
         told = [
-            parse_happening(kept.line, name)
+            parse_event(kept.line, name)
             for name in reversed(list(self.buses))
             for kept in self.buses[name].kept()
         ]
         for name, wrong_ms in self._wrong_ms.items():
-            now = parse_happening(self.buses[name].marker("now"))
+            now = parse_event(self.buses[name].marker("now"))
             asked_ms, answered_ms = self.true_ms - LATENCY_MS, self.true_ms + 2 * LATENCY_MS
             told.append(read_clock(name, now.at, now.wall_ms, asked_ms, answered_ms))
             assert now.wall_ms == self.true_ms + wrong_ms
@@ -129,7 +129,7 @@ def test_a_clock_that_nobody_follows_shows() -> None:
     assert "clock_apart" in [event.event for event in happened]
 
 
-def readings(timeline: Timeline) -> list[Happening]:
+def readings(timeline: Timeline) -> list[NodeEvent]:
     at = Timestamp(NOW_MS, 0)
     return [
         read_clock(node, at, NOW_MS + ahead, NOW_MS, NOW_MS)
@@ -139,7 +139,7 @@ def readings(timeline: Timeline) -> list[Happening]:
 
 def test_a_liar_spoils_only_its_own_times() -> None:
     honest = a_takeover(STEADY).timeline()
-    lie = Happening(Timestamp(NOW_MS + 9 * HOUR_MS, 0), "liar", "placed", 0, {})
+    lie = NodeEvent(Timestamp(NOW_MS + 9 * HOUR_MS, 0), "liar", "placed", 0, {})
     read = read_clock("liar", lie.at, 0, NOW_MS, NOW_MS)
     with_lie = timeline_of([lie, read, *honest.happenings, *readings(honest)])
     told = tuple(event for event in with_lie.happenings if event.node != "liar")
@@ -155,7 +155,7 @@ def test_a_liar_spoils_only_its_own_times() -> None:
 
 def test_equal_timestamps_are_ordered_by_node() -> None:
     at = Timestamp(NOW_MS, 0)
-    two = [Happening(at, name, "placed", NOW_MS, {}) for name in "ba"]
+    two = [NodeEvent(at, name, "placed", NOW_MS, {}) for name in "ba"]
     assert [event.node for event in timeline_of(two).happenings] == ["a", "b"]
 
 
@@ -183,27 +183,27 @@ GOOD = {"event": "placed", "at": str(Timestamp(NOW_MS, 0)), "wall_ms": NOW_MS}
 )  # fmt: skip
 def test_what_is_no_event_is_malformed(line: str) -> None:
     with pytest.raises(MalformedError):
-        parse_happening(line)
+        parse_event(line)
 
 
 @given(st.text(max_size=60))
 def test_any_line_parses_or_is_malformed(line: str) -> None:
     try:
-        parse_happening(line, "peer")
+        parse_event(line, "peer")
     except MalformedError:
         pass
 
 
 def test_who_tells_an_event_is_not_for_the_event_to_say() -> None:
     line = json.dumps({**GOOD, "node": "somebody else"})
-    assert parse_happening(line, "peer").node == "peer"
-    assert parse_happening(line).node == "somebody else"
-    assert parse_happening(json.dumps(parse_happening(line).to_json())) == parse_happening(line)
+    assert parse_event(line, "peer").node == "peer"
+    assert parse_event(line).node == "somebody else"
+    assert parse_event(json.dumps(parse_event(line).to_json())) == parse_event(line)
 
 
 def test_peers_are_found_wherever_they_are_named() -> None:
     fields = {"placement": {"fc1": "p1"}, "hosts": ["p2"], "peer": "p3", "reason": "p9 is gone"}
-    happened = [Happening(Timestamp(1, 0), "p4", "placed", 1, fields)]
+    happened = [NodeEvent(Timestamp(1, 0), "p4", "placed", 1, fields)]
     peers = [f"p{n}" for n in range(10)]
     assert mentioned(happened, peers) == ["p1", "p2", "p3", "p4"]
 
@@ -271,7 +271,7 @@ def test_any_history_makes_a_picture_that_opens(seed: int) -> None:
     rng = Random(seed)
     names = ("claimed", "allocated", "recovering", "placed", "decided", "over", "anything")
     timeline = timeline_of(
-        Happening(
+        NodeEvent(
             Timestamp(NOW_MS + rng.randint(0, 50), rng.randint(0, 3)),
             rng.choice("abc"),
             rng.choice(names),

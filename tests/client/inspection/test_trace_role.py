@@ -16,7 +16,7 @@ from p2pnet.base import clock
 from p2pnet.base.clock import Causality
 from p2pnet.base.hlc import Timestamp
 from p2pnet.client.inspection import trace_role
-from p2pnet.client.inspection.timeline import parse_happening, timeline_of
+from p2pnet.client.inspection.timeline import parse_event, timeline_of
 from p2pnet.client.inspection.trace_role import PAGE_EVENTS_MAX, TraceRole
 from p2pnet.errors import MalformedError, UnreachableError
 from p2pnet.net.rpc.server import Caller
@@ -86,7 +86,7 @@ def peer(name: str) -> str:
 
 
 def told(reply: control_pb2.TraceReply) -> list[tuple[str, str]]:
-    timeline = timeline_of(parse_happening(line) for line in reply.json)
+    timeline = timeline_of(parse_event(line) for line in reply.json)
     names = {peer(name): name for name in "abcdefgh"}
     return [(names[event.node], event.event) for event in timeline.happenings]
 
@@ -104,7 +104,7 @@ async def test_what_each_member_says_of_the_network_comes_together() -> None:
     reply = await world.gather()
     assert sorted(told(reply)) == [("a", "decided"), ("b", "claimed"), ("c", "allocated")]
     assert list(reply.silent) == []
-    timeline = timeline_of(parse_happening(line) for line in reply.json)
+    timeline = timeline_of(parse_event(line) for line in reply.json)
     assert sorted(timeline.ahead_ms) == sorted([peer("b"), peer("c")])
     assert all(abs(ahead) < 1000 for ahead in timeline.ahead_ms.values())
 
@@ -116,9 +116,9 @@ async def test_a_long_story_comes_in_pages(monkeypatch: pytest.MonkeyPatch) -> N
         world.emit("b", "decided", step=step)
     reply = await world.gather()
     steps = [
-        parse_happening(line).fields["step"]
+        parse_event(line).fields["step"]
         for line in reply.json
-        if parse_happening(line).event == "decided"
+        if parse_event(line).event == "decided"
     ]
     assert steps == list(range(200))
     assert len(world.asked) > 3

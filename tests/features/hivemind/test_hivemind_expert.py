@@ -21,7 +21,7 @@ from memory_wire import keypair_of
 from torch import nn
 
 from p2pnet.client import submission
-from p2pnet.client.inference.routing import NotReached, Passes
+from p2pnet.client.inference.routing import InferenceRouter, TransientError
 from p2pnet.client.session import NetworkInfo, Session
 from p2pnet.client.training.feeder_shell import TrainingRun
 from p2pnet.client.weights import fetch_weights
@@ -219,7 +219,7 @@ async def test_training_matches_torch_bit_for_bit(tmp_path: Path, names: str) ->
 async def test_inference_calls_the_expert(tmp_path: Path) -> None:
     async with with_gateway(tmp_path) as (swarm, session, gateway):
         network = await submit(session, swarm["a"].peer_id)
-        passes = Passes(session, network, mixed())
+        passes = InferenceRouter(session, network, mixed())
         x = batch(1)[0]
         model = {}
         for node in SPEC["nodes"]:
@@ -342,8 +342,8 @@ async def test_the_experts_output_is_validated(
     async with with_gateway(tmp_path) as (swarm, session, gateway):
         network = await submit(session, swarm["a"].peer_id)
         gateway.gives = gives
-        with pytest.raises((RemoteError, NotReached), match=why):
-            await Passes(session, network, mixed()).try_once({"x": batch(1)[0]})
+        with pytest.raises((RemoteError, TransientError), match=why):
+            await InferenceRouter(session, network, mixed()).try_once({"x": batch(1)[0]})
 
 
 async def test_placement_without_a_gateway_fails_with_advice(tmp_path: Path) -> None:

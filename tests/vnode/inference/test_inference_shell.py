@@ -17,7 +17,7 @@ from memory_wire import Letter
 from small_network import plain, plain_output, small_graph, submit, train
 
 from p2pnet.client.inference import batched as client
-from p2pnet.client.inference.routing import Passes
+from p2pnet.client.inference.routing import InferenceRouter
 from p2pnet.errors import MalformedError, NotFoundError, UsageError
 from p2pnet.graph.draft import BATCH_MAX
 from p2pnet.hops import tensors
@@ -55,7 +55,7 @@ async def test_three_hosts_say_what_torch_says(tmp_path: Path, count: int) -> No
         hosts = {it.host for it in (await session.status(network)).locations}
         assert len(hosts) == 3
         x = samples(count)
-        output = (await client.infer_all(Passes(session, network, GRAPH), {"x": x})).output
+        output = (await client.infer_all(InferenceRouter(session, network, GRAPH), {"x": x})).output
         expected = plain_output(3, x)
         assert output.shape == expected.shape == (count, 3)
         assert output.dtype == expected.dtype
@@ -66,7 +66,7 @@ async def test_inference_changes_nothing(tmp_path: Path) -> None:
     async with MemorySwarm(tmp_path, "abc") as swarm:
         session, network = await trained_swarm(swarm, 3)
         before = {v: ref.digest for v, ref in (await session.cut(network)).items()}
-        await client.infer_all(Passes(session, network, GRAPH), {"x": samples(9)})
+        await client.infer_all(InferenceRouter(session, network, GRAPH), {"x": samples(9)})
         trained = await train(session, network, 4, first=4)
         assert trained.digest == plain(4)[0]
         after = {v: ref.digest for v, ref in (await session.cut(network)).items()}
@@ -89,7 +89,7 @@ async def test_inputs_that_do_not_fit_are_not_sent(
         session = MemorySession(swarm)
         network = await submit(session, swarm["a"].peer_id)
         with pytest.raises(error, match=why):
-            await client.infer_all(Passes(session, network, GRAPH), inputs)
+            await client.infer_all(InferenceRouter(session, network, GRAPH), inputs)
         assert not [it for it in swarm.letters if it.method == "VNode/Forward"]
 
 
@@ -107,7 +107,7 @@ async def test_a_host_that_dies_on_the_way_costs_a_little_time(tmp_path: Path) -
 
         swarm.before.append(hook)
         x = samples(5)
-        output = (await client.infer_all(Passes(session, network, GRAPH), {"x": x})).output
+        output = (await client.infer_all(InferenceRouter(session, network, GRAPH), {"x": x})).output
         assert len(killed) == 1
         np.testing.assert_allclose(output, plain_output(3, x), rtol=1e-5, atol=1e-6)
 
@@ -250,7 +250,9 @@ async def test_a_client_gives_up_on_a_network_that_always_fails(
         session = MemorySession(swarm)
         network = await submit(session, swarm["a"].peer_id)
         began = swarm.loop.time()
-        outcome = await client.infer_all(Passes(session, network, GRAPH), {"x": samples(3000)})
+        outcome = await client.infer_all(
+            InferenceRouter(session, network, GRAPH), {"x": samples(3000)}
+        )
         assert 60 < swarm.loop.time() - began < 90, "one waits, and the others do not any more"
         assert [(it.first, it.last) for it in outcome.missing][-1] == (2816, 2999)
         assert len(outcome.missing) == 12
@@ -381,6 +383,6 @@ async def test_a_client_with_old_allocations_is_sent_on(tmp_path: Path) -> None:
             assert not reply.HasField("refusal"), reply.refusal
         x = samples(4)
         before = swarm.loop.time()
-        output = (await client.infer_all(Passes(session, network, GRAPH), {"x": x})).output
+        output = (await client.infer_all(InferenceRouter(session, network, GRAPH), {"x": x})).output
         np.testing.assert_allclose(output, plain_output(0, x), rtol=1e-5, atol=1e-6)
         assert swarm.loop.time() - before < 0.3, "it had to try again"

@@ -15,9 +15,9 @@ from typing import TypeVar
 import numpy as np
 
 from p2pnet.base.keys import KeyPair
-from p2pnet.client.connection import Patience, limited
-from p2pnet.client.inference.routing import NotReached, Passes
-from p2pnet.client.inference.subgraphs import PartCalls
+from p2pnet.client.connection import RetryBudget, with_timeout
+from p2pnet.client.inference.routing import InferenceRouter, TransientError
+from p2pnet.client.inference.subgraphs import SubgraphCalls
 from p2pnet.client.network import AsyncNetwork
 from p2pnet.client.session import NetworkInfo, Session
 from p2pnet.client.training.batches import PARTS_MAX
@@ -160,7 +160,7 @@ class Trainer:
 
     async def _when_free(self, take: Callable[[], Awaitable[T]]) -> T:
         """Runs a step, retrying while another client is training the network."""
-        patience = Patience(f"its turn to train {self._info.name}", TURN_S)
+        patience = RetryBudget(f"its turn to train {self._info.name}", TURN_S)
         while True:
             try:
                 return await take()
@@ -180,7 +180,7 @@ class Trainer:
 
     async def _finish(self) -> None:
         try:
-            await limited(self._network.finish(), COMMIT_S)
+            await with_timeout(self._network.finish(), COMMIT_S)
         except P2PNetError as error:
             logger.warning("%s: the training is not committed: %s", self._info.name, error)
 
@@ -203,8 +203,8 @@ class OfferedNetwork:
         self.graph = graph
         self.experts = experts_of(graph, taken)
         self._batcher = batcher
-        self._passes = Passes(session, info, graph)
-        self._parts = PartCalls(session, info, graph)
+        self._passes = InferenceRouter(session, info, graph)
+        self._parts = SubgraphCalls(session, info, graph)
         self._trainer = Trainer(session, info)
 
     async def forward(self, expert: Expert, inputs: Sequence[Array]) -> Sequence[Array]:
@@ -274,11 +274,11 @@ class OfferedNetwork:
         await self._trainer.close()
 
     async def _with_retries(self, ask: Callable[[], Awaitable[T]]) -> T:
-        patience = Patience(f"an answer of network {self.info.name}", RELOCATION_S)
+        patience = RetryBudget(f"an answer of network {self.info.name}", RELOCATION_S)
         while True:
             try:
                 return await ask()
-            except NotReached as error:
+            except TransientError as error:
                 await patience.wait(error)
 
 

@@ -8,7 +8,7 @@ from collections.abc import Collection
 
 from aiohttp import web
 
-from p2pnet.client.http_server import stranger
+from p2pnet.client.http_server import rejection_reason
 from p2pnet.errors import UsageError
 
 ANY_ORIGIN = "*"
@@ -41,7 +41,7 @@ class Access:
             origin = request.headers["Origin"]
             return 403, f"pages of {origin} cannot use this server: start it with --allow-origin"
         if not self._token:
-            sentence = stranger(request, allowed_origin=allowed)
+            sentence = rejection_reason(request, allowed_origin=allowed)
             return (403, sentence) if sentence else None
         if request.path in _PUBLIC_PATHS or is_preflight(request):  # preflights never carry a key
             return None

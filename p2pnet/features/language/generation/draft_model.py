@@ -14,7 +14,7 @@ import numpy as np
 
 from p2pnet.base.driver import TaskSet, loop_time
 from p2pnet.client.connection import raise_refusal
-from p2pnet.client.inference.routing import STANDBY, Passes
+from p2pnet.client.inference.routing import STANDBY, InferenceRouter
 from p2pnet.client.inference.serving import ask_to_serve
 from p2pnet.client.session import NetworkInfo, Session
 from p2pnet.errors import P2PNetError, UsageError
@@ -36,7 +36,7 @@ DRAFT_S = 2.0  # a draft that takes longer is useless
 _TOP_LOGITS = TopLogits(best=256)  # the draft model samples among these
 BEHIND_MAX = 2 * DRAFT_TOKENS_MAX  # tokens that it may prefill while drafting
 
-Load = Callable[[], Awaitable[Passes | None]]
+Load = Callable[[], Awaitable[InferenceRouter | None]]
 
 logger = logging.getLogger(__name__)
 
@@ -68,7 +68,7 @@ def serve_locally(session: Session, name: str, tokenizer: Tokenizer) -> Load:
     """
     found: tuple[NetworkInfo, CompiledGraph] | None = None
 
-    async def load() -> Passes | None:
+    async def load() -> InferenceRouter | None:
         nonlocal found
         found = info, graph = found or await find_draft_model(session, name, tokenizer)
         me = (await session.info()).peer_id
@@ -80,7 +80,7 @@ def serve_locally(session: Session, name: str, tokenizer: Tokenizer) -> Load:
             raise_refusal(reply)
             if not reply.ready:
                 return None
-        return Passes(session, info, graph, at=places)
+        return InferenceRouter(session, info, graph, at=places)
 
     return load
 

@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING, Any
 
 import numpy as np
 
-from p2pnet.client.inference.routing import Passes
+from p2pnet.client.inference.routing import InferenceRouter
 from p2pnet.data import corpora
 from p2pnet.data.fitting import reads_tokens
 from p2pnet.errors import SpecError, TooLongError, UsageError
@@ -95,7 +95,7 @@ class TextGenerator:
 
     def __init__(
         self,
-        passes: Passes,
+        passes: InferenceRouter,
         tokenizer: Tokenizer,
         *,
         together: bool = False,

@@ -15,9 +15,14 @@ from dataclasses import dataclass
 import numpy as np
 
 from p2pnet.base.driver import loop_time
-from p2pnet.client.connection import Patience
+from p2pnet.client.connection import RetryBudget
 from p2pnet.client.inference.batched import NO_ACCESS
-from p2pnet.client.inference.routing import REQUEST_ID_BYTES, NotReached, Part, Passes
+from p2pnet.client.inference.routing import (
+    REQUEST_ID_BYTES,
+    InferenceRouter,
+    TokenChunk,
+    TransientError,
+)
 from p2pnet.errors import RefusedError, UsageError
 from p2pnet.features.language.generation.sampling import Sampler
 from p2pnet.features.language.generation.speculative_decoding import Draft, Speculator
@@ -102,11 +107,13 @@ class KVCacheBudget:
 class TextSession:
     """Feeds a growing sequence to the network, and restarts the session if it is lost."""
 
-    def __init__(self, passes: Passes, together: bool, room: KVCacheBudget | None = None) -> None:
+    def __init__(
+        self, passes: InferenceRouter, together: bool, room: KVCacheBudget | None = None
+    ) -> None:
         self._room = room
         self._is_running = False  # a chunk of the current text has been computed
         # for evictions since it last reached the text's end
-        self._evictions: Patience | None = None
+        self._evictions: RetryBudget | None = None
         self._passes = passes
         self._graph = passes.graph
         self._input = next(iter(passes.graph.inputs))
@@ -150,18 +157,18 @@ class TextSession:
             try:
                 parts = [
                     await self._send_chunk(
-                        text, begin, Part(self._session, begin, last, hidden=hidden)
+                        text, begin, TokenChunk(self._session, begin, last, hidden=hidden)
                     )
                     for begin in range(0, len(text), self._graph.part_tokens)
                 ]
-            except NotReached as error:
+            except TransientError as error:
                 self._session = b""
                 await self._passes.wait_to_retry(patience, error)
             else:
                 found: Array = np.concatenate(parts, axis=1)[0]
                 return found[-1:] if last else found
 
-    async def _send_chunk(self, text: Array, begin: int, part: Part) -> Array:
+    async def _send_chunk(self, text: Array, begin: int, part: TokenChunk) -> Array:
         """Sends the chunk of a text that starts at `begin`; returns the network's output."""
         end = min(len(text), begin + self._graph.part_tokens)
         try:
@@ -240,10 +247,10 @@ class TextSession:
                 yield log_softmax(logits[known - self.tokens :])
                 known, patience = self.tokens, self._patience()
 
-    def _patience(self) -> Patience:
-        return Patience(f"a reply from network {self._graph.name}", TOKEN_GIVE_UP_S)
+    def _patience(self) -> RetryBudget:
+        return RetryBudget(f"a reply from network {self._graph.name}", TOKEN_GIVE_UP_S)
 
-    async def _back_off(self, error: NotReached) -> None:
+    async def _back_off(self, error: TransientError) -> None:
         """Waits after an eviction, or texts on a full host would evict each other forever."""
         if self._room is not None and await self._room.evicted(self):
             self._evictions = None
@@ -256,7 +263,7 @@ class TextSession:
         self,
         window: Array,
         choice: TopLogits,
-        patience: Patience,
+        patience: RetryBudget,
         *,
         last: bool = False,
         drafted: int = 0,
@@ -273,7 +280,7 @@ class TextSession:
         if not known:
             self._begin_session()
         end = min(len(window), known + self._graph.part_tokens)
-        part = Part(
+        part = TokenChunk(
             self._session,
             known,
             last=last and (self._together or self._graph.context > 0),
@@ -284,7 +291,7 @@ class TextSession:
         self._cached = self._cached[:0]  # until the reply arrives
         try:
             output = await self._send_chunk(window, known, part)
-        except NotReached as error:
+        except TransientError as error:
             if not known:  # otherwise retry at once, with a new session
                 await self._passes.wait_to_retry(patience, error)
             elif self._is_running and EVICTED in str(error):

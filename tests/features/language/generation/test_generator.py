@@ -18,7 +18,12 @@ from small_network import submit as submit_small
 from tiny_language import CONTEXT, language_graph, plain_greedy, plain_logits
 
 from p2pnet.client import submission
-from p2pnet.client.inference.routing import LONG_AT_ONCE, NotReached, Part, Passes
+from p2pnet.client.inference.routing import (
+    LONG_AT_ONCE,
+    InferenceRouter,
+    TokenChunk,
+    TransientError,
+)
 from p2pnet.client.networks import NetworkInfo
 from p2pnet.data.corpora import decode, encode, sample_token
 from p2pnet.errors import RefusedError, UnreachableError, UsageError
@@ -44,7 +49,7 @@ def two_at_a_time(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(inference_shell, "GENERATION_S", math.inf)
 
 
-def generate(passes: Passes, prompt: str, **options: Any) -> AsyncGenerator[str, None]:
+def generate(passes: InferenceRouter, prompt: str, **options: Any) -> AsyncGenerator[str, None]:
     writer = TextGenerator(passes, ByteTokenizer())
     sampling = Sampling(**{"tokens": 100, "temperature": 1.0, "top_k": 0, "seed": 0, **options})
     return writer.text(writer.tokenizer.encode(prompt or BEGINNING), sampling, endless=True)
@@ -59,7 +64,9 @@ async def submit(swarm: MemorySwarm, **terms: Any) -> tuple[MemorySession, Netwo
 
 
 async def greedy(session: MemorySession, network: NetworkInfo, tokens: int) -> str:
-    pieces = generate(Passes(session, network, GRAPH), PROMPT, tokens=tokens, temperature=0)
+    pieces = generate(
+        InferenceRouter(session, network, GRAPH), PROMPT, tokens=tokens, temperature=0
+    )
     return "".join([piece async for piece in pieces])
 
 
@@ -98,7 +105,7 @@ async def test_a_host_writes_what_its_caller_would(tmp_path: Path, together: boo
         async def text() -> tuple[str, int]:
             before = len(parts(swarm))
             writer = TextGenerator(
-                Passes(session, network, GRAPH), ByteTokenizer(), together=together
+                InferenceRouter(session, network, GRAPH), ByteTokenizer(), together=together
             )
             pieces = writer.text(encode(PROMPT).tolist(), sampling, endless=True)
             return "".join([piece async for piece in pieces]), len(parts(swarm)) - before
@@ -137,17 +144,21 @@ async def test_a_host_that_writes_something_else_is_not_believed(
     monkeypatch.setattr(LanguageDecoder, "_generate", lambda *given: [np.array([tokens], np.int64)])
     async with MemorySwarm(tmp_path, "a") as swarm:
         session, network = await submit(swarm)
-        part = Part(b"session", 0, writing=Sampler(Sampling()).told(1))
-        with pytest.raises(NotReached):
-            await Passes(session, network, GRAPH).try_once({"tokens": encode(PROMPT)[None]}, part)
+        part = TokenChunk(b"session", 0, writing=Sampler(Sampling()).told(1))
+        with pytest.raises(TransientError):
+            await InferenceRouter(session, network, GRAPH).try_once(
+                {"tokens": encode(PROMPT)[None]}, part
+            )
 
 
 async def test_a_host_refuses_to_write_without_knowing_how(tmp_path: Path) -> None:
     async with MemorySwarm(tmp_path, "a") as swarm:
         session, network = await submit(swarm)
-        part = Part(b"session", 0, writing=vnode_pb2.Writing(tokens=1))
+        part = TokenChunk(b"session", 0, writing=vnode_pb2.Writing(tokens=1))
         with pytest.raises(RefusedError, match="top_p must be above 0"):
-            await Passes(session, network, GRAPH).try_once({"tokens": encode(PROMPT)[None]}, part)
+            await InferenceRouter(session, network, GRAPH).try_once(
+                {"tokens": encode(PROMPT)[None]}, part
+            )
 
 
 async def test_a_full_context_goes_on_with_its_last_half(tmp_path: Path) -> None:
@@ -163,9 +174,9 @@ async def test_long_texts_are_read_a_few_at_a_time(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Read all at once, each would wait for all others, and many be late."""
-    under_way, most, once = [0], [0], Passes._send
+    under_way, most, once = [0], [0], InferenceRouter._send
 
-    async def counted(self: Passes, inputs: Any, *rest: Any) -> Any:
+    async def counted(self: InferenceRouter, inputs: Any, *rest: Any) -> Any:
         long = inputs["tokens"].shape[1] > 1
         under_way[0] += long
         most[0] = max(most[0], under_way[0])
@@ -174,10 +185,12 @@ async def test_long_texts_are_read_a_few_at_a_time(
         finally:
             under_way[0] -= long
 
-    monkeypatch.setattr(Passes, "_send", counted)
+    monkeypatch.setattr(InferenceRouter, "_send", counted)
     async with MemorySwarm(tmp_path, "a") as swarm:
         session, network = await submit(swarm)
-        writer = TextGenerator(Passes(session, network, GRAPH), ByteTokenizer(), together=True)
+        writer = TextGenerator(
+            InferenceRouter(session, network, GRAPH), ByteTokenizer(), together=True
+        )
 
         async def write() -> str:
             pieces = writer.write(encode(PROMPT).tolist(), Sampling(tokens=3, temperature=0))
@@ -222,7 +235,9 @@ async def test_a_text_is_as_likely_as_in_plain_torch(tmp_path: Path, hosts: str)
     shares = logits - np.log(np.exp(logits).sum(-1, keepdims=True))
     async with MemorySwarm(tmp_path, hosts) as swarm:
         session, network = await submit(swarm)
-        writer = TextGenerator(Passes(session, network, GRAPH), ByteTokenizer(), together=True)
+        writer = TextGenerator(
+            InferenceRouter(session, network, GRAPH), ByteTokenizer(), together=True
+        )
         first, *others = await writer.score(text.tolist(), 2)
         assert (first.token, first.logprob) == (text[0], None)
         for row, token, chance in zip(shares, text[1:], others, strict=False):
@@ -284,7 +299,7 @@ async def test_the_seed_decides(tmp_path: Path) -> None:
         session, network = await submit(swarm)
 
         async def text(seed: int) -> str:
-            pieces = generate(Passes(session, network, GRAPH), PROMPT, tokens=8, seed=seed)
+            pieces = generate(InferenceRouter(session, network, GRAPH), PROMPT, tokens=8, seed=seed)
             return "".join([piece async for piece in pieces])
 
         first, again, other = [await text(seed) for seed in (1, 1, 2)]
@@ -296,7 +311,7 @@ async def test_what_is_no_language_model_is_named(tmp_path: Path) -> None:
         session = MemorySession(swarm)
         network = await submit_small(session, swarm["a"].peer_id)
         with pytest.raises(UsageError, match="small is not a language model"):
-            await anext(generate(Passes(session, network, small_graph()), PROMPT))
+            await anext(generate(InferenceRouter(session, network, small_graph()), PROMPT))
 
 
 @pytest.mark.parametrize(
@@ -306,7 +321,7 @@ async def test_numbers_that_cannot_be_are_refused(tmp_path: Path, wrong: dict[st
     async with MemorySwarm(tmp_path, "a") as swarm:
         session, network = await submit(swarm)
         with pytest.raises(UsageError, match=r"temperature|tokens"):
-            await anext(generate(Passes(session, network, GRAPH), PROMPT, **wrong))
+            await anext(generate(InferenceRouter(session, network, GRAPH), PROMPT, **wrong))
 
 
 def test_sampling() -> None:

@@ -18,7 +18,7 @@ from test_training_jobs import FedSwarm, submitted
 from tiny_language import CONTEXT, language_graph, plain_greedy
 
 from p2pnet.client import submission
-from p2pnet.client.inference.routing import Passes
+from p2pnet.client.inference.routing import InferenceRouter
 from p2pnet.data.corpora import decode, encode
 from p2pnet.features.diloco.inner_loop import InnerLoop
 from p2pnet.features.language.generation.generator import TextGenerator
@@ -124,7 +124,7 @@ async def hosting_the_model(
     swarm.add("a", lent_bytes=size_of(graph) + spare_bytes)
     session = MemorySession(swarm)
     network = await submission.submit(session, graph, keypair_of("owner"), {}, swarm["a"].peer_id)
-    return TextGenerator(Passes(session, network, graph), ByteTokenizer(), together=True)
+    return TextGenerator(InferenceRouter(session, network, graph), ByteTokenizer(), together=True)
 
 
 async def check_answer(writer: TextGenerator, prompt: str) -> None:
