@@ -40,14 +40,17 @@ class Newcomers:
         self,
         network: Network,
         core: Kademlia,
-        *,
         protocol: str,
         feed: Callable[..., None],
         spawn: Callable[..., None],
         now: Callable[[], float],
     ) -> None:
-        self._network, self._core, self._protocol = network, core, protocol
-        self._feed, self._spawn, self._now = feed, spawn, now
+        self._network = network
+        self._core = core
+        self._protocol = protocol
+        self._feed = feed
+        self._spawn = spawn
+        self._now = now
         self._probes: dict[str, _Probe] = {}
         self._retry_at: dict[str, float] = {}  # peers whose last probe had no result
         self._slots = trio.CapacityLimiter(_CONCURRENT_MAX)

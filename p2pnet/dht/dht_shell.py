@@ -10,7 +10,7 @@ import math
 import random
 from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, TypeVar
 
 import trio
 
@@ -22,7 +22,6 @@ from p2pnet.dht import wire
 from p2pnet.dht.admission_shell import Newcomers
 from p2pnet.dht.kademlia import Kademlia
 from p2pnet.dht.lookup import QUORUM
-from p2pnet.dht.request_handler import OnStored
 from p2pnet.dht.snapshot import Held
 from p2pnet.dht.transport_shell import Carrier
 from p2pnet.dht.wire import KAD_PROTOCOL, RECORD_PROTOCOL, Kind, Message
@@ -37,7 +36,6 @@ from p2pnet.errors import (
     UnreachableError,
     UsageError,
 )
-from p2pnet.net.multiaddr import GroupOf, ip_group
 from p2pnet.net.network import MESSAGE_BYTES_MAX, Network, PeerInfo
 from p2pnet.records.record import PAYLOAD_BYTES_MAX, OpenRecord, Validator
 from p2pnet.records.sequence_numbers import Numbering
@@ -45,6 +43,8 @@ from p2pnet.v1 import common_pb2, records_pb2
 
 if TYPE_CHECKING:
     from trio_typing import TaskStatus  # libp2p installs trio-stubs, which hides trio's own
+
+R = TypeVar("R")
 
 TIMEOUT_S = 10.0
 _GRACE_S = 2.0
@@ -81,17 +81,13 @@ class Dht:
         protocol: str = KAD_PROTOCOL,
         now: Callable[[], float] = clock.now,
         wall_ms: Callable[[], int] = clock.wall_ms,
-        group_of: GroupOf = ip_group,
-        on_stored: OnStored | None = None,
     ) -> None:
         self._network = network
         self._server = server
         self._protocol = protocol
         self._now = now
         self._wall_ms = wall_ms
-        self._core = Kademlia(
-            network.peer_id, rng, validate, server=server, group_of=group_of, on_stored=on_stored
-        )
+        self._core = Kademlia(network.peer_id, rng, validate, server=server)
         self.validate = validate
         self._nursery: trio.Nursery | None = None
         self._early: list[tuple[Callable[..., Awaitable[None]], tuple[object, ...]]] = []
@@ -103,18 +99,8 @@ class Dht:
         self._makers: dict[bytes, Callable[[], common_pb2.Signed]] = {}
         self._numbering = None if keypair is None else Numbering(keypair)
         self._answered = 0
-        self._sender = Carrier(
-            network,
-            self._core,
-            server=server,
-            protocol=protocol,
-            feed=self._feed,
-            spawn=self.spawn,
-            wall_ms=wall_ms,
-        )
-        self._admission = Newcomers(
-            network, self._core, protocol=protocol, feed=self._feed, spawn=self.spawn, now=now
-        )
+        self._sender = Carrier(network, self._core, protocol, self._feed, self.spawn, wall_ms)
+        self._admission = Newcomers(network, self._core, protocol, self._feed, self.spawn, now)
 
     async def run(self, *, task_status: TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
         """Runs the DHT until cancelled."""
@@ -147,9 +133,8 @@ class Dht:
             return self._sender.us()
         peer_id_bytes(peer_id)
         result = await self._operate(
-            lambda op_id: ev.FindNode(op_id, peer_id, timeout_s), timeout_s
+            lambda op_id: ev.FindNode(op_id, peer_id, timeout_s), ev.Nodes, timeout_s
         )
-        assert isinstance(result, ev.Nodes)
         return result.target
 
     async def get(
@@ -164,8 +149,9 @@ class Dht:
         """
         _check_key(key)
         newer = self._core.local.records_newer
-        result = await self._operate(lambda op_id: ev.Get(op_id, key, timeout_s, quorum), timeout_s)
-        assert isinstance(result, ev.Records)
+        result = await self._operate(
+            lambda op_id: ev.Get(op_id, key, timeout_s, quorum), ev.Records, timeout_s
+        )
         if not result.records and self._core.local.records_newer > newer == 0:  # once
             _log.warning("%s", NewerError("a record in the DHT"))
         return list(result.records)
@@ -178,8 +164,9 @@ class Dht:
             UnreachableError: no peer stored it.
         """
         opened = self._with_fresh_sequence(self._open(record))
-        result = await self._operate(lambda op_id: ev.Put(op_id, opened, timeout_s), timeout_s)
-        assert isinstance(result, ev.Stored)
+        result = await self._operate(
+            lambda op_id: ev.Put(op_id, opened, timeout_s), ev.Stored, timeout_s
+        )
         return result.holders
 
     def keep(self, key: bytes, make: Callable[[], common_pb2.Signed]) -> None:
@@ -204,8 +191,7 @@ class Dht:
             self.keep(key, make)
             raise CancelledByUs("the DHT is not running")
         record = self._register_renewal(key, make)
-        result = await self._operate(lambda op_id: ev.Keep(record, op_id), timeout_s)
-        assert isinstance(result, ev.Stored)
+        result = await self._operate(lambda op_id: ev.Keep(record, op_id), ev.Stored, timeout_s)
         return result.holders
 
     def _register_renewal(self, key: bytes, make: Callable[[], common_pb2.Signed]) -> OpenRecord:
@@ -228,8 +214,9 @@ class Dht:
         UnreachableError if none did.
         """
         _check_key(key)
-        result = await self._operate(lambda op_id: ev.Provide(op_id, key, timeout_s), timeout_s)
-        assert isinstance(result, ev.Stored)
+        result = await self._operate(
+            lambda op_id: ev.Provide(op_id, key, timeout_s), ev.Stored, timeout_s
+        )
         return result.holders
 
     async def providers(self, key: bytes, timeout_s: float = TIMEOUT_S) -> list[PeerInfo]:
@@ -240,9 +227,8 @@ class Dht:
         """
         _check_key(key)
         result = await self._operate(
-            lambda op_id: ev.FindProviders(op_id, key, timeout_s), timeout_s
+            lambda op_id: ev.FindProviders(op_id, key, timeout_s), ev.Providers, timeout_s
         )
-        assert isinstance(result, ev.Providers)
         ours = self._sender.us()
         return [ours if peer.peer_id == ours.peer_id else peer for peer in result.peers]
 
@@ -345,7 +331,7 @@ class Dht:
             if self._alarm_at is not None and self._alarm_at <= self._now():
                 self._feed(Tick())
 
-    async def _operate(self, make: Callable[[int], ev.Event], timeout_s: float) -> ev.Result:
+    async def _operate(self, make: Callable[[int], ev.Event], kind: type[R], timeout_s: float) -> R:
         """Runs the operation that `make` builds from an id; raises UnreachableError on failure."""
         if self._nursery is None:
             raise CancelledByUs("the DHT is not running")
@@ -362,6 +348,7 @@ class Dht:
             raise CancelledByUs("the DHT is shutting down")
         if isinstance(waiting.result, ev.Failed):
             raise UnreachableError(f"the DHT request failed: {waiting.result.reason}")
+        assert isinstance(waiting.result, kind)
         return waiting.result
 
     async def _serve(self, peer_id: str, data: bytes) -> bytes | None:

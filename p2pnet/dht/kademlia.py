@@ -16,7 +16,7 @@ from p2pnet.dht import dht_events as ev
 from p2pnet.dht.lookup import QUORUM
 from p2pnet.dht.maintenance import REFRESH_BITS_MAX, REFRESH_S, Handover, Upkeep
 from p2pnet.dht.operations import Ask, NodeSearch, ProviderSearch, RecordSearch, Search
-from p2pnet.dht.request_handler import REPLICAS, Holder, OnStored
+from p2pnet.dht.request_handler import REPLICAS, Holder
 from p2pnet.dht.requests import Request, Requests
 from p2pnet.dht.routing_table import TIMEOUT_S_MIN, UNKNOWN_GROUP, Contact
 from p2pnet.dht.snapshot import Held
@@ -58,11 +58,8 @@ class Kademlia:
         *,
         server: bool = True,
         group_of: GroupOf = ip_group,
-        on_stored: OnStored | None = None,
     ) -> None:
-        self.local = Holder(
-            peer_id, validate, server=server, group_of=group_of, on_stored=on_stored
-        )
+        self.local = Holder(peer_id, validate, server=server, group_of=group_of)
         self._upkeep = Upkeep(rng)
         self._handover = Handover(self.local)
         self._requests = Requests(self.local)

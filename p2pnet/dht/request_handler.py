@@ -78,21 +78,11 @@ _SILENT_S = 30.0  # referrals to a peer that did not reply are ignored for this 
 _SILENT_MAX = 1024
 
 
-OnStored = Callable[[Sequence[OpenRecord], str], None]
-"""Called with the records that a peer has just stored here, and with that peer's IP group."""
-
-
 class Holder:
     """The state that all operations share: routing table, stores, RTTs and unresponsive peers."""
 
     def __init__(
-        self,
-        peer_id: str,
-        validate: Validator,
-        *,
-        server: bool,
-        group_of: GroupOf = ip_group,
-        on_stored: OnStored | None = None,
+        self, peer_id: str, validate: Validator, *, server: bool, group_of: GroupOf = ip_group
     ) -> None:
         self.peer_id = peer_id
         self.server = server
@@ -100,7 +90,9 @@ class Holder:
         self.table = RoutingTable(peer_id)
         self.store = RecordStore(peer_position(peer_id))
         self.providers = ProviderStore()
-        self._validate, self._on_stored = validate, on_stored
+        self._validate = validate
+        # Called with the records that a peer has just stored here, and with that peer's IP group.
+        self.on_stored: Callable[[Sequence[OpenRecord], str], None] = lambda records, source: None
         self.rates = SenderRates()
         self.round_trips = RoundTrips()
         self.records_refused = 0
@@ -200,8 +192,7 @@ class Holder:
             taken = [record.rank for record in records if self.store.put(record, now, source)]
             # Confirm only what was stored, read back from the store.
             kept = [record for record in self.store.get(key, now) if record.rank in taken]
-            if self._on_stored is not None:
-                self._on_stored(kept, source)
+            self.on_stored(kept, source)
             echo = serialise_set(kept) if kept else None
             return Message(kind, key, echo, self._closer(peer_id, key, REPLICAS))
         if kind is Kind.ADD_PROVIDER:

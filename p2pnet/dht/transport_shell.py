@@ -6,7 +6,7 @@ Concurrent requests to one peer are batched into one message, if that peer is a 
 from __future__ import annotations
 
 import logging
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Callable, Sequence
 
 from p2pnet.dht import dht_events as ev
 from p2pnet.dht import wire
@@ -22,7 +22,6 @@ class Carrier:
     """Sends the core's requests, and feeds the results back as events.
 
     Args:
-        server: whether requests include our own address.
         protocol: the DHT's protocol id.
         feed: passes events to the core.
         spawn: starts a task.
@@ -33,8 +32,6 @@ class Carrier:
         self,
         network: Network,
         core: Kademlia,
-        *,
-        server: bool,
         protocol: str,
         feed: Callable[..., None],
         spawn: Callable[..., None],
@@ -42,10 +39,9 @@ class Carrier:
     ) -> None:
         self._network = network
         self._core = core
-        self._server = server
         self._protocol = protocol
         self._feed = feed
-        self._spawn: Callable[[Callable[..., Awaitable[None]], object], None] = spawn
+        self._spawn = spawn
         self._wall_ms = wall_ms
         # Requests that wait until a batch to the same peer is answered.
         self._queues: dict[str, list[ev.SendRequest]] = {}
@@ -77,7 +73,8 @@ class Carrier:
     def _with_own_addrs(self, requests: Sequence[ev.SendRequest]) -> list[Message]:
         us = self.us()
         return [
-            wire.request_with_us(request.message, us, server=self._server) for request in requests
+            wire.request_with_us(request.message, us, server=self._core.local.server)
+            for request in requests
         ]
 
     def _send_batched(self, peer_id: str, requests: list[ev.SendRequest]) -> None:

@@ -8,10 +8,9 @@ the wanted position, but IP addresses are scarce.
 from __future__ import annotations
 
 import math
-from collections import OrderedDict
 from collections.abc import Iterator
-from dataclasses import dataclass, field
 
+from p2pnet.base.core import keep_latest
 from p2pnet.gossip.gossip_events import GossipConfig, State
 from p2pnet.gossip.member_ring import Entry, Roster, position
 from p2pnet.net.multiaddr import GroupOf
@@ -56,8 +55,8 @@ class Watchers:
         """
         addr = self._seen_at.get(peer_id, "")
         entry = self._roster.get(peer_id)
-        if entry is not None and (not addr or entry.member_record.capabilities.relays):
-            addr = next(iter(entry.member_record.addrs), addr)
+        if entry is not None and (not addr or entry.record.capabilities.relays):
+            addr = next(iter(entry.record.addrs), addr)
         return self._group_of(peer_id, addr)
 
     def observers(self, peer_id: str) -> list[str]:
@@ -238,40 +237,31 @@ _SUBJECTS_MAX = 16  # per accuser
 _GROUPS = 3  # refuted by subjects of this many IP groups, an accuser is muted about all
 
 
-@dataclass(slots=True)
-class _Muted:
-    """One accuser's mutes: subject -> (muted until, refutations, the subject's IP group)."""
-
-    subjects: OrderedDict[str, tuple[float, int, str]] = field(default_factory=OrderedDict)
-
-
 class Mutes:
     """The muted accusers, in order of their last refutation."""
 
     def __init__(self) -> None:
-        self._accusers: OrderedDict[str, _Muted] = OrderedDict()
+        # accuser -> subject -> (muted until, refutations, the subject's IP group)
+        self._accusers: dict[str, dict[str, tuple[float, int, str]]] = {}
 
     def refuted(self, accuser: str, subject: str, group: str, now: float) -> None:
         """Mutes an accuser, because `subject`, in IP group `group`, has refuted its accusation."""
-        muted = self._accusers.pop(accuser, None) or _Muted()
-        until, times, _ = muted.subjects.pop(subject, (now, 0, group))
+        muted = self._accusers.get(accuser, {})
+        until, times, _ = muted.get(subject, (now, 0, group))
         # Old refutations are forgotten after as long as the accuser was muted for them.
         times = 1 + (times if now < until + _FIRST_S * 2**times else 0)
         times = min(times, _TIMES_MAX)
-        muted.subjects[subject] = (now + _FIRST_S * 2 ** (times - 1), times, group)
-        if len(muted.subjects) > _SUBJECTS_MAX:
-            muted.subjects.popitem(last=False)
-        self._accusers[accuser] = muted
-        if len(self._accusers) > _ACCUSERS_MAX:
-            self._accusers.popitem(last=False)
+        until = now + _FIRST_S * 2 ** (times - 1)
+        keep_latest(muted, subject, (until, times, group), _SUBJECTS_MAX)
+        keep_latest(self._accusers, accuser, muted, _ACCUSERS_MAX)
 
     def muted(self, accuser: str, subject: str, now: float) -> bool:
         """Whether the accuser's statements about that subject are ignored now."""
         muted = self._accusers.get(accuser)
         if muted is None:
             return False
-        of_subject = muted.subjects.get(subject)
+        of_subject = muted.get(subject)
         if of_subject is not None and now < of_subject[0]:
             return True
-        groups = dict.fromkeys(g for until, _, g in muted.subjects.values() if now < until)
+        groups = dict.fromkeys(g for until, _, g in muted.values() if now < until)
         return len(groups) >= _GROUPS

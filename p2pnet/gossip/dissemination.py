@@ -76,7 +76,7 @@ class Pending:
         probe = purpose in (Purpose.PROBE, Purpose.INQUIRY)
         timeout_s = self._config.probe_timeout_s if probe else self._config.request_timeout_s
         entry = self._table.roster.get(peer_id)
-        return ev.Send(rpc_id, peer_id, entry.member_record.addrs if entry else (), data, timeout_s)
+        return ev.Send(rpc_id, peer_id, entry.record.addrs if entry else (), data, timeout_s)
 
     def ended(self, rpc_id: int) -> Asked | None:
         """Removes a request that was answered or failed; None if there is no such request."""
@@ -262,7 +262,7 @@ class Accuser(Sender):
             return effects
         # A suspicion only concerns the other observers. The suspect learns of it when probed.
         data = self._packer.accusation(accusation)
-        for observer in self._table.observers(peer_id):
+        for observer in self._table.watchers.observers(peer_id):
             if observer != self._table.me and not self._pending.full:
                 effects.append(self._pending.send(Purpose.NEWS, observer, data, now))
         return effects
@@ -329,7 +329,7 @@ class Inquiries(Sender):
         """Gives a convicted member that replied more time to refute, and probes it again."""
         self._asked.pop(peer_id, None)
         self._table.answered(peer_id, now)
-        self.again(peer_id, now + self._table.window_s / 2)
+        self.again(peer_id, now + self._table.judge.window_s() / 2)
 
     def unanswered(self, request: Asked, now: float, *, cut_off: bool) -> list[ev.MemberChanged]:
         """Handles a failed probe. A refused connection means failure; a timeout, another probe.

@@ -273,7 +273,7 @@ class Detector:
 
     def _expiry(self, peer_id: str, watch: Watch, now: float) -> float:
         assert watch.suspected_at is not None
-        others = [p for p in self._table.observers(peer_id) if p != self._table.me]
+        others = [p for p in self._table.watchers.observers(peer_id) if p != self._table.me]
         # An observer that does not answer us either cannot confirm anything.
         possible = [p for p in others if p not in self._watches or not self._watches[p].misses]
         confirmed = [a for a in self._table.accusations(peer_id) if a.accuser != self._table.me]

@@ -23,7 +23,6 @@ from p2pnet.gossip import gossip_events as ev
 from p2pnet.gossip.membership import Membership
 from p2pnet.gossip.messages import NO_MESSAGE
 from p2pnet.gossip.statements import Capabilities, MemberRecord, Versions
-from p2pnet.net.multiaddr import GroupOf, ip_group
 from p2pnet.net.network import ConnectionChange, Network, copy_of_us
 from p2pnet.v1 import common_pb2
 from p2pnet.v1 import gossip_pb2 as pb
@@ -57,7 +56,6 @@ class Gossip:
         now: Callable[[], float] = clock.now,
         client: bool = False,
         config: ev.GossipConfig | None = None,
-        group_of: GroupOf = ip_group,
     ) -> None:
         self._network = network
         self._now = now
@@ -71,7 +69,6 @@ class Gossip:
             description=self._description(capabilities),
             client=client,
             config=config,
-            group_of=group_of,
         )
         self._nursery: trio.Nursery | None = None
         self._wake = trio.Event()
@@ -245,8 +242,6 @@ class Gossip:
                     self.synced.set()
                 case ev.Departed():
                     self._departed.set()
-                case _:
-                    pass
 
     async def _exchange(self, send: ev.Send) -> Sequence[ev.Effect]:
         event: ev.Event = ev.Unanswered(send.rpc_id)

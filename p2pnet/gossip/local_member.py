@@ -167,7 +167,7 @@ class Presence(Sender):
     def leave(self, now: float) -> list[Effect]:
         """Tells our observers, our subjects and some random members that we are leaving."""
         me = self._table.me
-        notified = [*self._table.observers(me), *self._table.subjects()]
+        notified = [*self._table.watchers.observers(me), *self._table.watchers.subjects()]
         notified += self._table.sample(self._rng, self._config.fanout, State.ALIVE)
         self.left, self.refute_at = True, None
         self._sequence += 1

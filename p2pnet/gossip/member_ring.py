@@ -19,7 +19,7 @@ from p2pnet.gossip.gossip_events import Member, State
 from p2pnet.gossip.statements import MemberRecord, OpenAccusation
 
 _SALT = b"p2pnet/v1/observers"
-_BYTES = 32
+_END = b"\xff" * 33  # after every position
 
 Point = tuple[bytes, str]
 
@@ -82,25 +82,25 @@ class Ring:
 
     def all(self) -> Iterator[str]:
         """All peers, in order."""
-        return self._between(b"", b"\xff" * (_BYTES + 1))
+        return self._between(b"", _END)
 
     def after(self, peer_id: str) -> Iterator[str]:
         """All other peers, starting with the next one."""
         here = position(peer_id)
-        yield from self._between(here + b"\0", b"\xff" * (_BYTES + 1))
+        yield from self._between(here + b"\0", _END)
         yield from self._between(b"", here)
 
     def before(self, peer_id: str) -> Iterator[str]:
         """All other peers, backwards, starting with the previous one."""
         here = position(peer_id)
         yield from self._between(b"", here, backwards=True)
-        yield from self._between(here + b"\0", b"\xff" * (_BYTES + 1), backwards=True)
+        yield from self._between(here + b"\0", _END, backwards=True)
 
     def within(self, depth: int, index: int) -> Iterator[str]:
         """The peers of one of 2**depth buckets, in order."""
         low = (index << (16 - depth)).to_bytes(3)[1:]
         high = ((index + 1) << (16 - depth)).to_bytes(3)
-        return self._between(low, high[1:] if high[0] == 0 else b"\xff" * (_BYTES + 1))
+        return self._between(low, high[1:] if high[0] == 0 else _END)
 
     def _between(self, low: bytes, high: bytes, *, backwards: bool = False) -> Iterator[str]:
         spans = (_span(self.base, low, high, backwards), _span(self._added, low, high, backwards))
@@ -169,8 +169,7 @@ class Digests:
             return self._base.get(depth, index)
         cached = self._cache.get(node)
         if cached is None:
-            content = self._content(depth, index)
-            cached = self._cache[node] = sha256(content)[:DIGEST_BYTES] if content else EMPTY
+            cached = self._cache[node] = self._compute(depth, index)
         return cached
 
     def check(self, depth: int) -> None:
@@ -178,15 +177,17 @@ class Digests:
         for node, cached in self._cache.items():
             at = node.bit_length() - 1
             if at >= depth:
-                content = self._content(at, node - (1 << at))
-                assert cached == (sha256(content)[:DIGEST_BYTES] if content else EMPTY)
+                assert cached == self._compute(at, node - (1 << at))
 
     def check_of(self, peer_id: str) -> None:
         """Like `check`, for only the deepest bucket of one member."""
         index = bucket(peer_id, DEPTH_MAX)
         cached = self._cache.get(_node(DEPTH_MAX, index))
-        content = self._content(DEPTH_MAX, index) if cached is not None else b""
-        assert cached is None or cached == (sha256(content)[:DIGEST_BYTES] if content else EMPTY)
+        assert cached is None or cached == self._compute(DEPTH_MAX, index)
+
+    def _compute(self, depth: int, index: int) -> bytes:
+        content = self._content(depth, index)
+        return sha256(content)[:DIGEST_BYTES] if content else EMPTY
 
 
 def _node(depth: int, index: int) -> int:
@@ -204,7 +205,7 @@ _SAMPLE_LISTS_UP_TO = 64
 class Entry:
     """The state of one member. `accusations` concern its current incarnation."""
 
-    member_record: MemberRecord
+    record: MemberRecord
     state: State
     since: float
     accusations: tuple[OpenAccusation, ...] = ()
@@ -250,7 +251,7 @@ class Roster:
     def member(self, peer_id: str) -> Member | None:
         """A member in its public form, or None."""
         entry = self.get(peer_id)
-        return Member(peer_id, entry.state, entry.member_record, entry.since) if entry else None
+        return Member(peer_id, entry.state, entry.record, entry.since) if entry else None
 
     def members(self) -> Iterator[Member]:
         """All members, in ring order."""
@@ -335,12 +336,12 @@ class Roster:
         entry = self.get(peer_id)
         if entry is None:
             return
-        assert entry.member_record.peer_id == peer_id
-        assert entry.member_record.left == (entry.state is State.LEFT)
+        assert entry.record.peer_id == peer_id
+        assert entry.record.left == (entry.state is State.LEFT)
         assert len({a.accuser for a in entry.accusations}) == len(entry.accusations)
         for accusation in entry.accusations:
             assert accusation.subject == peer_id
-            assert accusation.incarnation == entry.member_record.incarnation
+            assert accusation.incarnation == entry.record.incarnation
         assert entry.refutes_until is None or entry.state is State.SUSPECT
 
     def _matches(self, peer_id: str, me: str, states: tuple[State, ...]) -> bool:
@@ -349,7 +350,7 @@ class Roster:
 
     def _content(self, depth: int, index: int) -> bytes:
         return b"".join(
-            repr((peer_id, entry.member_record.incarnation, entry.member_record.sequence)).encode()
+            repr((peer_id, entry.record.incarnation, entry.record.sequence)).encode()
             + b"".join(sorted(a.accuser.encode() for a in entry.accusations if a.failed))
             for peer_id, entry in self.live_within(depth, index)
         )

@@ -30,8 +30,8 @@ class MemberStates:
         self.me = me
         self._config = config
         self.roster = Roster(base)
-        self._watchers = Watchers(me, config, self.roster, group_of)
-        self._judge = Judge(me, config, self.roster, self._watchers)
+        self.watchers = Watchers(me, config, self.roster, group_of)
+        self.judge = Judge(me, config, self.roster, self.watchers)
         self._accused: dict[str, None] = {}  # live members with accusations
         self._due: list[tuple[float, str]] = []  # a heap: (end of the time to refute, peer id)
         self._touched: list[str] = []  # changed since the last `event_began`
@@ -42,14 +42,6 @@ class MemberStates:
         """The accusations against a member's current incarnation."""
         entry = self.roster.get(peer_id)
         return entry.accusations if entry is not None else ()
-
-    def observers(self, peer_id: str) -> list[str]:
-        """The live members that monitor a member."""
-        return self._watchers.observers(peer_id)
-
-    def subjects(self) -> list[str]:
-        """The live members that this node monitors."""
-        return self._watchers.subjects()
 
     def sample(self, rng: random.Random, count: int, *states: State) -> list[str]:
         """Up to `count` different members of these states, at random; never this node."""
@@ -64,8 +56,8 @@ class MemberStates:
 
     def connected(self, peer_id: str, addr: str) -> None:
         """Notes that a connection to a peer opened."""
-        self._judge.mended(peer_id)
-        self._watchers.seen(peer_id, addr)
+        self.judge.mended(peer_id)
+        self.watchers.seen(peer_id, addr)
 
     def disconnected(self, peer_id: str, now: float, *, telling: bool) -> list[MemberChanged]:
         """Notes that the last connection to a peer closed; `telling` if that suggests a failure.
@@ -73,12 +65,12 @@ class MemberStates:
         A member's observed address is kept as long as the member.
         """
         if self.roster.get(peer_id) is None:
-            self._watchers.unseen(peer_id)
+            self.watchers.unseen(peer_id)
             return []
         if telling:
-            self._judge.broken(peer_id, now)
+            self.judge.broken(peer_id, now)
         else:
-            self._judge.mended(peer_id)
+            self.judge.mended(peer_id)
         return self._settle([peer_id], now)
 
     def add_member_record(self, record: MemberRecord, now: float) -> list[MemberChanged] | None:
@@ -89,12 +81,12 @@ class MemberStates:
                 return None
             state = State.LEFT if record.left else State.ALIVE
             change = self._put(record.peer_id, Entry(record, state, now), None)
-        elif record.order <= old.member_record.order:
+        elif record.order <= old.record.order:
             return None
         else:
-            refuted = record.incarnation > old.member_record.incarnation  # or restarted
+            refuted = record.incarnation > old.record.incarnation  # or restarted
             if refuted and old.state.live:
-                group = self._watchers.group(record.peer_id)
+                group = self.watchers.group(record.peer_id)
                 for accusation in old.accusations:
                     if accusation.failed:
                         self._mutes.refuted(accusation.accuser, record.peer_id, group, now)
@@ -117,38 +109,33 @@ class MemberStates:
             entry is None
             or not entry.state.live
             or subject == self.me
-            or accusation.incarnation != entry.member_record.incarnation
+            or accusation.incarnation != entry.record.incarnation
             or accusation in entry.accusations
             # A convicted member needs no further accusers, except for our own observation.
             or (entry.refutes_until is not None and accusation.accuser != self.me)
             or (accusation.accuser != self.me and self._is_muted(accusation, now))
-            or accusation.accuser not in self._watchers.may_accuse(subject)
+            or accusation.accuser not in self.watchers.may_accuse(subject)
         ):
             return None
         # Keep one accusation per IP group, so that no group displaces those of others.
-        group = self._watchers.group(accusation.accuser)
-        same = [a for a in entry.accusations if self._watchers.group(a.accuser) == group]
+        group = self.watchers.group(accusation.accuser)
+        same = [a for a in entry.accusations if self.watchers.group(a.accuser) == group]
         if any(a.failed or not accusation.failed for a in same):
             return None
         kept = tuple(a for a in entry.accusations if a not in same)
         self._put(subject, replace(entry, accusations=(*kept, accusation)), entry)
-        own = [subject, *self._watchers.before(subject)] if accusation.accuser == self.me else []
+        own = [subject, *self.watchers.before(subject)] if accusation.accuser == self.me else []
         return self._settle(own or [subject], now)
-
-    @property
-    def window_s(self) -> float:
-        """How long a convicted member has to refute."""
-        return self._judge.window_s()
 
     def counts(self, accusation: OpenAccusation, now: float) -> bool:
         """Whether others with the same view count this accusation against us."""
-        eligible = self._watchers.may_accuse(self.me)
+        eligible = self.watchers.may_accuse(self.me)
         return accusation.accuser in eligible and not self._is_muted(accusation, now)
 
     def refuted(self, accusation: OpenAccusation, now: float) -> None:
         """Notes that this node refutes an accusation, and mutes the accuser."""
         if accusation.failed:
-            self._mutes.refuted(accusation.accuser, self.me, self._watchers.group(self.me), now)
+            self._mutes.refuted(accusation.accuser, self.me, self.watchers.group(self.me), now)
 
     def being_probed(self, peer_id: str, until: float) -> None:
         """Delays the verdict on a convicted member until it could have answered our probe."""
@@ -160,7 +147,7 @@ class MemberStates:
         """Extends the deadline of a convicted member that replied, so its refutation can arrive."""
         entry = self.roster.get(peer_id)
         if entry is not None and entry.refutes_until is not None:
-            self._convict(peer_id, entry, now + self._judge.window_s())
+            self._convict(peer_id, entry, now + self.judge.window_s())
 
     def refused(self, peer_id: str, now: float) -> list[MemberChanged]:
         """Declares a convicted member failed, because its machine refused our connection."""
@@ -189,7 +176,7 @@ class MemberStates:
 
     def stalled(self, lateness_s: float) -> None:
         """Extends all deadlines after a stall of this node: refutations may be waiting unread."""
-        self._judge.stalled()
+        self.judge.stalled()
         for peer_id in tuple(self._accused):
             entry = self.roster.get(peer_id)
             if entry is not None and entry.refutes_until is not None:
@@ -217,7 +204,7 @@ class MemberStates:
             self.roster.digests.check_of(peer_id)
             assert (peer_id in self._accused) == self._is_accused(peer_id)
         if full or self._touched:
-            self._watchers.check()
+            self.watchers.check()
 
     # Verdicts
 
@@ -237,7 +224,7 @@ class MemberStates:
             entry = self.roster.get(peer_id)
             if peer_id not in self._accused or entry is None:
                 continue
-            state, until = self._judge.verdict(peer_id, entry, now)
+            state, until = self.judge.verdict(peer_id, entry, now)
             if state is entry.state:
                 if until != entry.refutes_until:
                     self._convict(peer_id, entry, until)
@@ -272,20 +259,16 @@ class MemberStates:
             self._accused[peer_id] = None
         else:
             self._accused.pop(peer_id, None)
-        if (
-            old is None
-            or old.state.live != entry.state.live
-            or old.member_record != entry.member_record
-        ):
-            self._watchers.changed(peer_id)
-        return MemberChanged(peer_id, old.state if old else None, entry.state, entry.member_record)
+        if old is None or old.state.live != entry.state.live or old.record != entry.record:
+            self.watchers.changed(peer_id)
+        return MemberChanged(peer_id, old.state if old else None, entry.state, entry.record)
 
     def _affected(self, change: MemberChanged) -> list[str]:
         # A member's observers depend on which members after it are live.
         was_live = change.old is not None and change.old.live
         if not self._accused or was_live == change.new.live:
             return []
-        return [p for p in self._watchers.before(change.peer_id) if p in self._accused]
+        return [p for p in self.watchers.before(change.peer_id) if p in self._accused]
 
     def _make_room(self) -> bool:
         if len(self.roster) < self._config.members_max:
@@ -298,7 +281,7 @@ class MemberStates:
     def _drop(self, peer_id: str) -> None:
         self._touched.append(peer_id)
         self.roster.drop(peer_id)
-        self._watchers.unseen(peer_id)
-        self._watchers.changed(peer_id)
+        self.watchers.unseen(peer_id)
+        self.watchers.changed(peer_id)
         self._accused.pop(peer_id, None)
-        self._judge.mended(peer_id)
+        self.judge.mended(peer_id)

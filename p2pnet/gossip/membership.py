@@ -118,7 +118,7 @@ class Membership:
             return self._coordinates.here
         received = self._coordinates.coordinate_of(peer_id)  # newer than the one in its record
         entry = self._table.roster.get(peer_id)
-        return received if received is not None or entry is None else entry.member_record.coordinate
+        return received if received is not None or entry is None else entry.record.coordinate
 
     # Core
 
@@ -153,7 +153,7 @@ class Membership:
         own = self._table.roster.get(self._me)
         assert (own is None) == self._client
         assert own is None or own.state is (ev.State.LEFT if left else ev.State.ALIVE)
-        assert self._detector.watched == ([] if left else self._table.subjects())
+        assert self._detector.watched == ([] if left else self._table.watchers.subjects())
         for rpc_id in self._detector.probes:
             assert rpc_id in self._pending
 
@@ -247,7 +247,7 @@ class Membership:
     # Timers
 
     def _watch(self, now: float) -> None:
-        self._detector.watch([] if self._presence.left else self._table.subjects(), now)
+        self._detector.watch([] if self._presence.left else self._table.watchers.subjects(), now)
 
     def _next(self, now: float) -> float:
         due = (

@@ -70,15 +70,12 @@ def read_message(data: bytes) -> Message:
         raise MalformedError("a gossip message has too many statements")
     if len(message.result.told) > 1 << DEPTH_MAX:
         raise MalformedError("a sync has more buckets than a ring")
-    detail = message.detail[:DETAIL_CHARS_MAX]
-    if not detail.isprintable():
-        detail = "".join(c if c.isprintable() else "?" for c in detail)
     return Message(
         kind=message.kind,
         versions=read_versions(message.versions),
         member_records=tuple(message.adverts),
         accusations=tuple(message.accusations),
-        detail=detail,
+        detail="".join(c if c.isprintable() else "?" for c in message.detail[:DETAIL_CHARS_MAX]),
         client=message.client,
         summary=_read_summary(message.summary) if message.HasField("summary") else _NO_SUMMARY,
         result=message.result,
@@ -347,8 +344,8 @@ class Packer:
         parcel = Parcel(self._config.statements_bytes_max)
         for index in told:
             for _, entry in self._table.roster.live_within(depth, index):
-                if entry.member_record.raw not in theirs:
-                    parcel.member_record(entry.member_record.raw)
+                if entry.record.raw not in theirs:
+                    parcel.member_record(entry.record.raw)
                 for accusation in entry.accusations:
                     if accusation.failed and accusation.raw not in theirs:
                         parcel.accusation(accusation.raw)
@@ -389,7 +386,7 @@ class Packer:
         elif not fits:
             return False
         for entry in entries:
-            parcel.member_record(entry.member_record.raw)
+            parcel.member_record(entry.record.raw)
             for raw in _statements(entry)[1:]:
                 parcel.accusation(raw)
         return fits
@@ -406,12 +403,10 @@ class Packer:
     def _add_member(self, parcel: Parcel, peer_id: str, *, member_record: bool = False) -> None:
         # Adds a member's accusations, and its record if requested or if it has left.
         entry = self._table.roster.get(peer_id)
-        if entry is not None:
-            self._add_entry(parcel, entry, member_record=member_record or entry.state is State.LEFT)
-
-    def _add_entry(self, parcel: Parcel, entry: Entry, *, member_record: bool = True) -> None:
-        if member_record:
-            parcel.member_record(entry.member_record.raw)
+        if entry is None:
+            return
+        if member_record or entry.state is State.LEFT:
+            parcel.member_record(entry.record.raw)
         for accusation in entry.accusations:
             parcel.accusation(accusation.raw)
 
@@ -442,4 +437,4 @@ def _indexes(summary: Summary) -> list[int]:
 
 
 def _statements(entry: Entry) -> list[bytes]:
-    return [entry.member_record.raw, *(a.raw for a in entry.accusations if a.failed)]
+    return [entry.record.raw, *(a.raw for a in entry.accusations if a.failed)]

@@ -49,7 +49,7 @@ class Intake(Sender):
             known = self._table.roster.get(peer_id_of(signed.public_key))
             # Known records are already verified; a sender's view of a departed member may need
             # correcting.
-            if known is None or not known.state.live or known.member_record.raw != raw_of(signed):
+            if known is None or not known.state.live or known.record.raw != raw_of(signed):
                 member_records.append(open_member_record(signed))
         return member_records, [open_accusation(signed) for signed in message.accusations]
 
@@ -73,9 +73,9 @@ class Intake(Sender):
             known = self._table.roster.get(record.peer_id)
             if record.peer_id == self._table.me:
                 effects += self._presence.met(record, now)
-            elif known is not None and known.member_record.order > record.order:
+            elif known is not None and known.record.order > record.order:
                 older.append(record.peer_id)
-            elif known is not None and known.member_record.order == record.order:
+            elif known is not None and known.record.order == record.order:
                 if not known.state.live:  # the sender does not know that this member is gone
                     older.append(record.peer_id)
             else:
@@ -95,7 +95,7 @@ class Intake(Sender):
         changes = self._table.add_member_record(record, now)
         if changes is None:
             return []
-        if known is not None and record.incarnation > known.member_record.incarnation:
+        if known is not None and record.incarnation > known.record.incarnation:
             self._packer.refuted(accusations)
             if any(a.accuser == self._table.me for a in accusations):
                 self._detector.refuted(record.peer_id, now)

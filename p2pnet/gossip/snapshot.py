@@ -14,7 +14,7 @@ from p2pnet.base.versioned_files import seal, unseal_message
 from p2pnet.errors import RemoteError
 from p2pnet.gossip.gossip_events import Member, State
 from p2pnet.gossip.statements import MEMBER_RECORD_BYTES_MAX, MemberRecord, open_member_record
-from p2pnet.net.multiaddr import GroupOf, ip_group
+from p2pnet.net.multiaddr import ip_group
 from p2pnet.v1 import kept_pb2 as pb
 
 KIND = b"peer"
@@ -33,12 +33,7 @@ class Known:
 
 
 def choose(
-    members: Iterable[Member],
-    me: str,
-    now: float,
-    wall_ms: int,
-    earlier: Iterable[Known] = (),
-    group_of: GroupOf = ip_group,
+    members: Iterable[Member], me: str, now: float, wall_ms: int, earlier: Iterable[Known] = ()
 ) -> list[Known]:
     """Chooses up to 256 members to remember for a restart, best first.
 
@@ -67,7 +62,7 @@ def choose(
         and wall_ms - k.heard_at_ms < GONE_MS
     ]
     gone.sort(key=lambda k: (-k.heard_at_ms, k.member_record.peer_id))
-    return [*_diverse(here, group_of), *_diverse(gone, group_of)][:KNOWN_MAX]
+    return [*_diverse(here), *_diverse(gone)][:KNOWN_MAX]
 
 
 def recalled(known: Known, now: float, wall_ms: int) -> Member:
@@ -101,11 +96,10 @@ def parse(data: bytes) -> tuple[list[Known], int]:
     return list(found.values()), len(kept.peers) - len(found)
 
 
-def _diverse(peers: Iterable[Known], group_of: GroupOf) -> list[Known]:
+def _diverse(peers: Iterable[Known]) -> list[Known]:
     groups: dict[str, list[Known]] = {}
     for peer in peers:
-        groups.setdefault(
-            group_of(peer.member_record.peer_id, peer.member_record.addrs[0]), []
-        ).append(peer)
+        record = peer.member_record
+        groups.setdefault(ip_group(record.peer_id, record.addrs[0]), []).append(peer)
     rounds = zip_longest(*groups.values())
     return [peer for one_of_each in rounds for peer in one_of_each if peer is not None]

@@ -27,7 +27,7 @@ from p2pnet.net.allowlist import Admits, Refuses, anybody
 from p2pnet.net.connections import Connection, Identity
 from p2pnet.net.muxed_connection import MuxedConnection, SecureChannel
 from p2pnet.net.network import Handler, copy_of_us
-from p2pnet.net.streams import ByteStream, Conversation, agreed, proposal, propose, refusal, settle
+from p2pnet.net.streams import Conversation, Pipe, agreed, proposal, propose, refusal, settle
 from p2pnet.net.swarm import Swarm
 from p2pnet.net.varint import frame
 from p2pnet.v1.session_pb2 import Credentials
@@ -113,13 +113,6 @@ class _Tcp(TrioTCPStream):
             self.ahead = await super().read(_READ_BYTES)
         data, self.ahead = self.ahead[:n], self.ahead[n:] if n is not None else b""
         return data
-
-    async def reset(self) -> None:
-        """Does nothing: the owner closes the socket."""
-
-    def usable(self) -> bool:
-        """Always True."""
-        return True
 
 
 class _Noise(PatternXX):
@@ -226,7 +219,7 @@ class _Upgrader:
         return why
 
 
-async def _accept_protocol(stream: ByteStream, protocol: str) -> Conversation:
+async def _accept_protocol(stream: Pipe, protocol: str) -> Conversation:
     """The server's side of `propose`."""
     talk = Conversation(stream)
     if await settle(talk, (protocol,)) is None:

@@ -1,9 +1,11 @@
-"""Multiaddrs of peers, and their IP groups. Pure, and independent of libp2p.
+"""Multiaddrs, and the IP groups that Sybil defences count. Sans-I/O.
 
-Multiaddrs are text in this program ("/ip4/192.0.2.7/tcp/4001") and bytes on the wire.
-The codec knows the protocols that libp2p peers commonly use; this node can only dial an
-`Endpoint`: TCP at an IP address or DNS name. Codes are from
-github.com/multiformats/multicodec/blob/master/table.csv.
+Multiaddrs are text in this program ("/ip4/192.0.2.7/tcp/4001") and bytes on the wire. The codec
+supports the protocols that libp2p peers commonly use, but this node can only dial an `Endpoint`:
+TCP at an IP address or DNS name.
+
+The protocol codes come from the `multiaddr` library. Its codec is not used, because it decodes
+truncated bytes as other addresses and rejects host names with "_" (see docs/dependencies.md).
 """
 
 from __future__ import annotations
@@ -15,13 +17,15 @@ import re
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass
 from functools import lru_cache
+from ipaddress import IPv4Address, IPv6Address
+
+from multiaddr.protocols import protocol_with_name
 
 from p2pnet.base.keys import peer_id_bytes, peer_id_from_bytes
 from p2pnet.errors import MalformedError
-from p2pnet.net.varint import encode_varint
+from p2pnet.net.varint import decode_varint, encode_varint, frame
 
 MULTIADDR_BYTES_MAX = 512
-_VARINT_BYTES_MAX = 9
 _VARIABLE = -1
 _CACHED = 4096
 _HOSTS = ("ip4", "ip6", "dns", "dns4", "dns6")
@@ -55,7 +59,6 @@ class _Protocol:
     """
 
     name: str
-    code: int
     size: int = 0
     encode: Callable[[str], bytes] = lambda text: b""
     decode: Callable[[bytes], str] = lambda raw: ""
@@ -77,10 +80,10 @@ def _decode_number(raw: bytes) -> str:
 def _encode_ip6(text: str) -> bytes:
     if "%" in text:
         raise ValueError("has a scope, which means nothing on another machine")
-    return ipaddress.IPv6Address(text).packed
+    return IPv6Address(text).packed
 
 
-def _dns_name(text: str) -> str:
+def _dns(text: str) -> str:
     if not _DNS_NAME.fullmatch(text):
         raise ValueError("not a DNS name")
     return text
@@ -96,49 +99,24 @@ def _decode_certhash(raw: bytes) -> str:
     return "u" + base64.urlsafe_b64encode(raw).decode().rstrip("=")
 
 
-def _dns(name: str, code: int) -> _Protocol:
-    return _Protocol(
-        name,
-        code,
-        _VARIABLE,
-        lambda text: _dns_name(text).encode(),
-        lambda raw: _dns_name(raw.decode()),
-    )
-
-
+_FLAGS = "p2p-circuit tls noise quic quic-v1 webtransport ws wss webrtc-direct webrtc"
 _PROTOCOLS = (
-    _Protocol(
-        "ip4",
-        4,
-        4,
-        lambda text: ipaddress.IPv4Address(text).packed,
-        lambda raw: str(ipaddress.IPv4Address(raw)),
+    _Protocol("ip4", 4, lambda text: IPv4Address(text).packed, lambda raw: str(IPv4Address(raw))),
+    _Protocol("ip6", 16, _encode_ip6, lambda raw: str(IPv6Address(raw))),
+    _Protocol("tcp", 2, _number(2), _decode_number),
+    _Protocol("udp", 2, _number(2), _decode_number),
+    _Protocol("memory", 8, _number(8), _decode_number),
+    _Protocol("p2p", _VARIABLE, peer_id_bytes, peer_id_from_bytes),
+    _Protocol("certhash", _VARIABLE, _encode_certhash, _decode_certhash),
+    *(
+        _Protocol(name, _VARIABLE, lambda text: _dns(text).encode(), lambda raw: _dns(raw.decode()))
+        for name in ("dns", "dns4", "dns6", "dnsaddr", "sni")
     ),
-    _Protocol("ip6", 41, 16, _encode_ip6, lambda raw: str(ipaddress.IPv6Address(raw))),
-    _Protocol("tcp", 6, 2, _number(2), _decode_number),
-    _Protocol("udp", 273, 2, _number(2), _decode_number),
-    _Protocol("p2p", 421, _VARIABLE, peer_id_bytes, peer_id_from_bytes),
-    _Protocol("certhash", 466, _VARIABLE, _encode_certhash, _decode_certhash),
-    _Protocol("memory", 777, 8, _number(8), _decode_number),
-    _dns("dns", 53),
-    _dns("dns4", 54),
-    _dns("dns6", 55),
-    _dns("dnsaddr", 56),
-    _dns("sni", 449),
-    _Protocol("p2p-circuit", 290),
-    _Protocol("tls", 448),
-    _Protocol("noise", 454),
-    _Protocol("quic", 460),
-    _Protocol("quic-v1", 461),
-    _Protocol("webtransport", 465),
-    _Protocol("ws", 477),
-    _Protocol("wss", 478),
-    _Protocol("webrtc-direct", 280),
-    _Protocol("webrtc", 281),
+    *map(_Protocol, _FLAGS.split()),
 )
 _BY_NAME = {protocol.name: protocol for protocol in _PROTOCOLS}
 _BY_NAME["ipfs"] = _BY_NAME["p2p"]  # its old spelling
-_BY_CODE = {protocol.code: protocol for protocol in _PROTOCOLS}
+_BY_CODE = {protocol_with_name(protocol.name).code: protocol for protocol in _PROTOCOLS}
 
 _Component = tuple[_Protocol, bytes]
 
@@ -190,10 +168,8 @@ def encode(text: str) -> bytes:
     """
     out = bytearray()
     for protocol, raw in _from_text(text):
-        out += encode_varint(protocol.code)
-        if protocol.size == _VARIABLE:
-            out += encode_varint(len(raw))
-        out += raw
+        out += encode_varint(protocol_with_name(protocol.name).code)
+        out += frame(raw) if protocol.size == _VARIABLE else raw
     return bytes(out)
 
 
@@ -277,12 +253,9 @@ def _from_text(text: str) -> list[_Component]:
 
 def _varint(raw: bytes, at: int) -> tuple[int, int]:
     """The number at an offset, and the offset after it."""
-    value = 0
-    for i, byte in enumerate(raw[at : at + _VARINT_BYTES_MAX]):
-        value |= (byte & 0x7F) << 7 * i
-        if not byte & 0x80:
-            return value, at + i + 1
-    raise MalformedError("a multiaddr is truncated")
+    if (found := decode_varint(raw, at)) is None:
+        raise MalformedError("a multiaddr is truncated")
+    return found
 
 
 def is_loopback(host: str) -> bool:

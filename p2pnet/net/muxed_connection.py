@@ -32,7 +32,7 @@ class Cipher(Protocol):
 
 
 class SecureChannel:
-    """An encrypted connection; a `streams.ByteStream`.
+    """An encrypted connection; a `streams.Pipe`.
 
     `ahead`: bytes already read from the TCP connection. Exceptions of trio and the cipher
     are passed on; the owner closes the socket.
@@ -91,16 +91,6 @@ class SecureChannel:
         await self._tcp.send_all(self._unsent)
         self._unsent = b""
 
-    async def close(self) -> None:
-        """Does nothing: the owner closes the socket."""
-
-    async def reset(self) -> None:
-        """Does nothing: the owner closes the socket."""
-
-    def usable(self) -> bool:
-        """Always True."""
-        return True
-
     def _message(self) -> bytes | None:
         size = _LENGTH_BYTES + int.from_bytes(self._ahead[:_LENGTH_BYTES], "big")
         if len(self._ahead) < max(size, _LENGTH_BYTES):
@@ -117,7 +107,7 @@ class MuxedConnection:
         self, channel: SecureChannel, peer_id: str, *, initiator: bool, ahead: bytes = b""
     ) -> None:
         self._channel = channel
-        self._peer_id = peer_id
+        self.peer_id = peer_id
         self._ahead = ahead
         self._ended = False
         self._started = trio.Event()
@@ -126,11 +116,6 @@ class MuxedConnection:
         self._opened, self._to_accept = trio.open_memory_channel[MuxedStream](STREAMS_MAX)
         self._writer = trio.lowlevel.ParkingLot()
         self._room = trio.lowlevel.ParkingLot()
-
-    @property
-    def peer_id(self) -> str:
-        """The peer at the other end."""
-        return self._peer_id
 
     @property
     def heard_at(self) -> float:
@@ -180,17 +165,15 @@ class MuxedConnection:
                 if isinstance(event, GoneAway):
                     return
                 if isinstance(event, Opened):
-                    self._handle(self._stream(event.stream))
+                    opened = self._stream(event.stream)
+                    try:
+                        self._opened.send_nowait(opened)
+                    except trio.WouldBlock:
+                        self.end(opened)
                 elif (stream := self._streams.get(event.stream.stream_id)) is not None:
                     stream.changed.unpark_all()
             self._send_queued()
             data = b""
-
-    def _handle(self, stream: MuxedStream) -> None:
-        try:
-            self._opened.send_nowait(stream)
-        except trio.WouldBlock:
-            stream.end()
 
     async def _write_all(self) -> None:
         while True:
@@ -280,10 +263,6 @@ class MuxedStream:
 
     async def reset(self) -> None:
         """Aborts the stream in both directions."""
-        self.end()
-
-    def end(self) -> None:
-        """Same as `reset`."""
         self._connection.end(self)
 
     def writable(self) -> bool:

@@ -35,14 +35,18 @@ class NotSpokenError(MalformedError):
     """The peer does not support the protocol. This is not a protocol violation."""
 
 
-class ByteStream(Protocol):
-    """One stream of a connection. Its methods raise UnreachableError if it is broken."""
+class Pipe(Protocol):
+    """A byte stream in both directions. Its methods raise UnreachableError if it is broken."""
 
     async def read(self) -> bytes:
         """Some bytes; b"" once the peer has closed its side."""
 
     async def write(self, data: bytes) -> None:
         """Writes all of `data`."""
+
+
+class ByteStream(Pipe, Protocol):
+    """One stream of a multiplexed connection."""
 
     async def close(self) -> None:
         """Ends our side of the stream. Never raises."""
@@ -57,7 +61,7 @@ class ByteStream(Protocol):
 class Conversation:
     """A buffered reader of a stream, for multistream lines, messages or raw bytes."""
 
-    def __init__(self, stream: ByteStream) -> None:
+    def __init__(self, stream: Pipe) -> None:
         self.stream = stream
         self._ahead = b""  # read from the stream, not yet parsed
         self._lines = Unframer(_LINE_BYTES_MAX)
@@ -177,7 +181,7 @@ async def settle(talk: Conversation, spoken: Container[str]) -> str | None:
     raise MalformedError("the peer proposed too many unknown protocols")
 
 
-async def propose(stream: ByteStream, protocol: str, first: bytes = b"") -> Conversation:
+async def propose(stream: Pipe, protocol: str, first: bytes = b"") -> Conversation:
     """Negotiates as the client on a new stream, and sends `first` along.
 
     Raises:
@@ -217,7 +221,7 @@ class Pool:
         self._slots = trio.Semaphore(_STREAMS_PER_PROTOCOL)
         self._open_stream = open_stream
         self._protocol = protocol
-        self._idle: list[Conversation] = []
+        self._idle: list[tuple[ByteStream, Conversation]] = []
 
     @asynccontextmanager
     async def slot(self) -> AsyncIterator[None]:
@@ -242,39 +246,41 @@ class Pool:
             MalformedError: the reply is too large, or the peer does not speak the protocol.
         """
         while self._idle and wants_reply:
-            talk = self._idle.pop()
-            if not talk.stream.usable():
-                await talk.stream.reset()
+            stream, talk = self._idle.pop()
+            if not stream.usable():
+                await stream.reset()
                 continue
             try:
-                return await self._exchange(talk, frame(message))
+                return await self._exchange(stream, talk, frame(message))
             except UnreachableError:
                 break
         stream = await self._open_stream()
         try:
             talk = await propose(stream, self._protocol, frame(message))
             if not wants_reply:
-                return await _end(talk)
+                return await _end(stream)
         except BaseException:
             await stream.reset()
             raise
-        return await self._exchange(talk)
+        return await self._exchange(stream, talk)
 
-    async def _exchange(self, talk: Conversation, request: bytes = b"") -> bytes:
+    async def _exchange(
+        self, stream: ByteStream, talk: Conversation, request: bytes = b""
+    ) -> bytes:
         try:
             if request:
-                await talk.stream.write(request)
+                await stream.write(request)
             reply = await talk.message(float("inf"))  # the caller has the deadline
             if reply is None:
                 raise UnreachableError("the peer ended the stream without a reply")
         except BaseException:
-            await talk.stream.reset()
+            await stream.reset()
             raise
-        self._idle.append(talk)
+        self._idle.append((stream, talk))
         return reply
 
 
-async def _end(talk: Conversation) -> bytes:
+async def _end(stream: ByteStream) -> bytes:
     """Ends a stream whose only message wants no reply, and waits until the peer does too.
 
     This shows that the message was read. The stream cannot be reused: some peers reply
@@ -284,15 +290,15 @@ async def _end(talk: Conversation) -> bytes:
     Raises:
         UnreachableError: the peer reset the stream without reading the message.
     """
-    await talk.stream.close()
+    await stream.close()
     answered = False
     try:
-        while await talk.stream.read():
+        while await stream.read():
             answered = True
     except UnreachableError:
         if not answered:
             raise
-    await talk.stream.reset()
+    await stream.reset()
     return b""
 
 

@@ -100,7 +100,7 @@ class Swarm:
         inbound_connections_max: int,
         silence_s: float,
     ) -> None:
-        self._peer_id = peer_id
+        self.peer_id = peer_id
         self._upgrade = upgrade
         self._nursery = nursery
         self._inbound_connections_max = inbound_connections_max
@@ -117,11 +117,6 @@ class Swarm:
         self._plain: dict[bytes, Callable[[trio.SocketStream], Awaitable[None]]] = {}
         self.listening: tuple[tuple[str, int], ...] = ()
         """The (host, port) pairs on which this node accepts connections."""
-
-    @property
-    def peer_id(self) -> str:
-        """This node's peer id."""
-        return self._peer_id
 
     def addrs(self) -> tuple[str, ...]:
         """The multiaddrs at which others may reach us, without /p2p/; none for a client."""

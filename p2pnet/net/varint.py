@@ -23,6 +23,22 @@ def encode_varint(value: int) -> bytes:
     return bytes(out)
 
 
+def decode_varint(data: bytes | bytearray, at: int = 0) -> tuple[int, int] | None:
+    """The varint at an offset and the offset after it; None if it is incomplete.
+
+    Raises:
+        MalformedError: it is longer than a varint may be.
+    """
+    value = 0
+    for i, byte in enumerate(data[at : at + _VARINT_BYTES_MAX]):
+        value |= (byte & 0x7F) << 7 * i
+        if not byte & 0x80:
+            return value, at + i + 1
+    if len(data) - at >= _VARINT_BYTES_MAX:
+        raise MalformedError("a length or code is not a varint")
+    return None
+
+
 def frame(message: bytes) -> bytes:
     """A message with its length in front."""
     return encode_varint(len(message)) + message
@@ -46,23 +62,12 @@ class Unframer:
         """
         self._buffer += data
         messages: list[bytes] = []
-        while (header := self._length()) is not None:
+        while (header := decode_varint(self._buffer)) is not None:
             length, start = header
+            if length > self._max:
+                raise MalformedError(f"a message has {length} bytes, the limit is {self._max}")
             if len(self._buffer) < start + length:
                 break
             messages.append(bytes(self._buffer[start : start + length]))
             del self._buffer[: start + length]
         return messages
-
-    def _length(self) -> tuple[int, int] | None:
-        """Length and start of the first message; None if the length is incomplete."""
-        value = 0
-        for i, byte in enumerate(self._buffer[:_VARINT_BYTES_MAX]):
-            value |= (byte & 0x7F) << 7 * i
-            if not byte & 0x80:
-                if value > self._max:
-                    raise MalformedError(f"a message has {value} bytes, the limit is {self._max}")
-                return value, i + 1
-        if len(self._buffer) >= _VARINT_BYTES_MAX:
-            raise MalformedError("a message's length is not a varint")
-        return None

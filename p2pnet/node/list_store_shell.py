@@ -64,12 +64,12 @@ class NodeDht(Dht):
         now: Callable[[], float] = clock.now,
         wall_ms: Callable[[], int] = clock.wall_ms,
     ) -> None:
-        known = Lists()
         super().__init__(
             network, open_record, rng=rng, keypair=keypair, server=server, protocol=protocol,
-            now=now, wall_ms=wall_ms, on_stored=known.add_found,
+            now=now, wall_ms=wall_ms,
         )  # fmt: skip
-        self.lists = ListStoreShell(self, known, keypair, directory, rng=rng, wall_ms=wall_ms)
+        self.lists = ListStoreShell(self, keypair, directory, rng, wall_ms)
+        self._core.local.on_stored = self.lists.known.add_found
         self.spawn(self.lists.run)
 
     async def get(
@@ -103,16 +103,14 @@ class ListStoreShell:
     def __init__(
         self,
         dht: NodeDht,
-        lists: Lists,
         keypair: KeyPair,
         directory: Path | None,
-        *,
         rng: random.Random,
         wall_ms: Callable[[], int],
     ) -> None:
         """Loads the files. An unreadable file is left untouched and recorded in `unreadable`."""
         self._dht = dht
-        self.known = lists
+        self.known = lists = Lists()
         self._keypair = keypair
         self._directory = directory
         self._rng = rng

@@ -98,7 +98,7 @@ def test_r01_mutant_whose_members_do_not_agree_on_observers(
 ) -> None:
     def group(watchers: Watchers, peer_id: str) -> str:
         entry = watchers._roster.get(peer_id)
-        addrs = () if entry is None else entry.member_record.addrs
+        addrs = () if entry is None else entry.record.addrs
         return watchers._group_of(peer_id, watchers._seen_at.get(peer_id, next(iter(addrs), "")))
 
     monkeypatch.setattr(Watchers, "group", group)

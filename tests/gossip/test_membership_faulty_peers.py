@@ -109,7 +109,7 @@ def nearest(node: Membership, count: int, subject: int) -> list[int]:
     for number in range(1, count + 1):
         table.add_member_record(member_record(number), NOW)
     numbers = {keypair(number).peer_id: number for number in range(1, count + 1)}
-    return [numbers[p] for p in table.observers(keypair(subject).peer_id)]
+    return [numbers[p] for p in table.watchers.observers(keypair(subject).peer_id)]
 
 
 def pass_time(node: Membership) -> list[Effect]:

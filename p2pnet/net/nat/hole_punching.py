@@ -19,7 +19,7 @@ import os
 import socket
 from collections import Counter
 from collections.abc import AsyncIterator, Callable, Sequence
-from contextlib import asynccontextmanager, suppress
+from contextlib import asynccontextmanager
 from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import TYPE_CHECKING
@@ -30,7 +30,7 @@ from p2pnet.base.keys import parse_message, short
 from p2pnet.errors import MalformedError, UnreachableError
 from p2pnet.net.multiaddr import Endpoint, of_socket, parse
 from p2pnet.net.nat import tunnel
-from p2pnet.net.nat.relay import join
+from p2pnet.net.nat.relay import ExpectedConnections, join, read_up_to
 from p2pnet.net.network import NEXT_DIAL_S
 from p2pnet.net.swarm import Swarm
 from p2pnet.v1 import reach_pb2
@@ -88,7 +88,7 @@ class Meetings:
         self._ports = ports
         self._direct = direct
         self._mirrors = mirrors
-        self._expected: dict[bytes, trio.MemorySendChannel[trio.SocketStream]] = {}
+        self._expected = ExpectedConnections()
         self._served: Counter[str] = Counter()
         self._mirroring = 0
         network.serve(MEET, self._on_request)
@@ -140,7 +140,7 @@ class Meetings:
         raises like `meet`.
         """
         stream, how = await self.meet(peer_id, number)
-        _remove(path)
+        path.unlink(missing_ok=True)  # noqa: ASYNC240
         server = trio.socket.socket(socket.AF_UNIX)
         try:
             await server.bind(os.fspath(path))
@@ -166,15 +166,9 @@ class Meetings:
         self, peer_id: str, request: reach_pb2.MeetRequest
     ) -> tuple[trio.SocketStream, str]:
         request.addrs.extend(self._network.addrs()[:ADDRS_MAX])
-        send, receive = trio.open_memory_channel[trio.SocketStream](1)
-        self._expected[request.id] = send
-        try:
+        with self._expected.expect(request.id) as arrived:
             await self._ask(peer_id, request)
-            return await receive.receive(), CALLED_BACK
-        finally:
-            self._expected.pop(request.id, None)
-            with suppress(trio.WouldBlock):  # close a connection that arrived too late
-                receive.receive_nowait().socket.close()
+            return await arrived(), CALLED_BACK
 
     async def _on_connection(self, stream: trio.SocketStream) -> None:
         """Handles an inbound connection that starts with PLAIN: a reversal or an address query."""
@@ -182,9 +176,8 @@ class Meetings:
             key = await _read_id(stream)
             if key == _REFLECT_ID:
                 await self._reflect(stream)
-            elif (expected := self._expected.pop(key, None)) is not None:
-                # A copy, as the listener closes its own when this returns.
-                expected.send_nowait(trio.SocketStream(stream.socket.dup()))
+            else:
+                self._expected.deliver(key, stream)
 
     async def _reflect(self, stream: trio.SocketStream) -> None:
         """Sends a peer its observed address, and keeps the connection open while needed."""
@@ -315,11 +308,6 @@ class Meetings:
             self._served += Counter()  # drops zeros
 
 
-def _remove(path: Path) -> None:
-    with suppress(FileNotFoundError):
-        os.unlink(path)
-
-
 async def _splice_first_client(
     server: trio.socket.SocketType, path: Path, stream: trio.SocketStream
 ) -> None:
@@ -327,7 +315,7 @@ async def _splice_first_client(
         caller = None
         with server, trio.move_on_after(MEET_S):
             caller, _ = await server.accept()
-        _remove(path)
+        path.unlink(missing_ok=True)  # noqa: ASYNC240
         if caller is not None:
             async with trio.SocketStream(caller) as here:
                 await join(here, stream)
@@ -408,10 +396,7 @@ def _is_public(host: str) -> bool:
 
 async def _read_id(stream: trio.SocketStream) -> bytes:
     """Reads the id that a connection starts with; shorter if the connection ends first."""
-    got = b""
-    while len(got) <= _ID_BYTES and (more := await stream.receive_some(_ID_BYTES + 1 - len(got))):
-        got += more
-    return got.removeprefix(PLAIN)
+    return (await read_up_to(stream, len(PLAIN) + _ID_BYTES)).removeprefix(PLAIN)
 
 
 async def _read_address(stream: trio.SocketStream) -> str:

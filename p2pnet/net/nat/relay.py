@@ -13,8 +13,8 @@ from __future__ import annotations
 import fcntl
 import math
 import os
-from collections.abc import Awaitable, Callable
-from contextlib import suppress
+from collections.abc import Awaitable, Callable, Iterator
+from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field, replace
 from functools import partial
 
@@ -61,6 +61,37 @@ class Pace:
         await trio.sleep(max(0.0, self._free_at - now - 0.1))  # allows bursts of 0.1 s
 
 
+class ExpectedConnections:
+    """Inbound connections that peers were asked to open, by the id with which each will start."""
+
+    def __init__(self) -> None:
+        self._waiting: dict[bytes, trio.MemorySendChannel[trio.SocketStream]] = {}
+
+    @contextmanager
+    def expect(self, key: bytes) -> Iterator[Callable[[], Awaitable[trio.SocketStream]]]:
+        """Yields a function that waits for the connection. One that is not taken is closed."""
+        self._waiting[key], receive = trio.open_memory_channel[trio.SocketStream](1)
+        try:
+            yield receive.receive
+        finally:
+            self._waiting.pop(key, None)
+            with suppress(trio.WouldBlock):
+                receive.receive_nowait().socket.close()
+
+    def deliver(self, key: bytes, stream: trio.SocketStream) -> None:
+        """Hands a duplicate of the connection to the task that expects it, if any."""
+        if (waiting := self._waiting.pop(key, None)) is not None:
+            waiting.send_nowait(_duplicate(stream))
+
+
+async def read_up_to(stream: trio.SocketStream, size: int) -> bytes:
+    """Reads `size` bytes, or fewer if the connection ends first."""
+    data = b""
+    while len(data) < size and (more := await stream.receive_some(size - len(data))):
+        data += more
+    return data
+
+
 @dataclass(slots=True)
 class _Reservation:
     """The ports reserved for one relayed peer."""
@@ -91,7 +122,7 @@ class Relay:
         self._pace = pace
         self._willing = willing
         self._reservations: dict[str, _Reservation] = {}
-        self._expected: dict[bytes, trio.MemorySendChannel[trio.SocketStream]] = {}
+        self._expected = ExpectedConnections()
         self._opening = trio.Lock()
         network.serve(RELAY, self._on_request)
         network.serve_plain(tunnel.CONNECT, self._connect)
@@ -193,35 +224,26 @@ class Relay:
     ) -> None:
         """Asks the peer to pick up a caller's connection, and splices the two until they end."""
         key = _PICKUP + os.urandom(_ID_BYTES - len(_PICKUP))
-        send, receive = trio.open_memory_channel[trio.SocketStream](1)
-        self._expected[key] = send
         reservation.calls += 1
         try:
             if reservation.calls > CALLS_MAX:
                 return
-            with trio.move_on_after(MEET_S) as timeout:
+            with self._expected.expect(key) as arrived, trio.move_on_after(MEET_S) as timeout:
                 call = reach_pb2.RelayedCall(id=key, number=number).SerializeToString()
                 await self._network.request(peer_id, RELAYED, call, timeout_s=MEET_S)
-                async with await receive.receive() as peer:
+                async with await arrived() as peer:
                     timeout.deadline = math.inf
                     await join(caller, peer, self._pace)
         except (RemoteError, trio.BrokenResourceError, OSError):
             pass  # the caller sees a closed connection
         finally:
             reservation.calls -= 1
-            self._expected.pop(key, None)
             caller.socket.close()
-            with suppress(trio.WouldBlock):  # close a connection that arrived too late
-                receive.receive_nowait().socket.close()
 
     async def _on_pickup(self, peer: trio.SocketStream) -> None:
         """Handles a connection that a peer has opened to pick up a caller."""
-        key = b""
         with trio.move_on_after(MEET_S):
-            while len(key) < _ID_BYTES and (more := await peer.receive_some(_ID_BYTES - len(key))):
-                key += more
-        if (expected := self._expected.pop(key, None)) is not None:
-            expected.send_nowait(_duplicate(peer))
+            self._expected.deliver(await read_up_to(peer, _ID_BYTES), peer)
 
 
 def _duplicate(stream: trio.SocketStream) -> trio.SocketStream:
