@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import random
 from collections.abc import Callable, Iterable, Sequence
-from dataclasses import dataclass
+from dataclasses import KW_ONLY, dataclass
 
 RETRY_MIN_S = 0.5
 RETRY_MAX_S = 300.0
@@ -106,6 +106,7 @@ LONGEST_S = 60.0
 GOOD_S = 60.0  # a run of this length resets the backoff
 
 
+@dataclass(eq=False)
 class Backoff:
     """Exponential backoff that resets after a long successful run.
 
@@ -114,25 +115,21 @@ class Backoff:
             disables it.
     """
 
-    def __init__(
-        self,
-        first_s: float = FIRST_S,
-        longest_s: float = LONGEST_S,
-        *,
-        rng: random.Random | None = None,
-    ) -> None:
-        self._rng = rng
-        self._first_s = first_s
-        self._longest_s = longest_s
-        self._next_s = first_s
+    first_s: float = FIRST_S
+    longest_s: float = LONGEST_S
+    _: KW_ONLY
+    rng: random.Random | None = None
+
+    def __post_init__(self) -> None:
+        self._next_s = self.first_s
         self.failures = 0
 
     def failed(self, ran_s: float = 0.0) -> float:
         """Records a failure after running for `ran_s` seconds; returns the seconds to wait."""
         if ran_s >= GOOD_S:
-            self._next_s = self._first_s
+            self._next_s = self.first_s
             self.failures = 0
         self.failures += 1
         wait_s = self._next_s
-        self._next_s = min(2 * wait_s, self._longest_s)
-        return wait_s if self._rng is None else wait_s * self._rng.uniform(0.9, 1.0)
+        self._next_s = min(2 * wait_s, self.longest_s)
+        return wait_s if self.rng is None else wait_s * self.rng.uniform(0.9, 1.0)

@@ -22,14 +22,11 @@ logger = logging.getLogger(__name__)
 class TaskSet:
     """Keeps references to running tasks, and cancels the rest on `close`.
 
-    Args:
-        what: names the tasks in the log.
-        on_error: called with the exception of a failed task, after it is logged.
+    A task that fails is logged, under the name `what`.
     """
 
-    def __init__(self, what: str, on_error: Callable[[BaseException], None] | None = None) -> None:
+    def __init__(self, what: str) -> None:
         self._what = what
-        self._on_error = on_error
         # ordered, so that closing is deterministic
         self._tasks: dict[asyncio.Task[None], None] = {}
 
@@ -51,8 +48,6 @@ class TaskSet:
         self._tasks.pop(task, None)
         if not task.cancelled() and (error := task.exception()) is not None:
             logger.error("%s: a task failed", self._what, exc_info=error)
-            if self._on_error is not None:
-                self._on_error(error)
 
 
 class Alarm:

@@ -72,7 +72,7 @@ def _base36(text: str) -> bytes:
     return number.to_bytes((number.bit_length() + 7) // 8)
 
 
-_CID_BASES: dict[str, Callable[[str], bytes]] = {
+CID_BASES: dict[str, Callable[[str], bytes]] = {
     "b": _base32,
     "k": _base36,
     "z": base58.b58decode,
@@ -91,9 +91,9 @@ def peer_id_bytes(peer_id: str) -> bytes:
     Raises:
         MalformedError: not base58, or too long.
     """
-    if peer_id[:1] in _CID_BASES and len(peer_id) <= _CID_CHARS_MAX:
+    if peer_id[:1] in CID_BASES and len(peer_id) <= _CID_CHARS_MAX:
         with contextlib.suppress(ValueError):
-            cid = _CID_BASES[peer_id[0]](peer_id[1:])
+            cid = CID_BASES[peer_id[0]](peer_id[1:])
             if cid.startswith(_PEER_ID_CID):
                 return cid.removeprefix(_PEER_ID_CID)
     if not 0 < len(peer_id) <= PEER_ID_CHARS_MAX:
@@ -184,6 +184,13 @@ def verify(domain: bytes, signed: pb.Signed) -> str:
     ):
         raise ForgedError(f"a statement has an invalid signature of {peer_id}")
     return peer_id
+
+
+def bare(signed: pb.Signed) -> pb.Signed:
+    """Copies a signed message without any unknown fields that a peer has added."""
+    return pb.Signed(
+        payload=signed.payload, public_key=signed.public_key, signature=signed.signature
+    )
 
 
 def short(peer_id: str) -> str:

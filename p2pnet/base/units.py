@@ -24,11 +24,7 @@ def parse_size(text: str) -> int:
     Raises:
         UsageError: not a size.
     """
-    match = re.fullmatch(r"\s*(\d+(?:\.\d+)?)\s*([a-zA-Z]*)\s*", text)
-    unit = match and _UNITS.get(match[2].lower())
-    if not match or not unit:
-        raise UsageError(f"{text!r} is not a size: use for example 512MiB or 4GiB")
-    return int(float(match[1]) * unit)
+    return int(_parse_quantity(text, _UNITS, "a size: use for example 512MiB or 4GiB"))
 
 
 def parse_rate(text: str) -> float:
@@ -48,11 +44,14 @@ def parse_duration(text: str) -> float:
     Raises:
         UsageError: not a duration.
     """
+    return _parse_quantity(text, _SECONDS, "a duration: use for example 30d, 12h or 90s")
+
+
+def _parse_quantity(text: str, units: dict[str, int], expected: str) -> float:
     match = re.fullmatch(r"\s*(\d+(?:\.\d+)?)\s*([a-zA-Z]*)\s*", text)
-    unit = match and _SECONDS.get(match[2].lower())
-    if not match or not unit:
-        raise UsageError(f"{text!r} is not a duration: use for example 30d, 12h or 90s")
-    return float(match[1]) * unit
+    if not match or match[2].lower() not in units:
+        raise UsageError(f"{text!r} is not {expected}")
+    return float(match[1]) * units[match[2].lower()]
 
 
 def parse_stretch(text: str) -> tuple[int, int]:

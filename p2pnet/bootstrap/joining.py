@@ -17,7 +17,7 @@ import logging
 import math
 import random
 from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import KW_ONLY, dataclass
 from functools import partial
 
 import trio
@@ -183,32 +183,25 @@ class Progress:
     reached: int = 0
 
 
+@dataclass(eq=False)
 class Joining:
-    """Joins a node to its swarm. `tried` is set once a peer was reached, or all were tried."""
+    """Joins a node to its swarm. `tried` is set once a peer was reached, or all were tried.
 
-    def __init__(
-        self,
-        network: Network,
-        gossip: Gossip,
-        dht: Dht,
-        rendezvous: Rendezvous,
-        *,
-        rng: random.Random,
-        now: Callable[[], float] = clock.now,
-        wall_ms: Callable[[], int] = clock.wall_ms,
-        client: bool = False,
-        joined_near: Callable[[str], None] = lambda peer_id: None,
-    ) -> None:
-        """`joined_near` is called with the peer through which a swarm on the LAN was joined."""
-        self._joined_near = joined_near
-        self._network = network
-        self._gossip = gossip
-        self._dht = dht
-        self._rendezvous = rendezvous
-        self._rng = rng
-        self._now = now
-        self._wall_ms = wall_ms
-        self._client = client
+    `joined_near` is called with the peer through which a swarm on the local network was joined.
+    """
+
+    network: Network
+    gossip: Gossip
+    dht: Dht
+    rendezvous: Rendezvous
+    _: KW_ONLY
+    rng: random.Random
+    now: Callable[[], float] = clock.now
+    wall_ms: Callable[[], int] = clock.wall_ms
+    client: bool = False
+    joined_near: Callable[[str], None] = lambda peer_id: None
+
+    def __post_init__(self) -> None:
         self._known: dict[str, MemberRecord] = {}
         self._left: dict[str, MemberRecord] = {}  # members that left during this run
         self._bootstrap: list[str] = []
@@ -221,23 +214,20 @@ class Joining:
         self._wake = trio.Event()
         self.progress = Progress()
         self.tried = trio.Event()
-        gossip.watch(self._member_changed)
-        network.watch(self._connection_changed)
+        self.gossip.watch(self._member_changed)
+        self.network.watch(self._connection_changed)
 
     def recall(self, known: Sequence[Known]) -> None:
         """Adds the members from the last run to the member list, as peers to try."""
-        ours = self._network.peer_id
-        self._known = {
-            k.member_record.peer_id: k.member_record
-            for k in known
-            if k.member_record.peer_id != ours
-        }
-        now, wall_ms = self._now(), self._wall_ms()
-        self._gossip.recall(recalled(k, now, wall_ms) for k in known if not k.member_record.left)
+        ours = self.network.peer_id
+        records = (k.member_record for k in known)
+        self._known = {record.peer_id: record for record in records if record.peer_id != ours}
+        now, wall_ms = self.now(), self.wall_ms()
+        self.gossip.recall(recalled(k, now, wall_ms) for k in known if not k.member_record.left)
 
     def start_from(self, bootstrap: Sequence[str]) -> None:
         """Replaces the bootstrap peers: multiaddrs with /p2p/."""
-        ours = self._network.peer_id
+        ours = self.network.peer_id
         self._bootstrap = [addr for addr in dict.fromkeys(bootstrap) if parse(addr).peer_id != ours]
         if own := tuple(parse(addr).where for addr in bootstrap if parse(addr).peer_id == ours):
             self.neighbour_found(PeerInfo(ours, own))
@@ -257,7 +247,7 @@ class Joining:
         """Reports the first peer on the local network that we joined, or that joined us."""
         if not self._reported_neighbour and peer_id in self._near and self._is_live_other(peer_id):
             self._reported_neighbour = peer_id
-            self._joined_near(peer_id)
+            self.joined_near(peer_id)
 
     async def run(
         self, bootstrap: Sequence[str], ways_in: Mapping[str, LookUp] | None = None
@@ -271,18 +261,18 @@ class Joining:
         lookups = dict(ways_in or {})
         self.start_from(bootstrap)
         self.progress.wanted = len(self._bootstrap) + len(lookups) + len(self._known)
-        now = self._now()
-        first = Tries(self._bootstrap, self._rng, now)
-        before = Tries(list(self._known), self._rng, now)
-        left, near = Tries([], self._rng, now), Tries([], self._rng, now)
+        now = self.now()
+        first = Tries(self._bootstrap, self.rng, now)
+        before = Tries(list(self._known), self.rng, now)
+        left, near = Tries([], self.rng, now), Tries([], self.rng, now)
         introduced_swarms = Tries(
-            list(lookups), self._rng, now, at_once=1, retry_min_s=LOOK_RETRY_MIN_S
+            list(lookups), self.rng, now, at_once=1, retry_min_s=LOOK_RETRY_MIN_S
         )
         async with trio.open_nursery() as nursery:
             nursery.start_soon(self._refresh_periodically)
             while True:
                 self._wake = trio.Event()
-                now = self._now()
+                now = self.now()
                 first.keep(self._bootstrap, now)
                 for addr in first.due(now, lambda addr: self._is_live(parse(addr).peer_id)):
                     nursery.start_soon(self._try, first, addr, self._start_from)
@@ -301,14 +291,14 @@ class Joining:
                 if all(each.all_tried for each in tries):
                     self._all_tried()
                 due = [at for each in (*tries, left, near) if (at := each.deadline()) is not None]
-                with trio.move_on_after(max(0.0, min(due, default=math.inf) - self._now())):
+                with trio.move_on_after(max(0.0, min(due, default=math.inf) - self.now())):
                     await self._wake.wait()
 
     def refresh(self) -> None:
         """Reports some live members to the DHT again, since it drops peers that were slow."""
-        alive = [m for m in self._gossip.members() if m.state.live]
-        for member in self._rng.sample(alive, min(len(alive), REFRESH_PEERS)):
-            if member.peer_id != self._network.peer_id:
+        alive = [m for m in self.gossip.members() if m.state.live]
+        for member in self.rng.sample(alive, min(len(alive), REFRESH_PEERS)):
+            if member.peer_id != self.network.peer_id:
                 self._report_to_dht(member.member_record)
 
     async def _refresh_periodically(self) -> None:
@@ -333,7 +323,7 @@ class Joining:
                 self._note_reached(name)
         except (RemoteError, CancelledByUs) as error:
             logger.info("could not join through %s: %s", name, error)
-        tries.ended(name, self._now(), reached=reached, alone=not self._has_live_connections(1))
+        tries.ended(name, self.now(), reached=reached, alone=not self._has_live_connections(1))
         self._wake.set()
 
     def _note_reached(self, name: str) -> None:
@@ -342,25 +332,25 @@ class Joining:
         self.tried.set()  # one peer is enough to learn about the others
 
     async def _start_from(self, addr: str) -> None:
-        await self._rendezvous.join_through(addr, DIAL_TIMEOUT_S)
+        await self.rendezvous.join_through(addr, DIAL_TIMEOUT_S)
 
     async def _revisit(self, peer_id: str) -> None:
         if (record := self._left.get(peer_id) or self._known.get(peer_id)) is None:
             raise UnreachableError("this peer was evicted from the list of former members")
         addrs = record.addrs
-        await self._network.connect(peer_id, addrs, timeout_s=DIAL_TIMEOUT_S)
-        await self._gossip.sync_with(peer_id)
-        await self._dht.meet(peer_id, addrs)
+        await self.network.connect(peer_id, addrs, timeout_s=DIAL_TIMEOUT_S)
+        await self.gossip.sync_with(peer_id)
+        await self.dht.meet(peer_id, addrs)
 
     async def _join_near(self, peer_id: str) -> None:
         if peer_id not in self._near:
             raise UnreachableError("this peer was evicted from the list of local peers")
         addrs = self._near[peer_id].addrs
-        await self._network.connect(peer_id, addrs, timeout_s=DIAL_TIMEOUT_S)
-        if GOSSIP not in await self._network.protocols(peer_id, timeout_s=DIAL_TIMEOUT_S):
+        await self.network.connect(peer_id, addrs, timeout_s=DIAL_TIMEOUT_S)
+        if GOSSIP not in await self.network.protocols(peer_id, timeout_s=DIAL_TIMEOUT_S):
             raise UnreachableError("this libp2p peer is not a member")
-        await self._gossip.sync_with(peer_id)
-        await self._dht.meet(peer_id, addrs)
+        await self.gossip.sync_with(peer_id)
+        await self.dht.meet(peer_id, addrs)
 
     async def _join_by_introductions(self, look_up: LookUp, name: str) -> None:
         """Looks up introductions and joins through them. Reaching one node is enough."""
@@ -385,8 +375,8 @@ class Joining:
         where = [parse(addr).where for addr in one.addrs]
         try:
             with trio.move_on_after(TRY_TIMEOUT_S):
-                await self._network.connect(one.peer_id, where, timeout_s=DIAL_TIMEOUT_S)
-                await self._rendezvous.join_through(one.addrs[0], DIAL_TIMEOUT_S)
+                await self.network.connect(one.peer_id, where, timeout_s=DIAL_TIMEOUT_S)
+                await self.rendezvous.join_through(one.addrs[0], DIAL_TIMEOUT_S)
                 met.append(one.peer_id)
                 self._note_reached(name)
         except (RemoteError, CancelledByUs) as error:
@@ -403,7 +393,7 @@ class Joining:
         if self.tried.is_set():
             return
         self.tried.set()
-        if self.progress.wanted and not self._client:
+        if self.progress.wanted and not self.client:
             logger.warning(
                 "none of the %d bootstrap peers and former members can be reached yet; this node "
                 "keeps trying, and others can already join through it",
@@ -411,14 +401,14 @@ class Joining:
             )
 
     def _is_live(self, peer_id: str) -> bool:
-        member = self._gossip.member(peer_id)
+        member = self.gossip.member(peer_id)
         return member is not None and member.state.live
 
     def _is_live_other(self, peer_id: str) -> bool:
-        return peer_id != self._network.peer_id and self._is_live(peer_id)
+        return peer_id != self.network.peer_id and self._is_live(peer_id)
 
     def _has_live_connections(self, enough: int) -> bool:
-        return sum(map(self._is_live, self._network.connected())) >= enough
+        return sum(map(self._is_live, self.network.connected())) >= enough
 
     def _needless(self, peer_id: str) -> bool:
         return self._has_live_connections(ENOUGH_MET) or self._is_live(peer_id)
@@ -426,29 +416,26 @@ class Joining:
     # Forwarding changes of members and connections to the DHT
 
     def _member_changed(self, change: MemberChanged) -> None:
-        if change.peer_id == self._network.peer_id:
+        if change.peer_id == self.network.peer_id:
             return
+        record = change.member_record
         if change.new.live:
-            self._report_to_dht(change.member_record)
+            self._report_to_dht(record)
             self._report_neighbour(change.peer_id)
         else:
-            self._dht.gone(change.peer_id)
-            if (
-                change.member_record.left
-                and not self._client
-                and not change.member_record.capabilities.relays
-            ):
+            self.dht.gone(change.peer_id)
+            if record.left and not self.client and not record.capabilities.relays:
                 # Gossip only retries failed members, not departed ones, and a member that returns
                 # cannot dial a node behind NAT.
-                keep_latest(self._left, change.peer_id, change.member_record, KNOWN_MAX)
+                keep_latest(self._left, change.peer_id, record, KNOWN_MAX)
                 self._wake.set()
             if self._reported_neighbour == change.peer_id:
                 self._reported_neighbour = ""
 
     def _report_to_dht(self, record: MemberRecord) -> None:
         hidden = bool(record.capabilities.relays)
-        self._dht.seen(record.peer_id, record.addrs, hidden=hidden)
+        self.dht.seen(record.peer_id, record.addrs, hidden=hidden)
 
     def _connection_changed(self, change: ConnectionChange) -> None:
         if change.connected:
-            self._dht.seen(change.peer_id)
+            self.dht.seen(change.peer_id)

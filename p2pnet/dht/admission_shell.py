@@ -33,24 +33,18 @@ class _Probe:
     fed: bool = False
 
 
+@dataclass(eq=False)
 class Newcomers:
     """Tracks the peers that are being probed. For the arguments, see `RequestSender`."""
 
-    def __init__(
-        self,
-        network: Network,
-        core: Kademlia,
-        protocol: str,
-        feed: Callable[..., None],
-        spawn: Callable[..., None],
-        now: Callable[[], float],
-    ) -> None:
-        self._network = network
-        self._core = core
-        self._protocol = protocol
-        self._feed = feed
-        self._spawn = spawn
-        self._now = now
+    network: Network
+    core: Kademlia
+    protocol: str
+    feed: Callable[..., None]
+    spawn: Callable[..., None]
+    now: Callable[[], float]
+
+    def __post_init__(self) -> None:
         self._probes: dict[str, _Probe] = {}
         self._retry_at: dict[str, float] = {}  # peers whose last probe had no result
         self._slots = trio.CapacityLimiter(_CONCURRENT_MAX)
@@ -61,13 +55,13 @@ class Newcomers:
         A peer whose probe had no result is not probed again immediately. If a caller is waiting for
         the result, the probe skips the queue; otherwise unresponsive peers could block all others.
         """
-        if not self._core.wants(peer_id) or peer_id in self._probes:
+        if not self.core.wants(peer_id) or peer_id in self._probes:
             return
-        is_backing_off = self._retry_at.get(peer_id, 0.0) > self._now()
+        is_backing_off = self._retry_at.get(peer_id, 0.0) > self.now()
         if waited_for or (not is_backing_off and len(self._probes) < _PENDING_MAX):
             self._probes[peer_id] = _Probe()
             slots = trio.CapacityLimiter(1) if waited_for else self._slots
-            self._spawn(self._check, peer_id, addrs, slots)
+            self.spawn(self._check, peer_id, addrs, slots)
 
     async def decided(self, peer_id: str) -> None:
         """Waits until the peer has been admitted to the routing table or rejected."""
@@ -77,7 +71,7 @@ class Newcomers:
     def end_decided(self) -> None:
         """Completes the probes that the core has finished."""
         for peer_id, check in list(self._probes.items()):
-            if check.fed and not self._core.checking(peer_id):
+            if check.fed and not self.core.requests.checks(peer_id):
                 del self._probes[peer_id]
                 check.done.set()
 
@@ -86,18 +80,18 @@ class Newcomers:
     ) -> None:
         try:
             async with slots:
-                if peer_id not in self._network.connected():
-                    await self._network.connect(peer_id, addrs, timeout_s=_TIMEOUT_S)
-                spoken = await self._network.protocols(peer_id, timeout_s=_TIMEOUT_S)
+                if peer_id not in self.network.connected():
+                    await self.network.connect(peer_id, addrs, timeout_s=_TIMEOUT_S)
+                spoken = await self.network.protocols(peer_id, timeout_s=_TIMEOUT_S)
             if spoken:
-                addrs = addrs or self._network.listen_addrs(peer_id)[: wire.ADDRS_MAX]
-                server, holder = self._protocol in spoken, RECORD_PROTOCOL in spoken
-                addr = self._network.seen_at(peer_id)
+                addrs = addrs or self.network.listen_addrs(peer_id)[: wire.ADDRS_MAX]
+                server, holder = self.protocol in spoken, RECORD_PROTOCOL in spoken
+                addr = self.network.seen_at(peer_id)
                 self._probes[peer_id].fed = True
-                self._feed(ev.PeerSeen(peer_id, addrs, server, holder, addr))
+                self.feed(ev.PeerSeen(peer_id, addrs, server, holder, addr))
         except RemoteError as error:
             _log.debug("peer %s: %s", peer_id, error)
         finally:
             if peer_id in self._probes and not self._probes[peer_id].fed:
                 self._probes.pop(peer_id).done.set()
-                keep_latest(self._retry_at, peer_id, self._now() + _RETRY_S, _RETRIES_MAX)
+                keep_latest(self._retry_at, peer_id, self.now() + _RETRY_S, _RETRIES_MAX)

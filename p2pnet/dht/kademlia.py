@@ -62,7 +62,7 @@ class Kademlia:
         self.local = Holder(peer_id, validate, server=server, group_of=group_of)
         self._upkeep = Upkeep(rng)
         self._handover = Handover(self.local)
-        self._requests = Requests(self.local)
+        self.requests = Requests(self.local)
         # Operations with their callbacks: several callers may share one search.
         self._running: dict[Search, list[_Callback]] = {}
         self._queued: dict[Search, list[_Callback]] = {}
@@ -112,7 +112,7 @@ class Kademlia:
 
     def deadline(self) -> float | None:
         """When the next Tick is due, at the latest."""
-        times = [request.next_at for request in self._requests.under_way()]
+        times = [request.next_at for request in self.requests.under_way()]
         times += [search.until for search in self._running]
         times += [search.until for search in self._queued]
         for at in (self._upkeep.deadline(), self._handover.next_at):
@@ -134,8 +134,8 @@ class Kademlia:
         assert not self._effects
         assert len(self._running) <= _RUNNING_MAX
         assert len(self._queued) <= _QUEUED_MAX
-        self._requests.check()
-        asked = {id(request.operation) for request in self._requests.under_way()}
+        self.requests.check()
+        asked = {id(request.operation) for request in self.requests.under_way()}
         for search, waiting in self._running.items():
             assert not search.over
             assert not waiting or search.result is None
@@ -152,7 +152,7 @@ class Kademlia:
         return (
             peer_id != self.local.peer_id
             and self._rejected_until.get(peer_id, self._now) <= self._now
-            and not self._requests.checks(peer_id)
+            and not self.requests.checks(peer_id)
             and table.get(peer_id) is None
             and table.has_room(peer_id)
         )
@@ -161,14 +161,6 @@ class Kademlia:
         """Whether a peer is in the routing table and stores records."""
         contact = self.local.table.get(peer_id)
         return contact is not None and contact.holder
-
-    def is_open(self, rpc_id: int) -> bool:
-        """Whether the reply to a request is still needed."""
-        return self._requests.get(rpc_id) is not None
-
-    def checking(self, peer_id: str) -> bool:
-        """Whether a peer is being probed for admission to the routing table."""
-        return self._requests.checks(peer_id)
 
     def stats(self) -> dict[str, int | float | None]:
         """Statistics for display."""
@@ -185,7 +177,7 @@ class Kademlia:
             "records_refused": local.records_refused,
             "provider_keys": len(local.providers),
             "operations": len(self._running),
-            "requests": len(self._requests),
+            "requests": len(self.requests),
             "round_trip_s": local.round_trips.smoothed_s,
         }
 
@@ -307,11 +299,11 @@ class Kademlia:
         check: bool = False,
         last: bool = False,
     ) -> None:
-        request = self._requests.open(peer, message.kind, search, now, check=check, last=last)
+        request = self.requests.open(peer, message.kind, search, now, check=check, last=last)
         self._effects.append(ev.SendRequest(request.rpc_id, peer, message, request.timeout_s))
 
     def _on_reply(self, event: ev.ReplyArrived, now: float) -> None:
-        request = self._requests.get(event.rpc_id)
+        request = self.requests.get(event.rpc_id)
         if request is None:
             return  # the request has already timed out
         peer_id, search = request.peer.peer_id, request.operation
@@ -324,7 +316,7 @@ class Kademlia:
         except MalformedError:
             self._failed(event.rpc_id, now)
             return
-        self._requests.close(request)
+        self.requests.close(request)
         self.local.round_trips.sample(peer_id, now - request.sent_at)
         self.local.alive(peer_id)
         # ADD_PROVIDER has no answer, so it proves nothing.
@@ -340,10 +332,10 @@ class Kademlia:
             self._advance(search, asks, now)
 
     def _failed(self, rpc_id: int, now: float) -> None:
-        request = self._requests.get(rpc_id)
+        request = self.requests.get(rpc_id)
         if request is None:
             return
-        self._requests.close(request)
+        self.requests.close(request)
         self._on_no_reply(request, now)
         search = request.operation
         if search is not None and not search.over:
@@ -358,7 +350,7 @@ class Kademlia:
         if contact is not None and not request.last:
             refused = now - request.sent_at < TIMEOUT_S_MIN / 2
             if not refused and contact.seen_at > now - _FRESH_S:
-                if not self._requests.is_last(peer_id):
+                if not self.requests.is_last(peer_id):
                     self._probe(contact.info, now, last=True)
                 return
         if request.check:
@@ -377,7 +369,7 @@ class Kademlia:
         elif self.local.table.get(peer_id) is not None:
             contact = self._contact(peer_id, event.addrs, event.holder, event.addr, now)
             self._seen(contact, now)
-        elif self.wants(peer_id) and self._requests.checks_count < _CHECKS_MAX:
+        elif self.wants(peer_id) and self.requests.checks_count < _CHECKS_MAX:
             self._probe(PeerInfo(peer_id, event.addrs), now, check=True)
 
     def _reject(self, peer_id: str, until: float) -> None:
@@ -408,7 +400,7 @@ class Kademlia:
         if known is None and contact.holder and table.get(contact.peer_id) is not None:
             self._handover.newcomer(contact, now)
         if least_recent is not None and least_recent.seen_at < now - _FRESH_S:
-            requests = self._requests.under_way()
+            requests = self.requests.under_way()
             asked = (r.peer.peer_id for r in requests if r.operation is None)
             if least_recent.peer_id not in asked:
                 self._probe(least_recent.info, now)
@@ -455,7 +447,7 @@ class Kademlia:
     # Timers
 
     def _tick(self, now: float) -> None:
-        for request in self._requests.under_way():
+        for request in self.requests.under_way():
             search = request.operation
             if request.slow_at is not None and request.slow_at <= now:
                 request.slow_at = None
@@ -464,7 +456,7 @@ class Kademlia:
             if request.given_up_at <= now:
                 self._failed(request.rpc_id, now)
             elif request.overdue_at is not None and request.overdue_at <= now:
-                self._requests.overdue(request)
+                self.requests.overdue(request)
                 if search is not None and not search.over:
                     self._advance(search, search.overdue(request.peer.peer_id, now), now)
         for search in [search for search in self._queued if search.until <= now]:

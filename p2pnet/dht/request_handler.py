@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Callable, Iterable, Sequence
+from dataclasses import dataclass
 
 from p2pnet.base.core import keep_latest
 from p2pnet.dht.routing_table import UNKNOWN_GROUP, K, RoundTrips, RoutingTable
@@ -25,28 +26,24 @@ SENDERS_MAX = 4096
 PUT_BYTES_PER_TOKEN = 4 << 10  # a put costs one token, plus one per this many bytes
 
 
+@dataclass(eq=False, kw_only=True)
 class SenderRates:
     """A token bucket per sender. Senders beyond `senders_max` share one bucket."""
 
-    def __init__(
-        self,
-        *,
-        per_s: float = TOKENS_PER_S,
-        burst: float = TOKENS_MAX,
-        senders_max: int = SENDERS_MAX,
-    ) -> None:
-        self._per_s = per_s
-        self._burst = burst
-        self._senders_max = senders_max
+    per_s: float = TOKENS_PER_S
+    burst: float = TOKENS_MAX
+    senders_max: int = SENDERS_MAX
+
+    def __post_init__(self) -> None:
         self._buckets: dict[str, tuple[float, float]] = {}  # (tokens, updated at), in LRU order
-        self._others = (burst, 0.0)
+        self._others = (self.burst, 0.0)
 
     def spend(self, sender: str, cost: float, now: float) -> bool:
         """Spends tokens for an action of this cost; False if the sender has too few."""
         held = self._buckets.pop(sender, None)
         known = held is not None or self._has_room(now)
-        tokens, since = held or ((self._burst, now) if known else self._others)
-        tokens = min(self._burst, tokens + self._per_s * max(0.0, now - since))
+        tokens, since = held or ((self.burst, now) if known else self._others)
+        tokens = min(self.burst, tokens + self.per_s * max(0.0, now - since))
         allowed = cost <= tokens
         left = (tokens - cost if allowed else tokens, now)
         if known:
@@ -57,17 +54,17 @@ class SenderRates:
 
     def check(self) -> None:
         """Raises AssertionError if an invariant does not hold."""
-        assert len(self._buckets) <= self._senders_max
-        assert all(0.0 <= tokens <= self._burst for tokens, _ in self._buckets.values())
+        assert len(self._buckets) <= self.senders_max
+        assert all(0.0 <= tokens <= self.burst for tokens, _ in self._buckets.values())
 
     def _has_room(self, now: float) -> bool:
         # Only a full bucket may be evicted. Otherwise a sender could reset its bucket by using many
         # other names.
-        if len(self._buckets) < self._senders_max:
+        if len(self._buckets) < self.senders_max:
             return True
         sender = next(iter(self._buckets))
         tokens, since = self._buckets[sender]
-        if tokens + self._per_s * (now - since) < self._burst:
+        if tokens + self.per_s * (now - since) < self.burst:
             return False
         del self._buckets[sender]
         return True

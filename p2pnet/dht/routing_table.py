@@ -75,17 +75,12 @@ class RoutingTable:
 
     def __init__(self, own_peer_id: str, *, k: int = K) -> None:
         self._own_peer_id = own_peer_id
-        self._own = peer_position(own_peer_id)
+        self.position = peer_position(own_peer_id)
         self._k = k
         self._buckets: dict[int, _Bucket] = {}
         self._contacts: dict[str, Contact] = {}  # of all buckets
         self._groups: Counter[str] = Counter()
         self._hidden: dict[str, None] = {}
-
-    @property
-    def position(self) -> int:
-        """This node's position."""
-        return self._own
 
     @property
     def buckets(self) -> int:
@@ -208,7 +203,7 @@ class RoutingTable:
 
     def touch(self, target: int, now: float) -> None:
         """Notes that a key in the target's bucket was just looked up."""
-        bucket = self._buckets.get(common_prefix_bits(self._own, target))
+        bucket = self._buckets.get(common_prefix_bits(self.position, target))
         if bucket is not None:
             bucket.touched_at = now
 
@@ -250,7 +245,7 @@ class RoutingTable:
         # Yields the contacts in groups of increasing distance from a target that shares b bits with
         # us. Contacts in bucket b share more than b bits with it; those in all deeper buckets
         # differ from it in bit b, as we do; those in bucket j < b differ in bit j.
-        at = common_prefix_bits(self._own, target)
+        at = common_prefix_bits(self.position, target)
         if at in self._buckets:
             yield self._buckets[at].contacts.values()
         yield [c for n, b in self._buckets.items() if n > at for c in b.contacts.values()]
@@ -289,7 +284,7 @@ class RoutingTable:
             del self._groups[contact.group]
 
     def _bucket_index(self, peer_id: str) -> int:
-        return common_prefix_bits(self._own, peer_position(peer_id))
+        return common_prefix_bits(self.position, peer_position(peer_id))
 
 
 # Timeouts from round-trip times. The estimator is that of RFC 6298 (Jacobson and Karels 1988). For

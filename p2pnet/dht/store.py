@@ -11,7 +11,7 @@ import bisect
 import math
 from collections import Counter
 from collections.abc import Iterable
-from dataclasses import dataclass, replace
+from dataclasses import KW_ONLY, dataclass, replace
 
 from p2pnet.base.fair_table import FairTable
 from p2pnet.net.network import PeerInfo
@@ -39,6 +39,7 @@ class Hint:
     source: str
 
 
+@dataclass(eq=False, kw_only=True)
 class ProviderStore:
     """One hint per key and peer, with fair eviction as in `FairTable`.
 
@@ -46,16 +47,14 @@ class ProviderStore:
     loses one; a peer over its quota loses its own oldest hint.
     """
 
-    def __init__(
-        self,
-        *,
-        hints_max: int = HINTS_MAX,
-        provided_max: int = PROVIDED_MAX,
-        life_s: float = PROVIDER_LIFE_S,
-    ) -> None:
-        self._provided_max = provided_max
-        self._life_s = life_s
-        self._hints: FairTable[tuple[bytes, str], tuple[PeerInfo, float]] = FairTable(hints_max)
+    hints_max: int = HINTS_MAX
+    provided_max: int = PROVIDED_MAX
+    life_s: float = PROVIDER_LIFE_S
+
+    def __post_init__(self) -> None:
+        self._hints: FairTable[tuple[bytes, str], tuple[PeerInfo, float]] = FairTable(
+            self.hints_max
+        )
         self._by_key: dict[bytes, dict[str, str]] = {}  # peer -> source, latest last
         self._by_peer: dict[str, dict[bytes, None]] = {}
         self.changes = 0  # a counter of modifications
@@ -68,7 +67,7 @@ class ProviderStore:
         self, key: bytes, provider: PeerInfo, now: float, source: str = "", *, age_s: float = 0.0
     ) -> None:
         """Adds a hint, or renews that of the same peer and key."""
-        if not 0 <= age_s < self._life_s:
+        if not 0 <= age_s < self.life_s:
             return
         peer_id = provider.peer_id
         short = [addr for addr in provider.addrs if len(addr) <= ADDR_CHARS_MAX]
@@ -82,12 +81,12 @@ class ProviderStore:
             crowding = (peer for peer, of in of_key.items() if of == largest_source)
             self.remove(key, next(crowding, next(iter(of_key))))
         of_peer = self._by_peer.get(peer_id, {})
-        if len(of_peer) >= self._provided_max:
+        if len(of_peer) >= self.provided_max:
             self.remove(next(iter(of_peer)), peer_id)
         self._by_key.setdefault(key, {})[peer_id] = source
         self._by_peer.setdefault(peer_id, {})[key] = None
         self.changes += 1
-        gone = self._hints.put((key, peer_id), (provider, now + self._life_s - age_s), source)
+        gone = self._hints.put((key, peer_id), (provider, now + self.life_s - age_s), source)
         if gone is not None:
             self._forget(*gone)
 
@@ -99,7 +98,7 @@ class ProviderStore:
     def held(self, now: float) -> list[Hint]:
         """All unexpired hints, oldest first."""
         return [
-            Hint(key, provider, max(0.0, now + self._life_s - until), source)
+            Hint(key, provider, max(0.0, now + self.life_s - until), source)
             for (key, _), (provider, until), source in self._hints.items()
             if until > now
         ]
@@ -118,7 +117,7 @@ class ProviderStore:
         """Raises AssertionError if an invariant does not hold."""
         self._hints.check()
         assert all(0 < len(of_key) <= PROVIDERS_MAX for of_key in self._by_key.values())
-        assert all(0 < len(of) <= self._provided_max for of in self._by_peer.values())
+        assert all(0 < len(of) <= self.provided_max for of in self._by_peer.values())
         assert sum(map(len, self._by_key.values())) == len(self._hints)
         assert sum(map(len, self._by_peer.values())) == len(self._hints)
         assert all(at[0] in self._by_peer[at[1]] for at, _, _ in self._hints.items())
@@ -180,42 +179,33 @@ class _Entry:
 _Place = tuple[int, bytes, str]  # distance from us, key, author
 
 
+@dataclass(eq=False)
 class RecordStore:
     """The newest record of each author under each key, until it expires."""
 
-    def __init__(
-        self,
-        own_position: int,
-        *,
-        records_max: int = RECORDS_MAX,
-        author_bytes_max: int = AUTHOR_BYTES_MAX,
-        total_bytes_max: int = TOTAL_BYTES_MAX,
-        marks_max: int = MARKS_MAX,
-    ) -> None:
-        self._own = own_position
-        self._records_max = records_max
-        self._author_bytes_max = author_bytes_max
-        self._total_bytes_max = total_bytes_max
+    own_position: int
+    _: KW_ONLY
+    records_max: int = RECORDS_MAX
+    author_bytes_max: int = AUTHOR_BYTES_MAX
+    total_bytes_max: int = TOTAL_BYTES_MAX
+    marks_max: int = MARKS_MAX
+
+    def __post_init__(self) -> None:
         self._entries: dict[bytes, dict[str, _Entry]] = {}
         # Each source's records, closest to us first.
         self._of_source: dict[str, list[_Place]] = {}
         self._source_bytes: Counter[str] = Counter()
         self._author_bytes: Counter[str] = Counter()
-        self._total_bytes = 0
+        self.size_bytes = 0  # approximate, of all records
         self._size = 0
         # Tombstones: the highest (term, sequence) and the creation time of records that are no
         # longer stored. They keep an expired record from returning as fresh, and any older one from
         # returning.
-        self._tombstones: FairTable[tuple[bytes, str], _Version] = FairTable(marks_max)
+        self._tombstones: FairTable[tuple[bytes, str], _Version] = FairTable(self.marks_max)
         # Fencing: the highest term seen per subject, from any author. A superseded orchestrator
         # must stay rejected after its successor's records have expired.
-        self._fences: FairTable[tuple[bytes, str], int] = FairTable(marks_max)
+        self._fences: FairTable[tuple[bytes, str], int] = FairTable(self.marks_max)
         self.changes = 0  # a counter of modifications
-
-    @property
-    def size_bytes(self) -> int:
-        """The approximate size of all records."""
-        return self._total_bytes
 
     def keys(self) -> list[bytes]:
         """The keys that have records."""
@@ -336,11 +326,11 @@ class RecordStore:
                 authors[author] += entry.record.size_bytes
                 sources[entry.source] += entry.record.size_bytes
                 size += 1
-        assert self._size == size == sum(map(len, self._of_source.values())) <= self._records_max
+        assert self._size == size == sum(map(len, self._of_source.values())) <= self.records_max
         assert self._author_bytes == authors
         assert self._source_bytes == sources
-        assert self._total_bytes == sources.total() <= self._total_bytes_max
-        assert max(authors.values(), default=0) <= self._author_bytes_max
+        assert self.size_bytes == sources.total() <= self.total_bytes_max
+        assert max(authors.values(), default=0) <= self.author_bytes_max
 
     def _is_fenced(self, record: OpenRecord) -> bool:
         """Whether a higher term than the record's is known for its subject."""
@@ -359,12 +349,12 @@ class RecordStore:
     def _make_room(self, record: OpenRecord, replaced: _Entry | None, source: str) -> bool:
         """Evicts other records if necessary; returns whether the record fits within every limit."""
         needed = record.size_bytes - (replaced.record.size_bytes if replaced else 0)
-        if self._author_bytes[record.author] + needed > self._author_bytes_max:
+        if self._author_bytes[record.author] + needed > self.author_bytes_max:
             return False
         if replaced is None and not self._make_room_under(record.key, source):
             return False
-        while self._total_bytes + needed > self._total_bytes_max or (
-            replaced is None and self._size >= self._records_max
+        while self.size_bytes + needed > self.total_bytes_max or (
+            replaced is None and self._size >= self.records_max
         ):
             largest = max(self._of_source, key=lambda s: self._source_bytes[s], default=source)
             if self._source_bytes[largest] <= self._source_bytes[source] + needed:
@@ -394,7 +384,7 @@ class RecordStore:
         return True
 
     def _distance(self, key: bytes) -> int:
-        return position(key) ^ self._own
+        return position(key) ^ self.own_position
 
     def _place(self, record: OpenRecord) -> _Place:
         return (self._distance(record.key), record.key, record.author)
@@ -425,7 +415,7 @@ class RecordStore:
     def _count(self, entry: _Entry, sign: int) -> None:
         self.changes += 1
         size_bytes = sign * entry.record.size_bytes
-        self._total_bytes += size_bytes
+        self.size_bytes += size_bytes
         self._size += sign
         for counts, name in (
             (self._author_bytes, entry.record.author),

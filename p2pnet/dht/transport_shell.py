@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Callable, Sequence
+from dataclasses import dataclass
 
 from p2pnet.dht import dht_events as ev
 from p2pnet.dht import wire
@@ -18,6 +19,7 @@ from p2pnet.net.network import MESSAGE_BYTES_MAX, Network, PeerInfo
 _log = logging.getLogger(__name__)
 
 
+@dataclass(eq=False)
 class Carrier:
     """Sends the core's requests, and feeds the results back as events.
 
@@ -28,21 +30,14 @@ class Carrier:
         wall_ms: the wall clock.
     """
 
-    def __init__(
-        self,
-        network: Network,
-        core: Kademlia,
-        protocol: str,
-        feed: Callable[..., None],
-        spawn: Callable[..., None],
-        wall_ms: Callable[[], int],
-    ) -> None:
-        self._network = network
-        self._core = core
-        self._protocol = protocol
-        self._feed = feed
-        self._spawn = spawn
-        self._wall_ms = wall_ms
+    network: Network
+    core: Kademlia
+    protocol: str
+    feed: Callable[..., None]
+    spawn: Callable[..., None]
+    wall_ms: Callable[[], int]
+
+    def __post_init__(self) -> None:
         # Requests that wait until a batch to the same peer is answered.
         self._queues: dict[str, list[ev.SendRequest]] = {}
         self.sent = 0
@@ -54,13 +49,13 @@ class Carrier:
         While a batch to the peer is pending, further requests wait and form the next batch. This is
         Nagle's algorithm (RFC 896), which needs no timer.
         """
-        holder = self._core.is_holder(peer_id)
+        holder = self.core.is_holder(peer_id)
         batched: list[ev.SendRequest] = []
         for request in requests:
             if holder and request.message.kind is not Kind.ADD_PROVIDER:
                 batched.append(request)
             else:
-                self._spawn(self._request, request)
+                self.spawn(self._request, request)
         if peer_id in self._queues:
             self._queues[peer_id] += batched
         else:
@@ -68,34 +63,34 @@ class Carrier:
 
     def us(self) -> PeerInfo:
         """This node with its current addresses."""
-        return PeerInfo(self._network.peer_id, self._network.addrs()[: wire.ADDRS_MAX])
+        return PeerInfo(self.network.peer_id, self.network.addrs()[: wire.ADDRS_MAX])
 
     def _with_own_addrs(self, requests: Sequence[ev.SendRequest]) -> list[Message]:
         us = self.us()
         return [
-            wire.request_with_us(request.message, us, server=self._core.local.server)
+            wire.request_with_us(request.message, us, server=self.core.local.server)
             for request in requests
         ]
 
     def _send_batched(self, peer_id: str, requests: list[ev.SendRequest]) -> None:
-        requests = [request for request in requests if self._core.is_open(request.rpc_id)]
+        requests = [request for request in requests if self.core.requests.get(request.rpc_id)]
         if len(requests) > 1:
             self._queues[peer_id] = requests[wire.BATCH_MAX :]
-            self._spawn(self._request_batch, requests[: wire.BATCH_MAX])
+            self.spawn(self._request_batch, requests[: wire.BATCH_MAX])
         elif requests:
-            self._spawn(self._request, requests[0])
+            self.spawn(self._request, requests[0])
 
     async def _request(self, effect: ev.SendRequest) -> None:
         wants_reply = effect.message.kind is not Kind.ADD_PROVIDER
         event: ev.Event
         try:
             request = wire.serialise(*self._with_own_addrs([effect]))
-            data = await self._ask(effect, self._protocol, request, wants_reply=wants_reply)
+            data = await self._ask(effect, self.protocol, request, wants_reply=wants_reply)
             message = wire.parse(data) if wants_reply else None
             event = await self._arrived(effect, message)
         except RemoteError as error:
             event = self._no_answer(effect, error)
-        self._feed(event)
+        self.feed(event)
 
     async def _request_batch(self, effects: list[ev.SendRequest]) -> None:
         peer_id = effects[0].peer.peer_id
@@ -116,9 +111,9 @@ class Carrier:
                     events.append(await self._arrived(effect, wire.parse(data)))
                 except RemoteError as error:
                     events.append(self._no_answer(effect, error))
-        self._feed(*events)
+        self.feed(*events)
         for effect in effects[len(events) :]:  # send those that did not fit individually
-            self._spawn(self._request, effect)
+            self.spawn(self._request, effect)
         self._send_batched(peer_id, self._queues.pop(peer_id))
 
     async def _ask(
@@ -126,7 +121,7 @@ class Carrier:
     ) -> bytes:
         self.sent += 1
         try:
-            return await self._network.request(
+            return await self.network.request(
                 effect.peer.peer_id,
                 protocol,
                 data,
@@ -140,10 +135,10 @@ class Carrier:
 
     async def _arrived(self, effect: ev.SendRequest, message: Message | None) -> ev.ReplyArrived:
         peer_id = effect.peer.peer_id
-        spoken = await self._network.protocols(peer_id, timeout_s=effect.timeout_s)
-        holder, addr = RECORD_PROTOCOL in spoken, self._network.seen_at(peer_id)
-        addrs = self._network.listen_addrs(peer_id)[: wire.ADDRS_MAX]
-        return ev.ReplyArrived(effect.rpc_id, message, holder, self._wall_ms(), addr, addrs)
+        spoken = await self.network.protocols(peer_id, timeout_s=effect.timeout_s)
+        holder, addr = RECORD_PROTOCOL in spoken, self.network.seen_at(peer_id)
+        addrs = self.network.listen_addrs(peer_id)[: wire.ADDRS_MAX]
+        return ev.ReplyArrived(effect.rpc_id, message, holder, self.wall_ms(), addr, addrs)
 
     def _no_answer(self, effect: ev.SendRequest, error: RemoteError) -> ev.RequestFailed:
         _log.debug("%s to peer %s: %s", effect.message.kind.name, effect.peer.peer_id, error)

@@ -181,26 +181,22 @@ class Detector:
 
     def probe_now(self, peer_id: str, now: float) -> None:
         """Probes a peer that others accuse, which also informs it of the accusation."""
-        watch = self._watches.get(peer_id)
-        if watch is not None:
+        if watch := self._watches.get(peer_id):
             watch.next_at = min(watch.next_at, now)
 
     def request_received(self, peer_id: str) -> None:
         """Counts a peer's request as proof that it is alive."""
-        watch = self._watches.get(peer_id)
-        if watch is not None:
+        if watch := self._watches.get(peer_id):
             watch.answered()
 
     def broken(self, peer_id: str, now: float) -> None:
         """Notes that the connection to a peer broke."""
-        watch = self._watches.get(peer_id)
-        if watch is not None:
+        if watch := self._watches.get(peer_id):
             watch.broken(now, self._config)
 
     def refuted(self, peer_id: str, now: float) -> None:
         """Notes that a peer that we accused has a new incarnation."""
-        watch = self._watches.get(peer_id)
-        if watch is not None:
+        if watch := self._watches.get(peer_id):
             watch.refuted(now)
 
     def to_probe(self, now: float) -> list[str]:

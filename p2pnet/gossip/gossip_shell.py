@@ -21,11 +21,10 @@ from p2pnet.base.keys import KeyPair, short
 from p2pnet.errors import MalformedError, RemoteError, UnreachableError, VersionError
 from p2pnet.gossip import gossip_events as ev
 from p2pnet.gossip.membership import Membership
-from p2pnet.gossip.messages import NO_MESSAGE
-from p2pnet.gossip.statements import Capabilities, MemberRecord, Versions
+from p2pnet.gossip.messages import NO_MESSAGE, Kinds, write_message
+from p2pnet.gossip.statements import Capabilities, MemberRecord, Versions, raw_of
 from p2pnet.net.network import ConnectionChange, Network, copy_of_us
 from p2pnet.v1 import common_pb2
-from p2pnet.v1 import gossip_pb2 as pb
 
 if TYPE_CHECKING:
     from trio_typing import TaskStatus  # libp2p installs trio-stubs, which hides trio's own
@@ -116,12 +115,8 @@ class Gossip:
 
     async def member_record_received(self, peer_id: str, member_record: common_pb2.Signed) -> None:
         """Applies a member record that a peer sent outside the gossip protocol."""
-        news = pb.GossipMessage(
-            versions=common_pb2.VersionRange(min=Versions().min, max=Versions().max),
-            kind=pb.GossipMessage.KIND_NEWS,
-            adverts=[member_record],
-        )
-        await self._serve(peer_id, news.SerializeToString())
+        news = write_message(Kinds.KIND_NEWS, Versions(), member_records=[raw_of(member_record)])
+        await self._serve(peer_id, news)
 
     def recall(self, members: Iterable[ev.Member]) -> None:
         """Adds members remembered from before a restart.

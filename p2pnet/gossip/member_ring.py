@@ -220,7 +220,7 @@ class Roster:
         self._entries: dict[str, Entry] = {}
         self._dropped: set[str] = set()  # members of the base
         self._gone: dict[str, None] = {}  # members that left or failed, earliest first
-        self._live = base.live if base else 0
+        self.live: int = base.live if base else 0  # how many members are alive or suspect
         self.ring: Ring = Ring(base.ring.base if base else ())
         self.digests: Digests = Digests(self._content, base.digests if base else None)
 
@@ -229,17 +229,12 @@ class Roster:
         """Builds a base for other rosters, in which all these members are alive."""
         roster = cls()
         roster._entries = {a.peer_id: Entry(a, State.ALIVE, since) for a in member_records}
-        roster._live = len(roster._entries)
+        roster.live = len(roster._entries)
         roster.ring = Ring(points_of(list(roster._entries)))
         return roster
 
     def __len__(self) -> int:
         return len(self.ring)
-
-    @property
-    def live(self) -> int:
-        """How many members are alive or suspect."""
-        return self._live
 
     def get(self, peer_id: str) -> Entry | None:
         """A member's entry, or None."""
@@ -267,7 +262,7 @@ class Roster:
             self.ring.add(peer_id)
             self._dropped.discard(peer_id)
         self._entries[peer_id] = entry
-        self._live += entry.state.live - (old is not None and old.state.live)
+        self.live += entry.state.live - (old is not None and old.state.live)
         if entry.state.live:
             self._gone.pop(peer_id, None)
         elif old is None or old.state is not entry.state:
@@ -284,7 +279,7 @@ class Roster:
         self._gone.pop(peer_id, None)
         if self._base is not None and self._base.get(peer_id) is not None:
             self._dropped.add(peer_id)
-        self._live -= entry.state.live
+        self.live -= entry.state.live
         self.digests.changed(peer_id)
 
     def longest_gone(self) -> str | None:
@@ -322,7 +317,7 @@ class Roster:
         """Raises AssertionError if the roster is inconsistent; checks all of it."""
         entries = {peer_id: self.get(peer_id) for peer_id in self.ring.all()}
         assert len(entries) == len(self)
-        assert sum(e is not None and e.state.live for e in entries.values()) == self._live
+        assert sum(e is not None and e.state.live for e in entries.values()) == self.live
         for peer_id, entry in entries.items():
             assert entry is not None
             own = peer_id in self._entries

@@ -5,7 +5,8 @@ from __future__ import annotations
 import math
 import random
 from collections.abc import Iterable
-from dataclasses import dataclass
+from dataclasses import KW_ONLY, dataclass
+from itertools import chain
 
 from p2pnet.base.keys import parse_message
 from p2pnet.errors import MalformedError
@@ -211,17 +212,12 @@ class Rumours:
     def next_statements(self, budget_bytes: int) -> list[tuple[Key, bytes]]:
         """Takes the statements for one message, least sent first, and counts them as sent."""
         taken: list[tuple[Key, bytes]] = []
-        for left in sorted(self._levels, reverse=True):
-            for key, raw in tuple(self._levels[left].items()):
-                if len(raw) > budget_bytes:
-                    self._count_sent(taken)
-                    return taken
-                budget_bytes -= len(raw)
-                taken.append((key, raw))
-        self._count_sent(taken)
-        return taken
-
-    def _count_sent(self, taken: list[tuple[Key, bytes]]) -> None:
+        levels = (self._levels[left].items() for left in sorted(self._levels, reverse=True))
+        for key, raw in chain.from_iterable(levels):
+            if len(raw) > budget_bytes:
+                break
+            budget_bytes -= len(raw)
+            taken.append((key, raw))
         for key, raw in taken:
             left = self._left[key]
             self._drop(key, left)
@@ -230,6 +226,7 @@ class Rumours:
                 self._levels.setdefault(left - 1, {})[key] = raw
             else:
                 del self._left[key]
+        return taken
 
     def _drop(self, key: Key, left: int) -> None:
         level = self._levels[left]
@@ -244,30 +241,25 @@ _MORE_SENDS = 4
 _COARSE = 4  # compare digests only if a peer's bucket spans at most this many of ours
 
 
+@dataclass(eq=False)
 class Packer:
     """Builds each kind of gossip message from the member table and the rumours."""
 
-    def __init__(
-        self,
-        config: GossipConfig,
-        table: MemberStates,
-        rng: random.Random,
-        versions: Versions,
-        *,
-        client: bool,
-    ) -> None:
-        self._config = config
-        self._table = table
-        self._rng = rng
-        self._versions = versions
-        self._client = client
-        self._rumours = Rumours(config.rumours_max)
+    config: GossipConfig
+    table: MemberStates
+    rng: random.Random
+    versions: Versions
+    _: KW_ONLY
+    client: bool
+
+    def __post_init__(self) -> None:
+        self._rumours = Rumours(self.config.rumours_max)
 
     def spread(self, statement: MemberRecord | OpenAccusation) -> None:
         """Queues a statement as a rumour, to be included in a number of later messages."""
         # If each member sends it ln n + c times, some member misses it with a probability of
         # e**-c (Kermarrec, Massoulie, Ganesh, TPDS 2003); syncs repair that.
-        sends = math.ceil(math.log(self._table.roster.live + 1)) + _MORE_SENDS
+        sends = math.ceil(math.log(self.table.roster.live + 1)) + _MORE_SENDS
         if isinstance(statement, MemberRecord):
             self._rumours.add((statement.peer_id, ""), statement.raw, sends)
         else:
@@ -289,16 +281,16 @@ class Packer:
 
         `newer` lists the members whose records the receiver has in outdated versions.
         """
-        parcel = Parcel(self._config.statements_bytes_max)
+        parcel = Parcel(self.config.statements_bytes_max)
         self._add_member(parcel, peer_id)
         for outdated in newer:
             self._add_member(parcel, outdated, member_record=True)
-        self._add_news(parcel, self._config.piggyback_bytes_max)
+        self._add_news(parcel, self.config.piggyback_bytes_max)
         return self._serialise(kind, parcel, coordinate=here)
 
     def news(self, kind: Kind, first: Iterable[str] = ()) -> bytes | None:
         """A message with the members `first` and as much news as fits; None if it is empty."""
-        parcel = Parcel(self._config.statements_bytes_max)
+        parcel = Parcel(self.config.statements_bytes_max)
         for peer_id in first:
             self._add_member(parcel, peer_id, member_record=True)
         self._add_news(parcel, parcel.left_bytes)
@@ -307,29 +299,29 @@ class Packer:
 
     def accusation(self, accusation: OpenAccusation) -> bytes:
         """A message with one accusation."""
-        parcel = Parcel(self._config.statements_bytes_max)
+        parcel = Parcel(self.config.statements_bytes_max)
         parcel.accusation(accusation.raw)
         return self._serialise(Kinds.KIND_NEWS, parcel)
 
     def summary(self, first: int, depth: int) -> Summary:
         """Digests of the buckets from `first` on, as many as fit into a message."""
-        count = min(1 << depth, self._config.digests_max)
+        count = min(1 << depth, self.config.digests_max)
         first %= 1 << depth
-        digests = self._table.roster.digests
+        digests = self.table.roster.digests
         indexes = ((first + step) % (1 << depth) for step in range(count))
         return Summary(depth, first, tuple(digests.get(depth, index) for index in indexes))
 
     def sync(self, peer_id: str, summary: Summary) -> bytes:
         """An anti-entropy request, with our own record and what we know about the receiver."""
-        parcel = Parcel(self._config.statements_bytes_max)
-        for first in (self._table.me, peer_id):
+        parcel = Parcel(self.config.statements_bytes_max)
+        for first in (self.table.me, peer_id):
             self._add_member(parcel, first, member_record=True)
         return self._serialise(Kinds.KIND_SYNC, parcel, summary=summary)
 
     def sync_reply(self, peer_id: str, theirs: Summary, older: Iterable[str]) -> bytes:
         """An anti-entropy reply, with our members in the buckets whose digests differ."""
-        parcel = Parcel(self._config.statements_bytes_max)
-        for first in (self._table.me, peer_id, *older):
+        parcel = Parcel(self.config.statements_bytes_max)
+        for first in (self.table.me, peer_id, *older):
             self._add_member(parcel, first, member_record=True)
         result = self._add_differences(parcel, theirs)
         return self._serialise(Kinds.KIND_SYNC_REPLY, parcel, result=result)
@@ -341,20 +333,20 @@ class Packer:
 
         `theirs` are all the statements that the peer has sent for these buckets.
         """
-        parcel = Parcel(self._config.statements_bytes_max)
+        parcel = Parcel(self.config.statements_bytes_max)
         for index in told:
-            for _, entry in self._table.roster.live_within(depth, index):
+            for _, entry in self.table.roster.live_within(depth, index):
                 if entry.record.raw not in theirs:
                     parcel.member_record(entry.record.raw)
                 for accusation in entry.accusations:
                     if accusation.failed and accusation.raw not in theirs:
                         parcel.accusation(accusation.raw)
-        has_content = (parcel.member_records or parcel.accusations) and not self._client
+        has_content = (parcel.member_records or parcel.accusations) and not self.client
         return self._serialise(Kinds.KIND_SYNC_REST, parcel) if has_content else None
 
     def _add_differences(self, parcel: Parcel, theirs: Summary) -> SyncResult:
-        live = self._table.roster.live
-        if self._client:
+        live = self.table.roster.live
+        if self.client:
             return SyncResult(members=live)
         # A peer that knows few members has coarse buckets; split them so that each part fits.
         depth = max(theirs.depth, depth_for(live))
@@ -373,16 +365,16 @@ class Packer:
         # The digest of a large part of a large ring is expensive, and unlikely to match.
         if finer > _COARSE:
             return False
-        return self._table.roster.digests.get(depth, index) == digest
+        return self.table.roster.digests.get(depth, index) == digest
 
     def _add_bucket(self, parcel: Parcel, depth: int, index: int) -> bool:
         """Adds a bucket's members. If they exceed a message, adds the newest and random ones."""
-        entries = [entry for _, entry in self._table.roster.live_within(depth, index)]
+        entries = [entry for _, entry in self.table.roster.live_within(depth, index)]
         statements = [s for entry in entries for s in _statements(entry)]
         fits = parcel.room(statements)
-        if not fits and parcel.left_bytes > self._config.statements_bytes_max // 2:
+        if not fits and parcel.left_bytes > self.config.statements_bytes_max // 2:
             newest = sorted(entries, key=lambda entry: -entry.since)[: len(entries) // 4]
-            entries = newest + self._rng.sample(entries, len(entries))
+            entries = newest + self.rng.sample(entries, len(entries))
         elif not fits:
             return False
         for entry in entries:
@@ -392,17 +384,13 @@ class Packer:
         return fits
 
     def _add_news(self, parcel: Parcel, budget_bytes: int) -> None:
-        for (_, accuser), raw in self._rumours.next_statements(
-            min(budget_bytes, parcel.left_bytes)
-        ):
-            if accuser:
-                parcel.accusation(raw)
-            else:
-                parcel.member_record(raw)
+        budget_bytes = min(budget_bytes, parcel.left_bytes)
+        for (_, accuser), raw in self._rumours.next_statements(budget_bytes):
+            (parcel.accusation if accuser else parcel.member_record)(raw)
 
     def _add_member(self, parcel: Parcel, peer_id: str, *, member_record: bool = False) -> None:
         # Adds a member's accusations, and its record if requested or if it has left.
-        entry = self._table.roster.get(peer_id)
+        entry = self.table.roster.get(peer_id)
         if entry is None:
             return
         if member_record or entry.state is State.LEFT:
@@ -419,13 +407,13 @@ class Packer:
         result: SyncResult | None = None,
         coordinate: Coordinate | None = None,
     ) -> bytes:
-        silent = self._client  # a client sends no statements
+        silent = self.client  # a client sends no statements
         return write_message(
             kind,
-            self._versions,
+            self.versions,
             member_records=() if silent else parcel.member_records,
             accusations=() if silent else parcel.accusations,
-            client=self._client,
+            client=self.client,
             summary=summary,
             result=result,
             coordinate=coordinate,

@@ -54,13 +54,8 @@ def choose(
         for m in others.values()
         if not m.state.live
     ]
-    gone += [
-        k
-        for k in earlier
-        if k.member_record.peer_id not in others
-        and k.member_record.addrs
-        and wall_ms - k.heard_at_ms < GONE_MS
-    ]
+    recent = (k for k in earlier if wall_ms - k.heard_at_ms < GONE_MS and k.member_record.addrs)
+    gone += [k for k in recent if k.member_record.peer_id not in others]
     gone.sort(key=lambda k: (-k.heard_at_ms, k.member_record.peer_id))
     return [*_diverse(here), *_diverse(gone)][:KNOWN_MAX]
 

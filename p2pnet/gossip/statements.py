@@ -1,8 +1,8 @@
-"""Signed statements of members: adverts with capabilities, and accusations. Pure.
+"""Members' signed statements: member records with capabilities, and accusations. Sans-I/O.
 
-Opened statements are verified and within limits; no other module of this package looks inside a
-`Signed`. A statement is stored as its own bytes, because a `Signed` parsed from a message keeps
-the whole message in memory.
+Opened statements are verified and within their limits; no other module of this package looks inside
+a `Signed`. A statement is stored as its own bytes, because a `Signed` parsed from a message keeps
+the whole message in memory. On the wire, a member record is called `Advert`.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ from p2pnet.gossip.vivaldi import Coordinate, read_coordinate, write_coordinate
 from p2pnet.v1 import common_pb2, gossip_pb2
 from p2pnet.v1 import gossip_pb2 as pb
 
-# Capabilities: what a volunteer lends
+# Capabilities: the resources that a volunteer contributes
 
 DEVICES_MAX = 16
 DEVICE_CHARS_MAX = 128
@@ -32,6 +32,10 @@ NEIGHBOUR_CHARS_MAX = 32
 SERVING_MAX = 16
 CREDENTIALS_MAX = 4
 RELAYS_MAX = 4
+_COUNTS_MAX = {
+    "devices": DEVICES_MAX, "neighbours": NEIGHBOURS_MAX, "serving": SERVING_MAX,
+    "credentials": CREDENTIALS_MAX, "relays": RELAYS_MAX,
+}  # fmt: skip
 NETWORK_ID_CHARS = 32
 NAME_CHARS_MAX = 32
 # Older peers reject signed fields that they do not know. So a machine's name, which is only its own
@@ -41,19 +45,27 @@ _AGENT = re.compile(rf"p2pnet \((.{{1,{NAME_CHARS_MAX}}})\)")
 
 @dataclass(frozen=True, slots=True)
 class Capabilities:
-    """What a PNode has. It lends `memory_bytes`, of which VNodes use `memory_used_bytes`.
+    """A PNode's resources and features.
 
-    `devices` are all it has; it computes on `device`, with `threads` torch threads per operation
-    ("" and 0: unknown). `matmul_gflops` is measured that way, in fp32; 0.0 until known.
-    `neighbours` are the other networks that its gateway reaches. `copies`: it shares steps with
-    other copies of its VNodes; earlier versions do not. `serving`: ids of the networks here that it
-    answers for as a whole. `fingerprint`: of how it rounds; "" until it computes. `credentials`:
-    see `p2pnet.records.credentials`. `reach`, `relays`: see `p2pnet.node.nat.reachability`.
-    `meets`: although relayed, it can meet others that are; see `p2pnet.net.nat.hole_punching`.
-    `guards`: it gives states only to whom their owner lets have them; earlier versions do not ask.
-    `relayed_bytes_per_s`: what its relays lend; 0: not said. `up`, `down`, `near`: its line to
-    other places, and within its own; 0: not measured. `paused`: its owner needs the machine.
-    `resumes`: how often it has hosted again after a pause.
+    Attributes:
+        memory_bytes: the memory that it contributes; VNodes use `memory_used_bytes` of that.
+        devices: all its devices. It computes on `device` ("" if unknown).
+        threads: torch threads per operation; 0 if unknown.
+        matmul_gflops: measured in fp32 with that device and thread count; 0.0 until known.
+        neighbours: the other networks that its gateway reaches.
+        copies: whether it shares steps with other replicas of its VNodes; old versions do not.
+        serving: the ids of the networks for which it answers whole inference requests.
+        fingerprint: identifies its floating-point rounding behaviour; "" until it computes.
+        credentials: see `p2pnet.records.credentials`.
+        reach, relays: see `p2pnet.node.nat.reachability`.
+        meets: whether it is relayed but can hole-punch; see `p2pnet.net.nat.hole_punching`.
+        guards: whether it enforces owners' access rules for states; old versions do not.
+        paused: whether its owner currently needs the machine.
+        resumes: how often it has resumed hosting after a pause.
+        relayed_bytes_per_s: its relays' bandwidth; 0 if unknown.
+        up_bytes_per_s, down_bytes_per_s: its bandwidth to other sites; 0 if not measured.
+        near_bytes_per_s: its bandwidth within its own site; 0 if not measured.
+        name: the machine's name, which is only its own claim.
     """
 
     cpus: float = 0.0
@@ -81,20 +93,20 @@ class Capabilities:
     up_bytes_per_s: int = 0
     down_bytes_per_s: int = 0
     near_bytes_per_s: int = 0
-    name: str = ""
+    name: str = field(default="", repr=False)  # the simulator's traces hash the repr
 
 
 # The fields that the protobuf message has under the same names.
-_LENT = tuple(each.name for each in fields(Capabilities) if each.name != "name")
+_CAPABILITY_FIELDS = tuple(each.name for each in fields(Capabilities) if each.name != "name")
 
 
 def write_capabilities(capabilities: Capabilities) -> pb.Capabilities:
-    """Capabilities as an advert has them."""
-    return pb.Capabilities(**{name: getattr(capabilities, name) for name in _LENT})
+    """Converts capabilities to their protobuf message."""
+    return pb.Capabilities(**{name: getattr(capabilities, name) for name in _CAPABILITY_FIELDS})
 
 
 def read_capabilities(message: pb.Capabilities, machine_name: str = "") -> Capabilities:
-    """Parses the capabilities of an advert.
+    """Parses and validates the capabilities in a member record.
 
     Raises:
         MalformedError: a number is negative or not finite, or a text is too long or not
@@ -102,19 +114,12 @@ def read_capabilities(message: pb.Capabilities, machine_name: str = "") -> Capab
     """
     for name, number in (("cpus", message.cpus), ("matmul_gflops", message.matmul_gflops)):
         if not math.isfinite(number) or number < 0:
-            raise MalformedError(f"an advert's {name} is {number}")
-    if len(message.devices) > DEVICES_MAX:
-        raise MalformedError(f"an advert names {len(message.devices)} devices")
-    if len(message.neighbours) > NEIGHBOURS_MAX:
-        raise MalformedError(f"an advert names {len(message.neighbours)} neighbours")
-    if len(message.serving) > SERVING_MAX:
-        raise MalformedError(f"an advert serves {len(message.serving)} networks")
-    if len(message.credentials) > CREDENTIALS_MAX:
-        raise MalformedError(f"an advert has {len(message.credentials)} credentials")
+            raise MalformedError(f"a member record's {name} is {number}")
+    for name, count_max in _COUNTS_MAX.items():
+        if (count := len(getattr(message, name))) > count_max:
+            raise MalformedError(f"a member record has {count} entries in `{name}`, too many")
     for network_id in message.serving:
         check_text("served network", network_id, NETWORK_ID_CHARS)
-    if len(message.relays) > RELAYS_MAX:
-        raise MalformedError(f"an advert has {len(message.relays)} relays")
     for text in (message.reach, *message.relays):
         check_text("reach", text, keys.PEER_ID_CHARS_MAX)
     check_text("arch", message.arch, ARCH_CHARS_MAX)
@@ -123,10 +128,10 @@ def read_capabilities(message: pb.Capabilities, machine_name: str = "") -> Capab
         check_text("neighbour", neighbour, NEIGHBOUR_CHARS_MAX)
     for device in (message.device, *message.devices):
         check_text("device", device, DEVICE_CHARS_MAX)
-    found: dict[str, Any] = {name: getattr(message, name) for name in _LENT}
-    for name, it in found.items():
-        if isinstance(it, MutableSequence):
-            found[name] = tuple(it)
+    found: dict[str, Any] = {name: getattr(message, name) for name in _CAPABILITY_FIELDS}
+    for name, value in found.items():
+        if isinstance(value, MutableSequence):
+            found[name] = tuple(value)
     return Capabilities(**found, name=machine_name)
 
 
@@ -139,7 +144,9 @@ def name_in(agent: str) -> str:
 def check_text(name: str, text: str, chars_max: int) -> None:
     """Raises MalformedError if text is too long or not printable (it may reach a terminal)."""
     if len(text) > chars_max or not text.isprintable():
-        raise MalformedError(f"an advert's {name} is longer than {chars_max} or not printable")
+        raise MalformedError(
+            f"a member record's {name} is longer than {chars_max} or not printable"
+        )
 
 
 ADDRS_MAX = 16
@@ -170,7 +177,7 @@ class Versions:
 
 @dataclass(frozen=True, slots=True)
 class Contents:
-    """The rarely needed content of an advert."""
+    """The rarely needed fields of a member record."""
 
     grpc_targets: tuple[str, ...]
     grpc_certificate: bytes
@@ -180,9 +187,9 @@ class Contents:
 
 @dataclass(frozen=True, slots=True)
 class MemberRecord:
-    """A peer's verified advert. `raw` is what to forward.
+    """A peer's verified, self-signed description. `raw` has the bytes to forward.
 
-    Rarely needed fields are parsed from `raw` on demand: a node may hold 100,000 of these.
+    Rarely needed fields are parsed from `raw` on demand, because a node may hold 100,000 records.
     """
 
     peer_id: str
@@ -194,9 +201,9 @@ class MemberRecord:
 
     @property
     def order(self) -> tuple[int, bool, int]:
-        """Of a peer's adverts, the one with the highest order counts.
+        """The sort key: of a peer's records, the one with the highest order is current.
 
-        Leaving ends an incarnation: the peer can only return with a new one.
+        Leaving ends an incarnation, so the peer can only return with a new one.
         """
         return self.incarnation, self.left, self.sequence
 
@@ -207,28 +214,28 @@ class MemberRecord:
 
     @property
     def grpc_targets(self) -> tuple[str, ...]:
-        """The addresses where it serves gRPC: "host:port"."""
+        """The addresses at which the peer serves gRPC, as "host:port"."""
         return _contents(self.raw).grpc_targets
 
     @property
     def grpc_certificate(self) -> bytes:
-        """Its certificate, DER."""
+        """The peer's TLS certificate in DER."""
         return _contents(self.raw).grpc_certificate
 
     @property
     def capabilities(self) -> Capabilities:
-        """What it lends."""
+        """The peer's resources and features."""
         return _contents(self.raw).capabilities
 
     @property
     def coordinate(self) -> Coordinate | None:
-        """Its coordinate at that time; None if it gave none."""
+        """The peer's Vivaldi coordinate when it signed the record, or None."""
         return _contents(self.raw).coordinate
 
 
 @dataclass(frozen=True, slots=True)
 class OpenAccusation:
-    """An observer's verified accusation of another peer. `raw` is what to forward."""
+    """An observer's verified accusation against another peer. `raw` has the bytes to forward."""
 
     accuser: str
     subject: str
@@ -255,7 +262,7 @@ def build_member_record(
     versions: Versions | None = None,
     coordinate: Coordinate | None = None,
 ) -> MemberRecord:
-    """Signs an advert of ours; addresses beyond the first 16 are left out.
+    """Signs our own member record, keeping at most 16 addresses.
 
     Raises:
         MalformedError: every other peer would refuse it.
@@ -280,54 +287,47 @@ def build_member_record(
 
 
 def open_member_record(signed: common_pb2.Signed) -> MemberRecord:
-    """Verifies an advert.
+    """Parses and verifies a member record.
 
     Raises:
-        MalformedError: bytes or values that no honest peer sends.
-        ForgedError: not signed by the peer that it is about.
+        MalformedError: it has bytes or values that no honest peer sends.
+        ForgedError: it is not signed by the peer that it describes.
     """
     return _open_member_record(raw_of(signed))
 
 
 def raw_of(signed: common_pb2.Signed) -> bytes:
     """A statement's bytes in canonical form, without unsigned additions."""
-    return common_pb2.Signed(
-        payload=signed.payload, public_key=signed.public_key, signature=signed.signature
-    ).SerializeToString(deterministic=True)
+    return keys.bare(signed).SerializeToString(deterministic=True)
 
 
 # The same statements arrive several times; the cache is limited to 1,024 of at most 8 KiB.
 @lru_cache(maxsize=1024)
 def _open_member_record(raw: bytes) -> MemberRecord:
-    author, member_record = _open(
-        raw, keys.MEMBER_RECORD, gossip_pb2.Advert, MEMBER_RECORD_BYTES_MAX
-    )
-    if member_record.peer_id != author:
-        raise ForgedError(f"{keys.short(author)} signed an advert in the name of another peer")
-    if member_record.presence not in (gossip_pb2.PRESENCE_HERE, gossip_pb2.PRESENCE_LEFT):
-        raise MalformedError("an advert says neither that its peer is here nor that it left")
-    if (
-        not 0 < member_record.incarnation <= INCARNATION_MAX
-        or member_record.sequence > INCARNATION_MAX
-    ):
-        raise MalformedError("an advert's incarnation or sequence is out of range")
-    if len(member_record.addrs) > ADDRS_MAX or len(member_record.grpc_targets) > TARGETS_MAX:
-        raise MalformedError("an advert has too many addresses")
-    if len(member_record.grpc_certificate) > CERTIFICATE_BYTES_MAX:
-        raise MalformedError(
-            f"a certificate of {len(member_record.grpc_certificate)} bytes is too long"
+    author, record = _open(raw, keys.MEMBER_RECORD, gossip_pb2.Advert, MEMBER_RECORD_BYTES_MAX)
+    if record.peer_id != author:
+        raise ForgedError(
+            f"{keys.short(author)} signed a member record in the name of another peer"
         )
-    for text in (*member_record.addrs, *member_record.grpc_targets):
+    if record.presence not in (gossip_pb2.PRESENCE_HERE, gossip_pb2.PRESENCE_LEFT):
+        raise MalformedError("a member record has an invalid presence")
+    if not 0 < record.incarnation <= INCARNATION_MAX or record.sequence > INCARNATION_MAX:
+        raise MalformedError("a member record's incarnation or sequence is out of range")
+    if len(record.addrs) > ADDRS_MAX or len(record.grpc_targets) > TARGETS_MAX:
+        raise MalformedError("a member record has too many addresses")
+    if len(record.grpc_certificate) > CERTIFICATE_BYTES_MAX:
+        raise MalformedError(f"a certificate of {len(record.grpc_certificate)} bytes is too long")
+    for text in (*record.addrs, *record.grpc_targets):
         check_text("address", text, ADDR_CHARS_MAX)
-    check_text("agent", member_record.agent, AGENT_CHARS_MAX)
-    read_versions(member_record.versions)
-    _read(member_record)
+    check_text("agent", record.agent, AGENT_CHARS_MAX)
+    read_versions(record.versions)
+    _read(record)
     return MemberRecord(
         peer_id=author,
-        incarnation=member_record.incarnation,
-        sequence=member_record.sequence,
-        left=member_record.presence == gossip_pb2.PRESENCE_LEFT,
-        addrs=tuple(member_record.addrs),
+        incarnation=record.incarnation,
+        sequence=record.sequence,
+        left=record.presence == gossip_pb2.PRESENCE_LEFT,
+        addrs=tuple(record.addrs),
         raw=raw,
     )
 
@@ -337,14 +337,12 @@ def _contents(raw: bytes) -> Contents:
     return _read(gossip_pb2.Advert.FromString(common_pb2.Signed.FromString(raw).payload))
 
 
-def _read(member_record: gossip_pb2.Advert) -> Contents:
+def _read(record: gossip_pb2.Advert) -> Contents:
     return Contents(
-        grpc_targets=tuple(member_record.grpc_targets),
-        grpc_certificate=member_record.grpc_certificate,
-        capabilities=read_capabilities(member_record.capabilities, name_in(member_record.agent)),
-        coordinate=read_coordinate(member_record.coordinate)
-        if member_record.HasField("coordinate")
-        else None,
+        grpc_targets=tuple(record.grpc_targets),
+        grpc_certificate=record.grpc_certificate,
+        capabilities=read_capabilities(record.capabilities, name_in(record.agent)),
+        coordinate=read_coordinate(record.coordinate) if record.HasField("coordinate") else None,
     )
 
 
@@ -385,7 +383,7 @@ def _open_accusation(raw: bytes) -> OpenAccusation:
 
 
 def read_versions(message: common_pb2.VersionRange) -> Versions:
-    """Raises MalformedError: not a range."""
+    """Parses a version range; raises MalformedError if it is invalid."""
     if not 0 < message.min <= message.max:
         raise MalformedError(f"protocol versions {message.min} to {message.max} are invalid")
     return Versions(message.min, message.max)

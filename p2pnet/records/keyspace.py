@@ -13,7 +13,7 @@ from functools import lru_cache
 
 import base58
 
-from p2pnet.base.keys import peer_id_bytes, sha256
+from p2pnet.base.keys import CID_BASES, peer_id_bytes, sha256
 from p2pnet.errors import UsageError
 
 POSITION_BITS = 256
@@ -99,13 +99,9 @@ def key_of_cid(text: str) -> bytes:
     try:
         if text.startswith("Qm"):
             return _multihash(base58.b58decode(text))
-        if text.startswith("b"):
-            digits = text[1:].upper()
-            raw = base64.b32decode(digits + "=" * (-len(digits) % 8))
-        elif text.startswith("z"):
-            raw = base58.b58decode(text[1:])
-        else:
+        if text[:1] not in ("b", "z"):
             raise ValueError("a CID in another base")
+        raw = CID_BASES[text[0]](text[1:])
         # Before the multihash: the version and the codec, a varint of 1 to 3 bytes.
         if raw[:1] != b"\x01" or not 2 <= len(raw) - _MULTIHASH_BYTES <= 4:
             raise ValueError("not a CIDv1 of such a length")

@@ -69,13 +69,11 @@ def open_manifest(signed: common_pb2.Signed) -> records_pb2.Manifest:
     return manifest
 
 
-def check_log_replicas(log_replicas: Sequence[str]) -> None:
+def check_log_replicas(replicas: Sequence[str]) -> None:
     """Raises MalformedError unless the log replicas are at most 9 peer ids, sorted and unique."""
-    if len(log_replicas) > LOG_REPLICAS_MAX or sorted(dict.fromkeys(log_replicas)) != list(
-        log_replicas
-    ):
+    if len(replicas) > LOG_REPLICAS_MAX or sorted(set(replicas)) != list(replicas):
         raise MalformedError(f"a log has up to {LOG_REPLICAS_MAX} replicas, sorted and unique")
-    for peer_id in log_replicas:
+    for peer_id in replicas:
         keys.public_key_of(peer_id)
 
 

@@ -199,7 +199,7 @@ def parse_set(data: bytes) -> list[tuple[common_pb2.Signed, float]]:
         raise MalformedError(f"a record set has the unknown version {parsed.version}")
     if len(parsed.records) > AUTHORS_MAX:
         raise MalformedError(f"a record set has over {AUTHORS_MAX} records")
-    return [(bare(held.record), held.age_ms / 1000) for held in parsed.records]
+    return [(keys.bare(held.record), held.age_ms / 1000) for held in parsed.records]
 
 
 def open_set(
@@ -229,10 +229,3 @@ def open_set(
         if record.expires_in_s > 0:
             good.append(record)
     return merge(good), len(parsed) - len(good)
-
-
-def bare(signed: common_pb2.Signed) -> common_pb2.Signed:
-    """Copies a signed message without any unknown fields that a peer has added."""
-    return common_pb2.Signed(
-        payload=signed.payload, public_key=signed.public_key, signature=signed.signature
-    )

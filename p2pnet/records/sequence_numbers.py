@@ -10,9 +10,9 @@ from __future__ import annotations
 
 from dataclasses import dataclass, field
 
-from p2pnet.base.keys import KeyPair
-from p2pnet.records.record import REPLAY_MS, OpenRecord, make_record
-from p2pnet.v1 import common_pb2
+from p2pnet.base.keys import RECORD, KeyPair
+from p2pnet.records.record import REPLAY_MS, OpenRecord
+from p2pnet.v1 import common_pb2, records_pb2
 
 _LEAD_MS_MAX = 100 * 365 * 24 * 3600 * 1000
 
@@ -52,13 +52,6 @@ class Numbering:
             self._ahead.pop(record.key, None)
             return None
         self._ahead[record.key] = last + 1
-        return make_record(
-            self.author,
-            record.key,
-            record.kind,
-            term=record.term,
-            sequence=last + 1,
-            ttl_s=record.ttl_s,
-            issued_at_ms=record.issued_at_ms,
-            body=record.body,
-        )
+        payload = records_pb2.Record.FromString(record.signed.payload)
+        payload.sequence = last + 1
+        return self.author.sign(RECORD, payload.SerializeToString(deterministic=True))

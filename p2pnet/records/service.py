@@ -1,13 +1,13 @@
-"""A service: a signed list of networks, which limits what the nodes that pin it host. Pure.
+"""Services: signed lists of networks. A node that pins a service hosts only those. Sans-I/O.
 
-A service consists of its name, its governors, and how many of them must sign (m of n). Its id is
-the hash of these, so pinning an id pins the keys. Governors never change: no signature can replace
-the keys that a volunteer chose to trust. Other governors make another service, which volunteers
-must pin anew; unless it is a charter (`p2pnet.records.charter`), which volunteers follow to the
-governors whom enough of those before have signed.
+A service is defined by its name, its governors and a threshold (m of n must sign). Its id is the
+hash of these, so pinning an id pins the keys. Governors never change: no signature can replace the
+keys that a volunteer chose to trust. Other governors form another service, which volunteers must
+pin separately. The exception is a charter (`p2pnet.records.charter`), whose governors can hand over
+to successors.
 
-The highest version that m governors signed counts. It is published in the DHT as the body of a
-record that any peer may put there: only the content is checked, not who published it.
+The highest version that m governors have signed is in force. It is published as the body of a DHT
+record that any peer may author: only the content is verified, not the publisher.
 """
 
 from __future__ import annotations
@@ -31,29 +31,34 @@ OWNERS_MAX = 64
 PAYLOAD_BYTES_MAX = 14 << 10
 SIGNED_BYTES_MAX = 16 << 10
 VERSION_MAX = (1 << 63) - 1
-REVOKED = "revoked"  # the name of an authority's list, see `p2pnet.records.credentials`
-CHOSEN_NAME = "chosen name"  # that of a peer's list, see `p2pnet.records.display_names`
-OBJECTION = b"p2pnet/v1/objection"  # the domain of what governors say against a proposal
+REVOKED = "revoked"  # the name of an authority's revocation list; see `credentials`
+CHOSEN_NAME = "chosen name"  # the name of a peer's own list; see `display_names`
+OBJECTION = b"p2pnet/v1/objection"  # the signature domain of objections to a proposal
 _KEY_BYTES = 32
 
 Entry = TypeVar("Entry", str, bytes)
 
 Serves = Callable[[str, bytes], str]
-"""(network id, its owner's public key) -> "", or the reason for a refusal (NOT_IN_SERVICE)."""
+"""Maps (network id, owner's public key) to "" or the reason for refusing (NOT_IN_SERVICE)."""
 
 
 def anything(network_id: str, owner: bytes) -> str:
-    """`Serves` for an open peer, which accepts every network."""
+    """The `Serves` of a peer that pins no service: accepts every network."""
     return ""
 
 
 @dataclass(frozen=True, slots=True)
 class Service:
-    """A valid manifest. `networks` are ids, `owners` and `governors` public keys, all sorted.
+    """One verified version of a service's list.
 
-    `charter`: what it says as a charter. `before_id`: the id of the governors whom these follow
-    with this list, or "". `objections`: of governors, by public key. `says`: a chosen name.
-    `signed`: all of it, as it is passed on.
+    Attributes:
+        networks: network ids, sorted.
+        owners, governors: public keys, sorted.
+        signed: the list with its signatures, as it is forwarded.
+        charter: the charter-specific fields, if this is a charter.
+        before_id: the service id of the governors whom this list replaces, or "".
+        objections: governors' reasons against a proposal, by public key.
+        says: the name, if this is a peer's display name.
     """
 
     service_id: str
@@ -73,7 +78,7 @@ class Service:
 
     @property
     def quorums(self) -> Iterator[tuple[str, int, Sequence[bytes]]]:
-        """Who must sign: in words, how many, and of which governors."""
+        """Each group that must sign, as (description, threshold, governors)."""
         if self.charter is not None and self.before_id:
             before = self.charter.before
             yield "governors until now", before.threshold, before.keys
@@ -89,9 +94,9 @@ class Service:
 def service_id_of(
     name: str, threshold: int, governors: Iterable[bytes], begun_at_ms: int = 0
 ) -> str:
-    """16 bytes of a SHA-256 over the service's fixed parts, as hex; in any order of governors.
+    """A service's id: 16 bytes of the SHA-256 of its fixed fields, as hex.
 
-    `begun_at_ms`: of a charter, since when it has these governors.
+    The order of `governors` does not matter. For a charter, `begun_at_ms` is when they took office.
     """
     fixed = records_pb2.ServiceManifest(name=name, threshold=threshold, governors=sorted(governors))
     if begun_at_ms:
@@ -116,7 +121,7 @@ def make_payload(
     owners: Sequence[bytes] = (),
     issued_at_ms: int = 0,
 ) -> bytes:
-    """The bytes that governors sign; raises MalformedError as `check_manifest`."""
+    """Builds the bytes that governors sign; raises MalformedError like `check_manifest`."""
     manifest = records_pb2.ServiceManifest(
         name=name,
         version=version,
@@ -131,13 +136,13 @@ def make_payload(
 
 
 def sign(payload: bytes, keypair: keys.KeyPair) -> records_pb2.Signature:
-    """A governor's signature."""
+    """Signs a list's payload as a governor."""
     signed = keypair.sign(keys.SERVICE, payload)
     return records_pb2.Signature(public_key=signed.public_key, signature=signed.signature)
 
 
 def check_manifest(manifest: records_pb2.ServiceManifest) -> None:
-    """Raises MalformedError if a field is out of range; the message says which."""
+    """Raises MalformedError, naming the field, if a field is out of range."""
     check_name("service", manifest.name, NAME_CHARS_MAX)
     if not 1 <= manifest.version <= VERSION_MAX:
         raise MalformedError("a service's version must be at least 1")
@@ -168,11 +173,11 @@ def _check_list(what: str, entries: Sequence[Entry], count_max: int) -> None:
 
 
 def open_draft(signed: records_pb2.SignedService) -> Service:
-    """Opens a manifest that may still lack signatures; checks those that it has.
+    """Parses a list that may still lack signatures, and verifies those that it has.
 
     Raises:
         ForgedError: a signature is invalid, or not by a governor.
-        MalformedError: not a manifest, or a field is out of range.
+        MalformedError: not a list, or a field is out of range.
     """
     manifest = parse_canonical(records_pb2.ServiceManifest, signed.payload, PAYLOAD_BYTES_MAX)
     check_manifest(manifest)
@@ -187,7 +192,7 @@ def open_draft(signed: records_pb2.SignedService) -> Service:
         if signature.public_key not in governors:
             raise ForgedError("a service has a signature that is not by one of its governors")
         _check_signature(signed.payload, signature)
-    own = records_pb2.SignedService()  # not a part of a message that would stay in memory
+    own = records_pb2.SignedService()  # a copy, so that the enclosing message can be freed
     own.CopyFrom(signed)
     before, before_id = manifest.charter.before, ""
     if before.keys:
@@ -213,18 +218,12 @@ def open_draft(signed: records_pb2.SignedService) -> Service:
 def _objections(
     signed: records_pb2.SignedService, governors: Container[bytes]
 ) -> Mapping[bytes, str]:
-    """What governors say against a proposal; raises as `open_draft`."""
+    """Verifies a proposal's objections; returns the reasons by public key."""
     found: dict[bytes, str] = {}
     for objection in signed.objections:
         if objection.public_key not in governors or objection.public_key in found:
             raise ForgedError("an objection is not by a governor, or one has two")
-        terms = objection_terms(signed.payload, objection.why)
-        keys.verify(
-            OBJECTION,
-            common_pb2.Signed(
-                payload=terms, public_key=objection.public_key, signature=objection.signature
-            ),
-        )
+        _verify(OBJECTION, objection_terms(signed.payload, objection.why), objection)
         found[objection.public_key] = objection.why
     if list(found) != sorted(found):
         raise MalformedError("a proposal's objections must be sorted")
@@ -232,7 +231,7 @@ def _objections(
 
 
 def objection_terms(payload: bytes, why: str) -> bytes:
-    """The bytes that a governor signs who is against a proposal; raises MalformedError."""
+    """The bytes that a governor signs to object to a proposal; raises MalformedError."""
     if not 0 < len(why) <= charters.WHY_CHARS_MAX or not why.isprintable():
         raise MalformedError(
             f"an objection has a reason of up to {charters.WHY_CHARS_MAX} printable characters"
@@ -241,12 +240,14 @@ def objection_terms(payload: bytes, why: str) -> bytes:
     return terms.SerializeToString(deterministic=True)
 
 
+def _verify(domain: bytes, data: bytes, by: records_pb2.Signature | records_pb2.Objection) -> None:
+    signed = common_pb2.Signed(payload=data, public_key=by.public_key, signature=by.signature)
+    keys.verify(domain, signed)
+
+
 def _check_signature(payload: bytes, signature: records_pb2.Signature) -> None:
-    signed = common_pb2.Signed(
-        payload=payload, public_key=signature.public_key, signature=signature.signature
-    )
     try:
-        keys.verify(keys.SERVICE, signed)
+        _verify(keys.SERVICE, payload, signature)
     except ForgedError:
         raise ForgedError(
             f"the signature of {keys.peer_id_of(signature.public_key)} does not match this list: "
@@ -255,17 +256,17 @@ def _check_signature(payload: bytes, signature: records_pb2.Signature) -> None:
 
 
 def open_service(signed: records_pb2.SignedService) -> Service:
-    """Opens a manifest that enough governors have signed.
+    """Parses and verifies a list that enough governors have signed.
 
     Raises:
-        ForgedError: too few signatures; otherwise as `open_draft`.
-        MalformedError: as `open_draft`.
+        ForgedError: there are too few signatures; also see `open_draft`.
+        MalformedError: see `open_draft`.
     """
     service = open_draft(signed)
     if why := missing(service):
         raise ForgedError(why)
     if service.objections:
-        raise MalformedError("a list that is signed has no objections")
+        raise MalformedError("a fully signed list must not have objections")
     return service
 
 
@@ -275,7 +276,7 @@ def parse_signed(data: bytes) -> records_pb2.SignedService:
 
 
 def missing(service: Service) -> str:
-    """Which signatures a manifest lacks, or "" if it has enough."""
+    """A sentence on which signatures a list lacks, or "" if it has enough."""
     for who, threshold, governors in service.quorums:
         signed = sum(key in governors for key in service.signers)
         if signed < threshold:
@@ -286,47 +287,47 @@ def missing(service: Service) -> str:
     return ""
 
 
-# Choosing the newest manifest
+# Tracking the newest list
 
 
 class Verdict(StrEnum):
-    """The result of offering a manifest."""
+    """The result of offering a list to the tracker."""
 
     NEW = "new"
     SAME = "same"
     OLDER = "older"
-    TWIN = "twin"  # another list with the same version: the governors contradict themselves
-    FOREIGN = "foreign"  # of another service than the pinned one
+    TWIN = "twin"  # a different list with the same version: the governors equivocated
+    FOREIGN = "foreign"  # belongs to a service other than the pinned one
 
 
 class Newest:
-    """The newest manifest of one service that a peer has seen. Its version never decreases.
+    """Tracks the newest list of one service. The version never decreases.
 
-    Of two lists with the same version, the first one stays: only the governors can resolve that,
-    with a higher version.
+    Of two lists with the same version, the first one seen is kept: only the governors can resolve
+    the conflict, by signing a higher version.
 
     Attributes:
-        service_id: that of the pinned service.
-        found_by: that of its present governors, by which newer lists are found.
-        clash: a list that contradicts the newest one, if governors have signed such a thing.
+        service_id: the id of the pinned service.
+        found_by: the id of its current governors, under which newer lists are found.
+        clash: a validly signed list that conflicts with the newest one, if any.
     """
 
     def __init__(self, service_id: str) -> None:
         self.service_id = self.found_by = service_id
         self.service: Service | None = None
         self.clash: Service | None = None
-        self._ended: dict[str, Service] = {}  # by id of governors: the list of those after them
+        self._ended: dict[str, Service] = {}  # former governors' id -> the list that replaced them
 
     def offer(self, signed: records_pb2.SignedService) -> Verdict:
-        """Keeps a manifest if it is newer. Raises ForgedError, MalformedError as `open_service`."""
+        """Verifies a list and keeps it if it is newer. Raises like `open_service`."""
         return self.take(open_service(signed))
 
     def take(self, service: Service) -> Verdict:
-        """As `offer`, for what has been opened already."""
+        """Like `offer`, for a list that is already verified."""
         known = self.service
         if service.before_id == self.found_by:
             if known is not None and known.version >= service.version:
-                self.clash = known  # those before have signed something else at the same time
+                self.clash = known  # the former governors signed a concurrent list
             self._ended[service.before_id] = service
             self.found_by = service.service_id
         elif service.service_id != self.found_by:
@@ -345,7 +346,7 @@ class Newest:
 
     @property
     def standing(self) -> tuple[Service, ...]:
-        """The newest list; two, if the present governors have contradicted themselves."""
+        """The newest list; two lists if the current governors have equivocated."""
         if self.service is None:
             return ()
         clash = self.clash
@@ -353,7 +354,7 @@ class Newest:
         return (self.service, clash) if is_twin and clash else (self.service,)
 
     def _of_former(self, service: Service) -> Verdict:
-        """Judges a list of governors who have been replaced."""
+        """Classifies a list signed by governors who have since been replaced."""
         verdict = Verdict.FOREIGN
         for governors in filter(None, (service.service_id, service.before_id)):
             if (end := self._ended.get(governors)) is None or end.payload == service.payload:
@@ -365,7 +366,7 @@ class Newest:
         return verdict
 
     def serves(self, network_id: str, owner: bytes) -> str:
-        """See `Serves`; for a peer that pins this service."""
+        """The `Serves` of a peer that pins this service."""
         service = self.service
         if service is None:
             return (

@@ -31,7 +31,6 @@ from p2pnet.records.record import (
     VNODE_CHARS_MAX,
     Content,
     OpenRecord,
-    bare,
 )
 from p2pnet.records.service import parse_signed
 from p2pnet.v1 import common_pb2, records_pb2
@@ -86,7 +85,7 @@ def open_record(
         issued_at_ms=record.issued_at_ms,
         body=record.body,
         content=content,
-        signed=bare(signed),
+        signed=keys.bare(signed),
     )
 
 

@@ -13,17 +13,15 @@ from p2pnet.base.driver import Driver, TaskSet, loop_time
 pytestmark = pytest.mark.runs_on("virtual asyncio")
 
 
-async def test_what_a_task_dies_of_is_logged_and_told(caplog: pytest.LogCaptureFixture) -> None:
-    told: list[BaseException] = []
-
+async def test_failed_task_is_logged(caplog: pytest.LogCaptureFixture) -> None:
     async def fails() -> None:
         raise ValueError("no such thing")
 
     with caplog.at_level(logging.ERROR):
-        tasks = TaskSet("the tests", told.append)
+        tasks = TaskSet("the tests")
         await asyncio.wait([tasks.spawn(fails())])
         await tasks.close()
-    assert [str(error) for error in told] == ["no such thing"]
+    assert "ValueError: no such thing" in caplog.text
     assert "the tests: a task failed" in caplog.text
 
 
@@ -36,7 +34,7 @@ async def test_close_ends_what_is_under_way_and_waits_for_it() -> None:
         finally:
             ended.append("cancelled")
 
-    tasks = TaskSet("the tests", lambda error: ended.append("told"))
+    tasks = TaskSet("the tests")
     task = tasks.spawn(waits())
     await asyncio.wait([task], timeout=0)  # lets it begin
     await tasks.close()

@@ -9,7 +9,7 @@ from scale import examples
 
 from p2pnet.base.keys import KeyPair
 from p2pnet.errors import MalformedError
-from p2pnet.net.multiaddr import Endpoint, encode, of_socket, parse
+from p2pnet.net.multiaddr import Endpoint, decode, encode, of_socket, parse
 
 PEER = KeyPair.from_seed(bytes(32)).peer_id
 
@@ -69,6 +69,16 @@ def test_any_text_is_read_or_malformed(text: str) -> None:
 )
 def test_the_bytes_on_the_wire(text: str, encoded: str) -> None:
     assert encode(text).hex() == encoded
+
+
+@pytest.mark.parametrize("truncated", ["047f0000", "2900", "36056162"])
+def test_truncated_bytes_are_not_decoded_as_another_address(truncated: str) -> None:
+    with pytest.raises(MalformedError, match="truncated"):
+        decode(bytes.fromhex(truncated))
+
+
+def test_host_names_may_contain_underscores() -> None:
+    assert decode(encode("/dns4/project_node_1/tcp/1")) == "/dns4/project_node_1/tcp/1"
 
 
 def test_sockets_addresses() -> None:

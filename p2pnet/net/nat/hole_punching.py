@@ -20,7 +20,7 @@ import socket
 from collections import Counter
 from collections.abc import AsyncIterator, Callable, Sequence
 from contextlib import asynccontextmanager
-from dataclasses import dataclass, replace
+from dataclasses import KW_ONLY, dataclass, replace
 from pathlib import Path
 from typing import TYPE_CHECKING
 
@@ -64,6 +64,7 @@ class _Mapping:
     outside: str
 
 
+@dataclass(eq=False)
 class Meetings:
     """Opens direct connections to peers behind NAT, and serves other peers' requests for them.
 
@@ -74,25 +75,19 @@ class Meetings:
             like STUN servers.
     """
 
-    def __init__(
-        self,
-        network: Swarm,
-        nursery: trio.Nursery,
-        ports: Sequence[tuple[str, int]],
-        *,
-        direct: Callable[[], bool],
-        mirrors: Callable[[], Sequence[str]],
-    ) -> None:
-        self._network = network
-        self._nursery = nursery
-        self._ports = ports
-        self._direct = direct
-        self._mirrors = mirrors
+    network: Swarm
+    nursery: trio.Nursery
+    ports: Sequence[tuple[str, int]]
+    _: KW_ONLY
+    direct: Callable[[], bool]
+    mirrors: Callable[[], Sequence[str]]
+
+    def __post_init__(self) -> None:
         self._expected = ExpectedConnections()
         self._served: Counter[str] = Counter()
         self._mirroring = 0
-        network.serve(MEET, self._on_request)
-        network.serve_plain(PLAIN, self._on_connection)
+        self.network.serve(MEET, self._on_request)
+        self.network.serve_plain(PLAIN, self._on_connection)
 
     @property
     def served(self) -> int:
@@ -106,7 +101,7 @@ class Meetings:
             UnreachableError, MalformedError: no direct connection is possible now.
         """
         key = os.urandom(_ID_BYTES)
-        meet = self._reverse if self._direct() else self._punch
+        meet = self._reverse if self.direct() else self._punch
         try:
             with trio.fail_after(MEET_S):
                 return await meet(peer_id, reach_pb2.MeetRequest(id=key, number=number))
@@ -149,12 +144,12 @@ class Meetings:
             stream.socket.close()
             server.close()
             raise UnreachableError(f"no socket at {path}: {error}") from error
-        self._nursery.start_soon(_splice_first_client, server, path, stream)
+        self.nursery.start_soon(_splice_first_client, server, path, stream)
         return how
 
     async def _ask(self, peer_id: str, request: reach_pb2.MeetRequest) -> reach_pb2.MeetReply:
         message = request.SerializeToString()
-        answer = await self._network.request(peer_id, MEET, message, timeout_s=MEET_S)
+        answer = await self.network.request(peer_id, MEET, message, timeout_s=MEET_S)
         reply = parse_message(reach_pb2.MeetReply, answer)
         if reply.refusal:
             raise UnreachableError(f"peer {short(peer_id)}: {reply.refusal[:200]}")
@@ -165,7 +160,7 @@ class Meetings:
     async def _reverse(
         self, peer_id: str, request: reach_pb2.MeetRequest
     ) -> tuple[trio.SocketStream, str]:
-        request.addrs.extend(self._network.addrs()[:ADDRS_MAX])
+        request.addrs.extend(self.network.addrs()[:ADDRS_MAX])
         with self._expected.expect(request.id) as arrived:
             await self._ask(peer_id, request)
             return await arrived(), CALLED_BACK
@@ -209,7 +204,7 @@ class Meetings:
 
     def _ip4_mirrors(self) -> list[Endpoint]:
         """The IPv4 reflectors; only IPv4 needs NAT traversal."""
-        return [end for end in map(parse, self._mirrors()) if end.kind == "ip4"]
+        return [end for end in map(parse, self.mirrors()) if end.kind == "ip4"]
 
     @asynccontextmanager
     async def _open_mapping(self) -> AsyncIterator[_Mapping]:
@@ -247,14 +242,14 @@ class Meetings:
 
     async def _on_request(self, peer_id: str, message: bytes) -> bytes:
         request = parse_message(reach_pb2.MeetRequest, message)
-        if len(request.id) != _ID_BYTES or request.number >= len(self._ports):
+        if len(request.id) != _ID_BYTES or request.number >= len(self.ports):
             raise MalformedError("a request for a direct connection is invalid")
         reply = reach_pb2.MeetReply()
         if self.served >= SERVED_MAX or self._served[peer_id] >= PEER_SERVED_MAX:
             reply.refusal = "this peer has reached its limit of direct connections"
         else:
             try:
-                reply.outside = await self._nursery.start(self._serve, peer_id, request)
+                reply.outside = await self.nursery.start(self._serve, peer_id, request)
             except UnreachableError as error:
                 reply.refusal = str(error)
         return reply.SerializeToString()
@@ -267,7 +262,7 @@ class Meetings:
         except OSError as error:
             raise UnreachableError(f"cannot resolve {end.host}: {error}") from error
         host = str(found[0][4][0])
-        alone = all(_is_local(parse(own).host) for own in self._network.own_addrs())
+        alone = all(_is_local(parse(own).host) for own in self.network.own_addrs())
         if end.port < 1024 or (_is_local(host) and not alone):
             raise MalformedError(f"{addr[:80]!r} is not an allowed call-back address")
         return replace(end, host=host)
@@ -298,7 +293,7 @@ class Meetings:
                         stream = await _punch(mapping.port, where)
                 async with stream:
                     await stream.send_all(PLAIN + request.id)
-                    async with await trio.open_tcp_stream(*self._ports[request.number]) as here:
+                    async with await trio.open_tcp_stream(*self.ports[request.number]) as here:
                         timeout.deadline = math.inf
                         await join(stream, here)
         except (OSError, trio.BrokenResourceError) as error:

@@ -103,6 +103,7 @@ class _Reservation:
     over: bool = False
 
 
+@dataclass(eq=False)
 class Relay:
     """The relay server: reserves ports for peers behind NAT, and forwards their connections.
 
@@ -110,24 +111,19 @@ class Relay:
         willing: returns why this node currently refuses to relay, or "" if it accepts.
     """
 
-    def __init__(
-        self,
-        network: Swarm,
-        nursery: trio.Nursery,
-        pace: Pace,
-        willing: Callable[[], str] = lambda: "",
-    ) -> None:
-        self._network = network
-        self._nursery = nursery
-        self._pace = pace
-        self._willing = willing
+    network: Swarm
+    nursery: trio.Nursery
+    pace: Pace
+    willing: Callable[[], str] = lambda: ""
+
+    def __post_init__(self) -> None:
         self._reservations: dict[str, _Reservation] = {}
         self._expected = ExpectedConnections()
         self._opening = trio.Lock()
-        network.serve(RELAY, self._on_request)
-        network.serve_plain(tunnel.CONNECT, self._connect)
-        network.serve_plain(_PICKUP, self._on_pickup)
-        network.watch(self._connection_changed)
+        self.network.serve(RELAY, self._on_request)
+        self.network.serve_plain(tunnel.CONNECT, self._connect)
+        self.network.serve_plain(_PICKUP, self._on_pickup)
+        self.network.watch(self._connection_changed)
 
     @property
     def peers(self) -> int:
@@ -144,16 +140,16 @@ class Relay:
         reservation = self._reservations.get(peer_id)
         now = trio.current_time()
         if reservation is None:
-            if reason := refusal(ports, self.peers, self._pace.bytes_per_s) or self._willing():
+            if reason := refusal(ports, self.peers, self.pace.bytes_per_s) or self.willing():
                 return reach_pb2.RelayReply(refusal=reason)
             reservation = self._reservations[peer_id] = _Reservation(now)
             for number in range(ports):
                 serve = partial(self._call, peer_id, reservation, number)
                 reservation.scopes.append(trio.CancelScope())
                 reservation.ports.append(await self._listen(serve, reservation.scopes[-1]))
-            self._nursery.start_soon(self._expire, peer_id, reservation)
+            self.nursery.start_soon(self._expire, peer_id, reservation)
         reservation.renewed_at = now
-        rate = int(min(self._pace.bytes_per_s, _RATE_MAX))
+        rate = int(min(self.pace.bytes_per_s, _RATE_MAX))
         port = self._own_port(peer_id)
         return reach_pb2.RelayReply(
             ports=reservation.ports, meet=port, bytes_per_s=rate, tunnels=True
@@ -161,15 +157,15 @@ class Relay:
 
     def _own_port(self, peer_id: str) -> int:
         """The libp2p port that this node announces for the IP version that a peer uses."""
-        own = [parse(addr) for addr in self._network.own_addrs()]
-        seen = self._network.seen_at(peer_id)
+        own = [parse(addr) for addr in self.network.own_addrs()]
+        seen = self.network.seen_at(peer_id)
         return next((end for end in own if seen.startswith(f"/{end.kind}/")), own[0]).port
 
     async def _listen(
         self, serve: Callable[[trio.SocketStream], Awaitable[None]], scope: trio.CancelScope
     ) -> int:
         """Opens one port on all of this machine's reachable addresses."""
-        hosts = dict.fromkeys(parse(addr).host for addr in self._network.addrs())
+        hosts = dict.fromkeys(parse(addr).host for addr in self.network.addrs())
         listeners: list[trio.SocketListener] = []
         port = 0
         for host in hosts:
@@ -186,7 +182,7 @@ class Relay:
             with scope:
                 await trio.serve_listeners(serve, listeners)
 
-        self._nursery.start_soon(run)
+        self.nursery.start_soon(run)
         return port
 
     async def _expire(self, peer_id: str, reservation: _Reservation) -> None:
@@ -217,7 +213,7 @@ class Relay:
             await caller.send_all(tunnel.NOT_RELAYED)
             return
         await caller.send_all(tunnel.ACCEPTED)
-        self._nursery.start_soon(self._call, peer_id, reservation, number, _duplicate(caller))
+        self.nursery.start_soon(self._call, peer_id, reservation, number, _duplicate(caller))
 
     async def _call(
         self, peer_id: str, reservation: _Reservation, number: int, caller: trio.SocketStream
@@ -230,10 +226,10 @@ class Relay:
                 return
             with self._expected.expect(key) as arrived, trio.move_on_after(MEET_S) as timeout:
                 call = reach_pb2.RelayedCall(id=key, number=number).SerializeToString()
-                await self._network.request(peer_id, RELAYED, call, timeout_s=MEET_S)
+                await self.network.request(peer_id, RELAYED, call, timeout_s=MEET_S)
                 async with await arrived() as peer:
                     timeout.deadline = math.inf
-                    await join(caller, peer, self._pace)
+                    await join(caller, peer, self.pace)
         except (RemoteError, trio.BrokenResourceError, OSError):
             pass  # the caller sees a closed connection
         finally:

@@ -12,6 +12,7 @@ import os
 import re
 from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine
 from contextlib import asynccontextmanager
+from dataclasses import KW_ONLY, dataclass
 from functools import cache
 from pathlib import Path
 from typing import Any, Generic, TypeVar, cast
@@ -200,6 +201,7 @@ class Stream(Generic[M]):
             )
 
 
+@dataclass(eq=False)
 class Channel:
     """Calls to one server.
 
@@ -210,22 +212,16 @@ class Channel:
         peer_id: the server's, for its timestamps.
     """
 
-    def __init__(
-        self,
-        channel: grpc.aio.Channel,
-        who: str,
-        *,
-        local: bool = False,
-        causality: Causality | None = None,
-        peer_id: str = "",
-    ) -> None:
-        self.who = who
+    channel: grpc.aio.Channel
+    who: str
+    _: KW_ONLY
+    local: bool = False
+    causality: Causality | None = None
+    peer_id: str = ""
+
+    def __post_init__(self) -> None:
         self.lost = False  # a call could not reach the server, or timed out
         self.surpassed = False  # a better connection to the server exists
-        self._channel = channel
-        self._local = local
-        self._causality = causality
-        self._peer_id = peer_id
 
     async def call(
         self,
@@ -246,12 +242,12 @@ class Channel:
             UsageError, NotFoundError, ResourceError: only from this user's own node.
         """
         unary: grpc.aio.UnaryUnaryMultiCallable[bytes, bytes]
-        unary = self._channel.unary_unary(_path(method))
+        unary = self.channel.unary_unary(_path(method))
         data = request.SerializeToString()
         stamped = self._stamped(metadata)
         call = self._started(lambda: unary(data, timeout=timeout_s, metadata=stamped))
         reply = await self.guard(call)
-        if self._causality is not None:
+        if self.causality is not None:
             self.advance_clock(await self.guard(call.trailing_metadata()))
         return parse_message(reply_type, reply)
 
@@ -265,7 +261,7 @@ class Channel:
         Raises as `call` does.
         """
         open_stream: grpc.aio.StreamStreamMultiCallable[bytes, bytes]
-        open_stream = self._channel.stream_stream(_path(method))
+        open_stream = self.channel.stream_stream(_path(method))
         stamped = self._stamped(metadata)
         call = self._started(lambda: open_stream(timeout=timeout_s, metadata=stamped))
         stream = Stream(call, reply_type, self)
@@ -293,12 +289,12 @@ class Channel:
 
     async def close(self) -> None:
         """Closes the connection; calls in progress raise CancelledByUs."""
-        await self._channel.close()
+        await self.channel.close()
 
     async def until_broken(self) -> None:
         """Waits until the connection is lost. gRPC may open another one afterwards."""
-        while (state := self._channel.get_state()) is grpc.ChannelConnectivity.READY:
-            await self._channel.wait_for_state_change(state)
+        while (state := self.channel.get_state()) is grpc.ChannelConnectivity.READY:
+            await self.channel.wait_for_state_change(state)
 
     async def guard(self, awaitable: Awaitable[T]) -> T:
         """Awaits a result of gRPC and converts its errors to ours."""
@@ -323,28 +319,28 @@ class Channel:
 
     def advance_clock(self, metadata: grpc.aio.Metadata | None) -> None:
         """Advances the clock past an answer's timestamp, if it has one."""
-        if self._causality is not None and metadata is not None:
-            self._causality.incoming(metadata.get(HLC_METADATA), self._peer_id)
+        if self.causality is not None and metadata is not None:
+            self.causality.incoming(metadata.get(HLC_METADATA), self.peer_id)
 
     def stamp(self) -> str:
         """The next timestamp; "" without a clock."""
-        return "" if self._causality is None else self._causality.outgoing()
+        return "" if self.causality is None else self.causality.outgoing()
 
     def follow(self, hlc: str) -> None:
         """Advances the clock past a peer's timestamp, if it is valid."""
-        if self._causality is not None:
-            self._causality.incoming(hlc, self._peer_id)
+        if self.causality is not None:
+            self.causality.incoming(hlc, self.peer_id)
 
     def _stamped(self, metadata: Metadata) -> Metadata:
-        if self._causality is None:
+        if self.causality is None:
             return metadata
-        return (*metadata, (HLC_METADATA, self._causality.outgoing()))
+        return (*metadata, (HLC_METADATA, self.causality.outgoing()))
 
     def _error_of(self, error: grpc.aio.AioRpcError) -> P2PNetError:
         self.advance_clock(error.trailing_metadata())
         detail = printable((error.details() or "")[:DETAIL_CHARS_MAX])
         code = error.code()
-        if self._local and (own := _LOCAL_ERRORS.get(code)) is not None:
+        if self.local and (own := _LOCAL_ERRORS.get(code)) is not None:
             return own(detail)
         self.lost |= code in _LOST
         match code:

@@ -11,7 +11,7 @@ import logging
 from collections import OrderedDict
 from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Coroutine, Sequence
 from contextlib import AbstractAsyncContextManager, aclosing, asynccontextmanager
-from dataclasses import dataclass
+from dataclasses import KW_ONLY, dataclass
 from typing import TYPE_CHECKING, Any, Protocol, TypeVar
 
 import grpc
@@ -115,38 +115,28 @@ class _Session:
     renew_at: float
 
 
+@dataclass(eq=False)
 class TcpDialer:
-    """Dials peers over TCP with TLS, pinned to each one's certificate."""
+    """Dials peers over TCP with TLS, pinned to each one's certificate.
 
-    def __init__(
-        self,
-        keypair: KeyPair,
-        *,
-        versions: tuple[int, int] = PROTOCOL_VERSIONS,
-        links_max: int = LINKS_MAX,
-        target_s: float = TARGET_S,
-        causality: Causality | None = None,
-        also: Sequence[KeyPair] = (),
-        tickets: Sequence[bytes] = (),
-        credentials: Sequence[bytes] = (),
-        bandwidth: Bandwidth | None = None,
-    ) -> None:
-        """Creates a dialer that authenticates with `keypair`.
+    Attributes:
+        also: additional keys whose possession it proves to each peer.
+        tickets, credentials: presented to each peer.
+        bandwidth: limits its streams; unary calls are small and not limited.
+    """
 
-        Args:
-            also: additional keys whose possession it proves to each peer.
-            tickets, credentials: presented to each peer.
-            bandwidth: limits its streams; unary calls are small and not limited.
-        """
-        self._keypair = keypair
-        self._also = also
-        self._tickets = tickets
-        self._credentials = credentials
-        self._bandwidth = bandwidth
-        self._causality = causality
-        self._versions = versions
-        self._links_max = links_max
-        self._target_s = target_s
+    keypair: KeyPair
+    _: KW_ONLY
+    versions: tuple[int, int] = PROTOCOL_VERSIONS
+    links_max: int = LINKS_MAX
+    target_s: float = TARGET_S
+    causality: Causality | None = None
+    also: Sequence[KeyPair] = ()
+    tickets: Sequence[bytes] = ()
+    credentials: Sequence[bytes] = ()
+    bandwidth: Bandwidth | None = None
+
+    def __post_init__(self) -> None:
         self._closed = False
         self._route_finder: Ways | None = None
         # By (peer, certificate), least recently used first. Includes links that are still
@@ -156,7 +146,7 @@ class TcpDialer:
 
     def show(self, tickets: Sequence[bytes]) -> None:
         """Presents these tickets from now on, including to connected peers."""
-        self._tickets = tickets
+        self.tickets = tickets
         for link in self._links.values():
             link.is_outdated = True
 
@@ -196,8 +186,8 @@ class TcpDialer:
         until = clock.now() + timeout_s
         async with self._linked(contact) as link:
             stream = await link.call(ask, until)
-            if self._bandwidth is not None:
-                stream.sends, stream.received = self._bandwidth.send, self._bandwidth.received
+            if self.bandwidth is not None:
+                stream.sends, stream.received = self.bandwidth.send, self.bandwidth.received
             try:
                 yield stream
             finally:
@@ -235,7 +225,7 @@ class TcpDialer:
             link = self._links[key] = _Link(contact, self._dial, self._open_session)
             link.dialled.add_done_callback(lambda _: self._settle(link))
         self._links.move_to_end(key)
-        while len(self._links) > self._links_max:
+        while len(self._links) > self.links_max:
             self._retire(next(iter(self._links.values())))
         link.users += 1
         try:
@@ -337,7 +327,7 @@ class TcpDialer:
                 found = await _first_answer(dials, None if is_last else NEXT_DIAL_S)
                 slow = found is None and not dials[-1].done()
                 if slow and (number <= contact.relays or await _accepts(target)):
-                    found = await _first_answer(dials, self._target_s)
+                    found = await _first_answer(dials, self.target_s)
                 if found is not None:
                     return found.result()
         finally:
@@ -365,7 +355,7 @@ class TcpDialer:
         credentials = grpc.ssl_channel_credentials(pem_of(contact.certificate_der))
         raw = grpc.aio.secure_channel(uri, credentials, options=tuple(options.items()))
         channel = Channel(
-            raw, f"{_who(contact)} {where}", causality=self._causality, peer_id=contact.peer_id
+            raw, f"{_who(contact)} {where}", causality=self.causality, peer_id=contact.peer_id
         )
         try:
             return channel, await self._open_session(contact, channel)
@@ -374,23 +364,23 @@ class TcpDialer:
             raise
 
     async def _open_session(self, contact: PeerContact, channel: Channel) -> _Session:
-        until = clock.now() + self._target_s
+        until = clock.now() + self.target_s
         challenge = await channel.call(
             "Session/Challenge",
-            session_pb2.ChallengeRequest(versions=version_range(self._versions)),
+            session_pb2.ChallengeRequest(versions=version_range(self.versions)),
             session_pb2.ChallengeReply,
-            timeout_s=self._target_s,
+            timeout_s=self.target_s,
         )
         reply = await channel.call(
             "Session/Open",
             make_proof(
-                self._keypair,
+                self.keypair,
                 challenge,
                 sha256(contact.certificate_der),
-                self._versions,
-                self._also,
-                self._tickets,
-                self._credentials,
+                self.versions,
+                self.also,
+                self.tickets,
+                self.credentials,
             ),
             session_pb2.OpenReply,
             timeout_s=max(until - clock.now(), 0.0),

@@ -1,0 +1,45 @@
+"""`p2pnet.net.libp2p` defers libp2p's `__init__`; these tests fail if that becomes unsafe."""
+
+from __future__ import annotations
+
+import ast
+import subprocess
+import sys
+from importlib.util import find_spec
+from pathlib import Path
+
+import pytest
+
+IN_A_FRESH_PROCESS = """
+import sys
+import p2pnet.net.libp2p
+
+for unwanted in ("libp2p.host.basic_host", "libp2p.kad_dht", "httpx", "zeroconf", "fastecdsa"):
+    assert unwanted not in sys.modules, f"{unwanted} is loaded by every node"
+from libp2p import new_host  # runs the deferred __init__
+
+assert callable(new_host) and "libp2p.host.basic_host" in sys.modules
+"""
+
+
+def test_the_deferred_init_has_no_unknown_side_effects() -> None:
+    spec = find_spec("libp2p")
+    assert spec is not None
+    assert spec.origin is not None
+    inert = (ast.Import, ast.ImportFrom, ast.FunctionDef, ast.AsyncFunctionDef, ast.ClassDef)
+    calls = [
+        ast.unparse(node.func)
+        for statement in ast.parse(Path(spec.origin).read_text()).body
+        if not isinstance(statement, inert)
+        for node in ast.walk(statement)
+        if isinstance(node, ast.Call)
+    ]
+    assert calls == ["setup_logging", "logging.getLogger", "__version"]
+
+
+@pytest.mark.more
+def test_heavy_modules_stay_unloaded_and_the_whole_package_still_loads() -> None:
+    done = subprocess.run(
+        [sys.executable, "-c", IN_A_FRESH_PROCESS], capture_output=True, text=True, timeout=60
+    )
+    assert done.returncode == 0, done.stderr
