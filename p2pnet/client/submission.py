@@ -12,7 +12,7 @@ from contextlib import suppress
 from dataclasses import replace
 
 from p2pnet.base.clock import wall_ms
-from p2pnet.base.keys import KeyPair, sha256, short
+from p2pnet.base.keys import MANIFEST, KeyPair, sha256, short
 from p2pnet.base.tasks import ask_each
 from p2pnet.client.connection import raise_refusal
 from p2pnet.client.networks import DESCRIBE_TIMEOUT_S, NetworkInfo, describe
@@ -29,7 +29,7 @@ from p2pnet.errors import (
 from p2pnet.graph.compiled import CompiledGraph
 from p2pnet.log.replication.quorum import first_log_replicas
 from p2pnet.records.access import ANYONE
-from p2pnet.records.manifest import Terms, network_id_of, new_manifest
+from p2pnet.records.manifest import Terms, network_id_of
 from p2pnet.storage.blob_service import BLOBS_BYTES_MAX
 from p2pnet.storage.blob_store import open_state, store_exists
 from p2pnet.storage.transfers import CHUNK_BYTES, transfer_s
@@ -39,6 +39,7 @@ from p2pnet.v1 import (
     data_pb2,
     gossip_pb2,
     orchestrator_pb2,
+    records_pb2,
 )
 
 logger = logging.getLogger(__name__)
@@ -377,3 +378,37 @@ async def _ask_to_replicate(
         timeout_s=DESCRIBE_TIMEOUT_S,
     )
     return not reply.HasField("refusal")
+
+
+def new_manifest(
+    owner: KeyPair,
+    graph: CompiledGraph,
+    terms: Terms,
+    *,
+    log_replicas: Sequence[str],
+    state_url: str,
+    now_ms: int,
+    nonce: bytes,
+) -> common_pb2.Signed:
+    """Signs the manifest of a new network, whose log is on `log_replicas` or at `state_url`."""
+    limits = records_pb2.Limits(
+        hosts_min=terms.hosts_min,
+        hosts_max=terms.hosts_max,
+        claims_max=terms.claims_max,
+        expires_at_ms=now_ms + round(terms.expires_in_s * 1000) if terms.expires_in_s else 0,
+    )
+    manifest = records_pb2.Manifest(
+        owner=owner.public_key,
+        name=graph.name,
+        spec_digest=graph.digest,
+        any_orchestrator=not terms.allow,
+        orchestrators=sorted(dict.fromkeys(terms.allow)),
+        created_at_ms=now_ms,
+        nonce=terms.pin or nonce,
+        micro_batches=graph.micro_batches,
+        compute_threads=1,
+        keepers=() if state_url else sorted(log_replicas),
+        state_url=state_url,
+        limits=limits if limits.ByteSize() else None,
+    )
+    return owner.sign(MANIFEST, manifest.SerializeToString(deterministic=True))

@@ -1,4 +1,4 @@
-"""Creates and validates manifests: the terms under which an owner lets a network run."""
+"""Validates manifests: the terms under which an owner lets a network run."""
 
 from __future__ import annotations
 
@@ -7,9 +7,8 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 
 from p2pnet.base import keys
-from p2pnet.base.keys import KeyPair, parse_canonical
+from p2pnet.base.keys import parse_canonical
 from p2pnet.errors import ForgedError, MalformedError, UsageError
-from p2pnet.graph.compiled import CompiledGraph
 from p2pnet.records.keyspace import name_key, peer_position, position
 from p2pnet.v1 import common_pb2, records_pb2
 
@@ -98,9 +97,6 @@ def check_name(what: str, name: str, chars_max: int = NAME_CHARS_MAX) -> None:
         raise MalformedError(f"a {what} name has 1 to {chars_max} printable characters")
 
 
-# Creating a manifest
-
-
 @dataclass(frozen=True, slots=True)
 class Terms:
     """The owner's restrictions on orchestrators; by default there are none.
@@ -155,37 +151,3 @@ class Terms:
             )
         target = position(name_key(name))
         return sorted(allowed, key=lambda peer: (peer != first, peer_position(peer) ^ target))
-
-
-def new_manifest(
-    owner: KeyPair,
-    graph: CompiledGraph,
-    terms: Terms,
-    *,
-    log_replicas: Sequence[str],
-    state_url: str,
-    now_ms: int,
-    nonce: bytes,
-) -> common_pb2.Signed:
-    """Signs the manifest of a new network, whose log is on `log_replicas` or at `state_url`."""
-    limits = records_pb2.Limits(
-        hosts_min=terms.hosts_min,
-        hosts_max=terms.hosts_max,
-        claims_max=terms.claims_max,
-        expires_at_ms=now_ms + round(terms.expires_in_s * 1000) if terms.expires_in_s else 0,
-    )
-    manifest = records_pb2.Manifest(
-        owner=owner.public_key,
-        name=graph.name,
-        spec_digest=graph.digest,
-        any_orchestrator=not terms.allow,
-        orchestrators=sorted(dict.fromkeys(terms.allow)),
-        created_at_ms=now_ms,
-        nonce=terms.pin or nonce,
-        micro_batches=graph.micro_batches,
-        compute_threads=1,
-        keepers=() if state_url else sorted(log_replicas),
-        state_url=state_url,
-        limits=limits if limits.ByteSize() else None,
-    )
-    return owner.sign(keys.MANIFEST, manifest.SerializeToString(deterministic=True))

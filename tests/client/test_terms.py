@@ -6,10 +6,11 @@ import pytest
 from memory_wire import keypair_of
 from small_network import small_graph
 
+from p2pnet.client.submission import new_manifest
 from p2pnet.errors import UsageError
 from p2pnet.log.replication.quorum import first_log_replicas
 from p2pnet.records.keyspace import name_key, peer_position, position
-from p2pnet.records.manifest import Terms, grants, network_id_of, new_manifest, open_manifest
+from p2pnet.records.manifest import Terms, grants, network_id_of, open_manifest
 from p2pnet.v1 import common_pb2
 
 PEERS = [keypair_of(name).peer_id for name in "abcdefghij"]
