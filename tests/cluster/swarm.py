@@ -22,6 +22,7 @@ import trio
 from fork_server import Forked, ForkServer
 
 import p2pnet
+from p2pnet import wiring
 from p2pnet.client.session import Session
 from p2pnet.errors import P2PNetError
 from p2pnet.node.hardware import CACHE_NAME, measure_matmul_gflops
@@ -50,10 +51,16 @@ def until(condition: Callable[[], Any], timeout_s: float, what: str) -> Any:
     return value
 
 
+def _installed(slot: str) -> list[str]:
+    return [wiring.TABLE[slot][name] for name in wiring.Slot(slot)]
+
+
 @functools.cache
 def loaded() -> ForkServer:
     """A fork server with the modules of nodes, hosts and clients preloaded."""
+    wired = [target for slot in ("node role", "command") for target in _installed(slot)]
     return ForkServer(
+        *(target.partition(":")[0] for target in wired),
         *("p2pnet.cli", "p2pnet.node.pnode", "p2pnet.client.api", "p2pnet.vnode.layers.components"),
         "torch._dynamo",  # imported by the first optimizer, which takes over a second
     )
