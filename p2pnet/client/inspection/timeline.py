@@ -113,8 +113,8 @@ def timeline_of(happenings: Iterable[NodeEvent]) -> Timeline:
         for event in ordered
         if event.event == CLOCK_READ
     }
-    events = tuple(event for event in ordered if event.event != CLOCK_READ)
-    return Timeline(events, dict(sorted(ahead_ms.items())))
+    kept = tuple(event for event in ordered if event.event != CLOCK_READ)
+    return Timeline(kept, dict(sorted(ahead_ms.items())))
 
 
 def out_of_order(happenings: Sequence[NodeEvent]) -> list[str]:
