@@ -1,6 +1,6 @@
 """p2pnet: a volunteer network that trains and serves one community-governed neural network.
 
-Importing this costs nothing: what is named here is loaded at first use.
+Importing this package is cheap, because the public classes are loaded on first use.
 """
 
 from __future__ import annotations
@@ -9,8 +9,8 @@ import os
 from importlib import import_module
 from typing import TYPE_CHECKING, Any
 
-# gRPC's own way to survive a fork ends the workers of torch's DataLoader now and then. They make
-# no calls, so that it need not. gRPC reads this when it is imported.
+# gRPC's fork support occasionally kills the workers of torch's DataLoader. They make no gRPC calls,
+# so it is not needed. gRPC reads this variable when it is imported.
 os.environ.setdefault("GRPC_ENABLE_FORK_SUPPORT", "0")
 
 __version__ = "0.2.0"

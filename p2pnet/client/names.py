@@ -1,8 +1,8 @@
-"""What a network's numbers stand for: the names of its classes, and of its inputs' columns.
+"""The names of a network's classes and input columns.
 
-The first data that a network is trained with decides them, for every later file, run and machine.
-Peers keep them as they keep training data: a dataset named after the network. What its owner has
-registered last counts first, then what others who may train it have, the first of them first.
+The first data that a network is trained on fixes them for every later file, run and machine. Peers
+store them as a small dataset named after the network. The owner's latest version takes precedence,
+followed by those of other permitted trainers, oldest first.
 """
 
 from __future__ import annotations
@@ -22,17 +22,17 @@ from p2pnet.graph.compiled import CompiledGraph
 from p2pnet.records.access import TRAIN
 from p2pnet.records.datasets import OpenDataset
 
-VERSIONS_MAX = 16  # of what is known of one network, that are given up
+VERSIONS_MAX = 16  # the most versions that `forget` deletes
 _PREFIX = "names-of-"
 
 logger = logging.getLogger(__name__)
 
 
 async def find(session: Session, network: NetworkInfo, graph: CompiledGraph) -> Names:
-    """What is known of a network.
+    """Looks up a network's class and column names.
 
     Raises:
-        UnreachableError: who keeps it cannot be reached now.
+        UnreachableError: the peers that store them cannot be reached.
     """
     found = await datasets.all_named(session, _name(network.network_id))
     newest: dict[bytes, tuple[OpenDataset, list[str]]] = {}
@@ -41,17 +41,19 @@ async def find(session: Session, network: NetworkInfo, graph: CompiledGraph) -> 
         if known_at < dataset.about.created_at_ms:
             newest[dataset.about.owner] = dataset, holders
     owner = b"" if network.manifest is None else network.manifest.public_key
-    if not graph.trainable:  # such as a release: nobody else has trained it
+    if not graph.trainable:  # a release, for example: only its owner's names count
         newest = {key: row for key, row in newest.items() if key == owner}
-    if any(it != owner for it in newest):
+    if any(author != owner for author in newest):
         access = access_of(await session.status(network), graph)
         newest = {
-            it: row for it, row in newest.items() if access.allows(peer_id_of(it), TRAIN, owner)
+            author: row
+            for author, row in newest.items()
+            if access.allows(peer_id_of(author), TRAIN, owner)
         }
     known = Names()
-    for it in sorted(newest, key=lambda it: (it != owner, _made_at(newest[it]), it)):
+    for author in sorted(newest, key=lambda key: (key != owner, _made_at(newest[key]), key)):
         if not (known.classes and known.columns):
-            known = _merged(known, (await datasets.download(session, *newest[it])).names)
+            known = _merged(known, (await datasets.download(session, *newest[author])).names)
     return known
 
 
@@ -62,9 +64,9 @@ def _made_at(row: tuple[OpenDataset, list[str]] | None) -> int:
 async def settle(
     session: Session, network: NetworkInfo, graph: CompiledGraph, key: KeyPair, names: Names
 ) -> Names:
-    """What is known of a network from now on, if it is trained with such data.
+    """Returns the names to use when training on data with `names`, and stores them if new.
 
-    As long as nothing was trained, that can change. Raises as `find`.
+    Until the first step is trained, new data may replace the names. Raises like `find`.
     """
     known = await find(session, network, graph)
     fits = all(name in known.classes for name in names.classes)
@@ -76,7 +78,7 @@ async def settle(
     if wanted == known:
         return known
     if wanted.classes != known.classes:
-        before = "" if is_new else ", though it was trained without names before"
+        before = "" if is_new else ", although it was trained without names before"
         logger.warning("the classes of %s are %s%s", graph.name, numbering(wanted.classes), before)
     try:
         await keep(session, network.network_id, key, wanted)
@@ -86,10 +88,10 @@ async def settle(
 
 
 def for_held_out(network: str, known: Names, names: Names) -> Names:
-    """The numbering of validation or test data, which changes nothing about a network.
+    """Returns the names to use for validation or test data. This never changes the network.
 
     Raises:
-        UsageError: the data has one class, whose number nobody knows.
+        UsageError: the data has a single class, whose index is unknown.
     """
     if names.classes and not known.classes:
         if len(names.classes) == 1:
@@ -109,7 +111,7 @@ def _merged(known: Names, more: Names) -> Names:
 
 
 async def keep(session: Session, network_id: str, key: KeyPair, names: Names) -> None:
-    """Has peers keep what is known of a network; raises as `kept_datasets.register`."""
+    """Stores a network's names on peers. Raises like `datasets.register`."""
     y = np.arange(max(1, len(names.classes)))
     samples = Samples(0 * y, y, names)  # not `register`: earlier datasets may have the same name
     await datasets.upload(
@@ -118,24 +120,28 @@ async def keep(session: Session, network_id: str, key: KeyPair, names: Names) ->
 
 
 async def forget(session: Session, network_id: str, key: KeyPair) -> None:
-    """Has peers delete the names of a network that has ended, if it is this user's.
+    """Deletes the names that this user stored for a cancelled network.
 
-    The DHT has only the newest of each keeper: earlier ones show when that is gone.
+    The DHT lists only each holder's newest version, so older ones appear as newer ones are deleted.
     """
     try:
         for _ in range(VERSIONS_MAX):
             found = await datasets.all_named(session, _name(network_id))
-            ours = [it for it, (known, _) in found.items() if known.about.owner == key.public_key]
+            ours = [
+                found_id
+                for found_id, (known, _) in found.items()
+                if known.about.owner == key.public_key
+            ]
             for dataset_id in ours:
                 await datasets.drop(session, key, dataset_id)
             if not ours:
                 break
     except P2PNetError as error:
-        logger.info("the names of network %s are not given up: %s", network_id, error)
+        logger.info("the names of network %s could not be deleted: %s", network_id, error)
 
 
 def is_of_network(dataset: OpenDataset) -> bool:
-    """Whether a dataset is no training data, but what is known of a network."""
+    """Whether a dataset holds a network's names, and not training data."""
     return bool(dataset.about.name.startswith(_PREFIX))
 
 

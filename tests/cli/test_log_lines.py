@@ -76,7 +76,7 @@ def test_json_has_one_object_per_line(capsys: Stderr, level: str | None, names: 
         rolled_back = by_name["rolled_back"]
         assert rolled_back["level"] == "warning"
         assert rolled_back["fields"] == {"network": "n", "step": 2, "reason": FORGED}
-        assert rolled_back["text"].startswith("n: it returns to step 2: gone 2026")
+        assert rolled_back["text"].startswith("n: rolled back to step 2: gone 2026")
     if level == "debug":
         assert by_name["decided"]["fields"]["loss"] is None
 

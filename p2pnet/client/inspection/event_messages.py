@@ -1,6 +1,6 @@
-"""An event as a sentence for people who do not know p2pnet's inside. Pure.
+"""Formats events as sentences for people who do not know p2pnet's internals. Sans-I/O.
 
-docs/events.md says what the events and their fields mean.
+docs/events.md describes the events and their fields.
 """
 
 from __future__ import annotations
@@ -14,78 +14,78 @@ from p2pnet.client.inspection.trace import fields_text, value_text
 ROUTINE = frozenset(
     {"committed", "decided", "located", "log_learned", "repeated", "round_begun", "round_over"}
 )
-"""What happens all the time while all is well."""
+"""Events that occur constantly in a healthy swarm."""
 
 TROUBLE = frozenset(
     {"clock_apart", "clock_went_back", "condemned", "disputed", "rolled_back", "uncommitted"}
     | {"waiting"}
 )
-"""What somebody may have to look after."""
+"""Events that may need an operator's attention."""
 
 _SENTENCES = {
     # Any node
-    "member_came": "{peer} is here",
+    "member_came": "{peer} has joined",
     "member_failed": "{peer} has failed",
     "member_left": "{peer} has left",
     "way": "calls to {peer} are now {how}",
     "paused": "{who} has paused",
-    "resumed": "{who} hosts again",
+    "resumed": "{who} has resumed",
     "neighbours": "the gateway now reaches: {kinds}",
     "service": "version {version} of the service has arrived",
     "clock_apart": "the clock of {peer} is {ahead_s} s ahead, and is ignored",
     "clock_went_back": "this machine's clock is behind its last event",
     # An orchestrator
     "taken_over": "a new orchestrator takes over from {from_host}",
-    "recovering": "its VNodes are placed anew",
-    "claimed": "an orchestrator has taken it, by claim {epoch}",
-    "placed": "all hosts have agreed to claim {epoch}",
+    "recovering": "its VNodes are being placed again",
+    "claimed": "an orchestrator has claimed it, in term {epoch}",
+    "placed": "all hosts have accepted the placement of term {epoch}",
     "relocated": "{vnode} has moved from {from_host} to {to_host}",
     "waiting": "there are too few hosts",
     "decided": "step {step} is done",
-    "repeated": "step {step} is computed again, to check it",
-    "disputed": "{hosts} have different results of step {step}",
-    "condemned": "{peer} has lied about step {step}, and is in quarantine",
-    "committed": "step {step} is safe",
-    "cut_dropped": "the cut of step {step} was not needed",
-    "rolled_back": "it returns to step {step}",
-    "lanes_moved": "a late copy computes less from step {step} on",
-    "copy_lost": "{peer} is gone: the other copies go on from step {step}",
-    "round_begun": "{hosts} train apart for {steps} steps, from step {step} on",
-    "round_over": "what {counted} have trained apart is put together",
-    "left_out": "what {host} has trained apart does not count",
-    "uncommitted": "steps after {step} are not safe yet",
+    "repeated": "step {step} is recomputed for verification",
+    "disputed": "{hosts} disagree on the result of step {step}",
+    "condemned": "{peer} is quarantined for a wrong result in step {step}",
+    "committed": "step {step} is committed",
+    "cut_dropped": "the snapshot of step {step} was not needed",
+    "rolled_back": "rolled back to step {step}",
+    "lanes_moved": "a slow replica gets fewer shards from step {step} on",
+    "copy_lost": "{peer} is gone: the other replicas continue from step {step}",
+    "round_begun": "{hosts} begin a round of {steps} local steps at step {step}",
+    "round_over": "the round is over, with the updates of {counted}",
+    "left_out": "the update of {host} is left out of the round",
+    "uncommitted": "steps after {step} are not committed yet",
     "over": "another peer orchestrates it now",
-    "closed": "its owner has ended it",
-    # A host or keeper
+    "closed": "its owner has cancelled it",
+    # A host or log replica
     "allocated": "{who} hosts {vnodes}",
     "dropped": "{who} no longer hosts {vnodes}",
-    "serving": "{who} answers for all of it, as of step {step}",
-    "serving_over": "{who} no longer answers for all of it",
+    "serving": "{who} serves the whole network, as of step {step}",
+    "serving_over": "{who} no longer serves the whole network",
     "located": "{vnode} was found on {host}",
-    "data_kept": "{who} keeps the training data {name}",
+    "data_kept": "{who} stores the dataset {name}",
     "log_learned": "entry {slot} of its log has arrived",
-    "refused": "{who} has refused an offer of {peer}",
+    "refused": "{who} has refused an allocation from {peer}",
     "stopped": "{vnode} was stopped by a test",
 }
 
 
 def sentence(event: str, fields: Mapping[str, Any], who: str = "this node") -> str:
-    """What has happened, with its network first and the reason last; one printable line.
+    """Returns an event as one printable line, with its network first and its reason last.
 
     Args:
-        who: whose event it is.
+        who: the node that reported the event.
     """
-    told = _SENTENCES.get(event, "")
-    if event == "refused" and "host" in fields:  # as its orchestrator tells it
-        told = "{host} has refused"
-    if not told:
+    template = _SENTENCES.get(event, "")
+    if event == "refused" and "host" in fields:  # as reported by the orchestrator
+        template = "{host} has refused"
+    if not template:
         return f"{event.replace('_', ' ')}: {fields_text(fields)}"
-    words = _Words({**fields, "who": who})
+    words = _FieldTexts({**fields, "who": who})
     if "peer_name" in fields:
         words["peer"] = f"{fields['peer_name']} {words['peer']}"
-    if fields.get("vnodes") == []:  # those that live elsewhere are not named
-        words["vnodes"] = "copies"
-    text = told.format_map(words)
+    if fields.get("vnodes") == []:  # the event lists only primaries
+        words["vnodes"] = "replicas"
+    text = template.format_map(words)
     if network := fields.get("network"):
         text = f"{value_text(network)}: {text}"
     if reason := fields.get("reason"):
@@ -94,8 +94,8 @@ def sentence(event: str, fields: Mapping[str, Any], who: str = "this node") -> s
     return text if network or "peer_name" in fields else text[:1].upper() + text[1:]
 
 
-class _Words(dict[str, str]):
-    """An event's fields as text; an earlier version may not have sent them all."""
+class _FieldTexts(dict[str, str]):
+    """An event's fields as text. Fields that an older version did not send become "?"."""
 
     def __init__(self, fields: Mapping[str, Any]) -> None:
         super().__init__({name: _listed(value) for name, value in fields.items()})

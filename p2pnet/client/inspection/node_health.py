@@ -1,4 +1,4 @@
-"""What the local node says of its own program, for `doctor` and for commands that fail."""
+"""Detects that the local node needs a restart, for `doctor` and for commands that fail."""
 
 from __future__ import annotations
 
@@ -19,17 +19,17 @@ INFO_TIMEOUT_S = 2.0
 
 
 def why_restart(node: InfoReply) -> str:
-    """Why the local node should be restarted; "" if it need not."""
+    """Returns why the local node should be restarted, or ""."""
     if node.needs_restart:
         return f"the local node has paused: {node.needs_restart}"
-    if node.grpc and node.build != installed_build():  # without gRPC it is part of this process
-        return "the local node runs another version of p2pnet than this command, as after an update"
+    if node.grpc and node.build != installed_build():  # without gRPC, it runs in this process
+        return "the local node runs another version of p2pnet than this command (was it updated?)"
     return ""
 
 
 @contextmanager
 def advising_restart(client: Client | QueryClient) -> Iterator[None]:
-    """Adds to the message of an error that the local node needs a restart, if it does."""
+    """Appends advice to an error's message if the local node needs a restart."""
     try:
         yield
     except (NotFoundError, SpecError):

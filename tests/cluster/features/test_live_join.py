@@ -38,7 +38,7 @@ def test_live_rows_show_the_nodes_work(
     try:
         second.shows("Others reach this machine directly.")
         first.shows("1 other: …")
-        first.shows(" is here")
+        first.shows(" has joined")
         second.process.send_signal(signal.SIGTERM)
         assert second.process.wait(STOP_S) == 0
         second.shows("Left.")
