@@ -89,7 +89,7 @@ def trace(name: str, output: Path | None, common: CommonOptions) -> None:
     lines = [
         f"{row['ms'] / 1000:10.3f}  {short(event.node)}  {event.event:14}  "
         f"{ask.fields_text(event.fields)}".rstrip()
-        for row, event in zip(shown["events"], timeline.happenings, strict=True)
+        for row, event in zip(shown["events"], timeline.events, strict=True)
     ]
     lines = lines or [f"No peer has events of {shown['name']}."]
     for node, ahead in shown["clock_ahead_ms"].items():

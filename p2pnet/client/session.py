@@ -288,7 +288,7 @@ class Session(Transfers):
 
     # States
 
-    async def cut(self, network: NetworkInfo) -> Mapping[str, common_pb2.BlobRef]:
+    async def snapshot(self, network: NetworkInfo) -> Mapping[str, common_pb2.BlobRef]:
         """Returns the VNode states of `commit`."""
         return (await self.commit(network)).states
 

@@ -183,7 +183,7 @@ async def test_nobody_uses_a_release_with_other_weights_than_were_signed(
 
 async def test_a_first_orchestrator_cannot_swap_the_pinned_states(tmp_path: Path) -> None:
     async with founded(tmp_path) as club:
-        session, states = club.ann.session, await club.ann.session.cut(club.network.info)
+        session, states = club.ann.session, await club.ann.session.snapshot(club.network.info)
         graph = releases.frozen(await club.network.graph(), "release")
         terms = Terms(pin=Pin(bytes(32), "0" * 64).nonce)
         with pytest.raises(UsageError, match="does not name the states that its manifest pins"):
@@ -196,7 +196,8 @@ async def test_the_digest_of_states_does_not_depend_on_how_vnodes_are_named(tmp_
     async with founded(tmp_path, spec) as club:
         session, info = club.ann.session, club.network.info
         assert (
-            await digest_of(session, info, await session.cut(info)) == await club.network.digest()
+            await digest_of(session, info, await session.snapshot(info))
+            == await club.network.digest()
         )
 
 

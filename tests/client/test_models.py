@@ -168,7 +168,7 @@ async def test_a_submitted_model_goes_on_from_its_own_weights(tmp_path: Path, ki
         genesis = (await swarm.log_of(network.network_id)).genesis
         assert genesis is not None
         assert sorted(genesis.states) == sorted(states_of(mlp(), load_spec(spec(mlp()))))
-        weights = await fetch_weights(session, network, await session.cut(network))
+        weights = await fetch_weights(session, network, await session.snapshot(network))
         assert model_digest(weights) == digest_of(mlp())
         if kill:
             hosts = {it.host for it in (await session.status(network)).locations}
@@ -205,7 +205,7 @@ async def test_what_has_no_gradient_may_be_on_another_host(tmp_path: Path) -> No
         session, network = await submitted(swarm, model, fuse=False)
         assert len({it.host for it in (await session.status(network)).locations}) > 1
         await train(session, network, 5)
-        weights = await fetch_weights(session, network, await session.cut(network))
+        weights = await fetch_weights(session, network, await session.snapshot(network))
         found = torch_names(load_spec(spec(model, fuse=False)), weights)
     plainly(model, 5)
     for name, tensor in model.state_dict().items():

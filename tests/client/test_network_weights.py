@@ -37,7 +37,7 @@ async def test_weights_are_those_of_torch_under_torchs_names(tmp_path: Path) -> 
         session = MemorySession(swarm)
         network = await submit(session, swarm["a"].peer_id)
         await train(session, network, 5)
-        weights = await fetch_weights(session, network, await session.cut(network))
+        weights = await fetch_weights(session, network, await session.snapshot(network))
         assert {name: array.shape for name, array in sorted(weights.items())} == SHAPES
         assert model_digest(weights) == plain(5)[0]
 
@@ -90,7 +90,7 @@ async def test_a_running_trainings_weights_are_those_of_its_last_cut(tmp_path: P
         for step in range(1, 6):
             x, y = batch(step)
             await run.step({"x": x}, y)
-        weights = await fetch_weights(session, network, await session.cut(network))
+        weights = await fetch_weights(session, network, await session.snapshot(network))
         assert model_digest(weights) == plain(3)[0]
         await run.finish()
 

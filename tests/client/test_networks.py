@@ -53,7 +53,7 @@ async def test_every_verb_works_after_the_orchestrator_has_died(
         assert status.committed_step == 4
         said = [it.message for it in caplog.records if it.name.startswith("p2pnet.client")]
         assert len([it for it in said if it.startswith("waiting for the orchestrator")]) == 1
-        weights = await fetch_weights(session, network, await session.cut(network))
+        weights = await fetch_weights(session, network, await session.snapshot(network))
         assert model_digest(weights) == plain(4)[0]
         x, _ = batch(1)
         outcome = await infer_all(InferenceRouter(session, network, small_graph()), {"x": x})
@@ -127,7 +127,7 @@ async def test_only_the_owner_cancels_and_only_once(tmp_path: Path) -> None:
         await ownership.cancel(session, network, OWNER, "it is done")
         for verb in (
             session.status(network),
-            session.cut(network),
+            session.snapshot(network),
             ownership.cancel(session, network, OWNER),
             MemorySession(swarm).status(replace(network, orchestrator=swarm["b"].peer_id)),
         ):

@@ -84,7 +84,7 @@ async def submit_base(
 
 async def derive(session: MemorySession, swarm: MemorySwarm, base: NetworkInfo) -> NetworkInfo:
     """Refers to two of the base's states, as adapters and releases do."""
-    kept = {vnode: (await session.cut(base))[vnode] for vnode in "uv"}
+    kept = {vnode: (await session.snapshot(base))[vnode] for vnode in "uv"}
     graph, new = replace(GRAPH, name="derived"), {"w": state_of(9)}
     return await submission.submit(session, graph, OWNER, new, swarm["a"].peer_id, kept=kept)
 
@@ -115,7 +115,7 @@ async def test_shared_states_are_deleted_with_their_last_network(
             network = await submit_base(session, swarm, "again")
         needed = {
             ref.digest.hex()
-            for ref in (await session.cut(network)).values()
+            for ref in (await session.snapshot(network)).values()
             if ref.size_bytes > WIDTH
         }
         await ownership.cancel(session, base, OWNER)
@@ -156,14 +156,14 @@ async def test_nothing_is_deleted_while_an_open_log_cannot_be_read(tmp_path: Pat
         derived = await derive(session, swarm, base)
         await ownership.cancel(session, base, OWNER)
 
-        def cut(letter: Letter) -> None:
+        def snapshot(letter: Letter) -> None:
             if letter.method == "Keeper/ReadLog" and derived.network_id in str(letter.request):
                 raise UnreachableError("the connection broke")
 
-        swarm.before.append(cut)
+        swarm.before.append(snapshot)
         await switch_on(swarm, "c")
         assert stored(swarm["c"]) >= DIGESTS
-        swarm.before.remove(cut)
+        swarm.before.remove(snapshot)
         await asyncio.sleep(5 * FIRST_CHECK_S)
         assert len(stored(swarm["c"]) & DIGESTS) == 2
 

@@ -736,8 +736,8 @@ def read_event(data: bytes) -> None:
     event = parse_event(data.decode(errors="replace"), OWNER.peer_id)
     timeline = timeline_of([event])
     json.dumps(chrome_trace(timeline))
-    out_of_order(timeline.happenings)
-    mentioned(timeline.happenings, [OWNER.peer_id])
+    out_of_order(timeline.events)
+    mentioned(timeline.events, [OWNER.peer_id])
     assert fields_text(event.fields).isprintable()
 
 

@@ -641,16 +641,16 @@ async def test_a_cut_is_made_when_somebody_wants_the_weights(tmp_path: Path) -> 
     async with MemorySwarm(tmp_path, "abc") as swarm:
         session = MemorySession(swarm)
         network = await submit(session, swarm["a"].peer_id)
-        states = await session.cut(network)
+        states = await session.snapshot(network)
         assert sorted(states) == ["act", "fc1", "fc2", "loss", "out", "skip"]
         assert commits_of(await swarm.log_of(network.network_id)) == [0]
-        assert dict(await session.cut(network)) == dict(states)
+        assert dict(await session.snapshot(network)) == dict(states)
         run = TrainingRun(session, network)
         for step in range(1, 3):
             await run.step(*fed(step))
         await run.close()  # without finish: what was decided is committed all the same
         await said(session, network, "ready")
-        assert dict(await session.cut(network)) != dict(states)
+        assert dict(await session.snapshot(network)) != dict(states)
         assert commits_of(await swarm.log_of(network.network_id)) == [0, 2]
 
 

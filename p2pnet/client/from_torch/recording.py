@@ -394,25 +394,25 @@ def record(
     batch = next((size for size in _BATCH_SIZES if size not in lengths), _BATCH_SIZES[0])
     given = dict(inputs)
     for _ in range(len(inputs) + 1):
-        twin = copy.deepcopy(model).cpu().train(training)
+        model_copy = copy.deepcopy(model).cpu().train(training)
         try:
             with _preserve_rng_states(), torch.enable_grad():
-                return _run(twin, given, is_leaf, batch)
+                return _run(model_copy, given, is_leaf, batch)
         except _NeedsIntegerInputs as wanted:
             given |= {name: TensorSpec(given[name].shape, "int64") for name in wanted.names}
     raise SpecError(f"an input of {type(model).__name__} is used both as numbers and as tokens")
 
 
 def _run(
-    twin: nn.Module,
+    model_copy: nn.Module,
     given: Mapping[str, TensorSpec],
     is_leaf: Callable[[str, nn.Module], bool],
     batch: int,
 ) -> Recording:
-    recorder = _Recorder(twin, is_leaf)
-    for name, weight in twin.named_parameters():
+    recorder = _Recorder(model_copy, is_leaf)
+    for name, weight in model_copy.named_parameters():
         recorder.add(Call("weight", name, weight))
-    before = {name: buffer._version for name, buffer in twin.named_buffers()}
+    before = {name: buffer._version for name, buffer in model_copy.named_buffers()}
     tensors = {}
     for name, spec in given.items():
         tensor = torch.zeros(batch, *spec.shape, dtype=getattr(torch, spec.dtype))
@@ -421,7 +421,7 @@ def _run(
         recorder.add(Call("input", name, tensors[name]))
     try:
         with recorder:
-            result = twin(**tensors)
+            result = model_copy(**tensors)
         recorder.check_no_python_rng("its end")
     except (SpecError, _NeedsIntegerInputs):
         raise
@@ -429,11 +429,13 @@ def _run(
         text = str(error).strip().split("\n")[0][:200] or type(error).__name__
         if recorder.failed is not None and recorder.failed[0] is error:
             raise SpecError(f"{recorder.failed[1]}: {text}") from None
-        raise SpecError(_error_text(twin, recorder, error, text)) from None
-    now = dict(twin.named_buffers())
+        raise SpecError(_error_text(model_copy, recorder, error, text)) from None
+    now = dict(model_copy.named_buffers())
     changed = tuple(name for name, version in before.items() if now[name]._version != version)
     whole = frozenset(name for name, spec in given.items() if spec.dtype == "int64")
-    return Recording(twin, batch, recorder.producer_of(_prediction(twin, result)), whole, changed)
+    return Recording(
+        model_copy, batch, recorder.producer_of(_prediction(model_copy, result)), whole, changed
+    )
 
 
 def _prediction(model: nn.Module, result: Any) -> Tensor:
@@ -446,7 +448,7 @@ def _prediction(model: nn.Module, result: Any) -> Tensor:
     raise SpecError(f"the forward of {type(model).__name__} must return one tensor, the prediction")
 
 
-def _error_text(twin: nn.Module, recorder: _Recorder, error: Exception, text: str) -> str:
+def _error_text(model_copy: nn.Module, recorder: _Recorder, error: Exception, text: str) -> str:
     """Describes an error that a layer or the forward itself raised."""
     one = recorder._leaf
     if one is not None:
@@ -457,7 +459,7 @@ def _error_text(twin: nn.Module, recorder: _Recorder, error: Exception, text: st
         if not _is_torch_file(frame.tb_frame.f_code.co_filename):
             at = f" ({_base_name(frame.tb_frame.f_code.co_filename)}, line {frame.tb_lineno})"
         frame = frame.tb_next
-    return f"the forward of {type(twin).__name__} fails for a batch of zeros: {text}{at}"
+    return f"the forward of {type(model_copy).__name__} fails for a batch of zeros: {text}{at}"
 
 
 @contextmanager

@@ -83,7 +83,7 @@ def parse_event(line: str, node: str = "") -> NodeEvent:
 class Timeline:
     """Events in causal order, and how far each node's clock is ahead of the collecting node's."""
 
-    happenings: tuple[NodeEvent, ...]
+    events: tuple[NodeEvent, ...]
     ahead_ms: Mapping[str, int]
 
     def times_ms(self) -> list[int]:
@@ -92,7 +92,7 @@ class Timeline:
         These are estimates, accurate to a round trip unless a clock was changed in between. Only
         the order is certain.
         """
-        times = [event.wall_ms - self.ahead_ms.get(event.node, 0) for event in self.happenings]
+        times = [event.wall_ms - self.ahead_ms.get(event.node, 0) for event in self.events]
         start = min(times, default=0)
         return [time - start for time in times]
 
@@ -105,9 +105,9 @@ def read_clock(
     return NodeEvent(at, node, CLOCK_READ, wall_ms, {"here_ms": here_ms})
 
 
-def timeline_of(happenings: Iterable[NodeEvent]) -> Timeline:
+def timeline_of(events: Iterable[NodeEvent]) -> Timeline:
     """Sorts events in causal order. The peer id breaks ties."""
-    ordered = sorted(happenings, key=lambda happening: (happening.at, happening.node))
+    ordered = sorted(events, key=lambda event: (event.at, event.node))
     ahead_ms = {
         event.node: event.wall_ms - int(event.fields["here_ms"])
         for event in ordered
@@ -117,7 +117,7 @@ def timeline_of(happenings: Iterable[NodeEvent]) -> Timeline:
     return Timeline(kept, dict(sorted(ahead_ms.items())))
 
 
-def out_of_order(happenings: Sequence[NodeEvent]) -> list[str]:
+def out_of_order(events: Sequence[NodeEvent]) -> list[str]:
     """Describes each effect that is ordered before its cause.
 
     That happens only if a clock was so far off (hours) that others ignored it, or if a peer is
@@ -125,34 +125,34 @@ def out_of_order(happenings: Sequence[NodeEvent]) -> list[str]:
     """
     found = []
     causes: dict[tuple[str, str, str], NodeEvent] = {}
-    for happening in happenings:
-        key = _key(happening)
-        if any(happening.event == cause for cause, _ in _CAUSES):
-            causes.setdefault((happening.event, *key), happening)
-    for happening in happenings:
+    for event in events:
+        key = _key(event)
+        if any(event.event == cause for cause, _ in _CAUSES):
+            causes.setdefault((event.event, *key), event)
+    for event in events:
         for cause, effect in _CAUSES:
-            if happening.event != effect:
+            if event.event != effect:
                 continue
-            before = causes.get((cause, *_key(happening)))
-            if before is not None and before.at >= happening.at:
+            before = causes.get((cause, *_key(event)))
+            if before is not None and before.at >= event.at:
                 found.append(
-                    f"{effect!r} of claim {happening.fields.get('epoch')} on {happening.node} "
+                    f"{effect!r} of claim {event.fields.get('epoch')} on {event.node} "
                     f"precedes {cause!r} on {before.node}"
                 )
     return found
 
 
-def _key(happening: NodeEvent) -> tuple[str, str]:
-    fields = happening.fields
+def _key(event: NodeEvent) -> tuple[str, str]:
+    fields = event.fields
     return str(fields.get("network_id")), str(fields.get("epoch"))
 
 
-def mentioned(happenings: Iterable[NodeEvent], peers: Sequence[str]) -> list[str]:
+def mentioned(events: Iterable[NodeEvent], peers: Sequence[str]) -> list[str]:
     """Returns those of `peers` that appear in the events."""
     strings: dict[str, None] = {}
-    for happening in happenings:
-        strings[happening.node] = None
-        for value in happening.fields.values():
+    for event in events:
+        strings[event.node] = None
+        for value in event.fields.values():
             for word in _strings(value):
                 strings[word] = None
     return [peer for peer in peers if peer in strings]
@@ -198,35 +198,35 @@ Record = dict[str, Any]
 
 def chrome_trace(timeline: Timeline) -> Record:
     """Returns the content of the trace file, ready for JSON encoding."""
-    happenings = timeline.happenings
-    nodes = sorted(dict.fromkeys(happening.node for happening in happenings))
+    events = timeline.events
+    nodes = sorted(dict.fromkeys(event.node for event in events))
     pids = {node: number for number, node in enumerate(nodes, start=1)}
     records = [record for node in nodes for record in _names(node, pids[node])]
     placing: dict[tuple[str, str], tuple[NodeEvent, int]] = {}  # by node and network
     deciding: dict[tuple[str, str], int] = {}  # when the last step was decided
     claims: dict[tuple[str, str], tuple[NodeEvent, int]] = {}  # by network and term
     arrows = 0
-    for happening, ms in zip(happenings, timeline.times_ms(), strict=True):
-        pid, ts = pids[happening.node], ms * 1000
-        network, term = _text(happening, "network_id"), _text(happening, "epoch")
-        role = (happening.node, network)
-        if happening.event in _ENDS_PLACING and role in placing:
+    for event, ms in zip(events, timeline.times_ms(), strict=True):
+        pid, ts = pids[event.node], ms * 1000
+        network, term = _text(event, "network_id"), _text(event, "epoch")
+        role = (event.node, network)
+        if event.event in _ENDS_PLACING and role in placing:
             began, since = placing.pop(role)
             records.append(_span("placing", began, pid, since, ts, "orchestrator"))
-        if happening.event == "recovering":
-            placing[role] = (happening, ts)
+        if event.event == "recovering":
+            placing[role] = (event, ts)
             deciding.pop(role, None)
-        elif happening.event == "placed":
+        elif event.event == "placed":
             deciding[role] = ts
-        elif happening.event == "decided":
-            name = f"step {_text(happening, 'step')}"
-            records.append(_span(name, happening, pid, deciding.get(role, ts), ts, "steps"))
+        elif event.event == "decided":
+            name = f"step {_text(event, 'step')}"
+            records.append(_span(name, event, pid, deciding.get(role, ts), ts, "steps"))
             deciding[role] = ts
             continue
-        records.append(_moment(happening, pid, ts))
-        if happening.event == "claimed":
-            claims[network, term] = (happening, ts)
-        elif happening.event == "allocated" and (network, term) in claims:
+        records.append(_moment(event, pid, ts))
+        if event.event == "claimed":
+            claims[network, term] = (event, ts)
+        elif event.event == "allocated" and (network, term) in claims:
             cause, when = claims[network, term]
             if when <= ts:  # times are only accurate to within a round trip
                 arrows += 1
@@ -259,12 +259,12 @@ def _span(name: str, of: NodeEvent, pid: int, since: int, until: int, track: str
     return _record("X", name, pid, track, since, dur=duration, args=_args(of))
 
 
-def _moment(happening: NodeEvent, pid: int, ts: int) -> Record:
+def _moment(event: NodeEvent, pid: int, ts: int) -> Record:
     """Returns an instant, or a minimal span on tracks with arrows, which can join only spans."""
-    track = _TRACK_OF.get(happening.event, "orchestrator")
+    track = _TRACK_OF.get(event.event, "orchestrator")
     if track in ("log", "host"):
-        return _span(happening.event, happening, pid, ts, ts, track)
-    return _record("i", happening.event, pid, track, ts, s="p", args=_args(happening))
+        return _span(event.event, event, pid, ts, ts, track)
+    return _record("i", event.event, pid, track, ts, s="p", args=_args(event))
 
 
 def _arrow(phase: str, number: int, pid: int, ts: int, track: str) -> Record:
@@ -272,9 +272,9 @@ def _arrow(phase: str, number: int, pid: int, ts: int, track: str) -> Record:
     return {**record, "bp": "e"} if phase == "f" else record
 
 
-def _args(happening: NodeEvent) -> Record:
-    return {"at": str(happening.at), "wall_ms": happening.wall_ms, **happening.fields}
+def _args(event: NodeEvent) -> Record:
+    return {"at": str(event.at), "wall_ms": event.wall_ms, **event.fields}
 
 
-def _text(happening: NodeEvent, field: str) -> str:
-    return str(happening.fields.get(field, ""))
+def _text(event: NodeEvent, field: str) -> str:
+    return str(event.fields.get(field, ""))

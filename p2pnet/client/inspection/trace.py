@@ -85,7 +85,7 @@ async def trace(session: Session, name: str) -> tuple[dict[str, Any], Timeline]:
     timeline = timeline_of(parse_event(line) for line in reply.json)
     rows = [
         {"ms": ms, **event.to_json()}
-        for event, ms in zip(timeline.happenings, timeline.times_ms(), strict=True)
+        for event, ms in zip(timeline.events, timeline.times_ms(), strict=True)
     ]
     shown = {
         "network_id": network.network_id,
@@ -93,7 +93,7 @@ async def trace(session: Session, name: str) -> tuple[dict[str, Any], Timeline]:
         "events": rows,
         "silent": list(reply.silent),
         "clock_ahead_ms": dict(timeline.ahead_ms),
-        "out_of_order": out_of_order(timeline.happenings),
+        "out_of_order": out_of_order(timeline.events),
     }
     return shown, timeline
 

@@ -156,9 +156,11 @@ async def has_states(
     compared: Callable[[str], object] = lambda vnode: None,
 ) -> bool:
     """Whether a network's last commit has these states. Calls `compared` after each VNode."""
-    cut = await session.cut(network) if states else {}
+    snapshot = await session.snapshot(network) if states else {}
     for vnode in states:
-        if vnode not in cut or cut[vnode].digest != await asyncio.to_thread(_digest, states, vnode):
+        if vnode not in snapshot or snapshot[vnode].digest != await asyncio.to_thread(
+            _digest, states, vnode
+        ):
             return False
         compared(vnode)
     return True

@@ -101,7 +101,7 @@ EXPECTED = [
 
 @pytest.mark.parametrize("wrong_ms", [STEADY, WRONG], ids=["right clocks", "clocks an hour wrong"])
 def test_causes_come_before_effects_whatever_the_clocks_say(wrong_ms: dict[str, int]) -> None:
-    happened = a_takeover(wrong_ms).timeline().happenings
+    happened = a_takeover(wrong_ms).timeline().events
     names = [event.event for event in happened if event.event != "member_failed"]
     assert names == EXPECTED * 2
     assert out_of_order(happened) == []
@@ -114,7 +114,7 @@ def test_causes_come_before_effects_whatever_the_clocks_say(wrong_ms: dict[str, 
 @pytest.mark.parametrize("wrong_ms", [STEADY, WRONG], ids=["right clocks", "clocks an hour wrong"])
 def test_times_are_aligned_to_within_a_message(wrong_ms: dict[str, int]) -> None:
     wrong, right = a_takeover(wrong_ms).timeline(), a_takeover(STEADY).timeline()
-    true = [event.wall_ms - right.happenings[0].wall_ms for event in right.happenings]
+    true = [event.wall_ms - right.events[0].wall_ms for event in right.events]
     assert wrong.times_ms() == true
     error_ms = LATENCY_MS // 2  # of a call that took longer one way than the other
     assert {n: ahead + error_ms for n, ahead in wrong.ahead_ms.items()} == wrong_ms
@@ -123,7 +123,7 @@ def test_times_are_aligned_to_within_a_message(wrong_ms: dict[str, int]) -> None
 def test_a_clock_that_nobody_follows_shows() -> None:
     """So far apart that timestamps are not followed: the order is not known, and that is said."""
     swarm = a_takeover({**STEADY, "b": -5 * HOUR_MS})
-    happened = swarm.timeline().happenings
+    happened = swarm.timeline().events
     sentences = out_of_order(happened)
     assert sentences[0].startswith("'allocated' of claim 1 on b precedes 'claimed' on o")
     assert "clock_apart" in [event.event for event in happened]
@@ -141,13 +141,13 @@ def test_a_liar_spoils_only_its_own_times() -> None:
     honest = a_takeover(STEADY).timeline()
     lie = NodeEvent(Timestamp(NOW_MS + 9 * HOUR_MS, 0), "liar", "placed", 0, {})
     read = read_clock("liar", lie.at, 0, NOW_MS, NOW_MS)
-    with_lie = timeline_of([lie, read, *honest.happenings, *readings(honest)])
-    told = tuple(event for event in with_lie.happenings if event.node != "liar")
-    assert told == honest.happenings
+    with_lie = timeline_of([lie, read, *honest.events, *readings(honest)])
+    told = tuple(event for event in with_lie.events if event.node != "liar")
+    assert told == honest.events
     gaps = [b - a for a, b in pairwise(honest.times_ms())]
     own = [
         ms
-        for event, ms in zip(with_lie.happenings, with_lie.times_ms(), strict=True)
+        for event, ms in zip(with_lie.events, with_lie.times_ms(), strict=True)
         if event.node != "liar"
     ]
     assert [b - a for a, b in pairwise(own)] == gaps
@@ -156,7 +156,7 @@ def test_a_liar_spoils_only_its_own_times() -> None:
 def test_equal_timestamps_are_ordered_by_node() -> None:
     at = Timestamp(NOW_MS, 0)
     two = [NodeEvent(at, name, "placed", NOW_MS, {}) for name in "ba"]
-    assert [event.node for event in timeline_of(two).happenings] == ["a", "b"]
+    assert [event.node for event in timeline_of(two).events] == ["a", "b"]
 
 
 GOOD = {"event": "placed", "at": str(Timestamp(NOW_MS, 0)), "wall_ms": NOW_MS}
@@ -286,4 +286,4 @@ def test_any_history_makes_a_picture_that_opens(seed: int) -> None:
 def test_nothing_makes_an_empty_picture() -> None:
     nothing = timeline_of([])
     assert check_format(chrome_trace(nothing)) == []
-    assert (nothing.times_ms(), out_of_order(nothing.happenings)) == ([], [])
+    assert (nothing.times_ms(), out_of_order(nothing.events)) == ([], [])

@@ -88,7 +88,7 @@ def peer(name: str) -> str:
 def told(reply: control_pb2.TraceReply) -> list[tuple[str, str]]:
     timeline = timeline_of(parse_event(line) for line in reply.json)
     names = {peer(name): name for name in "abcdefgh"}
-    return [(names[event.node], event.event) for event in timeline.happenings]
+    return [(names[event.node], event.event) for event in timeline.events]
 
 
 def silent(reply: control_pb2.TraceReply) -> list[str]:

@@ -215,14 +215,14 @@ async def test_peers_have_the_weights_already(trained: Sequence[str], tmp_path: 
         else:
             with pytest.raises(RefusedError, match=r"lm cannot be trained.* --adapter r=8"):
                 await learn(network, 1)
-        before = await session.cut(network)
+        before = await session.snapshot(network)
         with mock.patch.object(session, "put_blob", wraps=session.put_blob) as put:
             adapter = await adapt(session, owner, network, graph, how)
         assert put.call_count == 3 * len(trained)  # whose states have more than weights
         after = await learn(adapter, 21)
         same = [it for it in states if after[it].digest == before[it].digest]
         assert sorted(same) == sorted(set(states) - set(trained))
-        assert await session.cut(network) == before
+        assert await session.snapshot(network) == before
         assert (await adapt(session, owner, network, graph, how)).network_id == adapter.network_id
         with pytest.raises(UsageError, match="lm-adapter' already, with other settings"):
             await adapt(session, owner, network, graph, Adaptation(3))

@@ -65,11 +65,11 @@ async def test_three_hosts_say_what_torch_says(tmp_path: Path, count: int) -> No
 async def test_inference_changes_nothing(tmp_path: Path) -> None:
     async with MemorySwarm(tmp_path, "abc") as swarm:
         session, network = await trained_swarm(swarm, 3)
-        before = {v: ref.digest for v, ref in (await session.cut(network)).items()}
+        before = {v: ref.digest for v, ref in (await session.snapshot(network)).items()}
         await client.infer_all(InferenceRouter(session, network, GRAPH), {"x": samples(9)})
         trained = await train(session, network, 4, first=4)
         assert trained.digest == plain(4)[0]
-        after = {v: ref.digest for v, ref in (await session.cut(network)).items()}
+        after = {v: ref.digest for v, ref in (await session.snapshot(network)).items()}
         assert after != before
 
 
