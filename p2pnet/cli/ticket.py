@@ -31,7 +31,7 @@ FILE_BYTES_MAX = 1 << 16
 
 @click.group(cls=CommandGroup)
 def ticket() -> None:
-    """Grant a peer time-limited access to your network (docs/trust.md)."""
+    """Grant a peer time-limited access to your network (docs/permissions.md)."""
 
 
 @ticket.command()

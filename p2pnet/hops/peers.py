@@ -1,7 +1,7 @@
 """The interface through which hosts and orchestrators use the swarm.
 
-`p2pnet.node.peers` implements it. Everything here may be called on the gRPC thread:
-members are immutable snapshots, and asynchronous calls cross to the trio thread at most once.
+`p2pnet.storage.peers_role` implements it. Everything here may be called on the gRPC thread: members
+are immutable snapshots, and asynchronous calls cross to the trio thread at most once.
 """
 
 from __future__ import annotations
@@ -38,28 +38,29 @@ class MemberView:
     gflops: float
     vnodes: int
     ip_group: str = ""  # of its advertised address; its peer id if that is private
-    coordinate: Coordinate | None = None  # from its advert, so the same for all nodes
-    suspect: bool = False  # alive, but accused of having failed
-    neighbours: tuple[str, ...] = ()  # other systems that its gateways lead to, e.g. hivemind
-    copies: bool = True  # it shares steps with other copies of its VNodes
-    guards: bool = True  # it gives states only to whom their owner lets have them
-    fingerprint: str = ""  # of how it rounds; "": unknown
-    authorities: tuple[str, ...] = ()  # that vouch for it
-    up_bytes_per_s: int = 0  # its line to other places, as measured; 0: not yet
+    # Vivaldi, from its member record, so the same on all nodes
+    coordinate: Coordinate | None = None
+    suspect: bool = False  # alive, but suspected of having failed
+    neighbours: tuple[str, ...] = ()  # external systems that it has gateways to, e.g. hivemind
+    copies: bool = True  # its version supports data-parallel replicas
+    guards: bool = True  # its version enforces access control on states
+    fingerprint: str = ""  # of its floating-point behaviour; "": unknown
+    authorities: tuple[str, ...] = ()  # that have issued it a credential
+    up_bytes_per_s: int = 0  # measured bandwidth to other sites; 0: not measured yet
     down_bytes_per_s: int = 0
-    near_bytes_per_s: int = 0  # to peers in its place
+    near_bytes_per_s: int = 0  # to peers at its own site
 
     @property
     def memory_free_bytes(self) -> int:
-        """What it lends and does not use."""
+        """The contributed memory that is not in use."""
         return self.memory_bytes - self.memory_used_bytes
 
     @property
     def machine(self) -> str:
-        """The IP addresses of its machine, where other nodes may run, too; "": unknown."""
+        """Its machine's IP addresses, which other nodes may share; "" if unknown."""
         try:
             return " ".join(sorted({parse(addr).host for addr in self.addrs}))
-        except MalformedError:  # only a relay leads there
+        except MalformedError:  # it is reachable only through a relay
             return ""
 
 
@@ -74,21 +75,21 @@ class Peers(Protocol):
         """The node's clock, seconds (`p2pnet.base.clock`)."""
 
     def member_record(self) -> common_pb2.Signed | None:
-        """This node's own signed advert."""
+        """This node's own signed member record."""
 
     async def introduce(self, peer_id: str, member_record: common_pb2.Signed) -> None:
-        """Passes the advert of an authenticated peer to the membership.
+        """Passes an authenticated peer's member record to the membership protocol.
 
         Raises:
             ForgedError: it is not signed by that peer.
-            MalformedError: it is not an advert.
+            MalformedError: it is not a member record.
         """
 
     def members(self) -> Sequence[MemberView]:
         """All known members including this node, ordered by peer id."""
 
     async def call(self, peer_id: str, request: Asks[ReplyT], *, timeout_s: float) -> ReplyT:
-        """One gRPC call to a peer: the request says which.
+        """Makes one unary RPC to a peer; the request's type selects the method.
 
         Raises:
             UnreachableError: unknown peer, no connection, or timeout.
@@ -115,12 +116,7 @@ class Peers(Protocol):
         guard: common_pb2.Signed | None = None,
         holders: Sequence[str] = (),
     ) -> None:
-        """Stores a copy of a state on a peer. Raises the same errors as `call`.
-
-        `digest` is its SHA-256, if known: it saves hashing. `guard` is the network's manifest, if
-        its owner says who may have its states. `holders` have it already: the peer gets it from
-        them if it can.
-        """
+        """Stores a copy of a state on a peer; see `Transfers.put_blob`. Raises as `call`."""
 
     async def get_blob(
         self, peer_id: str, digest: bytes, *, timeout_s: float, network_id: str = ""
@@ -131,7 +127,7 @@ class Peers(Protocol):
         """
 
     async def find_records(self, key: bytes, *, timeout_s: float) -> Sequence[OpenRecord]:
-        """What the DHT has under a key: verified, unexpired, newest first; raises P2PNetError."""
+        """The verified, unexpired DHT records under a key, newest first; raises P2PNetError."""
 
     async def keep_record(self, key: bytes, make: Callable[[], common_pb2.Signed]) -> int:
         """Publishes a record in the DHT and keeps it alive; `make` is called for each republish.
@@ -152,6 +148,8 @@ class Peers(Protocol):
 async def find_allocations(
     swarm: Peers, network_id: str, vnode: str, *, timeout_s: float
 ) -> Sequence[records_pb2.Allocation]:
-    """Looks up in the DHT where a VNode lives: verified, unexpired records, newest first."""
+    """Looks up a VNode's location in the DHT: verified, unexpired records, newest first."""
     found = await swarm.find_records(vnode_key(network_id, vnode), timeout_s=timeout_s)
-    return [it.content for it in found if isinstance(it.content, records_pb2.Allocation)]
+    return [
+        record.content for record in found if isinstance(record.content, records_pb2.Allocation)
+    ]

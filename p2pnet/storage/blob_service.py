@@ -1,7 +1,8 @@
 """Stores VNode states on this node and on peers, and transfers them over gRPC.
 
-A state is stored here and copied to other PNodes before a commit names it. It is fetched from
-here or from any holder that is still alive. With `--state URL`, states are stored there instead.
+A state is stored locally and replicated to other PNodes before a commit references it. It is
+fetched from the local disk or from any live holder. With `--state URL`, states go to that shared
+store instead.
 """
 
 from __future__ import annotations
@@ -51,29 +52,28 @@ logger = logging.getLogger(__name__)
 
 BLOBS_BYTES_MAX = 64 << 30  # on this disk; also the limit of a shared directory
 SAY_AGAIN_S = 600.0
-# Once one other peer has a state, further copies get so long, and so many times as long as it took.
+# After the first remote copy, the others get LATE_S plus LATE_FACTOR times as long as it took.
 LATE_S, LATE_FACTOR = 1.0, 3.0
 SHARED_MAX = 64
-UNCHANGED_HOLDERS = 3  # of a state that commits name again and again
+UNCHANGED_HOLDERS = 3  # for a state that successive commits reference
 
 # (network id, caller, its claim): raises RefusedError if it does not orchestrate that network.
 CheckClaimant = Callable[[str, str, common_pb2.Signed], Awaitable[None]]
 
 
 class BlobService:
-    """The blobs of this node.
-
-    Lives on the gRPC thread; worker threads do file access and hashing.
+    """This node's blob storage. Lives on the gRPC thread; worker threads do file I/O and hashing.
 
     Args:
-        guards: a directory for what is known of states that not everybody may have.
-        owners: a file for which networks the blobs belong to.
+        guards: a directory for the access restrictions of states.
+        owners: a file that records which networks the blobs belong to.
 
     Attributes:
-        check_claimant: checks who may say which states of a network to keep; unset: nobody may.
-        frozen_states: a frozen network's states by its log, known after `check_claimant`. No
-            orchestrator can have them deleted.
-        reclaimer: deletes the blobs of networks that have ended, once it is started.
+        check_claimant: verifies that a caller may decide which of a network's states to retain;
+            if unset, nobody may.
+        frozen_states: a frozen network's states according to its log, known after
+            `check_claimant`. No orchestrator can have them deleted.
+        reclaimer: once started, deletes the blobs of closed networks.
     """
 
     def __init__(
@@ -81,10 +81,10 @@ class BlobService:
     ) -> None:
         self._store = store
         self._swarm = swarm
-        self._shared: dict[str, StateStore] = {}  # where networks keep their states, by URL
+        self._shared: dict[str, StateStore] = {}  # shared state stores, by URL
         self.check_claimant: CheckClaimant | None = None
         self.frozen_states: Callable[[str], Mapping[str, common_pb2.BlobRef]] = lambda _: {}
-        self._say_again_at = -math.inf
+        self._warn_again_at = -math.inf
         self._locks: WeakValueDictionary[bytes, asyncio.Lock] = WeakValueDictionary()
         store.tidy()
         # File times are wall clock; everything else uses the node's clock.
@@ -112,12 +112,12 @@ class BlobService:
         state_url: str,
         guard: common_pb2.Signed | None = None,
     ) -> common_pb2.BlobRef:
-        """Stores a state here and on the peers `copy_to`; the reference names its holders.
+        """Stores a state locally and on the peers `copy_to`; the result lists its holders.
 
-        `guard`: the network's manifest, if its owner says who may have its states.
+        `guard` is the network's manifest, if the network restricts `export`.
 
         Raises:
-            ResourceError: nobody could store it, or none of `copy_to`.
+            ResourceError: no peer could store it, or none of `copy_to` could.
         """
         digest = await asyncio.to_thread(sha256, data)
         ref = common_pb2.BlobRef(digest=digest, size_bytes=len(data))
@@ -134,7 +134,7 @@ class BlobService:
             self._log_not_kept(error)
             full = error
 
-        there: list[str] = []
+        copied_to: list[str] = []
         now, late = asyncio.get_running_loop().time, asyncio.timeout(None)
         began = now()
 
@@ -152,17 +152,19 @@ class BlobService:
             except RemoteError as error:
                 logger.info("peer %s did not store a copy of a state: %s", short(peer_id), error)
                 return
-            if not there:  # a commit waits no longer for a machine that sleeps
+            if not copied_to:  # do not hold up a commit for a suspended machine
                 late.reschedule(now() + LATE_S + LATE_FACTOR * (now() - began))
-            there.append(peer_id)
+            copied_to.append(peer_id)
 
         with suppress(TimeoutError):
             async with late:
-                # A large one leaves this machine once: others get it from the first that has it.
+                # A large state is uploaded only once: the other peers fetch it from the first.
                 first = copy_to[: len(data) > CHUNK_BYTES]
-                await asyncio.gather(*(copy(it, ()) for it in first))
-                await asyncio.gather(*(copy(it, tuple(there)) for it in copy_to[len(first) :]))
-        ref.holders.extend(it for it in copy_to if it in there)
+                await asyncio.gather(*(copy(peer, ()) for peer in first))
+                await asyncio.gather(
+                    *(copy(peer, tuple(copied_to)) for peer in copy_to[len(first) :])
+                )
+        ref.holders.extend(peer for peer in copy_to if peer in copied_to)
         if not ref.holders:
             raise full or ResourceError("no peer stored the state")
         if copy_to and ref.holders == [self._swarm.keypair.peer_id]:
@@ -177,9 +179,9 @@ class BlobService:
         state_url: str,
         guard: common_pb2.Signed | None = None,
     ) -> common_pb2.BlobRef:
-        """Replaces copies of an unchanged state that were lost with their holders.
+        """Re-replicates an unchanged state whose holders have failed.
 
-        Returns the reference with its present holders. `guard`: as for `store`. Raises the errors
+        Returns the reference with its current holders. `guard` is as for `store`. Raises the errors
         of `fetch` and `store`.
         """
         me = self._swarm.keypair.peer_id
@@ -195,7 +197,7 @@ class BlobService:
         except ResourceError:
             if len(left) < 2:
                 raise
-            return ref  # the next cut tries it again
+            return ref  # retried at the next snapshot
         holders = dict.fromkeys((*left, *more.holders))
         return common_pb2.BlobRef(digest=ref.digest, size_bytes=ref.size_bytes, holders=holders)
 
@@ -207,14 +209,13 @@ class BlobService:
         guard: common_pb2.Signed | None = None,
         uploader: str = "",
     ) -> bytes:
-        """Reads a state from this disk, a holder or `state_url`, and checks its digest.
+        """Reads a state from this disk, a holder or `state_url`, and verifies its digest.
 
-        `guard`: as for `store`. `uploader`: see `Owner`.
+        `guard` is as for `store`; for `uploader` see `Owner`.
 
         Raises:
-            RefusedError: with code STATE_LOST: the state is missing or damaged in the store at
-                `state_url`, or on all holders that are still members.
-                With code NO_ACCESS: its owner does not let this peer have it.
+            RefusedError: STATE_LOST if the state is missing or damaged in the store at `state_url`,
+                or on all holders that are still members; NO_ACCESS if this peer may not have it.
             UnreachableError: a peer that may have it does not answer.
             ResourceError: the store at `state_url` does not answer.
         """
@@ -223,7 +224,7 @@ class BlobService:
             try:
                 return await asyncio.to_thread(shared.get, ref.digest.hex())
             except NotFoundError as error:
-                if not ref.holders:  # as of a submitted state
+                if not ref.holders:  # only submitted states also have holders
                     raise _lost(str(error)) from error
         unsure = 0  # holders that may still have it
         denied: RemoteError | None = None
@@ -251,7 +252,7 @@ class BlobService:
                 logger.info("cannot fetch a state from peer %s: %s", short(holder), error)
                 if isinstance(error, RefusedError) and error.code == NO_ACCESS:
                     denied = error
-                unsure += holder in here and not _has_not(error)
+                unsure += holder in here and not _is_missing(error)
                 continue
             try:
                 await self._keep(network_id, data, ref.digest, guard, uploader)
@@ -272,10 +273,10 @@ class BlobService:
     async def prefetch(
         self, refs: Sequence[common_pb2.BlobRef], manifest: common_pb2.Signed
     ) -> tuple[bytes, ...]:
-        """Fetches states that may be needed soon; returns the digests of those that were not here.
+        """Fetches states that may be needed soon; returns the digests of those that are new here.
 
-        Who may have them from here then follows from the network's log, whatever it says. This
-        peer itself may have to wait until a claim names it.
+        They are stored as restricted, so the network's log decides who may fetch them from here.
+        Prefetching stops early if this peer itself has no access until a claim names it.
 
         Raises the same errors as `fetch`.
         """
@@ -299,10 +300,10 @@ class BlobService:
                 await self._delete(digest)
 
     async def keep_all(self, owner: str, digests: Sequence[bytes], holders: Sequence[str]) -> None:
-        """Keeps blobs for a dataset until `give_up`; fetches those that are not here from peers.
+        """Retains a dataset's blobs until `give_up`, and fetches missing ones from `holders`.
 
         Raises:
-            NotFoundError: none of the holders has one of them.
+            NotFoundError: no holder has one of them.
             ResourceError: there is no space.
         """
         for digest in digests:
@@ -314,27 +315,29 @@ class BlobService:
                         holder, digest, network_id=owner, timeout_s=TRANSFER_TIMEOUT_S
                     )
                 except RemoteError as error:
-                    logger.info("cannot fetch a part from peer %s: %s", short(holder), error)
+                    logger.info(
+                        "cannot fetch a dataset shard from peer %s: %s", short(holder), error
+                    )
                     continue
                 await self._keep(owner, data, digest)
                 break
             else:
-                raise NotFoundError("a part is neither here nor on a peer that keeps the dataset")
+                raise NotFoundError("a shard of the dataset is missing on all its holders")
         for digest in self._ages.retain(owner, digests, self._swarm.now()):
             await self._delete(digest)
 
     async def give_up(self, owner: str) -> None:
-        """Deletes what was kept for a dataset; at once only what is not new."""
+        """Releases a dataset's blobs; recently written ones are not deleted at once."""
         await self.keep_all(owner, (), ())
 
     async def _delete(self, digest: bytes) -> None:
         async with self._lock(digest):
-            if digest not in self._ages:  # else another network has stored it meanwhile
+            if digest not in self._ages:  # another network may have stored it in the meantime
                 await asyncio.to_thread(self._store.drop, digest.hex())
                 await self._guards.drop(digest)
 
     def _lock(self, digest: bytes) -> asyncio.Lock:
-        """Keeps a blob from being deleted for one network while it is stored for another."""
+        """The lock that stops one network from deleting a blob while another stores it."""
         return self._locks.setdefault(digest, asyncio.Lock())
 
     async def _keep(
@@ -345,9 +348,9 @@ class BlobService:
         guard: common_pb2.Signed | None = None,
         uploader: str = "",
     ) -> None:
-        """Stores a blob; if space is short, first deletes those that are needed least.
+        """Stores a blob, evicting the least needed ones first if space is short.
 
-        What somebody has stored for everybody stays so. `uploader`: see `Owner`.
+        A blob that is already stored without restrictions stays public. For `uploader` see `Owner`.
         """
         while True:
             try:
@@ -373,10 +376,10 @@ class BlobService:
     def _log_not_kept(self, error: ResourceError) -> None:
         """Logs a warning at most every SAY_AGAIN_S, and otherwise at level INFO."""
         now = self._swarm.now()
-        aloud = now >= self._say_again_at
-        if aloud:
-            self._say_again_at = now + SAY_AGAIN_S
-        level = logging.WARNING if aloud else logging.INFO
+        warn = now >= self._warn_again_at
+        if warn:
+            self._warn_again_at = now + SAY_AGAIN_S
+        level = logging.WARNING if warn else logging.INFO
         logger.log(level, "cannot store a state on this node: %s", error)
 
     async def _put(
@@ -392,7 +395,7 @@ class BlobService:
                 raise RefusedError("received more bytes than announced", code=BAD_REQUEST)
         uploader = caller.peer_id if first is not None and first.provisional else ""
         if first is not None and first.size_bytes and not data:
-            return await self._take_up(first, uploader)
+            return await self._put_by_reference(first, uploader)
         whole, digest = await asyncio.to_thread(finished, data)
         if first is None or digest != first.digest:
             raise RefusedError("the bytes do not match the digest", code=BAD_REQUEST)
@@ -402,10 +405,12 @@ class BlobService:
             raise RefusedError(str(error), code=NO_MEMORY) from None
         return vnode_pb2.BlobPutReply()
 
-    async def _take_up(self, asked: vnode_pb2.BlobChunk, uploader: str) -> vnode_pb2.BlobPutReply:
-        """Keeps a state for one more network, if it is here and everybody may have it.
+    async def _put_by_reference(
+        self, asked: vnode_pb2.BlobChunk, uploader: str
+    ) -> vnode_pb2.BlobPutReply:
+        """Handles a Put without data: adds a network as an owner of a public state stored here.
 
-        Else it is fetched from `holders`, if the caller names some.
+        Otherwise the state is fetched from `holders`, if the caller names any.
         """
         async with self._lock(asked.digest):
             known = await asyncio.to_thread(self._store.has, asked.digest.hex())
@@ -462,7 +467,7 @@ def _lost(detail: str) -> RefusedError:
     return RefusedError(detail, code=STATE_LOST)
 
 
-def _has_not(error: RemoteError) -> bool:
+def _is_missing(error: RemoteError) -> bool:
     """Whether an error shows that a peer no longer has a state."""
     lost = isinstance(error, RefusedError) and error.code == STATE_LOST
     return lost or isinstance(error, ForgedError)

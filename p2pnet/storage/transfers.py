@@ -22,13 +22,13 @@ M = TypeVar("M", bound=Message)
 
 CHUNK_BYTES = 512 << 10  # the fastest of 256 KiB to 1 MiB, measured
 BLOB_BYTES_MAX = 4 << 30
-TRANSFER_TIMEOUT_S = 20.0  # and the time for the state over the slowest line
+TRANSFER_TIMEOUT_S = 20.0  # plus the transfer time at SLOWEST_BYTES_S
 CAN_COMPRESS = all(map(find_spec, ("numpy", "zstandard")))  # not in a light install
 SLOWEST_BYTES_S = 64 << 10
 
 
 def transfer_s(size_bytes: int) -> float:
-    """How long a state may be on its way."""
+    """The timeout for transferring a blob of this size."""
     return TRANSFER_TIMEOUT_S + size_bytes / SLOWEST_BYTES_S
 
 
@@ -54,8 +54,8 @@ def chunks_of(
 
 
 def packed(chunk: vnode_pb2.BlobChunk) -> vnode_pb2.BlobChunk:
-    """The same, compressed if that saves a lot, as of tokens and updates. Call it in a thread."""
-    from p2pnet.hops import tensors  # numpy: idle nodes do without
+    """Compresses a chunk if that saves much, as for tokens or updates. Call it in a thread."""
+    from p2pnet.hops import tensors  # lazy: idle nodes do not load numpy
 
     payload = tensors.compressed(chunk.data)
     if payload is not None:
@@ -64,7 +64,7 @@ def packed(chunk: vnode_pb2.BlobChunk) -> vnode_pb2.BlobChunk:
 
 
 def _data_of(chunk: vnode_pb2.BlobChunk) -> bytes | bytearray:
-    """Raises MalformedError."""
+    """A chunk's data, decompressed if necessary; raises MalformedError."""
     if not chunk.unpacked_bytes:
         return chunk.data
     from p2pnet.hops import tensors
@@ -79,7 +79,7 @@ def finished(data: bytearray) -> tuple[bytes, bytes]:
 
 
 class Transfers(ABC):
-    """Sends states and data to peers, and fetches them: for nodes and clients."""
+    """Uploads and downloads blobs; a base class for nodes and clients."""
 
     @abstractmethod
     def stream(
@@ -111,9 +111,10 @@ class Transfers(ABC):
     ) -> None:
         """Stores a copy of `data` on a peer; its SHA-256 is computed if not given.
 
-        `guard`: the network's manifest, if its owner says who may fetch its states. `holders`: who
-        has a copy already; the peer gets it from them if it can. `provisional`: the network is yet
-        to be submitted; if it never is, the peer deletes the copy.
+        Args:
+            guard: the network's manifest, if the network restricts `export`.
+            holders: peers that already have a copy; the peer fetches from them if it can.
+            provisional: the network is not submitted yet; if it never is, the copy is deleted.
 
         Raises:
             UnreachableError: no connection, or timeout.
@@ -134,13 +135,14 @@ class Transfers(ABC):
         guard: common_pb2.Signed | None = None,
         provisional: bool = False,
     ) -> bool:
-        """Whether a peer has a state, or gets it from its holders; it keeps it for this network.
+        """Asks a peer to retain a state for a network without an upload; returns whether it does.
 
-        A stream without bytes asks it. Older peers want it anew, as do those that guard the state.
+        The request is a Put without data. The peer may have the state already, or fetch it from its
+        holders. Older peers, and those that restrict access to the state, require the upload.
 
         Raises:
             UnreachableError: no connection, or timeout.
-            RefusedError: it has no room.
+            RefusedError: the peer has no space.
         """
         asked = vnode_pb2.BlobChunk(
             digest=ref.digest,
@@ -179,13 +181,13 @@ class Transfers(ABC):
         timeout_s: float,
         network_id: str = "",
     ) -> bytes:
-        """Fetches a blob by its SHA-256; hosts say for which network.
+        """Fetches a blob by its SHA-256; a host passes the network that it needs the blob for.
 
         Raises:
             UnreachableError: no connection, or timeout.
-            RefusedError: the peer does not have it (code STATE_LOST), is busy, or its owner does
-                not let this caller have it (code NO_ACCESS).
-            ForgedError: it sent other bytes.
+            RefusedError: the peer does not have it (code STATE_LOST), is busy, or denies this
+                caller access (code NO_ACCESS).
+            ForgedError: the bytes do not match the digest.
         """
         data = bytearray()
         async with self._transfer(peer_id, "Blob/Get", vnode_pb2.BlobChunk, timeout_s) as stream:

@@ -1,4 +1,4 @@
-"""Who may call which method, as `docs/trust.md` lists it: every wrong caller is refused."""
+"""Who may call which method, as `docs/permissions.md` lists it: every wrong caller is refused."""
 
 from __future__ import annotations
 
@@ -53,7 +53,12 @@ def services() -> list[str]:
 
 def table() -> dict[str, list[str]]:
     """The manual's table: methods by who may call them."""
-    text = (ROOT / "docs/trust.md").read_text().split("## Who may call what")[1].split("\n## ")[0]
+    text = (
+        (ROOT / "docs/permissions.md")
+        .read_text()
+        .split("## Who may call what")[1]
+        .split("\n## ")[0]
+    )
     rows = re.findall(r"^\| (.+?) \| (.+) \|$", text, re.M)[1:]
     return {who: re.findall(r"`(\w+/\w+)`", methods) for who, methods in rows}
 

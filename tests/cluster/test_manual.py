@@ -136,7 +136,8 @@ model = nn.Sequential(nn.Conv2d(3, 4, 3), nn.ReLU(), nn.Flatten(), nn.Linear(360
 
 @pytest.mark.usefixtures("lesson")
 def test_hosts_are_registered_and_tickets_used(reader: Reader) -> None:
-    assert len(list(reader.read("trust.md"))) == 6
+    shown = [c for c in commands(DOCS / "permissions.md") if c.words[1] in ("trust", "ticket")]
+    assert len([done for command in shown if (done := reader.type(command))]) == 6
 
 
 def test_a_service_is_published(reader: Reader) -> None:
@@ -145,7 +146,9 @@ def test_a_service_is_published(reader: Reader) -> None:
         key = reader.p2pnet("service", "key", "--key", f"key{number}")
         keys[f"KEY{number}"] = key.out.split()[0]
     reader.names |= keys
-    for command in commands(DOCS / "service.md"):
+    for command in commands(DOCS / "permissions.md"):
+        if command.words[1] != "service":
+            continue
         if command.words[:3] == ("p2pnet", "service", "sign"):  # each governor on their machine
             reader.p2pnet("service", "sign", "club.json", "--key", "key1")
             reader.p2pnet("service", "sign", "club.json", "--key", "key3")
