@@ -20,6 +20,7 @@ from p2pnet.client.training.strategy import strategy_of
 from p2pnet.data.datasets import steps_of
 from p2pnet.errors import P2PNetError, RefusedError, UsageError
 from p2pnet.graph.compiled import CompiledGraph
+from p2pnet.graph.compiler import from_json
 from p2pnet.graph.draft import USUAL_BATCH
 from p2pnet.graph.lr_schedule import CONSTANT, parse_schedule
 from p2pnet.log.jobs import BY_PROGRAM, KEPT_MAX, STEPS_MAX, STOPPED, begun, sign_job
@@ -123,7 +124,7 @@ async def begin(
         RemoteError: there is no orchestrator, or the log cannot be written.
     """
     status = await session.status(network)
-    graph = CompiledGraph.from_json(status.graph)
+    graph = from_json(status.graph)
     terms.dataset = await _as_listed(session, terms.dataset, access_of(status, graph).datasets)
     in_epoch = steps_in_epoch(graph, samples, terms.batch_size)
     terms.after_step, terms.steps = status.committed_step, in_epoch * terms.epochs
@@ -188,7 +189,7 @@ def job_json(status: orchestrator_pb2.StatusReply) -> dict[str, Any] | None:
     job = status.job
     begin = begun(log_pb2.JobTerms.FromString(job.begin.payload))
     step = min(int(status.step - begin.after_step), int(begin.steps))
-    graph = CompiledGraph.from_json(status.graph)
+    graph = from_json(status.graph)
     is_run = job.end.state == BY_PROGRAM
     is_over = job.HasField("end") and not is_run
     active_state = RUNNING if status.state == "training" else INTERRUPTED if is_run else WAITING
@@ -232,7 +233,7 @@ def epochs_json(status: orchestrator_pb2.StatusReply) -> list[dict[str, Any]]:
     Their metrics only cover the steps that the current orchestrator has seen.
     """
     begin = begun(log_pb2.JobTerms.FromString(status.job.begin.payload))
-    graph = CompiledGraph.from_json(status.graph)
+    graph = from_json(status.graph)
     in_epoch = begin.steps // max(1, begin.epochs)
     over = (status.step - begin.after_step) // max(1, in_epoch)
     classifies = graph.loss.type in CLASSIFICATION_LOSSES
