@@ -10,7 +10,7 @@ from typing import Any
 import numpy as np
 import pytest
 import torch
-from memory_client import MemorySession
+from memory_client import InMemory
 from memory_swarm import MemorySwarm
 from small_network import SMALL, batch, plain, plain_output
 from torch import nn
@@ -22,20 +22,6 @@ from p2pnet.errors import LocalError, NotFoundError, UsageError
 pytestmark = pytest.mark.runs_on("virtual asyncio")
 
 STEPS = 6
-
-
-class InMemory(p2pnet.AsyncClient):
-    """A client of a swarm in memory."""
-
-    def __init__(self, swarm: MemorySwarm, path: Path) -> None:
-        super().__init__(data_dir=path / "client")
-        self._swarm = swarm
-
-    async def open(self) -> None:
-        self._session = MemorySession(self._swarm)
-
-    async def close(self) -> None:
-        self._session = None
 
 
 async def batches(first: int = 1, last: int = STEPS) -> AsyncIterator[tuple[Any, Any]]:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import math
 from collections.abc import AsyncIterator
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 
 import numpy as np
@@ -13,7 +14,6 @@ from memory_client import MemorySession
 from memory_swarm import MemorySwarm
 from scale import first
 from small_network import SNAPSHOT_EVERY, batch, small_graph, submit, train
-from test_parts import Connected
 from virtual_time import InlineCompute
 
 from p2pnet.client.network_handle import NetworkHandle
@@ -53,7 +53,7 @@ async def checked(
     commits: tuple[int, int] | None = None,
     **changes: Any,
 ) -> Audit:
-    handle = NetworkHandle(Connected(session), network)
+    handle = NetworkHandle(SimpleNamespace(session=session), network)
     handle._graph = small_graph(**changes)
     run = AuditedRun(NetworkData(handle), fed(steps, lie_at))
     return await audit.ReplayAuditor().audit(run, commits)

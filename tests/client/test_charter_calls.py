@@ -10,13 +10,13 @@ from typing import Any
 
 import numpy as np
 import pytest
+from job_swarm import FedSwarm, data, ended
 from memory_client import MemorySession
 from memory_swarm import MemorySwarm
 from memory_wire import keypair_of
 from small_network import SMALL, batch
 from test_access import NO_ACCESS, requests
 from test_released import Node
-from test_training_jobs import FedSwarm, data, ended
 
 from p2pnet.base.keys import KeyPair
 from p2pnet.client import AsyncClient, AsyncNetwork, submission

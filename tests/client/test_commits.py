@@ -6,11 +6,11 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+from job_swarm import User, data
 from memory_client import MemorySession
 from memory_swarm import MemorySwarm
 from memory_wire import keypair_of
 from small_network import SNAPSHOT_EVERY, plain, submit, train
-from test_training_jobs import User, data
 
 from p2pnet.client.network import AsyncNetwork
 from p2pnet.client.training import commits

@@ -9,10 +9,10 @@ import numpy as np
 import pyarrow as pa
 import pytest
 import torch
+from memory_client import InMemory
 from memory_swarm import MemorySwarm
 from pyarrow import parquet
 from small_network import SMALL, batch
-from test_aio import InMemory
 from torch.utils.data import DataLoader, Dataset, IterableDataset, TensorDataset
 
 from p2pnet.client.training.epochs import by_epoch, is_data

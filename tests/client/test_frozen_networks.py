@@ -9,10 +9,10 @@ from pathlib import Path
 
 import numpy as np
 import pytest
+from job_swarm import User
 from memory_swarm import MemorySwarm, commits_of
 from memory_wire import keypair_of
 from small_network import batch, plain, plain_output, plain_weights, small_graph
-from test_training_jobs import User
 
 from p2pnet.base.keys import sha256
 from p2pnet.client import submission

@@ -6,12 +6,11 @@ import asyncio
 from pathlib import Path
 from typing import Any
 
-import numpy as np
 import pytest
+from job_swarm import FedSwarm, User, ended, submitted
 from memory_client import MemorySession
-from memory_swarm import commits_of
+from round_jobs import BATCH, EPOCHS, ROUND, ROUNDS, SAMPLES, STEPS, begun, data, done
 from small_network import SMALL
-from test_training_jobs import DONE, STOPPED, FedSwarm, User, ended, submitted
 
 from p2pnet.base.keys import peer_id_of
 from p2pnet.client.network import AsyncNetwork
@@ -19,43 +18,12 @@ from p2pnet.client.training.jobs import epochs_json
 from p2pnet.errors import RefusedError, UsageError
 from p2pnet.features.diloco import worker
 from p2pnet.features.diloco.worker import DilocoWorker
+from p2pnet.log.jobs import DONE, STOPPED
 from p2pnet.v1.orchestrator_pb2 import StepJournal
 from p2pnet.v1.pnode_pb2 import RoundRequest
 from p2pnet.vnode.training.stage_runner import StageRunner
 
 pytestmark = pytest.mark.runs_on("virtual asyncio")
-
-ROUND, BATCH, EPOCHS = 5, 16, 4
-SAMPLES = 96
-STEPS = EPOCHS * SAMPLES // BATCH
-ROUNDS: dict[str, Any] = {"rounds": {"steps": ROUND}, "cut_every": ROUND}
-
-
-def data() -> tuple[Any, Any]:
-    """Three classes that a network can learn."""
-    rng = np.random.default_rng(1)
-    y = rng.integers(0, 3, SAMPLES)
-    x = rng.standard_normal((SAMPLES, 6)).astype(np.float32)
-    x[np.arange(SAMPLES), y] += 3
-    return x, y
-
-
-async def begun(swarm: FedSwarm, *, check: str = "off", **options: Any) -> AsyncNetwork:
-    network = await submitted(swarm, **ROUNDS, check=check)
-    steps = await network.begin_job(data(), epochs=EPOCHS, batch_size=BATCH, **options)
-    assert steps == STEPS
-    return network
-
-
-async def done(swarm: FedSwarm, network: AsyncNetwork) -> None:
-    """The job ends as it should: each round is one commit, of all its steps."""
-    job = await ended(network)
-    assert (job["state"], job["step"]) == (DONE, STEPS)
-    assert job["model_digest"] == await network.digest()
-    steps = [*range(0, STEPS, ROUND), STEPS]
-    assert commits_of(await swarm.log_of(network.info.network_id)) == steps
-    x, y = data()
-    assert (np.asarray(await network(x)).argmax(1) == y).mean() > 0.8
 
 
 async def test_all_peers_train_and_their_updates_make_the_commits(tmp_path: Path) -> None:

@@ -7,9 +7,9 @@ from typing import Any
 
 import numpy as np
 import pytest
+from memory_client import InMemory
 from memory_swarm import MemorySwarm
 from small_network import SMALL
-from test_aio import InMemory
 
 from p2pnet.client import datasets
 from p2pnet.errors import UsageError

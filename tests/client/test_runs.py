@@ -11,10 +11,10 @@ from typing import Any
 import numpy as np
 import pytest
 import torch
+from job_swarm import FedSwarm, ended, submitted
+from memory_client import InMemory
 from memory_swarm import MemorySwarm
 from small_network import SMALL, trained_by_torch
-from test_aio import InMemory
-from test_training_jobs import FedSwarm, ended, submitted
 from torch.utils.data import DataLoader, TensorDataset
 
 from p2pnet.client.network import AsyncNetwork

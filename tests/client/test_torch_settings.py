@@ -7,9 +7,9 @@ from typing import Any
 
 import pytest
 import torch
+from memory_client import InMemory
 from memory_swarm import MemorySwarm
 from small_network import SMALL, batch
-from test_aio import InMemory
 from torch import nn
 
 from p2pnet.client.from_torch.torch_settings import described_loss, described_optimizer

@@ -2,44 +2,17 @@
 
 from __future__ import annotations
 
-import asyncio
 from pathlib import Path
-from typing import Any
 
 import numpy as np
 import pytest
+from local_data import reader, taken
 from small_network import small_graph
 
 from p2pnet.client.training.data_sources import TrainingData
 from p2pnet.data.datasets import batches, steps_of
 from p2pnet.errors import UsageError
-from p2pnet.graph.compiled import CompiledGraph
 from p2pnet.graph.spec import load_spec
-
-
-def taken(ref: str, graph: CompiledGraph) -> tuple[Any, Any]:
-    """From this machine, so that nobody is asked."""
-    nobody: Any = None
-    return asyncio.run(TrainingData(ref).samples(nobody, graph))
-
-
-def reader(length: int) -> CompiledGraph:
-    """A network that reads so many tokens at a time."""
-    return load_spec(
-        {
-            "name": "reader",
-            "inputs": {"x": {"shape": [length], "dtype": "int64"}},
-            "nodes": [
-                {
-                    "id": "emb",
-                    "type": "Embedding",
-                    "config": {"num_embeddings": 256, "embedding_dim": 256},
-                }
-            ],
-            "loss": {"id": "loss", "type": "CrossEntropyLoss", "config": {"class_dim": -1}},
-            "optimizer": {"type": "SGD", "lr": 0.1},
-        }
-    )
 
 
 def test_a_text_is_cut_to_the_networks_length(tmp_path: Path) -> None:
@@ -71,20 +44,6 @@ def test_other_networks_take_no_text_and_other_data_are_as_they_are() -> None:
     with pytest.raises(UsageError, match="small is not a language model"):
         taken("python-reference:test", small_graph())
     assert len(taken("digits:test", load_spec("digits"))[0]) == 360
-
-
-def test_conversations_are_a_language_models(tmp_path: Path) -> None:
-    path = tmp_path / "a.jsonl"
-    path.write_text('{"prompt": "2+2=", "completion": "4"}\n{"prompt": "1+2=", "completion": "3"}')
-    x, y = taken(str(path), reader(8))
-    assert (x.shape, y.shape) == ((2, 8), (2, 8))
-    assert y[0].tolist() == [-100, -100, -100, ord("4"), *[-100] * 4]
-    assert len(taken(f"{path}[1:]", reader(8))[0]) == 1
-    assert len(taken(f"{tmp_path}/*.jsonl", reader(8))[0]) == 2
-    with pytest.raises(UsageError, match="small is not a language model"):
-        taken(str(path), small_graph())
-    with pytest.raises(UsageError, match=r"the samples of .*a\.jsonl depend on the network"):
-        TrainingData(str(path)).about()
 
 
 def test_pictures_get_the_size_that_a_network_takes(tmp_path: Path) -> None:

@@ -5,21 +5,19 @@ from __future__ import annotations
 import asyncio
 import math
 from pathlib import Path
-from typing import Any, Self
 
 import numpy as np
 import pytest
+from job_swarm import BATCH, EPOCHS, SAMPLES, SEED, STEPS, FedSwarm, User, data, ended, submitted
 from memory_client import MemorySession
-from memory_swarm import MemorySwarm, Node
+from memory_swarm import MemorySwarm
 from memory_wire import keypair_of
-from small_network import SMALL, submit, trained_by_torch
+from small_network import trained_by_torch
 
 from p2pnet.client import datasets
 from p2pnet.client.network import AsyncNetwork
 from p2pnet.client.training import jobs
 from p2pnet.client.training.data_sources import TrainingData
-from p2pnet.client.training.job_feeder import Feeding
-from p2pnet.client.training.jobs import JobOptions
 from p2pnet.data.datasets import batches
 from p2pnet.errors import NotFoundError, UnreachableError, UsageError
 from p2pnet.log.jobs import DONE, FAILED, STOPPED, job_entry, sign_job
@@ -30,55 +28,6 @@ from p2pnet.storage.dataset_service import DatasetService
 from p2pnet.v1 import log_pb2
 
 pytestmark = pytest.mark.runs_on("virtual asyncio")
-
-SAMPLES, EPOCHS, BATCH = 50, 2, 8
-STEPS = 14
-SEED = 3
-
-
-def data(features: int = 6) -> tuple[Any, Any]:
-    rng = np.random.default_rng(1)
-    return rng.standard_normal((SAMPLES, features)).astype(np.float32), rng.integers(0, 3, SAMPLES)
-
-
-class User:
-    """Whoever submits networks, as `AsyncNetwork` needs them."""
-
-    def __init__(self, swarm: MemorySwarm, name: str = "owner") -> None:
-        self.session = MemorySession(swarm, name)
-        self._name = name
-
-    def owner(self) -> Any:
-        return keypair_of(self._name)
-
-
-class FedSwarm(MemorySwarm):
-    """Each node feeds the jobs of the networks that it orchestrates."""
-
-    async def __aenter__(self) -> Self:
-        await super().__aenter__()
-        for node in self.nodes.values():
-            node.loop.enter(self._feed, node)
-        return self
-
-    def _feed(self, node: Node) -> None:
-        feeding = Feeding(lambda: MemorySession(self, node.name), node.keypair)
-        node.orchestrator.feeds(lambda found: node.begin(feeding.feed_only(found)))
-
-
-async def submitted(swarm: MemorySwarm, **changes: Any) -> AsyncNetwork:
-    user = User(swarm)
-    info = await submit(user.session, swarm["a"].peer_id, **changes)
-    return AsyncNetwork(user, info)
-
-
-async def ended(network: AsyncNetwork) -> dict[str, Any]:
-    while True:
-        job = await network.job()
-        assert job is not None
-        if job["state"] in (DONE, STOPPED, FAILED):
-            return job
-        await asyncio.sleep(0.5)
 
 
 async def here(tmp_path: Path) -> str:
@@ -141,44 +90,6 @@ async def test_the_learning_rate_of_a_job_is_as_in_torch(
         assert (await ended(network))["model_digest"] == trained_by_torch(
             fed * 2, [*rates, *[1.0] * STEPS]
         )
-
-
-@pytest.mark.parametrize("changes", [{}, {"replicas": 2}, {"check": "auto"}], ids=str)
-async def test_a_learning_rate_holds_from_its_run_on(
-    tmp_path: Path, changes: dict[str, Any]
-) -> None:
-    """By hand and in jobs, as in torch, whoever dies; and audits repeat it."""
-    x, y = data()
-    fed = [*batches(x, y, BATCH, SEED, 1)]
-    half, third = (SMALL["optimizer"]["lr"] * factor for factor in (0.5, 0.3))
-    job: JobOptions = {"batch_size": BATCH, "seed": SEED}
-    async with FedSwarm(tmp_path, "abcdef") as swarm:
-        network = await submitted(swarm, **changes)
-
-        async def lose(who: str, step: int) -> None:
-            """Kills the orchestrator, or a host, once that step is decided."""
-            await swarm.until(lambda: any(it["step"] >= step for it in swarm.emitted("decided")))
-            status = await network.status()
-            hosts = {it.host for it in status.locations} - {status.orchestrator}
-            swarm.kill(status.orchestrator if who == "orchestrator" else min(hosts))
-
-        await network.train(fed)
-        for bad in (-1.0, math.nan, math.inf):
-            with pytest.raises(UsageError, match="a learning rate is"):
-                await network.train(fed, lr=bad)
-        death = asyncio.create_task(lose("orchestrator", 9))
-        await network.train(fed, lr=third)
-        await death
-        await network.train(fed)  # it stays
-        await network.begin_job((x, y), **job, lr=half, schedule="step:2:0.5")
-        await lose("host", 3 * len(fed) + 2)
-        assert (await ended(network))["state"] == DONE
-        await network.begin_job((x, y), **job)
-        assert (await ended(network))["state"] == DONE
-        rates = [1.0] * 7 + [0.3] * 14 + [0.5, 0.5, 0.25, 0.25, 0.125, 0.125, 0.0625] + [0.5] * 7
-        assert await network.digest() == trained_by_torch(fed * 5, rates)
-        found = await network.audit(fed * 5, commits=(0, len(rates)))
-        assert (found.verdict, found.after_step, found.step) == ("same", 0, len(rates))
 
 
 def test_the_first_nodes_are_stopped_by_a_learning_rate_alone() -> None:

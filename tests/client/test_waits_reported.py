@@ -8,9 +8,9 @@ import queue
 from pathlib import Path
 
 import pytest
+from job_swarm import FedSwarm, ended, submitted
 from memory_swarm import MemorySwarm
-from test_jobs_in_rounds import BATCH, ROUNDS, data
-from test_training_jobs import FedSwarm, ended, submitted
+from round_jobs import BATCH, data
 
 from p2pnet.base import waits
 from p2pnet.base.keys import short
@@ -55,21 +55,6 @@ def test_wait_that_blocks_its_thread_is_reported(monkeypatch: pytest.MonkeyPatch
     said: queue.Queue[str] = queue.Queue()
     with waiting("a download", said.put):
         assert said.get(timeout=60) == "waiting for a download"
-
-
-async def test_rounds_say_why_no_peer_trains(tmp_path: Path) -> None:
-    async with FedSwarm(tmp_path, "ab") as swarm:
-        network = await submitted(swarm, **ROUNDS)
-        for node in swarm.nodes.values():
-            node.host.compute.paused = True
-        said: list[str] = []
-        run = asyncio.ensure_future(network.train(data(), batch_size=BATCH, on_notice=said.append))
-        await asyncio.sleep(4 * REPORT_AFTER_S)
-        why = "no peer trains it yet: this peer has paused"
-        assert said == [f"waiting for the training of small: {why}"]
-        for node in swarm.nodes.values():
-            node.host.compute.paused = False
-        assert await run
 
 
 async def test_job_says_what_its_feeder_waits_for(

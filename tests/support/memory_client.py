@@ -4,11 +4,13 @@ from __future__ import annotations
 
 import asyncio
 import json
+from pathlib import Path
 from typing import Any
 
 from memory_swarm import MemorySwarm, Records
 from memory_wire import LATENCY_S, keypair_of
 
+from p2pnet.client.aio import AsyncClient
 from p2pnet.graph.compiler import from_json
 from p2pnet.orchestrator.placement.report import plan_json
 from p2pnet.records.keyspace import vnode_key
@@ -85,3 +87,17 @@ class MemorySession(ClientSession):
                 for host, role in hosts
             ]
         return rows
+
+
+class InMemory(AsyncClient):
+    """A client of a swarm in memory."""
+
+    def __init__(self, swarm: MemorySwarm, path: Path) -> None:
+        super().__init__(data_dir=path / "client")
+        self._swarm = swarm
+
+    async def open(self) -> None:
+        self._session = MemorySession(self._swarm)
+
+    async def close(self) -> None:
+        self._session = None

@@ -7,8 +7,8 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from test_jobs_in_rounds import ROUND, STEPS, begun, data, done
-from test_training_jobs import FedSwarm, ended
+from job_swarm import FedSwarm, ended
+from round_jobs import ROUND, STEPS, begun, data, done
 from unlike_machines import unlike
 from virtual_time import InlineCompute
 

@@ -1,0 +1,35 @@
+"""Opens local training data for a network, without a swarm."""
+
+from __future__ import annotations
+
+import asyncio
+from typing import Any
+
+from p2pnet.client.training.data_sources import TrainingData
+from p2pnet.graph.compiled import CompiledGraph
+from p2pnet.graph.spec import load_spec
+
+
+def taken(ref: str, graph: CompiledGraph) -> tuple[Any, Any]:
+    """From this machine, so that nobody is asked."""
+    nobody: Any = None
+    return asyncio.run(TrainingData(ref).samples(nobody, graph))
+
+
+def reader(length: int) -> CompiledGraph:
+    """A network that reads so many tokens at a time."""
+    return load_spec(
+        {
+            "name": "reader",
+            "inputs": {"x": {"shape": [length], "dtype": "int64"}},
+            "nodes": [
+                {
+                    "id": "emb",
+                    "type": "Embedding",
+                    "config": {"num_embeddings": 256, "embedding_dim": 256},
+                }
+            ],
+            "loss": {"id": "loss", "type": "CrossEntropyLoss", "config": {"class_dim": -1}},
+            "optimizer": {"type": "SGD", "lr": 0.1},
+        }
+    )
