@@ -27,8 +27,8 @@ from p2pnet.hops.hops_shell import Hops, HopsServer
 from p2pnet.net.bridge import AsyncioThread
 from p2pnet.net.identity import make_certificate
 from p2pnet.net.libp2p import open_network
-from p2pnet.net.nat.hole_punching import Meetings
-from p2pnet.net.nat.relay import Pace, Relay, Relayed
+from p2pnet.net.nat.hole_punching import HolePuncher
+from p2pnet.net.nat.relay import Pace, Relay, RelayClient
 from p2pnet.net.rpc.channel import socket_uri
 from p2pnet.net.rpc.dialer import PeerContact, TcpDialer
 from p2pnet.net.rpc.server import Caller, RpcServer
@@ -83,8 +83,8 @@ async def peer(relay_id: str, relay_addr: str, here: str = LOOPBACK) -> None:
         async with open_network(_key(), listen=listen) as network, trio.open_nursery() as nursery:
             await network.connect(relay_id, [relay_addr], timeout_s=TIMEOUT_S)
             ports = [network.listening[0], (host, int(port))]
-            Meetings(network, nursery, ports, direct=lambda: False, mirrors=tuple)
-            way = await Relayed(network, nursery, ports).ask(relay_id)
+            HolePuncher(network, nursery, ports, direct=lambda: False, mirrors=tuple)
+            way = await RelayClient(network, nursery, ports).ask(relay_id)
             _print_json(
                 peer_id=network.peer_id, addrs=network.addrs(), target=target,
                 relayed=f"{way.host}:{way.ports[1]}", certificate=certificate.cert_der.hex(),
@@ -124,7 +124,7 @@ async def _measure(there: dict[str, str], by: str, path: str) -> tuple[float, fl
 
     if path:
         ways = _KnownRoute(path)
-        dialer.use_ways(ways)
+        dialer.use_route_finder(ways)
         await once(None)
         await ways.taken.wait()
     await once(payload)
@@ -138,7 +138,7 @@ async def _measure(there: dict[str, str], by: str, path: str) -> tuple[float, fl
 async def caller(there: dict[str, str], host: str = LOOPBACK) -> None:
     listen = [f"/ip4/{host}/tcp/0"]
     async with open_network(_key(), listen=listen) as network, trio.open_nursery() as nursery:
-        meetings = Meetings(network, nursery, [], direct=lambda: True, mirrors=tuple)
+        meetings = HolePuncher(network, nursery, [], direct=lambda: True, mirrors=tuple)
         await network.connect(there["peer_id"], there["addrs"], timeout_s=TIMEOUT_S)
         with tempfile.TemporaryDirectory() as directory, AsyncioThread() as thread:
             best = 0.0

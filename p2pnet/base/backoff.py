@@ -1,7 +1,7 @@
-"""Exponential backoff with jitter: `Backoff` for one operation, `Tries` for many peers.
+"""Exponential backoff with jitter: `Backoff` for one operation, `RetrySchedule` for many peers.
 
-`Tries` never gives up: a bootstrap peer that is not a member now may be on the other side of a
-network partition, and reaching it heals the partition.
+`RetrySchedule` never gives up: a bootstrap peer that is not a member now may be on the other side
+of a network partition, and reaching it heals the partition.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ class _Attempt:
     running: bool = False
 
 
-class Tries:
+class RetrySchedule:
     """Schedules attempts to reach peers: in random order, a few at a time, each with a backoff."""
 
     def __init__(

@@ -40,7 +40,7 @@ def wall_ms() -> int:
 SKEWED_PEERS_MAX = 256  # the most peers whose clock skew is reported
 
 # Called with a peer id and the seconds by which its timestamps are ahead of our clock.
-Apart = Callable[[str, float], None]
+OnClockSkew = Callable[[str, float], None]
 
 
 class Causality:
@@ -53,7 +53,7 @@ class Causality:
     """
 
     def __init__(self, wall_ms: Callable[[], int] = wall_ms) -> None:
-        self.on_apart: Apart = lambda peer_id, ahead_s: None
+        self.on_skew: OnClockSkew = lambda peer_id, ahead_s: None
         self._wall_ms = wall_ms
         self._clock = HybridClock()
         self._lock = threading.Lock()
@@ -72,7 +72,7 @@ class Causality:
     def incoming(self, text: object, peer_id: str) -> None:
         """Advances the clock past the timestamp of an incoming message.
 
-        Invalid timestamps are ignored. So are those too far ahead, for which `on_apart` is called
+        Invalid timestamps are ignored. So are those too far ahead, for which `on_skew` is called
         once per peer.
         """
         if not isinstance(text, str):
@@ -88,7 +88,7 @@ class Causality:
         ):
             return
         self._skewed[peer_id] = None
-        self.on_apart(peer_id, (received.wall_ms - self._wall_ms()) / 1000)
+        self.on_skew(peer_id, (received.wall_ms - self._wall_ms()) / 1000)
 
     def follow(self, received: Timestamp) -> bool:
         """Advances the clock past a timestamp; returns False if that is too far ahead."""

@@ -98,7 +98,7 @@ class DataDir:
         """
         try:
             self.path.mkdir(mode=0o700, parents=True, exist_ok=True)
-            if why := closed_to_us(self.path):
+            if why := why_inaccessible(self.path):
                 raise ResourceError(why)
             lock = os.open(self.path / "lock", os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
         except OSError as error:
@@ -166,14 +166,14 @@ class DataDir:
             return Path(os.fsdecode((self.path / "control.path").read_bytes()))
         except OSError:
             raise UsageError(
-                closed_to_us(self.path)
+                why_inaccessible(self.path)
                 or f"no node is running in {self.path}: start one with `p2pnet join`, or choose "
                 "another with --data-dir; most commands also work with --bootstrap FILE or "
                 "MULTIADDR"
             ) from None
 
 
-def closed_to_us(directory: Path) -> str:
+def why_inaccessible(directory: Path) -> str:
     """Explains why this user cannot use another user's data dir and how to fix it; else "".
 
     This happens after `sudo p2pnet join`, which leaves root's files in the user's home directory.

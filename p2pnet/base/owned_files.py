@@ -40,7 +40,7 @@ _KEYS, _KEY_BYTES = ("identity", "owner", "governor", "authority"), 32
 _IN_TEMPORARY = re.compile(r"p2pnet-\d+-[0-9a-f]{16}")
 
 
-def left_in(data_dir: Path) -> list[Path]:
+def find_owned_files(data_dir: Path) -> list[Path]:
     """Lists p2pnet's files in a data dir, and sockets elsewhere that a killed node left behind.
 
     Empty if the directory contains no p2pnet key, because then it is not a data dir.

@@ -30,20 +30,20 @@ def usable_cpus() -> int:
     return len(os.sched_getaffinity(0)) if IS_LINUX else os.cpu_count() or 1
 
 
-def others_s(cpu_times: Any) -> float:
+def other_programs_cpu_s(cpu_times: Any) -> float:
     """The user CPU seconds of other programs, from psutil's times, without low-priority ones."""
     # macOS reports 0 as `nice` and counts those as `user`, so at least subtract this process.
     return float(cpu_times.user - (0.0 if IS_LINUX else os.times().user))
 
 
-def let_disk_go_first() -> None:
+def lower_io_priority() -> None:
     """Gives this process the lowest I/O priority."""
     if IS_LINUX:
         with suppress(OSError):
             psutil.Process().ionice(psutil.IOPRIO_CLASS_IDLE)
 
 
-def lower_thread(niceness: int) -> None:
+def lower_thread_priority(niceness: int) -> None:
     """Lowers this thread's CPU priority below that of its process."""
     if IS_LINUX:
         os.setpriority(os.PRIO_PROCESS, threading.get_native_id(), niceness)

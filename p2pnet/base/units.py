@@ -54,7 +54,7 @@ def _parse_quantity(text: str, units: dict[str, int], expected: str) -> float:
     return float(match[1]) * units[match[2].lower()]
 
 
-def parse_stretch(text: str) -> tuple[int, int]:
+def parse_step_range(text: str) -> tuple[int, int]:
     """Parses a range of steps, "A:B"; raises UsageError."""
     match = re.fullmatch(r"\s*(\d{1,15})\s*:\s*(\d{1,15})\s*", text)
     if not match:

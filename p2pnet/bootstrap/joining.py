@@ -23,7 +23,7 @@ from functools import partial
 import trio
 
 from p2pnet.base import clock
-from p2pnet.base.backoff import Backoff, Tries
+from p2pnet.base.backoff import Backoff, RetrySchedule
 from p2pnet.base.core import keep_latest
 from p2pnet.base.keys import short
 from p2pnet.bootstrap.introduction import OpenIntroduction
@@ -262,10 +262,10 @@ class Joining:
         self.start_from(bootstrap)
         self.progress.wanted = len(self._bootstrap) + len(lookups) + len(self._known)
         now = self.now()
-        first = Tries(self._bootstrap, self.rng, now)
-        before = Tries(list(self._known), self.rng, now)
-        left, near = Tries([], self.rng, now), Tries([], self.rng, now)
-        introduced_swarms = Tries(
+        first = RetrySchedule(self._bootstrap, self.rng, now)
+        before = RetrySchedule(list(self._known), self.rng, now)
+        left, near = RetrySchedule([], self.rng, now), RetrySchedule([], self.rng, now)
+        introduced_swarms = RetrySchedule(
             list(lookups), self.rng, now, at_once=1, retry_min_s=LOOK_RETRY_MIN_S
         )
         async with trio.open_nursery() as nursery:
@@ -310,7 +310,7 @@ class Joining:
 
     async def _try(
         self,
-        tries: Tries,
+        tries: RetrySchedule,
         name: str,
         reach: Callable[[str], Awaitable[object]],
         timeout_s: float = TRY_TIMEOUT_S,

@@ -34,7 +34,7 @@ _NO_FILE = ("/ip4/", "/ip6/", "/dns/", "/dns4/", "/dns6/", HIVEMIND, *_REMOTE)
 
 
 @dataclass(frozen=True, slots=True)
-class WayIn:
+class HivemindSource:
     """A hivemind swarm with introductions of p2pnet nodes."""
 
     name: str
@@ -49,7 +49,7 @@ class Bootstrap:
 
     addrs: tuple[str, ...]
     problems: tuple[str, ...] = ()
-    ways_in: tuple[WayIn, ...] = ()
+    ways_in: tuple[HivemindSource, ...] = ()
     """The hivemind swarms to search for introductions; their names are distinct."""
     remote: tuple[str, ...] = ()
     """URLs and /dnsaddr/ names that have not been read yet, or could not be read."""
@@ -135,7 +135,7 @@ def _is_pipe(path: str) -> bool:
 def _parse(source: str) -> Bootstrap:
     """Parses a source that is neither a path nor a command; raises MalformedError, UsageError."""
     if source.startswith(HIVEMIND):
-        way = parse_way_in(source)
+        way = parse_hivemind_source(source)
         check_installed()
         return Bootstrap((), ways_in=(way,))
     if source.startswith(remote.DNSADDR):
@@ -160,7 +160,7 @@ def _merged(parts: Sequence[Bootstrap]) -> Bootstrap:
     )
 
 
-def parse_way_in(source: str) -> WayIn:
+def parse_hivemind_source(source: str) -> HivemindSource:
     """Parses hivemind:MULTIADDR[#NAME].
 
     Raises:
@@ -170,7 +170,7 @@ def parse_way_in(source: str) -> WayIn:
     check_hivemind(addr)
     name = name or introduction.MAIN
     introduction.check_name(name)
-    return WayIn(name, (addr,))
+    return HivemindSource(name, (addr,))
 
 
 def check_hivemind(addr: str) -> None:
@@ -186,12 +186,14 @@ def check_installed() -> None:
         raise UsageError(NOT_INSTALLED)
 
 
-def _by_name(ways_in: Iterable[WayIn]) -> tuple[WayIn, ...]:
+def _by_name(ways_in: Iterable[HivemindSource]) -> tuple[HivemindSource, ...]:
     """Merges the addresses of hivemind sources with the same name, which are one swarm."""
     addrs: dict[str, dict[str, None]] = {}
     for way in ways_in:
         addrs.setdefault(way.name, {}).update(dict.fromkeys(way.addrs))
-    together = [WayIn(name, tuple(found)[:HIVEMIND_ADDRS_MAX]) for name, found in addrs.items()]
+    together = [
+        HivemindSource(name, tuple(found)[:HIVEMIND_ADDRS_MAX]) for name, found in addrs.items()
+    ]
     return tuple(together[:WAYS_IN_MAX])
 
 

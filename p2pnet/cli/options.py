@@ -240,7 +240,7 @@ def data_dir_option(command: F) -> F:
     """--data-dir."""
     return click.option(
         "--data-dir",
-        # Whoever may not read it is told whose it is: see `base.datadir.closed_to_us`.
+        # Whoever may not read it is told whose it is: see `base.datadir.why_inaccessible`.
         type=AnyPath(file_okay=False, readable=False, path_type=Path),
         default=default_data_dir,
         show_default="$P2PNET_DATA_DIR or ~/.p2pnet",

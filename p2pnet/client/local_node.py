@@ -17,7 +17,7 @@ from pathlib import Path
 
 from p2pnet.base.datadir import DataDir
 from p2pnet.base.waits import waiting
-from p2pnet.bootstrap.sources import WayIn, read_all
+from p2pnet.bootstrap.sources import HivemindSource, read_all
 from p2pnet.errors import LocalError, RemoteError, UsageError, root_of
 
 logger = logging.getLogger(__name__)
@@ -59,7 +59,7 @@ def control_socket(
 
 
 def _introduced(
-    ways_in: tuple[WayIn, ...], kad_protocol: str | None, *, alone: bool
+    ways_in: tuple[HivemindSource, ...], kad_protocol: str | None, *, alone: bool
 ) -> tuple[str, ...]:
     """Returns the addresses of p2pnet nodes that announce themselves in hivemind swarms.
 

@@ -15,7 +15,7 @@ from p2pnet.errors import NotFoundError, P2PNetError, RemoteError
 from p2pnet.records.credentials import revocations_id
 from p2pnet.records.display_names import list_id
 from p2pnet.records.keyspace import service_key
-from p2pnet.records.list_store import Lists
+from p2pnet.records.list_store import ListStore
 from p2pnet.records.manifest import is_network_id
 from p2pnet.records.proposals import board_id, id_of
 from p2pnet.records.service import Service
@@ -26,9 +26,9 @@ NAMES_MAX = 64
 KEYS_MAX = 16  # the most keys that a node looks up in one request
 
 
-async def find(connection: Connection, charter_id: str) -> Lists:
+async def find(connection: Connection, charter_id: str) -> ListStore:
     """Returns a charter's newest lists and open proposals, following changes of governors."""
-    lists, looked, found_by = Lists(), "", charter_id
+    lists, looked, found_by = ListStore(), "", charter_id
     while looked != found_by:
         looked = found_by
         await _find(connection, lists, looked, board_id(looked))
@@ -36,7 +36,7 @@ async def find(connection: Connection, charter_id: str) -> Lists:
     return lists
 
 
-async def find_all(connection: Connection, lists: Lists, last: Service) -> list[Service]:
+async def find_all(connection: Connection, lists: ListStore, last: Service) -> list[Service]:
     """Returns all versions of a charter that peers still have, newest first."""
     known = lists.history(last)
     for _ in range(_HISTORY_MAX):
@@ -82,7 +82,7 @@ async def released(connection: Connection, named: str) -> records_pb2.Release | 
 
 async def find_names(connection: Connection, peer_ids: Sequence[str]) -> dict[str, str]:
     """Returns peers' display names by peer id. "" means that a peer has opted out of credits."""
-    lists = Lists()
+    lists = ListStore()
     wanted = {peer: list_id(peer) for peer in peer_ids[:NAMES_MAX]}
     places = list(wanted.values())
     for first in range(0, len(places), KEYS_MAX):
@@ -119,7 +119,7 @@ async def revoked(connection: Connection, authority: str) -> tuple[int, list[str
     return version, sorted(known.owners(place))
 
 
-async def _find(connection: Connection, lists: Lists, *places: str) -> None:
+async def _find(connection: Connection, lists: ListStore, *places: str) -> None:
     for held in await connection.dht_records(*map(service_key, places)):
         record = records_pb2.Record.FromString(held.record.payload)
         with suppress(RemoteError):  # skips lists that a newer version wrote

@@ -34,7 +34,7 @@ class _Probe:
 
 
 @dataclass(eq=False)
-class Newcomers:
+class Admission:
     """Tracks the peers that are being probed. For the arguments, see `RequestSender`."""
 
     network: Network

@@ -19,11 +19,11 @@ from p2pnet.base.core import Tick
 from p2pnet.base.keys import KeyPair, parse_canonical, peer_id_bytes
 from p2pnet.dht import dht_events as ev
 from p2pnet.dht import wire
-from p2pnet.dht.admission_shell import Newcomers
+from p2pnet.dht.admission_shell import Admission
 from p2pnet.dht.kademlia import Kademlia
 from p2pnet.dht.lookup import QUORUM
 from p2pnet.dht.snapshot import Held
-from p2pnet.dht.transport_shell import Carrier
+from p2pnet.dht.transport_shell import RequestSender
 from p2pnet.dht.wire import KAD_PROTOCOL, RECORD_PROTOCOL, Kind, Message
 from p2pnet.errors import (
     CancelledByUs,
@@ -38,7 +38,7 @@ from p2pnet.errors import (
 )
 from p2pnet.net.network import MESSAGE_BYTES_MAX, Network, PeerInfo
 from p2pnet.records.record import PAYLOAD_BYTES_MAX, OpenRecord, Validator
-from p2pnet.records.sequence_numbers import Numbering
+from p2pnet.records.sequence_numbers import SequenceNumbers
 from p2pnet.v1 import common_pb2, records_pb2
 
 if TYPE_CHECKING:
@@ -97,10 +97,10 @@ class Dht:
         self._waiting: dict[int, _PendingOperation] = {}
         self._replies: dict[int, Message | MalformedError | None] = {}
         self._makers: dict[bytes, Callable[[], common_pb2.Signed]] = {}
-        self._numbering = None if keypair is None else Numbering(keypair)
+        self._numbering = None if keypair is None else SequenceNumbers(keypair)
         self._answered = 0
-        self._sender = Carrier(network, self._core, protocol, self._feed, self.spawn, wall_ms)
-        self._admission = Newcomers(network, self._core, protocol, self._feed, self.spawn, now)
+        self._sender = RequestSender(network, self._core, protocol, self._feed, self.spawn, wall_ms)
+        self._admission = Admission(network, self._core, protocol, self._feed, self.spawn, now)
 
     async def run(self, *, task_status: TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
         """Runs the DHT until cancelled."""

@@ -14,14 +14,14 @@ from p2pnet.base.core import Tick, keep_latest
 from p2pnet.base.keys import peer_id_bytes
 from p2pnet.dht import dht_events as ev
 from p2pnet.dht.lookup import QUORUM
-from p2pnet.dht.maintenance import REFRESH_BITS_MAX, REFRESH_S, Handover, Upkeep
+from p2pnet.dht.maintenance import REFRESH_BITS_MAX, REFRESH_S, Handover, MaintenanceSchedule
 from p2pnet.dht.operations import Ask, NodeSearch, ProviderSearch, RecordSearch, Search
-from p2pnet.dht.request_handler import REPLICAS, Holder
+from p2pnet.dht.request_handler import REPLICAS, LocalState
 from p2pnet.dht.requests import Request, Requests
 from p2pnet.dht.routing_table import TIMEOUT_S_MIN, UNKNOWN_GROUP, Contact
 from p2pnet.dht.snapshot import Held
 from p2pnet.dht.wire import Kind, Message
-from p2pnet.dht.writes import ProviderPlacement, RecordPlacement
+from p2pnet.dht.writes import ProviderWrite, RecordWrite
 from p2pnet.errors import MalformedError
 from p2pnet.net.multiaddr import GroupOf, ip_group
 from p2pnet.net.network import PeerInfo
@@ -59,8 +59,8 @@ class Kademlia:
         server: bool = True,
         group_of: GroupOf = ip_group,
     ) -> None:
-        self.local = Holder(peer_id, validate, server=server, group_of=group_of)
-        self._upkeep = Upkeep(rng)
+        self.local = LocalState(peer_id, validate, server=server, group_of=group_of)
+        self._upkeep = MaintenanceSchedule(rng)
         self._handover = Handover(self.local)
         self.requests = Requests(self.local)
         # Operations with their callbacks: several callers may share one search.
@@ -96,7 +96,7 @@ class Kademlia:
                 self.local.table.remove(peer_id)
             case ev.Keep(record, op_id):
                 self._upkeep.keep(record, now)
-                search = RecordPlacement(self.local, [record], now, _UPKEEP_TIMEOUT_S)
+                search = RecordWrite(self.local, [record], now, _UPKEEP_TIMEOUT_S)
                 self._start(search, partial(self._on_published, record, op_id), now)
             case ev.Unkeep(key):
                 self._upkeep.unkeep(key)
@@ -193,10 +193,10 @@ class Kademlia:
             case ev.FindProviders(_, key, timeout_s):
                 return ProviderSearch(local, key, now, timeout_s)
             case ev.Put(_, record, timeout_s):
-                return RecordPlacement(local, [record], now, timeout_s)
+                return RecordWrite(local, [record], now, timeout_s)
             case ev.Provide(_, key, timeout_s):
                 self._upkeep.provide(key, now)
-                return ProviderPlacement(local, key, now, timeout_s)
+                return ProviderWrite(local, key, now, timeout_s)
 
     def _get(self, event: ev.Get, now: float) -> None:
         """Starts a read. Concurrent reads of a key share one lookup."""
@@ -270,7 +270,7 @@ class Kademlia:
             if search.holders_of(record) >= min(QUORUM, result.answers):
                 self._upkeep.read_back(record.key)
             elif self._upkeep.misplaced(record.key, now):
-                again = RecordPlacement(self.local, [record], now, _UPKEEP_TIMEOUT_S)
+                again = RecordWrite(self.local, [record], now, _UPKEEP_TIMEOUT_S)
                 self._start(again, partial(self._on_published, record, 0), now)
 
         self._start(search, read, now)
@@ -475,14 +475,14 @@ class Kademlia:
         for key in upkeep.renewals_due(now):
             self._effects.append(ev.Renew(key))
         for key in upkeep.announcements_due(now):
-            announce = ProviderPlacement(local, key, now, _UPKEEP_TIMEOUT_S)
+            announce = ProviderWrite(local, key, now, _UPKEEP_TIMEOUT_S)
             self._start(announce, _ignore, now)
         for key in upkeep.republish_due(now, self._republishing):
             records = local.store.get(key, now)
             if records:
                 self._republishing += 1
                 upkeep.held(key, min(record.ttl_s for record in records), now)
-                republish = RecordPlacement(local, records, now, _UPKEEP_TIMEOUT_S)
+                republish = RecordWrite(local, records, now, _UPKEEP_TIMEOUT_S)
                 self._start(republish, self._on_republished, now)
         for record in upkeep.read_backs_due(now):
             self._read_back(record, now)

@@ -15,7 +15,7 @@ from dataclasses import dataclass
 
 from p2pnet.base.deadlines import Deadlines
 from p2pnet.base.keys import sha256
-from p2pnet.dht.request_handler import REPLICAS, Holder
+from p2pnet.dht.request_handler import REPLICAS, LocalState
 from p2pnet.dht.routing_table import Contact, K
 from p2pnet.dht.wire import Kind, Message
 from p2pnet.net.network import PeerInfo
@@ -49,7 +49,7 @@ class _OwnRecord:
     misplaced: int = 0
 
 
-class Upkeep:
+class MaintenanceSchedule:
     """Schedules periodic work and reports what is due. The core performs the work."""
 
     def __init__(self, rng: random.Random) -> None:
@@ -211,7 +211,7 @@ _NEWCOMERS_MAX = 64
 class Handover:
     """Hands stored records over to new peers, in small batches."""
 
-    def __init__(self, local: Holder) -> None:
+    def __init__(self, local: LocalState) -> None:
         self._local = local
         self._queue: deque[tuple[str, deque[bytes]]] = deque()
         self.next_at: float | None = None

@@ -19,7 +19,7 @@ from itertools import zip_longest
 from p2pnet.base.keys import peer_id_bytes
 from p2pnet.dht.dht_events import Failed, Nodes, Providers, Records, ReplyArrived, Result
 from p2pnet.dht.lookup import ALPHA, QUORUM, Lookup
-from p2pnet.dht.request_handler import REPLICAS, Holder
+from p2pnet.dht.request_handler import REPLICAS, LocalState
 from p2pnet.dht.routing_table import HEDGE_S_MAX, K
 from p2pnet.dht.store import PROVIDERS_MAX
 from p2pnet.dht.wire import ADDRS_MAX, Kind, Message
@@ -49,7 +49,7 @@ class Search(ABC):
 
     def __init__(
         self,
-        local: Holder,
+        local: LocalState,
         key: bytes,
         kind: Kind,
         now: float,
@@ -153,13 +153,13 @@ class NodeSearch(Search):
     """Finds the peers closest to a key, or one particular peer."""
 
     def __init__(
-        self, local: Holder, key: bytes, now: float, timeout_s: float, *, peer_id: str = ""
+        self, local: LocalState, key: bytes, now: float, timeout_s: float, *, peer_id: str = ""
     ) -> None:
         super().__init__(local, key, Kind.FIND_NODE, now, timeout_s)
         self._target_id = peer_id
 
     @staticmethod
-    def of_peer(local: Holder, peer_id: str, now: float, timeout_s: float) -> NodeSearch:
+    def of_peer(local: LocalState, peer_id: str, now: float, timeout_s: float) -> NodeSearch:
         """A search for a peer, which ends as soon as that peer replies."""
         return NodeSearch(local, peer_id_bytes(peer_id), now, timeout_s, peer_id=peer_id)
 
@@ -191,7 +191,7 @@ class RecordSearch(Search):
     hedge_s_max = 0.1  # a caller is waiting, and few peers are queried
 
     def __init__(
-        self, local: Holder, key: bytes, now: float, timeout_s: float, *, quorum: int = QUORUM
+        self, local: LocalState, key: bytes, now: float, timeout_s: float, *, quorum: int = QUORUM
     ) -> None:
         # The closest contacts are usually the holders, so query only as many as must reply. Records
         # are signed, so a malicious holder can only withhold them.
@@ -262,7 +262,7 @@ class RecordSearch(Search):
 class ProviderSearch(Search):
     """Finds the peers that provide a key."""
 
-    def __init__(self, local: Holder, key: bytes, now: float, timeout_s: float) -> None:
+    def __init__(self, local: LocalState, key: bytes, now: float, timeout_s: float) -> None:
         super().__init__(local, key, Kind.GET_PROVIDERS, now, timeout_s)
         # Grouped by the reporting peer, so that one peer cannot displace what others report.
         self._named: list[tuple[PeerInfo, ...]] = [tuple(local.providers.get(key, now))]

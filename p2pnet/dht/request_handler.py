@@ -75,7 +75,7 @@ _SILENT_S = 30.0  # referrals to a peer that did not reply are ignored for this 
 _SILENT_MAX = 1024
 
 
-class Holder:
+class LocalState:
     """The state that all operations share: routing table, stores, RTTs and unresponsive peers."""
 
     def __init__(

@@ -6,7 +6,7 @@ from collections import Counter
 from dataclasses import dataclass
 
 from p2pnet.dht.operations import Search
-from p2pnet.dht.request_handler import Holder
+from p2pnet.dht.request_handler import LocalState
 from p2pnet.dht.routing_table import TIMEOUT_S_MAX
 from p2pnet.dht.wire import Kind
 from p2pnet.net.network import PeerInfo
@@ -49,7 +49,7 @@ class Request:
 class Requests:
     """Pending requests by id. A peer with an overdue request is marked as stalled."""
 
-    def __init__(self, local: Holder) -> None:
+    def __init__(self, local: LocalState) -> None:
         self._local = local
         self._requests: dict[int, Request] = {}
         self._last_id = 0

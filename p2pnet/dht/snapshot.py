@@ -22,7 +22,7 @@ from p2pnet.dht.store import (
     RECORDS_MAX,
     TOTAL_BYTES_MAX,
     Hint,
-    Mark,
+    Tombstone,
 )
 from p2pnet.dht.wire import KEY_BYTES_MAX
 from p2pnet.errors import MalformedError, RemoteError
@@ -47,7 +47,7 @@ class Held:
     """
 
     records: Sequence[tuple[OpenRecord, str]] = ()
-    marks: Sequence[Mark] = ()
+    marks: Sequence[Tombstone] = ()
     hints: Sequence[Hint] = ()
     stale: Sequence[tuple[common_pb2.Signed, str]] = ()
     dropped: Counter[str] = field(default_factory=Counter)  # what was not restored, by reason
@@ -146,14 +146,14 @@ def _parts(
                 stale.append((entry.record, source))
                 dropped["a record that has expired"] += 1
                 marks.append(
-                    Mark(record.key, record.author, record.term, record.sequence, record.age_s,
+                    Tombstone(record.key, record.author, record.term, record.sequence, record.age_s,
                          source, record.subject)
                 )  # fmt: skip
         yield Held(records, marks, hints[::-1], tuple(stale), +dropped)
         marks, hints, dropped = [], [], Counter()
 
 
-def _mark(kept: pb.KeptMark, down_s: float) -> Mark | None:
+def _mark(kept: pb.KeptMark, down_s: float) -> Tombstone | None:
     try:
         _check(kept.key, kept.author)
         source = _source(kept.source)
@@ -163,7 +163,7 @@ def _mark(kept: pb.KeptMark, down_s: float) -> Mark | None:
         return None
     age_s = kept.age_ms / 1000 + down_s
     subject = kept.subject[:_SOURCE_CHARS_MAX] if kept.HasField("subject") else None
-    return Mark(kept.key, kept.author, kept.epoch, kept.sequence, age_s, source, subject)
+    return Tombstone(kept.key, kept.author, kept.epoch, kept.sequence, age_s, source, subject)
 
 
 def _hint(kept: pb.KeptHint, down_s: float) -> Hint | None:

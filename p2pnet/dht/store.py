@@ -139,7 +139,7 @@ MARKS_MAX = 16384
 
 
 @dataclass(frozen=True, slots=True)
-class Mark:
+class Tombstone:
     """A tombstone: the rank of an author's newest record that is no longer stored.
 
     `age_s` is the age that the record would have now, and `subject` is the record's subject.
@@ -277,14 +277,14 @@ class RecordStore:
         all_entries.sort(key=lambda e: (self._distance(e.record.key), e.record.author))
         return [(_aged(entry, now), entry.source) for entry in all_entries]
 
-    def marks(self, now: float) -> list[Mark]:
+    def marks(self, now: float) -> list[Tombstone]:
         """The tombstones of records that are no longer stored, oldest first."""
         return [
-            Mark(key, author, *past.rank, max(0.0, now - past.born), source, past.subject)
+            Tombstone(key, author, *past.rank, max(0.0, now - past.born), source, past.subject)
             for (key, author), past, source in self._tombstones.items()
         ]
 
-    def remember(self, mark: Mark, now: float) -> None:
+    def remember(self, mark: Tombstone, now: float) -> None:
         """Restores a tombstone from before a restart."""
         self._fence(mark.key, mark.subject, mark.term, mark.source)
         at, rank = (mark.key, mark.author), (mark.term, mark.sequence)

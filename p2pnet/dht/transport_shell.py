@@ -20,7 +20,7 @@ _log = logging.getLogger(__name__)
 
 
 @dataclass(eq=False)
-class Carrier:
+class RequestSender:
     """Sends the core's requests, and feeds the results back as events.
 
     Args:

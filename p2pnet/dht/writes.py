@@ -13,7 +13,7 @@ from dataclasses import replace
 from p2pnet.dht.dht_events import Failed, ReplyArrived, Stored
 from p2pnet.dht.lookup import ALPHA, QUORUM
 from p2pnet.dht.operations import Ask, Search, is_among
-from p2pnet.dht.request_handler import REPLICAS, Holder
+from p2pnet.dht.request_handler import REPLICAS, LocalState
 from p2pnet.dht.routing_table import K
 from p2pnet.dht.wire import Kind, Message
 from p2pnet.net.network import PeerInfo
@@ -24,14 +24,21 @@ from p2pnet.records.record import OpenRecord, serialise_set
 _LOOKUP_SHARE = 0.6
 
 
-class Placement(Search):
+class Write(Search):
     """The base of writes: finds the peers closest to a key and stores a value on `copies` of them.
 
     A peer that does not accept the value is replaced by the next closest.
     """
 
     def __init__(
-        self, local: Holder, key: bytes, now: float, timeout_s: float, *, copies: int, holders: int
+        self,
+        local: LocalState,
+        key: bytes,
+        now: float,
+        timeout_s: float,
+        *,
+        copies: int,
+        holders: int,
     ) -> None:
         # One parallel request per copy, since the first peers queried usually accept it.
         alpha = max(ALPHA, holders)
@@ -131,7 +138,7 @@ class Placement(Search):
         """Stores the value on this node, which is one of the closest; returns True on success."""
 
 
-class RecordPlacement(Placement):
+class RecordWrite(Write):
     """Stores records on the holders closest to their key.
 
     A contact that is probably a holder gets the record in place of the lookup request, since the
@@ -140,7 +147,7 @@ class RecordPlacement(Placement):
     """
 
     def __init__(
-        self, local: Holder, records: Iterable[OpenRecord], now: float, timeout_s: float
+        self, local: LocalState, records: Iterable[OpenRecord], now: float, timeout_s: float
     ) -> None:
         self._records = tuple(records)
         self._started_at = now
@@ -204,10 +211,10 @@ class RecordPlacement(Placement):
         return any(taken)
 
 
-class ProviderPlacement(Placement):
+class ProviderWrite(Write):
     """Announces to the peers closest to a key that this node provides it."""
 
-    def __init__(self, local: Holder, key: bytes, now: float, timeout_s: float) -> None:
+    def __init__(self, local: LocalState, key: bytes, now: float, timeout_s: float) -> None:
         super().__init__(local, key, now, timeout_s, copies=K, holders=0)
 
     def _candidates(self) -> list[PeerInfo]:

@@ -18,7 +18,7 @@ from p2pnet.net.multiaddr import GroupOf
 _REACH = 4  # look for different IP groups among up to this many times K members
 
 
-class Watchers:
+class Observers:
     """Computes each member's observers, and the members that this node (`me`) observes."""
 
     def __init__(self, me: str, config: GossipConfig, roster: Roster, group_of: GroupOf) -> None:
@@ -160,7 +160,7 @@ class Watchers:
 class Judge:
     """Decides the state of accused members, from accusations and our own broken connections."""
 
-    def __init__(self, me: str, config: GossipConfig, roster: Roster, watchers: Watchers) -> None:
+    def __init__(self, me: str, config: GossipConfig, roster: Roster, watchers: Observers) -> None:
         self._me = me
         self._config = config
         self._roster = roster
@@ -169,12 +169,12 @@ class Judge:
 
     def broken(self, peer_id: str, now: float) -> None:
         """Notes that our connection to a member broke."""
-        self.mended(peer_id)
+        self.clear_broken(peer_id)
         while self._broken and now - next(iter(self._broken.values())) > self._config.broken_s:
             del self._broken[next(iter(self._broken))]
         self._broken[peer_id] = now
 
-    def mended(self, peer_id: str) -> None:
+    def clear_broken(self, peer_id: str) -> None:
         """Forgets that a connection broke."""
         self._broken.pop(peer_id, None)
 

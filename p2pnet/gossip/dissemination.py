@@ -13,7 +13,7 @@ from p2pnet.base.keys import KeyPair
 from p2pnet.gossip import gossip_events as ev
 from p2pnet.gossip.member_ring import depth_for
 from p2pnet.gossip.member_states import MemberStates
-from p2pnet.gossip.messages import Kinds, Message, Packer, Summary
+from p2pnet.gossip.messages import Kinds, Message, MessageBuilder, Summary
 from p2pnet.gossip.statements import MemberRecord, OpenAccusation, build_accusation, raw_of
 from p2pnet.gossip.vivaldi import Coordinates
 
@@ -30,7 +30,7 @@ class Purpose(Enum):
 
 
 @dataclass(slots=True)
-class Asked:
+class PendingRequest:
     """A pending request."""
 
     purpose: Purpose
@@ -46,7 +46,7 @@ class Pending:
     def __init__(self, config: ev.GossipConfig, table: MemberStates) -> None:
         self._config = config
         self._table = table
-        self._asked: dict[int, Asked] = {}
+        self._asked: dict[int, PendingRequest] = {}
         self._next_rpc_id = 1
 
     def __contains__(self, rpc_id: int) -> bool:
@@ -72,13 +72,13 @@ class Pending:
         """Registers a request and returns its effect."""
         rpc_id = self._next_rpc_id
         self._next_rpc_id += 1
-        self._asked[rpc_id] = Asked(purpose, peer_id, now, summary)
+        self._asked[rpc_id] = PendingRequest(purpose, peer_id, now, summary)
         probe = purpose in (Purpose.PROBE, Purpose.INQUIRY)
         timeout_s = self._config.probe_timeout_s if probe else self._config.request_timeout_s
         entry = self._table.roster.get(peer_id)
         return ev.Send(rpc_id, peer_id, entry.record.addrs if entry else (), data, timeout_s)
 
-    def ended(self, rpc_id: int) -> Asked | None:
+    def ended(self, rpc_id: int) -> PendingRequest | None:
         """Removes a request that was answered or failed; None if there is no such request."""
         return self._asked.pop(rpc_id, None)
 
@@ -102,7 +102,7 @@ class Shared:
 
     config: ev.GossipConfig
     table: MemberStates
-    packer: Packer
+    packer: MessageBuilder
     pending: Pending
     rng: random.Random
 
@@ -166,7 +166,7 @@ class News(Sender):
 # ended.
 
 
-class Syncing(Sender):
+class AntiEntropy(Sender):
     """Schedules anti-entropy rounds: when, with which peer, and from which bucket."""
 
     def __init__(self, shared: Shared, now: float) -> None:
@@ -205,7 +205,7 @@ class Syncing(Sender):
         return self._pending.send(Purpose.SYNC, peer_id, data, now, summary)
 
     def synced(
-        self, request: Asked, message: Message, now: float, *, grown: bool
+        self, request: PendingRequest, message: Message, now: float, *, grown: bool
     ) -> list[ev.Effect]:
         """Handles a sync reply whose statements were applied. `grown`: it had new members."""
         effects: list[ev.Effect] = [ev.Synced(request.peer_id)]
@@ -331,7 +331,9 @@ class Inquiries(Sender):
         self._table.answered(peer_id, now)
         self.again(peer_id, now + self._table.judge.window_s() / 2)
 
-    def unanswered(self, request: Asked, now: float, *, cut_off: bool) -> list[ev.MemberChanged]:
+    def unanswered(
+        self, request: PendingRequest, now: float, *, cut_off: bool
+    ) -> list[ev.MemberChanged]:
         """Handles a failed probe. A refused connection means failure; a timeout, another probe.
 
         `cut_off` means that this node reaches nobody, so the refusal may come from our own machine.

@@ -137,7 +137,7 @@ def suspicion_s(
 _CONFIRMATIONS = 3  # Lifeguard's K: more confirmations do not shorten a suspicion further
 
 
-class Detector:
+class FailureDetector:
     """Probes the members that this node observes, and decides when to accuse them."""
 
     def __init__(self, config: GossipConfig, table: MemberStates, rng: random.Random) -> None:
@@ -248,7 +248,7 @@ class Detector:
             watch.rpc_id = None
             watch.next_at = now
 
-    def run_out(self, now: float) -> list[str]:
+    def expired_suspicions(self, now: float) -> list[str]:
         """Peers whose suspicion has expired, to be accused of having failed."""
         out = []
         for peer_id, watch in self._watches.items():

@@ -224,7 +224,7 @@ class Synced:
 
 
 @dataclass(frozen=True, slots=True)
-class Copied:
+class DuplicateIdentity:
     """Another node, at these multiaddrs, is a member with our identity."""
 
     addrs: tuple[str, ...]
@@ -236,5 +236,13 @@ class Departed:
 
 
 Effect = (
-    Send | Reply | MemberChanged | Accused | PeerRefused | Misbehaved | Synced | Copied | Departed
+    Send
+    | Reply
+    | MemberChanged
+    | Accused
+    | PeerRefused
+    | Misbehaved
+    | Synced
+    | DuplicateIdentity
+    | Departed
 )

@@ -23,7 +23,7 @@ from p2pnet.gossip import gossip_events as ev
 from p2pnet.gossip.membership import Membership
 from p2pnet.gossip.messages import NO_MESSAGE, Kinds, write_message
 from p2pnet.gossip.statements import Capabilities, MemberRecord, Versions, raw_of
-from p2pnet.net.network import ConnectionChange, Network, copy_of_us
+from p2pnet.net.network import ConnectionChange, Network, duplicate_identity_warning
 from p2pnet.v1 import common_pb2
 
 if TYPE_CHECKING:
@@ -231,8 +231,10 @@ class Gossip:
                     log.info("peer %s does not serve gossip; it may be starting", short(peer_id))
                 case ev.Misbehaved(peer_id, detail):
                     self._warn_once(peer_id, f"peer {short(peer_id)} misbehaves: {detail}")
-                case ev.Copied(addrs):
-                    self._warn_once(self._network.peer_id, copy_of_us(", ".join(addrs)))
+                case ev.DuplicateIdentity(addrs):
+                    self._warn_once(
+                        self._network.peer_id, duplicate_identity_warning(", ".join(addrs))
+                    )
                 case ev.Synced():
                     self.synced.set()
                 case ev.Departed():

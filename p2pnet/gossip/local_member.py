@@ -6,8 +6,8 @@ import math
 
 from p2pnet.base.keys import KeyPair
 from p2pnet.gossip.dissemination import News, Purpose, Sender, Shared
-from p2pnet.gossip.failure_detector import Detector
-from p2pnet.gossip.gossip_events import Copied, Departed, Description, Effect, State
+from p2pnet.gossip.failure_detector import FailureDetector
+from p2pnet.gossip.gossip_events import Departed, Description, DuplicateIdentity, Effect, State
 from p2pnet.gossip.messages import Kinds
 from p2pnet.gossip.statements import (
     INCARNATION_MAX,
@@ -33,7 +33,7 @@ class Presence(Sender):
     def __init__(
         self,
         shared: Shared,
-        detector: Detector,
+        detector: FailureDetector,
         news: News,
         keypair: KeyPair,
         description: Description,
@@ -123,7 +123,7 @@ class Presence(Sender):
         if self._superseded >= _DUPLICATE_THRESHOLD:
             pause_s = _PAUSE_S * 2.0 ** min(self._superseded - _DUPLICATE_THRESHOLD, 10)
             self._answer_at = now + min(pause_s, _PAUSE_S_MAX)
-            copied = [Copied(record.addrs)]
+            copied = [DuplicateIdentity(record.addrs)]
         self._incarnation, self._sequence = record.incarnation + 1, 0
         return [*self._spread(now), *copied]
 

@@ -14,7 +14,7 @@ from collections import deque
 from collections.abc import Iterable
 from dataclasses import replace
 
-from p2pnet.gossip.accusations import Judge, Mutes, Watchers
+from p2pnet.gossip.accusations import Judge, Mutes, Observers
 from p2pnet.gossip.gossip_events import GossipConfig, MemberChanged, State
 from p2pnet.gossip.member_ring import Entry, Roster
 from p2pnet.gossip.statements import MemberRecord, OpenAccusation
@@ -30,7 +30,7 @@ class MemberStates:
         self.me = me
         self._config = config
         self.roster = Roster(base)
-        self.watchers = Watchers(me, config, self.roster, group_of)
+        self.watchers = Observers(me, config, self.roster, group_of)
         self.judge = Judge(me, config, self.roster, self.watchers)
         self._accused: dict[str, None] = {}  # live members with accusations
         self._due: list[tuple[float, str]] = []  # a heap: (end of the time to refute, peer id)
@@ -56,7 +56,7 @@ class MemberStates:
 
     def connected(self, peer_id: str, addr: str) -> None:
         """Notes that a connection to a peer opened."""
-        self.judge.mended(peer_id)
+        self.judge.clear_broken(peer_id)
         self.watchers.seen(peer_id, addr)
 
     def disconnected(self, peer_id: str, now: float, *, telling: bool) -> list[MemberChanged]:
@@ -70,7 +70,7 @@ class MemberStates:
         if telling:
             self.judge.broken(peer_id, now)
         else:
-            self.judge.mended(peer_id)
+            self.judge.clear_broken(peer_id)
         return self._settle([peer_id], now)
 
     def add_member_record(self, record: MemberRecord, now: float) -> list[MemberChanged] | None:
@@ -284,4 +284,4 @@ class MemberStates:
         self.watchers.unseen(peer_id)
         self.watchers.changed(peer_id)
         self._accused.pop(peer_id, None)
-        self.judge.mended(peer_id)
+        self.judge.clear_broken(peer_id)

@@ -20,13 +20,21 @@ from p2pnet.base.core import Tick
 from p2pnet.base.keys import KeyPair
 from p2pnet.errors import MalformedError, RemoteError
 from p2pnet.gossip import gossip_events as ev
-from p2pnet.gossip.dissemination import Accuser, Inquiries, News, Pending, Purpose, Shared, Syncing
-from p2pnet.gossip.failure_detector import Detector
+from p2pnet.gossip.dissemination import (
+    Accuser,
+    AntiEntropy,
+    Inquiries,
+    News,
+    Pending,
+    Purpose,
+    Shared,
+)
+from p2pnet.gossip.failure_detector import FailureDetector
 from p2pnet.gossip.local_member import Presence
 from p2pnet.gossip.member_ring import Roster
 from p2pnet.gossip.member_states import MemberStates
-from p2pnet.gossip.messages import Kinds, Packer, read_message
-from p2pnet.gossip.receiving import Intake
+from p2pnet.gossip.messages import Kinds, MessageBuilder, read_message
+from p2pnet.gossip.receiving import Receiver
 from p2pnet.gossip.statements import OpenAccusation, Versions
 from p2pnet.gossip.vivaldi import Coordinate, Coordinates
 from p2pnet.net.multiaddr import GroupOf, ip_group
@@ -61,9 +69,9 @@ class Membership:
         self._config = config = config or ev.GossipConfig()
         self._versions = versions = versions or Versions()
         self._table = table = MemberStates(self._me, config, group_of, base)
-        self._detector = detector = Detector(config, table, rng)
+        self._detector = detector = FailureDetector(config, table, rng)
         self._coordinates = coordinates = Coordinates(rng)
-        self._builder = builder = Packer(config, table, rng, versions, client=client)
+        self._builder = builder = MessageBuilder(config, table, rng, versions, client=client)
         self._pending = pending = Pending(config, table)
         shared = Shared(config, table, builder, pending, rng)
         news = News(shared, client=client)
@@ -73,10 +81,10 @@ class Membership:
             shared, detector, news, keypair, described, versions,
             incarnation=incarnation, client=client,
         )  # fmt: skip
-        self._intake = Intake(shared, versions, detector, coordinates, news, presence)
+        self._intake = Receiver(shared, versions, detector, coordinates, news, presence)
         self._accuser = Accuser(shared, keypair, news)
         self._inquiries = Inquiries(shared, coordinates)
-        self._syncing = Syncing(shared, now)
+        self._syncing = AntiEntropy(shared, now)
         self._sweep_at = now + config.sweep_s
         self._awake_at = -math.inf  # when this node last resumed after a stall
         if not client:
@@ -266,10 +274,10 @@ class Membership:
         effects += self._table.expire(now)
         effects += self._inquiries.probe(now)
         self._watch(now)
-        run_out = self._detector.run_out(now)
-        for peer_id in run_out:
+        expired_suspicions = self._detector.expired_suspicions(now)
+        for peer_id in expired_suspicions:
             effects += self._accuser.accuse(peer_id, True, now)
-        if run_out:
+        if expired_suspicions:
             self._watch(now)
         for peer_id in self._detector.to_probe(now):
             data = self._builder.probe(Kinds.KIND_PROBE, peer_id, self._coordinates.here)

@@ -119,7 +119,7 @@ def write_message(
     result: SyncResult | None = None,
     coordinate: Coordinate | None = None,
 ) -> bytes:
-    """Serialises a message. The caller enforces the size limit (see `Parcel`).
+    """Serialises a message. The caller enforces the size limit (see `StatementBatch`).
 
     Statements are raw bytes, as returned by `statements.raw_of`.
     """
@@ -144,7 +144,7 @@ def write_message(
     return b"".join(parts)
 
 
-class Parcel:
+class StatementBatch:
     """Collects raw statements for one message, each once, up to a number of bytes."""
 
     def __init__(self, budget_bytes: int) -> None:
@@ -242,7 +242,7 @@ _COARSE = 4  # compare digests only if a peer's bucket spans at most this many o
 
 
 @dataclass(eq=False)
-class Packer:
+class MessageBuilder:
     """Builds each kind of gossip message from the member table and the rumours."""
 
     config: GossipConfig
@@ -281,7 +281,7 @@ class Packer:
 
         `newer` lists the members whose records the receiver has in outdated versions.
         """
-        parcel = Parcel(self.config.statements_bytes_max)
+        parcel = StatementBatch(self.config.statements_bytes_max)
         self._add_member(parcel, peer_id)
         for outdated in newer:
             self._add_member(parcel, outdated, member_record=True)
@@ -290,7 +290,7 @@ class Packer:
 
     def news(self, kind: Kind, first: Iterable[str] = ()) -> bytes | None:
         """A message with the members `first` and as much news as fits; None if it is empty."""
-        parcel = Parcel(self.config.statements_bytes_max)
+        parcel = StatementBatch(self.config.statements_bytes_max)
         for peer_id in first:
             self._add_member(parcel, peer_id, member_record=True)
         self._add_news(parcel, parcel.left_bytes)
@@ -299,7 +299,7 @@ class Packer:
 
     def accusation(self, accusation: OpenAccusation) -> bytes:
         """A message with one accusation."""
-        parcel = Parcel(self.config.statements_bytes_max)
+        parcel = StatementBatch(self.config.statements_bytes_max)
         parcel.accusation(accusation.raw)
         return self._serialise(Kinds.KIND_NEWS, parcel)
 
@@ -313,14 +313,14 @@ class Packer:
 
     def sync(self, peer_id: str, summary: Summary) -> bytes:
         """An anti-entropy request, with our own record and what we know about the receiver."""
-        parcel = Parcel(self.config.statements_bytes_max)
+        parcel = StatementBatch(self.config.statements_bytes_max)
         for first in (self.table.me, peer_id):
             self._add_member(parcel, first, member_record=True)
         return self._serialise(Kinds.KIND_SYNC, parcel, summary=summary)
 
     def sync_reply(self, peer_id: str, theirs: Summary, older: Iterable[str]) -> bytes:
         """An anti-entropy reply, with our members in the buckets whose digests differ."""
-        parcel = Parcel(self.config.statements_bytes_max)
+        parcel = StatementBatch(self.config.statements_bytes_max)
         for first in (self.table.me, peer_id, *older):
             self._add_member(parcel, first, member_record=True)
         result = self._add_differences(parcel, theirs)
@@ -333,7 +333,7 @@ class Packer:
 
         `theirs` are all the statements that the peer has sent for these buckets.
         """
-        parcel = Parcel(self.config.statements_bytes_max)
+        parcel = StatementBatch(self.config.statements_bytes_max)
         for index in told:
             for _, entry in self.table.roster.live_within(depth, index):
                 if entry.record.raw not in theirs:
@@ -344,7 +344,7 @@ class Packer:
         has_content = (parcel.member_records or parcel.accusations) and not self.client
         return self._serialise(Kinds.KIND_SYNC_REST, parcel) if has_content else None
 
-    def _add_differences(self, parcel: Parcel, theirs: Summary) -> SyncResult:
+    def _add_differences(self, parcel: StatementBatch, theirs: Summary) -> SyncResult:
         live = self.table.roster.live
         if self.client:
             return SyncResult(members=live)
@@ -367,7 +367,7 @@ class Packer:
             return False
         return self.table.roster.digests.get(depth, index) == digest
 
-    def _add_bucket(self, parcel: Parcel, depth: int, index: int) -> bool:
+    def _add_bucket(self, parcel: StatementBatch, depth: int, index: int) -> bool:
         """Adds a bucket's members. If they exceed a message, adds the newest and random ones."""
         entries = [entry for _, entry in self.table.roster.live_within(depth, index)]
         statements = [s for entry in entries for s in _statements(entry)]
@@ -383,12 +383,14 @@ class Packer:
                 parcel.accusation(raw)
         return fits
 
-    def _add_news(self, parcel: Parcel, budget_bytes: int) -> None:
+    def _add_news(self, parcel: StatementBatch, budget_bytes: int) -> None:
         budget_bytes = min(budget_bytes, parcel.left_bytes)
         for (_, accuser), raw in self._rumours.next_statements(budget_bytes):
             (parcel.accusation if accuser else parcel.member_record)(raw)
 
-    def _add_member(self, parcel: Parcel, peer_id: str, *, member_record: bool = False) -> None:
+    def _add_member(
+        self, parcel: StatementBatch, peer_id: str, *, member_record: bool = False
+    ) -> None:
         # Adds a member's accusations, and its record if requested or if it has left.
         entry = self.table.roster.get(peer_id)
         if entry is None:
@@ -401,7 +403,7 @@ class Packer:
     def _serialise(
         self,
         kind: Kind,
-        parcel: Parcel,
+        parcel: StatementBatch,
         *,
         summary: Summary | None = None,
         result: SyncResult | None = None,

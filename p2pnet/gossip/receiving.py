@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from p2pnet.base.keys import peer_id_of
 from p2pnet.gossip.dissemination import News, Sender, Shared
-from p2pnet.gossip.failure_detector import Detector
+from p2pnet.gossip.failure_detector import FailureDetector
 from p2pnet.gossip.gossip_events import Effect, PeerRefused, Reply
 from p2pnet.gossip.local_member import Presence
 from p2pnet.gossip.messages import Kinds, Message, read_request, write_message
@@ -19,7 +19,7 @@ from p2pnet.gossip.statements import (
 from p2pnet.gossip.vivaldi import Coordinates
 
 
-class Intake(Sender):
+class Receiver(Sender):
     """Verifies and applies received statements. Those about this node go to `LocalMember`.
 
     A request is answered with the statements that its sender lacks.
@@ -29,7 +29,7 @@ class Intake(Sender):
         self,
         shared: Shared,
         versions: Versions,
-        detector: Detector,
+        detector: FailureDetector,
         coordinates: Coordinates,
         news: News,
         presence: Presence,

@@ -19,7 +19,7 @@ from p2pnet.base.keys import KeyPair
 from p2pnet.errors import ForgedError, MalformedError
 from p2pnet.records.access import ANYONE
 from p2pnet.records.charter import access_of
-from p2pnet.records.service import Newest, Service, Verdict, open_service, parse_signed
+from p2pnet.records.service import Service, ServiceTracker, Verdict, open_service, parse_signed
 from p2pnet.v1 import common_pb2
 from p2pnet.v1.log_pb2 import AccessTerms
 
@@ -65,10 +65,10 @@ def _governed(payload: bytes) -> Governed | None:
         return None
     if len(lists) > LISTS_MAX:
         raise MalformedError(f"terms name at most {LISTS_MAX} lists of a charter")
-    newest = Newest("")
+    newest = ServiceTracker("")
     for data in lists:
         if newest.service is None:
-            newest = Newest(_opened(data).service_id)
+            newest = ServiceTracker(_opened(data).service_id)
         if newest.offer(parse_signed(data)) is not Verdict.NEW:
             raise ForgedError("the lists of a charter do not follow each other")
     service = newest.service

@@ -25,7 +25,7 @@ def anybody(peer_id: str) -> bool:
     return True
 
 
-class MemberList:
+class Allowlist:
     """A file with one peer id or multiaddr per line; `#` starts a comment.
 
     The file is reloaded whenever it changes. Thread-safe.

@@ -185,7 +185,7 @@ class Connections:
                 _log.exception("a watcher of connections failed")
 
 
-def watch_for_death(tcp: trio.SocketStream) -> None:
+def enable_keepalive(tcp: trio.SocketStream) -> None:
     """Enables TCP keepalive, so that the kernel closes a connection to a dead machine."""
     if tcp.socket.family not in (socket.AF_INET, socket.AF_INET6):
         return  # a local socket

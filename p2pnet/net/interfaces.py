@@ -70,7 +70,7 @@ def machine_ips() -> list[IPAddress]:
     default_interfaces = {
         version: default_interface(version, read_kernel(_ROUTES[version])) for version in (4, 6)
     }
-    transient = passing_ip6(read_kernel(_IP6_FLAGS))
+    transient = transient_ip6(read_kernel(_IP6_FLAGS))
     first: list[IPAddress] = []
     others: list[IPAddress] = []
     for name, ip in sorted(_all_ips(), key=lambda entry: entry[0]):
@@ -102,7 +102,7 @@ def default_interface(version: int, routes: str) -> str:
     return min(found, default=(0, ""))[1]
 
 
-def passing_ip6(flags: str) -> frozenset[IPAddress]:
+def transient_ip6(flags: str) -> frozenset[IPAddress]:
     """The temporary, deprecated and failed IPv6 addresses in the text of /proc/net/if_inet6."""
     rows = [line.split() for line in flags.splitlines()]
     return frozenset(

@@ -26,8 +26,8 @@ from p2pnet.net import multiaddr
 from p2pnet.net.allowlist import Admits, Refuses, anybody
 from p2pnet.net.connections import Connection, Identity
 from p2pnet.net.muxed_connection import MuxedConnection, SecureChannel
-from p2pnet.net.network import Handler, copy_of_us
-from p2pnet.net.streams import Conversation, Pipe, agreed, proposal, propose, refusal, settle
+from p2pnet.net.network import Handler, duplicate_identity_warning
+from p2pnet.net.streams import Pipe, StreamReader, agreed, proposal, propose, refusal, settle
 from p2pnet.net.swarm import Swarm
 from p2pnet.net.varint import frame
 from p2pnet.v1.session_pb2 import Credentials
@@ -106,9 +106,9 @@ class _Tcp(TrioTCPStream):
     async def read(self, n: int | None = None) -> bytes:
         if self._proposed:
             proposed, self._proposed = self._proposed, ""
-            talk = Conversation(self)
-            await agreed(talk, proposed)
-            self.ahead = talk.unparsed()
+            reader = StreamReader(self)
+            await agreed(reader, proposed)
+            self.ahead = reader.unparsed()
         if not self.ahead:
             self.ahead = await super().read(_READ_BYTES)
         data, self.ahead = self.ahead[:n], self.ahead[n:] if n is not None else b""
@@ -199,32 +199,32 @@ class _Upgrader:
         if not self._admits(remote):
             raise RefusedError(f"peer {short(remote)} is not a member of this closed swarm")
         try:
-            talk = await (propose if initiator else _accept_protocol)(channel, _YAMUX)
+            reader = await (propose if initiator else _accept_protocol)(channel, _YAMUX)
         except RefusedError as error:
             if self._logged.get(remote) != str(error):
                 keep_latest(self._logged, remote, str(error), _LOGGED_MAX)
                 _log.warning("peer %s refuses this node: %s", short(remote), error)
             raise
-        return MuxedConnection(channel, remote, initiator=initiator, ahead=talk.unparsed())
+        return MuxedConnection(channel, remote, initiator=initiator, ahead=reader.unparsed())
 
     def _explain_own_identity(self, tcp: trio.SocketStream, static: bytes) -> str:
         """Explains why a peer has our own identity; warns if it is a different node."""
         if static == self._own_static:
             return "a node does not connect to itself"
         host = multiaddr.parse(multiaddr.of_socket(*tcp.socket.getpeername()[:2])).host
-        why = copy_of_us(host)
+        why = duplicate_identity_warning(host)
         if host not in self._logged:
             keep_latest(self._logged, host, why, _LOGGED_MAX)
             _log.warning("%s", why)
         return why
 
 
-async def _accept_protocol(stream: Pipe, protocol: str) -> Conversation:
+async def _accept_protocol(stream: Pipe, protocol: str) -> StreamReader:
     """The server's side of `propose`."""
-    talk = Conversation(stream)
-    if await settle(talk, (protocol,)) is None:
+    reader = StreamReader(stream)
+    if await settle(reader, (protocol,)) is None:
         raise UnreachableError("the peer closed the connection")
-    return talk
+    return reader
 
 
 class Libp2pNetwork(Swarm):
@@ -314,8 +314,8 @@ class Libp2pNetwork(Swarm):
             try:
                 stream = await connection.muxed.open_stream()
                 try:
-                    talk = await propose(stream, _PUSH)
-                    await talk.stream.write(self._identity_for(connection))
+                    reader = await propose(stream, _PUSH)
+                    await reader.stream.write(self._identity_for(connection))
                     await stream.close()
                 except BaseException:
                     await stream.reset()
@@ -323,9 +323,9 @@ class Libp2pNetwork(Swarm):
             except RemoteError as error:  # not every peer supports it
                 _log.debug("identify/push failed for peer %s: %s", short(connection.peer_id), error)
 
-    async def _identity_pushed(self, talk: Conversation, peer_id: str) -> None:
+    async def _identity_pushed(self, reader: StreamReader, peer_id: str) -> None:
         connection = self._connections.best(peer_id)
-        pushed = await _read_identity(talk, peer_id)
+        pushed = await _read_identity(reader, peer_id)
         if connection is None:
             return
         if (known := connection.identity) is not None:  # a push may contain only the changed fields
@@ -334,8 +334,8 @@ class Libp2pNetwork(Swarm):
         elif pushed.protocols:  # otherwise a full identify is still needed
             connection.identity = pushed
 
-    async def _identify_us(self, talk: Conversation, peer_id: str) -> None:
-        await talk.stream.write(self._identity_for(self._connections.best(peer_id)))
+    async def _identify_us(self, reader: StreamReader, peer_id: str) -> None:
+        await reader.stream.write(self._identity_for(self._connections.best(peer_id)))
 
     def _identity_for(self, connection: Connection | None) -> bytes:
         message = Identify(
@@ -371,8 +371,8 @@ async def _ask_identify(connection: Connection) -> Identity:
         await stream.reset()
 
 
-async def _read_identity(talk: Conversation, peer_id: str) -> Identity:
-    data = await talk.message(_IDENTIFY_S)
+async def _read_identity(reader: StreamReader, peer_id: str) -> Identity:
+    data = await reader.message(_IDENTIFY_S)
     message = parse_message(Identify, data or b"")
     names = message.protocols
     # Identify is proto2, whose strings arrive as bytes if they are not UTF-8.
@@ -385,11 +385,11 @@ async def _read_identity(talk: Conversation, peer_id: str) -> Identity:
     return Identity(tuple(sorted(set(names))), addrs)
 
 
-async def _echo(talk: Conversation, peer_id: str) -> None:
+async def _echo(reader: StreamReader, peer_id: str) -> None:
     """Serves ping, echoing all received data at once to test large packets in both directions."""
-    data = talk.unparsed()
-    while data or (data := await talk.stream.read()):
-        await talk.stream.write(data)
+    data = reader.unparsed()
+    while data or (data := await reader.stream.read()):
+        await reader.stream.write(data)
         data = b""
 
 

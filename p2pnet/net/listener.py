@@ -34,7 +34,7 @@ class _Handshake:
     scope: trio.CancelScope
 
 
-class Newcomers:
+class InboundHandshakes:
     """The inbound connections that are not yet authenticated. Accepted ones go to `serve`."""
 
     def __init__(

@@ -96,7 +96,7 @@ class _Listener(ServiceListener):
         """Does nothing: the failure detector decides whether a peer is gone."""
 
 
-class Lan:
+class MdnsDiscovery:
     """Discovers nodes on all local networks of this machine, following network changes.
 
     Args:

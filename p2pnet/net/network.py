@@ -37,7 +37,7 @@ class ConnectionChange:
     addr: str  # the peer's observed address, or "" if unknown
 
 
-def copy_of_us(where: str) -> str:
+def duplicate_identity_warning(where: str) -> str:
     """The warning for the user when another node has authenticated with this node's identity."""
     return (
         f"another node runs with this node's identity, at {where}: its data directory is a copy of "

@@ -58,7 +58,7 @@ class ByteStream(Pipe, Protocol):
         """Whether neither side has closed it."""
 
 
-class Conversation:
+class StreamReader:
     """A buffered reader of a stream, for multistream lines, messages or raw bytes."""
 
     def __init__(self, stream: Pipe) -> None:
@@ -122,17 +122,17 @@ class Conversation:
 
 
 # Takes over a stream once its protocol is negotiated.
-StreamHandler = Callable[[Conversation, str], Awaitable[None]]
+StreamHandler = Callable[[StreamReader, str], Awaitable[None]]
 
 
 def answering(handler: Handler) -> StreamHandler:
     """Wraps a `Handler` in a stream handler that answers each message."""
 
-    async def serve(talk: Conversation, peer_id: str) -> None:
-        while (message := await talk.message(_IDLE_S)) is not None:
+    async def serve(reader: StreamReader, peer_id: str) -> None:
+        while (message := await reader.message(_IDLE_S)) is not None:
             reply = await handler(peer_id, message)
             if reply is not None:
-                await talk.stream.write(frame(reply))
+                await reader.stream.write(frame(reply))
 
     return serve
 
@@ -143,16 +143,16 @@ async def answer(stream: ByteStream, peer_id: str, handlers: Mapping[str, Stream
     Raises:
         MalformedError, and anything that a handler raises.
     """
-    talk = Conversation(stream)
+    reader = StreamReader(stream)
     with trio.move_on_after(_NEGOTIATION_S) as scope:
-        protocol = await settle(talk, handlers)
+        protocol = await settle(reader, handlers)
     if scope.cancelled_caught:
         raise MalformedError("the protocol negotiation of a stream timed out")
     if protocol is not None:
-        await handlers[protocol](talk, peer_id)
+        await handlers[protocol](reader, peer_id)
 
 
-async def settle(talk: Conversation, spoken: Container[str]) -> str | None:
+async def settle(reader: StreamReader, spoken: Container[str]) -> str | None:
     """Negotiates as the server; returns the first proposed protocol that is in `spoken`.
 
     Returns None if the peer ends the stream without proposing one.
@@ -160,28 +160,28 @@ async def settle(talk: Conversation, spoken: Container[str]) -> str | None:
     Raises:
         MalformedError: not multistream-select, or too many unknown protocols.
     """
-    if (hello := await talk.line()) is None:
+    if (hello := await reader.line()) is None:
         return None
     _check_refusal(hello)
     if hello != _MULTISTREAM:
         raise MalformedError("a stream does not begin with multistream-select")
-    await talk.stream.write(_framed(_MULTISTREAM))
+    await reader.stream.write(_framed(_MULTISTREAM))
     for turn in range(_PROPOSALS_MAX):
         try:
-            if (proposal := await talk.line()) is None:
+            if (proposal := await reader.line()) is None:
                 return None
         except MalformedError:
             if turn == 0:
                 raise
             return None  # the message that followed the proposal of an unknown protocol
         if proposal in spoken:
-            await talk.stream.write(_framed(proposal))
+            await reader.stream.write(_framed(proposal))
             return proposal
-        await talk.stream.write(_framed(_NOT_AVAILABLE))
+        await reader.stream.write(_framed(_NOT_AVAILABLE))
     raise MalformedError("the peer proposed too many unknown protocols")
 
 
-async def propose(stream: Pipe, protocol: str, first: bytes = b"") -> Conversation:
+async def propose(stream: Pipe, protocol: str, first: bytes = b"") -> StreamReader:
     """Negotiates as the client on a new stream, and sends `first` along.
 
     Raises:
@@ -189,9 +189,9 @@ async def propose(stream: Pipe, protocol: str, first: bytes = b"") -> Conversati
         UnreachableError: the stream ended.
     """
     await stream.write(proposal(protocol) + first)
-    talk = Conversation(stream)
-    await agreed(talk, protocol)
-    return talk
+    reader = StreamReader(stream)
+    await agreed(reader, protocol)
+    return reader
 
 
 def proposal(protocol: str) -> bytes:
@@ -199,10 +199,10 @@ def proposal(protocol: str) -> bytes:
     return _framed(_MULTISTREAM) + _framed(protocol)
 
 
-async def agreed(talk: Conversation, protocol: str) -> None:
+async def agreed(reader: StreamReader, protocol: str) -> None:
     """Waits until the peer has accepted a `proposal`; raises like `propose`."""
     for expected in (_MULTISTREAM, protocol):
-        got = await talk.line()
+        got = await reader.line()
         if got is None:
             raise UnreachableError("the peer closed the stream")
         _check_refusal(got)
@@ -221,7 +221,7 @@ class Pool:
         self._slots = trio.Semaphore(_STREAMS_PER_PROTOCOL)
         self._open_stream = open_stream
         self._protocol = protocol
-        self._idle: list[tuple[ByteStream, Conversation]] = []
+        self._idle: list[tuple[ByteStream, StreamReader]] = []
 
     @asynccontextmanager
     async def slot(self) -> AsyncIterator[None]:
@@ -246,37 +246,37 @@ class Pool:
             MalformedError: the reply is too large, or the peer does not speak the protocol.
         """
         while self._idle and wants_reply:
-            stream, talk = self._idle.pop()
+            stream, reader = self._idle.pop()
             if not stream.usable():
                 await stream.reset()
                 continue
             try:
-                return await self._exchange(stream, talk, frame(message))
+                return await self._exchange(stream, reader, frame(message))
             except UnreachableError:
                 break
         stream = await self._open_stream()
         try:
-            talk = await propose(stream, self._protocol, frame(message))
+            reader = await propose(stream, self._protocol, frame(message))
             if not wants_reply:
                 return await _end(stream)
         except BaseException:
             await stream.reset()
             raise
-        return await self._exchange(stream, talk)
+        return await self._exchange(stream, reader)
 
     async def _exchange(
-        self, stream: ByteStream, talk: Conversation, request: bytes = b""
+        self, stream: ByteStream, reader: StreamReader, request: bytes = b""
     ) -> bytes:
         try:
             if request:
                 await stream.write(request)
-            reply = await talk.message(float("inf"))  # the caller has the deadline
+            reply = await reader.message(float("inf"))  # the caller has the deadline
             if reply is None:
                 raise UnreachableError("the peer ended the stream without a reply")
         except BaseException:
             await stream.reset()
             raise
-        self._idle.append((stream, talk))
+        self._idle.append((stream, reader))
         return reply
 
 

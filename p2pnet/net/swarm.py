@@ -30,9 +30,9 @@ from p2pnet.errors import (
 )
 from p2pnet.net import multiaddr
 from p2pnet.net.connection_limits import group_of
-from p2pnet.net.connections import Connection, Connections, watch_for_death
+from p2pnet.net.connections import Connection, Connections, enable_keepalive
 from p2pnet.net.interfaces import is_offline, reachable_addrs
-from p2pnet.net.listener import Newcomers
+from p2pnet.net.listener import InboundHandshakes
 from p2pnet.net.multiaddr import ip_group
 from p2pnet.net.muxed_connection import MuxedConnection
 from p2pnet.net.nat import tunnel
@@ -108,7 +108,7 @@ class Swarm:
         self._connections = Connections(connections_max)
         self._handlers: dict[str, StreamHandler] = {}
         self._dials: dict[_Dial, None] = {}  # oldest first
-        self._handshakes = Newcomers(nursery, self._accept)
+        self._handshakes = InboundHandshakes(nursery, self._accept)
         self._group_locks: WeakValueDictionary[str, trio.Lock] = WeakValueDictionary()
         self._answering = 0
         self._addrs: tuple[str, ...] = ()
@@ -335,7 +335,7 @@ class Swarm:
         dial.accepted = True
         connection: Connection | None = None
         try:
-            watch_for_death(tcp)
+            enable_keepalive(tcp)
             # Record the IP address, not the DNS name, which anyone can point anywhere.
             host, port = tcp.socket.getpeername()[:2]
             where = multiaddr.of_socket(host, port)
@@ -401,7 +401,7 @@ class Swarm:
         muxed: MuxedConnection | None = None
         try:
             with self._handshakes.handshake(group):
-                watch_for_death(tcp)
+                enable_keepalive(tcp)
                 if handler := self._plain.get(await tcp.socket.recv(1, socket.MSG_PEEK)):
                     await handler(tcp)
                     return

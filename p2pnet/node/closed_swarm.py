@@ -15,7 +15,7 @@ from p2pnet.base.clock import wall_ms
 from p2pnet.base.core import keep_latest
 from p2pnet.base.keys import short
 from p2pnet.errors import RemoteError, UsageError
-from p2pnet.net.allowlist import MemberList, Refuses
+from p2pnet.net.allowlist import Allowlist, Refuses
 from p2pnet.node.host_policy import refresh_list
 from p2pnet.node.list_store_shell import NodeDht
 from p2pnet.records.credentials import CREDENTIALS_MAX, open_credential, revocations_id
@@ -40,7 +40,7 @@ class ClosedSwarm:
     def __init__(
         self,
         me: str,
-        lists: Sequence[MemberList],
+        lists: Sequence[Allowlist],
         authorities: Sequence[str],
         revoked: Callable[[str], frozenset[str]] = lambda authority: frozenset(),
         now_ms: Callable[[], int] = wall_ms,

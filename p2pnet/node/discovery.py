@@ -16,14 +16,14 @@ from p2pnet.base.keys import KeyPair
 from p2pnet.bootstrap.introduction import OpenIntroduction
 from p2pnet.bootstrap.joining import NEAR_MAX, Joining, Rendezvous
 from p2pnet.bootstrap.probe import probe
-from p2pnet.bootstrap.sources import WayIn, read_all
+from p2pnet.bootstrap.sources import HivemindSource, read_all
 from p2pnet.dht.wire import KAD_PROTOCOL
 from p2pnet.errors import RemoteError, UnreachableError
 from p2pnet.gossip.gossip_shell import Gossip
 from p2pnet.gossip.snapshot import Known
 from p2pnet.net.interfaces import reachable_addrs
 from p2pnet.net.libp2p import Libp2pNetwork
-from p2pnet.net.mdns import Lan
+from p2pnet.net.mdns import MdnsDiscovery
 from p2pnet.net.multiaddr import parse
 from p2pnet.net.network import PeerInfo
 from p2pnet.node.list_store_shell import NodeDht
@@ -42,8 +42,8 @@ DHT_TIMEOUT_S, QUERY_TIMEOUT_S = 10.0, 25.0  # per attempt, and in total
 TRIES, RETRY_S = 3, 1.0
 
 #: Finds bootstrap peers in another system, given the DHT's protocol id.
-LOOKUPS: Slot[Callable[[WayIn, str, random.Random], Awaitable[list[OpenIntroduction]]]] = Slot(
-    "bootstrap lookup"
+LOOKUPS: Slot[Callable[[HivemindSource, str, random.Random], Awaitable[list[OpenIntroduction]]]] = (
+    Slot("bootstrap lookup")
 )
 
 logger = logging.getLogger(__name__)
@@ -80,7 +80,7 @@ class Discovery:
         )
         self.saved = SavedState(directory, network.peer_id, gossip, dht, rng=rng)
         self._known: Sequence[Known] = ()
-        self._lan: Lan | None = None
+        self._lan: MdnsDiscovery | None = None
 
     async def restore(self, nursery: trio.Nursery) -> None:
         """Lists the members of the last run, and gives the DHT its records back."""
@@ -184,7 +184,7 @@ class Discovery:
                 self.joining.neighbour_found(peer)
 
         listening = self._network.listening
-        self._lan = Lan(self._network.peer_id, lambda: reachable_addrs(listening), found)
+        self._lan = MdnsDiscovery(self._network.peer_id, lambda: reachable_addrs(listening), found)
         nursery.start_soon(self._lan.run)
         if self._config.joins_lan and self._lan.has_any and alone:
             with trio.move_on_after(NEIGHBOURS_S):

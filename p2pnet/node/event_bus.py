@@ -141,7 +141,7 @@ class EventBus:
     ) -> None:
         self._on_event = on_event
         self.causality = causality or Causality()
-        self.causality.on_apart = self._note_apart
+        self.causality.on_skew = self._note_apart
         self._loop: asyncio.AbstractEventLoop | None = None
         self._followers: list[asyncio.Queue[StoredEvent]] = []
         self._lock = threading.Lock()

@@ -22,7 +22,7 @@ from p2pnet.errors import LocalError, P2PNetError, RemoteError, ResourceError, U
 from p2pnet.net.network import Network
 from p2pnet.records import proposals
 from p2pnet.records.keyspace import service_key
-from p2pnet.records.list_store import Lists
+from p2pnet.records.list_store import ListStore
 from p2pnet.records.proposals import ranks_by_key
 from p2pnet.records.record import SERVICE, OpenRecord, OwnRecords
 from p2pnet.records.service import SIGNED_BYTES_MAX, Service, parse_signed
@@ -110,7 +110,7 @@ class ListStoreShell:
     ) -> None:
         """Loads the files. An unreadable file is left untouched and recorded in `unreadable`."""
         self._dht = dht
-        self.known = lists = Lists()
+        self.known = lists = ListStore()
         self._keypair = keypair
         self._directory = directory
         self._rng = rng
@@ -122,7 +122,7 @@ class ListStoreShell:
         for file in () if directory is None else finished_files(directory):
             try:
                 data = read_whole(file, _FILE_BYTES_MAX) or b""
-                known = proposals.open_any(parse_signed(unseal(_KIND, _VERSION, data)))
+                known = proposals.open_list_or_proposal(parse_signed(unseal(_KIND, _VERSION, data)))
                 lists.add_at(file.name.partition(".")[0], known)
             except (LocalError, RemoteError) as error:
                 advice = "delete it to start with the list in the DHT"
@@ -178,7 +178,7 @@ class ListStoreShell:
             UnreachableError: no peer has stored it yet.
         """
         self.known.add(signed)
-        known = self.known.copy_of(proposals.open_any(signed))
+        known = self.known.copy_of(proposals.open_list_or_proposal(signed))
         await self.save()
         for place in proposals.places(known):
             self._kept[place] = known.payload

@@ -9,9 +9,9 @@ from pathlib import Path
 from typing import Any
 
 from p2pnet.base.units import AUTO, Hours
-from p2pnet.bootstrap.sources import WayIn
+from p2pnet.bootstrap.sources import HivemindSource
 from p2pnet.dht.wire import KAD_PROTOCOL
-from p2pnet.net.allowlist import MemberList
+from p2pnet.net.allowlist import Allowlist
 
 
 @dataclass(frozen=True, slots=True)
@@ -35,7 +35,7 @@ class NodeConfig:
     """The sources that `bootstrap` was read from. They are reread while the node is alone."""
     bootstrap_unread: bool = False
     """Whether a source could not be read, so a swarm may exist although `bootstrap` is empty."""
-    ways_in: tuple[WayIn, ...] = ()
+    ways_in: tuple[HivemindSource, ...] = ()
     """Hivemind swarms in which bootstrap peers have published their addresses."""
     cpus: float | None = None
     """CPUs to contribute; None for all."""
@@ -51,7 +51,7 @@ class NodeConfig:
     """Where the networks that this node orchestrates store logs and states; "" for on peers."""
     service: str = ""
     """The id or file of the only service whose networks it accepts; "" for any network."""
-    members: tuple[MemberList, ...] = ()
+    members: tuple[Allowlist, ...] = ()
     authorities: tuple[str, ...] = ()
     """Only peers in `members`, or with a credential from one of `authorities`, may connect. If both
     are empty, any peer may."""

@@ -229,7 +229,7 @@ class PNode:
         connectivity = Connectivity(node, nursery, self._listener.reachability_changed)
         self._connectivity = self._control.connectivity = connectivity
         routes = DirectRoutes(connectivity.meetings, node.bridge, node.events, node.socket.parent)
-        node.dialer.use_ways(routes)
+        node.dialer.use_route_finder(routes)
         if node.device.name == CPU and can_compute():  # a GPU has been measured already
             nursery.start_soon(node.record.measure, node.directory)
         for part in (self._probe, node.discovery.saved, node.policy, self._today):

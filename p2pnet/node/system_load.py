@@ -33,7 +33,7 @@ def lower_priority() -> None:
     """
     with suppress(OSError):
         os.nice(NICENESS)
-    system.let_disk_go_first()
+    system.lower_io_priority()
 
 
 class MachineMonitor:
@@ -75,7 +75,7 @@ def _cpu_s() -> tuple[float, float]:
     times = psutil.cpu_times()
     # Linux has that of virtual machines also in `user` and `nice`.
     twice = getattr(times, "guest", 0.0) + getattr(times, "guest_nice", 0.0)
-    return system.others_s(times), sum(times) - twice
+    return system.other_programs_cpu_s(times), sum(times) - twice
 
 
 def _is_on_battery() -> bool:

@@ -26,8 +26,8 @@ from p2pnet.records.record import SERVICE, OpenRecord
 from p2pnet.records.service import (
     PAYLOAD_BYTES_MAX,
     REVOKED,
-    Newest,
     Service,
+    ServiceTracker,
     id_in,
     missing,
     parse_signed,
@@ -69,7 +69,7 @@ def _peer_ids(keys: tuple[tuple[bytes, ...], ...]) -> frozenset[str]:
     return frozenset(peer_id_of(key) for each in keys for key in each)
 
 
-class Lists:
+class ListStore:
     """The known lists by id, in bounded tables."""
 
     def __init__(self) -> None:
@@ -90,9 +90,9 @@ class Lists:
         """Like `of`, by DHT key."""
         return self.of(self._by_key.get(key, ""))
 
-    def newest(self, service_id: str) -> Newest:
+    def newest(self, service_id: str) -> ServiceTracker:
         """A service's current state, found by following its changes of governors from the start."""
-        newest, looked = Newest(service_id), ""
+        newest, looked = ServiceTracker(service_id), ""
         while looked != newest.found_by:
             looked = newest.found_by
             for known in self.of(looked):
@@ -139,7 +139,7 @@ class Lists:
         with suppress(RemoteError):
             record = parse_canonical(records_pb2.Record, signed.payload, RECORD_BYTES_MAX)
             if record.kind == SERVICE:
-                self.add(proposals.open_any(parse_signed(record.body)).signed, source)
+                self.add(proposals.open_list_or_proposal(parse_signed(record.body)).signed, source)
 
     def add(self, signed: records_pb2.SignedService, source: str = "") -> bool:
         """Verifies and adds a list; returns whether the store changed.
@@ -149,7 +149,7 @@ class Lists:
         """
         manifest = parse_canonical(records_pb2.ServiceManifest, signed.payload, PAYLOAD_BYTES_MAX)
         copies = (stored for stored in self.of(id_in(manifest)) if stored.payload == signed.payload)
-        known = next(copies, None) or proposals.open_any(signed)
+        known = next(copies, None) or proposals.open_list_or_proposal(signed)
         if missing(known):
             known = self._joined(known)
         if known.charter is not None and not missing(known):
@@ -182,7 +182,9 @@ class Lists:
         """Merges a proposal with the stored copy's signatures, which may complete it."""
         for stored in self.of(proposals.board_of(proposal)):
             if stored.payload == proposal.payload:
-                proposal = proposals.open_any(proposals.joined(stored.signed, proposal.signed))
+                proposal = proposals.open_list_or_proposal(
+                    proposals.joined(stored.signed, proposal.signed)
+                )
         return proposal
 
     def forget_lapsed(self, now_ms: int) -> None:

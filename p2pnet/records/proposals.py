@@ -40,7 +40,7 @@ def id_of(digest: bytes) -> str:
     return digest[:16].hex()
 
 
-def open_any(signed: records_pb2.SignedService) -> Service:
+def open_list_or_proposal(signed: records_pb2.SignedService) -> Service:
     """Verifies a fully signed list, or a proposal that at least its proposer has signed.
 
     Raises:

@@ -159,10 +159,10 @@ def merge(records: Iterable[OpenRecord]) -> list[OpenRecord]:
         if known is None or (known.rank, known.age_s) < (record.rank, record.age_s):
             newest[record.author] = record
     in_order = sorted(newest.values(), key=lambda r: (r.term, r.sequence, r.author), reverse=True)
-    return in_date(in_order)[:AUTHORS_MAX]
+    return drop_old_terms(in_order)[:AUTHORS_MAX]
 
 
-def in_date(records: Iterable[OpenRecord]) -> list[OpenRecord]:
+def drop_old_terms(records: Iterable[OpenRecord]) -> list[OpenRecord]:
     """Keeps, of the records under one key, those with the highest term of their subject."""
     all_of = list(records)
     highest: dict[str, int] = {}

@@ -28,7 +28,7 @@ def after_refusal(refused: int, wall_ms: int) -> int:
 
 
 @dataclass(slots=True)
-class Numbering:
+class SequenceNumbers:
     """Tracks, by key, the author's sequence numbers that are ahead of the clock."""
 
     author: KeyPair

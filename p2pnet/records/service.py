@@ -300,7 +300,7 @@ class Verdict(StrEnum):
     FOREIGN = "foreign"  # belongs to a service other than the pinned one
 
 
-class Newest:
+class ServiceTracker:
     """Tracks the newest list of one service. The version never decreases.
 
     Of two lists with the same version, the first one seen is kept: only the governors can resolve

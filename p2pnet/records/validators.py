@@ -17,7 +17,7 @@ from p2pnet.records.manifest import (
     network_id_of,
     open_manifest,
 )
-from p2pnet.records.proposals import open_any, ranks_by_key
+from p2pnet.records.proposals import open_list_or_proposal, ranks_by_key
 from p2pnet.records.record import (
     ALLOCATION,
     BODY_BYTES_MAX,
@@ -138,7 +138,7 @@ def _open_network(record: records_pb2.Record, author: str) -> records_pb2.Networ
 def _open_service(record: records_pb2.Record) -> records_pb2.SignedService:
     """Verifies a service's signed list, or a proposal. Any peer may publish either."""
     signed = parse_signed(record.body)
-    ranks = ranks_by_key(open_any(signed))
+    ranks = ranks_by_key(open_list_or_proposal(signed))
     if record.key not in ranks:
         raise ForgedError("a service's record is under the wrong key")
     if record.epoch != ranks[record.key]:  # holders keep the 32 records of highest term

@@ -20,7 +20,7 @@ from contextlib import suppress
 from typing import Any, TypeVar
 
 from p2pnet.base import clock
-from p2pnet.base.system import lower_thread
+from p2pnet.base.system import lower_thread_priority
 from p2pnet.base.units import CPU, CUDA_ENVIRONMENT
 from p2pnet.errors import CancelledByUs, ResourceError
 
@@ -177,7 +177,7 @@ class ComputeThread:
             _make_deterministic(torch)
         # Only after the import, which would otherwise take minutes on a busy machine.
         if self._niceness:
-            lower_thread(self._niceness)
+            lower_thread_priority(self._niceness)
         self._ready = True
         logger.debug(
             "torch %s computes on %s with %d threads", torch.__version__, self.device, self.threads

@@ -20,7 +20,7 @@ from cluster.swarm import Node, Swarm, until
 
 from p2pnet.features.sim.scenario import Report, quantile
 from p2pnet.features.sim.scenarios.detection import SCENARIO
-from p2pnet.gossip.accusations import Watchers
+from p2pnet.gossip.accusations import Observers
 from p2pnet.gossip.failure_detector import Watch
 
 if TYPE_CHECKING:
@@ -96,10 +96,10 @@ def test_r01_at_home(scale: Scale, figure: Callable[[str], None]) -> None:
 def test_r01_mutant_whose_members_do_not_agree_on_observers(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    def group(watchers: Watchers, peer_id: str) -> str:
+    def group(watchers: Observers, peer_id: str) -> str:
         entry = watchers._roster.get(peer_id)
         addrs = () if entry is None else entry.record.addrs
         return watchers._group_of(peer_id, watchers._seen_at.get(peer_id, next(iter(addrs), "")))
 
-    monkeypatch.setattr(Watchers, "group", group)
+    monkeypatch.setattr(Observers, "group", group)
     assert judge(SCENARIO.play(32, 10, AT_HOME | {"limit_s": 16})) != []

@@ -14,7 +14,7 @@ import pytest
 
 from p2pnet.features.sim.scenario import Report
 from p2pnet.features.sim.scenarios.spread import SCENARIO
-from p2pnet.gossip.messages import Packer
+from p2pnet.gossip.messages import MessageBuilder
 
 if TYPE_CHECKING:
     from scale import Scale
@@ -50,5 +50,5 @@ def test_r03(scale: Scale, figure: Callable[[str], None]) -> None:
 def test_r03_mutant(
     method: str, instead: Callable[..., object], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(Packer, method, instead)
+    monkeypatch.setattr(MessageBuilder, method, instead)
     assert judge(SCENARIO.play(200, SEED, SHORT), SHORT_BYTES) != []

@@ -11,7 +11,7 @@ from typing import Any
 
 import pytest
 
-from p2pnet.dht.request_handler import Holder
+from p2pnet.dht.request_handler import LocalState
 from p2pnet.features.sim.scenario import Report
 from p2pnet.features.sim.scenarios.churn import SCENARIO
 
@@ -42,7 +42,7 @@ def test_r05_mutant_that_never_learns_new_neighbors(
 ) -> None:
     """A routing table that admits no new peers soon contains only dead ones."""
     monkeypatch.setattr("p2pnet.dht.kademlia.Kademlia.wants", lambda self, peer_id: False)
-    monkeypatch.setattr(Holder, "hints", lambda self, peers, now: [])
+    monkeypatch.setattr(LocalState, "hints", lambda self, peers, now: [])
     report = SCENARIO.play(30, SEED, {**SHORT, **where})
     figure(report.text())
     assert lookups_found(report) < 0.99

@@ -307,7 +307,7 @@ def _no_marks(patch: pytest.MonkeyPatch) -> None:
 
 def _no_fences(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(RecordStore, "_is_fenced", lambda self, record: False)
-    patch.setattr(records, "in_date", list)
+    patch.setattr(records, "drop_old_terms", list)
 
 
 def _no_order(patch: pytest.MonkeyPatch) -> None:

@@ -82,7 +82,7 @@ class Year:
         except UsageError:  # the change is already in effect
             return
         # the equivocator keeps no record of it
-        signed = Governed(list_store.Lists(), "").sign(signed, liar, self.now_ms)
+        signed = Governed(list_store.ListStore(), "").sign(signed, liar, self.now_ms)
         first.lists.add(signed)
         for person in governors[1:]:
             person.lists.add(signed)

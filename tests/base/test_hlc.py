@@ -123,7 +123,7 @@ def test_who_is_too_far_ahead_drags_nobody_along_and_is_told_once() -> None:
     now = [NOW_MS]
     told: list[tuple[str, float]] = []
     causality = Causality(lambda: now[0])
-    causality.on_apart = lambda peer_id, ahead_s: told.append((peer_id, ahead_s))
+    causality.on_skew = lambda peer_id, ahead_s: told.append((peer_id, ahead_s))
     before = causality.outgoing()
     for _ in range(3):
         causality.incoming(str(Timestamp(NOW_MS + AHEAD_MS_MAX + 1000, 0)), "liar")
@@ -145,7 +145,7 @@ def test_what_is_no_timestamp_on_the_wire_is_ignored(said: object) -> None:
 def test_only_so_many_peers_are_told_of() -> None:
     told: list[str] = []
     causality = Causality(lambda: NOW_MS)
-    causality.on_apart = lambda peer_id, ahead_s: told.append(peer_id)
+    causality.on_skew = lambda peer_id, ahead_s: told.append(peer_id)
     for number in range(SKEWED_PEERS_MAX + 10):
         causality.incoming(str(Timestamp(WALL_MS_MAX, 0)), f"peer {number}")
     assert len(told) == SKEWED_PEERS_MAX

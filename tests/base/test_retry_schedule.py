@@ -9,7 +9,7 @@ from collections import Counter
 import pytest
 
 from p2pnet.base import backoff
-from p2pnet.base.backoff import AT_ONCE, RETRY_MAX_S, Tries
+from p2pnet.base.backoff import AT_ONCE, RETRY_MAX_S, RetrySchedule
 
 NAMES = [f"peer {n}" for n in range(40)]
 
@@ -20,7 +20,12 @@ def never(name: str) -> bool:
 
 
 def live(
-    them: Tries, until: float, *, reached: bool = False, alone: bool = False, now: float = 0.0
+    them: RetrySchedule,
+    until: float,
+    *,
+    reached: bool = False,
+    alone: bool = False,
+    now: float = 0.0,
 ) -> list[tuple[float, str]]:
     """Tries whoever is due, each for a second, until a time; who was tried when."""
     tried: list[tuple[float, str]] = []
@@ -35,7 +40,7 @@ def live(
 
 
 def test_all_are_tried_at_once_but_only_a_few_together() -> None:
-    them = Tries(NAMES, random.Random(1), 0.0)
+    them = RetrySchedule(NAMES, random.Random(1), 0.0)
     first = them.due(0.0, never)
     assert len(first) == AT_ONCE
     assert them.due(100.0, never) == []
@@ -49,7 +54,7 @@ def test_all_are_tried_at_once_but_only_a_few_together() -> None:
 
 
 def test_the_order_is_the_seeds() -> None:
-    orders = [Tries(NAMES, random.Random(n), 0.0).due(0.0, never) for n in (1, 1, 2)]
+    orders = [RetrySchedule(NAMES, random.Random(n), 0.0).due(0.0, never) for n in (1, 1, 2)]
     assert orders[0] == orders[1] != orders[2]
 
 
@@ -58,7 +63,7 @@ def test_who_does_not_answer_is_tried_ever_more_rarely_and_for_ever(
     alone: bool, cap_s: float
 ) -> None:
     day_s = 24 * 3600.0
-    tried = live(Tries(["a"], random.Random(3), 0.0), day_s, alone=alone)
+    tried = live(RetrySchedule(["a"], random.Random(3), 0.0), day_s, alone=alone)
     waits = [b - a - 1.0 for (a, _), (b, _) in itertools.pairwise(tried)]
     assert waits[0] < 1.0
     assert 0.75 * cap_s <= max(waits) <= 1.25 * cap_s
@@ -68,12 +73,12 @@ def test_who_does_not_answer_is_tried_ever_more_rarely_and_for_ever(
 
 
 def test_a_peer_that_answers_and_is_no_member_is_not_pestered() -> None:
-    tried = live(Tries(["a"], random.Random(3), 0.0), 3600.0, reached=True)
+    tried = live(RetrySchedule(["a"], random.Random(3), 0.0), 3600.0, reached=True)
     assert len(tried) < 30
 
 
 def test_who_is_a_member_is_not_tried_and_at_once_when_it_is_none_any_more() -> None:
-    them = Tries(["a", "b"], random.Random(0), 0.0)
+    them = RetrySchedule(["a", "b"], random.Random(0), 0.0)
     members = {"a": True, "b": True}
     assert them.due(0.0, members.__getitem__) == []
     assert them.all_tried
@@ -89,7 +94,7 @@ def test_who_is_a_member_is_not_tried_and_at_once_when_it_is_none_any_more() -> 
 
 
 def test_who_was_a_member_begins_anew() -> None:
-    them = Tries(["a"], random.Random(0), 0.0)
+    them = RetrySchedule(["a"], random.Random(0), 0.0)
     live(them, 5000.0)
     assert them.due(10_000.0, lambda name: True) == []
     assert them.due(20_000.0, never) == ["a"]
@@ -98,13 +103,13 @@ def test_who_was_a_member_begins_anew() -> None:
 
 
 def test_nobody_starves() -> None:
-    counts = Counter(name for _, name in live(Tries(NAMES, random.Random(4), 0.0), 3600.0))
+    counts = Counter(name for _, name in live(RetrySchedule(NAMES, random.Random(4), 0.0), 3600.0))
     assert set(counts) == set(NAMES)
     assert max(counts.values()) - min(counts.values()) <= 5
 
 
 def test_who_was_not_tried_yet_comes_before_who_was() -> None:
-    them, tried = Tries(NAMES, random.Random(5), 0.0), Counter[str]()
+    them, tried = RetrySchedule(NAMES, random.Random(5), 0.0), Counter[str]()
     for step in range(6):
         for name in them.due(100.0 + step, never):
             tried[name] += 1
@@ -115,14 +120,14 @@ def test_who_was_not_tried_yet_comes_before_who_was() -> None:
 
 
 def test_nobody_to_try() -> None:
-    them = Tries([], random.Random(0), 0.0)
+    them = RetrySchedule([], random.Random(0), 0.0)
     assert them.due(0.0, never) == []
     assert them.all_tried
     assert them.deadline() is None
 
 
 def test_those_that_are_no_longer_known_are_forgotten() -> None:
-    them = Tries([], random.Random(0), 0.0)
+    them = RetrySchedule([], random.Random(0), 0.0)
     them.keep(["a", "b"], 0.0)
     assert set(them.due(0.0, lambda name: name == "b")) == {"a"}
     them.keep(["c"], 1.0)

@@ -48,8 +48,8 @@ def test_what_linux_tells_is_not_asked_for_elsewhere() -> None:
     assert hardware.find_devices(timeout_s=0.1)[0] == "cpu"
     assert interfaces.everywhere()
     interfaces.machine_ips()
-    system.let_disk_go_first()
-    system.lower_thread(19)
+    system.lower_io_priority()
+    system.lower_thread_priority(19)
     assert system_load.MachineMonitor(list)().metered is False
 
 

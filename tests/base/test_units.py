@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from p2pnet.base.units import format_size, parse_duration, parse_size, parse_stretch
+from p2pnet.base.units import format_size, parse_duration, parse_size, parse_step_range
 from p2pnet.errors import UsageError
 
 
@@ -74,7 +74,7 @@ def test_what_is_no_duration_is_told_how_to_write_one(text: str) -> None:
 
 
 def test_stretches() -> None:
-    assert parse_stretch(" 0:200 ") == (0, 200)
+    assert parse_step_range(" 0:200 ") == (0, 200)
     for text in ("", "5", "5:", ":5", "a:b", "-1:5", "1:2:3"):
         with pytest.raises(UsageError, match="use for example 0:200"):
-            parse_stretch(text)
+            parse_step_range(text)

@@ -9,7 +9,7 @@ import pytest
 
 from p2pnet.base.keys import KeyPair
 from p2pnet.bootstrap import sources
-from p2pnet.bootstrap.sources import Bootstrap, WayIn, parse_list, read, read_all
+from p2pnet.bootstrap.sources import Bootstrap, HivemindSource, parse_list, read, read_all
 from p2pnet.errors import UsageError
 
 ONE, TWO = (KeyPair.from_seed(bytes([n]) * 32).peer_id for n in (1, 2))
@@ -105,14 +105,14 @@ def _installed(monkeypatch: pytest.MonkeyPatch) -> None:
 
 @pytest.mark.usefixtures("_installed")
 def test_a_hivemind_swarm_is_a_source_like_others(tmp_path: Path) -> None:
-    assert read(f"hivemind:{HIVEMIND}").ways_in == (WayIn("main", (HIVEMIND,)),)
-    assert read(f"hivemind:{HIVEMIND}#lab-2").ways_in == (WayIn("lab-2", (HIVEMIND,)),)
+    assert read(f"hivemind:{HIVEMIND}").ways_in == (HivemindSource("main", (HIVEMIND,)),)
+    assert read(f"hivemind:{HIVEMIND}#lab-2").ways_in == (HivemindSource("lab-2", (HIVEMIND,)),)
     file = tmp_path / "peers.txt"
     file.write_text(f"# ours\n{A}#x\nhivemind:{HIVEMIND}#lab-2  # theirs\nhivemind:{A} # A\n")
     found = read_all([str(file), f"hivemind:{B}", f"hivemind:{HIVEMIND}#lab-2", B])
     assert found.addrs == (A, B)
     assert found.problems == ()
-    assert found.ways_in == (WayIn("lab-2", (HIVEMIND,)), WayIn("main", (A, B)))
+    assert found.ways_in == (HivemindSource("lab-2", (HIVEMIND,)), HivemindSource("main", (A, B)))
 
 
 @pytest.mark.usefixtures("_installed")

@@ -26,7 +26,7 @@ from p2pnet.errors import ForgedError, RefusedError, UsageError
 from p2pnet.features.governance import charters, releases
 from p2pnet.log.frozen import Pin
 from p2pnet.records.charter import Changes
-from p2pnet.records.list_store import Lists
+from p2pnet.records.list_store import ListStore
 from p2pnet.records.manifest import Terms, open_manifest
 from p2pnet.v1 import control_pb2
 from p2pnet.v1.records_pb2 import Release
@@ -40,7 +40,7 @@ STEP = 7  # after an epoch of `data` in batches of 8
 class SessionWithLists(MemorySession):
     """Its node also keeps the lists of charters, which all users share."""
 
-    def __init__(self, swarm: MemorySwarm, name: str, lists: Lists) -> None:
+    def __init__(self, swarm: MemorySwarm, name: str, lists: ListStore) -> None:
         super().__init__(swarm, name)
         self.lists = lists
 
@@ -57,7 +57,7 @@ class SessionWithLists(MemorySession):
 class User(AsyncClient):
     """The real client, on a swarm in memory."""
 
-    def __init__(self, swarm: MemorySwarm, name: str, lists: Lists) -> None:
+    def __init__(self, swarm: MemorySwarm, name: str, lists: ListStore) -> None:
         super().__init__(data_dir=swarm.directory / "users" / name)
         self._session, self._key = SessionWithLists(swarm, name, lists), keypair_of(name)
 
@@ -72,7 +72,7 @@ class Club:
     network: AsyncNetwork
 
     def __init__(self, swarm: MemorySwarm) -> None:
-        self.swarm, lists = swarm, Lists()
+        self.swarm, lists = swarm, ListStore()
         self.ann, self.bob, self.eve = (User(swarm, name, lists) for name in ("ann", "bob", "eve"))
 
     async def decide(self, **changes: Any) -> dict[str, Any]:

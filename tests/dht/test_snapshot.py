@@ -18,7 +18,7 @@ from p2pnet.base.versioned_files import HEAD_BYTES, seal, unseal
 from p2pnet.dht import snapshot
 from p2pnet.dht.kademlia import Kademlia
 from p2pnet.dht.snapshot import Held, parse, serialise
-from p2pnet.dht.store import PROVIDER_LIFE_S, Hint, Mark, RecordStore
+from p2pnet.dht.store import PROVIDER_LIFE_S, Hint, RecordStore, Tombstone
 from p2pnet.dht.wire import KEY_BYTES_MAX
 from p2pnet.errors import LocalError
 from p2pnet.net.network import PeerInfo
@@ -42,7 +42,7 @@ def rec(vnode: str, *, term: int = 1, ttl_s: int = 60, age_s: float = 0.0) -> Op
 
 RECORDS = [rec(f"v{n}", age_s=float(n)) for n in range(6)]
 HINT = Hint(b"a key", PeerInfo(PEER, ("/ip4/192.0.2.1/tcp/4001",)), 5.0, "house")
-MARK = Mark(b"a key", PEER, 3, 7, 5.0, "house")
+MARK = Tombstone(b"a key", PEER, 3, 7, 5.0, "house")
 HELD = Held([(record, "house") for record in RECORDS], [MARK], [HINT])
 
 

@@ -44,7 +44,7 @@ from p2pnet.client.inspection.trace import fields_text
 from p2pnet.dht import dht_events as ev
 from p2pnet.dht import snapshot, wire
 from p2pnet.dht.kademlia import Kademlia
-from p2pnet.dht.store import Hint, Mark
+from p2pnet.dht.store import Hint, Tombstone
 from p2pnet.errors import (
     ForgedError,
     LocalError,
@@ -692,7 +692,7 @@ KNOWN = known.serialise([known.Known(member_record, WALL_MS) for member_record i
 HELD = snapshot.serialise(
     snapshot.Held(
         [(RECORD, "192.0.2.0/24")],
-        [Mark(VNODE_KEY, CLAIMANT.peer_id, 1, 2, 3.0, "192.0.2.0/24")],
+        [Tombstone(VNODE_KEY, CLAIMANT.peer_id, 1, 2, 3.0, "192.0.2.0/24")],
         [Hint(VNODE_KEY, PEERS[0], 5.0, "192.0.2.0/24")],
     ),
     WALL_MS,

@@ -6,7 +6,7 @@ import random
 
 from gossip_world import keypair
 
-from p2pnet.gossip.gossip_events import Copied, Description, Effect, Request
+from p2pnet.gossip.gossip_events import Description, DuplicateIdentity, Effect, Request
 from p2pnet.gossip.membership import Membership
 from p2pnet.gossip.messages import Kinds, write_message
 from p2pnet.gossip.statements import MemberRecord, Versions, build_member_record, raw_of
@@ -41,7 +41,7 @@ def test_both_learn_where_the_other_is_and_calm_down() -> None:
     for now in range(HOUR_S):
         for here, there in ((one, other), (other, one)):
             for effect in hear(here, member_record(there), float(now)):
-                if isinstance(effect, Copied):
+                if isinstance(effect, DuplicateIdentity):
                     told[effect.addrs[0]] = told.get(effect.addrs[0], 0) + 1
             member_records.add(member_record(here).order)
     assert set(told) == {"/ip4/192.0.2.1/tcp/4001", "/ip4/192.0.2.2/tcp/4001"}
@@ -56,5 +56,7 @@ def test_adverts_of_earlier_runs_are_no_copy() -> None:
             keypair(1), incarnation=incarnation, sequence=7, addrs=("/ip4/192.0.2.9/tcp/1",)
         )
         for second in range(100):
-            assert not any(isinstance(it, Copied) for it in hear(now, before, float(second)))
+            assert not any(
+                isinstance(it, DuplicateIdentity) for it in hear(now, before, float(second))
+            )
         assert member_record(now).incarnation == incarnation + 1

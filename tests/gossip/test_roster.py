@@ -10,7 +10,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 from scale import examples
 
-from p2pnet.gossip.accusations import Mutes, Watchers
+from p2pnet.gossip.accusations import Mutes, Observers
 from p2pnet.gossip.gossip_events import (
     Answered,
     Describe,
@@ -232,7 +232,7 @@ def test_we_watch_those_whose_observer_we_are(groups: int, seed: int) -> None:
     for number in rng.sample(range(2, COUNT + 1), seed):
         roster.put(MEMBER_RECORDS[number - 1].peer_id, entry(number, State.FAILED))
     group = {member_record.peer_id: str(rng.randrange(groups)) for member_record in MEMBER_RECORDS}
-    watchers = Watchers(me, GossipConfig(), roster, lambda peer_id, _: group[peer_id])
+    watchers = Observers(me, GossipConfig(), roster, lambda peer_id, _: group[peer_id])
     live = [member.peer_id for member in roster.members() if member.state.live]
     watched = [p for p in live if p != me and me in watchers.observers(p)]
     assert sorted(watchers.subjects()) == sorted(watched)

@@ -17,7 +17,7 @@ from p2pnet.gossip.messages import (
     MESSAGE_BYTES_MAX,
     STATEMENTS_MAX,
     Kinds,
-    Parcel,
+    StatementBatch,
     read_message,
     write_message,
 )
@@ -188,7 +188,7 @@ def test_what_a_message_says_to_people_is_made_printable_and_short() -> None:
 
 def test_a_parcel_keeps_to_its_bytes_and_packs_nothing_twice() -> None:
     member_record = build_member_record(ALICE, incarnation=1, sequence=0).raw
-    parcel = Parcel(len(member_record) + 20)
+    parcel = StatementBatch(len(member_record) + 20)
     assert parcel.member_record(member_record)
     assert parcel.member_record(member_record)
     assert len(parcel.member_records) == 1

@@ -17,7 +17,7 @@ from p2pnet.base.keys import KeyPair
 from p2pnet.dht.dht_shell import Dht
 from p2pnet.net.libp2p import Libp2pNetwork, open_network
 from p2pnet.net.network import PeerInfo
-from p2pnet.net.streams import Conversation, propose
+from p2pnet.net.streams import StreamReader, propose
 from p2pnet.records.keyspace import record_key
 from p2pnet.records.validators import open_record
 
@@ -95,7 +95,7 @@ async def test_a_go_peer_that_took_us_for_a_client_learns_better(
     asked = trio.Event()
     identify = Libp2pNetwork._identify_us
 
-    async def noted(network: Libp2pNetwork, talk: Conversation, peer_id: str) -> None:
+    async def noted(network: Libp2pNetwork, talk: StreamReader, peer_id: str) -> None:
         await identify(network, talk, peer_id)
         asked.set()
 

@@ -11,7 +11,7 @@ import pytest
 
 from p2pnet.base.keys import KeyPair
 from p2pnet.errors import UsageError
-from p2pnet.net.allowlist import MemberList
+from p2pnet.net.allowlist import Allowlist
 
 ALICE, BOB, CAROL = (KeyPair.from_seed(bytes([n]) * 32).peer_id for n in (1, 2, 3))
 LISTS = {
@@ -28,14 +28,14 @@ LISTS = {
 def test_a_list_as_people_save_it(data: bytes, tmp_path: Path) -> None:
     path = tmp_path / "members"
     path.write_bytes(data)
-    members = MemberList(path)
+    members = Allowlist(path)
     assert [members.admits(peer) for peer in (ALICE, BOB, CAROL)] == [True, True, False]
 
 
 def test_a_changed_list_counts_at_once(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
     path, new = tmp_path / "members", tmp_path / "new"
     path.write_text(ALICE)
-    members = MemberList(path)
+    members = Allowlist(path)
     new.write_text(BOB)
     os.replace(new, path)
     assert [members.admits(peer) for peer in (ALICE, BOB)] == [False, True]
@@ -57,4 +57,4 @@ def test_a_changed_list_counts_at_once(tmp_path: Path, caplog: pytest.LogCapture
 
 def test_without_a_list_no_node_starts(tmp_path: Path) -> None:
     with pytest.raises(UsageError, match="cannot read the members"):
-        MemberList(tmp_path / "none")
+        Allowlist(tmp_path / "none")

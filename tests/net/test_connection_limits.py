@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from p2pnet.net.connection_limits import group_of, surplus
-from p2pnet.net.rpc.throttle import ALONE_S, BURST, CALLERS_MAX, CALLS_PER_S, Turns
+from p2pnet.net.rpc.throttle import ALONE_S, BURST, CALLERS_MAX, CALLS_PER_S, CallThrottle
 
 
 @pytest.mark.parametrize(
@@ -31,12 +31,12 @@ def test_groups_are_subnets_where_addresses_are_public() -> None:
 
 
 def test_a_caller_alone_never_waits() -> None:
-    turns = Turns()
+    turns = CallThrottle()
     assert not any(turns.wait_s("a", 0.0) for _ in range(10 * BURST))
 
 
 def test_one_who_makes_very_many_calls_waits_and_others_do_not() -> None:
-    turns = Turns()
+    turns = CallThrottle()
     turns.wait_s("a", 0.0)
     turns.wait_s("b", 0.0)
     waits = [turns.wait_s("a", 0.0) for _ in range(2 * BURST)]
@@ -47,7 +47,7 @@ def test_one_who_makes_very_many_calls_waits_and_others_do_not() -> None:
 
 
 def test_callers_are_forgotten() -> None:
-    turns = Turns()
+    turns = CallThrottle()
     for number in range(2 * CALLERS_MAX):
         turns.wait_s(str(number), 0.0)
     assert len(turns._due) == CALLERS_MAX

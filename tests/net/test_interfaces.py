@@ -13,8 +13,8 @@ from p2pnet.net.interfaces import (
     default_interface,
     everywhere,
     is_our_host,
-    passing_ip6,
     reachable_addrs,
+    transient_ip6,
 )
 
 LAST = "ffffffff"
@@ -89,7 +89,7 @@ def test_linux_tells_the_default_route() -> None:
     assert default_interface(4, ROUTES) == "enp3s0", "that of the lowest metric"
     assert default_interface(6, ROUTES_6) == "enp3s0", "not the one that rejects all"
     assert default_interface(4, "") == default_interface(6, "") == ""
-    assert {str(ip) for ip in passing_ip6(FLAGS)} == {"2001:db8::aa", "2001:db8::bb"}
+    assert {str(ip) for ip in transient_ip6(FLAGS)} == {"2001:db8::aa", "2001:db8::bb"}
 
 
 def test_a_kernel_without_ipv6(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -34,7 +34,7 @@ from p2pnet.net import connections, interfaces, multiaddr, swarm
 from p2pnet.net.libp2p import Libp2pNetwork, open_network
 from p2pnet.net.nat.relay import join
 from p2pnet.net.network import MESSAGE_BYTES_MAX, ConnectionChange, Network
-from p2pnet.net.streams import ByteStream, Conversation, propose
+from p2pnet.net.streams import ByteStream, StreamReader, propose
 from p2pnet.net.varint import encode_varint, frame
 
 pytestmark = pytest.mark.runs_on("trio")
@@ -223,7 +223,7 @@ async def test_small_requests_pass_beside_bulk_data() -> None:
 
     async with two_peers() as (a, b):
 
-        async def counts(talk: Conversation, peer_id: str) -> None:
+        async def counts(talk: StreamReader, peer_id: str) -> None:
             got = 0
             while got < size:
                 got += len(await talk.stream.read())

@@ -10,7 +10,7 @@ import trio
 
 from p2pnet.base.keys import KeyPair
 from p2pnet.errors import UnreachableError
-from p2pnet.net.allowlist import MemberList
+from p2pnet.net.allowlist import Allowlist
 from p2pnet.net.libp2p import open_network
 from p2pnet.node.closed_swarm import ClosedSwarm
 from p2pnet.records.credentials import issue
@@ -71,7 +71,7 @@ def test_a_node_that_others_will_refuse_hears_so_at_once(
 def test_files_and_authorities_count_together(tmp_path: Path) -> None:
     for peer in (ALICE, BOB):
         (tmp_path / peer.peer_id).write_text(peer.peer_id)
-    lists = [MemberList(tmp_path / peer.peer_id) for peer in (ALICE, BOB)]
+    lists = [Allowlist(tmp_path / peer.peer_id) for peer in (ALICE, BOB)]
     closed = swarm(lists=lists, authorities=[AUTHORITY.peer_id, OTHER.peer_id])
     assert closed.admits(ALICE.peer_id)
     assert closed.admits(BOB.peer_id)

@@ -17,7 +17,7 @@ from p2pnet.base.datadir import SEALED, read_whole, write_whole
 from p2pnet.base.keys import KeyPair
 from p2pnet.base.versioned_files import seal
 from p2pnet.dht import snapshot
-from p2pnet.dht.request_handler import Holder
+from p2pnet.dht.request_handler import LocalState
 from p2pnet.errors import LocalError, NewerError, P2PNetError, ResourceError
 from p2pnet.features.verification.reputation_file import PersistentReputation
 from p2pnet.gossip import snapshot as members
@@ -155,7 +155,7 @@ def test_messages_of_newer_peers_are_not_called_forged() -> None:
         open_record(record, b"k", 1)
     with pytest.raises(NewerError):
         open_record(signed(keys.RECORD, b""), b"k", 1)
-    holder = Holder(KEY.peer_id, open_record, server=True)
+    holder = LocalState(KEY.peer_id, open_record, server=True)
     held = records_pb2.RecordSet(version=1, records=[records_pb2.HeldRecord(record=record)])
     assert holder.open(b"k", held.SerializeToString(), 1) == []
     assert (holder.records_refused, holder.records_newer) == (1, 1)

@@ -9,18 +9,18 @@ from p2pnet.base.keys import KeyPair
 from p2pnet.errors import ForgedError, UsageError
 from p2pnet.records import service
 from p2pnet.records.display_names import choose, list_id
-from p2pnet.records.list_store import Lists
+from p2pnet.records.list_store import ListStore
 
 ANN, BOB = keypair(1), keypair(2)
 
 
-def name_of(lists: Lists, peer: KeyPair) -> str | None:
+def name_of(lists: ListStore, peer: KeyPair) -> str | None:
     found = lists.newest(list_id(peer.peer_id)).service
     return None if found is None else found.says
 
 
 def test_the_last_name_counts_and_who_wants_can_be_left_out() -> None:
-    lists = Lists()
+    lists = ListStore()
     assert name_of(lists, ANN) is None
     lists.add(choose(ANN, "Ann of Ghent", WALL_MS + 1))
     lists.add(choose(ANN, "Ann", WALL_MS))  # found later
@@ -34,7 +34,7 @@ def test_nobody_names_somebody_else() -> None:
     signed = choose(ANN, "Ann", WALL_MS)
     signed.signatures[0].CopyFrom(service.sign(signed.payload, BOB))
     with pytest.raises(ForgedError):
-        Lists().add(signed)
+        ListStore().add(signed)
 
 
 @pytest.mark.parametrize("name", ["x" * 65, "two\nlines", "\x1b[2J"])

@@ -25,7 +25,7 @@ from p2pnet.records.record import (
     make_record,
     merge,
 )
-from p2pnet.records.service import Newest, Verdict, open_draft, open_service, service_id_of
+from p2pnet.records.service import ServiceTracker, Verdict, open_draft, open_service, service_id_of
 from p2pnet.records.validators import open_record
 from p2pnet.v1 import common_pb2, records_pb2
 
@@ -232,7 +232,7 @@ def test_an_id_is_of_name_threshold_and_governors_alone() -> None:
 
 
 def test_the_newest_counts_and_nothing_goes_back() -> None:
-    newest = Newest(SERVICE_ID)
+    newest = ServiceTracker(SERVICE_ID)
     assert newest.offer(signed()) is Verdict.NEW
     assert newest.offer(signed((B, C))) is Verdict.SAME  # others of the governors, the same list
     assert newest.offer(signed(body=manifest(3, networks=[UNLISTED]))) is Verdict.NEW
@@ -243,7 +243,7 @@ def test_the_newest_counts_and_nothing_goes_back() -> None:
 
 
 def test_two_lists_of_one_version_are_told_and_the_first_stays() -> None:
-    newest = Newest(SERVICE_ID)
+    newest = ServiceTracker(SERVICE_ID)
     newest.offer(signed())
     assert newest.offer(signed((A, C), manifest(networks=[UNLISTED]))) is Verdict.TWIN
     assert newest.service is not None
@@ -263,7 +263,7 @@ def test_two_lists_of_one_version_are_told_and_the_first_stays() -> None:
     ids=["a-governor-replaced", "fewer-have-to", "fewer-and-fewer", "all-others", "renamed"],
 )
 def test_governors_never_change(by: Sequence[KeyPair], fields: dict[str, object]) -> None:
-    newest = Newest(SERVICE_ID)
+    newest = ServiceTracker(SERVICE_ID)
     newest.offer(signed())
     by = [each for each in by if each.public_key in manifest(9, **fields).governors]
     assert newest.offer(signed(by, manifest(9, **fields))) is Verdict.FOREIGN
@@ -272,7 +272,7 @@ def test_governors_never_change(by: Sequence[KeyPair], fields: dict[str, object]
 
 
 def test_what_is_forged_changes_nothing() -> None:
-    newest = Newest(SERVICE_ID)
+    newest = ServiceTracker(SERVICE_ID)
     newest.offer(signed())
     with pytest.raises(ForgedError):
         newest.offer(signed((A,), manifest(2)))
@@ -281,7 +281,7 @@ def test_what_is_forged_changes_nothing() -> None:
 
 
 def test_what_a_peer_says_to_who_asks_for_a_network() -> None:
-    newest = Newest(SERVICE_ID)
+    newest = ServiceTracker(SERVICE_ID)
     assert SERVICE_ID in newest.serves(LISTED, OWNER.public_key)
     newest.offer(signed())
     assert newest.serves(LISTED, STRANGER.public_key) == ""
@@ -298,7 +298,7 @@ def test_what_a_peer_says_to_who_asks_for_a_network() -> None:
     offered=st.lists(st.tuples(st.integers(1, 5), st.sampled_from([LISTED, UNLISTED])), max_size=12)
 )
 def test_in_whatever_order_they_come_versions_only_grow(offered: list[tuple[int, str]]) -> None:
-    newest = Newest(SERVICE_ID)
+    newest = ServiceTracker(SERVICE_ID)
     seen: dict[int, str] = {}
     last = 0
     for version, network in offered:

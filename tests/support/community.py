@@ -11,8 +11,8 @@ from p2pnet.base.keys import KeyPair
 from p2pnet.features.governance import charter_actions
 from p2pnet.features.governance.charter_actions import Governed, Stage
 from p2pnet.records.charter import Changes
-from p2pnet.records.list_store import Lists
-from p2pnet.records.proposals import open_any, version_id
+from p2pnet.records.list_store import ListStore
+from p2pnet.records.proposals import open_list_or_proposal, version_id
 from p2pnet.records.service import Service
 from p2pnet.v1.records_pb2 import SignedService
 
@@ -32,7 +32,7 @@ def begun(
     keys = [keypair_of(name) for name in names]
     signed = charter_actions.begin("club", key_of(*names), threshold, keys[0], now_ms, **more)
     for key in keys[1:threshold]:
-        signed = Governed(Lists(), "").sign(signed, key, now_ms)
+        signed = Governed(ListStore(), "").sign(signed, key, now_ms)
     return signed
 
 
@@ -41,8 +41,8 @@ class Person:
 
     def __init__(self, name: str, charter: SignedService) -> None:
         self.key: KeyPair = keypair_of(name)
-        self.lists = Lists()
-        self.charter_id = open_any(charter).service_id
+        self.lists = ListStore()
+        self.charter_id = open_list_or_proposal(charter).service_id
         self.lists.add(charter)
 
     @property

@@ -24,7 +24,7 @@ from p2pnet.base.keys import KeyPair
 from p2pnet.data.datasets import sample_order
 from p2pnet.dht import snapshot
 from p2pnet.dht import wire as kad
-from p2pnet.dht.store import Hint, Mark
+from p2pnet.dht.store import Hint, Tombstone
 from p2pnet.gossip import snapshot as known
 from p2pnet.gossip.statements import build_member_record, open_member_record
 from p2pnet.hops.frames import first_frame
@@ -102,7 +102,7 @@ def files() -> dict[str, bytes]:
     record = open_record(allocation(), key, WALL_MS)
     held = snapshot.Held(
         records=[(record, "10.0.0.0/24")],
-        marks=[Mark(key, OWNER.peer_id, 6, 5, 2.0, "10.0.0.0/24", HOST.peer_id)],
+        marks=[Tombstone(key, OWNER.peer_id, 6, 5, 2.0, "10.0.0.0/24", HOST.peer_id)],
         hints=[Hint(key, PeerInfo(HOST.peer_id, ("/ip4/127.0.0.1/tcp/4001",)), 3.0, "10.0.1.0/24")],
     )
     standing, newest = follow(LogPosition(log.network_id), log.manifest, log.entries)

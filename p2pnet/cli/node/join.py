@@ -30,7 +30,7 @@ from p2pnet.errors import UsageError, root_of
 
 if TYPE_CHECKING:
     from p2pnet.cli.node.join_output import JoinOutput
-    from p2pnet.net.allowlist import MemberList
+    from p2pnet.net.allowlist import Allowlist
     from p2pnet.node.node_config import NodeConfig
 
 MEMORY_BYTES_MIN = 64 << 10
@@ -365,12 +365,12 @@ def _rate_limit(flag: str, bytes_per_s: float | None) -> float:
     return bytes_per_s
 
 
-def _member_list(path: str) -> MemberList:
-    from p2pnet.net.allowlist import MemberList
+def _member_list(path: str) -> Allowlist:
+    from p2pnet.net.allowlist import Allowlist
 
     if not os.path.exists(path):
         raise UsageError(
             f"--members: {path[:200]!r} is neither a file nor an authority's key from `p2pnet "
             "trust keygen`"
         )
-    return MemberList(Path(path))
+    return Allowlist(Path(path))

@@ -29,14 +29,14 @@ def purge(yes: bool, data_dir: Path, as_json: bool) -> None:
     The node must have left. Its identity and keys are deleted, too.
     JSON: {"deleted", "size_bytes"}.
     """
-    from p2pnet.base.datadir import DataDir, closed_to_us
-    from p2pnet.base.owned_files import delete, left_in
+    from p2pnet.base.datadir import DataDir, why_inaccessible
+    from p2pnet.base.owned_files import delete, find_owned_files
     from p2pnet.base.units import format_size
 
     data = DataDir(data_dir)
-    if why := closed_to_us(data.path):
+    if why := why_inaccessible(data.path):
         raise UsageError(why)
-    files = left_in(data.path)
+    files = find_owned_files(data.path)
     config = data.path / NAME
     if files and config.is_file():
         with suppress(UsageError):  # then it is another program's
@@ -54,7 +54,7 @@ def purge(yes: bool, data_dir: Path, as_json: bool) -> None:
             delete(data.path, files)
         finally:
             data.close()
-        delete(data.path, left_in(data.path) or [data.path / "lock"])
+        delete(data.path, find_owned_files(data.path) or [data.path / "lock"])
     text = f"There is nothing of p2pnet in {data.path}."
     if files:
         text = f"Deleted {len(files)} files ({format_size(size_bytes)}) in {data.path}."

@@ -11,7 +11,7 @@ import shlex
 from collections.abc import Mapping
 from pathlib import Path
 
-from p2pnet.base.datadir import closed_to_us, is_newer, read_whole, write_whole
+from p2pnet.base.datadir import is_newer, read_whole, why_inaccessible, write_whole
 from p2pnet.errors import NewerError, ResourceError
 
 NAME = "join.json"
@@ -41,7 +41,7 @@ def read(data_dir: Path) -> Flags:
     try:
         data = read_whole(path, BYTES_MAX) or b""
     except ResourceError as error:
-        raise ResourceError(closed_to_us(data_dir) or str(error)) from None
+        raise ResourceError(why_inaccessible(data_dir) or str(error)) from None
     if is_newer(data):
         raise ResourceError(str(NewerError(str(path))))
     try:

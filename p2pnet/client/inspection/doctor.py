@@ -14,7 +14,7 @@ import trio
 
 from p2pnet import __version__
 from p2pnet.base.clock import wall_ms
-from p2pnet.base.datadir import closed_to_us
+from p2pnet.base.datadir import why_inaccessible
 from p2pnet.base.file_systems import why_exposed
 from p2pnet.base.keys import short
 from p2pnet.base.text import counted
@@ -95,7 +95,7 @@ def _clock(now_ms: int) -> Finding:
 
 def _disk(path: Path) -> Finding:
     existing = next(candidate for candidate in (path, *path.parents) if candidate.exists())
-    if existing == path and (closed := closed_to_us(path)):
+    if existing == path and (closed := why_inaccessible(path)):
         why, _, advice = closed.partition(": ")
         return Finding("disk", why, advice, True)
     if exposed := why_exposed(existing):

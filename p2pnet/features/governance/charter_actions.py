@@ -15,8 +15,8 @@ from p2pnet.errors import MalformedError, NotFoundError, UsageError
 from p2pnet.records import charter as charters
 from p2pnet.records import service as services
 from p2pnet.records.charter import NOTHING, Changes
-from p2pnet.records.list_store import Lists
-from p2pnet.records.proposals import board_id, has_lapsed, joined, open_any, version_id
+from p2pnet.records.list_store import ListStore
+from p2pnet.records.proposals import board_id, has_lapsed, joined, open_list_or_proposal, version_id
 from p2pnet.records.service import Service, check_manifest, missing, objection_terms
 from p2pnet.v1.records_pb2 import Charter, Objection, Origin, ServiceManifest, SignedService
 
@@ -50,7 +50,7 @@ class Governed:
         proposals: the proposals before its current governors, newest first.
     """
 
-    def __init__(self, lists: Lists, charter_id: str) -> None:
+    def __init__(self, lists: ListStore, charter_id: str) -> None:
         self.charter_id = charter_id
         self.newest = lists.newest(charter_id)
         self.proposals = lists.of(board_id(self.newest.found_by))
@@ -182,7 +182,7 @@ def oppose(signed: SignedService, governor: KeyPair, why: str) -> SignedService:
         UsageError: the key is not a governor's or has signed the proposal, or it is decided.
         MalformedError: the reason is empty or too long.
     """
-    proposal = open_any(signed)
+    proposal = open_list_or_proposal(signed)
     _check_governor(proposal.name, [who for _, _, who in proposal.quorums], governor)
     if governor.public_key in proposal.signers or not missing(proposal):
         raise UsageError(

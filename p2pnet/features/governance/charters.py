@@ -21,9 +21,9 @@ from p2pnet.features.governance.charter_actions import SHORT, Governed, Stage
 from p2pnet.features.governance.releases import check_proposed
 from p2pnet.records import charter as charters
 from p2pnet.records.charter import Changes
-from p2pnet.records.list_store import Lists
+from p2pnet.records.list_store import ListStore
 from p2pnet.records.manifest import is_network_id
-from p2pnet.records.proposals import open_any, version_id
+from p2pnet.records.proposals import open_list_or_proposal, version_id
 from p2pnet.records.service import Service, missing
 from p2pnet.v1 import log_pb2, records_pb2
 
@@ -58,7 +58,7 @@ def chosen_id(data_dir: Path, given: str = "") -> str:
 # Reading
 
 
-async def find_charter(session: Session, charter_id: str) -> tuple[Lists, Governed]:
+async def find_charter(session: Session, charter_id: str) -> tuple[ListStore, Governed]:
     """Returns a charter and its proposals, as the local node and the DHT know them.
 
     Raises:
@@ -162,7 +162,7 @@ def awaits(state: Governed, governor: KeyPair) -> bool:
     )
 
 
-async def forked_from(session: Session, lists: Lists, state: Governed) -> Governed | None:
+async def forked_from(session: Session, lists: ListStore, state: Governed) -> Governed | None:
     """Returns the charter that this one was forked from, or None if there is none to be found."""
     for each in await find_all(session, lists, state.standing[0]) if state.standing else ():
         if each.charter is not None and (left := each.charter.origin.charter_id):
@@ -207,9 +207,9 @@ async def begin(
     For `more`, see `p2pnet.features.governance.charter_actions.begin`.
     """
     signed = charter_actions.begin(name, governors, threshold, founder, wall_ms(), **more)
-    lists = Lists()
+    lists = ListStore()
     lists.add(signed)
-    first = open_any(signed)
+    first = open_list_or_proposal(signed)
     await publish(session, signed)
     state = Governed(lists, first.service_id)
     return proposal_json(state, first) | {"changes": changes_json(None, first)}  # even if in force
@@ -228,7 +228,7 @@ async def propose(
     _, state = await find_charter(session, charter_id)
     signed = state.propose(governor, changes, wall_ms(), why=why, lapse_ms=lapse_ms)
     await publish(session, signed)
-    return proposal_json(state, open_any(signed))
+    return proposal_json(state, open_list_or_proposal(signed))
 
 
 async def sign(
@@ -246,7 +246,7 @@ async def sign(
     if release is not None and governor.public_key not in found.signers:
         await check_proposed(session, release)
     await publish(session, signed)
-    return proposal_json(state, open_any(signed))
+    return proposal_json(state, open_list_or_proposal(signed))
 
 
 def _new_release(state: Governed, proposal: Service) -> records_pb2.Release | None:
@@ -267,7 +267,7 @@ async def oppose(
     _, state = await find_charter(session, charter_id)
     signed = charter_actions.oppose(state.find(proposal).signed, governor, why)
     await publish(session, signed)
-    return proposal_json(state, open_any(signed))
+    return proposal_json(state, open_list_or_proposal(signed))
 
 
 async def begin_fork(

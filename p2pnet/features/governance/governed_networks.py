@@ -18,7 +18,7 @@ from p2pnet.features.governance.charters import access_terms, current_version, f
 from p2pnet.log.governed import Governed, forward_terms, governed, owner_signed_terms
 from p2pnet.log.new_entries import new_access
 from p2pnet.records.access import Access
-from p2pnet.records.list_store import Lists
+from p2pnet.records.list_store import ListStore
 from p2pnet.records.proposals import version_id
 from p2pnet.records.service import Service
 from p2pnet.v1 import log_pb2, orchestrator_pb2
@@ -125,7 +125,7 @@ async def _candidates(session: Session, decisions: Sequence[Service]) -> list[Ne
     return found
 
 
-async def _decisions(session: Session, lists: Lists, last: Service) -> list[Service]:
+async def _decisions(session: Session, lists: ListStore, last: Service) -> list[Service]:
     """Returns a charter's own versions, newest first, without those from before a fork."""
     found = []
     for decision in await find_all(session, lists, last):

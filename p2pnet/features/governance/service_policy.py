@@ -23,8 +23,8 @@ from p2pnet.node.host_policy import LIST_TIMEOUT_S, HostPolicy, MakePolicy, refr
 from p2pnet.node.list_store_shell import NodeDht
 from p2pnet.node.roles import Role, Roles, Services
 from p2pnet.records.keyspace import service_key
-from p2pnet.records.proposals import board_id, id_of, open_any
-from p2pnet.records.service import Newest, Service, Verdict
+from p2pnet.records.proposals import board_id, id_of, open_list_or_proposal
+from p2pnet.records.service import Service, ServiceTracker, Verdict
 from p2pnet.v1 import control_pb2, records_pb2
 
 logger = logging.getLogger(__name__)
@@ -50,10 +50,10 @@ class ServicePolicy(HostPolicy):
         self._lists = dht.lists
         self._events = events
         self._rng = rng
-        self._newest: Newest | None = None
+        self._newest: ServiceTracker | None = None
         self._twins: set[int] = set()  # versions with two different lists, already reported
         if pin is not None:
-            self._newest = Newest(pin.service_id)
+            self._newest = ServiceTracker(pin.service_id)
             if why := self._lists.unreadable.get(pin.service_id):
                 raise why
             if pin.signed is not None:
@@ -94,11 +94,11 @@ class ServicePolicy(HostPolicy):
             UnreachableError: no holder accepted it.
         """
         try:
-            service = open_any(signed)
+            service = open_list_or_proposal(signed)
         except RemoteError as error:
             raise UsageError(f"the manifest cannot be published: {error}") from None
         if service.charter is None:  # else each is a version of its own
-            known = Newest(service.service_id)
+            known = ServiceTracker(service.service_id)
             for record in await self._dht.get(service_key(service.service_id), LIST_TIMEOUT_S):
                 if isinstance(record.content, records_pb2.SignedService):
                     known.offer(record.content)
@@ -110,9 +110,9 @@ class ServicePolicy(HostPolicy):
         await self._lists.publish(signed)
         if self._newest is not None:
             self._follow(self._newest)
-        return self._lists.known.copy_of(open_any(signed))
+        return self._lists.known.copy_of(open_list_or_proposal(signed))
 
-    def _follow(self, newest: Newest) -> None:
+    def _follow(self, newest: ServiceTracker) -> None:
         """Takes the newest list that is known here, also that of new governors."""
         looked = ""
         while looked != newest.found_by:
@@ -120,7 +120,7 @@ class ServicePolicy(HostPolicy):
             for known in self._lists.known.of(looked):
                 self._list_found(known.signed)
 
-    async def _refresh(self, newest: Newest) -> None:
+    async def _refresh(self, newest: ServiceTracker) -> None:
         looked = ""
         while looked != newest.found_by:
             looked = newest.found_by

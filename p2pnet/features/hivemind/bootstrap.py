@@ -17,7 +17,7 @@ import trio
 
 from p2pnet.base import clock
 from p2pnet.bootstrap.introduction import OpenIntroduction, choose, key_of
-from p2pnet.bootstrap.sources import WayIn
+from p2pnet.bootstrap.sources import HivemindSource
 from p2pnet.errors import UnreachableError
 
 LOOKUP_TIMEOUT_S = 60.0  # mostly for loading hivemind from a slow disk
@@ -27,7 +27,9 @@ _SENTENCE_CHARS_MAX = 800
 logger = logging.getLogger(__name__)
 
 
-async def look_up(way: WayIn, kad_protocol: str, rng: random.Random) -> list[OpenIntroduction]:
+async def look_up(
+    way: HivemindSource, kad_protocol: str, rng: random.Random
+) -> list[OpenIntroduction]:
     """Returns one to eight introductions of nodes to join through.
 
     Raises:
@@ -45,7 +47,7 @@ async def look_up(way: WayIn, kad_protocol: str, rng: random.Random) -> list[Ope
     return list(chosen.introductions)
 
 
-async def _ask(way: WayIn) -> list[bytes]:
+async def _ask(way: HivemindSource) -> list[bytes]:
     command = [
         sys.executable,
         "-P",

@@ -7,7 +7,7 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from functools import partial
 
-from p2pnet.base.backoff import Tries
+from p2pnet.base.backoff import RetrySchedule
 from p2pnet.dht.routing_table import Contact, K
 from p2pnet.gossip.gossip_events import GossipConfig, MemberChanged
 from p2pnet.gossip.member_ring import Roster
@@ -81,13 +81,16 @@ class Peer:
         self._try(self._tries("first", first), first, self._reached)
         self._try(self._tries("before", before), before, self._needless)
 
-    def _tries(self, which: str, peers: Mapping[str, Sequence[str]]) -> Tries:
+    def _tries(self, which: str, peers: Mapping[str, Sequence[str]]) -> RetrySchedule:
         machine = self.machine
         rng = machine.world.rng_of("joining", which, machine.number, machine.boots)
-        return Tries([peer for peer in peers if peer != self.peer_id], rng, machine.now)
+        return RetrySchedule([peer for peer in peers if peer != self.peer_id], rng, machine.now)
 
     def _try(
-        self, tries: Tries, addrs: Mapping[str, Sequence[str]], needless: Callable[[str], bool]
+        self,
+        tries: RetrySchedule,
+        addrs: Mapping[str, Sequence[str]],
+        needless: Callable[[str], bool],
     ) -> None:
         machine = self.machine
 

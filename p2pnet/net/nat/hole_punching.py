@@ -65,7 +65,7 @@ class _Mapping:
 
 
 @dataclass(eq=False)
-class Meetings:
+class HolePuncher:
     """Opens direct connections to peers behind NAT, and serves other peers' requests for them.
 
     Args:

@@ -104,10 +104,10 @@ def default_router(routes: str) -> str:
         host = str(ipaddress.IPv4Address(struct.pack("=I", int(fields[2], 16))))
         found.append((int(fields[6]), host))
     host = min(found, default=(0, ""))[1]
-    return host if host and is_at_home(host) else ""
+    return host if host and is_rfc1918(host) else ""
 
 
-def is_at_home(host: str) -> bool:
+def is_rfc1918(host: str) -> bool:
     """Whether an IPv4 address is in a private range (RFC 1918)."""
     ip = ipaddress.IPv4Address(host)
     return any(ip in network for network in _PRIVATE_NETWORKS)

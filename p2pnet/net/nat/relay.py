@@ -22,7 +22,7 @@ import trio
 
 from p2pnet.base.keys import parse_message, short
 from p2pnet.errors import MalformedError, RemoteError, UnreachableError
-from p2pnet.net.connections import watch_for_death
+from p2pnet.net.connections import enable_keepalive
 from p2pnet.net.multiaddr import in_url, of_socket, parse
 from p2pnet.net.nat import tunnel
 from p2pnet.net.nat.relay_selection import KEPT_S, refusal
@@ -252,7 +252,7 @@ async def join(one: trio.SocketStream, other: trio.SocketStream, pace: Pace | No
 
     pace = pace or Pace(math.inf)
     for stream in (one, other):
-        watch_for_death(stream)
+        enable_keepalive(stream)
     try:
         async with trio.open_nursery() as nursery:
             nursery.start_soon(_copy, one, other, pace)
@@ -308,7 +308,7 @@ async def _splice(source: trio.SocketStream, to: trio.SocketStream, pace: Pace) 
 
 
 @dataclass(frozen=True, slots=True)
-class Way:
+class RelayRoute:
     """The route by which one relay forwards connections to this node.
 
     Attributes:
@@ -342,7 +342,7 @@ class Way:
 
 
 @dataclass(slots=True)
-class Relayed:
+class RelayClient:
     """The relay client: picks up callers from relays, and connects them to local listeners.
 
     Attributes:
@@ -352,17 +352,17 @@ class Relayed:
     network: Network
     nursery: trio.Nursery
     ports: list[tuple[str, int]]
-    _routes: dict[str, Way] = field(default_factory=dict)
+    _routes: dict[str, RelayRoute] = field(default_factory=dict)
 
     def __post_init__(self) -> None:
         self.network.serve(RELAYED, self._on_call)
 
     @property
-    def ways(self) -> tuple[Way, ...]:
+    def ways(self) -> tuple[RelayRoute, ...]:
         """The routes of the relays currently in use."""
         return tuple(self._routes.values())
 
-    async def ask(self, relay: str) -> Way:
+    async def ask(self, relay: str) -> RelayRoute:
         """Requests or renews a reservation at a connected peer.
 
         Raises:
@@ -385,7 +385,9 @@ class Relayed:
             self._routes.pop(relay, None)
             raise
         tunnelled = relay in self._routes and self._routes[relay].tunnelled
-        route = Way(relay, host, ports, reply.meet, reply.bytes_per_s, reply.tunnels, tunnelled)
+        route = RelayRoute(
+            relay, host, ports, reply.meet, reply.bytes_per_s, reply.tunnels, tunnelled
+        )
         self._routes[relay] = route
         return route
 
@@ -404,7 +406,7 @@ class Relayed:
             self.nursery.start_soon(self._pick_up, route, call)
         return b""
 
-    async def _pick_up(self, route: Way, call: reach_pb2.RelayedCall) -> None:
+    async def _pick_up(self, route: RelayRoute, call: reach_pb2.RelayedCall) -> None:
         timeout = trio.CancelScope(deadline=trio.current_time() + MEET_S)
         try:
             with timeout:

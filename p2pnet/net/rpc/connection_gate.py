@@ -40,7 +40,7 @@ class _Connection:
     since: float
 
 
-class Doorkeeper:
+class ConnectionGate:
     """Watches the connections to one port of this process."""
 
     def __init__(self, port: int) -> None:

@@ -73,7 +73,7 @@ class PeerContact:
         return bool(now.targets) and not any(target in now.targets for target in self.targets)
 
 
-class Ways(Protocol):
+class RouteFinder(Protocol):
     """Finds direct routes to peers that are otherwise reached through a relay."""
 
     def find(self, contact: PeerContact) -> AsyncGenerator[tuple[str, str], None]:
@@ -138,7 +138,7 @@ class TcpDialer:
 
     def __post_init__(self) -> None:
         self._closed = False
-        self._route_finder: Ways | None = None
+        self._route_finder: RouteFinder | None = None
         # By (peer, certificate), least recently used first. Includes links that are still
         # being dialled, so that concurrent callers share them.
         self._links: OrderedDict[tuple[str, bytes], _Link] = OrderedDict()
@@ -150,7 +150,7 @@ class TcpDialer:
         for link in self._links.values():
             link.is_outdated = True
 
-    def use_ways(self, route_finder: Ways) -> None:
+    def use_route_finder(self, route_finder: RouteFinder) -> None:
         """Enables switching from relayed to direct connections."""
         self._route_finder = route_finder
 
@@ -269,7 +269,7 @@ class TcpDialer:
         background_task.add_done_callback(self._background.pop)
         return background_task
 
-    async def _upgrade_route(self, relayed: _Link, route_finder: Ways) -> None:
+    async def _upgrade_route(self, relayed: _Link, route_finder: RouteFinder) -> None:
         """Looks for a direct route, and uses it for later calls as long as it lasts."""
         backoff = Backoff(RISE_FIRST_S, RISE_LONGEST_S)
         found = await self._dial_direct(relayed.contact, route_finder)
@@ -292,7 +292,7 @@ class TcpDialer:
         self._retire(direct)  # the next call starts at the relay again
 
     async def _dial_direct(
-        self, contact: PeerContact, route_finder: Ways
+        self, contact: PeerContact, route_finder: RouteFinder
     ) -> tuple[Channel, _Session, str] | None:
         try:
             async with aclosing(route_finder.find(contact)) as found:

@@ -56,8 +56,8 @@ from p2pnet.net.rpc.channel import (
     OPEN_METADATA,
     socket_uri,
 )
-from p2pnet.net.rpc.connection_gate import Doorkeeper
-from p2pnet.net.rpc.throttle import Turns
+from p2pnet.net.rpc.connection_gate import ConnectionGate
+from p2pnet.net.rpc.throttle import CallThrottle
 from p2pnet.v1 import common_pb2, session_pb2
 
 RequestT = TypeVar("RequestT", bound=Message)
@@ -304,7 +304,7 @@ class RpcServer:
                 "this machine; choose another, or port 0 for a free port"
             ) from None
         await server.start()
-        self._dispatcher.gate = Doorkeeper(port)
+        self._dispatcher.gate = ConnectionGate(port)
         self._watching = asyncio.create_task(self._dispatcher.gate.run())
         return f"{address.rpartition(':')[0]}:{port}"
 
@@ -356,8 +356,8 @@ class _Dispatcher(grpc.GenericRpcHandler):
         self.sessions: SessionTable | None = None
         self._calls_per_peer_max = calls_per_peer_max
         self._calls: dict[str, int] = {}  # in progress, by peer
-        self._throttle = Turns()
-        self.gate: Doorkeeper | None = None
+        self._throttle = CallThrottle()
+        self.gate: ConnectionGate | None = None
 
     def service(
         self, handler_call_details: grpc.HandlerCallDetails

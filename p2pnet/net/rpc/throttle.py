@@ -16,7 +16,7 @@ ALONE_S = 10.0  # a caller that has been the only one for this long is not throt
 CALLERS_MAX = 4096
 
 
-class Turns:
+class CallThrottle:
     """Per-caller rate limits by the generic cell rate algorithm (GCRA, ITU-T I.371)."""
 
     def __init__(self) -> None:

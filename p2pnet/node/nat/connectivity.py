@@ -8,10 +8,10 @@ import trio
 
 from p2pnet.net.interfaces import reachable_addrs
 from p2pnet.net.multiaddr import can_dial, is_private, named, parse
-from p2pnet.net.nat.hole_punching import Meetings
+from p2pnet.net.nat.hole_punching import HolePuncher
 from p2pnet.net.nat.pcp import PcpClient
 from p2pnet.net.nat.port_mapping import Router
-from p2pnet.net.nat.relay import Pace, Relay, Relayed
+from p2pnet.net.nat.relay import Pace, Relay, RelayClient
 from p2pnet.net.nat.tunnel import LIBP2P
 from p2pnet.node.context import NodeContext
 from p2pnet.node.nat.dial_back import PORTS, DialBack, serve_dial_back
@@ -42,7 +42,7 @@ class Connectivity:
         host, _, port = node.record.grpc.rpartition(":")
         ports = [_local(*network.listening[0]), _local(host.strip("[]"), int(port))]
         self._ports = ports
-        self.meetings = Meetings(
+        self.meetings = HolePuncher(
             network, nursery, ports, direct=lambda: self._direct, mirrors=self._mirrors
         )
         self.forwarder = PortForwarder(nursery, self.meetings, node.gossip.member_record_of)
@@ -57,7 +57,7 @@ class Connectivity:
         reach = self.reach = Reachability(
             network,
             node.gossip,
-            Relayed(network, nursery, ports),
+            RelayClient(network, nursery, ports),
             router,
             rng=node.rng,
             changed=lambda: node.record.reach_changed(reach),

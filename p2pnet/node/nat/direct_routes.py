@@ -13,7 +13,7 @@ from pathlib import Path
 from p2pnet.errors import UnreachableError
 from p2pnet.net.bridge import Bridge
 from p2pnet.net.interfaces import in_our_networks
-from p2pnet.net.nat.hole_punching import MEET_S, Meetings
+from p2pnet.net.nat.hole_punching import MEET_S, HolePuncher
 from p2pnet.net.nat.tunnel import GRPC
 from p2pnet.net.rpc.channel import socket_uri, target_uri
 from p2pnet.net.rpc.dialer import PeerContact
@@ -24,14 +24,14 @@ AT_ONCE = 4  # peers that we look for
 
 
 class DirectRoutes:
-    """Implements `net.dialer.Ways`.
+    """Implements `net.dialer.RouteFinder`.
 
     Args:
         directory: for sockets; private to this user.
     """
 
     def __init__(
-        self, meetings: Meetings, bridge: Bridge, events: EventBus, directory: Path
+        self, meetings: HolePuncher, bridge: Bridge, events: EventBus, directory: Path
     ) -> None:
         self._meetings = meetings
         self._bridge = bridge
@@ -41,7 +41,7 @@ class DirectRoutes:
         self._turns = asyncio.Semaphore(AT_ONCE)
 
     async def find(self, contact: PeerContact) -> AsyncGenerator[tuple[str, str], None]:
-        """See `Ways`."""
+        """See `RouteFinder`."""
         async with self._turns:
             for target in near_targets(contact.targets[contact.relays :]):
                 yield target_uri(target), LOCAL
@@ -56,7 +56,7 @@ class DirectRoutes:
             yield socket_uri(path), how
 
     def way_changed(self, peer_id: str, how: str) -> None:
-        """See `Ways`."""
+        """See `RouteFinder`."""
         self._events.emit("way", peer=peer_id, how=how or RELAYED)
 
 

@@ -18,7 +18,7 @@ import trio
 from p2pnet.base.core import keep_latest
 from p2pnet.errors import RemoteError, UnreachableError
 from p2pnet.gossip.statements import MemberRecord
-from p2pnet.net.nat.hole_punching import Meetings
+from p2pnet.net.nat.hole_punching import HolePuncher
 from p2pnet.net.nat.relay import join
 from p2pnet.net.nat.tunnel import GRPC, TARGET_PREFIX, open_stream
 from p2pnet.node.nat.direct_routes import near_targets
@@ -42,7 +42,7 @@ class PortForwarder:
     def __init__(
         self,
         nursery: trio.Nursery,
-        meetings: Meetings,
+        meetings: HolePuncher,
         member_record_of: Callable[[str], MemberRecord | None],
     ) -> None:
         self._nursery = nursery

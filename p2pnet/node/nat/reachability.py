@@ -20,7 +20,7 @@ from p2pnet.errors import RemoteError, UnreachableError
 from p2pnet.gossip.gossip_shell import Gossip
 from p2pnet.net.multiaddr import in_url, of_socket
 from p2pnet.net.nat.port_mapping import LEASE_S, Mapped, Router
-from p2pnet.net.nat.relay import Relayed, Way
+from p2pnet.net.nat.relay import RelayClient, RelayRoute
 from p2pnet.net.nat.relay_selection import ASK_EVERY_S, RELAYS, SOON_S, to_ask
 from p2pnet.net.nat.tunnel import GRPC, LIBP2P
 from p2pnet.net.network import ConnectionChange, Network
@@ -45,14 +45,14 @@ class Reachability:
         changed: called when its addresses have changed.
         tell: called with a sentence for this machine's user, when that changes.
         can_meet: whether it can meet others that nobody can dial either.
-        leads_here: see `Meetings.leads_here`.
+        leads_here: see `HolePuncher.leads_here`.
     """
 
     def __init__(
         self,
         network: Network,
         gossip: Gossip,
-        relayed: Relayed,
+        relayed: RelayClient,
         router: Router | None = None,
         *,
         rng: random.Random,
@@ -82,7 +82,7 @@ class Reachability:
         network.watch(self._connection_changed)
 
     @property
-    def ways(self) -> tuple[Way, ...]:
+    def ways(self) -> tuple[RelayRoute, ...]:
         """The relays in use."""
         return self._relayed.ways
 
@@ -92,7 +92,7 @@ class Reachability:
         return self.how == DIRECT and self._mapped is None
 
     @property
-    def _doors(self) -> Sequence[Way | Mapped]:
+    def _doors(self) -> Sequence[RelayRoute | Mapped]:
         """Others' ports that lead here: libp2p's, then gRPC's."""
         return self.ways if self._mapped is None else (self._mapped,)
 

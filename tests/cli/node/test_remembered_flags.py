@@ -14,7 +14,7 @@ import trio
 from click.testing import CliRunner, Result
 
 from p2pnet.base.keys import KeyPair
-from p2pnet.base.owned_files import left_in
+from p2pnet.base.owned_files import find_owned_files
 from p2pnet.cli import cli
 from p2pnet.cli.node import saved_flags
 from p2pnet.cli.node.join_output import JoinOutput
@@ -109,7 +109,7 @@ def test_a_plain_join_has_the_restrictions_of_the_last_run(join: Join, tmp_path:
     assert f"--service {SERVICE}" in said
     assert shown()["memory"] == ("1GiB", "remembered")
     (tmp_path / "identity").write_bytes(bytes(32))
-    assert tmp_path / saved_flags.NAME in left_in(tmp_path), "`purge` deletes it"
+    assert tmp_path / saved_flags.NAME in find_owned_files(tmp_path), "`purge` deletes it"
 
 
 def test_flags_replace_remembered_ones_and_forget_drops_them(join: Join) -> None:

@@ -15,9 +15,9 @@ from p2pnet.features.governance.charter_actions import Governed, Stage, begin
 from p2pnet.records import charter as charters
 from p2pnet.records import proposals, service
 from p2pnet.records.charter import Changes
-from p2pnet.records.list_store import Lists
-from p2pnet.records.proposals import open_any
-from p2pnet.records.service import Newest, Verdict, open_service
+from p2pnet.records.list_store import ListStore
+from p2pnet.records.proposals import open_list_or_proposal
+from p2pnet.records.service import ServiceTracker, Verdict, open_service
 from p2pnet.v1.records_pb2 import Origin, Release, ServiceManifest, SignedService
 
 ABC = ("ann", "bob", "cleo")
@@ -102,8 +102,8 @@ def test_who_was_replaced_decides_nothing_any_more(people: list[Person]) -> None
     thief = Person("cleo", begun(ABC, 2))
     stolen = thief.proposes(LATER_MS + 10 * DAY_MS, add=key_of("thief"), remove=key_of("ann"))
     signed = thief.sees.find(stolen).signed
-    signed = Governed(Lists(), "").sign(signed, keypair_of("bob"), LATER_MS + 10 * DAY_MS)
-    assert not service.missing(open_any(signed))
+    signed = Governed(ListStore(), "").sign(signed, keypair_of("bob"), LATER_MS + 10 * DAY_MS)
+    assert not service.missing(open_list_or_proposal(signed))
     meet(ann, bob, dora)
     for person in (ann, dora):
         before = person.holds
@@ -227,7 +227,7 @@ def test_copies_are_joined_alike_in_any_order(people: list[Person], order: int) 
     one, two, three = list(itertools.permutations(copies))[order]
     whole = proposals.joined(proposals.joined(one, two), three)
     assert whole == proposals.joined(three, proposals.joined(two, one))
-    assert len(open_any(whole).signers) == 2
+    assert len(open_list_or_proposal(whole).signers) == 2
     assert len(whole.objections) == 1
 
 
@@ -332,7 +332,7 @@ def test_nothing_but_changes_can_be_proposed(people: list[Person]) -> None:
     with pytest.raises(UsageError, match="threshold is 4"):
         people[0].proposes(LATER_MS, threshold=4)
     with pytest.raises(NotFoundError, match="must sign its first list"):
-        Governed(Lists(), "f" * 32).propose(people[0].key, Changes(threshold=1), LATER_MS)
+        Governed(ListStore(), "f" * 32).propose(people[0].key, Changes(threshold=1), LATER_MS)
 
 
 def test_what_would_change_stands_beside_what_is(people: list[Person]) -> None:
@@ -354,7 +354,7 @@ def test_the_largest_charter_fits_into_a_record() -> None:
     )
     for name in (*names, *others):
         signed = person.sees.sign(signed, keypair_of(name), LATER_MS)
-    assert not service.missing(open_any(signed))
+    assert not service.missing(open_list_or_proposal(signed))
     assert signed.ByteSize() < service.SIGNED_BYTES_MAX
 
 
@@ -376,4 +376,4 @@ def test_lists_are_followed_whatever_order_they_come_in(people: list[Person]) ->
         person.hears(said)
         assert person.holds == ann.holds
         assert len(person.lists.history(person.holds)) == 6
-    assert Newest(ann.charter_id).offer(begun(ABC, 2)) is Verdict.NEW
+    assert ServiceTracker(ann.charter_id).offer(begun(ABC, 2)) is Verdict.NEW

@@ -22,13 +22,13 @@ from p2pnet.node.event_bus import EventBus
 from p2pnet.node.list_store_shell import NodeDht
 from p2pnet.records.charter import Changes
 from p2pnet.records.keyspace import service_key
-from p2pnet.records.proposals import board_id, open_any
+from p2pnet.records.proposals import board_id, open_list_or_proposal
 
 pytestmark = pytest.mark.runs_on("virtual trio")
 
 ONE, TWO = "1" * 32, "2" * 32
 CHARTER = begun(("ann", "bob", "cleo"), 2, START_MS - DAY_MS, changes=Changes(networks=(ONE,)))
-ID = open_any(CHARTER).service_id
+ID = open_list_or_proposal(CHARTER).service_id
 
 
 @pytest.fixture(autouse=True)

@@ -22,7 +22,7 @@ from p2pnet.node.event_bus import EventBus
 from p2pnet.node.list_store_shell import NodeDht
 from p2pnet.records import credentials, service
 from p2pnet.records.keyspace import service_key
-from p2pnet.records.list_store import OTHERS_MAX, REVOCATIONS_MAX, Lists
+from p2pnet.records.list_store import OTHERS_MAX, REVOCATIONS_MAX, ListStore
 from p2pnet.records.record import SERVICE, make_record
 from p2pnet.records.validators import open_record
 from p2pnet.v1 import records_pb2
@@ -152,7 +152,7 @@ def test_a_list_in_a_record_that_expired_long_ago_is_found_again() -> None:
         (part,) = snapshot.parse(
             data, lambda days=days: START_MS + round(days * DAY_S * 1000), open_record
         )  # type: ignore[misc]
-        lists = Lists()
+        lists = ListStore()
         lists.add_found([record for record, _ in part.records])
         for found, source in part.stale:
             lists.add_stale(found, source)
@@ -173,7 +173,7 @@ def test_a_list_in_a_record_that_expired_long_ago_is_found_again() -> None:
 def test_which_lists_of_an_authority_count(
     given: Sequence[records_pb2.SignedService], kept: list[int]
 ) -> None:
-    lists = Lists()
+    lists = ListStore()
     for each in given:
         lists.add(each)
     assert [it.version for it in lists.of(ID)] == kept
@@ -189,7 +189,7 @@ def test_of_a_service_only_the_newest_list_counts() -> None:
         signature = service.sign(payload, AUTHORITY)
         return records_pb2.SignedService(payload=payload, signatures=[signature])
 
-    lists = Lists()
+    lists = ListStore()
     assert [lists.add(club(2, "a")), lists.add(club(1, "b")), lists.add(club(2, "c"))] == [
         True, False, False,
     ]  # fmt: skip
@@ -198,7 +198,7 @@ def test_of_a_service_only_the_newest_list_counts() -> None:
 
 
 def test_strangers_push_out_only_what_this_node_never_asked_for() -> None:
-    lists = Lists()
+    lists = ListStore()
     lists.add(revocation(1, A), "elsewhere")
     lists.add(revocation(1, A))  # this node asks for it
     for n in range(OTHERS_MAX + 5):

@@ -18,7 +18,7 @@ from p2pnet.errors import UnreachableError
 from p2pnet.net.libp2p import Libp2pNetwork, open_network
 from p2pnet.net.multiaddr import of_socket
 from p2pnet.net.nat import hole_punching
-from p2pnet.net.nat.hole_punching import CALLED_BACK, MEET, PLAIN, Meetings
+from p2pnet.net.nat.hole_punching import CALLED_BACK, MEET, PLAIN, HolePuncher
 from p2pnet.v1 import reach_pb2
 
 pytestmark = pytest.mark.runs_on("trio")
@@ -45,7 +45,7 @@ class World:
         self.caller, self.home, *others = networks
         self.mirrors = [addr for other in others for addr in other.addrs()]
         self.meetings = [
-            Meetings(
+            HolePuncher(
                 network, nursery, [("127.0.0.1", port)],
                 direct=lambda: self.direct, mirrors=lambda: self.mirrors,
             )

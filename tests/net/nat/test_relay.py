@@ -15,7 +15,7 @@ from p2pnet.base.keys import KeyPair
 from p2pnet.errors import UnreachableError
 from p2pnet.net.libp2p import Libp2pNetwork, open_network
 from p2pnet.net.nat import relay, tunnel
-from p2pnet.net.nat.relay import Pace, Relay, Relayed
+from p2pnet.net.nat.relay import Pace, Relay, RelayClient
 
 pytestmark = pytest.mark.runs_on("trio")
 
@@ -50,7 +50,7 @@ async def test_a_caller_reaches_a_peer_through_a_relay() -> None:
         Relay(one, nursery, Pace(RATE))
         here = await nursery.start(trio.serve_tcp, echo, 0)
         port = here[0].socket.getsockname()[1]
-        relayed = Relayed(other, nursery, [("127.0.0.1", port), other.listening[0]])
+        relayed = RelayClient(other, nursery, [("127.0.0.1", port), other.listening[0]])
         way = await relayed.ask(one.peer_id)
         assert relayed.ways == (way,)
         assert (await relayed.ask(one.peer_id)).ports == way.ports, "it keeps them"
@@ -72,7 +72,7 @@ async def test_a_tunnel_needs_no_port_but_the_relays_own() -> None:
         Relay(one, nursery, Pace(RATE))
         here = await nursery.start(trio.serve_tcp, echo, 0)
         ports = [other.listening[0], ("127.0.0.1", here[0].socket.getsockname()[1])]
-        relayed = Relayed(other, nursery, ports)
+        relayed = RelayClient(other, nursery, ports)
         await relayed.ask(one.peer_id)
         relayed.use_tunnel(one.peer_id)
         way = await relayed.ask(one.peer_id)
@@ -100,7 +100,7 @@ async def test_a_tunnel_needs_no_port_but_the_relays_own() -> None:
 async def test_a_tunnel_leads_only_to_relayed_listeners(head: str, answer: bytes) -> None:
     async with peers() as (one, other, nursery):
         Relay(one, nursery, Pace(RATE))
-        await Relayed(other, nursery, [other.listening[0]]).ask(one.peer_id)
+        await RelayClient(other, nursery, [other.listening[0]]).ask(one.peer_id)
         async with await trio.open_tcp_stream(*one.listening[0]) as caller:
             await caller.send_all(head.encode())
             assert await caller.receive_some() == answer
@@ -138,7 +138,7 @@ async def test_a_relay_may_refuse_and_takes_its_ports_back() -> None:
     async with peers() as (one, other, nursery):
         why = ["it is busy"]
         lending = Relay(one, nursery, Pace(RATE), lambda: why[0])
-        relayed = Relayed(other, nursery, [("127.0.0.1", 1)])
+        relayed = RelayClient(other, nursery, [("127.0.0.1", 1)])
         with pytest.raises(UnreachableError, match="it is busy"):
             await relayed.ask(one.peer_id)
         why[0] = ""
@@ -158,7 +158,7 @@ async def test_strangers_cannot_take_callers(monkeypatch: pytest.MonkeyPatch) ->
     monkeypatch.setattr(relay, "MEET_S", 0.2)
     async with peers() as (one, other, nursery):
         Relay(one, nursery, Pace(RATE))
-        way = await Relayed(other, nursery, [("127.0.0.1", 1)]).ask(one.peer_id)
+        way = await RelayClient(other, nursery, [("127.0.0.1", 1)]).ask(one.peer_id)
         async with await trio.open_tcp_stream(way.host, way.meet) as stranger:
             await stranger.send_all(b"\1" * 16)
             assert await stranger.receive_some() == b""

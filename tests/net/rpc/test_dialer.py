@@ -206,7 +206,7 @@ async def from_there(request: pb.Refusal, caller: Caller) -> pb.Refusal:
 
 
 class OneWay:
-    """A `Ways` that knows one, and what it was told."""
+    """A `RouteFinder` that knows one, and what it was told."""
 
     def __init__(self, target: str) -> None:
         self.uri = target_uri(target)
@@ -224,7 +224,7 @@ async def test_calls_move_from_a_relay_to_a_better_way_and_back_if_that_breaks()
         contact = PeerContact(relay.peer_id, relay.targets, relay.certificate_der, relays=1)
         async with serving() as better:
             ways = OneWay(better.targets[0])
-            dialer.use_ways(ways)
+            dialer.use_route_finder(ways)
             async with dialer.stream(contact, "Test/Echo", pb.Refusal, timeout_s=LONG_S) as stream:
                 assert await ways.taken.get() == "better"
                 assert stream.surpassed

@@ -13,7 +13,7 @@ import trio.lowlevel
 
 from p2pnet.base.keys import KeyPair
 from p2pnet.net.libp2p import Libp2pNetwork, open_network
-from p2pnet.net.nat.hole_punching import Meetings
+from p2pnet.net.nat.hole_punching import HolePuncher
 from p2pnet.node.nat import port_forwarding
 from p2pnet.node.nat.port_forwarding import PortForwarder
 
@@ -58,7 +58,7 @@ async def a_node() -> AsyncIterator[
         trio.open_nursery() as nursery,
     ):
         await network.connect(home.peer_id, home.addrs(), timeout_s=5)
-        meetings = Meetings(network, nursery, [], direct=lambda: True, mirrors=tuple)
+        meetings = HolePuncher(network, nursery, [], direct=lambda: True, mirrors=tuple)
         relay = f"127.0.0.1:{await port_of(nursery, b'by a relay')}"
         lent = SimpleNamespace(relays=("relay",))
         member_records = {home.peer_id: SimpleNamespace(grpc_targets=(relay,), capabilities=lent)}
@@ -69,7 +69,7 @@ async def a_node() -> AsyncIterator[
 async def test_a_door_leads_to_a_peer_that_comes_to_meet_us() -> None:
     async with a_node() as (opened, home, nursery, _):
         here = ("127.0.0.1", await port_of(nursery, b"by itself"))
-        Meetings(home, nursery, [here, here], direct=lambda: False, mirrors=tuple)
+        HolePuncher(home, nursery, [here, here], direct=lambda: False, mirrors=tuple)
         target = await opened.target_for(home.peer_id)
         assert await heard(target) == b"by itself"
         assert await opened.target_for(home.peer_id) == target, "it stays"

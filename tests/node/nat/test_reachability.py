@@ -15,7 +15,7 @@ import trio.lowlevel
 
 from p2pnet.errors import UnreachableError
 from p2pnet.net.nat.port_mapping import Mapped
-from p2pnet.net.nat.relay import RELAY, RELAYED, Relayed
+from p2pnet.net.nat.relay import RELAY, RELAYED, RelayClient
 from p2pnet.net.network import ConnectionChange
 from p2pnet.node.nat import dial_back
 from p2pnet.node.nat.dial_back import REACH
@@ -131,7 +131,7 @@ async def settled(members: Members, router: Router, how: str, relays: int) -> Re
 
         network: Any = members
         found = Reachability(
-            network, network, Relayed(network, nursery, PORTS), router,  # type: ignore[arg-type]
+            network, network, RelayClient(network, nursery, PORTS), router,  # type: ignore[arg-type]
             rng=random.Random(1), changed=lambda: None, tell=tell,
             can_meet=members.can_meet, leads_here=members.leads_here,
         )  # fmt: skip
@@ -174,7 +174,7 @@ async def test_a_router_is_asked_again_before_its_lease_ends(lease_s: int, again
     async with trio.open_nursery() as nursery:
         network: Any = members
         found = Reachability(
-            network, network, Relayed(network, nursery, PORTS), router,  # type: ignore[arg-type]
+            network, network, RelayClient(network, nursery, PORTS), router,  # type: ignore[arg-type]
             rng=random.Random(1), changed=lambda: None, tell=lambda text, relays: None,
             can_meet=members.can_meet, leads_here=members.leads_here,
         )  # fmt: skip
@@ -216,7 +216,7 @@ async def test_tunnels_pass_firewalls_until_open_ports_are_found(
     async with trio.open_nursery() as nursery:
         network: Any = members
         found = Reachability(
-            network, network, Relayed(network, nursery, PORTS), None,
+            network, network, RelayClient(network, nursery, PORTS), None,
             rng=random.Random(1), changed=lambda: None, tell=lambda text, relays: None,
             can_meet=members.can_meet, leads_here=members.leads_here,
         )  # fmt: skip
@@ -242,7 +242,7 @@ async def test_the_user_is_told_once_that_nobody_relays() -> None:
     async with trio.open_nursery() as nursery:
         network: Any = members
         found = Reachability(
-            network, network, Relayed(network, nursery, PORTS), None,
+            network, network, RelayClient(network, nursery, PORTS), None,
             rng=random.Random(1), changed=lambda: None, tell=lambda text, _: told.append(text),
             can_meet=members.can_meet, leads_here=members.leads_here,
         )  # fmt: skip
@@ -260,7 +260,7 @@ async def test_a_relay_that_goes_is_replaced_at_once(monkeypatch: pytest.MonkeyP
     async with trio.open_nursery() as nursery:
         network: Any = members
         found = Reachability(
-            network, network, Relayed(network, nursery, PORTS), None,  # type: ignore[arg-type]
+            network, network, RelayClient(network, nursery, PORTS), None,  # type: ignore[arg-type]
             rng=random.Random(1), changed=lambda: None,
             tell=lambda text, relays: send.send_nowait(set(relays)),
             can_meet=members.can_meet, leads_here=members.leads_here,

@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
-from p2pnet.base.units import parse_stretch
+from p2pnet.base.units import parse_step_range
 from p2pnet.cli.options import (
     CommonOptions,
     Integer,
@@ -29,7 +29,7 @@ if TYPE_CHECKING:
     help="The network's step when the audited run began.",
 )  # fmt: skip
 @click.option(
-    "--commits", type=Parsed("commits", parse_stretch), metavar="A:B", show_default="the last two",
+    "--commits", type=Parsed("commits", parse_step_range), metavar="A:B", show_default="the last two",
     help="The range of steps, such as 0:200. The states of the first must still exist: "
     "`p2pnet revert --list` shows which do. Step 0 follows from the seed.",
 )  # fmt: skip
