@@ -104,7 +104,7 @@ class _KnownRoute:
     async def find(self, contact: PeerContact) -> AsyncGenerator[tuple[str, str], None]:
         yield socket_uri(Path(self._path)), ""
 
-    def way_changed(self, peer_id: str, how: str) -> None:
+    def route_changed(self, peer_id: str, how: str) -> None:
         self.taken.set()
 
 

@@ -202,7 +202,7 @@ class Dht:
         self._makers[key] = make
         return record
 
-    def unkeep(self, key: bytes) -> None:
+    def stop_renewing(self, key: bytes) -> None:
         """Stops renewing our record under a key, so that it expires."""
         self._makers.pop(key, None)
         self._feed(ev.Unkeep(key))

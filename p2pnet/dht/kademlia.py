@@ -99,7 +99,7 @@ class Kademlia:
                 search = RecordWrite(self.local, [record], now, _UPKEEP_TIMEOUT_S)
                 self._start(search, partial(self._on_published, record, op_id), now)
             case ev.Unkeep(key):
-                self._upkeep.unkeep(key)
+                self._upkeep.stop_renewing(key)
             case ev.Get():
                 self._get(event, now)
             case _:

@@ -106,7 +106,7 @@ class MaintenanceSchedule:
         self._renewals.set(record.key, now + record.ttl_s / 3)
         self._read_backs.discard(record.key)
 
-    def unkeep(self, key: bytes) -> None:
+    def stop_renewing(self, key: bytes) -> None:
         """Stops renewing a record."""
         self._kept.pop(key, None)
         self._renewals.discard(key)

@@ -27,7 +27,7 @@ _MOVED_S = 0.005  # a coordinate change is gossiped if it exceeds both this
 _MOVED_SHARE = 0.25  # and this fraction of the distance from the origin
 
 
-class Presence(Sender):
+class LocalMember(Sender):
     """Maintains our own member record, and spreads it whenever it changes. A client has none."""
 
     def __init__(

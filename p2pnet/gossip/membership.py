@@ -30,7 +30,7 @@ from p2pnet.gossip.dissemination import (
     Shared,
 )
 from p2pnet.gossip.failure_detector import FailureDetector
-from p2pnet.gossip.local_member import Presence
+from p2pnet.gossip.local_member import LocalMember
 from p2pnet.gossip.member_ring import Roster
 from p2pnet.gossip.member_states import MemberStates
 from p2pnet.gossip.messages import Kinds, MessageBuilder, read_message
@@ -77,7 +77,7 @@ class Membership:
         news = News(shared, client=client)
         described = description or ev.Description()
         self._news = news
-        self._presence = presence = Presence(
+        self._presence = presence = LocalMember(
             shared, detector, news, keypair, described, versions,
             incarnation=incarnation, client=client,
         )  # fmt: skip

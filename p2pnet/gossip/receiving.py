@@ -6,7 +6,7 @@ from p2pnet.base.keys import peer_id_of
 from p2pnet.gossip.dissemination import News, Sender, Shared
 from p2pnet.gossip.failure_detector import FailureDetector
 from p2pnet.gossip.gossip_events import Effect, PeerRefused, Reply
-from p2pnet.gossip.local_member import Presence
+from p2pnet.gossip.local_member import LocalMember
 from p2pnet.gossip.messages import Kinds, Message, read_request, write_message
 from p2pnet.gossip.statements import (
     MemberRecord,
@@ -32,7 +32,7 @@ class Receiver(Sender):
         detector: FailureDetector,
         coordinates: Coordinates,
         news: News,
-        presence: Presence,
+        presence: LocalMember,
     ) -> None:
         super().__init__(shared)
         self._versions, self._detector, self._coordinates = versions, detector, coordinates

@@ -20,7 +20,7 @@ _STRIPPED = " \t\r\n\u00a0\"',[]"  # whitespace, and the punctuation of JSON and
 FILE_BYTES_MAX = 8 << 20  # 100,000 members with comments
 
 
-def anybody(peer_id: str) -> bool:
+def admit_all(peer_id: str) -> bool:
     """Admits every peer: an open swarm."""
     return True
 

@@ -23,7 +23,7 @@ from p2pnet.base.core import keep_latest
 from p2pnet.base.keys import KeyPair, parse_message, public_key_of, short
 from p2pnet.errors import MalformedError, RefusedError, RemoteError, UnreachableError
 from p2pnet.net import multiaddr
-from p2pnet.net.allowlist import Admits, Refuses, anybody
+from p2pnet.net.allowlist import Admits, Refuses, admit_all
 from p2pnet.net.connections import Connection, Identity
 from p2pnet.net.muxed_connection import MuxedConnection, SecureChannel
 from p2pnet.net.network import Handler, duplicate_identity_warning
@@ -402,7 +402,7 @@ async def open_network(
     connections_max: int = 512,
     inbound_connections_max: int = 384,
     silence_s: float = 5.0,
-    admits: Admits = anybody,
+    admits: Admits = admit_all,
     refuses: Refuses | None = None,
     credentials: Sequence[bytes] = (),
 ) -> AsyncIterator[Libp2pNetwork]:

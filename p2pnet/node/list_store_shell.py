@@ -139,7 +139,7 @@ class ListStoreShell:
             await self.save()
             known = dict.fromkeys(self.known.services())
             for gone in [service_id for service_id in self._kept if service_id not in known]:
-                self._dht.unkeep(service_key(gone))
+                self._dht.stop_renewing(service_key(gone))
                 del self._kept[gone]
             checks = {service_id: checks.get(service_id, 0.0) for service_id in known}
             for service_id in known:
@@ -209,14 +209,14 @@ class ListStoreShell:
         if rarest is None:
             return
         if self._kept.get(service_id, b"") not in (b"", *(service.payload for service in known)):
-            self._dht.unkeep(key)  # the list was replaced, or the proposal decided
+            self._dht.stop_renewing(key)  # the list was replaced, or the proposal decided
             del self._kept[service_id]
         copies, kept = others.count(rarest.payload), self._kept.get(service_id)
         if copies < COPIES_MIN and kept != rarest.payload:
             self._dht.keep(key, lambda: self.sign(key, rarest, KEPT_TTL_S))
             self._kept[service_id] = rarest.payload
         elif copies > COPIES_MAX and kept is not None:
-            self._dht.unkeep(key)
+            self._dht.stop_renewing(key)
             del self._kept[service_id]
 
     # Persistence

@@ -97,7 +97,7 @@ class PeersRole(Transfers, Role, Peers):
         await self._hops.close()
 
     async def _unpublish(self, key: bytes) -> None:
-        self._node.dht.unkeep(key)
+        self._node.dht.stop_renewing(key)
 
     async def _on_trio(
         self, async_fn: Callable[[*Ts], Awaitable[T]], *args: *Ts, timeout_s: float = DHT_TIMEOUT_S

@@ -20,7 +20,7 @@ from p2pnet.dht.operations import RecordSearch
 from p2pnet.dht.store import RecordStore
 from p2pnet.features.sim.scenarios.swarm import SCENARIO
 from p2pnet.gossip import statements
-from p2pnet.gossip.local_member import Presence
+from p2pnet.gossip.local_member import LocalMember
 from p2pnet.records.record import OpenRecord
 
 SEEDS_AS_WRITTEN = range(10_000)
@@ -107,5 +107,5 @@ def test_r26_mutant_reads_only_one_holder(monkeypatch: pytest.MonkeyPatch) -> No
 
 
 def test_r26_mutant_never_refutes(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(Presence, "accused", lambda *_: [])
+    monkeypatch.setattr(LocalMember, "accused", lambda *_: [])
     assert "members" in _caught()

@@ -178,7 +178,7 @@ async def test_a_kept_record_lives_as_long_as_it_is_kept() -> None:
             (record,) = await dht.get(VNODE_KEY)
             assert record.sequence == made[-1]
             assert record.expires_in_s > 30
-        world.dhts[3].unkeep(VNODE_KEY)
+        world.dhts[3].stop_renewing(VNODE_KEY)
         await trio.sleep(61)
         assert await world.dhts[0].get(VNODE_KEY) == []
 

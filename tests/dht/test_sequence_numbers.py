@@ -108,7 +108,7 @@ async def test_others_take_its_records_within_seconds(minutes: int, pause_s: flo
         assert await before.publish(KEY, make) == 4
         of_the_future = make()
         world.fabric.kill(ME.peer_id)
-        before.unkeep(KEY)
+        before.stop_renewing(KEY)
         await trio.sleep(pause_s)
 
         now = await world.start(0)  # it remembers nothing
@@ -131,7 +131,7 @@ async def test_a_lone_node_takes_its_own_record_at_once(hours: int) -> None:
     async with a_world(0) as world:
         before = await world.start(0, hours * HOUR_MS)
         await before.publish(KEY, maker(lambda: right_ms() + hours * HOUR_MS))
-        before.unkeep(KEY)
+        before.stop_renewing(KEY)
         await trio.sleep(2 * TTL_S)
         now = await world.start(0, held=before.held())
         assert await now.publish(KEY, maker(right_ms)) == 1

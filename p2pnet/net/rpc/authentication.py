@@ -13,7 +13,7 @@ from collections.abc import Sequence
 
 from p2pnet.base.keys import SESSION, KeyPair, parse_message, verify
 from p2pnet.errors import ForgedError, MalformedError, RefusedError, VersionError
-from p2pnet.net.allowlist import Admits, Refuses, anybody
+from p2pnet.net.allowlist import Admits, Refuses, admit_all
 from p2pnet.v1 import common_pb2, session_pb2
 
 PROTOCOL_VERSIONS = (1, 1)  # the lowest and the highest that this build speaks
@@ -108,7 +108,7 @@ class SessionTable:
         nonces_max: int = NONCES_MAX,
         sessions_max: int = SESSIONS_MAX,
         sessions_per_peer_max: int = SESSIONS_PER_PEER_MAX,
-        admits: Admits = anybody,
+        admits: Admits = admit_all,
         refuses: Refuses | None = None,
     ) -> None:
         """Creates an empty table.

@@ -79,7 +79,7 @@ class RouteFinder(Protocol):
     def find(self, contact: PeerContact) -> AsyncGenerator[tuple[str, str], None]:
         """Yields (gRPC URI, kind of route), best first; raises RemoteError."""
 
-    def way_changed(self, peer_id: str, how: str) -> None:
+    def route_changed(self, peer_id: str, how: str) -> None:
         """Notes the kind of route that calls to a peer now take; "" means its relays."""
 
 
@@ -286,9 +286,9 @@ class TcpDialer:
         relayed.dialled.result()[0].surpassed = True
         self._retire(relayed)
         self._links[direct.key] = direct
-        route_finder.way_changed(relayed.contact.peer_id, how)
+        route_finder.route_changed(relayed.contact.peer_id, how)
         await channel.until_broken()
-        route_finder.way_changed(relayed.contact.peer_id, "")
+        route_finder.route_changed(relayed.contact.peer_id, "")
         self._retire(direct)  # the next call starts at the relay again
 
     async def _dial_direct(

@@ -40,7 +40,7 @@ from p2pnet.errors import (
     UsageError,
     VersionError,
 )
-from p2pnet.net.allowlist import Admits, Refuses, anybody
+from p2pnet.net.allowlist import Admits, Refuses, admit_all
 from p2pnet.net.identity import ServerCertificate
 from p2pnet.net.rpc.authentication import (
     PROTOCOL_VERSIONS,
@@ -257,7 +257,7 @@ class RpcServer:
         calls_max: int = CALLS_MAX,
         calls_per_peer_max: int = CALLS_PER_PEER_MAX,
         causality: Causality | None = None,
-        admits: Admits = anybody,
+        admits: Admits = admit_all,
         refuses: Refuses | None = None,
     ) -> None:
         """For `admits` and `refuses`, see `SessionTable`. Expelled callers' streams end."""

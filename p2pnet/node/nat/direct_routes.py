@@ -55,7 +55,7 @@ class DirectRoutes:
                 raise UnreachableError("it did not come to meet us in time") from None
             yield socket_uri(path), how
 
-    def way_changed(self, peer_id: str, how: str) -> None:
+    def route_changed(self, peer_id: str, how: str) -> None:
         """See `RouteFinder`."""
         self._events.emit("way", peer=peer_id, how=how or RELAYED)
 

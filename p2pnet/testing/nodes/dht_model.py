@@ -60,7 +60,7 @@ class DhtRecords:
 
     def drop(self, key: bytes) -> None:
         """See `Records`."""
-        self._node.unkeep(key)
+        self._node.stop_renewing(key)
 
     async def _ask(self, make: Callable[[int], ev.Event]) -> ev.Result:
         loop = running()

@@ -89,7 +89,7 @@ class DhtNode(Driver[ev.Event, ev.Effect]):
         self._makers[key] = make
         return ev.Keep(make(), op_id)
 
-    def unkeep(self, key: bytes) -> None:
+    def stop_renewing(self, key: bytes) -> None:
         """Stops renewing a record."""
         self._makers.pop(key, None)
         self.feed(ev.Unkeep(key))

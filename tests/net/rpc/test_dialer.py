@@ -215,7 +215,7 @@ class OneWay:
     async def find(self, contact: PeerContact) -> AsyncGenerator[tuple[str, str], None]:
         yield self.uri, "better"
 
-    def way_changed(self, peer_id: str, how: str) -> None:
+    def route_changed(self, peer_id: str, how: str) -> None:
         self.taken.put_nowait(how)
 
 
