@@ -13,8 +13,8 @@ from contextlib import ExitStack
 from pathlib import Path
 
 from p2pnet.client import Client
-from p2pnet.client.local_swarm import LocalSwarm
 from p2pnet.errors import UsageError
+from p2pnet.testing.local_swarm import LocalSwarm
 
 __all__ = ["Swarm"]
 

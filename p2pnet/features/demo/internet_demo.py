@@ -18,12 +18,12 @@ import yaml
 
 from p2pnet.base.keys import short
 from p2pnet.client import Client
-from p2pnet.client.local_swarm import P2PNET, LocalNode
 from p2pnet.data.datasets import open_data
 from p2pnet.errors import LocalError
 from p2pnet.features.demo.local_demo import DemoSwarm, Reporter, run_demo
 from p2pnet.features.demo.virtual_internet import Internet, why_not
 from p2pnet.node.event_bus import read_lines
+from p2pnet.testing.local_swarm import P2PNET, LocalNode
 
 HOSTS = 10
 LINK_MBIT, ROUND_STEPS = (2, 10), 30  # uplink and downlink; steps per round

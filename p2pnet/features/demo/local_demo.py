@@ -21,11 +21,11 @@ import yaml
 from p2pnet.base.datadir import DataDir
 from p2pnet.base.keys import short
 from p2pnet.client import Client, Network
-from p2pnet.client.local_swarm import LocalNode, LocalSwarm
 from p2pnet.client.session import Session
 from p2pnet.data.datasets import batches, open_data
 from p2pnet.errors import LocalError, P2PNetError
 from p2pnet.graph.compiled import CompiledGraph
+from p2pnet.testing.local_swarm import LocalNode, LocalSwarm
 from p2pnet.v1 import control_pb2
 from p2pnet.vnode.state import model_digest
 
