@@ -113,13 +113,8 @@ def infer(name: str, sources: tuple[str, ...], output: Path, common: CommonOptio
             write_npy(output, result)
     lost = sum(item.last - item.first + 1 for item in missing)
     rows = [
-        {
-            "first": item.first,
-            "last": item.last,
-            "reason": item.reason,
-            "vnode": item.vnode or None,
-            "host": item.host or None,
-        }
+        {"first": item.first, "last": item.last, "reason": item.reason}
+        | {"vnode": item.vnode or None, "host": item.host or None}
         for item in missing
     ]
     for item in missing[:MISSING_SHOWN] if not common.as_json else ():

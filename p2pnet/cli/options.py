@@ -1,4 +1,4 @@
-"""Options and output functions that several verbs share."""
+"""Options, parameter types and help formatting that several commands share."""
 
 from __future__ import annotations
 
@@ -31,18 +31,14 @@ class Debug:
     on = False
 
 
-class AskedDht:
-    """The value of --kad-protocol, for `connect`."""
+class KadProtocol:
+    """The value of --kad-protocol."""
 
-    kad_protocol: str | None = None
-
-
-def _keep_kad_protocol(_: click.Context, __: click.Parameter, value: str | None) -> None:
-    AskedDht.kad_protocol = value
+    value: str | None = None
 
 
 class Parsed(click.ParamType[Any]):
-    """A click type whose values `parse` makes from text; `parse` raises UsageError."""
+    """A click type that converts text with `parse`, which raises UsageError on bad input."""
 
     def __init__(self, name: str, parse: Callable[[str], Any]) -> None:
         self.name = name
@@ -115,7 +111,7 @@ def option(*names: str, advanced: bool = False, alias: str = "", **attrs: Any) -
 
 
 class CommandGroup(click.Group):
-    """A group of verbs. It refuses repeated options, and lists whole first sentences."""
+    """A command group that refuses repeated options, and lists untruncated summaries."""
 
     def resolve_command(
         self, ctx: click.Context, args: list[str]
@@ -147,7 +143,7 @@ class CommandGroup(click.Group):
 def refuse_repeats(context: click.Context, args: list[str]) -> None:
     """Raises click.UsageError if an option that takes one value is given several.
 
-    click itself would keep the last one, and drop the others.
+    click itself would silently keep the last one.
     """
     command = copy.copy(context.command)
     command.params = [copy.copy(param) for param in command.params]
@@ -161,9 +157,9 @@ def refuse_repeats(context: click.Context, args: list[str]) -> None:
     try:
         given, _, order = command.make_parser(context).parse_args(list(args))
     except click.UsageError:
-        return  # the command says it
+        return  # the command reports the error itself
     for used in order:
-        values = given[str(used.name)] if used in single else ()
+        values: Sequence[object] = given[str(used.name)] if used in single else ()
         if any(value != values[0] for value in values):
             flag = max(used.opts, key=len)
             raise click.UsageError(
@@ -172,14 +168,14 @@ def refuse_repeats(context: click.Context, args: list[str]) -> None:
 
 
 def _range(least: float | None, most: float | None) -> str:
-    """A range in words, where click has 1<=x<=9."""
+    """Describes a range in words, instead of click's 1<=x<=9."""
     if least is None:
         return "" if most is None else f"{most} or less"
     return f"{least} or more" if most is None else f"{least} to {most}"
 
 
 class Integer(click.IntRange):
-    """A whole number within limits, and called so in messages."""
+    """An integer range with readable error messages."""
 
     name = "whole number"
 
@@ -188,7 +184,7 @@ class Integer(click.IntRange):
 
 
 class FiniteFloat(click.FloatRange):
-    """A number within limits; infinity and NaN are none."""
+    """A float range that rejects infinity and NaN."""
 
     name = "number"
 
@@ -206,7 +202,7 @@ class FiniteFloat(click.FloatRange):
 
 
 class AnyPath(click.Path):
-    """A path. An empty one, as of an unset variable, is not the current directory."""
+    """A path that must not be empty, so that an unset variable does not mean the current one."""
 
     def convert(
         self, value: Any, param: click.Parameter | None, context: click.Context | None
@@ -218,7 +214,7 @@ class AnyPath(click.Path):
 
 
 class NewFile(AnyPath):
-    """A file to write. Its directory must exist, which is said before the work and not after it."""
+    """An output file. Its directory is checked up front, before any work is done."""
 
     def __init__(self) -> None:
         super().__init__(dir_okay=False, path_type=Path)
@@ -237,10 +233,10 @@ json_option = click.option("--json", "as_json", is_flag=True, help="Print JSON."
 
 
 def data_dir_option(command: F) -> F:
-    """--data-dir."""
+    """Adds --data-dir."""
     return click.option(
         "--data-dir",
-        # Whoever may not read it is told whose it is: see `base.datadir.why_inaccessible`.
+        # An unreadable directory gets a better error later, which names its owner.
         type=AnyPath(file_okay=False, readable=False, path_type=Path),
         default=default_data_dir,
         show_default="$P2PNET_DATA_DIR or ~/.p2pnet",
@@ -252,39 +248,39 @@ _CHOICE = "p2pnet.choice"
 
 
 def table_options(command: F) -> F:
-    """--columns and --label, for a verb whose data have `callback=apply_table_options`."""
+    """Adds --columns and --label. Data options use them through `apply_table_options`."""
 
     def keep(context: click.Context, param: click.Parameter, value: str) -> None:
         if value:
             context.meta.setdefault(_CHOICE, {})[str(param.name)] = value
 
-    # Eager: they are known before the data.
+    # Eager, so that they are processed before the data options.
     hidden: dict[str, Any] = {"callback": keep, "expose_value": False, "is_eager": True}
     command = click.option(
         "--label", default="", metavar="COLUMN", **hidden,
-        help="The column of a table that is to be predicted. Default: that named y or label.",
+        help="The table column to predict. Default: the one named y or label.",
     )(command)  # fmt: skip
     return click.option(
         "--columns", default="", metavar="A,B,...", **hidden,
-        help="The columns to predict it from. Default: all others.",
+        help="The table columns to use as features. Default: all others.",
     )(command)  # fmt: skip
 
 
 def apply_table_options(context: click.Context, _: click.Parameter, given: Any) -> Any:
-    """The data that a user names, one or several, with the columns of `table_options`."""
+    """A click callback that adds --columns and --label to one or several data references."""
     from p2pnet.data.references import with_choice
 
     found = context.meta.get(_CHOICE, {})
-    # A name may have a comma, in quotes.
+    # A quoted column name may contain a comma.
     columns = next(csv.reader([found.get("columns", "")], skipinitialspace=True), [])
-    names = [it.strip() for it in columns if it.strip()]
+    names = [name.strip() for name in columns if name.strip()]
     if isinstance(given, tuple):
         return tuple(with_choice(ref, found.get("label", ""), names) for ref in given)
     return given and with_choice(given, found.get("label", ""), names)
 
 
 def release_option(command: F) -> F:
-    """--step, for a verb that asks NAME, which may be the id of a charter."""
+    """Adds --step, for a command whose NAME may be a charter's id."""
 
     @wraps(command)
     def ask(name: str, step: int | None, **given: Any) -> Any:
@@ -295,8 +291,8 @@ def release_option(command: F) -> F:
         return command(name=f"{name}@{step}" if step else name, **given)
 
     return click.option(
-        "--step", type=Integer(1), help="If NAME is a charter's id: its release of this step, not "
-        "the last one.",
+        "--step", type=Integer(1),
+        help="If NAME is a charter's id: use the release of this step instead of the latest.",
     )(ask)  # type: ignore[return-value]  # fmt: skip
 
 
@@ -304,22 +300,22 @@ allow_origin_option = partial(
     option,
     "--allow-origin", "origins", multiple=True, envvar="P2PNET_API_ALLOW_ORIGIN", show_envvar=True,
     metavar="ORIGIN",
-    help="Let programs in a browser use the API from this origin, such as http://localhost:3000; "
-    "repeatable. '*' is every origin, and needs an API key.",
+    help="Allow browser access (CORS) to the API from this origin, such as http://localhost:3000; "
+    "repeatable. '*' allows all, and needs an API key.",
 )  # fmt: skip
 
 
 def traces_option(command: F, **more: Any) -> F:
-    """--traces, whose value is for `begin_tracing`."""
+    """Adds --traces, whose value is for `begin_tracing`."""
     return option(
         "--traces", metavar="URL", default="", **more,
-        help="Send traces of steps and answers to this OpenTelemetry collector, such as "
+        help="Send traces of training and inference to this OpenTelemetry collector, such as "
         "http://127.0.0.1:4318. Default: $OTEL_EXPORTER_OTLP_ENDPOINT.",
     )(command)  # fmt: skip
 
 
 def traced(command: F) -> F:
-    """--traces, for a verb that sends steps or requests."""
+    """Adds --traces, and starts tracing if it is given."""
 
     def begin(_: click.Context, __: click.Parameter, url: str) -> None:
         if url:
@@ -332,7 +328,7 @@ def traced(command: F) -> F:
 
 @dataclass(frozen=True, slots=True)
 class CommonOptions:
-    """What the user says to every verb that talks to a swarm."""
+    """The options of every command that connects to a swarm."""
 
     data_dir: Path
     bootstrap: tuple[str, ...]
@@ -340,7 +336,7 @@ class CommonOptions:
 
     @contextmanager
     def connect(self) -> Iterator[Client]:
-        """A client, to be used in a `with` statement."""
+        """Opens a client, for use in a `with` statement."""
         from p2pnet.client.inspection.node_health import advising_restart
 
         with connect(self.data_dir, self.bootstrap) as client, advising_restart(client):
@@ -352,10 +348,10 @@ class CommonOptions:
 
 
 def connect(data_dir: Path, bootstrap: tuple[str, ...] = ()) -> Client:
-    """A client, to be used in a `with` statement."""
+    """Opens a client, for use in a `with` statement."""
     from p2pnet.client import Client
 
-    return Client(bootstrap, data_dir=data_dir, kad_protocol=AskedDht.kad_protocol)
+    return Client(bootstrap, data_dir=data_dir, kad_protocol=KadProtocol.value)
 
 
 @contextmanager
@@ -365,34 +361,28 @@ def query(data_dir: Path, bootstrap: tuple[str, ...] = ()) -> Iterator[QueryClie
     from p2pnet.client.query_client import open_query_client
 
     with (
-        open_query_client(data_dir, bootstrap, AskedDht.kad_protocol) as client,
+        open_query_client(data_dir, bootstrap, KadProtocol.value) as client,
         advising_restart(client),
     ):
         yield client
 
 
-def client_options(verb: Callable[..., Any]) -> Callable[..., Any]:
-    """The options of every verb that talks to a swarm, which gets them as `common`."""
+def client_options(command: Callable[..., Any]) -> Callable[..., Any]:
+    """Adds the `CommonOptions`, which the command receives as `common`."""
 
-    @wraps(verb)
-    def call(data_dir: Path, bootstrap: tuple[str, ...], as_json: bool, **given: Any) -> Any:
-        return verb(common=CommonOptions(data_dir, bootstrap, as_json), **given)
-
-    command = json_option(call)
-    command = option(
-        "--kad-protocol",
-        advanced=True,
-        envvar="P2PNET_KAD_PROTOCOL",
-        show_envvar=True,
-        metavar="ID",
-        expose_value=False,
-        callback=_keep_kad_protocol,
-        help="With --bootstrap: the protocol id of the swarm's DHT, if not the default.",
-    )(command)
-    command = click.option(
-        "--bootstrap",
-        multiple=True,
-        metavar="SOURCE",
+    @data_dir_option
+    @option(
+        "--bootstrap", multiple=True, metavar="SOURCE",
         help="Connect through these peers instead of the local node; sources as for `join`.",
-    )(command)
-    return data_dir_option(command)
+    )  # fmt: skip
+    @option(
+        "--kad-protocol", envvar="P2PNET_KAD_PROTOCOL", show_envvar=True, metavar="ID",
+        advanced=True, help="With --bootstrap: the swarm's DHT protocol id, if not the default.",
+    )  # fmt: skip
+    @json_option
+    @wraps(command)
+    def call(data_dir: Path, bootstrap: tuple[str, ...], as_json: bool, **given: Any) -> Any:
+        KadProtocol.value = given.pop("kad_protocol")
+        return command(common=CommonOptions(data_dir, bootstrap, as_json), **given)
+
+    return call

@@ -81,6 +81,7 @@ def listed_commands(flag: str) -> tuple[list[str], list[str]]:
 
 def test_help_fits_one_screen() -> None:
     lines, commands = listed_commands("--help")
+    assert len(lines) <= 30
     assert max(map(len, lines)) <= 80
     assert {"join", "train"} < set(commands) < set(cli.commands)
 

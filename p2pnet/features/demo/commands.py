@@ -54,9 +54,7 @@ def demo(nodes: int, no_kill: bool, faulty_host: bool, internet: bool, as_json: 
         if internet:
             result = run_demo_internet(not no_kill, screen)
         else:
-            result = run_demo(
-                nodes, not no_kill and not faulty_host, screen, faulty_host=faulty_host
-            )
+            result = run_demo(nodes, not no_kill and not faulty_host, screen, liar=faulty_host)
     print_result(result, as_json, _text(result, screen.phases))
 
 

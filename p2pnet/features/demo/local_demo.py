@@ -114,7 +114,7 @@ class _Demo:
 
     def run(self, nodes: int, stack: ExitStack) -> dict[str, Any]:
         with self._phase(f"starting {nodes} nodes"):
-            bootstrap = self._swarm.start_all(nodes)
+            self._swarm.start_all(nodes)
         # The client uses the last node, which is never killed. The second is the orchestrator.
         client = stack.enter_context(Client(data_dir=self._swarm.nodes[-1].data_dir))
         with self._phase("finding each other"):
@@ -147,7 +147,6 @@ class _Demo:
             raise LocalError(
                 f"the faulty hosts are {self._faulty}, but {condemned} are quarantined"
             )
-        assert bootstrap.exists()
         return {
             "nodes": nodes,
             "killed": self._killed,
@@ -184,11 +183,11 @@ class _Demo:
                 f"{row['samples_per_s']:.0f} samples/s"
             )
             if self._kill and row["epoch"] == BOOTSTRAP_DIES_AFTER:
-                self._kill_bootstrap()
+                self._kill_role(self._swarm.nodes[0], "bootstrap peer")
             if self._kill and row["epoch"] == HOST_DIES_AFTER:
                 self._kill_in_backward(client, network)
             if self._kill and row["epoch"] == ORCHESTRATOR_DIES_AFTER:
-                self._kill_orchestrator()
+                self._kill_role(self._orchestrator, "orchestrator")
             if self._with_faulty_host and row["epoch"] == HOST_TURNS_FAULTY_AFTER:
                 self._make_faulty(client, network)
 
@@ -199,14 +198,9 @@ class _Demo:
             on_epoch=on_epoch,
         )
 
-    def _kill_bootstrap(self) -> None:
-        node = self._swarm.nodes[0]
-        self._kill_node(node, "bootstrap peer")
-        self._report.say(f"SIGKILL to the bootstrap peer {short(node.peer_id)}")
-
-    def _kill_orchestrator(self) -> None:
-        self._kill_node(self._orchestrator, "orchestrator")
-        self._report.say(f"SIGKILL to the orchestrator {short(self._orchestrator.peer_id)}")
+    def _kill_role(self, node: LocalNode, role: str) -> None:
+        self._kill_node(node, role)
+        self._report.say(f"SIGKILL to the {role} {short(node.peer_id)}")
 
     @property
     def _orchestrator(self) -> LocalNode:

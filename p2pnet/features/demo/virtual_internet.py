@@ -56,10 +56,6 @@ def _enter(space: int) -> None:
         raise OSError(ctypes.get_errno(), "cannot enter a network")
 
 
-def _run(*command: str, stdin: str = "") -> None:
-    subprocess.run(command, input=stdin, text=True, check=True, capture_output=True)
-
-
 _QUEUE_MS = 100  # how long a router queues packets before dropping them
 _BURST_BYTES = 128 << 10
 
@@ -180,7 +176,8 @@ class Internet:
         self._in(space, "tc", "qdisc", "replace", "dev", device, *what, "latency", f"{_QUEUE_MS}ms")
 
     def _in(self, host: str, *command: str, stdin: str = "") -> None:
-        _run(*self.command(host, *command), stdin=stdin)
+        words = self.command(host, *command)
+        subprocess.run(words, input=stdin, text=True, check=True, capture_output=True)
 
     def _namespace(self, host: str) -> str:
         # A namespace lasts as long as a process is in it, or has it open.

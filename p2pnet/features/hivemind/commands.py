@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING
 import click
 
 from p2pnet.base import source_code
-from p2pnet.cli.options import CommandGroup, FiniteFloat, data_dir_option, json_option
+from p2pnet.cli.options import CommandGroup, FiniteFloat, data_dir_option, json_option, option
 from p2pnet.cli.output import print_result
 from p2pnet.cli.terminal import print_last, stop_event
 from p2pnet.errors import UsageError
@@ -33,47 +33,32 @@ def gateway() -> None:
 
 
 @gateway.command()
-@click.option(
-    "--initial-peers",
-    multiple=True,
-    metavar="MULTIADDR",
+@option(
+    "--initial-peers", multiple=True, metavar="MULTIADDR",
     help="A peer of the hivemind swarm to join; repeatable. Default: start a new swarm.",
-)
-@click.option(
-    "--network",
-    "networks",
-    multiple=True,
-    metavar="NAME",
+)  # fmt: skip
+@option(
+    "--network", "networks", multiple=True, metavar="NAME",
     help="A network to offer, by name or id; repeatable. Default: all, up to 256 with 10,000 "
     "VNodes.",
-)
-@click.option(
-    "--listen",
-    default="/ip4/0.0.0.0/tcp/0",
-    show_default=True,
-    metavar="MULTIADDR",
+)  # fmt: skip
+@option(
+    "--listen", default="/ip4/0.0.0.0/tcp/0", show_default=True, metavar="MULTIADDR",
     help="Address for hivemind's peers; port 0 picks a free one, which is kept over restarts.",
-)
-@click.option(
-    "--announce",
-    multiple=True,
-    metavar="MULTIADDR",
+)  # fmt: skip
+@option(
+    "--announce", multiple=True, metavar="MULTIADDR",
     help="Public address, if different from --listen; repeatable.",
-)
-@click.option("--nat", is_flag=True, help="Let hivemind probe for NAT, map ports and use relays.")
-@click.option(
-    "--compression",
-    type=click.Choice(COMPRESSIONS, case_sensitive=False),
-    default="NONE",
-    show_default=True,
-    help="Tensor compression requested from hivemind clients; lossy, for slow links.",
-)
-@click.option(
-    "--name",
-    default="main",  # bootstrap.introduction.MAIN
-    show_default=True,
+)  # fmt: skip
+@option("--nat", is_flag=True, help="Let hivemind probe for NAT, map ports and use relays.")
+@option(
+    "--compression", type=click.Choice(COMPRESSIONS, case_sensitive=False), default="NONE",
+    show_default=True, help="Lossy tensor compression requested from clients, for slow links.",
+)  # fmt: skip
+@option(
+    "--name", default="main", show_default=True,  # bootstrap.introduction.MAIN
     help="Name of this p2pnet swarm, for machines that join through the hivemind swarm.",
-)
+)  # fmt: skip
 @data_dir_option
 @json_option
 @click.option("--patience", type=FiniteFloat(0.1), default=60.0, hidden=True, metavar="S")

@@ -13,7 +13,7 @@
     world.links.cut(a.machine, b.machine)              # or split(groups), heal(), loss = 0.05
     peers[0].gossip.watchers.append(lambda node, change: ...)          # each MemberChanged
 
-    world.wire.bytes, world.wire.messages, machine.sent_bytes          # traffic counters
+    world.wire.bytes, machine.sent_bytes               # traffic counters
     world.trace, world.events                          # the digest and number of all events
 
 For training, `training_swarm` runs the production shells (`nodes.pnode`) over simulated gRPC

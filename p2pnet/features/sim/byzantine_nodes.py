@@ -34,7 +34,6 @@ class ByzantineProgram(Program, ABC):
     def __init__(self, machine: Machine, protocol: str, *announced: str) -> None:
         self.machine = machine
         self.protocol = protocol
-        self.asked = 0
         machine.announces += announced
         machine.install(self)
 
@@ -62,7 +61,6 @@ class ByzantineDhtPeer(ByzantineProgram):
 
     def serve(self, peer_id: str, payload: object) -> object:
         """See `Program`."""
-        self.asked += 1
         assert isinstance(payload, Message)
         return None if payload.kind is Kind.ADD_PROVIDER else self.forge_reply(peer_id, payload)
 
@@ -113,7 +111,6 @@ class FalseAccuser(ByzantineProgram):
 
     def serve(self, peer_id: str, payload: object) -> object:
         """See `Program`."""
-        self.asked += 1
         return write_message(
             Kinds.KIND_PROBE_ACK, Versions(), member_records=[self.member_record.raw]
         )

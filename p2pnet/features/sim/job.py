@@ -9,7 +9,6 @@ from dataclasses import dataclass, field
 import numpy as np
 
 from p2pnet.client.session import NetworkInfo, Session
-from p2pnet.client.training.feeder_events import StepResult
 from p2pnet.client.training.feeder_shell import TrainingRun
 from p2pnet.errors import P2PNetError
 from p2pnet.features.sim.sample_networks import OWNER
@@ -36,7 +35,6 @@ class Job:
     began_s: float
     feeder: ProcessLoop = field(init=False)
     session: Session = field(init=False)
-    results: list[StepResult] = field(default_factory=list)
     finished_s: float | None = None
     gave_up: str = ""
     claims: int = 0

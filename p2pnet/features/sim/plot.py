@@ -12,13 +12,11 @@ _COLUMNS_MAX = 3
 
 
 def check_can_plot(path: Path) -> None:
-    """Raises UsageError if matplotlib or the directory is missing, or the format is unknown."""
+    """Raises UsageError if matplotlib is missing or the format is unknown."""
     formats = sorted(_canvas().get_supported_filetypes())
     if path.suffix[1:].lower() not in formats:
         known = ", ".join(formats)
         raise UsageError(f"cannot plot to {path.name!r}: use one of the suffixes {known}")
-    if not path.resolve().parent.is_dir():
-        raise UsageError(f"there is no directory {path.parent} for the plot")
 
 
 def plot(report: Report, path: Path) -> None:
@@ -27,9 +25,8 @@ def plot(report: Report, path: Path) -> None:
     "y over x" is drawn as a curve over the series "x", others as cumulative distributions.
 
     Raises:
-        UsageError: as `check_can_plot`, or there is nothing to draw.
+        UsageError: there is nothing to draw, or the file cannot be written.
     """
-    check_can_plot(path)
     drawn = {name: values for name, values in report.series.items() if _is_drawn(report, name)}
     if not drawn:
         raise UsageError(f"scenario {report.name} has nothing to draw")

@@ -112,9 +112,7 @@ class MembershipSafety:
 
     def booted(self, peer: Peer) -> None:
         """Registers the first member record of a new process."""
-        own = peer.gossip.core.member(peer.peer_id)
-        if own is not None:
-            self._signed[own.member_record.signed.payload] = None
+        self._signed[peer.gossip.own_record().signed.payload] = None
 
     def _changed(self, node: GossipNode, change: MemberChanged) -> None:
         member_record = change.member_record

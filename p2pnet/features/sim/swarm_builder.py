@@ -246,16 +246,13 @@ def _contact(node: DhtNode) -> Contact:
     return Contact(node.peer_id, machine.addrs, True, machine.now, group)
 
 
-def share_roster(nodes: Sequence[GossipNode]) -> None:
-    """Starts all nodes from one shared, complete roster."""
-    member_records = []
+def share_roster(nodes: Sequence[GossipNode], others: Sequence[MemberRecord] = ()) -> None:
+    """Starts all nodes from one shared roster of their member records and `others`."""
     for node in nodes:
         if node.machine.nat is not None:
             node.core = fresh_membership(node)  # so that it announces its relays' addresses
-        own = node.core.member(node.peer_id)
-        assert own is not None, "a client is no member"
-        member_records.append(own.member_record)
-    roster = Roster.shared(member_records, nodes[0].machine.now)
+    records = [node.own_record() for node in nodes]
+    roster = Roster.shared([*records, *others], nodes[0].machine.now)
     for node in nodes:
         node.core = fresh_membership(node, roster)
         node.booted()

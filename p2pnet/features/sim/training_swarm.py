@@ -12,9 +12,10 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextlib import contextmanager
+from contextlib import ExitStack, contextmanager
 from functools import lru_cache, partial
 from typing import Any
+from unittest.mock import patch
 
 from p2pnet.client.training.feeder import FeederCore
 from p2pnet.client.training.feeder_events import Deliver
@@ -127,27 +128,19 @@ class TrainingSwarm:
     @contextmanager
     def running(self) -> Iterator[None]:
         """Starts the nodes, with simulated clocks and instrumented cores, and ends them on exit."""
-        handles = [kind.handle for kind in _CORES]
-        carry_out = ControllerShell._carry_out
-        log, listener = logging.getLogger("p2pnet"), _ErrorCollector(self.errors)
-        log.addHandler(listener)
-        log.propagate = False
-        for number, kind in enumerate(_CORES):
-            kind.handle = self._instrumented(kind.handle, _CODE + number)
-        shell: Any = ControllerShell
-        shell._carry_out = self._with_crash_points(carry_out)
-        with clocks_of(self.world):
-            try:
-                self._begin()
-                yield
-            finally:
-                for machine in self.world.machines:
-                    machine.vanish()
-                log.removeHandler(listener)
-                log.propagate = True
-                for kind, handle in zip(_CORES, handles, strict=True):
-                    kind.handle = handle
-                shell._carry_out = carry_out
+        log = logging.getLogger("p2pnet")
+        carry_out = self._with_crash_points(ControllerShell._carry_out)
+        with ExitStack() as stack:
+            stack.enter_context(patch.object(ControllerShell, "_carry_out", carry_out))
+            handlers = [*log.handlers, _ErrorCollector(self.errors)]
+            stack.enter_context(patch.multiple(log, handlers=handlers, propagate=False))
+            for code, kind in enumerate(_CORES, _CODE):
+                handle = self._instrumented(kind.handle, code)
+                stack.enter_context(patch.object(kind, "handle", handle))
+            stack.enter_context(clocks_of(self.world))
+            stack.callback(self.world.power_off)
+            self._begin()
+            yield
 
     def _begin(self) -> None:
         rng, nodes = self.world.rng_of("speeds"), dict[str, SimulatedPNode]()
@@ -302,7 +295,6 @@ class TrainingSwarm:
             for effect in effects:
                 if isinstance(effect, Deliver):
                     job = self._job_of_feeder[who]
-                    job.results.append(effect.result)
                     heard = checker.StepReported(who, effect.result.step, effect.result.loss)
                     job.recording.note(heard)
         elif isinstance(core, Controller):

@@ -10,7 +10,7 @@ from collections import deque
 from collections.abc import Callable
 from typing import Any
 
-from p2pnet.testing.environment.machine import Connection, Phase
+from p2pnet.testing.environment.machine import BaseMachine, Connection, Phase
 from p2pnet.testing.environment.world import Machine
 
 _RETRANSMIT_S = 0.2  # TCP's initial retransmission timeout; it doubles
@@ -34,7 +34,7 @@ class End:
         self.other_end: End = self
         self._waiting: deque[Any] = deque()  # the first is in flight
         self._free_at = 0.0  # arrival time of the last delivered message
-        self._relay: tuple[Machine, int] | None = None  # the relay and its process number
+        self._relay: tuple[BaseMachine, int] | None = None  # the relay and its process number
         machine.after(SILENCE_S, self._ping)
 
     @property
@@ -93,7 +93,7 @@ class End:
 
     def _is_reset(self) -> bool:
         """Whether the process at the other end, or that of a relay, has ended."""
-        ends = [(self.other_end.machine, self.other_end.boots)]
+        ends: list[tuple[BaseMachine, int]] = [(self.other_end.machine, self.other_end.boots)]
         if self._relay is not None:
             ends.append(self._relay)
         return any(machine.phase is Phase.DOWN or machine.boots != boots for machine, boots in ends)

@@ -62,7 +62,6 @@ class Wire:
         self._dial = dialer(self)
         # Lost messages of these protocols are retransmitted, as by TCP.
         self.repeated: dict[str, None] = {}
-        self.messages: dict[str, int] = {}  # sent, by protocol
         self.bytes: dict[str, int] = {}
 
     # Requests
@@ -257,14 +256,14 @@ class Wire:
             self._answer(request, connection, reply, ok)
 
     def _answer_later(
-        self, request: Request, connection: Connection, boots: int, reply: Any, ok: bool
+        self, request: Request, connection: Connection, boots: int, reply: Any
     ) -> None:
         server = connection.peer
         if (
             server.boots == boots
             and server.connections.get(connection.owner.peer_id) is connection.other_end
         ):
-            self._answer(request, connection, reply, ok)
+            self._answer(request, connection, reply, True)
 
     def _answer(self, request: Request, connection: Connection, reply: Any, ok: bool) -> None:
         server = connection.peer
@@ -381,7 +380,6 @@ class Wire:
     # Statistics
 
     def _count(self, sender: BaseMachine, protocol: str, payload: Any) -> None:
-        self.messages[protocol] = self.messages.get(protocol, 0) + 1
         if payload is None:
             return
         if self._count_bytes or isinstance(payload, bytes):

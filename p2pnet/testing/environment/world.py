@@ -105,9 +105,10 @@ class World(Scheduler):
         self.wire.by_addr[machine.addr] = machine
         return machine
 
-    def running(self) -> list[Machine]:
-        """The machines that are up and not paused."""
-        return [machine for machine in self.machines if machine.running]
+    def power_off(self) -> None:
+        """Ends the processes of all machines."""
+        for machine in self.machines:
+            machine.vanish()
 
     # The trace
 

@@ -21,6 +21,8 @@ _TICK_S_MIN = 0.001
 class Driver(Program, ABC, Generic[EventT, EffectT]):
     """Drives the core of one program on one machine."""
 
+    core: Core[EventT | Tick, EffectT]
+
     def __init__(self, machine: Machine) -> None:
         self.machine = machine
         self._now = 0.0  # the last time passed to the core; monotonic
@@ -32,9 +34,6 @@ class Driver(Program, ABC, Generic[EventT, EffectT]):
         return self.machine.peer_id
 
     @abstractmethod
-    def _driven(self) -> Core[EventT | Tick, EffectT]: ...
-
-    @abstractmethod
     def _carry_out(self, effect: EffectT) -> None: ...
 
     def handle_event(self, event: EventT | Tick, code: int, digest: bytes) -> Sequence[EffectT]:
@@ -44,7 +43,7 @@ class Driver(Program, ABC, Generic[EventT, EffectT]):
         """
         machine = self.machine
         checked = machine.world.note(machine.number, code, digest)
-        core = self._driven()
+        core = self.core
         self._now = max(self._now, machine.now)
         effects = core.handle(event, self._now)
         if checked:
@@ -56,7 +55,7 @@ class Driver(Program, ABC, Generic[EventT, EffectT]):
 
     def schedule(self) -> None:
         """Schedules the core's next tick; only the earliest one is pending."""
-        due = self._driven().deadline()
+        due = self.core.deadline()
         if due is not None and (self._tick_at is None or due < self._tick_at):
             self._tick_at = due
             self.machine.after(max(due - self._now, _TICK_S_MIN), self._tick, due)
@@ -70,7 +69,7 @@ class Driver(Program, ABC, Generic[EventT, EffectT]):
         if self._tick_at != at:
             return  # superseded by an earlier deadline
         self._tick_at = None
-        due = self._driven().deadline()
+        due = self.core.deadline()
         if due is None:
             return
         # Converting between the clocks may lose a nanosecond.

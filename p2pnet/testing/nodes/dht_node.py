@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 
-from p2pnet.base.core import Core, Tick
 from p2pnet.dht import dht_events as ev
 from p2pnet.dht import snapshot
 from p2pnet.dht import wire as kad_wire
@@ -36,8 +35,6 @@ class DhtNode(Driver[ev.Event, ev.Effect]):
 
     def __init__(self, machine: Machine, *, save_s: float | None = None) -> None:
         super().__init__(machine)
-        self.results: dict[int, ev.Result] = {}  # by operation id, until `ask` takes them
-        self.requests = 0  # sent
         self._then: dict[int, Callable[[ev.Result], None]] = {}
         self._makers: dict[bytes, Callable[[], OpenRecord]] = {}
         self._save_s = save_s
@@ -63,22 +60,19 @@ class DhtNode(Driver[ev.Event, ev.Effect]):
         """Reports that a peer has left or failed."""
         self.feed(ev.PeerGone(peer_id))
 
-    def start(
-        self, make: Callable[[int], ev.Event], then: Callable[[ev.Result], None] | None = None
-    ) -> int:
-        """Starts the operation `make(op_id)`. The result goes to `then`, or else to `results`."""
+    def start(self, make: Callable[[int], ev.Event], then: Callable[[ev.Result], None]) -> None:
+        """Starts the operation `make(op_id)`, and calls `then` with its result."""
         self._last_id += 1
-        if then is not None:
-            self._then[self._last_id] = then
+        self._then[self._last_id] = then
         self.feed(make(self._last_id))
-        return self._last_id
 
     def ask(self, make: Callable[[int], ev.Event], *, limit_s: float = 60.0) -> ev.Result:
         """Runs the world until the operation is done, asserting that it meets `limit_s`."""
-        op_id = self.start(make)
-        took_s = self.machine.world.run(lambda: op_id in self.results, limit_s)
-        assert took_s is not None, f"not done within {limit_s} s of virtual time"
-        return self.results.pop(op_id)
+        results: list[ev.Result] = []
+        self.start(make, results.append)
+        self.machine.world.run(lambda: bool(results), limit_s)
+        assert results, f"an operation of {self.machine} did not end within {limit_s:g} s"
+        return results[0]
 
     def keep(self, key: bytes, make: Callable[[], OpenRecord]) -> None:
         """Publishes the record that `make` creates, and renews it before it expires."""
@@ -162,9 +156,6 @@ class DhtNode(Driver[ev.Event, ev.Effect]):
         self.machine.disk[_FILE] = snapshot.serialise(held, self.machine.wall_ms)
         self._save_later()
 
-    def _driven(self) -> Core[ev.Event | Tick, ev.Effect]:
-        return self.core
-
     def _carry_out(self, effect: ev.Effect) -> None:
         match effect:
             case ev.SendRequest():
@@ -173,12 +164,8 @@ class DhtNode(Driver[ev.Event, ev.Effect]):
                 self._reply = message
             case ev.Refuse(_, reason):
                 self._reply = MalformedError(reason)
-            case ev.OperationDone(op_id, result):
-                then = self._then.pop(op_id, None)
-                if then is not None:
-                    then(result)
-                else:
-                    self.results[op_id] = result
+            case ev.OperationDone(op_id, result) if op_id in self._then:
+                self._then.pop(op_id)(result)
             case ev.Renew(key):
                 self._renew(key)
             case _:
@@ -186,7 +173,6 @@ class DhtNode(Driver[ev.Event, ev.Effect]):
 
     def _ask(self, request: ev.SendRequest) -> None:
         rpc_id, wants_reply = request.rpc_id, request.message.kind is not Kind.ADD_PROVIDER
-        self.requests += 1
 
         def done(message: Message | None, who: BaseMachine | None) -> None:
             if who is None:

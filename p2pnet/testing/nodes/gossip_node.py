@@ -4,11 +4,10 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 
-from p2pnet.base.core import Core, Tick
 from p2pnet.gossip import gossip_events as ev
 from p2pnet.gossip.member_ring import Roster
 from p2pnet.gossip.membership import Membership
-from p2pnet.gossip.statements import Capabilities
+from p2pnet.gossip.statements import Capabilities, MemberRecord
 from p2pnet.testing.environment.machine import BaseMachine
 from p2pnet.testing.environment.world import Machine
 from p2pnet.testing.nodes.core_driver import Driver
@@ -51,9 +50,11 @@ class GossipNode(Driver[ev.Event, ev.Effect]):
         """All members that it knows, itself included."""
         return self.core.members()
 
-    def states(self) -> dict[str, ev.State]:
-        """The state of each member in its view, sorted by peer id."""
-        return {member.peer_id: member.state for member in self.core.members()}
+    def own_record(self) -> MemberRecord:
+        """Its current member record."""
+        own = self.core.member(self.peer_id)
+        assert own is not None, "a client is not a member"
+        return own.member_record
 
     def live(self) -> list[str]:
         """The members that are live in its view, itself included."""
@@ -104,9 +105,6 @@ class GossipNode(Driver[ev.Event, ev.Effect]):
     def size_bytes(self, payload: bytes) -> int:
         """See `Program`."""
         return len(payload)
-
-    def _driven(self) -> Core[ev.Event | Tick, ev.Effect]:
-        return self.core
 
     def _carry_out(self, effect: ev.Effect) -> None:
         if isinstance(effect, ev.Send):

@@ -304,7 +304,7 @@ class Dialer:
     def _ask_self(self, payload: Any, done: Callable[[Any], None]) -> None:
         machine = self._machine
         boots, later = machine.boots, machine.programs[PROTOCOL].serve(machine.peer_id, payload)
-        later.then(lambda what, good: machine.dispatch(boots, done, what if good else None))
+        later.then(lambda reply: machine.dispatch(boots, done, reply))
 
     def _true_addrs(self, peer_id: str) -> Sequence[str]:
         other = self._machine.world.by_id.get(peer_id)

@@ -25,7 +25,7 @@ WHOLE_S = 15.0  # for networks whose orchestrator does not answer
 @data_dir_option
 @json_option
 def top(data_dir: Path, as_json: bool) -> None:
-    """Watch the swarm in this terminal: networks in training, members and events.
+    """Watch training, members and events live in this terminal.
 
     Arrow keys choose a network or VNode, Enter opens it, q ends.
 

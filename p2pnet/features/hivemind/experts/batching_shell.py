@@ -83,38 +83,23 @@ class Batcher:
 
 
 async def _answer_all(calls: Sequence[_Call]) -> None:
-    """Runs several calls as one batch; if it is refused, runs them one by one."""
-    if len(calls) == 1:
-        return await _answer(calls[0])
-    joined = [np.concatenate(tensors) for tensors in zip(*(c.tensors for c in calls), strict=True)]
+    """Runs calls as one batch. If that is refused, runs them one by one."""
+    by_slot = zip(*(call.tensors for call in calls), strict=True)
+    joined = [np.concatenate(tensors) for tensors in by_slot] if calls[1:] else calls[0].tensors
     try:
         outputs = await calls[0].work(joined)
-    except RefusedError:  # one bad call must not fail the others
-        for call in calls:
-            if not call.answer.done():  # done if the caller has gone
-                await _answer(call)
     except Exception as error:
         for call in calls:
-            _set_error(call, error)
-    else:
-        first = 0
-        for call in calls:
-            end = first + len(call.tensors[0])
-            if not call.answer.done():
-                call.answer.set_result([output[first:end] for output in outputs])
-            first = end
-
-
-async def _answer(call: _Call) -> None:
-    try:
-        outputs = await call.work(call.tensors)
-    except Exception as error:
-        _set_error(call, error)
-    else:
+            if call.answer.done():  # the caller has gone
+                continue
+            if calls[1:] and isinstance(error, RefusedError):  # one bad call must not fail others
+                await _answer_all([call])
+            else:
+                call.answer.set_exception(error)
+        return
+    first = 0
+    for call in calls:
+        end = first + len(call.tensors[0])
         if not call.answer.done():
-            call.answer.set_result(outputs)
-
-
-def _set_error(call: _Call, error: Exception) -> None:
-    if not call.answer.done():
-        call.answer.set_exception(error)
+            call.answer.set_result([output[first:end] for output in outputs])
+        first = end

@@ -7,6 +7,7 @@ import logging
 import math
 import time
 from collections.abc import Sequence
+from contextlib import suppress
 
 from p2pnet.base.core import Tick, keep_latest
 from p2pnet.base.keys import short
@@ -238,8 +239,6 @@ class Offering:
     async def _until_due(self) -> None:
         deadlines = (self._directory.deadline(), self._claims.deadline())
         due = min((one for one in deadlines if one is not None), default=math.inf)
-        try:
+        with suppress(TimeoutError):
             async with asyncio.timeout(min(_IDLE_S, max(0.0, due - time.time()))):
                 await self._changed.wait()
-        except TimeoutError:
-            pass

@@ -9,6 +9,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import logging
+import math
 import os
 import random
 import time
@@ -17,21 +18,25 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, Self, TypeVar
 
+from hivemind.utils.timed_storage import ValueWithExpiration
+
 from p2pnet.base.backoff import Backoff
 from p2pnet.base.keys import short
-from p2pnet.errors import P2PNetError, ResourceError, UsageError
+from p2pnet.errors import P2PNetError, ResourceError, UnreachableError, UsageError
 from p2pnet.features.hivemind.datadir import Home
 from p2pnet.features.hivemind.swarm import daemon_errors, swarm_shell
 from p2pnet.features.hivemind.swarm.dht_entries import Found, Stored
 from p2pnet.features.hivemind.swarm.dht_storage import BoundedStorage
 from p2pnet.features.hivemind.swarm.p2pd_shell import DaemonError, GoDaemon, make_identity
-from p2pnet.features.hivemind.swarm.swarm_shell import Link, unreachable
+from p2pnet.features.hivemind.swarm.swarm_shell import Link
 
 T = TypeVar("T")
 logger = logging.getLogger(__name__)
 
 LOOK_S = 5.0  # between health checks of daemon and swarm
 WARN_EVERY_S = 60.0  # interval between warnings while no peer of the swarm answers
+STORE_TIMEOUT_S = 15.0
+GET_TIMEOUT_S = 10.0
 NEVER = float("-inf")
 
 
@@ -151,8 +156,13 @@ class Daemon:
         Raises:
             UnreachableError: the daemon is down or dies, or the timeout expires.
         """
-        link = self._linked()
-        return await link.guarded(work(link.daemon.p2p), timeout_s)
+        daemon = self._linked().daemon
+        try:
+            return await daemon.while_it_runs(work(daemon.p2p), timeout_s)
+        except DaemonError as error:
+            raise _unreachable(str(error)) from None
+        except TimeoutError:
+            raise _unreachable(f"no answer within {timeout_s:g} s") from None
 
     async def store(self, items: Sequence[Stored]) -> int:
         """Stores values; returns how many the swarm accepted.
@@ -162,7 +172,16 @@ class Daemon:
         Raises:
             UnreachableError: as `through`.
         """
-        return await self._linked().store(items)
+        node = self._linked().node
+        if not items:
+            return 0
+        keys, values = [item.key for item in items], [item.value for item in items]
+        expiries = [float(item.expires_unix_s) for item in items]
+        subkeys = [item.subkey for item in items]
+        accepted: dict[Any, bool] = await self.through(
+            lambda _: node.store_many(keys, values, expiries, subkeys=subkeys), STORE_TIMEOUT_S
+        )
+        return sum(accepted.values())
 
     async def get(self, keys: Sequence[str], *, latest: bool = False) -> dict[str, Found]:
         """The values that are stored under the keys; keys without one are left out.
@@ -173,7 +192,12 @@ class Daemon:
         Raises:
             UnreachableError: as `through`.
         """
-        return await self._linked().get(keys, latest=latest)
+        node = self._linked().node
+        if not keys:
+            return {}
+        good_until = math.inf if latest else None  # see hivemind's `DHTNode.get`
+        records = await self.through(lambda _: node.get_many(list(keys), good_until), GET_TIMEOUT_S)
+        return {key: _found(records[key]) for key in keys if records[key] is not None}
 
     async def serve(self, handler: Any) -> None:
         """Answers peers' calls with a hivemind `ServicerBase`, also after restarts.
@@ -261,5 +285,22 @@ class Daemon:
 
     def _linked(self) -> Link:
         if self._link is None:
-            raise unreachable(self._why_down)
+            raise _unreachable(self._why_down)
         return self._link
+
+
+def _unreachable(why: str) -> UnreachableError:
+    """The error for callers while the swarm cannot be reached."""
+    return UnreachableError(f"the hivemind swarm is unreachable: {why}")
+
+
+def _found(record: Any) -> Found:
+    value, expires_unix_s = record
+    subkeys = {}
+    if isinstance(value, dict):
+        subkeys = {
+            subkey: _found(inner)
+            for subkey, inner in value.items()
+            if isinstance(inner, ValueWithExpiration)
+        }
+    return Found(None if subkeys else value, float(expires_unix_s), subkeys)

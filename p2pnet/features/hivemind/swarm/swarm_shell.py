@@ -4,22 +4,19 @@ from __future__ import annotations
 
 import asyncio
 import logging
-import math
 import random
 from collections.abc import Awaitable, Sequence
 from dataclasses import dataclass
-from typing import Any, TypeVar
+from typing import Any
 
 from hivemind.dht.node import DHTNode
 from hivemind.dht.protocol import ValidationError
 from hivemind.dht.routing import DHTID
 from hivemind.p2p import PeerID
 from hivemind.utils.multiaddr import Multiaddr
-from hivemind.utils.timed_storage import ValueWithExpiration
 
-from p2pnet.errors import UnreachableError, UsageError
+from p2pnet.errors import UsageError
 from p2pnet.features.hivemind.swarm import daemon_errors
-from p2pnet.features.hivemind.swarm.dht_entries import Found, Stored
 from p2pnet.features.hivemind.swarm.dht_storage import (
     CACHED_BYTES_MAX,
     HELD_BYTES_MAX,
@@ -28,55 +25,16 @@ from p2pnet.features.hivemind.swarm.dht_storage import (
 )
 from p2pnet.features.hivemind.swarm.p2pd_shell import DaemonError, GoDaemon
 
-T = TypeVar("T")
-
-STORE_TIMEOUT_S = 15.0
-GET_TIMEOUT_S = 10.0
 ANSWER_TIMEOUT_S = 15.0
 HANDLER_TIMEOUT_S = 10.0
 
 
 @dataclass(frozen=True, slots=True)
 class Link:
-    """A running daemon and its `DHTNode`. `Daemon` documents the methods of the same names."""
+    """A running daemon and its `DHTNode`."""
 
     daemon: GoDaemon
     node: Any
-
-    async def guarded(self, work: Awaitable[T], timeout_s: float) -> T:
-        """Returns the result of `work`.
-
-        Raises:
-            UnreachableError: the daemon dies, or the timeout expires.
-        """
-        try:
-            return await self.daemon.while_it_runs(work, timeout_s)
-        except DaemonError as error:
-            raise unreachable(str(error)) from None
-        except TimeoutError:
-            raise unreachable(f"no answer within {timeout_s:g} s") from None
-
-    async def store(self, items: Sequence[Stored]) -> int:
-        """See `Daemon.store`."""
-        if not items:
-            return 0
-        storing = self.node.store_many(
-            [item.key for item in items],
-            [item.value for item in items],
-            [float(item.expires_unix_s) for item in items],
-            subkeys=[item.subkey for item in items],
-        )
-        taken: dict[Any, bool] = await self.guarded(storing, STORE_TIMEOUT_S)
-        return sum(taken.values())
-
-    async def get(self, keys: Sequence[str], *, latest: bool) -> dict[str, Found]:
-        """See `Daemon.get`."""
-        if not keys:
-            return {}
-        good_until = math.inf if latest else None  # see hivemind's `DHTNode.get`
-        getting = self.node.get_many(list(keys), good_until)
-        records = await self.guarded(getting, GET_TIMEOUT_S)
-        return {key: _found(records[key]) for key in keys if records[key] is not None}
 
     async def serve(self, handler: Any, instead_of: Any = None) -> None:
         """Answers peers' calls with a hivemind `ServicerBase`; raises DaemonError."""
@@ -106,23 +64,6 @@ class Link:
             await self.daemon.while_it_runs(work, HANDLER_TIMEOUT_S)
         except TimeoutError:
             raise DaemonError(daemon_errors.hung(HANDLER_TIMEOUT_S)) from None
-
-
-def unreachable(why: str) -> UnreachableError:
-    """The error for callers while the swarm cannot be reached."""
-    return UnreachableError(f"the hivemind swarm is unreachable: {why}")
-
-
-def _found(record: Any) -> Found:
-    value, expires_unix_s = record
-    subkeys = {}
-    if isinstance(value, dict):
-        subkeys = {
-            subkey: _found(inner)
-            for subkey, inner in value.items()
-            if isinstance(inner, ValueWithExpiration)
-        }
-    return Found(None if subkeys else value, float(expires_unix_s), subkeys)
 
 
 logger = logging.getLogger(__name__)

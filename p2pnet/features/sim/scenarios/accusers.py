@@ -14,14 +14,14 @@ from p2pnet.base import keys
 from p2pnet.base.keys import KeyPair
 from p2pnet.features.sim.byzantine_nodes import FalseAccuser
 from p2pnet.features.sim.scenario import Report, Scenario
-from p2pnet.features.sim.swarm_builder import Peer, converged_swarm
+from p2pnet.features.sim.swarm_builder import Peer, converged_swarm, share_roster
 from p2pnet.gossip.gossip_events import GossipConfig, MemberChanged, State
-from p2pnet.gossip.member_ring import Roster, position
+from p2pnet.gossip.member_ring import position
 from p2pnet.gossip.messages import Kinds, write_message
-from p2pnet.gossip.statements import MemberRecord, Versions, build_member_record, raw_of
+from p2pnet.gossip.statements import Versions, build_member_record, raw_of
 from p2pnet.testing.environment.links import Links
 from p2pnet.testing.environment.world import Machine, World
-from p2pnet.testing.nodes.gossip_node import GossipNode, fresh_membership
+from p2pnet.testing.nodes.gossip_node import GossipNode
 from p2pnet.v1 import common_pb2, gossip_pb2
 
 _SETTLE_S = 1.0
@@ -41,12 +41,12 @@ class _Collusion:
         self.victims = self.rng.sample(self.honest, int(options["victims"]))
         others = [peer for peer in self.honest if peer not in self.victims]
         self.dead = self.rng.sample(others, _DEAD)
-        self.old_member_records = [_member_record(peer) for peer in self.dead]
+        self.old_member_records = [peer.gossip.own_record() for peer in self.dead]
         self.evicted: dict[tuple[str, str], None] = {}  # (subject, observer)
-        self.ended: dict[str, float] = {}
-        self.accusations = self.refused = 0
+        self.accusations = 0
         self.colluders = [self._colluder(number) for number in range(int(options["colluders"]))]
-        self._share_roster()
+        records = [colluder.member_record for colluder in self.colluders]
+        share_roster([peer.gossip for peer in self.honest], records)
         for peer in self.honest:
             peer.gossip.watchers.append(self._changed)
 
@@ -54,8 +54,7 @@ class _Collusion:
         victim = self.victims[number % len(self.victims)]
         group = number // len(self.victims) % int(self.options["groups"])
         addr = f"/ip4/9.9.{group}.{1 + number}/tcp/4001"
-        machine = self.world.machine(addr=addr)
-        _rename(self.world, machine, self._grind_key(victim))
+        machine = self.world.machine(addr=addr, key=self._grind_key(victim))
         member_record = build_member_record(
             machine.key, incarnation=machine.wall_ms, sequence=0, addrs=(machine.addr,)
         )
@@ -73,14 +72,6 @@ class _Collusion:
                 return key
         raise AssertionError("no such key: the ring is too full")
 
-    def _share_roster(self) -> None:
-        member_records = [_member_record(peer) for peer in self.honest]
-        member_records += [colluder.member_record for colluder in self.colluders]
-        roster = Roster.shared(member_records, 0.0)
-        for peer in self.honest:
-            peer.gossip.core = fresh_membership(peer.gossip, roster)
-            peer.gossip.booted()
-
     def _changed(self, node: GossipNode, change: MemberChanged) -> None:
         machine = self.world.by_id[change.peer_id]
         if change.new is State.FAILED and machine.alive and node.machine.alive:
@@ -92,7 +83,6 @@ class _Collusion:
         """Kills two honest members and starts the attack."""
         for peer in self.dead:
             peer.machine.kill()
-            self.ended[peer.peer_id] = _member_record(peer).incarnation
         for colluder in self.colluders:
             self.world.after(self.rng.uniform(0.0, 0.5), self._attack, colluder, 0)
 
@@ -100,7 +90,7 @@ class _Collusion:
         targets = [peer.machine for peer in self.rng.sample(self.honest, _TARGETS)]
         for victim in self.victims:
             self.accusations += 1
-            colluder.accuse(victim.peer_id, _member_record(victim).incarnation, targets)
+            colluder.accuse(victim.peer_id, victim.gossip.own_record().incarnation, targets)
         attacks = (self._resurrect, self._impersonate)
         attacks[turn % len(attacks)](colluder, targets)
         self.world.after(self.options["every_s"], self._attack, colluder, turn + 1)
@@ -112,7 +102,7 @@ class _Collusion:
         )
 
     def _impersonate(self, colluder: FalseAccuser, targets: list[Machine]) -> None:
-        victim = _member_record(self.rng.choice(self.victims))
+        victim = self.rng.choice(self.victims).gossip.own_record()
         payload = gossip_pb2.Advert.FromString(victim.signed.payload)
         payload.incarnation += _AHEAD
         ours = colluder.machine.key.sign(
@@ -130,7 +120,7 @@ class _Collusion:
 
     def unsigned(self) -> int:
         """Counts the member records held with an incarnation that their subject never had."""
-        own = {peer.peer_id: _member_record(peer).incarnation for peer in self.honest}
+        own = {peer.peer_id: peer.gossip.own_record().incarnation for peer in self.honest}
         return sum(
             member.member_record.incarnation > own[member.peer_id]
             for peer in self.honest
@@ -145,7 +135,7 @@ class _Collusion:
             member.state is State.ALIVE
             for peer in self.honest
             if peer.machine.alive
-            for member in map(peer.gossip.core.member, self.ended)
+            for member in (peer.gossip.core.member(dead.peer_id) for dead in self.dead)
             if member is not None
         )
 
@@ -179,20 +169,7 @@ def run(report: Report, options: Mapping[str, float]) -> None:
 
 
 def _refuted(peer: Peer) -> int:
-    return _member_record(peer).incarnation - peer.machine.clock.wall_ms(0.0)
-
-
-def _member_record(peer: Peer) -> MemberRecord:
-    own = peer.gossip.core.member(peer.peer_id)
-    assert own is not None, "a client is no member"
-    return own.member_record
-
-
-def _rename(world: World, machine: Machine, key: KeyPair) -> None:
-    # A machine has no fixed identity until something runs on it.
-    del world.by_id[machine.peer_id]
-    machine.key, machine.peer_id = key, key.peer_id
-    world.by_id[machine.peer_id] = machine
+    return peer.gossip.own_record().incarnation - peer.machine.clock.wall_ms(0.0)
 
 
 SCENARIO = Scenario(

@@ -179,8 +179,7 @@ def _run(report: Report, options: Mapping[str, float]) -> None:
     storm = _Storm(report.nodes, report.seed, options)
     with report.catching(storm.world), clocks_of(storm.world):
         storm.play()
-        for machine in storm.machines:
-            machine.vanish()
+        storm.world.power_off()
     report.failures += [error for node in storm.nodes for error in node.errors]
     report.failures += [str(violation) for violation in check(storm.recording)]
     report.trace = storm.world.trace

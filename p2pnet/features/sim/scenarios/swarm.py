@@ -39,7 +39,7 @@ _NAMES = ("ant", "bee", "cat")  # names of networks; several authors put records
 _SAVE_S = 2.0
 _KEPT_TTL_S = 30
 _TIMEOUT_S = 6.0
-_GRACE_S = 3.0  # an operation that exceeds its timeout by this much is considered hung
+_HUNG_S = _TIMEOUT_S + 3.0  # an operation that takes longer is considered hung
 _PAUSE_S = 0.2  # mean time between faults or operations
 _ROUND_S = 0.5  # interval between recovery checks
 _FRESH_S = 3.0  # a record this recent may still be propagating
@@ -192,7 +192,7 @@ class _Swarm:
             machine = peer.machine
             if machine.boots != boots or not machine.alive:
                 del self.open[number]
-            elif machine.phase is Phase.UP and machine.now - since > _TIMEOUT_S + _GRACE_S:
+            elif machine.phase is Phase.UP and machine.now - since > _HUNG_S:
                 late_s = machine.now - since
                 raise SafetyViolation(f"a {what} of {machine} has not ended after {late_s:.1f} s")
 
@@ -216,7 +216,7 @@ class _Swarm:
         target = KeyPair.from_seed(sha256(b"nobody %d" % self.rng.randrange(64))).peer_id
         for peer in self._running():
             others = [p.machine for p in self._running() if p is not peer]
-            result = self._ask(peer, lambda op: ev.FindNode(op, target, _TIMEOUT_S))
+            result = peer.dht.ask(lambda op: ev.FindNode(op, target, _TIMEOUT_S), limit_s=_HUNG_S)
             named = [p.peer_id for p in result.closest] if isinstance(result, ev.Nodes) else []
             true = nearest(others, peer_id_bytes(target), len(others))
             if [p for p in named if p != peer.peer_id] != true:
@@ -228,7 +228,9 @@ class _Swarm:
         for name in _NAMES:
             key, since = name_key(name), self.world.now - _FRESH_S
             due = self.records.before(key)
-            result = self._ask(requester, partial(ev.Get, key=key, timeout_s=_TIMEOUT_S))
+            result = requester.dht.ask(
+                partial(ev.Get, key=key, timeout_s=_TIMEOUT_S), limit_s=_HUNG_S
+            )
             if not isinstance(result, ev.Records):
                 return f"{requester.machine} can read nothing"
             self.records.after(key, due, result, whole=True)
@@ -243,13 +245,6 @@ class _Swarm:
                 if wanted is not None and newest.get(peer.peer_id, (-1, -1, b"")) < wanted.rank:
                     return f"{requester.machine} does not find the newest record of {peer.machine}"
         return ""
-
-    def _ask(self, peer: Peer, make: Callable[[int], ev.Event]) -> ev.Result:
-        results: list[ev.Result] = []
-        peer.dht.start(make, results.append)
-        if self.world.run(lambda: bool(results), _TIMEOUT_S + _GRACE_S) is None:
-            raise SafetyViolation(f"an operation of {peer.machine} does not end")
-        return results[0]
 
 
 def _forger(world: World) -> Peer:
