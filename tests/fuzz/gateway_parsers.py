@@ -1,7 +1,7 @@
-"""What comes to us out of a hivemind swarm, as targets: as in `fuzz.parsers`.
+"""Fuzz targets for input from a hivemind swarm; see `fuzz.parsers`.
 
-Introductions to a p2p network, calls of experts, and what a server says of its experts.
-hivemind itself cannot be in this process: its messages are made here, field by field.
+They cover introductions to a p2pnet swarm, calls of experts, and a server's schema of its experts.
+hivemind itself cannot be imported into this process, so its messages are built here field by field.
 """
 
 from __future__ import annotations
@@ -40,7 +40,7 @@ INTRODUCTION = written(SIGNED)
 
 
 def introduction_frame(rng: Random) -> bytes:
-    """A signed one; what is wrong inside is signed, too."""
+    """A signed introduction; mutations are inside the signature too."""
     if rng.random() < 0.4:
         return mutated(rng, (INTRODUCTION,))
     wrong = scrambled(rng, control_pb2.Introduction.FromString(SIGNED.payload))
@@ -48,7 +48,7 @@ def introduction_frame(rng: Random) -> bytes:
 
 
 def read_introduction(data: bytes) -> None:
-    """As whoever looks for a way in."""
+    """Parses it as a bootstrapping node does."""
     found = open_introduction(data, MAIN, WALL_MS)
     assert found.addrs
     assert all(addr.endswith(f"/p2p/{found.peer_id}") for addr in found.addrs)
@@ -96,7 +96,7 @@ EXPERT = Expert(
 
 
 def tensor(slot: Slot, samples: int, compression: int = 0, buffer: bytes | None = None) -> Any:
-    """A whole one, not compressed if no bytes are given."""
+    """A complete tensor, uncompressed if no bytes are given."""
     spec = slot.spec
     if buffer is None:
         buffer = bytes(samples * spec.size_bytes)
@@ -126,7 +126,7 @@ GOOD_CALLS = tuple(map(written, CALLS))
 
 
 def call_frame(rng: Random) -> bytes:
-    """A backward's tensors, some of them in pieces."""
+    """The tensors of a backward call, some of them chunked."""
     if rng.random() < 0.4:
         return mutated(rng, GOOD_CALLS)
     wrong = scrambled(rng, rng.choice(CALLS))
@@ -134,7 +134,7 @@ def call_frame(rng: Random) -> bytes:
 
 
 def read_call(data: bytes) -> None:
-    """As a gateway takes it: no more is kept than such a call can have."""
+    """Parses it as a gateway does, and checks that buffering stays within the call's limit."""
     try:
         request = Request.FromString(data)
     except DecodeError:
@@ -147,7 +147,7 @@ def read_call(data: bytes) -> None:
     assert [packed.shape[1:] for packed in taken] == [(4,), (), (2, 3)]
 
 
-# What a server says of an expert; msgpack's values as JSON
+# A server's schema of an expert, with msgpack values as JSON
 
 LEAF = {"size": [None, 16], "dtype": "torch.float32", "compression": 0}
 SCHEMA: dict[str, Any] = {
@@ -163,7 +163,7 @@ _ODD: tuple[Any, ...] = (
 
 
 def schema_frame(rng: Random) -> bytes:
-    """A schema with something odd in it, somewhere."""
+    """A schema with an invalid value somewhere."""
 
     def odd(value: Any) -> Any:
         if rng.random() < 0.1:
@@ -177,8 +177,8 @@ def schema_frame(rng: Random) -> bytes:
     return json.dumps(odd(SCHEMA)).encode()
 
 
-def read_said(data: bytes) -> None:
-    """What a gateway makes of it."""
+def read_expert_schema(data: bytes) -> None:
+    """Parses it as a gateway does."""
 
     def thing(value: Any) -> Any:
         if isinstance(value, dict) and "size" in value:
@@ -199,6 +199,6 @@ GATEWAY_PARSERS = (
     Parser("introduction", 3_000, introduction_frame, stateless(read_introduction),
            (MalformedError, ForgedError)),
     Parser("call of an expert", 4_000, call_frame, stateless(read_call), (CallError,)),
-    Parser("schema of an expert", 3_000, schema_frame, stateless(read_said),
+    Parser("schema of an expert", 3_000, schema_frame, stateless(read_expert_schema),
            (MalformedError, RefusedError)),
 )  # fmt: skip

@@ -1,4 +1,4 @@
-"""What goes from VNode to VNode, as targets: frames of a stream, at both ends, and tensors."""
+"""Fuzz targets for hops: the frames of a stream, at both ends, and tensors."""
 
 from __future__ import annotations
 
@@ -49,7 +49,7 @@ PACKED = tuple(
 
 
 def host_frame(rng: Random) -> bytes:
-    """A frame to a host, of an id that may be new."""
+    """A frame for a host, possibly with a new id."""
     roll = rng.random()
     if roll < 0.5:
         return mutated(rng, TO_A_HOST)
@@ -61,7 +61,7 @@ def host_frame(rng: Random) -> bytes:
 
 
 def start_host(rng: Random) -> Read:
-    """A host's side of a stream, which goes on after what should end it."""
+    """A host's side of a stream, kept open even after errors that would close it."""
     room = Quota(16, ROOM_BYTES)
     answerer = Responder(lambda request: BYTES_MAX, room, room)
 
@@ -80,7 +80,7 @@ def start_host(rng: Random) -> Read:
 
 
 def caller_frame(rng: Random) -> bytes:
-    """A frame to a caller who has asked ids 1 to ASKED."""
+    """A frame for a caller that has sent requests 1 to ASKED."""
     roll = rng.random()
     if roll < 0.5:
         return mutated(rng, TO_A_CALLER)
@@ -103,17 +103,17 @@ def start_caller(rng: Random) -> Read:
 
 
 def tensor_frame(rng: Random) -> bytes:
-    """A tensor with its payload inside, only to have both in one frame."""
+    """A tensor with an inline payload, so that one frame has both."""
     if rng.random() < 0.6:
         return mutated(rng, PACKED)
     return written(scrambled(rng, common_pb2.Tensor.FromString(rng.choice(PACKED))))
 
 
 def read_tensor(data: bytes) -> None:
-    """What a host does with a tensor."""
+    """Decodes a tensor as a host does."""
     try:
         tensor = common_pb2.Tensor.FromString(data)
-    except Exception:  # protobuf's, of the frame that is none; not what is judged here
+    except Exception:  # protobuf rejects the frame itself, which is not under test
         return
     payload = tensor.payload
     tensor.ClearField("payload")

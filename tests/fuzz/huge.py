@@ -1,4 +1,4 @@
-"""What a peer may declare, or really send, beyond every limit: each refused at once."""
+"""Inputs that declare or contain more than the limits allow; each must be refused at once."""
 
 from __future__ import annotations
 
@@ -39,26 +39,26 @@ from p2pnet.records.record import open_set
 from p2pnet.records.validators import open_record
 from p2pnet.v1 import common_pb2, gossip_pb2, kad_pb2, records_pb2
 
-PEAK_BYTES_MAX = 4 << 20  # beside the bytes themselves
+PEAK_BYTES_MAX = 4 << 20  # in addition to the input itself
 CPU_S_MAX = 0.1
 
 
 @dataclass(frozen=True)
 class Oversize:
-    """What a peer sends, and what reads it. `kept`: how many items, where the rest is left out."""
+    """An oversized input and its parser. `kept` is the item count if the parser truncates."""
 
     read: Callable[[bytes], object]
-    data: bytes | Callable[[], bytes]  # a function if it takes long to make
+    data: bytes | Callable[[], bytes]  # a function if it is slow to build
     kept: int | None = None
 
 
 def unframe(data: bytes) -> None:
-    """As a stream's reader does."""
+    """Splits bytes into frames, as a stream's reader does."""
     Unframer(MESSAGE_BYTES_MAX).feed(data)
 
 
 def on_a_stream(data: bytes) -> None:
-    """A stream that a peer opened."""
+    """Delivers bytes on an inbound stream."""
     trio.run(start_answering(Random(0)), data)
 
 
@@ -74,7 +74,7 @@ def signed(domain: bytes, payload: Message | bytes) -> bytes:
 
 
 def member_record(**fields: object) -> bytes:
-    """One with these instead, signed by its peer."""
+    """A member record with these fields replaced, signed by its peer."""
     payload = gossip_pb2.Advert()
     payload.CopyFrom(MEMBER_RECORD_PAYLOADS[0])
     payload.MergeFrom(gossip_pb2.Advert(**fields))  # type: ignore[arg-type]
@@ -95,7 +95,7 @@ def kad(**fields: object) -> bytes:
 
 
 def peers_of(data: bytes) -> list[object]:
-    """All that a kad-dht message names."""
+    """All peers that a kad-dht message names."""
     message = wire.parse(data)
     return [*message.closer, *message.providers]
 
@@ -154,11 +154,11 @@ HUGE = {
             )
         ),
     ),
-    "an advert of 1 MiB": Oversize(read_member_record, member_record(grpc_certificate=MIB)),
-    "an advert with 2,000 addresses": Oversize(
+    "a member record of 1 MiB": Oversize(read_member_record, member_record(grpc_certificate=MIB)),
+    "a member record with 2,000 addresses": Oversize(
         read_member_record, member_record(addrs=["a"] * 2_000)
     ),
-    "an advert with 2,000 targets": Oversize(
+    "a member record with 2,000 targets": Oversize(
         read_member_record, member_record(grpc_targets=["a"] * 2_000)
     ),
     "an accusation of 1 MiB": Oversize(
@@ -180,7 +180,7 @@ HUGE = {
 
 
 def judge_huge(name: str) -> None:
-    """Raises AssertionError unless it is refused or cut short, soon, with little memory."""
+    """Raises AssertionError unless it is refused or truncated, quickly and with little memory."""
     case = HUGE[name]
     data = case.data if isinstance(case.data, bytes) else case.data()
     took_s = []

@@ -1,7 +1,7 @@
-"""The judge of R12: only documented errors come out of a parser, soon, and little is kept.
+"""The fuzzing oracle: a parser raises only documented errors, is fast, and retains little.
 
-CPU time is measured, but a busy machine adds to it: faults of pages, and what the host of a
-virtual machine takes. That hits another frame each time; a slow parser is slow at the same one.
+CPU time is measured, but a busy machine inflates it through page faults and steal time. Such noise
+hits a different frame on each run, whereas a slow parser is always slow on the same one.
 """
 
 from __future__ import annotations
@@ -14,15 +14,15 @@ from random import Random
 import trio
 from fuzz.parsers import Parser
 
-CPU_S_MAX = 0.05  # for one frame, of this thread's own time
-MEASURED = 3  # times, where it took more
+CPU_S_MAX = 0.05  # of thread CPU time per frame
+MEASURED = 3  # measurements of a frame that exceeds it
 
 
 def judge(parser: Parser, seed: int, count: int) -> int:
-    """Sends `count` frames of a seed to a parser; returns how many it refused.
+    """Sends `count` frames generated from a seed to a parser; returns how many it refused.
 
     Raises:
-        AssertionError: another error than the parser documents, or too slow.
+        AssertionError: the parser raised an undocumented error, or was too slow.
     """
     refused, slow = _read(parser, seed, count)
     for _ in range(MEASURED - 1):
@@ -34,7 +34,7 @@ def judge(parser: Parser, seed: int, count: int) -> int:
 
 
 def _read(parser: Parser, seed: int, count: int) -> tuple[int, dict[int, str]]:
-    """How many frames were refused; and by number those that took too long."""
+    """Returns how many frames were refused, and the slow ones by index."""
     rng = Random(f"{parser.name} {seed}")
     read = parser.start(rng)
     slow: dict[int, str] = {}
@@ -63,7 +63,7 @@ def _read(parser: Parser, seed: int, count: int) -> tuple[int, dict[int, str]]:
                 slow[n] = _case(parser, seed, n, data, f"took {cpu_s:.3f} s")
         return refused
 
-    # What the collector takes to look through the whole process is no frame's time.
+    # A full garbage collection must not be charged to any frame.
     collects = gc.isenabled()
     gc.disable()
     try:

@@ -1,7 +1,7 @@
-"""What peers say of a network's log, of a service and of an allocation, as targets.
+"""Fuzz targets for logs, services and allocations; see `fuzz.parsers`.
 
-Entries, proofs and requests go to the shipped cores: a keeper that is asked, a reader and
-a proposer that are answered, a host's admission. As in `fuzz.parsers`.
+Entries, proofs and requests go to the real cores: requests to a replica, replies to a reader and a
+proposer, and allocations to a host's admission control.
 """
 
 from __future__ import annotations
@@ -69,7 +69,7 @@ GENESIS = log_pb2.Genesis(graph=GRAPH.to_json(), states=STATES)
 
 
 def made_log() -> History:
-    """A claim with its genesis, a commit, a takeover, and the end."""
+    """A log with a first claim, a commit, a takeover and a closing."""
     history = History(NETWORK)
     history.add(given.claim(history, WRITER, MANIFEST, placement=PLACEMENT, genesis=GENESIS))
     history.add(new_commit(history, WRITER, 10, STATES, result=(0.5, 3, 4)))
@@ -97,7 +97,7 @@ BEFORE = tuple(up_to(slot) for slot in range(1, len(ENTRIES) + 1))
 
 
 def wrong_entry(rng: Random, slot: int) -> common_pb2.Signed:
-    """An entry for that slot with something wrong inside, signed by who should sign it."""
+    """A mutated entry for that slot, signed by the right key."""
     good = PAYLOADS[slot - 1]
     if rng.random() < 0.7:
         payload = written(scrambled(rng, good))
@@ -114,7 +114,7 @@ def entry_frame(rng: Random) -> bytes:
 
 
 def read_entry(data: bytes) -> None:
-    """As whoever reads the log takes it, in the slot that it fits best."""
+    """Adds it to a history as a reader does, in the slot that fits best."""
     signed = signed_of(data)
     try:
         slot = log_pb2.LogEntry.FromString(signed.payload).slot
@@ -127,7 +127,7 @@ def read_entry(data: bytes) -> None:
 
 
 def proven(rng: Random) -> tuple[int, common_pb2.Signed, log_pb2.Proof]:
-    """(slot, entry, proof) of which one may be wrong; the votes may be made for it."""
+    """(slot, entry, proof), one of which may be mutated; the votes may match the mutation."""
     slot = rng.randrange(len(ENTRIES)) + 1
     signed, proof = ENTRIES[slot - 1], PROOFS[slot]
     roll = rng.random()
@@ -151,14 +151,14 @@ DECIDED = tuple(
 
 
 def proof_frame(rng: Random) -> bytes:
-    """What a keeper answers to a proposer that comes too late: an entry and its proof."""
+    """A replica's reply to a late proposer: a decided entry and its proof."""
     _, signed, proof = proven(rng)
     reply = log_pb2.PrepareReply(decided=True, entry=signed, proof=proof)
     return mutated(rng, (written(reply),)) if rng.random() < 0.3 else written(reply)
 
 
 def read_proof(data: bytes) -> None:
-    """An entry with the votes for it."""
+    """Verifies an entry with its votes."""
     reply = parsed(log_pb2.PrepareReply, data)
     slot = 1
     try:
@@ -169,14 +169,14 @@ def read_proof(data: bytes) -> None:
 
 
 def parsed(kind: type[M], data: bytes) -> M:
-    """As gRPC does before a handler sees it."""
+    """Parses a message, as gRPC does before calling a handler."""
     try:
         return kind.FromString(data)
     except DecodeError:
         raise MalformedError("the call does not parse") from None
 
 
-# A keeper that is asked
+# Requests to a replica
 
 
 def ballot(round_: int) -> log_pb2.Ballot:
@@ -200,7 +200,7 @@ CALLS = tuple(bytes([kind]) + written(request) for kind, request in enumerate(RE
 
 
 def log_replica_frame(rng: Random) -> bytes:
-    """A byte that says which call it is, and the call."""
+    """One byte that selects the RPC, then the request."""
     kind = rng.randrange(len(REQUESTS))
     good = REQUESTS[kind]
     if rng.random() < 0.3:
@@ -220,7 +220,7 @@ def log_replica_frame(rng: Random) -> bytes:
 
 
 def start_log_replica(rng: Random) -> Read:
-    """What is refused changes nothing; what is not is answered once."""
+    """A refused request must change nothing; any other must get exactly one reply."""
     log_replica = LogReplica(LOG_REPLICAS[0])
 
     def read(data: bytes) -> None:
@@ -238,7 +238,7 @@ def start_log_replica(rng: Random) -> Read:
     return read
 
 
-# Who reads or writes, and is answered
+# Replies to a reader or a proposer
 
 
 TOLD = log_pb2.ReadLogReply(entries=ENTRIES, proofs=[PROOFS[slot] for slot in sorted(PROOFS)])
@@ -262,7 +262,7 @@ def read_reply_frame(rng: Random) -> bytes:
 
 
 def start_reader(rng: Random) -> Read:
-    """Whatever its keepers answer, a read comes to an end, and nothing comes out."""
+    """For any replies, a read must terminate without raising."""
 
     def read(data: bytes) -> None:
         reply = parsed(log_pb2.ReadLogReply, data)
@@ -300,7 +300,7 @@ def write_reply_frame(rng: Random) -> bytes:
 
 
 def start_proposer(rng: Random) -> Read:
-    """Whatever its keepers answer, nothing is taken for decided without their votes."""
+    """For any replies, nothing may count as decided without a quorum's votes."""
     history = BEFORE[1]
     entry = new_commit(history, WRITER, 20, STATES)
     core: list[writing.Proposer] = []
@@ -371,7 +371,7 @@ def allocate_frame(rng: Random) -> bytes:
 
 
 def read_allocation(data: bytes) -> None:
-    """A host's own look at it, before it asks the log."""
+    """The checks that a host makes before it reads the log."""
     validate_allocation(parsed(pnode_pb2.AllocateRequest, data), WRITER.peer_id, LIMITS, 1)
 
 
@@ -392,7 +392,7 @@ SERVICE = records_pb2.ServiceManifest.FromString(
 
 
 def signed_service(payload: bytes, signers: int = 2) -> bytes:
-    """Signed by so many of the governors."""
+    """A service list signed by this many governors."""
     signatures = sorted(
         (service.sign(payload, pair) for pair in GOVERNORS[:signers]),
         key=lambda signature: signature.public_key,
@@ -404,7 +404,7 @@ GOOD_SERVICE = signed_service(written(SERVICE))
 
 
 def service_frame(rng: Random) -> bytes:
-    """A service's manifest, wrong inside and signed, or damaged."""
+    """A service list, either mutated and then signed, or corrupted."""
     roll = rng.random()
     if roll < 0.4:
         return mutated(rng, (GOOD_SERVICE,))
@@ -414,7 +414,7 @@ def service_frame(rng: Random) -> bytes:
     return signed_service(wrong)
 
 
-# The clock's header, and our own disk
+# The clock header, and local files
 
 
 def timestamp_frame(rng: Random) -> bytes:
@@ -427,7 +427,7 @@ def start_clock(rng: Random) -> Read:
     clock = Causality(lambda: wall_ms)
 
     def read(data: bytes) -> None:
-        """It is followed or not, and never takes us far from our own clock; nothing comes out."""
+        """Whether accepted or not, it must neither raise nor move our clock far."""
         clock.incoming(data.decode(errors="replace"), WRITER.peer_id)
         assert clock.stamp()[0].wall_ms <= wall_ms + AHEAD_MS_MAX
 

@@ -1,9 +1,9 @@
-"""What to send to a parser: valid samples made wrong, by bytes, by fields, by values.
+"""Mutates valid samples for a parser, at the level of bytes, fields or values.
 
-Three depths, since each gets past other checks: bytes (bits flipped, cut off, spliced,
-lengths that lie), protobuf fields (dropped, repeated, nested, re-typed, with the lengths
-around them put right), and values (extremes put into a well-formed message, which can
-then be signed anew). Everything comes from the `random.Random` that is passed in.
+Each level gets past different checks: bytes (bit flips, truncation, splicing, wrong lengths),
+protobuf fields (dropped, repeated, nested or retyped, with enclosing lengths corrected), and values
+(extremes in a well-formed message, which can then be re-signed). All randomness comes from the
+`random.Random` that is passed in.
 """
 
 from __future__ import annotations
@@ -29,7 +29,7 @@ TEXTS = ("", "\0", "x" * 70, "x" * 600, "\u202e", "é\n", "/", "../../etc", "\U0
 
 
 def mutated(rng: Random, samples: Sequence[bytes]) -> bytes:
-    """One sample made wrong by one to four mutations, or bytes that never were one."""
+    """A sample with one to four mutations, or random bytes."""
     if rng.random() < 0.04:
         return rng.randbytes(rng.choice((0, 1, 2, 9, 64, 300, 2000)))
     data = rng.choice(samples)
@@ -40,7 +40,7 @@ def mutated(rng: Random, samples: Sequence[bytes]) -> bytes:
 
 
 def scrambled(rng: Random, message: M) -> M:
-    """A copy with extremes in one to three of its fields, of nested messages too."""
+    """A copy with extreme values in one to three fields, including nested ones."""
     out = type(message)()
     out.CopyFrom(message)
     for _ in range(rng.choice((1, 1, 2, 3))):
@@ -70,7 +70,7 @@ def _by_bytes(rng: Random, data: bytes, samples: Sequence[bytes]) -> bytes:
             return data[:at] + encode_varint(rng.choice(HUGE)) + data[at + 1 :]
         case 5:
             return data[:at] + rng.choice(OVERLONG) + data[at + 1 :]
-        case 6:  # a piece again and again
+        case 6:  # a repeated slice
             piece = data[at : at + rng.choice((1, 4, 40))]
             return data[:at] + piece * rng.choice((2, 20, 70)) + data[at:]
         case _:
@@ -82,7 +82,7 @@ def _by_bytes(rng: Random, data: bytes, samples: Sequence[bytes]) -> bytes:
 
 @lru_cache(maxsize=4096)
 def fields_of(data: bytes) -> tuple[Field, ...] | None:
-    """The fields of protobuf bytes; None where they are none."""
+    """The fields of a protobuf message; None if the bytes are not one."""
     out: list[Field] = []
     at = 0
     while at < len(data):
@@ -118,7 +118,7 @@ def bytes_of(fields: Sequence[Field]) -> bytes:
 
 
 def nested(rng: Random, number: int) -> bytes:
-    """Messages in messages, deeper than any parser should follow."""
+    """Messages nested deeper than any parser should follow."""
     data = b""
     for _ in range(rng.choice((5, 101, 300))):
         data = encode_varint(number << 3 | 2) + encode_varint(len(data)) + data
@@ -151,18 +151,18 @@ def _by_field(rng: Random, data: bytes, samples: Sequence[bytes]) -> bytes:
         case 2:
             other = rng.randrange(len(fields))
             fields[at], fields[other] = fields[other], fields[at]
-        case 3 if kind == 2:  # inside, with the lengths around it put right
+        case 3 if kind == 2:  # a nested field, with enclosing lengths corrected
             fields[at] = (number, kind, _by_field(rng, value, samples))
         case 4 if kind == 2:
             size = rng.choice((0, 1, 33, 63, 65, 513, 4000))
             fields[at] = (number, kind, (value + bytes(size))[:size])
-        case 5:  # the length lies
+        case 5:  # a wrong length
             lie = encode_varint(rng.choice((*HUGE, len(value) + 1, max(0, len(value) - 1))))
             head = bytes_of(fields[:at])
             return head + encode_varint(number << 3 | 2) + lie + value + bytes_of(fields[at + 1 :])
         case 6:
             fields.insert(at, (rng.choice((number, 15, 99, (1 << 29) - 1)), 2, nested(rng, 1)))
-        case 7:  # one that nobody knows, or a group, which nobody sends
+        case 7:  # an unknown field, or a deprecated group
             unknown = rng.choice((b"\x0b", b"\x0c", b"\xa2\x06\x03abc", b"\x07", b"\x0b" * 120))
             return bytes_of(fields[:at]) + unknown + bytes_of(fields[at:])
         case _:
@@ -210,7 +210,7 @@ def _scramble_map(rng: Random, inner: Any, field: FieldDescriptor, depth: int) -
     chosen = rng.choice((*sorted(inner), _extreme(rng, key)))
     if chosen in inner and rng.random() < 0.2:
         del inner[chosen]
-    elif value.type == FieldDescriptor.TYPE_MESSAGE:  # asking for one puts it there
+    elif value.type == FieldDescriptor.TYPE_MESSAGE:  # accessing a key creates it
         if depth:
             _scramble(rng, inner[chosen], depth - 1)
     else:

@@ -1,7 +1,7 @@
-"""Every parser of peers' bytes in the DHT, the membership and the network, as a target.
+"""Fuzz targets for every parser of peers' bytes in the DHT, the membership and the transport.
 
-A `Parser` says what a peer may send to it and which errors it documents. A reader is
-made anew for each batch of frames; it takes them one after the other, as a node does.
+A `Parser` defines the frames to send and the errors that it documents. A new reader is created for
+each batch of frames, and processes them in order, as a node does.
 """
 
 from __future__ import annotations
@@ -93,28 +93,28 @@ ReadAsync = Callable[[bytes], Awaitable[object]]
 
 @dataclass(frozen=True)
 class Parser:
-    """One target. `share`: how many of 100,000 frames go to it."""
+    """One fuzz target. `share` is how many of 100,000 frames go to it."""
 
     name: str
     share: int
     frame: Callable[[Random], bytes]
     start: Callable[[Random], Read | ReadAsync]
     errors: tuple[type[Exception], ...] = (MalformedError,)
-    waits: bool = False  # `start` gives a coroutine function, to be run under trio
+    waits: bool = False  # `start` returns a coroutine function, to be run under trio
 
 
 def stateless(read: Read) -> Callable[[Random], Read]:
-    """A parser that keeps nothing."""
+    """A stateless parser."""
     return lambda rng: read
 
 
 def written(message: Message) -> bytes:
-    """In the canonical way."""
+    """Serializes a message canonically."""
     return message.SerializeToString(deterministic=True)
 
 
 def signed_of(data: bytes) -> common_pb2.Signed:
-    """What the message around a statement has parsed already."""
+    """Parses a `Signed`, as the enclosing message would already have done."""
     try:
         return common_pb2.Signed.FromString(data)
     except DecodeError:
@@ -145,7 +145,7 @@ KAD_MESSAGES = tuple(map(kad_pb2.KadMessage.FromString, KAD))
 
 
 def kad_frame(rng: Random) -> bytes:
-    """A kad-dht message; some hold record sets that are wrong inside."""
+    """A kad-dht message; some contain mutated record sets."""
     if rng.random() < 0.5:
         return mutated(rng, KAD)
     message = scrambled(rng, rng.choice(KAD_MESSAGES))
@@ -156,7 +156,7 @@ def kad_frame(rng: Random) -> bytes:
 
 
 class DhtPeer:
-    """A Kademlia core that is asked, and answered, wrongly. Nothing at all may come out."""
+    """A Kademlia core that receives mutated requests and replies, and must never raise."""
 
     def __init__(self, rng: Random) -> None:
         self.rng = rng
@@ -169,7 +169,7 @@ class DhtPeer:
             self.feed(ev.PeerSeen(peer.peer_id, peer.addrs, True, True))
 
     def asked(self, data: bytes) -> None:
-        """A peer's request: exactly one answer, and one that can be sent."""
+        """Delivers a request, which must get exactly one serializable reply."""
         try:
             message = wire.parse(data)
         except MalformedError:
@@ -185,7 +185,7 @@ class DhtPeer:
         assert answers == 1
 
     def answered(self, data: bytes) -> None:
-        """A peer's answer to a request of ours."""
+        """Delivers a reply to one of our requests."""
         if not self.under_way:
             self.begin()
         request = self.under_way.pop(self.rng.randrange(len(self.under_way)))
@@ -202,7 +202,7 @@ class DhtPeer:
         self.feed(event)
 
     def begin(self) -> None:
-        """Asks something, of peers that are there (again)."""
+        """Starts an operation, with all peers reachable again."""
         self.now += 60.0  # silent peers are asked again
         self.feed(Tick())
         for peer in PEERS:
@@ -256,7 +256,7 @@ def manifest_frame(rng: Random) -> bytes:
 
 
 def record_frame(rng: Random) -> bytes:
-    """A signed record, wrong at one of its four layers and right around it."""
+    """A signed record, mutated at one of its four layers and valid around that."""
     roll = rng.random()
     if roll < 0.35:
         return mutated(rng, SIGNED_RECORDS)
@@ -270,7 +270,7 @@ def record_frame(rng: Random) -> bytes:
         body = accepted(scrambled(rng, ALLOCATIONS[0]))
     else:
         grant = signed_of(b"")
-        while not grant.payload:  # a wrong manifest, with all that names it put right
+        while not grant.payload:  # a mutated manifest, with all references to it corrected
             try:
                 grant = signed_of(manifest_frame(rng))
             except MalformedError:
@@ -284,7 +284,7 @@ def record_frame(rng: Random) -> bytes:
 
 
 def replace_manifest(grant: common_pb2.Signed) -> records_pb2.Allocation:
-    """The good allocation of another network."""
+    """A valid allocation of another network."""
     return allocation(grant, network_id=network_id_of(grant))
 
 
@@ -309,7 +309,7 @@ def set_frame(rng: Random) -> bytes:
 
 
 def read_record(data: bytes) -> None:
-    """As it stands under the key that it names itself, and under another."""
+    """Validates a record under its own key, and under another one."""
     signed = signed_of(data)
     try:
         key = records_pb2.Record.FromString(signed.payload).key
@@ -329,7 +329,7 @@ CANONICAL = (
 
 
 def read_canonical(data: bytes) -> None:
-    """As each kind of payload; what is accepted has no other form."""
+    """Parses it as each kind of payload; an accepted encoding must be the only one."""
     for kind, _ in CANONICAL:
         try:
             message = parse_canonical(kind, data, 4096)
@@ -362,7 +362,7 @@ def text_frame(rng: Random) -> bytes:
 
 
 def read_raw_addr(data: bytes) -> None:
-    """What is read can be written, and means the same again."""
+    """A parsed address must survive a round trip."""
     text = multiaddr.decode(data)
     assert len(text) <= 4 * multiaddr.MULTIADDR_BYTES_MAX
     if len(text) <= multiaddr.MULTIADDR_BYTES_MAX:
@@ -370,12 +370,12 @@ def read_raw_addr(data: bytes) -> None:
 
 
 def read_text_addr(data: bytes) -> None:
-    """As addresses in adverts and records are read before they are dialled."""
+    """Parses it like the addresses in member records and DHT records, before dialling."""
     multiaddr.parse(data.decode(errors="replace"))
 
 
 def read_peer_id(data: bytes) -> None:
-    """As bytes and as text."""
+    """Parses a peer id, both as bytes and as text."""
     text = data.decode(errors="replace")
     keys.short(text)
     for read in (keys.peer_id_bytes, keys.public_key_of):
@@ -387,7 +387,7 @@ def read_peer_id(data: bytes) -> None:
 
 
 def read_list(data: bytes) -> None:
-    """A bootstrap list, or the peers that the disk remembers: what is broken is left out."""
+    """Parses a bootstrap list or the saved peers; invalid entries are skipped."""
     for addr in parse_list(data.decode(errors="replace"), "peers.txt").addrs:
         multiaddr.parse(addr)
 
@@ -396,7 +396,7 @@ def read_list(data: bytes) -> None:
 
 
 class Bytes:
-    """A `streams.ByteStream` on which a peer has sent all that it will."""
+    """A `streams.ByteStream` on which the peer has finished sending."""
 
     def __init__(self, data: bytes, rng: Random) -> None:
         self._left = data
@@ -553,7 +553,7 @@ GOSSIP_MESSAGES = tuple(map(gossip_pb2.GossipMessage.FromString, GOSSIP))
 
 
 def member_record_frame(rng: Random) -> bytes:
-    """A signed advert."""
+    """A signed member record."""
     roll, n = rng.random(), rng.randrange(len(MEMBERS))
     if roll < 0.4:
         return mutated(rng, [written(member_record.signed) for member_record in MEMBER_RECORDS])
@@ -573,7 +573,7 @@ def accusation_frame(rng: Random) -> bytes:
 
 
 def gossip_frame(rng: Random) -> bytes:
-    """A gossip message, wrong itself or in its statements."""
+    """A gossip message, mutated itself or in its statements."""
     roll = rng.random()
     if roll < 0.35:
         return mutated(rng, GOSSIP)
@@ -592,7 +592,7 @@ def gossip_frame(rng: Random) -> bytes:
 
 
 class Gossiper:
-    """A membership core that is asked, and answered, wrongly."""
+    """A membership core that receives mutated requests and replies."""
 
     def __init__(self, rng: Random) -> None:
         self.rng = rng
@@ -603,7 +603,7 @@ class Gossiper:
         )  # fmt: skip
 
     def asked(self, data: bytes) -> None:
-        """A peer's request: one answer, or the documented error."""
+        """Delivers a request, which must get one reply or the documented error."""
         try:
             effects = self.handle(gossip_ev.Request(self.rng.choice(MEMBERS).peer_id, data))
         finally:
@@ -612,7 +612,7 @@ class Gossiper:
         assert sum(isinstance(effect, gossip_ev.Reply) for effect in effects) == 1
 
     def answered(self, data: bytes) -> None:
-        """A peer's answer to a sync or a probe: whatever it is, nothing comes out."""
+        """Delivers a reply to a sync or a probe, which must never raise."""
         if self.rng.random() < 0.5:
             effects = self.handle(gossip_ev.SyncWith(self.rng.choice(MEMBERS).peer_id))
         else:
@@ -626,7 +626,7 @@ class Gossiper:
             self.core.check()
 
     def _fitting(self, asked: bytes, data: bytes) -> bytes:
-        """Mostly of the kind that was asked for, so that the rest of it is looked at."""
+        """Usually a reply of the expected kind, so that the rest of it is parsed."""
         if self.rng.random() < 0.3:
             return data
         sync = gossip_pb2.GossipMessage.FromString(asked).kind == Kinds.KIND_SYNC
@@ -686,7 +686,7 @@ def start_session(rng: Random) -> Read:
     return read
 
 
-# What is on our own disk, after whatever has happened to it
+# Local files, after arbitrary corruption
 
 KNOWN = known.serialise([known.Known(member_record, WALL_MS) for member_record in MEMBER_RECORDS])
 HELD = snapshot.serialise(
@@ -700,7 +700,7 @@ HELD = snapshot.serialise(
 
 
 def disk_frame(kind: bytes, good: bytes, message: type[Message]) -> Callable[[Random], bytes]:
-    """A file: damaged, or with a digest that holds over contents that are wrong."""
+    """A file that is corrupted, or has a valid checksum over invalid contents."""
     body = unseal(kind, 1, good)
 
     def make(rng: Random) -> bytes:
@@ -714,12 +714,12 @@ def disk_frame(kind: bytes, good: bytes, message: type[Message]) -> Callable[[Ra
 
 
 def read_snapshot(data: bytes) -> None:
-    """All of its parts."""
+    """Parses every part of a snapshot."""
     for held in snapshot.parse(data, lambda: WALL_MS, open_record):
         assert all(record.expires_in_s > 0 for record, _ in held.records)
 
 
-# Events of others, for a trace
+# Other nodes' events, for a trace
 
 EVENTS = tuple(
     json.dumps({"event": name, "at": "019ab5dd7e33-0002", "wall_ms": WALL_MS, **fields}).encode()
@@ -732,7 +732,7 @@ EVENTS = tuple(
 
 
 def read_event(data: bytes) -> None:
-    """An event, which is text on the wire, and everything that a trace makes of it."""
+    """Parses an event, which is text on the wire, and renders it as a trace does."""
     event = parse_event(data.decode(errors="replace"), OWNER.peer_id)
     timeline = timeline_of([event])
     json.dumps(chrome_trace(timeline))
@@ -741,7 +741,7 @@ def read_event(data: bytes) -> None:
     assert fields_text(event.fields).isprintable()
 
 
-# Answers of a router, to PCP and NAT-PMP, for port 4001.
+# A router's replies to PCP and NAT-PMP requests for port 4001.
 PORTS = tuple(
     map(
         bytes.fromhex,
@@ -756,7 +756,7 @@ PORTS = tuple(
 
 
 def read_ports(data: bytes) -> None:
-    """As a node reads them, whatever it has asked."""
+    """Parses a reply as a node does, for each kind of request."""
     if not port_requests.speaks_pmp_only(data):
         port_requests.read_pcp(data, 4001, bytes(port_requests.NONCE_BYTES))
     elif data[1:2] == b"\x80":

@@ -1,4 +1,4 @@
-"""The fuzzer itself: its samples are good ones, and the same seed makes the same frames."""
+"""The fuzzer itself: its samples are valid, and its frames depend only on the seed."""
 
 from __future__ import annotations
 
@@ -57,7 +57,7 @@ GOOD: dict[str, tuple[bytes, ...]] = {
 
 
 @pytest.mark.parametrize("name", GOOD)
-def test_the_samples_are_what_an_honest_peer_sends(name: str) -> None:
+def test_samples_are_valid(name: str) -> None:
     (parser,) = (parser for parser in PARSERS if parser.name == name)
     for sample in GOOD[name]:
         read = parser.start(Random(0))
@@ -68,7 +68,7 @@ def test_the_samples_are_what_an_honest_peer_sends(name: str) -> None:
 
 
 @pytest.mark.parametrize("parser", PARSERS, ids=lambda parser: parser.name)
-def test_the_same_seed_makes_the_same_frames_and_others_do_not(parser: Parser) -> None:
+def test_frames_depend_only_on_the_seed(parser: Parser) -> None:
     def frames(seed: int) -> list[bytes]:
         rng = Random(seed)
         return [parser.frame(rng) for _ in range(30)]
@@ -77,7 +77,7 @@ def test_the_same_seed_makes_the_same_frames_and_others_do_not(parser: Parser) -
     assert frames(1) != frames(2)
 
 
-def test_fields_are_taken_apart_and_put_together_again() -> None:
+def test_fields_round_trip() -> None:
     for sample in (*parsers.KAD, *parsers.GOSSIP, *parsers.SIGNED_RECORDS, parsers.SET):
         fields = fields_of(sample)
         assert fields
@@ -94,6 +94,6 @@ def test_values_are_scrambled_in_a_copy() -> None:
     assert parsers.GOSSIP_MESSAGES[0].SerializeToString() == before
 
 
-def test_a_mutated_frame_has_its_bound() -> None:
+def test_mutated_frames_are_bounded_in_size() -> None:
     rng = Random(3)
     assert max(len(mutated(rng, parsers.KAD)) for _ in range(2000)) <= 8 << 10

@@ -1,4 +1,4 @@
-"""Where a transformer is cut, its residual crosses, and not the norm of it, too."""
+"""At a transformer's stage boundary, only the residual crosses, and not also its norm."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ NORM = {"normalized_shape": 64}
 
 
 def blocks(rename: dict[str, str] | None = None, **settings: Any) -> CompiledGraph:
-    """Two blocks, as a traced model has them: each layer begins a group."""
+    """Two blocks grouped as in a traced model: each layer starts a group."""
     rows = [
         ("in", "Linear", WIDE, ["x"], "in"),
         ("norm0", "LayerNorm", NORM, ["in"], "in"),
@@ -47,7 +47,7 @@ def groups_of(graph: CompiledGraph) -> dict[str, str]:
     return {node.id: node.group for node in graph.nodes if node.type == "LayerNorm"}
 
 
-def test_a_norm_goes_where_its_input_is_needed_too() -> None:
+def test_norm_moves_to_the_group_that_also_needs_its_input() -> None:
     graph = regrouped(blocks())
     assert groups_of(graph) == {"norm0": "up0", "norm1": "up1", "norm2": "up1"}
     (near,) = stages_of(graph, ["in", "norm0", "up0", "sum0"])
@@ -60,6 +60,6 @@ def test_a_norm_goes_where_its_input_is_needed_too() -> None:
 @pytest.mark.parametrize(
     "settings", [{"learning": "local"}, {"experts": "gradients"}, {"rename": {"up0": "mine"}}]
 )
-def test_groups_that_mean_something_stay(settings: Any) -> None:
+def test_groups_that_affect_results_or_were_chosen_are_unchanged(settings: Any) -> None:
     graph = blocks(**settings)
     assert regrouped(graph).node("norm1").group == graph.node("norm1").group != "up1"

@@ -1,4 +1,4 @@
-"""What of a network is of use by itself, what its owner allows, and what a step gives back."""
+"""A network's callable subgraphs, what its owner allows, and the input gradients of a step."""
 
 from __future__ import annotations
 
@@ -53,7 +53,7 @@ def test_nodes_and_groups_are_parts() -> None:
     }
 
 
-def test_a_group_with_a_nodes_name_stands_for_itself() -> None:
+def test_group_takes_precedence_over_a_node_of_the_same_name() -> None:
     graph = network(
         nodes=[
             {"id": "ffn", "type": "Linear", "config": WIDE, "group": "ffn"},
@@ -77,7 +77,7 @@ def test_a_part_takes_each_input_once_and_may_have_several_outputs() -> None:
     assert graph.parts["g"] == GraphPart("g", ("a", "b"), ("x",), ("a", "b"))
 
 
-def test_what_another_network_computes_is_no_part() -> None:
+def test_externally_computed_nodes_are_not_parts() -> None:
     expert = {"type": "HivemindExpert", "config": {"uid": "ffn.0"}}
     graph = network(
         nodes=[
@@ -90,7 +90,7 @@ def test_what_another_network_computes_is_no_part() -> None:
     assert list(graph.parts) == ["a", "c"]
 
 
-def test_heads_and_losses_are_no_parts() -> None:
+def test_heads_and_losses_are_not_parts() -> None:
     graph = network(
         learning="local", loss={"id": "loss", "type": "MSELoss"}, nodes=[
             {"id": "a", "type": "Linear", "config": WIDE},
@@ -104,14 +104,14 @@ def test_heads_and_losses_are_no_parts() -> None:
 
 
 @pytest.mark.parametrize("experts", EXPERTS)
-def test_each_use_allows_all_before_it(experts: str) -> None:
+def test_each_level_of_use_includes_the_previous_ones(experts: str) -> None:
     graph = network(experts=experts)
     assert [allows(graph, use) for use in EXPERTS] == [
         EXPERTS.index(use) <= EXPERTS.index(experts) for use in EXPERTS
     ]
 
 
-def test_what_a_spec_does_not_say_leaves_its_graph_as_it_was() -> None:
+def test_default_settings_do_not_change_the_graph() -> None:
     assert "experts" not in json.loads(network().to_json())
     graph = network(experts="train")
     assert json.loads(graph.to_json())["experts"] == "train"
@@ -128,12 +128,12 @@ def test_what_a_spec_does_not_say_leaves_its_graph_as_it_was() -> None:
         ({"micro_batches": 2}, "GivenGradient needs micro_batches: 1"),
     ],
 )
-def test_what_cannot_be_trained_by_callers_is_named(changes: dict[str, Any], why: str) -> None:
+def test_error_says_why_callers_cannot_train(changes: dict[str, Any], why: str) -> None:
     with pytest.raises(SpecError, match=why):
         network(**changes)
 
 
-def test_only_where_callers_train_do_inputs_have_gradients() -> None:
+def test_inputs_have_gradients_only_if_callers_train() -> None:
     for experts in EXPERTS:
         graph = network(experts=experts)
         assert graph.gradient_flows("a", 0) is (experts == "train")
@@ -153,17 +153,18 @@ def test_only_where_callers_train_do_inputs_have_gradients() -> None:
     assert not tokens.gradient_flows("emb", 0), "whole numbers have none"
 
 
-def test_hosts_lend_memory_for_what_is_given_back() -> None:
+def test_hosts_reserve_memory_for_input_gradients() -> None:
     def more(vnode: str) -> int:
         return network(experts="train").memory_bytes(vnode) - network().memory_bytes(vnode)
 
     batch = 1024 * 4 * 4  # samples, values, bytes
     assert more("a") == (INPUT_GRADIENTS_KEPT + PART_GRADIENTS_KEPT) * batch
-    assert more("b") == 2 * PART_GRADIENTS_KEPT * batch  # by itself, and as a group's first
+    # once alone, and once as the first node of a group
+    assert more("b") == 2 * PART_GRADIENTS_KEPT * batch
     assert more("c") == 0  # it has no weights
 
 
-def test_of_parts_only_the_newest_steps_are_kept() -> None:
+def test_parts_keep_only_the_newest_steps() -> None:
     kept = InputGradients(())
     for step in range(1, PART_GRADIENTS_KEPT + 2):
         kept.put_parts(step, {"a": [np.float32([[step]])]})
@@ -185,7 +186,7 @@ def test_gradients_are_summed_from_the_last_consumer_to_the_first() -> None:
     assert kept.of(1, "nothing") is None
 
 
-def test_old_steps_are_let_go() -> None:
+def test_old_steps_are_released() -> None:
     kept = InputGradients(["x"])
     kept.set_stages(stages_of(network(experts="train"), ["a"]))
     for step in range(1, 100):

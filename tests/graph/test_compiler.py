@@ -1,4 +1,4 @@
-"""The compiled graph: its facts for digits, its canonical JSON, and what a peer may not send."""
+"""The compiled graph: its values for digits, its canonical JSON, and invalid input."""
 
 from __future__ import annotations
 
@@ -46,19 +46,19 @@ def test_the_digits_graph() -> None:
     assert fc1.activation_bytes == 2 * 4 * (64 + 128)
     assert (fc1.flops_forward, fc1.flops_backward) == (128 * (2 * 64 + 1), 2 * 128 * 129)
     assert sum(node.param_bytes for node in DIGITS.nodes) == 4 * 17_226
-    # One digest, one graph: it changes only with the format version.
+    # A digest identifies one graph, and changes only with the format version.
     assert DIGITS.digest.hex().startswith("90a64584ccfb8d5e")
 
 
-def test_the_digest_of_a_graph_without_groups_is_as_it_ever_was() -> None:
-    """A network's manifest names it, and there are networks."""
+def test_digest_of_a_graph_without_groups_is_stable() -> None:
+    """The manifests of existing networks contain it."""
     assert DIGITS.digest.hex() == (
         "90a64584ccfb8d5e24e422fc83dc5524f0188107c36b36f0fc24729ef3925735"
     )
     assert b"group" not in DIGITS.to_json()
 
 
-def test_a_group_travels_with_the_graph() -> None:
+def test_groups_are_serialized() -> None:
     wide = {"in_features": 8, "out_features": 8}
     graph = compile_graph(
         name="grouped",
@@ -77,7 +77,7 @@ def test_a_group_travels_with_the_graph() -> None:
             from_json(json.dumps(top, sort_keys=True, separators=(",", ":")).encode())
 
 
-def test_who_consumes_what() -> None:
+def test_consumers() -> None:
     assert DIGITS.consumers("x") == (("fc1", 0), ("skip", 1))
     assert DIGITS.consumers("fc2") == (("skip", 0),)
     assert DIGITS.consumers("out") == (("loss", 0),)
@@ -149,7 +149,7 @@ def test_tied_nodes_are_entries_of_one_vnode() -> None:
         ),
     ],
 )
-def test_what_cannot_be_tied(node: Draft, words: str) -> None:
+def test_invalid_weight_tying_is_rejected(node: Draft, words: str) -> None:
     nodes = [
         Draft("emb", "Embedding", {"num_embeddings": 9, "embedding_dim": 4}, ("x",), "e"),
         Draft("fc", "Linear", {"in_features": 4, "out_features": 4}, ("emb",)),
@@ -183,9 +183,9 @@ def test_codecs() -> None:
     assert DIGITS.codec_of("fc1") == "auto"
 
 
-def test_memory_is_of_all_that_is_in_flight() -> None:
+def test_memory_covers_all_micro_batches_in_flight() -> None:
     fc1 = DIGITS.node("fc1")
-    stored = (fc1.state_bytes - fc1.param_bytes) * 3 // 2  # by a commit: all but gradients
+    stored = (fc1.state_bytes - fc1.param_bytes) * 3 // 2  # a snapshot: everything but gradients
     assert DIGITS.memory_bytes("fc1") == (
         fc1.state_bytes + stored + 1024 * fc1.activation_bytes + (256 << 10)
     )
@@ -201,9 +201,11 @@ def test_memory_is_of_all_that_is_in_flight() -> None:
     assert stale.memory_bytes("emb") == state + 2 * emb.param_bytes + 8 * (8 * kept + passing)
 
 
-def test_what_stays_within_a_group_is_there_once() -> None:
+def test_tensors_within_a_group_are_counted_once() -> None:
     drafts: list[Draft] = LANGUAGE["nodes"]
-    grouped = [replace(it, group="g") if it.id in ("fc", "skip") else it for it in drafts]
+    grouped = [
+        replace(draft, group="g") if draft.id in ("fc", "skip") else draft for draft in drafts
+    ]
     apart, together = (
         sum(map(language(nodes=nodes).memory_bytes, ("fc", "skip"))) for nodes in (drafts, grouped)
     )
@@ -211,7 +213,7 @@ def test_what_stays_within_a_group_is_there_once() -> None:
     assert apart - together == 3 * size_bytes  # a copy, and the gradient at both ends
 
 
-def test_settings_travel_with_the_graph_where_they_say_something() -> None:
+def test_only_non_default_settings_are_serialized() -> None:
     settings = Settings(
         micro_batches=3, batch_max=64, clip_norm=0.5, staleness=2, codec="int8", seed=4
     )
@@ -243,7 +245,7 @@ def test_settings_travel_with_the_graph_where_they_say_something() -> None:
     ],
     ids=str,
 )
-def test_settings_that_cannot_be(settings: Settings, words: str) -> None:
+def test_invalid_settings_are_rejected(settings: Settings, words: str) -> None:
     with pytest.raises(SpecError) as error:
         language(settings)
     assert words in str(error.value)
@@ -266,7 +268,7 @@ def test_buffers_are_in_the_graph() -> None:
     assert from_json(graph.to_json()) == graph
 
 
-def test_json_there_and_back() -> None:
+def test_json_round_trip() -> None:
     data = DIGITS.to_json()
     again = from_json(data)
     assert again == DIGITS
@@ -325,7 +327,7 @@ def first_node(**changes: Any) -> bytes:
         (b" " * ((4 << 20) + 1), "at most 4 MiB"),
     ],
 )
-def test_what_no_honest_peer_sends(data: bytes, words: str) -> None:
+def test_invalid_graphs_from_peers_are_rejected(data: bytes, words: str) -> None:
     with pytest.raises(MalformedError) as error:
         from_json(data)
     assert words in str(error.value)
@@ -336,7 +338,7 @@ LOCAL = load_spec(DIGITS_PATH.read_text().replace("learning: chain", "learning: 
 
 @examples(75, as_written=300)
 @given(st.data())
-def test_a_damaged_graph_raises_nothing_else(data: st.DataObject) -> None:
+def test_damaged_graph_raises_only_documented_errors(data: st.DataObject) -> None:
     raw = bytearray(data.draw(st.sampled_from([DIGITS, language(), LOCAL])).to_json())
     for _ in range(data.draw(st.integers(1, 3))):
         raw[data.draw(st.integers(0, len(raw) - 1))] = data.draw(st.integers(0, 255))

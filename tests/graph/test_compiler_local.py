@@ -63,7 +63,7 @@ def test_blocks_are_groups_and_each_has_a_head() -> None:
     assert "hidden.weight" in local("mlp").node("skip.head").param_shapes
     assert [graph.takes_target(node) for node in ("act.head", "act", "loss")] == [True, False, True]
     assert graph.consumers("y") == (("act.head", 1), ("skip.head", 1), ("loss", 1))
-    assert graph.window == 20  # the steps of a cut
+    assert graph.window == 20  # one snapshot interval
 
 
 def test_gradients_stay_inside_of_a_block() -> None:
@@ -85,11 +85,11 @@ def test_gradients_stay_inside_of_a_block() -> None:
     assert not chain.gradient_flows("loss", 1)
 
 
-def test_what_waits_for_a_slower_block_is_in_the_memory_that_a_vnode_needs() -> None:
+def test_memory_covers_outputs_queued_for_a_slower_block() -> None:
     graph = local()
     chain = replace(graph, learning="chain")
     more = {v: graph.memory_bytes(v) - chain.memory_bytes(v) for v in graph.vnodes()}
-    for node in chain.nodes:  # and two more cuts are kept
+    for node in chain.nodes:  # and two more snapshots are held
         more[node.id] -= 2 * ((node.state_bytes - node.param_bytes) * 3 // 2)
     crossing = 20 * 1024 * 8 * 4  # steps, samples, values of float32
     assert {vnode: size for vnode, size in more.items() if size} == {
@@ -98,7 +98,7 @@ def test_what_waits_for_a_slower_block_is_in_the_memory_that_a_vnode_needs() -> 
 
 
 @pytest.mark.parametrize("name", ["mlp", "resnet", "transformer"])
-def test_every_block_learns_and_nothing_crosses(name: str) -> None:
+def test_every_block_learns_and_no_gradient_crosses_blocks(name: str) -> None:
     example = EXAMPLES[name]
     model = example.make()
     if name == "transformer":  # blocks cannot share a weight
@@ -119,7 +119,7 @@ def test_every_block_learns_and_nothing_crosses(name: str) -> None:
     assert sorted(torch_names(graph, after)) == sorted(model.state_dict())
 
 
-def test_what_no_head_helps() -> None:
+def test_blocks_that_cannot_have_a_head() -> None:
     with pytest.raises(SpecError, match="head must be linear or mlp, not 'deep'"):
         local("deep")
     with pytest.raises(SpecError, match="loss belongs to the block of out: out"):
@@ -149,7 +149,7 @@ def broken(change: Any) -> SpecError | MalformedError:
     return error.value
 
 
-def test_what_cannot_learn_so_is_said() -> None:
+def test_networks_that_cannot_learn_locally_are_rejected() -> None:
     learning = Settings(learning="local")
     assert "a would not learn: neither a LocalHead nor the loss" in str(
         broken(lambda drafts: ([d for d in drafts if d.id != "act.head"], learning))

@@ -1,4 +1,4 @@
-"""The order in which the sums of lanes are added."""
+"""The order in which the gradient sums of data-parallel shards are added."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ TREES = {
 
 
 @pytest.mark.parametrize(("shards", "tree"), TREES.items())
-def test_the_tree_is_the_same_in_whatever_order_lanes_arrive(shards: int, tree: str) -> None:
+def test_reduction_tree_is_independent_of_arrival_order(shards: int, tree: str) -> None:
     for seed in range(20):
         sums: dict[Span, str] = {}
         for shard in random.Random(seed).sample(range(shards), shards):
@@ -32,24 +32,24 @@ def test_the_tree_is_the_same_in_whatever_order_lanes_arrive(shards: int, tree: 
         assert sums == {(0, shards): tree}
 
 
-def test_what_has_no_neighbour_yet_stays_apart() -> None:
+def test_sum_without_its_sibling_is_not_merged() -> None:
     sums: dict[Span, int] = {(0, 1): 1, (2, 3): 4, (3, 4): 8, (5, 6): 32}
     fold(sums, 6, int.__add__)
     assert sums == {(0, 1): 1, (2, 4): 12, (5, 6): 32}
 
 
-def test_lanes_divide_the_micro_batches_evenly() -> None:
+def test_shards_divide_the_micro_batches_evenly() -> None:
     Settings(micro_batches=8, lanes=4).check()
     with pytest.raises(SpecError, match="micro_batches=6 cannot be divided into lanes=4"):
         Settings(micro_batches=6, lanes=4).check()
 
 
 @pytest.mark.parametrize("shards", [1, 4])
-def test_what_was_added_up_is_freed_at_once(shards: int) -> None:
-    """Not by the garbage collector: it is as large as a layer's gradients."""
+def test_merged_sums_are_freed_immediately(shards: int) -> None:
+    """Without waiting for the garbage collector: each is as large as a layer's gradients."""
 
     class Sums(dict[Span, int]):
-        """One that can be watched."""
+        """A dict that supports weak references."""
 
     sums = Sums({(shard, shard + 1): shard for shard in range(shards)})
     watched = weakref.ref(sums)

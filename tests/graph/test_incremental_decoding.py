@@ -1,4 +1,4 @@
-"""What can continue a text, and what needs it as a whole."""
+"""Which layers support incremental decoding, and which need the whole sequence."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ WIDE = {"embed_dim": 8, "num_heads": 2}
     ],
     ids=str,
 )
-def test_a_text_can_be_read_in_parts(type: str, config: dict[str, Any], alone: bool) -> None:
+def test_noncausal_layers_are_detected(type: str, config: dict[str, Any], alone: bool) -> None:
     nodes = [
         {"id": "tokens", "type": "Embedding", "config": {"num_embeddings": 9, "embedding_dim": 8}},
         {"id": "places", "type": "PositionalEmbedding",

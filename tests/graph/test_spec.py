@@ -1,4 +1,4 @@
-"""A spec into a graph, and everything that can be wrong with one, each in one sentence."""
+"""Compiling specs, and the one-sentence error for each possible mistake."""
 
 # ruff: noqa: E501 (a table)
 from __future__ import annotations
@@ -25,7 +25,7 @@ def digits(**changes: Any) -> dict[str, Any]:
 
 
 def nodes(*changes: tuple[int, dict[str, Any]]) -> dict[str, Any]:
-    """The digits spec with some nodes changed; None takes a key away."""
+    """The digits spec with some nodes changed; None removes a key."""
     spec = digits()
     for index, change in changes:
         node = spec["nodes"][index] | change
@@ -40,7 +40,9 @@ def test_a_path_a_mapping_and_a_text_give_the_same_graph() -> None:
     assert load_spec(digits()) == graph
 
 
-def test_the_tutorials_spec_needs_no_clone(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_tutorial_spec_ships_with_the_package(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.chdir(tmp_path)
     assert load_spec(Path("digits")) == load_spec(DIGITS)
     (tmp_path / "digits").write_text("name: mine")
@@ -85,23 +87,23 @@ def test_rounds_have_good_defaults() -> None:
     assert (graph.rounds, graph.round_rate, graph.round_momentum) == (30, 1.0, 0.8)
     assert (graph.cut_every, load_spec(digits(rounds={"steps": 7})).cut_every) == (30, 7)
     assert from_json(graph.to_json()) == graph
-    assert (plain.rounds, b"round" in plain.to_json()) == (0, False)  # as earlier versions have it
-    # Commits have the state of what applies a round; each peer's own optimizer begins anew.
+    assert (plain.rounds, b"round" in plain.to_json()) == (0, False)  # as in earlier versions
+    # Commits hold the outer optimizer's state; each peer's inner optimizer is reset.
     assert (graph.optimizer, plain.kept_optimizer) == (plain.optimizer, plain.optimizer)
     assert graph.kept_optimizer.type == "SGD"
 
 
-def test_only_adam_warms_up_in_each_round_unless_the_spec_says_otherwise() -> None:
+def test_only_adam_warms_up_in_each_round_by_default() -> None:
     def warmup(optimizer: str, **rounds: int) -> int:
         return load_spec(digits(optimizer={"type": optimizer}, rounds=rounds)).round_warmup
 
-    assert [warmup("AdamW", steps=it) for it in (4, 30, 500)] == [0, 6, 20]
+    assert [warmup("AdamW", steps=steps) for steps in (4, 30, 500)] == [0, 6, 20]
     assert (warmup("SGD"), warmup("SGD", warmup=3), warmup("Adam", warmup=0)) == (0, 3, 0)
     with pytest.raises(SpecError, match="warmup must be 0 to the 30 steps of a round, not 31"):
         warmup("Adam", warmup=31)
 
 
-def test_the_documented_specs_fit_together() -> None:
+def test_documented_specs_compile() -> None:
     text = (Path(__file__).parents[2] / "docs" / "models.md").read_text()
     resnet, transformer, *_ = (part.partition("```")[0] for part in text.split("```yaml\n")[1:])
     rest = "name: n\noptimizer: {type: SGD, lr: 0.1}\n"
@@ -124,7 +126,7 @@ def test_local_learning_adds_heads() -> None:
     )
 
 
-def test_loading_does_not_change_what_was_given() -> None:
+def test_loading_does_not_modify_its_argument() -> None:
     spec = digits()
     before = copy.deepcopy(spec)
     load_spec(spec)
@@ -136,7 +138,7 @@ def test_numbers_are_read_as_in_yaml_1_2() -> None:
     assert graph == load_spec(DIGITS)
 
 
-def test_nodes_may_stand_in_any_order() -> None:
+def test_nodes_may_be_listed_in_any_order() -> None:
     spec = digits()
     spec["nodes"] = [
         {"id": "b", "type": "Tanh", "inputs": ["a"]},
@@ -254,7 +256,7 @@ WRONG: list[tuple[str, Any, str]] = [
 @pytest.mark.parametrize(
     ("source", "words"), [pytest.param(source, words, id=name) for name, source, words in WRONG]
 )
-def test_what_is_wrong_is_said_in_one_sentence(source: Any, words: str) -> None:
+def test_errors_are_one_sentence(source: Any, words: str) -> None:
     with pytest.raises(SpecError) as error:
         load_spec(source)
     assert words in str(error.value)
@@ -262,7 +264,7 @@ def test_what_is_wrong_is_said_in_one_sentence(source: Any, words: str) -> None:
     assert len(str(error.value)) < 400
 
 
-def test_a_file_is_named(tmp_path: Path) -> None:
+def test_errors_name_the_file(tmp_path: Path) -> None:
     path = tmp_path / "net.yaml"
     for content, words in [
         (DIGITS_TEXT.replace("ReLU", "RELU").encode(), "act1 has the unknown type 'RELU'"),
@@ -282,7 +284,7 @@ def test_a_file_is_named(tmp_path: Path) -> None:
         load_spec(tmp_path)
 
 
-def test_a_spec_as_people_save_it(tmp_path: Path) -> None:
+def test_spec_is_read_as_editors_save_it(tmp_path: Path) -> None:
     plain = load_spec(DIGITS_TEXT)
     path = tmp_path / "net.yaml"
     for saved in (
@@ -302,6 +304,6 @@ def test_a_spec_as_people_save_it(tmp_path: Path) -> None:
         ("head: no", "not False .*put it in quotes"),
     ],
 )
-def test_what_yaml_reads_in_another_way_is_said(line: str, says: str) -> None:
+def test_yaml_pitfalls_are_explained(line: str, says: str) -> None:
     with pytest.raises(SpecError, match=says):
         load_spec(f"{line}\n{DIGITS_TEXT}")

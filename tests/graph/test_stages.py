@@ -1,4 +1,4 @@
-"""What a host computes in one go: never something that waits for what depends on it."""
+"""Pipeline stages: no stage waits for something that depends on it."""
 
 from __future__ import annotations
 
@@ -46,7 +46,7 @@ def nodes_of(stages: tuple[Stage, ...]) -> list[tuple[str, ...]]:
     return [stage.nodes for stage in stages]
 
 
-def test_what_is_all_on_one_host_is_one_stage() -> None:
+def test_network_on_one_host_is_one_stage() -> None:
     [stage] = stages_of(RESIDUAL, RESIDUAL.vnodes())
     assert stage.nodes == ("a", "b", "c", "sum", "out", "loss")
     assert stage.inputs == (InputEdge("a", 0, "x", False), InputEdge("loss", 1, "y", False))
@@ -55,7 +55,7 @@ def test_what_is_all_on_one_host_is_one_stage() -> None:
     assert stage.has_loss
 
 
-def test_a_residual_block_is_split_where_something_has_to_be_waited_for() -> None:
+def test_residual_block_is_split_at_a_remote_input() -> None:
     first, second = stages_of(RESIDUAL, ["a", "b", "sum"])
     assert (first.nodes, second.nodes) == (("a", "b"), ("sum",))
     assert first.outputs == (OutputEdge("a", "sum", 0, True), OutputEdge("b", "c", 0, True))
@@ -64,14 +64,14 @@ def test_a_residual_block_is_split_where_something_has_to_be_waited_for() -> Non
 
 
 def test_two_hosts_do_not_wait_for_each_other() -> None:
-    """Convex sets would: a1 -> b1 and b2 -> a2."""
+    """Stages formed from convex sets would: a1 -> b1 and b2 -> a2."""
     graph = graph_of({"a1": ["x"], "b2": ["x"], "b1": ["a1"], "a2": ["b2"], "end": ["b1", "a2"]})
     assert nodes_of(stages_of(graph, ["a1", "a2"])) == [("a1",), ("a2",)]
     assert nodes_of(stages_of(graph, ["b1", "b2"])) == [("b2",), ("b1",)]
 
 
-def test_what_takes_the_same_tensor_is_one_stage() -> None:
-    """A residual and the layers beside it: all of it can begin once `a` is there."""
+def test_consumers_of_the_same_tensor_share_a_stage() -> None:
+    """A residual connection and its branch can all start once `a` arrives."""
     [stage] = stages_of(RESIDUAL, ["b", "c", "sum", "out", "loss"])
     assert stage.nodes == ("b", "c", "sum", "out", "loss")
     assert [edge.source for edge in stage.inputs] == ["a", "a", "y"]
@@ -101,8 +101,8 @@ def test_forward_passes_leave_the_loss_out() -> None:
 
 
 @pytest.mark.parametrize("seed", range(40))
-def test_any_graph_on_any_hosts_gets_through(seed: int) -> None:
-    """Stages form no ring: with all inputs there at once, each can be run, forward and back."""
+def test_no_placement_of_any_graph_deadlocks(seed: int) -> None:
+    """Stages form no cycle: each can run with all its inputs at once, forward and backward."""
     rng = random.Random(seed)
     nodes: dict[str, list[str]] = {}
     for index in range(rng.randint(3, 14)):

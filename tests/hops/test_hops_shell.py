@@ -1,4 +1,4 @@
-"""Hops over real gRPC with TLS: one stream to a host, whatever happens on it."""
+"""Hops over real gRPC with TLS: one stream per host, under failures and misbehaviour."""
 
 from __future__ import annotations
 
@@ -55,7 +55,7 @@ async def echo(request: Request, payload: memoryview | None, caller: Caller) -> 
 
 
 class Host:
-    """A gRPC server with hops, which counts the streams that it has seen begin and end."""
+    """A gRPC server for hops that counts opened and closed streams."""
 
     def __init__(self, method: Method) -> None:
         self.begun = 0
@@ -140,7 +140,9 @@ async def test_a_small_hop_overtakes_a_large_one() -> None:
         (KeyError("secret"), common_pb2.REFUSAL_CODE_FAILED, "internal error"),
     ],
 )
-async def test_what_a_handler_raises_is_a_refusal(error: Exception, code: int, detail: str) -> None:
+async def test_handler_exception_becomes_a_refusal(
+    error: Exception, code: int, detail: str
+) -> None:
     async def fail(request: Request, payload: memoryview | None, caller: Caller) -> Answered:
         if isinstance(request, vnode_pb2.TrainRequest):
             raise error
@@ -158,7 +160,7 @@ async def test_what_a_handler_raises_is_a_refusal(error: Exception, code: int, d
         assert host.begun == 1
 
 
-async def test_a_host_that_is_too_slow_says_so() -> None:
+async def test_slow_host_replies_that_the_request_timed_out() -> None:
     async def never(request: Request, payload: memoryview | None, caller: Caller) -> Answered:
         assert caller.timeout_s < 0.5
         await asyncio.Event().wait()
@@ -169,7 +171,7 @@ async def test_a_host_that_is_too_slow_says_so() -> None:
         assert reply.refusal.code == common_pb2.REFUSAL_CODE_BUSY
 
 
-async def test_what_is_too_large_is_refused_with_both_sizes() -> None:
+async def test_oversized_payload_is_refused_with_both_sizes() -> None:
     async with a_host(serving(bytes_max=1000).method) as (host, hops, contact, _):
         reply, _ = await hops.hop(contact, train(), bytes(3 << 20), timeout_s=5)
         assert reply.refusal.code == common_pb2.REFUSAL_CODE_TOO_LARGE
@@ -180,7 +182,7 @@ async def test_what_is_too_large_is_refused_with_both_sizes() -> None:
         assert host.begun == 1
 
 
-async def test_a_caller_that_gives_up_ends_the_work() -> None:
+async def test_cancelling_a_request_cancels_its_handler() -> None:
     begun, ended = asyncio.Event(), asyncio.Event()
 
     async def work(request: Request, payload: memoryview | None, caller: Caller) -> Answered:
@@ -202,13 +204,13 @@ async def test_a_caller_that_gives_up_ends_the_work() -> None:
         assert host.begun == 1
 
 
-async def test_a_stream_that_breaks_is_opened_anew() -> None:
+async def test_broken_stream_is_reopened() -> None:
     server = serving()
     async with a_host(server.method) as (host, hops, contact, _):
         await hops.hop(contact, train(), b"x", timeout_s=5)
         await server.close()
         await host.ended.acquire()
-        for _ in range(100):  # until the caller has heard of it
+        for _ in range(100):  # until the caller has noticed
             try:
                 await hops.hop(contact, train(), b"x", timeout_s=5)
                 break
@@ -241,8 +243,8 @@ async def silent(
     await asyncio.Event().wait()
 
 
-async def test_a_silent_host_costs_a_bounded_time_and_no_memory() -> None:
-    """It takes no frame: what is on its way to it stays under a bound, and the rest waits."""
+async def test_silent_host_costs_bounded_time_and_memory() -> None:
+    """It reads no frames: unsent data stays bounded, and further requests wait."""
 
     async with a_host(Method(silent, False, 60.0)) as (host, hops, contact, _):
         payload = bytes(16 << 20)
@@ -260,21 +262,21 @@ async def test_a_silent_host_costs_a_bounded_time_and_no_memory() -> None:
         assert host.begun == 2
 
 
-async def test_a_host_that_breaks_the_rules_costs_its_stream() -> None:
-    async def lie(
+async def test_host_that_violates_the_protocol_loses_its_stream() -> None:
+    async def violate(
         requests: RawRequests, caller: Caller, write: Callable[[bytes], Awaitable[None]]
     ) -> None:
         async for _ in requests:
             await write(vnode_pb2.HopFrame(id=99, reply=vnode_pb2.HopReply()).SerializeToString())
 
-    async with a_host(Method(lie, False, 60.0)) as (host, hops, contact, _):
+    async with a_host(Method(violate, False, 60.0)) as (host, hops, contact, _):
         for streams in (1, 2):
             with pytest.raises(MalformedError, match="never sent"):
                 await hops.hop(contact, train(), b"x", timeout_s=5)
             assert host.begun == streams
 
 
-async def test_a_caller_that_breaks_the_rules_costs_its_stream() -> None:
+async def test_caller_that_violates_the_protocol_loses_its_stream() -> None:
     async with a_host(serving().method) as (_, hops, contact, dialer):
         await hops.hop(contact, train(), b"x", timeout_s=5)
         async with dialer.stream(contact, "VNode/Hops", vnode_pb2.HopFrame, timeout_s=5) as stream:
@@ -285,7 +287,7 @@ async def test_a_caller_that_breaks_the_rules_costs_its_stream() -> None:
         assert not reply.HasField("refusal")
 
 
-async def test_a_caller_has_so_many_streams(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_streams_per_caller_are_limited(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(hops_shell, "STREAMS_MAX", 1)
 
     async with a_host(serving().method) as (_, hops, contact, dialer):
@@ -306,7 +308,7 @@ async def test_a_stream_that_is_idle_closes(monkeypatch: pytest.MonkeyPatch) -> 
         assert host.begun == 2
 
 
-async def test_an_idle_caller_is_hung_up_on(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_host_closes_the_stream_of_an_idle_caller(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(hops_shell, "SERVED_IDLE_S", 0.05)
 
     async with a_host(serving().method) as (host, hops, contact, _):
@@ -315,18 +317,18 @@ async def test_an_idle_caller_is_hung_up_on(monkeypatch: pytest.MonkeyPatch) -> 
         assert not hops._closed
 
 
-async def test_timestamps_go_along() -> None:
+async def test_timestamps_are_propagated() -> None:
     here = Causality(lambda: 1_000)
     async with a_host(serving().method, here) as (_, hops, contact, _):
         await hops.hop(contact, train(), b"x", timeout_s=5)
         first = here.stamp()[0]
-        assert first.wall_ms == 5_000  # the host's clock is ahead, and was heard
+        assert first.wall_ms == 5_000  # the host's clock is ahead, and ours has followed it
         await hops.hop(contact, train(), b"x", timeout_s=5)
-        # Our stamp went there, and its own came back after it.
+        # Our timestamp reached the host, and its reply has a later one.
         assert here.stamp()[0].counter >= first.counter + 3
 
 
-async def test_a_node_that_goes_ends_its_hops() -> None:
+async def test_shutdown_cancels_pending_hops() -> None:
     begun = asyncio.Event()
 
     async def never(request: Request, payload: memoryview | None, caller: Caller) -> Answered:
@@ -344,7 +346,7 @@ async def test_a_node_that_goes_ends_its_hops() -> None:
             await hops.hop(contact, train(), b"x", timeout_s=20)
 
 
-async def test_what_is_larger_than_anything_is_not_even_sent() -> None:
+async def test_payload_over_the_global_limit_is_not_sent() -> None:
     async with a_host(serving().method) as (host, hops, contact, _):
         with pytest.raises(ResourceError, match=str(PAYLOAD_BYTES_MAX)):
             await hops.hop(
@@ -354,7 +356,7 @@ async def test_what_is_larger_than_anything_is_not_even_sent() -> None:
 
 
 async def test_a_caller_that_reads_nothing_costs_a_host_bounded_memory() -> None:
-    """It asks and asks, and takes no reply: the host stops reading what it asks."""
+    """It keeps sending and reads no replies, so the host stops reading (backpressure)."""
     handled: list[int] = []
 
     async def note(request: Request, payload: memoryview | None, caller: Caller) -> Answered:
@@ -381,7 +383,7 @@ async def test_a_caller_that_reads_nothing_costs_a_host_bounded_memory() -> None
 
 
 class Wire:
-    """The called side of a stream without gRPC, which hears frames at once."""
+    """The serving side of a stream without gRPC, which receives frames immediately."""
 
     def __init__(self, handler: Handler) -> None:
         self.asker = Requester()
@@ -423,7 +425,7 @@ async def turns(count: int = 20) -> None:
         await asyncio.sleep(0)
 
 
-async def test_what_is_given_up_before_it_has_begun_leaves_nothing() -> None:
+async def test_request_cancelled_before_its_handler_starts_leaks_nothing() -> None:
     wire = Wire(echo)
     for _ in range(100):
         id = wire.ask()
@@ -437,7 +439,7 @@ async def test_what_is_given_up_before_it_has_begun_leaves_nothing() -> None:
     await wire.close()
 
 
-async def test_room_is_taken_as_long_as_a_handler_runs() -> None:
+async def test_quota_is_held_while_a_handler_runs() -> None:
     go = asyncio.Event()
 
     async def stubborn(request: Request, payload: memoryview | None, caller: Caller) -> Answered:
@@ -465,7 +467,7 @@ async def test_room_is_taken_as_long_as_a_handler_runs() -> None:
     await wire.close()
 
 
-async def test_what_is_announced_and_does_not_come_is_refused() -> None:
+async def test_announced_payload_that_never_arrives_is_refused() -> None:
     wire = Wire(echo)
     wire.ask(0.05, bytes(2 << 20))
     wire.flush(1)
@@ -508,7 +510,7 @@ async def test_an_alarm_rings_for_the_earliest_deadline_and_then_the_next() -> N
     alarm = Alarm(ring)
     alarm.by(began + 5)
     alarm.by(began + 0.05)
-    alarm.by(began + 0.2)  # it is asked for when the first one rings
+    alarm.by(began + 0.2)  # it is requested when the first one fires
     async with asyncio.timeout(LIMIT_S):
         await done.wait()
     assert rung[0] > 0.04

@@ -1,4 +1,4 @@
-"""When tracing begins, and what is said where it cannot."""
+"""When tracing is enabled, and what is reported if it cannot be."""
 
 from __future__ import annotations
 
@@ -20,8 +20,8 @@ def without_variables(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(Tracing, "spans", None)
 
 
-def test_nothing_is_traced_unless_somebody_asks(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setitem(sys.modules, "opentelemetry", None)  # nothing of it is loaded
+def test_tracing_is_off_by_default(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setitem(sys.modules, "opentelemetry", None)  # it must not be imported
     begin_tracing()
     monkeypatch.setenv("OTEL_EXPORTER_OTLP_ENDPOINT", URL)
     monkeypatch.setenv("OTEL_SDK_DISABLED", "true")
@@ -32,7 +32,7 @@ def test_nothing_is_traced_unless_somebody_asks(monkeypatch: pytest.MonkeyPatch)
     assert Tracing.spans is None
 
 
-def test_what_cannot_be_sent_as_asked_is_said(
+def test_unsupported_exporter_is_reported(
     monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     monkeypatch.setenv("OTEL_EXPORTER_OTLP_ENDPOINT", URL)
@@ -65,16 +65,16 @@ def test_spans_come_from_the_service_that_the_variables_name(
     assert (about["service.name"], about["service.instance.id"]) == (name, instance)
 
 
-def test_without_the_packages_it_says_what_to_install(
+def test_missing_packages_are_reported_with_the_install_command(
     monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
-    for name in [it for it in sys.modules if it.startswith("opentelemetry")]:
+    for name in [module for module in sys.modules if module.startswith("opentelemetry")]:
         monkeypatch.delitem(sys.modules, name)
     monkeypatch.setitem(sys.modules, "opentelemetry", None)
     with pytest.raises(UsageError, match=r"pip install 'p2pnet\[traces\]'"):
         begin_tracing(URL)
     monkeypatch.setenv("OTEL_EXPORTER_OTLP_ENDPOINT", URL)
-    begin_tracing()  # it was set for all programs: this one goes on
+    begin_tracing()  # the variable applies to all programs, so this one continues
     assert "$OTEL_EXPORTER_OTLP_ENDPOINT is set, but tracing needs more packages" in caplog.text
     assert Tracing.spans is None
 

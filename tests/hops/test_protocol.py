@@ -1,4 +1,4 @@
-"""Both ends of a stream of hops: what goes in comes out, in turns, within bounds."""
+"""Both ends of a hop stream: delivery, interleaving and limits."""
 
 from __future__ import annotations
 
@@ -61,7 +61,7 @@ def taking(bytes_max: int | None = 1 << 20, room: Quota | None = None) -> Respon
 
 
 class Pair:
-    """An asker and an answerer with a wire between them."""
+    """A requester and a responder connected by a wire."""
 
     def __init__(self, answerer: Responder | None = None) -> None:
         self.asker = Requester(chunk_bytes=CHUNK)
@@ -83,7 +83,7 @@ class Pair:
 
 
 def view(payload: bytes | None) -> memoryview | None:
-    """As it arrives: what is empty is as if it were not there."""
+    """A payload as it arrives: an empty one becomes None."""
     return memoryview(payload) if payload else None
 
 
@@ -103,7 +103,7 @@ def frames(outbox: Outbox) -> list[bytes]:
 
 
 @pytest.mark.parametrize("size", [None, 0, 1, CHUNK - 1, CHUNK, CHUNK + 1, 10 * CHUNK, 5_000_000])
-def test_a_hop_there_and_back(size: int | None) -> None:
+def test_request_and_reply_round_trip(size: int | None) -> None:
     pair = Pair(taking(8 << 20))
     payload = None if size is None else random.Random(size).randbytes(size)
     id = pair.ask(forward(), payload, reply_bytes_max=8 << 20)
@@ -127,7 +127,7 @@ def test_a_hop_there_and_back(size: int | None) -> None:
     ],
     ids=lambda request: type(request).__name__,
 )
-def test_every_kind_of_request_travels(request_: Request) -> None:
+def test_every_kind_of_request_is_delivered(request_: Request) -> None:
     pair = Pair()
     pair.ask(request_)
     (asked,) = pair.there()
@@ -140,7 +140,7 @@ def test_a_small_message_waits_for_one_frame_of_a_large_one() -> None:
     large, small = pair.ask(train(), bytes(100 * CHUNK)), pair.ask(train(), b"small")
     order = [read_frame(raw)[0].id for raw in frames(pair.asker.outbox)]
     assert order[:3] == [large, small, large]
-    assert len(order) == 100  # the last two go together, as nobody waits
+    assert len(order) == 100  # the last two are sent together, as nothing else is queued
 
 
 def test_payloads_are_not_copied_on_the_way_out_or_in() -> None:
@@ -158,13 +158,13 @@ def test_payloads_are_not_copied_on_the_way_out_or_in() -> None:
     assert data.obj is frame
 
 
-def test_what_is_given_up_is_not_sent_on() -> None:
+def test_rest_of_a_cancelled_request_is_not_sent() -> None:
     pair = Pair()
     first, second = pair.ask(train(), bytes(50 * CHUNK)), pair.ask(train(), b"2")
     raw = [pair.asker.outbox.take() for _ in range(3)]
     pair.asker.give_up(first)
     third = pair.ask(train(), bytes(50 * CHUNK))
-    pair.asker.give_up(third)  # nothing of it has been sent: nothing is said of it
+    pair.asker.give_up(third)  # none of it was sent, so no cancellation is sent either
     raw += frames(pair.asker.outbox)
     assert len(raw) == 4
     events = [pair.answerer.receive(frame, 0.0) for frame in raw if frame is not None]
@@ -186,7 +186,7 @@ def test_a_late_reply_is_dropped() -> None:
     assert pair.ask(forward()) == id + 1
 
 
-def test_an_answer_to_what_was_given_up_is_not_sent() -> None:
+def test_reply_to_a_cancelled_request_is_not_sent() -> None:
     room = a_room()
     pair = Pair(taking(room=room))
     id = pair.ask(train(), b"x")
@@ -201,11 +201,11 @@ def test_an_answer_to_what_was_given_up_is_not_sent() -> None:
     assert (room.exchanges, room.held_bytes) == (0, 0)
 
 
-def test_what_is_too_large_is_refused_with_both_sizes() -> None:
+def test_oversized_payload_is_refused_with_both_sizes() -> None:
     pair = Pair(taking(5000))
     pair.ask(train(), bytes(5001))
     small = pair.ask(train(), b"x")
-    events = pair.there()  # and the rest of it is read over
+    events = pair.there()  # and the rest of it is skipped
     assert [event.id for event in events] == [small]
     (refused,) = pair.back()
     assert refused.reply.refusal.code == common_pb2.REFUSAL_CODE_TOO_LARGE
@@ -213,7 +213,7 @@ def test_what_is_too_large_is_refused_with_both_sizes() -> None:
     assert "5000" in refused.reply.refusal.detail
 
 
-def test_nothing_is_allocated_for_what_is_announced() -> None:
+def test_nothing_is_allocated_for_an_announced_size() -> None:
     answerer = taking(PAYLOAD_BYTES_MAX)
     head = vnode_pb2.HopFrame(id=1, train=train(), size_bytes=PAYLOAD_BYTES_MAX + 1)
     tracemalloc.start()
@@ -224,7 +224,7 @@ def test_nothing_is_allocated_for_what_is_announced() -> None:
         tracemalloc.stop()
 
 
-def test_a_peer_has_so_much_room_over_all_its_streams() -> None:
+def test_peer_quota_is_shared_by_its_streams() -> None:
     room = Quota(exchanges_max=3, bytes_max=1000)
     one, other = Pair(taking(room=room)), Pair(taking(room=room))
     ids = [one.ask(train(), bytes(400)), one.ask(train(), bytes(400))]
@@ -244,7 +244,7 @@ def test_a_peer_has_so_much_room_over_all_its_streams() -> None:
     assert (room.exchanges, room.held_bytes) == (0, 0)
 
 
-def test_all_peers_together_have_so_much_room() -> None:
+def test_all_peers_share_a_global_quota() -> None:
     node = Quota(100, 1000)
     one, other = Quota(100, 800, node), Quota(100, 800, node)
     assert not one.take(1, 801)
@@ -262,8 +262,8 @@ def announce(answerer: Responder, id: int, size: int, timeout_ms: int = 5000) ->
     assert answerer.receive(first_frame(frame, memoryview(b"")), 0.0) is None
 
 
-def test_announcements_take_no_room_of_others() -> None:
-    """Two strangers announce all that there is, and send nothing."""
+def test_announced_sizes_do_not_use_up_the_quota_of_others() -> None:
+    """Two strangers announce the whole quota, and send nothing."""
     node = Quota(ALL_EXCHANGES_MAX, ALL_BYTES_MAX)
     for _ in range(2):
         stranger = taking(PAYLOAD_BYTES_MAX, Quota(EXCHANGES_MAX, QUOTA_BYTES, node))
@@ -282,7 +282,7 @@ def test_a_callers_share_is_well_below_half_of_all() -> None:
 
 
 @pytest.mark.parametrize("timeout_s", [2.0, 4_000_000.0])
-def test_what_does_not_come_in_time_is_not_waited_for(timeout_s: float) -> None:
+def test_incomplete_request_times_out(timeout_s: float) -> None:
     pair = Pair(taking(room=(room := a_room())))
     id = pair.asker.ask(
         train(), memoryview(bytes(5 * CHUNK)), 0.0, timeout_s, "", reply_bytes_max=0
@@ -302,7 +302,7 @@ def test_what_does_not_come_in_time_is_not_waited_for(timeout_s: float) -> None:
     assert pair.ask(train()) == pair.there()[0].id
 
 
-def test_who_is_not_answered_in_time_hears_so() -> None:
+def test_caller_is_told_when_its_request_times_out() -> None:
     pair = Pair(taking(room=(room := a_room())))
     id = pair.ask(train(), b"x")
     (asked,) = pair.there()
@@ -315,7 +315,7 @@ def test_who_is_not_answered_in_time_hears_so() -> None:
     assert pair.asker.late(100.0) == []
 
 
-def test_a_caller_gives_up_what_has_no_reply_in_time() -> None:
+def test_caller_cancels_a_request_without_a_timely_reply() -> None:
     pair = Pair()
     first = pair.ask(train(), b"x")
     pair.now = 1.0
@@ -328,18 +328,18 @@ def test_a_caller_gives_up_what_has_no_reply_in_time() -> None:
     assert pair.asker.late(6.0) == [second]
 
 
-def test_room_that_runs_out_while_a_payload_comes() -> None:
+def test_quota_runs_out_while_a_payload_arrives() -> None:
     room = a_room(bytes_max=5 * CHUNK)
     pair = Pair(taking(room=room))
     large, small = pair.ask(train(), bytes(20 * CHUNK)), pair.ask(train(), b"x")
     assert [event.id for event in pair.there()] == [small]
     pair.answerer.answer(small, vnode_pb2.HopReply(), None, "")
-    replies = {it.id: it.reply.refusal.code for it in pair.back()}
+    replies = {replied.id: replied.reply.refusal.code for replied in pair.back()}
     assert replies == {large: common_pb2.REFUSAL_CODE_BUSY, small: 0}
     assert (room.exchanges, room.held_bytes) == (0, 0)
 
 
-def test_a_network_that_is_not_known_has_little_room() -> None:
+def test_unknown_network_gets_a_small_quota() -> None:
     room = a_room()
     strange = Quota(EXCHANGES_MAX, 5 * CHUNK, room)
     answerer = Responder(lambda request: None, room, strange, chunk_bytes=CHUNK)
@@ -348,12 +348,12 @@ def test_a_network_that_is_not_known_has_little_room() -> None:
     pair.ask(train(), bytes(3 * CHUNK))
     pair.ask(train(), bytes(3 * CHUNK))
     assert [type(event) for event in pair.there()] == [Requested]
-    codes = sorted(it.reply.refusal.code for it in pair.back())
+    codes = sorted(replied.reply.refusal.code for replied in pair.back())
     assert codes == sorted([common_pb2.REFUSAL_CODE_TOO_LARGE, common_pb2.REFUSAL_CODE_BUSY])
     assert strange.held_bytes == room.held_bytes < 5 * CHUNK
 
 
-def test_heads_take_room_too() -> None:
+def test_frame_headers_count_against_the_quota() -> None:
     pair = Pair(taking(room=a_room(bytes_max=10_000)))
     for _ in range(3):
         pair.ask(vnode_pb2.DecidedRequest(norms=[1.0] * 500))
@@ -361,7 +361,7 @@ def test_heads_take_room_too() -> None:
     assert pair.back()[0].reply.refusal.code == common_pb2.REFUSAL_CODE_BUSY
 
 
-def test_refusals_that_nobody_reads_are_bounded() -> None:
+def test_unread_refusals_are_bounded() -> None:
     answerer = taking(10, a_room(exchanges_max=0))
     for id in range(1, WAITING_MAX + 2):
         assert not answerer.outbox.is_full
@@ -398,7 +398,7 @@ TO_A_HOST = {
 
 
 @pytest.mark.parametrize("name", TO_A_HOST)
-def test_who_breaks_the_rules_loses_the_stream(name: str) -> None:
+def test_caller_that_violates_the_protocol_loses_the_stream(name: str) -> None:
     room = a_room()
     answerer = taking(4000, room)
     with pytest.raises(MalformedError):
@@ -419,20 +419,20 @@ TO_A_CALLER = {
 
 
 @pytest.mark.parametrize("name", TO_A_CALLER)
-def test_a_host_that_breaks_the_rules(name: str) -> None:
+def test_host_that_violates_the_protocol_loses_the_stream(name: str) -> None:
     pair = Pair()
     pair.ask(forward(), reply_bytes_max=4000)
     with pytest.raises(MalformedError):
         hear(pair.asker, TO_A_CALLER[name])
 
 
-def test_refused_payloads_are_not_sent_without_end() -> None:
+def test_number_of_refused_payloads_in_flight_is_bounded() -> None:
     answerer = taking(10)
     with pytest.raises(MalformedError):
         hear(answerer, [head(id, 100, b"1") for id in range(1, EXCHANGES_MAX + 2)])
 
 
-def test_payloads_that_are_late_are_not_begun_without_end() -> None:
+def test_number_of_late_payloads_in_flight_is_bounded() -> None:
     answerer = taking(1000)
     for id in range(1, EXCHANGES_MAX + 1):
         announce(answerer, id, 1000, timeout_ms=1)
@@ -444,7 +444,7 @@ def test_payloads_that_are_late_are_not_begun_without_end() -> None:
 @examples(37, as_written=150)
 @given(st.integers(0, 2**32))
 def test_any_order_of_events(seed: int) -> None:
-    """Hops, replies and givings up in any order: whatever is answered is right, or given up."""
+    """Requests, replies and cancellations in any order: each reply is correct or cancelled."""
     rng = random.Random(seed)
     room = Quota(exchanges_max=8, bytes_max=20 * CHUNK)
     pair = Pair(taking(6 * CHUNK, room))
@@ -508,7 +508,7 @@ def test_any_order_of_events(seed: int) -> None:
 
 
 def test_any_protobuf_writer_is_read() -> None:
-    """Frames that protobuf itself has written, and fields of a later version."""
+    """Frames serialized by protobuf itself, and fields from a later version."""
     frame = vnode_pb2.HopFrame(id=300, train=train(), size_bytes=5, hlc="x", data=b"12345")
     parsed, data = read_frame(frame.SerializeToString())
     assert bytes(data) == b"12345"

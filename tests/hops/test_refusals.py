@@ -1,4 +1,4 @@
-"""Every refusal has a meaning, and those of newer peers do no harm."""
+"""Every refusal code is classified, and codes from newer peers are harmless."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from p2pnet.hops.refusals import Meaning, meaning
 from p2pnet.v1 import common_pb2
 
 
-def test_every_code_is_given_a_meaning() -> None:
+def test_every_code_is_classified() -> None:
     assert set(refusals._MEANINGS) == set(common_pb2.RefusalCode.values())
 
 
@@ -23,5 +23,5 @@ def test_every_code_is_given_a_meaning() -> None:
         (4711, Meaning.FAILED),  # of a newer peer
     ],
 )
-def test_what_a_code_means(code: int, expected: Meaning) -> None:
+def test_meaning_of_each_code(code: int, expected: Meaning) -> None:
     assert meaning(code) is expected

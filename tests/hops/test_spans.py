@@ -1,4 +1,4 @@
-"""All hosts find the same ids for a step, and choose the same steps, without asking each other."""
+"""All hosts derive the same ids for a step, and sample the same steps, without communication."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from p2pnet.hops.spans import Span, Spans
 
 
 class Host:
-    """What one host traces."""
+    """One host's sampler and exported spans."""
 
     def __init__(self) -> None:
         self.now = 0.0
@@ -18,13 +18,14 @@ class Host:
         self.spans = Spans(self.written.append, lambda: self.now)
 
     def chosen(self, steps: int, gap_s: float, first: int = 1) -> list[int]:
-        """The traced ones among so many steps."""
+        """The sampled steps among this many."""
         found = []
         for step in range(first, first + steps):
             self.now += gap_s
             if self.spans.step("n", step) is not None:
                 found.append(step)
-            assert (self.spans.step("n", step) is not None) == (step in found)  # asked again
+            # stable when repeated
+            assert (self.spans.step("n", step) is not None) == (step in found)
         return found
 
 
@@ -50,23 +51,23 @@ def test_two_hosts_write_into_one_trace() -> None:
 
 
 @pytest.mark.parametrize("gap_s", [0.001, 0.02, 0.3, 5.0])
-def test_few_steps_a_second_are_traced(gap_s: float) -> None:
+def test_only_a_few_steps_per_second_are_traced(gap_s: float) -> None:
     host = Host()
     steps = max(20, round(60 / gap_s))
     found = host.chosen(steps, gap_s)
     assert len(found) <= 3 + 2 * steps * gap_s  # at most two a second
     assert len(found) >= min(steps, steps * gap_s) / 2
-    # After a pause, and when it becomes faster, there is no burst.
+    # There is no burst after a pause, or when steps become faster.
     host.now += 3600
     assert len(host.chosen(100, 0.001, first=steps + 1)) <= 5
 
 
-def test_hosts_with_another_pace_choose_the_same_steps() -> None:
+def test_hosts_with_different_rates_sample_the_same_steps() -> None:
     quick, slow = Host().chosen(10_000, 0.01), Host().chosen(10_000, 0.03)
     assert set(quick[5:]) < set(slow)
 
 
-def test_few_answers_a_second_are_traced() -> None:
+def test_only_a_few_requests_per_second_are_traced() -> None:
     host, found = Host(), 0
     for _ in range(6000):
         host.now += 0.01

@@ -1,4 +1,4 @@
-"""Tensors as bytes: the round trip is exact, and nothing a peer sends costs more than it may."""
+"""Tensor serialization: exact round trips, and bounded cost for anything that a peer sends."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ from p2pnet.v1 import common_pb2 as pb
 NAMES = ["float32", "float64", "float16", "int64", "int32", "uint8", "bool"]
 
 
-def back_and_forth(array: Array, codec: pb.Codec, **limits: int) -> Array:
+def round_trip(array: Array, codec: pb.Codec, **limits: int) -> Array:
     message, payload = encode(array, codec)
     return decode(message, bytes(payload), **limits)
 
@@ -28,10 +28,10 @@ def back_and_forth(array: Array, codec: pb.Codec, **limits: int) -> Array:
 @pytest.mark.parametrize("codec", [RAW, ZSTD, AUTO])
 @pytest.mark.parametrize("name", NAMES)
 @pytest.mark.parametrize("shape", [(), (0,), (3, 0, 2), (7,), (5, 4, 3)])
-def test_what_goes_in_comes_out(name: str, codec: pb.Codec, shape: tuple[int, ...]) -> None:
+def test_round_trip_is_exact(name: str, codec: pb.Codec, shape: tuple[int, ...]) -> None:
     values = np.random.default_rng(1).integers(0, 2 if name == "bool" else 100, shape)
     array = np.asarray(values).astype(name)
-    back = back_and_forth(array, codec)
+    back = round_trip(array, codec)
     assert back.dtype == array.dtype
     assert back.shape == shape
     assert np.array_equal(back, array)
@@ -39,21 +39,21 @@ def test_what_goes_in_comes_out(name: str, codec: pb.Codec, shape: tuple[int, ..
 
 
 @pytest.mark.parametrize("codec", [RAW, ZSTD])
-def test_layout_and_byte_order_do_not_travel(codec: pb.Codec) -> None:
+def test_encoding_is_independent_of_layout_and_byte_order(codec: pb.Codec) -> None:
     array = np.arange(24, dtype=">f4").reshape(4, 6).T
-    back = back_and_forth(array, codec)
+    back = round_trip(array, codec)
     assert np.array_equal(back, array)
     assert back.dtype == np.dtype("<f4")
     assert digest_of(array) == digest_of(back)
 
 
-def test_bfloat16_is_its_bits() -> None:
+def test_bfloat16_is_sent_as_its_bits() -> None:
     bits = np.array([0x3F80, 0xC000], np.uint16)
     message, payload = encode(bits, RAW, dtype_name="bfloat16")
     assert message.dtype == pb.DTYPE_BFLOAT16
     assert np.array_equal(decode(message, payload), bits)
     with pytest.raises(ValueError, match="cannot be sent"):
-        encode(bits)  # uint16 alone is no dtype of the protocol
+        encode(bits)  # plain uint16 is not a dtype of the protocol
     with pytest.raises(ValueError, match="cannot be sent"):
         encode(np.zeros(2, np.float32), dtype_name="bfloat16")
 
@@ -76,14 +76,14 @@ def test_raw_tensors_are_not_copied() -> None:
     assert not decode(message, bytes(came)).flags.writeable
 
 
-def test_auto_compresses_what_is_worth_it() -> None:
+def test_auto_compresses_only_compressible_tensors() -> None:
     noise = np.random.default_rng(2).standard_normal(50_000).astype(np.float32)
     assert encode(noise, AUTO)[0].codec == RAW
     assert encode(np.zeros(50_000, np.float32), AUTO)[0].codec == ZSTD
     assert encode(np.zeros(10, np.float32), AUTO)[0].codec == RAW
 
 
-def test_no_object_array_travels() -> None:
+def test_object_arrays_are_rejected() -> None:
     with pytest.raises(ValueError, match="cannot be sent"):
         encode(np.array([object()]))
 
@@ -129,7 +129,7 @@ def test_bad_tensors_are_refused(name: str) -> None:
 
 
 @pytest.mark.parametrize("stated", [True, False])
-def test_a_bomb_costs_nothing(stated: bool) -> None:
+def test_decompression_bomb_allocates_nothing(stated: bool) -> None:
     bomb = zstandard.ZstdCompressor(write_content_size=stated).compress(bytes(200 << 20))
     tracemalloc.start()
     try:
@@ -141,12 +141,12 @@ def test_a_bomb_costs_nothing(stated: bool) -> None:
     assert peak_bytes < 1 << 20
 
 
-def test_a_limit_is_a_limit() -> None:
+def test_size_limit_is_enforced() -> None:
     array = np.zeros(256, np.float32)
     for codec in (RAW, ZSTD):
-        assert back_and_forth(array, codec, bytes_max=1024).shape == (256,)
+        assert round_trip(array, codec, bytes_max=1024).shape == (256,)
         with pytest.raises(MalformedError):
-            back_and_forth(array, codec, bytes_max=1023)
+            round_trip(array, codec, bytes_max=1023)
 
 
 @examples(50, as_written=200)

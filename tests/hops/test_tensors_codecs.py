@@ -1,4 +1,4 @@
-"""Codecs: what is lost is bounded, what is sent is what `through` says, peers cost nothing."""
+"""Lossy codecs: bounded errors, `through` matches the receiver, and bad input is rejected."""
 
 from __future__ import annotations
 
@@ -42,14 +42,14 @@ def sent(array: Array, codec: str) -> Array:
 
 @pytest.mark.parametrize("codec", LOSSY)
 @pytest.mark.parametrize("size", SIZES)
-def test_through_is_what_a_receiver_has(codec: str, size: int) -> None:
+def test_through_matches_what_a_receiver_decodes(codec: str, size: int) -> None:
     array = noise(size)
     assert through(array, codec).tobytes() == sent(array, codec).tobytes()
     again = through(through(array, codec), codec)
     assert again.tobytes() == through(array, codec).tobytes()
 
 
-def test_coarse_grains_have_few_numbers_and_no_bias() -> None:
+def test_coarse_grain_uses_few_levels_without_bias() -> None:
     array, grain = noise(400 * BLOCK), 18
     random = np.random.default_rng(0).random(array.size, np.float32) - np.float32(0.5)
     coarse = through(array, "int8", random, grain)
@@ -57,7 +57,7 @@ def test_coarse_grains_have_few_numbers_and_no_bias() -> None:
     steps = (
         coarse.reshape(-1, BLOCK) / (np.abs(coarse).reshape(-1, BLOCK).max(axis=1) / 127)[:, None]
     )
-    assert {abs(round(float(it))) for it in np.unique(steps)} == {*range(0, 127, grain), 127}
+    assert {abs(round(float(step))) for step in np.unique(steps)} == {*range(0, 127, grain), 127}
     assert abs(float((coarse * array).sum() / (array * array).sum()) - 1) < 0.005
 
 
@@ -94,7 +94,7 @@ def test_the_bytes_of_int8_are_pinned() -> None:
 
 @pytest.mark.parametrize("bad", [np.nan, np.inf, -np.inf])
 @pytest.mark.parametrize("codec", LOSSY)
-def test_what_is_not_finite_is_refused_by_the_sender(codec: str, bad: float) -> None:
+def test_sender_refuses_non_finite_values(codec: str, bad: float) -> None:
     array = noise(300)
     array[270] = bad
     with pytest.raises(UsageError, match="choose another codec"):
@@ -102,7 +102,7 @@ def test_what_is_not_finite_is_refused_by_the_sender(codec: str, bad: float) -> 
     assert np.array_equal(sent(array, "raw"), array, equal_nan=True)
 
 
-def test_what_a_half_does_not_hold_is_named() -> None:
+def test_error_names_a_value_beyond_fp16() -> None:
     array = noise(10)
     array[3] = -70_000
     with pytest.raises(UsageError, match=r"-70000, but fp16 ends at 65504"):
@@ -122,26 +122,26 @@ def test_other_dtypes_are_never_changed(codec: str, name: str) -> None:
     assert np.array_equal(decode(message, payload), array)
 
 
-def lying(payload: bytes, codec: pb.Codec, count: int, dtype: int = pb.DTYPE_FLOAT32) -> None:
+def forged(payload: bytes, codec: pb.Codec, count: int, dtype: int = pb.DTYPE_FLOAT32) -> None:
     tensor = pb.Tensor(dtype=dtype, shape=[count], codec=codec)  # type: ignore[arg-type]
     with pytest.raises(MalformedError):
         decode(tensor, payload, bytes_max=1 << 20)
 
 
 @pytest.mark.parametrize("scale", [np.nan, np.inf, -1.0, 3.3e38])
-def test_scales_that_cannot_be(scale: float) -> None:
-    lying(struct.pack("<f", scale) + b"\x7f" * 3, INT8, 3)
-    lying(struct.pack("<f", scale) + b"\x7f" * BLOCK, INT8, BLOCK)
+def test_invalid_scales_are_rejected(scale: float) -> None:
+    forged(struct.pack("<f", scale) + b"\x7f" * 3, INT8, 3)
+    forged(struct.pack("<f", scale) + b"\x7f" * BLOCK, INT8, BLOCK)
 
 
-def test_payloads_of_another_size() -> None:
+def test_payloads_of_the_wrong_size_are_rejected() -> None:
     for count in (1, 255, 256, 257):
         for codec in (FP16, INT8):
             right = tensors.packed_bytes(4 * count, codec)
-            lying(b"\0" * (right - 1), codec, count)
-            lying(b"\0" * (right + 1), codec, count)
-    lying(b"\0" * 6, FP16, 3, pb.DTYPE_INT32)
-    lying(b"\0" * 7, INT8, 3, pb.DTYPE_FLOAT16)
+            forged(b"\0" * (right - 1), codec, count)
+            forged(b"\0" * (right + 1), codec, count)
+    forged(b"\0" * 6, FP16, 3, pb.DTYPE_INT32)
+    forged(b"\0" * 7, INT8, 3, pb.DTYPE_FLOAT16)
 
 
 @examples(50, as_written=200)

@@ -1,4 +1,4 @@
-"""How much goes over an edge: a mean of the last seconds, from one number an edge."""
+"""Traffic per edge, as an exponential moving average."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from p2pnet.hops.traffic import EDGES_MAX, NETWORKS_MAX, Traffic
 EDGE = ("a", "b")
 
 
-def test_a_steady_rate_is_found_and_fades() -> None:
+def test_steady_rate_is_measured_then_decays() -> None:
     traffic = Traffic()
     for tick in range(600):
         traffic.add("n", "digits", EDGE, 1000, tick / 10)
@@ -17,10 +17,12 @@ def test_a_steady_rate_is_found_and_fades() -> None:
     assert list(traffic.rates("n", 70.0)) == [("a", "b", pytest.approx(1_350, rel=0.05))]
     assert list(traffic.rates("n", 200.0)) == []
     assert list(traffic.rates("other", 60.0)) == []
-    assert {it.network: it.size_bytes for it in traffic.networks.values()} == {"digits": 600_000}
+    assert {sent.network: sent.size_bytes for sent in traffic.networks.values()} == {
+        "digits": 600_000
+    }
 
 
-def test_it_remembers_only_so_much() -> None:
+def test_tables_are_bounded() -> None:
     traffic = Traffic()
     for number in range(EDGES_MAX + 10):
         traffic.add("n", "n", ("a", str(number)), 1000, 0.0)

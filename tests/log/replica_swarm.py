@@ -1,4 +1,4 @@
-"""A swarm of nothing but keepers, in virtual time: enough for a log on peers."""
+"""A swarm with only log replicas, in virtual time: enough for a replicated log."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from p2pnet.testing.nodes.pnode import Folder, LogNode
 
 
 class ReplicaSwarm(Wire):
-    """Nodes by name; made by a test that runs in virtual time, for `async with`."""
+    """Nodes by name. Use it with `async with`, in a test that runs in virtual time."""
 
     def __init__(self, directory: Path, names: str) -> None:
         super().__init__()
@@ -36,7 +36,7 @@ class ReplicaSwarm(Wire):
         return self.nodes[peer_id].machine.alive
 
     def lose(self, method: str, source: str = "") -> Callable[[], None]:
-        """From now on the answers to a method are lost; call what is returned to end it."""
+        """Drops all replies to a method; returns a function that stops dropping them."""
 
         def hook(letter: Letter) -> None:
             if letter.method == method and source in ("", letter.source):

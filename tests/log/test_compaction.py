@@ -1,4 +1,4 @@
-"""Logs that forget: what a checkpoint stands for, who believes it, and what is deleted."""
+"""Log compaction: what a checkpoint replaces, and how it is verified."""
 
 from __future__ import annotations
 
@@ -35,8 +35,8 @@ VNODE = GRAPHS[2].vnodes()[0]
 DATASET = "d" * 32
 
 
-class Life:
-    """A network's log to which all kinds of entries come, as a seed has it."""
+class RandomLog:
+    """A log that grows by entries of all kinds, chosen by a seed."""
 
     def __init__(self, seed: int, keep: int) -> None:
         self.rng = random.Random(seed)
@@ -44,11 +44,11 @@ class Life:
         self.history = History(given.network_of(self.open))
         genesis = log_pb2.Genesis(graph=GRAPHS[keep].to_json())
         self.history.add(given.claim(self.history, A, self.open, genesis=genesis, **self.hosts()))
-        self.all = list(self.history.entries)  # also what is forgotten
+        self.all = list(self.history.entries)  # including compacted entries
         self.key = A
 
     def hosts(self) -> dict[str, Any]:
-        """Who has a VNode, and who follows."""
+        """Picks the first host of a VNode, and the hosts of its other replicas."""
         host, *others = self.rng.sample([key(n).peer_id for n in range(10, 15)], 3)
         standbys = {VNODE: others} if self.rng.random() < 0.5 else {}
         return {"placement": {VNODE: host}, "standbys": standbys}
@@ -57,12 +57,12 @@ class Life:
         try:
             check_entry(signed, self.history)
         except ForgedError:
-            return False  # it would not count: no matter
+            return False  # invalid: skip it
         assert self.history.add(signed) == ""
         self.all.append(signed)
         return True
 
-    def goes_on(self) -> None:
+    def grow(self) -> None:
         history, rng, now = self.history, self.rng, len(self.all)
         here = 0 if history.commit is None else int(history.commit.step)
         match rng.choice(("claim", "back", "access", "verdict", "job", *["commit"] * 6)):
@@ -75,7 +75,7 @@ class Life:
                 assert history.commit is not None
                 assert history.commit.step == back
             case "access":
-                pardoned = [it.host for it in history.verdicts if rng.random() < 0.5]
+                pardoned = [verdict.host for verdict in history.verdicts if rng.random() < 0.5]
                 back = rng.choice(history.earlier) if history.earlier and rng.random() < 0.3 else 0
                 terms = new_access(OWNER, history.network_id, Access(), now, pardoned, back)
                 self.add(new_access_entry(history, self.key, terms))
@@ -111,16 +111,16 @@ def state_of(history: History) -> Sequence[object]:
 
 @pytest.mark.parametrize("keep", GRAPHS)
 @pytest.mark.parametrize("seed", range(14))
-def test_who_begins_with_a_checkpoint_knows_what_the_others_know(seed: int, keep: int) -> None:
-    life = Life(seed, keep)
+def test_reader_that_starts_from_a_checkpoint_reaches_the_same_state(seed: int, keep: int) -> None:
+    life = RandomLog(seed, keep)
     whole = History(life.history.network_id)
     graph, shortened = GRAPHS[keep], 0
     for _ in range(12):
         for _ in range(life.rng.randint(1, 25)):
-            life.goes_on()
+            life.grow()
         checkpoint = new_checkpoint(life.history, life.key)
         if checkpoint is None:
-            continue  # something was just undone
+            continue  # a commit was just undone
         before = state_of(life.history)[0]
         assert life.add(checkpoint)
         shortened += 1
@@ -130,8 +130,9 @@ def test_who_begins_with_a_checkpoint_knows_what_the_others_know(seed: int, keep
         kept = [parse_entry(signed) for signed in told[-1].checkpoint.entries]
         assert credits([*kept, told[-1]], graph) == credits(told, graph)
         assert life.history.entries == [checkpoint]
-        life.goes_on()
-        late, middle = History(whole.network_id), whole.copy()  # from its beginning, from before
+        life.grow()
+        # one starts from the checkpoint, the other from before it
+        late, middle = History(whole.network_id), whole.copy()
         for reader in (late, middle):
             reader.extend(life.history.since(reader.next_slot))
             assert state_of(reader) == state_of(life.history)
@@ -142,7 +143,7 @@ def test_who_begins_with_a_checkpoint_knows_what_the_others_know(seed: int, keep
 
 
 def forged(history: History, checkpoint: common_pb2.Signed) -> list[tuple[str, common_pb2.Signed]]:
-    """Checkpoints that leave something out, or put something in."""
+    """Checkpoints with something omitted or added."""
 
     def changed(change: str, signer: keys.KeyPair = A) -> tuple[str, common_pb2.Signed]:
         entry = parse_entry(checkpoint)
@@ -167,7 +168,7 @@ def forged(history: History, checkpoint: common_pb2.Signed) -> list[tuple[str, c
     return [*map(changed, changes), changed("another signer", B)]
 
 
-def test_a_checkpoint_that_says_something_else_is_refused() -> None:
+def test_checkpoint_that_contradicts_the_log_is_refused() -> None:
     history = claimed(A, commits=5)
     checkpoint = new_checkpoint(history, A)
     assert checkpoint is not None
@@ -175,7 +176,7 @@ def test_a_checkpoint_that_says_something_else_is_refused() -> None:
     for what, wrong in forged(history, checkpoint):
         with pytest.raises(ForgedError):
             check_entry(wrong, history)
-        if what not in ("another end", "other credits"):  # which only its keepers can know
+        if what not in ("another end", "other credits"):  # only its replicas can detect these
             with pytest.raises(RemoteError):
                 History(given.NETWORK).add(wrong)
     other = claimed(A, commits=5)

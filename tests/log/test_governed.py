@@ -1,4 +1,4 @@
-"""Who may use a network is for a charter's governors to say, once its owner has left it to them."""
+"""A charter's governors control access to a network once its owner has delegated that."""
 
 from __future__ import annotations
 
@@ -34,13 +34,13 @@ LATER_MS = START_MS + DAY_MS
 
 @pytest.fixture
 def people() -> tuple[Person, Person]:
-    """Both must sign."""
+    """Two governors, both of whom must sign."""
     charter = begun(("ann", "bob"), 2)
     return Person("ann", charter), Person("bob", charter)
 
 
 def decide(people: tuple[Person, Person], at_ms: int, **changes: Any) -> bytes:
-    """What they have signed then."""
+    """Has the governors sign a change; returns the new list."""
     ann, bob = people
     found = ann.proposes(at_ms, **changes)
     meet(ann, bob)
@@ -50,29 +50,29 @@ def decide(people: tuple[Person, Person], at_ms: int, **changes: Any) -> bytes:
 
 
 def held(person: Person) -> bytes:
-    """The newest list, as terms name it."""
+    """The newest list, in the form that access terms embed."""
     return person.sees.standing[0].signed.SerializeToString(deterministic=True)
 
 
 def owners(
     access: Access, at_ms: int, *lists: bytes, signer: KeyPair = given.OWNER
 ) -> common_pb2.Signed:
-    """Terms by the owner."""
+    """Access terms signed by the owner."""
     return new_access(signer, given.NETWORK, access, at_ms, charter=lists)
 
 
 def add(history: History, terms: common_pb2.Signed) -> str:
-    """Writes terms into the log."""
+    """Appends access terms to the log."""
     return history.add(new_access_entry(history, A, terms))
 
 
 def refused(history: History, terms: common_pb2.Signed, why: str) -> None:
-    """They cannot be written."""
+    """Asserts that the log refuses these terms."""
     with pytest.raises(ForgedError, match=why):
         check_entry(new_access_entry(history, A, terms), history)
 
 
-def test_governors_decide_from_then_on(people: tuple[Person, Person]) -> None:
+def test_governors_control_access_after_delegation(people: tuple[Person, Person]) -> None:
     history = given.claimed(A)
     first = held(people[0])
     assert add(history, owners(Access(), 5, first)) == ""
@@ -80,7 +80,7 @@ def test_governors_decide_from_then_on(people: tuple[Person, Person]) -> None:
     refused(history, owners(Access(train=OWNER), 6, first), "not those of the charter")
     new = decide(people, LATER_MS, access={"train": "owner"})
     assert history.access is not None
-    terms = forward_terms(SOMEBODY, history.access, [new])  # whoever it is
+    terms = forward_terms(SOMEBODY, history.access, [new])  # any peer may forward them
     assert add(history, terms) == ""
     owner = given.OWNER.public_key
     at_ms, access = open_access(terms, given.NETWORK, owner)
@@ -100,7 +100,7 @@ def test_new_governors_are_followed(people: tuple[Person, Person]) -> None:
     assert add(history, forward_terms(SOMEBODY, history.access, [other, last])) == ""
 
 
-def test_nobody_says_more_than_governors_have_signed(people: tuple[Person, Person]) -> None:
+def test_forwarded_terms_contain_only_what_governors_signed(people: tuple[Person, Person]) -> None:
     history = given.claimed(A)
     add(history, owners(Access(revoked=((A.peer_id, 9),)), 5, held(people[0])))
     assert history.access is not None
@@ -121,7 +121,7 @@ def test_nobody_says_more_than_governors_have_signed(people: tuple[Person, Perso
         refused(history, changed, why)
 
 
-def test_an_owner_ends_only_what_the_charter_does_not_list(people: tuple[Person, Person]) -> None:
+def test_owner_cannot_close_a_network_that_the_charter_lists(people: tuple[Person, Person]) -> None:
     history = given.claimed(A)
     add(history, owners(Access(), 5, held(people[0])))
     listed = decide(people, LATER_MS, networks=(given.NETWORK,))
@@ -136,7 +136,7 @@ def test_an_owner_ends_only_what_the_charter_does_not_list(people: tuple[Person,
     assert history.add(closing) == ""
 
 
-def test_a_list_that_too_few_signed_is_no_charter() -> None:
+def test_list_with_too_few_signatures_is_refused() -> None:
     signed = SignedService.FromString(held(Person("ann", begun(("ann", "bob"), 2))))
     del signed.signatures[1:]
     history = given.claimed(A)
@@ -144,7 +144,7 @@ def test_a_list_that_too_few_signed_is_no_charter() -> None:
     refused(history, terms, "2 of the 2 governors")
 
 
-def test_governors_may_do_what_the_owner_may(people: tuple[Person, Person]) -> None:
+def test_governors_have_the_owners_access(people: tuple[Person, Person]) -> None:
     history, owner = given.claimed(A), given.OWNER.public_key
     add(history, owners(Access(), 5, held(people[0])))
     assert history.access is not None
@@ -167,7 +167,7 @@ LISTED, UNLISTED = "1" * 32, "2" * 32
 
 
 def job(history: History, dataset: str) -> common_pb2.Signed:
-    """The entry with which a job of 40 steps begins; without a dataset, a run."""
+    """The entry that starts a job of 40 steps, or a run if there is no dataset."""
     begin = log_pb2.JobBegin(dataset=dataset, epochs=1, batch_size=1, steps=40)
     what: dict[str, Any] = {"begin" if dataset else "run": begin}
     return new_job_entry(history, A, sign_job(SOMEBODY, given.NETWORK, 5, **what))

@@ -1,4 +1,4 @@
-"""What a log entry has to be, and the history that entries make."""
+"""The validity rules of log entries, and the state that valid entries produce."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ from p2pnet.v1 import common_pb2, log_pb2, records_pb2
 A, B = given.key(1), given.key(2)
 
 
-def test_a_history_knows_claim_commit_and_keepers() -> None:
+def test_history_tracks_claim_commit_and_replicas() -> None:
     log_replicas = tuple(sorted((A.peer_id, B.peer_id)))
     history = given.claimed(A, given.manifest(anybody=True, log_replicas=log_replicas), commits=2)
     assert (history.term, history.orchestrator, history.next_slot) == (1, A.peer_id, 4)
@@ -37,23 +37,23 @@ def test_a_history_knows_claim_commit_and_keepers() -> None:
     assert history.manifest is not None
     assert history.add(given.claim(history, B, history.manifest)) == ""
     assert (history.term, history.orchestrator) == (2, B.peer_id)
-    assert history.commit.step == 40  # a claim takes over what was committed
-    assert history.log_replicas == log_replicas  # by default they stay
+    assert history.commit.step == 40  # a claim inherits the last commit
+    assert history.log_replicas == log_replicas  # unchanged by default
     assert [slot for slot, _ in history.claims] == [1, 4]
     assert history.genesis == given.GENESIS
     assert history.placement == {"fc1": B.peer_id}
     assert placement_of(history.claims[0][1]) == {"fc1": A.peer_id}
 
 
-def test_a_commit_counts_only_under_the_last_claim() -> None:
+def test_commit_is_valid_only_in_the_current_term() -> None:
     history = given.claimed(A, commits=1)
-    late = given.claimed(A, commits=1)  # what A still believes
+    late = given.claimed(A, commits=1)  # A's stale view
     assert history.add(given.claim(history, B)) == ""
     stale = new_commit(late, A, 40, given.states("stale"))
     stale, _ = given.resign(A, stale, slot=history.next_slot, previous=history.previous)
     with pytest.raises(ForgedError, match="has term 1, but the last is 2"):
         check_entry(stale, history)
-    # Written to a directory all the same, it stands there and does not count.
+    # If it is written to a directory anyway, it stays there as a void entry.
     assert "has term 1, but the last is 2" in history.add(stale)
     assert history.next_slot == 5
     assert history.commit is not None
@@ -67,7 +67,7 @@ def without_manifest(signed: common_pb2.Signed) -> common_pb2.Signed:
 
 
 def twice(payload: bytes) -> bytes:
-    """The same entry in other bytes: its network id stands there twice."""
+    """The same entry in a non-canonical encoding, with its network id twice."""
     return log_pb2.LogEntry(network_id=given.NETWORK).SerializeToString() + payload
 
 
@@ -133,7 +133,7 @@ def refusals() -> list[object]:
 
 
 @pytest.mark.parametrize(("history", "entry", "kind", "words"), refusals())
-def test_what_would_not_count_is_refused(
+def test_invalid_entry_is_refused(
     history: History, entry: common_pb2.Signed, kind: type[Exception], words: str
 ) -> None:
     before = history.next_slot
@@ -142,7 +142,7 @@ def test_what_would_not_count_is_refused(
     assert history.next_slot == before
 
 
-def test_a_manifest_grants_whom_it_names() -> None:
+def test_manifest_grants_only_the_peers_that_it_names() -> None:
     closed = given.manifest(A)
     network = given.network_of(closed)
     assert manifest_grants(network, closed, A.peer_id)
@@ -157,7 +157,7 @@ def test_a_manifest_grants_whom_it_names() -> None:
         manifest_grants(network, stolen, A.peer_id)
 
 
-def test_extend_takes_known_entries_and_refuses_another_past() -> None:
+def test_extend_skips_known_entries_and_refuses_conflicting_ones() -> None:
     long, short = given.claimed(A, commits=3), given.claimed(A, commits=1)
     assert short.extend(long.entries) == 2
     assert short.extend(long.entries) == 0
@@ -169,13 +169,13 @@ def test_extend_takes_known_entries_and_refuses_another_past() -> None:
         other.extend(long.entries)
 
 
-def test_a_log_on_peers_cannot_lose_its_keepers() -> None:
+def test_replicated_log_must_always_name_replicas() -> None:
     history = given.claimed(A, given.manifest(anybody=True, log_replicas=[A.peer_id]))
     with pytest.raises(ForgedError, match="names no replicas"):
         check_entry(new_commit(history, A, 20, given.states(), log_replicas=()), history)
 
 
-def test_entries_are_the_same_bytes_each_time() -> None:
+def test_entries_are_serialized_deterministically() -> None:
     history = given.claimed(A)
     blobs = {f"v{number}": common_pb2.BlobRef(digest=bytes(32)) for number in range(50)}
     backwards = dict(reversed(blobs.items()))
@@ -189,7 +189,7 @@ def on_peers(**limits: int) -> common_pb2.Signed:
     )
 
 
-def test_on_peers_what_does_not_count_cannot_be_decided() -> None:
+def test_replicated_log_cannot_contain_void_entries() -> None:
     history = given.claimed(A, on_peers())
     with pytest.raises(ForgedError, match="holds the claim"):
         history.add(new_commit(history, B, 20, given.states()))
@@ -204,7 +204,7 @@ def test_the_first_claim_holds_the_graph_that_the_manifest_names(graph: bytes) -
             check_entry(claim, history)
 
 
-def test_the_first_keepers_are_the_manifests() -> None:
+def test_first_replicas_come_from_the_manifest() -> None:
     signed = on_peers()
     history = History(given.network_of(signed))
     claim = given.claim(history, A, signed, log_replicas=[B.peer_id])
@@ -213,7 +213,7 @@ def test_the_first_keepers_are_the_manifests() -> None:
     assert log_replicas_of_next(history, claim) == history.log_replicas == (B.peer_id,)
 
 
-def test_the_owners_limits_hold() -> None:
+def test_owners_limits_are_enforced() -> None:
     signed = on_peers(hosts_max=2, claims_max=2)
     history = History(given.network_of(signed))
     wide = {f"v{number}": given.key(number).peer_id for number in (1, 2, 3)}
@@ -225,7 +225,7 @@ def test_the_owners_limits_hold() -> None:
         check_entry(given.claim(history, A, signed), history)
 
 
-def test_after_the_owners_closing_nothing_counts() -> None:
+def test_no_entry_is_valid_after_closing() -> None:
     history = given.claimed(A, commits=1)
     word = new_cancellation(given.OWNER, given.NETWORK, "it is trained", 5)
     closing = new_closing(history, B, word)
@@ -255,7 +255,7 @@ def test_only_the_owner_closes_a_network(word: common_pb2.Signed, words: str) ->
         check_entry(new_closing(history, A, word), history)
 
 
-def test_the_owners_newest_terms_for_users_count() -> None:
+def test_owners_newest_access_terms_apply() -> None:
     def entry(at_ms: int, signer: KeyPair = given.OWNER) -> common_pb2.Signed:
         terms = new_access(signer, given.NETWORK, Access(train=OWNER), at_ms)
         return new_access_entry(history, A, terms)
@@ -271,11 +271,11 @@ def test_the_owners_newest_terms_for_users_count() -> None:
     for wrong, words in ((entry(5), "newer access terms"), (entry(6, B), "the network's owner")):
         with pytest.raises(ForgedError, match=words):
             check_entry(wrong, history)
-    assert history.add(given.claim(history, B)) == ""  # whoever has the network
+    assert history.add(given.claim(history, B)) == ""  # the terms survive a change of orchestrator
 
 
-def test_terms_of_training_that_this_version_cannot_read_are_not_skipped() -> None:
-    history = given.claimed(A, commits=1)  # in a store, where other void entries are
+def test_training_terms_from_a_newer_version_are_not_skipped() -> None:
+    history = given.claimed(A, commits=1)  # in a store, which may hold void entries
     begin = log_pb2.JobBegin(dataset=history.network_id, epochs=1, batch_size=8, steps=9)
     terms = log_pb2.JobTerms(network_id=history.network_id, begin=begin).SerializeToString()
     newer = new_job_entry(history, A, A.sign(keys.JOB, terms + b"\x98\x06\x01"))  # field 99
@@ -284,7 +284,7 @@ def test_terms_of_training_that_this_version_cannot_read_are_not_skipped() -> No
     assert history.next_slot == 3
 
 
-def test_what_nobody_has_claimed_cannot_be_closed() -> None:
+def test_unclaimed_network_cannot_be_closed() -> None:
     history = History(given.NETWORK)
     word = new_cancellation(given.OWNER, given.NETWORK, "", 5)
     with pytest.raises(ForgedError, match="an unclaimed network"):

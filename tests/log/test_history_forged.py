@@ -1,4 +1,4 @@
-"""Whatever bytes a peer signs as an entry, a proof or a history: refused, and nothing breaks."""
+"""Arbitrary signed bytes, offered as an entry or a proof, are rejected without a crash."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ NETWORK = given.network_of(OPEN)
 
 
 def next_ones() -> list[tuple[History, common_pb2.Signed]]:
-    """An entry of each kind that would count, with the history before it."""
+    """A valid entry of each kind, with the history before it."""
     empty, begun = History(NETWORK), given.claimed(A, OPEN, commits=1)
     word = new_cancellation(given.OWNER, NETWORK, "enough", 1)
     return [
@@ -42,7 +42,7 @@ changes = some.lists(
 
 
 def changed(data: bytes, changes: list[tuple[int, int, bool]]) -> bytes:
-    """Some bytes put in, or instead of others."""
+    """Inserts or replaces some bytes."""
     out = bytearray(data)
     for at, byte, instead in changes:
         at %= len(out) + 1
@@ -52,7 +52,7 @@ def changed(data: bytes, changes: list[tuple[int, int, bool]]) -> bytes:
 
 @examples(75, as_written=300)
 @example(some.sampled_from(NEXT), changes, some.sampled_from([A, B]))
-def test_an_entry_counts_or_is_refused(
+def test_mutated_entry_is_valid_or_refused(
     one: tuple[History, common_pb2.Signed], changes: list[tuple[int, int, bool]], by: Any
 ) -> None:
     history, signed = one
@@ -62,12 +62,13 @@ def test_an_entry_counts_or_is_refused(
     except (MalformedError, ForgedError):
         return
     assert (entry.network_id, entry.slot) == (NETWORK, history.next_slot)
-    assert entry.SerializeToString(deterministic=True) == forged.payload  # one form, one digest
+    # one canonical encoding, one digest
+    assert entry.SerializeToString(deterministic=True) == forged.payload
 
 
 @examples(75, as_written=300)
 @example(some.sampled_from(NEXT), changes)
-def test_a_changed_proof_proves_nothing_else(
+def test_mutated_proof_proves_nothing_else(
     one: tuple[History, common_pb2.Signed], changes: list[tuple[int, int, bool]]
 ) -> None:
     history, signed = one
@@ -75,7 +76,7 @@ def test_a_changed_proof_proves_nothing_else(
     check_decided(signed, honest, history)
     try:
         forged = log_pb2.Proof.FromString(changed(honest.SerializeToString(), changes))
-    except DecodeError:  # the wire's own parser says no
+    except DecodeError:  # protobuf itself rejects it
         return
     forged.DiscardUnknownFields()
     try:
@@ -87,7 +88,7 @@ def test_a_changed_proof_proves_nothing_else(
 
 @examples(30, as_written=100)
 @example(some.binary(max_size=200))
-def test_garbage_is_no_entry(data: bytes) -> None:
+def test_garbage_is_not_an_entry(data: bytes) -> None:
     history = History(NETWORK)
     for signed in (
         A.sign(keys.LOG_ENTRY, data),

@@ -1,4 +1,4 @@
-"""Claims with standbys, and claims that go back to the commit before the last."""
+"""Claims with several replicas per VNode, and claims that roll back the last commit."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ PLACEMENT = {"fc1": A.peer_id, "fc2": B.peer_id}
 Standbys = Mapping[str, Sequence[str]]
 
 
-def test_a_claim_says_who_follows_what() -> None:
+def test_claim_lists_the_replicas_of_each_vnode() -> None:
     history = History(given.NETWORK)
     standbys = {"fc1": (B.peer_id, C.peer_id), "fc2": ()}
     assert history.add(given.claim(history, A, placement=PLACEMENT, standbys=standbys)) == ""
@@ -34,15 +34,15 @@ def test_a_claim_says_who_follows_what() -> None:
 @pytest.mark.parametrize(
     ("vnode", "hosts"),
     [
-        ("fc9", [1]),  # which the claim does not place
+        ("fc9", [1]),  # not placed by the claim
         ("fc1", []),
-        ("fc1", [0]),  # its own host
+        ("fc1", [0]),  # the VNode's first host
         ("fc1", [1, 1]),
-        ("fc1", [*range(1, 17)]),  # more than there can be
-        ("fc1", [4]),  # which the claim does not name
+        ("fc1", [*range(1, 17)]),  # over the limit
+        ("fc1", [4]),  # not a host of the claim
     ],
 )
-def test_standbys_that_cannot_be(vnode: str, hosts: list[int]) -> None:
+def test_invalid_standbys_are_refused(vnode: str, hosts: list[int]) -> None:
     names = given.keys_of([A, B, C, D])
     claim = log_pb2.Claim(epoch=1, orchestrator=A.peer_id, hosts=names, placement={"fc1": 0})
     claim.standbys[vnode].hosts.extend(hosts)
@@ -63,46 +63,46 @@ def back_to(history: History, step: int) -> common_pb2.Signed:
     return signed
 
 
-def test_a_claim_goes_back_to_the_commit_before_the_last() -> None:
+def test_claim_rolls_back_to_the_commit_before_the_last() -> None:
     history = given.claimed(A, commits=3)  # of steps 20, 40, 60
     assert history.add(back_to(history, 40)) == ""
     assert history.commit is not None
     assert history.commit.step == 40
-    assert history.before is None  # the states of step 20 are nobody's any more
+    assert history.before is None  # the states of step 20 are already deleted
     again = new_commit(history, B, 60, given.states("3 again"))
     assert history.add(again) == ""
     assert (history.commit.step, history.before and history.before.step) == (60, 40)
 
 
 @pytest.mark.parametrize("step", [20, 41, 60, 80])
-def test_no_claim_goes_back_elsewhere(step: int) -> None:
+def test_claim_cannot_roll_back_to_another_step(step: int) -> None:
     history = given.claimed(A, commits=3)
     with pytest.raises(ForgedError, match="the commit before the last is of step 40"):
         check_entry(back_to(history, step), history)
 
 
 @pytest.mark.parametrize("commits", [0, 1])
-def test_without_two_commits_there_is_no_way_back(commits: int) -> None:
+def test_rollback_needs_two_commits(commits: int) -> None:
     history = given.claimed(A, commits=commits)
     with pytest.raises(ForgedError, match="none is before it"):
         check_entry(back_to(history, 20), history)
 
 
-def test_twice_in_a_row_there_is_no_way_back() -> None:
+def test_two_rollbacks_in_a_row_are_refused() -> None:
     history = given.claimed(A, commits=3)
     history.add(back_to(history, 40))
     with pytest.raises(ForgedError, match="none is before it"):
         check_entry(back_to(history, 20), history)
 
 
-def test_who_has_gone_back_cannot_commit_an_older_step_again() -> None:
+def test_older_step_cannot_be_committed_after_a_rollback() -> None:
     history = given.claimed(A, commits=3)
     history.add(back_to(history, 40))
     with pytest.raises(ForgedError, match="step 40 is committed"):
         check_entry(new_commit(history, B, 40, given.states()), history)
 
 
-def test_a_host_that_keeps_no_entries_follows_all_the_way_back() -> None:
+def test_host_that_stores_only_its_position_follows_a_rollback() -> None:
     history = given.claimed(A, commits=3)
     at = LogPosition(given.NETWORK)
     manifest = history.manifest
@@ -118,7 +118,7 @@ def test_a_host_that_keeps_no_entries_follows_all_the_way_back() -> None:
     assert (after.term, after.committed_step, after.before_step) == (2, 40, 0)
 
 
-def test_the_checker_lets_steps_be_done_again_after_that_and_only_then() -> None:
+def test_checker_allows_repeated_steps_only_after_a_rollback() -> None:
     history = given.claimed(A, commits=3)
     history.add(back_to(history, 40))
     history.add(new_commit(history, B, 60, given.states("3 again")))

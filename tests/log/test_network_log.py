@@ -1,4 +1,4 @@
-"""One contract for a network's log, wherever it is kept: on peers, in a directory, on S3."""
+"""One contract for a network's log on every backend: peers, a directory and S3."""
 
 from __future__ import annotations
 
@@ -34,8 +34,8 @@ A, B, C = (keypair_of(name) for name in "abc")
 BUCKET = "p2pnet-logs"
 
 
-class Place(ABC):
-    """Where logs are kept, and what can be done to it. Nodes "a" to "e" can reach it."""
+class Backend(ABC):
+    """A log backend with fault injection. Nodes "a" to "e" can reach it."""
 
     manifest: common_pb2.Signed
     swarm: ReplicaSwarm
@@ -45,20 +45,20 @@ class Place(ABC):
         return given.network_of(self.manifest)
 
     def log(self, name: str) -> Log:
-        """As a node that knows nothing yet opens it."""
+        """Opens the log on a node that has not read it yet."""
         return open_log(self.swarm[name], self.network, self.manifest)
 
     @contextmanager
     @abstractmethod
     def answers_lost(self) -> Iterator[None]:
-        """What is written is done, and nobody hears of it."""
+        """Makes writes succeed, but drops their replies."""
 
     @abstractmethod
     def damage(self, slot: int, how: str) -> None:
-        """An entry is spoiled where it lies ("truncated", "flipped"), or gone ("missing")."""
+        """Corrupts a stored entry ("truncated", "flipped"), or deletes it ("missing")."""
 
 
-class OnPeers(Place):
+class OnPeers(Backend):
     def __init__(self, swarm: ReplicaSwarm, path: Path) -> None:
         self.swarm = swarm
         self.manifest = given.manifest(anybody=True, log_replicas=swarm.ids("abc"))
@@ -70,11 +70,11 @@ class OnPeers(Place):
         undo()
 
     def damage(self, slot: int, how: str) -> None:
-        for name in "abc":  # every keeper: else the others tell
+        for name in "abc":  # on every replica, or the others would supply it
             spoil(self.swarm.directory / name / "keeper" / self.network / str(slot), how)
 
 
-class InDirectory(Place):
+class InDirectory(Backend):
     def __init__(self, swarm: ReplicaSwarm, path: Path) -> None:
         self.swarm, self._path = swarm, path
         self.manifest = given.manifest(anybody=True, url=f"file://{path}/shared")
@@ -91,7 +91,7 @@ class InDirectory(Place):
         spoil(self._path / "shared/log" / self.network / f"{slot:08d}.entry", how)
 
 
-class OnS3(Place):
+class OnS3(Backend):
     def __init__(self, swarm: ReplicaSwarm, s3: S3Server) -> None:
         self.swarm, self._s3 = swarm, s3
         self.manifest = given.manifest(anybody=True, url=f"s3://{BUCKET}/{s3.url[-5:]}")
@@ -122,21 +122,21 @@ def spoil(path: Path, how: str) -> None:
         path.write_bytes(data)
 
 
-Scene = Callable[[], AbstractAsyncContextManager[Place]]
+Scene = Callable[[], AbstractAsyncContextManager[Backend]]
 
 
 @pytest.fixture(params=["peers", "directory", "s3"])
 def on(
     request: pytest.FixtureRequest, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> Iterator[Scene]:
-    """Opens one of the places."""
+    """Opens one of the backends."""
     monkeypatch.setattr(os, "fsync", lambda descriptor: None)
     with serving(monkeypatch, BUCKET) as s3:
 
         @asynccontextmanager
-        async def scene() -> AsyncIterator[Place]:
+        async def scene() -> AsyncIterator[Backend]:
             async with ReplicaSwarm(tmp_path / "nodes", "abcde") as swarm:
-                place: Place
+                place: Backend
                 if request.param == "peers":
                     place = OnPeers(swarm, tmp_path)
                 elif request.param == "directory":
@@ -144,7 +144,7 @@ def on(
                 else:
                     place = OnS3(swarm, s3)
                 yield place
-                await asyncio.sleep(10)  # for what is still on its way
+                await asyncio.sleep(10)  # lets messages in flight arrive
 
         yield scene
 
@@ -154,9 +154,9 @@ IN_A_STORE = pytest.mark.parametrize("on", ["directory", "s3"], indirect=True)
 
 
 class Writer:
-    """A node that follows the log and writes."""
+    """A node that reads the log and appends to it."""
 
-    def __init__(self, place: Place, name: str) -> None:
+    def __init__(self, place: Backend, name: str) -> None:
         self.key: KeyPair = keypair_of(name)
         self.log = place.log(name)
         self.history = History(place.network)
@@ -166,7 +166,7 @@ class Writer:
         self.history.extend(await self.log.read(self.history.next_slot))
 
     async def claim(self, **more: object) -> bool:
-        """Whether it is ours that is next."""
+        """Appends a claim; returns whether ours won the slot."""
         return await self.append(given.claim(self.history, self.key, self._manifest, **more))
 
     async def commit(self, step: int, text: str = "", **more: object) -> bool:
@@ -189,14 +189,14 @@ def steps_of(history: History) -> list[int]:
     return [entry.commit.step for entry in entries if entry.HasField("commit")]
 
 
-async def test_what_is_appended_is_read_back_in_order(on: Scene) -> None:
+async def test_appended_entries_are_read_back_in_order(on: Scene) -> None:
     async with on() as place:
         a = Writer(place, "a")
         assert await a.log.read() == []
         assert await a.claim(reason="submitted")
         for step in (20, 40, 60):
             assert await a.commit(step)
-        for name in "ab":  # by who wrote it, and by who knows nothing
+        for name in "ab":  # the writer, and a fresh reader
             log = place.log(name)
             assert await log.read() == a.history.entries
             assert await log.read(3) == a.history.entries[2:]
@@ -204,7 +204,7 @@ async def test_what_is_appended_is_read_back_in_order(on: Scene) -> None:
         assert await a.log.read(4) == a.history.entries[3:]
 
 
-async def test_of_many_first_claims_one_is_decided_and_all_are_told_which(on: Scene) -> None:
+async def test_one_of_many_first_claims_wins_and_all_writers_learn_which(on: Scene) -> None:
     async with on() as place:
         writers = [Writer(place, name) for name in "abcde"]
         won = await asyncio.gather(*(writer.claim() for writer in writers))
@@ -216,7 +216,7 @@ async def test_of_many_first_claims_one_is_decided_and_all_are_told_which(on: Sc
 
 
 @pytest.mark.parametrize("seed", range(4 if SCALE.as_written else 2))
-async def test_writers_that_race_agree_on_every_slot(on: Scene, seed: int) -> None:
+async def test_racing_writers_agree_on_every_slot(on: Scene, seed: int) -> None:
     async with on() as place:
         rng = random.Random(seed)
         decided: dict[int, dict[bytes, None]] = {}
@@ -235,7 +235,7 @@ async def test_writers_that_race_agree_on_every_slot(on: Scene, seed: int) -> No
                     else:
                         won += await writer.claim()
                 except UnreachableError:
-                    await writer.catch_up()  # duelled too long
+                    await writer.catch_up()  # the duelling proposers ran out of rounds
             for slot, entry in enumerate(writer.history.entries, start=1):
                 decided.setdefault(slot, {})[entry.payload] = None
             return won
@@ -251,7 +251,7 @@ async def test_writers_that_race_agree_on_every_slot(on: Scene, seed: int) -> No
         assert len(reader.history.entries) >= 6
 
 
-async def test_the_same_entry_again_is_no_harm(on: Scene) -> None:
+async def test_append_is_idempotent(on: Scene) -> None:
     async with on() as place:
         a = Writer(place, "a")
         before = History(place.network)
@@ -262,7 +262,7 @@ async def test_the_same_entry_again_is_no_harm(on: Scene) -> None:
         assert await again.log.read() == a.history.entries
 
 
-async def test_an_entry_whose_answer_was_lost_may_be_decided_all_the_same(on: Scene) -> None:
+async def test_entry_may_be_decided_although_its_reply_was_lost(on: Scene) -> None:
     async with on() as place:
         a = Writer(place, "a")
         await a.claim()
@@ -270,7 +270,7 @@ async def test_an_entry_whose_answer_was_lost_may_be_decided_all_the_same(on: Sc
         with place.answers_lost(), pytest.raises(UnreachableError):
             await a.log.append(a.history, given_up)
         await asyncio.sleep(5)
-        # Whoever comes next meets it, and nobody puts another there.
+        # The next writer finds it, and cannot replace it.
         b = Writer(place, "b")
         b.history.extend(a.history.entries)
         assert not await b.claim()
@@ -281,7 +281,7 @@ async def test_an_entry_whose_answer_was_lost_may_be_decided_all_the_same(on: Sc
         assert await place.log("c").read() == b.history.entries
 
 
-async def test_a_writer_that_dies_in_between_leaves_the_log_sound(on: Scene) -> None:
+async def test_writer_crash_during_an_append_leaves_the_log_consistent(on: Scene) -> None:
     async with on() as place:
         a, b = Writer(place, "a"), Writer(place, "b")
         await a.claim()
@@ -304,7 +304,7 @@ async def test_a_writer_that_dies_in_between_leaves_the_log_sound(on: Scene) -> 
         assert steps_of(b.history) == sorted(set(steps_of(b.history)))
 
 
-async def test_a_log_forgets_and_whoever_reads_it_then_knows_as_much(on: Scene) -> None:
+async def test_reader_of_a_compacted_log_reaches_the_same_state(on: Scene) -> None:
     async with on() as place:
         a, slow = Writer(place, "a"), Writer(place, "b")
         await a.claim()
@@ -330,7 +330,7 @@ async def test_a_log_forgets_and_whoever_reads_it_then_knows_as_much(on: Scene) 
         assert a.history.orchestrator == late.key.peer_id
 
 
-async def test_who_has_slept_for_long_cannot_write_into_what_is_forgotten(on: Scene) -> None:
+async def test_stale_writer_cannot_write_into_compacted_slots(on: Scene) -> None:
     async with on() as place:
         a, b = Writer(place, "a"), Writer(place, "b")
         await a.claim()
@@ -364,7 +364,7 @@ async def test_a_gap_is_refused(on: Scene) -> None:
         assert await a.log.read() == []
 
 
-async def test_what_could_not_count_is_not_even_tried(on: Scene) -> None:
+async def test_invalid_entry_is_not_proposed(on: Scene) -> None:
     async with on() as place:
         a, b = Writer(place, "a"), Writer(place, "b")
         await a.claim()
@@ -376,13 +376,13 @@ async def test_what_could_not_count_is_not_even_tried(on: Scene) -> None:
         assert await b.log.read() == a.history.entries
 
 
-async def test_an_old_orchestrator_is_told_of_the_newer_claim(on: Scene) -> None:
+async def test_old_orchestrator_learns_of_the_newer_claim(on: Scene) -> None:
     async with on() as place:
         a, b = Writer(place, "a"), Writer(place, "b")
         await a.claim()
         await b.catch_up()
         await b.claim()
-        assert not await a.commit(20)  # it meets the claim in that slot
+        assert not await a.commit(20)  # it finds the claim in that slot
         assert (a.history.term, a.history.orchestrator) == (2, B.peer_id)
         with pytest.raises(ForgedError, match="holds the claim"):
             await a.commit(20)
@@ -390,7 +390,7 @@ async def test_an_old_orchestrator_is_told_of_the_newer_claim(on: Scene) -> None
         assert steps_of(b.history) == [20]
 
 
-async def test_a_slot_is_confirmed_for_that_entry_and_for_no_other(on: Scene) -> None:
+async def test_confirm_succeeds_only_for_the_decided_entry(on: Scene) -> None:
     async with on() as place:
         a, b = Writer(place, "a"), Writer(place, "b")
         await a.claim()
@@ -406,7 +406,7 @@ async def test_a_slot_is_confirmed_for_that_entry_and_for_no_other(on: Scene) ->
 
 
 @pytest.mark.parametrize("how", ["truncated", "flipped", "missing"])
-async def test_damage_is_said_aloud(on: Scene, how: str) -> None:
+async def test_damage_is_reported(on: Scene, how: str) -> None:
     async with on() as place:
         a = Writer(place, "a")
         await a.claim()
@@ -414,7 +414,8 @@ async def test_damage_is_said_aloud(on: Scene, how: str) -> None:
             await a.commit(step)
         await asyncio.sleep(1)
         place.damage(2, how)
-        if isinstance(place, OnPeers):  # a keeper looks when it starts, and then serves nothing
+        # a replica checks its files at startup, and then refuses to serve
+        if isinstance(place, OnPeers):
             with pytest.raises(LocalError, match="damaged"):
                 place.swarm["a"].machine.restart()
         else:
@@ -422,7 +423,7 @@ async def test_damage_is_said_aloud(on: Scene, how: str) -> None:
                 await place.log("b").read()
 
 
-async def test_after_the_owners_closing_nothing_is_taken(on: Scene) -> None:
+async def test_nothing_is_appended_after_closing(on: Scene) -> None:
     async with on() as place:
         a, b = Writer(place, "a"), Writer(place, "b")
         await a.claim()
@@ -440,8 +441,8 @@ async def test_after_the_owners_closing_nothing_is_taken(on: Scene) -> None:
 
 
 @IN_A_STORE
-async def test_a_store_takes_one_of_many_claims_at_the_same_time(on: Scene) -> None:
-    """In threads, which truly run at once, as the processes do that share a store."""
+async def test_store_accepts_one_of_many_concurrent_claims(on: Scene) -> None:
+    """Uses real threads, to run concurrently like processes that share a store."""
 
     async with on() as place:
         log = place.log("a")
@@ -456,7 +457,7 @@ async def test_a_store_takes_one_of_many_claims_at_the_same_time(on: Scene) -> N
 
 
 @ON_PEERS
-async def test_keepers_are_replaced_through_the_log_one_by_one(on: Scene) -> None:
+async def test_replicas_are_replaced_one_by_one_through_the_log(on: Scene) -> None:
     async with on() as place:
         swarm, a = place.swarm, Writer(place, "a")
         await a.claim()
@@ -466,10 +467,10 @@ async def test_keepers_are_replaced_through_the_log_one_by_one(on: Scene) -> Non
             for gone in "bc":
                 if gone not in log_replicas:
                     swarm[gone].machine.kill()
-        # Of the manifest's keepers one is left; a stranger who knows newer ones reads it all.
+        # One original replica is left; a new reader with a hint at newer ones reads everything.
         log = open_log(swarm["e"], place.network, place.manifest, log_replicas=swarm.ids("de"))
         assert await log.read() == a.history.entries
-        for back in "bc":  # with what they had
+        for back in "bc":  # with their old state
             swarm[back].machine.restart()
         b = Writer(place, "b")
         await b.catch_up()
@@ -478,7 +479,7 @@ async def test_keepers_are_replaced_through_the_log_one_by_one(on: Scene) -> Non
 
 
 @ON_PEERS
-async def test_a_minority_of_keepers_neither_hides_the_log_nor_speaks_for_it(on: Scene) -> None:
+async def test_minority_of_replicas_can_neither_hide_the_log_nor_form_a_quorum(on: Scene) -> None:
     async with on() as place:
         swarm, a = place.swarm, Writer(place, "a")
         await a.claim()
@@ -498,7 +499,7 @@ async def test_a_minority_of_keepers_neither_hides_the_log_nor_speaks_for_it(on:
             await spoken.commit(40)
 
 
-async def test_a_store_that_cannot_be_used_is_said_in_one_sentence(
+async def test_unusable_store_is_reported_in_one_sentence(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async with ReplicaSwarm(tmp_path / "nodes", "a") as swarm:

@@ -1,4 +1,4 @@
-"""Which commits a network can return to, as it goes on."""
+"""Which commits a network retains as training continues."""
 
 from __future__ import annotations
 
@@ -17,19 +17,19 @@ def steps_of(kept: RetainedCommits) -> list[int]:
 
 
 @pytest.mark.parametrize(("most", "too_far"), [(2, 2000), (4, 100), (8, 8), (16, 3)])
-def test_the_commits_that_are_kept_reach_far_back(most: int, too_far: float) -> None:
-    """Whatever is spoiled since when: not much more is undone than what came since then."""
+def test_retained_commits_reach_far_back(most: int, too_far: float) -> None:
+    """However long ago the damage happened, a revert undoes little more than the steps since."""
     kept = RetainedCommits(most)
     for number in range(1, 2001):
         kept = kept.committed(log_pb2.Commit(step=20 * number))
         steps = steps_of(kept)
         assert len(steps) == min(most, number)
-        assert steps[-2:] == [20 * it for it in (number - 1, number) if it]
+        assert steps[-2:] == [20 * index for index in (number - 1, number) if index]
         for good, spoiled in pairwise([0, *steps[:-1]]):
             assert steps[-1] - good <= too_far * (steps[-1] - spoiled)
 
 
-def test_what_is_undone_is_not_kept() -> None:
+def test_undone_commits_are_not_retained() -> None:
     kept = RetainedCommits(5)
     for step in (20, 40, 60, 80):
         kept = kept.committed(log_pb2.Commit(step=step))
@@ -37,7 +37,7 @@ def test_what_is_undone_is_not_kept() -> None:
     assert kept.back_to(40).before == log_pb2.Commit(step=20)
 
 
-def test_a_spec_says_how_many() -> None:
+def test_spec_sets_the_number_of_retained_commits() -> None:
     assert retention_of(small_graph().to_json()) == 2
     assert retention_of(small_graph(keep=9).to_json()) == 9
     for damaged in (b"", b'"keep":', b'["keep":3]', b'{"keep":"9"}', b'{"keep":-1}'):

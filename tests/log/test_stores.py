@@ -1,4 +1,4 @@
-"""The log in a directory: one winner a slot, and damage is named."""
+"""The log in a directory: one winner per slot, and errors that name damaged files."""
 
 from __future__ import annotations
 
@@ -23,14 +23,14 @@ def filled(root: Path, commits: int = 3) -> tuple[StoredLogs, History]:
     return log, history
 
 
-def test_what_is_appended_is_read_back(tmp_path: Path) -> None:
+def test_appended_entries_are_read_back(tmp_path: Path) -> None:
     log, history = filled(tmp_path)
     assert log.read(given.NETWORK) == history.entries
     assert log.read(given.NETWORK, 3) == history.entries[2:]
     assert log.read(given.NETWORK, 5) == []
     assert log.read("0" * 32) == []
     names = sorted(os.listdir(tmp_path / "deep" / "log" / given.NETWORK))
-    assert names == [f"{slot:08d}.entry" for slot in range(1, 5)]  # no temporary is left
+    assert names == [f"{slot:08d}.entry" for slot in range(1, 5)]  # no temporary file is left
 
 
 def test_of_many_claimants_one_wins_and_all_know_it(tmp_path: Path) -> None:
@@ -49,12 +49,12 @@ def test_a_second_entry_never_replaces_the_first(tmp_path: Path) -> None:
     log, history = filled(tmp_path)
     other = given.claim(History(given.NETWORK), given.key(2))
     assert log.append(other, 1) == history.entries[0]
-    assert log.append(history.entries[0], 1) == history.entries[0]  # the same again is no harm
+    assert log.append(history.entries[0], 1) == history.entries[0]  # idempotent
     assert log.read(given.NETWORK) == history.entries
 
 
 @pytest.mark.parametrize("damage", ["truncated", "empty", "flipped", "swapped"])
-def test_a_damaged_file_is_named(tmp_path: Path, damage: str) -> None:
+def test_error_names_a_damaged_file(tmp_path: Path, damage: str) -> None:
     log, _ = filled(tmp_path)
     folder = tmp_path / "deep" / "log" / given.NETWORK
     path = folder / "00000002.entry"
@@ -72,7 +72,7 @@ def test_a_damaged_file_is_named(tmp_path: Path, damage: str) -> None:
         log.read(given.NETWORK)
 
 
-def test_a_missing_file_is_named(tmp_path: Path) -> None:
+def test_error_names_a_missing_file(tmp_path: Path) -> None:
     log, _ = filled(tmp_path)
     (tmp_path / "deep" / "log" / given.NETWORK / "00000002.entry").unlink()
     with pytest.raises(LocalError, match=r"00000002\.entry is missing"):
@@ -87,7 +87,7 @@ def test_slots_are_filled_in_order(tmp_path: Path) -> None:
         StoredLogs(Folder(tmp_path)).append(history.entries[1], 3)
 
 
-def test_no_name_leads_out_of_the_directory(tmp_path: Path) -> None:
+def test_network_id_cannot_escape_the_directory(tmp_path: Path) -> None:
     bad, _ = given.resign(A, given.claimed(A).entries[0], network_id="../../etc")
     with pytest.raises(MalformedError, match="not a network id"):
         StoredLogs(Folder(tmp_path)).append(bad, 1)
@@ -95,7 +95,7 @@ def test_no_name_leads_out_of_the_directory(tmp_path: Path) -> None:
         StoredLogs(Folder(tmp_path)).read("../../etc")
 
 
-def test_a_directory_that_cannot_be_made_is_said_so(tmp_path: Path) -> None:
+def test_directory_that_cannot_be_created_is_reported(tmp_path: Path) -> None:
     (tmp_path / "file").write_text("in the way")
     with pytest.raises(ResourceError, match="cannot write the log at"):
         StoredLogs(Folder(tmp_path / "file")).append(given.claimed(A).entries[0], 1)

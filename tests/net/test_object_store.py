@@ -1,4 +1,4 @@
-"""A bucket over real HTTP: created once, errors in one sentence, states in it."""
+"""A bucket over real HTTP: exclusive creation, one-sentence errors, and storing states."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ KEYS = ("AWS_ACCESS_KEY_ID", "AWS_SECRET_ACCESS_KEY", "AWS_REGION")
 
 @pytest.fixture(scope="module")
 def moto() -> Iterator[str]:
-    """The URL of an object store that others wrote."""
+    """The URL of a third-party S3 implementation."""
     server = ThreadedMotoServer("127.0.0.1", 0, verbose=False)
     server.start()
     yield "http://{}:{}".format(*server.get_host_and_port())
@@ -58,7 +58,7 @@ def test_an_object_is_created_once(s3: S3Server) -> None:
 def test_of_many_creators_one_wins(s3: S3Server) -> None:
     """Not with moto, whose conditional writes are not atomic."""
     bucket = open_bucket("s3://states")
-    bucket.create("first", b"")  # the probe, for which creators would wait one by one
+    bucket.create("first", b"")  # runs the probe first, which would serialize the creators
     with ThreadPoolExecutor(8) as pool:
         # No other test has a folder of these names: SeaweedFS removes emptied folders later.
         for key in ("race1", "race2", "race3", "race4"):
@@ -67,7 +67,7 @@ def test_of_many_creators_one_wins(s3: S3Server) -> None:
             assert s3.objects[key] == b"%d" % won.index(True)
 
 
-def test_a_long_listing_is_whole_and_in_order(s3: S3Server) -> None:
+def test_long_listing_is_complete_and_sorted(s3: S3Server) -> None:
     names = [f"many/{number:05d}" for number in range(3 * PAGE + 7)]
     s3.objects.update({f"p/{name}": b"x" for name in reversed(names)})
     s3.objects["p/other/1"] = b"x"
@@ -101,10 +101,10 @@ FAULTS = {
         (fault, deed)
         for fault in FAULTS
         for deed in DEEDS
-        if fault != "short" or deed in ("get", "list")  # the other answers have no body
+        if fault != "short" or deed in ("get", "list")  # the other replies have no body
     ],
 )
-def test_a_store_that_fails_is_said_in_one_sentence(s3: S3Server, fault: str, deed: str) -> None:
+def test_store_failure_is_reported_in_one_sentence(s3: S3Server, fault: str, deed: str) -> None:
     s3.objects["there"] = b"some data"
     s3.fault = lambda method, key: fault
     with pytest.raises(ResourceError) as said:
@@ -115,14 +115,14 @@ def test_a_store_that_fails_is_said_in_one_sentence(s3: S3Server, fault: str, de
     assert len(str(said.value)) < 250
 
 
-def test_a_store_that_stumbles_once_is_asked_again(s3: S3Server) -> None:
+def test_transient_failure_is_retried(s3: S3Server) -> None:
     faults = ["503"]
     s3.fault = lambda method, key: faults.pop() if faults else ""
     open_bucket("s3://states").put("k", b"data")
     assert s3.requests == [("PUT", "k")] * 2
 
 
-def test_a_store_that_replaces_what_is_there_gets_no_log(s3: S3Server) -> None:
+def test_store_without_exclusive_creation_is_refused_for_logs(s3: S3Server) -> None:
     if s3.behind:
         pytest.skip("the store does not do that")
     s3.exclusive = False
@@ -131,11 +131,11 @@ def test_a_store_that_replaces_what_is_there_gets_no_log(s3: S3Server) -> None:
         with pytest.raises(ResourceError, match="s3://states/net ignores If-None-Match"):
             bucket.create("log/1", b"data")
     assert list(s3.objects) == ["net/p2pnet-probe"]
-    bucket.put("state", b"data")  # has its hash for a name: it may be replaced
+    bucket.put("state", b"data")  # content-addressed, so overwriting is harmless
 
 
 @WITH_MOTO
-def test_large_objects_go_in_parts_and_only_a_lost_one_goes_again(s3: S3Server) -> None:
+def test_large_objects_are_sent_in_parts_and_only_a_lost_part_is_retried(s3: S3Server) -> None:
     data = random.Random(1).randbytes(2 * PART_BYTES + 7)
     faults = {("PUT", 2): "503", ("GET", 3): "lost"}  # at the second part, and at the third
     count: Counter[str] = Counter()
@@ -164,21 +164,21 @@ def test_large_objects_go_in_parts_and_only_a_lost_one_goes_again(s3: S3Server) 
         ("GET http://s/Range/403: error sending request", "it cannot be reached"),
     ],
 )
-def test_a_stores_hint_is_passed_on(s3: S3Server, said: str, words: str) -> None:
+def test_hint_from_the_store_is_passed_on(s3: S3Server, said: str, words: str) -> None:
     assert words in open_bucket("s3://states")._describe("read", "k", said)
 
 
-def test_a_bucket_that_is_not_there_is_said(s3: S3Server) -> None:
+def test_missing_bucket_is_reported(s3: S3Server) -> None:
     bucket = open_bucket("s3://another/prefix")
     for deed in ("create", "list"):
         with pytest.raises(ResourceError, match="the bucket of s3://another/prefix does not exist"):
             DEEDS[deed](bucket)
 
 
-def test_missing_credentials_are_said(s3: S3Server, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_missing_credentials_are_reported(s3: S3Server, monkeypatch: pytest.MonkeyPatch) -> None:
     for name in KEYS:
         monkeypatch.delenv(name)
-    # No machine of a cloud provider answers for them either: this one refuses at once.
+    # The metadata service has none either: this endpoint refuses at once.
     monkeypatch.setenv("AWS_METADATA_ENDPOINT", s3.url)
     with pytest.raises(ResourceError, match=r"AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY"):
         open_bucket("s3://states").create("k", b"data")
@@ -187,7 +187,7 @@ def test_missing_credentials_are_said(s3: S3Server, monkeypatch: pytest.MonkeyPa
 
 @WITH_MOTO
 @pytest.mark.parametrize("folder", ["year=2026/month=1", "my data", "a+b", "v1@2", "Öl", "50%"])
-def test_folders_as_people_name_them(s3: S3Server, folder: str) -> None:
+def test_prefixes_may_have_unusual_characters(s3: S3Server, folder: str) -> None:
     bucket = open_bucket(f"s3://states/{folder}")
     bucket.put("k", b"data")
     assert s3.objects == {f"{folder}/k": b"data"}
@@ -196,8 +196,8 @@ def test_folders_as_people_name_them(s3: S3Server, folder: str) -> None:
 
 
 @WITH_MOTO
-def test_an_object_that_is_replaced_while_it_is_read_is_not_mixed(s3: S3Server) -> None:
-    old, new = (bytes([it]) * (2 * PART_BYTES) for it in (1, 2))
+def test_object_replaced_during_a_read_is_not_mixed_up(s3: S3Server) -> None:
+    old, new = (bytes([byte]) * (2 * PART_BYTES) for byte in (1, 2))
     s3.objects["k"] = old
     count = 0
 
@@ -215,7 +215,7 @@ def test_an_object_that_is_replaced_while_it_is_read_is_not_mixed(s3: S3Server) 
     assert open_bucket("s3://states").get("k", len(old)) == new
 
 
-def test_an_object_that_is_far_too_large_is_not_read(s3: S3Server) -> None:
+def test_oversized_object_is_not_read(s3: S3Server) -> None:
     s3.objects["k"] = bytes(101)
     with pytest.raises(ResourceError, match="has 101 bytes, the limit is"):
         open_bucket("s3://states").get("k", 100)
@@ -226,14 +226,14 @@ def test_an_object_that_is_far_too_large_is_not_read(s3: S3Server) -> None:
     ["s3://", "s3:///key", "s3://UPPER/x", "s3://a", "s3://bucket/../x", "s3://bucket/a//b",
      "s3://bucket/a?b", "s3://bucket/a\u200b", "http://bucket", "s3://user@bucket/x", "s3://b:80/x"],
 )  # fmt: skip
-def test_what_is_no_bucket_url_is_said(url: str) -> None:
+def test_invalid_bucket_url_is_reported(url: str) -> None:
     with pytest.raises(UsageError, match="use for example"):
         open_bucket(url)
     with pytest.raises(UsageError):
         check_state(url)
 
 
-def test_states_live_in_a_bucket(s3: S3Server) -> None:
+def test_states_are_stored_in_a_bucket(s3: S3Server) -> None:
     store = open_state("s3://states/net", 1 << 20)
     data = b"a state"
     digest = hashlib.sha256(data).hexdigest()
@@ -252,7 +252,7 @@ def test_states_live_in_a_bucket(s3: S3Server) -> None:
         store.get("../../secret")
 
 
-def test_half_a_state_is_replaced(s3: S3Server) -> None:
+def test_truncated_state_is_replaced(s3: S3Server) -> None:
     store = open_state("s3://states/net", 1 << 20)
     data = b"a state"
     digest = hashlib.sha256(data).hexdigest()

@@ -1,4 +1,4 @@
-"""Keys, region and endpoint as people set them for every other program."""
+"""Credentials, region and endpoint come from the standard AWS variables and files."""
 
 from __future__ import annotations
 
@@ -54,7 +54,7 @@ def test_a_profile_is_read_from_both_files(tmp_path: Path, monkeypatch: pytest.M
     assert s3_settings() == S3Settings("http://minio.lab:9000", "us-east-2", "C", "D%1", "E")
 
 
-def test_variables_go_first_and_keys_are_never_mixed(
+def test_variables_take_precedence_and_keys_are_never_mixed(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     write(tmp_path)
@@ -68,9 +68,7 @@ def test_variables_go_first_and_keys_are_never_mixed(
     assert s3_settings().endpoint == "http://b"
 
 
-def test_a_profile_that_cannot_be_used_is_said(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_unusable_profile_is_reported(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     write(tmp_path, config="[profile sso]\nsso_session = x\n")
     monkeypatch.setenv("AWS_PROFILE", "sso")
     with pytest.raises(UsageError, match="'sso' has no aws_access_key_id"):

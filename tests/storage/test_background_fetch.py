@@ -1,4 +1,4 @@
-"""The weights of a large model leave their submitter's line once; others copy them afterwards."""
+"""A large model's weights cross the submitter's uplink once; other peers copy them later."""
 
 from __future__ import annotations
 
@@ -43,7 +43,7 @@ async def submit(swarm: MemorySwarm) -> tuple[NetworkInfo, Sequence[common_pb2.B
 
 
 async def until_kept(swarm: MemorySwarm, refs: Sequence[common_pb2.BlobRef]) -> None:
-    """Until everybody has the states who is said to."""
+    """Waits until every listed holder has the states."""
     places = [
         (swarm.nodes[holder].store, ref.digest.hex()) for ref in refs for holder in ref.holders
     ]
@@ -55,7 +55,7 @@ async def until_kept(swarm: MemorySwarm, refs: Sequence[common_pb2.BlobRef]) -> 
 
 
 def sent(swarm: MemorySwarm, method: str) -> list[Letter]:
-    return [it for it in swarm.letters if it.method == method]
+    return [letter for letter in swarm.letters if letter.method == method]
 
 
 async def test_one_peer_gets_the_weights_and_the_others_fetch_them(tmp_path: Path) -> None:
@@ -63,13 +63,13 @@ async def test_one_peer_gets_the_weights_and_the_others_fetch_them(tmp_path: Pat
         _, refs = await submit(swarm)
         first, second, third = refs[0].holders
         assert all(list(ref.holders) == [first, second, third] for ref in refs)
-        assert [it.to for it in sent(swarm, "Blob/Put")] == [first] * len(refs)
+        assert [letter.to for letter in sent(swarm, "Blob/Put")] == [first] * len(refs)
         await until_kept(swarm, refs)
-        fetched = {(it.source, it.to) for it in sent(swarm, "Blob/Get")}
+        fetched = {(letter.source, letter.to) for letter in sent(swarm, "Blob/Get")}
         assert fetched == {(second, first), (third, second)}
 
 
-async def test_a_promise_outlives_a_restart_and_its_holders_absence(tmp_path: Path) -> None:
+async def test_pending_fetch_survives_a_restart_and_offline_holders(tmp_path: Path) -> None:
     async with MemorySwarm(tmp_path, "abcd") as swarm:
         cut_off: list[str] = []
 
@@ -94,7 +94,7 @@ async def test_a_promise_outlives_a_restart_and_its_holders_absence(tmp_path: Pa
         await until_kept(swarm, refs)
 
 
-async def test_members_of_an_earlier_version_get_them_at_once(tmp_path: Path) -> None:
+async def test_peers_of_an_earlier_version_get_the_weights_directly(tmp_path: Path) -> None:
     async with MemorySwarm(tmp_path, "abcd") as swarm:
 
         def refuse(letter: Letter) -> None:

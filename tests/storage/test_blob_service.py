@@ -1,4 +1,4 @@
-"""States as blobs: stored and copied, fetched from whoever has the right bytes, and let go."""
+"""States as blobs: storing, replication, verified fetching, and deletion."""
 
 from __future__ import annotations
 
@@ -54,22 +54,22 @@ def ref_to(swarm: MemorySwarm, names: str, data: bytes = DATA) -> common_pb2.Blo
     return common_pb2.BlobRef(digest=sha256(data), size_bytes=len(data), holders=ids(swarm, names))
 
 
-async def test_a_state_is_here_and_where_it_was_copied_to(tmp_path: Path) -> None:
+async def test_state_is_stored_locally_and_on_its_copies(tmp_path: Path) -> None:
     async with MemorySwarm(tmp_path, "abcd") as swarm:
         ref = await swarm["a"].blobs.store(DATA, NET, ids(swarm, "bc"), "")
         assert ref == ref_to(swarm, "abc")
-        fetched = [it for it in swarm.letters if it.method == "Blob/Get"]
-        assert [(it.source, it.to) for it in fetched] == [(*ids(swarm, "cb"),)]
+        fetched = [letter for letter in swarm.letters if letter.method == "Blob/Get"]
+        assert [(letter.source, letter.to) for letter in fetched] == [(*ids(swarm, "cb"),)]
         assert [has(swarm, name) for name in "abcd"] == [True, True, True, False]
         assert await swarm["d"].blobs.fetch(ref, NET, "") == DATA
-        assert has(swarm, "d")  # and is kept there
+        assert has(swarm, "d")  # and is cached there
         before = len(swarm.letters)
         assert await swarm["d"].blobs.fetch(ref, NET, "") == DATA
         assert len(swarm.letters) == before
 
 
 @pytest.mark.parametrize("data", [DATA, b"small"])
-async def test_nobody_waits_long_for_a_machine_that_sleeps(tmp_path: Path, data: bytes) -> None:
+async def test_store_does_not_wait_long_for_a_suspended_peer(tmp_path: Path, data: bytes) -> None:
     async with MemorySwarm(tmp_path, "abc") as swarm:
         swarm.freeze(swarm["c"].peer_id)
         now = asyncio.get_running_loop().time
@@ -79,7 +79,7 @@ async def test_nobody_waits_long_for_a_machine_that_sleeps(tmp_path: Path, data:
         assert now() - began < 2.0
 
 
-async def test_who_cannot_reach_the_first_copy_is_sent_one(tmp_path: Path) -> None:
+async def test_peer_that_cannot_reach_the_first_copy_gets_an_upload(tmp_path: Path) -> None:
     def cut(letter: Letter) -> None:
         if letter.method == "Blob/Get":
             raise UnreachableError("both are behind routers")
@@ -91,7 +91,7 @@ async def test_who_cannot_reach_the_first_copy_is_sent_one(tmp_path: Path) -> No
 
 
 @pytest.mark.parametrize(("dead", "held"), [("b", "ac"), ("bc", None), ("", "abc")])
-async def test_a_reference_names_who_took_a_copy(
+async def test_reference_lists_the_peers_that_stored_a_copy(
     tmp_path: Path, dead: str, held: str | None
 ) -> None:
     async with MemorySwarm(tmp_path, "abc") as swarm:
@@ -106,7 +106,7 @@ async def test_a_reference_names_who_took_a_copy(
 
 
 @pytest.mark.parametrize("copies", ["bc", ""])
-async def test_a_full_disk_here_is_no_matter_where_others_have_room(
+async def test_full_local_disk_is_tolerated_if_peers_have_space(
     tmp_path: Path, copies: str
 ) -> None:
     async with MemorySwarm(tmp_path, "abc") as swarm:
@@ -117,16 +117,16 @@ async def test_a_full_disk_here_is_no_matter_where_others_have_room(
         else:
             with pytest.raises(ResourceError):
                 await storing
-        # what cannot be kept can still be used
+        # a state that cannot be cached is still returned
         await swarm["b"].blobs.store(DATA, NET, [], "")
         assert await full.fetch(ref_to(swarm, "ab"), NET, "") == DATA
 
 
-async def test_a_state_comes_from_the_next_holder_when_one_is_gone_or_lies(tmp_path: Path) -> None:
+async def test_fetch_falls_back_to_the_next_holder(tmp_path: Path) -> None:
     async with MemorySwarm(tmp_path, "abcde") as swarm:
         await swarm["e"].blobs.store(DATA, NET, [], "")
         swarm.kill(swarm["b"].peer_id)
-        lie(swarm, "c", [b"other bytes"])
+        send_instead(swarm, "c", [b"other bytes"])
         with pytest.raises(ForgedError):
             await swarm["a"].get_blob(swarm["c"].peer_id, sha256(DATA), timeout_s=5)
         with pytest.raises(RefusedError) as refused:  # "d" never had it
@@ -147,10 +147,10 @@ async def test_a_state_comes_from_the_next_holder_when_one_is_gone_or_lies(tmp_p
         ("bcd", False),
     ],
 )
-async def test_a_state_is_lost_when_nobody_who_may_have_it_is_silent(
+async def test_state_is_lost_only_when_no_possible_holder_is_unreachable(
     tmp_path: Path, holders: str, lost: bool
 ) -> None:
-    """ "b" is away, and nobody knows yet; "c" has other bytes; "d" never had it."""
+    """Peer "b" is down but not yet detected, "c" has wrong bytes, and "d" never had it."""
 
     async with MemorySwarm(tmp_path, "abcd") as swarm:
         swarm.kill(swarm["b"].peer_id)
@@ -162,7 +162,7 @@ async def test_a_state_is_lost_when_nobody_who_may_have_it_is_silent(
         if not lost:
             with pytest.raises(UnreachableError, match="1 of the peers that may have it do"):
                 await fetch()
-            await asyncio.sleep(NOTICE_S + 1)  # and then it is known to be gone
+            await asyncio.sleep(NOTICE_S + 1)  # until the failure detector notices
         with pytest.raises(RefusedError, match=f"none of the {len(holders)} peers") as refused:
             await fetch()
         assert refused.value.code == common_pb2.REFUSAL_CODE_STATE_LOST
@@ -183,8 +183,8 @@ async def test_a_holder_that_cannot_read_its_disk_has_not_lost_a_state(
         assert await swarm["a"].blobs.fetch(ref, NET, "") == DATA
 
 
-def lie(swarm: MemorySwarm, name: str, parts: Sequence[bytes]) -> None:
-    """The node sends these bytes, whatever is asked for."""
+def send_instead(swarm: MemorySwarm, name: str, parts: Sequence[bytes]) -> None:
+    """Makes the node send these bytes for every request."""
     real = swarm[name].methods["Blob/Get"]
 
     async def run(requests: object, caller: object, write: object) -> None:
@@ -194,18 +194,16 @@ def lie(swarm: MemorySwarm, name: str, parts: Sequence[bytes]) -> None:
     swarm[name].methods["Blob/Get"] = type(real)(run, False, real.timeout_s)
 
 
-async def test_a_sender_without_end_is_cut_off(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+async def test_endless_download_is_cut_off(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(transfers, "BLOB_BYTES_MAX", 1 << 20)
 
     async with MemorySwarm(tmp_path, "ab") as swarm:
-        lie(swarm, "b", [bytes(1 << 19)] * 4)
+        send_instead(swarm, "b", [bytes(1 << 19)] * 4)
         with pytest.raises(ForgedError, match="a state of over"):
             await swarm["a"].get_blob(swarm["b"].peer_id, sha256(DATA), timeout_s=5)
 
 
-async def test_what_the_disk_has_spoiled_is_fetched_anew(tmp_path: Path) -> None:
+async def test_corrupted_local_copy_is_fetched_again(tmp_path: Path) -> None:
     async with MemorySwarm(tmp_path, "ab") as swarm:
         ref = await swarm["a"].blobs.store(DATA, NET, ids(swarm, "b"), "")
         (swarm["a"].store.path / ref.digest.hex()).write_bytes(b"spoiled")
@@ -213,10 +211,10 @@ async def test_what_the_disk_has_spoiled_is_fetched_anew(tmp_path: Path) -> None
         assert swarm["a"].store.get(ref.digest.hex()) == DATA
 
 
-async def test_a_holder_that_falls_silent_is_given_up(tmp_path: Path) -> None:
+async def test_stalled_holder_times_out(tmp_path: Path) -> None:
     async with MemorySwarm(tmp_path, "abc") as swarm:
         await swarm["c"].blobs.store(DATA, NET, [], "")
-        swarm.before.append(lambda it: hang(swarm) if it.to == swarm["b"].peer_id else None)
+        swarm.before.append(lambda letter: hang(swarm) if letter.to == swarm["b"].peer_id else None)
         began = swarm.loop.time()
         assert await swarm["a"].blobs.fetch(ref_to(swarm, "bc"), NET, "") == DATA
         assert swarm.loop.time() - began < 2 * transfers.transfer_s(len(DATA))
@@ -242,7 +240,9 @@ BAD: dict[str, list[vnode_pb2.BlobChunk]] = {
 
 
 @pytest.mark.parametrize("what", BAD)
-async def test_bytes_that_are_not_what_they_say_are_not_kept(tmp_path: Path, what: str) -> None:
+async def test_bytes_that_do_not_match_their_digest_are_not_stored(
+    tmp_path: Path, what: str
+) -> None:
     async with MemorySwarm(tmp_path, "ab") as swarm:
         dialer = swarm["b"].dialer
         contact = PeerContact(swarm["a"].peer_id, (), b"")
@@ -260,7 +260,7 @@ async def test_bytes_that_are_not_what_they_say_are_not_kept(tmp_path: Path, wha
         assert has(swarm, "a", b"")
 
 
-async def test_who_has_no_room_says_so(tmp_path: Path) -> None:
+async def test_peer_without_space_refuses(tmp_path: Path) -> None:
     async with MemorySwarm(tmp_path, "ab") as swarm:
         swarm["b"].store.bytes_max = 1000
         with pytest.raises(RefusedError) as refused:
@@ -269,10 +269,10 @@ async def test_who_has_no_room_says_so(tmp_path: Path) -> None:
 
 
 async def believed(network_id: str, caller: str, claim: common_pb2.Signed) -> None:
-    """Who says that it orchestrates does."""
+    """Accepts every caller as the orchestrator."""
 
 
-async def test_what_no_commit_names_is_let_go_after_a_while(tmp_path: Path) -> None:
+async def test_unreferenced_state_is_deleted_after_a_grace_period(tmp_path: Path) -> None:
     old, named, other, young = b"old", b"named", b"another network's", b"young"
 
     async with MemorySwarm(tmp_path, "ab") as swarm:
@@ -287,7 +287,7 @@ async def test_what_no_commit_names_is_let_go_after_a_while(tmp_path: Path) -> N
             await swarm.ask("a", request, by="b")
             return [has(swarm, "a", data) for data in (old, named, other, young)]
 
-        assert await retain() == [True, True, True, False]  # it may be about to be named
+        assert await retain() == [True, True, True, False]  # a commit may be about to reference it
         await asyncio.sleep(UNNAMED_KEPT_S + 1)
         await holder.store(young, NET, [], "")
         assert await retain() == [False, True, True, True]
@@ -295,7 +295,7 @@ async def test_what_no_commit_names_is_let_go_after_a_while(tmp_path: Path) -> N
         assert await retain() == [False, True, True, False]
 
 
-def test_what_gets_far_smaller_is_sent_so() -> None:
+def test_compressible_state_is_sent_compressed() -> None:
     tokens, noise = bytes(range(9)) * 9000, os.urandom(9000)
     small = transfers.packed(vnode_pb2.BlobChunk(data=tokens))
     assert small.unpacked_bytes == len(tokens) > 10 * len(small.data)
@@ -303,7 +303,7 @@ def test_what_gets_far_smaller_is_sent_so() -> None:
     assert as_it_is == vnode_pb2.BlobChunk(data=noise)
 
 
-def test_chunks_say_once_what_they_are_of() -> None:
+def test_only_the_first_chunk_has_the_header() -> None:
     chunks = list(chunks_of(DATA, sha256(DATA), NET))
     assert b"".join(chunk.data for chunk in chunks) == DATA
     assert max(len(chunk.data) for chunk in chunks) == transfers.CHUNK_BYTES
@@ -312,7 +312,7 @@ def test_chunks_say_once_what_they_are_of() -> None:
     assert [len(chunk.data) for chunk in chunks_of(b"", sha256(b""), NET)] == [0]
 
 
-async def test_with_a_state_url_a_state_is_there_alone(tmp_path: Path) -> None:
+async def test_with_a_state_url_a_state_is_stored_only_there(tmp_path: Path) -> None:
     url = f"file://{tmp_path}/shared"
 
     async with MemorySwarm(tmp_path, "ab") as swarm:
@@ -326,14 +326,14 @@ async def test_with_a_state_url_a_state_is_there_alone(tmp_path: Path) -> None:
 
 @contextmanager
 def lost(match: str) -> Iterator[None]:
-    """Who asks is told, in words and typed, that a state is nowhere to be had."""
+    """Asserts that fetching reports the state as lost, by message and by code."""
     with pytest.raises(RefusedError, match=match) as refused:
         yield
     assert refused.value.code == common_pb2.REFUSAL_CODE_STATE_LOST
 
 
 @pytest.mark.parametrize("spoiled", [b"", DATA[:-1], bytes(len(DATA)), None])
-async def test_a_state_in_a_directory_that_is_cut_off_or_changed_or_gone_is_lost(
+async def test_truncated_changed_or_missing_state_in_a_directory_is_lost(
     tmp_path: Path, spoiled: bytes | None, caplog: pytest.LogCaptureFixture
 ) -> None:
     url = f"file://{tmp_path}/shared"
@@ -350,7 +350,7 @@ async def test_a_state_in_a_directory_that_is_cut_off_or_changed_or_gone_is_lost
             await holder.fetch(ref, NET, url)
         said = [message for message in caplog.messages if str(file) in message]
         assert len(said) == (spoiled is not None), "which file it was, for who looks after it"
-        await holder.store(DATA, NET, [], url)  # who still has it mends it
+        await holder.store(DATA, NET, [], url)  # a peer that still has it repairs it
         assert await holder.fetch(ref, NET, url) == DATA
 
 
@@ -361,9 +361,7 @@ def s3(monkeypatch: pytest.MonkeyPatch) -> Iterator[S3Server]:
         yield server
 
 
-async def test_a_state_in_a_bucket_is_what_its_digest_names_or_is_not_restored(
-    tmp_path: Path, s3: S3Server
-) -> None:
+async def test_state_in_a_bucket_is_verified_by_its_digest(tmp_path: Path, s3: S3Server) -> None:
     url = "s3://states/nets"
     key = f"nets/states/{sha256(DATA).hex()}"
 
@@ -374,7 +372,7 @@ async def test_a_state_in_a_bucket_is_what_its_digest_names_or_is_not_restored(
         assert not has(swarm, "a")
         fetch = partial(swarm["b"].blobs.fetch, ref, NET, url)
         assert await fetch() == DATA
-        s3.objects[key] = DATA[:-1]  # cut off, and by nobody's fault that shows
+        s3.objects[key] = DATA[:-1]  # silently truncated
         with lost(r"in s3://states/nets is damaged$"):
             await fetch()
         assert await swarm["a"].blobs.store(DATA, NET, [], url) == ref
@@ -391,7 +389,7 @@ async def test_a_state_in_a_bucket_is_what_its_digest_names_or_is_not_restored(
 @pytest.mark.parametrize(
     ("fault", "why"), [("503", "it answers 503 Service Unavailable"), ("short", "was truncated")]
 )
-async def test_a_bucket_that_fails_is_said_in_one_sentence(
+async def test_bucket_failure_is_reported_in_one_sentence(
     tmp_path: Path, s3: S3Server, fault: str, why: str
 ) -> None:
     url = "s3://states"
@@ -408,11 +406,11 @@ async def test_a_bucket_that_fails_is_said_in_one_sentence(
             assert len(s3.objects) == 1
 
 
-# What was there before the node started
+# Blobs found at startup
 
 
 def restarted(swarm: MemorySwarm, directory: Path, bytes_max: int, **ages_s: float) -> BlobService:
-    """A keeper that finds blobs, each made of its own name, written so long ago."""
+    """A holder that starts with blobs of the given ages; each contains its own name."""
     store = BlobStore(directory, 1 << 30)
     for text, age_s in ages_s.items():
         path = store.path / store.put(text.encode())
@@ -436,13 +434,13 @@ def left(directory: Path, *texts: str) -> list[str]:
 
 
 @pytest.mark.runs_on("virtual asyncio", limit_s=10 * UNKNOWN_KEPT_S)
-async def test_what_nobody_names_while_a_node_runs_for_a_month_goes(tmp_path: Path) -> None:
-    """Not before: it may have been off for longer than that."""
+async def test_unreferenced_blob_is_deleted_after_a_month_of_uptime(tmp_path: Path) -> None:
+    """Not earlier, because the node may have been off for longer than that."""
     texts = ("old", "named", "young")
 
     async with MemorySwarm(tmp_path, "ab") as swarm:
         month = UNKNOWN_KEPT_S
-        for node in swarm.nodes.values():  # who looks after nothing need not look around
+        for node in swarm.nodes.values():  # idle nodes need not poll
             await node.run(node.orchestrator.close())
             await node.run(node.datasets.close())
         holder = restarted(swarm, tmp_path / "x", 1000, old=month + 60, named=month + 60, young=60)
@@ -451,11 +449,11 @@ async def test_what_nobody_names_while_a_node_runs_for_a_month_goes(tmp_path: Pa
         await asyncio.sleep(month + 1)
         await retain(swarm, holder, b"else", network="1" * 32)
         assert left(tmp_path / "x", *texts) == ["named"]
-        await retain(swarm, holder, b"else")  # its commits no longer name it
+        await retain(swarm, holder, b"else")  # its commits no longer reference it
         assert left(tmp_path / "x", *texts) == []
 
 
-async def test_where_there_is_no_room_the_oldest_unnamed_goes_first(tmp_path: Path) -> None:
+async def test_oldest_unreferenced_blob_is_evicted_first(tmp_path: Path) -> None:
     texts = ("oldest", "older", "old", "named")
 
     async with MemorySwarm(tmp_path, "ab") as swarm:
@@ -463,23 +461,24 @@ async def test_where_there_is_no_room_the_oldest_unnamed_goes_first(tmp_path: Pa
             swarm, tmp_path / "x", 30, older=300, old=200, oldest=400, named=900
         )  # 5 + 3 + 6 + 5 bytes
         await retain(swarm, holder, b"named")
-        with pytest.raises(ResourceError, match="no space"):  # a network may still name them
+        with pytest.raises(ResourceError, match="no space"):  # a network may still reference them
             await holder.store(b"1" * 20, NET, [], "")
         await asyncio.sleep(SETTLING_S)
         await holder.store(b"1" * 20, NET, [], "")
         assert left(tmp_path / "x", *texts) == ["old", "named"]
-        with pytest.raises(ResourceError, match="no space"):  # all that could go is gone
+        with pytest.raises(ResourceError, match="no space"):  # everything evictable is gone
             await holder.store(b"2" * 11, NET, [], "")
         assert left(tmp_path / "x", *texts) == ["named"]
         await asyncio.sleep(UNNAMED_KEPT_S + 1)
         await holder.store(b"2" * 11, NET, [], "")
         assert left(tmp_path / "x", "1" * 20, "2" * 11, *texts) == ["2" * 11, "named"]
-        with pytest.raises(ResourceError, match="no space"):  # not if all of it went
+        # it would not fit even in an empty store
+        with pytest.raises(ResourceError, match="no space"):
             await holder.store(b"3" * 31, NET, [], "")
         assert left(tmp_path / "x", "2" * 11) == ["2" * 11]
 
 
-async def test_a_blob_of_two_networks_goes_with_the_second(tmp_path: Path) -> None:
+async def test_blob_of_two_networks_is_deleted_with_the_second(tmp_path: Path) -> None:
     async with MemorySwarm(tmp_path, "ab") as swarm:
         holder = swarm["a"].blobs
         holder.check_claimant = believed
@@ -493,7 +492,7 @@ async def test_a_blob_of_two_networks_goes_with_the_second(tmp_path: Path) -> No
 
 
 @pytest.mark.parametrize("network", ["", "0" * 31, "../" + "0" * 29, "A" * 32])
-async def test_only_networks_have_blobs(tmp_path: Path, network: str) -> None:
+async def test_blob_owner_must_be_a_network_id(tmp_path: Path, network: str) -> None:
     async with MemorySwarm(tmp_path, "ab") as swarm:
         with pytest.raises(RefusedError, match="is not a network id"):
             await swarm["b"].put_blob(swarm["a"].peer_id, DATA, network_id=network, timeout_s=5)
@@ -503,10 +502,10 @@ async def test_only_networks_have_blobs(tmp_path: Path, network: str) -> None:
             await swarm.ask("a", request)
 
 
-async def test_a_large_state_is_hashed_beside_the_event_loop_and_once(
+async def test_large_state_is_hashed_once_and_off_the_event_loop(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    threads, hashed = [0], list[int]()  # how many threads would run, and did at each hash
+    threads, hashed = [0], list[int]()  # threads running now, and at each hash
     run = ProcessLoop.run_in_executor
 
     def in_a_thread(loop: ProcessLoop, *work: Any) -> asyncio.Future[Any]:
@@ -527,6 +526,6 @@ async def test_a_large_state_is_hashed_beside_the_event_loop_and_once(
 
     async with MemorySwarm(tmp_path, "abc") as swarm:
         await swarm["a"].blobs.store(DATA, NET, ids(swarm, "b"), "")
-        assert len(hashed) == 2  # by who has it, and by who gets it
+        assert len(hashed) == 2  # once by the sender and once by the receiver
         assert await swarm["c"].blobs.fetch(ref_to(swarm, "b"), NET, "") == DATA
         assert hashed == [1, 1, 1]

@@ -1,4 +1,4 @@
-"""Blobs on disk: whole or not there, within a quota, never believed unread."""
+"""Blobs on disk: atomic writes, a quota, and verification on read."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ def store(tmp_path: Path) -> BlobStore:
     return BlobStore(tmp_path / "a" / "blobs", bytes_max=1000)
 
 
-def test_what_is_put_is_got(store: BlobStore) -> None:
+def test_put_then_get(store: BlobStore) -> None:
     digest = store.put(b"state")
     assert digest == hashlib.sha256(b"state").hexdigest()
     assert store.get(digest) == b"state"
@@ -39,29 +39,29 @@ def test_a_second_process_sees_it(store: BlobStore) -> None:
 
 
 @pytest.mark.parametrize("spoiled", [b"", b"stat", b"statE", b"state+"])
-def test_what_the_disk_spoiled_is_deleted(store: BlobStore, spoiled: bytes) -> None:
+def test_corrupted_blob_is_deleted(store: BlobStore, spoiled: bytes) -> None:
     digest = store.put(b"state")
     (store.path / digest).write_bytes(spoiled)
     with pytest.raises(NotFoundError, match="damaged"):
         store.get(digest)
     assert not store.has(digest)
     (store.path / digest).write_bytes(spoiled)
-    store.put(b"state")  # mends it
+    store.put(b"state")  # repairs it
     assert store.get(digest) == b"state"
 
 
-def test_the_quota_holds(store: BlobStore) -> None:
+def test_quota_is_enforced(store: BlobStore) -> None:
     first = store.put(b"a" * 600)
     with pytest.raises(ResourceError, match="no space for a state of 401 B"):
         store.put(b"b" * 401)
-    store.put(b"a" * 600)  # is there already
+    store.put(b"a" * 600)  # already stored
     store.put(b"c" * 400)
     assert store.used_bytes() == 1000
     store.drop(first)
     store.put(b"b" * 401)
 
 
-def test_a_large_directory_is_not_counted_at_each_state(
+def test_large_directory_is_not_recounted_for_each_put(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     store = BlobStore(tmp_path, 100_000)
@@ -75,7 +75,7 @@ def test_a_large_directory_is_not_counted_at_each_state(
         store.put(b"one more")
 
 
-def test_threads_together_do_not_pass_the_quota(store: BlobStore) -> None:
+def test_concurrent_puts_do_not_exceed_the_quota(store: BlobStore) -> None:
     def put(number: int) -> bool:
         try:
             store.put(bytes([number]) * 300)
@@ -102,7 +102,7 @@ def test_a_full_disk_leaves_nothing_behind(
     store.put(b"state")
 
 
-def test_what_a_crash_has_left_is_tidied_away(store: BlobStore) -> None:
+def test_tidy_deletes_partial_files(store: BlobStore) -> None:
     keep = store.put(b"keep")
     (store.path / ".put-crashed").write_bytes(b"half")
     (store.path / "notes.txt").write_bytes(b"somebody's")
@@ -110,7 +110,7 @@ def test_what_a_crash_has_left_is_tidied_away(store: BlobStore) -> None:
     assert sorted(os.listdir(store.path)) == sorted([keep, "notes.txt"])
 
 
-def test_when_each_was_written(store: BlobStore) -> None:
+def test_write_times_are_reported(store: BlobStore) -> None:
     one, other = store.put(b"one"), store.put(b"other")
     (store.path / "notes.txt").write_bytes(b"somebody's")
     os.utime(store.path / one, (1000.0, 1000.0))
@@ -120,9 +120,7 @@ def test_when_each_was_written(store: BlobStore) -> None:
     assert written[other] > 1000.0
 
 
-def test_a_digest_that_is_known_is_not_worked_out_again(
-    store: BlobStore, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_given_digest_is_not_recomputed(store: BlobStore, monkeypatch: pytest.MonkeyPatch) -> None:
     digest = hashlib.sha256(b"state").hexdigest()
     with monkeypatch.context() as patched:
         patched.setattr(hashlib, "sha256", lambda data: pytest.fail("hashed"))
@@ -130,7 +128,7 @@ def test_a_digest_that_is_known_is_not_worked_out_again(
     assert store.get(digest) == b"state"
 
 
-def test_only_what_room_could_mend_is_want_of_room(
+def test_no_room_error_is_raised_only_if_eviction_could_help(
     store: BlobStore, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     store.put(b"a" * 600)
@@ -154,13 +152,13 @@ def test_only_what_room_could_mend_is_want_of_room(
 @pytest.mark.parametrize(
     "digest", ["", "..", "../" + "a" * 61, "A" * 64, "a" * 63, "a" * 64 + "\n"]
 )
-def test_a_digest_is_no_path(store: BlobStore, digest: str) -> None:
+def test_digest_cannot_be_a_path(store: BlobStore, digest: str) -> None:
     for use in (store.get, store.has, store.drop):
         with pytest.raises(MalformedError):
             use(digest)
 
 
-def test_a_place_that_is_none(tmp_path: Path) -> None:
+def test_unusable_directory_is_reported(tmp_path: Path) -> None:
     (tmp_path / "file").write_text("")
     with pytest.raises(ResourceError, match="cannot store states"):
         BlobStore(tmp_path / "file" / "blobs", 1)

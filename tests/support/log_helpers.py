@@ -1,4 +1,4 @@
-"""What the tests of the log share: keys, a manifest, and entries made by hand."""
+"""Keys, a manifest and ready-made entries for the tests of the log."""
 
 from __future__ import annotations
 
@@ -36,7 +36,7 @@ def manifest(
     spec_digest: bytes = sha256(GRAPH),
     **fields: Any,
 ) -> common_pb2.Signed:
-    """On `keepers`, or else in a store."""
+    """A manifest for a log on `log_replicas`, or else in a store."""
     body = records_pb2.Manifest(
         owner=OWNER.public_key,
         name="digits",
@@ -63,7 +63,7 @@ def states(text: str = "state") -> dict[str, common_pb2.BlobRef]:
 
 
 def claim(history: History, pair: KeyPair, signed: common_pb2.Signed = OPEN, **more: Any) -> Any:
-    """The next claim by `pair`, on itself; with the genesis where it is the first."""
+    """The next claim by `pair`, placing the VNode on itself; the first has the genesis."""
     given: dict[str, Any] = {"placement": {"fc1": pair.peer_id}} | more
     if not history.term:
         given.setdefault("genesis", GENESIS)
@@ -82,7 +82,7 @@ def claimed(pair: KeyPair, signed: common_pb2.Signed = OPEN, *, commits: int = 0
 def proof_of(
     history: History, signed: common_pb2.Signed, pairs: Mapping[str, KeyPair], round_: int = 1
 ) -> log_pb2.Proof:
-    """The proof that the first majority of the keepers of the history's next slot gives."""
+    """A proof from the first quorum of the replicas of the history's next slot."""
     log_replicas = log_replicas_of_next(history, signed)
     ballot = log_pb2.Ballot(round=round_, proposer=log_replicas[0])
     voters = log_replicas[: majority(log_replicas)]
@@ -102,7 +102,7 @@ def proofs_of(history: History, pairs: Mapping[str, KeyPair]) -> dict[int, log_p
 def resign(
     pair: KeyPair, signed: common_pb2.Signed, **changes: object
 ) -> tuple[common_pb2.Signed, log_pb2.LogEntry]:
-    """The entry with fields changed, of the entry or of its claim, signed anew."""
+    """Re-signs an entry after changing fields of it or of its claim."""
     entry = log_pb2.LogEntry.FromString(signed.payload)
     for name, value in changes.items():
         part: Any = entry if name in log_pb2.LogEntry.DESCRIPTOR.fields_by_name else entry.claim

@@ -1,11 +1,10 @@
-"""Is today's protocol still readable by yesterday's peers?
+"""Checks that the protocol is still compatible with released peers.
 
     python tests/wire/breaking.py            checks proto/ against tests/wire/v1.json
     python tests/wire/breaking.py --accept   writes v1.json, after an addition
 
-A field's number, type, label and name, an enum's values and a service's methods
-may be added to, and never changed or taken away (protobuf.dev, "Updating A
-Message Type").
+Fields, enum values and methods may be added. A field's number, type, label and name must never
+change, and nothing may be removed (protobuf.dev, "Updating A Message Type").
 """
 
 from __future__ import annotations
@@ -23,7 +22,7 @@ FILES = sorted(path.stem for path in (HERE.parents[1] / "proto/p2pnet/v1").glob(
 
 
 def describe() -> dict[str, str]:
-    """Every part of the protocol that a peer can see: its full name and what it is."""
+    """Maps the full name of every part of the protocol that peers can see to its definition."""
     out: dict[str, str] = {}
     for name in FILES:
         module = importlib.import_module(f"p2pnet.v1.{name}_pb2")
@@ -64,7 +63,7 @@ def _enum(enum: EnumDescriptor, out: dict[str, str]) -> None:
 
 
 def changes(old: dict[str, str], new: dict[str, str]) -> list[str]:
-    """What of `old` is no longer so, a line each."""
+    """The parts of `old` that were changed or removed, one line each."""
     lines = []
     for name, what in sorted(old.items()):
         if name not in new:

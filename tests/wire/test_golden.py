@@ -1,7 +1,7 @@
-"""Bytes that v1 peers put on the wire, into the DHT and on their disks, as they were when v1 began.
+"""Golden bytes: what the first v1 peers put on the wire, into the DHT and on their disks.
 
-Whoever changes one of them breaks every peer, record, log, state and data dir that exists.
-`python tests/wire/test_golden.py` prints the file anew, for a message that is added.
+Changing any of them breaks all existing peers, records, logs, states and data directories. After
+adding a message, `python tests/wire/test_golden.py` prints the new file.
 """
 
 from __future__ import annotations
@@ -85,7 +85,7 @@ def step_id() -> vnode_pb2.StepId:
 
 
 def training_log() -> Log:
-    """A network's log of one claim and one commit, on one keeper."""
+    """A network's log with one claim and one commit, on one replica."""
     log = Log(small_graph(), log_replicas=["keeper"])
     log.claim("orchestrator", dict.fromkeys(log.graph.vnodes(), "host"))
     log.commit("orchestrator", 3)
@@ -93,7 +93,7 @@ def training_log() -> Log:
 
 
 def files() -> dict[str, bytes]:
-    """The files of a data dir, by what they hold."""
+    """The files of a data directory, by their kind."""
     log = training_log()
     member_record = build_member_record(
         HOST, incarnation=1, sequence=2, addrs=("/ip4/127.0.0.1/tcp/4001",)
@@ -116,7 +116,7 @@ def files() -> dict[str, bytes]:
 
 
 def examples() -> dict[str, bytes | str]:
-    """One of each thing that outlives a process or crosses the wire."""
+    """One example of everything that is persisted or sent."""
     array = np.arange(6, dtype=np.float32).reshape(2, 3) / 4
     network_id = network_id_of(manifest())
     tensor, payload = encode(array, RAW)
@@ -168,15 +168,15 @@ def text(value: bytes | str) -> str:
 
 
 @pytest.mark.parametrize("name", sorted(examples()))
-def test_the_bytes_are_those_of_v1(name: str) -> None:
+def test_bytes_match_v1(name: str) -> None:
     assert text(examples()[name]) == json.loads(GOLDEN.read_text())[name]
 
 
-def test_every_golden_thing_is_still_made() -> None:
+def test_every_golden_example_is_still_generated() -> None:
     assert sorted(examples()) == sorted(json.loads(GOLDEN.read_text()))
 
 
-def test_what_was_written_then_is_read_now() -> None:
+def test_v1_messages_are_still_readable() -> None:
     golden = json.loads(GOLDEN.read_text())
     network_id = golden["network id"]
     record = common_pb2.Signed.FromString(bytes.fromhex(golden["allocation"]))
@@ -193,7 +193,7 @@ def test_what_was_written_then_is_read_now() -> None:
     )
 
 
-def test_a_data_dir_of_then_is_opened_now() -> None:
+def test_v1_data_dir_still_opens() -> None:
     golden = json.loads(GOLDEN.read_text())
     stored = {name: bytes.fromhex(golden[name]) for name in files()}
     log = training_log()
@@ -221,7 +221,7 @@ def test_a_data_dir_of_then_is_opened_now() -> None:
     assert tuple(history.entries) == log.entries
 
 
-def test_a_changed_protocol_is_noticed() -> None:
+def test_breaking_protocol_change_is_detected() -> None:
     old = breaking.describe()
     assert breaking.changes(old, old) == []
     for name in ("p2pnet.v1.Tensor#4", "p2pnet.v1.VNode.Hops", "p2pnet.v1.Codec=1"):

@@ -84,7 +84,7 @@ CASES: list[tuple[str, dict[str, Any], Shape]] = [
 
 
 @pytest.mark.parametrize(("name", "written", "sample"), CASES)
-def test_shapes_and_parameters_are_torchs(
+def test_shapes_and_parameters_match_torch(
     name: str, written: dict[str, Any], sample: Shape
 ) -> None:
     component = COMPONENTS[name]
@@ -129,7 +129,9 @@ def test_shapes_and_parameters_are_torchs(
         ),
     ],
 )
-def test_what_torch_refuses_does_not_fit(name: str, written: dict[str, Any], sample: Shape) -> None:
+def test_shapes_that_torch_rejects_are_rejected(
+    name: str, written: dict[str, Any], sample: Shape
+) -> None:
     config = fill("node", COMPONENTS[name].keys, written)
     with pytest.raises((RuntimeError, IndexError, ValueError)):
         getattr(nn, name)(**config)(torch.zeros(2, *sample))
@@ -141,7 +143,7 @@ def test_what_torch_refuses_does_not_fit(name: str, written: dict[str, Any], sam
     ("name", "written", "sample"),
     [("Flatten", {"start_dim": -3}, (2, 3)), ("Softmax", {"dim": -3}, (2, 3)), ("Flatten", {}, ())],
 )
-def test_the_batch_dimension_stays_as_it_is(
+def test_batch_dimension_cannot_be_changed(
     name: str, written: dict[str, Any], sample: Shape
 ) -> None:
     config = fill("node", COMPONENTS[name].keys, written)
@@ -260,7 +262,7 @@ OTHERS: list[tuple[str, dict[str, Any], list[Shape], Shape | None]] = [
 
 
 @pytest.mark.parametrize(("name", "written", "samples", "expected"), OTHERS)
-def test_shapes_of_what_torch_has_no_class_for(
+def test_shapes_of_layers_without_a_torch_class(
     name: str, written: dict[str, Any], samples: list[Shape], expected: Shape | None
 ) -> None:
     component = COMPONENTS[name]
@@ -278,16 +280,16 @@ def test_shapes_of_what_torch_has_no_class_for(
 
 @pytest.mark.parametrize("prediction", [(10,), (10, 4)])
 @pytest.mark.parametrize("name", [name for name in LOSSES if name != GIVEN_GRADIENT])
-def test_targets_are_what_torchs_loss_takes(name: str, prediction: Shape) -> None:
+def test_targets_match_torch_losses(name: str, prediction: Shape) -> None:
     config = fill("loss", LOSSES[name].keys, {})
     shape, dtype = LOSSES[name].target(config, prediction)
     target = torch.zeros(2, *shape, dtype=getattr(torch, dtype))
-    config = {key: it for key, it in config.items() if it != () and key != "class_dim"}
+    config = {key: value for key, value in config.items() if value != () and key != "class_dim"}
     loss = getattr(nn, name)(**config)(torch.zeros(2, *prediction), target)
     assert loss.shape == ()
 
 
-def test_a_given_gradient_is_the_gradient_to_the_bit() -> None:
+def test_given_gradient_is_passed_on_exactly() -> None:
     generator = torch.Generator().manual_seed(3)
     prediction = torch.randn(4, 10, generator=generator, requires_grad=True)
     gradient = torch.randn(4, 10, generator=generator)
@@ -299,7 +301,7 @@ def test_a_given_gradient_is_the_gradient_to_the_bit() -> None:
 
 
 @pytest.mark.parametrize("name", list(OPTIMIZERS))
-def test_optimizers_defaults_and_state_are_torchs(name: str) -> None:
+def test_optimizer_defaults_and_state_match_torch(name: str) -> None:
     kind = OPTIMIZERS[name]
     signature = inspect.signature(getattr(torch.optim, name)).parameters
     for key, value in fill("optimizer", kind.keys, {}).items():
@@ -325,12 +327,12 @@ OURS = (
 )  # fmt: skip
 
 
-def test_the_usual_epsilon_is_float32s() -> None:
+def test_default_epsilon_is_that_of_float32() -> None:
     config = fill("n", COMPONENTS["RMSNorm"].keys, {"normalized_shape": 2})
     assert config["eps"] == torch.finfo(torch.float32).eps
 
 
-def test_component_defaults_are_torchs() -> None:
+def test_component_defaults_match_torch() -> None:
     for name, component in {**COMPONENTS, **LOSSES}.items():
         for key in component.keys:
             signature = inspect.signature(getattr(nn, name, object)).parameters
@@ -386,20 +388,20 @@ def test_a_bad_config_names_node_key_and_what_was_expected(
         ({"betas": [0.9]}, "two numbers"),
     ],
 )
-def test_a_bad_optimizer_is_named(written: dict[str, Any], words: str) -> None:
+def test_error_names_a_bad_optimizer(written: dict[str, Any], words: str) -> None:
     with pytest.raises(SpecError, match=r"^optimizer expects") as error:
         fill("optimizer", OPTIMIZERS["Adam"].keys, written)
     assert words in str(error.value)
 
 
-def test_few_characters_do_not_stand_for_a_hosts_memory() -> None:
+def test_compressed_constants_cannot_exhaust_memory() -> None:
     shape = [1 << 20]  # 4 MiB each
     config = {"shape": shape, "data": pack_constant(bytes(4 << 20))}
     assert len(str(config["data"])) < 6000
     nodes = [
         {"id": f"c{n}", "type": "Constant", "config": config, "inputs": ["x"]} for n in range(17)
     ]
-    last = {"id": "sum", "type": "Add", "inputs": [it["id"] for it in nodes]}
+    last = {"id": "sum", "type": "Add", "inputs": [node["id"] for node in nodes]}
     spec = {
         "name": "n", "inputs": {"x": {"shape": [1]}}, "nodes": [*nodes, last],
         "loss": {"id": "loss", "type": "MSELoss"}, "optimizer": {"type": "SGD"},

@@ -1,4 +1,4 @@
-"""Keepers and proposers: the rules of one keeper, and what one proposer makes of answers."""
+"""Paxos: the rules of one acceptor, and how one proposer handles replies."""
 
 from __future__ import annotations
 
@@ -57,7 +57,7 @@ def log_replica_of(name: str) -> LogReplica:
 
 
 def log_of(pair: KeyPair, *log_replicas: str, commits: int = 0) -> History:
-    """A history on `keepers`, by default all three."""
+    """A history with the given replicas, by default all three."""
     return given.claimed(pair, open_to_all(*log_replicas), commits=commits)
 
 
@@ -77,7 +77,7 @@ def accept(pair: KeyPair, round_: int, entry: common_pb2.Signed) -> Accept:
 
 
 def learn(pair: KeyPair, history: History, first: int = 1) -> Learn:
-    """A lesson: what the history holds from a slot on."""
+    """A Learn request with the history's entries from a slot on."""
     proofs = given.proofs_of(history, PAIRS)
     request = log_pb2.LearnRequest(
         network_id=history.network_id,
@@ -88,7 +88,7 @@ def learn(pair: KeyPair, history: History, first: int = 1) -> Learn:
 
 
 def ask(log_replica: LogReplica, event: Event) -> tuple[object, list[Persist]]:
-    """The reply, and what had to be kept before it."""
+    """Returns the reply, and the effects that must be persisted before it."""
     *persists, reply = log_replica.handle(event, 0.0)
     log_replica.check()
     assert isinstance(reply, Reply)
@@ -101,10 +101,10 @@ def first_claim(pair: KeyPair, **more: Any) -> common_pb2.Signed:
     return entry
 
 
-# --- one keeper ---------------------------------------------------------------
+# --- one acceptor ---
 
 
-def test_a_promise_and_an_acceptance_are_kept_before_they_are_told() -> None:
+def test_promise_and_acceptance_are_persisted_before_the_reply() -> None:
     log_replica = log_replica_of(K1)
     reply, kept = ask(log_replica, prepare(A, 1))
     assert reply.promised
@@ -117,7 +117,7 @@ def test_a_promise_and_an_acceptance_are_kept_before_they_are_told() -> None:
     assert kept == []
 
 
-def test_a_promise_holds_and_names_what_was_accepted() -> None:
+def test_promise_is_binding_and_reports_the_accepted_entry() -> None:
     log_replica = log_replica_of(K1)
     ask(log_replica, prepare(A, 1))
     ask(log_replica, accept(A, 1, first_claim(A)))
@@ -130,7 +130,7 @@ def test_a_promise_holds_and_names_what_was_accepted() -> None:
     assert not ask(log_replica, prepare(B, 2))[0].promised  # never the same ballot twice
 
 
-def test_what_is_decided_is_told_and_the_next_slot_opens() -> None:
+def test_decided_entry_is_reported_and_the_next_slot_opens() -> None:
     log_replica, history = log_replica_of(K1), log_of(A, commits=3)
     assert ask(log_replica, learn(A, history))[1] == [
         Persist(NETWORK, slot, log_replica.dump()[NETWORK, slot]) for slot in range(1, 5)
@@ -144,14 +144,14 @@ def test_what_is_decided_is_told_and_the_next_slot_opens() -> None:
     assert list(read.entries) == history.entries[2:]
 
 
-def test_learning_out_of_order_waits_for_what_is_missing() -> None:
+def test_learning_stops_at_a_gap() -> None:
     log_replica, history = log_replica_of(K1), log_of(A, commits=2)
     ask(log_replica, learn(A, log_of(A)))
     assert ask(log_replica, learn(A, history, first=3))[1] == []
     assert len(ask(log_replica, learn(A, history))[1]) == 2
 
 
-def test_a_keeper_is_the_same_after_a_restart() -> None:
+def test_replica_state_survives_a_restart() -> None:
     history = log_of(A, commits=2)
     log_replica, disk = log_replica_of(K1), {}
     for event in (
@@ -171,7 +171,7 @@ def test_a_keeper_is_the_same_after_a_restart() -> None:
 
 
 @pytest.mark.parametrize("damage", ["bytes", "gap", "entry"])
-def test_a_damaged_record_is_named(damage: str) -> None:
+def test_error_names_the_damaged_record(damage: str) -> None:
     log_replica = log_replica_of(K1)
     ask(log_replica, learn(A, log_of(A, commits=2)))
     disk = log_replica.dump()
@@ -185,7 +185,7 @@ def test_a_damaged_record_is_named(damage: str) -> None:
         LogReplica.load(PAIRS[K1], disk)
 
 
-def test_a_keeper_refuses_what_cannot_count() -> None:
+def test_replica_refuses_invalid_requests() -> None:
     history = log_of(A, commits=1)
     log_replica = log_replica_of(K1)
     ask(log_replica, learn(A, history))
@@ -213,7 +213,7 @@ def test_a_keeper_refuses_what_cannot_count() -> None:
         assert log_replica.dump() == before
 
 
-def test_only_whom_the_owner_grants_may_write() -> None:
+def test_only_granted_peers_may_write() -> None:
     closed = given.manifest(A, log_replicas=[K1])
     network = given.network_of(closed)
     log_replica = log_replica_of(K1)
@@ -226,7 +226,7 @@ def test_only_whom_the_owner_grants_may_write() -> None:
     assert refused.value.code == common_pb2.REFUSAL_CODE_NOT_GRANTED
 
 
-def test_whom_the_log_does_not_name_does_not_keep_it() -> None:
+def test_peer_that_the_log_does_not_name_refuses_to_replicate_it() -> None:
     other = open_to_all(K2, K3)
     claim = given.claim(History(given.network_of(other)), A, other, log_replicas=[K1])
     request = accept(A, 1, claim).request
@@ -239,7 +239,7 @@ def test_whom_the_log_does_not_name_does_not_keep_it() -> None:
         stranger.handle(prepare(A, 1, slot=2, network=given.network_of(other)), 0.0)
 
 
-def lies() -> list[object]:
+def forged_proofs() -> list[object]:
     history = log_of(A)
     fake = given.claim(history, A, OPEN, reason="fake")
     honest = given.proof_of(history, fake, PAIRS)
@@ -272,11 +272,11 @@ def lies() -> list[object]:
     ]
 
 
-@pytest.mark.parametrize(("fake", "proof", "words"), lies())
-def test_nobody_lengthens_a_log_without_a_majority(
+@pytest.mark.parametrize(("fake", "proof", "words"), forged_proofs())
+def test_log_cannot_be_extended_without_a_quorum(
     fake: common_pb2.Signed, proof: log_pb2.Proof | None, words: str
 ) -> None:
-    """An orchestrator that the owner has granted signs claims for itself, as it likes."""
+    """An orchestrator with the owner's grant signs arbitrary claims for itself."""
     history, log_replica = log_of(A), log_replica_of(K1)
     ask(log_replica, learn(A, history))
     before = log_replica.dump()
@@ -288,7 +288,7 @@ def test_nobody_lengthens_a_log_without_a_majority(
     with pytest.raises(RemoteError, match=words):
         log_replica.handle(Learn(A.peer_id, request), 0.0)
     assert log_replica.dump() == before
-    # Nor is a proposer misled by a keeper that says so.
+    # A replica that reports it as decided does not mislead a proposer either.
     proposer = Proposer(
         B.peer_id,
         history,
@@ -302,7 +302,7 @@ def test_nobody_lengthens_a_log_without_a_majority(
     assert proposer.handle(Answered(K1, send.requests[0], told), 0.0) == []  # type: ignore[arg-type]
 
 
-def test_a_refused_lesson_takes_no_room() -> None:
+def test_refused_learn_request_uses_no_space() -> None:
     log_replica, lesson = log_replica_of(K1), learn(A, log_of(A))
     lesson.request.proofs[0].ballot.round = 7
     with pytest.raises(ForgedError, match="has an invalid signature of"):
@@ -314,7 +314,7 @@ def test_a_refused_lesson_takes_no_room() -> None:
         log_replica.handle(lesson, 0.0)
 
 
-def test_a_keeper_that_lags_is_taught_from_where_it_is() -> None:
+def test_lagging_replica_is_caught_up_from_its_own_position() -> None:
     history = log_of(A, commits=99)
     proofs = given.proofs_of(history, PAIRS)
     entry = new_commit(history, A, 5000, given.states())
@@ -329,7 +329,7 @@ def test_a_keeper_that_lags_is_taught_from_where_it_is() -> None:
     assert again == request
 
 
-def test_a_vote_that_is_not_the_keepers_does_not_count() -> None:
+def test_vote_with_an_invalid_signature_is_ignored() -> None:
     history = log_of(A)
     entry = given.claim(history, B, OPEN)
     proposer = Proposer(B.peer_id, history, entry, rng=random.Random(1), proofs={})
@@ -351,7 +351,7 @@ def test_a_vote_that_is_not_the_keepers_does_not_count() -> None:
 def run_quietly(
     proposer: Proposer, log_replicas: dict[str, LogReplica], dead: Sequence[str] = ()
 ) -> object:
-    """Every message arrives at once; returns the result."""
+    """Delivers every message immediately; returns the result."""
     queue: list[object] = list(proposer.handle(Begin(), 0.0))
     now, result = 0.0, None
     while True:
@@ -399,13 +399,13 @@ def missed(proposer: Proposer, send: Send, now: float) -> Sequence[object]:
     return proposer.handle(Missed(send.log_replica, last, "unreachable"), now)
 
 
-def test_an_entry_is_decided_by_a_majority_and_the_new_keepers_hear_it_all() -> None:
+def test_quorum_decides_an_entry_and_new_replicas_get_the_whole_log() -> None:
     history = given.claimed(A, OPEN)
     history.add(new_commit(history, A, 20, given.states(), log_replicas=[K1, K2]))
     history.add(new_commit(history, A, 40, given.states()))
     log_replicas = {name: log_replica_of(name) for name in (K1, K2, K3)}
     entry = new_commit(history, A, 60, given.states(), log_replicas=[K1, K3])
-    # K1 and K2 know nothing of the log yet: they are taught on the way.
+    # K1 and K2 do not have the log yet, and are caught up during the round.
     proofs = given.proofs_of(history, PAIRS)
     proposer = Proposer(A.peer_id, history, entry, rng=random.Random(1), proofs=proofs)
     result = run_quietly(proposer, log_replicas)
@@ -418,7 +418,7 @@ def test_an_entry_is_decided_by_a_majority_and_the_new_keepers_hear_it_all() -> 
         assert known.entries == [*history.entries, entry]
 
 
-def test_former_keepers_hear_that_others_have_the_log() -> None:
+def test_former_replicas_learn_that_the_log_has_moved() -> None:
     history = History(NETWORK)
     history.add(first_claim(A, log_replicas=[K3]))
     log_replicas = {name: log_replica_of(name) for name in (K1, K2, K3)}
@@ -434,7 +434,7 @@ def test_former_keepers_hear_that_others_have_the_log() -> None:
         assert known.entries == [*history.entries, entry]
 
 
-def test_a_minority_of_dead_keepers_does_not_matter_and_a_majority_does() -> None:
+def test_proposer_tolerates_a_dead_minority_but_not_a_dead_majority() -> None:
     for dead, kind in (([K2], Decided), ([K1, K2], Failed)):
         log_replicas = {name: log_replica_of(name) for name in (K1, K2, K3)}
         proposer = Proposer(
@@ -451,10 +451,10 @@ def test_a_minority_of_dead_keepers_does_not_matter_and_a_majority_does() -> Non
     assert "not decided in 4 rounds: it takes 2 of 3 replicas" in result.reason
 
 
-def test_who_comes_late_is_told_who_won() -> None:
+def test_late_proposer_adopts_the_accepted_entry() -> None:
     log_replicas = {name: log_replica_of(name) for name in (K1, K2, K3)}
     ours, theirs = first_claim(A), first_claim(B)
-    # B's entry reached a majority, but B died before telling anybody.
+    # B's entry reached a quorum, but B crashed before announcing it.
     for name in (K1, K2):
         ask(log_replicas[name], prepare(B, 1))
         ask(log_replicas[name], accept(B, 1, theirs))
@@ -471,7 +471,7 @@ def test_who_comes_late_is_told_who_won() -> None:
 
 
 @pytest.mark.parametrize("order", [(K1, K2), (K2, K1)])
-def test_of_two_accepted_entries_the_one_under_the_higher_ballot_is_proposed(
+def test_accepted_entry_with_the_higher_ballot_is_proposed(
     order: Sequence[str],
 ) -> None:
     older, newer = first_claim(B), first_claim(given.key(3))
@@ -486,7 +486,7 @@ def test_of_two_accepted_entries_the_one_under_the_higher_ballot_is_proposed(
         proofs={},
     )
     proposer.handle(Begin(), 0.0)
-    proposer.handle(Tick(), 2.0)  # the first round meets silence
+    proposer.handle(Tick(), 2.0)  # the first round times out
     sends: Sequence[object] = ()
     for round_ in (2, 3):
         now = proposer.deadline()
@@ -504,7 +504,7 @@ def test_of_two_accepted_entries_the_one_under_the_higher_ballot_is_proposed(
     assert proposals == {newer.payload}
 
 
-def test_an_entry_that_could_not_count_is_not_even_tried() -> None:
+def test_invalid_entry_is_not_proposed() -> None:
     history = log_of(A)
     entry = new_commit(history, B, 20, given.states())
     with pytest.raises(ForgedError, match="holds the claim"):
@@ -514,7 +514,7 @@ def test_an_entry_that_could_not_count_is_not_even_tried() -> None:
         Proposer(A.peer_id, empty, given.claim(empty, A), rng=random.Random(1), proofs={})
 
 
-def test_a_long_history_travels_in_bounded_messages(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_long_history_is_sent_in_bounded_messages(monkeypatch: pytest.MonkeyPatch) -> None:
     history = log_of(A, commits=30)
     proofs = given.proofs_of(history, PAIRS)
     one = len(history.entries[1].payload)
@@ -524,14 +524,14 @@ def test_a_long_history_travels_in_bounded_messages(monkeypatch: pytest.MonkeyPa
     assert [entry for lesson in lessons for entry in lesson.entries] == history.entries
     assert all(sum(len(e.payload) for e in lesson.entries) <= 5 * one for lesson in lessons)
     assert [proof for lesson in lessons for proof in lesson.proofs] == list(proofs.values())
-    del proofs[4]  # what cannot be proved is not told
+    del proofs[4]  # entries without a proof are not sent
     short = learn_requests(NETWORK, history.entries, proofs)
     assert [entry for lesson in short for entry in lesson.entries] == history.entries[:3]
 
 
-@pytest.mark.parametrize("liar", [K1, K2, K3])
-def test_one_keeper_that_lies_about_rounds_does_not_end_them(liar: str) -> None:
-    """It says that a ballot just below the highest possible one had been promised."""
+@pytest.mark.parametrize("faulty", [K1, K2, K3])
+def test_one_faulty_replica_cannot_exhaust_the_rounds(faulty: str) -> None:
+    """It reports a promise for a ballot just below the maximum."""
     rounds: list[int] = []
     huge = log_pb2.Ballot(round=log_replica_module.ROUND_MAX - 1, proposer=B.peer_id)
 
@@ -544,14 +544,14 @@ def test_one_keeper_that_lies_about_rounds_does_not_end_them(liar: str) -> None:
             return [Reply(log_pb2.AcceptReply(ballot=huge))]
 
     log_replicas = {name: log_replica_of(name) for name in (K1, K2, K3)} | {
-        liar: FaultyReplica(PAIRS[liar])
+        faulty: FaultyReplica(PAIRS[faulty])
     }
     proposer = Proposer(
         A.peer_id, History(NETWORK), first_claim(A), rng=random.Random(1), proofs={}
     )
     sends = proposer.handle(Begin(), 0.0)
-    for send in sends:  # in the first round only the liar answers
-        if isinstance(send, Send) and send.log_replica == liar:
+    for send in sends:  # in the first round only the faulty replica replies
+        if isinstance(send, Send) and send.log_replica == faulty:
             exchange(proposer, log_replicas, send, 0.0, ())
     proposer.handle(Tick(), 2.0)
     assert isinstance(run_quietly(proposer, log_replicas), Decided)

@@ -1,4 +1,4 @@
-"""Who keeps a log: few, close to the network, alive, and those who may take it over."""
+"""The choice of a log's replicas: few, close to the network, alive, and able to take it over."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ PEERS = [keypair_of(f"peer{n}").peer_id for n in range(12)]
 
 
 @pytest.mark.parametrize("alive", range(1, 12))
-def test_an_odd_number_and_always_the_same(alive: int) -> None:
+def test_replica_set_is_odd_and_deterministic(alive: int) -> None:
     for chosen in (
         first_log_replicas("small", PEERS[:alive]),
         next_log_replicas(NETWORK, (), PEERS[:alive]),
@@ -23,16 +23,17 @@ def test_an_odd_number_and_always_the_same(alive: int) -> None:
     assert first_log_replicas("small", backwards) == first_log_replicas("small", PEERS[:alive])
 
 
-def test_the_living_stay_and_the_dead_are_replaced() -> None:
+def test_live_replicas_stay_and_dead_ones_are_replaced() -> None:
     before = next_log_replicas(NETWORK, (), PEERS[:LOG_REPLICAS])
-    assert next_log_replicas(NETWORK, before, PEERS) == before  # though closer ones have come
+    # even though closer peers have joined
+    assert next_log_replicas(NETWORK, before, PEERS) == before
     dead = before[0]
     after = next_log_replicas(NETWORK, before, [peer for peer in PEERS if peer != dead])
     assert {*before} - {*after} == {dead}
     assert len(after) == LOG_REPLICAS
 
 
-def test_who_sees_too_few_does_not_leave_the_log_to_one() -> None:
+def test_partial_membership_view_does_not_shrink_the_set_to_one() -> None:
     before = next_log_replicas(NETWORK, (), PEERS[:7])
     for alive in (PEERS[:1], PEERS[:2]):
         after = next_log_replicas(NETWORK, before, alive)
@@ -42,11 +43,11 @@ def test_who_sees_too_few_does_not_leave_the_log_to_one() -> None:
     assert len(next_log_replicas(NETWORK, PEERS[:1], PEERS[:2])) == 1  # there were never more
 
 
-def test_who_may_take_the_network_over_keeps_its_log() -> None:
-    homes = first_log_replicas("small", PEERS)[:2]  # which nobody can dial: others come first
+def test_granted_orchestrators_are_preferred_as_replicas() -> None:
+    homes = first_log_replicas("small", PEERS)[:2]  # behind NAT, so other peers are preferred
     assert not {*homes} & {*first_log_replicas("small", PEERS, relayed=homes)}
     assert {*homes} <= {*first_log_replicas("small", PEERS[:3], relayed=homes)} | {*PEERS[3:]}
-    # who keeps, stays
+    # current replicas stay
     assert {*homes} <= {*next_log_replicas(NETWORK, homes, PEERS, relayed=homes)}
     far = [peer for peer in PEERS if peer not in first_log_replicas("small", PEERS)][:2]
     assert {*far} <= {*first_log_replicas("small", PEERS, far)}

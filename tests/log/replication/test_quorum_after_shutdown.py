@@ -1,4 +1,4 @@
-"""All machines are switched off, and most are back in the morning."""
+"""The log's quorum after all machines were shut down and most have restarted."""
 
 from __future__ import annotations
 

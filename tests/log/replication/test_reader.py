@@ -1,4 +1,4 @@
-"""Reading a log on peers: what one keeper proves is believed, what one hides is found."""
+"""Quorum reads: one replica's proof suffices, and one replica cannot hide entries."""
 
 from __future__ import annotations
 
@@ -40,8 +40,8 @@ def long(commits: int = 3) -> History:
     return given.claimed(A, OPEN, commits=commits)
 
 
-def taught(name: str, history: History, slots: int) -> LogReplica:
-    """A keeper that knows the first slots."""
+def replica_with(name: str, history: History, slots: int) -> LogReplica:
+    """A replica that has the first slots."""
     log_replica = LogReplica(PAIRS[name])
     proofs = given.proofs_of(history, PAIRS)
     for request in learn_requests(NETWORK, history.entries[:slots], proofs):
@@ -59,7 +59,7 @@ def answer(log_replica: LogReplica, ask: Ask) -> Answered:
 def run(
     reader: LogReader, log_replicas: dict[str, LogReplica | None]
 ) -> tuple[list[Found], object, float]:
-    """Everything arrives at once; who is None does not answer. (found, the end, when)."""
+    """Delivers everything at once; None never replies. Returns (found, outcome, time)."""
     now, found = 0.0, []
     queue: list[object] = list(reader.handle(Begin(), now))
     while True:
@@ -80,9 +80,11 @@ def run(
         queue += reader.handle(Tick(), now)
 
 
-def test_what_a_majority_knows_is_found_with_its_proofs() -> None:
+def test_entries_known_to_a_majority_are_read_with_their_proofs() -> None:
     told, history = long(), History(NETWORK)
-    log_replicas: dict[str, LogReplica | None] = {name: taught(name, told, 4) for name in K[:3]}
+    log_replicas: dict[str, LogReplica | None] = {
+        name: replica_with(name, told, 4) for name in K[:3]
+    }
     found, end, now = run(LogReader(history, first=K[:3]), log_replicas)
     assert (end, now) == (Done(), 0.0)
     assert history.entries == told.entries == [each.entry for each in found]
@@ -91,27 +93,29 @@ def test_what_a_majority_knows_is_found_with_its_proofs() -> None:
 
 
 @pytest.mark.parametrize("knows", K[:3])
-def test_the_one_that_knows_more_is_believed_and_waited_for(knows: str) -> None:
+def test_reader_waits_for_the_replica_that_has_more_entries(knows: str) -> None:
     told, history = long(), History(NETWORK)
     log_replicas: dict[str, LogReplica | None] = {
-        name: taught(name, told, 4 if name == knows else 2) for name in K[:3]
+        name: replica_with(name, told, 4 if name == knows else 2) for name in K[:3]
     }
     _, end, _ = run(LogReader(history, first=K[:3]), log_replicas)
     assert end == Done()
     assert history.entries == told.entries
 
 
-def test_a_silent_minority_is_waited_for_shortly() -> None:
+def test_reader_waits_only_briefly_for_a_silent_minority() -> None:
     told, history = long(), History(NETWORK)
-    log_replicas: dict[str, LogReplica | None] = {name: taught(name, told, 4) for name in K[:2]}
+    log_replicas: dict[str, LogReplica | None] = {
+        name: replica_with(name, told, 4) for name in K[:2]
+    }
     _, end, now = run(LogReader(history, first=K[:3]), log_replicas)
     assert end == Done()
     assert now == pytest.approx(GRACE_S)
 
 
-def test_without_a_majority_it_fails_in_bounded_time_and_what_was_found_is_true() -> None:
+def test_read_without_a_quorum_fails_in_bounded_time_with_a_valid_prefix() -> None:
     told, history = long(), History(NETWORK)
-    log_replicas: dict[str, LogReplica | None] = {K[0]: taught(K[0], told, 4)}
+    log_replicas: dict[str, LogReplica | None] = {K[0]: replica_with(K[0], told, 4)}
     _, end, now = run(LogReader(history, first=K[:3]), log_replicas)
     assert isinstance(end, Failed)
     assert "1 of 3 replicas answer, and it takes 2" in end.reason
@@ -119,28 +123,28 @@ def test_without_a_majority_it_fails_in_bounded_time_and_what_was_found_is_true(
     assert history.entries == told.entries
 
 
-def test_a_log_goes_on_at_its_newer_keepers() -> None:
+def test_reader_follows_a_reconfiguration() -> None:
     told = long(1)
     told.add(new_commit(told, A, 40, given.states(), log_replicas=K[2:5]))
     told.add(new_commit(told, A, 60, given.states()))
-    for first_two in (2, 3):  # what the old ones heard
+    for first_two in (2, 3):  # slots known to the old replicas
         history = History(NETWORK)
         log_replicas: dict[str, LogReplica | None] = {
-            name: taught(name, told, first_two) for name in K[:2]
-        } | {name: taught(name, told, 4) for name in K[2:5]}
+            name: replica_with(name, told, first_two) for name in K[:2]
+        } | {name: replica_with(name, told, 4) for name in K[2:5]}
         _, end, _ = run(LogReader(history, first=K[:3]), log_replicas)
         assert end == Done()
         assert history.entries == told.entries
-    # All of the first keepers are gone for good: somebody has to know a newer one.
-    gone: dict[str, LogReplica | None] = {name: taught(name, told, 4) for name in K[3:5]}
+    # All original replicas are gone, so the reader needs a hint at a newer one.
+    gone: dict[str, LogReplica | None] = {name: replica_with(name, told, 4) for name in K[3:5]}
     history = History(NETWORK)
     assert isinstance(run(LogReader(history, first=K[:3]), gone)[1], Failed)
     assert run(LogReader(history, first=K[:3], hints=K[4:5]), gone)[1] == Done()
     assert history.entries == told.entries
 
 
-def test_newer_keepers_are_waited_for_without_haste() -> None:
-    """The short wait that a majority of the old ones began is none for the new: it is over."""
+def test_new_replicas_get_a_full_timeout() -> None:
+    """The grace period started by a quorum of old replicas does not apply to the new ones."""
     told = long(1)
     told.add(new_commit(told, A, 40, given.states(), log_replicas=K[2:5]))
     history = History(NETWORK)
@@ -148,7 +152,7 @@ def test_newer_keepers_are_waited_for_without_haste() -> None:
     reader = LogReader(history, first=K[:3])
     asks = [ask for ask in reader.handle(Begin(), 0.0) if isinstance(ask, Ask)]
     for ask, slots in zip(asks, (2, 2, 3), strict=True):
-        reader.handle(answer(taught(ask.log_replica, told, slots), ask), 0.0)
+        reader.handle(answer(replica_with(ask.log_replica, told, slots), ask), 0.0)
     assert history.entries == told.entries
     reader.handle(Tick(), GRACE_S)
     assert reader.deadline() == ROUND_TIMEOUT_S
@@ -157,14 +161,18 @@ def test_newer_keepers_are_waited_for_without_haste() -> None:
 def test_pages_are_followed(monkeypatch: pytest.MonkeyPatch) -> None:
     told, history = long(9), History(NETWORK)
     monkeypatch.setattr(log_replica_module, "READ_BYTES_MAX", 2 * len(told.entries[1].payload))
-    log_replicas: dict[str, LogReplica | None] = {name: taught(name, told, 10) for name in K[:3]}
+    log_replicas: dict[str, LogReplica | None] = {
+        name: replica_with(name, told, 10) for name in K[:3]
+    }
     assert run(LogReader(history, first=K[:3]), log_replicas)[1] == Done()
     assert history.entries == told.entries
 
 
-def test_what_is_known_is_not_read_again() -> None:
+def test_known_entries_are_not_read_again() -> None:
     told, history = long(), long(1)
-    log_replicas: dict[str, LogReplica | None] = {name: taught(name, told, 4) for name in K[:3]}
+    log_replicas: dict[str, LogReplica | None] = {
+        name: replica_with(name, told, 4) for name in K[:3]
+    }
     found, end, _ = run(LogReader(history, first=K[:3]), log_replicas)
     assert end == Done()
     assert [each.slot for each in found] == [3, 4]
@@ -192,9 +200,9 @@ def forged(reply: log_pb2.ReadLogReply, how: str) -> None:
     "how",
     ["without proofs", "without the first", "a tail of its own", "another network's", "garbage"],
 )
-def test_a_keeper_that_lies_is_not_believed(how: str) -> None:
+def test_forged_replies_are_rejected(how: str) -> None:
     told, history = long(), History(NETWORK)
-    log_replicas = {name: taught(name, told, 4) for name in K[:3]}
+    log_replicas = {name: replica_with(name, told, 4) for name in K[:3]}
     reader = LogReader(history, first=K[:3])
     queue: list[object] = list(reader.handle(Begin(), 0.0))
     asks = [ask for ask in queue if isinstance(ask, Ask)]
@@ -215,23 +223,27 @@ def test_a_keeper_that_lies_is_not_believed(how: str) -> None:
     assert history.entries == told.entries
 
 
-def test_a_slot_that_is_asked_for_is_waited_for() -> None:
-    """A host hears of a claim before the keepers have heard that it is decided."""
+def test_reader_waits_for_a_requested_slot() -> None:
+    """A host receives a claim before the replicas have learned that it is decided."""
     told, history = long(), History(NETWORK)
-    log_replicas: dict[str, LogReplica | None] = {name: taught(name, told, 3) for name in K[:3]}
+    log_replicas: dict[str, LogReplica | None] = {
+        name: replica_with(name, told, 3) for name in K[:3]
+    }
     reader = LogReader(history, first=K[:3], at_least=4)
     asks = drained(reader, log_replicas, reader.handle(Begin(), 0.0))
     assert asks == []
     deadline = reader.deadline()
     assert deadline is not None
-    log_replicas[K[1]] = taught(K[1], told, 4)  # one is enough
+    log_replicas[K[1]] = replica_with(K[1], told, 4)  # one is enough
     assert drained(reader, log_replicas, reader.handle(Tick(), deadline)) == [Done()]
     assert history.entries == told.entries
 
 
-def test_a_slot_that_nobody_decides_is_not_waited_for_for_long() -> None:
+def test_wait_for_an_undecided_slot_is_bounded() -> None:
     told, history = long(), History(NETWORK)
-    log_replicas: dict[str, LogReplica | None] = {name: taught(name, told, 3) for name in K[:3]}
+    log_replicas: dict[str, LogReplica | None] = {
+        name: replica_with(name, told, 3) for name in K[:3]
+    }
     _, end, now = run(LogReader(history, first=K[:3], at_least=4), log_replicas)
     assert end == Failed("slot 4 of the log is not decided")
     assert now < 1.5
@@ -241,7 +253,7 @@ def test_a_slot_that_nobody_decides_is_not_waited_for_for_long() -> None:
 def drained(
     reader: LogReader, log_replicas: dict[str, LogReplica | None], effects: Sequence[object]
 ) -> list[object]:
-    """What is left when every keeper has answered."""
+    """The effects that remain after every replica has replied."""
     queue, left = list(effects), []
     while queue:
         effect = queue.pop(0)
@@ -255,12 +267,12 @@ def drained(
     return left
 
 
-def test_answers_that_nobody_asked_for_change_nothing() -> None:
+def test_unsolicited_replies_are_ignored() -> None:
     told, history = long(), History(NETWORK)
     reader = LogReader(history, first=K[:3])
     asks = reader.handle(Begin(), 0.0)
     assert isinstance(asks[0], Ask)
-    log_replica = taught(K[0], told, 4)
+    log_replica = replica_with(K[0], told, 4)
     stranger = Answered(K[5], answer(log_replica, asks[0]).reply)
     assert reader.handle(stranger, 0.0) == []
     assert reader.handle(Missed(K[5], "no"), 0.0) == []
@@ -271,10 +283,10 @@ def test_answers_that_nobody_asked_for_change_nothing() -> None:
         History("x")
 
 
-def test_a_long_log_is_read_in_small_pieces_and_once() -> None:
-    """1,600 entries at 1.9 s a piece: a read lasts as long as it gets on."""
+def test_long_log_is_read_in_pages_and_only_once() -> None:
+    """1,600 entries at 1.9 s per page: a read does not time out while it makes progress."""
     told, history = long(1_599), History(NETWORK)
-    log_replicas = dict.fromkeys(K[:3], taught(K[0], told, 1_600))  # all know the same
+    log_replicas = dict.fromkeys(K[:3], replica_with(K[0], told, 1_600))  # all know the same
     reader, now, pieces, told_twice = LogReader(history, first=K[:3]), 0.0, 0, 0
     queue: list[object] = list(reader.handle(Begin(), now))
     while queue and queue[0] != Done():
@@ -296,9 +308,9 @@ def test_a_long_log_is_read_in_small_pieces_and_once() -> None:
     assert now > 90
 
 
-def test_who_was_behind_is_asked_when_the_teller_goes_silent() -> None:
+def test_slower_replica_is_asked_when_the_fastest_goes_silent() -> None:
     told, history = long(99), History(NETWORK)
-    log_replicas = {name: taught(name, told, 100) for name in K[:3]}
+    log_replicas = {name: replica_with(name, told, 100) for name in K[:3]}
     reader = LogReader(history, first=K[:3])
     asks = [ask for ask in reader.handle(Begin(), 0.0) if isinstance(ask, Ask)]
     again = reader.handle(answer(log_replicas[K[0]], asks[0]), 0.0)

@@ -1,9 +1,9 @@
-"""Keepers are replaced while entries race and everything breaks: one entry a slot, for ever.
+"""Paxos safety under reconfiguration: one entry per slot, despite races and faults.
 
-The shipped cores (keeper, proposer, reader) on a network that loses, repeats, delays
-and reorders; keepers sleep for long and come back with what their disks hold, all of
-them are replaced one by one, writers forget everything. Mutants show that the same
-schedules catch a keeper or a writer that breaks a rule.
+The real cores (replica, proposer, reader) run on a network that loses, duplicates, delays and
+reorders messages. Replicas go offline for long and restart from their disks, all of them are
+replaced one by one, and writers lose their state. Mutants show that the same schedules catch a
+replica or writer that breaks a rule.
 """
 
 from __future__ import annotations
@@ -43,7 +43,7 @@ from p2pnet.log.replication.replica import (
 )
 from p2pnet.v1 import common_pb2, log_pb2
 
-POOL = [given.key(number) for number in range(11, 18)]  # who may keep
+POOL = [given.key(number) for number in range(11, 18)]  # candidate replicas
 NAMES = given.keys_of(POOL)
 PAIRS = {pair.peer_id: pair for pair in POOL}
 MANIFEST = given.manifest(anybody=True, log_replicas=NAMES[:3])
@@ -56,7 +56,7 @@ KINDS: dict[type, Any] = {
 
 
 class Forgetful(LogReplica):
-    """A mutant: forgets its promises."""
+    """A mutant that forgets its promises."""
 
     def handle(self, event: Event, now: float) -> list[Effect]:
         for log in self._logs.values():
@@ -65,14 +65,14 @@ class Forgetful(LogReplica):
 
 
 class Amnesiac(LogReplica):
-    """A mutant: answers without having kept anything."""
+    """A mutant that replies without persisting anything."""
 
     def handle(self, event: Event, now: float) -> list[Effect]:
         return [effect for effect in super().handle(event, now) if isinstance(effect, Reply)]
 
 
 class Secretive(LogReplica):
-    """A mutant: does not tell what it has accepted."""
+    """A mutant that does not report what it has accepted."""
 
     def handle(self, event: Event, now: float) -> list[Effect]:
         effects = super().handle(event, now)
@@ -85,7 +85,7 @@ class Secretive(LogReplica):
 
 
 class WithoutFloor(LogReplica):
-    """A mutant: forgets the promises in logs that it gives up."""
+    """A mutant that forgets the promises of evicted logs."""
 
     def _evict(self, networks: Sequence[str]) -> list[Effect]:
         effects = super()._evict(networks)
@@ -93,8 +93,8 @@ class WithoutFloor(LogReplica):
         return [e for e in effects if not isinstance(e, Persist) or e.network_id == NETWORK]
 
 
-class WithoutGone(LogReplica):
-    """A mutant: forgets in which logs it has voted."""
+class WithoutTombstones(LogReplica):
+    """A mutant that forgets in which evicted logs it has voted."""
 
     def _evict(self, networks: Sequence[str]) -> list[Effect]:
         effects = super()._evict(networks)
@@ -103,7 +103,7 @@ class WithoutGone(LogReplica):
 
 
 class Successor(writing.Proposer):
-    """A mutant: asks the keepers that its own entry names, instead of those before."""
+    """A mutant that uses the acceptors named by its own entry instead of the previous one."""
 
     def __init__(self, me: str, history: History, entry: common_pb2.Signed, **more: Any) -> None:
         super().__init__(me, history, entry, **more)
@@ -114,17 +114,17 @@ class Successor(writing.Proposer):
 
 @dataclass
 class Writer:
-    """Reads, then puts in entry after entry; a restart takes all that it knows."""
+    """Reads the log, then appends entry after entry; a restart wipes its state."""
 
     pair: KeyPair
     history: History = field(default_factory=lambda: History(NETWORK))
     proofs: dict[int, log_pb2.Proof] = field(default_factory=dict)
     core: Any = None
-    read: bool = False  # since it began
+    read: bool = False  # since its last restart
 
 
 class World:
-    """Everything that was ever accepted and said is written down, to be judged."""
+    """Records every acceptance and every reported decision, for the safety check."""
 
     def __init__(
         self,
@@ -141,7 +141,7 @@ class World:
         self.now, self.steps, self.entries, self.went = 0.0, 0, 0, 0
         self.wire: list[tuple[str, Writer, Any, Any]] = []
         self.accepted: dict[tuple[object, ...], dict[str, None]] = {}
-        self.chosen: dict[int, dict[bytes, None]] = {}  # by votes or by somebody's word
+        self.chosen: dict[int, dict[bytes, None]] = {}  # by a quorum's votes, or as reported
         self.by_digest: dict[bytes, log_pb2.LogEntry] = {}
         self.writers = [Writer(given.key(1 + number)) for number in range(3)]
 
@@ -199,7 +199,7 @@ class World:
         self.carry(writer, writer.core, writer.core.handle(begin, self.now))
 
     def next_log_replicas(self, log_replicas: Sequence[str]) -> list[str]:
-        """One of them goes, for another or (from one, and to five) two more."""
+        """Replaces one replica; a set of one, or one that grows to five, gains two."""
         wanted = self.rng.choice([len(log_replicas), len(log_replicas), 1, 3, 5])
         stay = self.rng.sample(list(log_replicas), min(wanted, max(1, len(log_replicas) - 1)))
         others = [name for name in NAMES if name not in stay]
@@ -225,7 +225,7 @@ class World:
     def deliver(self, loss: float) -> None:
         index = self.rng.randrange(len(self.wire))
         way, writer, core, message = self.wire[index]
-        if self.rng.random() > loss / 2:  # else it comes again
+        if self.rng.random() > loss / 2:  # otherwise it is duplicated
             self.wire[index] = self.wire[-1]
             self.wire.pop()
         if self.rng.random() < loss:
@@ -273,7 +273,7 @@ class World:
         return effects[-1].message
 
     def crowd(self, name: str) -> None:
-        """Somebody wants a keeper's place for a network of his own."""
+        """Another network competes for a replica's space."""
         stranger = given.key(50)
         self.entries += 1
         manifest = given.manifest(anybody=True, log_replicas=[name], nonce=b"%d" % self.entries)
@@ -285,10 +285,10 @@ class World:
             self.ask(name, Prepare(stranger.peer_id, request))
         self.went += self.log_replicas[name].history(NETWORK) is None
 
-    # --- the judge ---
+    # --- the safety check ---
 
     def note(self, name: str, request: log_pb2.AcceptRequest) -> None:
-        """An acceptance, whether anybody hears of it or not."""
+        """Records an acceptance, whether or not its reply arrives."""
         entry = parse_entry(request.entry)
         self.by_digest[sha256(request.entry.payload)] = entry
         before = self.by_digest.get(entry.previous)
@@ -314,20 +314,20 @@ def run(seed: int, **mutant: Any) -> World:
         if world.is_torn():
             return world
     before = len(world.chosen)
-    for _ in range(3000):  # all wakes up and the network heals: it goes on
+    for _ in range(3000):  # once all replicas are up and the network heals, the log makes progress
         if len(world.chosen) >= before + 2 or world.is_torn():
             break
         world.step(loss=0.0)
     return world
 
 
-# As many as the mutants below need to be caught, and some.
+# Enough seeds to catch the mutants below, and a few more.
 SEEDS = [range(start, start + 15) for start in range(0, 60 if SCALE.as_written else 30, 15)]
 CROWDED = [range(start, start + 10) for start in range(0 if SCALE.as_written else 25, 45, 10)]
 
 
 @pytest.mark.parametrize("seeds", SEEDS, ids=str)
-def test_one_entry_a_slot_whoever_keeps_it(seeds: range) -> None:
+def test_each_slot_has_one_entry_under_any_reconfiguration(seeds: range) -> None:
     slots = short = 0
     for seed in seeds:
         world = run(seed)
@@ -339,33 +339,33 @@ def test_one_entry_a_slot_whoever_keeps_it(seeds: range) -> None:
         for history in known:
             if history is not None:
                 payloads = [entry.payload for entry in history.entries]
-                first = history.next_slot - 1 - len(payloads)  # what is before it is forgotten
+                first = history.next_slot - 1 - len(payloads)  # earlier slots were compacted
                 assert payloads == chain[first : history.next_slot - 1], f"seed {seed}"
                 short += first > 0
         slots += len(chain)
-    assert slots > 5 * len(seeds)  # a log that stands still is safe, too
+    assert slots > 5 * len(seeds)  # liveness: a stalled log would be trivially safe
     assert short > len(seeds)
 
 
 @pytest.mark.parametrize("mutant", [Forgetful, Amnesiac, Secretive])
-def test_the_same_schedules_catch_a_wrong_keeper(mutant: type[LogReplica]) -> None:
+def test_the_same_schedules_catch_a_mutant_replica(mutant: type[LogReplica]) -> None:
     assert any(run(seed, kind=mutant).is_torn() for seed in range(100))
 
 
-def test_keepers_change_only_through_the_log_itself() -> None:
+def test_the_same_schedules_catch_a_proposer_that_skips_reconfiguration() -> None:
     assert any(run(seed, proposer=Successor).is_torn() for seed in range(100))
 
 
 @pytest.fixture
 def tight(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Room for one log, and what is of no use goes at once."""
+    """Leaves space for only one log, and evicts unneeded ones immediately."""
     monkeypatch.setattr(replica_store, "NETWORKS_MAX", 1)
     monkeypatch.setattr(replica_store, "KEPT_S", 0.0)
 
 
 @pytest.mark.usefixtures("tight")
 @pytest.mark.parametrize("seeds", CROWDED, ids=str)
-def test_one_entry_a_slot_where_keepers_give_up_what_they_may(seeds: range) -> None:
+def test_each_slot_has_one_entry_under_eviction(seeds: range) -> None:
     slots = went = 0
     for seed in seeds:
         world = run(seed, crowded=True)
@@ -377,8 +377,8 @@ def test_one_entry_a_slot_where_keepers_give_up_what_they_may(seeds: range) -> N
 
 
 @pytest.mark.usefixtures("tight")
-@pytest.mark.parametrize("mutant", [WithoutFloor, WithoutGone])
-def test_the_same_schedules_catch_a_keeper_that_gives_up_too_much(mutant: type[LogReplica]) -> None:
+@pytest.mark.parametrize("mutant", [WithoutFloor, WithoutTombstones])
+def test_the_same_schedules_catch_unsafe_eviction(mutant: type[LogReplica]) -> None:
     assert any(
         run(seed, kind=mutant, crowded=True).is_torn() for seeds in CROWDED for seed in seeds
     )

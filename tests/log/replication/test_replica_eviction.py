@@ -1,4 +1,4 @@
-"""A keeper's room: strangers do not fill it, and what goes for want of it leaves Paxos whole."""
+"""A replica's storage limits: strangers cannot fill it, and eviction keeps Paxos safe."""
 
 from __future__ import annotations
 
@@ -38,8 +38,8 @@ A = given.key(1)
 OTHERS = [given.key(number) for number in range(20, 40)]
 
 
-class Kept:
-    """A keeper and its disk; at any time it may be loaded anew."""
+class DurableReplica:
+    """A replica with its disk, from which it can be reloaded at any time."""
 
     def __init__(self, pair: KeyPair = ONE) -> None:
         self.pair = pair
@@ -63,7 +63,7 @@ class Kept:
         return reply.message
 
     def again(self) -> None:
-        """After a restart."""
+        """The same replica after a restart."""
         self.core = LogReplica.load(self.pair, self.disk)
 
     def kept(self) -> list[str]:
@@ -122,22 +122,22 @@ def closed(manifest: common_pb2.Signed) -> History:
 
 
 def moved(manifest: common_pb2.Signed, *, shown: bool) -> History:
-    """A log that goes from the first three keepers to the fourth."""
+    """A log that moves from the first three replicas to the fourth."""
     history = History(given.network_of(manifest))
     history.add(given.claim(history, A, manifest, log_replicas=[FOUR.peer_id]))
-    if shown:  # the fourth has decided something, so it has all that came before
+    if shown:  # the fourth has decided a slot, so it has all earlier ones
         history.add(new_commit(history, A, 20, given.states()))
     return history
 
 
-def read(kept: Kept, network_id: str, from_slot: int = 1) -> log_pb2.ReadLogReply:
+def read(kept: DurableReplica, network_id: str, from_slot: int = 1) -> log_pb2.ReadLogReply:
     reply: log_pb2.ReadLogReply = kept(
         Read(log_pb2.ReadLogRequest(network_id=network_id, from_slot=from_slot))
     )
     return reply
 
 
-# --- who may take a place -------------------------------------------------------
+# --- admission ---
 
 
 @pytest.mark.parametrize(
@@ -149,29 +149,29 @@ def read(kept: Kept, network_id: str, from_slot: int = 1) -> log_pb2.ReadLogRepl
     ],
     ids=["other replicas", "not granted", "another manifest"],
 )
-def test_a_first_promise_takes_the_owners_word(
+def test_first_promise_requires_the_owners_grant(
     event: Prepare, kind: type[RemoteError], words: str
 ) -> None:
     if kind is ForgedError:
         event.request.manifest.CopyFrom(network(2))
-    kept = Kept()
+    kept = DurableReplica()
     with pytest.raises(kind, match=words):
         kept(event)
     assert kept.disk == {}
 
 
-def test_the_caller_of_a_first_acceptance_is_granted_too() -> None:
+def test_first_acceptance_requires_the_owners_grant() -> None:
     manifest = given.manifest(A, log_replicas=[ONE.peer_id])
     with pytest.raises(RefusedError, match="does not let"):
-        Kept()(accept(first_claim(manifest), by=OTHERS[0]))
+        DurableReplica()(accept(first_claim(manifest), by=OTHERS[0]))
 
 
-def test_strangers_who_promise_themselves_everything_keep_nobody_out(
+def test_flood_of_promises_does_not_lock_others_out(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(replica_store, "NETWORKS_MAX", 8)
     monkeypatch.setattr(replica_store, "UNCLAIMED_MAX", 3)
-    kept = Kept()
+    kept = DurableReplica()
     honest = network(0)
     kept(prepare(honest))
     kept(accept(first_claim(honest)))
@@ -179,11 +179,11 @@ def test_strangers_who_promise_themselves_everything_keep_nobody_out(
         kept(prepare(network(1 + number), by=OTHERS[0], round_=7))
     with pytest.raises(RefusedError, match="no more unclaimed logs"):
         kept(prepare(network(99), by=OTHERS[0]))
-    for number in range(40):  # more than there is room for
+    for number in range(40):  # more than fit
         kept.now += 1.0
         kept(prepare(network(100 + number), by=OTHERS[number // 3 + 1], round_=8 + number))
     assert len(kept.kept()) == 8
-    assert given.network_of(honest) in kept.kept()  # what was accepted stays
+    assert given.network_of(honest) in kept.kept()  # accepted entries are not evicted
     kept.again()
     late = network(200)
     assert not kept(prepare(late)).promised
@@ -193,18 +193,18 @@ def test_strangers_who_promise_themselves_everything_keep_nobody_out(
 
 
 @pytest.mark.parametrize("restart", [False, True])
-def test_a_promise_that_went_holds(monkeypatch: pytest.MonkeyPatch, restart: bool) -> None:
-    """Its ballot is part of the floor, under which nobody is promised anything."""
+def test_evicted_promise_remains_binding(monkeypatch: pytest.MonkeyPatch, restart: bool) -> None:
+    """Its ballot raises the floor, below which no promise is made."""
     monkeypatch.setattr(replica_store, "NETWORKS_MAX", 1)
     first, second = network(1), network(2)
     low, high = OTHERS[0], OTHERS[1]
-    kept = Kept()
+    kept = DurableReplica()
     assert kept(prepare(first, by=high, round_=9)).promised
     assert kept(prepare(second, by=high, round_=10)).promised
     assert kept.kept() == [given.network_of(second)]
     if restart:
         kept.again()
-    # A call of a proposer that has slept since, with the promises of all but this keeper.
+    # A request from a stalled proposer that has the promises of all other replicas.
     assert not kept(prepare(first, by=low, round_=8)).promised
     assert not kept(accept(first_claim(first, low), by=low, round_=8)).accepted
     assert kept(accept(first_claim(first, high), by=high, round_=9)).accepted
@@ -213,8 +213,8 @@ def test_a_promise_that_went_holds(monkeypatch: pytest.MonkeyPatch, restart: boo
 # --- ballots ------------------------------------------------------------------
 
 
-def test_ballots_go_no_further_than_the_clock_and_so_are_never_used_up() -> None:
-    kept, wall_ms = Kept(), 1_800_000_000_000
+def test_rounds_are_bounded_by_the_clock_and_never_exhausted() -> None:
+    kept, wall_ms = DurableReplica(), 1_800_000_000_000
     manifest = network(1)
     ends, mine = max(OTHERS, key=lambda pair: pair.peer_id), min(OTHERS, key=lambda p: p.peer_id)
     highest = wall_ms + ROUND_AHEAD
@@ -223,25 +223,25 @@ def test_ballots_go_no_further_than_the_clock_and_so_are_never_used_up() -> None
     assert kept(prepare(manifest, by=ends, round_=highest, wall_ms=wall_ms)).promised
     assert not kept(prepare(manifest, by=mine, round_=highest, wall_ms=wall_ms)).promised
     assert kept(prepare(manifest, by=mine, round_=highest + 1, wall_ms=wall_ms + 1)).promised
-    # A clock that goes back, or is not set, keeps nobody out.
+    # A clock that jumps back, or is unset, does not lock proposers out.
     assert kept(prepare(manifest, by=mine, round_=highest + 2, wall_ms=0)).promised
     with pytest.raises(MalformedError, match="too far in the future"):
         kept(prepare(manifest, by=mine, round_=highest + 3 + ROUND_STEP, wall_ms=0))
 
 
-# --- what goes ----------------------------------------------------------------
+# --- eviction ---
 
 
-def full(monkeypatch: pytest.MonkeyPatch, *histories: History) -> Kept:
-    """A keeper that has room for nothing beyond these."""
-    kept = Kept()
+def full(monkeypatch: pytest.MonkeyPatch, *histories: History) -> DurableReplica:
+    """A replica with these logs and no space for more."""
+    kept = DurableReplica()
     for history in histories:
         kept(learn(history))
     monkeypatch.setattr(replica_store, "NETWORKS_MAX", len(histories))
     return kept
 
 
-def test_a_closed_log_answers_for_a_while_and_then_goes_when_room_is_needed(
+def test_closed_log_stays_readable_for_a_while_then_is_evicted(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     ended, living = closed(network(1)), given.claimed(A, network(2))
@@ -267,12 +267,12 @@ def test_a_closed_log_answers_for_a_while_and_then_goes_when_room_is_needed(
                 kept(event)
             assert refused.value.code == common_pb2.REFUSAL_CODE_CLOSED
     kept.now += 2 * KEPT_S
-    kept(learn(given.claimed(A, network(4))))  # for the promise; the living log stays
+    kept(learn(given.claimed(A, network(4))))  # evicts the promise; the live log stays
     with pytest.raises(RefusedError, match="maximum number of logs"):
         kept(prepare(network(5), round_=9))
 
 
-def test_a_log_of_other_keepers_goes_only_when_they_have_shown_that_they_have_it(
+def test_moved_log_is_evicted_only_after_its_new_replicas_decide_a_slot(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     alone = moved(network(1), shown=False)
@@ -288,14 +288,15 @@ def test_a_log_of_other_keepers_goes_only_when_they_have_shown_that_they_have_it
     kept.again()
     reply = read(kept, shown.network_id)
     assert (list(reply.entries), list(reply.keepers)) == ([], [FOUR.peer_id])
-    # It has voted in slot 1: there it is dead. It may still be taught, and named again.
+    # It never votes in slot 1 again, but may learn the log and become a replica again.
     for event in (
         prepare(network(1), round_=50),
         accept(first_claim(network(1), A, reason="another"), round_=50),
     ):
         with pytest.raises(RefusedError, match="does not keep that slot"):
             kept(event)
-    assert kept(prepare(network(1), slot=3, round_=50)).next_slot == 1  # "teach me"
+    # requests the earlier entries
+    assert kept(prepare(network(1), slot=3, round_=50)).next_slot == 1
     back = History(shown.network_id)
     back.extend(shown.entries)
     back.add(new_commit(back, A, 40, given.states(), log_replicas=[ONE.peer_id]))
@@ -306,12 +307,12 @@ def test_a_log_of_other_keepers_goes_only_when_they_have_shown_that_they_have_it
     assert list(read(kept, shown.network_id).entries) == back.entries
 
 
-def test_an_entry_that_nobody_decides_goes_and_its_slot_with_it(
+def test_evicting_an_undecided_entry_retires_its_slot(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    """It may have been decided with this keeper's vote, of which nobody has told it."""
+    """The entry may have been decided with this replica's vote, without its knowledge."""
     monkeypatch.setattr(replica_store, "NETWORKS_MAX", 1)
-    kept, manifest = Kept(), network(1)
+    kept, manifest = DurableReplica(), network(1)
     kept(prepare(manifest))
     kept(accept(first_claim(manifest)))
     with pytest.raises(RefusedError, match="maximum number of logs"):
@@ -330,11 +331,11 @@ def test_an_entry_that_nobody_decides_goes_and_its_slot_with_it(
     assert kept(prepare(manifest, slot=2)).promised
 
 
-def test_bytes_are_found_where_they_do_no_harm_or_not_at_all(
+def test_space_is_freed_only_by_safe_evictions(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     ended, living = closed(network(1)), given.claimed(A, network(2))
-    kept = Kept()
+    kept = DurableReplica()
     kept(learn(ended))
     kept(learn(living))
     monkeypatch.setattr(replica_store, "BYTES_MAX", ended.size_bytes + living.size_bytes)
@@ -351,8 +352,8 @@ def test_bytes_are_found_where_they_do_no_harm_or_not_at_all(
 def test_one_network_leaves_room_for_others(monkeypatch: pytest.MonkeyPatch) -> None:
     greedy = given.claimed(A, network(1), commits=30)
     monkeypatch.setattr(replica_store, "BYTES_MAX", greedy.size_bytes)
-    kept = Kept()
-    kept(learn(greedy))  # of a lesson what there is room for
+    kept = DurableReplica()
+    kept(learn(greedy))  # learns as much as fits
     took = kept.core.history(greedy.network_id)
     assert took is not None
     assert 0.45 < took.size_bytes / greedy.size_bytes < 0.6
@@ -364,12 +365,12 @@ def test_one_network_leaves_room_for_others(monkeypatch: pytest.MonkeyPatch) -> 
         assert modest.network_id in kept.kept()
 
 
-def prepare_and_accept(kept: Kept, history: History, slot: int) -> Accept:
+def prepare_and_accept(kept: DurableReplica, history: History, slot: int) -> Accept:
     kept(prepare(network(1), slot=slot))
     return accept(history.entries[slot - 1])
 
 
-def test_what_is_remembered_of_logs_that_went_has_a_limit(
+def test_number_of_tombstones_is_bounded(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(replica_store, "GONE_MAX", 1)
@@ -382,13 +383,13 @@ def test_what_is_remembered_of_logs_that_went_has_a_limit(
     assert len(kept.kept()) == 2
 
 
-# --- who reads ----------------------------------------------------------------
+# --- readers ---
 
 
 def answers(
-    reader: reading.LogReader, effects: Sequence[object], peers: dict[str, Kept]
+    reader: reading.LogReader, effects: Sequence[object], peers: dict[str, DurableReplica]
 ) -> Sequence[object]:
-    """Every question is answered at once; returns the rest."""
+    """Answers every request immediately; returns the other effects."""
     queue, rest = list(effects), []
     while queue:
         effect = queue.pop(0)
@@ -406,12 +407,12 @@ def answers(
     return rest
 
 
-def test_who_knows_the_manifest_alone_finds_the_present_keepers(
+def test_reader_with_only_the_manifest_finds_the_current_replicas(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     manifest = network(1)
     shown = moved(manifest, shown=True)
-    peers = {pair.peer_id: Kept(pair) for pair in (*LOG_REPLICAS, FOUR)}
+    peers = {pair.peer_id: DurableReplica(pair) for pair in (*LOG_REPLICAS, FOUR)}
     for peer in peers.values():
         peer(learn(shown))
     monkeypatch.setattr(replica_store, "NETWORKS_MAX", 1)
@@ -426,11 +427,11 @@ def test_who_knows_the_manifest_alone_finds_the_present_keepers(
     assert isinstance(rest[-1], reading.Done)
 
 
-def test_a_log_that_is_gone_is_not_an_empty_one(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_evicted_log_is_not_reported_as_empty(monkeypatch: pytest.MonkeyPatch) -> None:
     peers = {}
     for pair in LOG_REPLICAS:
         with monkeypatch.context() as patch:
-            kept = Kept(pair)
+            kept = DurableReplica(pair)
             kept(learn(closed(network(1))))
             patch.setattr(replica_store, "NETWORKS_MAX", 1)
             kept.now = KEPT_S
@@ -443,8 +444,8 @@ def test_a_log_that_is_gone_is_not_an_empty_one(monkeypatch: pytest.MonkeyPatch)
     assert "owner has closed it" in failed.reason
 
 
-@pytest.mark.parametrize("liar", ["endless", "nonsense"])
-def test_who_names_keepers_without_end_is_heard_to_an_end(liar: str) -> None:
+@pytest.mark.parametrize("faulty", ["endless", "nonsense"])
+def test_endless_redirects_are_cut_off(faulty: str) -> None:
     rng = random.Random(1)
     reader = reading.LogReader(
         History(given.network_of(network(1))), first=given.keys_of(LOG_REPLICAS), rounds_max=1
@@ -458,6 +459,6 @@ def test_who_names_keepers_without_end_is_heard_to_an_end(liar: str) -> None:
         asked += 1
         reader.check()
         named = sorted(KeyPair.from_seed(rng.randbytes(32)).peer_id for _ in range(9))
-        reply = log_pb2.ReadLogReply(keepers=named if liar == "endless" else ["x"])
+        reply = log_pb2.ReadLogReply(keepers=named if faulty == "endless" else ["x"])
         queue += reader.handle(reading.Answered(effect.log_replica, reply), 0.0)
-    assert asked == (3 + reading.NAMED_MAX if liar == "endless" else 3)
+    assert asked == (3 + reading.NAMED_MAX if faulty == "endless" else 3)

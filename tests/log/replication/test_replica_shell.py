@@ -1,4 +1,4 @@
-"""A keeper's promises are on disk before they are made, and hold after a restart."""
+"""A replica persists its promises before it replies, and honours them after a restart."""
 
 from __future__ import annotations
 
@@ -28,8 +28,8 @@ OPEN = given.manifest(anybody=True, log_replicas=[ME.peer_id])
 NETWORK = given.network_of(OPEN)
 
 
-class Asked:
-    """A keeper that is asked as gRPC would."""
+class ServedReplica:
+    """A replica that is called the way gRPC would call it."""
 
     def __init__(self, directory: Path) -> None:
         self.directory = directory
@@ -75,9 +75,9 @@ class Asked:
         reply = await self("ReadLog", request, "anybody", log_pb2.ReadLogReply)
         return list(reply.entries)
 
-    def again(self) -> Asked:
-        """After a restart."""
-        return Asked(self.directory)
+    def again(self) -> ServedReplica:
+        """The same replica after a restart."""
+        return ServedReplica(self.directory)
 
 
 def ballot(round: int, by: Any) -> log_pb2.Ballot:
@@ -89,8 +89,8 @@ def claim(by: Any) -> common_pb2.Signed:
     return entry
 
 
-async def test_a_promise_outlasts_a_restart(tmp_path: Path) -> None:
-    log_replica = Asked(tmp_path / "keeper")
+async def test_promise_survives_a_restart(tmp_path: Path) -> None:
+    log_replica = ServedReplica(tmp_path / "keeper")
     assert (await log_replica.prepare(5)).promised
     after = log_replica.again()
     refused = await after.prepare(4, TWO)
@@ -99,8 +99,8 @@ async def test_a_promise_outlasts_a_restart(tmp_path: Path) -> None:
     assert not (await after.accept(4, TWO)).accepted
 
 
-async def test_what_was_accepted_outlasts_a_restart(tmp_path: Path) -> None:
-    log_replica = Asked(tmp_path / "keeper")
+async def test_accepted_entry_survives_a_restart(tmp_path: Path) -> None:
+    log_replica = ServedReplica(tmp_path / "keeper")
     await log_replica.prepare(5)
     assert (await log_replica.accept(5)).accepted
     promise = await log_replica.again().prepare(6, TWO)
@@ -109,8 +109,8 @@ async def test_what_was_accepted_outlasts_a_restart(tmp_path: Path) -> None:
     assert promise.entry == claim(ONE)
 
 
-async def test_what_was_decided_outlasts_a_restart(tmp_path: Path) -> None:
-    log_replica = Asked(tmp_path / "keeper")
+async def test_decided_entry_survives_a_restart(tmp_path: Path) -> None:
+    log_replica = ServedReplica(tmp_path / "keeper")
     await log_replica.learn()
     after = log_replica.again()
     assert await after.read() == [claim(ONE)]
@@ -120,7 +120,7 @@ async def test_what_was_decided_outlasts_a_restart(tmp_path: Path) -> None:
     assert os.listdir(tmp_path / "keeper" / NETWORK) == ["1"]
 
 
-async def test_it_is_on_disk_and_synced_before_it_is_said(
+async def test_state_is_synced_to_disk_before_the_reply(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     done: list[str] = []
@@ -137,31 +137,30 @@ async def test_it_is_on_disk_and_synced_before_it_is_said(
     monkeypatch.setattr(os, "fsync", noted("fsync", fsync))
     monkeypatch.setattr(os, "replace", noted("replace", replace))
 
-    log_replica = Asked(tmp_path / "keeper")
+    log_replica = ServedReplica(tmp_path / "keeper")
     for ask in (lambda: log_replica.prepare(5), lambda: log_replica.accept(5), log_replica.learn):
         await ask()
-    # Each time the file, its name, the name's folder; at first the folder's own name, too.
+    # Each write syncs the file, renames it and syncs its folder; the first also syncs the parent.
     once = ["fsync", "replace", "fsync"]
     assert done == [*once, "fsync", *once, *once]
     done.clear()
     await log_replica.read()
     await log_replica.prepare(9)
-    assert done == []  # nothing new to keep
+    assert done == []  # nothing new to persist
 
 
 @pytest.mark.parametrize("broken", ["fsync", "replace"])
-async def test_after_a_write_error_nothing_is_promised_until_it_is_written(
+async def test_after_a_write_error_nothing_is_promised_until_the_write_succeeds(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, broken: str
 ) -> None:
     def full(*args: object) -> None:
         raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
 
-    log_replica = Asked(tmp_path / "keeper")
+    log_replica = ServedReplica(tmp_path / "keeper")
     assert (await log_replica.prepare(5)).promised
     with monkeypatch.context() as patch:
         patch.setattr(os, broken, full)
-        # Once the core has promised 7 and the disk may not know, a restart might take back
-        # whatever it answered.
+        # The core has promised 7 but the disk may lack it, so a restart could revoke any reply.
         for ask in (
             lambda: log_replica.prepare(7),
             lambda: log_replica.prepare(6),
@@ -178,10 +177,10 @@ async def test_after_a_write_error_nothing_is_promised_until_it_is_written(
     assert (await log_replica.accept(7)).accepted
 
 
-async def test_a_keeper_whose_files_were_deleted_begins_no_log_in_the_middle(
+async def test_replica_with_deleted_files_does_not_start_a_log_in_the_middle(
     tmp_path: Path,
 ) -> None:
-    log_replica = Asked(tmp_path / "keeper")
+    log_replica = ServedReplica(tmp_path / "keeper")
     await log_replica.learn()
     shutil.rmtree(tmp_path / "keeper")
     with pytest.raises(ResourceError, match="is gone"):
@@ -189,8 +188,8 @@ async def test_a_keeper_whose_files_were_deleted_begins_no_log_in_the_middle(
     assert not (tmp_path / "keeper").exists()
 
 
-async def test_half_a_file_of_a_crash_is_not_taken_for_a_promise(tmp_path: Path) -> None:
-    log_replica = Asked(tmp_path / "keeper")
+async def test_partial_file_from_a_crash_is_ignored(tmp_path: Path) -> None:
+    log_replica = ServedReplica(tmp_path / "keeper")
     await log_replica.prepare(5)
     aside = tmp_path / "keeper" / NETWORK / ".1"
     aside.write_bytes(b"half")
@@ -199,12 +198,12 @@ async def test_half_a_file_of_a_crash_is_not_taken_for_a_promise(tmp_path: Path)
 
 
 @pytest.mark.parametrize("damage", ["bytes", "name", "gap", "size"])
-async def test_damage_is_said_and_nothing_thrown_away(
+async def test_damage_is_reported_and_nothing_is_deleted(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, damage: str
 ) -> None:
     folder = tmp_path / "keeper" / NETWORK
 
-    log_replica = Asked(tmp_path / "keeper")
+    log_replica = ServedReplica(tmp_path / "keeper")
     await log_replica.learn()
     if damage == "bytes":
         (folder / "1").write_bytes(b"\xff\xff")
@@ -220,16 +219,16 @@ async def test_damage_is_said_and_nothing_thrown_away(
     assert {path.name: path.read_bytes() for path in folder.iterdir()} == before
 
 
-async def test_a_new_keeper_has_kept_nothing(tmp_path: Path) -> None:
-    log_replica = Asked(tmp_path / "not yet")
+async def test_new_replica_has_no_logs(tmp_path: Path) -> None:
+    log_replica = ServedReplica(tmp_path / "not yet")
     assert await log_replica.read() == []
     assert not (tmp_path / "not yet").exists()
 
 
-async def test_what_has_to_go_goes_and_what_it_leaves_is_on_disk_first(
+async def test_eviction_persists_its_marker_before_deleting(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """One promise goes for another; after a crash in between both are still there."""
+    """One promise is evicted for another; after a crash in between, both still hold."""
     monkeypatch.setattr(replica_store, "NETWORKS_MAX", 1)
     other = given.manifest(anybody=True, log_replicas=[ME.peer_id], nonce=b"2")
     request = log_pb2.PrepareRequest(
@@ -240,7 +239,7 @@ async def test_what_has_to_go_goes_and_what_it_leaves_is_on_disk_first(
     def crash(path: Path, *args: Any, **more: Any) -> None:
         raise OSError(errno.EIO, os.strerror(errno.EIO))
 
-    log_replica = Asked(tmp_path / "keeper")
+    log_replica = ServedReplica(tmp_path / "keeper")
     assert (await log_replica.prepare(5, TWO)).promised
     monkeypatch.setattr(Path, "unlink", crash)
     with pytest.raises(ResourceError):
@@ -254,14 +253,14 @@ async def test_what_has_to_go_goes_and_what_it_leaves_is_on_disk_first(
     assert reply.promised
     assert sorted(os.listdir(tmp_path / "keeper")) == sorted([request.network_id, "floor"])
     after = log_replica.again()
-    assert not (await after.prepare(5, TWO)).promised  # it was promised once, and stays so
+    assert not (await after.prepare(5, TWO)).promised  # the earlier promise still holds
     assert (await after.prepare(7, TWO)).promised
 
 
-async def test_a_crash_while_it_forgets_loses_nothing(
+async def test_crash_during_compaction_loses_nothing(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """At each file that is deleted: it starts again with the same log, and tidies up."""
+    """Crashes at each file deletion: the replica restarts with the same log, and cleans up."""
     history = given.claimed(ONE, OPEN, commits=4)
     checkpoint = new_checkpoint(history, ONE)
     assert checkpoint is not None
@@ -269,7 +268,7 @@ async def test_a_crash_while_it_forgets_loses_nothing(
     proof = given.proof_of(history, checkpoint, {ME.peer_id: ME})
     unlink = Path.unlink
     for survivors in range(6):
-        log_replica = Asked(tmp_path / str(survivors))
+        log_replica = ServedReplica(tmp_path / str(survivors))
         await log_replica.learn(entries, list(proofs.values()))
         left = survivors
 
