@@ -10,10 +10,10 @@ from collections.abc import Callable
 from random import Random
 from typing import Any, TypeVar
 
+import log_helpers as given
 from fuzz.mutations import mutated, scrambled
 from fuzz.parsers import Parser, Read, disk_frame, signed_of, stateless, written
 from google.protobuf.message import DecodeError, Message
-from log import log_helpers as given
 
 from p2pnet.base import keys
 from p2pnet.base.clock import Causality
