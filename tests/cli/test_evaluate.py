@@ -1,4 +1,4 @@
-"""What `p2pnet evaluate` and `jobs` print of scores."""
+"""The scores that `p2pnet evaluate` and `jobs` print."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ JOB: dict[str, Any] = {
 
 
 class Answers:
-    """A client and its network."""
+    """A fake client and network."""
 
     def network(self, name: str) -> Answers:
         return self
@@ -51,7 +51,7 @@ def run(*words: str) -> Result:
     return done
 
 
-def test_an_evaluation_says_its_figures_and_what_is_taken_for_what() -> None:
+def test_evaluate_prints_metrics_and_the_confusion_matrix() -> None:
     asked = ("evaluate", "pets", "--data", "digits:test")
     assert run(*asked).output == (
         "pets after step 45, on 10 samples: loss 0.5000, accuracy 0.8000\n"
@@ -65,7 +65,7 @@ def test_an_evaluation_says_its_figures_and_what_is_taken_for_what() -> None:
     assert json.loads(run(*asked, "--json", "--confusion").output) == FOUND
 
 
-def test_jobs_say_what_was_best_and_how_to_export_it() -> None:
+def test_jobs_prints_the_best_score_and_its_export_command() -> None:
     assert run("jobs").output.splitlines() == [
         "pets  done  18/18",
         "  unseen data after step 18: loss 1.0000, accuracy 0.5000",

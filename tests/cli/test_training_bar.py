@@ -1,4 +1,4 @@
-"""The bar of `p2pnet train`."""
+"""The progress bar of `p2pnet train`."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from p2pnet.client.callbacks import report_step
 
 @pytest.mark.runs_on("asyncio")
 @pytest.mark.parametrize("done", [[1, 2, 3], [15, 30, 34]])
-async def test_it_counts_all_steps_of_a_round(
+async def test_bar_counts_all_steps_of_a_round(
     done: list[int], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     found: list[Any] = []

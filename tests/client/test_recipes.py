@@ -1,4 +1,4 @@
-"""The recipes of the documentation, one after another, on a swarm as they advise it."""
+"""Runs the examples of docs/recipes.md in order, on a test swarm."""
 
 from __future__ import annotations
 
@@ -25,5 +25,6 @@ def test_the_recipes_work(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> No
             swarm.kill(2)
         swarm.kill(0)
         assert names["net"].train((names["x"], names["y"]))
-    assert (tmp_path / "scores.csv").read_text().count("\n") == 5  # a title, and per epoch two
+    # a header, and two rows per epoch
+    assert (tmp_path / "scores.csv").read_text().count("\n") == 5
     assert not any(path.exists() for path in swarm.data_dirs)

@@ -1,4 +1,4 @@
-"""Samples and labels as people save them: what is meant without a doubt is converted."""
+"""Reading arrays and tables as users save them. Unambiguous data is converted."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ def fitted(path: Path, **arrays: object) -> tuple[np.ndarray, np.ndarray]:
         {"X": X, "Y": Y},
         {"features": X, "labels": Y},
         {"images": X, "target": Y, "names": np.array(["a"])},
-        {"x": X, "y": Y, "labels": Y + 1},  # x and y themselves are meant
+        {"x": X, "y": Y, "labels": Y + 1},  # x and y take precedence
         {"x": X, "y": Y[:, None]},
         {"x": X, "y": Y.astype(np.float32)},
         {"x": X, "y": Y.astype(np.uint8)},
@@ -48,7 +48,9 @@ def fitted(path: Path, **arrays: object) -> tuple[np.ndarray, np.ndarray]:
     ],
     ids=lambda arrays: " ".join(f"{k}:{v.dtype}{list(v.shape)}" for k, v in arrays.items()),
 )
-def test_all_of_these_are_the_same(tmp_path: Path, arrays: dict[str, np.ndarray]) -> None:
+def test_equivalent_forms_give_the_same_samples(
+    tmp_path: Path, arrays: dict[str, np.ndarray]
+) -> None:
     x, y = fitted(tmp_path, **arrays)
     assert np.array_equal(x, X)
     assert x.dtype == np.float32
@@ -56,7 +58,9 @@ def test_all_of_these_are_the_same(tmp_path: Path, arrays: dict[str, np.ndarray]
     assert y.dtype == np.int64
 
 
-def test_what_is_not_plain_is_said(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
+def test_non_obvious_conversions_are_logged(
+    tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
     fitted(tmp_path, x=X.reshape(12, 2, 3), y=np.array(["bee", "cat", "dog"])[Y])
     assert [record.levelno for record in caplog.records] == [logging.WARNING] * 2
     assert "are text: bee = 0, cat = 1, dog = 2" in caplog.messages[0]
@@ -78,7 +82,7 @@ def test_targets_of_a_regression() -> None:
         ({"inputs": X, "data": X, "y": Y}, "needs the arrays x"),
     ],
 )
-def test_what_is_in_doubt_is_refused(
+def test_ambiguous_data_is_refused(
     tmp_path: Path, arrays: dict[str, np.ndarray], says: str
 ) -> None:
     with pytest.raises(UsageError, match=says):
@@ -125,7 +129,7 @@ TARGETS = [0.5, 12.25, 3.75, -1.5]
         "# a,b,y\n1,2,0.5\n2,3,12.25\n3,4,3.75\n4,5,-1.5\n",  # as numpy.savetxt
     ],
 )
-def test_targets_that_are_numbers_stay_numbers(tmp_path: Path, text: str) -> None:
+def test_numeric_targets_stay_numbers(tmp_path: Path, text: str) -> None:
     (tmp_path / "t.csv").write_text(text)
     np.savez(tmp_path / "t.npz", x=[[1, 2], [2, 3], [3, 4], [4, 5]], y=TARGETS)
     parquet.write_table(pa.table({"a": [1, 2, 3, 4], "y": TARGETS}), tmp_path / "t.parquet")
@@ -147,10 +151,8 @@ def test_targets_that_are_numbers_stay_numbers(tmp_path: Path, text: str) -> Non
         (["５．５", "2", "3"], [5.5, 2, 3]),
     ],
 )
-def test_numbers_as_countries_write_them(
-    tmp_path: Path, numbers: list[str], meant: list[float]
-) -> None:
-    (tmp_path / "t.csv").write_text("a;y\n" + "".join(f"{it};{it}\n" for it in numbers))
+def test_localized_number_formats(tmp_path: Path, numbers: list[str], meant: list[float]) -> None:
+    (tmp_path / "t.csv").write_text("a;y\n" + "".join(f"{number};{number}\n" for number in numbers))
     x, y = open_data(str(tmp_path / "t.csv"))
     assert x.ravel().tolist() == y.tolist() == meant
 
@@ -165,22 +167,20 @@ def test_numbers_as_countries_write_them(
         ({"x": [[1.0], [2.0]], "y": ["a", ""]}, "label 2 is empty"),
     ],
 )
-def test_no_value_becomes_another(tmp_path: Path, arrays: dict[str, Any], says: str) -> None:
+def test_lossy_conversions_are_refused(tmp_path: Path, arrays: dict[str, Any], says: str) -> None:
     np.savez(tmp_path / "t.npz", **arrays)
     with pytest.raises(UsageError, match=says):
         open_data(str(tmp_path / "t.npz"))
 
 
-def test_a_name_is_the_same_however_it_was_typed(
-    tmp_path: Path, caplog: pytest.LogCaptureFixture
-) -> None:
+def test_names_are_normalized(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
     names = ["Ro\u0308ssli", "Rössli", " Rote\u00a0 Tulpe", "Rote\nTulpe", "rote tulpe"]
     np.savez(tmp_path / "t.npz", x=X[:5], y=names)
     assert open_data(str(tmp_path / "t.npz"))[1].tolist() == [1, 1, 0, 0, 2]
     assert "'Rote Tulpe' and 'rote tulpe' are two of them" in caplog.messages[0]
 
 
-def test_what_is_only_asked_needs_no_labels(tmp_path: Path) -> None:
+def test_inference_data_needs_no_labels(tmp_path: Path) -> None:
     np.savez(tmp_path / "t.npz", samples=X)
     np.save(tmp_path / "t.npy", X)
     parquet.write_table(pa.table({"a": [1, 3], "b": [2.5, 4.0]}), tmp_path / "t.parquet")
@@ -188,7 +188,7 @@ def test_what_is_only_asked_needs_no_labels(tmp_path: Path) -> None:
     (tmp_path / "one.csv").write_text("sep=;\na\n1,5\n3\n")
     assert open_samples(str(tmp_path / "one.csv"), needs_labels=False).x.tolist() == [[1.5], [3]]
     (tmp_path / "labels.csv").write_text("a,b,y\n1,2.5,?\n3,4,\n")
-    for bad in ("n/a,3", "about 1,3", "n/a,n/a"):  # is no name of a column
+    for bad in ("n/a,3", "about 1,3", "n/a,n/a"):  # not taken for a header
         (tmp_path / "bad.csv").write_text(f"a,b\n{bad}\n1,2\n")
         with pytest.raises(UsageError, match=r"line 2, column a: '(n/a|about 1)' is not a number"):
             open_samples(str(tmp_path / "bad.csv"), needs_labels=False)
@@ -221,8 +221,8 @@ def test_tables_that_cannot_be_read(tmp_path: Path, text: str, says: str) -> Non
 
 @pytest.mark.parametrize("suffix", [".npz", "+.npz", ".safetensors", ".parquet", ".csv"])
 @pytest.mark.parametrize("words", [False, True])
-def test_some_samples_are_those_of_the_whole(tmp_path: Path, suffix: str, words: bool) -> None:
-    """`+.npz` is compressed. Labels that are words keep their numbers."""
+def test_row_selection_matches_the_whole_file(tmp_path: Path, suffix: str, words: bool) -> None:
+    """`+.npz` is compressed. Text labels keep their numbers."""
     rng = np.random.default_rng(1)
     x = rng.normal(size=(50, 3)).astype(np.float32)
     y: Any = rng.integers(0, 5, 50)
@@ -281,7 +281,7 @@ def test_tables_of_parquet(tmp_path: Path) -> None:
         open_data(str(path))
 
 
-def test_a_file_that_holds_other_things_is_named_without_a_risky_advice(tmp_path: Path) -> None:
+def test_file_with_objects_is_refused_without_advising_pickle(tmp_path: Path) -> None:
     objects, noise = tmp_path / "objects.npz", tmp_path / "noise.npz"
     np.savez(objects, x=np.array([{}, None], object), y=np.zeros(2))
     noise.write_bytes(b"\xe4noise" * 99)
@@ -293,7 +293,7 @@ def test_a_file_that_holds_other_things_is_named_without_a_risky_advice(tmp_path
         open_data(str(tmp_path))
 
 
-def test_columns_go_by_name_also_where_only_case_tells_them_apart(tmp_path: Path) -> None:
+def test_columns_are_matched_by_name_and_case(tmp_path: Path) -> None:
     (tmp_path / "1.csv").write_text("T,t,y\n1,2,0\n")
     (tmp_path / "2.csv").write_text("t,T,y\n4,3,1\n")
     assert open_data(f"{tmp_path}/*.csv")[0].tolist() == [[1, 2], [3, 4]]
@@ -301,7 +301,7 @@ def test_columns_go_by_name_also_where_only_case_tells_them_apart(tmp_path: Path
     assert places(["ROOMS", "t"], ["T", "rooms"]) == [1, 0]
 
 
-def test_a_columns_name_that_is_missing_or_twice(tmp_path: Path) -> None:
+def test_missing_or_duplicate_column_names(tmp_path: Path) -> None:
     (tmp_path / "t.csv").write_text(",Unnamed: 0,a,a,,y\n17,3,1,2,3,0\n4,9,4,5,6,1\n")
     found = open_samples(str(tmp_path / "t.csv"))
     assert found.names.columns == ("a", "a.1", "Unnamed: 4")  # as pandas has them
@@ -317,7 +317,7 @@ def test_data_without_a_networks_columns_is_refused(caplog: pytest.LogCaptureFix
     assert "'u', 'v', are taken for them" in caplog.text
 
 
-def test_columns_of_text_are_named_with_the_option_that_leaves_them_out(tmp_path: Path) -> None:
+def test_text_columns_are_reported_with_the_option_to_omit_them(tmp_path: Path) -> None:
     path = tmp_path / "t.csv"
     path.write_text("Ort;Größe (m);a,b;Tag;y\nKöln;1,5;2;1.2.2024;0\nBonn;2,5;3;;1\n")
     with pytest.raises(UsageError, match=r"Ort \('Köln'\), Tag \('1.2.2024'\)") as error:
@@ -325,8 +325,8 @@ def test_columns_of_text_are_named_with_the_option_that_leaves_them_out(tmp_path
     assert str(error.value).endswith(""": --columns 'Größe (m),"a,b"' takes the others""")
 
 
-def test_numbers_are_those_that_people_write(tmp_path: Path) -> None:
-    """Python also reads 10_20, which is an age or a class."""
+def test_underscores_are_not_numbers(tmp_path: Path) -> None:
+    """Python parses 10_20 as a number, but it is an age range or a class."""
     (tmp_path / "t.csv").write_text("a,y\n1,10_20\n2,20_30\n")
     assert open_samples(str(tmp_path / "t.csv")).names.classes == ("10_20", "20_30")
     (tmp_path / "t.csv").write_text("a,b,y\n1,1_2,0\n2,7,1\n")
@@ -334,7 +334,7 @@ def test_numbers_are_those_that_people_write(tmp_path: Path) -> None:
         open_data(str(tmp_path / "t.csv"))
 
 
-def test_marks_in_text_say_nothing_of_numbers(tmp_path: Path) -> None:
+def test_punctuation_in_text_does_not_affect_decimal_marks(tmp_path: Path) -> None:
     (tmp_path / "t.csv").write_text('a,y\n1.234,"x, y"\n2.345,z\n')
     assert open_data(str(tmp_path / "t.csv"))[0].tolist() == [
         [np.float32(1.234)],
@@ -342,11 +342,12 @@ def test_marks_in_text_say_nothing_of_numbers(tmp_path: Path) -> None:
     ]
     (tmp_path / "t.csv").write_text("a;b;y\n1.234.567;1.234;0\n950;7;1\n")
     assert open_data(str(tmp_path / "t.csv"))[0].tolist() == [[1234567, 1234], [950, 7]]
-    (tmp_path / "t.csv").write_text("a;b;y\n3.0;75,5;0\n12.0;1240,25;1\n")  # a program added a
+    # a program added column a
+    (tmp_path / "t.csv").write_text("a;b;y\n3.0;75,5;0\n12.0;1240,25;1\n")
     assert open_data(str(tmp_path / "t.csv"))[0].tolist() == [[3, 75.5], [12, 1240.25]]
 
 
-def test_a_workbook_gives_all_digits_and_the_first_sheet_that_has_any(
+def test_workbook_gives_its_first_nonempty_sheet_at_full_precision(
     tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
     pytest.importorskip("python_calamine")

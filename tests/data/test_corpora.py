@@ -1,4 +1,4 @@
-"""Texts as samples: each byte's answer is the next one, and nothing is left out but the end."""
+"""Texts as samples: each byte's target is the next byte, and only the remainder is dropped."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from p2pnet.errors import UsageError
 
 
 @given(st.integers(1, 20), st.integers(0, 100))
-def test_the_answer_to_each_byte_is_the_next(length: int, more: int) -> None:
+def test_target_of_each_byte_is_the_next_byte(length: int, more: int) -> None:
     tokens = np.arange(length + 1 + more)
     x, y = samples(tokens, length)
     assert x.shape == y.shape == ((len(tokens) - 1) // length, length)
@@ -32,7 +32,7 @@ def test_a_file_is_its_bytes(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("end", ["\n", "\r\n", "\r"])
-def test_lines_end_alike_wherever_they_were_saved(tmp_path: Path, end: str) -> None:
+def test_line_endings_are_normalized(tmp_path: Path, end: str) -> None:
     (tmp_path / "t").write_bytes(f"one{end}{end}two{end}".encode("utf-8-sig"))
     assert decode(open_text(f"text:{tmp_path / 't'}")) == "one\n\ntwo\n"
 
@@ -46,7 +46,7 @@ def test_the_reference_is_a_real_text_in_two_parts() -> None:
 
 
 @pytest.mark.parametrize("ref", ["text:/there/is/none", "python-reference:all", "text:"])
-def test_a_text_that_is_not_there(ref: str) -> None:
+def test_missing_text_is_refused(ref: str) -> None:
     assert is_text(ref)
     with pytest.raises(UsageError, match=r"no file|not a text|cannot be read"):
         open_text(ref)
@@ -64,7 +64,7 @@ def test_texts_that_do_not_fit(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) 
         open_text(f"text:{path}")
 
 
-def test_other_data_are_no_texts() -> None:
+def test_other_references_are_not_texts() -> None:
     assert not is_text("digits:train")
     with pytest.raises(UsageError, match="is not a text"):
         open_text("digits:train")

@@ -1,4 +1,4 @@
-"""Datasets in parts: the same data are the same bytes, and come back whole, names included."""
+"""Dataset shards are deterministic, and reassemble with their class and column names."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ X, Y = np.arange(30, dtype=np.float32).reshape(10, 3), np.arange(10) % 2
 
 
 @pytest.mark.parametrize("names", [NAMELESS, Names(("ä", "b")), Names(("ä", "b"), ("x", "y", "z"))])
-def test_parts_are_the_same_each_time_and_come_back(names: Names) -> None:
+def test_shards_are_deterministic_and_reassemble(names: Names) -> None:
     parts = list(encode_shards(X, Y, 4, names))
     assert all(list(encode_shards(X, Y, 4, names)) == parts for _ in range(20))
     data = AssembledDataset(10, [("float32", (3,)), ("int64", ())])
@@ -26,12 +26,12 @@ def test_parts_are_the_same_each_time_and_come_back(names: Names) -> None:
 
 
 @pytest.mark.parametrize("about", ["[]", "7", '{"classes": 1}', '{"classes": [1]}', "{"])
-def test_names_that_are_none_are_a_peers_fault(about: str) -> None:
+def test_malformed_names_are_the_peers_fault(about: str) -> None:
     part = save({"x": X, "y": Y}, {"names": about})
     with pytest.raises(ForgedError, match="does not match its dataset"):
         AssembledDataset(10, [("float32", (3,)), ("int64", ())]).put(0, 10, part)
 
 
-def test_texts_in_the_wrong_column_are_no_classes() -> None:
+def test_too_many_class_names_are_refused() -> None:
     with pytest.raises(UsageError, match="10000 different texts: is that the right column"):
-        next(encode_shards(X, Y, 10, Names(tuple(f"{it}" * 30 for it in range(10_000)))))
+        next(encode_shards(X, Y, 10, Names(tuple(f"{number}" * 30 for number in range(10_000)))))

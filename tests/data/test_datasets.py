@@ -1,4 +1,4 @@
-"""Data by reference, and the order of its samples, which is pinned for good."""
+"""Loading data by reference, and the sample order, which must never change."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ def test_digits() -> None:
 
 
 def splitmix64(state: int) -> int:
-    """One output, as the paper's reference code has it."""
+    """One output of the paper's reference code."""
     mask = 2**64 - 1
     z = (state + 0x9E3779B97F4A7C15) & mask
     z = ((z ^ (z >> 30)) * 0xBF58476D1CE4E5B9) & mask
@@ -55,7 +55,7 @@ def test_every_epoch_and_seed_has_its_own_order() -> None:
     assert len(set(orders)) == 25
 
 
-def test_places_are_evenly_taken() -> None:
+def test_permutations_are_uniform() -> None:
     counts = np.zeros((8, 8))
     for epoch in range(2000):
         counts[sample_order(8, 1, epoch), np.arange(8)] += 1
@@ -99,7 +99,7 @@ def written(path: Path, name: str, **tensors: object) -> str:
     return f"file://{path / name}"
 
 
-def test_bad_data_says_what_is_wrong(tmp_path: Path) -> None:
+def test_bad_data_is_reported(tmp_path: Path) -> None:
     x, y = np.zeros((3, 2), np.float32), np.zeros(3)
     (tmp_path / "junk.npz").write_bytes(b"PK junk")
     (tmp_path / "empty.npz").write_bytes(b"")

@@ -1,4 +1,4 @@
-"""Files from the web: whole, whatever the connection does, or an error in one sentence."""
+"""Downloads end with the complete file or a one-sentence error, whatever the connection does."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ X, Y = np.arange(60_000.0, dtype=np.float32).reshape(1000, 60), np.arange(1000)
 
 
 class Server(ThreadingHTTPServer):
-    """One file; each answer ends after `cut` bytes, while there are any `cuts`."""
+    """Serves one file, and cuts each response off after `cut` bytes while `cuts` remain."""
 
     daemon_threads = True
 
@@ -90,7 +90,11 @@ def test_a_broken_connection_is_resumed(server: Server, resumes: bool) -> None:
     x, y = open_data(server.url)
     assert np.array_equal(x, X)
     assert np.array_equal(y, Y)
-    assert server.asked == ["", "bytes=50000-", *(f"bytes={it}-" for it in server_had(resumes))]
+    assert server.asked == [
+        "",
+        "bytes=50000-",
+        *(f"bytes={offset}-" for offset in server_had(resumes)),
+    ]
 
 
 def server_had(resumes: bool) -> tuple[int, int]:
@@ -98,7 +102,7 @@ def server_had(resumes: bool) -> tuple[int, int]:
 
 
 @pytest.mark.parametrize("rows", ["", "[700:703]"])
-def test_what_is_packed_for_the_way_is_unpacked(server: Server, rows: str) -> None:
+def test_content_encoding_is_undone(server: Server, rows: str) -> None:
     server.data, server.coding, server.cuts = gzip.compress(server.data), "gzip", 1
     part = slice(700, 703) if rows else slice(None)
     assert np.array_equal(open_data(server.url + rows)[0], X[part])
@@ -114,14 +118,12 @@ def test_what_is_packed_for_the_way_is_unpacked(server: Server, rows: str) -> No
     "path",
     ["my data.npz", "Öl/year=2026/100%.npz", "a.npz?name=ä b", "get?id=7&file=a.npz", "a.npz#part"],
 )
-def test_urls_as_people_write_them(server: Server, path: str) -> None:
+def test_typed_urls_are_escaped(server: Server, path: str) -> None:
     root = server.url.rpartition("/")[0]
     assert np.array_equal(open_data(f"{root}/{path}")[0], X)
 
 
-def test_a_server_that_asks_for_patience_gets_it(
-    server: Server, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_retry_after_is_respected(server: Server, monkeypatch: pytest.MonkeyPatch) -> None:
     waited: list[float] = []
     monkeypatch.setattr(downloads.time, "sleep", waited.append)
     server.status, server.after = 429, "7"
@@ -129,13 +131,13 @@ def test_a_server_that_asks_for_patience_gets_it(
     assert waited == [7.0]
 
 
-def test_only_what_is_wanted_of_a_file_is_fetched(server: Server) -> None:
+def test_only_the_selected_rows_are_fetched(server: Server) -> None:
     x, y = open_data(f"{server.url}[700:703]")
     assert np.array_equal(x, X[700:703])
     assert np.array_equal(y, Y[700:703])
     assert "" not in server.asked
     server.asked.clear()
-    server.resumes = False  # then it has to be all of it
+    server.resumes = False  # forces a full download
     assert np.array_equal(open_data(f"{server.url}[:2]")[0], X[:2])
     assert server.asked[1:] == [""]
 
@@ -149,7 +151,7 @@ def test_a_file_that_changes_while_it_is_read_is_not_mixed(server: Server) -> No
         file.read(10)
 
 
-def test_a_file_is_the_one_that_was_meant(server: Server) -> None:
+def test_sha256_is_verified(server: Server) -> None:
     digest = hashlib.sha256(server.data).hexdigest()
     assert len(open_data(f"{server.url}#sha256={digest}")[0]) == len(X)
     server.data = server.data[:-1] + b"!"
@@ -157,7 +159,7 @@ def test_a_file_is_the_one_that_was_meant(server: Server) -> None:
         open_data(f"{server.url}#sha256={digest}[:10]")
 
 
-def test_what_cannot_be_fetched_is_said(server: Server) -> None:
+def test_failed_download_is_reported(server: Server) -> None:
     server.cuts = 1000
     server.cut = 0
     with pytest.raises(ResourceError, match="cannot be fetched"):

@@ -1,4 +1,4 @@
-"""Folders of pictures: classes by their names, and the size that a network takes."""
+"""Image folders: class names, and resizing for a network."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ def test_each_folder_is_a_class(tmp_path: Path, caplog: pytest.LogCaptureFixture
     assert "2 images of cats = 0, dogs = 1" in caplog.text
 
 
-def test_a_network_says_how_large_they_get(tmp_path: Path) -> None:
+def test_images_are_resized_for_the_network(tmp_path: Path) -> None:
     saved(tmp_path / "a/wide.png", 255, (20, 10), "L")
     saved(tmp_path / "b/clear.png", (0, 0, 0, 0), (8, 8), "RGBA")
     pictures = ImageFolder(str(tmp_path))
@@ -48,7 +48,7 @@ def test_a_network_says_how_large_they_get(tmp_path: Path) -> None:
         pictures.samples((64,))
 
 
-def test_classes_keep_the_numbers_that_they_have(tmp_path: Path) -> None:
+def test_classes_are_remapped_to_known_numbers(tmp_path: Path) -> None:
     saved(tmp_path / "bee/a.png", 0, mode="L")
     saved(tmp_path / "cat/a.png", 0, mode="L")
     pictures = ImageFolder(str(tmp_path))
@@ -58,7 +58,7 @@ def test_classes_keep_the_numbers_that_they_have(tmp_path: Path) -> None:
         ImageFolder(str(tmp_path)).number_by(["cat"], "pets")
 
 
-def test_what_is_no_picture_is_named(tmp_path: Path) -> None:
+def test_invalid_images_are_named(tmp_path: Path) -> None:
     saved(tmp_path / "a/1.png", 0, mode="L")
     assert ImageFolder(str(tmp_path)).classes == ("a",)  # enough to validate with
     with pytest.raises(UsageError, match="each class needs a folder of its own"):
@@ -72,7 +72,7 @@ def test_what_is_no_picture_is_named(tmp_path: Path) -> None:
         ImageFolder(str(tmp_path)).samples((1, 2, 2))
 
 
-def test_folders_that_divide_the_data_are_no_classes(tmp_path: Path) -> None:
+def test_split_folders_are_not_classes(tmp_path: Path) -> None:
     for name in ("train/a", "train/b", "Test/a", "Test/b"):
         saved(tmp_path / name / "1.png", 0, mode="L")
     with pytest.raises(
@@ -82,7 +82,7 @@ def test_folders_that_divide_the_data_are_no_classes(tmp_path: Path) -> None:
     assert ImageFolder(f"{tmp_path}/train").classes == ("a", "b")
 
 
-def test_new_pictures_lie_anywhere(tmp_path: Path) -> None:
+def test_unlabelled_images_need_no_class_folders(tmp_path: Path) -> None:
     saved(tmp_path / "new/2.png", 255, mode="L")
     saved(tmp_path / "new/1.jpg", 0, mode="L")
     for place, shades in (("new", [0, 1]), ("new/2.png", [1]), ("new/*.jpg", [0]), ("", [0, 1])):
@@ -94,7 +94,7 @@ def test_new_pictures_lie_anywhere(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("suffix", ["png", "tif"])
-def test_more_bits_are_no_more_light(tmp_path: Path, suffix: str) -> None:
+def test_16_bit_images_are_scaled(tmp_path: Path, suffix: str) -> None:
     for name, shade in (("a", 0.2), ("b", 1.0)):
         saved(tmp_path / name / f"1.{suffix}", 0, mode="L")
         Image.fromarray(np.full((4, 6), 65535 * shade, np.uint16)).save(
@@ -106,7 +106,7 @@ def test_more_bits_are_no_more_light(tmp_path: Path, suffix: str) -> None:
         ImageFolder(str(tmp_path)).samples((1, 1, 1))
 
 
-def test_pictures_of_apple(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_heif_images(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     saved(tmp_path / "a/1.png", 0, mode="L")
     (tmp_path / "b").mkdir()
     (tmp_path / "b/1.HEIC").write_bytes(b"no picture")

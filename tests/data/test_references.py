@@ -1,4 +1,4 @@
-"""What may follow the name of data, and patterns for several files."""
+"""Data references: row and column selection, and glob patterns."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ TABLE = "id,Rooms,area,price\n17,2,50,100\n4,3,75.5,150\n9,1,30,70\n"
         ("http://host/a.csv?x=1#part", Reference("http://host/a.csv?x=1#part")),
     ],
 )
-def test_a_reference_in_its_parts(ref: str, found: Reference) -> None:
+def test_reference_is_parsed(ref: str, found: Reference) -> None:
     assert parse_reference(ref) == found
 
 
@@ -84,7 +84,7 @@ def test_a_parquet_files_columns_are_chosen_by_name(tmp_path: Path) -> None:
         ("Total,10,277,630", r"line 5, is a total of the others"),
     ],
 )
-def test_what_spreadsheets_add_is_not_taken_for_data(tmp_path: Path, row: str, words: str) -> None:
+def test_spreadsheet_extras_are_not_data(tmp_path: Path, row: str, words: str) -> None:
     path = tmp_path / "houses.csv"
     text = re.sub(r",(\d+)$", r",$\1", TABLE, flags=re.MULTILINE) if "$" in row else TABLE
     path.write_text(f"{text}{row}\n")
@@ -100,13 +100,13 @@ def test_two_columns_that_may_be_the_label(tmp_path: Path) -> None:
     assert open_samples(f"{path}#label=y&columns=a").y.tolist() == [0, 1]
 
 
-def test_columns_are_those_of_tables(tmp_path: Path) -> None:
+def test_column_selection_needs_a_table(tmp_path: Path) -> None:
     np.savez(tmp_path / "a.npz", x=np.ones((2, 3)), y=np.arange(2))
     with pytest.raises(UsageError, match="is not a table"):
         open_samples(f"{tmp_path / 'a.npz'}#label=y")
 
 
-def test_several_files_are_one_after_the_other(tmp_path: Path) -> None:
+def test_several_files_are_concatenated(tmp_path: Path) -> None:
     (tmp_path / "sub").mkdir()
     (tmp_path / "1.csv").write_text("a,b,label\n1,2,dog\n3,4,bee\n")
     (tmp_path / "2.csv").write_text("b,a,label\n6,5,cat\n")
@@ -142,7 +142,7 @@ def test_a_pattern_in_a_bucket(monkeypatch: pytest.MonkeyPatch) -> None:
 
     def found(pattern: str) -> list[str]:
         files = files_of(f"s3://b/year=2026/{pattern}", [".parquet"])
-        return [it.removeprefix("s3://b/year=2026/") for it in files]
+        return [file.removeprefix("s3://b/year=2026/") for file in files]
 
     assert found("*") == ["c.parquet"]
     assert found("*/*") == ["1/a.parquet", "2/b.parquet"]

@@ -26,7 +26,7 @@ def data(features: int = 6) -> tuple[Any, Any]:
 
 
 class User:
-    """Whoever submits networks, as `AsyncNetwork` needs them."""
+    """A minimal client for `AsyncNetwork`."""
 
     def __init__(self, swarm: MemorySwarm, name: str = "owner") -> None:
         self.session = MemorySession(swarm, name)

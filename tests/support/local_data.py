@@ -11,13 +11,13 @@ from p2pnet.graph.spec import load_spec
 
 
 def taken(ref: str, graph: CompiledGraph) -> tuple[Any, Any]:
-    """From this machine, so that nobody is asked."""
+    """Loads local data for a network. It needs no session."""
     nobody: Any = None
     return asyncio.run(TrainingData(ref).samples(nobody, graph))
 
 
 def reader(length: int) -> CompiledGraph:
-    """A network that reads so many tokens at a time."""
+    """Returns a language model with this context length."""
     return load_spec(
         {
             "name": "reader",

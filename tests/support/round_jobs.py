@@ -34,7 +34,7 @@ async def begun(swarm: FedSwarm, *, check: str = "off", **options: Any) -> Async
 
 
 async def done(swarm: FedSwarm, network: AsyncNetwork) -> None:
-    """The job ends as it should: each round is one commit, of all its steps."""
+    """Asserts that the job succeeds, with one commit per round, and has learned the data."""
     job = await ended(network)
     assert (job["state"], job["step"]) == (DONE, STEPS)
     assert job["model_digest"] == await network.digest()

@@ -1,4 +1,4 @@
-"""The compute thread: order, results and errors, its queue and its end, and what it loads."""
+"""`ComputeThread`: ordering, errors, its bounded queue, shutdown, and lazy imports."""
 
 from __future__ import annotations
 
@@ -51,7 +51,7 @@ async def test_torch_is_set_up_in_the_thread() -> None:
 async def test_the_queue_is_bounded(compute: ComputeThread) -> None:
     gate = threading.Event()
     waiting = [asyncio.ensure_future(compute.run(gate.wait, 10)) for _ in range(3)]
-    await asyncio.sleep(0)  # let them in
+    await asyncio.sleep(0)  # lets them enqueue
     with pytest.raises(ResourceError, match="try again later"):
         await compute.run(print)
     gate.set()
@@ -59,7 +59,7 @@ async def test_the_queue_is_bounded(compute: ComputeThread) -> None:
     assert await compute.run(divmod, 7, 2) == (3, 1)  # there is room again
 
 
-async def test_cancelled_work_that_waits_never_runs(compute: ComputeThread) -> None:
+async def test_cancelled_queued_work_never_runs(compute: ComputeThread) -> None:
     gate, ran = threading.Event(), threading.Event()
     first = asyncio.ensure_future(compute.run(gate.wait, 10))
     second = asyncio.ensure_future(compute.run(ran.set))
@@ -73,7 +73,7 @@ async def test_cancelled_work_that_waits_never_runs(compute: ComputeThread) -> N
     assert not ran.is_set()
 
 
-async def test_close_ends_what_waits() -> None:
+async def test_close_cancels_queued_work() -> None:
     compute = ComputeThread()
     gate, begun, ran = threading.Event(), threading.Event(), threading.Event()
 
@@ -96,8 +96,8 @@ async def test_close_ends_what_waits() -> None:
         await compute.run(print)
 
 
-def test_what_a_process_loads() -> None:
-    """No torch before it is needed; and torch's compiler (2.4 s of CPU, 72 MiB) never."""
+def test_torch_is_imported_lazily() -> None:
+    """torch is imported only when needed, and its compiler (2.4 s of CPU, 72 MiB) never."""
     code = """
 import sys
 import p2pnet.storage.blob_store, p2pnet.vnode.executor
@@ -114,7 +114,7 @@ assert "torch._dynamo" not in sys.modules
     subprocess.run([sys.executable, "-c", code], check=True, timeout=120)
 
 
-async def test_a_function_can_tell_that_another_waits(compute: ComputeThread) -> None:
+async def test_running_function_sees_that_another_is_queued(compute: ComputeThread) -> None:
     assert not await compute.run(lambda: compute.is_wanted)
     asked = threading.Event()
     first = asyncio.ensure_future(compute.run(lambda: asked.wait(30) and compute.is_wanted))

@@ -1,4 +1,4 @@
-"""What computing may take: its share of the CPUs, its threads, and never the network's turn."""
+"""Limits on computing: the CPU share, the number of threads, and never blocking the network."""
 
 from __future__ import annotations
 
@@ -22,11 +22,11 @@ from p2pnet.vnode.executor import ComputeThread
 
 pytestmark = pytest.mark.runs_on("asyncio")
 
-DEADLINE_S = 30.0  # that only a bug meets
+DEADLINE_S = 30.0  # only reached by a bug
 
 
 class Machine:
-    """A clock and CPU time that go by what is computed, and by resting."""
+    """A fake clock and CPU time that advance with work and pauses."""
 
     def __init__(self, threads: int, cpus: float | None) -> None:
         self.time_s = self.used_s = 0.0
@@ -37,7 +37,7 @@ class Machine:
         self.compute.rest = self.rest  # type: ignore[method-assign]
 
     def work(self, takes_s: float, of_that_s: float | None = None) -> None:
-        """Takes so long, of which the thread computes a part and else waits for its turn."""
+        """Takes `takes_s`, of which `of_that_s` is CPU time and the rest is waiting for a CPU."""
         self.time_s += takes_s
         self.used_s += takes_s if of_that_s is None else of_that_s
 
@@ -55,7 +55,7 @@ class Machine:
     [
         (1, 0.5, [2.0, 0.0, 4.0]),
         (1, 0.1, [18.0, 2.0, 36.0]),
-        (2, 1.0, [2.0, 0.0, 4.0]),  # both threads were at work, as far as one can know
+        (2, 1.0, [2.0, 0.0, 4.0]),  # both threads are assumed busy
         (1, 1.0, []),
         (1, 8.0, []),
         (2, 2.0, []),
@@ -69,14 +69,14 @@ async def test_computing_takes_no_more_than_its_share(
     machine = Machine(threads, cpus)
     await machine.compute.run(machine.work, 2.0)
     await machine.compute.run(machine.work, 2.0, 0.4 if cpus == 0.1 else 1.0)
-    with pytest.raises(ZeroDivisionError):  # what failed was work as well
+    with pytest.raises(ZeroDivisionError):  # failed work counts too
         await machine.compute.run(machine.fail, 4.0)
-    await asyncio.to_thread(machine.compute.close)  # and so the last rest is over
+    await asyncio.to_thread(machine.compute.close)  # waits for the last pause
     assert machine.rests == pytest.approx([rest for rest in rests if rest])
     assert machine.used_s * threads <= (cpus or threads) * machine.time_s + 1e-9
 
 
-async def test_who_waits_for_a_result_does_not_wait_for_the_rest_after_it() -> None:
+async def test_result_is_delivered_before_the_pause() -> None:
     machine = Machine(1, 0.5)
     resting, rested = threading.Event(), threading.Event()
 
@@ -102,7 +102,7 @@ async def test_who_waits_for_a_result_does_not_wait_for_the_rest_after_it() -> N
     await asyncio.to_thread(machine.compute.close)
 
 
-async def test_a_rest_ends_with_the_node() -> None:
+async def test_close_interrupts_a_pause() -> None:
     used = iter([0.0, 1e6])
     compute = ComputeThread(1, cpus=0.5, used=lambda: next(used))
     await compute.run(int)
@@ -111,7 +111,7 @@ async def test_a_rest_ends_with_the_node() -> None:
 
 @pytest.mark.parametrize("threads", [1, 2])
 def test_torch_has_no_more_threads_than_it_was_given(threads: int) -> None:
-    """A large product and its backward pass, in a process where nothing else is going on."""
+    """Runs a large matrix product and its backward pass in an otherwise idle process."""
     code = f"""
 import asyncio, psutil
 from p2pnet.vnode.executor import ComputeThread
@@ -136,12 +136,12 @@ asyncio.run(main())
     assert int(done.stdout) == threads - 1
 
 
-# The network's turn
+# Networking continues during computation
 
 
 @contextmanager
 def occupied(compute: ComputeThread) -> Iterator[threading.Event]:
-    """The thread computes something that takes until this is left; yields "has it ended?"."""
+    """Blocks the compute thread until the context exits. Yields an event for the work's end."""
     begun, end, ended = threading.Event(), threading.Event(), threading.Event()
 
     def work() -> None:
@@ -161,7 +161,7 @@ def occupied(compute: ComputeThread) -> Iterator[threading.Event]:
 async def test_a_node_answers_while_it_computes(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """However long that takes: what is asked of it here does not wait for it."""
+    """Requests never wait for a computation, however long it takes."""
     graph = small_graph()
     beat = pnode_pb2.HeartbeatRequest(network_id=hosting.network_of(graph), epoch=1, lease_s=60)
     health = vnode_pb2.HealthRequest(network_id=hosting.network_of(graph))
@@ -180,7 +180,7 @@ async def test_a_node_answers_while_it_computes(
         assert len(described.vnodes) == len(hosting.ORDER)
 
 
-async def test_a_node_whose_computing_is_full_says_so_and_goes_on() -> None:
+async def test_full_compute_queue_is_reported_and_the_node_continues() -> None:
     compute = ComputeThread(1, queue_max=2)
     with occupied(compute) as ended:
         waits = asyncio.ensure_future(compute.run(int))

@@ -1,4 +1,4 @@
-"""A message finds its VNode: by the cache, by what a former host says, or through the DHT."""
+"""`HopRouter` finds a VNode through its cache, a former host's redirect, or the DHT."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ NETWORK = network_of(GRAPH)
 
 
 def net_at(term: int, swarm: MemorySwarm, **locations: str) -> HostedNetwork:
-    """What the sender knows of the network."""
+    """Returns the sender's view of the network."""
     return HostedNetwork(
         network_id=NETWORK,
         graph=GRAPH,
@@ -60,10 +60,10 @@ async def nowhere() -> common_pb2.Refusal | None:
 
 
 def hops(swarm: MemorySwarm) -> list[str]:
-    return swarm.names([it.to for it in swarm.letters if it.method == "VNode/Train"])
+    return swarm.names([entry.to for entry in swarm.letters if entry.method == "VNode/Train"])
 
 
-async def test_the_cache_is_believed_first(tmp_path: Path) -> None:
+async def test_cached_location_is_tried_first(tmp_path: Path) -> None:
     async with MemorySwarm(tmp_path, "ab") as swarm:
         await allocate(swarm, "b", GRAPH)
         net = net_at(1, swarm, fc1="b")
@@ -72,9 +72,9 @@ async def test_the_cache_is_believed_first(tmp_path: Path) -> None:
         assert not swarm.emitted("located")
 
 
-async def test_what_crosses_the_wire_is_counted_by_edge(tmp_path: Path) -> None:
+async def test_traffic_is_counted_by_edge(tmp_path: Path) -> None:
     async with MemorySwarm(tmp_path, "ab") as swarm:
-        answering(swarm, lambda it: None)
+        answering(swarm, lambda entry: None)
         net = net_at(1, swarm, out="b", fc1="b")
         traffic = Traffic()
         router = HopRouter(swarm["a"], traffic)
@@ -86,7 +86,7 @@ async def test_what_crosses_the_wire_is_counted_by_edge(tmp_path: Path) -> None:
         assert traffic.networks[net.network_id].size_bytes == 2 * len(PAYLOAD)
 
 
-async def test_what_lives_here_crosses_no_wire(tmp_path: Path) -> None:
+async def test_local_vnode_needs_no_hop(tmp_path: Path) -> None:
     taken: list[str] = []
 
     async def here() -> common_pb2.Refusal | None:
@@ -100,7 +100,7 @@ async def test_what_lives_here_crosses_no_wire(tmp_path: Path) -> None:
         assert hops(swarm) == []
 
 
-async def test_a_former_host_that_knows_is_believed(tmp_path: Path) -> None:
+async def test_redirect_from_a_former_host_is_followed(tmp_path: Path) -> None:
     async with MemorySwarm(tmp_path, "abc") as swarm:
         hosts = dict.fromkeys(ORDER, "b") | {"skip": "a", "out": "c"}  # as claimed
         await place(swarm, GRAPH, hosts)
@@ -126,17 +126,17 @@ async def test_an_empty_cache_is_filled_from_the_dht(tmp_path: Path) -> None:
         trained = await train(session, network, 4)
         assert trained.digest == plain(4)[0]
         assert trained.recoveries == []
-        hosts = {it.vnode: it.host for it in (await session.status(network)).locations}
+        hosts = {entry.vnode: entry.host for entry in (await session.status(network)).locations}
         located = swarm.emitted("located")
         assert len(located) >= 10
-        assert all(hosts[it["vnode"]] == it["host"] for it in located)
+        assert all(hosts[entry["vnode"]] == entry["host"] for entry in located)
 
 
 Refusing = Callable[[Letter], common_pb2.Refusal | None]
 
 
 def answering(swarm: MemorySwarm, answer: Refusing) -> None:
-    """Everybody answers a training message as `answer` says."""
+    """Makes all hosts reply to training messages with `answer`."""
     for node in swarm.nodes.values():
 
         async def hop(
@@ -151,24 +151,24 @@ def answering(swarm: MemorySwarm, answer: Refusing) -> None:
         node.answer_hop = hop
 
 
-async def test_a_busy_vnode_is_asked_again(tmp_path: Path) -> None:
+async def test_busy_vnode_is_retried(tmp_path: Path) -> None:
     async with MemorySwarm(tmp_path, "ab") as swarm:
         busy = [refusal("REFUSAL_CODE_BUSY", "later")] * 3
-        answering(swarm, lambda it: busy.pop() if busy else None)
+        answering(swarm, lambda entry: busy.pop() if busy else None)
         net = net_at(1, swarm, out="b")
         began = swarm.loop.time()
         await HopRouter(swarm["a"]).send(net, message(), PAYLOAD, nowhere)
         assert hops(swarm) == ["b"] * 4
-        assert swarm.loop.time() > began + 0.1  # and not at once
-        answering(swarm, lambda it: refusal("REFUSAL_CODE_BUSY", "later"))
+        assert swarm.loop.time() > began + 0.1  # with backoff
+        answering(swarm, lambda entry: refusal("REFUSAL_CODE_BUSY", "later"))
         with pytest.raises(HopFailed):
             await HopRouter(swarm["a"]).send(net, message(), PAYLOAD, nowhere)
 
 
 @pytest.mark.parametrize("code", ["STALE_EPOCH", "UNKNOWN_EPOCH", "LEASE_EXPIRED"])
-async def test_a_newer_epoch_ends_the_errand(tmp_path: Path, code: str) -> None:
+async def test_newer_term_ends_the_send(tmp_path: Path, code: str) -> None:
     async with MemorySwarm(tmp_path, "ab") as swarm:
-        answering(swarm, lambda it: refusal(f"REFUSAL_CODE_{code}", "no", term=2))
+        answering(swarm, lambda entry: refusal(f"REFUSAL_CODE_{code}", "no", term=2))
         net = net_at(1, swarm, out="b")
         with pytest.raises(TermEnded):
             await HopRouter(swarm["a"]).send(net, message(), PAYLOAD, nowhere)
@@ -176,15 +176,15 @@ async def test_a_newer_epoch_ends_the_errand(tmp_path: Path, code: str) -> None:
 
 
 async def test_a_host_that_is_behind_is_waited_for(tmp_path: Path) -> None:
-    """It is allocated under our epoch a moment after we are; the DHT says that it is there."""
+    """The host learns our term shortly after we do, and the DHT already names it."""
 
     async with MemorySwarm(tmp_path, "abcd") as swarm:
         session = MemorySession(swarm)
         network = await submit(session, swarm["a"].peer_id)
         slow = next(
-            it.host
-            for it in (await session.status(network)).locations
-            if it.host != swarm["a"].peer_id
+            entry.host
+            for entry in (await session.status(network)).locations
+            if entry.host != swarm["a"].peer_id
         )
 
         async def late(letter: Letter) -> None:
@@ -201,11 +201,9 @@ async def test_a_host_that_is_behind_is_waited_for(tmp_path: Path) -> None:
 @pytest.mark.parametrize(
     ("code", "detail"), [("BAD_REQUEST", "no such slot"), ("LEASE_EXPIRED", "not renewed")]
 )
-async def test_what_is_refused_for_good_is_not_tried_again(
-    tmp_path: Path, code: str, detail: str
-) -> None:
+async def test_permanent_refusal_is_not_retried(tmp_path: Path, code: str, detail: str) -> None:
     async with MemorySwarm(tmp_path, "ab") as swarm:
-        answering(swarm, lambda it: refusal(f"REFUSAL_CODE_{code}", detail))
+        answering(swarm, lambda entry: refusal(f"REFUSAL_CODE_{code}", detail))
         net = net_at(1, swarm, out="b")
         with pytest.raises(HopFailed, match=detail) as failed:
             await HopRouter(swarm["a"]).send(net, message(), PAYLOAD, nowhere)
@@ -213,7 +211,7 @@ async def test_what_is_refused_for_good_is_not_tried_again(
         assert hops(swarm) == ["b"]
 
 
-async def test_a_host_that_is_gone_is_named(tmp_path: Path) -> None:
+async def test_unreachable_host_is_named_in_the_error(tmp_path: Path) -> None:
     async with MemorySwarm(tmp_path, "ab") as swarm:
         swarm.kill(swarm["b"].peer_id)
         net = net_at(1, swarm, out="b")
@@ -222,12 +220,12 @@ async def test_a_host_that_is_gone_is_named(tmp_path: Path) -> None:
         assert failed.value.host == swarm["b"].peer_id
 
 
-async def test_hosts_that_point_at_each_other_are_not_followed_for_ever(tmp_path: Path) -> None:
+async def test_redirect_loop_is_bounded(tmp_path: Path) -> None:
     async with MemorySwarm(tmp_path, "abc") as swarm:
         other = {swarm["b"].peer_id: swarm["c"].peer_id, swarm["c"].peer_id: swarm["b"].peer_id}
         answering(
             swarm,
-            lambda it: refusal("REFUSAL_CODE_NOT_HOSTED", "no", term=1, host=other[it.to]),
+            lambda entry: refusal("REFUSAL_CODE_NOT_HOSTED", "no", term=1, host=other[entry.to]),
         )
         net = net_at(1, swarm, out="b")
         with pytest.raises(HopFailed, match="the host of out was not found"):
@@ -235,7 +233,7 @@ async def test_hosts_that_point_at_each_other_are_not_followed_for_ever(tmp_path
         assert len(hops(swarm)) < 10
 
 
-async def test_what_the_dht_says_of_other_epochs(tmp_path: Path) -> None:
+async def test_dht_records_of_other_terms(tmp_path: Path) -> None:
     async with MemorySwarm(tmp_path, "abcd") as swarm:
         session = MemorySession(swarm)
         network = await submit(session, swarm["a"].peer_id)
@@ -245,7 +243,9 @@ async def test_what_the_dht_says_of_other_epochs(tmp_path: Path) -> None:
         host, term = await router.locate(net, "fc1", 1)
         assert term == 1
         assert host == next(
-            it.host for it in (await session.status(network)).locations if it.vnode == "fc1"
+            entry.host
+            for entry in (await session.status(network)).locations
+            if entry.vnode == "fc1"
         )
         net.term = 0  # we are behind
         assert await router.locate(net, "fc1", 0) == (host, 1)
@@ -254,7 +254,7 @@ async def test_what_the_dht_says_of_other_epochs(tmp_path: Path) -> None:
         net.term = 2  # the DHT is behind
         with pytest.raises(HopFailed, match="no record of the host of fc1"):
             await router.locate(net, "fc1", 2)
-        net.term, net.claimant = 1, swarm["c"].peer_id  # of a race that another has won
+        net.term, net.claimant = 1, swarm["c"].peer_id  # a claimant that lost the race
         with pytest.raises(HopFailed, match="no record of the host of fc1"):
             await router.locate(net, "fc1", 1)
         swarm.dht_answers = False
@@ -289,10 +289,10 @@ async def test_a_lost_message_is_a_failed_hop(tmp_path: Path) -> None:
     [
         (MalformedError("no reply at all"), "b"),
         (ForgedError("another peer's certificate"), "b"),
-        (ResourceError("the bridge is busy"), ""),  # ours
+        (ResourceError("the bridge is busy"), ""),  # a local error
     ],
 )
-async def test_whatever_goes_wrong_is_a_failed_hop(
+async def test_every_error_becomes_a_failed_hop(
     tmp_path: Path, error: P2PNetError, blamed: str
 ) -> None:
     async with MemorySwarm(tmp_path, "ab") as swarm:
@@ -313,7 +313,7 @@ async def test_whatever_goes_wrong_is_a_failed_hop(
             await HopRouter(swarm["a"]).send(net, message(), PAYLOAD, here)
 
 
-async def test_a_lookup_that_cannot_be_made_is_a_failed_hop(
+async def test_failed_lookup_is_a_failed_hop(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async with MemorySwarm(tmp_path, "ab") as swarm:
@@ -342,8 +342,8 @@ async def test_a_forward_pass_stays_on_its_replica(tmp_path: Path) -> None:
     async with MemorySwarm(tmp_path, "abc") as swarm:
         asked: list[str] = []
 
-        def note(it: Letter) -> common_pb2.Refusal | None:
-            asked.extend(swarm.names([it.to]))
+        def note(entry: Letter) -> common_pb2.Refusal | None:
+            asked.extend(swarm.names([entry.to]))
             return None
 
         answering(swarm, note)
@@ -355,15 +355,15 @@ async def test_a_forward_pass_stays_on_its_replica(tmp_path: Path) -> None:
         assert asked == ["b", "c"]
         with pytest.raises(HopFailed, match="no replica number 2"):
             await router.send(net, forward(2), PAYLOAD, nowhere)
-        answering(swarm, lambda it: refusal("REFUSAL_CODE_NOT_HOSTED", "not here"))
+        answering(swarm, lambda entry: refusal("REFUSAL_CODE_NOT_HOSTED", "not here"))
         with pytest.raises(HopFailed, match="not here") as failed:
             await router.send(net, forward(1), PAYLOAD, nowhere)
         assert failed.value.host == swarm["c"].peer_id
-        assert net.locations  # of which nothing is known to be wrong
+        assert net.locations  # the cache is not invalidated
 
 
 async def test_a_slow_consumer_slows_down_its_producer(tmp_path: Path) -> None:
-    """It has no room for half a minute: nothing fails, and no more than a few are under way."""
+    """The consumer is busy for 30 s: nothing fails, and only a few hops are in transit."""
 
     async with MemorySwarm(tmp_path, "ab") as swarm:
         room_at = swarm.loop.time() + 30.0
@@ -392,11 +392,11 @@ async def test_a_slow_consumer_slows_down_its_producer(tmp_path: Path) -> None:
         assert not router._in_transit
 
 
-async def test_auto_follows_the_line(tmp_path: Path) -> None:
-    """What is mostly zeros is compressed for a slow line, after the first tensors."""
+async def test_auto_codec_adapts_to_the_link(tmp_path: Path) -> None:
+    """Sparse tensors are compressed for a slow link, after the first few."""
 
     async with MemorySwarm(tmp_path, "ab") as swarm:
-        answering(swarm, lambda it: None)
+        answering(swarm, lambda entry: None)
         net = net_at(1, swarm, out="b")
         router = HopRouter(swarm["a"])
         array = np.zeros((64, 1024), np.float32)
@@ -409,7 +409,7 @@ async def test_auto_follows_the_line(tmp_path: Path) -> None:
         assert codecs[0] == RAW
         seconds = 0.5
         swarm.latency_s = lambda letter: seconds / 2
-        for _ in range(20):  # until the quick ones are forgotten
+        for _ in range(20):  # until the fast samples are forgotten
             await router.send(net, message(), bytes(array.nbytes), nowhere)
         head, payload = await router.encode(net, "out", array, AUTO)
         assert head.codec == ZSTD

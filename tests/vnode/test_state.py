@@ -1,4 +1,4 @@
-"""States at rest: the same bytes for the same state, and nothing a peer sends is believed."""
+"""Encoded states: deterministic bytes, and validation of states from peers."""
 
 from __future__ import annotations
 
@@ -53,7 +53,7 @@ def test_the_same_state_has_the_same_bytes() -> None:
 
 
 def test_the_bytes_are_pinned() -> None:
-    """A digest written into a log long ago still names the same state."""
+    """A digest in an old log still identifies the same state."""
     state = {"param.b": np.array([1.5], np.float32), "param.a": np.array(2, np.int64)}
     text = (
         b'{"__metadata__":{"step":"3"},'
@@ -108,7 +108,7 @@ def test_bad_states_are_refused(name: str) -> None:
         decode_state(BAD[name])
 
 
-def test_a_state_has_to_fit() -> None:
+def test_state_must_match_the_expected_tensors() -> None:
     expected = {"param.a": Expected("float32", (2, 3))}
     check_state({"param.a": np.zeros((2, 3), np.float32)}, expected)
     for tensors, says in (
@@ -121,14 +121,14 @@ def test_a_state_has_to_fit() -> None:
             check_state(tensors, expected)
 
 
-def test_exports_carry_weights_alone() -> None:
+def test_export_contains_only_weights() -> None:
     weights = weights_of("fc1", some_state())
     assert sorted(weights) == ["fc1.bias", "fc1.seen", "fc1.weight"]
     back = safetensors.numpy.load(encode_export(weights))
     assert all(np.array_equal(back[name], weights[name]) for name in weights)
 
 
-def test_model_digest_as_the_design_says() -> None:
+def test_model_digest_matches_its_specification() -> None:
     tensors = {
         "fc.weight": np.array([[1, 2]], np.float32),
         "fc.bias": np.array([3], np.float32),

@@ -1,4 +1,4 @@
-"""Feeding: every edge gets its micro-batches in order, so many at a time, and hosts may be slow."""
+"""`BatchSender`: ordering of micro-batches per edge, limits on hops in transit, and slow hosts."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ Answer = Callable[[str, Any], Awaitable[common_pb2.RefusalCode | None]]
 
 
 class World:
-    """Stands for the session: what hosts are sent, and what they say to it."""
+    """A fake session that records the hops sent and scripts the hosts' replies."""
 
     def __init__(self, answer: Answer | None = None, **settings: Any) -> None:
         self.sent: list[tuple[str, Any]] = []
@@ -67,7 +67,7 @@ class World:
         return vnode_pb2.HopReply(refusal=refusal), None
 
     def trained(self) -> list[tuple[str, int, int, int]]:
-        """Source, slot, step and micro-batch of what was sent, in order."""
+        """Returns source, slot, step and micro-batch of each sent hop, in order."""
         return [
             (r.source, r.slot, r.id.step, r.id.micro_batch)
             for _, r in self.sent
@@ -82,7 +82,7 @@ def step(number: int, *, term: int = 1, samples: int = 7, **changes: Any) -> Fee
     return FeedStep(term, number, Batch(content, 0), **{**usual, **changes})
 
 
-async def test_a_batch_goes_out_in_parts_to_all_that_read_it() -> None:
+async def test_batch_is_sent_in_micro_batches_to_all_consumers() -> None:
     world = World(micro_batches=3)
     world.feeding.feed(step(1, samples=8, decided_step=0, norms=(0.5, 2.0)))
     await asyncio.sleep(1)
@@ -96,13 +96,13 @@ async def test_a_batch_goes_out_in_parts_to_all_that_read_it() -> None:
     assert (first.vnode, first.batch_samples, list(first.norms)) == ("fc1", 8, [0.5, 2.0])
     assert [list(r.tensor.shape) for _, r in world.sent[::3]] == [[3, 6], [3, 6], [2, 6]]
     x, _ = batch(1, 8)
-    parts = [np.frombuffer(it, np.float32) for it in world.payloads[::3]]
+    parts = [np.frombuffer(payload, np.float32) for payload in world.payloads[::3]]
     assert np.array_equal(np.concatenate(parts), x.reshape(-1))
     assert not world.failed
     await world.feeding.close()
 
 
-async def test_steps_follow_each_other_and_so_many_hops_are_under_way() -> None:
+async def test_steps_are_sent_in_order_with_bounded_hops_in_transit() -> None:
     world = World(micro_batches=7)
     for number in range(1, 7):
         world.feeding.feed(step(number, samples=14))
@@ -116,7 +116,7 @@ async def test_steps_follow_each_other_and_so_many_hops_are_under_way() -> None:
     await world.feeding.close()
 
 
-async def test_a_host_without_room_is_asked_again_and_complained_of_in_the_end() -> None:
+async def test_busy_host_is_retried_then_reported() -> None:
     free = asyncio.get_running_loop().time() + 1
 
     async def answer(host: str, request: Any) -> common_pb2.RefusalCode | None:
@@ -127,7 +127,7 @@ async def test_a_host_without_room_is_asked_again_and_complained_of_in_the_end()
     world.feeding.feed(step(1))
     await asyncio.sleep(BUSY_S - 1)
     assert not world.failed
-    assert not [it for it in world.sent[-5:] if it[0] == "host-b"]
+    assert not [hop for hop in world.sent[-5:] if hop[0] == "host-b"]
     await asyncio.sleep(3)
     (failed,) = world.failed
     assert (failed.term, failed.step, failed.host) == (1, 1, "host-c")
@@ -136,7 +136,7 @@ async def test_a_host_without_room_is_asked_again_and_complained_of_in_the_end()
     await world.feeding.close()
 
 
-async def test_a_busy_host_is_not_sent_what_it_cannot_take_again_and_again() -> None:
+async def test_retries_to_a_busy_host_wait_for_the_previous_hop() -> None:
     async def answer(host: str, request: Any) -> common_pb2.RefusalCode | None:
         taken = asyncio.get_running_loop().time() - began > request.id.step
         return None if taken else BUSY
@@ -148,12 +148,12 @@ async def test_a_busy_host_is_not_sent_what_it_cannot_take_again_and_again() -> 
     await asyncio.sleep(12)
     steps = [number for source, slot, number, _ in world.trained() if (source, slot) == ("x", 0)]
     assert set(steps) == set(range(1, 11))
-    assert steps.count(10) < 10  # about as often as its turn needs
+    assert steps.count(10) < 10  # about as many tries as waiting for its turn takes
     assert not world.failed
     await world.feeding.close()
 
 
-async def test_a_host_that_holds_everything_up_does_not_fill_the_memory() -> None:
+async def test_stalled_host_does_not_exhaust_memory() -> None:
     async def answer(host: str, request: Any) -> common_pb2.RefusalCode | None:
         await asyncio.sleep(3600)
         return None
@@ -167,7 +167,7 @@ async def test_a_host_that_holds_everything_up_does_not_fill_the_memory() -> Non
 
 
 @pytest.mark.parametrize("newer", ["an epoch", "a decision"])
-async def test_what_is_out_of_date_is_not_sent_any_more(newer: str) -> None:
+async def test_obsolete_hops_are_cancelled(newer: str) -> None:
     free = asyncio.Event()
 
     async def answer(host: str, request: Any) -> common_pb2.RefusalCode | None:
@@ -195,7 +195,7 @@ NEVER = {
 
 
 @pytest.mark.parametrize("what", NEVER)
-async def test_what_is_wrong_with_a_batch_ends_the_run(what: str) -> None:
+async def test_invalid_batch_ends_the_run(what: str) -> None:
     async def answer(host: str, request: Any) -> common_pb2.RefusalCode | None:
         return NEVER[what] if host == "host-b" else None
 
@@ -209,7 +209,7 @@ async def test_what_is_wrong_with_a_batch_ends_the_run(what: str) -> None:
     await world.feeding.close()
 
 
-async def test_who_cannot_be_reached_and_who_knows_a_newer_epoch() -> None:
+async def test_unreachable_host_and_newer_term_are_reported() -> None:
     async def answer(host: str, request: Any) -> common_pb2.RefusalCode | None:
         if host == "host-a":
             raise UnreachableError("gone")
@@ -220,15 +220,15 @@ async def test_who_cannot_be_reached_and_who_knows_a_newer_epoch() -> None:
     world = World(answer)
     world.feeding.feed(step(1))
     await asyncio.sleep(1)
-    assert [(it.host, it.reason, it.newer_term) for it in world.failed] == [
+    assert [(failure.host, failure.reason, failure.newer_term) for failure in world.failed] == [
         ("host-a", "cannot send a batch to fc1: gone", 0),
         ("host-b", "skip refused a batch: no, because", 9),
     ]
-    assert [type(it) for it in world.errors] == [LocalError]
+    assert [type(error) for error in world.errors] == [LocalError]
     await world.feeding.close()
 
 
-async def test_a_decision_goes_to_every_host_once_and_the_newest_is_enough() -> None:
+async def test_only_the_newest_decision_is_sent_once_per_host() -> None:
     world = World()
     for number in (1, 2, 3):
         world.feeding.send_decision(SendDecision(1, number, WHERE, (0.5,)))
@@ -245,7 +245,7 @@ async def test_a_decision_goes_to_every_host_once_and_the_newest_is_enough() -> 
     [(7, 1, []), (8, 1, []), (6, 1, [7]), (6, 2, [])],
     ids=["the same", "a later one", "an earlier one", "another epoch"],
 )
-async def test_a_decision_that_a_batch_carries_is_not_told(
+async def test_decision_carried_by_a_batch_is_not_sent_separately(
     decided_step: int, term: int, told: list[int]
 ) -> None:
     world = World()
@@ -253,19 +253,19 @@ async def test_a_decision_that_a_batch_carries_is_not_told(
     await asyncio.sleep(HOLD_S / 2)
     world.feeding.feed(step(9, term=term, decided_step=decided_step))
     await asyncio.sleep(1)
-    alone = [it for _, it in world.sent if isinstance(it, vnode_pb2.DecidedRequest)]
-    assert [it.step for it in alone] == told
+    alone = [request for _, request in world.sent if isinstance(request, vnode_pb2.DecidedRequest)]
+    assert [request.step for request in alone] == told
     assert len(world.trained()) == 3
     await world.feeding.close()
 
 
-async def test_a_decision_that_no_batch_follows_is_told_soon() -> None:
+async def test_decision_without_a_following_batch_is_sent_soon() -> None:
     world = World()
     world.feeding.send_decision(SendDecision(1, 7, WHERE, ()))
     world.feeding.send_decision(SendDecision(1, 8, WHERE, ()))
     assert not world.sent
     await asyncio.sleep(1.5 * HOLD_S)
-    assert [it.step for _, it in world.sent] == [8, 8, 8]
+    assert [request.step for _, request in world.sent] == [8, 8, 8]
     await world.feeding.close()
     world.feeding.send_decision(SendDecision(1, 9, WHERE, ()))
     await world.feeding.close()
@@ -273,7 +273,7 @@ async def test_a_decision_that_no_batch_follows_is_told_soon() -> None:
     assert len(world.sent) == 3
 
 
-async def test_a_decision_that_a_host_does_not_get_holds_up_the_next_step() -> None:
+async def test_undelivered_decision_fails_the_next_step() -> None:
     async def answer(host: str, request: Any) -> common_pb2.RefusalCode | None:
         raise UnreachableError("gone")
 
@@ -285,7 +285,7 @@ async def test_a_decision_that_a_host_does_not_get_holds_up_the_next_step() -> N
     await world.feeding.close()
 
 
-async def test_a_large_batch_has_the_time_that_it_needs(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_timeout_grows_with_the_batch_size(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(module, "SLOWEST_BYTES_PER_S", 24)  # one sample a second
     patience: list[float] = []
 

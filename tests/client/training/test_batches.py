@@ -1,4 +1,4 @@
-"""Batches: what fits a network, under which names, and in which parts it goes out."""
+"""Batch validation, input names, and splitting into micro-batches."""
 
 from __future__ import annotations
 
@@ -36,27 +36,27 @@ def two_inputs() -> CompiledGraph:
 
 
 @given(st.integers(1, 64), st.integers(0, 100))
-def test_micro_batches_are_as_numpy_splits_and_nothing_is_lost(parts: int, more: int) -> None:
+def test_micro_batches_match_numpy_array_split(parts: int, more: int) -> None:
     samples = parts + more
     x, y = np.arange(2 * samples).reshape(samples, 2), np.arange(samples)
     micro = split(StepBatch({"x": x}, y), parts)
-    assert [len(it.target) for it in micro] == [
+    assert [len(micro_batch.target) for micro_batch in micro] == [
         samples // parts + (index < samples % parts) for index in range(parts)
     ]
-    assert all(len(it.inputs["x"]) == len(it.target) for it in micro)
-    assert np.array_equal(np.concatenate([it.inputs["x"] for it in micro]), x)
-    assert np.array_equal(np.concatenate([it.target for it in micro]), y)
-    assert all(it.inputs["x"].base is not None for it in micro)  # not copied
+    assert all(len(micro_batch.inputs["x"]) == len(micro_batch.target) for micro_batch in micro)
+    assert np.array_equal(np.concatenate([micro_batch.inputs["x"] for micro_batch in micro]), x)
+    assert np.array_equal(np.concatenate([micro_batch.target for micro_batch in micro]), y)
+    assert all(micro_batch.inputs["x"].base is not None for micro_batch in micro)  # not copied
 
 
-def test_a_batch_that_is_smaller_than_its_parts_is_refused_with_advice() -> None:
+def test_batch_smaller_than_its_micro_batch_count_is_refused() -> None:
     graph = small_graph(micro_batches=4)
     assert len(checked(graph, {"x": X[:4]}, Y[:4]).target) == 4
     with pytest.raises(UsageError, match="3 samples cannot be split into the 4 micro-batches"):
         checked(graph, {"x": X[:3]}, Y[:3])
 
 
-def test_the_largest_batch_is_the_networks_own() -> None:
+def test_batch_size_is_limited_by_batch_max() -> None:
     graph = small_graph(batch_max=3)
     checked(graph, {"x": X[:3]}, Y[:3])
     with pytest.raises(UsageError, match="at most 3 samples"):
@@ -67,7 +67,7 @@ def test_the_largest_batch_is_the_networks_own() -> None:
 
 
 @pytest.mark.parametrize("x", [X, X.tolist(), torch.from_numpy(X), {"x": X}, (X,)])
-def test_one_input_needs_no_name(x: Any) -> None:
+def test_single_input_needs_no_name(x: Any) -> None:
     (name,) = named(small_graph(), x)
     assert name == "x"
     assert np.allclose(named(small_graph(), x)["x"], X)
@@ -90,12 +90,12 @@ WRONG: dict[str, tuple[Any, str]] = {
 
 
 @pytest.mark.parametrize("what", WRONG)
-def test_inputs_that_are_not_the_networks(what: str) -> None:
+def test_unknown_or_missing_inputs_are_refused(what: str) -> None:
     x, why = WRONG[what]
     with pytest.raises(UsageError, match=why):
         named(two_inputs(), x)
 
 
-def test_no_value_becomes_infinite() -> None:
+def test_overflow_in_dtype_conversion_is_refused() -> None:
     with pytest.raises(UsageError, match="x has values beyond the range of float32"):
         fitted(small_graph(), "x", np.full((2, 6), 1e39))

@@ -1,4 +1,4 @@
-"""Owners return to any commit that is kept, and see who has fed each one."""
+"""Listing a network's retained commits and their feeders, and reverting to them."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ ROOM_BYTES = 20_000  # for a few commits of the small network
 OWNER, FRIEND = keypair_of("owner"), keypair_of("friend")
 
 
-def cut(number: int) -> int:
+def snapshot_step(number: int) -> int:
     return number * SNAPSHOT_EVERY
 
 
@@ -31,34 +31,36 @@ async def steps(session: Any, network: Any) -> list[int]:
     return [row["step"] for row in await commits.kept(session, network)]
 
 
-async def test_an_owner_returns_to_what_was_there_before_the_damage(tmp_path: Path) -> None:
+async def test_owner_reverts_to_an_earlier_commit(tmp_path: Path) -> None:
     async with MemorySwarm(tmp_path) as swarm:
         owner, friend = MemorySession(swarm, "owner"), MemorySession(swarm, "friend")
         network = await submit(owner, swarm["a"].peer_id, keep=8)
         with pytest.raises(UsageError, match="small has no earlier commit"):
             await commits.revert(owner, network, OWNER)
-        await train(owner, network, cut(3))
-        await train(friend, network, cut(6), first=cut(3) + 1, samples=3)
+        await train(owner, network, snapshot_step(3))
+        await train(friend, network, snapshot_step(6), first=snapshot_step(3) + 1, samples=3)
         rows = await commits.kept(owner, network)
-        assert [row["step"] for row in rows] == [cut(it) for it in range(1, 7)]
+        assert [row["step"] for row in rows] == [snapshot_step(index) for index in range(1, 7)]
         assert [row["feeder"] for row in rows] == [OWNER.peer_id] * 3 + [FRIEND.peer_id] * 3
         with pytest.raises(UsageError, match="only its owner can undo its commits"):
-            await commits.revert(friend, network, FRIEND, cut(3))
-        swarm.kill(network.orchestrator)  # whoever takes over knows it all from the log
-        assert await commits.revert(owner, network, OWNER, cut(3)) == cut(3)
-        done = await train(owner, network, cut(5), first=cut(3) + 1)
-        assert done.digest == plain(cut(5))[0]
-        # And again, even further.
-        assert await steps(owner, network) == [cut(it) for it in range(1, 6)]
-        assert await commits.revert(owner, network, OWNER, cut(1)) == cut(1)
-        assert (await train(owner, network, cut(2), first=cut(1) + 1)).digest == plain(cut(2))[0]
+            await commits.revert(friend, network, FRIEND, snapshot_step(3))
+        swarm.kill(network.orchestrator)  # the new orchestrator learns the revert from the log
+        assert await commits.revert(owner, network, OWNER, snapshot_step(3)) == snapshot_step(3)
+        done = await train(owner, network, snapshot_step(5), first=snapshot_step(3) + 1)
+        assert done.digest == plain(snapshot_step(5))[0]
+        # Revert again, further back.
+        assert await steps(owner, network) == [snapshot_step(index) for index in range(1, 6)]
+        assert await commits.revert(owner, network, OWNER, snapshot_step(1)) == snapshot_step(1)
+        assert (
+            await train(owner, network, snapshot_step(2), first=snapshot_step(1) + 1)
+        ).digest == plain(snapshot_step(2))[0]
 
 
-async def test_who_asks_for_a_commit_that_is_not_kept_hears_of_the_nearest(tmp_path: Path) -> None:
+async def test_revert_to_a_missing_commit_names_the_nearest_ones(tmp_path: Path) -> None:
     async with MemorySwarm(tmp_path) as swarm:
         owner = MemorySession(swarm, "owner")
         network = await submit(owner, swarm["a"].peer_id, keep=4)
-        await train(owner, network, cut(8))
+        await train(owner, network, snapshot_step(8))
         first, second, third, last = await steps(owner, network)
         for asked, why in (
             (first - 1, f"step {first - 1} of small is kept: the nearest is {first}"),
@@ -74,29 +76,29 @@ async def test_who_asks_for_a_commit_that_is_not_kept_hears_of_the_nearest(tmp_p
             await commits.revert(owner, network, OWNER)
 
 
-async def test_earlier_commits_give_way_where_disks_are_full(tmp_path: Path) -> None:
+async def test_earlier_commits_are_evicted_from_full_disks(tmp_path: Path) -> None:
     async with MemorySwarm(tmp_path, "abc") as swarm:
         owner = MemorySession(swarm, "owner")
         network = await submit(owner, swarm["a"].peer_id, keep=16)
         for node in swarm.nodes.values():
             node.store.bytes_max = ROOM_BYTES
-        await train(owner, network, cut(9))
+        await train(owner, network, snapshot_step(9))
         assert not swarm.emitted("uncommitted")
         kept = await steps(owner, network)
-        assert kept == [cut(it) for it in range(1, 10)]
+        assert kept == [snapshot_step(index) for index in range(1, 10)]
         with pytest.raises(NotFoundError, match=f"after step {kept[0]}: choose another step"):
             await commits.revert(owner, network, OWNER, kept[0])
         assert await commits.revert(owner, network, OWNER) == kept[-2]
 
 
-async def test_a_job_that_began_later_is_undone_with_the_rest(tmp_path: Path) -> None:
+async def test_revert_stops_a_job_that_began_later(tmp_path: Path) -> None:
     async with MemorySwarm(tmp_path) as swarm:
         user = User(swarm)
         info = await submit(user.session, swarm["a"].peer_id, keep=4)
-        await train(user.session, info, cut(3))
+        await train(user.session, info, snapshot_step(3))
         network = AsyncNetwork(user, info)  # type: ignore[arg-type]
         await network.begin_job(data())
-        assert await network.revert(cut(2)) == cut(2)
+        assert await network.revert(snapshot_step(2)) == snapshot_step(2)
         job = await network.job()
         assert job is not None
         assert job["state"] == STOPPED

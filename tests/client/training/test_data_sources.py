@@ -1,4 +1,4 @@
-"""What `p2pnet train --data` takes for which network."""
+"""`TrainingData`: converting each kind of `--data` for a network."""
 
 from __future__ import annotations
 
@@ -26,9 +26,7 @@ def test_a_text_is_cut_to_the_networks_length(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize(("rows", "part"), [("[2:5]", slice(2, 5)), ("[10:]", slice(10, None))])
-def test_samples_of_a_text_are_as_long_as_the_networks_input(
-    tmp_path: Path, rows: str, part: slice
-) -> None:
+def test_row_selection_of_a_text_counts_sequences(tmp_path: Path, rows: str, part: slice) -> None:
     path = tmp_path / "text"
     path.write_bytes(bytes(range(14, 114)))
     x, y = taken(f"text:{path}", reader(8))
@@ -40,13 +38,13 @@ def test_samples_of_a_text_are_as_long_as_the_networks_input(
         TrainingData(f"text:{path}{rows}").about()
 
 
-def test_other_networks_take_no_text_and_other_data_are_as_they_are() -> None:
+def test_text_needs_a_language_model_and_other_data_is_unchanged() -> None:
     with pytest.raises(UsageError, match="small is not a language model"):
         taken("python-reference:test", small_graph())
     assert len(taken("digits:test", load_spec("digits"))[0]) == 360
 
 
-def test_pictures_get_the_size_that_a_network_takes(tmp_path: Path) -> None:
+def test_images_are_resized_for_the_network(tmp_path: Path) -> None:
     image = pytest.importorskip("PIL.Image")
     for name, side in (("cats", 8), ("dogs", 12)):
         (tmp_path / name).mkdir()
@@ -68,19 +66,19 @@ def test_pictures_get_the_size_that_a_network_takes(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("ref", ["text:/not/there", "python-reference:", "file:///not/there.npz"])
-def test_what_is_not_there_is_said_before_anybody_is_asked(ref: str) -> None:
+def test_missing_data_is_reported_before_connecting(ref: str) -> None:
     with pytest.raises(UsageError):
         TrainingData(ref)
 
 
-def test_what_peers_keep_has_its_columns_already() -> None:
+def test_stored_dataset_refuses_a_column_selection() -> None:
     with pytest.raises(UsageError, match=r"houses is not a file, .* 'new\.csv#label=price'"):
         TrainingData("houses#label=price")
 
 
 @pytest.mark.parametrize("smallest", [1, 2, 4, 5])
 @pytest.mark.parametrize("samples", [3, 8, 10, 11])
-def test_the_progress_bar_ends_with_the_last_batch(samples: int, smallest: int) -> None:
+def test_step_count_matches_the_number_of_batches(samples: int, smallest: int) -> None:
     x = np.zeros((samples, 1))
     fed = list(batches(x, x, 4, 0, 1, smallest=smallest))
     assert steps_of(samples, 4, smallest) == len(fed)

@@ -1,4 +1,4 @@
-"""What `train` takes beside batches, and what it says of the rest."""
+"""The forms of data that `train` accepts, and its errors for others."""
 
 from __future__ import annotations
 
@@ -23,14 +23,14 @@ X, Y = (np.concatenate(parts) for parts in zip(*map(batch, range(1, 12)), strict
 
 
 class Stream(IterableDataset[Any]):
-    """Samples in their order."""
+    """An iterable-style dataset."""
 
     def __iter__(self) -> Any:
         return iter(zip(X, Y, strict=True))
 
 
 class Named(Dataset[Any]):
-    """Samples as other libraries have them."""
+    """A dataset whose samples are dicts."""
 
     def __len__(self) -> int:
         return 3
@@ -39,7 +39,7 @@ class Named(Dataset[Any]):
         return {"x": X[place], "y": Y[place]}
 
 
-def test_whole_data_is_told_from_batches() -> None:
+def test_whole_datasets_are_distinguished_from_batches() -> None:
     assert is_data((X, Y))
     assert is_data((torch.from_numpy(X), Y.tolist()))
     assert is_data("digits:train")
@@ -70,13 +70,13 @@ def test_a_dataset_is_divided_into_batches() -> None:
 
 
 class ClassLabel:
-    """As of Hugging Face's library."""
+    """A stand-in for Hugging Face's class."""
 
     names = ("cat", "dog", "owl")
 
 
 class Table:
-    """A `datasets.Dataset`, as far as it is asked."""
+    """A minimal stand-in for `datasets.Dataset`."""
 
     __module__ = "datasets.arrow_dataset"
     features: ClassVar[dict[str, Any]] = {"label": ClassLabel()}
@@ -87,7 +87,7 @@ class Table:
 
 
 @pytest.mark.runs_on("virtual asyncio")
-async def test_a_table_of_another_library_trains_a_network(tmp_path: Path) -> None:
+async def test_hugging_face_dataset_trains_a_network(tmp_path: Path) -> None:
     async with MemorySwarm(tmp_path, "ab") as swarm, InMemory(swarm, tmp_path) as client:
         net = await client.submit(SMALL)
         await net.train(Table())
@@ -98,7 +98,7 @@ async def test_a_table_of_another_library_trains_a_network(tmp_path: Path) -> No
         assert await net.digest() == await other.digest()
 
 
-def test_what_can_be_read_once_is_not_read_twice() -> None:
+def test_one_shot_iterator_is_refused_for_several_epochs() -> None:
     once = (batch(step) for step in (1, 2))
     with pytest.raises(UsageError, match="a generator can be read once, but 2 epochs need it"):
         by_epoch(once, 2, 8, 1)
@@ -141,7 +141,7 @@ TWO = {
 
 
 class Pairs(Dataset[Any]):
-    """Samples with two inputs, as torch's users have them."""
+    """A torch dataset with two inputs."""
 
     def __init__(self, words: Any, facts: Any, y: Any, *, by_name: bool) -> None:
         self.parts, self.by_name = (words, facts, y), by_name
@@ -150,7 +150,7 @@ class Pairs(Dataset[Any]):
         return len(self.parts[2])
 
     def __getitem__(self, place: int) -> Any:
-        words, facts, y = (torch.from_numpy(it)[place] for it in self.parts)
+        words, facts, y = (torch.from_numpy(array)[place] for array in self.parts)
         return ({"words": words, "facts": facts} if self.by_name else (facts, words)), y
 
 
@@ -160,7 +160,7 @@ async def test_all_forms_of_data_may_have_several_inputs(tmp_path: Path) -> None
     words, facts = rng.integers(0, 9, (24, 4)), rng.normal(size=(24, 2)).astype(np.float32)
     y = rng.integers(0, 3, 24)
     whole = ({"words": words, "facts": facts}, y)
-    by_name, in_order = (Pairs(words, facts, y, by_name=it) for it in (True, False))
+    by_name, in_order = (Pairs(words, facts, y, by_name=flag) for flag in (True, False))
     given: dict[str, Any] = {
         "whole": whole,
         "tuple": ((facts, words), y),

@@ -1,4 +1,4 @@
-"""The core of a training run: every event in every state, and long random schedules."""
+"""`FeederCore`: every event in every state, and long random schedules."""
 
 from __future__ import annotations
 
@@ -109,7 +109,7 @@ UNKNOWN = common_pb2.REFUSAL_CODE_UNKNOWN_NETWORK
 
 
 class Run:
-    """A feed in a test's hands: what goes in is checked, what comes out is kept."""
+    """Drives a `FeederCore`, checks its invariants after each event, and records its effects."""
 
     def __init__(self, *events: Event | pb.TrainEvent) -> None:
         self.feed = FeederCore(NETWORK, "small")
@@ -121,7 +121,7 @@ class Run:
             self.take(event)
 
     def take(self, event: Event | pb.TrainEvent) -> list[Effect]:
-        """Hands in an event; a `TrainEvent` comes on the newest stream."""
+        """Feeds an event. A `TrainEvent` arrives on the newest stream."""
         if isinstance(event, pb.TrainEvent):
             event = EventReceived(self.stream, event)
         effects = list(self.feed.handle(event, self.now))
@@ -144,7 +144,7 @@ class Run:
         return effects
 
     def wait(self, seconds: float) -> list[Effect]:
-        """Time goes on, tick by tick."""
+        """Advances the clock, with a tick at each deadline."""
         effects: list[Effect] = []
         until = self.now + seconds
         while (deadline := self.feed.deadline()) is not None and deadline <= until:
@@ -169,7 +169,7 @@ def commands(effects: Sequence[object]) -> list[str | None]:
 
 
 def training(steps: int = 3, batches: int = 5, pace: FeederConfig = ALONE) -> Run:
-    """A run of which so many steps are decided and none is committed."""
+    """Returns a run with `steps` decided steps, none of them committed."""
     run = Run(OrchestratorFound(A, 1), StreamOpened(1), ready(), pace)
     run.give(batches)
     for step in range(1, steps + 1):
@@ -177,7 +177,7 @@ def training(steps: int = 3, batches: int = 5, pace: FeederConfig = ALONE) -> Ru
     return run
 
 
-def test_it_begins_at_the_orchestrator_that_is_known() -> None:
+def test_run_starts_at_the_known_orchestrator() -> None:
     run = Run()
     assert only(OpenStream, run.seen).peer == A
     begin = pb.TrainBegin(network_id=NETWORK, keeps_more=True, says_fed=True)
@@ -189,15 +189,15 @@ def test_it_begins_at_the_orchestrator_that_is_known() -> None:
     assert (fed.term, fed.step, fed.assignment.host("v", 0)) == (3, 8, "host-3")
 
 
-def test_one_step_is_out_at_a_time_and_results_come_in_order() -> None:
+def test_one_step_is_in_flight_at_a_time_and_results_are_in_order() -> None:
     run = Run(OrchestratorFound(A, 1), ready())
     assert [fed.step for fed in of(FeedStep, run.give(3))] == [1]
     effects = run.take(decided(1))
     assert only(Deliver, effects).result.loss == 1 / 8
     assert only(FeedStep, effects).step == 2
-    assert not run.take(decided(1))  # said twice
-    assert not run.take(decided(3))  # nobody has fed it
-    assert not run.take(decided(2, term=2))  # of a claim that we have not heard of
+    assert not run.take(decided(1))  # a duplicate
+    assert not run.take(decided(3))  # not sent yet
+    assert not run.take(decided(2, term=2))  # of an unknown term
     run.take(decided(2))
     run.take(decided(3))
     assert run.delivered == [1, 2, 3]
@@ -207,7 +207,7 @@ def fed(effects: Sequence[object]) -> list[int]:
     return [effect.step for effect in of(FeedStep, effects)]
 
 
-def test_as_many_steps_are_out_as_the_network_wants() -> None:
+def test_steps_in_flight_fill_the_window() -> None:
     run = Run(OrchestratorFound(A, 1), ready(), AHEAD)
     assert fed(run.give(2)) == [1, 2]
     assert fed(run.give(3)) == [3]
@@ -220,7 +220,7 @@ def test_as_many_steps_are_out_as_the_network_wants() -> None:
     assert fed(run.take(ready(2, step=1))) == [2, 3, 4]
 
 
-def test_a_decision_rides_on_the_next_batch_or_goes_alone() -> None:
+def test_decision_piggybacks_on_the_next_batch_or_is_sent_alone() -> None:
     run = training(0, batches=4, pace=AHEAD)
     effects = run.take(decided(1))
     assert fed(effects) == [4]
@@ -229,13 +229,13 @@ def test_a_decision_rides_on_the_next_batch_or_goes_alone() -> None:
     assert (told.term, told.step, told.norms) == (1, 2, (0.5, 1.0))
     assert told.assignment.host("v", 0) == "host-1"
     assert only(SendDecision, run.take(decided(3))).norms == (1.0, 1.5)
-    after = only(FeedStep, run.give())  # it says so again: it may overtake the other
+    after = only(FeedStep, run.give())  # repeats the decision, since it may overtake the other hop
     assert (after.step, after.decided_step, after.norms) == (5, 3, (1.0, 1.5))
     run = training(0, batches=1)
     assert only(SendDecision, run.take(decided(1))).norms == ()  # nothing is clipped
 
 
-def test_nothing_is_told_that_hosts_begin_with() -> None:
+def test_initial_step_is_not_sent_as_a_decision() -> None:
     run = training(3, batches=3, pace=AHEAD)
     run.take(committed(3))
     run.take(recovering())
@@ -249,7 +249,7 @@ def test_a_wider_window_is_used_at_once() -> None:
     assert fed(run.take(AHEAD)) == [2, 3]
 
 
-def test_it_goes_on_from_a_step_that_is_decided_and_still_there() -> None:
+def test_run_resumes_from_the_live_step() -> None:
     run = training(4, batches=6, pace=AHEAD)
     run.take(committed(2))
     run.take(recovering())
@@ -264,7 +264,7 @@ def test_it_goes_on_from_a_step_that_is_decided_and_still_there() -> None:
     assert run.delivered == [1, 2, 3, 4, 5, 6]
 
 
-def test_a_run_that_begins_on_a_step_that_is_not_committed_cannot_go_back_behind_it() -> None:
+def test_run_started_at_an_uncommitted_step_fails_on_rollback() -> None:
     run = Run(OrchestratorFound(A, 1), ready(1, step=2, live=4))
     assert only(Started, run.seen).step == 4
     assert fed(run.give()) == [5]
@@ -275,31 +275,34 @@ def test_a_run_that_begins_on_a_step_that_is_not_committed_cannot_go_back_behind
 
 
 @pytest.mark.parametrize("told", [True, False])
-def test_several_steps_that_were_decided_unheard(told: bool) -> None:
+def test_several_steps_decided_while_disconnected(told: bool) -> None:
     run = training(1, batches=5, pace=AHEAD)
     run.take(recovering())
     assert fed(run.take(ready(2, step=0, live=4))) == [5]
     if told:
         results = of(Deliver, run.take(decided(3, term=2)))
-        assert [(it.result.step, it.result.known) for it in results] == [(2, False), (3, True)]
+        assert [(each.result.step, each.result.known) for each in results] == [
+            (2, False),
+            (3, True),
+        ]
         assert only(Deliver, run.take(decided(4, term=2))).result.known
         assert not of(Deliver, run.wait(RESULT_S))
     else:
         results = of(Deliver, run.wait(RESULT_S))
-        assert [it.result.step for it in results] == [2, 3, 4]
-        assert not any(it.result.known for it in results)
+        assert [each.result.step for each in results] == [2, 3, 4]
+        assert not any(each.result.known for each in results)
     run.take(decided(5, term=2))
     assert run.delivered == [1, 2, 3, 4, 5]
 
 
-def test_what_the_network_does_before_a_run_is_no_recovery_of_it() -> None:
+def test_recovery_before_the_run_is_not_counted() -> None:
     run = Run(OrchestratorFound(A, 1), recovering("a new training run begins"), ready(2), AHEAD)
     assert not of(Recovery, run.seen)
     run.give(1)
     assert only(Recovery, run.take(recovering())).reason == "a host is gone"
 
 
-def test_after_a_recovery_what_no_commit_covers_is_fed_again_and_counts_once() -> None:
+def test_uncommitted_steps_are_refed_after_a_recovery_and_count_once() -> None:
     run = training(4)
     run.take(committed(2))
     assert only(Recovery, run.take(recovering())).reason == "a host is gone"
@@ -310,7 +313,7 @@ def test_after_a_recovery_what_no_commit_covers_is_fed_again_and_counts_once() -
     assert run.delivered == [1, 2, 3, 4, 5]
 
 
-def test_a_commit_covers_no_step_that_we_have_not_heard_of() -> None:
+def test_commit_does_not_cover_steps_not_seen_as_decided() -> None:
     run = training(3)
     run.take(committed(5))
     run.take(recovering())
@@ -318,7 +321,7 @@ def test_a_commit_covers_no_step_that_we_have_not_heard_of() -> None:
 
 
 @pytest.mark.parametrize("told", [True, False])
-def test_a_step_that_was_committed_unheard(told: bool) -> None:
+def test_step_committed_while_disconnected(told: bool) -> None:
     run = training(3)
     run.take(StreamEnded(1, "the connection was lost"))
     run.wait(RETRY_S)
@@ -337,7 +340,7 @@ def test_a_step_that_was_committed_unheard(told: bool) -> None:
     assert run.delivered == [1, 2, 3, 4, 5]
 
 
-def test_an_unheard_result_is_given_before_the_next_and_before_the_end() -> None:
+def test_lost_result_is_delivered_before_the_next_one_and_the_end() -> None:
     run = training(3, batches=5)
     run.take(recovering())
     run.take(ready(2, step=4))
@@ -353,7 +356,7 @@ def test_an_unheard_result_is_given_before_the_next_and_before_the_end() -> None
     assert only(Finished, effects).done.step == 4
 
 
-def test_the_end_is_said_on_every_stream_until_it_is_done() -> None:
+def test_end_is_resent_on_every_stream_until_done() -> None:
     run = training(3, batches=3)
     assert commands(run.take(BatchesEnded())) == ["end"]
     assert not run.take(BatchesEnded())
@@ -370,7 +373,7 @@ def test_the_end_is_said_on_every_stream_until_it_is_done() -> None:
     assert run.delivered == [1, 2, 3]
 
 
-def test_nothing_heard_is_complained_of_every_so_often() -> None:
+def test_stall_is_reported_periodically() -> None:
     run = training(1)
     effects = run.wait(STALL_S)
     failed = only(Send, effects).command.failed
@@ -386,7 +389,7 @@ def test_nothing_heard_is_complained_of_every_so_often() -> None:
     assert commands(run.wait(STALL_S)) == ["failed"]
 
 
-def test_a_host_that_cannot_be_fed_is_told_on_once_and_for_this_step_only() -> None:
+def test_feed_failure_is_reported_once_and_only_for_steps_in_flight() -> None:
     run = training(1)
     assert not run.take(FeedFailed(1, 1, "h", "late"))
     assert not run.take(FeedFailed(1, 3, "h", "not out yet"))
@@ -395,12 +398,12 @@ def test_a_host_that_cannot_be_fed_is_told_on_once_and_for_this_step_only() -> N
     assert (failed.epoch, failed.step, failed.host, failed.reason) == (1, 2, "h", "gone")
 
 
-def test_a_host_that_knows_a_newer_epoch_makes_us_look_but_is_not_believed() -> None:
+def test_newer_term_from_a_host_only_triggers_a_search() -> None:
     run = training(1)
     effects = run.take(FeedFailed(1, 2, "h", "stale", newer_term=10**9))
     assert only(FindOrchestrator, effects)
     assert not of(FindOrchestrator, run.take(FeedFailed(1, 2, "h", "stale", newer_term=10**9)))
-    assert not run.take(OrchestratorFound(A, 1))  # as before: it recovers by itself
+    assert not run.take(OrchestratorFound(A, 1))  # unchanged: that orchestrator recovers on its own
     run.now += RETRY_MAX_S
     run.take(FeedFailed(1, 2, "h", "stale", newer_term=10**9))
     effects = run.take(OrchestratorFound(B, 2))
@@ -411,7 +414,7 @@ def test_a_host_that_knows_a_newer_epoch_makes_us_look_but_is_not_believed() -> 
 
 
 @pytest.mark.parametrize("how", ["ended", "refused", "not let in"])
-def test_a_lost_orchestrator_is_looked_for_until_there_is_one(how: str) -> None:
+def test_lost_orchestrator_is_searched_until_one_is_found(how: str) -> None:
     run = training(2)
     if how == "ended":
         run.take(StreamEnded(1, "reset"))
@@ -434,12 +437,12 @@ def test_a_lost_orchestrator_is_looked_for_until_there_is_one(how: str) -> None:
     assert only(Notice, effects).text.startswith("training of small continues")
 
 
-def test_it_does_not_go_back_to_an_older_epoch() -> None:
+def test_older_term_is_never_accepted_again() -> None:
     run = Run(OrchestratorFound(B, 5), ready(5), StreamEnded(1, "reset"))
     run.wait(RETRY_S)
     assert not of(OpenStream, run.take(OrchestratorFound(A, 4)))
     only(FindOrchestrator, run.wait(RETRY_MAX_S))
-    # The record of the peer that we have been with may lag behind.
+    # The current orchestrator's DHT record may lag behind.
     assert only(OpenStream, run.take(OrchestratorFound(B, 4))).peer == B
     assert only(CloseStream, run.take(ready(4))).stream == 2
     run.wait(RETRY_MAX_S)
@@ -447,13 +450,13 @@ def test_it_does_not_go_back_to_an_older_epoch() -> None:
     assert not of(CloseStream, run.take(ready(6)))
 
 
-def test_an_orchestrator_that_has_lost_the_network_is_left_for_good() -> None:
+def test_superseded_orchestrator_needs_a_newer_term() -> None:
     run = training(2)
     assert not of(OpenStream, run.take(refused(STALE)))
     only(FindOrchestrator, run.wait(RETRY_S))
     assert not of(OpenStream, run.take(OrchestratorFound(A, 1)))
     run.wait(RETRY_MAX_S)
-    assert only(OpenStream, run.take(OrchestratorFound(A, 2))).peer == A  # it has claimed anew
+    assert only(OpenStream, run.take(OrchestratorFound(A, 2))).peer == A  # it has a new claim
 
 
 @pytest.mark.parametrize("code", [STALE, UNKNOWN])
@@ -469,7 +472,7 @@ def test_redirect_starts_a_search_at_once_but_repeated_ones_back_off(code: int) 
     only(FindOrchestrator, run.wait(RETRY_MAX_S))
 
 
-def test_on_a_silent_stream_it_looks_whether_there_is_another() -> None:
+def test_silent_stream_triggers_a_search() -> None:
     run = training(2)
     run.take(recovering())
     only(FindOrchestrator, run.wait(SILENT_S))
@@ -479,14 +482,14 @@ def test_on_a_silent_stream_it_looks_whether_there_is_another() -> None:
     assert not run.feed.over
     only(FindOrchestrator, run.wait(SILENT_S))
     assert only(OpenStream, run.take(OrchestratorFound(B, 2))).peer == B
-    # One that nothing is asked of may be silent.
+    # An idle run tolerates a silent orchestrator.
     run.take(ready(2, step=2))
     for step in (3, 4, 5):
         run.take(decided(step, term=2))
     assert not run.wait(10 * SILENT_S)
 
 
-def test_without_an_orchestrator_it_says_so_and_gives_up_in_the_end() -> None:
+def test_missing_orchestrator_is_reported_then_ends_the_run() -> None:
     run = training(2)
     run.take(StreamEnded(1, "reset"))
     said = []
@@ -504,13 +507,13 @@ def test_without_an_orchestrator_it_says_so_and_gives_up_in_the_end() -> None:
     assert f"for up to {ORCHESTRATOR_GONE_S:g} s" in said[0]
 
 
-def test_one_that_lets_us_in_and_says_nothing_is_no_orchestrator() -> None:
+def test_orchestrator_that_never_answers_counts_as_gone() -> None:
     run = Run(OrchestratorFound(A, 1), StreamOpened(1))
     while not run.feed.over:
         if of(FindOrchestrator, run.wait(1)):
             run.take(OrchestratorFound(A, 1))
     assert run.now == pytest.approx(100 + BEGIN_S, abs=1.5)
-    # One that says what it waits for is waited for.
+    # An orchestrator that reports why it waits is not given up.
     run = Run(OrchestratorFound(A, 1), StreamOpened(1), recovering("too few hosts"))
     for _ in range(30):
         if of(FindOrchestrator, run.wait(ORCHESTRATOR_GONE_S / 10)):
@@ -527,7 +530,7 @@ ENDS: dict[int, type[Exception]] = {
 
 
 @pytest.mark.parametrize("code", ENDS)
-def test_what_every_orchestrator_would_say_ends_the_run(code: int) -> None:
+def test_permanent_refusal_ends_the_run(code: int) -> None:
     effects = training(1).take(refused(code))
     error = only(GiveUp, effects).error
     assert isinstance(error, ENDS[code])
@@ -535,7 +538,7 @@ def test_what_every_orchestrator_would_say_ends_the_run(code: int) -> None:
     assert only(CloseStream, effects)
 
 
-def test_a_network_that_went_back_behind_a_commit() -> None:
+def test_rollback_behind_a_commit_ends_the_run() -> None:
     run = training(4)
     run.take(committed(3))
     run.take(recovering())
@@ -545,7 +548,7 @@ def test_a_network_that_went_back_behind_a_commit() -> None:
     assert "went back to step 2: feed it again from batch 3" in str(error)
 
 
-def test_a_network_that_somebody_else_has_trained_meanwhile() -> None:
+def test_training_by_another_feeder_ends_the_run() -> None:
     run = training(2)
     run.take(StreamEnded(1, "reset"))
     run.wait(RETRY_S)
@@ -554,7 +557,7 @@ def test_a_network_that_somebody_else_has_trained_meanwhile() -> None:
     assert "somebody else has trained small" in str(error)
 
 
-def test_uncommitted_steps_are_said_once_and_their_end() -> None:
+def test_unwritable_log_and_its_recovery_are_reported_once() -> None:
     run = training(3)
     said = only(Notice, run.take(uncommitted(0))).text
     assert said.startswith(
@@ -565,7 +568,7 @@ def test_uncommitted_steps_are_said_once_and_their_end() -> None:
     assert only(Notice, run.take(uncommitted(3)))
 
 
-def test_recoveries_that_lead_nowhere_are_worth_a_word() -> None:
+def test_repeated_recoveries_without_a_commit_are_reported() -> None:
     run = training(1)
     said = []
     for term in range(2, 7):
@@ -581,7 +584,7 @@ def test_recoveries_that_lead_nowhere_are_worth_a_word() -> None:
 
 
 @pytest.mark.parametrize("what", ["steps", "bytes"])
-def test_what_is_held_is_bounded(monkeypatch: pytest.MonkeyPatch, what: str) -> None:
+def test_uncommitted_batches_are_bounded(monkeypatch: pytest.MonkeyPatch, what: str) -> None:
     monkeypatch.setattr(module, "HELD_STEPS_MAX", 4 if what == "steps" else 100)
     monkeypatch.setattr(module, "HELD_BYTES_MAX", 1000 if what == "steps" else 40)
     run = training(0, batches=3)
@@ -591,7 +594,7 @@ def test_what_is_held_is_bounded(monkeypatch: pytest.MonkeyPatch, what: str) -> 
     for step in (1, 2, 3):
         assert "end" not in commands(run.take(decided(step)))
     only_end = run.take(decided(4))
-    assert commands(only_end) == ["end"]  # else no cut may ever be due
+    assert commands(only_end) == ["end"]  # otherwise no snapshot might ever be due
     assert "training pauses" in only(Notice, run.wait(REPORT_AFTER_S)).text
     effects = run.take(done(4))
     assert not of(Finished, effects)
@@ -604,7 +607,7 @@ def test_what_is_held_is_bounded(monkeypatch: pytest.MonkeyPatch, what: str) -> 
     assert only(Finished, run.take(done(5)))
 
 
-def test_a_commit_in_time_makes_room(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_timely_commit_frees_batches(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(module, "HELD_STEPS_MAX", 4)
     run = training(2, batches=4)
     run.take(committed(2))
@@ -615,7 +618,7 @@ def test_a_commit_in_time_makes_room(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def states() -> dict[str, Run]:
-    """A run in each state that there is."""
+    """Returns a run in each possible state."""
     lost = training(2)
     lost.take(StreamEnded(1, "reset"))
     looking = training(2)
@@ -691,10 +694,10 @@ def test_no_event_breaks_any_state(state: str, event: str) -> None:
 
 
 class World:
-    """A network, its orchestrators and all that may go wrong between them and the feed.
+    """A model of a network and its orchestrators, with random faults between them and the feeder.
 
-    Only one orchestrator's claim is the newest; those before go on for a while, as in life,
-    but what they commit does not count.
+    Only one orchestrator has the newest claim. Earlier ones keep running for a while, but their
+    commits do not count.
     """
 
     def __init__(self, seed: int, steps: int) -> None:
@@ -704,11 +707,11 @@ class World:
         self.given = 0
         self.term = 1
         self.peer = A
-        self.at = 0  # decided under the present claim
+        self.at = 0  # decided in the current term
         self.committed = 0
         self.window = 1 + seed % 4
         self.fed: tuple[int, int] | None = None
-        self.told = 0  # what hosts have heard of decisions in this epoch
+        self.told = 0  # the newest decision that hosts received in this term
         self.end: int | None = None
         self.known = (A, 1)
         self.streams: dict[int, str] = {}
@@ -758,7 +761,7 @@ class World:
         return self.run.feed.over
 
     def claim(self, peer: str) -> None:
-        """Another orchestrator, or the same one, places the network anew."""
+        """Another orchestrator, or the same one, starts a new term."""
         self.term += 1
         if peer != self.peer:
             if self.begun in self.streams and self.rng.random() < 0.7:
@@ -775,7 +778,7 @@ class World:
             self.at = self.committed
 
     def resume(self, live: bool = False) -> None:
-        """All VNodes still have the step that it is `at`, or it goes on from the commit."""
+        """Resumes from the live step `at`, or from the last commit."""
         if not live:
             self.at = self.committed
         self.told = self.at
@@ -784,7 +787,7 @@ class World:
             self.tell(decided(self.committed, self.term))
 
     def serve(self) -> None:
-        """The newest command reaches whom it is for."""
+        """Delivers the newest command to its orchestrator."""
         if not self.commands:
             return
         stream, command = self.commands.pop(0)
@@ -822,7 +825,7 @@ class World:
                 self.do(self.run.take(StreamEnded(stream, "over")))
 
     def turn(self, calm: bool) -> None:
-        """One thing happens; in calm weather nothing that is bad."""
+        """Plays one random event; no faults if `calm`."""
         rng = self.rng
         welcome = self.started and not self.run.feed.full
         if welcome and self.given < self.steps and rng.random() < 0.3:
@@ -857,7 +860,7 @@ class World:
 
 
 def play(seed: int) -> World:
-    """A whole run in weather that gets calm after a while."""
+    """Plays a whole run, whose faults stop after a while."""
     world = World(seed, steps=40)
     turns = 0
     while not world.is_over():
@@ -868,7 +871,7 @@ def play(seed: int) -> World:
 
 
 @pytest.mark.parametrize("seed", range(120))
-def test_whatever_happens_every_step_counts_once_and_in_order(
+def test_every_step_counts_once_and_in_order_under_random_faults(
     monkeypatch: pytest.MonkeyPatch, seed: int
 ) -> None:
     monkeypatch.setattr(module, "HELD_STEPS_MAX", 3 + seed % 7)
@@ -878,14 +881,16 @@ def test_whatever_happens_every_step_counts_once_and_in_order(
     assert world.committed == 40
 
 
-def test_the_schedules_meet_what_they_are_for(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_random_schedules_cover_the_faults(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(module, "HELD_STEPS_MAX", 3)
     worlds = [play(seed) for seed in range(20)]
     seen = [effect for world in worlds for effect in world.run.seen]
     fed = [effect.step for effect in of(FeedStep, seen)]
-    assert len(fed) > 1.2 * 20 * 40  # much is done again
+    assert len(fed) > 1.2 * 20 * 40  # many steps are repeated
     assert sum(world.unknown for world in worlds) >= 3
     assert len(of(CloseStream, seen)) > 50
     assert len(of(OpenStream, seen)) > 200
-    assert len([it for it in commands(seen) if it == "end"]) > 3 * 20  # runs that pause
+    assert (
+        len([command for command in commands(seen) if command == "end"]) > 3 * 20
+    )  # runs that pause
     assert len(of(Recovery, seen)) > 100

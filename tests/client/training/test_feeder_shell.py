@@ -1,4 +1,4 @@
-"""A training run as the feeder sees it: what goes wrong on the way is not the user's business."""
+"""`TrainingRun` in an in-memory swarm: failures on the way are hidden from the caller."""
 
 from __future__ import annotations
 
@@ -61,18 +61,18 @@ WRONG: dict[str, tuple[dict[str, Any], Any, str]] = {
 
 
 @pytest.mark.parametrize("what", WRONG)
-async def test_a_batch_that_does_not_fit_is_not_sent(tmp_path: Path, what: str) -> None:
+async def test_invalid_batch_is_not_sent(tmp_path: Path, what: str) -> None:
     async with MemorySwarm(tmp_path, "abc") as swarm:
         run = TrainingRun(*await started(swarm))
         x, y, why = WRONG[what]
         with pytest.raises(UsageError, match=why):
             await run.step(x, y)
-        assert not [it for it in swarm.letters if it.method == "VNode/Train"]
-        assert (await run.step(*fed(1))).step == 1  # and the run is none the worse
+        assert not [letter for letter in swarm.letters if letter.method == "VNode/Train"]
+        assert (await run.step(*fed(1))).step == 1  # the run continues
         await run.close()
 
 
-async def test_float64_and_int32_are_taken_for_what_is_meant(tmp_path: Path) -> None:
+async def test_float64_and_int32_are_converted(tmp_path: Path) -> None:
     async with MemorySwarm(tmp_path, "abc") as swarm:
         session, network = await started(swarm)
         run = TrainingRun(session, network)
@@ -94,10 +94,10 @@ def check(trained: Trained) -> None:
 @pytest.mark.parametrize(
     ("report", "when", "cut_every"), cases([1, 3, 4], ["after", "before"], [1, 3])
 )
-async def test_a_broken_connection_is_opened_anew(
+async def test_broken_connection_is_reopened(
     tmp_path: Path, report: int, when: str, cut_every: int
 ) -> None:
-    """It breaks at a host's report of step 5; with the fourth the step is decided."""
+    """It breaks at a host's report of step 5. The fourth report decides the step."""
 
     async with MemorySwarm(tmp_path, "abcd") as swarm:
         session, network = await started(swarm, cut_every=cut_every)
@@ -118,7 +118,7 @@ async def test_a_broken_connection_is_opened_anew(
         assert commits == sorted(set(commits))
 
 
-async def test_when_nobody_is_left_it_is_an_error_in_the_end(tmp_path: Path) -> None:
+async def test_run_fails_when_no_peer_is_left(tmp_path: Path) -> None:
     async with MemorySwarm(tmp_path, "abcd") as swarm:
         run = TrainingRun(*await started(swarm))
         await run.step(*fed(1))
@@ -128,16 +128,14 @@ async def test_when_nobody_is_left_it_is_an_error_in_the_end(tmp_path: Path) -> 
         with pytest.raises(UnreachableError, match="the orchestrator of small is gone"):
             await run.step(*fed(2))
         assert 0.9 < (swarm.loop.time() - began) / ORCHESTRATOR_GONE_S < 1.5
-        with pytest.raises(UnreachableError):  # and stays one
+        with pytest.raises(UnreachableError):  # the error persists
             await run.finish()
         await run.close()
 
 
 @pytest.mark.parametrize(("decided", "cut_every"), cases([1, 3, 4, 5], [1, 3]))
-async def test_a_dead_orchestrator_is_followed_by_another(
-    tmp_path: Path, decided: int, cut_every: int
-) -> None:
-    """Nobody does anything about it; a commit of the step may be on its way when it dies."""
+async def test_dead_orchestrator_is_replaced(tmp_path: Path, decided: int, cut_every: int) -> None:
+    """The takeover is automatic. A commit of the step may be in progress when it dies."""
 
     async with MemorySwarm(tmp_path, "abcde") as swarm:
         session, network = await started(swarm, cut_every=cut_every)
@@ -154,7 +152,7 @@ async def test_a_dead_orchestrator_is_followed_by_another(
         assert status.committed_step == STEPS
 
 
-async def test_a_network_that_its_owner_closes_ends_the_run(tmp_path: Path) -> None:
+async def test_closing_the_network_ends_the_run(tmp_path: Path) -> None:
     async with MemorySwarm(tmp_path, "abcd") as swarm:
         session, network = await started(swarm)
         run = TrainingRun(session, network)
@@ -168,7 +166,7 @@ async def test_a_network_that_its_owner_closes_ends_the_run(tmp_path: Path) -> N
             await TrainingRun(session, network).start()
 
 
-async def test_the_only_one_that_may_orchestrate_is_waited_for(tmp_path: Path) -> None:
+async def test_run_waits_for_the_only_permitted_orchestrator(tmp_path: Path) -> None:
     async with MemorySwarm(tmp_path, "abcd") as swarm:
         session, a = MemorySession(swarm), swarm["a"].peer_id
         network = await submission.submit(
@@ -184,8 +182,8 @@ async def test_the_only_one_that_may_orchestrate_is_waited_for(tmp_path: Path) -
         check(await running)
 
 
-async def test_an_orchestrator_that_sleeps_finds_another_in_its_place(tmp_path: Path) -> None:
-    """Its lease ends meanwhile; when it wakes up it has nothing to say any more."""
+async def test_frozen_orchestrator_is_replaced(tmp_path: Path) -> None:
+    """Its lease expires meanwhile, and it is fenced when it resumes."""
 
     async with MemorySwarm(tmp_path, "abcde") as swarm:
         session, network = await started(swarm)
@@ -201,7 +199,7 @@ async def test_an_orchestrator_that_sleeps_finds_another_in_its_place(tmp_path: 
         assert commits == sorted(set(commits))
 
 
-async def test_when_nothing_is_heard_the_orchestrator_is_asked_to_look(tmp_path: Path) -> None:
+async def test_stall_is_reported_to_the_orchestrator(tmp_path: Path) -> None:
     async with MemorySwarm(tmp_path, "abcd") as swarm:
         session, network = await started(swarm)
 
@@ -216,10 +214,12 @@ async def test_when_nothing_is_heard_the_orchestrator_is_asked_to_look(tmp_path:
 
 
 @pytest.mark.parametrize("how", ["dead", "silent"])
-async def test_a_host_that_cannot_be_fed_is_told_on(tmp_path: Path, how: str) -> None:
+async def test_unreachable_host_is_reported_to_the_orchestrator(tmp_path: Path, how: str) -> None:
     async with MemorySwarm(tmp_path, "abcd") as swarm:
         session, network = await started(swarm)
-        where = {it.vnode: it.host for it in (await session.status(network)).locations}
+        where = {
+            location.vnode: location.host for location in (await session.status(network)).locations
+        }
         host = where["fc1"] if where["fc1"] != swarm["a"].peer_id else where["loss"]
         running = asyncio.ensure_future(train(session, network, STEPS))
         await swarm.until(lambda: len(swarm.emitted("decided")) == 4)
@@ -231,13 +231,13 @@ async def test_a_host_that_cannot_be_fed_is_told_on(tmp_path: Path, how: str) ->
         check(trained)
         assert trained.recoveries
         await asyncio.sleep(5)
-        after = {it.host for it in (await session.status(network)).locations}
+        after = {location.host for location in (await session.status(network)).locations}
         assert host not in after
 
 
 @pytest.mark.runs_on("virtual asyncio", limit_s=600)
-async def test_a_tensor_that_a_host_refuses_ends_the_run(tmp_path: Path) -> None:
-    """It can never be right, so that to begin anew would only be to fail anew."""
+async def test_refused_tensor_ends_the_run(tmp_path: Path) -> None:
+    """The tensor is invalid, so a retry would fail again."""
 
     async with MemorySwarm(tmp_path, "abc") as swarm:
         session, network = await started(swarm)
@@ -259,7 +259,7 @@ async def test_a_tensor_that_a_host_refuses_ends_the_run(tmp_path: Path) -> None
         assert trained.digest == plain(4)[0]
 
 
-async def test_a_run_that_is_closed_says_so_to_who_waits(tmp_path: Path) -> None:
+async def test_closing_the_run_fails_its_waiters(tmp_path: Path) -> None:
     async with MemorySwarm(tmp_path, "abcd") as swarm:
         run = TrainingRun(*await started(swarm))
         await run.start()
@@ -287,7 +287,7 @@ async def test_an_empty_run_commits_nothing_and_ends(tmp_path: Path) -> None:
         assert len(done.states) == 6
 
 
-async def test_it_is_said_what_a_slow_line_is_waited_for(tmp_path: Path) -> None:
+async def test_slow_replication_is_reported(tmp_path: Path) -> None:
     said: list[str] = []
     async with MemorySwarm(tmp_path, "abc") as swarm:
         session, network = await started(swarm)
@@ -298,18 +298,18 @@ async def test_it_is_said_what_a_slow_line_is_waited_for(tmp_path: Path) -> None
     assert said == [COPYING]
 
 
-async def test_steps_that_are_asked_for_at_once_are_done_in_order(tmp_path: Path) -> None:
+async def test_concurrent_steps_run_in_order(tmp_path: Path) -> None:
     async with MemorySwarm(tmp_path, "abc") as swarm:
         session, network = await started(swarm)
         run = TrainingRun(session, network)
         results = await asyncio.gather(*(run.step(*fed(step)) for step in range(1, 7)))
-        assert [it.step for it in results] == [1, 2, 3, 4, 5, 6]
+        assert [result.step for result in results] == [1, 2, 3, 4, 5, 6]
         await run.finish()
         again = await train(session, network, STEPS, first=7)
         assert again.digest == plain(STEPS)[0]
 
 
-async def test_a_network_that_nobody_knows(tmp_path: Path) -> None:
+async def test_unknown_network_is_an_error(tmp_path: Path) -> None:
     async with MemorySwarm(tmp_path, "abc") as swarm:
         session, network = await started(swarm)
         with pytest.raises(NotFoundError, match="there is no network 'other'"):
@@ -324,14 +324,14 @@ async def test_a_network_that_nobody_knows(tmp_path: Path) -> None:
             await session.where_is(network, ["fc9"])
 
 
-async def test_a_peer_that_does_not_orchestrate_it_is_not_the_end(tmp_path: Path) -> None:
+async def test_wrong_orchestrator_does_not_end_the_run(tmp_path: Path) -> None:
     async with MemorySwarm(tmp_path, "abc") as swarm:
         session, network = await started(swarm)
         elsewhere = replace(network, orchestrator=swarm["b"].peer_id)
         check(await train(session, elsewhere, STEPS))
 
 
-async def test_what_is_refused_otherwise_is_an_error_with_its_code(tmp_path: Path) -> None:
+async def test_other_refusals_raise_an_error_with_their_code(tmp_path: Path) -> None:
     async with MemorySwarm(tmp_path, "abc") as swarm:
         session, network = await started(swarm)
         first = TrainingRun(session, network)
@@ -349,7 +349,7 @@ async def test_what_is_refused_otherwise_is_an_error_with_its_code(tmp_path: Pat
             await first.step(*fed(3))
 
 
-async def test_who_waits_is_told_what_for(tmp_path: Path) -> None:
+async def test_wait_is_reported_with_its_reason(tmp_path: Path) -> None:
     async with MemorySwarm(tmp_path, "abcd") as swarm:
         session, network = await started(swarm)
         notices: list[str] = []
@@ -367,17 +367,17 @@ async def test_who_waits_is_told_what_for(tmp_path: Path) -> None:
         await run.close()
 
 
-async def test_what_is_held_for_want_of_a_commit_is_bounded(
+async def test_uncommitted_batches_are_bounded(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """No cut is due before step 1000, and only four batches may be held."""
+    """No snapshot is due before step 1000, and only four batches may be held."""
     monkeypatch.setattr("p2pnet.client.training.feeder.HELD_STEPS_MAX", 4)
 
     async with MemorySwarm(tmp_path, "abc") as swarm:
         session, network = await started(swarm, cut_every=1000)
         run = TrainingRun(session, network)
         results = await asyncio.gather(*(run.step(*fed(step)) for step in range(1, 11)))
-        assert [it.step for it in results] == list(range(1, 11))
+        assert [result.step for result in results] == list(range(1, 11))
         done = await run.finish()
         assert done.step == 10
         assert commits_of(await swarm.log_of(network.network_id)) == [4, 8, 10]
@@ -387,7 +387,7 @@ async def test_what_is_held_for_want_of_a_commit_is_bounded(
 
 
 async def ahead(run: TrainingRun, steps: int) -> list[Any]:
-    """Steps that are handed in as fast as there is room, and their results."""
+    """Queues steps as fast as the run accepts them, and returns their results."""
     given = []
     for step in range(1, steps + 1):
         x, y = fed(step)
@@ -400,7 +400,7 @@ async def digest_of_run(session: MemorySession, network: NetworkInfo, run: Train
     return model_digest(await fetch_weights(session, network, done.states))
 
 
-async def test_the_next_batch_is_out_before_a_step_is_decided(tmp_path: Path) -> None:
+async def test_next_batch_is_sent_before_a_step_is_decided(tmp_path: Path) -> None:
     async with MemorySwarm(tmp_path, "abcd") as swarm:
         session, network = await started(swarm)
         run = TrainingRun(session, network)
@@ -414,20 +414,22 @@ async def test_the_next_batch_is_out_before_a_step_is_decided(tmp_path: Path) ->
         swarm.before.append(watch)
         results = await ahead(run, STEPS)
         assert most == small_graph().window == 2
-        assert [it.step for it in results] == list(range(1, STEPS + 1))
+        assert [result.step for result in results] == list(range(1, STEPS + 1))
         assert await digest_of_run(session, network, run) == plain(STEPS)[0]
 
 
-async def test_hosts_hear_of_a_decision_also_where_no_batch_follows(tmp_path: Path) -> None:
+async def test_hosts_get_a_decision_even_without_a_following_batch(tmp_path: Path) -> None:
     async with MemorySwarm(tmp_path, "abcd") as swarm:
         session, network = await started(swarm, cut_every=1000)
         run = TrainingRun(session, network)
         await run.step(*fed(1))
         await asyncio.sleep(1)
-        where = {it.vnode: it.host for it in (await session.status(network)).locations}
-        told = [it for it in swarm.letters if it.method == "VNode/Decided"]
-        assert {it.to for it in told} == {where[node] for node in ("fc1", "skip", "loss")}
-        assert {it.request.step for it in told} == {1}
+        where = {
+            location.vnode: location.host for location in (await session.status(network)).locations
+        }
+        told = [letter for letter in swarm.letters if letter.method == "VNode/Decided"]
+        assert {letter.to for letter in told} == {where[node] for node in ("fc1", "skip", "loss")}
+        assert {letter.request.step for letter in told} == {1}
         await run.close()
 
 
@@ -440,7 +442,7 @@ SETTINGS: dict[str, dict[str, Any]] = {
 
 
 @pytest.mark.parametrize("settings", SETTINGS.values(), ids=list(SETTINGS))
-async def test_a_death_changes_no_bit_whatever_the_settings(
+async def test_host_failure_keeps_results_bit_identical(
     tmp_path: Path, settings: dict[str, Any]
 ) -> None:
     async def trained(path: Path, kill: bool) -> str:
@@ -450,9 +452,12 @@ async def test_a_death_changes_no_bit_whatever_the_settings(
             running = asyncio.ensure_future(ahead(run, STEPS))
             await swarm.until(lambda: len(swarm.emitted("decided")) == 5)
             if kill:
-                where = {it.vnode: it.host for it in (await session.status(network)).locations}
+                where = {
+                    location.vnode: location.host
+                    for location in (await session.status(network)).locations
+                }
                 swarm.kill(where["fc2"])
-            assert [it.step for it in await running] == list(range(1, STEPS + 1))
+            assert [result.step for result in await running] == list(range(1, STEPS + 1))
             assert bool(run.recoveries) == kill
             return await digest_of_run(session, network, run)
 
@@ -460,20 +465,22 @@ async def test_a_death_changes_no_bit_whatever_the_settings(
     assert await trained(tmp_path / "not calm", True) == calm
 
 
-async def test_with_copies_nothing_decided_is_fed_again_after_a_death(tmp_path: Path) -> None:
+async def test_decided_steps_are_not_refed_after_a_failure_with_replicas(tmp_path: Path) -> None:
     async with MemorySwarm(tmp_path, "abcdef") as swarm:
         session, network = await started(swarm, cut_every=1000, replicas=2)
         run = TrainingRun(session, network)
         running = asyncio.ensure_future(ahead(run, STEPS))
         await swarm.until(lambda: len(swarm.emitted("decided")) == 5)
         rows = (await session.status(network)).locations
-        where = {it.vnode: it.host for it in rows if not it.standby}
+        where = {row.vnode: row.host for row in rows if not row.standby}
         a = swarm["a"].peer_id
         swarm.kill(next(where[node] for node in ("fc1", "skip", "loss") if where[node] != a))
         results = await running
-        assert all(it.known for it in results)
-        again = [it.request.id for it in swarm.letters if it.method == "VNode/Train"]
-        assert min(it.step for it in again if it.attempt) > 5 - small_graph().window + 1
-        assert max(it.epoch for it in again) == 1
+        assert all(result.known for result in results)
+        again = [letter.request.id for letter in swarm.letters if letter.method == "VNode/Train"]
+        assert (
+            min(step_id.step for step_id in again if step_id.attempt) > 5 - small_graph().window + 1
+        )
+        assert max(step_id.epoch for step_id in again) == 1
         assert not run.recoveries
         assert await digest_of_run(session, network, run) == plain(STEPS)[0]

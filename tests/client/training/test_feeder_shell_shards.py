@@ -1,4 +1,4 @@
-"""Several copies of a network compute one step together."""
+"""Data parallelism: several replicas compute the shards of one step."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from memory_swarm import MemorySwarm
 from memory_wire import Letter
 from scale import Scale, first
 from small_network import plain, submit
-from test_training_shell import ahead, digest_of_run
+from test_feeder_shell import ahead, digest_of_run
 
 from p2pnet.client.training.feeder_shell import TrainingRun
 
@@ -30,13 +30,13 @@ async def trained(
         network = await submit(session, swarm["a"].peer_id, **SHARDS | settings)
         run = TrainingRun(session, network)
         results = await ahead(run, steps)
-        hosts = {it.host for it in (await session.status(network)).locations}
+        hosts = {location.host for location in (await session.status(network)).locations}
         assert len(hosts) >= settings.get("replicas", 1)
         assert not run.recoveries
-        return await digest_of_run(session, network, run), [it.loss for it in results]
+        return await digest_of_run(session, network, run), [result.loss for result in results]
 
 
-async def test_more_copies_change_no_bit(tmp_path: Path) -> None:
+async def test_replica_count_does_not_change_results(tmp_path: Path) -> None:
     alone = await trained(tmp_path / "1", "a")
     for copies in (2, 3):
         assert await trained(tmp_path / f"{copies}", "abcd", replicas=copies) == alone
@@ -47,12 +47,13 @@ async def test_more_copies_change_no_bit(tmp_path: Path) -> None:
     ("replicas", "how"), first([(2, "kill"), (3, "freeze"), (2, "freeze"), (3, "kill")], 2)
 )
 @pytest.mark.parametrize("method", ["VNode/Train", "VNode/Follow", "Orchestrator/Report"])
-async def test_a_death_within_a_step_costs_no_way_back(
+async def test_replica_failure_within_a_step_needs_no_rollback(
     tmp_path: Path, method: str, replicas: int, how: str, scale: Scale
 ) -> None:
-    """A copy dies at its first, second, ... message of step 4.
+    """A replica dies at its first, second, ... message of step 4.
 
-    In short, each message is one of these deaths, and each way to die meets two messages.
+    In the short form, each message is tried with one kind of failure, and each kind with two
+    messages.
     """
     calm = await trained(tmp_path / "calm", "a")
     way = 2 * (replicas == 3) + (how == "freeze")
@@ -64,18 +65,18 @@ async def test_a_death_within_a_step_costs_no_way_back(
             run = TrainingRun(session, network)
             await run.start()
             rows = (await session.status(network)).locations
-            others = [it for it in rows if it.host != swarm["a"].peer_id]
-            victim = next(it.host for it in others if it.standby == (message % 2 == 0))
+            others = [row for row in rows if row.host != swarm["a"].peer_id]
+            victim = next(row.host for row in others if row.standby == (message % 2 == 0))
             death = Death(swarm, victim, how, method, message)
             results = await ahead(run, STEPS)
             assert len(swarm.emitted("copy_lost")) == (death.seen >= message)
             assert len(swarm.emitted("claimed")) == 1
             assert not run.recoveries
-            assert [it.loss for it in results] == calm[1]
+            assert [result.loss for result in results] == calm[1]
             assert await digest_of_run(session, network, run) == calm[0]
 
 
-async def test_weights_of_earlier_steps_are_the_same_ones_on_any_number_of_copies(
+async def test_stale_weights_do_not_depend_on_the_replica_count(
     tmp_path: Path,
 ) -> None:
     one_shard = await trained(tmp_path / "plain", "ab", staleness=2, lanes=1, micro_batches=1)
@@ -89,7 +90,7 @@ async def test_weights_of_earlier_steps_are_the_same_ones_on_any_number_of_copie
         assert await trained(path, "abcd", staleness=2, replicas=copies) == alone
 
 
-async def test_rounded_gradients_do_not_depend_on_the_copies_either(tmp_path: Path) -> None:
+async def test_quantized_gradients_do_not_depend_on_the_replica_count(tmp_path: Path) -> None:
     exact = await trained(tmp_path / "exact", "a")
     for exchange in ("fp16", "int8"):
         alone = await trained(tmp_path / exchange, "a", exchange=exchange)
@@ -111,7 +112,7 @@ SETTINGS: dict[str, dict[str, Any]] = {
 
 @pytest.mark.runs_on("virtual asyncio", limit_s=300)
 @pytest.mark.parametrize("settings", SETTINGS.values(), ids=list(SETTINGS))
-async def test_a_death_changes_no_bit_whatever_the_settings(
+async def test_replica_failure_keeps_results_bit_identical(
     tmp_path: Path, settings: dict[str, Any]
 ) -> None:
     calm = await trained(tmp_path / "calm", "a", **settings)
@@ -121,21 +122,21 @@ async def test_a_death_changes_no_bit_whatever_the_settings(
         run = TrainingRun(session, network)
         await run.start()
         rows = (await session.status(network)).locations
-        victim = next(it.host for it in rows if it.host != swarm["a"].peer_id)
+        victim = next(row.host for row in rows if row.host != swarm["a"].peer_id)
         Death(swarm, victim, "kill", "VNode/Train", 2)
         results = await ahead(run, STEPS)
         assert not run.recoveries
-        assert [it.loss for it in results] == calm[1]
+        assert [result.loss for result in results] == calm[1]
         assert await digest_of_run(session, network, run) == calm[0]
 
 
-async def test_a_slow_copy_gets_fewer_lanes(tmp_path: Path) -> None:
+async def test_slow_replica_gets_fewer_shards(tmp_path: Path) -> None:
     shards = {"lanes": 3, "micro_batches": 3, "replicas": 2, "cut_every": 1000}
     async with MemorySwarm(tmp_path, "abc") as swarm:
         session = MemorySession(swarm)
         network = await submit(session, swarm["a"].peer_id, **shards)
         rows = (await session.status(network)).locations
-        slow = next(it.host for it in rows if list(it.lanes) == [0, 1])
+        slow = next(row.host for row in rows if list(row.lanes) == [0, 1])
         compute: Any = swarm.nodes[slow].host.compute
         run = compute.run
 
@@ -148,7 +149,7 @@ async def test_a_slow_copy_gets_fewer_lanes(tmp_path: Path) -> None:
         await ahead(training, 60)
 
         rows = (await session.status(network)).locations
-        assert {tuple(it.lanes) for it in rows if it.host == slow} == {(0,)}
+        assert {tuple(row.lanes) for row in rows if row.host == slow} == {(0,)}
         assert not training.recoveries
         assert len(swarm.emitted("lanes_moved")) == 1
         digest = await digest_of_run(session, network, training)
@@ -156,7 +157,7 @@ async def test_a_slow_copy_gets_fewer_lanes(tmp_path: Path) -> None:
 
 
 class Death:
-    """Of a host, when its so-many-th message of step 4 is on its way."""
+    """Fails a host when its n-th message of step 4 is in transit."""
 
     def __init__(self, swarm: MemorySwarm, victim: str, how: str, method: str, at: int) -> None:
         self.seen = 0

@@ -1,4 +1,4 @@
-"""Steps that take long: whoever computes is neither silent nor gone, and nothing is begun again."""
+"""Slow steps: a host that is computing is not taken for failed, and no step restarts."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ pytestmark = pytest.mark.runs_on("virtual asyncio", limit_s=3000)
 
 @pytest.fixture
 def slow(monkeypatch: pytest.MonkeyPatch) -> None:
-    """A step of SLOWEST takes STEP_S, which is usual for such a network; others are fast."""
+    """A step of SLOWEST takes STEP_S, as expected for such a network. Other VNodes are fast."""
     compute = InlineCompute.run
 
     async def run(thread: InlineCompute, work: Callable[..., Any], *args: Any) -> Any:
@@ -40,7 +40,7 @@ def slow(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 async def trained(swarm: MemorySwarm, learning: str) -> TrainingRun:
-    """A run whose batches were all given at once, and are committed."""
+    """Returns a committed run whose batches were all queued at once."""
     session = MemorySession(swarm)
     network = await submit(session, swarm["a"].peer_id, learning=learning, **SETTINGS)
     run = TrainingRun(session, network)
@@ -53,14 +53,14 @@ async def trained(swarm: MemorySwarm, learning: str) -> TrainingRun:
 
 @pytest.mark.parametrize("hosts", ["a", "abc"])
 @pytest.mark.parametrize("learning", ["chain", "local"])
-async def test_slow_steps_are_committed_and_none_is_begun_again(
+async def test_slow_steps_are_committed_without_restarts(
     tmp_path: Path, slow: None, learning: str, hosts: str
 ) -> None:
     async with MemorySwarm(tmp_path, hosts) as swarm:
         assert not (await trained(swarm, learning)).recoveries
 
 
-async def test_steps_that_are_slower_than_thought_are_waited_for_in_the_end(
+async def test_timeouts_adapt_to_steps_slower_than_estimated(
     tmp_path: Path, slow: None, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(CompiledGraph, "slow_step_s", STEP_S // 2)

@@ -1,4 +1,4 @@
-"""Without a majority of a log's keepers: what is known is shown, and who is missing."""
+"""Status without a quorum of log replicas: the known state and the missing peers are shown."""
 
 from __future__ import annotations
 
@@ -22,8 +22,10 @@ from p2pnet.v1 import log_pb2
 pytestmark = pytest.mark.runs_on("virtual asyncio")
 
 
-async def a_morning(swarm: MemorySwarm, session: MemorySession, back: int) -> tuple[Any, list[str]]:
-    """A trained network with a job; some of its five keepers are back, and its records are gone."""
+async def partly_online(
+    swarm: MemorySwarm, session: MemorySession, back: int
+) -> tuple[Any, list[str]]:
+    """A trained network with a job, without DHT records; `back` of 5 log replicas are online."""
     network = await submit(session, swarm["a"].peer_id)
     await train(session, network, 4)
     begin = log_pb2.JobBegin(dataset="ab" * 16, epochs=1, batch_size=4, steps=10, after_step=4)
@@ -35,15 +37,15 @@ async def a_morning(swarm: MemorySwarm, session: MemorySession, back: int) -> tu
     away = [holder for holder in holders if holder not in here]
     for peer_id in away:
         swarm.kill(peer_id)
-    await asyncio.sleep(60)  # all have noticed, and records have expired
+    await asyncio.sleep(60)  # failures are detected, and DHT records have expired
     swarm.records.clear()
     return network, away
 
 
-async def test_two_of_five_keepers_say_what_they_know(tmp_path: Path) -> None:
+async def test_two_of_five_log_replicas_report_the_known_state(tmp_path: Path) -> None:
     async with MemorySwarm(tmp_path, "abcde") as swarm:
-        network, away = await a_morning(swarm, MemorySession(swarm), back=2)
-        session = MemorySession(swarm)  # of somebody who has just opened a terminal
+        network, away = await partly_online(swarm, MemorySession(swarm), back=2)
+        session = MemorySession(swarm)  # a new client
         began = swarm.loop.time()
         (row,) = await session.networks()
         assert (row["name"], row["network_id"]) == ("small", network.network_id)
@@ -54,18 +56,18 @@ async def test_two_of_five_keepers_say_what_they_know(tmp_path: Path) -> None:
             assert (status["state"], status["committed_step"]) == ("waiting", 4)
             assert status["waits_for"] == away
             assert "1 more of the 5 replicas of its log must come back" in status["detail"]
-            assert {it["vnode"] for it in status["vnodes"]} == set(network.vnodes)
+            assert {row["vnode"] for row in status["vnodes"]} == set(network.vnodes)
         (job,) = await jobs.all_jobs(session)
         assert (job["network"], job["state"], job["steps"]) == ("small", "waiting", 10)
         assert (job["waits_for"], job["detail"]) == (away, status["detail"])
         assert swarm.loop.time() - began < 30, "nobody waits for an orchestrator that cannot come"
         with pytest.raises(UsageError, match="exists already"):
-            await submit(session, next(it for it in swarm.nodes if it not in away))
+            await submit(session, next(peer for peer in swarm.nodes if peer not in away))
 
 
-async def test_with_a_majority_nobody_is_waited_for(tmp_path: Path) -> None:
+async def test_no_peer_is_awaited_with_a_quorum(tmp_path: Path) -> None:
     async with MemorySwarm(tmp_path, "abcde") as swarm:
-        await a_morning(swarm, MemorySession(swarm), back=3)
+        await partly_online(swarm, MemorySession(swarm), back=3)
         session = MemorySession(swarm)
         status = await session.status(await session.find("small"))
         assert (status.committed_step, list(status.waits_for)) == (4, [])
@@ -74,7 +76,7 @@ async def test_with_a_majority_nobody_is_waited_for(tmp_path: Path) -> None:
         assert row["waits_for"] == []
 
 
-async def test_a_cancelled_network_is_not_known(tmp_path: Path) -> None:
+async def test_cancelled_network_is_not_found(tmp_path: Path) -> None:
     async with MemorySwarm(tmp_path, "abc") as swarm:
         session = MemorySession(swarm)
         network = await submit(session, swarm["a"].peer_id)
@@ -85,11 +87,11 @@ async def test_a_cancelled_network_is_not_known(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("lie", ["no proofs", "nothing new", "another log"])
-async def test_a_liar_neither_hides_a_network_nor_holds_anybody_up(
+async def test_faulty_log_replica_neither_hides_a_network_nor_blocks_clients(
     tmp_path: Path, lie: str
 ) -> None:
     class FaultySession(MemorySession):
-        """Its first keeper lies."""
+        """A session in which the first log replica answers falsely."""
 
         async def call(self, peer_id: str, request: Any, *, timeout_s: float) -> Any:
             reply = await super().call(peer_id, request, timeout_s=timeout_s)
@@ -107,8 +109,8 @@ async def test_a_liar_neither_hides_a_network_nor_holds_anybody_up(
 
     first: dict[str, Any] = {}
     async with MemorySwarm(tmp_path, "abcde") as swarm:
-        _, away = await a_morning(swarm, MemorySession(swarm), back=2)
-        liar = next(it for it in swarm.nodes if it not in away)
+        _, away = await partly_online(swarm, MemorySession(swarm), back=2)
+        liar = next(peer for peer in swarm.nodes if peer not in away)
         began = swarm.loop.time()
         session = FaultySession(swarm)
         status = await session.status(await session.find("small"))

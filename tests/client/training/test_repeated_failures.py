@@ -1,4 +1,4 @@
-"""An error that every retry repeats ends a run; one faulty peer does not end what others can do."""
+"""An error that every retry repeats ends a run; a single faulty peer does not."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Runs that a program feeds: schedules, scores, and going on after an interruption."""
+"""Attached runs: schedules, validation, and resuming after an interruption."""
 
 from __future__ import annotations
 
@@ -38,11 +38,13 @@ def data(first: int = 0, last: int = SAMPLES) -> tuple[Any, Any]:
 
 
 def fed() -> list[tuple[Any, Any]]:
-    return [it for epoch in range(1, EPOCHS + 1) for it in batches(*data(), BATCH, SEED, epoch)]
+    return [
+        batch for epoch in range(1, EPOCHS + 1) for batch in batches(*data(), BATCH, SEED, epoch)
+    ]
 
 
 async def interrupted(net: AsyncNetwork, after: int, **options: Any) -> None:
-    """Ctrl-C after so many steps."""
+    """Trains, and simulates Ctrl-C after `after` steps."""
 
     def end(step: int, loss: float) -> None:
         nonlocal after
@@ -65,7 +67,7 @@ async def interrupted(net: AsyncNetwork, after: int, **options: Any) -> None:
     ],
     ids=["constant", "cosine"],
 )
-async def test_an_interrupted_run_comes_to_the_same_as_a_whole_one(
+async def test_resumed_run_equals_an_uninterrupted_one(
     tmp_path: Path, schedule: dict[str, Any], rates: list[float]
 ) -> None:
     said: list[str] = []
@@ -78,12 +80,12 @@ async def test_an_interrupted_run_comes_to_the_same_as_a_whole_one(
         assert [row["epoch"] for row in history] == [2]
         assert "resumes an interrupted run after step" in said[0]
         assert await net.digest() == trained_by_torch(fed(), rates)
-        # It is done, so that the same command trains further; and the rate is the spec's again.
+        # The run is done, so the same command trains further, at the spec's learning rate again.
         assert len(await net.train(data(), resume=True, **OPTIONS)) == EPOCHS
         assert await net.digest() == trained_by_torch(fed() * 2, [*rates, *[1.0] * STEPS])
 
 
-async def test_other_options_or_data_begin_anew(tmp_path: Path) -> None:
+async def test_other_options_or_data_start_a_new_run(tmp_path: Path) -> None:
     async with MemorySwarm(tmp_path, "abcd") as swarm, InMemory(swarm, tmp_path) as client:
         net = await client.submit(SMALL)
         await interrupted(net, 4)
@@ -94,7 +96,7 @@ async def test_other_options_or_data_begin_anew(tmp_path: Path) -> None:
         assert len(await net.train((x, y), resume=True, **OPTIONS)) == EPOCHS
 
 
-async def test_a_run_is_judged_and_keeps_its_best_state(tmp_path: Path) -> None:
+async def test_run_is_validated_and_keeps_its_best_state(tmp_path: Path) -> None:
     x, y = data()
     seen: list[dict[str, Any]] = []
     log = tmp_path / "log.csv"
@@ -107,7 +109,7 @@ async def test_a_run_is_judged_and_keeps_its_best_state(tmp_path: Path) -> None:
         assert seen == history
         job = await net.job()
         assert job is not None
-        scores = {it["step"]: it["loss"] for it in job["scores"]}
+        scores = {score["step"]: score["loss"] for score in job["scores"]}
         assert list(scores) == [*range(5, 6 * IN_EPOCH, 5), 6 * IN_EPOCH]
         assert history[-1]["val_loss"] == scores[6 * IN_EPOCH]
         best = min(scores, key=scores.__getitem__)
@@ -120,7 +122,7 @@ async def test_a_run_is_judged_and_keeps_its_best_state(tmp_path: Path) -> None:
 
 
 async def test_a_run_ends_early(tmp_path: Path) -> None:
-    """As `on_epoch` wants it, and once scores get no better."""
+    """When `on_epoch` returns False, and when the validation loss stops improving."""
     x, y = data()
     async with MemorySwarm(tmp_path, "abcd") as swarm, InMemory(swarm, tmp_path) as client:
         net = await client.submit({**SMALL, "optimizer": {"type": "Adam", "lr": 0.3}})
@@ -148,14 +150,14 @@ async def test_a_job_ends_early(tmp_path: Path) -> None:
             (x, y), epochs=50, batch_size=BATCH, validation=unseen, keep="best", stop_after=2
         )
         job = await ended(network)
-        losses = [it["loss"] for it in job["scores"]]
+        losses = [score["loss"] for score in job["scores"]]
         assert losses.index(min(losses)) == len(losses) - 3
         assert job["detail"] == "2 validations without a lower loss"
         assert (job["state"], job["kept"]) == ("stopped", [job["best"]["step"]])
         assert job["model_digest"] == await network.digest()
 
 
-def test_patience_is_counted_in_scores_without_a_better_one() -> None:
+def test_early_stopping_counts_validations_without_a_lower_loss() -> None:
     terms = log_pb2.JobBegin(steps=100, validate_every=30, stop_after=2)
     assert [RunProgress(terms, done).steps_to_go for done in (0, 29, 30, 95)] == [30, 1, 30, 5]
     progress = RunProgress(terms)
@@ -166,7 +168,7 @@ def test_patience_is_counted_in_scores_without_a_better_one() -> None:
     assert progress.steps_to_go == 0
 
 
-async def test_a_network_is_judged_by_any_data(tmp_path: Path) -> None:
+async def test_evaluate_accepts_every_form_of_data(tmp_path: Path) -> None:
     x, y = data()
     pairs = TensorDataset(torch.from_numpy(x), torch.from_numpy(y))
     async with MemorySwarm(tmp_path, "abcd") as swarm, InMemory(swarm, tmp_path) as client:
@@ -188,7 +190,7 @@ def cross_entropy(output: Any, y: Any) -> float:
     return float(torch.nn.functional.cross_entropy(torch.from_numpy(output), torch.from_numpy(y)))
 
 
-async def test_a_job_after_a_return_has_the_learning_rate_of_then(tmp_path: Path) -> None:
+async def test_job_after_a_revert_uses_the_restored_learning_rate(tmp_path: Path) -> None:
     async with FedSwarm(tmp_path) as swarm:
         net = await submitted(swarm, keep=16)
         await net.train(data(), batch_size=BATCH, seed=SEED)
@@ -199,7 +201,7 @@ async def test_a_job_after_a_return_has_the_learning_rate_of_then(tmp_path: Path
         assert job["model_digest"] == trained_by_torch(fed()[:IN_EPOCH] * 2, [1.0] * STEPS)
 
 
-async def test_an_owner_who_returns_has_the_learning_rate_of_then(tmp_path: Path) -> None:
+async def test_revert_restores_the_learning_rate(tmp_path: Path) -> None:
     x, y = data()
     options: dict[str, Any] = {"batch_size": BATCH, "seed": SEED}
     async with MemorySwarm(tmp_path, "abcd") as swarm, InMemory(swarm, tmp_path) as client:

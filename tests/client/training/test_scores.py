@@ -1,4 +1,4 @@
-"""What a job says of unseen data."""
+"""The JSON of a job's validation scores."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from p2pnet.v1 import common_pb2, log_pb2, orchestrator_pb2
     ("loss", "correct", "accuracy"),
     [("CrossEntropyLoss", 0, 0.0), ("CrossEntropyLoss", 3, 0.75), ("MSELoss", 0, None)],
 )
-def test_no_right_answer_is_an_accuracy_too(
+def test_zero_correct_predictions_is_an_accuracy_of_zero(
     loss: str, correct: int, accuracy: float | None
 ) -> None:
     graph = small_graph(loss={"id": "loss", "type": loss})

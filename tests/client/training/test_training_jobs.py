@@ -1,4 +1,4 @@
-"""Training that goes on without whoever began it: data on peers, and whoever orchestrates feeds."""
+"""Detached jobs: peers store the data, and the orchestrator's node feeds it."""
 
 from __future__ import annotations
 
@@ -30,8 +30,8 @@ from p2pnet.v1 import log_pb2
 pytestmark = pytest.mark.runs_on("virtual asyncio")
 
 
-async def here(tmp_path: Path) -> str:
-    """The digest of the same training by somebody who stays."""
+async def attached_digest(tmp_path: Path) -> str:
+    """Returns the model digest after the same training as an attached run."""
     async with MemorySwarm(tmp_path / "here", "a") as swarm:
         network = await submitted(swarm)
         x, y = data()
@@ -39,7 +39,7 @@ async def here(tmp_path: Path) -> str:
         return await network.digest()
 
 
-async def test_a_job_comes_to_the_same_as_training_from_here(tmp_path: Path) -> None:
+async def test_job_equals_attached_training(tmp_path: Path) -> None:
     async with FedSwarm(tmp_path) as swarm:
         network = await submitted(swarm)
         steps = await network.begin_job(data(), epochs=EPOCHS, batch_size=BATCH, seed=SEED)
@@ -48,21 +48,21 @@ async def test_a_job_comes_to_the_same_as_training_from_here(tmp_path: Path) -> 
             await network.begin_job(data())
         job = await ended(network)
         assert (job["state"], job["step"]) == (DONE, STEPS)
-        assert job["model_digest"] == await network.digest() == await here(tmp_path)
+        assert job["model_digest"] == await network.digest() == await attached_digest(tmp_path)
         rows = jobs.epochs_json(await network.status())
         assert [row["epoch"] for row in rows] == [1, 2]
 
 
 @pytest.mark.parametrize("step", [1, 4, 9])
-async def test_a_job_survives_whoever_feeds_it(tmp_path: Path, step: int) -> None:
+async def test_job_survives_the_failure_of_its_feeder(tmp_path: Path, step: int) -> None:
     async with FedSwarm(tmp_path) as swarm:
         network = await submitted(swarm)
         await network.begin_job(data(), epochs=EPOCHS, batch_size=BATCH, seed=SEED)
-        await swarm.until(lambda: any(it["step"] >= step for it in swarm.emitted("decided")))
+        await swarm.until(lambda: any(event["step"] >= step for event in swarm.emitted("decided")))
         swarm.kill(swarm["a"].peer_id)
         job = await ended(network)
         assert job["feeder"] != swarm["a"].peer_id
-        assert job["model_digest"] == await here(tmp_path)
+        assert job["model_digest"] == await attached_digest(tmp_path)
 
 
 RATES = {
@@ -72,17 +72,17 @@ RATES = {
 
 
 @pytest.mark.parametrize(("schedule", "warmup"), RATES)
-async def test_the_learning_rate_of_a_job_is_as_in_torch(
+async def test_learning_rate_schedule_of_a_job_matches_torch(
     tmp_path: Path, schedule: str, warmup: int
 ) -> None:
-    """Also once another has taken the network over; and the job after it has its own again."""
+    """Also after a leader takeover. The next job has its own schedule."""
     x, y = data()
-    fed = [it for epoch in range(1, EPOCHS + 1) for it in batches(x, y, BATCH, SEED, epoch)]
+    fed = [batch for epoch in range(1, EPOCHS + 1) for batch in batches(x, y, BATCH, SEED, epoch)]
     async with FedSwarm(tmp_path) as swarm:
         network = await submitted(swarm)
         options = {"epochs": EPOCHS, "batch_size": BATCH, "seed": SEED}
         await network.begin_job((x, y), **options, schedule=schedule, warmup=warmup)
-        await swarm.until(lambda: any(it["step"] >= 4 for it in swarm.emitted("decided")))
+        await swarm.until(lambda: any(event["step"] >= 4 for event in swarm.emitted("decided")))
         swarm.kill(swarm["a"].peer_id)
         rates = RATES[schedule, warmup]
         assert (await ended(network))["model_digest"] == trained_by_torch(fed, rates)
@@ -92,8 +92,8 @@ async def test_the_learning_rate_of_a_job_is_as_in_torch(
         )
 
 
-def test_the_first_nodes_are_stopped_by_a_learning_rate_alone() -> None:
-    """They would read past it, and train with another; a schedule is known to them."""
+def test_only_a_learning_rate_locks_out_the_earliest_release() -> None:
+    """Its nodes would ignore the rate and train with another one. They do know schedules."""
     key, schedule = keypair_of("owner"), log_pb2.Schedule(kind="cosine")
     for begin, newer in ({"lr": 0.1}, True), ({"schedule": schedule}, False):
         signed = sign_job(key, "", 1, begin=log_pb2.JobBegin(**begin))
@@ -115,8 +115,8 @@ async def test_a_job_waits_until_nobody_else_trains_the_network(tmp_path: Path) 
         assert (await network.status()).step == 2 + SAMPLES // BATCH + 1
 
 
-async def test_the_best_state_by_unseen_data_is_kept(tmp_path: Path) -> None:
-    """And neither validation nor whoever takes over changes the result."""
+async def test_best_state_by_validation_loss_is_kept(tmp_path: Path) -> None:
+    """Neither validation nor a leader takeover changes the result."""
     x, y = data()
     async with FedSwarm(tmp_path) as swarm:
         network = await submitted(swarm, optimizer={"type": "Adam", "lr": 0.3})
@@ -124,24 +124,24 @@ async def test_the_best_state_by_unseen_data_is_kept(tmp_path: Path) -> None:
             (x, y), epochs=6, batch_size=BATCH, seed=SEED, validate=(x[:20], 2 - y[:20]),
             validate_every=5, keep="best",
         )  # fmt: skip
-        await swarm.until(lambda: any(it["step"] >= 12 for it in swarm.emitted("decided")))
+        await swarm.until(lambda: any(event["step"] >= 12 for event in swarm.emitted("decided")))
         swarm.kill(swarm["a"].peer_id)
         job = await ended(network)
-        scores = {it["step"]: it["loss"] for it in job["scores"]}
+        scores = {score["step"]: score["loss"] for score in job["scores"]}
         assert list(scores) == [*range(5, 3 * STEPS, 5), 3 * STEPS]
         best = min(scores, key=scores.__getitem__)
         assert best < 3 * STEPS - 10, "the last two commits are kept anyway"
         assert job["kept"] == [best]
         weights = await network.weights(best)
-        assert {name: it.shape for name, it in weights.items()} == {
-            name: it.shape for name, it in (await network.weights()).items()
+        assert {name: array.shape for name, array in weights.items()} == {
+            name: array.shape for name, array in (await network.weights()).items()
         }
         with pytest.raises(NotFoundError, match=f"after step 1, but of: {best}, "):
             await network.weights(1)
 
 
-async def test_a_job_needs_no_rights_but_its_owners(tmp_path: Path) -> None:
-    """Whoever orchestrates the network feeds it, asks it, and reads its weights."""
+async def test_job_needs_only_its_owners_permissions(tmp_path: Path) -> None:
+    """Any orchestrator may feed the job, evaluate the network and read its weights."""
     x, y = data()
     async with FedSwarm(tmp_path) as swarm:
         network = await submitted(swarm, access=dict.fromkeys(USES, "owner"))
@@ -151,7 +151,7 @@ async def test_a_job_needs_no_rights_but_its_owners(tmp_path: Path) -> None:
         assert job["model_digest"] == await network.digest()
 
 
-async def test_a_job_ends_when_it_is_told_to_and_when_its_data_does_not_fit(tmp_path: Path) -> None:
+async def test_job_ends_when_stopped_or_when_its_data_does_not_fit(tmp_path: Path) -> None:
     async with FedSwarm(tmp_path) as swarm:
         network = await submitted(swarm)
         await network.begin_job(data(), epochs=1000, batch_size=BATCH)
@@ -171,34 +171,34 @@ async def test_a_job_ends_when_it_is_told_to_and_when_its_data_does_not_fit(tmp_
 
 
 async def test_a_job_waits_for_its_data(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
-    """Its keepers may be off, or start later than whoever feeds it."""
+    """The dataset's holders may be offline, or start later than the feeder."""
     async with FedSwarm(tmp_path) as swarm:
         network = await submitted(swarm)
         session, owner = network._client.session, keypair_of("owner")
         dataset = await datasets.register(session, owner, "mine", *data(), "")
         known = {key: swarm.records.pop(key) for key in dataset.keys}
         holders = [node.datasets for node in swarm.nodes.values()]
-        kept = [it._kept for it in holders]
-        for it in holders:
-            it._kept = {}
+        kept = [holder._kept for holder in holders]
+        for service in holders:
+            service._kept = {}
         terms = jobs.terms_of(epochs=EPOCHS, batch_size=BATCH, seed=SEED)
         terms.dataset = dataset.dataset_id
         await jobs.begin(session, network.info, owner, terms, SAMPLES)
         await asyncio.sleep(40)
-        (told,) = [it.message for it in caplog.records if "waits" in it.message]
+        (told,) = [record.message for record in caplog.records if "waits" in record.message]
         assert dataset.dataset_id in told
         job = await network.job()
         assert job is not None
         assert (job["state"], job["step"]) == (jobs.WAITING, 0)
         swarm.records |= known
-        for it, had in zip(holders, kept, strict=True):
-            it._kept = had
+        for service, had in zip(holders, kept, strict=True):
+            service._kept = had
         job = await ended(network)
-        assert (job["state"], job["model_digest"]) == (DONE, await here(tmp_path))
+        assert (job["state"], job["model_digest"]) == (DONE, await attached_digest(tmp_path))
 
 
-async def test_a_keeper_has_its_data_again_after_a_restart(tmp_path: Path) -> None:
-    """Also what its disk has lost meanwhile, as long as another keeps it."""
+async def test_holder_has_its_dataset_again_after_a_restart(tmp_path: Path) -> None:
+    """It also refetches shards that its disk has lost, if another holder has them."""
     async with MemorySwarm(tmp_path, "abc") as swarm:
         session, owner = MemorySession(swarm, "owner"), keypair_of("owner")
         dataset = await datasets.register(session, owner, "mine", *data(), "")
@@ -223,7 +223,7 @@ async def test_a_keeper_has_its_data_again_after_a_restart(tmp_path: Path) -> No
         await again.close()
 
 
-async def test_data_whose_records_are_lost_is_found_and_given_up(tmp_path: Path) -> None:
+async def test_dataset_without_dht_records_is_found_and_dropped(tmp_path: Path) -> None:
     async with MemorySwarm(tmp_path, "abc") as swarm:
         session, owner = MemorySession(swarm, "owner"), keypair_of("owner")
         dataset = await datasets.register(session, owner, "mine", *data(), "")
@@ -237,7 +237,7 @@ async def test_data_whose_records_are_lost_is_found_and_given_up(tmp_path: Path)
         assert await datasets.kept(session) == {}
 
 
-async def test_data_outlives_its_keepers_until_its_owner_gives_it_up(
+async def test_dataset_outlives_its_holders_until_its_owner_drops_it(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(keeping, "SPARE_S", 60.0)
@@ -259,7 +259,7 @@ async def test_data_outlives_its_keepers_until_its_owner_gives_it_up(
         assert np.array_equal(found.y, y)
         holders = await datasets.keepers(session, dataset)
         far = next(peer for peer in swarm.nodes if peer not in holders and swarm.is_seen(peer))
-        near = await datasets.fetch_near(session, "mine", far)  # as who feeds a network
+        near = await datasets.fetch_near(session, "mine", far)  # as a job's feeder does
         assert np.array_equal(near.x, x)
         assert far in await datasets.keepers(session, dataset)
         await asyncio.sleep(keeping.SPARE_S + 3 * keeping.UPKEEP_S)
@@ -270,7 +270,8 @@ async def test_data_outlives_its_keepers_until_its_owner_gives_it_up(
         await datasets.drop(session, owner, "mine")
         await asyncio.sleep(3 * keeping.UPKEEP_S)
         assert await datasets.kept(session) == {}
-        with pytest.raises(UnreachableError, match="none of 2 peers"):  # who has died said so once
+        # dead holders' records remain
+        with pytest.raises(UnreachableError, match="none of 2 peers"):
             await datasets.fetch(session, "mine")
         with pytest.raises(NotFoundError, match="yours"):
             await datasets.fetch(session, "yours")

@@ -1,4 +1,4 @@
-"""What `train` makes of the steps' results, for programs with async and without."""
+"""`train`'s metrics, callbacks and error handling, in the async and the blocking API."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ from p2pnet.v1.orchestrator_pb2 import StatusReply
 
 
 class Decided(asyncio.Future[StepResult]):
-    """A step's result, which comes when somebody waits for it: however slow the machine is."""
+    """A step's result that resolves only when it is awaited, so that tests need no timing."""
 
     def __init__(self, decide: Callable[[], None]) -> None:
         super().__init__()
@@ -62,7 +62,7 @@ class Steps(StepQueue):
         super().__init__(Offline(Nobody(), NetworkInfo("", "small", "", (), 0, "")))
         self._results = list(results)
         self._given: list[QueuedBatch] = []
-        self.under_way = 0  # at most
+        self.under_way = 0  # the maximum in flight
         self.ended = ""
 
     def as_network(self) -> AsyncNetwork:
@@ -77,11 +77,11 @@ class Steps(StepQueue):
             raise UsageError("there has to be an x")
         given = QueuedBatch(len(x), 1, Decided(self._decide))
         self._given.append(given)
-        self.under_way = max(self.under_way, sum(not it.result.done() for it in self._given))
+        self.under_way = max(self.under_way, sum(not batch.result.done() for batch in self._given))
         return given
 
     def _decide(self) -> None:
-        first = next(it for it in self._given if not it.result.done())
+        first = next(batch for batch in self._given if not batch.result.done())
         first.result.set_result(self._results.pop(0))
 
     async def finish(self) -> int:
@@ -108,7 +108,7 @@ Train = Callable[..., list[dict[str, Any]]]
 
 @pytest.fixture(params=["async", "sync"])
 def train(request: pytest.FixtureRequest) -> Iterator[Train]:
-    """Trains a network of either kind."""
+    """Calls `train` of the async or the blocking API."""
     if request.param == "async":
         yield lambda steps, *args, **kw: asyncio.run(steps.as_network().train(*args, **kw))
         return
@@ -118,12 +118,12 @@ def train(request: pytest.FixtureRequest) -> Iterator[Train]:
         )
 
 
-def test_an_epochs_figures_are_means_over_its_samples(train: Train) -> None:
+def test_epoch_metrics_are_means_over_samples(train: Train) -> None:
     network = Steps(StepResult(1, 1.0, 3, 4), StepResult(2, 4.0, 0, 2))
     seen: list[tuple[int, float]] = []
     rows: list[dict[str, Any]] = []
     (row,) = train(
-        network, [BATCH, BATCH], on_step=lambda *it: seen.append(it), on_epoch=rows.append
+        network, [BATCH, BATCH], on_step=lambda *args: seen.append(args), on_epoch=rows.append
     )
     assert row["loss"] == 2.0
     assert row["accuracy"] == 0.5
@@ -132,7 +132,7 @@ def test_an_epochs_figures_are_means_over_its_samples(train: Train) -> None:
     assert network.ended == "finished"
 
 
-def test_a_result_that_is_lost_is_left_out(train: Train) -> None:
+def test_lost_result_is_left_out_of_the_metrics(train: Train) -> None:
     network = Steps(StepResult(1, 1.0, 3, 4), LOST, StepResult(3, 3.0, 1, 4))
     (row,) = train(network, [BATCH] * 3)
     assert row["loss"] == 2.0
@@ -150,14 +150,14 @@ def test_nothing_to_train_on(train: Train) -> None:
     assert network.ended == "abandoned"
 
 
-def test_as_many_batches_are_under_way_as_the_network_can_use_and_one(train: Train) -> None:
+def test_window_plus_one_batches_are_in_flight(train: Train) -> None:
     network = Steps(*FOUR, *FOUR)
     train(network, lambda epoch: [BATCH] * 4, epochs=2)
     assert network.under_way == small_graph().window + 1 == 3
 
 
 @pytest.mark.parametrize("where", ["in a batch", "in making one"])
-def test_what_is_wrong_is_said_after_the_results_of_those_before(train: Train, where: str) -> None:
+def test_error_is_raised_after_the_results_of_earlier_batches(train: Train, where: str) -> None:
     def batches() -> Iterator[Any]:
         yield from [BATCH] * 3
         if where == "in making one":
@@ -185,7 +185,7 @@ def test_a_callback_that_raises_ends_the_training(train: Train) -> None:
     assert network.ended == "abandoned"
 
 
-def test_without_async_batches_and_callbacks_are_the_callers_own() -> None:
+def test_blocking_api_runs_batches_and_callbacks_in_the_callers_thread() -> None:
     here: list[int] = []
 
     def batches(epoch: int) -> Iterator[Any]:
@@ -202,7 +202,7 @@ def test_without_async_batches_and_callbacks_are_the_callers_own() -> None:
     assert here == [threading.get_ident()] * 4
 
 
-def test_ctrl_c_ends_the_training_in_good_order() -> None:
+def test_ctrl_c_ends_training_cleanly() -> None:
     def batches() -> Iterator[Any]:
         yield BATCH
         raise KeyboardInterrupt
@@ -214,7 +214,7 @@ def test_ctrl_c_ends_the_training_in_good_order() -> None:
 
 
 @pytest.mark.runs_on("asyncio")
-async def test_with_async_batches_and_callbacks_may_wait() -> None:
+async def test_async_batches_and_callbacks_are_awaited() -> None:
     seen: list[int] = []
 
     async def batches() -> AsyncIterator[Any]:

@@ -1,4 +1,4 @@
-"""A wait of over 5 s is reported with its reason, once; work that gets on is not."""
+"""A wait of over 5 s is reported once, with its reason. Work that makes progress is not."""
 
 from __future__ import annotations
 
@@ -26,68 +26,69 @@ pytestmark = pytest.mark.runs_on("virtual asyncio")
 
 @pytest.fixture
 def logged(monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture) -> list[str]:
-    """What the command line would print."""
-    said: list[str] = []
+    """The messages that the command line would print."""
+    messages: list[str] = []
     caplog.set_level(logging.INFO, waits.logger.name)
-    monkeypatch.setattr(waits, "_LOGGED", Reporter(said.append))
-    return said
+    monkeypatch.setattr(waits, "_LOGGED", Reporter(messages.append))
+    return messages
 
 
-async def test_only_news_is_reported_and_progress_is_silent() -> None:
-    said: list[str] = []
-    with waiting("a peer", said.append) as wait:
+async def test_only_new_reasons_are_reported_and_progress_is_silent() -> None:
+    messages: list[str] = []
+    with waiting("a peer", messages.append) as wait:
         for _ in range(5):
             await asyncio.sleep(REPORT_AFTER_S - 1)
             wait.restart()
-        assert said == []
+        assert messages == []
         for why in ("1 MiB are free", "2 MiB are free", "it has paused"):
             wait.why = why
             await asyncio.sleep(REPORT_AFTER_S + 0.1)
-        assert said == ["waiting for a peer: 1 MiB are free", "waiting for a peer: it has paused"]
+        assert messages == [
+            "waiting for a peer: 1 MiB are free",
+            "waiting for a peer: it has paused",
+        ]
         await asyncio.sleep(REPEAT_AFTER_S + REPORT_AFTER_S)
-        assert len(said) == 3
+        assert len(messages) == 3
     await asyncio.sleep(2 * REPEAT_AFTER_S)
-    assert len(said) == 3
+    assert len(messages) == 3
 
 
 def test_wait_that_blocks_its_thread_is_reported(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(waits, "REPORT_AFTER_S", 0.01)
-    said: queue.Queue[str] = queue.Queue()
-    with waiting("a download", said.put):
-        assert said.get(timeout=60) == "waiting for a download"
+    messages: queue.Queue[str] = queue.Queue()
+    with waiting("a download", messages.put):
+        assert messages.get(timeout=60) == "waiting for a download"
 
 
-async def test_job_says_what_its_feeder_waits_for(
+async def test_job_reports_what_its_feeder_waits_for(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async def away(*given: object) -> None:
-        raise UnreachableError("its keepers are away")
+        raise UnreachableError("its holders are offline")
 
     async with FedSwarm(tmp_path, "ab") as swarm:
         network = await submitted(swarm)
-        said: list[str] = []
+        messages: list[str] = []
         with monkeypatch.context() as patch:
             patch.setattr(datasets, "fetch_near", away)
             await network.begin_job(data(), batch_size=BATCH)
-            following = asyncio.ensure_future(follow("small", network.status, [], said.append))
+            following = asyncio.ensure_future(follow("small", network.status, [], messages.append))
             await asyncio.sleep(2 * REPORT_AFTER_S)
             job = await network.job()
             assert job is not None
-            assert (job["state"], job["detail"]) == (jobs.WAITING, "its keepers are away")
-            assert said == ["waiting for the training of small: its keepers are away"]
+            assert (job["state"], job["detail"]) == (jobs.WAITING, "its holders are offline")
+            assert messages == ["waiting for the training of small: its holders are offline"]
         await following
         assert (await ended(network))["state"] == DONE
 
 
-async def test_attached_training_says_why_it_stands_still(
-    tmp_path: Path, logged: list[str]
-) -> None:
+async def test_attached_training_reports_why_it_stalls(tmp_path: Path, logged: list[str]) -> None:
     async with MemorySwarm(tmp_path, "a") as swarm:
         network = await submitted(swarm)
         x, y = data()
         await network.train_step(x[:BATCH], y[:BATCH])
         await asyncio.sleep(2 * REPORT_AFTER_S)
-        assert logged == []  # it is the program's turn
+        assert logged == []  # the run is waiting for the program
         swarm["a"].host.compute.paused = True
         step = asyncio.ensure_future(network.train_step(x[:BATCH], y[:BATCH]))
         await asyncio.sleep(REPORT_AFTER_S + 1)

@@ -1,4 +1,4 @@
-"""What peers have changed while they trained apart, and what all of that makes."""
+"""DiLoCo's inner loop, pseudo-gradients and outer step."""
 
 from __future__ import annotations
 
@@ -29,12 +29,12 @@ GRAPH = small_graph(rounds={"steps": 3}, cut_every=3)
 
 
 def states(number: int) -> dict[str, bytes]:
-    """Some weights of the whole network."""
+    """Returns random weights for the whole network."""
     rng = np.random.default_rng(number)
     found = {}
     for vnode in GRAPH.vnodes():
         shapes = GRAPH.node(vnode).param_shapes.items()
-        tensors = {PARAM + name: rng.standard_normal(it).astype("f4") for name, it in shapes}
+        tensors = {PARAM + name: rng.standard_normal(shape).astype("f4") for name, shape in shapes}
         found[vnode] = encode_state(tensors, 0)
     return found
 
@@ -52,7 +52,7 @@ def update(peer: str, before: Mapping[str, bytes], after: Mapping[str, bytes]) -
     return encode_pseudo_gradient(alone(GRAPH, peer, 0), before, after, 0)
 
 
-def test_updates_are_applied_as_by_torch_with_a_momentum_that_rises() -> None:
+def test_outer_step_matches_torch_with_momentum_warm_up() -> None:
     here = states(0)
     params = {name: torch.tensor(array) for name, array in weights(here).items()}
     sgd = torch.optim.SGD(params.values(), lr=1.0, momentum=0.8, nesterov=True)
@@ -61,7 +61,7 @@ def test_updates_are_applied_as_by_torch_with_a_momentum_that_rises() -> None:
         updates = {peer: (count, update(peer, here, states(number + 7 * count)))
                    for peer, count in (("a", 1), ("b", 3))}  # fmt: skip
         changes = {}
-        for peer, (_, data) in updates.items():  # what one alone makes, without momentum
+        for peer, (_, data) in updates.items():  # each peer's result alone, without momentum
             plain = small_graph(rounds={"steps": 3, "momentum": 0.0})
             after = weights(apply_outer_step(plain, here, {peer: (1, data)}, 3)[0])
             changes[peer] = {name: array - after[name] for name, array in weights(here).items()}
@@ -96,11 +96,11 @@ def test_an_invalid_update_is_left_out_by_all() -> None:
         apply_outer_step(GRAPH, here, bad, 3)
 
 
-def test_a_huge_update_counts_no_more_than_twice_the_others() -> None:
+def test_huge_update_is_clipped_to_twice_the_others() -> None:
     samples = dict.fromkeys("abc", 4)
     assert weights_of(samples, {"a": 1.0, "b": 1.2, "c": 600.0})["c"] == pytest.approx(2.4 / 1800)
     assert weights_of(samples, {"a": 1.0, "b": 1.2, "c": 2.0}) == dict.fromkeys("abc", 1 / 3)
-    # A tiny one takes nothing away from others, and of two nobody knows which is right.
+    # A tiny update does not clip the others, and with two updates neither is clipped.
     assert weights_of(samples, {"a": 1.0, "b": 1.2, "c": 1e-9})["a"] == 1 / 3
     assert weights_of({"a": 1, "b": 3}, {"a": 1.0, "b": 900.0}) == {"a": 0.25, "b": 0.75}
 
@@ -124,7 +124,7 @@ def test_statistics_are_averaged() -> None:
     assert norm["buffer.num_batches_tracked"] == 3
 
 
-def test_a_unit_follows_from_weights_samples_and_the_peers_name() -> None:
+def test_inner_loop_depends_on_weights_samples_and_peer_id() -> None:
     here = states(0)
 
     def unit(peer: str) -> bytes:
@@ -136,11 +136,11 @@ def test_a_unit_follows_from_weights_samples_and_the_peers_name() -> None:
         return encode_pseudo_gradient(graph, here, replay.states(), 6)
 
     assert unit("a") == unit("a")
-    assert unit("a") != unit("b")  # rounded by other random numbers
+    assert unit("a") != unit("b")  # different rounding noise
 
 
 @pytest.mark.parametrize(("warmup", "beta"), [(0, 0.9), (2, 0.5), (6, 2 / 3), (30, 0.9)])
-def test_a_peer_warms_adam_up_in_each_round(
+def test_inner_loop_warms_up_adam_in_each_round(
     warmup: int, beta: float, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     graph = small_graph(
@@ -160,7 +160,7 @@ def test_a_peer_warms_adam_up_in_each_round(
         compute.close()
 
     layer = torch.nn.Linear(6, 3)
-    layer.load_state_dict({name[3:]: torch.tensor(it) for name, it in weights(here).items()})
+    layer.load_state_dict({name[3:]: torch.tensor(array) for name, array in weights(here).items()})
     adam = torch.optim.AdamW(layer.parameters(), betas=(beta, 0.999))
     for step in range(1, 10):
         adam.param_groups[0]["lr"] = 0.01 * min(1, step / (warmup or 1))

@@ -1,4 +1,4 @@
-"""A round: who computes how much, and whose work counts."""
+"""`Round`: dividing the batch, stragglers, and the vote on the outer step."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ from p2pnet.features.diloco.rounds import (
     divide_batch,
 )
 
-# Who computes how much
+# Dividing the batch
 
 
 @given(
@@ -45,13 +45,13 @@ def test_a_batch_is_divided_by_speed(size: int, speeds: dict[str, float], smalle
         assert max(found.values()) - min(found.values()) <= 1
 
 
-def test_all_need_the_same_time() -> None:
+def test_shares_take_equal_time() -> None:
     assert divide_batch(32, {"slow": 1.0, "fast": 3.0}) == {"fast": 24, "slow": 8}
     assert divide_batch(32, {"new": 0.0, "a": 2.0, "b": 2.0}) == {"a": 11, "b": 11, "new": 10}
     assert divide_batch(2, {"a": 1.0, "b": 2.0, "c": 3.0}) == {"b": 1, "c": 1}
 
 
-# What counts
+# Which pseudo-gradients count
 
 
 def feed(core: Round, now: float, *events: object) -> list[Effect]:
@@ -66,7 +66,7 @@ def three() -> Round:
     return Round(dict.fromkeys("abc", 4), 0.0)
 
 
-def test_a_round_ends_when_all_are_there() -> None:
+def test_round_ends_when_all_pseudo_gradients_have_arrived() -> None:
     core = three()
     assert feed(core, 10, InnerProgress("a", 1), Finished("a", 12), Finished("b", 12)) == []
     assert feed(core, 11, Finished("c", 12)) == [RequestOuterStep(("a", "b", "c"))]
@@ -75,7 +75,7 @@ def test_a_round_ends_when_all_are_there() -> None:
     assert core.deadline() is None
 
 
-def test_who_is_late_is_left_out() -> None:
+def test_straggler_is_left_out() -> None:
     core = three()
     assert feed(core, 20, Finished("a", 12), Finished("b", 12)) == []
     until = 20 + 20 / 3 + GRACE_S  # a third of the work is worth a third of the time
@@ -90,11 +90,11 @@ def test_who_is_late_is_left_out() -> None:
     ]
 
 
-def test_a_death_costs_its_own_unit() -> None:
+def test_peer_failure_loses_only_its_own_contribution() -> None:
     core = three()
     assert feed(core, 5, Finished("a", 12), Failed("b", "has failed"), InnerProgress("c", 1)) == []
     assert feed(core, 6, Finished("c", 12)) == [RequestOuterStep(("a", "c"))]
-    # One that dies now has given its update already, which others may have.
+    # A peer that dies now has already delivered its pseudo-gradient, which others may have.
     assert feed(core, 7, Failed("c", "has failed"), OuterStepDone("a", missing=("c",))) == [
         RequestOuterStep(("a",))
     ]
@@ -104,7 +104,7 @@ def test_a_death_costs_its_own_unit() -> None:
     ]  # fmt: skip
 
 
-def test_who_comes_back_in_time_counts() -> None:
+def test_peer_that_returns_in_time_counts() -> None:
     core = three()
     feed(core, 5, Failed("b", "does not answer"), InnerProgress("b", 2), Finished("a", 12))
     assert feed(core, 6, Finished("b", 12), Finished("c", 12)) == [
@@ -112,14 +112,14 @@ def test_who_comes_back_in_time_counts() -> None:
     ]
 
 
-def test_one_that_stands_still_is_left_out() -> None:
+def test_stalled_peer_is_left_out() -> None:
     core = three()
     assert core.deadline() == STALL_S
     assert feed(core, 5, InnerProgress("a", 1), InnerProgress("b", 1)) == []
     assert feed(core, STALL_S + 5, Tick()) == [GiveUp("has stalled")]
 
 
-def test_a_result_needs_two_where_there_are_two() -> None:
+def test_result_of_two_peers_needs_both_votes() -> None:
     core = three()
     feed(core, 5, *(Finished(peer, 12) for peer in "abc"))
     assert feed(
@@ -156,14 +156,17 @@ def test_every_round_ends(story: list[tuple[object, float]]) -> None:
         now = max(now, due)
         out += feed(core, now, Tick())
     assert core.deadline() is None
-    assert [type(it) for it in out if not isinstance(it, RequestOuterStep)] in ([Commit], [GiveUp])
+    assert [type(effect) for effect in out if not isinstance(effect, RequestOuterStep)] in (
+        [Commit],
+        [GiveUp],
+    )
 
 
-# Whose result is committed
+# Which result is committed
 
 
 def aggregating(peers: str, counted: str = "", **options: Any) -> Round:
-    """A round whose training is over; only the updates of `counted` came in time."""
+    """Returns a round after its inner loops; only the peers in `counted` were in time."""
     counted = counted or peers
     core = Round({peer: 100 if peer in counted else 1 for peer in peers}, 0.0, **options)
     effects = feed(core, 1, *(Finished(peer, 12) for peer in counted)) + feed(core, 10, Tick())
@@ -210,7 +213,7 @@ def test_a_verified_network_waits_for_the_orchestrators_result() -> None:
     assert feed(core, 300, Tick(), OuterStepDone("a", b"true")) == [Commit(("a",))]
 
 
-def test_fast_peers_cannot_have_the_others_updates_dropped() -> None:
+def test_fast_peers_cannot_get_other_updates_dropped() -> None:
     core = aggregating("abxy", me="a")
     assert feed(core, 11, *(OuterStepDone(peer, missing=("a", "b")) for peer in "xy")) == []
     assert feed(core, 300, OuterStepDone("a", b"1"), OuterStepDone("b", b"1")) == [

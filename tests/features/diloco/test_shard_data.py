@@ -1,4 +1,4 @@
-"""Trainers and audits of rounds get the same samples of a dataset, however it is divided."""
+"""Trainers and audits select the same samples, however the dataset is sharded."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ from p2pnet.hops.refusals import BAD_REQUEST
 from p2pnet.records.datasets import OpenDataset, sign_dataset
 from p2pnet.v1 import records_pb2
 
-IN_PART = 50  # no multiple of CONTEXT; the last part of TEXT is shorter than a sequence
+IN_PART = 50  # not a multiple of CONTEXT; the last part of TEXT is shorter than a sequence
 BYTES = np.arange(204, dtype=np.uint8)
 TEXT = BYTES[:-1], BYTES[1:]
 SORTED = np.arange(900, dtype=np.float32).reshape(150, 6), np.arange(150) // IN_PART
@@ -66,7 +66,9 @@ def test_audit_selects_the_shard_of_a_large_text(
     np.testing.assert_equal((x, y), select_shard(graph, dataset, peer, fit(graph, *TEXT)))
 
 
-def test_shard_has_its_parts_in_order_also_of_one_class(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_shard_keeps_its_parts_in_order_even_with_one_class(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     monkeypatch.setattr(shard_data, "SHARD_BYTES_MAX", 3000)
     dataset, (_, y) = loaded(small_graph(), SORTED, "a")
     assert len(parts_of(dataset, "a")) == 2

@@ -12,7 +12,7 @@ from p2pnet.client.training.data_sources import TrainingData
 from p2pnet.errors import UsageError
 
 
-def test_conversations_are_a_language_models(tmp_path: Path) -> None:
+def test_conversations_need_a_language_model(tmp_path: Path) -> None:
     path = tmp_path / "a.jsonl"
     path.write_text('{"prompt": "2+2=", "completion": "4"}\n{"prompt": "1+2=", "completion": "3"}')
     x, y = taken(str(path), reader(8))

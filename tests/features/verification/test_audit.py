@@ -1,4 +1,4 @@
-"""`p2pnet audit`: whoever has the data can check what hosts have committed."""
+"""`p2pnet audit`: anyone with the training data can verify the hosts' commits."""
 
 from __future__ import annotations
 
@@ -44,7 +44,7 @@ async def fed(steps: int, lie_at: int = 0) -> AsyncIterator[tuple[Any, Any]]:
         yield x if step != lie_at else x * np.float32(1.01), y
 
 
-async def checked(
+async def audited(
     session: Any,
     network: Any,
     steps: int = STEPS,
@@ -70,30 +70,30 @@ async def checked(
     ],
     ids=lambda changes: "-".join(changes) or "plain",
 )
-async def test_an_honest_commit_follows_from_the_one_before(
+async def test_correct_commit_is_reproduced_from_the_previous_one(
     tmp_path: Path, changes: dict[str, Any]
 ) -> None:
     async with MemorySwarm(tmp_path) as swarm:
         session = MemorySession(swarm)
         network = await submit(session, swarm["a"].peer_id, **changes)
         with pytest.raises(UsageError, match="no commit yet"):
-            await checked(session, network, **changes)
+            await audited(session, network, **changes)
         await train(session, network, STEPS)
-        found = await checked(session, network, **changes)
+        found = await audited(session, network, **changes)
         assert (found.step, found.verdict, found.differences) == (STEPS, "same", {})
         assert 0 < found.after_step < STEPS
-        # Data that were not trained on are noticed, and too few of them.
-        other = await checked(session, network, lie_at=found.after_step + 1, **changes)
+        # Other data is detected, and so is too little data.
+        other = await audited(session, network, lie_at=found.after_step + 1, **changes)
         assert other.verdict == "different"
         with pytest.raises(UsageError, match="pass all data of that run"):
-            await checked(session, network, STEPS - 1, **changes)
-        # From the seed on, though nobody has the states of the first commits any more.
-        whole = await checked(session, network, commits=(0, STEPS), **changes)
+            await audited(session, network, STEPS - 1, **changes)
+        # From the seed, although the states of the first commits are gone.
+        whole = await audited(session, network, commits=(0, STEPS), **changes)
         assert (whole.after_step, whole.step, whole.verdict) == (0, STEPS, "same")
 
 
 class FaultyRunner(StageRunner):
-    """Applies gradients that are a little larger than those that it has computed."""
+    """Applies gradients slightly larger than the ones it computed."""
 
     def do_apply(self, step: int, norm: float) -> None:
         for held in self._held.get(step, {}).values():
@@ -102,19 +102,19 @@ class FaultyRunner(StageRunner):
         super().do_apply(step, norm)
 
 
-async def test_a_lying_host_is_found_out(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_faulty_host_is_detected(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(InlineCompute, "make_runner", FaultyRunner)
     async with MemorySwarm(tmp_path) as swarm:
         session = MemorySession(swarm)
         network = await submit(session, swarm["a"].peer_id, optimizer={"type": "SGD", "lr": 0.1})
         await train(session, network, STEPS)
-        found = await checked(session, network, optimizer={"type": "SGD", "lr": 0.1})
+        found = await audited(session, network, optimizer={"type": "SGD", "lr": 0.1})
         assert found.verdict == "different"
         assert "fc1" in found.differences
 
 
-class LateLiar(StageRunner):
-    """Applies one gradient of one VNode, in one step, that is a little larger than it should be."""
+class LateFaultyRunner(StageRunner):
+    """Applies one slightly too large gradient, of one VNode in one step."""
 
     at = 0
 
@@ -126,7 +126,7 @@ class LateLiar(StageRunner):
 
 
 async def forget(swarm: MemorySwarm, network: Any) -> None:
-    """All states but those of the last two commits, as peers do after a while."""
+    """Deletes all states except those of the last two commits, as peers eventually do."""
     kept = (await swarm.log_of(network.network_id)).restorable
     digests = {ref.digest.hex() for commit in kept.values() for ref in commit.states.values()}
     digests |= {ref.digest.hex() for ref in (await swarm.log_of(network.network_id)).journals}
@@ -139,17 +139,18 @@ async def forget(swarm: MemorySwarm, network: Any) -> None:
 async def test_the_first_wrong_commit_is_found_long_after(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, at: int
 ) -> None:
-    """Its states are gone. What went wrong in its last step is named exactly."""
-    monkeypatch.setattr(LateLiar, "at", at)
-    monkeypatch.setattr(InlineCompute, "make_runner", LateLiar)
+    """Its states are gone. A fault in its last step is still located exactly."""
+    monkeypatch.setattr(LateFaultyRunner, "at", at)
+    monkeypatch.setattr(InlineCompute, "make_runner", LateFaultyRunner)
     async with MemorySwarm(tmp_path) as swarm:
         session = MemorySession(swarm)
         network = await submit(session, swarm["a"].peer_id)
         steps = 4 * SNAPSHOT_EVERY
         await train(session, network, steps)
         await forget(swarm, network)
-        assert (await checked(session, network, steps)).verdict == "same"  # what follows is right
-        found = await checked(session, network, steps, commits=(0, steps))
+        # later commits are correct
+        assert (await audited(session, network, steps)).verdict == "same"
+        found = await audited(session, network, steps, commits=(0, steps))
         assert (found.verdict, found.after_step, found.step) == (
             "different", SNAPSHOT_EVERY, 2 * SNAPSHOT_EVERY,
         )  # fmt: skip
@@ -176,20 +177,20 @@ async def test_the_first_wrong_commit_is_found_long_after(
     ),
     ids=str,
 )
-async def test_a_liar_is_named_by_what_it_has_signed(
+async def test_faulty_host_is_identified_by_its_signatures(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, lie: str, changes: dict[str, Any]
 ) -> None:
-    """Also long after, and although the orchestrator has left out all checks."""
+    """Even long after, and although the orchestrator has skipped all verification."""
     monkeypatch.setattr(StepVerification, "_is_due", lambda *args, **named: False)
     at, steps, changes = SNAPSHOT_EVERY + 2, 4 * SNAPSHOT_EVERY, {"check": "auto", **changes}
     async with MemorySwarm(tmp_path) as swarm:
-        # c sends no outputs: it has the last part.
+        # c hosts the last stage, so it sends no outputs.
         session, liar = MemorySession(swarm), swarm["a" if lie == "one-sample" else "c"]
         liar.host.faults.make_runner = lying(lambda: (lie, at))
         network = await submit(session, swarm["a"].peer_id, **changes)
         await train(session, network, steps)
         await forget(swarm, network)
-        found = await checked(session, network, steps, commits=(0, steps), **changes)
+        found = await audited(session, network, steps, commits=(0, steps), **changes)
         assert found.verdict == "different"
         assert found.wrong_steps is not None
         assert found.wrong_steps[0] <= at <= found.wrong_steps[1] <= at + 1
@@ -199,18 +200,18 @@ async def test_a_liar_is_named_by_what_it_has_signed(
         assert liar.peer_id in copies
 
 
-async def test_whoever_feeds_something_else_is_no_lying_host(tmp_path: Path) -> None:
+async def test_other_batches_are_not_blamed_on_a_host(tmp_path: Path) -> None:
     async with MemorySwarm(tmp_path) as swarm:
         session = MemorySession(swarm)
         network = await submit(session, swarm["a"].peer_id, check="auto")
         await train(session, network, STEPS)
         at = SNAPSHOT_EVERY + 2
-        found = await checked(session, network, lie_at=at, commits=(0, STEPS), check="auto")
+        found = await audited(session, network, lie_at=at, commits=(0, STEPS), check="auto")
         assert (found.verdict, found.wrong_steps, found.host) == ("different", (at, at), "")
         assert found.why == "it was trained on other batches than these"
 
 
-async def test_a_stretch_begins_where_somebody_has_the_states(tmp_path: Path) -> None:
+async def test_audit_must_start_at_a_commit_whose_states_exist(tmp_path: Path) -> None:
     async with MemorySwarm(tmp_path) as swarm:
         session = MemorySession(swarm)
         network = await submit(session, swarm["a"].peer_id)
@@ -223,13 +224,13 @@ async def test_a_stretch_begins_where_somebody_has_the_states(tmp_path: Path) ->
             ((SNAPSHOT_EVERY, steps), f"after step 3, but of: {steps - SNAPSHOT_EVERY}, {steps}"),
         ):
             with pytest.raises(UsageError, match=why):
-                await checked(session, network, steps, commits=commits)
+                await audited(session, network, steps, commits=commits)
 
 
-async def test_other_machines_round_and_are_not_accused(
+async def test_rounding_differences_are_not_blamed_on_hosts(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Here hosts apply gradients that differ in their last bits."""
+    """The hosts apply gradients that differ in their last bits."""
 
     class Rounder(StageRunner):
         def do_apply(self, step: int, norm: float) -> None:
@@ -249,18 +250,18 @@ async def test_other_machines_round_and_are_not_accused(
         network = await submit(session, swarm["a"].peer_id, optimizer=optimizer)
         steps = 4 * SNAPSHOT_EVERY
         await train(session, network, steps)
-        last = await checked(session, network, steps, optimizer=optimizer)
+        last = await audited(session, network, steps, optimizer=optimizer)
         assert last.verdict == "rounding"
-        whole = await checked(session, network, steps, commits=(0, steps), optimizer=optimizer)
+        whole = await audited(session, network, steps, commits=(0, steps), optimizer=optimizer)
         assert whole.verdict == "rounding"
         await forget(swarm, network)
-        whole = await checked(session, network, steps, commits=(0, steps), optimizer=optimizer)
-        assert whole.verdict == "rounding"  # in the end
-        early = await checked(session, network, steps, commits=(0, 6), optimizer=optimizer)
+        whole = await audited(session, network, steps, commits=(0, steps), optimizer=optimizer)
+        assert whole.verdict == "rounding"  # judged by the last commit
+        early = await audited(session, network, steps, commits=(0, 6), optimizer=optimizer)
         assert early.verdict == "unclear"
 
 
-async def test_a_log_that_has_forgotten_commits_can_be_audited(
+async def test_compacted_log_can_be_audited(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(compaction, "ENTRIES_MAX", 4)
@@ -271,5 +272,5 @@ async def test_a_log_that_has_forgotten_commits_can_be_audited(
         await train(session, network, steps)
         assert (await swarm.log_of(network.network_id)).entry(3) is None
         with pytest.raises(UsageError, match="no commit of step 3, but of 0, "):
-            await checked(session, network, steps, commits=(SNAPSHOT_EVERY, steps))
-        assert (await checked(session, network, steps, commits=(0, steps))).verdict == "same"
+            await audited(session, network, steps, commits=(SNAPSHOT_EVERY, steps))
+        assert (await audited(session, network, steps, commits=(0, steps))).verdict == "same"

@@ -20,10 +20,10 @@ pytestmark = pytest.mark.runs_on("virtual asyncio")
 
 
 @pytest.mark.parametrize("changes", [{}, {"replicas": 2}, {"check": "auto"}], ids=str)
-async def test_a_learning_rate_holds_from_its_run_on(
+async def test_learning_rate_applies_from_its_run_on(
     tmp_path: Path, changes: dict[str, Any]
 ) -> None:
-    """By hand and in jobs, as in torch, whoever dies; and audits repeat it."""
+    """Attached runs and jobs match torch despite failures, and an audit reproduces them."""
     x, y = data()
     fed = [*batches(x, y, BATCH, SEED, 1)]
     half, third = (SMALL["optimizer"]["lr"] * factor for factor in (0.5, 0.3))
@@ -33,9 +33,11 @@ async def test_a_learning_rate_holds_from_its_run_on(
 
         async def lose(who: str, step: int) -> None:
             """Kills the orchestrator, or a host, once that step is decided."""
-            await swarm.until(lambda: any(it["step"] >= step for it in swarm.emitted("decided")))
+            await swarm.until(
+                lambda: any(event["step"] >= step for event in swarm.emitted("decided"))
+            )
             status = await network.status()
-            hosts = {it.host for it in status.locations} - {status.orchestrator}
+            hosts = {location.host for location in status.locations} - {status.orchestrator}
             swarm.kill(status.orchestrator if who == "orchestrator" else min(hosts))
 
         await network.train(fed)
@@ -45,7 +47,7 @@ async def test_a_learning_rate_holds_from_its_run_on(
         death = asyncio.create_task(lose("orchestrator", 9))
         await network.train(fed, lr=third)
         await death
-        await network.train(fed)  # it stays
+        await network.train(fed)  # the rate persists
         await network.begin_job((x, y), **job, lr=half, schedule="step:2:0.5")
         await lose("host", 3 * len(fed) + 2)
         assert (await ended(network))["state"] == DONE

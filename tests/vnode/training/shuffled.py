@@ -1,8 +1,8 @@
-"""A network of step cores in one place: messages are shuffled, doubled and delayed at will.
+"""Runs the step cores of a network in one process, with reordered, duplicated and delayed messages.
 
-`Shuffled` carries effects out as hosts' shells do, one compute queue a host, and decides
-a step when all hosts have reported it. What a host computes is up to `compute`, so that
-the same driver runs hashes and torch.
+`Shuffled` carries out effects as the hosts' shells do, with one compute queue per host, and decides
+a step when all hosts have reported it. The computation is up to `compute`, so that the same driver
+runs with hashes and with torch.
 """
 
 from __future__ import annotations
@@ -46,10 +46,10 @@ Run = RunForward | RunBackward | RunParts | RunApply | RunSave
 
 @dataclass
 class Shuffled:
-    """Trains to `last_step`. `rng` None: messages go in order, each once.
+    """Trains up to `last_step`. If `rng` is None, each message is delivered once and in order.
 
-    `hosts` maps a host to its VNodes. `squares` are what a host says for the global norm.
-    In the steps `apart` the VNodes are trained by themselves.
+    `hosts` maps a host to its VNodes. `squares` returns a host's squared gradient norms. The steps
+    in `apart` train single subgraphs.
     """
 
     graph: CompiledGraph
@@ -61,14 +61,14 @@ class Shuffled:
     base_step: int = 0
     core_type: type[StepCore] = StepCore
     squares: Callable[[str, int], list[float]] | None = None
-    seen: Callable[[object], object] = lambda payload: payload  # what comes out of the wire
+    seen: Callable[[object], object] = lambda payload: payload  # the wire's round trip
     events_max: int = 400_000
     apart: Collection[int] = ()
     mail: list[tuple[str, Event]] = field(default_factory=list)
     log: dict[str, list[Run]] = field(default_factory=dict)
     metrics: dict[int, Metrics] = field(default_factory=dict)
     busy: int = 0
-    most_ahead: int = 0  # of applied before decided
+    most_ahead: int = 0  # the most steps applied before being decided
 
     def __post_init__(self) -> None:
         self.stages = {host: stages_of(self.graph, vnodes) for host, vnodes in self.hosts.items()}
@@ -92,7 +92,7 @@ class Shuffled:
         self.norms: dict[int, float] = {}
 
     def train(self, steps: int) -> None:
-        """Some more steps; AssertionError if the network gets stuck or breaks a rule."""
+        """Trains more steps. Raises AssertionError on a deadlock or a broken invariant."""
         self.last_step += steps
         self._feed()
         for _ in range(self.events_max):
@@ -120,11 +120,11 @@ class Shuffled:
             return True
         host, event = self.mail[pick - len(ready)]
         if self._handle(host, event):
-            self.busy += 1  # it stays in the mail
+            self.busy += 1  # it stays queued
             if not self.rng:
                 self.mail.append(self.mail.pop(pick - len(ready)))
         elif isinstance(event, Sent) or not self.rng or self.rng.random() < 0.7:
-            del self.mail[pick - len(ready)]  # else it comes once more
+            del self.mail[pick - len(ready)]  # otherwise it is duplicated
         return True
 
     def _handle(self, host: str, event: Event) -> bool:
@@ -157,7 +157,8 @@ class Shuffled:
             case SendGradients():
                 wanted = self.stages[host][effect.stage].gradients_out
                 for edge, payload in zip(wanted, effect.tensors, strict=True):
-                    seen = None if payload is None else self.seen(payload)  # another one has it
+                    # summed into another gradient
+                    seen = None if payload is None else self.seen(payload)
                     self._post(arrival_of(EPOCH, edge, effect, seen))
             case Report():
                 self._report(host, effect)

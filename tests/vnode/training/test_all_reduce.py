@@ -1,4 +1,4 @@
-"""Sums of gradients that are rounded, for slow links between copies."""
+"""Quantization of gradient sums in the all-reduce."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ VALUES = np.random.default_rng(5).standard_normal(40 * BLOCK + 3).astype(np.floa
 SHARD = (0, 1)
 
 
-def test_rounding_does_not_depend_on_how_many_parts_there_are() -> None:
+def test_rounding_does_not_depend_on_the_number_of_parts() -> None:
     whole = rounded(VALUES, GRAPH, "fc1", 3, SHARD)
     cuts = [0, BLOCK, 9 * BLOCK, len(VALUES)]
     parts = [
@@ -25,7 +25,7 @@ def test_rounding_does_not_depend_on_how_many_parts_there_are() -> None:
     assert through(whole, "int8").tobytes() == whole.tobytes()  # sending it changes nothing
 
 
-def test_errors_of_rounding_cancel_out_over_many_steps() -> None:
+def test_rounding_errors_cancel_out_over_many_steps() -> None:
     nearest = np.abs(through(VALUES, "int8") - VALUES)
     steps = 400
     mean = sum(rounded(VALUES, GRAPH, "fc1", step, SHARD) for step in range(steps)) / steps

@@ -1,4 +1,4 @@
-"""Training under each codec: what is computed does not depend on what lives where."""
+"""With every codec, the result of training does not depend on the placement."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ STEPS = 3
 
 
 async def trained(directory: Path, nodes: str, codec: str) -> tuple[str, list[int]]:
-    """The weights' digest, and the codecs that crossed the wire, over that many nodes."""
+    """Trains on these nodes. Returns the model digest and the codecs used between hosts."""
     seen: list[int] = []
     async with MemorySwarm(directory, nodes) as swarm:
         session = MemorySession(swarm)

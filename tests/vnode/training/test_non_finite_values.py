@@ -1,4 +1,4 @@
-"""NaN and infinity: refused where they first show, with VNode and step named, and no harm done."""
+"""NaN and infinity are refused where they first appear, with VNode and step, and do no harm."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ def with_one(value: float) -> Array:
 
 
 def huge() -> Array:
-    """Each number is one, and their sum over a row is too large to be one."""
+    """Returns finite values whose row sums overflow."""
     return np.full_like(batch(BAD_AT)[0], 3e38)
 
 
@@ -46,7 +46,7 @@ WRONG: dict[str, tuple[Array, str]] = {
 
 @pytest.mark.parametrize("what", WRONG)
 @pytest.mark.parametrize("nodes", ["abc", "a"])
-async def test_what_is_no_number_is_refused_and_the_next_good_batch_trains(
+async def test_non_finite_input_is_refused_and_the_next_batch_trains(
     tmp_path: Path, nodes: str, what: str
 ) -> None:
     x, why = WRONG[what]
@@ -75,8 +75,8 @@ ONE: dict[str, Any] = {
 }
 
 
-async def test_a_weights_gradient_that_is_too_large_spoils_no_weight(tmp_path: Path) -> None:
-    """Everything that goes from VNode to VNode is a number, and the loss (wx)^2 is one, too."""
+async def test_overflowing_weight_gradient_corrupts_no_weight(tmp_path: Path) -> None:
+    """All tensors between VNodes are finite, and so is the loss (wx)^2."""
 
     async with MemorySwarm(tmp_path, "ab") as swarm:
         session = MemorySession(swarm)
@@ -104,10 +104,10 @@ async def weights(
     return await fetch_weights(session, network, done.states)
 
 
-async def test_a_training_that_runs_away_is_told_at_which_step_and_keeps_the_step_before(
+async def test_divergence_names_its_step_and_keeps_the_previous_one(
     tmp_path: Path,
 ) -> None:
-    """With a learning rate that is far too high."""
+    """The learning rate is far too high."""
 
     async with MemorySwarm(tmp_path, "ab") as swarm:
         session = MemorySession(swarm)

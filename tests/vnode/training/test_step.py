@@ -1,4 +1,4 @@
-"""The order of steps: whatever arrives in whatever order, each host does the same once."""
+"""`StepCore`: whatever the order of messages, each host does the same work exactly once."""
 
 from __future__ import annotations
 
@@ -94,7 +94,7 @@ def graph_of(network: str, **settings: object) -> CompiledGraph:
 
 
 class Hashes:
-    """Every host computes hashes of what goes in and of the state: any other order shows."""
+    """Hosts that compute hashes of their inputs and state, which reveal any change of order."""
 
     def __init__(self, graph: CompiledGraph, hosts: dict[str, list[str]]) -> None:
         self.saved: dict[str, dict[str, bytes]] = {}
@@ -115,7 +115,7 @@ class Hashes:
             case RunParts(step, payload):
                 assert payload == host
                 states = hosted.states
-                hosted._held[step] = {it: {(0, it): states[it]} for it in states}
+                hosted._held[step] = {vnode: {(0, vnode): states[vnode]} for vnode in states}
                 return PartsDone(step)
             case RunApply(step, norm):
                 hosted.apply(step, norm)
@@ -129,7 +129,7 @@ class Hashes:
 
 
 def split(graph: CompiledGraph, seed: int) -> dict[str, list[str]]:
-    """The VNodes over 1 to 4 hosts."""
+    """Places the VNodes randomly on 1 to 4 hosts."""
     rng = random.Random(seed)
     count = rng.randint(1, 4)
     hosts: dict[str, list[str]] = {}
@@ -167,7 +167,7 @@ def trained(
 
 @examples(40, as_written=120)
 @given(st.sampled_from(sorted(NETWORKS)), st.integers(0, 2**32), st.integers(1, 10))
-def test_neither_the_order_of_arrival_nor_who_hosts_what_changes_anything(
+def test_result_depends_on_neither_message_order_nor_placement(
     network: str, seed: int, micro_batches: int
 ) -> None:
     graph = graph_of(network, micro_batches=micro_batches)
@@ -192,20 +192,20 @@ def test_neither_the_order_of_arrival_nor_who_hosts_what_changes_anything(
 
 
 @pytest.mark.parametrize("seed", range(6))
-def test_the_norm_that_is_clipped_by_is_the_same_everywhere(seed: int) -> None:
+def test_all_hosts_clip_by_the_same_norm(seed: int) -> None:
     graph = graph_of("many consumers", micro_batches=2, clip_norm=1.0)
     states = [trained(graph, other)[1].norms for other in (seed, seed + 100)]
     assert [list(norms) for norms in states] == [list(range(1, STEPS + 1))] * 2
     for one, other in zip(states[0].values(), states[1].values(), strict=True):
-        assert one == other > 0  # to the bit, whoever adds it up
+        assert one == other > 0  # bit-identical on every host
 
 
 @pytest.mark.parametrize("staleness", [1, 3])
-def test_a_stale_forward_is_never_staler_than_it_may_be(staleness: int) -> None:
+def test_staleness_is_bounded(staleness: int) -> None:
     graph = graph_of("diamond", staleness=staleness, micro_batches=2)
     behind = 0
     for seed in range(4):
-        _, net, _ = trained(graph, seed, steps=12)  # the cores' check() looks at each forward
+        _, net, _ = trained(graph, seed, steps=12)  # the cores' check() examines each forward pass
         for runs in net.log.values():
             applied = 0
             for run in runs:
@@ -213,7 +213,7 @@ def test_a_stale_forward_is_never_staler_than_it_may_be(staleness: int) -> None:
                     applied = run.step
                 elif isinstance(run, RunForward):
                     behind = max(behind, run.step - 1 - applied)
-    assert behind == staleness  # it was made use of, too
+    assert behind == staleness  # the bound is reached
 
 
 @examples(20, as_written=60)
@@ -223,7 +223,7 @@ def test_a_stale_forward_is_never_staler_than_it_may_be(staleness: int) -> None:
     st.integers(1, 3),
     st.sets(st.integers(1, STEPS), min_size=1),
 )
-def test_steps_of_parts_by_themselves_take_their_turn(
+def test_subgraph_steps_run_in_order(
     network: str, seed: int, micro_batches: int, apart: set[int]
 ) -> None:
     graph = graph_of(network, micro_batches=micro_batches)
@@ -272,10 +272,10 @@ def test_local_learning_runs_ahead_of_decisions_and_changes_nothing(seed: int) -
     assert states[0] == states[1]
 
 
-# Mutants: each a core with one rule broken, so that the tests above are known to see it.
+# Mutants: cores that each break one rule, to show that the tests above detect it.
 
 
-class RunsDoublesAgain(StepCore):
+class RunsDuplicatesAgain(StepCore):
     def _store(self, event: Arrival) -> None:
         _, inbox = self._place(event)
         inbox.digests.pop(self._pipeline.number(event), None)
@@ -306,7 +306,7 @@ class BeginsBeforeItIsApplied(StepCore):
         return True
 
 
-class TakesWhatIsThere(StepCore):
+class IgnoresSequence(StepCore):
     def _next_forward(self) -> Effect | None:
         for line in self._pipeline:
             for number in sorted({n for box in line.into for n in box.payloads}, reverse=True):
@@ -318,7 +318,7 @@ class TakesWhatIsThere(StepCore):
         return None
 
 
-class NeverSaysBusy(StepCore):
+class NeverRefusesAsBusy(StepCore):
     def _check_time(self, event: Arrival) -> None:
         try:
             super()._check_time(event)
@@ -347,7 +347,7 @@ class TrainsPartsTooEarly(StepCore):
 
 
 @pytest.mark.parametrize("mutant", [TakesPartsAgain, TrainsPartsTooEarly])
-def test_mutants_are_caught_by_steps_of_parts(mutant: type[StepCore]) -> None:
+def test_mutants_are_caught_by_subgraph_steps(mutant: type[StepCore]) -> None:
     graph = graph_of("many consumers", micro_batches=2)
     apart = (2, 3, 5)
     golden, _, _ = trained(graph, None, apart=apart)
@@ -366,13 +366,13 @@ def test_mutants_are_caught_by_steps_of_parts(mutant: type[StepCore]) -> None:
 @pytest.mark.parametrize(
     "mutant",
     [
-        RunsDoublesAgain,
+        RunsDuplicatesAgain,
         KeepsLateOnes,
         WantsOnlyThePresentStep,
         DoesNotWaitForTheDecision,
         BeginsBeforeItIsApplied,
-        TakesWhatIsThere,
-        NeverSaysBusy,
+        IgnoresSequence,
+        NeverRefusesAsBusy,
         ForgetsBackPressure,
     ],
     ids=lambda mutant: mutant.__name__,
@@ -384,7 +384,7 @@ def test_mutants_are_caught(mutant: type[StepCore]) -> None:
 
     def differs(seed: int, core_type: type[StepCore]) -> bool:
         try:
-            # The real core needs half as many events: who needs more is stuck.
+            # The real core needs half as many events, so one that needs more is stuck.
             found, _, _ = trained(graph, seed, core_type=core_type, events_max=12_000)
         except (AssertionError, KeyError, ValueError):
             return True
@@ -394,7 +394,7 @@ def test_mutants_are_caught(mutant: type[StepCore]) -> None:
     assert any(differs(seed, mutant) for seed in range(6))
 
 
-# One core by hand.
+# A single core, driven directly.
 
 STAGE = Stage(
     ("v",),
@@ -449,7 +449,7 @@ def a_core(*args: object, **kwargs: object) -> Callable[[Event], list[object]]:
 
 
 def held(handle: Callable[[Event], list[object]], step: int = 1) -> None:
-    """Brings a core to where it holds the gradients of a step."""
+    """Drives a core until it holds the gradients of a step."""
     handle(activation(step, 0))
     handle(activation(step, 1))
     handle(ForwardDone(0, step, 0, ("out",)))
@@ -484,7 +484,7 @@ def test_one_step() -> None:
     assert handle(ForwardDone(0, 2, 0, ("out",))) == [SendActivations(0, 2, 0, ("out",), 8, 1, ())]
 
 
-def test_what_is_computed_elsewhere_takes_nobodys_turn() -> None:
+def test_external_stages_do_not_block_local_ones() -> None:
     pace = PipelineConfig(micro_batches=RUNNING_MAX + 3)
     far = replace(STAGE, inputs=(InputEdge("v", 0, "a", True),), elsewhere="hivemind")
     near = Stage(("n",), (InputEdge("n", 0, "x", False),), (OutputEdge("n", "w", 0, True),), True,
@@ -497,7 +497,7 @@ def test_what_is_computed_elsewhere_takes_nobodys_turn() -> None:
         assert all(isinstance(effect, RunForward) for effect in effects)
         return list(effects)  # type: ignore[arg-type]
 
-    for part in range(pace.micro_batches):  # as many as come are asked for
+    for part in range(pace.micro_batches):  # all that arrive are started
         [run] = arrives(part)
         assert (run.stage, run.micro_batch) == (0, part)
     here = [arrives(part, node="n", sender="x") for part in range(pace.micro_batches)]
@@ -509,7 +509,7 @@ def test_what_is_computed_elsewhere_takes_nobodys_turn() -> None:
     assert begins.stage == 1
 
 
-def test_a_loss_waits_for_nobody() -> None:
+def test_loss_stage_needs_no_incoming_gradient() -> None:
     handle = a_core(PipelineConfig(micro_batches=2), LOSS)
     for part in (1, 0):
         handle(activation(1, 0, micro_batch=part, sender="p"))
@@ -523,7 +523,7 @@ def test_a_loss_waits_for_nobody() -> None:
     ]
 
 
-def test_a_backward_goes_before_a_forward_and_few_run_at_a_time() -> None:
+def test_backward_has_priority_and_few_computations_run_at_a_time() -> None:
     handle = a_core(PipelineConfig(micro_batches=6))
     runs = []
     for part in range(6):
@@ -536,14 +536,14 @@ def test_a_backward_goes_before_a_forward_and_few_run_at_a_time() -> None:
 
 
 @pytest.mark.parametrize(("sent", "most"), [(True, IN_FLIGHT_MAX), (False, UNSENT_MAX)])
-def test_who_is_not_listened_to_stops(sent: bool, most: int) -> None:
-    """No gradient comes back and, in one case, nobody takes the activations either."""
+def test_stage_stops_under_backpressure(sent: bool, most: int) -> None:
+    """No gradient comes back and, in one case, the activations are not accepted either."""
     core = new_core(PipelineConfig(micro_batches=32))
     runs: deque[RunForward] = deque()
     begun = 0
 
     def handle(event: Event) -> bool:
-        """Whether it was taken."""
+        """Returns whether the event was accepted."""
         effects = core.handle(event, 0.0)
         core.check()
         runs.extend(effect for effect in effects if isinstance(effect, RunForward))
@@ -559,10 +559,10 @@ def test_who_is_not_listened_to_stops(sent: bool, most: int) -> None:
             if sent:
                 handle(Sent(0, 1, done.micro_batch))
     assert begun == most
-    assert part == most + QUEUE_MAX  # so many more waited for their forward
+    assert part == most + QUEUE_MAX  # these were queued for their forward pass
 
 
-def test_doubles_are_harmless_and_contradictions_are_refused() -> None:
+def test_duplicates_are_ignored_and_contradictions_are_refused() -> None:
     handle = a_core()
     handle(activation(1, 0))
     assert handle(activation(1, 0)) == []
@@ -571,7 +571,7 @@ def test_doubles_are_harmless_and_contradictions_are_refused() -> None:
     handle(activation(1, 1))
     assert handle(activation(1, 0)) == []  # also when the first one was used
     assert refusal(handle(other)) == pb.REFUSAL_CODE_BAD_REQUEST
-    assert handle(activation(1, 0, digest=b"")) == []  # it does not say what it is
+    assert handle(activation(1, 0, digest=b"")) == []  # it has no digest
 
 
 def test_late_is_dropped_early_is_kept_and_too_early_is_busy() -> None:
@@ -583,7 +583,7 @@ def test_late_is_dropped_early_is_kept_and_too_early_is_busy() -> None:
     assert refusal(handle(activation(2**63))) == pb.REFUSAL_CODE_BUSY
 
 
-def test_so_many_micro_batches_wait_and_the_next_due_always_find_room() -> None:
+def test_queue_is_bounded_but_accepts_the_next_micro_batches() -> None:
     handle = a_core(PipelineConfig(micro_batches=32))
     for part in range(1, QUEUE_MAX):
         assert handle(activation(1, 0, micro_batch=part)) == []
@@ -614,7 +614,7 @@ def test_so_many_micro_batches_wait_and_the_next_due_always_find_room() -> None:
     ],
     ids=str,
 )
-def test_what_is_wrong_is_refused_and_changes_nothing(event: Event, code: int) -> None:
+def test_invalid_message_is_refused_and_changes_nothing(event: Event, code: int) -> None:
     handle = a_core()
     if isinstance(event, Arrival):
         assert not new_core().wants(event)
@@ -622,7 +622,7 @@ def test_what_is_wrong_is_refused_and_changes_nothing(event: Event, code: int) -
     held(handle)
 
 
-def test_a_step_is_of_the_network_or_of_parts() -> None:
+def test_step_trains_either_the_network_or_subgraphs() -> None:
     parts = PartsArrived(EPOCH, 1, "parts", 0)
     handle = a_core()
     handle(activation(1, 0))
@@ -641,7 +641,7 @@ def test_a_step_is_of_the_network_or_of_parts() -> None:
     held(handle, 2)
 
 
-def test_that_something_was_taken_may_be_heard_after_a_step_of_parts() -> None:
+def test_sent_may_arrive_after_a_subgraph_step() -> None:
     handle = a_core()
     held(handle)
     handle(Decided(EPOCH, 1))
@@ -651,23 +651,23 @@ def test_that_something_was_taken_may_be_heard_after_a_step_of_parts() -> None:
     assert handle(Sent(0, 1, 0)) == []
 
 
-def test_parts_of_two_batches_are_not_one_batch() -> None:
+def test_micro_batches_must_agree_on_the_batch_size() -> None:
     handle = a_core()
     handle(activation(1, 0, batch_samples=8))
     other = handle(activation(1, 1, batch_samples=9))
     assert refusal(other) == pb.REFUSAL_CODE_BAD_REQUEST
 
 
-def test_what_has_come_already_is_wanted_only_to_be_compared() -> None:
+def test_duplicate_payload_is_only_wanted_for_comparison() -> None:
     core = new_core()
     event = activation(1, 0)
     assert core.wants(event)
     core.handle(event, 0.0)
-    assert not core.wants(event)  # the digest that it states is enough
+    assert not core.wants(event)  # its stated digest suffices
     assert not core.wants(replace(event, digest=b"another"))
 
 
-def test_nobody_can_decide_what_we_have_not_reported() -> None:
+def test_unreported_step_cannot_be_decided() -> None:
     handle = a_core()
     handle(activation(1, 0))
     assert refusal(handle(activation(1, 1, decided_step=1))) == pb.REFUSAL_CODE_BAD_REQUEST
@@ -676,7 +676,7 @@ def test_nobody_can_decide_what_we_have_not_reported() -> None:
     assert handle(Decided(EPOCH, 1)) == []
 
 
-def test_who_clips_has_to_be_told_the_norm_and_passes_it_on() -> None:
+def test_clipping_needs_the_norm_and_forwards_it() -> None:
     handle = a_core(PipelineConfig(clips=True))
     held(handle)
     for norms in ((), (math.nan,), (math.inf,), (-1.0,)):
@@ -708,7 +708,7 @@ def test_a_failure_stops_the_vnodes() -> None:
     handle(activation(1, 1))
     assert handle(ComputeFailed("a misfit")) == []
     assert refusal(handle(activation(2, 0))) == pb.REFUSAL_CODE_FAILED
-    assert handle(SaveRequested(EPOCH, 0)) == [RunSave(0)]  # the state is as it was
+    assert handle(SaveRequested(EPOCH, 0)) == [RunSave(0)]  # the state is intact
 
 
 @pytest.mark.parametrize(
@@ -723,7 +723,7 @@ def test_a_failure_stops_the_vnodes() -> None:
     ],
     ids=str,
 )
-def test_a_result_that_was_not_asked_for_is_our_own_bug(event: Event) -> None:
+def test_unexpected_result_raises(event: Event) -> None:
     handle = a_core()
     handle(activation(1, 0))
     with pytest.raises(ValueError, match=r"result|to be applied|to be sent"):

@@ -1,6 +1,6 @@
-"""`chain` equals plain backpropagation in torch; a state saved mid-way goes on bit for bit.
+"""`chain` equals plain backpropagation in torch, and resumes bit for bit from a saved state.
 
-Components are driven by step cores whose messages are shuffled and doubled.
+Components are driven by step cores whose messages are reordered and duplicated.
 """
 
 from __future__ import annotations
@@ -110,7 +110,7 @@ NETWORKS = {
 
 @dataclass
 class Compute:
-    """The compute threads of all hosts: tensors cross as messages do."""
+    """Computes for all hosts, and encodes tensors as hops do."""
 
     hosts: dict[str, StageRunner]
     saved: dict[str, bytes] = field(default_factory=dict)
@@ -168,7 +168,7 @@ def graph_of(network: Network) -> CompiledGraph:
 
 
 def hosts_of(network: Network, count: int = 3) -> dict[str, StageRunner]:
-    """The VNodes in turn on so many hosts, made from the seed."""
+    """Creates the VNodes from the seed, round-robin on `count` hosts."""
     graph = graph_of(network)
     hosts = {}
     for index in range(count):
@@ -259,7 +259,7 @@ def test_chain_equals_backpropagation(name: str) -> None:
         assert net.metrics[45].samples == 1437 % 32
 
 
-def test_a_saved_state_goes_on_bit_for_bit() -> None:
+def test_saved_state_resumes_bit_for_bit() -> None:
     network = NETWORKS["digits, Adam"]
     whole = hosts_of(network)
     swarm(network, whole, random.Random(2)).train(30)
@@ -268,7 +268,7 @@ def test_a_saved_state_goes_on_bit_for_bit() -> None:
     swarm(network, before, random.Random(3)).train(18)
     snapshot = states_of(before, 18)
     swarm(network, before, random.Random(4), base_step=18).train(5)  # work that is lost
-    after = hosts_of(network, 2)  # elsewhere, and in other stages
+    after = hosts_of(network, 2)  # on other hosts, in other stages
     for hosted in after.values():
         for vnode in hosted.vnodes:
             assert hosted.do_make(vnode, snapshot[vnode]) == 18

@@ -1,6 +1,6 @@
-"""A tensor that several nodes on a host take goes there once, and so does the sum of its gradients.
+"""A tensor for several nodes on a host is sent once, and so is the sum of its gradients.
 
-The results keep their bits, also with hosts of an earlier version, to which each goes by itself.
+Results stay bit-identical, also with hosts of an earlier version, which get one hop per node.
 """
 
 from __future__ import annotations
@@ -48,7 +48,7 @@ SPEC: dict[str, Any] = {
 
 
 async def trained(directory: Path, names: str) -> tuple[str, Counter[tuple[str, int]]]:
-    """The digest of the weights, and the tensors between hosts, by who sends them and the step."""
+    """Returns the model digest, and the number of tensors between hosts by sender and step."""
     async with MemorySwarm(directory, names) as swarm:
         session = MemorySession(swarm)
         owner, terms = keypair_of("owner"), Terms(hosts_min=len(names))
@@ -61,11 +61,11 @@ async def trained(directory: Path, names: str) -> tuple[str, Counter[tuple[str, 
             await run.step({"x": x}, y)
         done = await run.finish()
         await run.close()
-        sent = [it.request for it in swarm.letters if it.method == "VNode/Train"]
+        sent = [letter.request for letter in swarm.letters if letter.method == "VNode/Train"]
         crossed = Counter(
-            (it.source, int(it.id.step))
-            for it in sent
-            if isinstance(it, vnode_pb2.TrainRequest) and it.source not in ("x", "y")
+            (request.source, int(request.id.step))
+            for request in sent
+            if isinstance(request, vnode_pb2.TrainRequest) and request.source not in ("x", "y")
         )
         return model_digest(await fetch_weights(session, network, done.states)), crossed
 
@@ -75,7 +75,7 @@ async def test_a_tensor_for_several_nodes_crosses_once(tmp_path_factory: Directo
     both, crossed = await trained(tmp_path_factory.mktemp("two"), "ab")
     assert not nothing
     assert both == alone
-    # In the first step neither host knows yet what the other one reads.
+    # In the first step, neither host knows yet that the other supports it.
     assert crossed == {
         ("first", 1): 2,
         ("norm", 1): 1,
@@ -84,7 +84,7 @@ async def test_a_tensor_for_several_nodes_crosses_once(tmp_path_factory: Directo
     }
 
 
-async def test_an_earlier_host_gets_each_by_itself(
+async def test_older_host_gets_one_hop_per_node(
     tmp_path_factory: Directories, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def answer_before(no: Any = None) -> vnode_pb2.HopReply:

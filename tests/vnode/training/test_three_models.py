@@ -1,7 +1,7 @@
-"""`chain` equals plain torch for an MLP, a ResNet and a transformer, wherever the VNodes are.
+"""`chain` equals plain torch for an MLP, a ResNet and a transformer, for any placement.
 
-The real graph, stages, step cores and components; messages are shuffled and doubled.
-Short form: 10 steps. As written: 50.
+It uses the real graph, stages, step cores and components, with reordered and duplicated messages.
+The short form trains 10 steps, the full form 50.
 """
 
 from __future__ import annotations
@@ -55,7 +55,7 @@ def _one_thread() -> Iterator[None]:
 
 @dataclass
 class Compute:
-    """The compute threads of all hosts."""
+    """Computes for all hosts."""
 
     hosts: Mapping[str, StageRunner]
     arrays: int = field(default=0)
@@ -84,7 +84,7 @@ def arrays(payloads: Sequence[object]) -> list[Array]:
 
 
 def wired(payload: object) -> Array:
-    """A tensor as it is after its way from host to host."""
+    """Returns a tensor after encoding and decoding it as a hop does."""
     assert isinstance(payload, np.ndarray)
     head, data = encode(payload)
     return decode(head, memoryview(data), bytes_max=payload.nbytes)
@@ -97,7 +97,7 @@ def trained(
     rng: random.Random | None,
     steps: int,
 ) -> tuple[dict[str, Array], list[float]]:
-    """The state_dict and the losses, over those hosts."""
+    """Trains on these hosts, and returns the state_dict and the losses."""
     states = states_of(made(name), graph)
     hosts = {host: StageRunner(graph, vnodes) for host, vnodes in placed.items()}
     for host, vnodes in placed.items():
@@ -125,7 +125,7 @@ def trained(
     return torch_names(graph, found), [net.metrics[step].loss for step in range(1, steps + 1)]
 
 
-# Every model by every optimizer, whole batches and micro-batches, clipped and not.
+# Every model with every optimizer, with and without micro-batches and clipping.
 CASES = [
     ("mlp", "SGD", 1, 0.0),
     ("mlp", "Adam", 4, 0.0),
@@ -156,7 +156,7 @@ def test_chain_equals_torch(
 
 
 @pytest.mark.parametrize("name", MODELS)
-def test_where_the_vnodes_are_changes_no_bit(name: str, scale: Scale) -> None:
+def test_placement_does_not_change_results(name: str, scale: Scale) -> None:
     steps = RAGGED_STEP if scale.as_written else 3
     graph = graph_of(name, "Adam", micro_batches=3, clip_norm=0.5)
     alone, _ = trained(name, graph, {"host0": graph.vnodes()}, None, steps)
@@ -176,7 +176,7 @@ def test_where_the_vnodes_are_changes_no_bit(name: str, scale: Scale) -> None:
         ("transformer", "Adam", 4, 4, 0.5),
     ],
 )
-def test_lanes_equal_torch_with_the_same_sums(
+def test_shards_equal_torch_with_the_same_summation_order(
     name: str, optimizer: str, micro_batches: int, shards: int, clip_norm: float, scale: Scale
 ) -> None:
     steps = STEPS if scale.as_written else SHORT_STEPS
@@ -189,7 +189,7 @@ def test_lanes_equal_torch_with_the_same_sums(
         name, optimizer, steps, micro_batches, clip_norm, RAGGED_STEP, shards
     )
     error, tensor = worst_error(ours, plain)
-    # On some CPUs torch's convolutions hand back gradients in another layout: BatchNorm then adds
-    # them up in another order.
+    # On some CPUs torch's convolutions return gradients in another layout, which makes BatchNorm
+    # sum them in another order.
     assert error <= (0.0 if name == "mlp" else EXACT), f"{tensor}: {error:.1e}"
     assert losses == pytest.approx(expected, rel=1e-6)
