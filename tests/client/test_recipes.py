@@ -20,7 +20,7 @@ def test_the_recipes_work(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> No
         names: dict[str, Any] = {"client": client}
         for text in blocks(ROOT / "docs" / "recipes.md", "python"):
             exec(compile(text, "recipes.md", "exec"), names)
-        assert names["net"].evaluate(names["unseen"])["accuracy"] > 0.9
+        assert names["net"].evaluate(names["held_out"])["accuracy"] > 0.9
         with pytest.raises(UsageError, match="the last one is the client's own"):
             swarm.kill(2)
         swarm.kill(0)
