@@ -1,1 +1,1 @@
-"""The assembled PNode, its control socket, events, hardware, and what it keeps over restarts."""
+"""The PNode: assembles networking, gossip and the DHT, and loads roles. Start with `pnode`."""

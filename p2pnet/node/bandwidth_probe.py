@@ -1,8 +1,9 @@
-"""Measures this node's line: what it can send and receive a second.
+"""Measures this node's uplink and downlink bandwidth.
 
-About once an hour, and soon after the first peer in this place or the first elsewhere has come, a
-node sends a peer ever larger messages, until one takes long enough to tell, and has that one sent
-back. Others' traffic can only slow this down, so the best of the last measurements counts.
+The node sends a peer messages of increasing size until one takes long enough to time, and then has
+that size echoed. It probes about once an hour, and soon after it meets its first nearby peer and
+its first distant peer. Competing traffic can only lower a measurement, so the estimate is the best
+of the last few.
 """
 
 from __future__ import annotations
@@ -24,19 +25,20 @@ from p2pnet.v1 import line_pb2
 
 logger = logging.getLogger(__name__)
 
-SIZES = (64 << 10, 256 << 10, 1 << 20, 4 << 20)  # bytes of the messages
-LONG_S = 0.25  # a message that takes so long tells enough
+SIZES = (64 << 10, 256 << 10, 1 << 20, 4 << 20)  # message sizes in bytes
+LONG_S = 0.25  # a transfer this long gives a usable measurement
 NEAR_S = 0.01  # a shorter round trip means the same site; placement uses the same threshold
 CALL_S = 20.0
-AT_FIRST = 3  # measurements, some seconds apart, in case others measure at the same time
-SOON_S, LOOK_S, LATER_S = 2.0, 30.0, 3600.0
-_KEPT = 4
+AT_FIRST = 3  # initial probes, seconds apart, in case other peers probe at the same time
+SOON_S, POLL_S, LATER_S = 2.0, 30.0, 3600.0
+_WINDOW = 4
 
 
 @dataclass(frozen=True, slots=True)
 class Measurement:
-    """An empty message took `empty_s` to a peer and back; one of `size_bytes` took `sent_s`, and
-    `echoed_s` if it came back, too."""
+    """Round-trip times of an empty message, and of `size_bytes` sent one way (`sent_s`) and both
+    ways (`echoed_s`).
+    """
 
     empty_s: float
     size_bytes: int
@@ -45,16 +47,16 @@ class Measurement:
 
 
 class BandwidthEstimate:
-    """What has been measured; pure. `up_max`, `down_max`: bytes a second that its owner lends."""
+    """The best recent measurements, capped at the configured limits (bytes/s). Sans-I/O."""
 
     def __init__(self, up_max: float, down_max: float) -> None:
         self._up_max, self._down_max = up_max, down_max
-        self._up, self._down, self._near = (deque[float](maxlen=_KEPT) for _ in range(3))
+        self._up, self._down, self._near = (deque[float](maxlen=_WINDOW) for _ in range(3))
 
-    def timed(self, found: Measurement) -> None:
-        """A measurement is done."""
+    def add(self, found: Measurement) -> None:
+        """Adds a measurement."""
         sending_s = max(1e-6, found.sent_s - found.empty_s)
-        # The way back is often so much faster that it is lost in the noise.
+        # The downlink is often so much faster that its time is lost in the noise.
         receiving_s = max(sending_s / 16, found.echoed_s - found.sent_s)
         up, down = found.size_bytes / sending_s, found.size_bytes / receiving_s
         if found.empty_s < NEAR_S:
@@ -63,44 +65,54 @@ class BandwidthEstimate:
             self._up.append(min(up, self._up_max))
             self._down.append(min(down, self._down_max))
 
-    def said(self, capabilities: Capabilities) -> Capabilities:
-        """As the advert has it: rounded, so that it seldom changes."""
-        up, down, near = (int(float(f"{max(it, default=0):.2g}")) for it in
-                          (self._up, self._down, self._near))  # fmt: skip
+    def advertise(self, capabilities: Capabilities) -> Capabilities:
+        """Returns `capabilities` with the estimates, rounded so that the member record rarely
+        changes.
+        """
+        up, down, near = (
+            int(float(f"{max(samples, default=0):.2g}"))
+            for samples in (self._up, self._down, self._near)
+        )
         return replace(
             capabilities, up_bytes_per_s=up, down_bytes_per_s=down, near_bytes_per_s=near
         )
 
 
 class BandwidthProbe:
-    """Echoes messages of peers that measure theirs, and times its own. On the gRPC thread."""
+    """Echoes other peers' probes and times this node's own. Runs on the gRPC thread, except for
+    `run`.
+    """
 
     def __init__(self, node: NodeContext) -> None:
         self._node = node
 
     def services(self) -> Mapping[str, Mapping[str, Method]]:
-        """What peers may call."""
+        """The methods for the gRPC server."""
         return {"Line": served(self._echo)}
 
     async def run(self) -> None:
-        """Measures the line now and then, and says in the advert what came of it. Runs on trio."""
+        """Probes periodically and advertises the results, until cancelled. Runs on trio."""
         node = self._node
         config, gossip, record, rng = node.config, node.gossip, node.record, node.rng
-        line, me = (
+        estimate, me = (
             BandwidthEstimate(config.up_bytes_per_s, config.down_bytes_per_s),
             node.keypair.peer_id,
         )
-        choice, pause_s, again_at = ProbeTargets(rng), SOON_S, 0.0
+        targets, pause_s, again_at = ProbeTargets(rng), SOON_S, 0.0
         while True:
             await trio.sleep(rng.uniform(0.5, 1.5) * pause_s)
-            others = [it.peer_id for it in gossip.members() if it.state.live and it.peer_id != me]
+            others = [
+                member.peer_id
+                for member in gossip.members()
+                if member.state.live and member.peer_id != me
+            ]
             if not others or not record.accepts_vnodes:
                 continue
             now = trio.current_time()
-            peer_id = choice.peer(
-                {it: gossip.round_trip_s(me, it) for it in others}, now >= again_at
+            peer_id = targets.peer(
+                {other: gossip.round_trip_s(me, other) for other in others}, now >= again_at
             )
-            pause_s = SOON_S if peer_id else LOOK_S
+            pause_s = SOON_S if peer_id else POLL_S
             if not peer_id:
                 continue
             again_at = now + rng.uniform(0.5, 1.5) * LATER_S
@@ -109,19 +121,19 @@ class BandwidthProbe:
                     self._measure, peer_id, timeout_s=len(SIZES) * CALL_S
                 )
             except (P2PNetError, TimeoutError) as error:
-                logger.info("the line to a peer could not be measured: %s", error)
+                logger.info("the bandwidth to a peer could not be measured: %s", error)
                 continue
-            line.timed(found)
-            if (said := line.said(record.capabilities)) != record.capabilities:
-                record.change(said)
+            estimate.add(found)
+            if (updated := estimate.advertise(record.capabilities)) != record.capabilities:
+                record.change(updated)
 
     async def _echo(self, request: line_pb2.EchoRequest, caller: Caller) -> line_pb2.EchoReply:
         if len(request.data) > SIZES[-1]:
-            raise MalformedError(f"an echo is for at most {SIZES[-1]} bytes")
+            raise MalformedError(f"an echo may have at most {SIZES[-1]} bytes")
         return line_pb2.EchoReply(data=request.data if request.back else b"")
 
     async def _measure(self, peer_id: str) -> Measurement:
-        """Raises RemoteError if the peer cannot be reached, or knows no echo."""
+        """Raises RemoteError if the peer is unreachable or too old to support echoes."""
         await self._took_s(peer_id, 0, back=False)  # connects
         empty_s = min([await self._took_s(peer_id, 0, back=False) for _ in range(3)])
         for size in SIZES:
@@ -140,21 +152,25 @@ class BandwidthProbe:
 
 
 class ProbeTargets:
-    """Which peer is to be measured with; pure."""
+    """Chooses which peer to probe. Sans-I/O."""
 
     def __init__(self, rng: random.Random) -> None:
         self._rng = rng
-        self._tried = Counter[bool | None]()  # with peers near, elsewhere, and at unknown places
+        # probes so far of near (True), distant (False) and unlocated (None) peers
+        self._tried = Counter[bool | None]()
 
-    def peer(self, ways_s: Mapping[str, float | None], is_time: bool) -> str:
-        """One of those at a kind of place that is new to this node, else any if it `is_time`.
+    def peer(self, round_trips_s: Mapping[str, float | None], is_due: bool) -> str:
+        """Returns a peer of a rarely probed distance class, else any peer if `is_due`, else "".
 
-        `ways_s`: by peer, how long messages take there and back, if that is known. "": none now.
+        `round_trips_s` has each peer's round-trip time, or None if it is unknown.
         """
-        is_near = {it: None if way is None else way < NEAR_S for it, way in ways_s.items()}
+        is_near = {
+            peer_id: None if rtt_s is None else rtt_s < NEAR_S
+            for peer_id, rtt_s in round_trips_s.items()
+        }
         for kind in (False, True, None):
-            able = [it for it, near in is_near.items() if near is kind]
-            if able and self._tried[kind] < AT_FIRST:
+            candidates = [peer_id for peer_id, near in is_near.items() if near is kind]
+            if candidates and self._tried[kind] < AT_FIRST:
                 self._tried[kind] += 1
-                return self._rng.choice(able)
-        return self._rng.choice([*ways_s]) if is_time else ""
+                return self._rng.choice(candidates)
+        return self._rng.choice([*round_trips_s]) if is_due else ""

@@ -1,7 +1,8 @@
-"""Who may connect to a node: anybody, or listed peers and whom an authority vouches for.
+"""Admission control: which peers may connect to this node.
 
-An authority's credential is the same as for `trust` (`p2pnet.records.credentials`). A peer shows
-its own in the handshake; programs that prove a member's key count as that member. Thread-safe.
+An open swarm admits any peer. A closed swarm admits the peers on an allowlist, and those with a
+credential from one of its authorities (`p2pnet.records.credentials`). Peers present credentials in
+the handshake. A program that authenticates with a member's key counts as that member.
 """
 
 from __future__ import annotations
@@ -22,19 +23,19 @@ from p2pnet.records.credentials import CREDENTIALS_MAX, open_credential, revocat
 
 logger = logging.getLogger(__name__)
 
-REMEMBERED = 10_000  # peers
-SAID_MAX = 1000
+PEERS_MAX = 10_000  # peers
+WARNED_MAX = 1000
 REVOCATIONS_EVERY_S = 5.0
 
 
 class ClosedSwarm:
-    """The members of a closed swarm; without lists and authorities the swarm is open.
+    """Decides whether a peer may connect. Without lists and authorities, any peer may. Thread-safe.
 
     Args:
         me: this node's peer id.
 
     Attributes:
-        revoked: the peers that an authority has revoked, as far as it is known.
+        revoked: returns the peers that an authority is known to have revoked.
     """
 
     def __init__(
@@ -50,12 +51,12 @@ class ClosedSwarm:
         self._authorities = authorities
         self.revoked = revoked
         self._now_ms = now_ms
-        self._shown: dict[str, Mapping[str, int]] = {}  # by peer: when a credential ends
-        self._said: dict[str, str] = {}
+        self._expiries: dict[str, Mapping[str, int]] = {}  # expiry times, by peer and authority
+        self._warned: dict[str, str] = {}
 
     @property
     def refuses(self) -> Refuses | None:
-        """`refusal`, if peers need credentials."""
+        """The handshake check `refusal`, or None if peers need no credentials."""
         return self.refusal if self._authorities else None
 
     def admits(self, peer_id: str) -> bool:
@@ -63,9 +64,10 @@ class ClosedSwarm:
         return peer_id == self._me or not self._why_not(peer_id)
 
     def check_own(self, credentials: Sequence[bytes]) -> None:
-        """Says at the start if others will refuse this node; raises UsageError.
+        """Warns at startup if other nodes will refuse this one.
 
-        Each credential must be for this node.
+        Raises:
+            UsageError: a credential is invalid, or was issued to another peer.
         """
         for credential in credentials:
             try:
@@ -82,18 +84,18 @@ class ClosedSwarm:
             )  # fmt: skip
 
     def refusal(self, peer_id: str, credentials: Sequence[bytes]) -> str:
-        """Why a peer that shows these credentials may not connect, or ""."""
+        """Returns why a peer that presents these credentials may not connect, or "" if it may."""
         self.remember(peer_id, credentials)
         if peer_id == self._me:
             return ""
         why = self._why_not(peer_id, has_other=bool(credentials))
-        if why and self._said.get(peer_id) != why:
-            keep_latest(self._said, peer_id, why, SAID_MAX)
+        if why and self._warned.get(peer_id) != why:
+            keep_latest(self._warned, peer_id, why, WARNED_MAX)
             logger.warning("peer %s was refused: %s", short(peer_id), why)
         return why
 
     def remember(self, peer_id: str, credentials: Sequence[bytes]) -> None:
-        """Remembers the credentials of a peer, perhaps from its advert."""
+        """Stores a peer's valid credentials, from a handshake or from its member record."""
         found: dict[str, int] = {}
         for data in credentials[:CREDENTIALS_MAX] if self._authorities else ():
             try:
@@ -103,7 +105,7 @@ class ClosedSwarm:
             if authority in self._authorities:
                 found[authority] = max(until_ms, found.get(authority, 0))
         if found:
-            keep_latest(self._shown, peer_id, found, REMEMBERED)
+            keep_latest(self._expiries, peer_id, found, PEERS_MAX)
 
     def _why_not(self, peer_id: str, *, has_other: bool = False) -> str:
         if any(members.admits(peer_id) for members in self._lists):
@@ -115,7 +117,7 @@ class ClosedSwarm:
         why = "this closed swarm needs a credential of its authority: join with --credential"
         if has_other:
             why = "its credential is not for this peer, or not by an authority of this closed swarm"
-        for authority, until_ms in self._shown.get(peer_id, {}).items():
+        for authority, until_ms in self._expiries.get(peer_id, {}).items():
             if peer_id in self.revoked(authority):
                 why = "its credential for this closed swarm was revoked"
             elif self._now_ms() >= until_ms:

@@ -1,8 +1,7 @@
-"""Decides when this machine computes for others: its owner comes first. No I/O (DESIGN D1).
+"""Decides when this machine computes for others, giving its owner priority. Sans-I/O.
 
-The owner says so with `pause`, or the machine does: it is on battery, its connection is metered, it
-is busy with other programs, or it is not the time of day for lending. A node whose program is
-broken pauses, too.
+The node pauses when its owner asks, on battery, on a metered connection, while other programs are
+busy, outside the configured hours, and when its own program is broken.
 """
 
 from __future__ import annotations
@@ -14,8 +13,9 @@ from dataclasses import dataclass
 from p2pnet.base.core import Tick
 from p2pnet.base.units import Hours
 
-# Of all CPUs, what other programs use. At the lowest priority, VNodes hardly slow them down; so
-# only a machine that is busy for a while pauses, and it is calm for longer before it lends again.
+# Shares of all CPUs that other programs use. VNodes run at the lowest priority and barely slow them
+# down, so the node pauses only after a sustained load, and waits even longer before it resumes
+# (hysteresis).
 BUSY_SHARE, BUSY_S = 0.75, 15.0
 CALM_SHARE, CALM_S = 0.5, 60.0
 
@@ -27,10 +27,10 @@ BUSY = "it is busy with other programs"
 
 @dataclass(frozen=True, slots=True)
 class MachineState:
-    """What this machine does now.
+    """A sample of this machine's state.
 
-    `busy`: the share of all CPUs that other programs use. `others`: whether hosts on other
-    machines could take its place.
+    `busy` is the share of all CPUs that other programs use. `others` is whether hosts on other
+    machines could take over this node's work.
     """
 
     on_battery: bool
@@ -70,26 +70,26 @@ class DrainResult:
 
 @dataclass(frozen=True, slots=True)
 class PauseRequested:
-    """The owner needs the machine, for so long."""
+    """The owner needs the machine for `for_s` seconds."""
 
     for_s: float = math.inf
 
 
 @dataclass(frozen=True, slots=True)
 class ResumeRequested:
-    """The owner lends the machine again, whatever else it does."""
+    """The owner wants the node to resume, even if the machine's state would pause it."""
 
 
 @dataclass(frozen=True, slots=True)
 class MachineObserved:
-    """What the machine does now; comes every few seconds."""
+    """A new sample of the machine's state; arrives every few seconds."""
 
     machine: MachineState
 
 
 @dataclass(frozen=True, slots=True)
 class Broken:
-    """The node's program has failed in a way that would repeat with all further work."""
+    """The node's program has failed in a way that would recur with any further work."""
 
     why: str
 
@@ -102,7 +102,9 @@ Event = PauseRequested | ResumeRequested | MachineObserved | Broken | Tick
 
 @dataclass(frozen=True, slots=True)
 class Pause:
-    """Stop lending. `at_once`: the owner waits for it; otherwise there is time for good order."""
+    """Stop hosting. With `at_once` the owner is waiting; otherwise there is time to move VNodes in
+    order.
+    """
 
     why: str
     at_once: bool
@@ -110,27 +112,27 @@ class Pause:
 
 @dataclass(frozen=True, slots=True)
 class Resume:
-    """Lend again."""
+    """Resume hosting."""
 
 
 class Contribution:
-    """Whether this machine lends.
+    """The state machine that decides whether this node is paused.
 
     Args:
-        hours: when it lends; None: all day.
-        dedicated: whether it lends all the same on battery, by a metered connection and while busy.
+        hours: the time of day when it hosts; None for all day.
+        dedicated: whether it also hosts on battery, on a metered connection and while busy.
     """
 
     def __init__(self, hours: Hours | None = None, *, dedicated: bool = False) -> None:
-        self.why = ""  # it does not lend
+        self.why = ""  # the reason for the current pause; "" while hosting
         self._hours = hours
         self._dedicated = dedicated
         self._paused_until: float | None = None  # by its owner
-        self._reasons: tuple[str, ...] = ()  # the machine's own
-        self._waived: tuple[str, ...] = ()  # reasons that `resume` has overruled, until they end
+        self._reasons: tuple[str, ...] = ()  # from the machine's state
+        self._waived: tuple[str, ...] = ()  # reasons that `resume` has overridden, until they end
         self._broken = ""
         self._busy = False
-        self._differs_since: float | None = None  # from `_busy`
+        self._differs_since: float | None = None  # since when the load has contradicted `_busy`
 
     def handle(self, event: Event, now: float) -> list[Pause | Resume]:
         """See `Core`."""
@@ -171,7 +173,8 @@ class Contribution:
         if not self._dedicated:
             self._update_busy(machine.busy, now)
             own = {ON_BATTERY: machine.on_battery, METERED: machine.metered, BUSY: self._busy}
-            # At the lowest priority, going on disturbs less than a network that stands still.
+            # If no other host could take over, continuing at the lowest priority does less harm
+            # than stalling a network.
             reasons += [
                 why
                 for why, holds in own.items()

@@ -94,7 +94,8 @@ class Control:
         with trio.move_on_after(max(0.0, min(request.settle_s, SETTLE_S_MAX))):
             await self.node.discovery.joining.tried.wait()
         members = self.node.gossip.members()
-        self.node.peers.update(members)  # whoever is told of a member may place on it from now on
+        # so that the caller can immediately place VNodes on any member that it sees
+        self.node.peers.update(members)
         me, round_trip_s = self.node.keypair.peer_id, self.node.gossip.round_trip_s
         rows = [
             pb.MemberRow(
@@ -113,10 +114,11 @@ class Control:
         forwarder = None if self.connectivity is None else self.connectivity.forwarder
         if forwarder is None or not (target := await forwarder.target_for(request.peer_id)):
             return pb.PeerReply(advert=member_record.signed)
-        said = gossip_pb2.Advert.FromString(member_record.signed.payload)
-        said.grpc_targets.insert(0, target)
-        by_us = common_pb2.Signed(payload=said.SerializeToString())  # for this node's user
-        return pb.PeerReply(advert=by_us)
+        advert = gossip_pb2.Advert.FromString(member_record.signed.payload)
+        advert.grpc_targets.insert(0, target)
+        # unsigned: it is only for this node's user
+        unsigned = common_pb2.Signed(payload=advert.SerializeToString())
+        return pb.PeerReply(advert=unsigned)
 
     async def _find_network(
         self, request: pb.FindNetworkRequest, caller: Caller
@@ -141,7 +143,7 @@ class Control:
             raise failed[0]
         rows = []
         for vnode in request.vnodes:
-            for record in found.get(keys[vnode], [])[:1]:  # the newest epoch's
+            for record in found.get(keys[vnode], [])[:1]:  # the record with the highest term
                 allocation = record.content
                 assert isinstance(allocation, records_pb2.Allocation)
                 host = pb.WhereIsRow(
@@ -172,7 +174,7 @@ class Control:
         async def ask(key: bytes) -> None:
             try:
                 found[key] = await self.node.discovery.get(key)
-            except (RemoteError, CancelledByUs) as error:  # or this node is leaving
+            except (RemoteError, CancelledByUs) as error:  # the latter if this node is leaving
                 failed.append(error)
 
         async with trio.open_nursery() as nursery:
@@ -230,7 +232,7 @@ class Control:
 
     async def _pause(self, request: pb.PauseRequest, caller: Caller) -> pb.PauseReply:
         if not 0 <= request.for_s < math.inf:
-            raise MalformedError("a pause lasts a number of seconds, or until it is ended")
+            raise MalformedError("a pause must last a finite, non-negative number of seconds")
         drained = await self.contribution.pause(request.for_s or math.inf)
         return pb.PauseReply(json=json.dumps(dataclasses.asdict(drained)))
 

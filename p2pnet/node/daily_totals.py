@@ -1,4 +1,4 @@
-"""What this machine has done for others today, also before a restart: `today` in the data dir."""
+"""Totals of this machine's work since midnight. The file `today` keeps them across restarts."""
 
 from __future__ import annotations
 
@@ -16,16 +16,16 @@ from p2pnet.errors import LocalError, ResourceError
 
 logger = logging.getLogger(__name__)
 
-LOOK_EVERY_S = 5.0
-LOOKS_TO_SAVE = 12  # after so many, they are written down
+SAMPLE_EVERY_S = 5.0
+SAMPLES_PER_SAVE = 12  # samples between writes
 _FILE_BYTES_MAX = 4096
 
 
 class Tally:
-    """Adds up figures since midnight. Pure.
+    """Accumulates counters since midnight. Sans-I/O.
 
     Args:
-        saved: what `to_json` has returned before a restart; whatever else it is counts as nothing.
+        saved: the output of `to_json` from before a restart; invalid data counts as zero.
     """
 
     def __init__(self, saved: bytes = b"") -> None:
@@ -33,14 +33,16 @@ class Tally:
         self._day = ""
         self._seen: Mapping[str, float] = {}
         try:
-            told = json.loads(saved)
-            self.done = {str(name): float(value) for name, value in told["done"].items()}
-            self._day = str(told["day"])
+            state = json.loads(saved)
+            self.done = {str(name): float(value) for name, value in state["done"].items()}
+            self._day = str(state["day"])
         except (ValueError, TypeError, KeyError, AttributeError, RecursionError):
             self.done = {}
 
     def count(self, totals: Mapping[str, float], day: str) -> None:
-        """Adds what is new in the figures since the node's start, which only grow."""
+        """Adds the increase of the node's monotonic counters since the last call, and resets on a
+        new day.
+        """
         before = self.done if day == self._day else {}
         self.done = {
             name: before.get(name, 0.0) + total - self._seen.get(name, 0.0)
@@ -49,63 +51,65 @@ class Tally:
         self._day, self._seen = day, totals
 
     def to_json(self) -> bytes:
-        """To be kept over a restart."""
+        """Serializes the state for the next run."""
         return json.dumps({"day": self._day, "done": self.done}).encode()
 
 
 class DailyTotals:
-    """Keeps the tally of a running node. Runs on trio.
+    """Samples a running node's counters into a `Tally`. Runs on trio.
 
     Args:
-        look: the figures since the node's start, which only grow.
-        lends: whether this machine computes for others now, if they ask.
-        kept_bytes: what it stores for others; may block.
+        counters: returns the monotonic counters since the node's start.
+        is_hosting: returns whether the node currently accepts VNodes.
+        kept_bytes: returns the disk space used for other peers; may block.
     """
 
     def __init__(
         self,
         file: Path,
-        look: Callable[[], Mapping[str, float]],
-        lends: Callable[[], bool],
+        counters: Callable[[], Mapping[str, float]],
+        is_hosting: Callable[[], bool],
         kept_bytes: Callable[[], int],
     ) -> None:
         self._file = file
-        self._look = look
-        self._lends = lends
+        self._counters = counters
+        self._is_hosting = is_hosting
         self._measure = kept_bytes
         self._tally = Tally()
         self._kept_bytes = 0
-        self._lent_s = 0.0
+        self._hosting_s = 0.0
 
     def figures(self) -> Mapping[str, float]:
-        """`lent_s`, those of `look`, and `kept_bytes`, as of now."""
+        """Returns today's `lent_s` (time available for hosting) and counters, and the current
+        `kept_bytes`.
+        """
         self._count()
         return {**self._tally.done, "kept_bytes": self._kept_bytes}
 
     async def run(self) -> None:
-        """Counts until cancelled."""
+        """Samples and saves periodically, until cancelled."""
         try:
             saved = await trio.to_thread.run_sync(read_whole, self._file, _FILE_BYTES_MAX)
             self._tally = Tally(saved or b"")
         except LocalError as error:
-            logger.warning("what this machine has done today is counted from zero: %s", error)
+            logger.warning("today's totals start from zero: %s", error)
         while True:
             await self.save()
-            for _ in range(LOOKS_TO_SAVE):
+            for _ in range(SAMPLES_PER_SAVE):
                 before = clock.now()
-                await trio.sleep(LOOK_EVERY_S)
-                if self._lends():  # a machine that was asleep has not lent meanwhile
-                    self._lent_s += min(clock.now() - before, 2 * LOOK_EVERY_S)
+                await trio.sleep(SAMPLE_EVERY_S)
+                if self._is_hosting():  # capped, since time spent asleep does not count
+                    self._hosting_s += min(clock.now() - before, 2 * SAMPLE_EVERY_S)
                 self._count()
 
     async def save(self) -> None:
-        """Writes the figures down."""
+        """Writes the totals to disk."""
         self._count()
         try:
             self._kept_bytes = await trio.to_thread.run_sync(self._measure)
             await trio.to_thread.run_sync(write_whole, self._file, self._tally.to_json())
-        except (OSError, ResourceError) as error:  # a full disk stops only this
-            logger.info("what this machine has done today is not written down: %s", error)
+        except (OSError, ResourceError) as error:  # a full disk must not stop the node
+            logger.info("today's totals could not be saved: %s", error)
 
     def _count(self) -> None:
-        self._tally.count({"lent_s": self._lent_s, **self._look()}, date.today().isoformat())
+        self._tally.count({"lent_s": self._hosting_s, **self._counters()}, date.today().isoformat())

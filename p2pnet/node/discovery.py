@@ -1,4 +1,4 @@
-"""How a node finds its swarm: by the members that it remembers, bootstrap peers and neighbours."""
+"""Peer discovery through the members of the last run, bootstrap peers and the local network."""
 
 from __future__ import annotations
 
@@ -34,8 +34,9 @@ from p2pnet.wiring import Slot
 
 T = TypeVar("T")
 
-NEIGHBOURS_S = 2.0  # for others on the local network to answer before a node begins a new swarm
-REREAD_FIRST_S, REREAD_LONGEST_S = 10.0, 600.0  # between readings of the sources while alone
+NEIGHBOURS_S = 2.0  # how long to wait for peers on the local network before starting a new swarm
+# backoff for rereading the bootstrap sources while alone
+REREAD_FIRST_S, REREAD_LONGEST_S = 10.0, 600.0
 PROBES_MAX = 4
 SETTLE_S_MAX = 10.0  # how long a query waits for the first attempt to join
 DHT_TIMEOUT_S, QUERY_TIMEOUT_S = 10.0, 25.0  # per attempt, and in total
@@ -50,7 +51,7 @@ logger = logging.getLogger(__name__)
 
 
 class Discovery:
-    """Starts `Joining` with all that a node knows. Runs on trio."""
+    """Joins the swarm through every source of peers, and then runs DHT queries. Runs on trio."""
 
     def __init__(
         self,
@@ -83,13 +84,15 @@ class Discovery:
         self._lan: MdnsDiscovery | None = None
 
     async def restore(self, nursery: trio.Nursery) -> None:
-        """Lists the members of the last run, and gives the DHT its records back."""
+        """Restores the members and DHT records of the last run."""
         self._known = await self.saved.read_members()
         self.joining.recall(self._known)
         await nursery.start(self.saved.restore_records)
 
     async def start(self, nursery: trio.Nursery) -> tuple[bool, str]:
-        """Tries everybody; returns whether there is nobody, and whom we joined nearby if so."""
+        """Starts joining. Returns whether this is a new swarm, and the local peer that it joined,
+        if any.
+        """
         config = self._config
         ways_in = {
             way.name: partial(LOOKUPS["hivemind"], way, config.kad_protocol, self._rng)
@@ -105,12 +108,12 @@ class Discovery:
         return alone and not neighbour, neighbour
 
     async def announce_neighbours(self, joined: Callable[[str], None]) -> None:
-        """Passes on whom else we join on the local network, until cancelled."""
+        """Calls `joined` with each further peer joined on the local network, until cancelled."""
         async for peer_id in self._neighbours:
             joined(peer_id)
 
     def addrs_changed(self) -> None:
-        """This machine has other addresses, so perhaps other neighbours."""
+        """Restarts local discovery after this machine's addresses have changed."""
         if self._lan is not None:
             self._lan.addrs_changed()
 
@@ -149,7 +152,9 @@ class Discovery:
         )
 
     async def _reread_sources(self) -> None:
-        """Reads the sources again while alone: a list may have been unreachable, or outdated."""
+        """Rereads the bootstrap sources while alone, since a list may have been unreachable or
+        outdated.
+        """
         await self.joining.tried.wait()
         backoff = Backoff(REREAD_FIRST_S, REREAD_LONGEST_S, rng=self._rng)
         sources = self._config.bootstrap_sources
@@ -164,7 +169,7 @@ class Discovery:
                 self.joining.start_from(found.addrs)
 
     async def _warn_of_black_holes(self) -> None:
-        """Says so if nobody could be joined because large packets are lost."""
+        """Warns if joining failed because large packets are dropped (an MTU black hole)."""
         await self.joining.tried.wait()
         config = self._config
         keypair = self._keypair if config.members or config.authorities else None

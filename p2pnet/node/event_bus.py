@@ -1,8 +1,7 @@
-"""A node's events: kept in memory and on disk, streamed to followers, and collected for traces.
+"""A node's events: buffered in memory, appended to a file, and streamed to followers.
 
-An event is a JSON object: `event` (its name), `at` (its hybrid logical timestamp, see
-`p2pnet.base.hlc`), `wall_ms` (this node's clock, since 1970) and further fields. docs/events.md
-lists them.
+An event is a JSON object with `event` (its name), `at` (a hybrid logical timestamp, see
+`p2pnet.base.hlc`), `wall_ms` (this node's Unix time) and further fields. docs/events.md lists them.
 """
 
 from __future__ import annotations
@@ -30,15 +29,15 @@ from p2pnet.errors import MalformedError
 logger = logging.getLogger(__name__)
 
 FILE_BYTES_MAX = 2 << 20  # for each of the two files
-_WAITING_MAX = 10_000  # lines; more are lost
+_WAITING_MAX = 10_000  # lines; further ones are dropped
 _CLOSE_S = 2.0  # to write the last lines
 
 
 class EventFile:
-    """A node's events on disk, kept over restarts. `append` is thread-safe.
+    """The file that keeps a node's events across restarts. `append` is thread-safe.
 
-    `events.jsonl` has one JSON object per line. When it is full, it replaces `events.jsonl.1`.
-    A separate thread writes, because disks can be slow. Write errors only lose events.
+    `events.jsonl` has one JSON object per line, and is rotated to `events.jsonl.1` when full. A
+    separate thread writes it, because disks can be slow. A write error only loses events.
     """
 
     def __init__(self, path: Path, bytes_max: int = FILE_BYTES_MAX) -> None:
@@ -46,7 +45,7 @@ class EventFile:
         self._old = path.with_name(path.name + ".1")
         self._bytes_max = bytes_max
         self._lines: queue.Queue[str | None] = queue.Queue(_WAITING_MAX)
-        self._troubled = False
+        self._warned = False
         self._thread = threading.Thread(target=self._write_all, name="p2pnet-events", daemon=True)
         self._thread.start()
 
@@ -56,7 +55,7 @@ class EventFile:
             self._lines.put_nowait(line)
 
     def close(self) -> None:
-        """Writes the queued lines; waits briefly for that."""
+        """Flushes the queued lines, with a short timeout."""
         with contextlib.suppress(queue.Full):
             self._lines.put(None, timeout=_CLOSE_S)
         self._thread.join(_CLOSE_S)
@@ -68,10 +67,10 @@ class EventFile:
                 torn = self._write(line, torn)
             except OSError as error:
                 torn = True
-                if not self._troubled:
-                    self._troubled = True
+                if not self._warned:
+                    self._warned = True
                     logger.warning(
-                        "events cannot be written to %s (%s); the node continues without",
+                        "events cannot be written to %s (%s); the node continues",
                         self._path,
                         error.strerror,
                     )
@@ -91,7 +90,7 @@ class EventFile:
 
 
 def read_lines(path: Path, bytes_max: int = FILE_BYTES_MAX) -> list[str]:
-    """The lines of both files, oldest first; unreadable files are skipped."""
+    """Returns the lines of the rotated and the current file, oldest first, if they are readable."""
     lines: list[str] = []
     for file in (path.with_name(path.name + ".1"), path):
         try:
@@ -107,8 +106,9 @@ FOLLOWERS_MAX = 16
 KEPT_MAX = 10_000
 FREQUENT_KEPT_MAX = 2_000
 EVENT_BYTES_MAX = 16 << 10
-NETWORKS_MAX = 256  # whose last step is remembered
-# At least one per step: kept apart, so that they neither fill the disk nor evict rare events.
+NETWORKS_MAX = 256  # networks whose last step is remembered
+# These occur at least once per step. A separate buffer keeps them from filling the disk and from
+# evicting rare events.
 FREQUENT = frozenset({"decided", "repeated", "located"})
 _dump = json.JSONEncoder(default=str).encode
 
@@ -124,13 +124,13 @@ class StoredEvent:
 
 
 class EventBus:
-    """Stamps every event, keeps the latest ones, and sends each to all followers.
+    """Timestamps events, buffers the latest ones, and sends each to all followers.
 
-    `emit` is thread-safe; followers run on the loop given to `bind`.
+    `emit` is thread-safe. Followers run on the loop given to `bind`.
 
     Args:
-        path: the file that keeps events over restarts; None: no file.
-        on_event: gets each event's name and its line of JSON, in order, on any thread.
+        path: the file that keeps events across restarts, or None.
+        on_event: called with each event's name and JSON line, in order, on any thread.
     """
 
     def __init__(
@@ -141,7 +141,7 @@ class EventBus:
     ) -> None:
         self._on_event = on_event
         self.causality = causality or Causality()
-        self.causality.on_skew = self._note_apart
+        self.causality.on_skew = self._report_clock_skew
         self._loop: asyncio.AbstractEventLoop | None = None
         self._followers: list[asyncio.Queue[StoredEvent]] = []
         self._lock = threading.Lock()
@@ -151,7 +151,7 @@ class EventBus:
         self._decided: dict[str, str] = {}  # by network id
         self._file: EventFile | None = None
         if path is not None:
-            self._recall(path)
+            self._load(path)
             self._file = EventFile(path)
 
     def bind(self, loop: asyncio.AbstractEventLoop) -> None:
@@ -179,20 +179,20 @@ class EventBus:
                 self._loop.call_soon_threadsafe(self._deliver, kept)
 
     def figures(self) -> tuple[Mapping[str, int], Sequence[str]]:
-        """How many events of each name there were since the start, and what is trained here.
-
-        The latter is the last `decided` of each network that this node still orchestrates.
+        """Returns the event counts since the start, and the last `decided` event of each network
+        that this node still orchestrates.
         """
         with self._lock:
             return dict(self._counts), list(self._decided.values())
 
     def marker(self, event: str) -> str:
-        """An event stamped now, which is only returned, not recorded."""
+        """Returns a timestamped event without recording it."""
         with self._lock:
             return self._stamped(event, {}).line
 
     def kept(self, since: str = "", network: str = "") -> list[StoredEvent]:
-        """The kept events in order; optionally after a timestamp, or of a network (name or id).
+        """Returns the buffered events in order, optionally after a timestamp or for one network
+        (name or id).
 
         Raises:
             MalformedError: `since` is not a timestamp.
@@ -206,10 +206,11 @@ class EventBus:
         return found[bisect_right(found, after, key=attrgetter("at")) :]
 
     async def follow(self, since: str | None = None) -> AsyncIterator[str]:
-        """New events; with `since`, first the kept ones after it ("": all).
+        """Yields new events. With `since`, first yields the buffered ones after that timestamp (""
+        for all).
 
-        The event `following` precedes the new ones. If there are already FOLLOWERS_MAX
-        followers, only the kept events are returned.
+        The event `following` precedes the new ones. If there are already FOLLOWERS_MAX followers,
+        only the buffered events are yielded.
 
         Raises:
             MalformedError: `since` is not a timestamp.
@@ -257,18 +258,18 @@ class EventBus:
             if not waiting.full():
                 waiting.put_nowait(kept)
 
-    def _recall(self, path: Path) -> None:
+    def _load(self, path: Path) -> None:
         """Loads the events of earlier runs, and advances the clock past them."""
         self._kept.extend(sorted(_parsed(read_lines(path)), key=attrgetter("at")))
         if self._kept and not self.causality.follow(self._kept[-1].at):
             self.emit("clock_went_back", before=str(self._kept[-1].at))
 
-    def _note_apart(self, peer_id: str, ahead_s: float) -> None:
+    def _report_clock_skew(self, peer_id: str, ahead_s: float) -> None:
         self.emit("clock_apart", peer=peer_id, ahead_s=round(ahead_s, 3))
 
 
 def _parsed(lines: Sequence[str]) -> list[StoredEvent]:
-    """The events among the lines; a crash or a full disk may have left broken ones."""
+    """Parses the valid lines; a crash or a full disk may have left broken ones."""
     found = []
     for line in lines[-KEPT_MAX:]:
         try:
@@ -282,7 +283,7 @@ def _parsed(lines: Sequence[str]) -> list[StoredEvent]:
 
 
 def _shortened(stamped: dict[str, Any]) -> dict[str, Any]:
-    """The event without lists and objects, such as large placements; `omitted` has the lengths."""
+    """Drops the lists and objects of an oversized event, and records their lengths in `omitted`."""
     short = {
         name: value if not isinstance(value, str) else value[:1000]
         for name, value in stamped.items()

@@ -1,6 +1,6 @@
-"""Finds out what this machine can lend: CPUs, memory, GPUs and their speed.
+"""Detects the resources that this machine can contribute: CPUs, memory, GPUs and their speed.
 
-numpy and torch run in separate processes (`p2pnet.node.measure_flops`).
+numpy and torch run in a subprocess (`p2pnet.node.measure_flops`).
 """
 
 from __future__ import annotations
@@ -46,11 +46,11 @@ def can_compute() -> bool:
 
 
 async def detect_resources(config: NodeConfig) -> tuple[Capabilities, Device]:
-    """What a node with this configuration lends, and the device that it computes on.
+    """Returns the capabilities to advertise, and the compute device.
 
     Raises:
         ResourceError: the GPU that was requested by name cannot be used.
-        UsageError: there are more threads than CPUs.
+        UsageError: there are more threads than CPUs, or a light install is asked to compute.
     """
     if config.client:
         return Capabilities(), Device()
@@ -63,16 +63,16 @@ async def detect_resources(config: NodeConfig) -> tuple[Capabilities, Device]:
     )
     if config.threads > max(1, math.floor(found.cpus)):
         raise UsageError(
-            f"{config.threads} threads are more than the {found.cpus:g} CPUs that are lent: "
+            f"{config.threads} threads are more than the {found.cpus:g} contributed CPUs: "
             "choose fewer with --threads"
         )
     device = await choose_device(config.device, found.devices)
-    lent_bytes, why = usable_memory(device, found.memory_bytes)
-    if config.memory_bytes is not None and lent_bytes < config.memory_bytes:
-        log.warning("lending only %s of memory: %s", format_size(lent_bytes), why)
+    usable_bytes, why = usable_memory(device, found.memory_bytes)
+    if config.memory_bytes is not None and usable_bytes < config.memory_bytes:
+        log.warning("contributing only %s of memory: %s", format_size(usable_bytes), why)
     return replace(
         found,
-        memory_bytes=lent_bytes,
+        memory_bytes=usable_bytes,
         matmul_gflops=device.gflops,
         device=device.title,
         threads=config.threads,
@@ -84,9 +84,9 @@ async def detect_resources(config: NodeConfig) -> tuple[Capabilities, Device]:
 def local_capabilities(
     *, cpus: float | None = None, memory_bytes: int | None = None
 ) -> Capabilities:
-    """What this machine lends: by default all usable CPUs, and half of the free memory.
+    """Returns this machine's capabilities: by default all usable CPUs and half of the free memory.
 
-    A container's limits count as the machine's. Blocks for up to 3 s if it has to run nvidia-smi.
+    In a container, its limits apply. Blocks for up to 3 s if it has to run nvidia-smi.
     """
     machine, group = psutil.virtual_memory(), own_limits()
     if memory_bytes is None:
@@ -104,7 +104,9 @@ def local_capabilities(
 
 
 def usable_memory(device: Device, memory_bytes: int) -> tuple[int, str]:
-    """How much of this memory can be lent, and why not all; on a CPU the machine's total counts."""
+    """Caps `memory_bytes` at a GPU's free memory or the machine's total, and returns the cap's
+    reason.
+    """
     if device.name != CPU:
         return device.lends(memory_bytes), f"no more is free on {device.title}"
     total = psutil.virtual_memory().total
@@ -114,7 +116,7 @@ def usable_memory(device: Device, memory_bytes: int) -> tuple[int, str]:
 
 
 def find_devices(proc: Path = _NVIDIA_PROC, *, timeout_s: float = 3.0) -> tuple[str, ...]:
-    """ "cpu", then "cuda:0 NVIDIA ..." with the names of the driver or nvidia-smi."""
+    """Returns "cpu", then "cuda:0 NVIDIA ..." for each GPU found by the driver or nvidia-smi."""
     names = _devices_by_proc(proc) or _devices_by_tool(timeout_s)
     devices = [f"cuda:{index} {name}" for index, name in enumerate(names)]
     printable = ["".join(c for c in d if c.isprintable())[:DEVICE_CHARS_MAX] for d in devices]
@@ -124,9 +126,9 @@ def find_devices(proc: Path = _NVIDIA_PROC, *, timeout_s: float = 3.0) -> tuple[
 async def measure_matmul_gflops(
     data_dir: Path, *, threads: int = 1, timeout_s: float = 20.0
 ) -> float:
-    """fp32 GFLOP/s of `threads` threads, cached in the data dir.
+    """Returns the fp32 GFLOP/s of `threads` threads, cached in the data dir.
 
-    Measured in a separate process; 0.0 if that fails or times out, with a warning.
+    Measures in a subprocess. If that fails or times out, logs a warning and returns 0.0.
     """
     cache = data_dir / CACHE_NAME
     model = _cpu_model() + (f", {threads} threads" if threads > 1 else "")
@@ -135,8 +137,8 @@ async def measure_matmul_gflops(
         return known
     names = ("OMP_NUM_THREADS", "OPENBLAS_NUM_THREADS", "MKL_NUM_THREADS")
     try:
-        said = await _measure(timeout_s, dict.fromkeys(names, str(threads)))
-        gflops = _checked(said["gflops"])
+        result = await _measure(timeout_s, dict.fromkeys(names, str(threads)))
+        gflops = _checked(result["gflops"])
         _write_cache(cache, model, gflops)
     except trio.TooSlowError:
         log.warning(
@@ -150,7 +152,9 @@ async def measure_matmul_gflops(
 
 
 async def _measure(timeout_s: float, environment: Mapping[str, str], *device: str) -> Any:
-    """What `p2pnet.node.measure_flops` prints; raises TooSlowError, and what a process may."""
+    """Runs `p2pnet.node.measure_flops` and parses its output. Raises TooSlowError or subprocess
+    errors.
+    """
     with trio.fail_after(timeout_s):
         done = await trio.run_process(
             # -P: do not import from the current directory.
@@ -200,16 +204,16 @@ def _checked(gflops: object) -> float:
 
 def _read_cache(cache: Path, model: str) -> float | None:
     try:
-        held = json.loads(cache.read_text())
-        return _checked(held["matmul_gflops"]) if held["cpu_model"] == model else None
+        cached = json.loads(cache.read_text())
+        return _checked(cached["matmul_gflops"]) if cached["cpu_model"] == model else None
     except (OSError, ValueError, KeyError, TypeError):
         return None  # missing, damaged or for another CPU: measure again
 
 
 def _write_cache(cache: Path, model: str, gflops: float) -> None:
-    held = json.dumps({"cpu_model": model, "matmul_gflops": gflops}) + "\n"
+    cached = json.dumps({"cpu_model": model, "matmul_gflops": gflops}) + "\n"
     try:
-        write_whole(cache, held.encode())
+        write_whole(cache, cached.encode())
     except ResourceError as error:  # the disk is full, or a newer p2pnet has written the file
         log.warning("%s; the next start measures this machine's speed again", error)
 
@@ -222,10 +226,10 @@ ASK_TIMEOUT_S = 60.0  # loading torch from a cold disk, and starting the driver,
 async def choose_device(
     wanted: str, found: Sequence[str], *, timeout_s: float = ASK_TIMEOUT_S
 ) -> Device:
-    """The device for `wanted` (see `parse_device`) on this machine.
+    """Resolves `wanted` (see `parse_device`) to a device of this machine.
 
-    `auto` is the first GPU if torch can use it, else the CPU. torch is only asked if `found`
-    (from `find_devices`) has a GPU, or one is requested by name.
+    `auto` is the first GPU if torch can use it, else the CPU. torch is loaded only if `found` (from
+    `find_devices`) has a GPU, or one is requested by name.
 
     Raises:
         ResourceError: the GPU that was requested by name cannot be used.
@@ -233,7 +237,7 @@ async def choose_device(
     if wanted == CPU or (wanted == AUTO and not any(name.startswith(CUDA) for name in found)):
         return Device()
     try:
-        return await _ask(f"{CUDA}:0" if wanted in (AUTO, CUDA) else wanted, timeout_s)
+        return await _probe_gpu(f"{CUDA}:0" if wanted in (AUTO, CUDA) else wanted, timeout_s)
     except ResourceError as error:
         if wanted != AUTO:
             raise ResourceError(f"--device {wanted}: {error}") from error
@@ -241,12 +245,14 @@ async def choose_device(
         return Device()
 
 
-async def _ask(name: str, timeout_s: float) -> Device:
+async def _probe_gpu(name: str, timeout_s: float) -> Device:
     try:
-        said = await _measure(timeout_s, CUDA_ENVIRONMENT, name)
-        if "error" in said:
-            raise ResourceError(str(said["error"]))
-        return Device(name, str(said["title"]), int(said["memory_bytes"]), float(said["gflops"]))
+        result = await _measure(timeout_s, CUDA_ENVIRONMENT, name)
+        if "error" in result:
+            raise ResourceError(str(result["error"]))
+        return Device(
+            name, str(result["title"]), int(result["memory_bytes"]), float(result["gflops"])
+        )
     except trio.TooSlowError:
         raise ResourceError(f"checking {name} with torch took over {timeout_s:g} s") from None
     except (OSError, subprocess.SubprocessError, ValueError, KeyError, TypeError) as error:

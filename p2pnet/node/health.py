@@ -1,4 +1,4 @@
-"""Notices that p2pnet was updated under this node, and counts its internal errors for `doctor`.
+"""Detects that p2pnet was updated under a running node, and counts internal errors for `doctor`.
 
 The node keeps running the code that it started with (`p2pnet.base.source_code`). Libraries cannot
 be pinned like that: if one fails to import, the node stops hosting until it is restarted.
@@ -21,15 +21,15 @@ ERROR_CHARS_MAX = 300
 
 
 class Health:
-    """Whether this node's program works. Lives on the gRPC thread.
+    """Tracks whether this node's program works. Runs on the gRPC thread.
 
     Args:
         broken: called with `needs_restart` whenever an import fails.
 
     Attributes:
-        build: the digest of the code that runs; "" before `start`.
-        errors, last_error: unexpected exceptions since the start.
-        needs_restart: why it cannot host any more; "": it can.
+        build: the digest of the running code; "" before `start`.
+        errors, last_error: the number of unexpected exceptions since the start, and the latest.
+        needs_restart: why the node can no longer host, or "".
     """
 
     def __init__(self, broken: Callable[[str], None]) -> None:
@@ -40,7 +40,7 @@ class Health:
         self._tasks = TaskSet("watching for updates")
 
     async def start(self) -> None:
-        """Pins the code, and begins to watch."""
+        """Pins the source code and starts watching for updates."""
         stamp = source_code.installed_stamp()
         self.build = source_code.pin()
         loop = asyncio.get_running_loop()
@@ -79,7 +79,7 @@ class Health:
 
 
 class _Tracebacks(logging.Handler):
-    """Passes on unexpected exceptions: every part of a node logs them with their traceback."""
+    """Reports unexpected exceptions, which all components log with a traceback."""
 
     def __init__(self, failed: Callable[[BaseException], object]) -> None:
         super().__init__(logging.ERROR)

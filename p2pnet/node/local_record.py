@@ -1,4 +1,4 @@
-"""What a node says of itself to others, in its advert. Runs on trio."""
+"""This node's own member record. Runs on trio."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from p2pnet.node.nat.reachability import Reachability
 
 
 class LocalRecord:
-    """Changes what this node's advert says; the membership spreads it."""
+    """Updates this node's member record, which gossip then disseminates."""
 
     def __init__(self, network: Libp2pNetwork, gossip: Gossip, capabilities: Capabilities) -> None:
         self.capabilities = capabilities
@@ -30,24 +30,24 @@ class LocalRecord:
         return self.capabilities.hosting and self.capabilities.memory_bytes > 0
 
     def change(self, capabilities: Capabilities) -> None:
-        """Says this from now on, and the present addresses."""
+        """Publishes these capabilities, together with the current addresses."""
         self.capabilities = capabilities
         self._gossip.update_capabilities(capabilities)
 
     def grpc_started(self, grpc: str) -> None:
-        """gRPC listens at this "host:port"."""
+        """Publishes the gRPC server's "host:port"."""
         self.grpc = grpc
         self.addrs_changed()
 
     def addrs_changed(self) -> None:
-        """This machine has other addresses."""
+        """Publishes this machine's current addresses."""
         relayed = () if self._reach is None else self._reach.targets()
         own = grpc_targets(self._network.own_addrs(), self.grpc)
         self._gossip.update_grpc_targets((*relayed, *own))
         self.change(self.capabilities)
 
     def reach_changed(self, reach: Reachability) -> None:
-        """Others reach this node in another way."""
+        """Publishes the relays or port mapping through which peers now reach this node."""
         self._reach = reach
         self._network.announce_relays(reach.addrs())
         self.capabilities = replace(
@@ -60,26 +60,31 @@ class LocalRecord:
         self.addrs_changed()
 
     def gateways_changed(self, kinds: tuple[str, ...]) -> None:
-        """Nodes that need such a gateway are placed here, or moved away."""
+        """Publishes the attached gateways, so that VNodes that need one are placed here or moved
+        away.
+        """
         self.change(replace(self.capabilities, neighbours=kinds))
 
     def hosting_changed(self, hosting: bool, paused: bool | None = None) -> None:
-        """Whether this node hosts; `resumes` tells orchestrators that it does so again."""
-        said = self.capabilities
-        paused = said.paused if paused is None else paused
-        resumes = said.resumes + (hosting and not said.hosting)
-        self.change(replace(said, hosting=hosting, paused=paused, resumes=resumes))
+        """Publishes whether this node hosts. Incrementing `resumes` tells orchestrators that it is
+        back.
+        """
+        current = self.capabilities
+        paused = current.paused if paused is None else paused
+        resumes = current.resumes + (hosting and not current.hosting)
+        self.change(replace(current, hosting=hosting, paused=paused, resumes=resumes))
 
     async def measure(self, data_dir: Path) -> None:
-        """Measures this machine's speed in a separate process, which takes about a second."""
-        lent = self.capabilities
-        gflops = await measure_matmul_gflops(data_dir, threads=lent.threads)
-        share = min(1.0, lent.cpus / lent.threads)  # with fewer CPUs, the compute thread pauses
+        """Measures and publishes this machine's speed; the subprocess takes about a second."""
+        limits = self.capabilities
+        gflops = await measure_matmul_gflops(data_dir, threads=limits.threads)
+        # with fewer CPUs than threads, the compute thread throttles itself
+        share = min(1.0, limits.cpus / limits.threads)
         self.change(replace(self.capabilities, matmul_gflops=gflops * share))
 
 
 def grpc_targets(addrs: Sequence[str], grpc: str) -> tuple[str, ...]:
-    """gRPC's targets: the hosts that libp2p announces, with gRPC's port."""
+    """Combines the hosts that libp2p announces with gRPC's port."""
     if not grpc:
         return ()
     port = grpc.rpartition(":")[2]
@@ -87,6 +92,6 @@ def grpc_targets(addrs: Sequence[str], grpc: str) -> tuple[str, ...]:
 
 
 def hosts_of(addrs: Sequence[str]) -> list[str]:
-    """The hosts of multiaddrs, each once, as in "host:port"."""
+    """Returns the distinct hosts of multiaddrs, formatted for use in "host:port"."""
     hosts = dict.fromkeys(parse(addr).host for addr in addrs)
     return list(map(in_url, hosts))

@@ -1,10 +1,10 @@
-"""A program that prints how fast this machine or its GPU multiplies fp32 matrices, as JSON.
+"""A program that prints the fp32 matrix multiplication speed of this machine or its GPU, as JSON.
 
     python -m p2pnet.node.measure_flops           {"gflops": ...} of numpy
     python -m p2pnet.node.measure_flops cuda:0    {"title", "memory_bytes", "gflops"}, or {"error"}
 
-A starting node runs it as a separate process, because numpy and torch are large, and a driver
-may hang. The environment sets numpy's number of threads.
+A starting node runs it as a subprocess, because numpy and torch are large and a GPU driver may
+hang. The environment sets numpy's number of threads.
 """
 
 from __future__ import annotations
@@ -15,14 +15,14 @@ import time
 from collections.abc import Callable
 from typing import Any
 
-# On the CPU a product takes less than a millisecond, so that some are done between two turns of
-# other programs. With 512, a node that started on a busy machine was taken for 60 times slower.
+# On the CPU one product takes under a millisecond, so that some fit into a single time slice. With
+# size 512, a node that started on a busy machine measured 60 times too slow.
 CPU_SIZE, GPU_SIZE = 256, 4096
 SECONDS = 0.4
 
 
 def best_gflops(multiply: Callable[[], object], size: int, seconds: float) -> float:
-    """The best of all repetitions within `seconds`, as other programs can only slow it down."""
+    """Returns the fastest repetition within `seconds`, as other programs only add delay."""
     best_s = float("inf")
     end = time.perf_counter() + seconds
     while (start := time.perf_counter()) < end or best_s == float("inf"):

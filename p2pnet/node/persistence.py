@@ -1,7 +1,7 @@
-"""What a node keeps over a restart: its ports, other members, and DHT records.
+"""State that a node keeps across restarts: its ports, the members it knew, and DHT records.
 
-Members are stored as their own signed adverts. All of this is only hints: if a file is
-damaged or the disk is full, the node logs a warning and continues without.
+Members are stored as their signed member records. All of this is only a hint: if a file is damaged
+or the disk is full, the node logs a warning and continues without it.
 """
 
 from __future__ import annotations
@@ -32,13 +32,13 @@ from p2pnet.net.multiaddr import parse
 if TYPE_CHECKING:
     from trio_typing import TaskStatus  # libp2p installs trio-stubs, which hides trio's own
 
-# A starting node learns much within seconds, so it writes often at first.
+# A starting node learns a lot within seconds, so it saves often at first.
 SAVE_EVERY_S_MIN = 2.0
 SAVE_EVERY_S = 30.0
 QUIET_S = 1.0  # wait for related changes, to write them together
 # Writing a full store every 30 s would wear out a flash disk.
 SAVED_BYTES_PER_S_MAX = 128 << 10
-PEERS_EVERY_S = 3600.0  # also without changes, to update when members were last seen
+PEERS_EVERY_S = 3600.0  # even without changes, to update when members were last seen
 RESTORED_AT_ONCE = 512
 _CHOSEN_FROM_MAX = 4096
 
@@ -46,15 +46,16 @@ logger = logging.getLogger(__name__)
 
 
 class Ports:
-    """The free ports that a node picked, in a file. It uses them again if it can.
+    """Saves the ports that a node picked, so that it can reuse them.
 
-    Otherwise machines that were all off would not find each other, and join commands that were
-    printed before would lead nowhere.
+    Otherwise machines that were all offline could not find each other again, and join commands
+    printed earlier would stop working.
     """
 
     def __init__(self, file: Path) -> None:
         self._file = file
-        self._taken: dict[str, None] = {}  # by us, in this run: a port of IPv4 and IPv6 is two
+        # multiaddrs reused in this run; IPv4 and IPv6 ports are distinct
+        self._taken: dict[str, None] = {}
         try:
             self._known = read_ports(file)
         except ResourceError as error:
@@ -62,11 +63,11 @@ class Ports:
             self._known = {}
 
     async def reuse(self, what: str, addr: str) -> str:
-        """A multiaddr to listen on. Port 0 becomes that which the node had for `what`, if free."""
+        """Returns `addr` with port 0 replaced by the saved port for `what`, if that is free."""
         known = self._known.get(what, "")
         try:
             end = parse(addr)
-        except MalformedError:  # whoever listens says so
+        except MalformedError:  # the listener reports it
             return addr
         if end.port or not known.isdecimal() or not 0 < int(known) < 1 << 16:
             return addr
@@ -78,15 +79,15 @@ class Ports:
                 await listener.aclose()
         except OSError:
             logger.warning(
-                "port %s, on which this node was before, is taken now, so it picks another one: "
-                "join commands that it printed before do not lead here any more", known,
+                "this node's previous port %s is in use, so it picks another one: "
+                "join commands that it printed earlier no longer work", known,
             )  # fmt: skip
             return addr
         self._taken[wanted] = None
         return wanted
 
     async def save(self, ports: Mapping[str, int]) -> None:
-        """Writes down which ports the node has now, by what for."""
+        """Saves the current ports, by purpose."""
         now = {what: str(port) for what, port in ports.items()}
         if now == self._known:
             return
@@ -96,8 +97,8 @@ class Ports:
             logger.warning("%s; after a restart the node may have other ports", error)
 
 
-class _Pace:
-    """Decides when to write changes."""
+class _WriteSchedule:
+    """Debounces and rate-limits writes."""
 
     def __init__(self, now: float) -> None:
         self.pause_s = SAVE_EVERY_S_MIN
@@ -108,7 +109,7 @@ class _Pace:
         self._first_at: float | None = None  # time of the oldest unwritten change
 
     def due(self, changes: int, now: float) -> bool:
-        """Whether to write now. `changes`: the number of changes so far."""
+        """Whether to write now, given the number of changes so far."""
         if changes != self._seen:
             self._seen, self._seen_at = changes, now
         if changes == self._written:
@@ -119,7 +120,9 @@ class _Pace:
         return quiet and now >= self._written_at + self.pause_s
 
     def written(self, changes: int, now: float, size_bytes: int, *, done: bool) -> None:
-        """Records an attempt to write the state after `changes` changes; `done`: it succeeded."""
+        """Records an attempt to write the state after `changes` changes; `done` is whether it
+        succeeded.
+        """
         self._written_at = now
         self._first_at = None
         pause_s = min(2 * self.pause_s, SAVE_EVERY_S)
@@ -133,7 +136,7 @@ class _Pace:
 
 
 class SavedState:
-    """One node's stored members and records, in a directory that only it writes to."""
+    """Saves and restores a node's members and DHT records, in a directory that it alone writes."""
 
     def __init__(
         self,
@@ -155,14 +158,14 @@ class SavedState:
         self._now = now
         self._wall_ms = wall_ms
         self._restored = trio.Event()
-        self._records = _Pace(now())
-        self._peers = _Pace(now())
+        self._records = _WriteSchedule(now())
+        self._peers = _WriteSchedule(now())
         self._member_records: list[MemberRecord] = []  # as last written
         self._known: list[Known] = []  # as last read or chosen
         self._member_records_at = now() - PEERS_EVERY_S
         self._member_changes = 0
         gossip.watch(self._member_changed)
-        self._said: dict[Path, str] = {}
+        self._warned: dict[Path, str] = {}
 
     # At the start
 
@@ -179,14 +182,14 @@ class SavedState:
             )
             return []
         if dropped:
-            self._warn(self._peers_file, f"{self._peers_file} has {dropped} invalid adverts")
+            self._warn(self._peers_file, f"{self._peers_file} has {dropped} invalid member records")
         self._known = found
         return found
 
     async def restore_records(
         self, *, task_status: TaskStatus[None] = trio.TASK_STATUS_IGNORED
     ) -> None:
-        """Restores the DHT's records; calls `started()` once it has those nearest to us.
+        """Restores the DHT's records, and calls `started()` once those closest to this node are in.
 
         Verifying a record takes about a millisecond, and there may be many thousands.
         """
@@ -222,7 +225,7 @@ class SavedState:
     # While running
 
     async def run(self) -> None:
-        """Writes changes from time to time, until cancelled."""
+        """Saves changes periodically, until cancelled."""
         while True:
             await trio.sleep(QUIET_S)
             now = self._now()
@@ -250,7 +253,7 @@ class SavedState:
         self._known = chosen
         member_records = [peer.member_record for peer in chosen]
         data, done = b"", True
-        # Never overwritten by an empty list: this node may only be cut off for a moment.
+        # Never overwrite with an empty list: this node may be only briefly disconnected.
         if chosen and (
             member_records != self._member_records or now >= self._member_records_at + PEERS_EVERY_S
         ):
@@ -275,11 +278,11 @@ class SavedState:
         except ResourceError as error:
             self._warn(file, f"{error}; the node continues and retries")
             return False
-        self._said.pop(file, None)
+        self._warned.pop(file, None)
         return True
 
     def _warn(self, file: Path, what: str) -> None:
-        """Logs a warning, but not again before a write has succeeded."""
-        if self._said.get(file) != what:
-            self._said[file] = what
+        """Logs a warning, but does not repeat it until a write has succeeded."""
+        if self._warned.get(file) != what:
+            self._warned[file] = what
             logger.warning("%s", what)

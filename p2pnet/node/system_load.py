@@ -1,4 +1,4 @@
-"""Observes what else this machine does, and gives other programs precedence."""
+"""Monitors CPU load, battery and metered connections, and lowers this process's priority."""
 
 from __future__ import annotations
 
@@ -22,14 +22,15 @@ _ASK_S = 2
 _ASK_AGAIN_S = 60.0
 
 NICENESS_MAX = 19  # the lowest priority
-# Of everything but computing: peers take a node for dead that does not answer for seconds.
+# For all threads except the compute thread. Not the lowest, because peers declare a node failed if
+# it does not answer for seconds.
 NICENESS = 10
 
 
 def lower_priority() -> None:
-    """Gives this process a low priority for the CPU, and the lowest for the disk.
+    """Gives this process a low CPU priority and the lowest I/O priority.
 
-    Call it before starting any thread: on Linux each has its own.
+    Call it before starting any thread, because on Linux each thread has its own priority.
     """
     with suppress(OSError):
         os.nice(NICENESS)
@@ -37,18 +38,19 @@ def lower_priority() -> None:
 
 
 class MachineMonitor:
-    """Each call says what the machine has done since the last one.
+    """Samples the machine's state. Low-priority programs, such as this one, do not count as load.
 
-    Programs of a low priority, such as this one, do not count as busy. `members`: of the swarm.
+    Args:
+        members: returns the swarm's members.
     """
 
     def __init__(self, members: Callable[[], Sequence[Member]]) -> None:
         self._members = members
-        self._line = _Line()
+        self._connection = _MeteredCheck()
         self._before = _cpu_s()
 
     def __call__(self) -> MachineState:
-        """See the class."""
+        """Returns the current state, with the CPU load averaged since the last call."""
         before, now = self._before, _cpu_s()
         self._before = now
         others, passed = (late - early for early, late in zip(before, now, strict=True))
@@ -57,7 +59,7 @@ class MachineMonitor:
             on_battery=_is_on_battery(),
             busy=min(1.0, max(0.0, others) / passed) if passed > 0 else 0.0,
             minute=60 * at.tm_hour + at.tm_min,
-            metered=self._line.is_metered(),
+            metered=self._connection.is_metered(),
             others=any(map(_hosts_elsewhere, self._members())),
         )
 
@@ -71,9 +73,9 @@ def _hosts_elsewhere(member: Member) -> bool:
 
 
 def _cpu_s() -> tuple[float, float]:
-    """The CPU time of other programs, and all of it, idle or not."""
+    """Returns the CPU time of other programs, and the total including idle time."""
     times = psutil.cpu_times()
-    # Linux has that of virtual machines also in `user` and `nice`.
+    # Linux also counts guest time in `user` and `nice`.
     twice = getattr(times, "guest", 0.0) + getattr(times, "guest_nice", 0.0)
     return system.other_programs_cpu_s(times), sum(times) - twice
 
@@ -85,21 +87,23 @@ def _is_on_battery() -> bool:
         except (AttributeError, OSError, RuntimeError, ValueError):  # none, or not readable
             return False
         return battery is not None and battery.power_plugged is False
-    # Drivers name them as they like; those with the scope "Device" are a mouse's, for example.
-    own = [it for it in _SUPPLIES.glob("*") if _read(it / "scope") != "Device"]
-    batteries = [it for it in own if _read(it / "type") in ("Battery", "UPS")]
-    plugged = any(_read(it / "online") in ("1", "2") for it in own if it not in batteries)
-    return not plugged and any(_read(it / "status") == "Discharging" for it in batteries)
+    # Drivers choose arbitrary names. Supplies with the scope "Device" belong to peripherals.
+    own = [supply for supply in _SUPPLIES.glob("*") if _read(supply / "scope") != "Device"]
+    batteries = [supply for supply in own if _read(supply / "type") in ("Battery", "UPS")]
+    plugged = any(
+        _read(supply / "online") in ("1", "2") for supply in own if supply not in batteries
+    )
+    return not plugged and any(_read(battery / "status") == "Discharging" for battery in batteries)
 
 
 def _read(file: Path) -> str:
     return system.read_kernel(file).strip()
 
 
-class _Line:
-    """Whether this machine's connection is metered: on Linux, NetworkManager knows."""
+class _MeteredCheck:
+    """Asks NetworkManager, on Linux, whether this machine's connection is metered."""
 
-    _METERED = ("u 1", "u 3")  # yes, and probably
+    _METERED = ("u 1", "u 3")  # "yes" and "guessed yes"
     _ASK = (
         *("busctl", "--system", "--auto-start=no", f"--timeout={_ASK_S}", "get-property"),
         *("org.freedesktop.NetworkManager", "/org/freedesktop/NetworkManager"),
@@ -111,7 +115,7 @@ class _Line:
         self._ask_at = 0.0
 
     def is_metered(self) -> bool:
-        """Asks; False where nobody can tell, who is not asked again for a while."""
+        """Returns False if NetworkManager does not answer, and then skips the query for a while."""
         if not system.IS_LINUX or time.monotonic() < self._ask_at:
             return False
         try:
@@ -120,7 +124,7 @@ class _Line:
                 stderr=subprocess.DEVNULL, timeout=2 * _ASK_S, check=True,
             )  # fmt: skip
         except (OSError, subprocess.SubprocessError):
-            if self._metered:  # it may only be starting again
+            if self._metered:  # NetworkManager may just be restarting
                 self._metered = False
                 return True
             self._ask_at = time.monotonic() + _ASK_AGAIN_S

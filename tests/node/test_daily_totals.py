@@ -35,14 +35,14 @@ def test_a_damaged_file_counts_as_nothing(saved: bytes) -> None:
 async def test_only_time_in_which_others_may_ask_is_lent(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(daily_totals, "LOOK_EVERY_S", 0.01)
+    monkeypatch.setattr(daily_totals, "SAMPLE_EVERY_S", 0.01)
     looks = 0
     enough = trio.Event()
 
     def look() -> dict[str, float]:
         nonlocal looks
         looks += 1
-        if looks > 2 * daily_totals.LOOKS_TO_SAVE + 3:  # it was written down twice
+        if looks > 2 * daily_totals.SAMPLES_PER_SAVE + 3:  # it was written down twice
             enough.set()
         return {"steps": 7}
 

@@ -243,7 +243,7 @@ async def test_hints_of_providers_are_kept_too(tmp_path: Path) -> None:
 
 def when_written(changes: list[float], until_s: float, *, size_bytes: int = 1000) -> list[float]:
     """When a file is written that changes at these times."""
-    pace, written = persistence._Pace(0.0), []
+    pace, written = persistence._WriteSchedule(0.0), []
     for step in range(round(until_s)):
         now = float(step)
         count = sum(at <= now for at in changes)
@@ -272,7 +272,7 @@ def test_what_never_rests_is_written_too_and_what_is_large_rarely() -> None:
 
 
 def test_what_could_not_be_written_is_tried_again() -> None:
-    pace = persistence._Pace(0.0)
+    pace = persistence._WriteSchedule(0.0)
     assert pace.due(1, 10.0) is False  # it has only just changed
     assert pace.due(1, 12.0)
     pace.written(1, 12.0, 0, done=False)

@@ -1,4 +1,4 @@
-"""`p2pnet service-file`: a file with which systemd or launchd starts a node with the machine."""
+"""`p2pnet service-file`: prints a systemd unit or launchd job that starts a node at boot."""
 
 from __future__ import annotations
 
@@ -44,15 +44,15 @@ _HOW = {
     help="The node's configuration. Default: config.toml in the data directory.",
 )  # fmt: skip
 def service_file(kind: str, data_dir: Path, config: Path | None) -> None:
-    """Print a service file, with which systemd or launchd starts a node with the machine.
+    """Print a systemd or launchd file that starts a node at boot.
 
-    Where to save it is said on standard error. Flags for the node belong into its configuration:
-    see `p2pnet config show`.
+    Instructions for installing it go to standard error. Put the node's flags in its configuration
+    file; see `p2pnet config show`.
     """
     flags = ["--data-dir", str(data_dir.expanduser().absolute())]
     if config is not None:
         flags += ["--config", str(config.expanduser().absolute())]
-    join.make_context("p2pnet join", list(flags))  # a wrong configuration is reported now
+    join.make_context("p2pnet join", list(flags))  # reports an invalid configuration now
     command = [*_program(), "join", *flags]
     click.echo(_unit(command) if kind == "systemd" else _plist(command), nl=False)
     click.echo(_HOW[kind], err=True)
@@ -68,7 +68,7 @@ def _unit(command: list[str]) -> str:
 
 
 def _quoted(word: str) -> str:
-    """A word of a command as systemd reads it (systemd.service(5), "Command lines")."""
+    """Quotes a command's argument for systemd (systemd.service(5), "Command lines")."""
     for special, escaped in (("\\", "\\\\"), ('"', '\\"'), ("%", "%%"), ("$", "$$")):
         word = word.replace(special, escaped)
     return f'"{word}"' if not word.isprintable() or set(word) & set(" \\\"';") else word

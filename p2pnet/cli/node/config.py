@@ -1,4 +1,4 @@
-"""`p2pnet config show`: what `join` would use, and where that is said."""
+"""`p2pnet config show`: the settings that `join` would use, and their sources."""
 
 from __future__ import annotations
 
@@ -18,20 +18,29 @@ def config() -> None:
 @config.command(context_settings={"ignore_unknown_options": True})
 @click.argument("flags", nargs=-1, type=click.UNPROCESSED, metavar="[FLAGS OF JOIN]")
 def show(flags: tuple[str, ...]) -> None:
-    """Show the value of each of `join`'s flags, and where it comes from.
+    """Show the value of each `join` flag, and its source.
 
-    The first that has a value counts: flag, environment, the configuration file, remembered (from
-    the last run; `join --forget` drops it), default.
+    In order of precedence, the sources are: flag, environment, the configuration file, remembered
+    (from the last run; `join --forget` drops it), default.
 
     JSON: a list of {"key", "value", "from"}; `from` is one of these words, or the file's path.
     """
     refuse_repeats(click.Context(join, info_name="p2pnet join"), list(flags))
     context = join.make_context("p2pnet join", list(flags))
-    found = [it for it in settings_of(context) if it.key != "json"]
+    found = [setting for setting in settings_of(context) if setting.key != "json"]
     if context.params["as_json"]:
-        print_json([{"key": it.key, "value": it.value, "from": it.source} for it in found])
+        print_json(
+            [
+                {"key": setting.key, "value": setting.value, "from": setting.source}
+                for setting in found
+            ]
+        )
         return
-    for it in found:
-        value = " ".join(map(str, it.value)) if isinstance(it.value, list | tuple) else it.value
+    for setting in found:
+        value = (
+            " ".join(map(str, setting.value))
+            if isinstance(setting.value, list | tuple)
+            else setting.value
+        )
         shown = "" if value is None else str(value).lower() if value in (True, False) else value
-        click.echo(f"{it.key:15} {shown!s:32} {it.source}")
+        click.echo(f"{setting.key:15} {shown!s:32} {setting.source}")

@@ -1,7 +1,7 @@
-"""The file that says what `join`'s flags can say: `config.toml` in the data dir, or `--config`.
+"""The configuration file for `join`'s flags: `config.toml` in the data dir, or `--config`.
 
-Flags go before environment variables, these before the file, the file before the flags that are
-remembered from the last run, and these before defaults.
+In order of precedence: flags, environment variables, the file, the flags remembered from the last
+run, defaults.
 """
 
 from __future__ import annotations
@@ -26,14 +26,14 @@ from p2pnet.errors import MalformedError, P2PNetError, UsageError
 
 NAME = "config.toml"
 BYTES_MAX = 1 << 20
-# Variables that the defaults of these options read, or what uses them.
+# Environment variables that these options read through their defaults or later, not through click.
 _VARIABLES = {"bootstrap": "P2PNET_BOOTSTRAP", "data_dir": "P2PNET_DATA_DIR"}
 FLAG, ENVIRONMENT, REMEMBERED, DEFAULT = "flag", "environment", "remembered", "default"
 _SOURCES = "p2pnet.sources"  # in a context's `meta`
 
 
 def config_option(command: F) -> F:
-    """--config and --forget, for a `ConfigurableCommand` command."""
+    """Adds --config and --forget to a `ConfigurableCommand`."""
     command = cli_option(
         "--forget", type=click.Choice([saved_flags.ALL, *saved_flags.KEYS]), multiple=True,
         metavar="FLAG|all", advanced=True, expose_value=False,
@@ -48,7 +48,7 @@ def config_option(command: F) -> F:
 
 @dataclass(frozen=True, slots=True)
 class _Sources:
-    """What the command line, the file at `path` and the last run say, by parameter name."""
+    """The values from the command line, the file at `path` and the last run, by parameter name."""
 
     given: Mapping[str, Any]
     path: Path | None
@@ -56,12 +56,12 @@ class _Sources:
     last_run: saved_flags.Flags  # by key
 
     def of_default_map(self, name: str) -> str:
-        """Where a value in click's default map comes from."""
+        """Returns the source of a value in click's default map."""
         return str(self.path) if name in self.in_file else REMEMBERED
 
 
 class ConfigurableCommand(click.Command):
-    """A command whose options may also be in the file, or remembered."""
+    """A command whose options may also come from the configuration file or from the last run."""
 
     def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
         """See click."""
@@ -93,7 +93,9 @@ class ConfigurableCommand(click.Command):
             raise UsageError(f"{error.message.rstrip('.')}{_how_to_forget(_key(param))}") from None
 
     def invoke(self, ctx: click.Context) -> Any:
-        """See click. An error about a remembered flag says so, as the user has not typed it."""
+        """Runs the command. An error about a remembered flag points that out, since the user did
+        not type it.
+        """
         try:
             return super().invoke(ctx)
         except P2PNetError as error:
@@ -111,7 +113,7 @@ class ConfigurableCommand(click.Command):
             super().format_epilog(ctx, formatter)
 
     def _read_sources(self, given: Mapping[str, Any]) -> _Sources:
-        if "config" in given:  # an empty name is refused by click
+        if "config" in given:  # click rejects an empty name
             path = Path(given["config"]).expanduser() if given["config"] else None
             in_file = {} if path is None else read_config(path, self)
             return _Sources(given, path, in_file, _last_run(given, _data_dir(given, in_file)))
@@ -122,10 +124,10 @@ class ConfigurableCommand(click.Command):
             if not os.path.exists(path):
                 raise UsageError(f"{path} does not exist{_how_to_forget('config')}")
             in_file = read_config(path, self)
-            in_file.pop("data_dir", None)  # it has led to this one
+            in_file.pop("data_dir", None)  # the remembered path was found in the current data dir
             return _Sources(given, path, in_file, last_run)
         path = data_dir / NAME
-        if not os.path.exists(path):  # also for a name that is too long
+        if not os.path.exists(path):  # also false for a name that is too long
             return _Sources(given, None, {}, last_run)
         if "data_dir" in (in_file := read_config(path, self)):
             raise UsageError(f"{path}: data-dir can only be in a file that --config names")
@@ -144,15 +146,15 @@ def _last_run(given: Mapping[str, Any], data_dir: Path) -> saved_flags.Flags:
 
 
 def _how_to_forget(key: str) -> str:
-    """The end of an error message about a remembered flag."""
+    """Returns the hint to append to an error about a remembered flag."""
     return f" (--{key} is remembered from the last run: give another value, or --forget {key})"
 
 
 def read_config(path: Path, command: click.Command) -> dict[str, Any]:
-    """The file's values by the names of the command's parameters, as click takes them.
+    """Returns the file's values by parameter name, in the form that click expects.
 
     Raises:
-        UsageError: it cannot be read, is not TOML, or has a key or a kind of value that it may not.
+        UsageError: the file is unreadable, is not TOML, or has an unknown key or a wrong type.
     """
     data = read_whole(path, BYTES_MAX)
     if data is None:
@@ -163,7 +165,7 @@ def read_config(path: Path, command: click.Command) -> dict[str, Any]:
         raise UsageError(f"{path}: {error}") from None
     except (tomllib.TOMLDecodeError, RecursionError) as error:
         raise UsageError(
-            f'{path} is not valid TOML: {error}; texts need quotes, as in memory = "4GiB"'
+            f'{path} is not valid TOML: {error}; strings need quotes, as in memory = "4GiB"'
         ) from None
     options = {_key(option): option for option in _options(command)}
     values = {}
@@ -177,21 +179,21 @@ def read_config(path: Path, command: click.Command) -> dict[str, Any]:
 
 
 def _as_given(path: Path, key: str, value: object, option: click.Option) -> object:
-    """A value as the command line would have it, so that both are read alike."""
+    """Converts a TOML value to its command-line form, so that both are parsed alike."""
     if isinstance(value, bool):
         if option.is_flag:
             return value
         if isinstance(option.flag_value, str) and value:
-            return option.flag_value  # as a flag that may stand without a value
+            return option.flag_value  # for a flag whose value is optional
     elif option.is_flag:
         raise UsageError(f"{path}: {key} is either true or false")
     elif option.multiple:
         several = value if isinstance(value, list) else [value]
-        if all(_is_plain(it) for it in several):
-            return [str(it) for it in several]
+        if all(_is_plain(item) for item in several):
+            return [str(item) for item in several]
     elif _is_plain(value):
         return str(value)
-    raise UsageError(f"{path}: {key} takes what --{key} takes, as a text or a number")
+    raise UsageError(f"{path}: {key} takes what --{key} takes, as a string or a number")
 
 
 def _is_plain(value: object) -> bool:
@@ -200,11 +202,11 @@ def _is_plain(value: object) -> bool:
 
 @dataclass(frozen=True, slots=True)
 class Setting:
-    """The value of one flag.
+    """The effective value of one flag.
 
     Attributes:
         source: flag, environment, the file's path, remembered or default.
-        replaces: the value of the last run, if the file has another; else None.
+        replaces: the last run's value, if the file overrides it; else None.
     """
 
     key: str
@@ -233,7 +235,7 @@ def settings_of(context: click.Context) -> list[Setting]:
             replaces = None if before == value else before
             setting = Setting(key, value, sources.of_default_map(name), replaces)
         else:
-            written = option.default  # as people write it, such as 64GiB
+            written = option.default  # in its readable form, such as 64GiB
             value = written if isinstance(written, str) else context.params[name]
             value = str(value) if isinstance(value, Path) else value
             setting = Setting(key, value, DEFAULT)
@@ -242,7 +244,7 @@ def settings_of(context: click.Context) -> list[Setting]:
 
 
 def _options(command: click.Command) -> list[click.Option]:
-    """Those that the file may have."""
+    """Returns the options that the file may set."""
     options = (param for param in command.params if isinstance(param, click.Option))
     return [param for param in options if param.expose_value and not param.hidden]
 

@@ -1,4 +1,4 @@
-"""`p2pnet doctor`: says what keeps a node on this machine from working."""
+"""`p2pnet doctor`: diagnoses problems with a node on this machine."""
 
 from __future__ import annotations
 
@@ -13,12 +13,13 @@ from p2pnet.errors import P2PNetError, RefusedError, UsageError
 @click.command()
 @client_options
 def doctor(common: CommonOptions) -> None:
-    """Check this machine, the peers to start from, and the running node, if any.
+    """Check this machine, its bootstrap peers and the running node.
 
-    It looks at clock, disk, memory, ports and device, and says what to do. A running node has
-    members dial its ports, and sends test connections through its relays and to those that it
-    relays for. The peers to start from are that node's, or those that `join` would take, unless
-    --bootstrap names others. Exits with 1 if something keeps a node from working.
+    Checks the clock, disk, memory, ports and compute device, and suggests fixes. If a node is
+    running, members dial its ports, and it sends test connections through its relays and to the
+    peers that it relays for. The bootstrap peers checked are those of --bootstrap, else the running
+    node's, else those that `join` would use. Exits with 1 if a problem prevents a node from
+    working.
 
     JSON: a list of {"check", "ok", "fatal", "detail", "advice"}.
     """
@@ -37,7 +38,7 @@ def doctor(common: CommonOptions) -> None:
             try:
                 checked = client.run(client.session.ask_node(CheckReachRequest()))
                 sources, tests = list(checked.bootstrap), list(examine.of_reach(checked))
-            except RefusedError:  # it runs an earlier version
+            except RefusedError:  # the node runs an older version
                 checked, tests = CheckReachReply(), []
             found += examine.of_swarm(info.peer_id, members, announces=checked.announces) + tests
     except UsageError:
@@ -51,17 +52,17 @@ def doctor(common: CommonOptions) -> None:
     except P2PNetError as error:
         found.append(examine.Finding("config", str(error), "`p2pnet join` refuses it", fatal=True))
     lines = (
-        f"{'✗' if it.fatal else '!' if it.advice else '✓'} {it.check}: {it.detail}"
-        + (f" → {it.advice}" if it.advice else "")
-        for it in found
+        f"{'✗' if finding.fatal else '!' if finding.advice else '✓'} "
+        f"{finding.check}: {finding.detail}" + (f" → {finding.advice}" if finding.advice else "")
+        for finding in found
     )
-    common.print([it.json() for it in found], lines)
-    if any(it.fatal for it in found):
+    common.print([finding.json() for finding in found], lines)
+    if any(finding.fatal for finding in found):
         raise click.exceptions.Exit(1)
 
 
 def _sources_of_join(data_dir: Path) -> tuple[str, ...]:
-    """The bootstrap sources of a plain `join`: those of its configuration, or remembered."""
+    """Returns the bootstrap sources that a plain `join` would use: configured or remembered."""
     from p2pnet.cli.node.join import join
 
     return tuple(

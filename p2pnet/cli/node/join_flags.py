@@ -1,4 +1,4 @@
-"""What `join` makes of its settings: the peers to start from, and the flags to remember."""
+"""Derives the bootstrap peers and the flags to remember from `join`'s settings."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ logger = logging.getLogger(__name__)
 
 
 def is_authority(member_source: str) -> bool:
-    """Whether a value of --members is an authority's key, and not a file."""
+    """Whether a value of --members is an authority's key rather than a file."""
     return is_peer_id(member_source) and not os.path.exists(member_source)
 
 
@@ -26,8 +26,8 @@ class JoinFlags:
     """The settings of one run of `join`.
 
     Attributes:
-        sources: the bootstrap sources that are given; none for the default list.
-        recalled: the flags that apply because they are remembered.
+        sources: the bootstrap sources; empty for the default list.
+        recalled: the flags taken from the last run.
     """
 
     def __init__(
@@ -43,21 +43,21 @@ class JoinFlags:
         }
 
     def durable_sources(self) -> list[str]:
-        """`sources`, as they can be read again after `read_peers`."""
+        """Returns `sources` in a form that can be reread later. Call `read_peers` first."""
         return sources.durable(self.sources, self._peers)
 
     def read_peers(self) -> sources.Bootstrap:
         """Reads the bootstrap sources, and logs their problems.
 
-        A node that has run before starts even if a list cannot be read, as before the network is
-        up: it has its former members, and reads the list again.
+        A node that has run before starts even if a list is unreadable, for example before the
+        network is up. It knows its former members, and rereads the list later.
 
         Raises:
-            UsageError: a source is invalid, or has flags that the user may take to apply.
+            UsageError: a source is invalid, or contains flags that would silently have no effect.
         """
         if "bootstrap" in self.recalled:
             peers = sources.read_all(self.sources, "all")
-        else:  # mistakes in what was just typed are errors
+        else:  # mistakes in newly typed sources are errors
             has_run = os.path.exists(self._data_dir / "peers")
             peers = sources.read_all(self.sources, "remote" if has_run else "none")
         self._peers = peers
@@ -91,11 +91,11 @@ class JoinFlags:
             logger.warning("%s; the next `p2pnet join` needs this run's flags again", error)
 
     def _durable(self, setting: Setting, service_id: str) -> object:
-        """A value that means the same in another working directory."""
+        """Returns the value in a form that does not depend on the working directory."""
         values = saved_flags.texts_of(setting.value)
         match setting.key:
             case "service":
-                return service_id  # the node keeps the list itself, so the file may go
+                return service_id  # the node stores the manifest itself, so the file may be deleted
             case "bootstrap":
                 return self.durable_sources()
             case "config":
@@ -109,7 +109,7 @@ class JoinFlags:
         return setting.value
 
     def notes(self) -> Iterator[str]:
-        """What applies although it is not on the command line."""
+        """Describes the settings that apply although they are not on the command line."""
         if self.recalled:
             yield f"Remembered from the last run: {saved_flags.as_typed(self.recalled)}"
             yield "`p2pnet join --forget FLAG` drops one of these, `--forget all` all."

@@ -74,7 +74,7 @@ class JoinOutput(NodeListener):
     def addrs_changed(self, addrs: Sequence[str]) -> None:
         """See `NodeListener`."""
         heading, *commands = self._own_invitation(addrs)
-        text = f"This machine has other addresses now. {heading}"
+        text = f"This machine's addresses have changed. {heading}"
         self._print({"event": "moved", "addrs": list(addrs)}, [text, *commands])
 
     def reachability_changed(
@@ -91,10 +91,10 @@ class JoinOutput(NodeListener):
 
     def pause_changed(self, reason: str) -> None:
         """See `NodeListener`."""
-        row, text = {"event": "resumed"}, "Lending again."
+        row, text = {"event": "resumed"}, "Hosting again."
         if reason:
             row = {"event": "paused", "reason": reason}
-            text = f"Paused: {reason}. `p2pnet resume` lends anyway."
+            text = f"Paused: {reason}. `p2pnet resume` overrides this."
         print_last(json.dumps(row) if self._as_json else text)
 
     def event(self, name: str, line: str) -> None:
@@ -103,12 +103,12 @@ class JoinOutput(NodeListener):
             self._log_event(name, line)
 
     def leaving(self) -> None:
-        """From now on, what is printed follows the live rows."""
+        """Freezes the live rows, so that further output appears below them."""
         if self._live is not None:
             self._live.end()
 
     def close(self) -> None:
-        """Ends what is beside the node."""
+        """Closes the live view."""
         if self._live is not None:
             self._live.close()
 
@@ -138,10 +138,10 @@ class JoinOutput(NodeListener):
         yield f"This machine is PNode {info.peer_id} ({name}{short(info.peer_id)})."
         yield from self._flags.notes()
         if info.starts_new_network:
-            yield "There are no peers to start from, so this is the first node of a new swarm."
+            yield "There are no bootstrap peers, so this is the first node of a new swarm."
         if info.device != CPU:
             yield f"It computes on {info.device}."
-        yield _scope(info.service) if can_compute() else f"It hosts nothing: {NEEDS_TORCH}."
+        yield _scope(info.service) if can_compute() else f"It hosts nothing, since {NEEDS_TORCH}."
         yield from self._own_invitation(info.addrs)
         if info.starts_new_network and _are_local(info.addrs):
             yield (
@@ -166,7 +166,7 @@ class JoinOutput(NodeListener):
 
 
 def _are_local(addrs: Sequence[str]) -> bool:
-    """Whether only a local network reaches these addresses; loopback speaks for itself."""
+    """Whether these addresses are all private, but not all loopback, which needs no explanation."""
     hosts = [parse(addr).host for addr in addrs]
     return all(map(is_private, hosts)) and not all(map(is_loopback, hosts))
 

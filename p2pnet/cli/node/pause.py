@@ -1,4 +1,4 @@
-"""`p2pnet pause` and `p2pnet resume`: the machine's owner needs it, or lends it again."""
+"""`p2pnet pause` and `p2pnet resume`: stop and restart computing for others."""
 
 from __future__ import annotations
 
@@ -23,21 +23,21 @@ TIMEOUT_S = 60.0
 @data_dir_option
 @json_option
 def pause(for_s: float | None, data_dir: Path, as_json: bool) -> None:
-    """Have this machine for yourself: the local node computes nothing for others.
+    """Stop computing for others, to free this machine for yourself.
 
-    Its VNodes move to other peers. It stays a member of the swarm.
+    The local node's VNodes move to other peers. It remains a member of the swarm.
 
-    JSON: as of `p2pnet drain`; `left` counts VNodes that wait for another host.
+    JSON: the same as `p2pnet drain`; `left` counts the VNodes that wait for another host.
     """
     from p2pnet.v1 import control_pb2
 
     if for_s == 0:
-        raise UsageError("a pause lasts some time: use for example --for 2h, or leave --for out")
+        raise UsageError("--for must be longer than zero: use for example --for 2h, or omit it")
     request = control_pb2.PauseRequest(for_s=for_s or 0)
     with query(data_dir) as client:
         reply = client.run(client.session.ask_node(request, TIMEOUT_S))
     drained = json.loads(reply.json)
-    text = f"Paused. {drained['moved']} VNodes moved away; `p2pnet resume` lends again."
+    text = f"Paused. {drained['moved']} VNodes moved away; `p2pnet resume` ends the pause."
     if drained["left"]:
         text += f"\n{drained['left']} VNodes wait until there is another host for them."
     print_result(drained, as_json, text)
@@ -47,7 +47,7 @@ def pause(for_s: float | None, data_dir: Path, as_json: bool) -> None:
 @data_dir_option
 @json_option
 def resume(data_dir: Path, as_json: bool) -> None:
-    """Lend this machine again, after `pause` or `drain`, or although it is busy.
+    """Resume hosting after `pause`, `drain` or an automatic pause.
 
     JSON: {"paused": false}.
     """
@@ -55,4 +55,4 @@ def resume(data_dir: Path, as_json: bool) -> None:
 
     with query(data_dir) as client:
         client.run(client.session.ask_node(control_pb2.ResumeRequest(), TIMEOUT_S))
-    print_result({"paused": False}, as_json, "The node takes VNodes again.")
+    print_result({"paused": False}, as_json, "The node accepts VNodes again.")

@@ -20,13 +20,14 @@ _PURGE_CHECKS: Slot[Callable[[Path], None]] = Slot("purge check")
 
 
 @click.command()
-@click.option("--yes", is_flag=True, help="Do not ask.")
+@click.option("--yes", is_flag=True, help="Do not ask for confirmation.")
 @data_dir_option
 @json_option
 def purge(yes: bool, data_dir: Path, as_json: bool) -> None:
-    """Delete all that p2pnet has left on this machine, and nothing else.
+    """Delete all of p2pnet's data on this machine, and nothing else.
 
-    The node must have left. Its identity and keys are deleted, too.
+    The node must be stopped. Its identity and keys are deleted too.
+
     JSON: {"deleted", "size_bytes"}.
     """
     from p2pnet.base.datadir import DataDir, why_inaccessible
@@ -39,18 +40,18 @@ def purge(yes: bool, data_dir: Path, as_json: bool) -> None:
     files = find_owned_files(data.path)
     config = data.path / NAME
     if files and config.is_file():
-        with suppress(UsageError):  # then it is another program's
+        with suppress(UsageError):  # an invalid file belongs to another program
             read_config(config, join)
             files.append(config)
     size_bytes = sum(path.lstat().st_size for path in files)
     if files:
-        data.open()  # or says that a node is running
+        data.open()  # raises if a node is running
         try:
             if (data.path / "gateway").is_dir():
                 for check_stopped in _PURGE_CHECKS.values():
                     check_stopped(data.path)
             if not yes:
-                _ask(data.path, files, format_size(size_bytes))
+                _confirm(data.path, files, format_size(size_bytes))
             delete(data.path, files)
         finally:
             data.close()
@@ -63,7 +64,7 @@ def purge(yes: bool, data_dir: Path, as_json: bool) -> None:
     print_result({"deleted": len(files), "size_bytes": size_bytes}, as_json, text)
 
 
-def _ask(path: Path, files: list[Path], size: str) -> None:
+def _confirm(path: Path, files: list[Path], size: str) -> None:
     question = f"Delete {len(files)} files ({size}) of p2pnet in {path}?"
     if path / "owner" in files:
         question += (
@@ -71,8 +72,8 @@ def _ask(path: Path, files: list[Path], size: str) -> None:
         )
     try:
         agreed = click.confirm(question, err=True)
-    except click.Abort:  # there is nobody to answer
+    except click.Abort:  # standard input is closed
         click.echo("", err=True)
         agreed = False
     if not agreed:
-        raise UsageError("nothing was deleted; --yes deletes without a question")
+        raise UsageError("nothing was deleted; --yes skips the confirmation")

@@ -1,7 +1,7 @@
-"""The flags that `join` remembers in the data dir, so that a plain `join` runs the node as before.
+"""The flags that `join` saves in the data dir, so that a plain `join` runs the node as before.
 
-They say which swarm it joins, whom it serves and what it contributes. Flags that open endpoints or
-lift limits (--api, --dashboard, --dedicated), and those for output, count for one run.
+They select its name, its swarm, whom it serves and its resource limits. Flags that open endpoints
+or lift limits (--api, --dashboard, --dedicated), and output flags, apply to one run only.
 """
 
 from __future__ import annotations
@@ -23,14 +23,14 @@ KEYS = (
     "disk", "bandwidth-up", "bandwidth-down", "relay", "hours", "device", "name",
 )  # fmt: skip
 
-Flags = Mapping[str, object]  # by key; True, a text or a list of texts, as in config.toml
+Flags = Mapping[str, object]  # by key; True, a string or a list of strings, as in config.toml
 
 
 def read(data_dir: Path) -> Flags:
-    """The flags of the last run in a data dir.
+    """Returns the flags of the last run in a data dir.
 
     Raises:
-        ResourceError: they cannot be read. A node must not start without its restrictions.
+        ResourceError: they are unreadable. A node must not start without its restrictions.
     """
     path = data_dir / NAME
     try:
@@ -59,19 +59,19 @@ def read(data_dir: Path) -> Flags:
 
 
 def write(data_dir: Path, flags: Flags) -> None:
-    """Replaces what is remembered; raises ResourceError."""
+    """Replaces the saved flags; raises ResourceError."""
     path, data = data_dir / NAME, json.dumps(flags, indent=2).encode() + b"\n"
     if (flags or path.exists()) and read_whole(path, BYTES_MAX) != data:
         write_whole(path, data)
 
 
 def texts_of(value: object) -> list[str]:
-    """The values of a flag, which may be repeatable."""
+    """Returns a flag's values as a list, whether or not it is repeatable."""
     return [str(text) for text in (value if isinstance(value, list) else [value])]
 
 
 def as_typed(flags: Flags) -> str:
-    """Flags as on a command line."""
+    """Formats flags as a command line."""
     words = []
     for key, value in flags.items():
         for text in texts_of(value):

@@ -33,8 +33,8 @@ TRACE_BYTES_MAX = 32 << 20
 _ABOUT_MEMBERS = ("member_came", "member_failed", "member_left")
 
 
-class _Room:
-    """The size limit of a trace, in characters, over all members."""
+class _Budget:
+    """The remaining size budget of a trace, in characters, shared by all members."""
 
     def __init__(self, left: int) -> None:
         self._left = left
@@ -46,7 +46,7 @@ class _Room:
 
 
 class TraceRole(Role):
-    """Serves `PNode/Events`, and collects traces. Runs on the gRPC thread."""
+    """Serves `PNode.Events` and `Control.Trace`. Runs on the gRPC thread."""
 
     def __init__(self, node: NodeContext, roles: Roles) -> None:
         self._swarm = roles.find(Peers)
@@ -66,15 +66,15 @@ class TraceRole(Role):
         """Collects a network's events from all members."""
         me = self._swarm.keypair.peer_id
         members = {member.peer_id: member.alive for member in self._swarm.members()}
-        told = [parse_event(kept.line, me) for kept in self._bus.kept(network=network_id)]
+        collected = [parse_event(kept.line, me) for kept in self._bus.kept(network=network_id)]
         silent: dict[str, None] = {}
         gate = asyncio.Semaphore(ASKED_AT_ONCE)
-        room = _Room(TRACE_BYTES_MAX)
+        budget = _Budget(TRACE_BYTES_MAX)
 
         async def ask(peer_id: str) -> None:
             try:
                 async with gate, asyncio.timeout_at(until):
-                    await self._ask(peer_id, network_id, told, room)
+                    await self._fetch(peer_id, network_id, collected, budget)
             except (P2PNetError, TimeoutError):
                 silent[peer_id] = None
 
@@ -83,17 +83,19 @@ class TraceRole(Role):
             for peer_id, alive in members.items():
                 if alive and peer_id != me:
                     group.create_task(ask(peer_id))
-        # Of the dead members, only those that appear in the events count as silent.
-        concerned = mentioned(told, list(members))
+        # A dead member counts as silent only if it appears in the events.
+        concerned = mentioned(collected, list(members))
         silent |= dict.fromkeys(peer for peer in concerned if not members[peer])
-        told += self._seen_of(concerned, told)
+        collected += self._membership_events(concerned, collected)
         return control_pb2.TraceReply(
-            json=[json.dumps(event.to_json()) for event in told],
+            json=[json.dumps(event.to_json()) for event in collected],
             silent=sorted(silent),
         )
 
-    async def _ask(self, peer_id: str, network_id: str, told: list[NodeEvent], room: _Room) -> None:
-        """Adds a member's events, page by page; raises RemoteError if it fails midway."""
+    async def _fetch(
+        self, peer_id: str, network_id: str, collected: list[NodeEvent], budget: _Budget
+    ) -> None:
+        """Fetches a member's events page by page. Raises RemoteError if the member fails midway."""
         since = ""
         for _ in range(PAGES_MAX):
             request = pnode_pb2.NetworkEventsRequest(
@@ -101,7 +103,7 @@ class TraceRole(Role):
             )
             asked_ms = clock.wall_ms()
             reply = await self._swarm.call(peer_id, request, timeout_s=MEMBER_TIMEOUT_S)
-            room.reserve(sum(map(len, reply.json)))
+            budget.reserve(sum(map(len, reply.json)))
             answered_ms = clock.wall_ms()
             page = [parse_event(line, peer_id) for line in reply.json[: PAGE_EVENTS_MAX + 1]]
             if not page or page[-1].event != CLOCK_READ:
@@ -111,18 +113,20 @@ class TraceRole(Role):
                 raise MalformedError("a peer's events are not in order")
             if page and since and str(page[0].at) <= since:
                 raise MalformedError("a peer sent the same events again")
-            told += [event for event in page if event.event != CLOCK_READ]
+            collected += [event for event in page if event.event != CLOCK_READ]
             if not reply.more or not page:
                 if since or page:  # peers without events are left out
-                    told.append(read_clock(peer_id, now.at, now.wall_ms, asked_ms, answered_ms))
+                    collected.append(
+                        read_clock(peer_id, now.at, now.wall_ms, asked_ms, answered_ms)
+                    )
                 return
             since = str(page[-1].at)
 
-    def _seen_of(self, peers: list[str], told: list[NodeEvent]) -> list[NodeEvent]:
-        """This node's membership events about the peers, since the network's first event."""
-        if not told:
+    def _membership_events(self, peers: list[str], collected: list[NodeEvent]) -> list[NodeEvent]:
+        """This node's membership events about these peers, since the network's first event."""
+        if not collected:
             return []
-        start = min(happening.at for happening in told)
+        start = min(happening.at for happening in collected)
         me = self._swarm.keypair.peer_id
         seen = [parse_event(kept.line, me) for kept in self._bus.kept(since=str(start))]
         return [
@@ -134,7 +138,7 @@ class TraceRole(Role):
     async def _events(
         self, request: pnode_pb2.NetworkEventsRequest, caller: Caller
     ) -> pnode_pb2.NetworkEventsReply:
-        """Serves any peer, as a network's log and records are public too."""
+        """Serves any peer, since a network's log and records are public too."""
         if not request.network_id:
             raise MalformedError("the request has no network_id")
         found = self._bus.kept(request.since, request.network_id)

@@ -1,4 +1,4 @@
-"""What a node measures, as Prometheus reads it.
+"""A node's Prometheus metrics.
 
 Names and units follow https://prometheus.io/docs/practices/naming/.
 """
@@ -28,7 +28,7 @@ _NETWORK = ("network", "network_id")
 
 @dataclass(frozen=True, slots=True)
 class Seen:
-    """What a node says of itself. `members`: as `p2pnet members --json` prints them."""
+    """One sample of a node's state. `members` has the rows of `p2pnet members --json`."""
 
     peer_id: str
     bootstrap_peers: int
@@ -37,22 +37,22 @@ class Seen:
     events: Mapping[str, int]
     decided: Sequence[Mapping[str, Any]]
     sent: Mapping[tuple[str, str], int] = field(default_factory=dict)
-    """Bytes by network: its name and id."""
+    """Bytes sent, by network name and id."""
 
     @property
     def others(self) -> list[Mapping[str, Any]]:
         """The other live members."""
-        alive = (it for it in self.members if it["state"] == "alive")
-        return [it for it in alive if it["peer_id"] != self.peer_id]
+        alive = (member for member in self.members if member["state"] == "alive")
+        return [member for member in alive if member["peer_id"] != self.peer_id]
 
     @property
     def ready(self) -> bool:
-        """Whether it is in its swarm, which it may have started."""
+        """Whether the node has joined its swarm, or has started a new one."""
         return bool(self.others) or not self.bootstrap_peers
 
 
 async def look(session: Session) -> Seen:
-    """Asks the local node; raises UsageError if it does not answer."""
+    """Queries the local node; raises UsageError if it does not answer."""
     info = await session.ask_node(pb.InfoRequest())
     members = await session.ask_node(pb.MembersRequest())
     figures = await session.ask_node(pb.FiguresRequest())
@@ -63,18 +63,18 @@ async def look(session: Session) -> Seen:
         dict(figures.dht),
         dict(figures.events),
         [json.loads(line) for line in figures.decided],
-        {(it.network, it.network_id): it.size_bytes for it in figures.sent},
+        {(sent.network, sent.network_id): sent.size_bytes for sent in figures.sent},
     )
 
 
-def write(seen: Seen, accept: str, *, in_node: bool = True) -> tuple[bytes, str]:
-    """All metrics, and their content type: the newest format that the reader accepts.
+def write(sample: Seen, accept: str, *, in_node: bool = True) -> tuple[bytes, str]:
+    """Returns all metrics and their content type, in the newest format that the scraper accepts.
 
     Args:
-        in_node: whether this process is the node, so that its figures count.
+        in_node: whether this process is the node; only then are process metrics included.
     """
     registry = CollectorRegistry()
-    registry.register(_Families(seen))
+    registry.register(_Families(sample))
     if in_node:
         ProcessCollector(namespace="p2pnet", registry=registry)
     encode, content_type = choose_encoder(accept)
@@ -82,106 +82,108 @@ def write(seen: Seen, accept: str, *, in_node: bool = True) -> tuple[bytes, str]
 
 
 class _Families(Collector):
-    def __init__(self, seen: Seen) -> None:
-        self._seen = seen
+    def __init__(self, sample: Seen) -> None:
+        self._sample = sample
 
     def collect(self) -> Iterator[Metric]:
         """See `Collector`."""
-        yield from _of_the_swarm(self._seen)
-        yield from _of_this_machine(self._seen)
-        yield from _of_networks(self._seen)
-        yield from _of_hops(self._seen)
-        yield from _of_the_dht(self._seen)
+        yield from _swarm_metrics(self._sample)
+        yield from _machine_metrics(self._sample)
+        yield from _network_metrics(self._sample)
+        yield from _hop_metrics(self._sample)
+        yield from _dht_metrics(self._sample)
 
 
-def _of_the_swarm(seen: Seen) -> Iterator[Metric]:
-    yield GaugeMetricFamily("p2pnet_ready", "1 once the node is in its swarm.", seen.ready)
+def _swarm_metrics(sample: Seen) -> Iterator[Metric]:
+    yield GaugeMetricFamily("p2pnet_ready", "1 once the node has joined.", sample.ready)
     members = GaugeMetricFamily(
         "p2pnet_members", "Members of the swarm, as this node sees them.", labels=["state"]
     )
     for state in STATES:
-        members.add_metric([state], sum(it["state"] == state for it in seen.members))
+        members.add_metric([state], sum(member["state"] == state for member in sample.members))
     yield members
-    if round_trips := [it["round_trip_s"] for it in seen.others if it["round_trip_s"]]:
+    if round_trips := [
+        member["round_trip_s"] for member in sample.others if member["round_trip_s"]
+    ]:
         yield GaugeMetricFamily(
             "p2pnet_member_round_trip_seconds",
-            "The median of the round trips to the other live members.",
+            "Median round-trip time to the other live members.",
             median(round_trips),
         )
     events = CounterMetricFamily(
         "p2pnet_events", "Events of this node since its start; docs/events.md.", labels=["event"]
     )
-    for name, count in sorted(seen.events.items()):
+    for name, count in sorted(sample.events.items()):
         events.add_metric([name], count)
     yield events
 
 
-def _of_this_machine(seen: Seen) -> Iterator[Metric]:
-    me = next((it for it in seen.members if it["peer_id"] == seen.peer_id), None)
+def _machine_metrics(sample: Seen) -> Iterator[Metric]:
+    me = next((member for member in sample.members if member["peer_id"] == sample.peer_id), None)
     if me is None:
         return
-    lent = me["capabilities"]
-    about = {"peer_id": seen.peer_id, "version": __version__, "device": lent["device"]}
+    capabilities = me["capabilities"]
+    about = {"peer_id": sample.peer_id, "version": __version__, "device": capabilities["device"]}
     yield InfoMetricFamily("p2pnet_node", "This node.", about)
     yield GaugeMetricFamily("p2pnet_vnodes", "VNodes that this node hosts.", me["vnodes"])
-    yield GaugeMetricFamily("p2pnet_lent_cpus", "CPUs that this node lends.", lent["cpus"])
+    yield GaugeMetricFamily("p2pnet_lent_cpus", "CPUs contributed.", capabilities["cpus"])
     yield GaugeMetricFamily(
-        "p2pnet_lent_memory_bytes", "Memory that this node lends.", lent["memory_bytes"]
+        "p2pnet_lent_memory_bytes", "Memory contributed.", capabilities["memory_bytes"]
     )
     yield GaugeMetricFamily(
-        "p2pnet_used_memory_bytes", "What VNodes use of it.", lent["memory_used_bytes"]
+        "p2pnet_used_memory_bytes", "Memory used by VNodes.", capabilities["memory_used_bytes"]
     )
-    if lent["matmul_gflops"]:
+    if capabilities["matmul_gflops"]:
         yield GaugeMetricFamily(
             "p2pnet_matmul_flops",
-            "Its speed: floating-point operations a second in matrix products.",
-            lent["matmul_gflops"] * 1e9,
+            "Matrix multiplication speed in floating-point operations per second.",
+            capabilities["matmul_gflops"] * 1e9,
         )
-    if lent["reach"]:
+    if capabilities["reach"]:
         yield GaugeMetricFamily(
             "p2pnet_reached_directly",
-            "1 if others can dial this node, 0 if relays lead to it.",
-            lent["reach"] == "direct",
+            "1 if peers can dial this node, 0 if it is reached through relays.",
+            capabilities["reach"] == "direct",
         )
 
 
-def _of_networks(seen: Seen) -> Iterator[Metric]:
-    """Those that this node orchestrates; so a swarm's nodes never count a network twice."""
+def _network_metrics(sample: Seen) -> Iterator[Metric]:
+    """Only networks that this node orchestrates, so that a swarm never reports a network twice."""
     for name, what, key in (
         ("p2pnet_network_step", "The last decided step.", "step"),
-        ("p2pnet_network_loss", "The mean loss of that step.", "loss"),
-        ("p2pnet_network_accuracy_ratio", "The share of right answers in that step.", "accuracy"),
+        ("p2pnet_network_loss", "The mean loss of the last step.", "loss"),
+        ("p2pnet_network_accuracy_ratio", "The accuracy in the last step.", "accuracy"),
     ):
-        family = GaugeMetricFamily(name, f"{what} Of networks orchestrated here.", labels=_NETWORK)
-        for step in seen.decided:
+        family = GaugeMetricFamily(name, f"{what} For networks orchestrated here.", labels=_NETWORK)
+        for step in sample.decided:
             if step.get(key) is not None:
                 family.add_metric([str(step[label]) for label in _NETWORK], step[key])
         yield family
 
 
-def _of_hops(seen: Seen) -> Iterator[Metric]:
+def _hop_metrics(sample: Seen) -> Iterator[Metric]:
     sent = CounterMetricFamily(
         "p2pnet_hop_sent_bytes",
-        "Tensors that VNodes here have sent to VNodes on other hosts.",
+        "Bytes of tensors sent from VNodes here to other hosts.",
         labels=_NETWORK,
     )
-    for network, size_bytes in seen.sent.items():
+    for network, size_bytes in sample.sent.items():
         sent.add_metric(network, size_bytes)
     yield sent
 
 
-def _of_the_dht(seen: Seen) -> Iterator[Metric]:
+def _dht_metrics(sample: Seen) -> Iterator[Metric]:
     gauge, counter = GaugeMetricFamily, CounterMetricFamily
     for family, name, what, key in (
         (gauge, "peers", "Peers in the routing table.", "peers"),
         (gauge, "records", "Records that this node stores for others.", "records"),
-        (gauge, "record_bytes", "Their size.", "record_bytes"),
-        (gauge, "round_trip_seconds", "The smoothed time until peers answer.", "round_trip_s"),
-        (counter, "records_refused", "Records that it refused to store.", "records_refused"),
+        (gauge, "record_bytes", "Size of the stored records.", "record_bytes"),
+        (gauge, "round_trip_seconds", "Smoothed round-trip time of requests.", "round_trip_s"),
+        (counter, "records_refused", "Records rejected by this node.", "records_refused"),
         (counter, "requests_sent", "Requests to peers.", "requests_sent"),
         (counter, "requests_failed", "Requests that no peer answered.", "requests_failed"),
-        (counter, "requests_answered", "Requests of peers.", "requests_answered"),
+        (counter, "requests_answered", "Requests from peers.", "requests_answered"),
     ):
-        value = seen.dht.get(key)
+        value = sample.dht.get(key)
         if value is not None:
             yield family(f"p2pnet_dht_{name}", what, value)

@@ -1,6 +1,6 @@
-"""The dashboard of a node, its metrics and its health, over HTTP. Nothing here changes anything.
+"""The HTTP server for a node's dashboard, metrics and health checks. All routes are read-only.
 
-It listens on loopback only, and refuses pages of other sites.
+It listens on loopback only, and refuses cross-origin requests.
 """
 
 from __future__ import annotations
@@ -31,11 +31,11 @@ from p2pnet.net.multiaddr import is_loopback
 from p2pnet.v1 import control_pb2
 
 NOTE = "dashboard.url"  # in the data dir
-PAGES_MAX = 16  # open at a time
+PAGES_MAX = 16  # concurrent event streams
 HEALTH_S = 2.0
 HEALTH_BYTES_MAX = 4096
 ANSWER_S = 30.0
-BEAT_S = 10.0  # so that a page that is gone is noticed
+HEARTBEAT_S = 10.0  # heartbeat interval, to detect closed pages
 
 _FILES = {
     "/": ("dashboard.html", "text/html"),
@@ -55,7 +55,7 @@ Handler = Callable[[web.Request], Awaitable[web.StreamResponse]]
 
 
 class Dashboard:
-    """The handlers of all requests. `in_node`: whether they run in the node's process."""
+    """The request handlers. `in_node` is whether they run in the node's process."""
 
     def __init__(self, session: Session, data_dir: Path, *, in_node: bool) -> None:
         self._data_dir = data_dir
@@ -85,8 +85,8 @@ class Dashboard:
 
     async def metrics(self, request: web.Request) -> web.Response:
         """GET /metrics, for Prometheus."""
-        seen = await metrics.look(self._session)
-        text, kind = metrics.write(seen, request.headers.get("Accept", ""), in_node=self._in_node)
+        sample = await metrics.look(self._session)
+        text, kind = metrics.write(sample, request.headers.get("Accept", ""), in_node=self._in_node)
         return web.Response(body=text, headers={"Content-Type": kind})
 
     async def health(self, request: web.Request) -> web.Response:
@@ -95,36 +95,36 @@ class Dashboard:
         return web.json_response({"status": "ok", "peer_id": info.peer_id})
 
     async def ready(self, request: web.Request) -> web.Response:
-        """GET /ready: 200 while it is in its swarm."""
+        """GET /ready: 200 while the node is connected to its swarm."""
         async with asyncio.timeout(HEALTH_S):
-            seen = await metrics.look(self._session)
-        if seen.ready:
-            return web.json_response({"status": "ready", "members": len(seen.others) + 1})
-        return _no(503, "no other member can be reached yet")
+            sample = await metrics.look(self._session)
+        if sample.ready:
+            return web.json_response({"status": "ready", "members": len(sample.others) + 1})
+        return _error(503, "no other member can be reached yet")
 
     async def changes(self, request: web.Request) -> web.StreamResponse:
-        """GET /changes: the picture, as server-sent events."""
+        """GET /changes: the view model, as server-sent events."""
         if self._pages >= PAGES_MAX:
-            return _no(503, f"{PAGES_MAX} dashboards are open already: close some")
+            return _error(503, f"{PAGES_MAX} dashboards are open already: close some")
         self._pages += 1
         response = web.StreamResponse(headers={"Content-Type": "text/event-stream"})
         response.headers.update(_HEADERS)
         try:
             await response.prepare(request)
             async with aclosing(self._watch.look()) as parts:
-                coming = asyncio.ensure_future(anext(parts))
+                next_part = asyncio.ensure_future(anext(parts))
                 try:
                     while True:
-                        done, _ = await asyncio.wait([coming], timeout=BEAT_S)
+                        done, _ = await asyncio.wait([next_part], timeout=HEARTBEAT_S)
                         if not done:
                             await response.write(b":\n\n")
                             continue
-                        await response.write(f"data: {coming.result()}\n\n".encode())
-                        coming = asyncio.ensure_future(anext(parts))
+                        await response.write(f"data: {next_part.result()}\n\n".encode())
+                        next_part = asyncio.ensure_future(anext(parts))
                 finally:
-                    coming.cancel()
-                    await asyncio.wait([coming])
-        except (ConnectionResetError, StopAsyncIteration):  # the page asks again if it is there
+                    next_part.cancel()
+                    await asyncio.wait([next_part])
+        except (ConnectionResetError, StopAsyncIteration):  # an open page reconnects
             return response
         finally:
             self._pages -= 1
@@ -133,12 +133,12 @@ class Dashboard:
         """GET /history?of=NETWORK/VNODE, from the network's signed log."""
         of = request.query.get("of", "")
         if not of.partition("/")[2]:
-            raise UsageError("say which VNode: /history?of=NETWORK/VNODE")
+            raise UsageError("specify the VNode: /history?of=NETWORK/VNODE")
         async with asyncio.timeout(ANSWER_S):
             return web.json_response(view_model.history_of(await explain(self._session, of)))
 
     async def charter(self, request: web.Request) -> web.Response:
-        """GET /charter: what holds, and what governors can sign; null if this node follows none."""
+        """GET /charter: the charter in force and its proposals; null if the node follows none."""
         async with asyncio.timeout(ANSWER_S):
             return web.json_response(await charters.dashboard_json(self._session, self._data_dir))
 
@@ -156,27 +156,27 @@ class Dashboard:
 
 @web.middleware
 async def _guard(request: web.Request, handler: Handler) -> web.StreamResponse:
-    """Refuses strangers, and says every error as one sentence."""
+    """Refuses cross-origin requests, and turns every error into a one-sentence JSON response."""
     if no := rejection_reason(request):
-        return _no(403, no)
+        return _error(403, no)
     try:
         response = await handler(request)
     except web.HTTPException as error:
-        return _no(error.status, f"{request.path}: {error.reason}")
+        return _error(error.status, f"{request.path}: {error.reason}")
     except NotFoundError as error:
-        return _no(404, str(error))
+        return _error(404, str(error))
     except UsageError as error:
-        return _no(400 if request.path == "/history" else 503, str(error))
+        return _error(400 if request.path == "/history" else 503, str(error))
     except P2PNetError as error:
-        return _no(503, str(error))
+        return _error(503, str(error))
     except TimeoutError:
-        return _no(503, "the node does not answer in time")
+        return _error(503, "the node does not answer in time")
     if not response.prepared:
         response.headers.update(_HEADERS)
     return response
 
 
-def _no(status: int, message: str) -> web.Response:
+def _error(status: int, message: str) -> web.Response:
     return web.json_response({"error": message}, status=status, headers=_HEADERS)
 
 
@@ -187,7 +187,7 @@ async def _file(request: web.Request) -> web.Response:
 
 
 def listen_here(address: str) -> socket.socket:
-    """A socket for HOST:PORT of this machine; raises UsageError."""
+    """Returns a listening socket for a loopback HOST:PORT; raises UsageError."""
     host, _ = parse_address(address)
     if not is_loopback(host):
         raise UsageError(
@@ -198,9 +198,9 @@ def listen_here(address: str) -> socket.socket:
 
 
 async def serve(
-    data_dir: Path, door: socket.socket, stop: asyncio.Event, *, in_node: bool = False
+    data_dir: Path, listener: socket.socket, stop: asyncio.Event, *, in_node: bool = False
 ) -> None:
-    """Answers requests at a listening socket until `stop`, for the node of a data dir.
+    """Serves the dashboard of the node in `data_dir` on a listening socket, until `stop` is set.
 
     Raises:
         UsageError: no node runs there.
@@ -209,20 +209,23 @@ async def serve(
     # A closed swarm answers only its members.
     session = Session(data.socket(), [identity.load(data.path / "identity")])
     try:
-        await run_app(Dashboard(session, data.path, in_node=in_node).app(), door, stop)
+        await run_app(Dashboard(session, data.path, in_node=in_node).app(), listener, stop)
     finally:
         await session.close()
 
 
 def found(data_dir: Path) -> str:
-    """The address of the dashboard that the node of a data dir serves, or ""."""
+    """Returns the URL of the dashboard that the node in `data_dir` serves, or ""."""
     try:
         url = (data_dir.expanduser() / NOTE).read_text()
         peer_id = identity.load(data_dir.expanduser() / "identity").peer_id
         where = urlsplit(url)
-        with closing(HTTPConnection(where.hostname or "", where.port, timeout=HEALTH_S)) as asked:
-            asked.request("GET", "/health")
-            told = json.loads(asked.getresponse().read(HEALTH_BYTES_MAX))
-    except (OSError, ValueError, HTTPException, LocalError):  # it was killed, and left its note
+        with closing(
+            HTTPConnection(where.hostname or "", where.port, timeout=HEALTH_S)
+        ) as connection:
+            connection.request("GET", "/health")
+            told = json.loads(connection.getresponse().read(HEALTH_BYTES_MAX))
+    # the node was killed, and left a stale file
+    except (OSError, ValueError, HTTPException, LocalError):
         return ""
     return url if isinstance(told, dict) and told.get("peer_id") == peer_id else ""

@@ -1,6 +1,6 @@
-"""What is shown of the swarm, as JSON that only has to be drawn. No I/O.
+"""The view model: the swarm's state as JSON that is ready to draw. Sans-I/O.
 
-The dashboard's page (`dashboard.js`) and `p2pnet top --json` depend on these keys.
+The dashboard (`dashboard.js`) and `p2pnet top --json` depend on these keys.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ from p2pnet.graph.draft import TARGET
 from p2pnet.log.jobs import begun
 from p2pnet.v1 import control_pb2, log_pb2, orchestrator_pb2, pnode_pb2
 
-POINTS_MAX = 240  # of a curve
+POINTS_MAX = 240  # per curve
 
 Step = tuple[int, float | None, float | None]
 """A decided step, its loss and its accuracy."""
@@ -28,7 +28,9 @@ REACH = {"direct": "directly", "relayed": "through relays"}
 
 
 def members_of(rows: Iterable[Mapping[str, Any]], me: str) -> list[dict[str, Any]]:
-    """Members for the table: this node first, then the living.
+    """Returns the rows of the members table: this node first, then live members.
+
+    `name` is a label, the machine's name followed by its short id; `machine` is the name alone.
 
     Args:
         rows: as `p2pnet members --json` prints them.
@@ -52,7 +54,7 @@ def members_of(rows: Iterable[Mapping[str, Any]], me: str) -> list[dict[str, Any
         }
         for row in rows
     ]
-    return sorted(shown, key=lambda it: (not it["me"], order.get(it["state"], 9), it["id"]))
+    return sorted(shown, key=lambda row: (not row["me"], order.get(row["state"], 9), row["id"]))
 
 
 def _ms(seconds: float | None) -> float | None:
@@ -60,27 +62,32 @@ def _ms(seconds: float | None) -> float | None:
 
 
 def mine_of(reply: control_pb2.FiguresReply) -> dict[str, Any]:
-    """What this node computes for now, and what it has done since midnight."""
+    """Returns what this node currently hosts, and its totals since midnight."""
     return {
         "hosted": [
-            {"network": it.name, "vnodes": list(it.vnodes), "step": it.step} for it in reply.hosted
+            {"network": hosted.name, "vnodes": list(hosted.vnodes), "step": hosted.step}
+            for hosted in reply.hosted
         ],
         "today": {name: round(done) for name, done in sorted(reply.today.items())},
     }
 
 
 def graph_of(graph: CompiledGraph) -> list[dict[str, Any]]:
-    """VNodes in topological order, with their column in the drawing and whom they hear from."""
+    """Returns the VNodes in topological order, each with its drawing column and its inputs."""
     columns: dict[str, int] = {}
     rows = []
     for vnode in graph.vnodes():
         entries = [graph.node(entry) for entry in graph.entries(vnode)]
-        heard = (ref for it in entries for ref in it.inputs if ref != TARGET)
-        sources = dict.fromkeys(graph.home(ref) for ref in heard if ref not in graph.inputs)
+        refs = (ref for entry_node in entries for ref in entry_node.inputs if ref != TARGET)
+        sources = dict.fromkeys(graph.home(ref) for ref in refs if ref not in graph.inputs)
         sources.pop(vnode, None)
-        # A tied entry also hears from later VNodes.
-        before = columns if vnode == graph.loss.id else [it for it in sources if it in columns]
-        columns[vnode] = 1 + max((columns[it] for it in before), default=-1)
+        # An entry with tied weights also has inputs from later VNodes.
+        before = (
+            columns
+            if vnode == graph.loss.id
+            else [source for source in sources if source in columns]
+        )
+        columns[vnode] = 1 + max((columns[source] for source in before), default=-1)
         rows.append(
             {
                 "id": vnode,
@@ -95,20 +102,20 @@ def graph_of(graph: CompiledGraph) -> list[dict[str, Any]]:
 def traffic_of(
     traffic: Iterable[pnode_pb2.EdgeTraffic], graph: Sequence[Mapping[str, Any]]
 ) -> list[tuple[str, str, float]]:
-    """The edges of `graph_of` between hosts, the busiest first, and bytes a second both ways."""
+    """Returns the edges of `graph_of` that cross hosts, busiest first, with two-way bytes/s."""
     drawn = {(source, row["id"]) for row in graph for source in row["from"]}
     sums: dict[tuple[str, str], float] = {}
-    for it in traffic:
-        edge, back = (it.source, it.vnode), (it.vnode, it.source)
+    for flow in traffic:
+        edge, back = (flow.source, flow.vnode), (flow.vnode, flow.source)
         edge = edge if edge in drawn else back
-        if edge in drawn and 0 < it.bytes_per_s < math.inf:
-            sums[edge] = sums.get(edge, 0.0) + it.bytes_per_s
+        if edge in drawn and 0 < flow.bytes_per_s < math.inf:
+            sums[edge] = sums.get(edge, 0.0) + flow.bytes_per_s
     rows = [(*edge, float(f"{rate:.2g}")) for edge, rate in sums.items()]
     return sorted(rows, key=lambda row: (-row[2], row))
 
 
 def network_of(reply: orchestrator_pb2.StatusReply, graph: CompiledGraph) -> dict[str, Any]:
-    """A network, and where its VNodes are."""
+    """Returns a network's state and the hosts of its VNodes."""
     status = status_json(reply, graph)
     return {
         "id": status["network_id"],
@@ -120,14 +127,14 @@ def network_of(reply: orchestrator_pb2.StatusReply, graph: CompiledGraph) -> dic
         "committed_step": status["committed_step"],
         "orchestrator": status["orchestrator"],
         "learning": status["learning"],
-        "hosts": {it["vnode"]: [it["peer_id"], *it["standbys"]] for it in status["vnodes"]},
-        "errors": {it["vnode"]: it["error"] for it in status["vnodes"] if it["error"]},
+        "hosts": {row["vnode"]: [row["peer_id"], *row["standbys"]] for row in status["vnodes"]},
+        "errors": {row["vnode"]: row["error"] for row in status["vnodes"] if row["error"]},
         "training": _training_of(reply),
     }
 
 
 def _training_of(reply: orchestrator_pb2.StatusReply) -> dict[str, Any] | None:
-    """The last job or run with terms of its own, and how the network did on unseen data."""
+    """Returns the last job or run that is recorded in the log, with its validation scores."""
     from p2pnet.client.training.jobs import export_of, job_json  # loads numpy
 
     job = job_json(reply)
@@ -139,22 +146,24 @@ def _training_of(reply: orchestrator_pb2.StatusReply) -> dict[str, Any] | None:
         "after_step": int(begin.after_step),
         "epochs": job["epochs"],
         "steps": job["steps"],
-        "scores": [(it["step"], _number(it["loss"]), it["accuracy"]) for it in job["scores"]],
+        "scores": [
+            (score["step"], _number(score["loss"]), score["accuracy"]) for score in job["scores"]
+        ],
         "best": None if job["best"] is None else job["best"]["step"],
         "export": export_of(job) or "",
     }
 
 
 def highest(values: Sequence[float]) -> float:
-    """The top of a curve's scale, which a single bad point does not change."""
+    """Returns the top of a curve's scale, ignoring single outliers (a median filter of width 3)."""
     threes = zip(values, values[1:], values[2:], strict=False)
     return max(values[0], min(values[-2:]), *(sorted(three)[1] for three in threes))
 
 
 def curve(steps: Sequence[Step]) -> list[Step]:
-    """The steps, or means over as many neighbours as it takes to have at most POINTS_MAX."""
+    """Downsamples steps to at most POINTS_MAX points by averaging neighbours."""
     share = math.ceil(len(steps) / POINTS_MAX) or 1
-    # By number, so that a point does not change when later ones come.
+    # Group by step number, so that a point does not change when later steps arrive.
     groups = [list(group) for _, group in groupby(steps, lambda step: step[0] // share)]
     return [
         (group[-1][0], _mean(loss for _, loss, _ in group), _mean(right for _, _, right in group))
@@ -168,7 +177,7 @@ def _mean(values: Iterable[float | None]) -> float | None:
 
 
 def step_of(event: NodeEvent) -> Step | None:
-    """What a `decided` event says, if it is one of this version."""
+    """Parses a `decided` event; returns None for any other event or an unknown format."""
     step, loss, accuracy = (event.fields.get(name) for name in ("step", "loss", "accuracy"))
     if event.event != "decided" or not isinstance(step, int):
         return None
@@ -180,7 +189,7 @@ def _number(value: object) -> float | None:
 
 
 def event_of(event: NodeEvent, who: str) -> dict[str, Any]:
-    """An event in words. `who`: the node that tells it."""
+    """Describes an event in a sentence. `who` names the node that emitted it."""
     return {
         "at": str(event.at),
         "ms": event.wall_ms,
@@ -191,11 +200,11 @@ def event_of(event: NodeEvent, who: str) -> dict[str, Any]:
 
 
 def history_of(explained: Mapping[str, Any]) -> dict[str, Any]:
-    """One VNode's history, the newest first, from what `p2pnet explain --json` prints."""
+    """Returns one VNode's history, newest first, from the output of `p2pnet explain --json`."""
     rows = []
     for row in reversed(explained["history"]):
         if not row["counts"]:
-            what = f"An entry by {_name(row['orchestrator'])} that does not count: {row['void']}"
+            what = f"A void entry by {_name(row['orchestrator'])}: {row['void']}"
         elif row["kind"] != "claim":
             what = f"The network was {row['reason']}"
         elif row["from"]:

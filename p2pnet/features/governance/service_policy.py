@@ -1,7 +1,7 @@
-"""Restricts a node to the networks of one service, whose manifest it finds in the DHT.
+"""The host policy that restricts a node to the networks of one service.
 
-A node without a service hosts any network. With one, it hosts only what the service's newest
-manifest lists, and nothing until it has found a manifest. The newest one is kept on disk.
+The node hosts only what the service's newest manifest lists, and nothing until it has found a
+manifest in the DHT. The newest manifest is kept on disk.
 """
 
 from __future__ import annotations
@@ -35,23 +35,25 @@ PAST_AT_ONCE = 16
 
 
 class ServicePolicy(HostPolicy):
-    """Decides which networks this node takes part in.
+    """Follows a service's manifest, and accepts only its networks.
 
-    Runs on trio, except for `serves` and `describe`, which are thread-safe.
+    Runs on trio, except for `hosts` and `describe`, which are thread-safe.
     """
 
     def __init__(self, pin: Pin | None, dht: NodeDht, events: EventBus, rng: random.Random) -> None:
-        """Starts from the manifest on disk. Without `pin`, it only publishes.
+        """Starts from the manifest on disk. Without `pin`, it accepts any network and only
+        publishes.
 
         Raises:
-            LocalError: the file cannot be read. It is not deleted.
+            LocalError: the saved manifest is unreadable. It is not deleted.
         """
         self._dht = dht
         self._lists = dht.lists
         self._events = events
         self._rng = rng
         self._newest: ServiceTracker | None = None
-        self._twins: set[int] = set()  # versions with two different lists, already reported
+        # versions already reported as having two conflicting manifests
+        self._conflicts: set[int] = set()
         if pin is not None:
             self._newest = ServiceTracker(pin.service_id)
             if why := self._lists.unreadable.get(pin.service_id):
@@ -61,11 +63,11 @@ class ServicePolicy(HostPolicy):
             self._follow(self._newest)
 
     def hosts(self, network_id: str, owner: bytes) -> str:
-        """See `dht.service.Serves`: "", or why this node takes no part in a network."""
+        """See `HostPolicy`."""
         return "" if self._newest is None else self._newest.serves(network_id, owner)
 
     def describe(self) -> dict[str, Any] | None:
-        """The service, as `p2pnet service show --json` prints it; None: open to any network."""
+        """Returns the service as `p2pnet service show --json` prints it; None if unrestricted."""
         if self._newest is None:
             return None
         if self._newest.service is None:
@@ -73,7 +75,7 @@ class ServicePolicy(HostPolicy):
         return to_json(self._newest.service) | {"id": self._newest.service_id}
 
     async def run(self) -> None:
-        """Looks for newer manifests, and keeps the newest one in the DHT, until cancelled."""
+        """Polls for newer manifests and republishes the newest one, until cancelled."""
         if self._newest is None:
             return
         if self._newest.service is None:
@@ -87,17 +89,17 @@ class ServicePolicy(HostPolicy):
             await trio.sleep(REFRESH_S * self._rng.uniform(1, 1.5) if known else RETRY_S)
 
     async def publish(self, signed: records_pb2.SignedService) -> Service:
-        """Publishes a signed manifest in the DHT, of any service, or a proposal for a charter.
+        """Publishes any service's signed manifest, or a charter proposal, in the DHT.
 
         Raises:
-            UsageError: it has too few signatures, or there is the same or a higher version.
-            UnreachableError: no holder accepted it.
+            UsageError: it has too few signatures, or the same or a higher version exists.
+            UnreachableError: no DHT node accepted it.
         """
         try:
             service = open_list_or_proposal(signed)
         except RemoteError as error:
             raise UsageError(f"the manifest cannot be published: {error}") from None
-        if service.charter is None:  # else each is a version of its own
+        if service.charter is None:  # a charter's lists are chained by hash instead
             known = ServiceTracker(service.service_id)
             for record in await self._dht.get(service_key(service.service_id), LIST_TIMEOUT_S):
                 if isinstance(record.content, records_pb2.SignedService):
@@ -113,27 +115,28 @@ class ServicePolicy(HostPolicy):
         return self._lists.known.copy_of(open_list_or_proposal(signed))
 
     def _follow(self, newest: ServiceTracker) -> None:
-        """Takes the newest list that is known here, also that of new governors."""
-        looked = ""
-        while looked != newest.found_by:
-            looked = newest.found_by
-            for known in self._lists.known.of(looked):
+        """Adopts the newest manifest stored here, following any change of governors."""
+        list_id = ""
+        while list_id != newest.found_by:
+            list_id = newest.found_by
+            for known in self._lists.known.of(list_id):
                 self._list_found(known.signed)
 
     async def _refresh(self, newest: ServiceTracker) -> None:
-        looked = ""
-        while looked != newest.found_by:
-            looked = newest.found_by
-            for record in await refresh_list(self._dht, looked):
+        list_id = ""
+        while list_id != newest.found_by:
+            list_id = newest.found_by
+            for record in await refresh_list(self._dht, list_id):
                 if isinstance(record.content, records_pb2.SignedService):
-                    self._list_found(record.content)  # also what contradicts the newest
+                    # including manifests that conflict with the newest
+                    self._list_found(record.content)
             self._follow(newest)
         if newest.service is not None and newest.service.charter is not None:
-            await refresh_list(self._dht, board_id(looked))
-            await self._complete(newest.service)
+            await refresh_list(self._dht, board_id(list_id))
+            await self._fetch_history(newest.service)
 
-    async def _complete(self, last: Service) -> None:
-        """Finds earlier lists of a charter, some at a time."""
+    async def _fetch_history(self, last: Service) -> None:
+        """Fetches a limited number of a charter's earlier versions."""
         for _ in range(PAST_AT_ONCE):
             first = self._lists.known.history(last)[-1].charter
             if first is None or not first.previous:
@@ -146,12 +149,12 @@ class ServicePolicy(HostPolicy):
         before = newest.service
         try:
             verdict = newest.offer(signed)
-        except RemoteError as error:  # only from the user's file: the DHT has verified its records
+        except RemoteError as error:  # only for the user's file, since the DHT verifies its records
             logger.warning("the manifest of the service is invalid: %s", error)
             return
         service = newest.service
         if verdict is Verdict.TWIN and service is not None:
-            self._warn_of_twin(service)
+            self._warn_of_conflict(service)
         if verdict is not Verdict.NEW or service is None:
             return
         gone = [] if before is None else [n for n in before.networks if n not in service.networks]
@@ -164,10 +167,10 @@ class ServicePolicy(HostPolicy):
             no_longer=gone,
         )
 
-    def _warn_of_twin(self, service: Service) -> None:
-        if service.version in self._twins:
+    def _warn_of_conflict(self, service: Service) -> None:
+        if service.version in self._conflicts:
             return
-        self._twins.add(service.version)
+        self._conflicts.add(service.version)
         if service.charter is not None:
             logger.warning(
                 "governors of %s have signed lists that contradict each other: `p2pnet charter "

@@ -1,4 +1,4 @@
-"""How a node and others reach each other, also behind routers: docs/reach.md. Runs on trio."""
+"""Assembles a node's NAT traversal; see docs/reach.md. Runs on trio."""
 
 from __future__ import annotations
 
@@ -23,9 +23,12 @@ INVITATION_ADDRS = 2
 
 
 class Connectivity:
-    """Finds out how others reach this node, and helps to reach those that nobody can dial.
+    """Determines how peers reach this node, and relays and hole-punches for peers behind NAT.
 
-    The node listens already, by libp2p and gRPC.
+    The libp2p and gRPC listeners must already be open.
+
+    Args:
+        report: see `NodeListener.reachability_changed`.
     """
 
     def __init__(
@@ -48,7 +51,7 @@ class Connectivity:
         self.forwarder = PortForwarder(nursery, self.meetings, node.gossip.member_record_of)
         self._relaying = Pace(config.relayed_bytes_per_s)
         Relay(network, nursery, self._relaying, self._why_not_relay)
-        if config.announce:  # its user says how others reach it
+        if config.announce:  # the user has configured the public address
             return
         router = None
         if config.maps_ports:
@@ -69,16 +72,16 @@ class Connectivity:
 
     @property
     def relayed_bytes(self) -> int:
-        """How much this node has relayed for others."""
+        """The number of bytes that this node has relayed for others."""
         return self._relaying.passed_bytes
 
     def addrs_changed(self) -> None:
-        """This machine's addresses have changed."""
+        """Rechecks reachability after this machine's addresses have changed."""
         if self.reach is not None:
             self.reach.addrs_changed()
 
     async def check(self) -> CheckReachReply:
-        """Tests this node's ports from outside, and each route through a relay, all at once."""
+        """Tests this node's ports from outside and every relayed route, concurrently."""
         node, me = self._node, self._node.network.peer_id
         reply = CheckReachReply(
             announces=self.reach is None,
@@ -107,7 +110,7 @@ class Connectivity:
         return reply
 
     def _outside_ports(self) -> Sequence[int]:
-        """Those that others dial: libp2p's, then gRPC's."""
+        """Returns the public ports of libp2p and gRPC, in this order."""
         if self.reach is not None:
             return self.reach.ports
         return parse(self._node.network.own_addrs()[0]).port, self._ports[-1][1]
@@ -115,13 +118,15 @@ class Connectivity:
     @property
     def _has_public_addr(self) -> bool:
         own = [parse(addr) for addr in self._node.network.own_addrs()]
-        ip4 = [end for end in own if end.kind == "ip4"]  # NAT hides these, even beside IPv6
+        # these can be behind NAT even if IPv6 is public
+        ip4 = [end for end in own if end.kind == "ip4"]
         return any(not is_private(end.host) for end in ip4 or own)
 
     def _invitation(self) -> tuple[str, ...]:
-        """Multiaddrs to join through from anywhere; none if this node's own serve, or none do.
+        """Returns public multiaddrs to join through, or none if this node's own are public or none
+        is known.
 
-        Those of a port mapping, else those of members that can be dialled, relays first.
+        Prefers a port mapping, then this node's relays, then other members that can be dialled.
         """
         assert self.reach is not None
         network, gossip = self._node.network, self._node.gossip
@@ -142,7 +147,7 @@ class Connectivity:
         return tuple(found[:INVITATION_ADDRS])
 
     async def close(self) -> None:
-        """Ends what others have lent."""
+        """Releases the router's port mappings."""
         if self.reach is not None:
             await self.reach.close()
 
@@ -154,10 +159,10 @@ class Connectivity:
         return () if self.reach is None else self.reach.mirrors()
 
     def _why_not_relay(self) -> str:
-        lends = self.reach is None or self.reach.lends
-        return "" if lends else "this peer cannot be dialled itself"
+        can_relay = self.reach is None or self.reach.can_relay
+        return "" if can_relay else "this peer cannot be dialled itself"
 
 
 def _local(host: str, port: int) -> tuple[str, int]:
-    """Where this machine itself reaches a listener."""
+    """Replaces a wildcard listen address with loopback."""
     return {"0.0.0.0": "127.0.0.1", "::": "::1"}.get(host, host), port

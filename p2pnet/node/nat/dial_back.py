@@ -1,4 +1,4 @@
-"""Members dial each other back, to tell whether a node's ports can be reached. Runs on trio."""
+"""Dial-back: members test whether a node's ports are reachable from outside. Runs on trio."""
 
 from __future__ import annotations
 
@@ -17,20 +17,20 @@ from p2pnet.net.network import Network
 from p2pnet.v1 import reach_pb2
 
 REACH = "/p2pnet/reach/1"
-JUDGES = 3
+TESTERS = 3
 DIAL_S = 2.0
 ASK_S = 4.0
 PORTS_MAX = 4
-PORTS = range(1024, 65536)  # that members dial
+PORTS = range(1024, 65536)  # the ports that a member agrees to dial
 
 
 def serve_dial_back(network: Network) -> None:
-    """Tells peers whether they can be dialled, at the address that they come from."""
+    """Serves dial-back requests. Only the address that a request came from is dialled."""
 
     async def dial(peer_id: str, message: bytes) -> bytes:
         ports = list(parse_message(reach_pb2.ReachRequest, message).ports)
         if len(ports) > PORTS_MAX or not all(port in PORTS for port in ports):
-            raise MalformedError("a peer asks to be dialled at invalid ports")
+            raise MalformedError("a dial-back request has invalid ports")
         reached: list[int] = []
 
         async def dial_one(host: str, port: int) -> None:
@@ -47,7 +47,7 @@ def serve_dial_back(network: Network) -> None:
 
 
 async def accepts(host: str, port: int) -> bool:
-    """Whether anything accepts TCP connections there."""
+    """Whether a TCP connection to this address succeeds."""
     try:
         with trio.fail_after(DIAL_S):
             stream = await trio.open_tcp_stream(host, port)
@@ -66,7 +66,7 @@ class DialBack:
         self._rng = rng
 
     async def reached(self, ports: Sequence[int]) -> list[Sequence[int]]:
-        """For each member that tried, which of these ports it reached."""
+        """Returns, for each member that answered, which of these ports it could reach."""
         request = reach_pb2.ReachRequest(ports=ports).SerializeToString()
         answers: list[Sequence[int]] = []
 
@@ -74,16 +74,18 @@ class DialBack:
             try:
                 reply = await self._network.request(peer_id, REACH, request, timeout_s=ASK_S)
                 answers.append(parse_message(reach_pb2.ReachReply, reply).reached)
-            except RemoteError:  # an earlier version, or gone
+            except RemoteError:  # the peer runs an older version, or is gone
                 pass
 
         async with trio.open_nursery() as nursery:
-            for peer_id in self._judges():
+            for peer_id in self._pick_testers():
                 nursery.start_soon(ask, peer_id)
         return answers
 
     def direct_members(self) -> list[str]:
-        """Members that are connected without a relay: the others cannot see our address."""
+        """Returns the members connected without a relay. Only these can observe this node's
+        address.
+        """
         members = {member.peer_id: member for member in self._gossip.members() if member.state.live}
         connected = [
             peer_id
@@ -92,7 +94,7 @@ class DialBack:
         ]
         if all(is_loopback(parse(addr).host) for addr in self._network.addrs()):
             return connected
-        # Those on loopback have come through this node's relay.
+        # Connections from loopback have come through this node's relay.
         return [peer for peer in connected if not is_loopback(self._host(peer))]
 
     def _via_relay(self, member: Member) -> bool:
@@ -100,17 +102,17 @@ class DialBack:
         seen = self._network.seen_at(member.peer_id)
         return any(can_dial(addr) and parse(addr).where == seen for addr in relayed)
 
-    def _judges(self) -> list[str]:
-        """Connected members, of different IP groups if possible."""
+    def _pick_testers(self) -> list[str]:
+        """Picks the members to ask, from different IP groups if possible."""
         connected = self.direct_members()
-        # Most others come by IPv4. Who sees us by IPv6 is asked if nobody else does.
+        # Most peers connect over IPv4, so ask IPv6 peers only if there are no others.
         connected = [peer for peer in connected if ":" not in self._host(peer)] or connected
-        # What those on the same local network reach says nothing about others.
+        # Reachability from the same local network says nothing about the internet.
         outside = [peer for peer in connected if not in_our_networks(self._host(peer))]
         connected = outside or connected
         self._rng.shuffle(connected)
         by_group = {ip_group(peer, self._network.seen_at(peer)): peer for peer in connected}
-        return list(dict.fromkeys((*by_group.values(), *connected)))[:JUDGES]
+        return list(dict.fromkeys((*by_group.values(), *connected)))[:TESTERS]
 
     def _host(self, peer_id: str) -> str:
         seen = self._network.seen_at(peer_id)

@@ -1,7 +1,7 @@
-"""Finds better ways than relays for gRPC to peers that nobody can dial.
+"""Finds direct gRPC routes to peers behind NAT, to avoid their relays.
 
-The best first: the same local network; a connection that the peer opens to us, used backwards; one
-that both open at the same moment. Runs on the gRPC thread, and asks the trio side to meet peers.
+In order of preference: the same local network, connection reversal (the peer dials this node), and
+hole punching. Runs on the gRPC thread, and asks the trio thread to arrange the last two.
 """
 
 from __future__ import annotations
@@ -20,14 +20,14 @@ from p2pnet.net.rpc.dialer import PeerContact
 from p2pnet.node.event_bus import EventBus
 
 LOCAL, RELAYED = "local", "relayed"
-AT_ONCE = 4  # peers that we look for
+AT_ONCE = 4  # concurrent searches
 
 
 class DirectRoutes:
-    """Implements `net.dialer.RouteFinder`.
+    """The route finder of a node's gRPC dialer.
 
     Args:
-        directory: for sockets; private to this user.
+        directory: where to create Unix sockets; must be private to this user.
     """
 
     def __init__(
@@ -41,7 +41,7 @@ class DirectRoutes:
         self._turns = asyncio.Semaphore(AT_ONCE)
 
     async def find(self, contact: PeerContact) -> AsyncGenerator[tuple[str, str], None]:
-        """See `RouteFinder`."""
+        """Yields candidate gRPC targets, best first, each with the kind of route."""
         async with self._turns:
             for target in near_targets(contact.targets[contact.relays :]):
                 yield target_uri(target), LOCAL
@@ -52,21 +52,25 @@ class DirectRoutes:
                     self._meetings.meet_at_socket, contact.peer_id, GRPC, path, timeout_s=2 * MEET_S
                 )
             except TimeoutError:
-                raise UnreachableError("it did not come to meet us in time") from None
+                raise UnreachableError(
+                    "the peer did not open a direct connection in time"
+                ) from None
             yield socket_uri(path), how
 
     def route_changed(self, peer_id: str, how: str) -> None:
-        """See `RouteFinder`."""
+        """Emits an event when the route to a peer changes."""
         self._events.emit("way", peer=peer_id, how=how or RELAYED)
 
 
 def near_targets(targets: Sequence[str]) -> list[str]:
-    """A peer's own addresses ("host:port") in a local network of this machine."""
-    return [it for it in targets if _is_near(it.rpartition(":")[0].strip("[]"))]
+    """Returns those of a peer's "host:port" targets that are in one of this machine's local
+    networks.
+    """
+    return [target for target in targets if _is_near(target.rpartition(":")[0].strip("[]"))]
 
 
 def _is_near(host: str) -> bool:
     try:
         return in_our_networks(host)
-    except ValueError:  # a name
+    except ValueError:  # a DNS name
         return False

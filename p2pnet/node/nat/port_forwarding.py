@@ -1,8 +1,8 @@
-"""Ports of this machine through which its user's programs reach peers that nobody can dial.
+"""Forwards loopback ports to peers behind NAT, for the user's programs.
 
-`p2pnet train` and others open connections of their own, but cannot meet peers as a node does. So
-they dial this node, which forwards what they send by the best way. TLS stays between them
-and the peer. Runs on trio.
+`p2pnet train` and other commands open their own connections, but cannot hole-punch as a node can.
+So they dial this node, which forwards the stream over the best route. TLS stays end to end between
+the program and the peer. Runs on trio.
 """
 
 from __future__ import annotations
@@ -26,17 +26,17 @@ from p2pnet.node.nat.direct_routes import near_targets
 logger = logging.getLogger(__name__)
 
 FORWARDS_MAX = 64
-# Together less than a caller waits for a target.
+# Their sum is less than a caller's timeout for one target.
 DIAL_S, MEET_S = 0.5, 1.5
-AGAIN_S = 60.0  # until it tries again to meet a peer that it did not
+AGAIN_S = 60.0  # before retrying a failed hole punch
 LOOPBACK = "127.0.0.1"
 
 
 class PortForwarder:
-    """Opens such ports when they are needed.
+    """Opens one forwarding port per peer on demand, and closes the least recently used ones.
 
     Args:
-        advert_of: a member's newest advert.
+        member_record_of: returns a member's newest record.
     """
 
     def __init__(
@@ -49,11 +49,13 @@ class PortForwarder:
         self._meetings = meetings
         self._member_record_of = member_record_of
         self._meet_at: dict[str, float] = {}
-        # By peer, least recently asked for first.
+        # By peer, least recently used first.
         self._open: OrderedDict[str, tuple[str, trio.CancelScope]] = OrderedDict()
 
     async def target_for(self, peer_id: str) -> str:
-        """The "host:port" that leads to gRPC of a peer; "" if others can dial it."""
+        """Returns a local "host:port" that leads to a peer's gRPC server, or "" if it can be
+        dialled directly.
+        """
         member_record = self._member_record_of(peer_id)
         if member_record is None or not member_record.capabilities.relays:
             return ""
@@ -72,7 +74,7 @@ class PortForwarder:
     async def _serve(
         self, peer_id: str, listeners: list[trio.SocketListener], scope: trio.CancelScope
     ) -> None:
-        with scope:  # what has begun goes on
+        with scope:  # cancelling it leaves open connections running
             await trio.serve_listeners(
                 partial(self._forward, peer_id), listeners, handler_nursery=self._nursery
             )
@@ -85,10 +87,10 @@ class PortForwarder:
             pass  # the caller sees a closed connection
 
     async def _dial(self, peer_id: str) -> trio.SocketStream:
-        """Connects by the best way that works now."""
+        """Connects over the best route that currently works."""
         member_record = self._member_record_of(peer_id)
         if member_record is None:
-            raise UnreachableError("it is no member any more")
+            raise UnreachableError("the peer is no longer a member")
         relays = len(member_record.capabilities.relays)
         near = near_targets(member_record.grpc_targets[relays:])
         if (stream := await _first(peer_id, near)) is not None:
@@ -101,12 +103,12 @@ class PortForwarder:
                     logger.info("%s", error)
             keep_latest(self._meet_at, peer_id, trio.current_time() + AGAIN_S, FORWARDS_MAX)
         if (stream := await _first(peer_id, member_record.grpc_targets[:relays])) is None:
-            raise UnreachableError("its relays do not answer")
+            raise UnreachableError("the peer's relays do not answer")
         return stream
 
 
 async def _first(peer_id: str, targets: Sequence[str]) -> trio.SocketStream | None:
-    """A connection with the first of a peer's targets that answers."""
+    """Connects to the first of a peer's targets that answers."""
     for target in targets:
         behind = peer_id if target.startswith(TARGET_PREFIX) else ""
         host, _, port = target.removeprefix(TARGET_PREFIX).rpartition(":")

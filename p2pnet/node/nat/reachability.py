@@ -1,8 +1,8 @@
-"""Finds out how others reach this node, and asks members to relay if nobody can dial it.
+"""Determines whether this node can be dialled, and finds relays if it cannot.
 
-Three members of different IP groups dial back; most of them decide. A node that cannot be dialled
-asks two members to relay, and announces their addresses as its own. Then it asks its router for
-ports, which do without relays.
+Three members from different IP groups dial back, and the majority decides. A node behind NAT
+reserves two relays and announces their addresses as its own. It then requests port mappings from
+its router, which make the relays unnecessary.
 """
 
 from __future__ import annotations
@@ -29,23 +29,22 @@ from p2pnet.node.nat.dial_back import DialBack
 logger = logging.getLogger(__name__)
 
 LATER_S = 120.0
-LACKING_S = 5.0  # without a relay, until the user is told
+LACKING_S = 5.0  # how long to be without a relay before telling the user
 MAP_EVERY_S = LEASE_S / 3
-MAP_AGAIN_S = 10.0  # at least, however short the lease
+MAP_AGAIN_S = 10.0  # the minimum, however short the lease
 CLOSED_S, CLOSED_MAX = 600.0, 1024
 
 DIRECT, THROUGH, UNKNOWN = "direct", "relayed", ""
 
 
 class Reachability:
-    """How this node is reached. Runs on trio.
+    """Keeps this node reachable: directly, through a port mapping or through relays. Runs on trio.
 
     Args:
-        ports: of its listeners: libp2p, then gRPC.
-        changed: called when its addresses have changed.
-        tell: called with a sentence for this machine's user, when that changes.
-        can_meet: whether it can meet others that nobody can dial either.
-        leads_here: see `HolePuncher.leads_here`.
+        changed: called when its public addresses have changed.
+        tell: called with a sentence for the user, and the relays, when either changes.
+        can_meet: returns whether hole punching works with other peers behind NAT.
+        leads_here: tests whether a connection to an address arrives at this node.
     """
 
     def __init__(
@@ -65,8 +64,10 @@ class Reachability:
         self.meets = False
         self._can_meet = can_meet
         self._leads_here = leads_here
-        self._closed: dict[str, float] = {}  # relays that nobody reaches: when to ask again
-        self._firewalled: dict[str, float] = {}  # those with only a tunnel: likewise
+        # relays whose ports are unreachable, with the time to retry
+        self._closed: dict[str, float] = {}
+        # the same for relays that work only through a tunnel
+        self._firewalled: dict[str, float] = {}
         self._network = network
         self._dial_back = DialBack(network, gossip, rng)
         self._relayed = relayed
@@ -76,7 +77,7 @@ class Reachability:
         self._rng = rng
         self._changed = changed
         self._tell = tell
-        self._told = UNKNOWN
+        self._reported = UNKNOWN
         self._lacking_since = math.inf
         self._wake = trio.Event()
         network.watch(self._connection_changed)
@@ -87,61 +88,63 @@ class Reachability:
         return self._relayed.ways
 
     @property
-    def lends(self) -> bool:
-        """Whether others can dial ports that this node lends: a router opens only its own."""
+    def can_relay(self) -> bool:
+        """Whether this node can relay. It cannot with a port mapping, which opens only its own
+        ports.
+        """
         return self.how == DIRECT and self._mapped is None
 
     @property
-    def _doors(self) -> Sequence[RelayRoute | Mapped]:
-        """Others' ports that lead here: libp2p's, then gRPC's."""
+    def _entry_points(self) -> Sequence[RelayRoute | Mapped]:
+        """The relays, or the port mapping, whose ports lead to this node."""
         return self.ways if self._mapped is None else (self._mapped,)
 
     def addrs(self) -> tuple[str, ...]:
-        """Multiaddrs of relays, or a router, that lead to libp2p here."""
+        """Returns the multiaddrs on relays or the router that lead to libp2p here."""
         if self._mapped is not None:
             return (of_socket(self._mapped.host, self._mapped.ports[LIBP2P]),)
         return tuple(way.addr for way in self.ways)
 
     def targets(self) -> tuple[str, ...]:
-        """gRPC's targets of relays, or a router, that lead here."""
+        """Returns the targets on relays or the router that lead to gRPC here."""
         if self._mapped is not None:
             return (f"{in_url(self._mapped.host)}:{self._mapped.ports[GRPC]}",)
         return tuple(way.target for way in self.ways)
 
     def mirrors(self) -> list[str]:
-        """Multiaddrs of members that can be dialled: our relays."""
+        """Returns the relays' own multiaddrs, which are known to be dialable."""
         return [addr for way in self.ways if (addr := self._network.seen_at(way.relay))]
 
     def addrs_changed(self) -> None:
-        """This machine's addresses have changed."""
+        """Rechecks after this machine's addresses have changed."""
         self._map_at = -math.inf
         self._wake.set()
 
     def _connection_changed(self, change: ConnectionChange) -> None:
         if not change.connected and change.peer_id in (way.relay for way in self.ways):
-            self._wake.set()  # it has gone, or forgets about us
+            self._wake.set()  # the relay is gone, or will drop the reservation
 
     async def run(self) -> None:
-        """Keeps this up to date, until cancelled."""
+        """Rechecks periodically, and renews relays and port mappings, until cancelled."""
         asked_at = -LATER_S
         while True:
             now = trio.current_time()
-            how, before, doors = self.how, self.ways, self._doors
+            how, before, entry_points = self.how, self.ways, self._entry_points
             if self._wake.is_set() or self.how == UNKNOWN or now >= asked_at + LATER_S:
                 self._wake = trio.Event()
                 asked_at = now
-                self.how = await self._judge(self.ports) or self.how
+                self.how = await self._test_ports(self.ports) or self.how
             if self._router_due_in_s <= 0:
                 await self._ask_router()
             if self.how == THROUGH:
                 self._mapped = None
-                await self._keep_relays()
+                await self._renew_relays()
                 if self.ways != before:
                     self.meets = await self._can_meet()
             else:
                 for way in before:
                     self._relayed.leave(way.relay)
-            if (self.how, self._doors) != (how, doors):
+            if (self.how, self._entry_points) != (how, entry_points):
                 self._changed()
             self._report()
             waits_s = SOON_S if self.how == UNKNOWN or self._lacks_relays else ASK_EVERY_S
@@ -154,50 +157,52 @@ class Reachability:
 
     @property
     def _router_due_in_s(self) -> float:
-        """When to ask for ports, or to keep them; relays are found sooner, and so come first."""
+        """The time until port mappings are requested or renewed. Relays come first, being faster to
+        find.
+        """
         needed = bool(self.ways) or self._mapped is not None
         return self._map_at - trio.current_time() if self._router and needed else math.inf
 
     async def close(self) -> None:
-        """Ends the forwarding of the router's ports."""
+        """Releases the router's port mappings."""
         if self._router is not None:
             await self._router.close()
 
     @property
     def ports(self) -> Sequence[int]:
-        """Those at which others would have to reach this node from outside."""
+        """The ports at which peers would dial this node from outside."""
         ports = [port for _, port in self._relayed.ports]
         return ports if self._mapped is None else self._mapped.ports
 
     async def _ask_router(self) -> None:
-        """Asks the router to forward ports here, and others to dial these."""
+        """Requests port mappings, and uses them if members can dial back through them."""
         assert self._router is not None
         self._map_at = trio.current_time() + MAP_EVERY_S
         try:
             mapped = await self._router.map([port for _, port in self._relayed.ports])
             again_s = max(MAP_AGAIN_S, mapped.lease_s / 2)  # RFC 6887, section 11.2.1
             self._map_at = trio.current_time() + min(MAP_EVERY_S, again_s)
-            if await self._judge(mapped.ports) == DIRECT:
+            if await self._test_ports(mapped.ports) == DIRECT:
                 self.how, self._mapped = DIRECT, mapped
                 return
-            logger.info("the router maps ports, but others do not get in")
+            logger.info("the router maps ports, but peers cannot connect through them")
             await self._router.close()
         except UnreachableError as error:
             logger.info("%s", error)
         self._mapped = None
 
-    async def _judge(self, ports: Sequence[int]) -> str:
-        """What most members say that try; UNKNOWN if there are none."""
+    async def _test_ports(self, ports: Sequence[int]) -> str:
+        """Returns the majority's verdict on these ports, or UNKNOWN if no member answered."""
         answers = [set(ports) <= set(reached) for reached in await self._dial_back.reached(ports)]
         if not answers:
             return UNKNOWN
         return DIRECT if 2 * sum(answers) >= len(answers) else THROUGH
 
-    async def _keep_relays(self) -> None:
-        """Asks the relays in use again, and others if there are too few.
+    async def _renew_relays(self) -> None:
+        """Renews the relays in use, and asks further members if there are too few.
 
-        Earlier versions cannot take tunnels. So each time, one more member is asked whether it has
-        open ports to replace a tunnel with.
+        Older versions cannot use tunnels. So while a relay needs a tunnel, each call asks one more
+        member whether it has open ports and can replace it.
         """
         using = [way.relay for way in self.ways]
         now = trio.current_time()
@@ -218,7 +223,9 @@ class Reachability:
                 self._relayed.leave(newest.relay if newest.tunnelled else tunnelled[0])
 
     async def _ask_relay(self, peer_id: str, *, is_new: bool) -> None:
-        """Asks a member to relay; a new one is used only if a test connection comes through."""
+        """Asks a member to relay. A new relay is used only if a test connection through it
+        succeeds.
+        """
         try:
             way = await self._relayed.ask(peer_id)
         except RemoteError as error:
@@ -237,20 +244,20 @@ class Reachability:
 
     def _report(self) -> None:
         relays = [way.relay for way in self.ways]
-        now = f"{self.how} {self.lends} {' '.join(sorted(relays))}"
+        now = f"{self.how} {self.can_relay} {' '.join(sorted(relays))}"
         at = trio.current_time()
         self._lacking_since = min(self._lacking_since, at) if self._lacks_relays else math.inf
         is_seeking = self._lacks_relays and at < self._lacking_since + LACKING_S
-        if now == self._told or self.how == UNKNOWN or is_seeking:
+        if now == self._reported or self.how == UNKNOWN or is_seeking:
             return
-        self._told = now
+        self._reported = now
         if self.how == DIRECT:
-            by = ", by ports that its router has opened" if self._mapped else ""
+            by = ", through port mappings on its router" if self._mapped else ""
             text = f"Others reach this machine directly{by}."
         elif relays:
             text = (
                 "Others cannot dial this machine: they reach it through "
-                f"{' and '.join(map(short, relays))}, which cannot read what passes."
+                f"{' and '.join(map(short, relays))}, which cannot read the traffic."
             )
         else:
             text = (

@@ -1,4 +1,4 @@
-"""Moves all VNodes and orchestrated networks away from this node: `drain`, `pause` and `leave`."""
+"""Moves all VNodes and orchestrated networks off this node, for `drain`, `pause` and `leave`."""
 
 from __future__ import annotations
 
@@ -20,15 +20,15 @@ logger = logging.getLogger(__name__)
 TELL_TIMEOUT_S = 15.0
 EMPTIED_S = 2.0
 EMPTIED_CHECKS = 20
-LET_GO_S = 6.0  # shorter than an orchestrator waits for a step that stands still
+DROP_AFTER_S = 6.0  # shorter than an orchestrator's timeout for a stalled step
 
 
 class Draining(Drainer):
     """Drains this node. Runs on the gRPC thread.
 
     Args:
-        keeps_for: the orchestrators of the networks whose logs this node keeps.
-        stop_hosting: announces that this node hosts nothing. Thread-safe.
+        log_orchestrators: returns the orchestrators of the networks whose logs are replicated here.
+        stop_hosting: announces that this node accepts no VNodes. Thread-safe.
     """
 
     def __init__(
@@ -36,31 +36,33 @@ class Draining(Drainer):
         swarm: Peers,
         host: Host,
         orchestrator: LocalOrchestrator,
-        keeps_for: Callable[[], Iterable[str]],
+        log_orchestrators: Callable[[], Iterable[str]],
         stop_hosting: Callable[[], None],
     ) -> None:
         self._swarm = swarm
         self._host = host
         self._orchestrator = orchestrator
-        self._keeps_for = keeps_for
+        self._log_orchestrators = log_orchestrators
         self._stop_hosting = stop_hosting
         self._one_at_a_time = asyncio.Lock()
 
     async def drain(self) -> DrainResult:
-        """Asks all orchestrators to move our VNodes, then hands over our own networks.
+        """Asks all orchestrators to move this node's VNodes, then hands over its own networks.
 
-        In this order, so that our own networks can still move their VNodes gracefully. What
-        cannot be moved stays, and is in the result.
+        This order lets its own networks still move their VNodes gracefully. Whatever cannot be
+        moved stays here, and is listed in the result.
         """
         async with self._one_at_a_time:
             self._host.drain()
             self._stop_hosting()
             me, moved = self._swarm.keypair.peer_id, 0
-            alone = not any(it.alive and it.peer_id != me for it in self._swarm.members())
+            alone = not any(
+                member.alive and member.peer_id != me for member in self._swarm.members()
+            )
             if not alone:
-                to_tell = sorted({*self._host.claimants(), *self._keeps_for()})
-                moved = sum(await asyncio.gather(*map(self._ask_to_move_away, to_tell)))
-                await self._emptied()
+                orchestrators = sorted({*self._host.claimants(), *self._log_orchestrators()})
+                moved = sum(await asyncio.gather(*map(self._ask_to_move_away, orchestrators)))
+                await self._wait_until_empty()
             names = self._orchestrator.names()
             left_behind = await self._orchestrator.resign()
             return DrainResult(
@@ -72,15 +74,16 @@ class Draining(Drainer):
             )
 
     async def pause(self, patience_s: float) -> DrainResult:
-        """Like `drain`, but VNodes compute only for `patience_s` more, and none stays.
+        """Like `drain`, but VNodes compute for only `patience_s` more seconds, and none stays.
 
-        Those that have not moved within LET_GO_S are dropped. Their orchestrators place them from
-        the last commit, and feeders repeat the steps since. `left` counts those without a new host.
+        VNodes that have not moved DROP_AFTER_S later are dropped. Their orchestrators restore them
+        from the last commit, and feeders replay the steps since. `left` counts those without a new
+        host.
         """
         hosted, loop = self._host.usage.vnodes, asyncio.get_running_loop()
         timers = [
             loop.call_later(patience_s, self._host.pause),
-            loop.call_later(patience_s + LET_GO_S, self._host.drop_all),
+            loop.call_later(patience_s + DROP_AFTER_S, self._host.drop_all),
         ]
         try:
             drained = await self.drain()
@@ -92,13 +95,13 @@ class Draining(Drainer):
         return replace(drained, left=max(0, hosted - drained.moved))
 
     async def resume(self) -> None:
-        """Hosts and orchestrates again."""
+        """Accepts VNodes and networks again."""
         async with self._one_at_a_time:
             self._host.accept_again()
             self._orchestrator.accept_again()
 
-    async def _emptied(self) -> None:
-        """Waits up to EMPTIED_S until the orchestrators have taken our VNodes away."""
+    async def _wait_until_empty(self) -> None:
+        """Waits up to EMPTIED_S until the orchestrators have removed all VNodes from this node."""
         for _ in range(EMPTIED_CHECKS):
             if not self._host.usage.vnodes:
                 return

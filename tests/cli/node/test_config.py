@@ -98,7 +98,7 @@ def test_a_file_as_people_save_it(tmp_path: Path, encoding: str) -> None:
         ("memroy = 1", "there is no 'memroy'; the nearest key is 'memory'"),
         ("grpc_port = 1", "the nearest key is 'grpc-port'"),
         ("until-eof = true", "there is no 'until-eof'"),
-        ("memory = 4GiB", "texts need quotes"),
+        ("memory = 4GiB", "strings need quotes"),
         ('memory = "much"', "memory: 'much' is not a size"),
         ("threads = 0", "threads: 0 is not in the range"),
         ("threads = [1]", "threads takes what --threads takes"),

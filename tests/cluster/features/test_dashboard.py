@@ -88,7 +88,7 @@ def test_dashboard_is_local_and_read_only(watched: Watched) -> None:
     assert watched.get("/metrics", "POST")[0] == 405
     assert watched.get("/etc/passwd")[0] == 404
     assert watched.get("/history?of=digits/nothing")[0] == 404
-    assert "say which VNode" in watched.get("/history?of=digits")[1]
+    assert "specify the VNode" in watched.get("/history?of=digits")[1]
     assert watched.get("/charter") == (200, "null")
     table = watched.get("/credits?of=digits&as=csv")[1]
     assert table.startswith("name,peer_id,steps,flops_per_sample,stored_bytes\n,12D3Ko")
@@ -141,14 +141,14 @@ def test_a_browser_shows_the_swarm_and_follows_a_kill(
     page.on("pageerror", problems.append)
     page.goto(watched.node.ready["dashboard"])
     browsers.expect(page.get_by_role("heading", name="digits")).to_be_visible()
-    browsers.expect(page.get_by_text(f"step {STEPS}, safe up to {STEPS}")).to_be_visible()
+    browsers.expect(page.get_by_text(f"step {STEPS}, committed up to {STEPS}")).to_be_visible()
     browsers.expect(page.locator(".loss figcaption")).to_contain_text("from 2.")
     browsers.expect(page.locator("#members tr")).to_have_count(4)
 
     browsers.expect(page.get_by_role("heading", name="Charter of club")).to_be_visible()
     browsers.expect(page.get_by_role("heading", name="two eyes more")).to_be_visible()
     browsers.expect(page.get_by_role("row", name="threshold 1 2")).to_be_visible()
-    page.get_by_text("Who has computed it").click()
+    page.get_by_text("Contributors").click()
     browsers.expect(page.locator(".credits tbody tr").first).to_contain_text(f"{STEPS}")
 
     # Keyboard navigation

@@ -27,7 +27,7 @@ def first(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Terminal]:
 def test_live_rows_show_the_nodes_work(
     first: Terminal, tmp_path_factory: pytest.TempPathFactory
 ) -> None:
-    first.shows("nobody else is here yet")
+    first.shows("no other peers yet")
     addr = next(line for line in b"".join([first.raw]).decode().split() if "/p2p/" in line)
     assert not first.echoes
     assert first.colours == {"default"}
@@ -50,7 +50,7 @@ def test_live_rows_show_the_nodes_work(
     for columns, lines in ((60, 30), (100, 24)):
         first.is_redrawn(columns, lines)
         shown = "\n".join(first.lines)
-        assert shown.count("nobody else is here yet") == 1
+        assert shown.count("no other peers yet") == 1
         assert shown.count("Others can join with:") == 1
         assert "some keys" not in shown
 

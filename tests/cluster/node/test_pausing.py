@@ -67,7 +67,7 @@ def test_pausing_hosts_does_not_change_training(
     assert network.digest() == quiet_digest
     assert first in hosting()
     assert second not in hosting()
-    assert swarm.cli("resume", node=second).out == "The node takes VNodes again.\n"
+    assert swarm.cli("resume", node=second).out == "The node accepts VNodes again.\n"
 
 
 @pytest.mark.more

@@ -13,9 +13,9 @@ def test_a_network_is_its_curves_its_remarks_and_its_vnodes() -> None:
     (network,) = swarm.networks(PICTURE)
     assert network.line == "digits  training, step 1,204  loss 0.5 █▆▅  accuracy 0.75 ▃▅▇"
     assert network.remarks == [
-        f"Orchestrated by {swarm.short(A)}; safe up to step 1,200; 3.0 KiB/s between hosts",
+        f"Orchestrated by {swarm.short(A)}; committed up to step 1,200; 3.0 KiB/s between hosts",
         "it waits for a host",
-        f"{swarm.short(B)} has lied about step 7, and gets nothing of this network until step 99",
+        f"{swarm.short(B)} returned a wrong result in step 7, and is in quarantine until step 99",
     ]
     assert network.vnodes == {
         "fc1": f"fc1   {swarm.short(A)}  Linear",
@@ -37,7 +37,7 @@ def test_networks_in_training_come_first_with_their_scores() -> None:
     first, last = swarm.networks(picture)
     assert (first.network_id, last.network_id) == (NET, "other")
     assert first.remarks[1:3] == [
-        "On unseen data after step 18: loss 0.625; best after step 9",
+        "Validation after step 18: loss 0.625; best after step 9",
         "Its best weights: p2pnet export it",
     ]
     told = {it["network_id"]: it for it in swarm.snapshot(picture)["networks"]}
@@ -49,7 +49,7 @@ def test_what_is_not_known_yet_is_not_shown() -> None:
     early = {name: part for name, part in PICTURE.items() if name != f"graph/{NET}"}
     assert swarm.networks(early) == []
     assert swarm.networks({}) == swarm.members({}) == swarm.events({}) == []
-    assert swarm.headline({}) == "Asking the node…"
+    assert swarm.headline({}) == "Connecting to the node…"
     assert "does not answer" in swarm.headline({**PICTURE, "trouble": "it is gone"})
 
 

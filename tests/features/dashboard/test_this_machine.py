@@ -39,13 +39,13 @@ def test_a_busy_machine() -> None:
     }  # fmt: skip
     rows = rows_of(picture)
     assert rows[:4] == [
-        ("This machine", "…me, reached directly, lends 2 CPUs and 4.0 GiB"),
+        ("This machine", "…me, reached directly, contributes 2 CPUs and 4.0 GiB"),
         ("Swarm", "3 others: …near 1.5 ms, …far 30 ms, …new"),
-        ("Hosts", "fc1, out of digits, step 1,204; all of smol, for answers"),
+        ("Hosts", "fc1, out of digits, step 1,204; all of smol, for inference"),
         (
             "Today",
-            "lent for 5 h 12 min, computed for 41 min, 1,204 training steps, relayed 5.0 GiB, "
-            "keeps 3.0 MiB",
+            "available for 5 h 12 min, computed for 41 min, 1,204 training steps, relayed 5.0 GiB, "
+            "stores 3.0 MiB",
         ),
     ]
     assert [text for _, text in rows[4:]] == ["b", "c", "d"]
@@ -54,17 +54,17 @@ def test_a_busy_machine() -> None:
 def test_a_machine_that_has_just_begun() -> None:
     assert rows_of({}) == []
     assert rows_of({"members": [ME]}) == [
-        ("This machine", "…me, lends 2 CPUs and 4.0 GiB"),
-        ("Swarm", "nobody else is here yet"),
+        ("This machine", "…me, contributes 2 CPUs and 4.0 GiB"),
+        ("Swarm", "no other peers yet"),
         ("Hosts", "nothing yet"),
-        ("Today", "just begun"),
+        ("Today", "just started"),
     ]
 
 
 def test_what_a_machine_does_not_lend_is_said() -> None:
     paused, small = ({**ME, "paused": True}, {**ME, "memory_bytes": 0})
-    assert rows_of({"members": [paused]})[0][1] == "…me, has paused: it computes nothing for others"
-    assert rows_of({"members": [small]})[0][1] == "…me, lends no memory, and so hosts nothing"
+    assert rows_of({"members": [paused]})[0][1] == "…me, paused: it computes nothing for others"
+    assert rows_of({"members": [small]})[0][1] == "…me, contributes no memory, and so hosts nothing"
 
 
 def test_a_large_swarm_takes_one_line() -> None:

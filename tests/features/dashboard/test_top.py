@@ -135,5 +135,5 @@ async def test_who_is_gone_is_said_in_words() -> None:
     told = Told()
     members = [{**it, "state": "failed"} if it["id"] == A else it for it in PICTURE["members"]]
     async with Top(told.pictures, told.explain).run_test(size=(80, 24)) as pilot:
-        await told.tell(pilot, PICTURE, "Orchestrated by …AAAAAAAA; safe")
+        await told.tell(pilot, PICTURE, "Orchestrated by …AAAAAAAA; committed")
         await told.tell(pilot, {**PICTURE, "members": members}, "…AAAAAAAA, which is gone")

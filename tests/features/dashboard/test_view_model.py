@@ -80,7 +80,7 @@ def test_a_history_says_the_newest_first_and_what_does_not_count() -> None:
     forged = {**claim, "epoch": 3, "counts": False, "void": "its signature is invalid"}
     told = history_of({"name": "n", "vnode": "v", "history": [claim, moved, forged]})
     assert [(row["what"], row["commits"], row["last_commit"]) for row in told["rows"]] == [
-        ("An entry by o that does not count: its signature is invalid", 2, 10),
+        ("A void entry by o: its signature is invalid", 2, 10),
         ("Moved from a to b: a has failed", 0, None),
         ("On a: submitted", 2, 10),
     ]

@@ -161,7 +161,7 @@ async def test_only_members_outside_judge_and_relay() -> None:
 async def test_a_router_that_lets_others_in_takes_the_place_of_relays() -> None:
     found = await settled(Members(*MAPPED.ports), Router(MAPPED), DIRECT, 0)
     assert found.targets() == ("11.0.9.9:5002",)
-    assert not found.lends, "others cannot dial further ports"
+    assert not found.can_relay, "others cannot dial further ports"
 
 
 @pytest.mark.runs_on("virtual trio", limit_s=7200)

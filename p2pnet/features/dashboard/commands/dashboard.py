@@ -15,7 +15,7 @@ from p2pnet.cli.terminal import stop_event
 @click.command()
 @click.option(
     "--listen", "address", default="127.0.0.1:0", show_default="a free port", metavar="HOST:PORT",
-    help="Where to serve it, if the node does not.",
+    help="Address to serve it on, if the node does not serve it.",
 )  # fmt: skip
 @click.option("--no-browser", is_flag=True, help="Only print its address.")
 @data_dir_option
@@ -32,7 +32,7 @@ def dashboard(address: str, no_browser: bool, data_dir: Path, as_json: bool) -> 
     from p2pnet.client.http_server import url_of
     from p2pnet.features.dashboard.server import found, listen_here, serve
 
-    DataDir(data_dir).socket()  # says so if no node runs there
+    DataDir(data_dir).socket()  # raises if no node runs there
 
     def show(url: str) -> None:
         if as_json:
@@ -44,11 +44,11 @@ def dashboard(address: str, no_browser: bool, data_dir: Path, as_json: bool) -> 
 
     async def run() -> None:
         stop = stop_event(as_json)
-        with listen_here(address) as door:
-            show(url_of(door))
+        with listen_here(address) as listener:
+            show(url_of(listener))
             if not as_json:
-                click.echo("Ctrl-C ends it.")
-            await serve(data_dir, door, stop)
+                click.echo("Press Ctrl-C to stop.")
+            await serve(data_dir, listener, stop)
 
     if url := found(data_dir):
         show(url)

@@ -1,1 +1,1 @@
-"""What people see in a terminal: the live part of `p2pnet join`, and `p2pnet top`."""
+"""Terminal interfaces: the live status rows of `p2pnet join`, and `p2pnet top`."""

@@ -1,6 +1,4 @@
-"""What `p2pnet top` shows, from the picture of `p2pnet.features.dashboard.watcher`, as text and as
-JSON. Pure.
-"""
+"""Renders the view model as the text and JSON of `p2pnet top`. Sans-I/O."""
 
 from __future__ import annotations
 
@@ -12,7 +10,7 @@ from p2pnet.base.keys import short
 from p2pnet.base.text import clock_time, counted
 from p2pnet.base.units import format_size
 from p2pnet.features.dashboard.view_model import REACH
-from p2pnet.features.dashboard.view_model import highest as picture_top
+from p2pnet.features.dashboard.view_model import highest as scale_top
 
 MEMBERS_SHOWN = 500
 CURVE_MAX = 10  # characters
@@ -22,7 +20,7 @@ _HERE = ("alive", "suspect")
 
 @dataclass(frozen=True, slots=True)
 class Network:
-    """A network, remarks on it, and its VNodes by id; each a line."""
+    """The lines for one network: its heading, remarks, and VNodes by id."""
 
     network_id: str
     line: str
@@ -31,10 +29,13 @@ class Network:
 
 
 def is_whole(picture: Mapping[str, Any]) -> bool:
-    """Whether all that can be told has been told at least once."""
+    """Whether every part of the view model has arrived at least once."""
     if not {"members", "mine", "events", "networks"} <= picture.keys():
         return False
-    return all(f"steps/{it}" in picture or _is_lost(picture, it) for it in picture["networks"])
+    return all(
+        f"steps/{network_id}" in picture or _is_lost(picture, network_id)
+        for network_id in picture["networks"]
+    )
 
 
 def _is_lost(picture: Mapping[str, Any], network_id: str) -> bool:
@@ -42,121 +43,132 @@ def _is_lost(picture: Mapping[str, Any], network_id: str) -> bool:
     return known is not None and known["state"] == "no orchestrator"
 
 
-# In words
+# Text
 
 
 def headline(picture: Mapping[str, Any]) -> str:
-    """Who this is, in which swarm, and whether that is up to date."""
+    """Returns this node's name and the swarm's size, or a notice that the data is stale."""
     members = picture.get("members", ())
-    me = next((it["name"] for it in members if it["me"]), "")
+    me = next((member["name"] for member in members if member["me"]), "")
     if picture.get("trouble"):
-        return "The node does not answer: this is the last that it said"
+        return "The node does not answer: showing its last known state"
     if not me:
-        return "Asking the node…"
+        return "Connecting to the node…"
     return f"This node is {me}, in a swarm of {len(_here(picture))}"
 
 
 def _here(picture: Mapping[str, Any]) -> dict[str, str]:
     """The labels of the live members, by peer id."""
-    return {it["id"]: it["name"] for it in picture.get("members", ()) if it["state"] in _HERE}
+    return {
+        member["id"]: member["name"]
+        for member in picture.get("members", ())
+        if member["state"] in _HERE
+    }
 
 
 def networks(picture: Mapping[str, Any]) -> list[Network]:
-    """The networks that are known by now; those in training come first."""
-    known = [it for it in picture.get("networks") or () if picture.get(f"network/{it}")]
-    known.sort(key=lambda it: picture[f"network/{it}"]["state"] != "training")
-    return [_network(picture, it) for it in known if picture.get(f"graph/{it}")]
+    """Returns the networks known so far, with those in training first."""
+    known = [key for key in picture.get("networks") or () if picture.get(f"network/{key}")]
+    known.sort(key=lambda key: picture[f"network/{key}"]["state"] != "training")
+    return [_network(picture, key) for key in known if picture.get(f"graph/{key}")]
 
 
 def _network(picture: Mapping[str, Any], network_id: str) -> Network:
-    it, graph = picture[f"network/{network_id}"], picture[f"graph/{network_id}"]
+    network, graph = picture[f"network/{network_id}"], picture[f"graph/{network_id}"]
     steps, here = picture.get(f"steps/{network_id}") or [], _here(picture)
-    said = [f"{it['name']}  {it['state']}, step {it['step']:,}"]
-    said += [_curve("loss", [loss for _, loss, _ in steps])]
-    said += [_curve("accuracy", [right for _, _, right in steps], 1.0)]
-    by = f"Orchestrated by {here.get(it['orchestrator'], short(it['orchestrator']))}"
-    if it["orchestrator"] not in here:
-        by += ", which is gone"
-    by += f"; safe up to step {it['committed_step']:,}"
+    heading = [f"{network['name']}  {network['state']}, step {network['step']:,}"]
+    heading += [_curve("loss", [loss for _, loss, _ in steps])]
+    heading += [_curve("accuracy", [right for _, _, right in steps], 1.0)]
+    summary = f"Orchestrated by {here.get(network['orchestrator'], short(network['orchestrator']))}"
+    if network["orchestrator"] not in here:
+        summary += ", which is gone"
+    summary += f"; committed up to step {network['committed_step']:,}"
     if bytes_per_s := sum(rate for _, _, rate in picture.get(f"traffic/{network_id}") or ()):
-        by += f"; {format_size(bytes_per_s)}/s between hosts"
-    lies = [
-        f"{short(lie['peer_id'])} has lied about step {lie['step']}, and gets nothing of this "
-        f"network until step {lie['until_step']}"
-        for lie in picture.get(f"quarantine/{network_id}") or ()
+        summary += f"; {format_size(bytes_per_s)}/s between hosts"
+    faulty = [
+        f"{short(entry['peer_id'])} returned a wrong result in step {entry['step']}, and is in "
+        f"quarantine until step {entry['until_step']}"
+        for entry in picture.get(f"quarantine/{network_id}") or ()
     ]
     wide = max(len(vnode["id"]) for vnode in graph)
     return Network(
         network_id,
-        "  ".join(filter(None, said)),
-        [by, *_scores(it.get("training") or {}), *filter(None, [it["detail"]]), *lies],
+        "  ".join(filter(None, heading)),
+        [
+            summary,
+            *_scores(network.get("training") or {}),
+            *filter(None, [network["detail"]]),
+            *faulty,
+        ],
         {
-            vnode["id"]: f"{vnode['id']:{wide}}  {_where(it, vnode['id'], here)}  {vnode['type']}"
+            vnode[
+                "id"
+            ]: f"{vnode['id']:{wide}}  {_where(network, vnode['id'], here)}  {vnode['type']}"
             for vnode in graph
         },
     )
 
 
 def _scores(training: Mapping[str, Any]) -> Iterator[str]:
-    """How it does on unseen data, and what was best."""
+    """Yields the latest validation scores and the best step."""
     if scores := training.get("scores"):
         step, loss, accuracy = scores[-1]
         figures = f"loss {'unknown' if loss is None else f'{loss:.3g}'}"
         figures += "" if accuracy is None else f", accuracy {accuracy:.3g}"
-        yield f"On unseen data after step {step:,}: {figures}; best after step {training['best']:,}"
+        yield f"Validation after step {step:,}: {figures}; best after step {training['best']:,}"
         if training["export"]:
             yield f"Its best weights: {training['export']}"
 
 
 def _where(network: Mapping[str, Any], vnode: str, here: Mapping[str, str]) -> str:
-    host, *copies = network["hosts"].get(vnode) or [""]
+    host, *replicas = network["hosts"].get(vnode) or [""]
     where = here.get(host, "its host is gone")
-    return f"{where} and {len(copies)} more" if copies else where
+    return f"{where} and {len(replicas)} more" if replicas else where
 
 
 def _curve(what: str, values: Sequence[float | None], highest: float = 0.0) -> str:
-    """The last value and a small curve; "" if there is none."""
+    """Returns the last value and a sparkline, or "" without values."""
     known = [value for value in values if value is not None]
     if not known:
         return ""
-    top = highest or picture_top(known) or 1.0
+    top = highest or scale_top(known) or 1.0
     low = min(known) if not highest and min(known) > top / 2 and max(known) > min(known) else 0.0
     count = min(CURVE_MAX, len(known))
     shown = [known[(place + 1) * len(known) // count - 1] for place in range(count)]
-    bars = (min(len(_BARS) - 1, int((it - low) / (top - low) * len(_BARS))) for it in shown)
+    bars = (min(len(_BARS) - 1, int((value - low) / (top - low) * len(_BARS))) for value in shown)
     return f"{what} {known[-1]:.3g} " + "".join(_BARS[max(0, bar)] for bar in bars)
 
 
 def members(picture: Mapping[str, Any]) -> list[str]:
-    """A line for each member: who, its state, how others reach it, round trip, and what it does."""
+    """Returns a line for each member: name, state, reachability, round-trip time and usage."""
     rows = picture.get("members", ())
     more = len(rows) - MEMBERS_SHOWN
-    width = max(16, *(len(it["name"]) + 6 * it["me"] for it in rows[:MEMBERS_SHOWN]), 0)
-    lines = [_member(it, width) for it in rows[:MEMBERS_SHOWN]]
+    width = max(16, *(len(row["name"]) + 6 * row["me"] for row in rows[:MEMBERS_SHOWN]), 0)
+    lines = [_member(row, width) for row in rows[:MEMBERS_SHOWN]]
     return [*lines, f"and {more:,} more"] if more > 0 else lines
 
 
-def _member(it: Mapping[str, Any], width: int) -> str:
-    name = f"{it['name']} (you)" if it["me"] else it["name"]
-    if it["state"] not in _HERE:
-        return f"{name:{width}} {it['state']}"
-    state = "paused" if it["paused"] else it["state"]
-    trip = "" if it["round_trip_ms"] is None else f"{it['round_trip_ms']:g} ms"
-    used = f"{counted(it['vnodes'], 'VNode')}, {format_size(it['memory_used_bytes'])}"
-    hosts = used if it["vnodes"] else ""
-    return f"{name:{width}} {state:8} {it['reach']:14} {trip:>8}  {hosts}".rstrip()
+def _member(member: Mapping[str, Any], width: int) -> str:
+    name = f"{member['name']} (you)" if member["me"] else member["name"]
+    if member["state"] not in _HERE:
+        return f"{name:{width}} {member['state']}"
+    state = "paused" if member["paused"] else member["state"]
+    trip = "" if member["round_trip_ms"] is None else f"{member['round_trip_ms']:g} ms"
+    used = f"{counted(member['vnodes'], 'VNode')}, {format_size(member['memory_used_bytes'])}"
+    hosts = used if member["vnodes"] else ""
+    return f"{name:{width}} {state:8} {member['reach']:14} {trip:>8}  {hosts}".rstrip()
 
 
 def events(picture: Mapping[str, Any]) -> list[str]:
-    """What has happened, the newest first; without what happens all the time."""
-    told = [it for it in picture.get("events", ()) if not it["routine"]]
-    return [f"{clock_time(it['ms'])}  {it['text']}" for it in reversed(told)]
+    """Returns the events that are not routine, newest first."""
+    notable = [event for event in picture.get("events", ()) if not event["routine"]]
+    return [f"{clock_time(event['ms'])}  {event['text']}" for event in reversed(notable)]
 
 
-def history(told: Mapping[str, Any]) -> list[str]:
-    """A VNode's history, as `history_of` tells it."""
+def history(entries: Mapping[str, Any]) -> list[str]:
+    """Renders a VNode's history from `history_of`."""
     lines = []
-    for row in told["rows"]:
+    for row in entries["rows"]:
         more = f"by {row['by']}"
         if row["epoch"]:
             more = f"claim {row['epoch']}, {more}"
@@ -167,30 +179,37 @@ def history(told: Mapping[str, Any]) -> list[str]:
     return lines
 
 
-# For programs
+# JSON
 
 
 def snapshot(picture: Mapping[str, Any]) -> dict[str, Any]:
-    """As `p2pnet top --json` prints it, with the keys of other verbs. Scripts depend on them."""
+    """Returns the output of `p2pnet top --json`, which uses the same keys as other commands."""
     mine = picture.get("mine") or {"hosted": [], "today": {}}
-    shown = [it for it in picture.get("networks") or () if picture.get(f"network/{it}")]
+    shown = [key for key in picture.get("networks") or () if picture.get(f"network/{key}")]
     return {
         "members": [
             {
-                "peer_id": it["id"],
-                "name": it["machine"],
-                "state": it["state"],
-                "reach": _REACH.get(it["reach"], ""),
-                "round_trip_s": None if it["round_trip_ms"] is None else it["round_trip_ms"] / 1000,
-                "vnodes": it["vnodes"],
-                "paused": it["paused"],
+                "peer_id": member["id"],
+                "name": member["machine"],
+                "state": member["state"],
+                "reach": _REACH.get(member["reach"], ""),
+                "round_trip_s": None
+                if member["round_trip_ms"] is None
+                else member["round_trip_ms"] / 1000,
+                "vnodes": member["vnodes"],
+                "paused": member["paused"],
             }
-            for it in picture.get("members", ())
+            for member in picture.get("members", ())
         ],
-        "networks": [_network_json(picture, it) for it in shown],
+        "networks": [_network_json(picture, key) for key in shown],
         "events": [
-            {"event": it["event"], "at": it["at"], "wall_ms": it["ms"], "text": it["text"]}
-            for it in picture.get("events", ())
+            {
+                "event": event["event"],
+                "at": event["at"],
+                "wall_ms": event["ms"],
+                "text": event["text"],
+            }
+            for event in picture.get("events", ())
         ],
         "hosted": mine["hosted"],
         "today": mine["today"],
@@ -201,15 +220,15 @@ _REACH = {words: reach for reach, words in REACH.items()}
 
 
 def _network_json(picture: Mapping[str, Any], network_id: str) -> dict[str, Any]:
-    it = picture[f"network/{network_id}"]
+    network = picture[f"network/{network_id}"]
     types = {vnode["id"]: vnode["type"] for vnode in picture.get(f"graph/{network_id}") or ()}
     return {
         "network_id": network_id,
-        **{name: it[name] for name in ("name", "state", "detail", "step", "committed_step")},
-        "orchestrator": it["orchestrator"],
+        **{name: network[name] for name in ("name", "state", "detail", "step", "committed_step")},
+        "orchestrator": network["orchestrator"],
         "vnodes": [
-            {"vnode": vnode, "type": types.get(vnode, ""), "peer_id": host, "standbys": copies}
-            for vnode, (host, *copies) in it["hosts"].items()
+            {"vnode": vnode, "type": types.get(vnode, ""), "peer_id": host, "standbys": replicas}
+            for vnode, (host, *replicas) in network["hosts"].items()
         ],
         "steps": [
             {"step": step, "loss": loss, "accuracy": accuracy}
@@ -222,7 +241,7 @@ def _network_json(picture: Mapping[str, Any], network_id: str) -> dict[str, Any]
         "quarantine": picture.get(f"quarantine/{network_id}") or [],
         "scores": [
             {"step": step, "loss": loss, "accuracy": accuracy}
-            for step, loss, accuracy in (it.get("training") or {}).get("scores", ())
+            for step, loss, accuracy in (network.get("training") or {}).get("scores", ())
         ],
-        "best": (it.get("training") or {}).get("best"),
+        "best": (network.get("training") or {}).get("best"),
     }

@@ -1,6 +1,4 @@
-"""What `p2pnet join` shows below its messages, from the picture of
-`p2pnet.features.dashboard.watcher`. Pure.
-"""
+"""Renders the view model as the status rows of `p2pnet join`. Sans-I/O."""
 
 from __future__ import annotations
 
@@ -12,7 +10,7 @@ from p2pnet.base.text import clock_time, counted, printable
 from p2pnet.base.units import format_duration, format_size
 
 EVENTS_SHOWN = 3
-NAMED_MAX = 4  # others, networks and VNodes; of more there is only the number
+NAMED_MAX = 4  # peers, networks or VNodes listed by name; the rest are only counted
 INDENT = 14
 TEXT_MIN = 8
 
@@ -21,7 +19,7 @@ Row = tuple[str, str]
 
 
 def fit(rows: Sequence[Row], width: int, height: int) -> list[Row]:
-    """The rows with their text broken into lines, and as many as fit into that part of a screen."""
+    """Wraps the rows' text to `width`, and truncates the result to `height` lines."""
     fitted = []
     for heading, text in rows:
         lines = wrap(printable(text), max(TEXT_MIN, width - INDENT - 1))
@@ -30,12 +28,14 @@ def fit(rows: Sequence[Row], width: int, height: int) -> list[Row]:
 
 
 def rows_of(picture: Mapping[str, Any]) -> list[Row]:
-    """This machine, its swarm, what it hosts and has done, and what has happened last."""
+    """Returns rows for this machine, its swarm, its VNodes, today's totals and recent events."""
     members, mine = picture.get("members", ()), picture.get("mine", {})
-    me = next((it for it in members if it["me"]), None)
+    me = next((member for member in members if member["me"]), None)
     if me is None:
         return []
-    others = [it for it in members if not it["me"] and it["state"] in ("alive", "suspect")]
+    others = [
+        member for member in members if not member["me"] and member["state"] in ("alive", "suspect")
+    ]
     return [
         ("This machine", f"{me['name']}, {_how(me, others)}"),
         ("Swarm", _swarm(others)),
@@ -48,49 +48,55 @@ def rows_of(picture: Mapping[str, Any]) -> list[Row]:
 def _how(me: Mapping[str, Any], others: Sequence[Mapping[str, Any]]) -> str:
     reached = f"reached {me['reach']}, " if others and me["reach"] else ""
     if me["paused"]:
-        return f"{reached}has paused: it computes nothing for others"
+        return f"{reached}paused: it computes nothing for others"
     if not me["memory_bytes"]:
-        return f"{reached}lends no memory, and so hosts nothing"
-    return f"{reached}lends {me['cpus']:g} CPUs and {format_size(me['memory_bytes'])}"
+        return f"{reached}contributes no memory, and so hosts nothing"
+    return f"{reached}contributes {me['cpus']:g} CPUs and {format_size(me['memory_bytes'])}"
 
 
 def _swarm(others: Sequence[Mapping[str, Any]]) -> str:
     if not others:
-        return "nobody else is here yet"
-    near = sorted(others, key=lambda it: (it["round_trip_ms"] is None, it["round_trip_ms"]))
+        return "no other peers yet"
+    near = sorted(
+        others, key=lambda member: (member["round_trip_ms"] is None, member["round_trip_ms"])
+    )
     named = [
-        it["name"] + ("" if it["round_trip_ms"] is None else f" {it['round_trip_ms']:g} ms")
-        for it in near
+        member["name"]
+        + ("" if member["round_trip_ms"] is None else f" {member['round_trip_ms']:g} ms")
+        for member in near
     ]
     return f"{counted(len(others), 'other')}: {_listed(named)}"
 
 
 def _hosted(hosted: Sequence[Mapping[str, Any]]) -> str:
-    said = [
-        f"{_listed(it['vnodes'])} of {it['network']}, step {it['step']:,}"
-        if it["vnodes"]
-        else f"all of {it['network']}, for answers"
-        for it in hosted
+    parts = [
+        f"{_listed(network['vnodes'])} of {network['network']}, step {network['step']:,}"
+        if network["vnodes"]
+        else f"all of {network['network']}, for inference"
+        for network in hosted
     ]
-    return _listed(said, "; ") or "nothing yet"
+    return _listed(parts, "; ") or "nothing yet"
 
 
 def _done(today: Mapping[str, float]) -> str:
-    return ", ".join(say(today[it]) for it, say in _DONE.items() if today.get(it)) or "just begun"
+    return (
+        ", ".join(describe(today[key]) for key, describe in _DONE.items() if today.get(key))
+        or "just started"
+    )
 
 
 _DONE: Mapping[str, Callable[[float], str]] = {
-    "lent_s": lambda it: f"lent for {format_duration(it)}",
-    "computed_s": lambda it: f"computed for {format_duration(it)}",
-    "steps": lambda it: counted(int(it), "training step"),
-    "relayed_bytes": lambda it: f"relayed {format_size(it)}",
-    "kept_bytes": lambda it: f"keeps {format_size(it)}",
+    "lent_s": lambda seconds: f"available for {format_duration(seconds)}",
+    "computed_s": lambda seconds: f"computed for {format_duration(seconds)}",
+    "steps": lambda steps: counted(int(steps), "training step"),
+    "relayed_bytes": lambda size: f"relayed {format_size(size)}",
+    "kept_bytes": lambda size: f"stores {format_size(size)}",
 }
 
 
 def _events(events: Sequence[Mapping[str, Any]]) -> list[Row]:
-    last = [it for it in events if not it["routine"]][-EVENTS_SHOWN:]
-    return [(clock_time(it["ms"]), it["text"]) for it in last]
+    last = [event for event in events if not event["routine"]][-EVENTS_SHOWN:]
+    return [(clock_time(event["ms"]), event["text"]) for event in last]
 
 
 def _listed(names: Sequence[str], between: str = ", ") -> str:

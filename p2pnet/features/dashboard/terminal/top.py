@@ -21,19 +21,19 @@ from p2pnet.features.dashboard.terminal import swarm
 Pictures = Callable[[], AsyncGenerator[Mapping[str, Any], None]]
 Explain = Callable[[str], Awaitable[Mapping[str, Any]]]
 
-EVERY_S = 0.2  # at most so often it is drawn
+EVERY_S = 0.2  # the minimum time between redraws
 
 Place = tuple[str, str]
-"""A network's id, and a VNode; "": the network itself, or a remark on it."""
+"""A network's id and a VNode; the VNode is "" for the network's own line and its remarks."""
 
-NEXT = Binding("tab", "app.focus_next", "Next part")
+NEXT = Binding("tab", "app.focus_next", "Next pane")
 
 
 class Networks(Tree[Place]):
-    """Networks, each with remarks and its VNodes below."""
+    """A tree of networks, each with its remarks and VNodes."""
 
     BINDINGS: ClassVar[list[BindingType]] = [
-        Binding("up", "cursor_up", "Choose", key_display="↑↓"),
+        Binding("up", "cursor_up", "Select", key_display="↑↓"),
         Binding("enter", "select_cursor", "Open"),
         NEXT,
     ]
@@ -45,32 +45,35 @@ class Networks(Tree[Place]):
         self._shown: dict[str, TreeNode[Place]] = {}
 
     def draw(self, networks: Sequence[swarm.Network]) -> None:
-        """Changes what has changed, so that the chosen line stays chosen."""
-        for gone in self._shown.keys() - {it.network_id for it in networks}:
+        """Updates only the lines that changed, so that the selection is preserved."""
+        for gone in self._shown.keys() - {network.network_id for network in networks}:
             self._shown.pop(gone).remove()
-        order = [it.network_id for it in networks]
+        order = [network.network_id for network in networks]
         chosen = None if self.cursor_node is None else self.cursor_node.data
-        if is_moved := [it for it in order if it in self._shown] != [*self._shown]:
+        if is_moved := [key for key in order if key in self._shown] != [*self._shown]:
             self.root.remove_children()
             self._shown.clear()
-        for it in networks:
-            node = self._shown.get(it.network_id)
+        for network in networks:
+            node = self._shown.get(network.network_id)
             if node is None:
-                node = self.root.add(_text(it.line), (it.network_id, ""), expand=True)
-                self._shown[it.network_id] = node
-                for vnode, text in it.vnodes.items():
-                    node.add_leaf(_text(text), (it.network_id, vnode))
-            _relabel(node, it.line)
-            while len(node.children) > len(it.remarks) + len(it.vnodes):
+                node = self.root.add(_text(network.line), (network.network_id, ""), expand=True)
+                self._shown[network.network_id] = node
+                for vnode, text in network.vnodes.items():
+                    node.add_leaf(_text(text), (network.network_id, vnode))
+            _relabel(node, network.line)
+            while len(node.children) > len(network.remarks) + len(network.vnodes):
                 node.children[0].remove()
-            while len(node.children) < len(it.remarks) + len(it.vnodes):
-                node.add_leaf(_text("…"), (it.network_id, ""), before=0)
-            for child, text in zip(node.children, (*it.remarks, *it.vnodes.values()), strict=True):
+            while len(node.children) < len(network.remarks) + len(network.vnodes):
+                node.add_leaf(_text("…"), (network.network_id, ""), before=0)
+            for child, text in zip(
+                node.children, (*network.remarks, *network.vnodes.values()), strict=True
+            ):
                 _relabel(child, text)
         if is_moved and chosen is not None and chosen[0] in self._shown:
             node = self._shown[chosen[0]]
-            node = next((it for it in node.children if it.data == chosen), node)
-            self.call_after_refresh(self.move_cursor, node)  # it has no line yet
+            node = next((leaf for leaf in node.children if leaf.data == chosen), node)
+            # the node has no line until the refresh
+            self.call_after_refresh(self.move_cursor, node)
 
 
 def _relabel(node: TreeNode[Place], text: str) -> None:
@@ -79,12 +82,12 @@ def _relabel(node: TreeNode[Place], text: str) -> None:
 
 
 def _text(text: str) -> Text:
-    """Text that peers have written, which is neither markup nor controls the terminal."""
+    """Wraps untrusted text so that it is neither parsed as markup nor controls the terminal."""
     return Text(printable(text))
 
 
 class Part(VerticalScroll):
-    """Lines that can be scrolled."""
+    """A scrollable pane of lines."""
 
     BINDINGS: ClassVar[list[BindingType]] = [
         Binding("up", "scroll_up", "Scroll", key_display="↑↓"),
@@ -102,7 +105,7 @@ class Part(VerticalScroll):
 
 
 class History(ModalScreen[None]):
-    """What the signed log says of a VNode."""
+    """A dialog with a VNode's history from the signed log."""
 
     BINDINGS: ClassVar[list[BindingType]] = [Binding("escape,enter", "dismiss", "Close")]
 
@@ -126,15 +129,15 @@ class History(ModalScreen[None]):
         try:
             part.draw(swarm.history(await self._ask()))
         except (P2PNetError, TimeoutError) as error:
-            part.draw([f"The log cannot be read: {str(error) or 'nobody answers'}"])
+            part.draw([f"The log cannot be read: {str(error) or 'no peer answered'}"])
 
 
 class Top(App[None]):
-    """Shows the swarm until its user quits.
+    """The `top` application.
 
     Args:
         pictures: see `Watch.pictures`.
-        explain: tells the history of NETWORK/VNODE, see `history_of`; raises P2PNetError.
+        explain: returns the history of NETWORK/VNODE (see `history_of`); raises P2PNetError.
     """
 
     CSS = """
@@ -173,7 +176,7 @@ class Top(App[None]):
         yield Footer()
 
     def on_mount(self) -> None:
-        """Begins to draw."""
+        """Starts following the view model."""
         self.run_worker(self._follow())
         self.set_interval(EVERY_S, self._draw)
 
