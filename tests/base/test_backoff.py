@@ -1,4 +1,4 @@
-"""How long is waited between tries."""
+"""Exponential backoff between retries."""
 
 from __future__ import annotations
 
@@ -18,12 +18,12 @@ def test_waits_double_up_to_a_minute(seed: int) -> None:
     assert backoff.failures == 8
 
 
-def test_without_a_lot_waits_are_exact() -> None:
+def test_waits_are_exact_without_jitter() -> None:
     backoff = Backoff(0.5, 3)
     assert [backoff.failed() for _ in range(5)] == [0.5, 1, 2, 3, 3]
 
 
-def test_after_a_good_while_it_begins_anew() -> None:
+def test_backoff_resets_after_a_long_run() -> None:
     backoff = Backoff(rng=random.Random(0))
     for _ in range(5):
         backoff.failed()

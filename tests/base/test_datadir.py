@@ -1,4 +1,4 @@
-"""A data dir: private, one node's at a time, and with hints that may be damaged."""
+"""The data dir: permissions, locking, the control socket, and atomic file writes."""
 
 from __future__ import annotations
 
@@ -26,13 +26,15 @@ def mode(path: Path) -> int:
 
 @pytest.fixture
 def data(tmp_path: Path) -> DataDir:
-    """An open one, as a node has it."""
+    """An open data dir, as a running node has it."""
     found = DataDir(tmp_path / "node")
     found.open()
     return found
 
 
-def test_the_default_is_the_users_or_the_environments(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_default_is_the_home_directory_or_the_environment_variable(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     monkeypatch.delenv("P2PNET_DATA_DIR", raising=False)
     monkeypatch.setenv("HOME", "/home/ada")
     assert default_data_dir() == Path("/home/ada/.p2pnet")
@@ -43,7 +45,7 @@ def test_the_default_is_the_users_or_the_environments(monkeypatch: pytest.Monkey
     assert DataDir(Path("~/node")).path == Path("/home/ada/node")
 
 
-def test_it_is_made_private(tmp_path: Path) -> None:
+def test_data_dir_is_created_private(tmp_path: Path) -> None:
     data = DataDir(tmp_path / "deep" / "node")
     data.open()
     assert mode(data.path) == 0o700
@@ -52,7 +54,7 @@ def test_it_is_made_private(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("whose", [".", "keeper", "identity", "tls/key.pem"])
-def test_another_users_files_are_named_with_the_cure(
+def test_another_users_files_are_reported_with_the_fix(
     whose: str, data: DataDir, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """As after `sudo p2pnet join`."""
@@ -72,12 +74,12 @@ def test_another_users_files_are_named_with_the_cure(
         data.socket()
 
 
-def test_it_is_one_nodes_at_a_time(data: DataDir) -> None:
+def test_only_one_node_can_lock_it(data: DataDir) -> None:
     other = DataDir(data.path)
     with pytest.raises(ResourceError, match="another node is running") as error:
         other.open()
     assert f"p2pnet leave --data-dir {data.path}" in str(error.value)
-    other.close()  # who did not get it gives nothing back
+    other.close()  # closing without the lock releases nothing
     with pytest.raises(ResourceError):
         DataDir(data.path).open()
     data.close()
@@ -86,7 +88,7 @@ def test_it_is_one_nodes_at_a_time(data: DataDir) -> None:
     other.close()
 
 
-def test_a_file_system_without_locks_is_no_other_node(
+def test_missing_lock_support_is_not_reported_as_another_node(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def no_locks(file: int, how: int) -> None:
@@ -109,7 +111,7 @@ def test_a_node_that_was_killed_leaves_no_lock_behind(tmp_path: Path) -> None:
     data.close()
 
 
-def test_what_cannot_be_a_data_dir_says_what_to_do(tmp_path: Path) -> None:
+def test_unusable_data_dir_error_says_what_to_do(tmp_path: Path) -> None:
     file = tmp_path / "file"
     file.write_text("")
     for path in (file, file / "below"):
@@ -124,8 +126,8 @@ def test_a_running_nodes_socket_is_found(data: DataDir) -> None:
     path = data.new_socket()
     assert DataDir(data.path).socket() == path
     with socket.socket(socket.AF_UNIX) as server:
-        server.bind(str(path))  # it is a name that can be bound to
-    assert data.new_socket() == path  # and again after a crash that has left one
+        server.bind(str(path))  # the path can be bound
+    assert data.new_socket() == path  # also after a crash has left the socket behind
     assert not path.exists()
     data.close()
     with pytest.raises(UsageError, match="no node is running") as error:
@@ -133,7 +135,7 @@ def test_a_running_nodes_socket_is_found(data: DataDir) -> None:
     assert "p2pnet join" in str(error.value)
 
 
-def test_where_a_path_is_too_long_for_a_socket_it_goes_elsewhere(
+def test_socket_moves_to_a_temporary_directory_if_its_path_is_too_long(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     short = tempfile.mkdtemp(prefix="p2p-t-", dir="/tmp")
@@ -148,7 +150,7 @@ def test_where_a_path_is_too_long_for_a_socket_it_goes_elsewhere(
     with socket.socket(socket.AF_UNIX) as server:
         server.bind(str(path))
     assert data.new_socket() == path
-    os.chmod(path.parent, 0o777)  # another user may have made it
+    os.chmod(path.parent, 0o777)  # as if another user had created it
     with pytest.raises(ResourceError, match="belongs to another user"):
         data.new_socket()
     os.chmod(path.parent, 0o700)
@@ -182,7 +184,7 @@ def test_a_file_is_read_up_to_its_limit(tmp_path: Path) -> None:
         read_whole(tmp_path, 9)
 
 
-def test_what_was_being_written_is_removed_from_a_folder(tmp_path: Path) -> None:
+def test_temporary_files_are_removed_from_a_folder(tmp_path: Path) -> None:
     assert finished_files(tmp_path / "none") == []
     for name in ("b", ".c.123", "a"):
         (tmp_path / name).write_bytes(b"record")
@@ -190,9 +192,7 @@ def test_what_was_being_written_is_removed_from_a_folder(tmp_path: Path) -> None
     assert sorted(os.listdir(tmp_path)) == ["a", "b"]
 
 
-def test_a_file_is_replaced_whole_or_not_at_all(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_file_is_replaced_atomically(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     path = tmp_path / "file"
     write_whole(path, b"one")
     write_whole(path, b"two")

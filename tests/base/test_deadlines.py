@@ -1,4 +1,4 @@
-"""`Deadlines`: against looking at every key."""
+"""`Deadlines`, compared with a linear scan of all keys."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ import random
 from p2pnet.base.deadlines import Deadlines
 
 
-def test_it_finds_what_looking_at_every_key_finds() -> None:
+def test_results_match_a_linear_scan() -> None:
     rng = random.Random(1)
     table: Deadlines[int] = Deadlines()
     plain: dict[int, float] = {}
@@ -32,7 +32,7 @@ def test_it_finds_what_looking_at_every_key_finds() -> None:
         assert len(table) == len(plain)
 
 
-def test_keys_at_one_time_keep_their_order() -> None:
+def test_equal_deadlines_keep_their_order() -> None:
     table: Deadlines[str] = Deadlines()
     for key in "caab":
         table.set(key, 1.0)

@@ -1,4 +1,4 @@
-"""What runs a core on asyncio: events, effects, answers and deadlines; and its tasks."""
+"""The asyncio driver of cores: events, effects, answers, deadlines and tasks."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ async def test_failed_task_is_logged(caplog: pytest.LogCaptureFixture) -> None:
     assert "the tests: a task failed" in caplog.text
 
 
-async def test_close_ends_what_is_under_way_and_waits_for_it() -> None:
+async def test_close_cancels_running_tasks_and_waits_for_them() -> None:
     ended: list[str] = []
 
     async def waits() -> None:
@@ -36,14 +36,14 @@ async def test_close_ends_what_is_under_way_and_waits_for_it() -> None:
 
     tasks = TaskSet("the tests")
     task = tasks.spawn(waits())
-    await asyncio.wait([task], timeout=0)  # lets it begin
+    await asyncio.wait([task], timeout=0)  # lets the task start
     await tasks.close()
     assert task.cancelled()
     assert ended == ["cancelled"]
 
 
 class Echo:
-    """A core that gives each event back, and wants a tick when `due` says."""
+    """A core that returns each event as an effect, and wants a tick at `due`."""
 
     def __init__(self) -> None:
         self.due: float | None = None
@@ -62,7 +62,7 @@ class Echo:
         pass
 
 
-async def test_effects_are_carried_out_in_order_and_then_the_event_is_handled() -> None:
+async def test_effects_run_in_order_before_the_handled_callback() -> None:
     seen: list[object] = []
     driver = Driver[object, object, None](Echo(), seen.append, handled=lambda: seen.append("end"))
     driver.feed("a")
@@ -76,13 +76,13 @@ async def test_a_core_gets_its_tick_at_its_deadline_and_not_before() -> None:
     began = loop_time()
     core.due = began + 5.0
     driver.feed("a")
-    core.due = began + 9.0  # it moves on: the timer for the first finds nothing to do
+    core.due = began + 9.0  # postponed, so the first timer finds nothing to do
     driver.feed("b")
     await asyncio.sleep(20.0)
     assert [round(at - began, 2) for at in core.ticks] == [9.0]
 
 
-async def test_an_ask_gets_the_answer_to_its_number_or_the_error() -> None:
+async def test_ask_gets_its_own_answer_or_error() -> None:
     driver = Driver[object, object, str](Echo(), lambda effect: None)
     first = asyncio.ensure_future(driver.ask(lambda number: number))
     second = asyncio.ensure_future(driver.ask(lambda number: number))
@@ -98,7 +98,7 @@ async def test_an_ask_gets_the_answer_to_its_number_or_the_error() -> None:
     assert driver.asking == 0
 
 
-async def test_close_ends_the_ticks_the_events_and_the_asks() -> None:
+async def test_close_stops_ticks_events_and_asks() -> None:
     core, seen = Echo(), list[object]()
     driver = Driver[object, object, str](core, seen.append)
     core.due = loop_time() + 1.0

@@ -24,7 +24,7 @@ from p2pnet.net import identity
 
 @pytest.fixture
 def disk(monkeypatch: pytest.MonkeyPatch) -> Iterator[Path]:
-    """A directory on exFAT, in one that all users may enter."""
+    """A simulated exFAT directory, whose parent all users may enter."""
 
     def link(*paths: object) -> None:
         raise OSError(errno.EPERM, "Operation not permitted")

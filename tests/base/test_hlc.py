@@ -1,4 +1,4 @@
-"""The hybrid logical clock: causes come before effects whatever the wall clocks say."""
+"""The hybrid logical clock orders causes before effects, whatever the wall clocks show."""
 
 from __future__ import annotations
 
@@ -23,11 +23,11 @@ HOUR_MS = 3_600_000
 NOW_MS = 1_764_000_000_000
 timestamps = st.builds(
     Timestamp, st.integers(0, WALL_MS_MAX), st.integers(0, COUNTER_MAX)
-)  # any that the text can say
+)  # any value that the text form can hold
 
 
 @given(timestamps, timestamps)
-def test_the_text_sorts_as_the_timestamps_do(one: Timestamp, other: Timestamp) -> None:
+def test_text_form_sorts_like_the_timestamps(one: Timestamp, other: Timestamp) -> None:
     assert parse_timestamp(str(one)) == one
     assert (str(one) < str(other)) == (one < other)
 
@@ -37,7 +37,7 @@ def test_the_text_sorts_as_the_timestamps_do(one: Timestamp, other: Timestamp) -
     ["", "now", "019a0c5f3a20", "019a0c5f3a20-003", "019A0C5F3A20-0003", "019a0c5f3a20-0003 ",
      "019a0c5f3a20-0003\n", "+19a0c5f3a20-0003", "०१९a0c5f3a20-0003", "019a0c5f3a20-00033"],
 )  # fmt: skip
-def test_what_is_no_timestamp_is_malformed(text: str) -> None:
+def test_invalid_timestamp_is_malformed(text: str) -> None:
     with pytest.raises(MalformedError):
         parse_timestamp(text)
 
@@ -51,7 +51,7 @@ def test_any_text_parses_or_is_malformed(text: str) -> None:
 
 
 @given(st.lists(st.tuples(st.integers(0, 3 * HOUR_MS), st.booleans(), timestamps), max_size=50))
-def test_it_never_goes_back_and_stays_near_the_wall_clock(
+def test_clock_is_monotonic_and_stays_near_the_wall_clock(
     moves: list[tuple[int, bool, Timestamp]],
 ) -> None:
     clock = HybridClock()
@@ -62,13 +62,13 @@ def test_it_never_goes_back_and_stays_near_the_wall_clock(
             clock.merge(heard, NOW_MS + wall)
         now = clock.tick(NOW_MS + wall)
         assert now > last
-        # A full counter takes a millisecond more: one for each move at most.
+        # A counter overflow adds a millisecond, at most once per step.
         assert now.wall_ms <= highest + AHEAD_MS_MAX + len(moves)
         assert not hears or heard.wall_ms > NOW_MS + wall + AHEAD_MS_MAX or now > heard
         last = now
 
 
-def test_a_clock_that_stands_still_or_goes_back_counts() -> None:
+def test_counter_increases_when_the_wall_clock_stalls_or_goes_back() -> None:
     clock = HybridClock()
     first = clock.tick(NOW_MS)
     assert clock.tick(NOW_MS) == Timestamp(NOW_MS, 1)
@@ -77,7 +77,7 @@ def test_a_clock_that_stands_still_or_goes_back_counts() -> None:
     assert first == Timestamp(NOW_MS, 0)
 
 
-def test_a_full_counter_takes_the_next_millisecond() -> None:
+def test_counter_overflow_advances_the_millisecond() -> None:
     clock = HybridClock()
     assert clock.merge(Timestamp(NOW_MS, COUNTER_MAX), NOW_MS)
     assert clock.tick(NOW_MS) == Timestamp(NOW_MS + 1, 0)
@@ -85,7 +85,7 @@ def test_a_full_counter_takes_the_next_millisecond() -> None:
 
 @pytest.mark.parametrize("seed", range(20))
 def test_happened_before_implies_order_with_clocks_an_hour_wrong(seed: int) -> None:
-    """Random messages among nodes whose clocks are up to an hour wrong and jump about."""
+    """Random messages among nodes whose clocks are up to an hour wrong and jump."""
     rng = Random(seed)
     count = 6
     clocks = [HybridClock() for _ in range(count)]
@@ -119,7 +119,7 @@ def test_happened_before_implies_order_with_clocks_an_hour_wrong(seed: int) -> N
                 assert at < other_at
 
 
-def test_who_is_too_far_ahead_drags_nobody_along_and_is_told_once() -> None:
+def test_timestamp_too_far_ahead_is_ignored_and_reported_once() -> None:
     now = [NOW_MS]
     told: list[tuple[str, float]] = []
     causality = Causality(lambda: now[0])
@@ -136,13 +136,13 @@ def test_who_is_too_far_ahead_drags_nobody_along_and_is_told_once() -> None:
 
 
 @pytest.mark.parametrize("said", [None, b"\xff", b"019a0c5f3a20-0003", "", "x" * 9000, 7])
-def test_what_is_no_timestamp_on_the_wire_is_ignored(said: object) -> None:
+def test_invalid_timestamp_on_the_wire_is_ignored(said: object) -> None:
     causality = Causality(lambda: NOW_MS)
     causality.incoming(said, "peer")
     assert causality.outgoing() == str(Timestamp(NOW_MS, 0))
 
 
-def test_only_so_many_peers_are_told_of() -> None:
+def test_number_of_reported_peers_is_bounded() -> None:
     told: list[str] = []
     causality = Causality(lambda: NOW_MS)
     causality.on_skew = lambda peer_id, ahead_s: told.append(peer_id)

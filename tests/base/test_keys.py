@@ -1,4 +1,4 @@
-"""Peer ids as in libp2p, and signatures that serve one purpose."""
+"""libp2p peer ids, and domain-separated signatures."""
 
 from __future__ import annotations
 
@@ -54,12 +54,12 @@ def test_a_peer_id_holds_its_key() -> None:
 
 
 @pytest.mark.parametrize("text", ["", "0OIl", "1" * 65, "é" * 40])
-def test_what_is_no_peer_id(text: str) -> None:
+def test_invalid_peer_id_is_malformed(text: str) -> None:
     with pytest.raises(MalformedError):
         peer_id_bytes(text)
 
 
-def test_a_peer_id_of_another_kind_of_key_is_a_peer_id_without_a_key() -> None:
+def test_peer_id_of_another_key_type_is_valid_but_has_no_ed25519_key() -> None:
     rsa = base58.b58encode(bytes.fromhex("1220") + bytes(32)).decode()
     assert peer_id_from_bytes(peer_id_bytes(rsa)) == rsa
     with pytest.raises(MalformedError, match="Ed25519"):
@@ -74,7 +74,7 @@ def test_a_peer_id_of_another_kind_of_key_is_a_peer_id_without_a_key() -> None:
 
 
 @pytest.mark.parametrize("domain", DOMAINS)
-def test_a_signature_is_good_for_one_purpose(domain: bytes) -> None:
+def test_signature_is_valid_for_one_domain(domain: bytes) -> None:
     signed = KEY.sign(domain, b"payload")
     assert verify(domain, signed) == KEY.peer_id
     for other in DOMAINS:
@@ -83,8 +83,8 @@ def test_a_signature_is_good_for_one_purpose(domain: bytes) -> None:
                 verify(other, signed)
 
 
-def test_purposes_do_not_run_into_payloads() -> None:
-    """What is signed is the domain, a zero byte and the payload."""
+def test_domain_and_payload_are_separated() -> None:
+    """The signed bytes are the domain, a zero byte and the payload."""
     assert len(set(DOMAINS)) == len(DOMAINS)
     assert all(b"\0" not in domain for domain in DOMAINS)
 
@@ -99,7 +99,7 @@ def test_a_changed_bit_is_noticed(part: str) -> None:
         verify(keys.RECORD, signed)
 
 
-def test_another_who_claims_it() -> None:
+def test_signature_under_another_public_key_is_forged() -> None:
     signed = KEY.sign(keys.RECORD, b"payload")
     signed.public_key = KeyPair.from_seed(bytes(32)).public_key
     with pytest.raises(ForgedError):
@@ -107,13 +107,13 @@ def test_another_who_claims_it() -> None:
 
 
 @pytest.mark.parametrize(("key", "signature"), [(31, 64), (33, 64), (32, 63), (32, 0), (0, 64)])
-def test_lengths_that_no_honest_peer_sends(key: int, signature: int) -> None:
+def test_wrong_key_or_signature_length_is_malformed(key: int, signature: int) -> None:
     signed = common_pb2.Signed(payload=b"p", public_key=bytes(key), signature=bytes(signature))
     with pytest.raises(MalformedError):
         verify(keys.RECORD, signed)
 
 
-def test_a_key_that_is_no_point_of_the_curve_signs_nothing() -> None:
+def test_key_off_the_curve_verifies_nothing() -> None:
     with pytest.raises(ForgedError):
         verify(
             keys.RECORD,
@@ -121,7 +121,7 @@ def test_a_key_that_is_no_point_of_the_curve_signs_nothing() -> None:
         )
 
 
-def test_small_things() -> None:
+def test_small_helpers() -> None:
     assert short(KEY.peer_id) == "…" + KEY.peer_id[-8:]
     assert short("abc") == "abc"
     assert sha256(b"").hex().startswith("e3b0c44298fc1c14")

@@ -1,4 +1,4 @@
-"""When peers to start from are tried: at once, then ever more rarely, for ever, a few at a time."""
+"""The retry schedule for bootstrap peers: immediate, a few at a time, with backoff, unending."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ NAMES = [f"peer {n}" for n in range(40)]
 
 
 def never(name: str) -> bool:
-    """Everybody has to be tried."""
+    """No peer may be skipped."""
     return False
 
 
@@ -27,7 +27,7 @@ def live(
     alone: bool = False,
     now: float = 0.0,
 ) -> list[tuple[float, str]]:
-    """Tries whoever is due, each for a second, until a time; who was tried when."""
+    """Runs due attempts, one second each, until a given time; returns when each peer was tried."""
     tried: list[tuple[float, str]] = []
     while now < until:
         for name in them.due(now, never):
@@ -39,7 +39,7 @@ def live(
     return tried
 
 
-def test_all_are_tried_at_once_but_only_a_few_together() -> None:
+def test_all_peers_are_tried_promptly_with_bounded_concurrency() -> None:
     them = RetrySchedule(NAMES, random.Random(1), 0.0)
     first = them.due(0.0, never)
     assert len(first) == AT_ONCE
@@ -53,15 +53,13 @@ def test_all_are_tried_at_once_but_only_a_few_together() -> None:
     assert not set(first) & set(second)
 
 
-def test_the_order_is_the_seeds() -> None:
+def test_order_depends_on_the_seed() -> None:
     orders = [RetrySchedule(NAMES, random.Random(n), 0.0).due(0.0, never) for n in (1, 1, 2)]
     assert orders[0] == orders[1] != orders[2]
 
 
 @pytest.mark.parametrize(("alone", "cap_s"), [(True, backoff.ALONE_MAX_S), (False, RETRY_MAX_S)])
-def test_who_does_not_answer_is_tried_ever_more_rarely_and_for_ever(
-    alone: bool, cap_s: float
-) -> None:
+def test_unresponsive_peer_is_retried_with_backoff_forever(alone: bool, cap_s: float) -> None:
     day_s = 24 * 3600.0
     tried = live(RetrySchedule(["a"], random.Random(3), 0.0), day_s, alone=alone)
     waits = [b - a - 1.0 for (a, _), (b, _) in itertools.pairwise(tried)]
@@ -72,12 +70,12 @@ def test_who_does_not_answer_is_tried_ever_more_rarely_and_for_ever(
     assert len(set(waits[-20:])) == 20, "jittered"
 
 
-def test_a_peer_that_answers_and_is_no_member_is_not_pestered() -> None:
+def test_reachable_non_member_is_retried_rarely() -> None:
     tried = live(RetrySchedule(["a"], random.Random(3), 0.0), 3600.0, reached=True)
     assert len(tried) < 30
 
 
-def test_who_is_a_member_is_not_tried_and_at_once_when_it_is_none_any_more() -> None:
+def test_member_is_skipped_until_it_stops_being_one() -> None:
     them = RetrySchedule(["a", "b"], random.Random(0), 0.0)
     members = {"a": True, "b": True}
     assert them.due(0.0, members.__getitem__) == []
@@ -93,7 +91,7 @@ def test_who_is_a_member_is_not_tried_and_at_once_when_it_is_none_any_more() -> 
     assert deadline < 102.0
 
 
-def test_who_was_a_member_begins_anew() -> None:
+def test_backoff_resets_for_a_former_member() -> None:
     them = RetrySchedule(["a"], random.Random(0), 0.0)
     live(them, 5000.0)
     assert them.due(10_000.0, lambda name: True) == []
@@ -102,13 +100,13 @@ def test_who_was_a_member_begins_anew() -> None:
     assert them.due(20_002.0, never) == ["a"]
 
 
-def test_nobody_starves() -> None:
+def test_no_peer_starves() -> None:
     counts = Counter(name for _, name in live(RetrySchedule(NAMES, random.Random(4), 0.0), 3600.0))
     assert set(counts) == set(NAMES)
     assert max(counts.values()) - min(counts.values()) <= 5
 
 
-def test_who_was_not_tried_yet_comes_before_who_was() -> None:
+def test_untried_peers_come_first() -> None:
     them, tried = RetrySchedule(NAMES, random.Random(5), 0.0), Counter[str]()
     for step in range(6):
         for name in them.due(100.0 + step, never):
@@ -119,20 +117,20 @@ def test_who_was_not_tried_yet_comes_before_who_was() -> None:
     assert set(tried) == set(NAMES)
 
 
-def test_nobody_to_try() -> None:
+def test_empty_schedule() -> None:
     them = RetrySchedule([], random.Random(0), 0.0)
     assert them.due(0.0, never) == []
     assert them.all_tried
     assert them.deadline() is None
 
 
-def test_those_that_are_no_longer_known_are_forgotten() -> None:
+def test_removed_peers_are_forgotten() -> None:
     them = RetrySchedule([], random.Random(0), 0.0)
     them.keep(["a", "b"], 0.0)
     assert set(them.due(0.0, lambda name: name == "b")) == {"a"}
     them.keep(["c"], 1.0)
     assert them.due(1.0, never) == ["c"]
-    them.ended("a", 2.0, reached=False, alone=False)  # its try went on
+    them.ended("a", 2.0, reached=False, alone=False)  # its attempt was still running
     them.keep(["c"], 2.0)
     them.ended("c", 2.0, reached=False, alone=False)
     assert set(them.due(1e9, never)) == {"c"}

@@ -1,4 +1,4 @@
-"""A node on a system that is not Linux, as far as Linux can pretend to be macOS."""
+"""A node on a system other than Linux, with Linux imitating macOS."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ from p2pnet.node.cgroups import Limits, own_limits
 
 
 class MacTimes(NamedTuple):
-    """As psutil tells them."""
+    """CPU times as psutil reports them on macOS."""
 
     user: float
     idle: float
@@ -33,7 +33,7 @@ class MacTimes(NamedTuple):
 
 @pytest.fixture
 def mac(monkeypatch: pytest.MonkeyPatch) -> None:
-    """What Python on macOS lacks, and its kernel does not say."""
+    """Removes the functions and kernel files that macOS lacks."""
     monkeypatch.setattr(system, "IS_LINUX", False)
     for name in ("sched_getaffinity", "setpriority"):
         monkeypatch.delattr(os, name, raising=False)
@@ -41,7 +41,7 @@ def mac(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 @pytest.mark.usefixtures("mac")
-def test_what_linux_tells_is_not_asked_for_elsewhere() -> None:
+def test_linux_only_sources_are_not_read_elsewhere() -> None:
     assert own_limits() == Limits()
     assert pcp.find_router() == ""
     assert system.usable_cpus() == os.cpu_count()
@@ -54,8 +54,10 @@ def test_what_linux_tells_is_not_asked_for_elsewhere() -> None:
 
 
 @pytest.mark.usefixtures("mac")
-def test_a_node_does_not_take_its_own_work_for_its_owners(monkeypatch: pytest.MonkeyPatch) -> None:
-    """As macOS counts niced programs like others, two CPUs for 10 s."""
+def test_node_does_not_count_its_own_cpu_time_as_the_owners(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    """macOS counts niced programs like any other. Two CPUs are busy for 10 s."""
     own = iter([5.0, 20.0, 25.0])
     monkeypatch.setattr(os, "times", lambda: SimpleNamespace(user=next(own)))
     total = iter([(100.0, 100.0), (115.0, 105.0), (130.0, 110.0)])
@@ -75,7 +77,7 @@ main()
 
 
 @pytest.mark.more
-def test_a_node_trains_there(tmp_path: Path) -> None:
+def test_node_trains_on_simulated_macos(tmp_path: Path) -> None:
     options = ("--data-dir", str(tmp_path), "--listen", LOOPBACK, "--until-eof", "--json")
     command = (sys.executable, "-c", ON_MACOS, "join", "--device", "cpu", *options)
     node = Process(command, environment(tmp_path), tmp_path / "log")

@@ -1,4 +1,4 @@
-"""Sizes and durations as people write them."""
+"""Parsing and formatting sizes and durations."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ def test_sizes(text: str, size_bytes: int) -> None:
 @pytest.mark.parametrize(
     "text", ["", "4 GiBs", "-1", "1e9", "GiB", "1,5 GiB", "4 Gi B", "nan", "inf", "1.GiB", "४ KB x"]
 )
-def test_what_is_no_size_is_told_how_to_write_one(text: str) -> None:
+def test_invalid_size_error_shows_an_example(text: str) -> None:
     with pytest.raises(UsageError, match="use for example"):
         parse_size(text)
 
@@ -50,12 +50,12 @@ def test_what_is_no_size_is_told_how_to_write_one(text: str) -> None:
         (5 << 50, "5120.0 TiB"),
     ],
 )
-def test_sizes_for_people(size_bytes: int, text: str) -> None:
+def test_sizes_are_formatted(size_bytes: int, text: str) -> None:
     assert format_size(size_bytes) == text
 
 
 @pytest.mark.parametrize("power", range(0, 45, 5))
-def test_what_is_printed_can_be_read_again(power: int) -> None:
+def test_formatted_sizes_can_be_parsed(power: int) -> None:
     assert parse_size(format_size(1 << power)) == 1 << power
 
 
@@ -68,12 +68,12 @@ def test_durations(text: str, seconds: float) -> None:
 
 
 @pytest.mark.parametrize("text", ["", "d", "30 days", "-1d", "1e3", "inf"])
-def test_what_is_no_duration_is_told_how_to_write_one(text: str) -> None:
+def test_invalid_duration_error_shows_an_example(text: str) -> None:
     with pytest.raises(UsageError, match="use for example"):
         parse_duration(text)
 
 
-def test_stretches() -> None:
+def test_step_ranges() -> None:
     assert parse_step_range(" 0:200 ") == (0, 200)
     for text in ("", "5", "5:", ":5", "a:b", "-1:5", "1:2:3"):
         with pytest.raises(UsageError, match="use for example 0:200"):

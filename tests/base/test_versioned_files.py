@@ -1,4 +1,4 @@
-"""Files that say what they are and whether they are whole."""
+"""Files with a kind, a version and a checksum."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from p2pnet.errors import LocalError, NewerError
 
 
 @pytest.mark.parametrize("body", [b"", b"x", bytes(100_000)], ids=["empty", "short", "long"])
-def test_through_and_back(body: bytes) -> None:
+def test_round_trip(body: bytes) -> None:
     assert unseal(b"test", 3, seal(b"test", 3, body)) == body
 
 
@@ -25,7 +25,7 @@ def test_every_changed_bit_is_noticed() -> None:
                 unseal(b"abc", 1, bytes(changed))
 
 
-def test_every_cut_is_noticed() -> None:
+def test_every_truncation_is_noticed() -> None:
     data = seal(b"test", 1, random.Random(0).randbytes(50))
     for length in range(len(data)):
         with pytest.raises(LocalError):
@@ -33,7 +33,7 @@ def test_every_cut_is_noticed() -> None:
     assert len(data) == HEAD_BYTES + 50
 
 
-def test_it_says_what_is_wrong() -> None:
+def test_error_names_the_problem() -> None:
     data = seal(b"one", 1, b"")
     for kind, version, what in ((b"two", 1, "another kind"), (b"one", 2, "has version 1, but")):
         with pytest.raises(LocalError, match=what):

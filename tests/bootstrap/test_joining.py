@@ -1,4 +1,4 @@
-"""Networks that find themselves again: after a restart without a bootstrap peer, after a split."""
+"""Swarms rejoin after a restart without a bootstrap peer, and merge after a partition."""
 
 from __future__ import annotations
 
@@ -36,24 +36,23 @@ from p2pnet.v1 import common_pb2, records_pb2
 pytestmark = pytest.mark.runs_on("virtual trio", limit_s=7200)
 
 WALL_MS = 1_800_000_000_000
-# Fewer probes, for hours to pass quickly.
+# Fewer probes, so that hours of virtual time pass quickly.
 CALM = GossipConfig(probe_interval_s=20.0, sync_interval_s=60.0, coordinate_s=600.0)
-# Else it looks for failed members itself.
+# Otherwise gossip itself retries failed members.
 FORGETFUL = dataclasses.replace(CALM, forget_s=60.0, sweep_s=10.0)
 
 
 def keypair(n: int) -> KeyPair:
-    """Node n's."""
     return KeyPair.from_seed(keys.sha256(b"joining %d" % n))
 
 
 def addr(n: int) -> str:
-    """Where node n listens, and who it is."""
+    """Node n's multiaddr with its peer id."""
     return f"/ip4/127.0.0.1/tcp/{4000 + n}/p2p/{keypair(n).peer_id}"
 
 
 def record(vnode: str) -> common_pb2.Signed:
-    """Node 0's word that VNode `vnode` lives on node 1."""
+    """Node 0's record that `vnode` is hosted on node 1."""
     claimant, host = keypair(0), keypair(1)
     manifest = records_pb2.Manifest(
         owner=claimant.public_key, name="n", spec_digest=bytes(32), any_orchestrator=True
@@ -71,12 +70,12 @@ def record(vnode: str) -> common_pb2.Signed:
 
 
 def key_of(signed: common_pb2.Signed) -> bytes:
-    """Where it belongs."""
+    """The DHT key of a VNode's record."""
     return records_pb2.Record.FromString(signed.payload).key
 
 
 class Node:
-    """What of a node finds others, over a network in memory."""
+    """The discovery parts of a node, on an in-memory network."""
 
     def __init__(self, n: int, network: MemoryNetwork, *, config: GossipConfig | None) -> None:
         self.n = n
@@ -107,12 +106,12 @@ class Node:
         )
 
     def alive(self) -> list[int]:
-        """Who it thinks is here."""
+        """The members that this node considers alive."""
         names = {keypair(n).peer_id: n for n in range(40)}
         return sorted(names[m.peer_id] for m in self.gossip.members() if m.state is State.ALIVE)
 
     async def until(self, holds: Callable[[], bool], timeout_s: float) -> None:
-        """Waits for the change after which `holds`."""
+        """Waits until a membership change makes `holds` true."""
         changed = trio.Event()
         self.gossip.watch(lambda change: changed.set() if holds() else None)
         with trio.fail_after(timeout_s):
@@ -132,7 +131,7 @@ class World:
         self, n: int, bootstrap: Sequence[int], remembered: Sequence[Known] = (),
         config: GossipConfig | None = None, ways_in: Mapping[str, LookUp] | None = None,
     ) -> Node:  # fmt: skip
-        """Node n, which starts from these."""
+        """Starts node n with these bootstrap peers."""
         network = self.fabric.network(keypair(n), addr(n))
         node = self.nodes[n] = Node(n, network, config=config)
         addrs = [addr(b) for b in bootstrap]
@@ -155,14 +154,14 @@ class World:
         self.fabric.kill(keypair(n).peer_id)
 
     def split(self, left: Sequence[int], right: Sequence[int], *, heal: bool = False) -> None:
-        """Nothing passes between two sides, or everything again."""
+        """Partitions two sides, or heals the partition."""
         for a in left:
             for b in right:
                 pair = keypair(a).peer_id, keypair(b).peer_id
                 self.fabric.heal(*pair) if heal else self.fabric.cut(*pair)
 
     async def settle(self, numbers: Sequence[int], timeout_s: float) -> None:
-        """Until these nodes see exactly one another."""
+        """Waits until these nodes list exactly one another."""
         for n in numbers:
             node = self.nodes[n]
             await node.until(lambda node=node: node.alive() == sorted(numbers), timeout_s)
@@ -180,7 +179,7 @@ LEFT, RIGHT = [0, 2, 4, 6, 8], [1, 3, 5, 7, 9]
 
 
 async def all_find(world: World, stored: Sequence[common_pb2.Signed], provided: bytes) -> None:
-    """Everybody finds every record, and who provides a key."""
+    """Asserts that every node finds every record and provider."""
     for node in world.nodes.values():
         for signed in stored:
             found = await node.dht.get(key_of(signed))
@@ -188,7 +187,7 @@ async def all_find(world: World, stored: Sequence[common_pb2.Signed], provided: 
         assert [p.peer_id for p in await node.dht.providers(provided)] == [keypair(2).peer_id]
 
 
-async def test_two_networks_that_could_not_see_each_other_become_one() -> None:
+async def test_two_partitioned_swarms_merge() -> None:
     async with a_world() as world:
         world.split(LEFT, RIGHT)
         for n in (*LEFT, *RIGHT):
@@ -209,7 +208,7 @@ async def test_two_networks_that_could_not_see_each_other_become_one() -> None:
         await all_find(world, stored, key)
 
 
-async def test_a_network_that_was_one_long_ago_becomes_one_again() -> None:
+async def test_swarms_merge_after_they_have_forgotten_each_other() -> None:
     async with a_world() as world:
         for n in (*LEFT, *RIGHT):
             await world.start(n, [0, 1], config=FORGETFUL)
@@ -231,7 +230,7 @@ async def test_a_network_that_was_one_long_ago_becomes_one_again() -> None:
         await all_find(world, [signed], key)
 
 
-async def test_members_on_the_local_network_are_joined_and_other_programs_are_not() -> None:
+async def test_lan_members_are_joined_and_other_programs_are_not() -> None:
     async with a_world() as world:
         for n in range(3):
             await world.start(n, [0], config=CALM)
@@ -247,7 +246,7 @@ async def test_members_on_the_local_network_are_joined_and_other_programs_are_no
         assert other.peer_id not in {m.peer_id for m in late.gossip.members()}
 
 
-async def test_a_bootstrap_peer_that_is_not_there_is_asked_rarely() -> None:
+async def test_missing_bootstrap_peer_is_retried_rarely() -> None:
     async with a_world() as world:
         for n in range(3):
             await world.start(n, [0, 20], config=CALM)
@@ -268,12 +267,12 @@ async def test_a_bootstrap_peer_that_is_not_there_is_asked_rarely() -> None:
 
 
 def wall_ms() -> int:
-    """Everybody's wall clock."""
+    """The wall clock of all nodes."""
     return WALL_MS + round(trio.current_time() * 1000)
 
 
 def saved(node: Node) -> list[Known]:
-    """What the node would find on its disk."""
+    """The state that the node would read from its disk."""
     now = trio.current_time()
     chosen = snapshot.choose(node.gossip.members(), node.network.peer_id, now, wall_ms())
     found, dropped = snapshot.parse(snapshot.serialise(chosen))
@@ -281,7 +280,7 @@ def saved(node: Node) -> list[Known]:
     return found
 
 
-async def test_with_every_bootstrap_peer_dead_a_node_finds_its_way_back() -> None:
+async def test_node_rejoins_through_former_members_when_all_bootstrap_peers_are_dead() -> None:
     async with a_world() as world:
         for n in range(6):
             await world.start(n, [0])
@@ -299,7 +298,7 @@ async def test_with_every_bootstrap_peer_dead_a_node_finds_its_way_back() -> Non
         assert back.dht.stats()["peers"] == 4
 
 
-async def test_of_those_it_knew_most_are_gone_and_each_costs_one_bounded_try() -> None:
+async def test_each_dead_former_member_costs_one_bounded_attempt() -> None:
     async with a_world() as world:
         for n in (0, 1, 2):
             await world.start(n, [0])
@@ -325,7 +324,7 @@ async def test_of_those_it_knew_most_are_gone_and_each_costs_one_bounded_try() -
         assert len(world.nodes[1].gossip.members()) == 4, "nobody else is told of ghosts"
 
 
-async def test_what_a_node_brings_back_is_soon_held_by_others_too() -> None:
+async def test_restored_records_are_soon_republished() -> None:
     async with a_world() as world:
         for n in range(10):
             await world.start(n, [0], config=CALM)
@@ -344,7 +343,7 @@ async def test_what_a_node_brings_back_is_soon_held_by_others_too() -> None:
         assert await world.nodes[3].dht.get(key_of(signed)) == []
 
 
-async def test_alone_it_goes_on_trying_those_it_knew() -> None:
+async def test_isolated_node_keeps_trying_former_members() -> None:
     async with a_world() as world:
         for n in (0, 1):
             await world.start(n, [0])
@@ -361,12 +360,12 @@ async def test_alone_it_goes_on_trying_those_it_knew() -> None:
 
 @pytest.mark.parametrize("restarts", [False, True])
 async def test_a_member_that_left_is_found_when_it_returns(restarts: bool) -> None:
-    """It knows nobody here, as a server cannot dial those behind NAT."""
+    """The returning member knows no peer here, like a server that cannot dial peers behind NAT."""
     async with a_world() as world:
         for n in (0, 1, 2):
             await world.start(n, [0])
         await world.settle([0, 1, 2], 60)
-        for n in (0, 1):  # the bootstrap peer for good
+        for n in (0, 1):  # the bootstrap peer leaves permanently
             await world.nodes[n].gossip.leave(2)
             world.kill(n)
         await world.settle([2], 60)
@@ -379,7 +378,7 @@ async def test_a_member_that_left_is_found_when_it_returns(restarts: bool) -> No
         await world.settle([1, 2], 60)
 
 
-async def test_a_peer_that_is_still_starting_is_no_warning(
+async def test_peer_that_is_still_starting_causes_no_warning(
     caplog: pytest.LogCaptureFixture,
 ) -> None:
     async with a_world() as world:
@@ -395,14 +394,14 @@ async def test_a_peer_that_is_still_starting_is_no_warning(
 
 
 class Elsewhere:
-    """Where nodes introduce themselves; `listed` are they, None: it cannot be reached."""
+    """A foreign DHT with the introductions `listed`; None makes it unreachable."""
 
     def __init__(self, listed: Sequence[int] | None) -> None:
         self.listed = listed
         self.looks: list[float] = []
 
     async def look_up(self) -> list[OpenIntroduction]:
-        """As `way_in.look_up`."""
+        """Stands in for the lookup in a hivemind swarm."""
         self.looks.append(trio.current_time())
         await trio.sleep(3)  # about what hivemind takes to load
         if self.listed is None:
@@ -412,7 +411,7 @@ class Elsewhere:
         ]
 
 
-async def test_those_who_introduce_themselves_elsewhere_are_a_way_in(
+async def test_node_joins_through_introductions(
     caplog: pytest.LogCaptureFixture,
 ) -> None:
     caplog.set_level(logging.WARNING)
@@ -443,7 +442,7 @@ async def test_those_who_introduce_themselves_elsewhere_are_a_way_in(
         assert node.joining.progress.reached == 1
 
 
-async def test_nobody_looks_elsewhere_without_need() -> None:
+async def test_introductions_are_looked_up_only_when_needed() -> None:
     async with a_world() as world:
         swarm = Elsewhere([0])
         for n in range(3):

@@ -1,4 +1,4 @@
-"""Members whose only peer to start from is none find each other through the DHT."""
+"""Members whose only bootstrap peer is not a member find each other through the DHT."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ pytestmark = pytest.mark.runs_on("virtual trio")
 
 @dataclass
 class Node:
-    """What of a node takes part."""
+    """The parts of a node that take part in the rendezvous."""
 
     network: MemoryNetwork
     dht: Dht
@@ -32,12 +32,12 @@ class Node:
     rendezvous: Rendezvous
 
     def living(self) -> list[str]:
-        """Who is here, as it sees it."""
+        """The members that this node considers alive."""
         return sorted(member.peer_id for member in self.gossip.members() if member.state.live)
 
 
 class World:
-    """A peer that only routes, and nodes that start from it."""
+    """A peer that only routes, and nodes that bootstrap from it."""
 
     def __init__(self, nursery: trio.Nursery) -> None:
         self.fabric = MemoryFabric()
@@ -52,7 +52,7 @@ class World:
         self.stock_addr = f"{network.addrs()[0]}/p2p/{network.peer_id}"
 
     async def node(self, n: int, *, client: bool = False, shared: bool = False) -> Node:
-        """A node that knows nobody yet."""
+        """A node that knows no peers yet."""
         network, keypair = self._network(n, client=client)
         rng = random.Random(n)
         dht = Dht(network, open_record, rng=rng, server=not client, now=trio.current_time)
@@ -97,7 +97,7 @@ async def until_they_see(*nodes: Node) -> None:
             await trio.sleep(0.5)  # of virtual time
 
 
-async def test_members_meet_through_a_peer_that_is_none() -> None:
+async def test_members_meet_through_a_non_member() -> None:
     async with a_world() as world:
         nodes = [await world.node(n) for n in (1, 2, 3)]
         for node in nodes:
@@ -121,7 +121,7 @@ async def test_a_client_finds_members_and_is_not_found() -> None:
         assert [peer.peer_id for peer in found] == [node.network.peer_id]
 
 
-async def test_where_members_start_from_members_nobody_is_asked() -> None:
+async def test_no_lookup_is_made_when_bootstrap_peers_are_members() -> None:
     async with a_world() as world:
         first, second = await world.node(1), await world.node(2)
         addr = f"{first.network.addrs()[0]}/p2p/{first.network.peer_id}"
@@ -133,7 +133,7 @@ async def test_where_members_start_from_members_nobody_is_asked() -> None:
             await first.rendezvous.join_through(addr.replace("4001", "4009"), 5)
 
 
-async def test_no_more_members_than_needed_are_under_the_key(
+async def test_number_of_providers_is_bounded(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr("p2pnet.bootstrap.joining.ENOUGH_PROVIDERS", 2)

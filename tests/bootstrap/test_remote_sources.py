@@ -161,7 +161,7 @@ def test_dnsaddr_is_resolved_recursively_and_by_peer_id() -> None:
         (f"p2pnet join --bootstrap '{A}", "unclosed quote"),
     ],
 )
-def test_mistakes_are_named(source: str, says: str) -> None:
+def test_errors_name_the_problem(source: str, says: str) -> None:
     with pytest.raises(UsageError, match=says):
         read_all([source])
 

@@ -1,4 +1,4 @@
-"""Where a node starts from: lists, multiaddrs, and what is wrong with them."""
+"""Bootstrap sources: lists, multiaddrs, and their error messages."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ A = f"/ip4/192.0.2.1/tcp/4001/p2p/{ONE}"
 B = f"/dns4/peer.example/tcp/4001/p2p/{TWO}"
 
 
-def test_a_list_has_an_address_a_line_and_comments() -> None:
+def test_list_has_one_address_per_line_and_comments() -> None:
     text = f"# our peers\n\n  {A}  # the first\r\n{B}\n{A}\n"
     assert parse_list(text, "peers.txt") == Bootstrap((A, B))
 
@@ -33,7 +33,7 @@ def test_a_list_has_an_address_a_line_and_comments() -> None:
         "/ip4/192.0.2.1/tcp/4001/p2p/0OIl",
     ],
 )
-def test_a_broken_line_is_named_and_the_others_used(line: str) -> None:
+def test_invalid_line_is_reported_and_the_others_are_used(line: str) -> None:
     found = parse_list(f"{A}\n{line}\n{B}", "peers.txt")
     assert found.addrs == (A, B)
     [problem] = found.problems
@@ -60,7 +60,7 @@ def test_a_source_is_a_multiaddr_or_a_file(tmp_path: Path) -> None:
     assert read(str(file)) == Bootstrap((A, B))
 
 
-def test_what_is_neither_says_so(tmp_path: Path) -> None:
+def test_invalid_source_is_reported(tmp_path: Path) -> None:
     binary = tmp_path / "binary"
     binary.write_bytes(b"\xff\xfe\x00")
     for source, why in (
@@ -77,7 +77,7 @@ def test_what_is_neither_says_so(tmp_path: Path) -> None:
         assert "\n" not in str(error.value)
 
 
-def test_what_is_given_comes_before_the_environment_and_that_before_the_package(
+def test_arguments_override_the_environment_which_overrides_the_packaged_list(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     file = tmp_path / "peers.txt"
@@ -89,7 +89,7 @@ def test_what_is_given_comes_before_the_environment_and_that_before_the_package(
     assert read_all([str(file), A, str(file)]).addrs == (B, A)
     monkeypatch.setenv("P2PNET_BOOTSTRAP", "")
     packaged = read_all([])
-    assert packaged.problems == ()  # of our own list there is nothing to complain
+    assert packaged.problems == ()  # our own list is valid
     monkeypatch.delenv("P2PNET_BOOTSTRAP")
     assert read_all([]) == packaged
 
@@ -99,7 +99,7 @@ HIVEMIND = "/ip4/192.0.2.9/tcp/31337/p2p/QmeE647Q9aqBk5oQTi5kuorA5n9zkHagitmMYfo
 
 @pytest.fixture
 def _installed(monkeypatch: pytest.MonkeyPatch) -> None:
-    """As if hivemind were here, which nothing in these tests imports."""
+    """Pretends that hivemind is installed; these tests never import it."""
     monkeypatch.setattr(sources, "check_installed", lambda: None)
 
 
@@ -127,7 +127,7 @@ def test_a_hivemind_swarm_is_a_source_like_others(tmp_path: Path) -> None:
         (f"{HIVEMIND}#a#b", "not a valid swarm name"),
     ],
 )
-def test_a_broken_one_is_said(addr: str, why: str) -> None:
+def test_invalid_hivemind_source_is_reported(addr: str, why: str) -> None:
     with pytest.raises(UsageError, match=why) as error:
         read(f"hivemind:{addr}")
     assert str(error.value).startswith(f"--bootstrap hivemind:{addr}: ")
@@ -139,7 +139,7 @@ def test_a_broken_one_is_said(addr: str, why: str) -> None:
 
 
 @pytest.mark.usefixtures("_installed")
-def test_ways_in_have_limits() -> None:
+def test_hivemind_sources_are_bounded() -> None:
     text = "".join(
         f"hivemind:{HIVEMIND.replace('31337', str(4000 + n))}#net{n % 7}\n" for n in range(700)
     )

@@ -1,4 +1,4 @@
-"""A swarm of Kademlia cores in virtual time: an event queue, and nothing else.
+"""A discrete-event simulation of a swarm of Kademlia cores, in virtual time.
 
 Every core's invariants are checked after each of its events.
 """
@@ -27,11 +27,11 @@ def addrs_of(peer_id: str) -> tuple[str, ...]:
 
 
 class Swarm:
-    """`count` peers; each two are 5 to 50 ms apart, and messages take up to a fifth more.
+    """`count` peers, 5 to 50 ms apart, with up to 20% of jitter.
 
-    The first `stock` of them keep no records. Without `upkeep`, only peers that
-    asked for something live in time: big swarms, small tests. With `wire`, messages
-    pass through the real wire format.
+    The first `stock` of them store no records. Without `upkeep`, only peers that started an
+    operation get ticks, which keeps tests of big swarms fast. With `wire`, messages pass through
+    the real wire format.
     """
 
     def __init__(
@@ -59,7 +59,7 @@ class Swarm:
             self.add(peer_id)
 
     def add(self, peer_id: str, *, server: bool = True) -> Kademlia:
-        """A fresh core, also for one that was there before: a restart."""
+        """Adds a fresh core; for an existing peer, this is a restart."""
         core = self.cores[peer_id] = Kademlia(
             peer_id, random.Random(self.rng.random()), open_record, server=server
         )
@@ -67,7 +67,7 @@ class Swarm:
         return core
 
     def acquaint(self, each: int) -> None:
-        """Everybody knows `each` others, and those numerically nearest to it."""
+        """Gives every peer `each` random contacts, plus its numerically closest peers."""
         for peer_id in self.ids:
             own = peer_position(peer_id)
             known = self.rng.sample(self.ids, min(each, len(self.ids)))
@@ -76,12 +76,12 @@ class Swarm:
                 self.meet(peer_id, other)
 
     def meet(self, peer_id: str, other: str) -> None:
-        """`peer_id` has known `other` for long."""
+        """Puts `other` into the routing table of `peer_id`."""
         contact = Contact(other, addrs_of(other), other in self.holders, self.now, other)
         self.cores[peer_id].local.table.seen(contact)
 
     def hear(self, peer_id: str, other: str) -> None:
-        """`peer_id` hears that `other` serves, and will see whether it answers."""
+        """Tells `peer_id` that `other` is a server, so that it probes it."""
         if other != peer_id:
             self.feed(
                 peer_id,
@@ -91,7 +91,7 @@ class Swarm:
             )
 
     def start(self, peer_id: str, make: Callable[[int], ev.Operation]) -> int:
-        """Begins an operation; its id."""
+        """Starts an operation; returns its id."""
         self._last_op += 1
         self._active.add(peer_id)
         self.feed(peer_id, make(self._last_op))
@@ -104,13 +104,13 @@ class Swarm:
         return self.results[op_id]
 
     def nearest(self, key: bytes, n: int, among: Sequence[str] | None = None) -> list[str]:
-        """The truth, by looking at everybody."""
+        """The true closest peers, by a scan of all of them."""
         target = position(key)
         peers = self.ids if among is None else among
         return sorted(peers, key=lambda p: peer_position(p) ^ target)[:n]
 
     def feed(self, peer_id: str, event: ev.Event) -> None:
-        """One event for one core."""
+        """Feeds one event to one core."""
         core = self.cores[peer_id]
         for effect in core.handle(event, self.now):
             self._carry_out(peer_id, effect)
@@ -121,7 +121,7 @@ class Swarm:
             self._at(deadline, lambda: self._tick(peer_id, core, deadline))
 
     def run(self, until: Callable[[], bool], limit_s: float = 60.0) -> None:
-        """Until something holds; an AssertionError after `limit_s` of virtual time."""
+        """Runs until a condition holds; raises AssertionError after `limit_s` of virtual time."""
         end = self.now + limit_s
         while not until():
             assert self._queue, "nothing more will happen"
@@ -131,7 +131,7 @@ class Swarm:
             what()
 
     def run_for(self, seconds: float) -> None:
-        """Lets time pass."""
+        """Advances virtual time."""
         end = self.now + seconds
         while self._queue and self._queue[0][0] <= end:
             self.now = max(self.now, self._queue[0][0])
@@ -180,7 +180,7 @@ class Swarm:
             else:
                 self._carry_out(peer_id, effect)
         served.check(full=True)
-        # As the shell does: who asks may come in, if it serves.
+        # As in the shell, a requester that is a server becomes a candidate for the table.
         server = core.local.server and served.wants(asker)
         event: ev.Event = ev.PeerMoved(asker, addrs_of(asker))
         if server:

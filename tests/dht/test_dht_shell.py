@@ -35,7 +35,7 @@ COUNT = 8
 
 
 class World:
-    """`COUNT` nodes that met through the first, as nodes do."""
+    """`COUNT` nodes that bootstrapped from the first one."""
 
     def __init__(self, nursery: trio.Nursery) -> None:
         self.nursery = nursery
@@ -70,13 +70,13 @@ class World:
 
 
 def addr(n: int) -> str:
-    """Where node n listens."""
+    """Node n's listen address."""
     return f"/ip4/127.0.0.1/tcp/{4000 + n}"
 
 
 @asynccontextmanager
 async def a_world() -> AsyncIterator[World]:
-    """Eight nodes that run."""
+    """Eight running nodes."""
     async with trio.open_nursery() as nursery:
         world = World(nursery)
         await world.start()
@@ -94,7 +94,7 @@ async def test_a_record_put_by_one_is_read_by_all() -> None:
 
 
 def records_of(count: int) -> dict[bytes, common_pb2.Signed]:
-    """Allocations of so many VNodes, by key."""
+    """This many VNodes' allocation records, by key."""
     network = network_id_of(manifest())
     names = [f"v{n}" for n in range(count)]
     return {vnode_key(network, name): allocation_record(vnode=name) for name in names}
@@ -109,10 +109,10 @@ async def test_a_newcomer_is_handed_many_records_in_few_messages() -> None:
         assert len(newcomer.held().records) == 60
         sent = world.fabric.sent.items()
         batches = sum(n for (_, to, what), n in sent if (to, what) == (peer_id, RECORD_PROTOCOL))
-        assert 0 < batches < 60 / 2  # two hand over each
+        assert 0 < batches < 60 / 2  # two holders hand over each record
 
 
-async def test_everybody_knows_everybody_and_finds_them() -> None:
+async def test_all_peers_know_and_find_each_other() -> None:
     async with a_world() as world:
         for dht in world.dhts:
             assert dht.stats()["peers"] == COUNT - 1
@@ -135,7 +135,7 @@ async def test_providers_are_found_with_their_addresses() -> None:
         assert await world.dhts[0].providers(key) != [], "a hint has its time"
 
 
-async def test_after_a_kill_reads_still_find_and_the_dead_are_forgotten() -> None:
+async def test_reads_succeed_after_a_kill_and_dead_peers_are_removed() -> None:
     async with a_world() as world:
         await world.dhts[1].put(allocation_record())
         for peer_id in world.ids[4:]:
@@ -150,7 +150,7 @@ async def test_after_a_kill_reads_still_find_and_the_dead_are_forgotten() -> Non
 async def test_frozen_peers_cost_a_patience_and_are_dropped() -> None:
     async with a_world() as world:
         await world.dhts[1].put(allocation_record())
-        await world.dhts[2].get(VNODE_KEY)  # now it knows how fast its peers are
+        await world.dhts[2].get(VNODE_KEY)  # this measures its peers' round-trip times
         for peer_id in world.ids[6:]:
             world.fabric.freeze(peer_id)
         began = trio.current_time()
@@ -163,7 +163,7 @@ async def test_frozen_peers_cost_a_patience_and_are_dropped() -> None:
         assert trio.current_time() - began < 0.01, "they are remembered as silent"
 
 
-async def test_a_kept_record_lives_as_long_as_it_is_kept() -> None:
+async def test_record_lives_as_long_as_it_is_renewed() -> None:
     async with a_world() as world:
         made: list[int] = []
 
@@ -183,7 +183,7 @@ async def test_a_kept_record_lives_as_long_as_it_is_kept() -> None:
         assert await world.dhts[0].get(VNODE_KEY) == []
 
 
-async def test_a_maker_that_fails_is_tried_again() -> None:
+async def test_failed_renewal_is_retried() -> None:
     async with a_world() as world:
         calls: list[int] = []
 
@@ -199,7 +199,7 @@ async def test_a_maker_that_fails_is_tried_again() -> None:
         assert record.sequence == 4
 
 
-async def test_a_client_reads_and_writes_and_is_in_nobodys_table() -> None:
+async def test_client_reads_and_writes_but_is_in_no_routing_table() -> None:
     async with a_world() as world:
         client = await world.node(100, server=False)
         assert await client.put(allocation_record()) == COUNT
@@ -217,7 +217,7 @@ async def test_a_peer_that_restarts_is_found_again() -> None:
         assert await world.dhts[2].find_peer(world.ids[7]) == PeerInfo(world.ids[7], (addr(7),))
 
 
-async def test_garbage_is_the_peers_fault_and_harms_nobody() -> None:
+async def test_garbage_is_the_peers_fault_and_harmless() -> None:
     async with a_world() as world:
         network = world.fabric.network(keypair(100))
         await network.connect(world.ids[0], [addr(0)], timeout_s=1)
@@ -228,7 +228,7 @@ async def test_garbage_is_the_peers_fault_and_harms_nobody() -> None:
         assert await world.dhts[0].put(allocation_record()) == COUNT
 
 
-async def test_a_record_that_peers_would_refuse_is_our_own_mistake() -> None:
+async def test_record_that_peers_would_refuse_is_a_local_error() -> None:
     async with a_world() as world:
         forged = STRANGER.sign(b"p2pnet/v1/record", allocation_record().payload)
         with pytest.raises(LocalError, match="refuse"):
@@ -237,7 +237,7 @@ async def test_a_record_that_peers_would_refuse_is_our_own_mistake() -> None:
             world.dhts[0].keep(record_key("elsewhere"), allocation_record)
 
 
-async def test_everybody_frozen_is_unreachable_in_time() -> None:
+async def test_read_times_out_when_all_peers_are_frozen() -> None:
     async with a_world() as world:
         for peer_id in world.ids[1:]:
             world.fabric.freeze(peer_id)
@@ -248,7 +248,7 @@ async def test_everybody_frozen_is_unreachable_in_time() -> None:
 
 
 @pytest.mark.runs_on("trio")
-async def test_alone_it_keeps_its_own_records_and_needs_to_be_running() -> None:
+async def test_single_node_stores_its_own_records_and_must_be_running() -> None:
     dht = Dht(
         MemoryFabric().network(keypair(0), addr(0)),
         open_record,

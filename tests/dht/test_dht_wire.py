@@ -1,4 +1,4 @@
-"""kad-dht messages and multiaddrs as bytes, good and bad."""
+"""The binary form of kad-dht messages and multiaddrs, valid and invalid."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ ADDR = "/ip4/192.0.2.7/tcp/4001"
         f"{ADDR}/p2p/QmYyQSo1c1Ym7orWxLYvCrM2EmxFTANf8wXmmE7DWjhx5N",
     ],
 )
-def test_a_multiaddr_is_what_the_library_makes_of_it(text: str) -> None:
+def test_multiaddr_encoding_matches_the_library(text: str) -> None:
     assert encode(text) == Multiaddr(text).to_bytes()
     assert decode(encode(text)) == text
 
@@ -45,13 +45,13 @@ def test_a_multiaddr_is_what_the_library_makes_of_it(text: str) -> None:
     ["", "/", "x", "/ip4", "/ip4/1.2.3", "/ip4/1.2.3.4/tcp", "/ip4/1.2.3.4/tcp/65536",
      "/ip4/1.2.3.4/tcp/-1", "/ip4/1.2.3.4/tcp/x", "/onion/abc", "/ip6/1.2.3.4/tcp/1", "/p2p/0O"],
 )  # fmt: skip
-def test_what_is_no_multiaddr(text: str) -> None:
+def test_invalid_multiaddr_is_malformed(text: str) -> None:
     with pytest.raises(MalformedError):
         encode(text)
 
 
 @pytest.mark.parametrize("kind", list(Kind))
-def test_a_message_survives_the_wire(kind: Kind) -> None:
+def test_message_round_trips(kind: Kind) -> None:
     peer = PeerInfo(PEER, (ADDR, "/dns/example.org/tcp/1"))
     message = Message(kind, b"key", b"value", (peer,), (peer, PeerInfo(keypair(2).peer_id, ())))
     assert parse(serialise(message)) == message
@@ -65,7 +65,7 @@ def test_the_bytes_are_those_of_the_specification() -> None:
 
 
 def wire_message(**fields: object) -> bytes:
-    """A message with whatever in it."""
+    """A serialised message with arbitrary fields."""
     return pb.KadMessage(**fields).SerializeToString()  # type: ignore[arg-type]
 
 
@@ -90,33 +90,33 @@ def wire_peer(*addrs: bytes) -> pb.KadMessage.Peer:
     ids=["no protobuf", "type", "key", "record's key", "value", "addresses",
          "no id", "long id", "size"],
 )  # fmt: skip
-def test_what_no_honest_peer_sends(data: bytes) -> None:
+def test_protocol_violations_are_malformed(data: bytes) -> None:
     with pytest.raises(MalformedError):
         parse(data)
 
 
-def test_addresses_that_we_cannot_read_are_left_out_and_the_peer_stays() -> None:
+def test_unreadable_addresses_are_skipped_and_the_peer_is_kept() -> None:
     named = encode(f"{ADDR}/p2p/{PEER}")
     peer = wire_peer(b"\xff\xff", b"\xbc\x03onion", b"", encode(ADDR), named)
     message = parse(wire_message(closer_peers=[peer]))
     assert message.closer == (PeerInfo(PEER, (ADDR,)),)
 
 
-def test_more_addresses_than_we_keep_are_cut() -> None:
+def test_excess_addresses_are_dropped() -> None:
     addrs = [encode(f"/ip4/192.0.2.7/tcp/{port}") for port in range(1, 30)]
     (peer,) = parse(wire_message(closer_peers=[wire_peer(*addrs)])).closer
     assert len(peer.addrs) == ADDRS_MAX
 
 
-def test_of_many_addresses_those_that_can_be_dialled_are_kept() -> None:
+def test_dialable_addresses_are_kept_first() -> None:
     quic = [encode(f"/ip4/192.0.2.7/udp/{port}/quic-v1") for port in range(1, 30)]
     (peer,) = parse(wire_message(closer_peers=[wire_peer(*quic, encode(ADDR))])).closer
     assert peer.addrs[0] == ADDR
     assert len(peer.addrs) == ADDRS_MAX
 
 
-def test_long_lists_of_peers_are_cut_as_stock_peers_send_them() -> None:
-    """Whom one seeks comes after the 20 nearest; a popular key has many providers."""
+def test_long_peer_lists_of_stock_peers_are_truncated() -> None:
+    """The target peer may follow the 20 closest, and a popular key has many providers."""
     peers = [pb.KadMessage.Peer(id=peer_id_bytes(keypair(n).peer_id)) for n in range(21)]
     message = parse(wire_message(closer_peers=peers, provider_peers=peers * 10))
     assert message.closer[20].peer_id == keypair(20).peer_id
@@ -142,7 +142,7 @@ GOOD = serialise(
 @seed(2)
 @examples(150, as_written=600)
 @given(st.lists(st.tuples(st.integers(0, len(GOOD) - 1), st.integers(0, 255)), max_size=4))
-def test_a_damaged_message_parses_to_one_that_survives_or_is_malformed(
+def test_damaged_message_round_trips_or_is_malformed(
     changes: list[tuple[int, int]],
 ) -> None:
     data = bytearray(GOOD)

@@ -1,4 +1,4 @@
-"""The Kademlia core by the hundred in virtual time: lookups, records, providers, silence."""
+"""Hundreds of Kademlia cores in virtual time: lookups, records, providers and silent peers."""
 
 from __future__ import annotations
 
@@ -27,14 +27,14 @@ TIMEOUT_S = 20.0
 def opened(
     sequence: int = 1, *, term: int = 1, ttl_s: int = 60, claimant: KeyPair | None = None
 ) -> OpenRecord:
-    """A checked allocation of VNode fc1."""
+    """A verified allocation record of VNode fc1."""
     author = claimant or keypair(-2)
     signed = allocation_record(sequence=sequence, term=term, ttl_s=ttl_s, claimant=author)
     return open_record(signed, VNODE_KEY, WALL_MS)
 
 
 def swarm_of(count: int, seed: int, *, upkeep: bool = False, stock: int = 0) -> Swarm:
-    """Peers that know each other well enough."""
+    """A swarm with well-filled routing tables."""
     swarm = Swarm(count, seed, upkeep=upkeep, stock=stock)
     swarm.acquaint(25)
     return swarm
@@ -46,13 +46,13 @@ def get(op_id: int) -> ev.Get:
 
 
 def holders_of(swarm: Swarm) -> list[str]:
-    """Who holds a record of VNode fc1."""
+    """The peers that hold a record of VNode fc1."""
     return [p for p in swarm.ids if swarm.cores[p].local.store.get(VNODE_KEY, swarm.now)]
 
 
 @pytest.fixture(scope="module")
 def big_swarm() -> Swarm:
-    """200 peers that nobody harms."""
+    """200 peers without faults."""
     return swarm_of(200, seed=1)
 
 
@@ -68,7 +68,7 @@ def test_every_lookup_finds_the_true_nearest(big_swarm: Swarm) -> None:
         )
 
 
-def test_a_peer_is_found_where_it_is(big_swarm: Swarm) -> None:
+def test_peer_is_found_at_its_address(big_swarm: Swarm) -> None:
     for n in range(12):
         sought = big_swarm.ids[-1 - n]
         result = big_swarm.ask(big_swarm.ids[n], lambda op, p=sought: ev.FindNode(op, p, TIMEOUT_S))
@@ -78,10 +78,11 @@ def test_a_peer_is_found_where_it_is(big_swarm: Swarm) -> None:
 
 @pytest.mark.parametrize("seed", [2, 3])
 def test_a_fifth_of_the_peers_silent(seed: int) -> None:
-    """Lookups go round the silent ones, cost a patience and not a timeout, and are right."""
+    """Lookups route around silent peers, wait one patience, not a timeout, and are correct."""
     swarm = swarm_of(100, seed)
     asker = swarm.ids[0]
-    swarm.ask(asker, lambda op: ev.FindNode(op, STRANGER.peer_id, TIMEOUT_S))  # measures
+    # measures round-trip times
+    swarm.ask(asker, lambda op: ev.FindNode(op, STRANGER.peer_id, TIMEOUT_S))
     swarm.silent = set(swarm.rng.sample(swarm.ids[1:], 20))
     living = [p for p in swarm.ids if p not in swarm.silent and p != asker]
     for n in range(10):
@@ -97,14 +98,14 @@ def test_a_fifth_of_the_peers_silent(seed: int) -> None:
     assert swarm.forgotten
 
 
-def test_everybody_else_silent_ends_in_bounded_time() -> None:
+def test_lookup_ends_in_bounded_time_when_all_peers_are_silent() -> None:
     swarm = swarm_of(30, seed=4)
     asker = swarm.ids[0]
     swarm.silent = set(swarm.ids[1:])
     assert isinstance(swarm.ask(asker, get), ev.Failed)
     assert swarm.now <= TIMEOUT_S
-    swarm.run_for(9.0)  # the silent ones are given up
-    assert isinstance(swarm.ask(asker, get), ev.Failed)  # and so is the rest of the table
+    swarm.run_for(9.0)  # the silent peers time out
+    assert isinstance(swarm.ask(asker, get), ev.Failed)  # and so does the rest of the table
     swarm.run_for(9.0)
     assert swarm.cores[asker].stats()["peers"] == 0
 
@@ -149,13 +150,13 @@ def test_known_peers_that_all_fail_make_a_read_fail_and_the_next_one_local() -> 
     assert swarm.cores[holder].local.store.put(opened(), 0.0)
     swarm.silent = set(swarm.ids[1:])
     assert isinstance(swarm.ask(holder, get), ev.Failed)
-    swarm.run_for(9.0)  # the silent ones are given up
+    swarm.run_for(9.0)  # the silent peers time out
     read = swarm.ask(holder, get)
     assert isinstance(read, ev.Records)
     assert len(read.records) == 1
 
 
-def test_a_peer_alone_holds_its_own_records_and_a_client_alone_fails() -> None:
+def test_single_server_holds_its_own_records_and_a_single_client_fails() -> None:
     swarm = Swarm(1, seed=8)
     alone = swarm.ids[0]
     assert swarm.ask(alone, lambda op: ev.Put(op, opened(), TIMEOUT_S)) == ev.Stored(1)
@@ -167,7 +168,7 @@ def test_a_peer_alone_holds_its_own_records_and_a_client_alone_fails() -> None:
     assert isinstance(result, ev.Failed)
 
 
-def test_killed_holders_are_made_up_for_by_the_next_nearest() -> None:
+def test_killed_holders_are_replaced_by_the_next_closest() -> None:
     swarm = swarm_of(60, seed=9)
     dead = swarm.nearest(VNODE_KEY, 4)
     swarm.silent = set(dead)
@@ -190,13 +191,13 @@ def test_stock_peers_route_but_hold_no_records() -> None:
     assert len(read.records) == 1
 
 
-def test_an_unrenewed_record_is_passed_on_and_still_expires_in_its_time() -> None:
-    """New neighbours get it from the holders, with the age that it has had."""
+def test_unrenewed_record_is_republished_and_still_expires_on_time() -> None:
+    """New neighbours get the record from its holders, with its current age."""
     swarm = swarm_of(24, seed=11, upkeep=True)
     swarm.ask(swarm.ids[0], lambda op: ev.Put(op, opened(ttl_s=120), TIMEOUT_S))
     put_at = swarm.now
     nearest = swarm.nearest(VNODE_KEY, REPLICAS)
-    for peer_id in nearest[:6]:  # restart with nothing
+    for peer_id in nearest[:6]:  # restart with empty stores
         swarm.add(peer_id)
         for other in swarm.ids:
             swarm.meet(peer_id, other)
@@ -204,13 +205,13 @@ def test_an_unrenewed_record_is_passed_on_and_still_expires_in_its_time() -> Non
     assert len([p for p in nearest[:6] if p in holders_of(swarm)]) >= 4
     for peer_id in holders_of(swarm):
         (held,) = swarm.cores[peer_id].local.store.get(VNODE_KEY, swarm.now)
-        # What is put is as old as its author says: at most as long as the put took.
+        # The record's age may exceed the author's by at most the duration of the put.
         assert held.age_s >= swarm.now - put_at - 0.5
     swarm.run_for(30.0)
     assert holders_of(swarm) == []
 
 
-def test_a_kept_record_asks_to_be_renewed_after_a_third_of_its_life() -> None:
+def test_own_record_is_renewed_after_a_third_of_its_ttl() -> None:
     swarm = swarm_of(10, seed=12, upkeep=True)
     author = swarm.ids[0]
     swarm.feed(author, ev.Keep(opened(1, ttl_s=60)))
@@ -238,17 +239,18 @@ def test_two_authors_of_one_key_do_not_displace_each_other() -> None:
     assert [record.author for record in read.records] == [first.author, STRANGER.peer_id]
 
 
-def test_who_has_claimed_a_network_later_is_read_alone() -> None:
+def test_only_the_record_of_the_newest_term_is_read() -> None:
     swarm = swarm_of(20, seed=13)
     first, second = opened(9, term=1), opened(1, term=2, claimant=STRANGER)
     swarm.ask(swarm.ids[1], lambda op: ev.Put(op, second, TIMEOUT_S))
-    swarm.start(swarm.ids[0], lambda op: ev.Put(op, first, TIMEOUT_S))  # it has not heard
+    # this peer does not know of the newer term
+    swarm.start(swarm.ids[0], lambda op: ev.Put(op, first, TIMEOUT_S))
     read = swarm.ask(swarm.ids[2], get)
     assert isinstance(read, ev.Records)
     assert [record.author for record in read.records] == [STRANGER.peer_id]
 
 
-def test_providers_are_found_renewed_and_run_out() -> None:
+def test_providers_are_found_renewed_and_expire() -> None:
     swarm = swarm_of(3, seed=14)
     provider, reader = swarm.ids[0], swarm.ids[2]
     key = record_key("/p2pnet/a key")
@@ -271,7 +273,7 @@ def test_providers_are_found_renewed_and_run_out() -> None:
 
 
 def test_a_swarm_forms_from_one_bootstrap_peer() -> None:
-    """Everybody knows only the first; then everybody finds everybody."""
+    """Each peer knows only the first one, and in the end all find each other."""
     swarm = Swarm(24, seed=15, wire=True)
     for peer_id in swarm.ids[1:]:
         swarm.hear(peer_id, swarm.ids[0])
@@ -299,18 +301,18 @@ def test_the_same_seed_gives_the_same_run() -> None:
 
 
 def lone_core(*, server: bool = True) -> Kademlia:
-    """A core that knows nobody."""
+    """A core with an empty routing table."""
     return Kademlia(keypair(0).peer_id, random.Random(0), open_record, server=server)
 
 
 def answer(core: Kademlia, asker: str, message: Message) -> ev.Effect:
-    """What a core says to one request."""
+    """A core's reply to one request."""
     (effect,) = core.handle(ev.RequestArrived(7, asker, message, WALL_MS), 0.0)
     core.check()
     return effect
 
 
-def test_a_peer_can_only_say_of_itself_that_it_provides() -> None:
+def test_peer_can_announce_only_itself_as_a_provider() -> None:
     core, liar, victim = lone_core(), keypair(1).peer_id, keypair(2).peer_id
     claims = (PeerInfo(victim, ("/ip4/192.0.2.1/tcp/1",)), PeerInfo(liar, ()))
     message = Message(Kind.ADD_PROVIDER, b"key", providers=claims)
@@ -321,7 +323,7 @@ def test_a_peer_can_only_say_of_itself_that_it_provides() -> None:
     assert [peer.peer_id for peer in reply.message.providers] == [liar]
 
 
-def test_a_put_is_acknowledged_only_where_it_was_taken() -> None:
+def test_put_is_acknowledged_only_if_stored() -> None:
     core, asker = lone_core(), keypair(1).peer_id
     new, old = (
         Message(Kind.PUT_VALUE, VNODE_KEY, serialise_set([opened(sequence)])) for sequence in (2, 1)
@@ -345,27 +347,27 @@ def test_a_put_is_acknowledged_only_where_it_was_taken() -> None:
     ],
     ids=["no key", "no key to get", "no record set"],
 )
-def test_a_request_that_makes_no_sense_is_refused(message: Message) -> None:
+def test_invalid_request_is_refused(message: Message) -> None:
     assert isinstance(answer(lone_core(), keypair(1).peer_id, message), ev.Refuse)
 
 
-def test_a_client_serves_nobody() -> None:
+def test_client_refuses_requests() -> None:
     effect = answer(lone_core(server=False), keypair(1).peer_id, Message(Kind.FIND_NODE, b"k"))
     assert isinstance(effect, ev.Refuse)
 
 
 def acquaint(core: Kademlia, *peer_ids: str) -> None:
-    """The core knows these peers: they have answered a lookup."""
+    """Adds peers to the core's table, as if they had answered a lookup."""
     for peer_id in peer_ids:
         seen = core.handle(ev.PeerSeen(peer_id, addrs_of(peer_id), True, True), 0.0)
         (check,) = [effect for effect in seen if isinstance(effect, ev.SendRequest)]
         reply = ev.ReplyArrived(check.rpc_id, Message(Kind.FIND_NODE), True, WALL_MS)
-        for effect in core.handle(reply, 0.0):  # the first one starts a look round
+        for effect in core.handle(reply, 0.0):  # the first contact triggers a self-lookup
             if isinstance(effect, ev.SendRequest):
                 core.handle(ev.ReplyArrived(effect.rpc_id, effect.message, True, WALL_MS), 0.0)
 
 
-def test_only_a_server_that_answers_a_lookup_enters_the_table_and_an_asker_does_not() -> None:
+def test_only_a_server_that_answers_a_lookup_enters_the_table() -> None:
     core, peer_id = lone_core(), keypair(1).peer_id
     answer(core, peer_id, Message(Kind.FIND_NODE, b"k"))
     assert core.stats()["peers"] == 0
@@ -395,7 +397,7 @@ def test_an_answer_of_the_wrong_kind_is_a_failure() -> None:
     assert core.stats()["peers"] == 0
 
 
-def test_a_request_that_the_shell_never_answers_is_given_up() -> None:
+def test_request_that_the_shell_never_answers_times_out() -> None:
     core, peer_id = lone_core(), keypair(1).peer_id
     acquaint(core, peer_id)
     core.handle(get(1), 0.0)
@@ -410,7 +412,7 @@ def test_a_request_that_the_shell_never_answers_is_given_up() -> None:
 
 
 def test_wrong_addresses_from_one_peer_do_not_hide_another() -> None:
-    """A liar names the target first, at an address where nobody is."""
+    """An attacker is the first to name the target, with a false address."""
     core, liar, honest, target = lone_core(), *(keypair(n).peer_id for n in (1, 2, 3))
     acquaint(core, liar, honest)
     requests = {r.peer.peer_id: r for r in core.handle(ev.FindNode(1, target, 9.0), 0.0)
@@ -426,7 +428,7 @@ def test_wrong_addresses_from_one_peer_do_not_hide_another() -> None:
     assert again[0].peer.addrs[0] == addrs_of(target)[0]
 
 
-def test_more_operations_than_may_run_wait_their_turn() -> None:
+def test_excess_operations_are_queued() -> None:
     swarm = swarm_of(10, seed=17)
     asker = swarm.ids[0]
     keys = [record_key(f"/p2pnet/key {n}") for n in range(150)]
@@ -439,7 +441,7 @@ def test_more_operations_than_may_run_wait_their_turn() -> None:
     assert all(isinstance(swarm.results[op_id], ev.Records) for op_id in op_ids)
 
 
-def test_reads_of_one_key_at_once_share_one_lookup() -> None:
+def test_concurrent_reads_of_one_key_share_a_lookup() -> None:
     swarm = swarm_of(10, seed=17)
     swarm.ask(swarm.ids[1], lambda op: ev.Put(op, opened(), TIMEOUT_S))
     asker = swarm.ids[0]
@@ -452,7 +454,7 @@ def test_reads_of_one_key_at_once_share_one_lookup() -> None:
         assert len(result.records) == 1
 
 
-def test_a_newcomer_is_handed_the_records_that_it_is_near_to() -> None:
+def test_new_peer_is_handed_the_records_close_to_it() -> None:
     swarm = swarm_of(20, seed=18, upkeep=True)
     newcomer = swarm.nearest(VNODE_KEY, 1)[0]
     swarm.silent = {newcomer}
@@ -468,12 +470,12 @@ def test_a_newcomer_is_handed_the_records_that_it_is_near_to() -> None:
     assert held.sequence == 1
 
 
-def test_a_kept_record_that_its_holders_lost_is_put_again() -> None:
+def test_own_record_that_its_holders_lost_is_put_again() -> None:
     swarm = swarm_of(30, seed=19, upkeep=True)
     author = swarm.nearest(VNODE_KEY, 30)[-1]
     swarm.feed(author, ev.Keep(opened(1, ttl_s=3600)))
     swarm.run(lambda: len(holders_of(swarm)) >= REPLICAS)
-    for peer_id in holders_of(swarm):  # they took it, and have it no more
+    for peer_id in holders_of(swarm):  # they stored the record and lost it
         swarm.cores[peer_id].local.store.expire(swarm.now + 7200.0)
     assert holders_of(swarm) == []
     swarm.run_for(10.0)
@@ -481,7 +483,7 @@ def test_a_kept_record_that_its_holders_lost_is_put_again() -> None:
 
 
 def test_a_busy_peer_is_not_taken_for_a_silent_one() -> None:
-    """One request unanswered: it stays. A second, too: it goes."""
+    """After one unanswered request the contact stays; after a second it is removed."""
     core, peer_id = lone_core(), keypair(1).peer_id
     acquaint(core, peer_id)
     (request,) = [e for e in core.handle(get(1), 1.0) if isinstance(e, ev.SendRequest)]

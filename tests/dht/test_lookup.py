@@ -1,4 +1,4 @@
-"""A lookup by itself: paths, credit, IP groups, hedging, holders. No core, no network."""
+"""One lookup in isolation: disjoint paths, referrer credit, IP groups, hedging and holders."""
 
 from __future__ import annotations
 
@@ -20,17 +20,17 @@ def peers(count: int, start: int = 0) -> list[str]:
 
 
 def infos(ids: list[str], group: str = "") -> list[PeerInfo]:
-    """Each at an address that says which group it is of: its own where none is given."""
+    """Peers whose address names their IP group; by default each has its own."""
     return [PeerInfo(peer_id, (f"/dns4/{group or peer_id}/tcp/1",)) for peer_id in ids]
 
 
 def group_of(peer_id: str, addr: str) -> str:
-    """What the address says."""
+    """The IP group that an address names."""
     return addr.split("/")[2] if addr else peer_id
 
 
 def lookup(*, holders: int = 0, narrow: int = 0, shy: frozenset[str] = frozenset()) -> Lookup:
-    """One that has heard of nobody."""
+    """A lookup without candidates."""
     return Lookup(
         US,
         KEY,
@@ -43,16 +43,16 @@ def lookup(*, holders: int = 0, narrow: int = 0, shy: frozenset[str] = frozenset
 
 
 def answer(search: Lookup, peer_id: str, *, holder: bool = True, group: str = "") -> None:
-    """It has answered, from where its address says."""
+    """Delivers a peer's reply from its own address."""
     search.answered(peer_id, holder=holder, addr=f"/dns4/{group or peer_id}/tcp/1")
 
 
 def asked(search: Lookup) -> list[str]:
-    """Whom it wants to ask now."""
+    """The peers that the lookup queries next."""
     return [peer.peer_id for peer in search.next()]
 
 
-def test_the_nearest_are_asked_first_and_so_many_at_once() -> None:
+def test_closest_peers_are_queried_first_alpha_at_a_time() -> None:
     search, known = lookup(), peers(30)
     search.start(infos(known))
     assert asked(search) == known[:ALPHA]
@@ -61,7 +61,7 @@ def test_the_nearest_are_asked_first_and_so_many_at_once() -> None:
     assert asked(search) == [known[ALPHA]]
 
 
-def test_it_ends_when_the_nearest_have_answered() -> None:
+def test_lookup_ends_when_the_closest_have_replied() -> None:
     search, known = lookup(), peers(30)
     search.start(infos(known))
     requests = 0
@@ -75,8 +75,8 @@ def test_it_ends_when_the_nearest_have_answered() -> None:
     assert search.hops == 1
 
 
-def test_what_one_path_is_told_does_not_stop_the_others() -> None:
-    """One liar names many peers nearer than all others: the other paths go on."""
+def test_referrals_on_one_path_do_not_stop_the_others() -> None:
+    """An attacker names many peers closer than all others, and the other paths continue."""
     search, known = lookup(), peers(100)
     crowd, honest = known[:20], known[40 : 40 + PATHS]
     search.start(infos(honest))
@@ -89,7 +89,7 @@ def test_what_one_path_is_told_does_not_stop_the_others() -> None:
     assert set(honest[ALPHA:PATHS]) <= set(more)
 
 
-def test_who_names_peers_that_fail_is_believed_no_more() -> None:
+def test_referrer_of_failing_peers_is_ignored() -> None:
     search, known = lookup(), peers(60)
     liar, honest, invented = known[40], known[41:60], known[:20]
     search.start(infos([liar, *honest]))
@@ -111,7 +111,7 @@ def test_who_names_peers_that_fail_is_believed_no_more() -> None:
     assert search.done
 
 
-def test_a_few_dead_do_not_cost_an_honest_peer_its_credit() -> None:
+def test_few_dead_referrals_do_not_cost_an_honest_peer_its_credit() -> None:
     search, known = lookup(), peers(60)
     referrer, named = known[50], known[:20]
     search.start(infos([referrer]))
@@ -127,7 +127,7 @@ def test_a_few_dead_do_not_cost_an_honest_peer_its_credit() -> None:
     assert [peer.peer_id for peer in search.nearest()] == [*named[5:], referrer]
 
 
-def test_of_one_ip_group_only_a_few_count() -> None:
+def test_only_a_few_peers_per_ip_group_count() -> None:
     search, known = lookup(), peers(60)
     crowd, others = known[:30], known[30:]
     search.start(infos(crowd, group="crowd") + infos(others))
@@ -139,7 +139,7 @@ def test_of_one_ip_group_only_a_few_count() -> None:
     assert [peer.peer_id for peer in search.holders()][:2] == [crowd[0], others[0]]
 
 
-def test_where_there_is_one_ip_group_all_of_it_counts() -> None:
+def test_all_peers_count_if_there_is_only_one_ip_group() -> None:
     search, known = lookup(holders=8), peers(30)
     search.start(infos(known, group="laboratory"))
     while waiting := asked(search):
@@ -148,9 +148,9 @@ def test_where_there_is_one_ip_group_all_of_it_counts() -> None:
     assert [peer.peer_id for peer in search.holders()][:8] == known[:8]
 
 
-def test_the_group_is_that_of_where_a_peer_was_seen() -> None:
+def test_ip_group_comes_from_the_observed_address() -> None:
     search, known = lookup(), peers(60)
-    search.start(infos(known))  # each claims an address of its own
+    search.start(infos(known))  # each claims its own address
     while waiting := asked(search):
         for peer_id in waiting:
             addr = f"/dns4/{'crowd' if peer_id in known[:30] else peer_id}/tcp/1"
@@ -166,7 +166,7 @@ def test_a_slow_peer_is_hedged_and_an_overdue_one_not_waited_for() -> None:
     search.slow(first[0])
     assert asked(search) == [known[ALPHA]]
     search.overdue(first[0])
-    assert asked(search) == []  # it was made up for already
+    assert asked(search) == []  # it was already hedged
     while True:
         flying = [p for p in known if p != first[0] and p in search]
         for peer_id in flying:
@@ -195,7 +195,7 @@ def test_a_narrow_search_asks_no_more_than_it_needs_until_it_is_widened(stopped:
     assert asked(search) != []
 
 
-def test_who_stalls_is_asked_last() -> None:
+def test_stalled_peers_are_queried_last() -> None:
     known = peers(10)
     search = lookup(shy=frozenset(known[:3]))
     search.start(infos(known))
@@ -206,7 +206,7 @@ def test_who_stalls_is_asked_last() -> None:
             answer(search, peer_id)
         asked_first += waiting
     assert set(asked_first) == set(known[3:])
-    assert set(asked(search)) == set(known[:3])  # nobody else is left
+    assert set(asked(search)) == set(known[:3])  # no other peer is left
 
 
 def test_stock_peers_do_not_count_as_holders() -> None:

@@ -1,4 +1,4 @@
-"""RFC 6298's estimator against figures worked out by hand."""
+"""RFC 6298's RTT estimator, checked against values derived from its formulas."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ def test_patience(samples: tuple[float, ...], limit_s: float) -> None:
     assert trips.patience_s("a") == pytest.approx(limit_s)
 
 
-def test_a_stranger_is_judged_by_the_swarm_once_that_is_known() -> None:
+def test_unknown_peer_uses_the_swarm_estimate_once_available() -> None:
     trips = RoundTrips()
     assert trips.patience_s("stranger") == PATIENCE_S_MAX
     assert trips.smoothed_s is None
@@ -51,7 +51,7 @@ def test_a_timeout_is_clamped() -> None:
     assert TIMEOUT_S_MIN < trips.timeout_s("far") <= TIMEOUT_S_MAX
 
 
-def test_the_latest_peers_are_remembered_and_no_more() -> None:
+def test_only_the_most_recent_peers_are_remembered() -> None:
     trips = RoundTrips()
     trips.sample("first", 0.2)
     for n in range(1024):

@@ -1,4 +1,4 @@
-"""The routing table: buckets, eviction, spares."""
+"""The routing table: k-buckets, eviction and the replacement cache."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ PEERS = [keypair(n).peer_id for n in range(1, 120)]
 def contact(
     peer_id: str, seen_at: float = 0.0, addrs: tuple[str, ...] = ("/a",), group: str = ""
 ) -> Contact:
-    """A server, of an IP group of its own unless one is given."""
+    """A server's contact, in its own IP group unless one is given."""
     return Contact(peer_id, addrs, True, seen_at, group or peer_id)
 
 
@@ -39,13 +39,13 @@ def test_closest_is_by_xor_distance() -> None:
         assert [c.peer_id for c in table.closest(target, 20)] == expected
 
 
-def test_a_full_bucket_keeps_its_oldest_and_asks_for_the_longest_silent() -> None:
+def test_full_bucket_keeps_its_contacts_and_returns_the_least_recently_seen() -> None:
     table = RoutingTable(OWN, k=3)
     first, second, third, fourth, *rest = in_bucket(0)
     for at, peer_id in enumerate((first, second, third)):
         assert table.has_room(peer_id)
         assert table.seen(contact(peer_id, at)) is None
-    table.seen(contact(first, 5))  # seen again: now the second is the longest silent
+    table.seen(contact(first, 5))  # now the second is the least recently seen
     assert not table.has_room(fourth)
     assert table.seen(contact(fourth, 6)) == contact(second, 1)
     assert table.get(fourth) is None
@@ -62,7 +62,7 @@ def test_a_full_bucket_keeps_its_oldest_and_asks_for_the_longest_silent() -> Non
     assert table.get(rest[:20][-1]) is not None, "the latest spare comes in"
 
 
-def test_peers_behind_routers_give_way_to_others() -> None:
+def test_relayed_peers_are_evicted_for_dialable_ones() -> None:
     table = RoutingTable(OWN, k=3)
     first, second, third, fourth, fifth, sixth, *_ = in_bucket(0)
     for peer_id in (second, third, fifth):
@@ -73,7 +73,7 @@ def test_peers_behind_routers_give_way_to_others() -> None:
     assert table.has_room(fourth)
     assert table.seen(contact(fourth)) is None
     assert {c.peer_id for c in table} == {first, second, fourth}
-    table.hide(second, False)  # its router lets others in now
+    table.hide(second, False)  # it has become dialable
     assert not table.has_room(sixth)
     table.seen(contact(sixth))
     table.seen(contact(fifth))
@@ -124,10 +124,10 @@ def test_any_order_of_events_keeps_the_invariants(seed: int) -> None:
     assert len(table) > 4
 
 
-def test_an_ip_group_has_few_places_once_there_are_others() -> None:
+def test_ip_group_is_limited_once_there_are_other_groups() -> None:
     table = RoutingTable(OWN)
     crowd, others = PEERS[:40], PEERS[40:100]
-    for peer_id in crowd:  # as in a swarm of one laboratory
+    for peer_id in crowd:  # as in a swarm within one laboratory
         table.seen(contact(peer_id, group="crowd"))
         table.check()
     assert sum(c.group == "crowd" for c in table) == K
@@ -141,19 +141,19 @@ def test_an_ip_group_has_few_places_once_there_are_others() -> None:
     assert len(table) == before
 
 
-def test_the_places_of_an_ip_group_go_to_its_nearest_peers() -> None:
+def test_ip_groups_slots_go_to_its_closest_peers() -> None:
     table = RoutingTable(OWN)
     for peer_id in PEERS[40:100]:
         table.seen(contact(peer_id))
     for peer_id in PEERS[:40]:
         table.seen(contact(peer_id, group="crowd"))
         table.check()
-    shared = {it: common_prefix_bits(peer_position(it), table.position) for it in PEERS[:40]}
+    shared = {peer: common_prefix_bits(peer_position(peer), table.position) for peer in PEERS[:40]}
     kept = sorted(shared[c.peer_id] for c in table if c.group == "crowd")
     assert kept == sorted(shared.values())[-GROUP_TABLE_MAX:]
 
 
-def test_a_contact_that_moves_into_a_full_group_goes() -> None:
+def test_contact_that_moves_into_a_full_group_is_removed() -> None:
     table = RoutingTable(OWN)
     for peer_id in PEERS[:60]:
         table.seen(contact(peer_id))

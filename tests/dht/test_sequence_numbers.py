@@ -1,4 +1,4 @@
-"""A node whose clock was ahead is believed again as soon as it is right; old records are not."""
+"""After its clock is corrected, a node's new records are accepted, but old ones stay rejected."""
 
 from __future__ import annotations
 
@@ -42,12 +42,12 @@ KEY = dataset_key(DATA.dataset_id)
 
 
 def right_ms() -> int:
-    """The right time."""
+    """The correct wall-clock time."""
     return WALL_MS + round(trio.current_time() * 1000)
 
 
 def maker(wall_ms: Callable[[], int]) -> Callable[[], common_pb2.Signed]:
-    """Makes records as a keeper of data does that has just started."""
+    """Creates records like a dataset holder that has just started."""
     last = 0
 
     def make() -> common_pb2.Signed:
@@ -62,7 +62,7 @@ def maker(wall_ms: Callable[[], int]) -> Callable[[], common_pb2.Signed]:
 
 
 class World:
-    """Three nodes with the right time, and one that starts more than once."""
+    """Three nodes with correct clocks, and one that restarts."""
 
     def __init__(self, nursery: trio.Nursery) -> None:
         self.nursery = nursery
@@ -70,7 +70,7 @@ class World:
         self.others: list[Dht] = []
 
     async def start(self, n: int, ahead_ms: int = 0, held: Held | None = None) -> Dht:
-        """Node n, whose clock is ahead, with what it held in its last run."""
+        """Starts node n with a clock that is ahead, and the store from its last run."""
         where = f"/ip4/127.0.0.1/tcp/{4000 + n}"
         network = self.fabric.network(NODES[n], where)
         dht = Dht(
@@ -89,7 +89,7 @@ class World:
 
 @asynccontextmanager
 async def a_world(others: int = 3) -> AsyncIterator[World]:
-    """The others run."""
+    """A world in which the other nodes are running."""
     async with trio.open_nursery() as nursery:
         world = World(nursery)
         for n in range(1, others + 1):
@@ -100,7 +100,7 @@ async def a_world(others: int = 3) -> AsyncIterator[World]:
 
 @pytest.mark.parametrize("minutes", [5, 119], ids="ahead-{}-min".format)
 @pytest.mark.parametrize("pause_s", [1, 600], ids=["held", "expired"])
-async def test_others_take_its_records_within_seconds(minutes: int, pause_s: float) -> None:
+async def test_peers_accept_its_records_within_seconds(minutes: int, pause_s: float) -> None:
     async with a_world() as world:
         ahead_ms = minutes * 60_000
         before = await world.start(0, ahead_ms)
@@ -111,23 +111,23 @@ async def test_others_take_its_records_within_seconds(minutes: int, pause_s: flo
         before.stop_renewing(KEY)
         await trio.sleep(pause_s)
 
-        now = await world.start(0)  # it remembers nothing
+        now = await world.start(0)  # with an empty store
         try:
             await now.publish(KEY, maker(right_ms))
         except UnreachableError:
-            pass  # "it will be retried"
+            pass  # the put is retried
         await trio.sleep(10)
         for other in world.others:
             (found,) = await other.get(KEY)
             assert abs(found.issued_at_ms - right_ms()) <= TTL_S * 1000
-        with pytest.raises(UnreachableError):  # no exception was made for anything old
+        with pytest.raises(UnreachableError):  # old records are still refused
             await world.others[0].put(of_the_future)
-        await trio.sleep(10 * TTL_S)  # and it goes on
+        await trio.sleep(10 * TTL_S)  # renewals keep working
         assert await world.others[0].get(KEY)
 
 
 @pytest.mark.parametrize("hours", [1, 24, 24 * 365], ids="ahead-{}-h".format)
-async def test_a_lone_node_takes_its_own_record_at_once(hours: int) -> None:
+async def test_single_node_accepts_its_own_record_immediately(hours: int) -> None:
     async with a_world(0) as world:
         before = await world.start(0, hours * HOUR_MS)
         await before.publish(KEY, maker(lambda: right_ms() + hours * HOUR_MS))
@@ -138,7 +138,7 @@ async def test_a_lone_node_takes_its_own_record_at_once(hours: int) -> None:
         assert len(await now.get(KEY)) == 1
 
 
-def test_after_refusals_numbers_soon_pass_any_clock() -> None:
+def test_sequence_numbers_soon_overtake_any_clock_after_refusals() -> None:
     tried = [WALL_MS]
     while tried[-1] < WALL_MS + 365 * 24 * HOUR_MS:
         tried.append(after_refusal(tried[-1], WALL_MS))

@@ -1,4 +1,4 @@
-"""What a store held, through a file and back: older, verified again, and never more than it was."""
+"""Saving and restoring the stores: records age, are verified again, and never gain lifetime."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ PEER = keypair(1).peer_id
 
 
 def rec(vnode: str, *, term: int = 1, ttl_s: int = 60, age_s: float = 0.0) -> OpenRecord:
-    """A checked record of that VNode."""
+    """A verified record of a VNode."""
     signed = allocation_record(vnode=vnode, term=term, ttl_s=ttl_s)
     key = vnode_key(NETWORK_ID, vnode)
     return dataclasses.replace(open_record(signed, key, WALL_MS), age_s=age_s)
@@ -47,25 +47,25 @@ HELD = Held([(record, "house") for record in RECORDS], [MARK], [HINT])
 
 
 def read(data: bytes, wall_ms: int = WALL_MS, **limits: int) -> list[Held]:
-    """All parts of a file."""
+    """All batches of a file."""
     return list(parse(data, lambda: wall_ms, open_record, **limits))
 
 
 def changed(change: Callable[[pb.KeptStore], object]) -> bytes:
-    """A file in which somebody has changed something, and made it whole again."""
+    """A file that was modified and given a valid checksum again."""
     kept = pb.KeptStore.FromString(unseal(snapshot.KIND, 1, serialise(HELD, WALL_MS)))
     change(kept)
     return seal(snapshot.KIND, 1, kept.SerializeToString())
 
 
-def test_what_was_held_comes_back() -> None:
+def test_stored_data_is_restored() -> None:
     (held,) = read(serialise(HELD, WALL_MS))
     assert held == HELD
     assert read(serialise(Held(), WALL_MS)) == [Held([], [], [])]
 
 
 @pytest.mark.parametrize("down_s", [0.0, 0.001, 12.5, 50.0, 57.0, 60.0, 3600.0])
-def test_what_was_held_has_aged_by_the_time_that_passed(down_s: float) -> None:
+def test_restored_data_has_aged_by_the_elapsed_time(down_s: float) -> None:
     (held,) = read(serialise(HELD, WALL_MS), WALL_MS + round(down_s * 1000))
     living = [n for n in range(6) if n + down_s < 60]
     assert [(r.content.vnode, r.age_s) for r, _ in held.records] == [  # type: ignore[union-attr]
@@ -99,7 +99,7 @@ def test_ages_never_shrink_however_often_a_node_restarts() -> None:
     assert held.records[0][0].age_s >= 1.0001
 
 
-def test_it_is_read_in_parts_and_time_passes_between_them() -> None:
+def test_file_is_read_in_batches_and_time_passes_between_them() -> None:
     data = serialise(HELD, WALL_MS)
     times = iter([0, 0, 10, 20])
     parts = list(parse(data, lambda: WALL_MS + 1000 * next(times), open_record, records_at_once=2))
@@ -107,14 +107,14 @@ def test_it_is_read_in_parts_and_time_passes_between_them() -> None:
     assert [len(part.marks) for part in parts] == [1, 0, 0]
 
 
-def test_the_nearest_are_kept_where_there_is_too_much() -> None:
+def test_closest_records_are_kept_when_over_the_limit() -> None:
     size_bytes = RECORDS[0].size_bytes
     data = serialise(HELD, WALL_MS, records_bytes_max=3 * size_bytes + 10)
     (held,) = read(data)
     assert [r for r, _ in held.records] == RECORDS[:3]
 
 
-def test_more_than_a_store_takes_is_left_out(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_data_beyond_the_store_limits_is_dropped(monkeypatch: pytest.MonkeyPatch) -> None:
     data = serialise(HELD, WALL_MS)
     monkeypatch.setattr(snapshot, "RECORDS_MAX", 4)
     (held,) = read(data)
@@ -154,7 +154,7 @@ def long_source(kept: pb.KeptStore) -> None:
 
 
 @pytest.mark.parametrize("change", [forged, flipped, elsewhere, reaged, garbage, long_source])
-def test_a_record_that_somebody_changed_is_dropped_and_counted(
+def test_tampered_record_is_dropped_and_counted(
     change: Callable[[pb.KeptStore], None],
 ) -> None:
     (held,) = read(changed(change))
@@ -174,7 +174,7 @@ def test_a_record_that_somebody_changed_is_dropped_and_counted(
         lambda kept: kept.hints.add(key=b"x", provider=PEER, age_ms=round(PROVIDER_LIFE_S * 1000)),
     ],
 )
-def test_a_bad_mark_or_hint_is_dropped_and_counted(
+def test_invalid_tombstone_or_hint_is_dropped_and_counted(
     change: Callable[[pb.KeptStore], object],
 ) -> None:
     (held,) = read(changed(change))
@@ -197,9 +197,7 @@ def test_a_bad_mark_or_hint_is_dropped_and_counted(
         (lambda data: seal(snapshot.KIND, 1, b"\xff\xff"), "cannot be parsed"),
     ],
 )
-def test_a_damaged_or_foreign_file_says_what_it_is(
-    damage: Callable[[bytes], bytes], what: str
-) -> None:
+def test_damaged_or_foreign_file_is_reported(damage: Callable[[bytes], bytes], what: str) -> None:
     with pytest.raises(LocalError, match=what):
         read(damage(serialise(HELD, WALL_MS)))
 
@@ -216,7 +214,7 @@ def test_any_body_is_refused_or_read(body: bytes) -> None:
 
 
 @pytest.mark.parametrize("seed", range(3))
-def test_a_store_is_after_a_restart_what_it_was(seed: int) -> None:
+def test_store_is_unchanged_by_a_restart(seed: int) -> None:
     rng = random.Random(seed)
     store, now = RecordStore(OWN), 1000.0
     for _ in range(60):
@@ -238,12 +236,12 @@ def test_a_store_is_after_a_restart_what_it_was(seed: int) -> None:
         was, found = store.get(key, now + 3.0), again.get(key, 5.0)
         assert [r.signed for r in found] == [r.signed for r in was]
         assert [r.age_s for r in found] == pytest.approx([r.age_s for r in was], abs=0.01)
-        for term in range(4):  # and what was refused is refused
+        for term in range(4):  # records refused before are still refused
             old = rec(f"v{n}", term=term, ttl_s=20)
             assert again.put(old, 25.0) == store.put(old, now + 20.0)
 
 
-def test_what_a_node_takes_back_it_passes_on_soon() -> None:
+def test_restored_records_are_soon_republished() -> None:
     core = Kademlia(keypair(0).peer_id, random.Random(0), open_record)
     core.restore(Held([(rec("v", age_s=20.0), "house")], [MARK], [HINT]), 100.0)
     core.check()

@@ -1,4 +1,4 @@
-"""The stores: newest by author, ages, marks, bounds."""
+"""The DHT's stores: newest record per author, ages, tombstones, fencing and limits."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ def rec(
     size_bytes: int = 100,
     ttl_s: int = 60,
 ) -> OpenRecord:
-    """An open record, without the cost of signing it: a store does not look inside."""
+    """An open record without the cost of signing it, since the store does not verify."""
     payload = b"%s %d %d" % (author.encode(), term, sequence)
     return dataclasses.replace(
         BASE, term=term, sequence=sequence, author=author, key=key, age_s=age_s, ttl_s=ttl_s,
@@ -40,12 +40,12 @@ def rec(
 
 
 def ranks(store: RecordStore, now: float, key: bytes = VNODE_KEY) -> list[tuple[int, int]]:
-    """What is held."""
+    """The ranks of the stored records."""
     return [(r.term, r.sequence) for r in store.get(key, now)]
 
 
 @pytest.mark.parametrize("order", list(itertools.permutations([(1, 9), (2, 1), (2, 2)])))
-def test_the_newest_by_epoch_then_sequence_stays(order: list[tuple[int, int]]) -> None:
+def test_newest_by_term_then_sequence_is_kept(order: list[tuple[int, int]]) -> None:
     store = RecordStore(OWN)
     for term, sequence in order:
         store.put(rec(term, sequence), 0.0)
@@ -54,7 +54,7 @@ def test_the_newest_by_epoch_then_sequence_stays(order: list[tuple[int, int]]) -
 
 
 @pytest.mark.parametrize("seed", range(5))
-def test_the_order_and_repetition_of_puts_decide_nothing(seed: int) -> None:
+def test_order_and_repetition_of_puts_do_not_matter(seed: int) -> None:
     rng = random.Random(seed)
     records = [
         rec(rng.randrange(3), rng.randrange(3), author=f"author {rng.randrange(4)}")
@@ -70,7 +70,7 @@ def test_the_order_and_repetition_of_puts_decide_nothing(seed: int) -> None:
     assert all(result == results[0] for result in results)
 
 
-def test_only_a_newer_signature_restarts_a_life() -> None:
+def test_only_a_newer_signature_resets_the_ttl() -> None:
     store = RecordStore(OWN)
     assert store.put(rec(1, 1, age_s=20.0), 100.0)
     assert store.get(VNODE_KEY, 110.0)[0].age_s == 30.0
@@ -84,7 +84,7 @@ def test_only_a_newer_signature_restarts_a_life() -> None:
     assert ranks(store, 198.9) == [(1, 2)]
 
 
-def test_what_has_expired_does_not_come_back() -> None:
+def test_expired_record_does_not_return() -> None:
     store = RecordStore(OWN)
     store.put(rec(2, 5), 0.0)
     store.expire(60.0)
@@ -97,7 +97,7 @@ def test_what_has_expired_does_not_come_back() -> None:
     assert not store.put(rec(3, 1, age_s=60.0), 61.0), "expired on arrival"
 
 
-def test_marks_are_bounded_and_the_oldest_go() -> None:
+def test_tombstones_are_bounded_and_the_oldest_are_evicted() -> None:
     store = RecordStore(OWN, marks_max=3)
     for n in range(4):
         store.put(rec(author=f"author {n}"), 0.0)
@@ -119,7 +119,7 @@ def test_authors_under_a_key_are_bounded_and_newcomers_displace_nobody() -> None
     assert [r.author for r in store.get(VNODE_KEY, 0.0)] == ["newcomer"]
 
 
-def test_an_author_can_fill_only_its_part() -> None:
+def test_author_is_limited_to_its_quota() -> None:
     store = RecordStore(OWN, author_bytes_max=1000)
     taken = [store.put(rec(key=record_key(f"{n}")), 0.0) for n in range(6)]
     assert taken == [True] * 4 + [False] * 2
@@ -129,7 +129,7 @@ def test_an_author_can_fill_only_its_part() -> None:
 
 
 @pytest.mark.parametrize("bound", [{"records_max": 5}, {"total_bytes_max": 5 * 228 + 10}])
-def test_what_is_farthest_from_us_gives_way(bound: dict[str, int]) -> None:
+def test_records_farthest_from_us_are_evicted(bound: dict[str, int]) -> None:
     store = RecordStore(OWN, **bound)
     keys = [record_key(f"{n}") for n in range(40)]
     for key in keys:
@@ -139,7 +139,7 @@ def test_what_is_farthest_from_us_gives_way(bound: dict[str, int]) -> None:
     assert sorted(store.keys()) == sorted(nearest)
 
 
-def test_who_floods_the_store_drives_out_its_own() -> None:
+def test_flooding_source_evicts_only_its_own_records() -> None:
     store = RecordStore(OWN, records_max=40)
     keys = [record_key(f"{n}") for n in range(400)]
     far, near = sorted(keys, key=lambda key: position(key) ^ OWN, reverse=True)[:8], keys
@@ -150,13 +150,13 @@ def test_who_floods_the_store_drives_out_its_own() -> None:
         store.check()
     assert all(store.get(key, 0.0)[-1].author == "honest" for key in far)
     assert len(store) == 40
-    for n, key in enumerate(near):  # with as many names of its own there is no telling
+    for n, key in enumerate(near):  # with this many sources the attacker cannot be singled out
         store.put(rec(key=key, author=f"other {n}"), 0.0, f"street {n}")
         store.check()
     assert sum(bool(store.get(key, 0.0)) for key in far) < 8
 
 
-def test_who_floods_the_marks_drives_out_its_own() -> None:
+def test_flooding_source_evicts_only_its_own_tombstones() -> None:
     store = RecordStore(OWN, marks_max=20)
     store.put(rec(5, author="honest"), 0.0, "house")
     store.expire(60.0)
@@ -168,18 +168,18 @@ def test_who_floods_the_marks_drives_out_its_own() -> None:
     assert not store.put(rec(4, author="honest"), 121.0, "flood")
 
 
-def test_a_record_stays_charged_to_whom_it_first_came_from() -> None:
+def test_record_stays_charged_to_its_first_source() -> None:
     store = RecordStore(OWN, records_max=10)
     for n in range(5):
         store.put(rec(key=record_key(f"{n}")), 0.0, "house")
-    for n in range(5):  # passed on by another, each a newer one
+    for n in range(5):  # newer versions, forwarded by another source
         store.put(rec(1, 2, key=record_key(f"{n}")), 0.0, "flood")
     for n in range(5, 100):
         store.put(rec(key=record_key(f"{n}"), author="sybil"), 0.0, "flood")
     assert all(store.get(record_key(f"{n}"), 0.0) for n in range(5))
 
 
-def test_under_a_crowded_key_the_crowd_gives_way() -> None:
+def test_largest_source_is_evicted_under_a_full_key() -> None:
     store = RecordStore(OWN)
     assert store.put(rec(author="honest"), 0.0, "house")
     for n in range(AUTHORS_MAX):
@@ -193,7 +193,7 @@ def test_under_a_crowded_key_the_crowd_gives_way() -> None:
     assert not store.put(rec(1, 10**9, author="one more"), 0.0, "flood")
 
 
-def test_what_gave_way_may_come_back_but_not_younger() -> None:
+def test_evicted_record_may_return_but_not_younger() -> None:
     store = RecordStore(OWN, records_max=1)
     near, far = sorted([record_key("a"), record_key("b")], key=lambda k: position(k) ^ OWN)
     store.put(rec(key=far), 0.0)
@@ -205,7 +205,7 @@ def test_what_gave_way_may_come_back_but_not_younger() -> None:
     store.check()
 
 
-def test_what_was_once_held_is_known_when_others_answer_with_it() -> None:
+def test_replies_are_filtered_by_tombstones() -> None:
     store = RecordStore(OWN)
     store.put(rec(2, 5), 0.0)
     assert [r.age_s for r in store.sift([rec(2, 5), rec(2, 4)], 20.0)] == [20.0]
@@ -217,8 +217,8 @@ def test_what_was_once_held_is_known_when_others_answer_with_it() -> None:
     assert store.sift([rec(2, 5, author="another")], 61.0) == [rec(2, 5, author="another")]
 
 
-def test_a_claim_that_is_over_does_not_come_back() -> None:
-    """Claimant a had epoch 5, b has 6: a's record loses at put and at get, as long as is known."""
+def test_superseded_term_is_fenced() -> None:
+    """Claimant a had term 5 and b has 6, so a's record is rejected in both puts and gets."""
     store = RecordStore(OWN, marks_max=100)
     old, new = rec(5, 7, author="a"), rec(6, 1, author="b", ttl_s=10)
     for first, second in ((old, new), (new, old)):
@@ -240,15 +240,15 @@ def test_a_claim_that_is_over_does_not_come_back() -> None:
         again.remember(mark, 0.0)
     assert not again.put(old, 0.0)
     again.check()
-    # who has only read it remembers as well
+    # a peer that has only read the record also remembers the term
     reader = RecordStore(OWN)
     assert reader.sift([new], 0.0) == [new]
     assert reader.sift([old], 30.0) == []
-    # and another VNode's records are another matter
+    # another VNode's records are unaffected
     assert reader.put(rec(5, 7, author="a", key=record_key("else")), 30.0)
 
 
-def test_under_one_name_each_network_has_its_own_epochs() -> None:
+def test_each_network_under_one_name_has_its_own_terms() -> None:
     content = records_pb2.NetworkRecord(network_id="1" * 32, name="digits", epoch=9)
     first = dataclasses.replace(rec(9, author="a"), content=content)
     content = records_pb2.NetworkRecord(network_id="2" * 32, name="digits", epoch=2)
@@ -263,7 +263,7 @@ def test_under_one_name_each_network_has_its_own_epochs() -> None:
 
 
 @pytest.mark.parametrize("age_s", [-1.0, -1e-9, float("nan"), float("inf"), float("-inf"), 60.0])
-def test_an_age_that_is_none_makes_nothing_immortal(age_s: float) -> None:
+def test_invalid_age_does_not_prevent_expiry(age_s: float) -> None:
     store = RecordStore(OWN)
     assert not store.put(rec(age_s=age_s), 100.0)
     assert store.sift([rec(age_s=age_s)], 100.0) == []
@@ -273,7 +273,7 @@ def test_an_age_that_is_none_makes_nothing_immortal(age_s: float) -> None:
     assert ranks(store, 160.0) == []
 
 
-def test_a_contradicting_twin_is_not_younger_and_the_greater_wins_everywhere() -> None:
+def test_conflicting_record_keeps_its_age_and_the_greater_payload_wins() -> None:
     ours, twin = rec(), dataclasses.replace(rec(), signed=common_pb2.Signed(payload=b"~"))
     for first, second in ((ours, twin), (twin, ours)):
         store = RecordStore(OWN)
@@ -286,7 +286,7 @@ def test_a_contradicting_twin_is_not_younger_and_the_greater_wins_everywhere() -
 
 
 @pytest.mark.parametrize("seed", range(3))
-def test_the_store_holds_its_invariants_whatever_happens(seed: int) -> None:
+def test_invariants_hold_for_any_sequence_of_operations(seed: int) -> None:
     rng = random.Random(seed)
     store = RecordStore(OWN, records_max=30, author_bytes_max=3000, total_bytes_max=6000,
                         marks_max=10)  # fmt: skip
@@ -307,7 +307,7 @@ def test_the_store_holds_its_invariants_whatever_happens(seed: int) -> None:
 
 
 def info(n: int) -> PeerInfo:
-    """A provider."""
+    """A provider's `PeerInfo`."""
     return PeerInfo(f"peer {n}", ())
 
 
@@ -336,7 +336,7 @@ def test_providers_live_for_their_time_and_are_bounded() -> None:
     store.check()
 
 
-def test_a_peer_provides_a_key_once_and_only_so_many() -> None:
+def test_peer_provides_each_key_once_and_has_a_quota() -> None:
     store = ProviderStore(provided_max=3)
     for n in range(5):
         store.add(b"%d" % n, info(1), float(n))
@@ -350,7 +350,7 @@ def test_a_peer_provides_a_key_once_and_only_so_many() -> None:
     assert store.get(b"4", 5.0) == [info(2), info(1)]
 
 
-def test_who_floods_the_hints_drives_out_its_own() -> None:
+def test_flooding_source_evicts_only_its_own_hints() -> None:
     store = ProviderStore(hints_max=100)
     for n in range(10):
         store.add(b"%d" % n, info(1), 0.0, "house")
@@ -364,13 +364,13 @@ def test_who_floods_the_hints_drives_out_its_own() -> None:
 
 
 @pytest.mark.parametrize("age_s", [-1.0, float("nan"), PROVIDER_LIFE_S, float("inf")])
-def test_a_hint_of_no_age_is_none(age_s: float) -> None:
+def test_hint_with_an_invalid_age_is_ignored(age_s: float) -> None:
     store = ProviderStore()
     store.add(b"a", info(1), 0.0, age_s=age_s)
     assert len(store) == 0
 
 
-def test_a_sender_has_much_at_once_but_not_for_long() -> None:
+def test_rate_limit_allows_bursts_but_not_sustained_floods() -> None:
     rates = SenderRates(per_s=10.0, burst=100.0)
     assert sum(rates.spend("flood", 1, 0.0) for _ in range(1000)) == 100
     assert rates.spend("another", 1, 0.0)
@@ -384,7 +384,7 @@ def test_a_bulk_put_of_an_honest_peer_passes() -> None:
     assert all(rates.spend("honest", 1, n / 1600) for n in range(200 * 8)), "within one second"
 
 
-def test_new_names_do_not_buy_a_new_bucket() -> None:
+def test_new_sender_names_do_not_get_a_new_token_bucket() -> None:
     rates = SenderRates(per_s=10.0, burst=100.0, senders_max=8)
     taken = sum(rates.spend(f"sybil {n % 5000}", 1, n / 50_000) for n in range(50_000))
     assert taken <= 8 * 100 + 9 * 10 + 100

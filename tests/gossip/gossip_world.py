@@ -1,7 +1,7 @@
-"""Membership cores in virtual time: a queue of events, and a network that delays them.
+"""A discrete-event simulation of membership cores, on a network with delays.
 
-Times are in virtual seconds. A killed node refuses at once; a paused one (SIGSTOP)
-answers nobody, and finds everything that was sent to it when it goes on.
+Times are in virtual seconds. A killed node refuses connections immediately. A paused one (SIGSTOP)
+does not reply, and receives everything that was sent to it when it resumes.
 """
 
 from __future__ import annotations
@@ -92,7 +92,7 @@ class World:
         return list(self.nodes.values())
 
     def join_all(self) -> None:
-        """Everyone syncs with the first one, spread over a second."""
+        """Makes every node sync with the first one, spread over a second."""
         first = self.list()[0]
         for node in self.list()[1:]:
             self.later(self.rng.uniform(0, 1), self._feeder(node, SyncWith(first.peer_id)))
@@ -102,9 +102,9 @@ class World:
         heapq.heappush(self.queue, (self.now + delay_s, self.made, action))
 
     def run(self, for_s: float, until: Callable[[], bool] | None = None) -> float | None:
-        """Runs on; returns after how long `until` held, None if it never did.
+        """Runs the simulation; returns the seconds until `until` held, or None if it never did.
 
-        It is asked every 20 ms.
+        The condition is checked every 20 ms.
         """
         start, end = self.now, self.now + for_s
         while True:
@@ -115,7 +115,7 @@ class World:
             self._run_to(end if until is None else min(end, self.now + 0.02))
 
     def feed(self, node: Node, event: Event) -> list[Effect]:
-        """Hands an event to a node's core and carries out what comes of it."""
+        """Feeds an event to a node's core and executes the effects."""
         effects = list(node.core.handle(event, self.now))
         self.events += 1
         if self.events % 8 == 0:
@@ -136,7 +136,7 @@ class World:
         node.paused = True
 
     def starve(self, node: Node, *, off_s: float, on_s: float, times: int) -> None:
-        """Again and again the node gets no time for a while."""
+        """Repeatedly denies a node CPU time for a while."""
         for turn in range(times):
             start = turn * (off_s + on_s)
             self.later(start, lambda: self.pause(node))
@@ -150,7 +150,7 @@ class World:
         self._schedule_tick(node)
 
     def states(self, peer_id: str) -> list[State | None]:
-        """What the nodes that run hold one member to be."""
+        """The states in which the running nodes see one member."""
         found = []
         for node in self.running():
             member = node.core.member(peer_id)

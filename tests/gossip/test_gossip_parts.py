@@ -1,4 +1,4 @@
-"""The parts of membership by themselves: ring, groups, health, rumours, probing."""
+"""The components of membership in isolation: ring, IP groups, local health, rumours and probes."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from p2pnet.gossip.messages import Rumours
 from p2pnet.net.multiaddr import ip_group
 
 
-def test_the_ring_is_in_the_order_of_hashes_and_goes_round() -> None:
+def test_ring_is_ordered_by_hash_and_wraps_around() -> None:
     ring = Ring()
     peers = [keypair(number).peer_id for number in range(1, 8)]
     for peer_id in peers:
@@ -48,10 +48,10 @@ def test_public_addresses_group_by_network_and_others_by_peer(addr: str, group: 
 @pytest.mark.parametrize(
     ("confirmations", "possible", "members", "expected"),
     [
-        (0, 3, 5, 6.0),  # nobody confirms: the longest
+        (0, 3, 5, 6.0),  # no confirmations: the maximum
         (1, 3, 5, 4.25),  # 6 - 3.5 * log 2 / log 4
-        (3, 3, 5, 2.5),  # all do: the shortest
-        (0, 0, 2, 2.5),  # nobody could: no use in waiting
+        (3, 3, 5, 2.5),  # all confirm: the minimum
+        (0, 0, 2, 2.5),  # none are possible, so waiting is pointless
         (3, 3, 1000, 7.5),  # log10 of the members
         (0, 3, 100, 12.0),
     ],
@@ -63,7 +63,7 @@ def test_a_suspicion_lasts_longer_the_fewer_confirm_it(
     assert lasting == pytest.approx(expected)
 
 
-def test_health_is_lost_by_lateness_and_comes_back_with_time() -> None:
+def test_local_health_drops_with_lateness_and_recovers_over_time() -> None:
     health = LocalHealth(1.0)
     assert health.score(0) == 0
     health.late(0.6, 10.0)
@@ -71,11 +71,11 @@ def test_health_is_lost_by_lateness_and_comes_back_with_time() -> None:
     health.late(2.5, 10.5)
     assert health.score(10.6) == 4
     health.accused(10.6)
-    assert health.score(10.6) == 4  # no more than this
+    assert health.score(10.6) == 4  # the maximum
     assert [health.score(t) for t in (11.7, 12.7, 14.7, 100.0)] == [3, 2, 0, 0]
 
 
-def test_rumours_are_told_so_often_the_newest_first_and_are_bounded() -> None:
+def test_rumours_are_sent_a_limited_number_of_times_newest_first_and_are_bounded() -> None:
     rumours = Rumours(2)
     first, second, third = (bytes([n]) * 10 for n in range(3))
     rumours.add(("a", ""), first, 2)
@@ -83,12 +83,12 @@ def test_rumours_are_told_so_often_the_newest_first_and_are_bounded() -> None:
     assert [key for key, _ in rumours.next_statements(1000)] == [("b", ""), ("a", "")]
     assert [key for key, _ in rumours.next_statements(12)] == [("b", "")]
     assert len(rumours) == 2
-    rumours.add(("c", ""), third, 1)  # the oldest makes way
+    rumours.add(("c", ""), third, 1)  # evicts the oldest
     assert sorted(key for key, _ in rumours.next_statements(1000)) == [("b", ""), ("c", "")]
     assert rumours.next_statements(1000) == []
 
 
-def test_whom_we_cannot_reach_but_others_can_we_accuse_ever_more_slowly() -> None:
+def test_accusations_back_off_for_a_peer_that_only_we_cannot_reach() -> None:
     config = GossipConfig()
     watch = Watch(0.0)
     needed = []

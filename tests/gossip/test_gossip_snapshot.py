@@ -1,4 +1,4 @@
-"""The signed cache of members: whom it keeps, and that nobody else can write in it."""
+"""The cache of signed member records: which members it keeps, and that tampering is detected."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ ME = keypair(0).peer_id
 
 
 def member_record(n: int, *, addr: str = "", left: bool = False) -> MemberRecord:
-    """Peer n's own word."""
+    """Peer n's signed record."""
     addrs = (addr or f"/ip4/192.0.2.{n % 250}/tcp/{4000 + n}",)
     return build_member_record(
         keypair(n), incarnation=1 + n, sequence=0, left=left, addrs=addrs,
@@ -26,19 +26,19 @@ def member_record(n: int, *, addr: str = "", left: bool = False) -> MemberRecord
 
 
 def member(n: int, state: State = State.ALIVE, *, since: float = 0.0, addr: str = "") -> Member:
-    """Peer n as somebody sees it."""
+    """Peer n as a member in another node's table."""
     said = member_record(n, addr=addr, left=state is State.LEFT)
     return Member(keypair(n).peer_id, state, said, since)
 
 
 def numbers(members: list[Member]) -> list[int]:
-    """Whom of them one would keep, best first."""
+    """The numbers of the members that are chosen, best first."""
     by_id = {keypair(n).peer_id: n for n in range(40)}
     return [by_id[k.member_record.peer_id] for k in choose(members, ME, 100.0, 10**6)]
 
 
 def kept(*ns: int) -> list[Known]:
-    """These, as they are on disk."""
+    """These peers as remembered members."""
     return [Known(member_record(n), 1000 + n) for n in ns]
 
 
@@ -66,19 +66,19 @@ def test_members_that_the_membership_has_forgotten_are_kept_for_a_month() -> Non
     assert parse(serialise(chosen)) == (chosen, 0)
 
 
-def test_one_of_each_neighbourhood_before_a_second_of_any() -> None:
+def test_one_member_per_ip_group_comes_before_a_second_of_any() -> None:
     members = [member(n, since=float(n), addr=f"/ip4/8.8.8.{n}/tcp/1") for n in range(1, 20)]
     members += [member(20 + n, since=100.0, addr=f"/ip4/9.9.{n}.1/tcp/1") for n in range(5)]
     assert sorted(numbers(members)[:6]) == [1, 20, 21, 22, 23, 24]
 
 
-def test_at_most_so_many(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_number_of_members_is_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(snapshot, "KNOWN_MAX", 10)
     assert len(numbers([member(n) for n in range(1, 40)])) == 10
     assert len(parse(serialise(kept(*range(40))))[0]) == 10
 
 
-def test_through_a_file_and_back() -> None:
+def test_file_round_trip() -> None:
     peers = kept(*range(5))
     found, dropped = parse(serialise(peers))
     assert (found, dropped) == (peers, 0)
@@ -86,7 +86,7 @@ def test_through_a_file_and_back() -> None:
     assert KNOWN_MAX == 256
 
 
-def test_it_is_remembered_when_a_member_was_last_here() -> None:
+def test_time_when_a_member_was_last_alive_is_kept() -> None:
     members = [member(1, since=50.0), member(2, State.FAILED, since=70.0)]
     chosen = choose(members, ME, 100.0, 1_000_000)
     assert [k.heard_at_ms for k in chosen] == [1_000_000, 970_000]
@@ -95,10 +95,10 @@ def test_it_is_remembered_when_a_member_was_last_here() -> None:
     assert recalled(chosen[0], 5.0, 0).since == 5.0, "a clock that went back"
 
 
-def test_who_changes_the_file_sends_nobody_astray() -> None:
+def test_tampered_records_are_dropped() -> None:
     file = pb.KeptPeers.FromString(unseal(snapshot.KIND, 1, serialise(kept(*range(6)))))
     member_records = [peer.advert for peer in file.peers]
-    # Another address, under the old signature; another's signature; another purpose; no advert.
+    # A changed address; another peer's signature; another domain; not a member record.
     member_records[1].payload = member_record(1, addr="/ip4/203.0.113.66/tcp/6666").signed.payload
     member_records[2].CopyFrom(keypair(7).sign(b"p2pnet/v1/advert", member_records[2].payload))
     member_records[3].CopyFrom(keypair(3).sign(b"p2pnet/v1/record", member_records[3].payload))
@@ -122,6 +122,6 @@ def test_who_changes_the_file_sends_nobody_astray() -> None:
     ],
     ids=["empty", "json", "another", "version", "body", "cut", "long"],
 )
-def test_a_damaged_or_foreign_file_says_so(data: bytes) -> None:
+def test_damaged_or_foreign_file_is_reported(data: bytes) -> None:
     with pytest.raises(LocalError, match=r"^it "):
         parse(data)

@@ -1,4 +1,4 @@
-"""Two nodes with one key: each must learn of the other, and they must not flood the swarm."""
+"""Two nodes with one key must each detect the other, without flooding the swarm."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ HOUR_S = 3600
 
 
 def node(number: int) -> Membership:
-    """One of those with the same key."""
+    """One of the nodes that share a key."""
     where = Description(addrs=(f"/ip4/192.0.2.{number}/tcp/4001",))
     return Membership(
         keypair(1), incarnation=1000 * number, now=0.0, rng=random.Random(number), description=where
@@ -23,18 +23,18 @@ def node(number: int) -> Membership:
 
 
 def member_record(node: Membership) -> MemberRecord:
-    """What it says of itself."""
+    """A node's own member record."""
     (member,) = node.members()
     return member.member_record
 
 
 def hear(node: Membership, said: MemberRecord, now: float) -> list[Effect]:
-    """A third member passes an advert on."""
+    """Delivers a member record through a third member."""
     message = write_message(Kinds.KIND_NEWS, Versions(), member_records=[raw_of(said.signed)])
     return list(node.handle(Request(keypair(2).peer_id, message), now))
 
 
-def test_both_learn_where_the_other_is_and_calm_down() -> None:
+def test_both_detect_the_duplicate_and_back_off() -> None:
     one, other = node(1), node(2)
     told: dict[str, int] = {}
     member_records = set()
@@ -48,7 +48,7 @@ def test_both_learn_where_the_other_is_and_calm_down() -> None:
     assert len(member_records) < 50, "in an hour"
 
 
-def test_adverts_of_earlier_runs_are_no_copy() -> None:
+def test_records_of_earlier_runs_are_not_taken_for_a_duplicate() -> None:
     """The clock has been set back since."""
     now = node(1)
     for incarnation in (2000, 3000):
@@ -57,6 +57,6 @@ def test_adverts_of_earlier_runs_are_no_copy() -> None:
         )
         for second in range(100):
             assert not any(
-                isinstance(it, DuplicateIdentity) for it in hear(now, before, float(second))
+                isinstance(effect, DuplicateIdentity) for effect in hear(now, before, float(second))
             )
         assert member_record(now).incarnation == incarnation + 1

@@ -1,4 +1,4 @@
-"""What a single core makes of forgeries, strangers, other versions and its own limits."""
+"""How one membership core handles forgeries, outsiders, other versions and its own limits."""
 
 from __future__ import annotations
 
@@ -113,7 +113,7 @@ def nearest(node: Membership, count: int, subject: int) -> list[int]:
 
 
 def pass_time(node: Membership) -> list[Effect]:
-    """Until the time to refute is over."""
+    """Advances time until the deadline for refuting has passed."""
     effects = list(node.handle(Tick(), LATER))
     node.check(full=True)
     return effects
@@ -128,7 +128,7 @@ def test_two_observers_make_a_failure_and_one_does_not() -> None:
     node = acquainted(6)
     tell(node, accusation(3, 5))
     assert state(node, 5) is State.SUSPECT
-    tell(node, accusation(3, 5))  # saying it twice does not help
+    tell(node, accusation(3, 5))  # repeating it does not help
     pass_time(node)
     assert state(node, 5) is State.SUSPECT
     node.handle(Request(keypair(2).peer_id, message(accusation(4, 5))), LATER)
@@ -137,7 +137,7 @@ def test_two_observers_make_a_failure_and_one_does_not() -> None:
     assert state(node, 5) is State.FAILED
 
 
-def test_the_convicted_may_refute_while_the_time_for_it_lasts() -> None:
+def test_convicted_member_may_refute_until_its_deadline() -> None:
     node = acquainted(6)
     tell(node, accusation(3, 5), accusation(4, 5))
     due = node.deadline()
@@ -148,7 +148,7 @@ def test_the_convicted_may_refute_while_the_time_for_it_lasts() -> None:
     assert state(node, 5) is State.ALIVE
 
 
-def test_whose_connection_to_us_broke_is_failed_without_waiting() -> None:
+def test_member_whose_connection_to_us_broke_fails_without_waiting() -> None:
     node = acquainted(6)
     subject = keypair(5).peer_id
     node.handle(PeerConnected(subject, ""), NOW)
@@ -158,7 +158,7 @@ def test_whose_connection_to_us_broke_is_failed_without_waiting() -> None:
     assert [e.new for e in effects if isinstance(e, MemberChanged)] == [State.FAILED]
 
 
-def test_a_connection_that_came_back_or_broke_long_ago_says_nothing() -> None:
+def test_restored_or_long_broken_connection_is_no_evidence() -> None:
     for connected_again in (True, False):
         node = acquainted(6)
         subject = keypair(5).peer_id
@@ -176,7 +176,7 @@ def test_a_connection_that_came_back_or_broke_long_ago_says_nothing() -> None:
 
 
 def inquiry(node: Membership, subject: int) -> tuple[Send, float]:
-    """The question that a node asks a convict before its time is over, and when."""
+    """The probe that a node sends to a convicted member before the deadline, and its time."""
     for _ in range(20):
         now = node.deadline()
         for effect in node.handle(Tick(), now):
@@ -187,12 +187,12 @@ def inquiry(node: Membership, subject: int) -> tuple[Send, float]:
 
 
 def stranger_to(count: int) -> int:
-    """A member that node 1 does not watch."""
+    """A member that node 1 does not monitor."""
     node = acquainted(count)
     return next(n for n in range(5, count) if 1 not in nearest(node, count, n)[: CONFIG.observers])
 
 
-def test_a_convict_is_asked_and_who_refuses_is_gone() -> None:
+def test_convicted_member_is_probed_and_fails_if_it_refuses() -> None:
     node = acquainted(24)
     subject = stranger_to(24)
     near = [n for n in nearest(node, 24, subject) if n != 1]
@@ -203,7 +203,7 @@ def test_a_convict_is_asked_and_who_refuses_is_gone() -> None:
     assert state(node, subject) is State.FAILED
 
 
-def test_a_convict_that_answers_has_more_time_and_who_is_silent_has_not() -> None:
+def test_convicted_member_gets_more_time_only_if_it_replies() -> None:
     for answers in (True, False):
         node = acquainted(24)
         subject = stranger_to(24)
@@ -217,7 +217,7 @@ def test_a_convict_that_answers_has_more_time_and_who_is_silent_has_not() -> Non
         assert state(node, subject) is (State.SUSPECT if answers else State.FAILED)
 
 
-def test_who_was_refuted_is_not_heard_at_once_again() -> None:
+def test_refuted_accuser_is_muted() -> None:
     node = acquainted(6)
     tell(node, accusation(3, 5), accusation(4, 5))
     tell(node, member_record(5, 101))
@@ -227,7 +227,7 @@ def test_who_was_refuted_is_not_heard_at_once_again() -> None:
     assert state(node, 5) is State.SUSPECT
 
 
-def test_time_that_we_were_not_there_is_none_to_refute_in() -> None:
+def test_own_stall_extends_the_deadline_for_refuting() -> None:
     node = acquainted(6)
     tell(node, accusation(3, 5), accusation(4, 5))
     due = node.deadline()
@@ -238,18 +238,18 @@ def test_time_that_we_were_not_there_is_none_to_refute_in() -> None:
     assert state(node, 5) is State.ALIVE
 
 
-def test_a_higher_incarnation_refutes_and_an_old_accusation_says_nothing_of_it() -> None:
+def test_higher_incarnation_refutes_and_old_accusations_do_not_apply() -> None:
     node = acquainted(6)
     tell(node, accusation(3, 5), accusation(4, 5))
     tell(node, member_record(5, 101))
     assert state(node, 5) is State.ALIVE
     tell(node, accusation(3, 5, 100), accusation(4, 5, 100))
     assert state(node, 5) is State.ALIVE
-    tell(node, accusation(3, 5, 999), accusation(4, 5, 999))  # of one that it never had
+    tell(node, accusation(3, 5, 999), accusation(4, 5, 999))  # for an incarnation that it never had
     assert state(node, 5) is State.ALIVE
 
 
-def test_who_is_not_among_the_nearest_observers_accuses_in_vain() -> None:
+def test_accusations_of_distant_members_are_ignored() -> None:
     count = 24
     node = acquainted(count)
     order = [n for n in nearest(node, count, 5) if n != 1]
@@ -259,7 +259,7 @@ def test_who_is_not_among_the_nearest_observers_accuses_in_vain() -> None:
     assert state(node, 5) is State.FAILED
 
 
-def test_strangers_accuse_in_vain() -> None:
+def test_accusations_of_non_members_are_ignored() -> None:
     node = acquainted(4)
     tell(node, *(accusation(stranger, 3) for stranger in range(50, 60)))
     assert state(node, 3) is State.ALIVE
@@ -277,7 +277,7 @@ def test_accusers_of_one_ip_group_count_once() -> None:
     assert state(node, 5) is State.FAILED
 
 
-def test_the_voices_of_one_group_keep_no_others_out() -> None:
+def test_accusers_of_one_ip_group_do_not_displace_others() -> None:
     node = core(group_of=lambda peer_id, addr: addr or peer_id)
     tell(node, *(member_record(number) for number in range(2, 30)))
     near = [n for n in nearest(node, 29, 5) if n != 1][:8]
@@ -291,7 +291,7 @@ def test_the_voices_of_one_group_keep_no_others_out() -> None:
     assert state(node, 5) is State.FAILED
 
 
-def test_an_accusation_of_ourselves_is_refuted_in_the_answer() -> None:
+def test_accusation_against_us_is_refuted_in_the_reply() -> None:
     node = acquainted(5)
     answer = reply(tell(node, accusation(3, 1)))
     ours = [open_member_record(s) for s in answer.member_records]
@@ -299,11 +299,11 @@ def test_an_accusation_of_ourselves_is_refuted_in_the_answer() -> None:
     assert state(node, 1) is State.ALIVE
 
 
-def test_refuting_is_paced() -> None:
+def test_refutations_are_rate_limited() -> None:
     node = acquainted(5)
     for incarnation in range(100, 150):
         tell(node, accusation(3, 1, incarnation))
-    tell(node, accusation(4, 1, 101))  # which is not muted
+    tell(node, accusation(4, 1, 101))  # this accuser is not muted
     member = node.member(keypair(1).peer_id)
     assert member is not None
     assert member.member_record.incarnation == 101
@@ -313,7 +313,7 @@ def test_refuting_is_paced() -> None:
     assert member.member_record.incarnation == 102
 
 
-def test_one_whom_we_hold_failed_is_told_so_when_it_asks() -> None:
+def test_member_that_we_consider_failed_learns_it_from_our_reply() -> None:
     node = acquainted(6)
     convict(node, 5, 3, 4)
     probe = message(kind=Kinds.KIND_PROBE)
@@ -329,7 +329,7 @@ def test_old_news_is_answered_with_newer() -> None:
     assert (keypair(3).peer_id, 200) in [(a.peer_id, a.incarnation) for a in held]
 
 
-def test_leaving_is_signed_by_the_leaver_and_outlives_what_it_said_before() -> None:
+def test_leave_is_signed_by_the_member_and_supersedes_its_earlier_records() -> None:
     node = acquainted(4)
     tell(node, member_record(3, left=True, sequence=1))
     tell(node, member_record(3, sequence=9))
@@ -340,7 +340,7 @@ def test_leaving_is_signed_by_the_leaver_and_outlives_what_it_said_before() -> N
     assert state(node, 3) is State.ALIVE
 
 
-def test_a_forgery_is_an_error_and_nothing_of_its_message_is_taken() -> None:
+def test_forgery_raises_and_none_of_its_message_is_applied() -> None:
     node = acquainted(3)
     good, victim = member_record(8), member_record(9)
     stolen = victim.signed.__class__(
@@ -361,12 +361,12 @@ def test_a_forgery_is_an_error_and_nothing_of_its_message_is_taken() -> None:
 @pytest.mark.parametrize(
     "kind", [Kinds.KIND_UNSPECIFIED, Kinds.KIND_PROBE_ACK, Kinds.KIND_SYNC_REPLY]
 )
-def test_what_is_no_request_is_malformed(kind: Kind) -> None:
+def test_invalid_request_is_malformed(kind: Kind) -> None:
     with pytest.raises(MalformedError):
         core().handle(Request(keypair(2).peer_id, message(kind=kind)), NOW)
 
 
-def test_another_version_is_told_so_in_words_and_both_sides_know() -> None:
+def test_version_mismatch_is_reported_to_both_sides() -> None:
     node, other = core(1, versions=Versions(1, 2)), core(2, versions=Versions(3, 4))
     send = next(e for e in other.handle(SyncWith(keypair(1).peer_id), NOW) if isinstance(e, Send))
     effects = list(node.handle(Request(keypair(2).peer_id, send.message), NOW))
@@ -381,7 +381,7 @@ def test_another_version_is_told_so_in_words_and_both_sides_know() -> None:
     assert state(node, 2) is None
 
 
-def test_an_answer_that_does_not_fit_is_misbehaviour() -> None:
+def test_reply_of_the_wrong_kind_is_misbehaviour() -> None:
     node = core()
     for answer in (b"", b"\xff" * 9, message(member_record(3)), message(kind=Kinds.KIND_PROBE_ACK)):
         effects = node.handle(SyncWith(keypair(2).peer_id), NOW)
@@ -391,14 +391,14 @@ def test_an_answer_that_does_not_fit_is_misbehaviour() -> None:
     assert len(node.members()) == 1
 
 
-def test_answers_to_nothing_are_ignored() -> None:
+def test_unsolicited_replies_are_ignored() -> None:
     node = acquainted(3)
     assert node.handle(Answered(12345, message(member_record(9))), NOW) == []
     assert node.handle(Unanswered(12345), NOW) == []
     assert state(node, 9) is None
 
 
-def test_a_full_table_makes_room_by_the_gone_and_takes_no_more_than_it_holds() -> None:
+def test_full_table_evicts_departed_members_and_stays_bounded() -> None:
     node = core(config=replace(CONFIG, members_max=5))
     tell(node, *(member_record(number) for number in range(2, 12)))
     assert [state(node, n) is not None for n in range(1, 8)] == [True] * 5 + [False] * 2
@@ -408,17 +408,17 @@ def test_a_full_table_makes_room_by_the_gone_and_takes_no_more_than_it_holds() -
     assert state(node, 9) is State.ALIVE
 
 
-def test_requests_of_ours_are_bounded_when_nobody_answers() -> None:
+def test_pending_requests_are_bounded_without_replies() -> None:
     node = core(config=replace(CONFIG, pending_max=16))
     now, under_way = NOW, 0
     for number in range(2, 60):
         now += 0.1
         news = Request(keypair(2).peer_id, message(member_record(number)))
         under_way += sum(isinstance(e, Send) for e in node.handle(news, now))
-    assert under_way <= 16 + 4 * 2 + 5  # and the probes of its subjects, which changed
+    assert under_way <= 16 + 4 * 2 + 5  # plus the probes of its subjects, which changed
 
 
-def test_no_message_is_longer_than_it_may_be() -> None:
+def test_messages_stay_within_the_size_limit() -> None:
     node = core()
     for number in range(2, 40):
         tell(node, member_record(number, grpc_certificate=bytes(4000)))
@@ -430,7 +430,7 @@ def test_no_message_is_longer_than_it_may_be() -> None:
     assert max(sizes) < (64 << 10) + 200
 
 
-def test_a_client_puts_nothing_into_the_world() -> None:
+def test_client_sends_no_statements() -> None:
     node = core(9, client=True)
     effects = node.handle(SyncWith(keypair(2).peer_id), NOW)
     send = next(e for e in effects if isinstance(e, Send))
@@ -467,7 +467,7 @@ def test_no_message_raises_anything_but_a_remote_error(parts: list[bytes], kind:
 
 
 @pytest.mark.parametrize("seed", range(1))
-def test_a_lone_liar_among_the_observers_gets_nobody_declared_failed(seed: int) -> None:
+def test_single_malicious_observer_gets_nobody_declared_failed(seed: int) -> None:
     world = World(7, seed=seed)
     world.join_all()
     world.run(5)

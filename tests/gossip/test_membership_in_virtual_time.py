@@ -1,6 +1,6 @@
-"""Whole networks of membership cores in virtual time: joining, dying, stopping, leaving.
+"""Whole swarms of membership cores in virtual time: joining, dying, stalling and leaving.
 
-The times asserted are virtual seconds, with message delays of 0.5 to 5 ms.
+The asserted times are virtual seconds, with message delays of 0.5 to 5 ms.
 """
 
 from __future__ import annotations
@@ -73,7 +73,7 @@ def test_a_silent_peer_is_failed_for_all_within_ten_seconds_and_not_before_five(
     assert min(times) > 5, times
 
 
-def test_the_survivor_of_three_gives_up_both_others() -> None:
+def test_survivor_of_three_declares_both_others_failed() -> None:
     world = settled(3, 1)
     one, other, survivor = world.list()
     world.kill(one)
@@ -112,7 +112,7 @@ def test_a_short_stop_is_forgiven() -> None:
 
 
 @pytest.mark.parametrize("seed", range(2))
-def test_one_stopped_for_20_s_comes_back_by_itself_and_blames_nobody(seed: int) -> None:
+def test_node_stopped_for_20_s_recovers_and_accuses_nobody(seed: int) -> None:
     world = settled(8, seed)
     victim = world.list()[4]
     before = victim.core.member(victim.peer_id)
@@ -143,7 +143,7 @@ def test_a_starved_node_gets_nobody_declared_failed(off_s: float, on_s: float) -
     assert world.all_alive()
 
 
-def test_whoever_leaves_is_left_at_once_and_never_failed() -> None:
+def test_leaving_member_is_marked_left_immediately_and_never_failed() -> None:
     world = settled(8, 5)
     leaver = world.list()[6]
     world.feed(leaver, Leave())
@@ -158,12 +158,12 @@ def test_whoever_leaves_is_left_at_once_and_never_failed() -> None:
     assert world.ever(State.FAILED) == []
 
 
-def test_leaving_alone_is_over_at_once() -> None:
+def test_only_member_leaves_immediately() -> None:
     world = World(1)
     assert Departed() in world.feed(world.list()[0], Leave())
 
 
-def test_whoever_left_or_failed_is_alive_again_after_a_restart() -> None:
+def test_departed_or_failed_member_is_alive_after_a_restart() -> None:
     world = settled(6, 6)
     leaver, victim = world.list()[1:3]
     world.feed(leaver, Leave())
@@ -178,7 +178,7 @@ def test_whoever_left_or_failed_is_alive_again_after_a_restart() -> None:
     assert set(world.states(leaver.peer_id)) == {State.ALIVE}
 
 
-def test_a_restart_with_a_clock_set_back_outdoes_its_own_past() -> None:
+def test_restart_with_a_clock_set_back_supersedes_the_old_record() -> None:
     world = settled(4, 7)
     node = world.list()[1]
     world.kill(node)
@@ -188,7 +188,7 @@ def test_a_restart_with_a_clock_set_back_outdoes_its_own_past() -> None:
     assert world.run(10, world.all_alive) is not None
 
 
-def test_one_who_joins_later_hears_only_of_those_who_are_here() -> None:
+def test_late_joiner_learns_only_of_live_members() -> None:
     world = settled(8, 8)
     dead = world.list()[1:4]
     for node in dead:
@@ -202,14 +202,14 @@ def test_one_who_joins_later_hears_only_of_those_who_are_here() -> None:
     assert all(newcomer.core.member(node.peer_id) is None for node in dead)
 
 
-def test_one_told_of_the_dead_by_a_liar_is_told_better_by_the_next() -> None:
+def test_false_news_of_dead_members_is_corrected_by_the_next_sync() -> None:
     world = settled(8, 8)
     dead = world.list()[3]
     member_record = dead.core.member(dead.peer_id)
     assert member_record is not None
     world.kill(dead)
     world.run(40, lambda: set(world.states(dead.peer_id)) == {State.FAILED})
-    world.run(30)  # the news of it are old
+    world.run(30)  # the rumours about it have stopped
     newcomer = world.add(50)
     world.feed(newcomer, SyncWith(world.list()[0].peer_id))
     world.run(1)
@@ -222,7 +222,7 @@ def test_one_told_of_the_dead_by_a_liar_is_told_better_by_the_next() -> None:
     assert took < 5
 
 
-def test_the_halves_of_a_split_network_find_each_other_again() -> None:
+def test_partitioned_halves_merge_again() -> None:
     world = settled(4, 9)
     left = [node.peer_id for node in world.list()[:2]]
     world.cut = lambda a, b: (a in left) != (b in left)
@@ -244,7 +244,7 @@ def test_a_link_that_is_down_between_two_gets_neither_declared_failed() -> None:
     assert world.ever(State.FAILED) == []
 
 
-def test_what_a_node_says_of_itself_spreads() -> None:
+def test_description_update_spreads() -> None:
     world = settled(10, 11)
     node = world.list()[5]
     richer = Description(addrs=("/ip4/127.0.0.1/tcp/7",), capabilities=Capabilities(vnodes=3))
@@ -261,10 +261,10 @@ def test_what_a_node_says_of_itself_spreads() -> None:
     assert took is not None
     assert took < 1
     assert node.core.member(node.peer_id) is not None
-    assert world.feed(node, Describe(richer)) == []  # nothing new, nothing said
+    assert world.feed(node, Describe(richer)) == []  # an unchanged description is not gossiped
 
 
-def test_a_client_hears_of_all_and_is_told_of_by_nobody() -> None:
+def test_client_learns_of_all_members_and_is_unknown_to_them() -> None:
     world = settled(5, 12)
     client = world.add(60, client=True)
     world.feed(client, SyncWith(world.list()[0].peer_id))
@@ -276,7 +276,7 @@ def test_a_client_hears_of_all_and_is_told_of_by_nobody() -> None:
     )
 
 
-def test_the_failed_are_forgotten_after_a_while() -> None:
+def test_failed_members_are_forgotten_after_a_while() -> None:
     assert GossipConfig().forget_s == 24 * 3600
     world = World(2, config=GossipConfig(forget_s=600))
     world.join_all()
@@ -305,7 +305,7 @@ def test_a_table_larger_than_a_message_is_learned_in_slices() -> None:
     assert took is not None
 
 
-def test_a_run_is_the_same_again_with_the_same_seed() -> None:
+def test_same_seed_gives_the_same_run() -> None:
     runs = []
     for _ in range(2):
         world = settled(6, 14)
@@ -315,7 +315,7 @@ def test_a_run_is_the_same_again_with_the_same_seed() -> None:
     assert runs[0] == runs[1]
 
 
-def test_round_trips_are_measured_or_foretold() -> None:
+def test_round_trips_are_measured_or_predicted() -> None:
     world = settled(8, 15)
     world.run(30)
     node = world.list()[0].core
@@ -323,14 +323,14 @@ def test_round_trips_are_measured_or_foretold() -> None:
     measured = node.round_trip_s(one, world.list()[0].peer_id)
     foretold = node.round_trip_s(one, other)
     assert measured is not None
-    assert 0.001 <= measured <= 0.01  # as the world's delays are
+    assert 0.001 <= measured <= 0.01  # the simulated delays
     assert foretold is not None
     assert 0.0005 <= foretold <= 0.02
     assert node.round_trip_s(one, one) == 0.0
     assert node.round_trip_s(one, "a stranger") is None
 
 
-def test_an_advert_says_where_a_node_is_but_not_often() -> None:
+def test_member_record_has_a_coordinate_that_is_rarely_updated() -> None:
     world = settled(4, 16)
     world.run(400)
     told = [n.core.member(n.peer_id) for n in world.list()]

@@ -1,4 +1,4 @@
-"""Rosters, their digests, and what two nodes tell each other where these differ."""
+"""Rosters, their digests, and anti-entropy between two nodes whose digests differ."""
 
 from __future__ import annotations
 
@@ -72,7 +72,7 @@ STEPS = st.lists(
 
 @examples(30, as_written=60)
 @given(STEPS)
-def test_one_that_starts_from_a_shared_one_is_as_one_of_its_own(
+def test_copy_on_write_roster_behaves_like_a_plain_one(
     steps: list[tuple[int, State | None, int]],
 ) -> None:
     base = Roster.shared(MEMBER_RECORDS, 0.0)
@@ -97,7 +97,7 @@ def test_one_that_starts_from_a_shared_one_is_as_one_of_its_own(
     assert len(base) == COUNT
 
 
-def test_a_ring_on_a_shared_base_walks_as_one_of_its_own() -> None:
+def test_ring_on_a_shared_base_behaves_like_a_plain_one() -> None:
     peers = [member_record.peer_id for member_record in MEMBER_RECORDS]
     ring, own = Ring(points_of(peers[:16])), Ring()
     for peer_id in peers[:16]:
@@ -120,7 +120,7 @@ def test_a_ring_on_a_shared_base_walks_as_one_of_its_own() -> None:
     assert {ring.pick(rng) for _ in range(2000)} - {None} == set(own.all())
 
 
-def test_a_difference_shows_in_one_bucket_and_the_gone_in_none() -> None:
+def test_difference_shows_in_one_bucket_and_departed_members_in_none() -> None:
     one, other = plain(MEMBER_RECORDS), plain(MEMBER_RECORDS)
     assert digests(one, 5) == digests(other, 5)
     changed = keypair(7).peer_id
@@ -139,11 +139,11 @@ def test_a_difference_shows_in_one_bucket_and_the_gone_in_none() -> None:
 @pytest.mark.parametrize(
     ("members", "depth"), [(0, 0), (7, 0), (8, 1), (100, 4), (10_000, 11), (100_000, 12)]
 )
-def test_the_ring_is_cut_the_finer_the_more_stand_on_it(members: int, depth: int) -> None:
+def test_ring_has_more_buckets_with_more_members(members: int, depth: int) -> None:
     assert depth_for(members) == depth
 
 
-def test_a_sync_tells_only_what_differs_and_mends_both_sides() -> None:
+def test_sync_sends_only_differences_and_repairs_both_sides() -> None:
     world = World(40)
     world.join_all()
     assert world.run(30, world.all_alive) is not None
@@ -155,7 +155,7 @@ def test_a_sync_tells_only_what_differs_and_mends_both_sides() -> None:
     world.run(0.2)
     world.cut = lambda a, b: False
     asked = next(e for e in world.feed(one, SyncWith(other.peer_id)) if isinstance(e, Send))
-    assert len(asked.message) < 1500  # itself, the other, and 8 digests
+    assert len(asked.message) < 1500  # two member records and 8 digests
     assert len(read_message(asked.message).summary.digests) == 8
     took = world.run(
         5,
@@ -167,7 +167,7 @@ def test_a_sync_tells_only_what_differs_and_mends_both_sides() -> None:
     assert took is not None
 
 
-def test_what_a_sync_is_told_of_buckets_that_it_did_not_ask_for_is_ignored() -> None:
+def test_unrequested_buckets_in_a_sync_reply_are_ignored() -> None:
     node = World(1).list()[0]
     world_key = keypair(9).peer_id
     send = next(e for e in node.core.handle(SyncWith(world_key), 1000.0) if isinstance(e, Send))
@@ -182,7 +182,7 @@ def test_what_a_sync_is_told_of_buckets_that_it_did_not_ask_for_is_ignored() -> 
     assert len(again.message) < 6000
 
 
-def test_whoever_syncs_holds_no_message_in_memory() -> None:
+def test_sync_retains_no_message_in_memory() -> None:
     world = World(2)
     first, second = world.list()
     sync = next(e for e in world.feed(second, SyncWith(first.peer_id)) if isinstance(e, Send))
@@ -193,7 +193,7 @@ def test_whoever_syncs_holds_no_message_in_memory() -> None:
     assert len(member.member_record.raw) < 300
 
 
-def test_the_refuted_are_not_heard_for_ever_longer() -> None:
+def test_refuted_accusers_are_muted_with_backoff() -> None:
     mutes = Mutes()
     now = 0.0
     silences = []
@@ -206,15 +206,15 @@ def test_the_refuted_are_not_heard_for_ever_longer() -> None:
     assert silences == [5, 10, 20, 40]
     assert not mutes.muted("honest", "us", now)
     mutes.refuted("liar", "us", "group", now + 1000)
-    assert not mutes.muted("liar", "us", now + 1005)  # long ago: forgiven
+    assert not mutes.muted("liar", "us", now + 1005)  # old refutations are forgotten
     for number in range(3000):
         mutes.refuted(str(number), "us", "group", now)
     assert not mutes.muted("0", "us", now)
 
 
-def test_one_who_plays_dead_does_not_silence_its_observers_for_all_others() -> None:
+def test_member_that_feigns_death_does_not_mute_its_observers_for_others() -> None:
     mutes = Mutes()
-    for number in range(10):  # one attacker's identities, from one place
+    for number in range(10):  # one attacker's identities, in one IP group
         mutes.refuted("observer", f"sybil {number}", "one place", 0.0)
     assert mutes.muted("observer", "sybil 0", 1.0)
     assert not mutes.muted("observer", "another", 1.0)
@@ -225,7 +225,7 @@ def test_one_who_plays_dead_does_not_silence_its_observers_for_all_others() -> N
 
 @pytest.mark.parametrize("groups", [1, 3, 8, COUNT])
 @pytest.mark.parametrize("seed", range(20))
-def test_we_watch_those_whose_observer_we_are(groups: int, seed: int) -> None:
+def test_subjects_are_the_inverse_of_observers(groups: int, seed: int) -> None:
     rng = random.Random(seed)
     roster = plain(MEMBER_RECORDS)
     me = MEMBER_RECORDS[0].peer_id

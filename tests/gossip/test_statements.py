@@ -1,4 +1,4 @@
-"""Adverts, accusations and messages: round trips, bounds, forgeries, and bytes from anybody."""
+"""Member records, accusations and messages: round trips, bounds, forgeries and arbitrary bytes."""
 
 from __future__ import annotations
 
@@ -50,7 +50,7 @@ def signed(member_record: gossip_pb2.Advert) -> common_pb2.Signed:
     return ALICE.sign(keys.MEMBER_RECORD, member_record.SerializeToString(deterministic=True))
 
 
-def test_an_advert_says_what_was_put_in() -> None:
+def test_member_record_round_trips() -> None:
     built = build_member_record(
         ALICE,
         incarnation=7,
@@ -71,7 +71,7 @@ def test_an_advert_says_what_was_put_in() -> None:
     assert opened.grpc_certificate == b"der"
 
 
-def test_too_many_addresses_of_ours_are_left_out() -> None:
+def test_our_excess_addresses_are_dropped() -> None:
     addrs = tuple(f"/ip4/1.2.3.4/tcp/{port}" for port in range(1, 30))
     assert build_member_record(ALICE, incarnation=1, sequence=0, addrs=addrs).addrs == addrs[:16]
 
@@ -111,8 +111,8 @@ def test_leaving_ends_an_incarnation() -> None:
     ],
     ids=lambda changes: str(changes)[:48],
 )
-def test_an_advert_out_of_bounds_is_malformed(changes: dict[str, object]) -> None:
-    if len(changes) == 3:  # each within its own bound, all together not
+def test_member_record_out_of_bounds_is_malformed(changes: dict[str, object]) -> None:
+    if len(changes) == 3:  # each is within its own bound, but together they are too large
         changes = {**changes, "grpc_targets": ["y" * 256] * 8}
         member_record = plain(**changes)
         member_record.capabilities.devices.extend(["d" * 128] * 16)
@@ -124,12 +124,12 @@ def test_an_advert_out_of_bounds_is_malformed(changes: dict[str, object]) -> Non
         open_member_record(signed(plain(**changes)))
 
 
-def test_an_advert_in_another_peers_name_is_forged() -> None:
+def test_member_record_in_another_peers_name_is_forged() -> None:
     with pytest.raises(ForgedError):
         open_member_record(signed(plain(peer_id=BOB.peer_id)))
 
 
-def test_a_changed_advert_and_one_signed_for_something_else_are_forged() -> None:
+def test_changed_record_or_one_signed_for_another_domain_is_forged() -> None:
     good = signed(plain())
     changed = common_pb2.Signed(
         payload=plain(incarnation=6).SerializeToString(deterministic=True),
@@ -142,14 +142,14 @@ def test_a_changed_advert_and_one_signed_for_something_else_are_forged() -> None
             open_member_record(bad)
 
 
-def test_the_same_statement_in_other_bytes_is_malformed() -> None:
+def test_non_canonical_statement_is_malformed() -> None:
     payload = plain().SerializeToString(deterministic=True)
     twice = ALICE.sign(keys.MEMBER_RECORD, payload + plain().SerializeToString(deterministic=True))
     with pytest.raises(MalformedError):
         open_member_record(twice)
 
 
-def test_an_accusation_says_what_was_put_in_and_names_its_author() -> None:
+def test_accusation_round_trips_and_names_its_author() -> None:
     built = build_accusation(ALICE, BOB.peer_id, incarnation=4, failed=True)
     assert open_accusation(built.signed) == built
     assert (built.accuser, built.subject) == (ALICE.peer_id, BOB.peer_id)
@@ -178,7 +178,7 @@ def test_messages_are_bounded() -> None:
         read_message(b"")  # no versions
 
 
-def test_what_a_message_says_to_people_is_made_printable_and_short() -> None:
+def test_message_detail_is_made_printable_and_short() -> None:
     detail = read_message(
         write_message(Kinds.KIND_REFUSED, Versions(), detail="\x1b[2J" + "x" * 999)
     ).detail
@@ -186,7 +186,7 @@ def test_what_a_message_says_to_people_is_made_printable_and_short() -> None:
     assert len(detail) == 256
 
 
-def test_a_parcel_keeps_to_its_bytes_and_packs_nothing_twice() -> None:
+def test_batch_respects_its_size_and_has_no_duplicates() -> None:
     member_record = build_member_record(ALICE, incarnation=1, sequence=0).raw
     parcel = StatementBatch(len(member_record) + 20)
     assert parcel.member_record(member_record)
@@ -205,7 +205,7 @@ OPENERS: list[tuple[bytes, Callable[[common_pb2.Signed], object]]] = [
 
 @examples(30, as_written=80)
 @given(st.binary(max_size=400), st.sampled_from([0, 1]), st.booleans())
-def test_no_bytes_raise_anything_but_what_is_promised(
+def test_arbitrary_bytes_raise_only_documented_errors(
     payload: bytes, which: int, well_signed: bool
 ) -> None:
     domain, opener = OPENERS[which]
@@ -234,7 +234,7 @@ def test_a_flipped_byte_never_passes_and_never_raises_anything_else(at: int, fli
     with pytest.raises(ForgedError):
         open_member_record(tampered)
     try:
-        # well signed, whatever it says
+        # validly signed, with arbitrary content
         open_member_record(ALICE.sign(keys.MEMBER_RECORD, bytes(data)))
     except (MalformedError, ForgedError):
         pass
@@ -242,7 +242,7 @@ def test_a_flipped_byte_never_passes_and_never_raises_anything_else(at: int, fli
 
 @examples(50, as_written=200)
 @given(st.binary(max_size=300))
-def test_reading_any_message_gives_one_or_is_malformed(data: bytes) -> None:
+def test_any_message_parses_or_is_malformed(data: bytes) -> None:
     try:
         read_message(data)
     except MalformedError:

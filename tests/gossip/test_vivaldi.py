@@ -1,4 +1,4 @@
-"""Network coordinates: they foretell round trips, and no lie takes them far."""
+"""Vivaldi coordinates predict round trips, and false reports cannot move them far."""
 
 from __future__ import annotations
 
@@ -34,8 +34,8 @@ def round_trip_s(a: tuple[float, float], b: tuple[float, float]) -> float:
     return 0.01 + math.dist(a, b)  # 5 ms of access link at each end
 
 
-def wrongness(places: list[tuple[float, float]], nodes: list[Coordinates]) -> float:
-    """The median of how far the foretold are off, as a share of the truth."""
+def median_error(places: list[tuple[float, float]], nodes: list[Coordinates]) -> float:
+    """The median relative error of the predicted round trips."""
     wrong = [
         abs(nodes[a].here.round_trip_s(nodes[b].here) - round_trip_s(places[a], places[b]))
         / round_trip_s(places[a], places[b])
@@ -55,15 +55,15 @@ def settle(rounds: int, liars: int = 0) -> float:
             if other < liars:
                 there = Coordinate((9.0,) * AXES, 9.0, 0.0)
             node.measure(str(other), round_trip_s(places[number], places[other]), there)
-    return wrongness(places[liars:], nodes[liars:])
+    return median_error(places[liars:], nodes[liars:])
 
 
-def test_the_foretold_are_within_a_tenth_of_the_truth() -> None:
+def test_predictions_are_within_ten_percent() -> None:
     assert settle(5) > 0.2
     assert settle(200) < 0.1
 
 
-def test_a_coordinate_travels() -> None:
+def test_coordinate_round_trips() -> None:
     here = Coordinate((0.5, -0.25, 0.0, 0.125), 0.0625, 0.5)
     assert read_coordinate(write_coordinate(here)) == here
     fresh = read_coordinate(write_coordinate(Coordinate()))
@@ -83,7 +83,7 @@ def test_a_coordinate_travels() -> None:
         pb.Coordinate(axes=[0.0] * AXES, error=math.inf),
     ],
 )
-def test_a_place_that_nothing_can_be_at_is_malformed(bad: pb.Coordinate) -> None:
+def test_out_of_range_coordinate_is_malformed(bad: pb.Coordinate) -> None:
     with pytest.raises(MalformedError):
         read_coordinate(bad)
 
@@ -100,7 +100,7 @@ def test_a_place_that_nothing_can_be_at_is_malformed(bad: pb.Coordinate) -> None
         max_size=30,
     )
 )
-def test_no_lie_takes_us_off_the_earth(
+def test_false_reports_keep_our_coordinate_in_range(
     lies: list[tuple[tuple[float, ...], float, float, float]],
 ) -> None:
     ours = Coordinates(random.Random(SEED))
@@ -119,4 +119,4 @@ def test_the_median_of_the_last_measurements_counts() -> None:
     assert ours.measured_s("peer") == 0.06
     for number in range(1000):
         ours.measure(str(number), 0.1, None)
-    assert ours.measured_s("peer") is None  # so many are kept, and no more
+    assert ours.measured_s("peer") is None  # the number of peers is bounded

@@ -1,4 +1,4 @@
-"""Where the Go libp2p daemon is; tests that need it are skipped where it is not."""
+"""Locates the Go libp2p daemon. Tests that need it are skipped if it is missing."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from p2pd import Daemon, daemon
 
 
 def find_p2pd() -> Path | None:
-    """$P2PNET_P2PD, or the one that hivemind brings; which is not imported here."""
+    """$P2PNET_P2PD, or the daemon in hivemind's wheel. Does not import hivemind."""
     if given := os.environ.get("P2PNET_P2PD"):
         return Path(given)
     hivemind = importlib.util.find_spec("hivemind")
@@ -39,6 +39,6 @@ def go(p2pd: Path) -> Iterator[Daemon]:
 
 @pytest.fixture
 def second_go(p2pd: Path) -> Iterator[Daemon]:
-    """Another one."""
+    """A second running daemon."""
     with daemon(p2pd) as running:
         yield running

@@ -1,4 +1,4 @@
-"""DHT peers of ours on real sockets, for the tests that put stock libp2p peers among them."""
+"""Our DHT peers on real sockets, for tests that mix them with stock libp2p peers."""
 
 from __future__ import annotations
 
@@ -33,23 +33,22 @@ class Peer:
 
     @property
     def peer_id(self) -> str:
-        """Its name."""
         return self.keypair.peer_id
 
     @property
     def info(self) -> PeerInfo:
-        """Where it is."""
+        """Its peer id and addresses."""
         return PeerInfo(self.peer_id, self.network.addrs())
 
     async def join(self, peer: PeerInfo) -> None:
-        """Meets a peer to start from."""
+        """Connects to a bootstrap peer."""
         await self.network.connect(peer.peer_id, peer.addrs, timeout_s=10)
         await self.dht.meet(peer.peer_id, peer.addrs)
 
 
 @asynccontextmanager
 async def peers(count: int, protocol: str) -> AsyncIterator[list[Peer]]:
-    """Running peers that know nobody yet."""
+    """Running peers with empty routing tables."""
     with trio.fail_after(DEADLINE_S):
         async with AsyncExitStack() as stack:
             keypairs = [KeyPair.from_seed(bytes([n]) * 32) for n in range(1, count + 1)]
@@ -74,7 +73,7 @@ async def peers(count: int, protocol: str) -> AsyncIterator[list[Peer]]:
 
 
 async def until(condition: Callable[[], Awaitable[T]]) -> T:
-    """The first true value of `condition`: for what another program does in its own time."""
-    while not (value := await condition()):  # noqa: ASYNC110  # it can tell us nothing
+    """Polls `condition` until it is true, for state in another program; returns its value."""
+    while not (value := await condition()):  # noqa: ASYNC110  # the other program sends no notification
         await trio.sleep(_POLL_S)  # the deadline is that of `peers`
     return value

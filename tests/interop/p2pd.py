@@ -21,7 +21,7 @@ from p2pnet.net import multiaddr
 from p2pnet.net.network import PeerInfo
 from p2pnet.net.varint import Unframer, encode_varint, frame
 
-KAD = "/ipfs/kad/1.0.0"  # what the daemon speaks; it cannot be told otherwise
+KAD = "/ipfs/kad/1.0.0"  # the daemon's DHT protocol, which is not configurable
 ASK_S = 20.0
 START_S = 20.0
 _REPLY_BYTES_MAX = 1 << 20
@@ -36,12 +36,12 @@ Fields = dict[int, list[int | bytes]]
 
 
 class GoError(Exception):
-    """What the daemon says went wrong."""
+    """An error that the daemon reported."""
 
 
 @dataclass(frozen=True)
 class Daemon:
-    """A daemon that is up. Its methods raise GoError."""
+    """A running daemon. Its methods raise GoError."""
 
     peer_id: str
     addr: str
@@ -49,21 +49,21 @@ class Daemon:
 
     @property
     def bootstrap(self) -> str:
-        """A multiaddr to start from."""
+        """Its multiaddr, for use as a bootstrap peer."""
         return f"{self.addr}/p2p/{self.peer_id}"
 
     def connect(self, peer: PeerInfo) -> None:
-        """Has it dial a peer."""
+        """Makes the daemon dial a peer."""
         where = _field(1, peer_id_bytes(peer.peer_id))
         where += b"".join(_field(2, multiaddr.encode(addr)) for addr in peer.addrs)
         self._ask(_field(1, _CONNECT) + _field(2, where))
 
     def connected(self) -> list[str]:
-        """Who is connected to it."""
+        """The peers connected to the daemon."""
         return [_peer(raw).peer_id for raw in self._ask(_field(1, _LIST_PEERS)).get(6, [])]
 
     def find_peer(self, peer_id: str) -> PeerInfo | None:
-        """Where a peer is, by its DHT; None where nobody knows, or it knows nobody yet."""
+        """Looks up a peer in the daemon's DHT; None if it is not found or the table is empty."""
         try:
             reply = self._ask_dht(_field(1, _FIND_PEER) + _field(2, peer_id_bytes(peer_id)))
         except GoError:
@@ -73,17 +73,17 @@ class Daemon:
         return _peer(raw)
 
     def providers(self, cid: bytes, count: int) -> list[PeerInfo]:
-        """Who provides a CID, by its DHT: returns when `count` were found, or all."""
+        """Looks up the providers of a CID, stopping once `count` are found."""
         request = _field(1, _FIND_PROVIDERS) + _field(3, cid) + _field(6, count)
         return [_peer(fields[2][0]) for fields in self._ask_dht_for_many(request)]
 
     def closest(self, key: bytes) -> list[str]:
-        """Who is nearest to a key."""
+        """The peers closest to a key."""
         found = self._ask_dht_for_many(_field(1, _CLOSEST_PEERS) + _field(4, key))
         return [peer_id_from_bytes(_bytes(fields[3][0])) for fields in found]
 
     def provide(self, cid: bytes) -> None:
-        """Has it say that it provides a CID."""
+        """Makes the daemon announce itself as a provider of a CID."""
         self._ask_dht(_field(1, _PROVIDE) + _field(3, cid))
 
     def _ask_dht(self, request: bytes) -> Fields:
@@ -108,7 +108,7 @@ class Daemon:
 
 @contextmanager
 def daemon(binary: Path) -> Iterator[Daemon]:
-    """A daemon that serves its DHT on loopback and knows nobody; it ends with the block."""
+    """Runs a daemon that serves its DHT on loopback and knows no peers, until the block ends."""
     with tempfile.TemporaryDirectory(prefix="p2pd") as directory:
         control = Path(directory, "s")  # short: a socket's path has 108 bytes
         command = [

@@ -21,7 +21,7 @@ _CLOSE_S = 5.0
 
 
 class StockPeer:
-    """A running one. `host` and `dht` are the library's."""
+    """A running stock peer. `host` and `dht` are the library's objects."""
 
     def __init__(self) -> None:
         self.host = new_host()
@@ -29,23 +29,23 @@ class StockPeer:
 
     @property
     def info(self) -> PeerInfo:
-        """Where it is."""
+        """Its peer id and addresses."""
         peer_id = self.host.get_id().to_base58()
         addrs = [str(addr).removesuffix(f"/p2p/{peer_id}") for addr in self.host.get_addrs()]
         return PeerInfo(peer_id, tuple(addrs))
 
     async def connect(self, peer: PeerInfo) -> None:
-        """Dials a peer, and takes it into its routing table."""
+        """Dials a peer and adds it to the routing table."""
         where = StockPeerInfo(ID.from_base58(peer.peer_id), [Multiaddr(a) for a in peer.addrs])
         await self.host.connect(where)
         await self.dht.add_peer(where.peer_id)
 
     async def find_peer(self, peer_id: str) -> PeerInfo | None:
-        """By its DHT."""
+        """Looks up a peer in the stock DHT."""
         return _ours(await self.dht.find_peer(ID.from_base58(peer_id)))
 
     async def providers(self, cid: str) -> list[PeerInfo]:
-        """By its DHT."""
+        """Looks up providers in the stock DHT."""
         found = map(_ours, await self.dht.find_providers(cid))
         return [peer for peer in found if peer is not None]
 
@@ -60,11 +60,11 @@ def _ours(found: StockPeerInfo | None) -> PeerInfo | None:
 
 @asynccontextmanager
 async def stock_peer() -> AsyncIterator[StockPeer]:
-    """A peer that listens, serves its DHT, and knows nobody."""
+    """A stock peer that listens, serves its DHT, and knows no peers."""
     peer = StockPeer()
     async with peer.host.run(listen_addrs=[Multiaddr(LOOPBACK)]):
         peer.dht = KadDHT(peer.host, DHTMode.SERVER)
         async with background_trio_service(peer.dht):
             yield peer
         with trio.move_on_after(_CLOSE_S, shield=True):
-            await peer.host.close()  # which leaving `run` does not do for what it has dialled
+            await peer.host.close()  # leaving `run` does not close outbound connections

@@ -1,4 +1,4 @@
-"""Our DHT and a real Go libp2p daemon: each is a peer of the other's."""
+"""Interoperability of our DHT with a real Go libp2p daemon, in both directions."""
 
 from __future__ import annotations
 
@@ -29,13 +29,13 @@ in_thread = trio.to_thread.run_sync
 
 
 def where(go: Daemon) -> PeerInfo:
-    """A daemon, as our peers name it."""
+    """A daemon's `PeerInfo`."""
     return PeerInfo(go.peer_id, (go.addr,))
 
 
 @asynccontextmanager
 async def our_peers(count: int, bootstrap: Daemon | None) -> AsyncIterator[list[Peer]]:
-    """Peers of ours that know a daemon, and nobody else."""
+    """Our peers, which know only a daemon."""
     async with peers(count, KAD) as ours:
         if bootstrap is not None:
             for peer in ours:
@@ -71,7 +71,7 @@ async def test_each_finds_the_others_providers(go: Daemon, second_go: Daemon) ->
         other = record_key("/p2pnet/interop/go")
         await in_thread(second_go.provide, CID_V1_RAW + other)
         for peer in ours:
-            # It is told from Go's own tasks, after it has said that it is done.
+            # Go sends the announcements in the background, after reporting success.
             assert await until(partial(peer.dht.providers, other)) == [where(second_go)]
 
 
@@ -88,7 +88,7 @@ async def test_a_go_peer_takes_us_into_its_routing_table(go: Daemon) -> None:
         await until(taken_in)
 
 
-async def test_a_go_peer_that_took_us_for_a_client_learns_better(
+async def test_go_peer_that_took_us_for_a_client_is_updated_by_identify_push(
     go: Daemon, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     keypair = KeyPair.from_seed(b"9" * 32)
@@ -113,13 +113,13 @@ async def test_a_go_peer_that_took_us_for_a_client_learns_better(
             trio.open_nursery() as nursery,
         ):
             await network.connect(go.peer_id, (go.addr,), timeout_s=10)
-            await asked.wait()  # it asks only once, and we serve nothing yet
+            await asked.wait()  # it runs identify only once, and we serve nothing yet
             await nursery.start(Dht(network, open_record, rng=random.Random(1), protocol=KAD).run)
             await until(taken_in)
             nursery.cancel_scope.cancel()
 
 
-async def test_a_go_peer_that_only_dials_us_is_passed_on(go: Daemon) -> None:
+async def test_go_peer_that_only_dials_us_can_be_found_through_us(go: Daemon) -> None:
     async with our_peers(2, None) as ours:
         first, second = ours
         await second.join(first.info)
@@ -128,7 +128,7 @@ async def test_a_go_peer_that_only_dials_us_is_passed_on(go: Daemon) -> None:
         assert go.peer_id in second.network.connected(), "it was reached where it listens"
 
 
-async def test_records_are_kept_by_our_peers_alone(go: Daemon) -> None:
+async def test_only_our_peers_store_records(go: Daemon) -> None:
     async with our_peers(3, go) as ours:
 
         async def know_each_other() -> bool:
@@ -145,7 +145,7 @@ async def test_records_are_kept_by_our_peers_alone(go: Daemon) -> None:
 
 
 async def test_bulk_data_passes_through_gos_flow_control_both_ways(go: Daemon) -> None:
-    """Three windows of yamux each way: without updates in time it would stand still."""
+    """Sends three yamux windows each way, which would stall without timely window updates."""
     sent = bytes(range(256)) * 3 * 1024
 
     async with our_peers(1, go) as ours:
@@ -156,7 +156,7 @@ async def test_bulk_data_passes_through_gos_flow_control_both_ways(go: Daemon) -
         async with trio.open_nursery() as nursery:
             nursery.start_soon(talk.stream.write, sent)
             while len(got) < len(sent):
-                piece = await talk.exactly(32)  # as it sends them
+                piece = await talk.exactly(32)  # Go echoes in pieces of this size
                 assert piece is not None
                 got += piece
         assert got == sent

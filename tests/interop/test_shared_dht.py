@@ -1,4 +1,4 @@
-"""Whole nodes that share a DHT with Go libp2p, and have nothing else to start from."""
+"""Complete nodes that share a DHT with Go libp2p and have no other bootstrap peer."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ CID_V1_RAW = b"\x01\x55"
 
 
 def where(node: Node) -> PeerInfo:
-    """A node, as Go names it."""
+    """A node's `PeerInfo`, for the Go daemon."""
     return PeerInfo(node.peer_id, (node.addr.removesuffix(f"/p2p/{node.peer_id}"),))
 
 
@@ -28,7 +28,7 @@ def test_nodes_that_know_only_a_go_daemon_find_each_other_and_are_found(
         options = ("--bootstrap", go.bootstrap, "--kad-protocol", KAD)
         nodes = [swarm.join(*options) for _ in range(3)]
         swarm.wait_until_all_see_all()
-        second_go.connect(where(nodes[0]))  # it knows one of ours alone
+        second_go.connect(where(nodes[0]))  # it knows only one of our nodes
         for node in nodes:
             for daemon in (go, second_go):
                 find = partial(daemon.find_peer, node.peer_id)
@@ -46,7 +46,7 @@ def test_nodes_that_know_only_a_go_daemon_find_each_other_and_are_found(
             found_by_go = until(hosts, START_S, "the daemon finds the VNode's host")
             assert found_by_go == [row["peer_id"]]
 
-        # A node that comes later finds the members, and they live on without the daemon.
+        # A later node finds the members too, and they keep working without the daemon.
         nodes.append(swarm.join(*options))
         swarm.wait_until_all_see_all()
         nodes[3].kill(signal.SIGKILL)

@@ -1,4 +1,4 @@
-"""Our DHT and py-libp2p's stock KadDHT: each is a peer of the other's."""
+"""Interoperability of our DHT with py-libp2p's stock KadDHT, in both directions."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ OTHER_KEY = record_key("/p2pnet/interop/stock")
 
 @asynccontextmanager
 async def peers_and_a_stock_one(count: int) -> AsyncIterator[tuple[list[Peer], StockPeer]]:
-    """Peers of ours, and a stock one that knows nobody."""
+    """Our peers, and a stock peer with an empty routing table."""
     async with peers(count, KAD) as ours, stock_peer() as stock:
         yield ours, stock
 
@@ -40,7 +40,7 @@ async def test_each_finds_the_others_peers_and_providers() -> None:
         for peer in ours:
             assert await peer.dht.providers(KEY) == [first.info]
         assert await stock.providers(cid_of(KEY)) == [first.info]
-        # An echo that the stock peer sent to our ADD_PROVIDER is not the next answer.
+        # The stock peer's echo of our ADD_PROVIDER must not be taken for the next reply.
         assert await first.dht.providers(OTHER_KEY) == []
         assert await stock.dht.provide(cid_of(OTHER_KEY))
         for peer in ours:
@@ -49,7 +49,7 @@ async def test_each_finds_the_others_peers_and_providers() -> None:
             assert peer.dht.stats()["requests_failed"] == 0
 
 
-async def test_a_stock_peer_that_only_dials_us_is_passed_on() -> None:
+async def test_stock_peer_that_only_dials_us_can_be_found_through_us() -> None:
     async with peers_and_a_stock_one(2) as (ours, stock):
         first, second = ours
         await second.join(first.info)
@@ -58,7 +58,7 @@ async def test_a_stock_peer_that_only_dials_us_is_passed_on() -> None:
         assert await until(partial(second.dht.find_peer, stock.info.peer_id)) == stock.info
 
 
-async def test_a_value_of_a_stock_peers_is_refused_and_no_offence() -> None:
+async def test_stock_peers_value_is_refused_without_a_penalty() -> None:
     async with peers_and_a_stock_one(1) as (ours, stock):
         (peer,) = ours
         await stock.connect(peer.info)
@@ -71,7 +71,7 @@ async def test_a_value_of_a_stock_peers_is_refused_and_no_offence() -> None:
 
 
 class _Anything:
-    """A validator of the library's that takes everything."""
+    """A py-libp2p validator that accepts every value."""
 
     def validate(self, key: str, value: bytes) -> None:
         pass

@@ -1,4 +1,4 @@
-"""Who may enter a closed swarm, from a file as people save it."""
+"""The allowlist of a closed swarm, in the file formats that users write."""
 
 from __future__ import annotations
 
@@ -25,14 +25,14 @@ LISTS = {
 
 
 @pytest.mark.parametrize("data", LISTS.values(), ids=LISTS)
-def test_a_list_as_people_save_it(data: bytes, tmp_path: Path) -> None:
+def test_common_file_formats_are_read(data: bytes, tmp_path: Path) -> None:
     path = tmp_path / "members"
     path.write_bytes(data)
     members = Allowlist(path)
     assert [members.admits(peer) for peer in (ALICE, BOB, CAROL)] == [True, True, False]
 
 
-def test_a_changed_list_counts_at_once(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
+def test_changed_list_applies_immediately(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
     path, new = tmp_path / "members", tmp_path / "new"
     path.write_text(ALICE)
     members = Allowlist(path)
@@ -55,6 +55,6 @@ def test_a_changed_list_counts_at_once(tmp_path: Path, caplog: pytest.LogCapture
     assert all("stays in force" in text for text in said)
 
 
-def test_without_a_list_no_node_starts(tmp_path: Path) -> None:
+def test_node_does_not_start_without_a_valid_list(tmp_path: Path) -> None:
     with pytest.raises(UsageError, match="cannot read the members"):
         Allowlist(tmp_path / "none")

@@ -16,7 +16,7 @@ from p2pnet.net.bridge import AsyncioThread, Bridge, open_bridge
 
 pytestmark = pytest.mark.runs_on("trio")
 
-LONG_S = 20.0  # a deadline that only a bug meets
+LONG_S = 20.0  # only reached if there is a bug
 
 
 @asynccontextmanager
@@ -46,7 +46,7 @@ async def test_a_call_from_trio_runs_on_the_other_thread() -> None:
         assert await bridge.to_asyncio(where, timeout_s=LONG_S) == "p2pnet-grpc"
 
 
-async def test_a_call_there_and_back() -> None:
+async def test_call_crosses_in_both_directions() -> None:
     async with a_bridge() as bridge:
 
         async def there() -> int:
@@ -68,7 +68,7 @@ async def test_errors_cross_both_ways() -> None:
             await bridge.to_asyncio(there, timeout_s=LONG_S)
 
 
-async def test_a_thousand_at_once() -> None:
+async def test_thousand_concurrent_calls() -> None:
     async with a_bridge() as bridge:
 
         async def there() -> list[int]:
@@ -123,7 +123,7 @@ async def test_cancelling_the_trio_caller_cancels_the_asyncio_task() -> None:
         started, cancelled = trio.Event(), threading.Event()
 
         async def hang() -> None:
-            try:  # the cancellation may come before the word from trio does
+            try:  # the cancellation may arrive before trio's signal
                 await bridge.to_trio(set_started, timeout_s=LONG_S)
                 await asyncio.Event().wait()
             finally:
@@ -164,7 +164,7 @@ async def test_deadlines_both_ways() -> None:
         await bridge.to_asyncio(there, timeout_s=LONG_S)
 
 
-async def test_a_stalled_trio_side_does_not_hold_its_caller() -> None:
+async def test_stalled_trio_loop_does_not_block_its_caller() -> None:
     async with a_bridge() as bridge:
         gave_up = threading.Event()
 
@@ -178,7 +178,7 @@ async def test_a_stalled_trio_side_does_not_hold_its_caller() -> None:
         await trio.to_thread.run_sync(call.result, LONG_S)
 
 
-async def test_closing_ends_what_is_under_way_in_both_directions() -> None:
+async def test_closing_cancels_calls_in_both_directions() -> None:
     outcomes: dict[str, str] = {}
 
     async def note(name: str, call: Awaitable[object]) -> None:
@@ -215,7 +215,7 @@ async def test_closing_ends_what_is_under_way_in_both_directions() -> None:
     }
 
 
-def test_the_thread_alone_runs_coroutines_and_passes_errors_on() -> None:
+def test_standalone_thread_runs_coroutines_and_propagates_errors() -> None:
     async def refuse() -> None:
         raise ForgedError("no")
 
@@ -227,10 +227,10 @@ def test_the_thread_alone_runs_coroutines_and_passes_errors_on() -> None:
             thread.run(asyncio.sleep(LONG_S), 0.01)
     with pytest.raises(CancelledByUs):
         thread.run(add_on_asyncio(1, 2), LONG_S)
-    thread.stop()  # once more does nothing
+    thread.stop()  # a second stop does nothing
 
 
-def test_a_thread_never_started_says_so() -> None:
+def test_thread_that_was_never_started_raises() -> None:
     with pytest.raises(CancelledByUs):
         AsyncioThread().run(add_on_asyncio(1, 2), LONG_S)
 
@@ -274,7 +274,7 @@ def test_a_task_that_will_not_end_is_reported() -> None:
     release.set()
 
 
-def test_what_nobody_awaits_is_logged(caplog: pytest.LogCaptureFixture) -> None:
+def test_unawaited_failure_is_logged(caplog: pytest.LogCaptureFixture) -> None:
     logged = threading.Event()
 
     class Watch(logging.Handler):

@@ -1,4 +1,4 @@
-"""Who has to go when too many have come, and who waits when one caller makes very many calls."""
+"""Fair eviction of excess connections, and throttling of callers that make very many calls."""
 
 from __future__ import annotations
 
@@ -13,13 +13,13 @@ from p2pnet.net.rpc.throttle import ALONE_S, BURST, CALLERS_MAX, CALLS_PER_S, Ca
     [
         ("abc", 3, []),
         ("", 0, []),
-        ("aab", 2, [0]),  # the oldest of the largest group, and not the newcomer
+        ("aab", 2, [0]),  # the oldest of the largest group, not the newest
         ("baaaab", 4, [1, 2]),
-        ("aaabbb", 4, [0, 3]),  # groups of one size lose alike
+        ("aaabbb", 4, [0, 3]),  # equal groups lose equally
         ("aaaa", 1, [0, 1, 2]),
     ],
 )
-def test_the_oldest_of_the_largest_group_goes(groups: str, room: int, ended: list[int]) -> None:
+def test_oldest_of_the_largest_group_is_evicted(groups: str, room: int, ended: list[int]) -> None:
     assert surplus(list(groups), room) == ended
 
 
@@ -30,12 +30,12 @@ def test_groups_are_subnets_where_addresses_are_public() -> None:
     assert group_of("127.0.0.1") != group_of("127.0.0.2")
 
 
-def test_a_caller_alone_never_waits() -> None:
+def test_sole_caller_never_waits() -> None:
     turns = CallThrottle()
     assert not any(turns.wait_s("a", 0.0) for _ in range(10 * BURST))
 
 
-def test_one_who_makes_very_many_calls_waits_and_others_do_not() -> None:
+def test_flooding_caller_waits_and_others_do_not() -> None:
     turns = CallThrottle()
     turns.wait_s("a", 0.0)
     turns.wait_s("b", 0.0)

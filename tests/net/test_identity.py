@@ -1,4 +1,4 @@
-"""A node's identity on disk: made once, private, and never trusted when it cannot be."""
+"""A node's key on disk: created once, private, and refused if it is unsafe."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ if os.name != "posix":
     pytest.skip("file modes are POSIX's", allow_module_level=True)
 
 
-def test_it_is_made_once_and_kept(tmp_path: Path) -> None:
+def test_key_is_created_once_and_kept(tmp_path: Path) -> None:
     path = tmp_path / "new" / "identity.key"
     made = load_or_create(path)
     assert path.read_bytes() == made.seed
@@ -24,7 +24,7 @@ def test_it_is_made_once_and_kept(tmp_path: Path) -> None:
     assert os.listdir(path.parent) == ["identity.key"], "no draft is left behind"
 
 
-def test_two_are_different(tmp_path: Path) -> None:
+def test_two_keys_differ(tmp_path: Path) -> None:
     assert load_or_create(tmp_path / "a").peer_id != load_or_create(tmp_path / "b").peer_id
 
 
@@ -68,13 +68,13 @@ def test_a_file_open_to_others_is_refused(tmp_path: Path, mode: int) -> None:
         load_or_create(path)
 
 
-def test_what_cannot_be_read_is_refused(tmp_path: Path) -> None:
+def test_unreadable_key_is_refused(tmp_path: Path) -> None:
     (tmp_path / "identity.key").mkdir()
     with pytest.raises(ResourceError, match="cannot read"):
         load_or_create(tmp_path / "identity.key")
 
 
-def test_what_cannot_be_written_is_refused(tmp_path: Path) -> None:
+def test_unwritable_directory_is_refused(tmp_path: Path) -> None:
     (tmp_path / "file").write_text("not a directory")
     with pytest.raises(ResourceError, match=r"data directory|cannot read"):
         load_or_create(tmp_path / "file" / "identity.key")

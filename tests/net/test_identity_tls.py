@@ -1,4 +1,4 @@
-"""The server certificate: made once, kept private, refused when damaged; and peers' ones parsed."""
+"""The server's TLS certificate on disk, and parsing peers' certificates."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ from p2pnet.net.identity import (
 CERTIFICATE = make_certificate()
 
 
-def test_the_second_start_finds_the_first_ones_certificate(tmp_path: Path) -> None:
+def test_certificate_is_reused_after_a_restart(tmp_path: Path) -> None:
     first = load_or_create_certificate(tmp_path / "data")
     assert load_or_create_certificate(tmp_path / "data") == first
     assert load_or_create_certificate(tmp_path / "other") != first
@@ -62,7 +62,7 @@ def test_a_damaged_file_is_named_and_never_replaced(tmp_path: Path) -> None:
     assert len(path.read_bytes()) == 300
 
 
-def test_a_key_that_is_not_the_certificates_is_damage(tmp_path: Path) -> None:
+def test_mismatched_key_counts_as_damage(tmp_path: Path) -> None:
     (tmp_path / FILE_NAME).write_bytes(CERTIFICATE.key_pem + make_certificate().cert_pem)
     with pytest.raises(ResourceError, match="damaged"):
         load_or_create_certificate(tmp_path)
@@ -79,14 +79,14 @@ def test_pem_of_a_peers_certificate() -> None:
 
 
 @pytest.mark.parametrize("der", [b"", b"\x30", b"x" * 100, bytes(CERTIFICATE_BYTES_MAX + 1)])
-def test_what_is_no_certificate_is_malformed(der: bytes) -> None:
+def test_invalid_certificate_is_malformed(der: bytes) -> None:
     with pytest.raises(MalformedError):
         pem_of(der)
 
 
 @examples(50, as_written=200)
 @given(st.integers(0, len(CERTIFICATE.cert_der) - 1), st.integers(0, 255), st.booleans())
-def test_a_mutated_certificate_is_one_or_malformed(at: int, byte: int, cut: bool) -> None:
+def test_mutated_certificate_parses_or_is_malformed(at: int, byte: int, cut: bool) -> None:
     der = bytearray(CERTIFICATE.cert_der)
     der[at] = byte
     try:

@@ -1,4 +1,4 @@
-"""Which of a machine's addresses others get to hear, and in which order."""
+"""Which of a machine's addresses are announced, and in which order."""
 
 from __future__ import annotations
 
@@ -64,14 +64,14 @@ def test_a_wildcard_becomes_the_machines_addresses(machine: dict[str, list[Any]]
     assert given == ("/ip4/127.0.0.1/tcp/7", "/ip4/192.0.2.9/tcp/8")
 
 
-def test_the_default_routes_come_first_and_bridges_to_containers_not_at_all(
+def test_default_routes_come_first_and_container_bridges_are_omitted(
     machine: dict[str, list[Any]],
 ) -> None:
     for number in range(8):
         machine[f"br-{number:012x}"] = interface(f"172.{18 + number}.0.1")
     machine["docker0"] = interface("172.17.0.1", "fd00:d0c::1")
     machine["virbr0"] = interface("192.168.122.1")
-    machine["br0"] = interface("10.0.0.7")  # of a machine that has its own address on a bridge
+    machine["br0"] = interface("10.0.0.7")  # a machine whose own address is on a bridge
     passing = ("2001:db8::aa", "2001:db8::bb")
     machine["enp3s0"] = interface("192.168.1.23", "2001:db8::7", *passing, "fe80::1%enp3s0")
     machine["wg0"] = interface("10.8.0.2")
@@ -85,7 +85,7 @@ def test_the_default_routes_come_first_and_bridges_to_containers_not_at_all(
     assert is_our_host("2001:db8::aa")
 
 
-def test_linux_tells_the_default_route() -> None:
+def test_default_route_is_read_from_proc() -> None:
     assert default_interface(4, ROUTES) == "enp3s0", "that of the lowest metric"
     assert default_interface(6, ROUTES_6) == "enp3s0", "not the one that rejects all"
     assert default_interface(4, "") == default_interface(6, "") == ""

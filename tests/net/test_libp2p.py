@@ -1,4 +1,4 @@
-"""The libp2p door on real sockets: it serves the honest and survives everybody else."""
+"""The libp2p network on real sockets: it serves honest peers and survives all others."""
 
 from __future__ import annotations
 
@@ -41,8 +41,8 @@ pytestmark = pytest.mark.runs_on("trio")
 
 ECHO = "/test/echo/1"
 LOOPBACK = "/ip4/127.0.0.1/tcp/0"
-DEADLINE_S = 60.0  # that only a bug meets, on a busy machine too
-QUICK_S = 20.0  # what "at once" means there: long before any deadline
+DEADLINE_S = 60.0  # only reached if there is a bug, even on a busy machine
+QUICK_S = 20.0  # "immediately" on a busy machine: long before any deadline
 A_KEY, B_KEY, C_KEY = (KeyPair.from_seed(bytes([n]) * 32) for n in (1, 2, 3))
 
 
@@ -98,7 +98,7 @@ async def until_end(stream: ByteStream) -> None:
 
 
 class Changes:
-    """What a network tells its watchers, to be waited for."""
+    """Records a network's connection changes, so that a test can wait for them."""
 
     def __init__(self, network: Network) -> None:
         self.seen: list[tuple[str, bool]] = []
@@ -119,7 +119,7 @@ class Changes:
 
 
 @pytest.mark.parametrize("size", [0, 1, 300, 70_000, MESSAGE_BYTES_MAX])
-async def test_a_message_comes_back_whole(size: int) -> None:
+async def test_message_is_echoed_intact(size: int) -> None:
     async with two_peers() as (a, b):
         message = bytes(i % 251 for i in range(size))
         assert await ask(b, a, message) == message
@@ -149,7 +149,7 @@ async def test_many_requests_at_once_both_ways() -> None:
 
 
 class LoopTurns(trio.abc.Instrument):
-    """Counts the turns of the event loop."""
+    """Counts the iterations of the event loop."""
 
     count = 0
 
@@ -157,7 +157,7 @@ class LoopTurns(trio.abc.Instrument):
         self.count += 1
 
 
-async def test_one_request_of_a_peer_begins_in_each_turn_of_the_event_loop() -> None:
+async def test_one_request_per_peer_starts_in_each_loop_iteration() -> None:
     turns, begun = LoopTurns(), list[int]()
 
     async def note(peer_id: str, message: bytes) -> bytes:
@@ -195,7 +195,7 @@ async def test_a_message_that_wants_no_reply() -> None:
         assert got == [b"1", b"2", b"3"]
 
 
-async def test_an_answer_that_was_not_wanted_is_not_the_next_reply() -> None:
+async def test_unwanted_reply_is_not_taken_for_the_next_reply() -> None:
     """py-libp2p echoes an ADD_PROVIDER, which Go does not answer."""
 
     async with two_peers() as (a, b):
@@ -205,7 +205,7 @@ async def test_an_answer_that_was_not_wanted_is_not_the_next_reply() -> None:
             assert await ask(b, a, b"b%d" % n) == b"b%d" % n
 
 
-async def test_a_message_without_reply_that_is_not_taken_is_an_error() -> None:
+async def test_refused_one_way_message_is_an_error() -> None:
     async with two_peers() as (a, b):
 
         async def refuses(peer_id: str, message: bytes) -> None:
@@ -254,7 +254,7 @@ async def test_a_cancelled_request_harms_no_other() -> None:
         assert seen.seen == [], "the one connection has lived through it"
 
 
-async def test_what_a_peer_does_not_speak_is_said() -> None:
+async def test_unsupported_protocol_is_reported() -> None:
     async with two_peers() as (a, b):
         with pytest.raises(MalformedError, match="does not speak /other"):
             await b.request(a.peer_id, "/other", b"", timeout_s=5)
@@ -270,7 +270,7 @@ async def test_what_a_peer_does_not_speak_is_said() -> None:
 # Peers that misbehave
 
 
-async def test_a_handler_that_raises_ends_its_stream_alone(
+async def test_handler_that_raises_ends_only_its_stream(
     caplog: pytest.LogCaptureFixture,
 ) -> None:
     async with two_peers() as (a, b):
@@ -281,7 +281,7 @@ async def test_a_handler_that_raises_ends_its_stream_alone(
     assert "ZeroDivisionError" in caplog.text
 
 
-async def test_a_peer_that_offends_again_and_again_is_dropped() -> None:
+async def test_repeat_offender_is_disconnected() -> None:
     try:
         async with two_peers() as (a, b):
             logging.getLogger("p2pnet.net.swarm").disabled = True
@@ -311,7 +311,7 @@ HELLO = frame(b"/multistream/1.0.0\n")
     ],
     ids=["meshsub", "hello", "no-end", "utf-8", "long-line", "asking", "varint", "oversized"],
 )
-async def test_garbage_on_a_stream_is_counted_and_harms_nobody(garbage: bytes) -> None:
+async def test_garbage_on_a_stream_is_counted_and_harmless(garbage: bytes) -> None:
     async with two_peers() as (a, b):
         connection = b._connections.best(a.peer_id)
         assert connection is not None
@@ -339,7 +339,7 @@ async def test_streams_beyond_the_limit_are_reset() -> None:
         connection = b._connections.best(a.peer_id)
         assert connection is not None
         streams = [await connection.muxed.open_stream() for _ in range(32)]
-        for stream in streams:  # each is being answered once it says hello
+        for stream in streams:  # each is being served once it has sent its header
             await stream.write(HELLO)
             assert await stream.read() == HELLO
         excess = await connection.muxed.open_stream()
@@ -373,7 +373,7 @@ async def test_a_peer_that_ignores_its_window_loses_the_connection() -> None:
     ],
     ids=["http", "zeros", "noise"],
 )
-async def test_garbage_on_the_raw_port_ends_that_connection_alone(garbage: bytes) -> None:
+async def test_garbage_on_the_raw_port_ends_only_that_connection(garbage: bytes) -> None:
     async with two_peers() as (a, b):
         tcp = await trio.open_tcp_stream("127.0.0.1", port_of(a))
         async with tcp:
@@ -383,7 +383,7 @@ async def test_garbage_on_the_raw_port_ends_that_connection_alone(garbage: bytes
                 while await tcp.receive_some():
                     pass
             except trio.BrokenResourceError:
-                pass  # a reset is an end too
+                pass  # a reset also ends it
         assert await ask(b, a) == b"hello"
 
 
@@ -399,7 +399,7 @@ async def test_plaintext_is_refused() -> None:
         assert got == expected
 
 
-async def test_somebody_else_at_the_address_is_unreachable() -> None:
+async def test_different_peer_at_the_address_is_unreachable() -> None:
     async with two_peers() as (a, b):
         with pytest.raises(UnreachableError, match="no connection"):
             await b.identify(f"{a.addrs()[0]}/p2p/{C_KEY.peer_id}", timeout_s=5)
@@ -410,7 +410,7 @@ async def test_somebody_else_at_the_address_is_unreachable() -> None:
         assert await b.identify(f"{a.addrs()[0]}/p2p/{a.peer_id}", timeout_s=5) == a.peer_id
 
 
-async def test_two_nodes_with_one_identity_are_both_told(caplog: pytest.LogCaptureFixture) -> None:
+async def test_two_nodes_with_one_identity_both_warn(caplog: pytest.LogCaptureFixture) -> None:
     """As with a data directory that was copied to another machine."""
     with trio.fail_after(DEADLINE_S):
         async with server() as a, server() as copy:
@@ -418,14 +418,18 @@ async def test_two_nodes_with_one_identity_are_both_told(caplog: pytest.LogCaptu
                 with pytest.raises(UnreachableError, match="its data directory is a copy"):
                     await copy.connect(a.peer_id, a.addrs(), timeout_s=5)
             assert a.connected() == copy.connected() == ()
-            told = [it for it in caplog.records if "with a new --data-dir" in it.getMessage()]
+            told = [
+                record
+                for record in caplog.records
+                if "with a new --data-dir" in record.getMessage()
+            ]
             assert len(told) == 2, "each once"
 
 
-# Peers that are silent, or gone
+# Unresponsive and dead peers
 
 
-async def test_a_peer_that_never_answers_is_given_up_and_can_be_reached_again() -> None:
+async def test_unresponsive_peer_is_dropped_and_can_be_reached_again() -> None:
     async with two_peers(silence_s=0.1) as (a, b):
         seen = Changes(b)
         began = trio.current_time()
@@ -448,7 +452,7 @@ async def test_a_peer_that_is_slow_with_one_answer_keeps_its_connection() -> Non
         assert seen.seen == []
 
 
-async def test_addresses_of_other_transports_are_passed_over() -> None:
+async def test_addresses_of_other_transports_are_skipped() -> None:
     async with two_peers() as (a, b):
         await b.drop(a.peer_id)
         others = ["/ip4/127.0.0.1/udp/4001/quic-v1", f"/ip4/127.0.0.1/tcp/1/p2p/{C_KEY.peer_id}"]
@@ -459,7 +463,7 @@ async def test_addresses_of_other_transports_are_passed_over() -> None:
             await b.connect(a.peer_id, others, timeout_s=5)
 
 
-async def test_a_listener_that_never_shakes_hands_does_not_hold_us_up() -> None:
+async def test_listener_that_never_completes_the_handshake_does_not_block_us() -> None:
     async with two_peers() as (a, b):
         with socket.create_server(("127.0.0.1", 0)) as mute:
             addr = f"/ip4/127.0.0.1/tcp/{mute.getsockname()[1]}"
@@ -471,7 +475,7 @@ async def test_a_listener_that_never_shakes_hands_does_not_hold_us_up() -> None:
                 await b.connect(C_KEY.peer_id, [addr], timeout_s=0.2)
 
 
-async def test_addresses_that_lead_nowhere_do_not_hold_us_up() -> None:
+async def test_black_holed_addresses_do_not_block_us() -> None:
     async with two_peers() as (a, b):
         with ExitStack() as stack:
             ports = [stack.enter_context(nowhere()) for _ in range(5)]
@@ -482,8 +486,8 @@ async def test_addresses_that_lead_nowhere_do_not_hold_us_up() -> None:
             assert trio.current_time() - began < QUICK_S, "the next is dialled soon"
 
 
-async def test_a_slow_way_is_not_given_up_with_the_request_that_wanted_it() -> None:
-    """As by a relay on the other side of the world: a probe of a second cannot wait for it."""
+async def test_slow_dial_outlives_the_request_that_started_it() -> None:
+    """As with a distant relay, which a one-second probe cannot wait for."""
     async with two_peers() as (a, b), trio.open_nursery() as nursery:
         await b.drop(a.peer_id)
         seen, go_on = Changes(b), trio.Event()
@@ -503,7 +507,7 @@ async def test_a_slow_way_is_not_given_up_with_the_request_that_wanted_it() -> N
         nursery.cancel_scope.cancel()
 
 
-async def test_of_hundreds_that_come_at_once_most_are_ended_before_they_cost_anything(
+async def test_connection_flood_is_shed_before_tasks_start(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     begun, accept = 0, swarm.Swarm._accept
@@ -516,7 +520,7 @@ async def test_of_hundreds_that_come_at_once_most_are_ended_before_they_cost_any
     monkeypatch.setattr(swarm.Swarm, "_accept", counted)
     with ExitStack() as stack:
         async with server() as a, open_network(B_KEY, listen=[]) as b:
-            for _ in range(600):  # none of which has been accepted when the last one comes
+            for _ in range(600):  # none is accepted before the last one connects
                 stack.enter_context(socket.create_connection(("127.0.0.1", port_of(a))))
             await b.connect(a.peer_id, a.addrs(), timeout_s=5)
             assert begun < 400
@@ -586,7 +590,9 @@ def _child() -> Iterator[tuple[subprocess.Popen[str], str]]:
         process.kill()
 
 
-async def test_a_killed_process_is_seen_at_once(child: tuple[subprocess.Popen[str], str]) -> None:
+async def test_killed_process_is_noticed_immediately(
+    child: tuple[subprocess.Popen[str], str],
+) -> None:
     process, addr = child
 
     with trio.fail_after(DEADLINE_S):
@@ -598,7 +604,7 @@ async def test_a_killed_process_is_seen_at_once(child: tuple[subprocess.Popen[st
                 await seen.until((A_KEY.peer_id, False))
 
 
-async def test_a_stopped_process_holds_up_neither_requests_nor_the_end(
+async def test_stopped_process_blocks_neither_requests_nor_shutdown(
     child: tuple[subprocess.Popen[str], str],
 ) -> None:
     process, addr = child
@@ -611,7 +617,7 @@ async def test_a_stopped_process_holds_up_neither_requests_nor_the_end(
         async with open_network(B_KEY, listen=[], silence_s=0.1) as b:
             await b.connect(A_KEY.peer_id, [addr], timeout_s=5)
             os.kill(process.pid, signal.SIGSTOP)
-            # More than the sockets' buffers and the window take: a write blocks.
+            # More than the socket buffers and the window can hold, so a write blocks.
             async with trio.open_nursery() as nursery:
                 for _ in range(8):
                     nursery.start_soon(blocked, b)
@@ -620,7 +626,7 @@ async def test_a_stopped_process_holds_up_neither_requests_nor_the_end(
 
 @contextmanager
 def quick() -> Iterator[None]:
-    """What the block does, and its end, wait for no deadline."""
+    """Asserts that the block, including its exit, waits for no deadline."""
     began = trio.current_time()
     with trio.fail_after(DEADLINE_S):
         yield
@@ -630,7 +636,7 @@ def quick() -> Iterator[None]:
 # Opening and closing
 
 
-async def test_a_port_that_is_taken_is_one_clear_sentence() -> None:
+async def test_taken_port_gives_a_clear_error() -> None:
     async with two_peers() as (a, _):
         with pytest.raises(ResourceError, match=rf"cannot listen on {a.addrs()[0]}: .*in use"):
             async with open_network(C_KEY, listen=[LOOPBACK, *a.addrs()]):
@@ -638,7 +644,7 @@ async def test_a_port_that_is_taken_is_one_clear_sentence() -> None:
 
 
 @pytest.mark.parametrize("addr", ["127.0.0.1:4001", "/ip4/127.0.0.1/udp/1/quic-v1", "/ip4/x/tcp/1"])
-async def test_an_address_that_is_none_is_named(addr: str) -> None:
+async def test_invalid_address_is_reported(addr: str) -> None:
     with pytest.raises(UsageError, match="is not a TCP multiaddr"):
         async with open_network(C_KEY, listen=[addr]):
             raise AssertionError("it must not open")
@@ -658,7 +664,7 @@ async def test_addresses_are_real() -> None:
         assert a.addrs() == (announced,)
 
 
-async def test_the_connection_idle_the_longest_makes_room() -> None:
+async def test_longest_idle_connection_is_evicted() -> None:
     with trio.fail_after(DEADLINE_S):
         async with (
             server(A_KEY) as a,
@@ -670,7 +676,7 @@ async def test_the_connection_idle_the_longest_makes_room() -> None:
             assert b.connected() == (c.peer_id,)
 
 
-async def test_a_full_node_refuses_newcomers() -> None:
+async def test_full_node_refuses_new_connections() -> None:
     with trio.fail_after(DEADLINE_S):
         async with (
             server(A_KEY, inbound_connections_max=1) as a,
@@ -684,7 +690,7 @@ async def test_a_full_node_refuses_newcomers() -> None:
             await b.drop(a.peer_id)
 
 
-async def test_a_newcomer_replaces_who_has_been_quiet_for_long(
+async def test_new_connection_replaces_a_long_idle_one(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     with trio.fail_after(DEADLINE_S):
@@ -699,13 +705,13 @@ async def test_a_newcomer_replaces_who_has_been_quiet_for_long(
             assert a.connected() == (c.peer_id,)
 
 
-async def test_an_error_of_the_block_comes_out_as_it_is() -> None:
+async def test_error_in_the_block_propagates_unwrapped() -> None:
     with pytest.raises(KeyError, match="mine"):
         async with two_peers():
             raise KeyError("mine")
 
 
-async def test_closing_is_quick_with_requests_under_way() -> None:
+async def test_closing_is_quick_with_requests_in_progress() -> None:
     with quick():
         async with (
             trio.open_nursery() as nursery,
@@ -738,7 +744,7 @@ async def test_being_cancelled_closes_too() -> None:
 # Stock libp2p
 
 
-async def test_a_stock_libp2p_peer_is_a_peer() -> None:
+async def test_stock_libp2p_peer_interoperates() -> None:
     stock = new_host()
     listen = [stock_multiaddr.Multiaddr(LOOPBACK)]
 
@@ -767,16 +773,7 @@ async def test_a_stock_libp2p_peer_is_a_peer() -> None:
             await stock.close()
 
 
-@pytest.mark.more
-def test_a_node_loads_little_of_libp2p_and_others_beside_it_have_all() -> None:
-    code = (
-        "import sys, p2pnet.net.libp2p; assert 'libp2p.host' not in sys.modules; "
-        "from libp2p import new_host; import libp2p; assert libp2p.peer.id.ID"
-    )
-    subprocess.run([sys.executable, "-c", code], check=True, timeout=60)
-
-
-async def test_a_machine_gets_other_addresses(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_address_changes_are_picked_up(monkeypatch: pytest.MonkeyPatch) -> None:
     ips = ["192.0.2.9"]
     monkeypatch.setattr(interfaces, "machine_ips", lambda: list(map(ip_address, ips)))
     async with open_network(A_KEY, listen=["/ip4/0.0.0.0/tcp/0"]) as a:
@@ -800,12 +797,12 @@ async def until(there: Callable[[], bool]) -> None:
 
 
 def protocols_of(network: Libp2pNetwork, peer_id: str) -> tuple[str, ...]:
-    """What a peer has said so far."""
+    """The protocols that a peer has announced so far."""
     connection = network._connections.best(peer_id)
     return connection.identity.protocols if connection and connection.identity else ()
 
 
-async def test_connected_peers_hear_of_protocols_and_addresses_that_come_later(
+async def test_connected_peers_learn_of_new_protocols_and_addresses(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     async def nothing(peer_id: str, message: bytes) -> bytes:
@@ -827,8 +824,8 @@ async def test_connected_peers_hear_of_protocols_and_addresses_that_come_later(
             await until(lambda: b.listen_addrs(a.peer_id) == a.addrs())
 
 
-async def test_a_push_of_what_has_changed_keeps_the_rest() -> None:
-    """As rust-libp2p tells of a new address alone."""
+async def test_partial_identify_push_keeps_the_other_fields() -> None:
+    """rust-libp2p pushes a new address without the other fields."""
     moved = Identify(listen_addrs=[multiaddr.encode("/ip4/192.0.2.7/tcp/1")]).SerializeToString()
 
     async def push(there: Libp2pNetwork, peer_id: str) -> None:
@@ -844,6 +841,6 @@ async def test_a_push_of_what_has_changed_keeps_the_rest() -> None:
         await push(a, b.peer_id)
         await until(lambda: b.listen_addrs(a.peer_id) == ("/ip4/192.0.2.7/tcp/1",))
         assert protocols_of(b, a.peer_id) == before
-        await push(b, a.peer_id)  # which has not asked yet
+        await push(b, a.peer_id)  # b has not run identify yet
         assert ECHO not in await a.protocols(b.peer_id, timeout_s=5)
         assert protocols_of(a, b.peer_id), "it asks all the same"

@@ -19,6 +19,7 @@ for unwanted in ("libp2p.host.basic_host", "libp2p.kad_dht", "httpx", "zeroconf"
 from libp2p import new_host  # runs the deferred __init__
 
 assert callable(new_host) and "libp2p.host.basic_host" in sys.modules
+assert sys.modules["libp2p"].peer.id.ID
 """
 
 

@@ -1,7 +1,7 @@
-"""What peers of a local network say of themselves, which other libp2p programs read too.
+"""The mDNS records that peers announce on a local network, which other libp2p programs also read.
 
-That nodes find each other is shown in a network of its own, by `cluster/test_homes.py`: a test
-sends nothing into the network of the machine that it runs on.
+Discovery itself is tested in a network namespace by `cluster/test_homes.py`, because tests must not
+send traffic into the machine's real network.
 """
 
 from __future__ import annotations
@@ -36,13 +36,13 @@ def test_only_local_networks_are_searched() -> None:
     assert local_addrs(at_home[-1:]) == at_home[-1:], "or alone"
 
 
-def test_py_libp2p_reads_what_we_say() -> None:
+def test_py_libp2p_parses_our_record() -> None:
     read = PeerListener._parse_from_txt_records(SimpleNamespace(), info(to_text(PEER, ADDRS)))
     assert read[0] == PEER
     assert str(read[1][0]) == ADDRS[0]
 
 
-def test_we_read_what_py_libp2p_says() -> None:
+def test_we_parse_py_libp2ps_record() -> None:
     said = PeerBroadcaster._build_txt_properties(
         SimpleNamespace(is_suitable_for_mdns=PeerBroadcaster.is_suitable_for_mdns),
         [*ADDRS, "/ip4/10.0.0.7/udp/4001/quic-v1"], [], 0, PEER,
@@ -52,7 +52,7 @@ def test_we_read_what_py_libp2p_says() -> None:
     assert from_text(text) == PeerInfo(PEER, ADDRS)
 
 
-def test_what_names_no_peer_or_several_is_refused() -> None:
+def test_record_with_no_peer_or_several_is_refused() -> None:
     assert len(from_text(to_text(PEER, ADDRS) * 9).addrs) <= ADDRS_MAX
     for text in (
         b"",
@@ -63,10 +63,10 @@ def test_what_names_no_peer_or_several_is_refused() -> None:
             from_text(text)
 
 
-def test_a_peer_with_a_new_name_for_each_answer_hides_no_newcomer(
+def test_peer_with_a_new_name_per_response_hides_no_other_peer(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    """As rust-libp2p answers: every question of anybody in the network brings another name."""
+    """rust-libp2p uses a new name in its response to every query on the network."""
     texts: dict[str, bytes] = {}
     known = SimpleNamespace(load_from_cache=lambda zc: True)
     monkeypatch.setattr(

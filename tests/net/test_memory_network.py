@@ -1,4 +1,4 @@
-"""The in-process network keeps the promises of `Network`, and its faults bite."""
+"""The in-memory network fulfils the contract of `Network`, and its injected faults take effect."""
 
 from __future__ import annotations
 
@@ -49,7 +49,7 @@ async def test_a_request_and_its_reply() -> None:
         assert fabric.messages() == fabric.messages(ECHO) == 1
 
 
-async def test_addresses_of_other_transports_are_passed_over() -> None:
+async def test_addresses_of_other_transports_are_skipped() -> None:
     async with two_peers() as (_, a, _):
         quic = "/ip4/10.0.0.2/udp/1/quic-v1"
         with pytest.raises(UnreachableError):
@@ -59,7 +59,7 @@ async def test_addresses_of_other_transports_are_passed_over() -> None:
         assert a.listen_addrs("nobody") == ()
 
 
-async def test_a_client_is_reached_over_its_own_connection_alone() -> None:
+async def test_client_is_reachable_only_over_its_own_connection() -> None:
     async with two_peers() as (fabric, _, b):
         client = fabric.network("client")
         client.serve(ECHO, echo)
@@ -70,7 +70,7 @@ async def test_a_client_is_reached_over_its_own_connection_alone() -> None:
         assert await b.request("client", ECHO, b"?", timeout_s=1) == b"?"
 
 
-async def test_a_cut_is_silent_and_heals() -> None:
+async def test_partition_drops_traffic_and_heals() -> None:
     async with two_peers() as (fabric, a, _):
         await ask(a)
         fabric.cut(B, A)
@@ -96,7 +96,7 @@ async def test_a_frozen_peer_never_answers_until_it_thaws() -> None:
         assert await ask(a) == b"hello"
 
 
-async def test_a_killed_peer_is_seen_at_once_and_may_restart() -> None:
+async def test_killed_peer_is_noticed_immediately_and_may_restart() -> None:
     async with two_peers() as (fabric, a, b):
         seen: list[ConnectionChange] = []
         a.watch(seen.append)
@@ -113,7 +113,7 @@ async def test_a_killed_peer_is_seen_at_once_and_may_restart() -> None:
         assert await ask(a) == b"hello"
 
 
-async def test_dropping_forgets() -> None:
+async def test_dropping_a_peer_forgets_its_address() -> None:
     async with two_peers() as (_, a, b):
         await ask(a)
         await a.request(B, ECHO, b"", timeout_s=1)  # where it was last reached
@@ -123,7 +123,7 @@ async def test_dropping_forgets() -> None:
             await a.request(B, ECHO, b"", timeout_s=1)
 
 
-async def test_a_failing_handler_ends_the_request_alone(caplog: pytest.LogCaptureFixture) -> None:
+async def test_failing_handler_ends_only_its_request(caplog: pytest.LogCaptureFixture) -> None:
     async def refuses(peer_id: str, message: bytes) -> bytes:
         raise RefusedError("no")
 
@@ -145,7 +145,7 @@ async def test_a_failing_handler_ends_the_request_alone(caplog: pytest.LogCaptur
     assert "a handler failed" in caplog.text
 
 
-async def test_wrong_use_is_named() -> None:
+async def test_misuse_is_reported() -> None:
     async def nothing(peer_id: str, message: bytes) -> None:
         return None
 

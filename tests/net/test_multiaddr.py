@@ -1,4 +1,4 @@
-"""Multiaddrs of TCP: what is read, what is refused, and the bytes of the registry."""
+"""TCP multiaddrs: parsing, rejection, and their binary form."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ PEER = KeyPair.from_seed(bytes(32)).peer_id
         (f"/dns/localhost/tcp/0/p2p/{PEER}", Endpoint("dns", "localhost", 0, PEER)),
     ],
 )
-def test_what_is_read(text: str, endpoint: Endpoint) -> None:
+def test_valid_multiaddr_is_parsed(text: str, endpoint: Endpoint) -> None:
     assert parse(text) == endpoint
     assert str(endpoint) == text
     assert endpoint.where == text.split("/p2p/")[0]
@@ -39,7 +39,7 @@ def test_what_is_read(text: str, endpoint: Endpoint) -> None:
         "/dns4/" + "a" * 254 + "/tcp/1", "x/ip4/127.0.0.1/tcp/1",
     ],
 )  # fmt: skip
-def test_what_is_refused(text: str) -> None:
+def test_invalid_multiaddr_is_malformed(text: str) -> None:
     with pytest.raises(MalformedError):
         parse(text)
 
@@ -67,7 +67,7 @@ def test_any_text_is_read_or_malformed(text: str) -> None:
         ),
     ],
 )
-def test_the_bytes_on_the_wire(text: str, encoded: str) -> None:
+def test_binary_form(text: str, encoded: str) -> None:
     assert encode(text).hex() == encoded
 
 
@@ -81,7 +81,7 @@ def test_host_names_may_contain_underscores() -> None:
     assert decode(encode("/dns4/project_node_1/tcp/1")) == "/dns4/project_node_1/tcp/1"
 
 
-def test_sockets_addresses() -> None:
+def test_socket_addresses_become_multiaddrs() -> None:
     assert of_socket("192.0.2.1", 5) == "/ip4/192.0.2.1/tcp/5"
     assert of_socket("fe80::1%eth0", 5) == "/ip6/fe80::1/tcp/5"
     assert of_socket("::ffff:192.0.2.1", 5) == "/ip4/192.0.2.1/tcp/5"

@@ -1,4 +1,4 @@
-"""Framing: known vectors, every way of cutting a stream, and limits that hold early."""
+"""Varint framing: known vectors, arbitrary chunking, and limits that are checked early."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from p2pnet.errors import MalformedError
 from p2pnet.net.varint import Unframer, encode_varint, frame
 
 
-# The examples of github.com/multiformats/unsigned-varint, and the ends.
+# The examples of github.com/multiformats/unsigned-varint, and the boundary values.
 @pytest.mark.parametrize(
     ("value", "encoded"),
     [
@@ -40,7 +40,7 @@ def test_out_of_range(value: int) -> None:
     messages=st.lists(st.binary(max_size=300), max_size=6),
     cuts=st.lists(st.integers(0, 2000), max_size=12),
 )
-def test_messages_survive_any_cutting(messages: list[bytes], cuts: list[int]) -> None:
+def test_messages_survive_any_chunking(messages: list[bytes], cuts: list[int]) -> None:
     wire = b"".join(frame(message) for message in messages)
     unframer, got, at = Unframer(300), [], 0
     for cut in [*sorted(min(cut, len(wire)) for cut in cuts), len(wire)]:
@@ -65,7 +65,7 @@ def test_the_limit_is_checked_at_the_length() -> None:
         Unframer(10).feed(encode_varint(11))
 
 
-def test_a_length_without_end_is_refused() -> None:
+def test_endless_length_is_refused() -> None:
     unframer = Unframer(10)
     assert unframer.feed(b"\xff" * 8) == []
     with pytest.raises(MalformedError, match="not a varint"):

@@ -1,4 +1,4 @@
-"""yamux as a pure core: what passes between two ends, its limits, and arbitrary bytes."""
+"""The sans-I/O yamux core: data between two ends, its limits, and arbitrary bytes."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ class Pair:
         self.b = Yamux(initiator=False)
 
     def pass_all(self) -> list[Event]:
-        """Carries everything across, both ways, until nothing is left; what `b` saw."""
+        """Delivers all pending bytes in both directions; returns the events of `b`."""
         seen: list[Event] = []
         while self.a.outgoing_bytes or self.b.outgoing_bytes:
             seen += self.b.receive(self.a.outgoing())
@@ -45,7 +45,7 @@ class Pair:
         return seen
 
     def stream(self) -> tuple[Stream, Stream]:
-        """A new stream from `a`, as both see it."""
+        """Opens a stream from `a`; returns both ends."""
         ours = self.a.open()
         (opened, _) = self.pass_all()
         assert isinstance(opened, Opened)
@@ -53,7 +53,7 @@ class Pair:
 
 
 def frame(kind: int, flags: int, stream_id: int, length: int, body: bytes = b"") -> bytes:
-    """A frame as the specification draws it."""
+    """A frame as laid out in the specification."""
     return struct.pack("!BBHII", 0, kind, flags, stream_id, length) + body
 
 
@@ -74,7 +74,7 @@ def test_the_bytes_are_those_of_the_specification() -> None:
     assert other.receive(frame(GO_AWAY, 0, 0, 0)) == [GoneAway()]
 
 
-def test_bytes_come_in_order_and_then_the_end() -> None:
+def test_data_arrives_in_order_before_eof() -> None:
     pair = Pair()
     ours, theirs = pair.stream()
     pair.a.write(ours, memoryview(b"one"))
@@ -95,7 +95,7 @@ def test_bytes_come_in_order_and_then_the_end() -> None:
         pair.a.write(ours, memoryview(b"more"))
 
 
-def test_nobody_sends_beyond_the_credit_and_small_reads_cost_no_frame() -> None:
+def test_window_is_respected_and_small_reads_send_no_update() -> None:
     pair = Pair()
     ours, theirs = pair.stream()
     data = memoryview(bytes(WINDOW_BYTES + 1))
@@ -123,7 +123,7 @@ def test_megabytes_pass_in_pieces_of_any_size() -> None:
     assert got == sent
 
 
-def test_a_reset_ends_both_ends_and_what_had_come_may_be_read() -> None:
+def test_reset_ends_both_sides_and_received_data_stays_readable() -> None:
     pair = Pair()
     ours, theirs = pair.stream()
     pair.a.write(ours, memoryview(b"last words"))
@@ -134,7 +134,7 @@ def test_a_reset_ends_both_ends_and_what_had_come_may_be_read() -> None:
     assert pair.b.read(theirs, 99) == b"last words"
     pair.b.reset(theirs)
     assert pair.b.outgoing_bytes == 0, "it is over: nothing to say"
-    pair.a.receive(frame(DATA, 0, 1, 3, b"abc") + frame(CREDIT, FIN, 1, 0))  # was under way
+    pair.a.receive(frame(DATA, 0, 1, 3, b"abc") + frame(CREDIT, FIN, 1, 0))  # was in flight
     assert pair.a.outgoing_bytes == 0
 
 
@@ -150,7 +150,7 @@ def test_streams_beyond_the_limit_are_reset_and_others_make_room() -> None:
     assert not one_more.is_reset
 
 
-def test_who_fills_every_window_loses_a_stream_and_not_the_connection() -> None:
+def test_filling_every_window_resets_a_stream_but_keeps_the_connection() -> None:
     many = UNREAD_BYTES_MAX // WINDOW_BYTES
     full = [frame(DATA, SYN, 2 * n + 1, WINDOW_BYTES, bytes(WINDOW_BYTES)) for n in range(many + 1)]
     yamux = Yamux(initiator=False)
@@ -179,7 +179,7 @@ def test_who_fills_every_window_loses_a_stream_and_not_the_connection() -> None:
     ],
     ids=["version", "type", "frame", "our id", "id 0", "twice", "window", "credit", "pings"],
 )  # fmt: skip
-def test_what_no_honest_peer_sends(data: bytes) -> None:
+def test_protocol_violations_are_malformed(data: bytes) -> None:
     with pytest.raises(MalformedError):
         Yamux(initiator=False).receive(data)
 
@@ -187,7 +187,7 @@ def test_what_no_honest_peer_sends(data: bytes) -> None:
 @seed(1)
 @examples(125, as_written=500)
 @given(st.lists(st.binary(max_size=80), max_size=5))
-def test_any_bytes_are_taken_or_malformed(pieces: list[bytes]) -> None:
+def test_any_bytes_are_accepted_or_malformed(pieces: list[bytes]) -> None:
     end = Yamux(initiator=False)
     end.open()
     for piece in pieces:
@@ -205,7 +205,7 @@ FLAGS = st.integers(0, 15)
 @seed(2)
 @examples(125, as_written=500)
 @given(st.lists(st.tuples(KINDS, FLAGS, st.integers(0, 5), st.integers(0, 30)), max_size=30))
-def test_any_frames_are_taken_or_malformed(frames: list[tuple[int, int, int, int]]) -> None:
+def test_any_frames_are_accepted_or_malformed(frames: list[tuple[int, int, int, int]]) -> None:
     end = Yamux(initiator=False)
     streams = [end.open(), end.open()]
     for kind, flags, stream_id, length in frames:

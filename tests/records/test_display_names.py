@@ -1,4 +1,4 @@
-"""Peers say how they want to be called, and nobody else can."""
+"""Only a peer itself can set its display name."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ def name_of(lists: ListStore, peer: KeyPair) -> str | None:
     return None if found is None else found.says
 
 
-def test_the_last_name_counts_and_who_wants_can_be_left_out() -> None:
+def test_newest_name_wins_and_an_empty_name_opts_out() -> None:
     lists = ListStore()
     assert name_of(lists, ANN) is None
     lists.add(choose(ANN, "Ann of Ghent", WALL_MS + 1))
@@ -30,7 +30,7 @@ def test_the_last_name_counts_and_who_wants_can_be_left_out() -> None:
     assert name_of(lists, BOB) is None
 
 
-def test_nobody_names_somebody_else() -> None:
+def test_name_signed_by_another_peer_is_forged() -> None:
     signed = choose(ANN, "Ann", WALL_MS)
     signed.signatures[0].CopyFrom(service.sign(signed.payload, BOB))
     with pytest.raises(ForgedError):
@@ -38,6 +38,6 @@ def test_nobody_names_somebody_else() -> None:
 
 
 @pytest.mark.parametrize("name", ["x" * 65, "two\nlines", "\x1b[2J"])
-def test_what_is_no_name(name: str) -> None:
+def test_invalid_name_is_refused(name: str) -> None:
     with pytest.raises(UsageError, match="printable"):
         choose(ANN, name, WALL_MS)

@@ -30,7 +30,7 @@ def test_a_key_is_the_multihash_of_its_path() -> None:
     assert name_key("digits") == record_key("/p2pnet/name/digits")
 
 
-def test_a_position_is_the_sha_256_of_what_travels() -> None:
+def test_position_is_the_sha256_of_the_wire_key() -> None:
     peer_id = keypair(1).peer_id
     expected = int.from_bytes(hashlib.sha256(peer_id_bytes(peer_id)).digest(), "big")
     assert peer_position(peer_id) == position(peer_id_bytes(peer_id)) == expected
@@ -44,7 +44,7 @@ def test_common_prefix(a: int, b: int, bits: int) -> None:
     assert common_prefix_bits(a, b) == bits
 
 
-def test_a_cid_is_what_stock_tools_make_and_take() -> None:
+def test_cids_match_those_of_stock_tools() -> None:
     key = record_key("/p2pnet/ab/fc1")
     text = cid_of(key)
     assert text == cid.make_cid(1, "raw", key).encode("base32").decode()
@@ -58,6 +58,6 @@ def test_a_cid_is_what_stock_tools_make_and_take() -> None:
 @pytest.mark.parametrize(
     "text", ["", "b", "bafk", "Qm", "Qm0", "zb2rhe", "bbbbbbbb!", "digits/fc1", "b" + "a" * 500]
 )
-def test_what_is_no_cid_is_the_users_mistake(text: str) -> None:
+def test_invalid_cid_is_a_usage_error(text: str) -> None:
     with pytest.raises(UsageError, match="CID"):
         key_of_cid(text)

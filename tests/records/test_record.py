@@ -1,4 +1,4 @@
-"""What makes a record valid, and what does not; merging; arbitrary bytes."""
+"""Validating and merging DHT records, including arbitrary bytes."""
 
 from __future__ import annotations
 
@@ -53,7 +53,7 @@ NETWORK_ID = network_id_of(GRANT)
 def record(
     body: bytes, *, key: bytes = VNODE_KEY, kind: int = ALLOCATION, term: int = 1, ttl_s: int = 60
 ) -> common_pb2.Signed:
-    """The claimant's record of any body."""
+    """A record signed by the claimant, with any body."""
     return make_record(CLAIMANT, key, kind, term=term, sequence=1, ttl_s=ttl_s,
                        issued_at_ms=WALL_MS, body=body)  # fmt: skip
 
@@ -66,7 +66,7 @@ def by_hand(**fields: object) -> common_pb2.Signed:
     return CLAIMANT.sign(keys.RECORD, payload.SerializeToString(deterministic=True))
 
 
-def test_a_good_allocation_opens() -> None:
+def test_valid_allocation_opens() -> None:
     opened = open_record(allocation_record(term=3, sequence=7), VNODE_KEY, WALL_MS)
     assert (opened.author, opened.kind, opened.term, opened.sequence, opened.ttl_s) == (
         CLAIMANT.peer_id, ALLOCATION, 3, 7, 60)  # fmt: skip
@@ -76,14 +76,14 @@ def test_a_good_allocation_opens() -> None:
 
 
 @pytest.mark.parametrize("key", [name_key("digits"), network_key(NETWORK_ID)], ids=["name", "id"])
-def test_a_good_network_record_opens_under_its_name_and_its_id(key: bytes) -> None:
+def test_valid_network_record_opens_under_its_name_and_its_id(key: bytes) -> None:
     opened = open_record(network_record(GRANT, key=key), key, WALL_MS)
     assert isinstance(opened.content, records_pb2.NetworkRecord)
     assert opened.content.name == "digits"
 
 
 def damaged() -> common_pb2.Signed:
-    """A bit of the payload flipped."""
+    """One bit of the payload is flipped."""
     signed = allocation_record()
     payload = bytearray(signed.payload)
     payload[-1] ^= 1
@@ -93,30 +93,30 @@ def damaged() -> common_pb2.Signed:
 
 
 def by_another() -> common_pb2.Signed:
-    """A good payload under a stranger's signature: the author is then another."""
+    """A valid payload signed by another peer, which makes that peer the author."""
     return STRANGER.sign(keys.RECORD, allocation_record().payload)
 
 
 def other_domain() -> common_pb2.Signed:
-    """Signed by the author, for something else."""
+    """Signed by the author, but for another domain."""
     return CLAIMANT.sign(keys.ACCEPTANCE, allocation_record().payload)
 
 
 def granted_to_others() -> common_pb2.Signed:
-    """The owner grants somebody else."""
+    """The owner allows only another orchestrator."""
     grant = manifest(STRANGER.peer_id)
     return record(accepted(allocation(grant)), key=vnode_key(network_id_of(grant), "fc1"))
 
 
 def own_grant() -> common_pb2.Signed:
-    """A stranger's manifest that says it is the owner's."""
+    """Another peer's manifest that claims to be the owner's."""
     grant = manifest()
     fake = STRANGER.sign(keys.MANIFEST, grant.payload)
     return record(accepted(allocation(fake)))
 
 
 def other_manifest() -> common_pb2.Signed:
-    """Good in itself, but of another network than the allocation's."""
+    """A valid manifest of a different network than the allocation's."""
     other = manifest(owner=STRANGER)
     return record(accepted(allocation(other, network_id=NETWORK_ID)))
 
@@ -139,7 +139,7 @@ FORGED: dict[str, Callable[[], common_pb2.Signed]] = {
 
 
 @pytest.mark.parametrize("name", list(FORGED))
-def test_forged(name: str) -> None:
+def test_forged_record_is_refused(name: str) -> None:
     with pytest.raises(ForgedError):
         open_record(FORGED[name](), VNODE_KEY, WALL_MS)
 
@@ -154,7 +154,7 @@ def unusual_serialisation() -> common_pb2.Signed:
 
 
 def unusual_manifest() -> common_pb2.Signed:
-    """A manifest with a default written out: another network id for the same words."""
+    """A manifest that encodes a default value, giving the same content another network id."""
     grant = OWNER.sign(keys.MANIFEST, manifest().payload + b"\x30\x00")
     body = allocation(grant)
     return record(accepted(body), key=vnode_key(body.network_id, "fc1"))
@@ -189,14 +189,14 @@ def followed_by(*standbys: str) -> common_pb2.Signed:
     return record(accepted(body))
 
 
-def test_an_allocation_says_who_follows() -> None:
+def test_allocation_lists_its_other_replicas() -> None:
     opened = open_record(followed_by("one", "two"), VNODE_KEY, WALL_MS)
     assert isinstance(opened.content, records_pb2.Allocation)
     assert list(opened.content.standbys) == ["one", "two"]
 
 
 @pytest.mark.parametrize("name", list(MALFORMED))
-def test_malformed(name: str) -> None:
+def test_malformed_record_is_refused(name: str) -> None:
     signed = MALFORMED[name]()
     key = VNODE_KEY
     if name == "a VNode without a name":
@@ -205,7 +205,7 @@ def test_malformed(name: str) -> None:
         open_record(signed, key, WALL_MS)
 
 
-def test_a_manifest_written_in_another_way_is_refused() -> None:
+def test_non_canonical_manifest_is_refused() -> None:
     signed = unusual_manifest()
     key = records_pb2.Record.FromString(signed.payload).key
     with pytest.raises(MalformedError, match="canonical"):
@@ -238,7 +238,7 @@ def test_a_name_cannot_be_taken_with_another_names_manifest() -> None:
         open_record(signed, name_key("letters"), WALL_MS)
 
 
-def test_the_manifest() -> None:
+def test_manifest_validation() -> None:
     grant = manifest(CLAIMANT.peer_id)
     assert network_id_of(grant) == keys.sha256(grant.payload)[:16].hex()
     opened = open_manifest(grant)
@@ -255,7 +255,7 @@ def test_the_manifest() -> None:
 
 
 @pytest.mark.parametrize("wrong", [{"ttl_s": 0}, {"ttl_s": 86401}, {"body": bytes(16385)}])
-def test_we_make_no_record_that_others_would_refuse(wrong: dict[str, object]) -> None:
+def test_record_that_peers_would_refuse_cannot_be_created(wrong: dict[str, object]) -> None:
     fields: dict[str, object] = {"ttl_s": 60, "body": b"", "term": 1, "sequence": 1}
     with pytest.raises(ValueError, match="record"):
         make_record(CLAIMANT, VNODE_KEY, ALLOCATION, issued_at_ms=0, **fields | wrong)  # type: ignore[arg-type]
@@ -289,14 +289,16 @@ FAKES = st.builds(
 
 
 def as_values(records: list[OpenRecord]) -> list[tuple[object, ...]]:
-    """What counts of records."""
+    """The fields by which records are compared."""
     return [(r.author, r.rank, r.age_s) for r in records]
 
 
 @seed(3)
 @examples(50, as_written=200)
 @given(st.lists(FAKES, max_size=12), st.lists(FAKES, max_size=12), st.randoms())
-def test_merge_is_a_join(a: list[OpenRecord], b: list[OpenRecord], rng: random.Random) -> None:
+def test_merge_is_commutative_associative_and_idempotent(
+    a: list[OpenRecord], b: list[OpenRecord], rng: random.Random
+) -> None:
     both = merge([*a, *b])
     shuffled = [*a, *b]
     rng.shuffle(shuffled)
@@ -314,7 +316,7 @@ def test_a_merged_set_is_bounded() -> None:
     assert [r.sequence for r in merge(many)] == list(range(49, 49 - AUTHORS_MAX, -1))
 
 
-def test_a_set_survives_and_what_is_bad_in_it_is_left_out() -> None:
+def test_record_set_round_trips_without_its_invalid_records() -> None:
     good = dataclasses.replace(OPENED, age_s=12.5)
     expired = dataclasses.replace(
         open_record(allocation_record(claimant=STRANGER), VNODE_KEY, WALL_MS), age_s=60.0
@@ -340,12 +342,12 @@ def test_a_set_survives_and_what_is_bad_in_it_is_left_out() -> None:
     ],
     ids=["noise", "empty", "version", "authors", "size"],
 )
-def test_what_is_no_set(data: bytes) -> None:
+def test_invalid_record_set_is_malformed(data: bytes) -> None:
     with pytest.raises(MalformedError):
         parse_set(data)
 
 
-def test_a_set_that_would_be_too_long_is_cut_to_its_newest() -> None:
+def test_oversized_set_keeps_its_newest_records() -> None:
     long = [
         dataclasses.replace(
             fake(n, 1, n, 0, 0.0), signed=common_pb2.Signed(payload=bytes(16000 + n))
@@ -367,7 +369,7 @@ PAYLOAD = allocation_record().payload
         st.tuples(st.integers(0, len(PAYLOAD) - 1), st.integers(0, 255)), min_size=1, max_size=4
     )
 )
-def test_a_damaged_record_raises_what_it_may_even_if_its_author_signed_it(
+def test_damaged_but_signed_record_raises_only_remote_errors(
     changes: list[tuple[int, int]],
 ) -> None:
     payload = bytearray(PAYLOAD)

@@ -1,4 +1,4 @@
-"""Services: which manifests hold, m of n, and that the newest only ever moves on."""
+"""Service lists: validation, m-of-n signatures, and versions that never go back."""
 
 from __future__ import annotations
 
@@ -37,7 +37,7 @@ SERVICE_ID = service_id_of("club", 2, KEYS)
 
 
 def manifest(version: int = 1, **fields: object) -> records_pb2.ServiceManifest:
-    """Two of three have to sign."""
+    """A list that two of three governors must sign."""
     out = records_pb2.ServiceManifest(
         name="club",
         version=version,
@@ -58,13 +58,13 @@ def manifest(version: int = 1, **fields: object) -> records_pb2.ServiceManifest:
 def signed(
     by: Sequence[KeyPair] = (A, B), body: records_pb2.ServiceManifest | None = None
 ) -> records_pb2.SignedService:
-    """By these, in order."""
+    """The list with these governors' signatures, sorted."""
     payload = (body or manifest()).SerializeToString(deterministic=True)
     signatures = [core.sign(payload, governor) for governor in by]
     return records_pb2.SignedService(payload=payload, signatures=signatures)
 
 
-def test_a_manifest_that_two_of_three_signed_holds() -> None:
+def test_list_signed_by_two_of_three_is_valid() -> None:
     service = open_service(signed())
     assert service.service_id == SERVICE_ID
     assert (service.name, service.version, service.threshold) == ("club", 1, 2)
@@ -75,7 +75,7 @@ def test_a_manifest_that_two_of_three_signed_holds() -> None:
 
 
 @pytest.mark.parametrize("threshold", [1, 2, 3])
-def test_exactly_as_many_as_have_to_sign_are_enough(threshold: int) -> None:
+def test_exactly_the_threshold_of_signatures_suffices(threshold: int) -> None:
     body = manifest(threshold=threshold)
     for count in range(4):
         for by in itertools.combinations(GOVERNORS, count):
@@ -88,14 +88,14 @@ def test_exactly_as_many_as_have_to_sign_are_enough(threshold: int) -> None:
 
 
 def with_signature(signature: records_pb2.Signature) -> records_pb2.SignedService:
-    """In the place of B's."""
+    """Replaces B's signature."""
     out = signed((A,))
     out.signatures.append(signature)
     return out
 
 
 def tampered() -> records_pb2.SignedService:
-    """A network more than was signed."""
+    """Adds a network after signing."""
     out = signed()
     out.payload = manifest(networks=[LISTED, UNLISTED]).SerializeToString(deterministic=True)
     return out
@@ -110,7 +110,7 @@ def of_another_version() -> records_pb2.SignedService:
 
 
 def other_domain() -> records_pb2.SignedService:
-    """B signed these bytes, for something else."""
+    """B signed these bytes, but for another domain."""
     by_b = B.sign(keys.MANIFEST, signed().payload)
     return with_signature(
         records_pb2.Signature(public_key=by_b.public_key, signature=by_b.signature)
@@ -124,7 +124,7 @@ def borrowed() -> records_pb2.SignedService:
 
 
 def own_governors() -> records_pb2.SignedService:
-    """A stranger's list, with governors of its own: another service."""
+    """Another peer's list with its own governors, and therefore another service."""
     return signed((STRANGER,), manifest(governors=[STRANGER.public_key], threshold=1))
 
 
@@ -139,13 +139,13 @@ FORGED: list[Callable[[], records_pb2.SignedService]] = [
 @pytest.mark.parametrize("make", FORGED, ids=[
     "tampered", "of-another-version", "other-domain", "borrowed", "too-few", "no-governor", "none",
 ])  # fmt: skip
-def test_what_is_forged(make: Callable[[], records_pb2.SignedService]) -> None:
+def test_forged_list_is_refused(make: Callable[[], records_pb2.SignedService]) -> None:
     with pytest.raises(ForgedError):
         open_service(make())
 
 
 def too_long_payload() -> records_pb2.SignedService:
-    """Not to be parsed at all."""
+    """Too long to be parsed."""
     return records_pb2.SignedService(payload=bytes(core.PAYLOAD_BYTES_MAX + 1))
 
 
@@ -181,14 +181,14 @@ MALFORMED: dict[str, Callable[[], records_pb2.SignedService]] = {
 
 
 @pytest.mark.parametrize("make", MALFORMED.values(), ids=MALFORMED.keys())
-def test_what_is_malformed(make: Callable[[], records_pb2.SignedService]) -> None:
+def test_malformed_list_is_refused(make: Callable[[], records_pb2.SignedService]) -> None:
     with pytest.raises(MalformedError):
         open_service(make())
 
 
 def test_bytes_that_are_not_canonical_are_refused() -> None:
     payload = signed().payload
-    trailing = payload + b"\x10\x01"  # the version said twice: the last one counts
+    trailing = payload + b"\x10\x01"  # the version is encoded twice; the last one wins
     with pytest.raises(MalformedError, match="canonical"):
         open_draft(records_pb2.SignedService(payload=trailing))
     with pytest.raises(MalformedError):
@@ -216,7 +216,7 @@ def test_the_largest_service_fits_a_record() -> None:
 # The id
 
 
-def test_an_id_is_of_name_threshold_and_governors_alone() -> None:
+def test_id_depends_only_on_name_threshold_and_governors() -> None:
     assert open_service(signed(body=manifest(7, networks=[]))).service_id == SERVICE_ID
     others = {
         service_id_of("club", 2, KEYS[:2]),
@@ -228,13 +228,13 @@ def test_an_id_is_of_name_threshold_and_governors_alone() -> None:
     assert service_id_of("club", 2, KEYS[::-1]) == SERVICE_ID
 
 
-# Which one counts
+# Tracking the newest list
 
 
-def test_the_newest_counts_and_nothing_goes_back() -> None:
+def test_newest_version_wins_and_never_goes_back() -> None:
     newest = ServiceTracker(SERVICE_ID)
     assert newest.offer(signed()) is Verdict.NEW
-    assert newest.offer(signed((B, C))) is Verdict.SAME  # others of the governors, the same list
+    assert newest.offer(signed((B, C))) is Verdict.SAME  # the same list, signed by other governors
     assert newest.offer(signed(body=manifest(3, networks=[UNLISTED]))) is Verdict.NEW
     assert newest.offer(signed(body=manifest(2))) is Verdict.OLDER
     assert newest.offer(signed()) is Verdict.OLDER
@@ -242,7 +242,7 @@ def test_the_newest_counts_and_nothing_goes_back() -> None:
     assert newest.service.networks == (UNLISTED,)
 
 
-def test_two_lists_of_one_version_are_told_and_the_first_stays() -> None:
+def test_conflicting_lists_are_reported_and_the_first_is_kept() -> None:
     newest = ServiceTracker(SERVICE_ID)
     newest.offer(signed())
     assert newest.offer(signed((A, C), manifest(networks=[UNLISTED]))) is Verdict.TWIN
@@ -271,7 +271,7 @@ def test_governors_never_change(by: Sequence[KeyPair], fields: dict[str, object]
     assert newest.service.version == 1
 
 
-def test_what_is_forged_changes_nothing() -> None:
+def test_forged_list_changes_nothing() -> None:
     newest = ServiceTracker(SERVICE_ID)
     newest.offer(signed())
     with pytest.raises(ForgedError):
@@ -280,7 +280,7 @@ def test_what_is_forged_changes_nothing() -> None:
     assert newest.service.version == 1
 
 
-def test_what_a_peer_says_to_who_asks_for_a_network() -> None:
+def test_refusal_messages_for_unlisted_networks() -> None:
     newest = ServiceTracker(SERVICE_ID)
     assert SERVICE_ID in newest.serves(LISTED, OWNER.public_key)
     newest.offer(signed())
@@ -297,7 +297,7 @@ def test_what_a_peer_says_to_who_asks_for_a_network() -> None:
 @given(
     offered=st.lists(st.tuples(st.integers(1, 5), st.sampled_from([LISTED, UNLISTED])), max_size=12)
 )
-def test_in_whatever_order_they_come_versions_only_grow(offered: list[tuple[int, str]]) -> None:
+def test_versions_only_grow_in_any_arrival_order(offered: list[tuple[int, str]]) -> None:
     newest = ServiceTracker(SERVICE_ID)
     seen: dict[int, str] = {}
     last = 0
@@ -343,7 +343,7 @@ def record(
     term: int = 1,
     key: bytes = service_key(SERVICE_ID),
 ) -> common_pb2.Signed:
-    """Anybody may put it."""
+    """A DHT record with the list; any peer may publish one."""
     return make_record(
         author, key, SERVICE, term=term, sequence=1, ttl_s=60, issued_at_ms=WALL_MS,
         body=body.SerializeToString(deterministic=True),
@@ -354,7 +354,7 @@ def opened(signed_record: common_pb2.Signed) -> OpenRecord:
     return open_record(signed_record, service_key(SERVICE_ID), WALL_MS)
 
 
-def test_a_record_of_it_may_be_anybodys() -> None:
+def test_any_peer_may_author_the_record() -> None:
     content = opened(record(signed())).content
     assert isinstance(content, records_pb2.SignedService)
     assert open_service(content).service_id == SERVICE_ID
@@ -370,12 +370,12 @@ def test_a_record_of_it_may_be_anybodys() -> None:
     ],
     ids=["too-few", "epoch-not-its-version", "another-service", "another-key"],
 )
-def test_a_record_that_does_not_hold(make: Callable[[], common_pb2.Signed]) -> None:
+def test_invalid_service_record_is_refused(make: Callable[[], common_pb2.Signed]) -> None:
     with pytest.raises(ForgedError):
         opened(make())
 
 
-def test_old_copies_by_many_do_not_push_the_newest_out() -> None:
+def test_many_old_copies_do_not_evict_the_newest() -> None:
     old = [opened(record(signed(), author=keypair(n))) for n in range(AUTHORS_MAX + 8)]
     new = opened(record(signed(body=manifest(2)), term=2))
     shuffled = [*old, new]

@@ -1,4 +1,4 @@
-"""A port that neither accepts nor refuses connections, as in a network that is not ours."""
+"""A port that neither accepts nor refuses connections, like one in an unreachable network."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from contextlib import ExitStack, contextmanager
 
 @contextmanager
 def nowhere() -> Iterator[int]:
-    """On 127.0.0.1: its queue is full, so the kernel ignores whoever comes."""
+    """A port on 127.0.0.1 whose accept queue is full, so that the kernel drops new SYNs."""
     with ExitStack() as stack:
         full = stack.enter_context(socket.create_server(("127.0.0.1", 0), backlog=0))
         for _ in range(4):

@@ -21,7 +21,7 @@ OWNER, CLAIMANT, HOST, STRANGER = (keypair(-n) for n in range(1, 5))
 
 
 def manifest(*orchestrators: str, owner: KeyPair = OWNER, **fields: object) -> common_pb2.Signed:
-    """Granted to `orchestrators`, or to anybody where there are none."""
+    """A manifest that allows `orchestrators`, or any peer if there are none."""
     payload = records_pb2.Manifest(
         owner=owner.public_key,
         name="digits",
@@ -69,7 +69,7 @@ def allocation_record(
     vnode: str = "fc1",
     grant: common_pb2.Signed | None = None,
 ) -> common_pb2.Signed:
-    """A good record."""
+    """A valid allocation record."""
     grant = grant or manifest()
     body = allocation(grant, claimant=claimant, term=term, vnode=vnode)
     return make_record(
@@ -91,7 +91,7 @@ def network_record(
     author: KeyPair = CLAIMANT,
     **fields: object,
 ) -> common_pb2.Signed:
-    """A good record of network "digits", but for `fields` of its body."""
+    """A valid record of the network "digits", with `fields` overriding those of its body."""
     body = records_pb2.NetworkRecord(
         network_id=network_id_of(grant),
         name="digits",

@@ -1,4 +1,4 @@
-"""Charters: enough governors decide, others replace them by The Update Framework's rule."""
+"""Charters: m-of-n decisions, and rotating governors by The Update Framework's rule."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ RELEASE = Release(network_id=COPY, name="digits-40", step=40, model_digest="a" *
 
 @pytest.fixture
 def people() -> list[Person]:
-    """Two of these three decide."""
+    """Three governors, of whom two must sign."""
     charter = begun(ABC, 2)
     return [Person(name, charter) for name in ABC]
 
@@ -47,10 +47,10 @@ def test_two_of_three_decide(people: list[Person]) -> None:
     assert cleo.holds == ann.holds
     assert cleo.holds.networks == (NETWORK, COPY)
     assert cleo.holds.lists(COPY, b"")
-    assert [it.charter.why for it in cleo.lists.history(cleo.holds)] == ["it is good", ""]
+    assert [version.charter.why for version in cleo.lists.history(cleo.holds)] == ["it is good", ""]
 
 
-def test_signatures_given_apart_are_joined_by_who_meets_both(people: list[Person]) -> None:
+def test_separate_signatures_are_merged_by_a_peer_that_sees_both(people: list[Person]) -> None:
     ann, bob, cleo = people
     found = ann.proposes(LATER_MS, threshold=3)
     signed = ann.sees.find(found).signed
@@ -58,27 +58,28 @@ def test_signatures_given_apart_are_joined_by_who_meets_both(people: list[Person
     for person in (bob, cleo):  # neither knows of the other
         person.lists.add(signed)
         person.signs(found, LATER_MS)
-    assert bob.holds.threshold == cleo.holds.threshold == 2  # three must agree, as of now
+    assert bob.holds.threshold == cleo.holds.threshold == 2  # not decided: three must sign
     stranger.hears(bob.says())
     stranger.hears(cleo.says())
     assert stranger.holds.threshold == 3
 
 
 def test_the_new_governors_need_the_threshold_of_both(people: list[Person]) -> None:
-    """TUF, 5.3.4: a list that only the new ones, or only the old ones sign, changes nothing."""
+    """TUF, 5.3.4: a list signed only by the new or only by the old governors changes nothing."""
     dora, eve = keypair_of("dora"), keypair_of("eve")
     seen = Governed(people[0].lists, people[0].charter_id)
     changes = Changes(add=key_of("dora", "eve"), remove=key_of("bob", "cleo"))
     signed = seen.propose(people[0].key, changes, LATER_MS)
     for by in itertools.chain.from_iterable(
-        itertools.combinations([*(it.key for it in people[1:]), dora, eve], n) for n in range(5)
+        itertools.combinations([*(person.key for person in people[1:]), dora, eve], n)
+        for n in range(5)
     ):
-        given = [service.sign(signed.payload, it) for it in (people[0].key, *by)]
+        given = [service.sign(signed.payload, key) for key in (people[0].key, *by)]
         offered = SignedService(
-            payload=signed.payload, signatures=sorted(given, key=lambda it: it.public_key)
+            payload=signed.payload, signatures=sorted(given, key=lambda entry: entry.public_key)
         )
-        old = 1 + sum(it.peer_id not in (dora.peer_id, eve.peer_id) for it in by)
-        new = 1 + sum(it.peer_id in (dora.peer_id, eve.peer_id) for it in by)
+        old = 1 + sum(key.peer_id not in (dora.peer_id, eve.peer_id) for key in by)
+        new = 1 + sum(key.peer_id in (dora.peer_id, eve.peer_id) for key in by)
         follower = people[2].lists.newest(people[2].charter_id)
         if old >= 2 and new >= 2:
             assert follower.offer(offered) is Verdict.NEW
@@ -91,14 +92,14 @@ def test_the_new_governors_need_the_threshold_of_both(people: list[Person]) -> N
                 follower.offer(offered)
 
 
-def test_who_was_replaced_decides_nothing_any_more(people: list[Person]) -> None:
+def test_replaced_governors_cannot_decide(people: list[Person]) -> None:
     ann, bob, cleo = people
     dora, newcomer = Person("dora", begun(ABC, 2)), Person("eve", begun(ABC, 2))
     found = ann.proposes(LATER_MS, add=key_of("dora"), remove=key_of("cleo"))
     meet(ann, bob, dora)
     bob.signs(found, LATER_MS)
     assert bob.holds.version == LATER_MS
-    # Later the keys of cleo and bob are stolen: enough of the governors until then.
+    # Later, cleo's and bob's keys are stolen, which meets the former threshold.
     thief = Person("cleo", begun(ABC, 2))
     stolen = thief.proposes(LATER_MS + 10 * DAY_MS, add=key_of("thief"), remove=key_of("ann"))
     signed = thief.sees.find(stolen).signed
@@ -109,15 +110,15 @@ def test_who_was_replaced_decides_nothing_any_more(people: list[Person]) -> None
         before = person.holds
         person.lists.add(signed)
         assert person.holds == before
-        assert person.sees.newest.clash is not None  # everybody sees that something is wrong
-    newcomer.hears(dora.says())  # it cannot know whose keys were stolen, but that some were
+        assert person.sees.newest.clash is not None  # every peer sees the conflict
+    newcomer.hears(dora.says())  # it sees that keys were stolen, but not whose
     assert newcomer.sees.newest.clash is not None
     cleo.hears(ann.says())
     with pytest.raises(UsageError, match="is not a governor's"):
         cleo.proposes(LATER_MS + 11 * DAY_MS, threshold=1)
 
 
-def test_governors_who_come_back_begin_anew(people: list[Person]) -> None:
+def test_returning_governors_get_a_new_id(people: list[Person]) -> None:
     ann, bob, _ = people
     away = ann.proposes(LATER_MS, remove=key_of("cleo"))
     meet(ann, bob)
@@ -127,7 +128,7 @@ def test_governors_who_come_back_begin_anew(people: list[Person]) -> None:
     for person in people[::2]:
         person.signs(back, LATER_MS + 5)
     meet(*people)
-    assert [len(it.holds.governors) for it in people] == [3, 3, 3]
+    assert [len(person.holds.governors) for person in people] == [3, 3, 3]
     assert people[0].holds.service_id != people[0].charter_id
     assert len(ann.lists.history(ann.holds)) == 3
 
@@ -147,7 +148,7 @@ def test_a_proposal_lapses(people: list[Person]) -> None:
         bob.signs(found, late_ms)
 
 
-def test_something_else_was_decided(people: list[Person]) -> None:
+def test_proposal_is_overtaken_by_another_decision(people: list[Person]) -> None:
     ann, bob, cleo = people
     first, second = (
         ann.proposes(LATER_MS, threshold=3),
@@ -176,7 +177,7 @@ def test_an_objection_is_seen_and_enough_of_them_reject(people: list[Person]) ->
         ann.objects(found, "I was wrong")
 
 
-def test_who_signs_after_all_is_not_against_it(people: list[Person]) -> None:
+def test_signature_overrides_the_signers_objection(people: list[Person]) -> None:
     ann, bob, cleo = people
     found = ann.proposes(LATER_MS, add=key_of("dora"), threshold=3)
     meet(*people)
@@ -186,7 +187,7 @@ def test_who_signs_after_all_is_not_against_it(people: list[Person]) -> None:
     assert cleo.sees.find(found).objections == {}
 
 
-def test_two_lists_of_one_time_are_noticed_and_replaced(people: list[Person]) -> None:
+def test_lists_with_the_same_version_are_noticed_and_replaced(people: list[Person]) -> None:
     ann, bob, cleo = people
     ones = [
         ann.proposes(LATER_MS, datasets=(DATA,)), cleo.proposes(LATER_MS, networks=(NETWORK,)),
@@ -196,7 +197,7 @@ def test_two_lists_of_one_time_are_noticed_and_replaced(people: list[Person]) ->
     bob.lists.add(cleo.sees.find(ones[1]).signed)
     with pytest.raises(UsageError, match="something else was decided"):
         bob.signs(ones[1], LATER_MS)
-    liar = Person("bob", begun(ABC, 2))  # the same governor, who signs both
+    liar = Person("bob", begun(ABC, 2))  # the same governor, signing both
     liar.lists.add(cleo.sees.find(ones[1]).signed)
     liar.signs(ones[1], LATER_MS)
     meet(liar, cleo)
@@ -208,14 +209,14 @@ def test_two_lists_of_one_time_are_noticed_and_replaced(people: list[Person]) ->
         assert len(person.sees.standing) == 2
     found = ann.proposes(LATER_MS + 1, networks=(COPY,))
     meet(ann, cleo)
-    cleo.signs(found, LATER_MS + 1)  # it follows one of the two
+    cleo.signs(found, LATER_MS + 1)  # it succeeds one of the two
     meet(ann, cleo)
     assert ann.holds == cleo.holds
     assert ann.sees.newest.clash is None
 
 
 @pytest.mark.parametrize("order", range(6))
-def test_copies_are_joined_alike_in_any_order(people: list[Person], order: int) -> None:
+def test_copies_merge_identically_in_any_order(people: list[Person], order: int) -> None:
     ann, bob, cleo = people
     found = ann.proposes(LATER_MS, threshold=3)
     copies = [ann.sees.find(found).signed]
@@ -223,7 +224,7 @@ def test_copies_are_joined_alike_in_any_order(people: list[Person], order: int) 
         person.lists.add(copies[0])
     cleo.objects(found, "no")
     bob.signs(found, LATER_MS)
-    copies += [it.sees.find(found).signed for it in (bob, cleo)]
+    copies += [person.sees.find(found).signed for person in (bob, cleo)]
     one, two, three = list(itertools.permutations(copies))[order]
     whole = proposals.joined(proposals.joined(one, two), three)
     assert whole == proposals.joined(three, proposals.joined(two, one))
@@ -241,7 +242,7 @@ def test_one_governor_cannot_fill_the_board(people: list[Person]) -> None:
     assert ann.stage(found, LATER_MS) is Stage.OPEN
 
 
-def test_lists_that_a_stranger_makes_are_of_another_charter(people: list[Person]) -> None:
+def test_outsiders_list_belongs_to_another_charter(people: list[Person]) -> None:
     other = begun(("eve", "ann", "bob"), 1)  # it names two of them
     before = people[0].holds
     people[0].lists.add(other)
@@ -249,7 +250,7 @@ def test_lists_that_a_stranger_makes_are_of_another_charter(people: list[Person]
     assert people[0].lists.newest(people[0].charter_id).offer(other) is Verdict.FOREIGN
 
 
-def test_a_proposal_of_the_future_is_not_signed(people: list[Person]) -> None:
+def test_proposal_from_the_future_is_not_signed(people: list[Person]) -> None:
     ann, bob, _ = people
     found = ann.proposes(START_MS + 10_000 * DAY_MS, threshold=3)
     meet(ann, bob)
@@ -257,7 +258,7 @@ def test_a_proposal_of_the_future_is_not_signed(people: list[Person]) -> None:
         bob.signs(found, LATER_MS)
 
 
-def test_a_fork_names_what_it_left(people: list[Person]) -> None:
+def test_fork_names_its_origin(people: list[Person]) -> None:
     ann = people[0]
     digest = charters.keys.sha256(ann.holds.payload)
     origin = Origin(charter_id=ann.charter_id, network_id=NETWORK, step=40)
@@ -267,11 +268,11 @@ def test_a_fork_names_what_it_left(people: list[Person]) -> None:
     ann.lists.add(signed)
     fork = ann.lists.newest(open_service(signed).service_id).service
     assert fork is not None
-    assert [it.name for it in ann.lists.history(fork)] == ["other club", "club"]
+    assert [version.name for version in ann.lists.history(fork)] == ["other club", "club"]
 
 
 def changed(change: Callable[[ServiceManifest], object]) -> ServiceManifest:
-    """A list that is wrong in one way."""
+    """A list with one invalid field."""
     manifest = charters.following(
         begun(ABC, 2).payload, Changes(add=key_of("dora")), proposer=key_of("ann")[0],
         now_ms=LATER_MS,
@@ -282,35 +283,40 @@ def changed(change: Callable[[ServiceManifest], object]) -> ServiceManifest:
 
 
 BAD: list[tuple[Callable[[ServiceManifest], object], str]] = [
-    (lambda it: setattr(it, "version", 5), "not the time"),
-    (lambda it: setattr(it.charter, "begun_at_ms", 0), "invalid start time"),
-    (lambda it: setattr(it.charter, "begun_at_ms", START_MS), "begin with their first list"),
-    (lambda it: setattr(it.charter, "previous", b"short"), "previous list"),
-    (lambda it: setattr(it.charter, "proposer", bytes(32)), "not proposed"),
-    (lambda it: setattr(it.charter, "lapses_at_ms", LATER_MS), "lapses"),
-    (lambda it: setattr(it.charter, "lapses_at_ms", LATER_MS * 2), "lapses"),
-    (lambda it: setattr(it.charter, "why", "x" * 201), "reason"),
-    (lambda it: setattr(it.charter, "release_key", b"key"), "P-256"),
-    (lambda it: setattr(it.charter, "train", "everybody"), "access: train"),
-    (lambda it: it.charter.datasets.extend(["b" * 32, "a" * 32]), "sorted"),
-    (lambda it: it.charter.datasets.append("digits"), "network id"),
-    (lambda it: it.charter.release.CopyFrom(Release(name="x")), "network id"),
-    (lambda it: setattr(it.charter.before, "threshold", 9), "previous threshold"),
-    (lambda it: it.charter.before.keys.append(bytes(32)), "sorted and unique"),
-    (lambda it: it.charter.before.ClearField("keys"), "previous threshold"),
-    (lambda it: setattr(it.charter.before, "begun_at_ms", LATER_MS), "must start after"),
-    (lambda it: it.charter.origin.CopyFrom(Origin(network_id=NETWORK)), "only the first list"),
-    (lambda it: it.owners.extend(bytes([9]) * 32 for _ in range(400)), "at most 12 KiB|sorted|64"),
+    (lambda bad: setattr(bad, "version", 5), "not the time"),
+    (lambda bad: setattr(bad.charter, "begun_at_ms", 0), "invalid start time"),
+    (lambda bad: setattr(bad.charter, "begun_at_ms", START_MS), "begin with their first list"),
+    (lambda bad: setattr(bad.charter, "previous", b"short"), "previous list"),
+    (lambda bad: setattr(bad.charter, "proposer", bytes(32)), "not proposed"),
+    (lambda bad: setattr(bad.charter, "lapses_at_ms", LATER_MS), "lapses"),
+    (lambda bad: setattr(bad.charter, "lapses_at_ms", LATER_MS * 2), "lapses"),
+    (lambda bad: setattr(bad.charter, "why", "x" * 201), "reason"),
+    (lambda bad: setattr(bad.charter, "release_key", b"key"), "P-256"),
+    (lambda bad: setattr(bad.charter, "train", "everybody"), "access: train"),
+    (lambda bad: bad.charter.datasets.extend(["b" * 32, "a" * 32]), "sorted"),
+    (lambda bad: bad.charter.datasets.append("digits"), "network id"),
+    (lambda bad: bad.charter.release.CopyFrom(Release(name="x")), "network id"),
+    (lambda bad: setattr(bad.charter.before, "threshold", 9), "previous threshold"),
+    (lambda bad: bad.charter.before.keys.append(bytes(32)), "sorted and unique"),
+    (lambda bad: bad.charter.before.ClearField("keys"), "previous threshold"),
+    (lambda bad: setattr(bad.charter.before, "begun_at_ms", LATER_MS), "must start after"),
+    (lambda bad: bad.charter.origin.CopyFrom(Origin(network_id=NETWORK)), "only the first list"),
+    (
+        lambda bad: bad.owners.extend(bytes([9]) * 32 for _ in range(400)),
+        "at most 12 KiB|sorted|64",
+    ),
 ]
 
 
 @pytest.mark.parametrize(("change", "said"), BAD, ids=[said for _, said in BAD])
-def test_what_no_charter_says(change: Callable[[ServiceManifest], object], said: str) -> None:
+def test_invalid_charter_is_malformed(
+    change: Callable[[ServiceManifest], object], said: str
+) -> None:
     with pytest.raises(MalformedError, match=said):
         service.check_manifest(changed(change))
 
 
-def test_what_is_forged_on_a_board(people: list[Person]) -> None:
+def test_forged_proposal_is_refused(people: list[Person]) -> None:
     ann, bob, _ = people
     found = ann.proposes(LATER_MS, threshold=3)
     signed = ann.sees.find(found).signed
@@ -326,7 +332,7 @@ def test_what_is_forged_on_a_board(people: list[Person]) -> None:
             bob.lists.add(offered)
 
 
-def test_nothing_but_changes_can_be_proposed(people: list[Person]) -> None:
+def test_proposal_must_change_something(people: list[Person]) -> None:
     with pytest.raises(UsageError, match="changes nothing"):
         people[0].proposes(LATER_MS, threshold=2)
     with pytest.raises(UsageError, match="threshold is 4"):
@@ -335,7 +341,7 @@ def test_nothing_but_changes_can_be_proposed(people: list[Person]) -> None:
         Governed(ListStore(), "f" * 32).propose(people[0].key, Changes(threshold=1), LATER_MS)
 
 
-def test_what_would_change_stands_beside_what_is(people: list[Person]) -> None:
+def test_differences_show_old_and_new_values(people: list[Person]) -> None:
     ann = people[0]
     found = ann.proposes(LATER_MS, threshold=3, access={"train": "owner"})
     payload = ann.sees.find(found).payload
@@ -358,7 +364,7 @@ def test_the_largest_charter_fits_into_a_record() -> None:
     assert signed.ByteSize() < service.SIGNED_BYTES_MAX
 
 
-def test_lists_are_followed_whatever_order_they_come_in(people: list[Person]) -> None:
+def test_lists_are_followed_in_any_arrival_order(people: list[Person]) -> None:
     ann, bob, _ = people
     for n, change in enumerate([
         {"add": key_of("dora")}, {"datasets": (DATA,)}, {"remove": key_of("cleo")},

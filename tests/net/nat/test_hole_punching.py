@@ -1,6 +1,6 @@
-"""Connections to peers that nobody can dial, on loopback, where a peer can only dial back.
+"""Direct connections to peers that cannot be dialled, on loopback, which only allows reversal.
 
-For both to dial at the same moment takes routers: see `cluster/test_homes.py`.
+Hole punching needs real NATs; see `cluster/test_homes.py`.
 """
 
 from __future__ import annotations
@@ -37,7 +37,7 @@ async def echo(stream: trio.SocketStream) -> None:
 
 
 class World:
-    """A caller and a peer that know each other, and two members that see both from outside."""
+    """A caller and a peer that know each other, and two members that reflect their addresses."""
 
     def __init__(self, nursery: trio.Nursery, networks: list[Libp2pNetwork], port: int) -> None:
         self.nursery = nursery
@@ -72,17 +72,17 @@ async def world() -> AsyncIterator[World]:
 
 @pytest.fixture
 def outside(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Loopback counts as outside."""
+    """Makes loopback count as a public address."""
     monkeypatch.setattr(hole_punching, "_is_public", lambda host: host == "127.0.0.1")
 
 
 async def test_bytes_pass_as_if_the_peer_had_been_dialled() -> None:
-    async with world() as it:
-        it.direct = True
-        stream, how = await it.meet()
+    async with world() as setup:
+        setup.direct = True
+        stream, how = await setup.meet()
         assert how == CALLED_BACK
         async with stream:
-            it.nursery.start_soon(stream.send_all, DATA)
+            setup.nursery.start_soon(stream.send_all, DATA)
             got = b""
             while len(got) < len(DATA):
                 got += await stream.receive_some()
@@ -90,21 +90,21 @@ async def test_bytes_pass_as_if_the_peer_had_been_dialled() -> None:
 
 
 @pytest.mark.usefixtures("outside")
-async def test_why_two_machines_at_home_do_not_meet(monkeypatch: pytest.MonkeyPatch) -> None:
-    async with world() as it:
-        seen = iter(range(5000, 6000))  # as behind a router that maps each connection anew
+async def test_reasons_why_hole_punching_fails(monkeypatch: pytest.MonkeyPatch) -> None:
+    async with world() as setup:
+        seen = iter(range(5000, 6000))  # as behind a symmetric NAT
         monkeypatch.setattr(
             hole_punching, "of_socket", lambda host, port: of_socket(host, next(seen))
         )
         with pytest.raises(UnreachableError, match="another port"):
-            await it.meet()
-        it.mirrors.clear()
+            await setup.meet()
+        setup.mirrors.clear()
         with pytest.raises(UnreachableError, match="no member can report"):
-            await it.meet()
+            await setup.meet()
 
 
-async def test_strangers_cannot_have_us_dial_into_our_own_network() -> None:
-    async with world() as it:
+async def test_peers_cannot_make_us_dial_private_addresses() -> None:
+    async with world() as setup:
         for outside in (
             "/ip4/127.0.0.1/tcp/4001",
             "/ip4/192.168.1.1/tcp/8080",
@@ -112,58 +112,60 @@ async def test_strangers_cannot_have_us_dial_into_our_own_network() -> None:
             "/dns4/a.b/tcp/4001",
         ):
             request = reach_pb2.MeetRequest(id=b"i" * 16, outside=outside).SerializeToString()
-            before = it.home.offences(it.caller.peer_id)
+            before = setup.home.offences(setup.caller.peer_id)
             with pytest.raises(UnreachableError):
-                await it.caller.request(it.home.peer_id, MEET, request, timeout_s=5)
-            assert it.home.offences(it.caller.peer_id) == before + 1
+                await setup.caller.request(setup.home.peer_id, MEET, request, timeout_s=5)
+            assert setup.home.offences(setup.caller.peer_id) == before + 1
 
 
-async def test_a_peer_is_not_called_back_at_ports_of_the_system() -> None:
-    async with world() as it:
+async def test_privileged_ports_are_not_called_back() -> None:
+    async with world() as setup:
         request = reach_pb2.MeetRequest(id=b"i" * 16, addrs=["/ip4/127.0.0.1/tcp/22"])
         with pytest.raises(UnreachableError):
-            await it.caller.request(it.home.peer_id, MEET, request.SerializeToString(), timeout_s=5)
-        assert it.home.offences(it.caller.peer_id) == 1
+            await setup.caller.request(
+                setup.home.peer_id, MEET, request.SerializeToString(), timeout_s=5
+            )
+        assert setup.home.offences(setup.caller.peer_id) == 1
 
 
 @pytest.mark.parametrize(
     "where", ["ip4/127.0.0.2", "ip4/0.0.0.0", "ip6/::1", "ip6/::ffff:127.0.0.1", "dns4/localhost"]
 )
-async def test_nobody_is_called_back_on_this_very_machine(
-    where: str, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    async with world() as it:
-        monkeypatch.setattr(it.home, "own_addrs", lambda: ("/ip4/192.0.2.1/tcp/4001",))
+async def test_loopback_is_not_called_back(where: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    async with world() as setup:
+        monkeypatch.setattr(setup.home, "own_addrs", lambda: ("/ip4/192.0.2.1/tcp/4001",))
         request = reach_pb2.MeetRequest(id=b"i" * 16, addrs=[f"/{where}/tcp/4001"])
         with pytest.raises(UnreachableError):
-            await it.caller.request(it.home.peer_id, MEET, request.SerializeToString(), timeout_s=5)
-        assert it.home.offences(it.caller.peer_id) == 1
+            await setup.caller.request(
+                setup.home.peer_id, MEET, request.SerializeToString(), timeout_s=5
+            )
+        assert setup.home.offences(setup.caller.peer_id) == 1
 
 
-async def test_a_peer_serves_few_at_a_time(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_connections_per_peer_are_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(hole_punching, "PEER_SERVED_MAX", 1)
-    async with world() as it:
-        it.direct = True
-        stream, _ = await it.meet()
+    async with world() as setup:
+        setup.direct = True
+        stream, _ = await setup.meet()
         with pytest.raises(UnreachableError, match="limit of direct connections"):
-            await it.meet()
+            await setup.meet()
         await stream.aclose()
         with trio.fail_after(5):
-            while it.meetings[1].served:
+            while setup.meetings[1].served:
                 await trio.lowlevel.checkpoint()
-        stream, _ = await it.meet()
+        stream, _ = await setup.meet()
         await stream.aclose()
 
 
-async def test_whether_a_port_leads_here() -> None:
-    async with world() as it:
-        assert await it.meetings[0].leads_here(*it.caller.listening[0])
+async def test_port_is_checked_to_reach_a_node() -> None:
+    async with world() as setup:
+        assert await setup.meetings[0].leads_here(*setup.caller.listening[0])
         with socket.socket() as held:
             held.bind(("127.0.0.1", 0))  # nobody listens
-            assert not await it.meetings[0].leads_here(*held.getsockname())
+            assert not await setup.meetings[0].leads_here(*held.getsockname())
 
 
-async def test_a_connection_that_nobody_waits_for_is_closed() -> None:
-    async with world() as it, await trio.open_tcp_stream(*it.home.listening[0]) as stranger:
+async def test_unexpected_connection_is_closed() -> None:
+    async with world() as setup, await trio.open_tcp_stream(*setup.home.listening[0]) as stranger:
         await stranger.send_all(PLAIN + b"x" * 16)
         assert await stranger.receive_some() == b""

@@ -1,4 +1,4 @@
-"""What a node asks of its router, played here; `cluster/test_homes.py` has one that works."""
+"""Port mapping against a fake router. `cluster/test_homes.py` uses a real one."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ pytestmark = pytest.mark.runs_on("trio")
 HERE = "192.168.1.7"
 ADDRS = (f"/ip4/{HERE}/tcp/4001",)
 NONCE = bytes(range(12))
-# As miniupnpd answers to `ask_pcp(HERE, 4001, 4001, LEASE_S, NONCE)`, and to NAT-PMP.
+# miniupnpd's replies to `ask_pcp(HERE, 4001, 4001, LEASE_S, NONCE)` and to NAT-PMP.
 PCP = bytes.fromhex(
     "02810000 00000e10 00000005 000000000000000000000000"
     "000102030405060708090a0b 06000000 0fa1 0fa2 00000000000000000000ffff0b000909"
@@ -35,7 +35,7 @@ def upnp_alone(addrs: tuple[str, ...] = ADDRS) -> Router:
 
 
 class Upnp:
-    """A router that others have asked before."""
+    """A fake UPnP router on which other machines already have mappings."""
 
     lanaddr = HERE
     host = "11.0.9.9"
@@ -76,7 +76,7 @@ def upnp(monkeypatch: pytest.MonkeyPatch) -> Any:
     return played
 
 
-async def test_ports_that_are_taken_are_passed_over_and_all_are_given_back(upnp: Any) -> None:
+async def test_taken_ports_are_skipped_and_all_mappings_are_released(upnp: Any) -> None:
     upnp.taken = frozenset({4001})
     router = upnp_alone()
     assert await router.map([4001, 4002]) == Mapped("11.0.9.9", (4002, 4003))
@@ -86,13 +86,13 @@ async def test_ports_that_are_taken_are_passed_over_and_all_are_given_back(upnp:
     assert upnp.mapped == {}
 
 
-async def test_a_router_that_knows_no_end_of_a_mapping(upnp: Any) -> None:
+async def test_router_that_supports_only_permanent_leases(upnp: Any) -> None:
     upnp.only_permanent = True
     await upnp_alone().map([4001])
     assert upnp.mapped == {4001: (4001, 0)}
 
 
-async def test_why_there_is_no_mapping(upnp: Any) -> None:
+async def test_reasons_why_mapping_fails(upnp: Any) -> None:
     with pytest.raises(UnreachableError, match="not behind a router"):
         await upnp_alone(("/ip4/127.0.0.1/tcp/4001",)).map([4001])
     upnp.taken = frozenset(range(5000))
@@ -103,7 +103,7 @@ async def test_why_there_is_no_mapping(upnp: Any) -> None:
         await upnp_alone().map([4001])
 
 
-async def test_answers_of_pcp_and_nat_pmp_are_read() -> None:
+async def test_pcp_and_nat_pmp_replies_are_parsed() -> None:
     assert len(requests.ask_pcp(HERE, 4001, 4001, LEASE_S, NONCE)) == 60
     assert requests.read_pcp(PCP, 4001, NONCE) == requests.Port(4002, "11.0.9.9", LEASE_S)
     assert requests.read_pmp(PMP, 4001) == requests.Port(4002, lease_s=LEASE_S)
@@ -132,9 +132,9 @@ async def test_only_the_default_gateway_of_a_home_network_is_asked() -> None:
         assert requests.default_router(head + route("00000000", outside, 0)) == ""
 
 
-async def test_a_restarted_node_goes_on_with_its_ports() -> None:
-    """A router (RFC 6887, section 11.3) refuses who comes with another nonce for them."""
-    here = "127.0.53.51"  # of nobody else
+async def test_restarted_node_keeps_its_mappings() -> None:
+    """A router refuses a request for them with another nonce (RFC 6887, section 11.3)."""
+    here = "127.0.53.51"  # an address that no other test uses
     owners: dict[bytes, bytes] = {}
 
     async def router(udp: trio.socket.SocketType) -> None:
@@ -150,7 +150,7 @@ async def test_a_restarted_node_goes_on_with_its_ports() -> None:
         with trio.socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as udp:
             await udp.bind((here, requests.PORT))
             nursery.start_soon(router, udp)
-            for _ in range(2):  # the second one is the node after it was killed
+            for _ in range(2):  # the second run is the node after it was killed
                 node = Router(lambda: ADDRS, PcpClient(lambda: here, secret=b"node"))
                 mapped = await node.map([4001, 4002])
                 assert (mapped, mapped.lease_s) == (Mapped("11.0.9.9", (4001, 4002)), 600)

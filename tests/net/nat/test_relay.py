@@ -63,11 +63,11 @@ async def test_a_caller_reaches_a_peer_through_a_relay() -> None:
         assert got == data
         async with open_network(key("caller"), listen=()) as caller_too:
             addr = f"/ip4/{way.host}/tcp/{way.ports[1]}"
-            await caller_too.connect(other.peer_id, [addr], timeout_s=5)  # whose key is checked
+            await caller_too.connect(other.peer_id, [addr], timeout_s=5)  # its key is verified
             assert caller_too.connected() == (other.peer_id,)
 
 
-async def test_a_tunnel_needs_no_port_but_the_relays_own() -> None:
+async def test_tunnel_needs_only_the_relays_own_port() -> None:
     async with peers() as (one, other, nursery):
         Relay(one, nursery, Pace(RATE))
         here = await nursery.start(trio.serve_tcp, echo, 0)
@@ -107,7 +107,7 @@ async def test_a_tunnel_leads_only_to_relayed_listeners(head: str, answer: bytes
 
 
 @pytest.mark.parametrize("fails", ["never", "reading", "writing"])
-async def test_all_bytes_pass_also_where_linux_does_not_do_it(
+async def test_all_bytes_pass_when_splice_fails(
     fails: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     splice, calls = os.splice, 0
@@ -122,7 +122,7 @@ async def test_all_bytes_pass_also_where_linux_does_not_do_it(
     monkeypatch.setattr(os, "splice", unwilling)
     data = bytes(range(256)) * 16384
     pairs = [trio.socket.socketpair() for _ in range(2)]
-    (one, here), (there, other) = ([trio.SocketStream(it) for it in pair] for pair in pairs)
+    (one, here), (there, other) = ([trio.SocketStream(end) for end in pair] for pair in pairs)
     async with one, here, there, other, trio.open_nursery() as nursery:
         nursery.start_soon(relay.join, here, there)
         nursery.start_soon(one.send_all, data)
@@ -134,7 +134,7 @@ async def test_all_bytes_pass_also_where_linux_does_not_do_it(
         nursery.cancel_scope.cancel()
 
 
-async def test_a_relay_may_refuse_and_takes_its_ports_back() -> None:
+async def test_relay_may_refuse_and_releases_its_ports() -> None:
     async with peers() as (one, other, nursery):
         why = ["it is busy"]
         lending = Relay(one, nursery, Pace(RATE), lambda: why[0])
@@ -154,7 +154,7 @@ async def test_a_relay_may_refuse_and_takes_its_ports_back() -> None:
             await trio.open_tcp_stream(way.host, way.ports[0])
 
 
-async def test_strangers_cannot_take_callers(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_other_peers_cannot_pick_up_callers(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(relay, "MEET_S", 0.2)
     async with peers() as (one, other, nursery):
         Relay(one, nursery, Pace(RATE))
@@ -167,7 +167,7 @@ async def test_strangers_cannot_take_callers(monkeypatch: pytest.MonkeyPatch) ->
             assert await silent.receive_some() == b""
 
 
-async def test_no_more_passes_than_is_lent() -> None:
+async def test_relay_enforces_its_bandwidth_limit() -> None:
     pace = Pace(1000.0)
     began = trio.current_time()
     for _ in range(3):

@@ -1,4 +1,4 @@
-"""Caller sessions: who is let in, who is not, and that the tables stay bounded."""
+"""Caller sessions: who is authenticated, who is refused, and that the tables stay bounded."""
 
 from __future__ import annotations
 
@@ -59,7 +59,7 @@ def test_a_caller_proves_further_keys() -> None:
     assert table.caller(b"u" * 32, 3.0) == ()
 
 
-def test_a_caller_shows_tickets_within_limits() -> None:
+def test_presented_tickets_are_bounded() -> None:
     table = SessionTable(DIGEST)
     shown = [bytes([number]) for number in range(TICKETS_MAX + 1)]
     shown[1] = b"x" * (TICKET_BYTES_MAX + 1)
@@ -71,17 +71,17 @@ def test_a_caller_shows_tickets_within_limits() -> None:
     table.check()
 
 
-def test_a_session_ends() -> None:
+def test_session_expires() -> None:
     table = SessionTable(DIGEST)
     let_in(table, ALICE, 0.0, TOKEN)
     assert table.caller(TOKEN, SESSION_LIFE_S - 0.001) == (ALICE.peer_id,)
     assert table.caller(TOKEN, SESSION_LIFE_S) == ()
     table.check()
-    assert table.caller(TOKEN, 0.0) == ()  # forgotten, not only old
+    assert table.caller(TOKEN, 0.0) == ()  # removed, not merely expired
 
 
 @pytest.mark.parametrize(("later_s", "good"), [(NONCE_LIFE_S - 0.001, True), (NONCE_LIFE_S, False)])
-def test_a_challenge_ends(later_s: float, good: bool) -> None:
+def test_challenge_expires(later_s: float, good: bool) -> None:
     table = SessionTable(DIGEST)
     proof = make_proof(ALICE, challenge(table, 5.0), DIGEST)
     if good:
@@ -100,7 +100,7 @@ def test_a_proof_replayed_is_refused() -> None:
     assert table.caller(b"u" * 32, 0.0) == ()
 
 
-def test_a_failed_proof_uses_its_challenge_up() -> None:
+def test_failed_proof_consumes_its_challenge() -> None:
     table = SessionTable(DIGEST)
     reply = challenge(table, 0.0)
     with pytest.raises(ForgedError):
@@ -150,13 +150,13 @@ def test_garbage_is_malformed() -> None:
     ("ours", "theirs", "chosen"),
     [((1, 1), (1, 1), 1), ((1, 3), (2, 5), 3), ((2, 5), (1, 3), 3), ((2, 2), (1, 9), 2)],
 )
-def test_the_highest_version_that_both_speak(
+def test_highest_common_version_is_chosen(
     ours: tuple[int, int], theirs: tuple[int, int], chosen: int
 ) -> None:
     assert choose_version(ours, version_range(theirs)) == chosen
 
 
-def test_no_version_in_common_says_both_ranges() -> None:
+def test_version_error_has_both_ranges() -> None:
     with pytest.raises(VersionError, match="one side speaks 1, the other 2 to 4: update the"):
         choose_version((1, 1), version_range((2, 4)))
     with pytest.raises(VersionError, match="one side speaks 1 to 2, the other 3 to 5"):
@@ -164,12 +164,12 @@ def test_no_version_in_common_says_both_ranges() -> None:
 
 
 @pytest.mark.parametrize("theirs", [(0, 0), (0, 1), (2, 1)])
-def test_versions_that_are_no_range(theirs: tuple[int, int]) -> None:
+def test_invalid_version_range_is_malformed(theirs: tuple[int, int]) -> None:
     with pytest.raises(MalformedError):
         choose_version((1, 1), version_range(theirs))
 
 
-def test_versions_are_checked_at_each_door() -> None:
+def test_versions_are_checked_at_each_step() -> None:
     table = SessionTable(DIGEST, (2, 3))
     with pytest.raises(VersionError):
         challenge(table, 0.0)
@@ -198,7 +198,7 @@ def test_a_flood_of_challenges_drops_the_oldest() -> None:
     table.open(make_proof(ALICE, replies[1], DIGEST), 0.0, TOKEN)
 
 
-def test_a_peer_that_opens_many_sessions_costs_only_its_own() -> None:
+def test_peer_that_opens_many_sessions_evicts_only_its_own() -> None:
     table = SessionTable(DIGEST, sessions_max=5, sessions_per_peer_max=3)
     let_in(table, BOB, 0.0, b"b" * 32)
     for i in range(20):
@@ -209,7 +209,7 @@ def test_a_peer_that_opens_many_sessions_costs_only_its_own() -> None:
 
 
 @pytest.mark.parametrize("seed", [1, 2, 3])
-def test_whatever_happens_the_table_is_sound(seed: int) -> None:
+def test_invariants_hold_for_any_sequence_of_calls(seed: int) -> None:
     rng = random.Random(seed)
     table = SessionTable(DIGEST, nonces_max=4, sessions_max=6, sessions_per_peer_max=2)
     peers = [KeyPair.from_seed(bytes([i]) * 32) for i in range(5)]

@@ -1,4 +1,4 @@
-"""The rates that a node lends hold for what it sends and receives, whoever has called."""
+"""A node's bandwidth limits apply to sending and receiving, whichever side made the call."""
 
 from __future__ import annotations
 
@@ -22,11 +22,11 @@ RATE = 1e6
 TAKES_S = MESSAGES * MESSAGE_BYTES / RATE - BURST_S
 
 
-def test_messages_wait_for_those_before_them() -> None:
+def test_messages_queue_behind_earlier_ones() -> None:
     rate = Rate(1e6)
     assert rate.pass_on(50_000, 10.0) == 0  # a burst
     assert rate.pass_on(1_000_000, 10.0) == pytest.approx(1.05 - BURST_S)
-    assert rate.pass_on(SMALL_BYTES, 10.0) == 0  # as a heartbeat
+    assert rate.pass_on(SMALL_BYTES, 10.0) == 0  # the size of a heartbeat
     assert rate.pass_on(90_000, 20.0) == 0
     assert Rate(math.inf).pass_on(1 << 30, 0.0) == 0
 

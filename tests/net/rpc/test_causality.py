@@ -1,4 +1,4 @@
-"""Timestamps on real gRPC calls: both ways, for streams and errors too, and harmless if wrong."""
+"""HLC timestamps on real gRPC calls: in both directions, on streams and errors, and if invalid."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ CERTIFICATE = make_certificate()
 
 
 class Unparsable(Causality):
-    """What goes out is no timestamp."""
+    """A clock that sends invalid timestamps."""
 
     def __init__(self, says: str) -> None:
         super().__init__()
@@ -106,7 +106,7 @@ async def open_stream(dialer: TcpDialer, contact: PeerContact) -> None:
 
 @pytest.mark.parametrize("way", [call, fail, open_stream])
 @pytest.mark.parametrize("we_are_behind", [True, False])
-async def test_both_sides_continue_after_each_other(
+async def test_both_clocks_advance_past_each_other(
     way: Callable[[TcpDialer, PeerContact], Awaitable[None]], we_are_behind: bool
 ) -> None:
     slow, fast = clock_at(NOW_MS - HOUR_MS), clock_at(NOW_MS + HOUR_MS)
@@ -120,21 +120,21 @@ async def test_both_sides_continue_after_each_other(
         assert ours.outgoing() > at_handler[0] > before
 
 
-async def test_a_stream_that_has_begun_has_told_both() -> None:
+async def test_opening_a_stream_advances_both_clocks() -> None:
     ours, theirs = clock_at(NOW_MS - HOUR_MS), clock_at(NOW_MS + HOUR_MS)
     before = theirs.outgoing()
 
     async with both(ours, theirs) as (dialer, contact):
         await dialer.call(contact, "Test/Ask", pb.Refusal(), pb.Refusal, timeout_s=LONG_S)
         now = [theirs.outgoing() for _ in range(9)][-1]
-        assert ours.outgoing() < now  # they go on by themselves
+        assert ours.outgoing() < now  # each clock continues independently
         await begin_stream(dialer, contact)
         assert ours.outgoing() > now > before
 
 
 @pytest.mark.parametrize("says", ["", "no timestamp", "ffffffffffff-ffff", "x" * 4000])
 @pytest.mark.parametrize("they", [True, False])
-async def test_what_is_no_timestamp_or_too_far_ahead_changes_nothing(says: str, they: bool) -> None:
+async def test_invalid_or_far_future_timestamp_changes_nothing(says: str, they: bool) -> None:
     honest, wrong = clock_at(NOW_MS), Unparsable(says)
     ours, theirs = (honest, wrong) if they else (wrong, honest)
 
@@ -145,7 +145,7 @@ async def test_what_is_no_timestamp_or_too_far_ahead_changes_nothing(says: str, 
 
 
 @pytest.mark.parametrize("we_have_one", [True, False])
-async def test_who_has_no_clock_is_served_as_ever(we_have_one: bool) -> None:
+async def test_caller_without_a_clock_is_served(we_have_one: bool) -> None:
     clock = clock_at(NOW_MS)
 
     async with both(*((clock, None) if we_have_one else (None, clock))) as (dialer, contact):
@@ -153,8 +153,8 @@ async def test_who_has_no_clock_is_served_as_ever(we_have_one: bool) -> None:
             await way(dialer, contact)
 
 
-async def test_a_stranger_drags_no_clock_along() -> None:
-    """Before a session is open nobody is known, and nobody's time is taken."""
+async def test_unauthenticated_caller_cannot_advance_the_clock() -> None:
+    """Timestamps are ignored until a session is open."""
     theirs = clock_at(NOW_MS)
 
     async with both(None, theirs) as (_, contact):

@@ -1,4 +1,4 @@
-"""The dialer on loopback: pins, versions, sessions lost, peers that die or fall silent."""
+"""The dialer on loopback: certificate pinning, versions, lost sessions, dead or silent peers."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ from p2pnet.v1 import common_pb2 as pb
 
 pytestmark = pytest.mark.runs_on("asyncio")
 
-LONG_S = 60.0  # a deadline that only a bug meets
+LONG_S = 60.0  # only reached if there is a bug
 FAST_S = LONG_S / 3  # what "fails fast" means: long before any deadline, however busy the machine
 HOST = KeyPair.from_seed(b"h" * 32)
 ALICE = KeyPair.from_seed(b"a" * 32)
@@ -127,7 +127,7 @@ async def test_a_wrong_pin_is_refused() -> None:
         assert await ask(dialer, contact) == ALICE.peer_id
 
 
-async def test_a_certificate_that_is_none() -> None:
+async def test_invalid_certificate_is_malformed() -> None:
     async with a_dialer() as dialer:
         with pytest.raises(MalformedError):
             await ask(dialer, PeerContact(HOST.peer_id, ("127.0.0.1:1",), b"x"))
@@ -147,7 +147,7 @@ async def test_a_newer_peer_speaks_our_version() -> None:
         assert await ask(dialer, contact) == ALICE.peer_id
 
 
-async def test_dead_targets_are_passed_over_quickly() -> None:
+async def test_dead_targets_are_skipped_quickly() -> None:
     async with a_dialer() as dialer:
         with free_port() as dead:
             async with serving() as contact:
@@ -157,12 +157,12 @@ async def test_dead_targets_are_passed_over_quickly() -> None:
                     assert await ask(dialer, contact) == ALICE.peer_id
 
 
-async def test_nobody_there_fails_fast_and_says_so() -> None:
+async def test_closed_port_fails_fast_with_a_reason() -> None:
     async with a_dialer() as dialer:
         with free_port() as dead:
             target = f"127.0.0.1:{dead}"
             contact = PeerContact(HOST.peer_id, (target,), CERTIFICATE.cert_der)
-            for _ in range(3):  # no back-off the second time, either
+            for _ in range(3):  # later attempts have no backoff either
                 async with asyncio.timeout(FAST_S):
                     with pytest.raises(UnreachableError, match=f"{target}: .*refused"):
                         await ask(dialer, contact)
@@ -185,8 +185,8 @@ async def test_a_silent_listener_costs_its_deadline_and_no_more() -> None:
                     await ask(dialer, contact, timeout_s=0.05)
 
 
-async def test_addresses_that_lead_nowhere_hold_no_call_up() -> None:
-    """As those of another network: nothing accepts, and nothing refuses."""
+async def test_black_holed_addresses_do_not_delay_a_call() -> None:
+    """Like addresses in another network, which neither accept nor refuse connections."""
     async with a_dialer(TcpDialer(ALICE, target_s=LONG_S)) as dialer, serving() as contact:
         with nowhere() as port:
             targets = (*[f"127.0.0.1:{port}"] * 5, *contact.targets)
@@ -194,7 +194,7 @@ async def test_addresses_that_lead_nowhere_hold_no_call_up() -> None:
             assert await ask(dialer, all_of_them, LONG_S / 2) == ALICE.peer_id
 
 
-async def test_callers_at_the_same_time_share_one_dial() -> None:
+async def test_concurrent_callers_share_one_dial() -> None:
     async with a_dialer() as dialer, serving() as contact:
         answers = await asyncio.gather(*(ask(dialer, contact) for _ in range(50)))
         assert answers == [ALICE.peer_id] * 50
@@ -205,8 +205,8 @@ async def from_there(request: pb.Refusal, caller: Caller) -> pb.Refusal:
     return pb.Refusal(host="there")
 
 
-class OneWay:
-    """A `RouteFinder` that knows one, and what it was told."""
+class OneRoute:
+    """A `RouteFinder` with one route, which records the route changes."""
 
     def __init__(self, target: str) -> None:
         self.uri = target_uri(target)
@@ -219,11 +219,11 @@ class OneWay:
         self.taken.put_nowait(how)
 
 
-async def test_calls_move_from_a_relay_to_a_better_way_and_back_if_that_breaks() -> None:
+async def test_calls_move_from_a_relay_to_a_direct_route_and_back_if_it_breaks() -> None:
     async with a_dialer() as dialer, serving(answer=from_there) as relay:
         contact = PeerContact(relay.peer_id, relay.targets, relay.certificate_der, relays=1)
         async with serving() as better:
-            ways = OneWay(better.targets[0])
+            ways = OneRoute(better.targets[0])
             dialer.use_route_finder(ways)
             async with dialer.stream(contact, "Test/Echo", pb.Refusal, timeout_s=LONG_S) as stream:
                 assert await ways.taken.get() == "better"
@@ -244,7 +244,7 @@ async def test_a_peer_with_another_address_is_dialled_there() -> None:
         assert dialer.links == 1
 
 
-async def test_one_caller_that_gives_up_does_not_break_the_dial_of_another() -> None:
+async def test_cancelled_caller_does_not_cancel_anothers_dial() -> None:
     async with a_dialer() as dialer, serving() as contact:
         first = asyncio.create_task(ask(dialer, contact))
         second = asyncio.create_task(ask(dialer, contact))
@@ -281,7 +281,7 @@ async def test_a_restarted_server_is_called_again_with_a_new_session() -> None:
 
 async def test_a_session_that_the_server_forgot_is_opened_again() -> None:
     async def flood(contact: PeerContact) -> None:
-        """Opens so many sessions as ALICE that the server forgets the ones before."""
+        """Opens enough sessions as ALICE that the server evicts the earlier ones."""
         for _ in range(SESSIONS_PER_PEER_MAX):
             other = TcpDialer(ALICE)
             await ask(other, contact)
@@ -298,7 +298,7 @@ async def test_a_session_that_the_server_forgot_is_opened_again() -> None:
         assert dialer.links == 1
 
 
-async def test_closing_ends_calls_under_way_and_refuses_later_ones() -> None:
+async def test_closing_ends_calls_in_progress_and_refuses_later_ones() -> None:
     async with a_dialer() as dialer, serving() as contact:
         entered = asyncio.Event()
 
@@ -324,7 +324,7 @@ async def test_closing_ends_calls_under_way_and_refuses_later_ones() -> None:
         ("node.example.org:443", "dns:node.example.org:443"),
     ],
 )
-def test_targets_become_names_that_grpc_knows(target: str, uri: str) -> None:
+def test_targets_become_grpc_uris(target: str, uri: str) -> None:
     assert target_uri(target) == uri
 
 
@@ -335,7 +335,7 @@ def test_targets_become_names_that_grpc_knows(target: str, uri: str) -> None:
         *("unix:/a:1", "xds:///x:1", "a" * 300 + ":1"),
     ],
 )
-def test_targets_that_are_none(target: str) -> None:
+def test_invalid_targets_are_malformed(target: str) -> None:
     with pytest.raises(MalformedError):
         target_uri(target)
 
@@ -398,7 +398,8 @@ async def test_a_stopped_server_costs_its_callers_their_deadline_and_its_channel
         async with a_dialer() as dialer:
             assert await ask(dialer, contact) == ALICE.peer_id
             os.kill(pid, signal.SIGSTOP)
-            # On the kept channel, which is dropped; then on a new one, still being dialled.
+            # First on the pooled channel, which is dropped; then on a new one that is still
+            # dialling.
             for dials_left in (0, 1):
                 began = time.monotonic()
                 with pytest.raises(UnreachableError, match="did not answer in time"):

@@ -1,4 +1,4 @@
-"""A program may fork while calls are under way, as torch's DataLoader does for its workers."""
+"""A program may fork during calls, as torch's DataLoader does for its workers."""
 
 from __future__ import annotations
 
@@ -43,7 +43,7 @@ thread.join()
 """
 
 
-def test_workers_are_forked_while_calls_are_under_way(tmp_path: Path) -> None:
+def test_workers_are_forked_during_calls(tmp_path: Path) -> None:
     env = {name: value for name, value in os.environ.items() if not name.startswith("GRPC_")}
     command = [sys.executable, "-c", FORKING, str(tmp_path / "s")]
     done = subprocess.run(command, env=env, capture_output=True, text=True, timeout=120)

@@ -1,4 +1,4 @@
-"""The gRPC door on loopback: who gets in, what errors become, and what survives."""
+"""The gRPC server on loopback: authentication, error statuses, and robustness."""
 
 from __future__ import annotations
 
@@ -47,7 +47,7 @@ from p2pnet.v1 import session_pb2, vnode_pb2
 
 pytestmark = pytest.mark.runs_on("asyncio")
 
-LONG_S = 20.0  # a deadline that only a bug meets
+LONG_S = 20.0  # only reached if there is a bug
 HOST = KeyPair.from_seed(b"h" * 32)
 ALICE = KeyPair.from_seed(b"a" * 32)
 CERTIFICATE = make_certificate()
@@ -117,7 +117,7 @@ class Bench:
         )
 
     async def raw(self, method: str, request: bytes, *, metadata: Any = ()) -> grpc.StatusCode:
-        """Calls as a stranger would who knows the certificate; the status it gets."""
+        """Calls without a session, knowing only the certificate; returns the status."""
         async with raw_channel(self.target, CERTIFICATE) as channel:
             call: Any = channel.unary_unary(f"/p2pnet.v1.{method}")
             try:
@@ -188,7 +188,7 @@ async def test_a_refusal_with_a_code_is_a_reply() -> None:
 
 
 @pytest.mark.runs_on("trio")
-async def test_a_handler_may_ask_the_trio_side() -> None:
+async def test_handler_may_call_into_trio() -> None:
     server, dialer = RpcServer(CERTIFICATE), TcpDialer(ALICE)
     with trio.fail_after(LONG_S):
         async with open_bridge() as bridge:
@@ -246,7 +246,7 @@ async def test_streams_of_each_shape() -> None:
 
 
 @pytest.mark.parametrize("size_bytes", [0, 128 << 10, 32 << 20])
-async def test_a_tensor_there_and_back(size_bytes: int) -> None:
+async def test_tensor_round_trip(size_bytes: int) -> None:
     async with a_bench() as bench:
         tensor = pb.Tensor(payload=bytes(size_bytes), shape=[size_bytes])
         reply = await bench.dialer.call(
@@ -255,13 +255,13 @@ async def test_a_tensor_there_and_back(size_bytes: int) -> None:
         assert reply == tensor
 
 
-async def test_a_thousand_calls_at_once() -> None:
+async def test_thousand_concurrent_calls() -> None:
     async with a_bench() as bench:
         replies = await asyncio.gather(*(bench.whoami(str(i)) for i in range(1000)))
         assert [reply.detail for reply in replies] == [str(i) for i in range(1000)]
 
 
-async def test_one_callers_calls_at_once_are_bounded() -> None:
+async def test_concurrent_calls_per_caller_are_bounded() -> None:
     async with a_bench(calls_per_peer_max=1) as bench:
         entered, release = asyncio.Event(), asyncio.Event()
 
@@ -284,7 +284,7 @@ async def test_one_callers_calls_at_once_are_bounded() -> None:
         await bench.whoami()
 
 
-async def test_strangers_are_refused() -> None:
+async def test_unauthenticated_callers_are_refused() -> None:
     async with a_bench() as bench:
         refused = grpc.StatusCode.UNAUTHENTICATED
         assert await bench.raw("Test/WhoAmI", b"") is refused
@@ -304,12 +304,12 @@ async def test_a_closed_swarm_serves_only_its_members() -> None:
         await bench.dialer.close()
         bench.dialer = TcpDialer(ALICE, also=[HOST])
         await bench.whoami()
-        members.clear()  # also in an open session
+        members.clear()  # this also ends an open session
         with pytest.raises(RefusedError, match="closed swarm"):
             await bench.whoami()
 
 
-async def test_an_open_stream_ends_when_its_caller_is_no_member_any_more() -> None:
+async def test_open_stream_ends_when_its_caller_is_expelled() -> None:
     members = {ALICE.peer_id: None}
     async with (
         a_bench(admits=members.__contains__) as bench,
@@ -323,7 +323,7 @@ async def test_an_open_stream_ends_when_its_caller_is_no_member_any_more() -> No
             await stream.read(timeout_s=LONG_S)
 
 
-async def test_a_caller_that_is_not_known_yet_shows_its_credential() -> None:
+async def test_unknown_caller_presents_its_credential() -> None:
     members: dict[str, None] = {}
 
     def refuses(peer_id: str, shown: Sequence[bytes]) -> str:
@@ -380,7 +380,7 @@ async def test_a_replayed_proof_and_one_for_another_server_are_refused() -> None
 
 
 @pytest.mark.parametrize("garbage", [b"\xff", b"\x0a\xff\xff"])
-async def test_bytes_that_are_no_message_are_an_invalid_argument(garbage: bytes) -> None:
+async def test_unparsable_request_is_an_invalid_argument(garbage: bytes) -> None:
     async with a_bench() as bench:
         assert await bench.raw("Session/Open", garbage) is grpc.StatusCode.INVALID_ARGUMENT
         await bench.whoami()
@@ -400,7 +400,7 @@ async def test_bytes_that_are_no_message_are_an_invalid_argument(garbage: bytes)
     ],
     ids=lambda value: type(value).__name__ if isinstance(value, Exception) else "",
 )
-async def test_what_a_handlers_error_is_to_a_peer(
+async def test_handler_errors_map_to_client_errors(
     error: Exception, kind: type[Exception], text: str, caplog: pytest.LogCaptureFixture
 ) -> None:
     with caplog.at_level(logging.ERROR):
@@ -412,11 +412,11 @@ async def test_what_a_handlers_error_is_to_a_peer(
                 )
             assert type(caught.value) is kind
             assert "secret" not in str(caught.value)
-            await bench.whoami()  # the server lives
+            await bench.whoami()  # the server still works
     assert ("KeyError" in caplog.text) == isinstance(error, KeyError)
 
 
-async def test_a_handler_that_makes_the_wrong_reply_is_our_own_fault() -> None:
+async def test_wrong_reply_type_is_an_internal_error() -> None:
     async def wrong(request: pb.Tensor, caller: Caller) -> pb.Refusal:
         return request  # type: ignore[return-value]
 
@@ -428,7 +428,7 @@ async def test_a_handler_that_makes_the_wrong_reply_is_our_own_fault() -> None:
             )
 
 
-async def test_an_error_in_a_stream_comes_after_what_was_sent() -> None:
+async def test_stream_error_arrives_after_the_earlier_replies() -> None:
     async with a_bench() as bench:
 
         async def one_then_fail(
@@ -450,7 +450,7 @@ async def test_an_error_in_a_stream_comes_after_what_was_sent() -> None:
                 await stream.read()
 
 
-async def test_why_a_stream_has_ended_is_heard_by_those_who_were_still_writing() -> None:
+async def test_writer_gets_the_reason_why_a_stream_ended() -> None:
     async def refuse(
         requests: AsyncIterator[pb.Refusal], caller: Caller
     ) -> AsyncGenerator[pb.Refusal, None]:
@@ -471,7 +471,7 @@ async def test_why_a_stream_has_ended_is_heard_by_those_who_were_still_writing()
     async with a_bench() as bench:
         method = method_for(refuse, timeout_s=LONG_S)
         bench.server.add("Late", {"Refuse": method})
-        for _ in range(20):  # in most of them a message is on its way when the end comes
+        for _ in range(20):  # in most runs a message is in flight when the stream ends
             await write_on(bench)
 
 
@@ -531,19 +531,19 @@ async def test_a_caller_that_leaves_a_stream_ends_its_handler() -> None:
 @pytest.mark.parametrize(
     "garbage", [b"GET / HTTP/1.1\r\n\r\n", bytes(4096), b"\x16\x03\x01\xff\xff"]
 )
-async def test_garbage_on_the_port_harms_nobody(garbage: bytes) -> None:
+async def test_garbage_on_the_port_is_harmless(garbage: bytes) -> None:
     async with a_bench() as bench:
         host, port = bench.target.split(":")
         for _ in range(5):
             reader, writer = await asyncio.open_connection(host, int(port))
             writer.write(garbage)
             writer.write_eof()
-            await reader.read()  # until the server hangs up
+            await reader.read()  # until the server closes the connection
             writer.close()
         await bench.whoami()
 
 
-async def test_a_taken_port_is_one_clear_sentence() -> None:
+async def test_taken_port_gives_a_clear_error() -> None:
     async with a_bench() as bench:
         second = RpcServer(CERTIFICATE)
         with pytest.raises(ResourceError, match=f"cannot listen on {bench.target}: the port"):
@@ -558,7 +558,7 @@ async def test_a_taken_port_is_one_clear_sentence() -> None:
             await third.stop(0)
 
 
-async def test_it_listens_on_every_host() -> None:
+async def test_server_listens_on_every_host() -> None:
     async with asyncio.timeout(LONG_S):
         server = RpcServer(CERTIFICATE)
         server.add("Test", methods())
@@ -587,15 +587,15 @@ async def on_unix(path: Path, extra: dict[str, Method]) -> AsyncIterator[Channel
 
 
 @pytest.mark.parametrize("name", ["a%2Fb", "a#b?c=d", 'it\'s "ours"', "é ü\n", ":b%"])
-async def test_any_name_is_one_of_a_socket(tmp_path: Path, name: str) -> None:
+async def test_socket_path_may_have_any_characters(tmp_path: Path, name: str) -> None:
     async with on_unix(tmp_path / name, {}) as channel:
         await channel.call("Test/WhoAmI", pb.Refusal(), pb.Refusal, timeout_s=LONG_S)
         assert os.listdir(tmp_path) == [name]
 
 
-async def test_the_control_socket_is_its_users_alone_and_needs_no_session(tmp_path: Path) -> None:
+async def test_control_socket_is_private_and_needs_no_session(tmp_path: Path) -> None:
     path = tmp_path / "control.sock"
-    for _ in range(2):  # a second start finds nothing in its way
+    for _ in range(2):  # a second start replaces the old socket
         async with on_unix(path, {}) as channel:
             assert stat.S_IMODE(path.stat().st_mode) == 0o600
             reply = await channel.call("Test/WhoAmI", pb.Refusal(), pb.Refusal, timeout_s=LONG_S)
@@ -635,7 +635,7 @@ async def test_no_node_on_the_socket(tmp_path: Path) -> None:
         await channel.call("Test/WhoAmI", pb.Refusal(), pb.Refusal, timeout_s=LONG_S)
 
 
-async def test_what_is_no_place_for_a_socket(tmp_path: Path) -> None:
+async def test_unusable_socket_path_is_reported(tmp_path: Path) -> None:
     with pytest.raises(ResourceError, match="too long for a socket"):
         await RpcServer().start_unix(tmp_path / ("x" * 120))
     (tmp_path / "file").write_text("precious")
@@ -646,7 +646,7 @@ async def test_what_is_no_place_for_a_socket(tmp_path: Path) -> None:
         await RpcServer().start("127.0.0.1:0")
 
 
-async def test_a_reply_that_is_no_message_is_the_peers_fault() -> None:
+async def test_unparsable_reply_is_the_peers_fault() -> None:
     async with a_bench() as bench:
 
         async def garbage(requests: Any, caller: Caller, write: Any) -> bytes:
