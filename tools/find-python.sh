@@ -1,10 +1,10 @@
 #!/bin/sh
-# Prints the Python to install p2pnet with: $PYTHON, or the first one here that will do.
-# Or says in a sentence what is missing.
+# Prints the Python to install p2pnet with: $PYTHON, or the first suitable one on this machine.
+# If there is none, explains in one sentence what is missing.
 set -u
 supported='(3, 11) <= sys.version_info[:2] <= (3, 13)'
 
-# A distribution's own Python is compiled with optimisations; pyenv's takes a quarter longer.
+# A distribution's own Python is compiled with optimisations; pyenv's is about 25 % slower.
 set -- ${PYTHON:+"$PYTHON"}
 [ $# -gt 0 ] || set -- /usr/bin/python3.11 /usr/bin/python3.12 /usr/bin/python3.13 python3.11 python3.12 python3.13 python3
 without_venv=""

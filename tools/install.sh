@@ -3,14 +3,14 @@
 #
 #     sh tools/install.sh VENV [EXTRA]
 #
-# The default build brings gigabytes of GPU libraries, and is taken only where PyTorch's own
-# index of builds does not answer.
+# The default build includes gigabytes of GPU libraries, so it is used only if PyTorch's own
+# package index is unreachable.
 set -eu
 pip="$1/bin/pip --disable-pip-version-check install --quiet -c constraints.txt"
 $pip uv
 uv="$1/bin/uv pip install --quiet --python $1/bin/python -c constraints.txt"
 UV_HTTP_RETRIES=1 $uv --torch-backend=auto torch 2>/dev/null || {
-  echo "PyTorch's index of builds does not answer: installing the default one" >&2
+  echo "PyTorch's package index is unreachable: installing the default build" >&2
   $pip --no-compile torch
 }
 $uv -e ".${2:+[$2]}"

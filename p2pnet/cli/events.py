@@ -32,7 +32,10 @@ def events(data_dir: Path, follow: bool, since: str, network: str, as_json: bool
     separates past events from new ones. --network also accepts a cancelled network.
     """
     from p2pnet.base.clock import wall_ms
+    from p2pnet.base.keys import short
     from p2pnet.client.inspection import trace as ask
+    from p2pnet.client.inspection.describe import member_json
+    from p2pnet.client.inspection.event_messages import with_names
 
     try:
         after = ask.since_of(since, wall_ms())
@@ -42,6 +45,8 @@ def events(data_dir: Path, follow: bool, since: str, network: str, as_json: bool
 
     async def show() -> None:
         nonlocal shown
+        members = [] if as_json else map(member_json, await client.session.members())
+        names = {short(member["peer_id"]): member["name"] for member in members}
         found = ask.events(client.session, follow=follow, since=after, network=network)
         async with aclosing(found):  # also when a reader such as `head` closes the pipe
             async for event in found:
@@ -52,7 +57,10 @@ def events(data_dir: Path, follow: bool, since: str, network: str, as_json: bool
                     print_json(told)
                 elif event.event != "following":
                     when = ask.time_of(event.wall_ms)
-                    words = ask.fields_text(event.fields)
+                    fields = dict(event.fields)
+                    if name := fields.pop("peer_name", ""):
+                        names[short(fields["peer"])] = name
+                    words = with_names(ask.fields_text(fields), names)
                     click.echo(f"{when}  {event.event:14}  {words}".rstrip())
 
     with query(data_dir) as client:

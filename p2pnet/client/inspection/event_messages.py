@@ -5,6 +5,7 @@ docs/events.md describes the events and their fields.
 
 from __future__ import annotations
 
+import re
 from collections.abc import Mapping
 from typing import Any
 
@@ -106,3 +107,14 @@ class _FieldTexts(dict[str, str]):
 
 def _listed(value: Any) -> str:
     return value_text(value).replace(" ", ", ") if isinstance(value, list) else value_text(value)
+
+
+def with_names(text: str, names: Mapping[str, str]) -> str:
+    """Puts machines' names before their short peer ids in `text`. `names` is keyed by short id."""
+
+    def label(match: re.Match[str]) -> str:
+        name = names.get(match[0], "")
+        is_labelled = not name or text.endswith(f"{name} ", 0, match.start())
+        return match[0] if is_labelled else f"{name} {match[0]}"
+
+    return re.sub(r"…\w{8}", label, text)

@@ -20,7 +20,7 @@ from p2pnet.base.core import keep_latest
 from p2pnet.base.hlc import Timestamp
 from p2pnet.base.keys import short
 from p2pnet.client.inspection.describe import member_json
-from p2pnet.client.inspection.event_messages import ROUTINE
+from p2pnet.client.inspection.event_messages import ROUTINE, with_names
 from p2pnet.client.inspection.explain import read_log
 from p2pnet.client.inspection.timeline import CLOCK_READ, NodeEvent, parse_event
 from p2pnet.client.inspection.trace import events, since_of
@@ -158,6 +158,7 @@ class _Events:
 
     def __init__(self, board: Board) -> None:
         self._board = board
+        self._names: Mapping[str, str] = {}  # of machines, by short peer id
         # Routine events have their own buffer, so that they do not evict the others.
         self._rows: tuple[_EventRows, _EventRows] = {}, {}
         self._showing: asyncio.TimerHandle | None = None
@@ -172,6 +173,12 @@ class _Events:
         if self._showing is None:  # debounce a burst of events
             self._showing = asyncio.get_running_loop().call_later(EVENTS_EVERY_S, self.show)
 
+    def rename(self, names: Mapping[str, str]) -> None:
+        """Updates the machines' names."""
+        changed, self._names = names != self._names, names
+        if changed and any(self._rows):
+            self.show()
+
     def show(self) -> None:
         """Puts the events on the board."""
         if self._showing is not None:
@@ -179,7 +186,10 @@ class _Events:
             self._showing = None
         shown = [at for received in self._rows for at in sorted(received)[-EVENTS_SHOWN:]]
         both = self._rows[0] | self._rows[1]
-        self._board.put("events", [both[at] for at in sorted(shown)])
+        rows = (both[at] for at in sorted(shown))
+        self._board.put(
+            "events", [row | {"text": with_names(row["text"], self._names)} for row in rows]
+        )
 
 
 class _Poller:
@@ -222,7 +232,9 @@ class _Poller:
         if not self._me:
             self._me = (await self._session.ask_node(control_pb2.InfoRequest())).peer_id
         reply = await self._session.ask_node(control_pb2.MembersRequest(), ASK_S)
-        return view_model.members_of(map(member_json, reply.members), self._me)
+        rows = view_model.members_of(map(member_json, reply.members), self._me)
+        self._events.rename({short(row["id"]): row["machine"] for row in rows if row["machine"]})
+        return rows
 
     async def _mine(self) -> dict[str, Any]:
         return view_model.mine_of(await self._session.ask_node(control_pb2.FiguresRequest(), ASK_S))

@@ -81,6 +81,9 @@ class Told:
     def session(self) -> Told:
         return self
 
+    async def members(self) -> list[Any]:
+        return []
+
     def run(self, coro: Any, timeout_s: float = 0.0) -> Any:
         return asyncio.run(coro)
 

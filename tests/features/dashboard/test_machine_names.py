@@ -9,7 +9,7 @@ from p2pnet.base.keys import KeyPair, short
 from p2pnet.cli import cli
 from p2pnet.cli.queries import _members_text
 from p2pnet.client.inspection.describe import member_json
-from p2pnet.client.inspection.event_messages import sentence
+from p2pnet.client.inspection.event_messages import sentence, with_names
 from p2pnet.errors import MalformedError
 from p2pnet.features.dashboard.terminal import swarm
 from p2pnet.features.dashboard.view_model import members_of
@@ -35,6 +35,8 @@ def test_the_name_is_shown_in_members_top_and_events() -> None:
     assert swarm.members(view)[0].startswith(f"{LABEL} alive")
     assert swarm.snapshot(view)["members"][0]["name"] == NAME
     assert sentence("member_left", {"peer": KEY.peer_id, "peer_name": NAME}).startswith(LABEL)
+    text = f"{short(KEY.peer_id)} and {LABEL} and …unknown1"
+    assert with_names(text, {short(KEY.peer_id): NAME}) == f"{LABEL} and {LABEL} and …unknown1"
 
 
 @pytest.mark.parametrize("agent", ["p2pnet", "p2pnet ()", f"p2pnet ({'x' * 33})", "other (x)"])
