@@ -11,7 +11,6 @@ from collections.abc import Container, Sequence
 from dataclasses import dataclass, replace
 from typing import NamedTuple, Protocol
 
-from p2pnet.base.clock import wall_ms
 from p2pnet.errors import RefusedError
 from p2pnet.graph.compiled import CompiledGraph
 from p2pnet.hops.refusals import NO_ACCESS
@@ -28,7 +27,7 @@ _PHRASES = {TRAIN: "train it", INFER: "use it", EXPORT: "have its weights"}
 
 
 class Principal(Protocol):
-    """An authenticated caller: the peer ids that it has proven, and its unverified tickets."""
+    """An authenticated caller: its proven peer ids, its unverified tickets, and the time."""
 
     @property
     def peer_ids(self) -> Sequence[str]: ...
@@ -36,12 +35,16 @@ class Principal(Protocol):
     @property
     def tickets(self) -> Sequence[bytes]: ...
 
+    @property
+    def wall_ms(self) -> int: ...
+
 
 class Signer(NamedTuple):
     """The author of a signed statement, as a `Principal`."""
 
     peer_ids: tuple[str]
     tickets: tuple[()] = ()
+    wall_ms: int = 0
 
 
 @dataclass(frozen=True, slots=True)
@@ -87,7 +90,7 @@ class Permissions:
         for peer_id in proven:
             if peer_id in exempt:
                 return peer_id
-        grantee = self._grantee(use, proven, caller.tickets)
+        grantee = self._grantee(use, proven, caller)
         if grantee is None:
             raise RefusedError(self._why_denied(use), code=NO_ACCESS)
         if action == FEED and (why := self.access.why_dataset_denied(self.name)):
@@ -99,14 +102,13 @@ class Permissions:
         others = "" if getattr(self.access, use) == OWNER else f", and peers that the {role} named,"
         return f"only the {role} of {self.name}{others} may {_PHRASES[use]}"
 
-    def _grantee(self, use: str, proven: Sequence[str], tickets: Sequence[bytes]) -> str | None:
+    def _grantee(self, use: str, proven: Sequence[str], caller: Principal) -> str | None:
         # The last id first: a program connects with a temporary key, then proves its user's.
         for peer_id in reversed(proven):
             if self.access.allows(peer_id, use, self.owner):
                 return peer_id
-        if not tickets:
+        if not caller.tickets:
             return None
-        revoked = self.access.revoked
-        return ticket_grants(tickets, self.network_id, self.owner, proven, wall_ms(), revoked).get(
-            use
-        )
+        now_ms, revoked = caller.wall_ms, self.access.revoked
+        uses = ticket_grants(caller.tickets, self.network_id, self.owner, proven, now_ms, revoked)
+        return uses.get(use)

@@ -92,6 +92,11 @@ class Caller:
         """All peer ids that the caller has proven."""
         return (self.peer_id, *self.also)
 
+    @property
+    def wall_ms(self) -> int:
+        """The current Unix time in ms, against which its tickets expire."""
+        return clock.wall_ms()
+
 
 @dataclass(frozen=True, slots=True)
 class Method:
