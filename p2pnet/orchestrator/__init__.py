@@ -1,1 +1,1 @@
-"""Placing, watching, committing and taking over a network."""
+"""The orchestrator: a network's leader, which places VNodes, decides steps and handles failures."""

@@ -1,7 +1,7 @@
-"""Allocates VNodes to hosts under a claim. Pure.
+"""Allocates VNodes to hosts under a claim. Part of `Controller`. Sans-I/O.
 
-A part of `Controller`. Every host of a VNode must agree; a host that would only be a standby
-may refuse or fail, and is left out.
+The host of each VNode's first replica must accept. A host of only further replicas may refuse or
+fail, and is then left out.
 """
 
 from __future__ import annotations
@@ -35,9 +35,9 @@ def allocate_requests(
     states: Mapping[str, common_pb2.BlobRef],
     state_url: str,
 ) -> dict[str, pnode_pb2.AllocateRequest]:
-    """The request to each host of a claimed placement, in host order.
+    """Builds the request to each host of a claimed placement, sorted by host.
 
-    `history` ends with the claim; `step` and `states` are the cut to start from.
+    `history` ends with the claim; `step` and `states` are the snapshot to start from.
     """
     terms = history.terms.signed
     rows, followed = locations(history.term, copies), by_host(others(copies))
@@ -72,20 +72,20 @@ def check_accepted(
     acceptances: Sequence[common_pb2.Signed],
     copies: Copies,
 ) -> None:
-    """Raises RemoteError unless the host has signed exactly what was requested.
+    """Raises RemoteError unless the host has signed exactly the requested allocations.
 
-    It signs for the VNodes of which it has the first copy, and who has the others.
+    A host signs one for each first replica that it has, which also names the other replicas' hosts.
     """
-    said = []
+    signed = []
     for accepted in acceptances:
         if verify(ACCEPTANCE, accepted) != host:
             raise RefusedError("the host signed with another peer's key")
         try:
-            it = records_pb2.Allocation.FromString(accepted.payload)
+            row = records_pb2.Allocation.FromString(accepted.payload)
         except DecodeError:
             raise MalformedError("the host signed something other than an allocation") from None
-        said.append((it.network_id, it.vnode, it.host, it.epoch, tuple(it.standbys)))
-    if sorted(said) != [
+        signed.append((row.network_id, row.vnode, row.host, row.epoch, tuple(row.standbys)))
+    if sorted(signed) != [
         (network_id, vnode, host, term, copies[vnode][1:])
         for vnode in sorted(copies)
         if copies[vnode][0] == host
@@ -94,13 +94,13 @@ def check_accepted(
 
 
 class PendingAllocation:
-    """A new placement, from its choice until every host has answered.
+    """A new placement, from when it is chosen until every host has answered.
 
     Attributes:
-        copies: the choice.
-        without: hosts of copies that have not agreed.
-        terms: of training, as hosts were told.
-        why_not: why it has failed; "" if it has not.
+        copies: the chosen placement.
+        without: hosts of further replicas that did not accept.
+        terms: the training terms that were sent to the hosts.
+        why_not: why the allocation failed; "" if it has not.
     """
 
     def __init__(self, network: ControllerState) -> None:
@@ -109,24 +109,24 @@ class PendingAllocation:
         self.terms = network.history.terms
         self.why_not = ""
         self._network = network
-        self._asked: dict[str, None] = {}  # hosts whose answer is awaited
-        # Those that could not answer yet when last asked. One whose p2pnet is too old to read the
-        # network's log never can.
+        self._asked: dict[str, None] = {}  # hosts that have not answered yet
+        # Hosts that answered BUSY last time. One that is too old to read the network's log always
+        # will.
         self._busy: dict[str, None] = {}
         self._acceptances: list[common_pb2.Signed] = []
 
     @property
     def hosts(self) -> tuple[str, ...]:
-        """Every peer that has a copy of a VNode in it, sorted."""
+        """Every peer that has a replica in this placement, sorted."""
         return tuple(by_host(self.copies))
 
     @property
     def pending(self) -> bool:
-        """Whether an answer is awaited."""
+        """Whether any host has not answered yet."""
         return bool(self._asked)
 
     def choose(self, copies: Copies) -> None:
-        """Chooses the placement to claim, without further copies on hosts that leave or failed."""
+        """Sets the placement to claim, dropping further replicas on ineligible hosts."""
         may_host, now = self._network.hosts.may_host, self._network.now
         self.copies = {
             vnode: (first, *(peer for peer in rest if may_host(peer, now)))
@@ -137,7 +137,7 @@ class PendingAllocation:
         return any(host == hosts[0] for hosts in self.copies.values())
 
     def ask(self, claim: common_pb2.Signed) -> None:
-        """Sends requests to all hosts, under the new claim."""
+        """Sends the allocation requests, under the new claim."""
         network = self._network
         self._acceptances.clear()
         self.without.clear()
@@ -158,11 +158,11 @@ class PendingAllocation:
         ]
 
     def awaits(self, host: str, term: int) -> bool:
-        """Whether this answer is awaited."""
+        """Whether a host's answer for this term is still expected."""
         return term == self._network.term and host in self._asked
 
     def accepted(self, host: str, acceptances: Sequence[common_pb2.Signed]) -> bool:
-        """A host has agreed. Returns whether that was the last answer."""
+        """Records a host's acceptance. Returns whether that was the last answer."""
         network = self._network
         try:
             check_accepted(network.network_id, network.term, host, acceptances, self.copies)
@@ -173,24 +173,24 @@ class PendingAllocation:
         return self._answered(host)
 
     def refused(self, host: str, reason: str, code: int) -> bool:
-        """A host has refused or not answered. Returns whether that was the last answer."""
+        """Records a refusal or a timeout. Returns whether that was the last answer."""
         network = self._network
         if code == STATE_LOST:
             why = f"peer {short(host)}: {reason}"
             network.lost.reported(network.committed_step, network.term, why, network.now)
-        elif code != BUSY or host in self._busy:  # busy: try again soon, but only once
+        elif code != BUSY or host in self._busy:  # a busy host gets one more try
             network.hosts.exclude_temporarily(host, network.now)
         if code == BUSY:
             self._busy[host] = None
         if self._needs(host):
-            self.why_not = self.why_not or f"peer {short(host)} did not agree: {reason}"
+            self.why_not = self.why_not or f"peer {short(host)} did not accept its VNodes: {reason}"
         else:
             self.without[host] = None
-        network.note("refused", host=host, epoch=network.term, reason=reason)
+        network.emit("refused", host=host, epoch=network.term, reason=reason)
         return self._answered(host)
 
     def gone(self, host: str, reason: str) -> bool:
-        """A member is gone. Returns whether its answer was the last one awaited."""
+        """Records that a member is gone. Returns whether only its answer was missing."""
         if self._needs(host):
             self._network.hosts.exclude_temporarily(host, self._network.now)
             self.why_not = self.why_not or reason
@@ -203,7 +203,7 @@ class PendingAllocation:
         self._asked.clear()
 
     def settle(self) -> None:
-        """All have agreed: this becomes the present placement."""
+        """Makes this the current placement, and publishes it."""
         network = self._network
         network.hosts.lost(network.current_hosts, self.hosts)
         network.placed(self.copies)
@@ -211,7 +211,7 @@ class PendingAllocation:
         network.out.append(m.Publish(network.term, acceptances, log_replicas))
 
     def fail(self) -> None:
-        """The placement failed. Hosts that agreed must release their VNodes."""
+        """Abandons the placement; hosts that accepted it must release their VNodes."""
         self._network.hosts.lost(self.hosts, self._network.current_hosts)
 
     def _answered(self, host: str) -> bool:

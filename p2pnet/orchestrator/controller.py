@@ -1,20 +1,20 @@
-"""The core that orchestrates one network, with a single procedure for start and recovery::
+"""The state machine that orchestrates one network. Sans-I/O.
 
-    read the log ─► plan ─► claim ─► allocate ─► ready ◄─► steps, cuts, heartbeats
+    read the log ─► plan ─► claim ─► allocate ─► ready ◄─► steps, snapshots, heartbeats
                      ▲                              │
-                     └──── anything wrong ──────────┘
+                     └──────── any failure ─────────┘
 
-Starting a network, taking it over, and recovering from any failure (a host gone, a step stuck, a
-refusal) are the same procedure: find the living members, plan, claim the next epoch, allocate
-everything under it, start from the last committed cut. Nothing done under an older epoch can count
-afterwards, so nothing needs to be undone. When the log has a newer claim by another orchestrator,
-this one stops.
+Starting a network, taking it over and recovering from a failure (a dead host, a stalled step, a
+refusal) are one procedure: find the live members, plan a placement, claim the next term in the log,
+allocate the VNodes under it, and start from the last commit. The new term fences off all work of
+older terms, so nothing has to be undone. The controller stops when the log has a newer claim by
+another orchestrator.
 
-A host whose VNodes all have another copy needs none of that: the others go on without it in the
-same step. If the states of the last cut are lost, the network returns to the one before.
+If all VNodes of a failed host have other replicas, those take over in the same step instead. If the
+states of the last commit are lost, the network rolls back to the previous one.
 
-`Recovery` has the procedure. While the network is ready, `Training` handles its steps, `Migrations`
-the planned moves of VNodes, `Heartbeats` the leases of hosts.
+`Recovery` implements the procedure. While the network is ready, a `TrainingStrategy` handles
+training, `Migrations` planned moves of VNodes, and `Heartbeats` the hosts' leases.
 """
 
 from __future__ import annotations
@@ -44,16 +44,15 @@ IMPROVE_S = 30.0
 
 
 class Controller:
-    """One network under this node's claim.
+    """Orchestrates one network under this node's claim.
 
     Args:
-        history: the network's log as far as it is known; may be empty. Only the conductor
-            changes it.
-        states: the initial states, for a new network; otherwise the log's genesis has them.
-        verifier: required if the network is checked.
+        history: the known part of the network's log; may be empty. Only the controller changes it.
+        states: the initial states of a new network; otherwise the log's genesis entry has them.
+        verifier: required if the network is verified.
 
     Attributes:
-        network: the state that all parts share; read-only for others.
+        network: the state that the controller's parts share; read-only for other code.
     """
 
     def __init__(
@@ -74,7 +73,7 @@ class Controller:
             open_manifest_of(history.network_id, manifest),
             graph,
             dict(states or {}),
-            trouble=lambda reason, host: self._recovery.trouble(reason, host),
+            recover=lambda reason, host: self._recovery.recover(reason, host),
             flush_log=self._write,
             submitted_step=step,
         )
@@ -82,14 +81,14 @@ class Controller:
         self._log = LogAccess(network)
         self._heartbeats = Heartbeats(network)
         self.training = strategy_for(graph)(network, verifier)
-        self._recovery = Recovery(network, self.training, self._placed, self._over)
+        self._recovery = Recovery(network, self.training, self._placed, self._stop)
         self._requests = PendingRequests(network)
         self._migrations = Migrations(network, self.training, self._requests, self._recovery)
         self._begin: m.Begin | None = None
         self._improve_at = 0.0
-        self._holder_back = False  # whether a member that has states has returned
+        self._holder_returned = False  # a peer that stores committed states has rejoined
 
-    # The core
+    # The `Core` interface
 
     def handle(self, event: m.Event, now: float) -> list[m.Effect]:
         """See `p2pnet.base.core.Core`."""
@@ -100,7 +99,7 @@ class Controller:
         else:
             self._handle(event)
         if network.ready:
-            self._heartbeats.tell_changes()
+            self._heartbeats.push_changes()
         out, network.out = network.out, []
         return out
 
@@ -128,19 +127,19 @@ class Controller:
     # Queries
 
     def holds(self, now: float) -> bool:
-        """Whether this orchestrator's lease holds: it ends when the log refuses writes for long.
+        """Whether this orchestrator's lease is valid; it lapses if log writes fail for too long.
 
-        Then others may still reach the log's keepers and claim the network; if not, no harm.
+        Other candidates may still reach the log replicas and take over; if not, trying is harmless.
         """
         return self._log.holds(now)
 
     def needs(self, peer_id: str) -> bool:
-        """Whether a peer hosts or follows a VNode, will do so, or is a log keeper."""
+        """Whether a peer has a replica of a VNode, is about to get one, or is a log replica."""
         hosts = (*self.network.current_hosts, *self._recovery.pending.hosts)
         return peer_id in hosts or peer_id in self.network.history.log_replicas
 
     def traffic(self, now: float) -> list[pnode_pb2.EdgeTraffic]:
-        """How much goes between VNodes, as their hosts have said lately."""
+        """The traffic between VNodes, from their hosts' recent heartbeats."""
         return self._heartbeats.traffic(now)
 
     def status(self) -> orchestrator_pb2.StatusReply:
@@ -179,7 +178,7 @@ class Controller:
             case m.LogRead():
                 self._log_read(event)
             case m.LogReadFailed():
-                self._log_silent(event.reason)
+                self._log_read_failed(event.reason)
             case m.Appended():
                 self._appended(event.entry)
             case m.NotAppended():
@@ -196,9 +195,9 @@ class Controller:
                 self._recovery.member_gone(event.peer_id, why)
                 self._migrations.replace_log_replicas(patient=True)
             case m.MemberJoined():
-                self.network.hosts.came(event.peer_id, event.member)
-                self._holder_back |= self.network.is_holder(event.peer_id)
-                self._recovery.member_came(event.peer_id)
+                self.network.hosts.joined(event.peer_id, event.member)
+                self._holder_returned |= self.network.is_holder(event.peer_id)
+                self._recovery.member_joined(event.peer_id)
                 self._migrations.replace_log_replicas(patient=True)
             case m.Request():
                 self._requested(event)
@@ -213,28 +212,28 @@ class Controller:
         match event.asked.request:
             case pnode_pb2.AllocateRequest() as asked:
                 if self._recovery.pending.awaits(host, asked.epoch):
-                    self._look_for_claims(failed)
+                    self._check_for_newer_claim(failed)
                     self._recovery.host_replied(event)
             case pnode_pb2.HeartbeatRequest() as asked:
                 if asked.epoch == network.term and network.ready:
                     self._heartbeats.host_replied(event)
-                    self._look_for_claims(failed)
+                    self._check_for_newer_claim(failed)
             case pnode_pb2.ReadyRequest():
                 self._migrations.host_ready(host, failed)
             case pnode_pb2.DropRequest():
-                network.hosts.released(host, heard=failed is None)
+                network.hosts.released(host, confirmed=failed is None)
             case vnode_pb2.RetainRequest():
-                pass  # a hint: quotas hold without it
+                pass  # only a hint: storage quotas are enforced without it
             case _:
                 self.training.host_replied(event)
 
-    def _look_for_claims(self, failed: m.HostFailed | None) -> None:
-        """Reads the log if a host knows another claim than ours."""
+    def _check_for_newer_claim(self, failed: m.HostFailed | None) -> None:
+        """Reads the log if a host's refusal shows that it knows a different claim."""
         if failed is not None and failed.code in CLAIM_CONFLICTS:
             self._log.read()
 
     def _refuse(self, event: m.Event) -> None:
-        """Refuses requests that arrive after the end."""
+        """Refuses requests that arrive after the controller has stopped."""
         code = STALE_TERM if self.network.history.closing is None else CLOSED
         match event:
             case m.FeederConnected():
@@ -260,24 +259,24 @@ class Controller:
                 part.tick()
         if network.ready and now >= self._improve_at:
             self._improve_at = now + IMPROVE_S
-            if self._holder_back:
-                self._holder_back = False
+            if self._holder_returned:
+                self._holder_returned = False
                 self.training.commits.retain_again()
             if not network.uncommitted:
                 self._migrations.improve()
 
     def _placed(self) -> None:
-        """All hosts have agreed."""
+        """Starts the term, once all hosts have answered their allocations."""
         network = self.network
         self._improve_at = network.now + IMPROVE_S
         self._migrations.begin_term()
         self._heartbeats.begin_term()
-        network.note("placed", epoch=network.term, placement=dict(network.placement))
+        network.emit("placed", epoch=network.term, placement=dict(network.placement))
         self.training.begin_term()
-        if self._recovery.pending.terms != network.history.terms:  # they came in the meantime
-            network.feeder.dirty = True  # hosts get them with a new term, before the next run
+        if self._recovery.pending.terms != network.history.terms:  # changed during allocation
+            network.feeder.dirty = True  # so the next run starts with a new allocation
         for host in self._recovery.pending.without:
-            self._recovery.trouble("it has not agreed to its copies", host)
+            self._recovery.recover("it did not accept its replicas", host)
         if network.ready:
             self._serve_requests()
 
@@ -286,30 +285,30 @@ class Controller:
     def _log_read(self, event: m.LogRead) -> None:
         commit, states = self.network.history.commit, self.network.states
         if bad := self._log.was_read(event.entries):
-            self._log_silent(bad)
+            self._log_read_failed(bad)
         elif self.network.history.closing is not None:
             self._closed()
         elif self._begin is not None:
             self._begin_with_log(self._begin)
         elif self._log.taken_after(self.network.term):
-            self._lost()
+            self._superseded()
         elif self._log.committed_after(commit):
             self._committed(states)  # our own commit, whose append was never confirmed
 
-    def _log_silent(self, reason: str) -> None:
-        self._log.was_silent()
+    def _log_read_failed(self, reason: str) -> None:
+        self._log.read_failed()
         if self._begin is None:
-            return  # only a check for newer entries; the next append shows them, too
+            return  # we only looked for newer entries, which the next append also reveals
         self._log.waits()
         if self._begin.term == 0:
-            self._over(FAILED, f"the network's log cannot be reached: {reason}")
+            self._stop(FAILED, f"the network's log cannot be reached: {reason}")
         else:
             self._recovery.wait(f"the network's log cannot be read: {reason}")
 
     def _begin_with_log(self, begin: m.Begin) -> None:
         network, history = self.network, self.network.history
         if self._log.taken_after(begin.term):
-            self._lost()
+            self._superseded()
             return
         self._begin = None
         network.placed(copies_of(history.placement, history.standbys))
@@ -317,7 +316,7 @@ class Controller:
         self._recovery.load_relocations()
         if history.term:
             network.taken_over = history.term + 1
-            network.note(
+            network.emit(
                 "taken_over",
                 epoch=network.taken_over,
                 from_host=history.orchestrator,
@@ -336,23 +335,22 @@ class Controller:
         elif history.closing is not None:
             self._closed()
         elif self._log.taken_after(written.term):
-            self._lost()
+            self._superseded()
         elif written.ours and written.void:
-            self._over(FAILED, f"an entry of the log does not count: {written.void}")
+            self._stop(FAILED, f"a log entry of this orchestrator is void: {written.void}")
         else:
             if self._log.committed_after(written.commit):
-                self._committed(written.states)  # perhaps by an earlier append that seemed to fail
+                # perhaps from an earlier append that seemed to fail
+                self._committed(written.states)
             if written.what is Entry.CLAIM and written.ours:
                 self._recovery.claimed(winner)
                 return
             if written.what is Entry.STATEMENT and written.ours:
                 self._requests.stated()
                 if history.terms != terms:
-                    network.feeder.dirty = (
-                        True  # hosts get them with a new term, before the next run
-                    )
+                    network.feeder.dirty = True  # see `_placed`
             if history.access != access:
-                self._end_refused_training()
+                self._end_forbidden_training()
             if written.what is Entry.VERDICT and written.ours:
                 del network.verdicts[0]
             network.verdicts_changed()
@@ -360,13 +358,13 @@ class Controller:
                 self._recovery.reverted()
             self._write()
 
-    def _end_refused_training(self) -> None:
-        """Ends training on data that a charter now forbids; the log takes none of its steps."""
+    def _end_forbidden_training(self) -> None:
+        """Ends training on a dataset that the charter now forbids; the log would reject it."""
         network = self.network
         if why := network.dataset_refusal:
             network.send_to_feeder(refused(BAD_REQUEST, why))
-            if network.feeder.here or self.training.has_uncommitted_work:
-                self._recovery.trouble("its charter lists other datasets now")
+            if network.feeder.connected or self.training.has_uncommitted_work:
+                self._recovery.recover("its charter no longer allows the dataset")
 
     def _not_appended(self, reason: str) -> None:
         what, why = self._log.was_not_appended(), f"the log cannot be written: {reason}"
@@ -380,7 +378,7 @@ class Controller:
             self._recovery.wait(reason)
 
     def _write(self) -> None:
-        """Appends the next waiting entry, unless an append is under way."""
+        """Appends the next pending entry, unless an append is in progress."""
         if not self._log.writing and (entry := self._next_entry()) is not None:
             self._log.append(*entry)
 
@@ -392,8 +390,8 @@ class Controller:
             return Entry.VERDICT, verdict
         if network.phase not in (Phase.CLAIMING, Phase.READY):
             return None
-        # Commit a stored cut before a claim, too: then its steps are not repeated.
-        goes_back = network.returns or network.history.revert_to
+        # Commit a stored snapshot before a new claim, so that its steps need not be repeated.
+        goes_back = network.rolls_back or network.history.revert_to
         if not goes_back and (commit := self.training.commits.entry()):
             return Entry.COMMIT, commit
         if network.phase is Phase.CLAIMING:
@@ -407,7 +405,7 @@ class Controller:
         self.network.verdicts_changed()
         self.training.committed(before)
         if self.network.ready:
-            self._migrations.go_on()
+            self._migrations.proceed()
         if self.network.ready:
             self._serve_requests()
 
@@ -423,11 +421,11 @@ class Controller:
             self._resign()  # the next orchestrator continues from the log
 
     def _serve_requests(self) -> None:
-        """Serves pending requests as far as possible now."""
+        """Serves the pending requests that can be served now."""
         requests = self._requests
         requests.serve_snapshots(self.training)
         leaving = requests.serve_leaves()
-        if requests.has(m.HostLeaving) and not leaving:  # it only keeps the log
+        if requests.has(m.HostLeaving) and not leaving:  # the peer is only a log replica
             self._migrations.replace_log_replicas(patient=False)
             return
         if leaving:
@@ -439,21 +437,21 @@ class Controller:
 
     def _resign(self) -> None:
         self._requests.answer_all(m.Resign)
-        self._over(DRAINING, "its orchestrator has handed it over")
+        self._stop(DRAINING, "its orchestrator has handed it over")
 
-    # The end
+    # Stopping
 
-    def _lost(self) -> None:
+    def _superseded(self) -> None:
         who = self.network.history.orchestrator
-        self._over(STALE_TERM, f"another orchestrator, {short(who)}, has taken the network", who)
+        self._stop(STALE_TERM, f"another orchestrator, {short(who)}, has taken the network", who)
 
     def _closed(self) -> None:
         closing = self.network.history.closing
         assert closing is not None
         self._requests.answer_all(m.CancelRequested)
-        self._over(CLOSED, closed_by_owner(self.network.graph.name, closing.reason))
+        self._stop(CLOSED, closed_by_owner(self.network.graph.name, closing.reason))
 
-    def _over(self, code: common_pb2.RefusalCode, reason: str, orchestrator: str = "") -> None:
+    def _stop(self, code: common_pb2.RefusalCode, reason: str, orchestrator: str = "") -> None:
         network = self.network
         network.phase, network.why = Phase.OVER, reason
         self._recovery.stop()
@@ -463,5 +461,5 @@ class Controller:
         if code in (CLOSED, STALE_TERM):  # our hosts may not know yet
             term = network.history.term if code == CLOSED else network.term
             network.out += [network.release(host, term) for host in network.current_hosts]
-        network.note("closed" if code == CLOSED else "over", reason=reason, peer=orchestrator)
+        network.emit("closed" if code == CLOSED else "over", reason=reason, peer=orchestrator)
         network.out.append(m.Stopped(code, reason, orchestrator))

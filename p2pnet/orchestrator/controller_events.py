@@ -1,9 +1,8 @@
-"""Events and effects of `Controller`, the core that orchestrates one network.
+"""Events and effects of `Controller`.
 
-A shell or the simulator carries the effects out. Every effect that asks for something is
-answered by exactly one of the events that its docstring names; an answer that is late, or
-of an older epoch, changes nothing. Times are in seconds, peers are peer ids, steps count
-from 1.
+A shell or the simulator performs the effects. An effect that is a request gets exactly one of the
+events that its docstring names; a late reply, or one from an older term, is ignored. Times are in
+seconds, peers are peer ids, and steps count from 1.
 """
 
 from __future__ import annotations
@@ -20,10 +19,10 @@ from p2pnet.v1 import common_pb2, orchestrator_pb2
 
 
 class Purpose(Enum):
-    """What a plan is made for."""
+    """Why a placement is planned."""
 
-    PLACE = auto()  # the first placement, or a recovery: claimed at once
-    MOVE = auto()  # away from a host that is leaving
+    PLACE = auto()  # the first placement, or a recovery; claimed immediately
+    MOVE = auto()  # a migration away from a host that is leaving
     IMPROVE = auto()  # a periodic search for a much better placement
 
 
@@ -32,10 +31,10 @@ class Purpose(Enum):
 
 @dataclass(frozen=True, slots=True)
 class Begin:
-    """Take the network: with its first claim, or over from another orchestrator.
+    """Start orchestrating: make the network's first claim, or take it over.
 
-    `epoch`: the last claim that the caller knows of. If another orchestrator has a newer
-    one in the log, the answer is `Stopped`.
+    `term` is the last term that the caller knows. If the log has a newer claim by another
+    orchestrator, the result is `Stopped`.
     """
 
     reason: str
@@ -58,23 +57,23 @@ class LogReadFailed:
 
 @dataclass(frozen=True, slots=True)
 class Appended:
-    """What was decided for the slot of an `Append`: that entry, or another peer's."""
+    """The entry that was decided for the slot of an `Append`: ours, or another peer's."""
 
     entry: common_pb2.Signed
 
 
 @dataclass(frozen=True, slots=True)
 class NotAppended:
-    """No majority, or no store. The next proposer may still get the entry decided."""
+    """The append found no quorum or no store. The next proposer may still get it decided."""
 
     reason: str
 
 
 @dataclass(frozen=True, slots=True)
 class Planned:
-    """Hosts for every VNode; or None, and the reason.
+    """The result of `MakePlan`: hosts for every VNode, or None and a reason.
 
-    `members`: the living ones, hosting or not; `absent`: probed hosts that did not answer.
+    `members` are all live members, hosting or not; `absent` are probed hosts that did not answer.
     """
 
     purpose: Purpose
@@ -86,7 +85,7 @@ class Planned:
 
 @dataclass(frozen=True, slots=True)
 class HostReplied:
-    """A host has done what it was asked for. `reply` is the reply to that request."""
+    """A `CallHost` succeeded."""
 
     asked: CallHost
     reply: Any
@@ -94,7 +93,7 @@ class HostReplied:
 
 @dataclass(frozen=True, slots=True)
 class HostFailed:
-    """A host has not done what it was asked for. `code`: a RefusalCode; 0: no answer."""
+    """A `CallHost` failed. `code` is the host's `RefusalCode`, or 0 if it did not answer."""
 
     asked: CallHost
     reason: str
@@ -103,7 +102,7 @@ class HostFailed:
 
 @dataclass(frozen=True, slots=True)
 class ReportArrived:
-    """A VNode's report. The shell has checked that `caller` is authenticated, nothing else."""
+    """A host's report on a step. The shell has authenticated `caller`, but checked nothing else."""
 
     caller: str
     report: orchestrator_pb2.ReportRequest
@@ -120,7 +119,7 @@ class MemberGone:
 
 @dataclass(frozen=True, slots=True)
 class MemberJoined:
-    """A member has joined or returned; `member`: what is known of it."""
+    """A member has joined or rejoined."""
 
     peer_id: str
     member: MemberView | None = None
@@ -128,9 +127,9 @@ class MemberJoined:
 
 @dataclass(frozen=True, slots=True)
 class FeederConnected:
-    """A feeder has connected. `feeder`: a number for this stream.
+    """A feeder has connected; `feeder` numbers its stream.
 
-    `peer_id` is that of its program, `allowed` the one by which it may train the network.
+    `peer_id` identifies the program; `allowed` is the peer id that authorizes it to train.
     """
 
     feeder: int
@@ -141,21 +140,21 @@ class FeederConnected:
 
 @dataclass(frozen=True, slots=True)
 class FeederDisconnected:
-    """A feeder's stream is closed."""
+    """A feeder's stream has closed."""
 
     feeder: int
 
 
 @dataclass(frozen=True, slots=True)
 class JobBlocked:
-    """Why this node cannot feed the network's job now; "": it can again."""
+    """This node cannot feed the network's job for `reason`; an empty reason clears that."""
 
     reason: str
 
 
 @dataclass(frozen=True, slots=True)
 class FeederCommand:
-    """What a feeder tells after it has begun."""
+    """A message from a connected feeder."""
 
     feeder: int
     command: orchestrator_pb2.TrainCommand
@@ -163,41 +162,41 @@ class FeederCommand:
 
 @dataclass(frozen=True, slots=True)
 class Request:
-    """A request that is answered by `Answer`."""
+    """A request that gets an `Answer` with the same `ask` number."""
 
     ask: int
 
 
 @dataclass(frozen=True, slots=True)
 class SnapshotRequested(Request):
-    """Commit the network's present state."""
+    """Commit the network's current state."""
 
 
 @dataclass(frozen=True, slots=True)
 class HostLeaving(Request):
-    """A host is about to leave: answer once it hosts nothing any more."""
+    """A peer is about to leave; answered once the network no longer needs it."""
 
     peer_id: str
 
 
 @dataclass(frozen=True, slots=True)
 class Resign(Request):
-    """This orchestrator is about to leave: answer once all decided steps are committed."""
+    """This orchestrator is about to leave; answered once all decided steps are committed."""
 
 
 @dataclass(frozen=True, slots=True)
 class CancelRequested(Request):
-    """The owner ends the network."""
+    """The owner closes the network."""
 
     cancellation: common_pb2.Signed
 
 
 @dataclass(frozen=True, slots=True)
 class StatementRequested(Request):
-    """A user's signed statement is to be in the log.
+    """Append a user's signed statement to the log.
 
-    `what`: "access" for the owner's new terms for users, "job" for a job that begins or ends.
-    `may_train`: whoever has signed it has shown that it may train the network.
+    `what` is "access" for the owner's new access terms, or "job" for the start or end of a job.
+    `may_train` means that the signer has proved its permission to train the network.
     """
 
     what: str
@@ -217,16 +216,16 @@ Event = (
 
 @dataclass(frozen=True, slots=True)
 class ReadLog:
-    """Read the log from a slot on: `LogRead` or `LogReadFailed`. One at a time."""
+    """Read the log from a slot, one read at a time. Result: `LogRead` or `LogReadFailed`."""
 
     from_slot: int
 
 
 @dataclass(frozen=True, slots=True)
 class Append:
-    """Propose an entry for the next slot: `Appended` or `NotAppended`. One at a time.
+    """Propose an entry for the next slot, one at a time. Result: `Appended` or `NotAppended`.
 
-    The history ends just before that slot, and does not change until the answer.
+    The history ends just before that slot, and does not change until the result arrives.
     """
 
     entry: common_pb2.Signed
@@ -234,10 +233,12 @@ class Append:
 
 @dataclass(frozen=True, slots=True)
 class MakePlan:
-    """Place every VNode: `Planned`. `probe`: first ask these hosts how much room they have.
+    """Plan a placement of all VNodes. Result: `Planned`.
 
-    `disputed`: one copy is enough to settle who of two others has lied; `pace`: seconds and samples
-    a step, as measured; zeros: not yet.
+    Attributes:
+        probe: hosts to ask for their free memory first.
+        disputed: two hosts contradict each other, so this node should get a replica to decide.
+        pace: measured seconds and samples per step; zeros if unknown.
     """
 
     purpose: Purpose
@@ -250,7 +251,7 @@ class MakePlan:
 
 @dataclass(frozen=True, slots=True)
 class CallHost:
-    """Call a host, with the method that has this request: `HostReplied` or `HostFailed`."""
+    """Call the gRPC method that takes `request`. Result: `HostReplied` or `HostFailed`."""
 
     host: str
     request: Any
@@ -259,7 +260,7 @@ class CallHost:
 
 @dataclass(frozen=True, slots=True)
 class Publish:
-    """Put the records of an epoch into the DHT and keep renewing them; they are hints."""
+    """Publish a term's records in the DHT and keep renewing them; they are only hints."""
 
     term: int
     acceptances: tuple[common_pb2.Signed, ...]
@@ -268,7 +269,7 @@ class Publish:
 
 @dataclass(frozen=True, slots=True)
 class StoreJournal:
-    """Give these peers, or the network's store, what hosts have signed about committed steps."""
+    """Store the journal of a commit on these peers, or in the network's state store."""
 
     holders: tuple[str, ...]
     data: bytes
@@ -276,7 +277,7 @@ class StoreJournal:
 
 @dataclass(frozen=True, slots=True)
 class SendToFeeder:
-    """Send a feeder an event; after `done` or `refused` the stream ends."""
+    """Send an event to a feeder; `done` and `refused` end its stream."""
 
     feeder: int
     event: orchestrator_pb2.TrainEvent
@@ -292,7 +293,7 @@ class Answer:
 
 @dataclass(frozen=True, slots=True)
 class EmitEvent:
-    """Something for the event log (`p2pnet events`)."""
+    """Add an event to the node's event log (`p2pnet events`)."""
 
     event: str
     fields: Mapping[str, object]
@@ -300,10 +301,10 @@ class EmitEvent:
 
 @dataclass(frozen=True, slots=True)
 class Stopped:
-    """This orchestrator has finished with the network: stop renewing its records.
+    """This node no longer orchestrates the network: stop renewing its records.
 
-    `code`: STALE_EPOCH if `orchestrator` has claimed it, CLOSED if its owner has ended it,
-    FAILED if it could not be placed at all.
+    `code` is STALE_TERM if `orchestrator` has claimed it, CLOSED if its owner has closed it,
+    DRAINING after a handover, and FAILED if it could not be started.
     """
 
     code: int

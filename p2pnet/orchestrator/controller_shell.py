@@ -1,4 +1,4 @@
-"""The shell of `Controller`: makes its plans, calls hosts, and keeps its records in the DHT."""
+"""The shell of `Controller`: runs the planner, calls hosts, and publishes records in the DHT."""
 
 from __future__ import annotations
 
@@ -36,7 +36,7 @@ PROBE_TIMEOUT_S = 1.5
 
 
 class PlannerShell:
-    """Plans for one network. Lives on the gRPC thread; the search runs on another."""
+    """Plans placements for one network. Runs on the gRPC thread; searches on another."""
 
     def __init__(
         self,
@@ -50,14 +50,14 @@ class PlannerShell:
         self._planning = PlacementPlanner(graph, limits=limits, me=swarm.keypair.peer_id)
 
     async def plan(self, request: MakePlan) -> Planned:
-        """Probes hosts if asked to, and places the network on those that are there."""
+        """Probes the requested hosts, then places the network on the usable ones."""
         answers = await asyncio.gather(*(self._describe(peer) for peer in request.probe))
         found = dict(zip(request.probe, answers, strict=True))
         absent = tuple(peer for peer, reply in found.items() if reply is None)
         rooms = {
             peer: reply.room_bytes
             for peer, reply in found.items()
-            if reply is not None and reply.HasField("room_bytes")  # earlier versions do not say
+            if reply is not None and reply.HasField("room_bytes")  # older versions omit it
         }
         members = [member for member in self._swarm.members() if member.alive]
         barred = {*request.exclude, *absent}
@@ -82,13 +82,14 @@ class PlannerShell:
             return None
 
 
-# Records wait this long for the DHT. Then the network goes on: records are hints, and
-# are put again until they are stored.
+# How long to wait for the DHT before the network proceeds. Records are only hints, and the puts are
+# retried until they succeed.
 PUBLISH_TIMEOUT_S = 3.0
-# What has held for some time is likely to hold as long again, and so do its records: a large model
-# has hundreds, whose renewal would keep hosts busy. After a change, new ones replace them at once.
+# A record's TTL grows with its age up to this limit, because a stable placement tends to stay. A
+# large model has hundreds of records, and renewing them often would keep hosts busy. After a
+# change, new records replace the old ones immediately.
 SETTLED_TTL_S_MAX = 900
-CLOSED_TTL_S = 30  # of a closed network: whoever looks it up learns so, and then its name is free
+CLOSED_TTL_S = 30  # for a closed network: long enough for lookups to see it, then its name is free
 
 
 class Publisher:
@@ -102,7 +103,7 @@ class Publisher:
         self._term, self._network = 0, b""  # the newest network record
 
     async def publish(self, effect: m.Publish) -> None:
-        """Puts the records of an epoch, and renews them until the next epoch's."""
+        """Publishes a term's records, and renews them until the next term's replace them."""
         state, term = self._state, effect.term
         network = records_pb2.NetworkRecord(
             network_id=state.network_id,
@@ -120,12 +121,12 @@ class Publisher:
             allocation = records_pb2.Allocation.FromString(accepted.payload)
             key = vnode_key(state.network_id, allocation.vnode)
             body = accepted.SerializeToString(deterministic=True)
-            jobs.append((key, self._maker(key, records_pb2.RECORD_KIND_ALLOCATION, term, body)))
+            jobs.append((key, self._signer(key, records_pb2.RECORD_KIND_ALLOCATION, term, body)))
         self._keys.update(dict.fromkeys(key for key, _ in jobs))
         await self._put(jobs)
 
     async def retire(self) -> None:
-        """Replaces the records of a closed network by such as expire soon."""
+        """Replaces the records of a closed network with short-lived ones."""
         self._ttl_s = CLOSED_TTL_S
         if self._network:
             await self._put(self._network_jobs())
@@ -134,29 +135,30 @@ class Publisher:
     def _network_jobs(self) -> list[tuple[bytes, Callable[[], common_pb2.Signed]]]:
         keys = (name_key(self._state.graph.name), network_key(self._state.network_id))
         kind = records_pb2.RECORD_KIND_NETWORK
-        return [(key, self._maker(key, kind, self._term, self._network)) for key in keys]
+        return [(key, self._signer(key, kind, self._term, self._network)) for key in keys]
 
     async def _put(self, jobs: Sequence[tuple[bytes, Callable[[], common_pb2.Signed]]]) -> None:
         puts = [asyncio.ensure_future(self._swarm.keep_record(*job)) for job in jobs]
         _, late = await asyncio.wait(puts, timeout=PUBLISH_TIMEOUT_S)
         for put in puts:
-            put.add_done_callback(_note)
+            put.add_done_callback(_log_failure)
         if late:
             logger.info("%s: %d records are not in the DHT yet", self._state.graph.name, len(late))
 
     async def close(self) -> None:
         """Stops renewing the records, so that they expire."""
-        keys, self._keys = self._keys, {}  # only once: another may renew them afterwards
+        # withdraw only once: a later controller may reuse the keys
+        keys, self._keys = self._keys, {}
         for key in keys:
             try:
                 await self._swarm.drop_record(key)
             except P2PNetError as error:
                 logger.info("a record could not be withdrawn from the DHT: %s", error)
 
-    def _maker(
+    def _signer(
         self, key: bytes, kind: records_pb2.RecordKind, term: int, body: bytes
     ) -> Callable[[], common_pb2.Signed]:
-        """Signs the record afresh each time: only that restarts its TTL."""
+        """Returns a function that signs the record again, which is what restarts its TTL."""
         since = self._swarm.now()
 
         def make() -> common_pb2.Signed:
@@ -169,17 +171,17 @@ class Publisher:
         return make
 
 
-def _note(put: asyncio.Future[int]) -> None:
+def _log_failure(put: asyncio.Future[int]) -> None:
     if not put.cancelled() and isinstance(error := put.exception(), P2PNetError):
         logger.info("a record did not reach the DHT: %s", error)
 
 
 JOURNAL_TIMEOUT_S = 20.0
-OUR_ERROR = "an error of this orchestrator: see its log"
+INTERNAL_ERROR = "internal error in the orchestrator: see its node's log"
 
 
 async def call_host(swarm: Peers, asked: m.CallHost) -> m.HostReplied | m.HostFailed:
-    """Makes a call to a host."""
+    """Calls a host, and converts the outcome to an event."""
     try:
         reply: Any = await swarm.call(asked.host, asked.request, timeout_s=asked.timeout_s)
     except P2PNetError as error:
@@ -194,14 +196,14 @@ OnOver = Callable[["ControllerShell", m.Stopped], None]
 
 
 class ControllerShell:
-    """One network under this node's claim. Lives on the gRPC thread.
+    """Drives the `Controller` of one network. Runs on the gRPC thread.
 
-    `on_over` is called once, when this node has finished with the network.
+    `on_over` is called once, when the controller stops.
     """
 
     def __init__(self, swarm: Peers, core: Controller, log: Log, on_over: OnOver) -> None:
         self.core = core
-        self.settled = asyncio.Event()  # placed and published in the DHT, or over
+        self.settled = asyncio.Event()  # set once placed and published, or stopped
         self.over: m.Stopped | None = None
         self._swarm = swarm
         self._log = log
@@ -224,7 +226,7 @@ class ControllerShell:
     # Called by the service
 
     def feed(self, event: m.Event) -> None:
-        """Hands the core an event and carries out its effects."""
+        """Passes an event to the core and performs its effects."""
         self._driver.feed(event)
 
     async def ask(self, make: Callable[[int], m.Event], timeout_s: float) -> None:
@@ -236,14 +238,14 @@ class ControllerShell:
         try:
             raise_refusal(await asyncio.wait_for(self._driver.ask(make), timeout_s))
         except TimeoutError:
-            raise RefusedError("not in time", code=FAILED) from None
+            raise RefusedError("the request timed out", code=FAILED) from None
 
-    def feeder_comes(
+    def connect_feeder(
         self, peer_id: str, allowed: str, begin: orchestrator_pb2.TrainBegin
     ) -> tuple[int, asyncio.Queue[orchestrator_pb2.TrainEvent]]:
-        """Registers a feeder; returns its number and the queue of events to send it.
+        """Registers a feeder; returns its number and the queue of events for it.
 
-        `allowed`: the peer id by which it may train the network.
+        `allowed` is the peer id that authorizes it to train the network.
         """
         number = next(self._feeder_numbers)
         queue: asyncio.Queue[orchestrator_pb2.TrainEvent] = asyncio.Queue()
@@ -251,7 +253,7 @@ class ControllerShell:
         self.feed(m.FeederConnected(number, peer_id, allowed, begin))
         return number, queue
 
-    def feeder_left(self, number: int) -> None:
+    def disconnect_feeder(self, number: int) -> None:
         """Unregisters a feeder whose stream is closed."""
         del self._feeders[number]
         self.feed(m.FeederDisconnected(number))
@@ -268,20 +270,22 @@ class ControllerShell:
     def _carry_out(self, effect: m.Effect) -> None:
         match effect:
             case m.ReadLog():
-                self._spawn(self._read(effect), m.LogReadFailed(OUR_ERROR))
+                self._spawn(self._read(effect), m.LogReadFailed(INTERNAL_ERROR))
             case m.Append():
-                self._spawn(self._append(effect), m.NotAppended(OUR_ERROR))
+                self._spawn(self._append(effect), m.NotAppended(INTERNAL_ERROR))
             case m.MakePlan():
-                self._spawn(self._planner.plan(effect), m.Planned(effect.purpose, None, OUR_ERROR))
+                self._spawn(
+                    self._planner.plan(effect), m.Planned(effect.purpose, None, INTERNAL_ERROR)
+                )
             case m.CallHost():
-                self._spawn(call_host(self._swarm, effect), m.HostFailed(effect, OUR_ERROR))
+                self._spawn(call_host(self._swarm, effect), m.HostFailed(effect, INTERNAL_ERROR))
             case m.Publish():
                 self._tasks.spawn(self._publish(effect))
             case m.StoreJournal():
-                self._tasks.spawn(self._keep_journal(effect))
+                self._tasks.spawn(self._store_journal(effect))
             case m.SendToFeeder():
                 if (queue := self._feeders.get(effect.feeder)) is not None:
-                    queue.put_nowait(effect.event)  # one step at a time, so the queue is short
+                    queue.put_nowait(effect.event)  # events are per step, so the queue stays short
             case m.Answer():
                 self._driver.answer(effect.ask, effect.refusal)
             case m.EmitEvent():
@@ -298,13 +302,13 @@ class ControllerShell:
                 self._on_over(self, effect)
 
     def _spawn(self, job: Coroutine[Any, Any, m.Event], instead: m.Event) -> None:
-        """Feeds the job's result back; `instead` if it failed through an error of ours."""
+        """Runs a job and feeds its result to the core, or `instead` if it raises unexpectedly."""
 
         async def run() -> None:
             try:
                 event = await job
             except Exception:
-                logger.exception("network %s: %s", self.state.graph.name, OUR_ERROR)
+                logger.exception("network %s: %s", self.state.graph.name, INTERNAL_ERROR)
                 event = instead
             self.feed(event)
 
@@ -326,10 +330,10 @@ class ControllerShell:
         try:
             await self._publisher.publish(effect)
         finally:
-            self.settled.set()  # its submitter may look up its VNodes at once
+            self.settled.set()  # so the submitter can look up the VNodes immediately
 
-    async def _keep_journal(self, effect: m.StoreJournal) -> None:
-        """Stores it, as far as that works: an audit finds more with it."""
+    async def _store_journal(self, effect: m.StoreJournal) -> None:
+        """Stores a journal, best effort: it only lets audits name faulty hosts."""
         if url := self.state.charter.state_url:
             with suppress(P2PNetError):
                 store = open_state(url, BLOBS_BYTES_MAX)

@@ -1,4 +1,4 @@
-"""State that the parts of the conductor share: phase, epoch, placement, hosts, log. Pure."""
+"""The state that the controller's parts share: phase, term, placement, hosts, log. Sans-I/O."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ from p2pnet.v1 import common_pb2, log_pb2, orchestrator_pb2, pnode_pb2, records_
 
 
 def by_host(copies: Copies) -> dict[str, tuple[str, ...]]:
-    """The VNodes of which each host has a copy; both sorted."""
+    """Maps each host to the VNodes of which it has a replica; both are sorted."""
     hosts: dict[str, list[str]] = {}
     for vnode in sorted(copies):
         for host in copies[vnode]:
@@ -37,7 +37,7 @@ def primaries(copies: Copies) -> dict[str, str]:
 
 
 class Phase(Enum):
-    """The conductor's progress towards a ready network."""
+    """The controller's progress towards a ready network."""
 
     READING = auto()
     PLANNING = auto()
@@ -45,51 +45,51 @@ class Phase(Enum):
     ALLOCATING = auto()
     READY = auto()
     WAITING = auto()  # before planning again
-    LOST = auto()  # states of the last commit are lost, and there is no earlier commit
+    LOST = auto()  # the last commit's states are lost, and there is no earlier commit
     OVER = auto()
 
 
 @dataclass(slots=True)
 class ControllerState:
-    """One network, as its orchestrator knows it.
+    """The orchestrator's view of one network.
 
-    Only `Recovery` sets how far it is (`phase`, `epoch`, `hindered`, `why`), only `Commits` sets
-    `uncommitted`. The rest changes through methods, here and of the objects in it.
+    Only `Recovery` sets `phase`, `term`, `blocked` and `why`, and only `Commits` sets
+    `uncommitted`.
 
     Attributes:
-        submitted: the states that it begins with, after `submitted_step`.
-        trouble: starts a recovery, with a reason and the host that has failed, if it is one.
-        log_is_free: appends the next waiting log entry.
-        epoch: of our last claim, 0: none yet.
-        taken_over: the epoch with which we took the network from another orchestrator.
-        hindered: the last attempt to place the network failed.
-        why: the reason for the present phase, for people; see `detail`.
-        uncommitted: why the log takes no commits; "" if it does.
-        lineup: the copies of all VNodes, and which of them compute which lanes.
+        submitted: the initial states, which are those after `submitted_step`.
+        recover: starts a recovery; takes a reason and the failed host, or "".
+        flush_log: appends the next pending log entry.
+        term: the term of our last claim; 0 before the first.
+        taken_over: the term in which we took the network over from another orchestrator.
+        blocked: the last attempt to place the network failed.
+        why: the human-readable reason for the current phase; see `detail`.
+        uncommitted: why steps cannot be committed; "" if they can.
+        assignment: the replicas of all VNodes, and the data-parallel shards that each computes.
         lost: reports of states that no peer has.
-        returns: the next claim returns to the commit before the last, which may have lies.
-        verdicts: those that are not in the log yet.
-        out: effects of the event that is being handled, at `now`.
+        rolls_back: the next claim discards the last commit, which may contain wrong results.
+        verdicts: verdicts that are not in the log yet.
+        out: the effects of the event that is being handled at time `now`.
     """
 
     key: KeyPair
     history: History
     manifest: common_pb2.Signed
-    charter: records_pb2.Manifest  # the manifest's content
+    charter: records_pb2.Manifest  # the decoded manifest
     graph: CompiledGraph
     submitted: Mapping[str, common_pb2.BlobRef]
-    trouble: Callable[[str, str], None]
+    recover: Callable[[str, str], None]
     flush_log: Callable[[], None]
     submitted_step: int = 0
     phase: Phase = Phase.READING
     term: int = 0
     taken_over: int = 0
-    hindered: bool = False
+    blocked: bool = False
     why: str = ""
     uncommitted: str = ""
     assignment: ReplicaAssignment = field(default_factory=lambda: ReplicaAssignment(1, {}))
     lost: LostStates = field(default_factory=LostStates)
-    returns: bool = False
+    rolls_back: bool = False
     verdicts: list[log_pb2.Verdict] = field(default_factory=list)
     feeder: Feeder = field(default_factory=Feeder)
     hosts: HostHealth = field(init=False)
@@ -100,7 +100,7 @@ class ControllerState:
         self.hosts = HostHealth(self.key.peer_id)
 
     def send_to_feeder(self, event: orchestrator_pb2.TrainEvent) -> None:
-        """Sends the feeder an event, if there is one."""
+        """Sends an event to the feeder, if one is connected."""
         if self.feeder.stream is not None:
             self.out.append(m.SendToFeeder(self.feeder.stream, event))
 
@@ -111,45 +111,47 @@ class ControllerState:
 
     @property
     def ready(self) -> bool:
-        """Whether every host has agreed to its part of the placement."""
+        """Whether all hosts have accepted their VNodes."""
         return self.phase is Phase.READY
 
     @property
     def state(self) -> str:
-        """One word for people: see `StatusReply.state`."""
+        """The state's name; see `StatusReply.state`."""
         match self.phase:
             case Phase.READY if self.uncommitted:
                 return "uncommitted"
             case Phase.READY:
-                return "training" if self.feeder.feeds else "ready"
+                return "training" if self.feeder.is_feeding else "ready"
             case Phase.OVER if self.history.closing is not None:
                 return "closed"
             case Phase.OVER | Phase.LOST:
                 return "lost"
-        if self.hindered:
+        if self.blocked:
             return "waiting"
         return "recovering" if self.placement else "placing"
 
     @property
     def detail(self) -> str:
-        """The reason for the present state, for people."""
+        """A human-readable reason for the current state."""
         if self.ready and self.uncommitted:
             step, why = self.committed_step, self.uncommitted
-            return f"steps after {step} would be lost with a host: {why}"
+            return (
+                f"steps after {step} are not committed, and a host failure would lose them: {why}"
+            )
         if self.phase is Phase.WAITING and (away := self.waits_for):
             who = ", ".join(map(short, away))
-            why = f"it waits for {who}, which have states of its last commit"
+            why = f"waiting for {who}, which store states of the last commit"
             back = f"; `p2pnet revert {self.graph.name}` returns to an earlier one"
             return why + (back if self.history.before is not None else "")
         return self.why
 
     @property
     def waits_for(self) -> tuple[str, ...]:
-        """Who has states that hosts miss, if all who have them are away.
+        """The offline holders of missing states that have no live holder.
 
-        They may only be switched off. An owner who cannot wait for them can `revert`.
+        They may only be switched off, so the network waits; its owner can `revert` instead.
         """
-        if not self.lost.why or self.charter.state_url or self.history.revert_to or self.returns:
+        if not self.lost.why or self.charter.state_url or self.history.revert_to or self.rolls_back:
             return ()
         alive, away = self.hosts.alive, dict[str, None]()
         for ref in self.states.values():
@@ -158,7 +160,7 @@ class ControllerState:
         return tuple(sorted(away))
 
     def is_holder(self, peer_id: str) -> bool:
-        """Whether a peer has a state of the last commit."""
+        """Whether a peer stores a state of the last commit."""
         return any(peer_id in ref.holders for ref in self.states.values())
 
     @property
@@ -168,12 +170,12 @@ class ControllerState:
 
     @property
     def states(self) -> Mapping[str, common_pb2.BlobRef]:
-        """The states of the last commit, or those that the network was submitted with."""
+        """The states of the last commit, or the initial states before the first."""
         return self.submitted if self.history.genesis is None else self.history.states
 
     @property
     def next_log_replicas(self) -> tuple[str, ...]:
-        """The keepers of the slot after the next one; none for a log in a store."""
+        """The log replicas that the next entry should name; empty for a log in a store."""
         charter, history = self.charter, self.history
         if charter.state_url:
             return ()
@@ -188,42 +190,42 @@ class ControllerState:
 
     @property
     def lost_log_replica(self) -> str:
-        """A keeper that is gone or leaving and can be replaced; "" if there is none."""
+        """A log replica that is gone or leaving and can be replaced; "" if there is none."""
         staying = self.next_log_replicas if self.history.log_replicas else ()
         return next((peer for peer in self.history.log_replicas if peer not in staying), "")
 
     @property
     def lacks_log_replicas(self) -> bool:
-        """Whether more peers could keep the log than do, and the owner does not count claims."""
+        """Whether more peers could replicate the log, and the owner does not limit claims."""
         now = len(self.history.log_replicas)
         return 0 < now < len(self.next_log_replicas) and not self.charter.limits.claims_max
 
     @property
     def log_has_majority(self) -> bool:
-        """Whether a majority of the keepers is alive."""
+        """Whether a quorum of the log replicas is alive."""
         replicas = self.history.log_replicas
         return 2 * sum(replica in self.hosts.alive for replica in replicas) > len(replicas)
 
     @property
     def job(self) -> Job | None:
-        """The training job that goes on, if any."""
+        """The running training job, if any."""
         job = self.history.job
         return None if job is None or job.end is not None else job
 
     @property
     def trainer(self) -> str:
-        """Who trains the network, for its log.
+        """The peer that commits name as the trainer.
 
-        Where anybody may, it is not said while there are members that could not read it.
+        Empty if anyone may train and some members are too old to read that field.
         """
-        if self.access.train == ANYONE and self.hosts.earlier:
+        if self.access.train == ANYONE and self.hosts.outdated:
             return ""
         return self.feeder.allowed if self.job is None else self.job.signer
 
     @property
     def fingerprint(self) -> str:
-        """How its hosts round, as a fingerprint; "" if they do not round alike, or nobody knows."""
-        found = dict.fromkeys(self.hosts.rounding(host) for host in self.current_hosts)
+        """The hosts' common rounding fingerprint; "" if they differ or it is unknown."""
+        found = dict.fromkeys(self.hosts.fingerprint(host) for host in self.current_hosts)
         return next(iter(found)) if len(found) == 1 else ""
 
     @property
@@ -239,12 +241,12 @@ class ControllerState:
 
     @property
     def dataset_refusal(self) -> str:
-        """Why its charter forbids the data of the open job, or else of a feeder; "" if not."""
+        """Why the charter forbids the running job's dataset, or a feeder's data; "" if allowed."""
         dataset = "" if self.job is None else self.job.begin.dataset
         return self.access.why_dataset_denied(self.graph.name, dataset)
 
     def locations(self) -> list[pnode_pb2.Location]:
-        """The host of every VNode, then those of its other copies."""
+        """The location of every VNode's first replica, followed by those of the others."""
         rows = locations(self.term, self.assignment.left)
         if self.graph.lanes > 1:
             shards = range(self.graph.lanes)
@@ -257,69 +259,69 @@ class ControllerState:
 
     @property
     def placement(self) -> Mapping[str, str]:
-        """VNode -> the host that stands for it."""
+        """Maps each VNode to the host of its first live replica."""
         return self.assignment.placement
 
     @property
     def current_hosts(self) -> tuple[str, ...]:
-        """Every peer that has a copy of a VNode, sorted."""
+        """Every peer that has a replica of a VNode, sorted."""
         return tuple(by_host(self.assignment.left))
 
     @property
-    def needed(self) -> tuple[str, ...]:
-        """The hosts without which no step can be decided, unless others go on without them."""
+    def required_hosts(self) -> tuple[str, ...]:
+        """The hosts whose failure requires a failover or a recovery."""
         return self.current_hosts if self.assignment.copied else tuple(self.placement.values())
 
     def computes(self, host: str, vnodes: Sequence[str]) -> bool:
-        """Whether a host computes VNodes; of those with copies, it may have any."""
+        """Whether a host may report on these VNodes; with replicas, any current host may."""
         if self.assignment.copied:
             return host in self.current_hosts
         return all(self.placement.get(vnode) == host for vnode in vnodes)
 
     def may_host(self, copies: Copies) -> bool:
-        """Whether the first host of every VNode may be placed on."""
+        """Whether every VNode's first host is eligible for placement."""
         return all(self.hosts.may_host(hosts[0], self.now) for hosts in copies.values())
 
-    def note(self, event: str, **fields: object) -> None:
-        """Emits a `EmitEvent` for the event log."""
+    def emit(self, event: str, **fields: object) -> None:
+        """Adds an event about this network to the event log."""
         known = {"network": self.graph.name, "network_id": self.history.network_id}
         self.out.append(m.EmitEvent(event, {**known, **fields}))
 
-    # What happens to it
+    # Updates
 
     def placed(self, copies: Copies) -> None:
-        """These are the hosts from now on."""
+        """Makes a placement the current one."""
         self.assignment = ReplicaAssignment(self.graph.lanes, copies)
 
     def roll_back_commit(self, why: str) -> None:
-        """A condemned host may have lied before the last commit, too: leave that."""
-        self.returns = True
-        self.trouble(why, "")
+        """Discards the last commit, which may contain wrong results of a quarantined host."""
+        self.rolls_back = True
+        self.recover(why, "")
 
     def dispute(self, step: int, suspects: Sequence[str]) -> None:
-        """Return to the last commit without the hosts of which one has lied; never this one."""
+        """Recovers from the last commit, excluding the suspects (except this node) for a while."""
         for host in suspects:
             if host != self.key.peer_id:
                 self.hosts.exclude_temporarily(host, self.now)
-        self.note("disputed", step=step, epoch=self.term, hosts=list(suspects))
+        self.emit("disputed", step=step, epoch=self.term, hosts=list(suspects))
         who = " and ".join(map(short, suspects))
-        self.trouble(f"peers {who} have different results of step {step}", "")
+        self.recover(f"peers {who} disagree on the result of step {step}", "")
 
-    def condemn(self, verdict: log_pb2.Verdict) -> None:
-        """Others have shown that a host lied."""
+    def quarantine(self, verdict: log_pb2.Verdict) -> None:
+        """Quarantines a host that verification has found faulty, and logs the verdict."""
         self.verdicts.append(verdict)
         self.verdicts_changed()
-        self.note("condemned", peer=verdict.host, step=verdict.step, epoch=self.term)
+        self.emit("condemned", peer=verdict.host, step=verdict.step, epoch=self.term)
         self.flush_log()
 
     def verdicts_changed(self) -> None:
-        """Others may have lied, or been pardoned: those get nothing, or again something."""
+        """Recomputes which hosts are in quarantine, after a verdict, a pardon or a commit."""
         until = quarantine_ends((*self.history.verdicts, *self.verdicts))
         step = self.committed_step
-        self.hosts.condemned = {host: None for host in until if step < until[host]}
+        self.hosts.quarantined = {host: None for host in until if step < until[host]}
 
     def release(self, host: str, term: int) -> m.CallHost:
-        """Has a former host drop its VNodes of all epochs up to this one."""
+        """The call that makes a former host drop its VNodes of all terms up to `term`."""
         request = pnode_pb2.DropRequest(network_id=self.network_id, epoch=term)
         return m.CallHost(host, request, RELEASE_TIMEOUT_S)
 
@@ -330,7 +332,7 @@ class ControllerState:
 
 
 def locations(term: int, copies: Copies) -> list[pnode_pb2.Location]:
-    """The first host of every VNode under an epoch, followed by all others."""
+    """The locations of all first replicas in a term, followed by those of the others."""
     return [
         pnode_pb2.Location(vnode=vnode, host=host, epoch=term, standby=standby)
         for standby in (False, True)

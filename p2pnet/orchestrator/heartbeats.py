@@ -1,6 +1,6 @@
-"""Heartbeats renew the leases of hosts, and show whether these still run their VNodes. Pure.
+"""Heartbeats renew the hosts' leases and detect failed hosts. Part of `Controller`. Sans-I/O.
 
-A part of `Controller`. `HostHealth` says how many may be missed.
+`HostHealth` decides how many may be missed.
 """
 
 from __future__ import annotations
@@ -18,18 +18,18 @@ from p2pnet.v1 import common_pb2, pnode_pb2
 LEASE_S = 60
 HEARTBEAT_S = 1.0
 HEARTBEAT_TIMEOUT_S = 2.0
-# A network that nobody has trained for a while, on hosts that all answer, costs next to nothing.
+# Heartbeats slow down once a network has had no feeder and no missed heartbeat for this long.
 IDLE_AFTER_S = 60.0
 IDLE_HEARTBEAT_S = 5
-# Refusals by a host that knows another claim than ours: the log knows which counts. This is not
-# what a refusal means to callers (`hops.refusals`): a host that is full has the same claim.
+# Refusals that show that a host knows a different claim; the log decides which is valid. This
+# differs from the classification for callers in `hops.refusals`: a full host has the same claim.
 CLAIM_CONFLICTS = STALE_TERM, UNKNOWN_TERM, CLOSED
-TRAFFIC_S = 10.0  # longer than between two heartbeats
+TRAFFIC_S = 10.0  # longer than the heartbeat interval
 HOSTS_MAX = 1024
 
 
 class Heartbeats:
-    """Heartbeats to the hosts of one network, while it is ready.
+    """Sends heartbeats to the hosts of a ready network.
 
     Attributes:
         health: the last report on each VNode.
@@ -41,13 +41,13 @@ class Heartbeats:
         self._traffic: dict[str, tuple[float, Sequence[pnode_pb2.EdgeTraffic]]] = {}  # by host
         self.at = 0.0
         self._network = network
-        self._beating: dict[str, None] = {}  # hosts whose answer is awaited
-        # What hosts were told last: the lineup's number, and the owner's terms for users.
+        self._beating: dict[str, None] = {}  # hosts with a heartbeat in flight
+        # What the hosts last received: the replica assignment's number, and the access terms.
         self._told: tuple[int, common_pb2.Signed | None] = (0, None)
-        self._busy_at = 0.0  # when something last happened
+        self._busy_at = 0.0  # the time of the last activity
 
     def begin_term(self) -> None:
-        """Starts anew, as every host has just agreed."""
+        """Restarts the schedule, since every host has just accepted a lease."""
         self._told = 0, self._network.history.access
         self._beating.clear()
         self._busy_at = self._network.now
@@ -59,7 +59,7 @@ class Heartbeats:
         network = self._network
         if network.now < self.at:
             return
-        if network.feeder.here:
+        if network.feeder.connected:
             self._busy_at = network.now
         is_idle = network.now >= self._busy_at + IDLE_AFTER_S
         self.at = network.now + (IDLE_HEARTBEAT_S if is_idle else HEARTBEAT_S)
@@ -68,8 +68,8 @@ class Heartbeats:
             if host not in self._beating:
                 self._beat(host, IDLE_HEARTBEAT_S if is_idle else 0)
 
-    def tell_changes(self) -> None:
-        """Tells all hosts at once who computes what, and who may use it, if that has changed."""
+    def push_changes(self) -> None:
+        """Sends heartbeats immediately if the replica assignment or the access terms changed."""
         network = self._network
         now = network.assignment.number, network.history.access
         if now == self._told:
@@ -94,19 +94,20 @@ class Heartbeats:
         network.out.append(m.CallHost(host, request, HEARTBEAT_TIMEOUT_S))
 
     def traffic(self, now: float) -> list[pnode_pb2.EdgeTraffic]:
-        """How much goes between VNodes, as their hosts have said lately."""
-        return [it for at, edges in self._traffic.values() if at + TRAFFIC_S >= now for it in edges]
+        """The traffic between VNodes, from their hosts' recent heartbeats."""
+        recent = (edges for at, edges in self._traffic.values() if at + TRAFFIC_S >= now)
+        return [edge for edges in recent for edge in edges]
 
     def host_replied(self, event: m.HostReplied | m.HostFailed) -> None:
-        """A host has answered a heartbeat, or not."""
+        """Handles the outcome of a heartbeat."""
         host = event.asked.host
         self._beating.pop(host, None)
         if isinstance(event, m.HostReplied):
             self._answered(host, event.reply)
-        elif event.code:  # it no longer accepts our claim
+        elif event.code:  # the host no longer accepts our claim
             self._network.hosts.answered(host)
             if vnodes := self._vnodes_of(host):
-                self._runs_no_longer(host, vnodes)
+                self._lost_vnodes(host, vnodes)
         else:
             self._missed(host, event.reason)
 
@@ -117,7 +118,7 @@ class Heartbeats:
         rows = {row.vnode: row for row in reply.vnodes if not row.error}
         vnodes = self._vnodes_of(host)
         if lost := [vnode for vnode in vnodes if vnode not in rows]:
-            self._runs_no_longer(host, lost)
+            self._lost_vnodes(host, lost)
             return
         for vnode in vnodes:
             if network.placement[vnode] == host:
@@ -128,19 +129,19 @@ class Heartbeats:
         network = self._network
         self._busy_at, self.at = network.now, min(self.at, network.now + HEARTBEAT_S)
         if network.hosts.missed(host):
-            network.trouble(f"peer {short(host)} misses heartbeats: {reason}", host)
+            network.recover(f"peer {short(host)} misses heartbeats: {reason}", host)
 
     def _vnodes_of(self, host: str) -> tuple[str, ...]:
-        # Which copy of a VNode is the first may have changed since the host was asked.
+        # A VNode's first replica may have changed since the heartbeat was sent.
         return by_host(self._network.assignment.left).get(host, ())
 
-    def _runs_no_longer(self, host: str, vnodes: Sequence[str]) -> None:
+    def _lost_vnodes(self, host: str, vnodes: Sequence[str]) -> None:
         network = self._network
         network.hosts.exclude_temporarily(host, network.now)
-        network.trouble(f"peer {short(host)} no longer runs {', '.join(vnodes)}", host)
+        network.recover(f"peer {short(host)} no longer runs {', '.join(vnodes)}", host)
 
     def _release(self) -> None:
-        """Tells living former hosts to drop their VNodes; others when they return."""
+        """Asks live former hosts to drop their VNodes; the others are asked when they rejoin."""
         network = self._network
         for host in network.hosts.to_release():
             network.out.append(network.release(host, network.term - 1))

@@ -1,12 +1,12 @@
-"""Decides when this node takes over a network whose orchestrator has failed.
+"""Leader takeover: decides when this node replaces a network's failed orchestrator. Sans-I/O.
 
-The keepers of a network's log and the hosts of its VNodes can take it over; they know each other
-from its last claim. Those alive and allowed by the owner are ranked by the XOR distance of their
-ids to the network's. The first acts at once, each next one a turn later. That avoids races, and
-is not needed for safety: if two claim, the log decides.
+The candidates are the network's log replicas and hosts, which know each other from its last claim.
+Those that are alive and allowed by the owner are ranked by the XOR distance of their ids to the
+network's. The first acts immediately, and each later one `TURN_S` after its predecessor. The
+ranking only avoids races and is not needed for safety: if two claim, the log decides.
 
-An orchestrator's lease ends when it is no longer a living member, or when it has not answered
-for its network for a while, even if its process lives.
+An orchestrator's lease lapses when it leaves the membership, or when it stops answering lease
+requests for the network, even if its process is alive.
 """
 
 from __future__ import annotations
@@ -28,11 +28,11 @@ from p2pnet.v1 import common_pb2, log_pb2, orchestrator_pb2, records_pb2
 
 ASK_EVERY_S = 2.0
 LEASE_TIMEOUT_S = 1.5
-ASKERS = 3  # only this many candidates, first in rank, ask the orchestrator
-SILENT_MAX = 3  # unanswered asks in a row
-DENIED_MAX = 2  # denials in a row
+ASKERS = 3  # only this many top-ranked candidates poll the orchestrator
+SILENT_MAX = 3  # consecutive unanswered lease requests
+DENIED_MAX = 2  # consecutive refused lease requests
 TURN_S = 1.5  # delay per rank
-TRY_S = 20.0  # how long an attempt may take before the next
+TRY_S = 20.0  # how long a takeover may take before it is retried
 UNSEEN_GRACE_S = 10.0  # grace period for an orchestrator that was never seen alive
 NETWORKS_MAX = 1024
 _GONE = "is gone"
@@ -41,10 +41,7 @@ UNRANKED = 16  # the rank of a node that is not a candidate
 
 @dataclass(frozen=True)  # no slots: the cached property lives in __dict__
 class KnownNetwork:
-    """A network, as of the last claim that this node has seen.
-
-    `keepers`: of the log, as far as known; `hosts`: those in the claim.
-    """
+    """A network, as of the last claim that this node has seen; `hosts` are those in the claim."""
 
     network_id: str
     manifest: common_pb2.Signed
@@ -58,28 +55,28 @@ class KnownNetwork:
 
     @cached_property
     def candidates(self) -> tuple[str, ...]:
-        """The keepers and hosts that the owner allows to orchestrate it, sorted."""
+        """The log replicas and hosts that the owner allows to orchestrate the network, sorted."""
         peers = sorted({*self.log_replicas, *self.hosts})
         return tuple(peer for peer in peers if grants(self.charter, peer))
 
 
 @dataclass(frozen=True, slots=True)
 class Forget:
-    """This node no longer keeps or hosts any of a network."""
+    """This node no longer hosts a network or replicates its log."""
 
     network_id: str
 
 
 @dataclass(frozen=True, slots=True)
 class Alive:
-    """The ids of all living members, this node included."""
+    """The ids of all live members, including this node."""
 
     peers: tuple[str, ...]
 
 
 @dataclass(frozen=True, slots=True)
 class Failed:
-    """A takeover by this node failed: not granted, or the log could not be read."""
+    """This node's takeover failed: the owner does not allow it, or the log is unreadable."""
 
     network_id: str
 
@@ -89,21 +86,21 @@ Event = KnownNetwork | Forget | Alive | HostReplied | HostFailed | Failed | Tick
 
 @dataclass(frozen=True, slots=True)
 class TakeOver:
-    """Claim the network; `epoch` is that of the lapsed claim."""
+    """Claim the network; `term` is that of the lapsed claim."""
 
     network_id: str
     term: int
     reason: str
 
 
-Effect = CallHost | TakeOver  # it asks orchestrators for their lease
+Effect = CallHost | TakeOver  # `CallHost` polls an orchestrator's lease
 
 
 @dataclass(slots=True)
 class _Watched:
     known: KnownNetwork
     since: float
-    met: bool = False  # its orchestrator was seen alive
+    met: bool = False  # its orchestrator has been seen alive
     lapsed_at: float | None = None  # when its lease ended
     reason: str = ""
     silent: int = 0
@@ -114,7 +111,7 @@ class _Watched:
 
 
 class LeaderTakeover:
-    """Watches all networks that this node could take over. `me`: its peer id."""
+    """Watches all networks that this node could take over; `me` is its peer id."""
 
     def __init__(self, me: str) -> None:
         self._me = me
@@ -164,21 +161,21 @@ class LeaderTakeover:
         """See `p2pnet.base.core.Core`."""
         assert len(self._networks) <= NETWORKS_MAX
         assert self._me in self._alive
-        assert all(self._wakes_at <= self._deadline_of(it) for it in self._networks.values())
+        assert all(self._wakes_at <= at for at in map(self._deadline_of, self._networks.values()))
 
     def known(self, network_id: str) -> KnownNetwork | None:
-        """What is known of a network."""
+        """The latest information about a network; None if it is not watched."""
         watched = self._networks.get(network_id)
         return None if watched is None else watched.known
 
-    # News
+    # Events
 
     def _network_known(self, known: KnownNetwork, now: float) -> None:
         watched = self._networks.get(known.network_id)
         if watched is None and len(self._networks) >= NETWORKS_MAX:
             return
         if watched is None or (known.term > watched.known.term and not watched.known.closed):
-            # Its orchestrator may still be allocating, so ask later.
+            # The orchestrator may still be allocating, so poll it later.
             self._networks[known.network_id] = _Watched(known, now, ask_at=now + ASK_EVERY_S)
         elif known.closed or (
             known.term == watched.known.term and known.log_replicas and not watched.known.closed
@@ -186,7 +183,7 @@ class LeaderTakeover:
             watched.known = known
 
     def _answered(self, event: HostReplied | HostFailed, now: float) -> str:
-        """An orchestrator has its lease, or not; returns the network's id."""
+        """Handles the outcome of a lease request; returns the network's id."""
         network_id: str = event.asked.request.network_id
         watched = self._networks.get(network_id)
         if watched is None or watched.known.orchestrator != event.asked.host:
@@ -199,11 +196,11 @@ class LeaderTakeover:
         elif event.code:
             watched.silent, watched.denied = 0, watched.denied + 1
             if watched.denied >= DENIED_MAX:
-                self._lapse(watched, "no longer looks after it", now)
+                self._lapse(watched, "no longer orchestrates it", now)
         else:
             watched.silent += 1
             if watched.silent >= SILENT_MAX:
-                self._lapse(watched, "does not answer for it", now)
+                self._lapse(watched, "does not answer lease requests", now)
         return network_id
 
     def _lapse(self, watched: _Watched, why: str, now: float) -> None:
@@ -226,7 +223,7 @@ class LeaderTakeover:
         orchestrator = watched.known.orchestrator
         if orchestrator in self._alive:
             watched.met = True
-            if watched.reason.endswith(_GONE):  # it is back, and may look after it again
+            if watched.reason.endswith(_GONE):  # it is back, and may resume
                 watched.lapsed_at, watched.reason = None, ""
                 watched.ask_at = min(watched.ask_at, now)
         elif watched.met or now >= watched.since + UNSEEN_GRACE_S:
@@ -243,7 +240,7 @@ class LeaderTakeover:
         return effects
 
     def _asks(self, watched: _Watched) -> bool:
-        # Ask this node, too: after a restart it no longer orchestrates its networks.
+        # Also poll this node itself: after a restart it no longer orchestrates its networks.
         orchestrator = watched.known.orchestrator
         if orchestrator == self._me:
             return True
@@ -254,7 +251,7 @@ class LeaderTakeover:
         return watched.lapsed_at + TURN_S * self._rank(watched)
 
     def _rank(self, watched: _Watched) -> int:
-        """This node's rank among the living candidates."""
+        """This node's rank among the live candidates."""
         target = position(network_key(watched.known.network_id))
         mine = peer_position(self._me) ^ target
         known = watched.known
@@ -269,21 +266,21 @@ class LeaderTakeover:
         )
 
 
-# What a node must know of a network to take it over
+# Describing networks from logs and claims
 
 
 class LogSource(Protocol):
-    """A keeper of logs."""
+    """The log replica on this node."""
 
     def histories(self) -> Iterable[History]:
-        """All logs kept here; read-only."""
+        """All logs that are replicated here; read-only."""
 
 
 class ClaimSource(Protocol):
-    """A host of VNodes."""
+    """The host on this node."""
 
     def claims(self) -> Iterable[tuple[common_pb2.Signed, bool]]:
-        """For each network: the newest claim checked here, and whether the network is closed."""
+        """For each network: its newest validated claim, and whether it is closed."""
 
 
 def closed_by_owner(name: str, why: str) -> str:
@@ -292,9 +289,9 @@ def closed_by_owner(name: str, why: str) -> str:
 
 
 def known_networks(log_replica: LogSource, host: ClaimSource) -> list[KnownNetwork]:
-    """All networks that a node keeps or hosts; twice if the host has newer news of one."""
-    seen = [it for history in log_replica.histories() if (it := of_history(history)) is not None]
-    kept = {it.network_id: (it.term, it.closed) for it in seen}
+    """The networks with a log or VNodes here; listed twice if the host's view is newer."""
+    seen = list(filter(None, map(of_history, log_replica.histories())))
+    kept = {known.network_id: (known.term, known.closed) for known in seen}
     for signed, closed in host.claims():
         hosted = _of_claim(signed.payload, closed)
         if hosted is not None and (hosted.term, closed) > kept.get(hosted.network_id, (-1, False)):
@@ -303,7 +300,7 @@ def known_networks(log_replica: LogSource, host: ClaimSource) -> list[KnownNetwo
 
 
 def of_history(history: History) -> KnownNetwork | None:
-    """The network of a kept log; None if it has no claim."""
+    """Describes a network from its log; None if that has no claim."""
     if history.manifest is None or history.charter is None:
         return None
     return KnownNetwork(
@@ -319,7 +316,7 @@ def of_history(history: History) -> KnownNetwork | None:
     )
 
 
-@lru_cache(maxsize=256)  # a host looks at its claims every second
+@lru_cache(maxsize=256)  # called for every claim, every second
 def _of_claim(payload: bytes, closed: bool) -> KnownNetwork | None:
     """Describes a network from a validated claim; None if its manifest is invalid."""
     entry = log_pb2.LogEntry.FromString(payload)
@@ -331,7 +328,7 @@ def _of_claim(payload: bytes, closed: bool) -> KnownNetwork | None:
 def of_manifest(
     manifest: common_pb2.Signed, term: int, orchestrator: str, log_replicas: Sequence[str]
 ) -> KnownNetwork | None:
-    """A network as another peer describes it; None if the manifest is invalid."""
+    """Describes a network from another peer's data; None if the manifest is invalid."""
     try:
         charter = open_manifest(manifest)
     except RemoteError:

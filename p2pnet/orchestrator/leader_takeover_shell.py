@@ -21,22 +21,22 @@ from p2pnet.records.keyspace import by_distance, network_key
 logger = logging.getLogger(__name__)
 
 
-SCAN_EVERY_S = 1.0  # at the networks that this node keeps and hosts
+SCAN_EVERY_S = 1.0  # for networks whose logs or VNodes are here
 SCAN_STORE_EVERY_S = 30.0
 REMEMBERED_S = 120.0
 
 
 class LeaderTakeoverShell:
-    """Drives the core `LeaderTakeover`. Lives on the gRPC thread.
+    """Drives a `LeaderTakeover`. Runs on the gRPC thread.
 
     Args:
-        sightings: all networks that this node keeps or hosts.
-        holds: the epoch under which this node orchestrates a network itself, or 0.
-        take_over: begins to claim a network; raises P2PNetError.
-        state_url: a store of logs that have no keepers; their networks are watched, too.
+        sightings: returns the networks whose logs or VNodes are on this node.
+        holds: returns the term in which this node orchestrates a network, or 0.
+        take_over: starts claiming a network; raises P2PNetError.
+        state_url: a state store; the networks whose logs are in it are watched too.
 
     Attributes:
-        known: what is known of a network, by its id; see `LeaderTakeover`.
+        known: see `LeaderTakeover.known`.
     """
 
     def __init__(
@@ -61,10 +61,10 @@ class LeaderTakeoverShell:
         )
         self.known = self._core.known
         self._seen_at: dict[str, float] = {}
-        self._tasks = TaskSet("the heir of networks")
+        self._tasks = TaskSet("leader takeover")
 
     def start(self) -> None:
-        """Begins to watch."""
+        """Starts watching."""
         self._tasks.spawn(self._watch())
         if self._state_url:
             self._tasks.spawn(self._watch_store())
@@ -75,18 +75,18 @@ class LeaderTakeoverShell:
         await self._tasks.close()
 
     def members_changed(self) -> None:
-        """Passes the living members on to the core."""
+        """Passes the live members to the core."""
         alive = tuple(member.peer_id for member in self._swarm.members() if member.alive)
         self._driver.feed(leader_takeover.Alive(alive))
 
     def over(self, history: History) -> None:
-        """Another orchestrator has taken a network over from this node, or it is closed."""
-        sighting = leader_takeover.of_history(history)
-        if sighting is not None:
-            self._network_seen(sighting)
+        """Watches a network that this node has stopped orchestrating."""
+        network = leader_takeover.of_history(history)
+        if network is not None:
+            self._network_seen(network)
 
     def successors(self, history: History) -> list[str]:
-        """Peers that may take a network over from this node, first in rank first."""
+        """The peers that may take a network over from this node, by rank."""
         known = leader_takeover.of_history(history)
         if known is None or known.closed:
             return []
@@ -97,8 +97,8 @@ class LeaderTakeoverShell:
 
     async def _watch(self) -> None:
         while True:
-            for sighting in self._sightings():
-                self._network_seen(sighting)
+            for network in self._sightings():
+                self._network_seen(network)
             self._forget_old()
             self.members_changed()
             await asyncio.sleep(SCAN_EVERY_S)
@@ -116,13 +116,13 @@ class LeaderTakeoverShell:
             for network_id in active[: leader_takeover.NETWORKS_MAX]:
                 log = self._stored.setdefault(network_id, LogInStore(store, network_id))
                 try:
-                    sighting = leader_takeover.of_history(await log.history())
+                    network = leader_takeover.of_history(await log.history())
                 except P2PNetError as error:
                     self._warn_once(network_id, error)
                     continue
-                if sighting is not None:
-                    self._network_seen(sighting)
-                    if sighting.closed:
+                if network is not None:
+                    self._network_seen(network)
+                    if network.closed:
                         closed[network_id] = None
                         del self._stored[network_id]
             await asyncio.sleep(SCAN_STORE_EVERY_S)
@@ -132,11 +132,11 @@ class LeaderTakeoverShell:
             keep_latest(self._warned, network_id, str(error), leader_takeover.NETWORKS_MAX)
             logger.warning("cannot read the log of network %s: %s", network_id, error)
 
-    def _network_seen(self, sighting: leader_takeover.KnownNetwork) -> None:
-        if self.known(sighting.network_id) != sighting:
-            self._driver.feed(sighting)
-        if self.known(sighting.network_id) is not None:
-            self._seen_at[sighting.network_id] = self._swarm.now()
+    def _network_seen(self, network: leader_takeover.KnownNetwork) -> None:
+        if self.known(network.network_id) != network:
+            self._driver.feed(network)
+        if self.known(network.network_id) is not None:
+            self._seen_at[network.network_id] = self._swarm.now()
 
     def _carry_out(self, effect: leader_takeover.Effect) -> None:
         if isinstance(effect, CallHost):
@@ -145,9 +145,9 @@ class LeaderTakeoverShell:
             self._tasks.spawn(self._claim(effect))
 
     def _forget_old(self) -> None:
-        """Forgets networks that this node has not kept or hosted for a while."""
+        """Forgets networks whose logs and VNodes have been gone from this node for a while."""
         now = self._swarm.now()
-        for network_id in [it for it, at in self._seen_at.items() if now > at + REMEMBERED_S]:
+        for network_id in [key for key, at in self._seen_at.items() if now > at + REMEMBERED_S]:
             if not self._holds(network_id):
                 del self._seen_at[network_id]
                 self._driver.feed(leader_takeover.Forget(network_id))
@@ -161,12 +161,12 @@ class LeaderTakeoverShell:
             self._driver.feed(HostFailed(effect, "it has restarted", UNKNOWN_NETWORK))
 
     async def _claim(self, effect: leader_takeover.TakeOver) -> None:
-        sighting = self.known(effect.network_id)
-        if sighting is None or sighting.term != effect.term or self._holds(effect.network_id):
+        network = self.known(effect.network_id)
+        if network is None or network.term != effect.term or self._holds(effect.network_id):
             return  # another orchestrator has claimed it meanwhile
         try:
-            await self._take_over(sighting, effect.reason)
+            await self._take_over(network, effect.reason)
         except P2PNetError as error:
             level = logging.INFO if isinstance(error, RemoteError) else logging.WARNING
-            logger.log(level, "cannot take over network %s: %s", sighting.charter.name, error)
+            logger.log(level, "cannot take over network %s: %s", network.charter.name, error)
             self._driver.feed(leader_takeover.Failed(effect.network_id))

@@ -1,4 +1,4 @@
-"""Reads and writes of a network's log by its orchestrator, at most one of each at a time. Pure."""
+"""The controller's access to its log: at most one read and one append at a time. Sans-I/O."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from p2pnet.orchestrator import controller_events as m
 from p2pnet.orchestrator.controller_state import ControllerState
 from p2pnet.v1 import common_pb2, log_pb2
 
-PATIENCE_S = 60.0  # how long the lease holds while the log takes no writes
+PATIENCE_S = 60.0  # how long the orchestrator's lease lasts while appends fail
 
 
 class Entry(Enum):
@@ -33,9 +33,10 @@ class Written:
     """The outcome of an append.
 
     Attributes:
-        what: what was to be written; `ours`: the slot has our entry, and `void` says why
-            it does not count.
-        epoch, commit, states: of the log before this entry.
+        what: the kind of entry that we proposed.
+        ours: the slot has our entry.
+        void: why the slot's entry has no effect; "" if it is valid.
+        term, commit, states: the log's values before this entry.
     """
 
     what: Entry
@@ -47,47 +48,48 @@ class Written:
 
 
 class LogAccess:
-    """The network's log, as this orchestrator reads and writes it."""
+    """Tracks the pending read and append of a network's log."""
 
     def __init__(self, network: ControllerState) -> None:
         self._network = network
         self._reading = False
-        self._waits_since: float | None = None  # since when writes fail
+        self._waits_since: float | None = None  # when appends began to fail
         self._appending: tuple[Entry, common_pb2.Signed] | None = None
-        self._shorten_at = 0  # the first slot for a checkpoint
+        self._checkpoint_at = 0  # the earliest slot for the next checkpoint
 
     @property
     def writing(self) -> bool:
-        """Whether an append is under way."""
+        """Whether an append is in progress."""
         return self._appending is not None
 
     def holds(self, now: float) -> bool:
-        """Whether writes succeed, or have failed only for a short time."""
+        """Whether appends succeed, or have been failing for less than `PATIENCE_S`."""
         return self._waits_since is None or now < self._waits_since + PATIENCE_S
 
     def taken_after(self, term: int) -> bool:
-        """Whether another orchestrator has claimed the network after that epoch."""
+        """Whether another orchestrator has claimed the network after that term."""
         network, history = self._network, self._network.history
         return history.term > term and history.orchestrator != network.key.peer_id
 
     def committed_after(self, commit: log_pb2.Commit | None) -> bool:
-        """Whether the last commit is ours, and of a later step than this one."""
+        """Whether the last commit is ours and newer than `commit`."""
         network, last = self._network, self._network.history.commit
         is_new = last is not None and (commit is None or last.step > commit.step)
         return is_new and network.history.orchestrator == network.key.peer_id
 
     def checkpoint(self) -> common_pb2.Signed | None:
-        """An entry that lets the log forget what no longer matters, if it has become long."""
+        """An entry that compacts the log, if the log is long and all peers support that."""
         network, history = self._network, self._network.history
-        if not history.is_long or history.next_slot < self._shorten_at:
+        if not history.is_long or history.next_slot < self._checkpoint_at:
             return None
-        self._shorten_at = history.next_slot + compaction.ENTRIES_MAX // 2  # if it fails
-        if any(peer in network.hosts.earlier for peer in (*history.log_replicas, *network.needed)):
+        # in case this one fails
+        self._checkpoint_at = history.next_slot + compaction.ENTRIES_MAX // 2
+        if {*network.hosts.outdated} & {*history.log_replicas, *network.required_hosts}:
             return None
         return new_checkpoint(history, network.key)
 
     def verdict(self) -> common_pb2.Signed | None:
-        """An entry that says that a host has lied, if there is one to be written."""
+        """The entry for the next verdict that is not in the log yet, if any."""
         network, history = self._network, self._network.history
         while network.verdicts and history.orchestrator == network.key.peer_id:
             entry = new_verdict(history, network.key, network.verdicts[0])
@@ -96,7 +98,7 @@ class LogAccess:
                 return entry
             except RemoteError as error:
                 step = network.verdicts.pop(0).step
-                network.note("cut_dropped", step=step, reason=str(error))
+                network.emit("cut_dropped", step=step, reason=str(error))
         return None
 
     def read(self) -> None:
@@ -106,7 +108,7 @@ class LogAccess:
             self._network.out.append(m.ReadLog(self._network.history.next_slot))
 
     def was_read(self, entries: Sequence[common_pb2.Signed]) -> str:
-        """Takes what was read, unless an append is under way; returns the error, or ""."""
+        """Applies entries, unless an append is in progress; returns an error message or ""."""
         self._reading = False
         self._waits_since = None
         if self._appending is None:
@@ -116,12 +118,12 @@ class LogAccess:
                 return str(error)
         return ""
 
-    def was_silent(self) -> None:
-        """The log could not be read."""
+    def read_failed(self) -> None:
+        """Ends a read that failed."""
         self._reading = False
 
     def waits(self) -> None:
-        """The log takes no writes at present."""
+        """Records that the log is unavailable."""
         if self._waits_since is None:
             self._waits_since = self._network.now
 
@@ -131,7 +133,7 @@ class LogAccess:
         self._network.out.append(m.Append(entry))
 
     def was_appended(self, winner: common_pb2.Signed) -> Written | str | None:
-        """Takes the slot's entry. Returns an error text if invalid, None if nothing was asked."""
+        """Applies the slot's entry. Returns a message if it is invalid, None if unexpected."""
         if self._appending is None:
             return None
         what, sent = self._appending
@@ -145,15 +147,15 @@ class LogAccess:
         return Written(what, winner.payload == sent.payload, void, term, commit, states)
 
     def was_not_appended(self) -> Entry | None:
-        """The append failed, though the entry may be in the log; returns its kind."""
+        """Ends a failed append, whose entry may still be in the log; returns its kind."""
         what = None if self._appending is None else self._appending[0]
         self._appending = None
         if what in (Entry.CLOSING, Entry.STATEMENT, Entry.VERDICT, Entry.CHECKPOINT):
-            self._waits_since = None  # nothing else waits for the log
+            self._waits_since = None  # these are not retried
         else:
             self.waits()
         return what
 
     def forget(self) -> None:
-        """Ignores the answer to a pending append."""
+        """Ignores the result of the pending append."""
         self._appending = None

@@ -1,8 +1,8 @@
-"""Planned moves of VNodes: a host leaves, a keeper is gone, or there is a better placement. Pure.
+"""Planned migrations: a host leaves, a log replica is gone, or a better placement exists.
 
-A move is planned, the new hosts fetch states, and the network makes its last cut under the present
-epoch; only then is the new placement claimed. So the new hosts have the states before the old ones
-drop them, and no decided step is lost.
+After planning, the new hosts prefetch states and the network commits a last snapshot in the current
+term. Only then is the new placement claimed. So the new hosts have the states before the old ones
+drop them, and no decided step is lost. Part of `Controller`. Sans-I/O.
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ from p2pnet.hops.refusals import BUSY, FAILED
 from p2pnet.log.history import claims_left
 from p2pnet.orchestrator import controller_events as m
 from p2pnet.orchestrator.controller_state import ControllerState, by_host
-from p2pnet.orchestrator.placement.replicas import count
+from p2pnet.orchestrator.placement.replicas import replica_count
 from p2pnet.orchestrator.recovery import Recovery
 from p2pnet.orchestrator.requests import PendingRequests
 from p2pnet.orchestrator.training.strategy import TrainingStrategy
@@ -24,24 +24,24 @@ from p2pnet.v1 import pnode_pb2
 TRIES = 3
 READY_TIMEOUT_S = 30.0
 LOG_REPLICA_GONE_S = 30.0
-# how long peers must be there before the log of an idle network gets them
+# How long new peers must stay before an idle network adds them as log replicas.
 MORE_LOG_REPLICAS_S = 300.0
 
 
 @dataclass(slots=True)
 class Migration:
-    """One move. `waiting`: hosts that are not ready yet; `cutting`: all hosts are ready."""
+    """One migration; it is `snapshotting` once no prefetching hosts are `waiting`."""
 
     purpose: m.Purpose
     reason: str
     copies: Copies = field(default_factory=dict)
     waiting: dict[str, None] = field(default_factory=dict)
-    cutting: bool = False
+    snapshotting: bool = False
     tries: int = 0
 
 
 class Migrations:
-    """The moves of one network while it is ready, one at a time."""
+    """Runs the migrations of a ready network, one at a time."""
 
     def __init__(
         self,
@@ -55,15 +55,15 @@ class Migrations:
         self._requests = requests
         self._recovery = recovery
         self._move: Migration | None = None
-        self._log_replicas_at: float | None = None  # when a lost keeper is replaced
+        self._log_replicas_at: float | None = None  # when to change the log replicas
 
     @property
     def busy(self) -> bool:
-        """Whether a move is under way."""
+        """Whether a migration is in progress."""
         return self._move is not None
 
     def begin_term(self) -> None:
-        """The network has been placed, which ends any move."""
+        """Ends any migration, because the network has a new placement."""
         self._move = self._log_replicas_at = None
 
     def deadline(self) -> float | None:
@@ -71,7 +71,7 @@ class Migrations:
         return self._log_replicas_at
 
     def tick(self) -> None:
-        """Replaces keepers that have stayed away, and adds new ones."""
+        """Replaces log replicas that have stayed away, and adds new ones."""
         if self._log_replicas_at is not None and self._network.now >= self._log_replicas_at:
             self._log_replicas_at = None
             self.replace_log_replicas(patient=False)
@@ -82,7 +82,7 @@ class Migrations:
             self._start(m.Purpose.IMPROVE, "a better placement")
 
     def empty(self, host: str) -> None:
-        """Moves everything away from a host that is leaving."""
+        """Starts moving all VNodes off a leaving host."""
         if self._move is None or self._move.purpose is not m.Purpose.MOVE:
             self._start(m.Purpose.MOVE, f"peer {short(host)} is leaving")
 
@@ -98,7 +98,7 @@ class Migrations:
         return claims_left(self._network.history, self._network.charter.limits)
 
     def planned(self, event: m.Planned) -> bool:
-        """There is a plan; returns whether it is of no use, as a host has failed meanwhile."""
+        """Handles a finished plan; returns whether it is obsolete because a host has failed."""
         network, move = self._network, self._move
         if move is None or move.purpose is not event.purpose or not network.ready:
             return False
@@ -106,7 +106,7 @@ class Migrations:
         if copies is None or (
             not event.reason
             and ReplicaAssignment(now.shards, copies).placement == now.placement
-            and count(copies) == count(now.left)
+            and replica_count(copies) == replica_count(now.left)
         ):
             self._move = None
             if event.purpose is m.Purpose.MOVE:
@@ -136,11 +136,11 @@ class Migrations:
                 network.out.append(m.CallHost(host, request, READY_TIMEOUT_S))
 
     def _refuse_leaves(self, reason: str) -> None:
-        why = f"the VNodes have nowhere to go: {reason}"
+        why = f"no other peer can take the VNodes: {reason}"
         self._requests.answer_all(m.HostLeaving, FAILED, why)
 
     def host_ready(self, host: str, failed: m.HostFailed | None) -> None:
-        """A host has the states of the VNodes that it is to get, or has failed."""
+        """Handles a host that has finished prefetching, or has failed to."""
         network, move = self._network, self._move
         if move is None or not network.ready:
             return
@@ -149,11 +149,11 @@ class Migrations:
             if failed is not None:
                 self._prefetch_failed(move, host, failed)
                 return
-            move.cutting = not move.waiting
-        if move.cutting:
+            move.snapshotting = not move.waiting
+        if move.snapshotting:
             current = network.current_hosts
             self._training.last_snapshot(tuple(h for h in by_host(move.copies) if h not in current))
-            self.go_on()
+            self.proceed()
 
     def _prefetch_failed(self, move: Migration, host: str, failed: m.HostFailed) -> None:
         if failed.code != BUSY:
@@ -167,10 +167,10 @@ class Migrations:
             self._move = None
             self._refuse_leaves(failed.reason)
 
-    def go_on(self) -> None:
-        """Claims the placement of a move, once all decided steps are committed."""
+    def proceed(self) -> None:
+        """Claims the new placement once all decided steps are committed."""
         move = self._move
-        if move is None or not move.cutting or self._training.has_uncommitted_work:
+        if move is None or not move.snapshotting or self._training.has_uncommitted_work:
             return
         if self._network.may_host(move.copies):
             self._recovery.move(move.copies, move.reason)
@@ -178,11 +178,11 @@ class Migrations:
             self._recovery.start(move.reason)
 
     def replace_log_replicas(self, *, patient: bool) -> None:
-        """Replaces keepers that are gone, while there is still a majority to do so.
+        """Replaces lost log replicas while a quorum remains, and adds some if there are too few.
 
-        And adds some, if there were too few peers before. Every log entry does that in passing. An
-        idle network writes none, so it makes a new claim with an unchanged placement. `patient`:
-        only if that does not change for a while.
+        Every log entry reconfigures the replicas as a side effect. An idle network writes no
+        entries, so it makes a new claim with the same placement. `patient`: acts only if the need
+        persists for a while.
         """
         network = self._network
         lost = network.lost_log_replica
@@ -193,12 +193,14 @@ class Migrations:
             self._log_replicas_at = (
                 at if self._log_replicas_at is None else min(at, self._log_replicas_at)
             )
-        elif network.feeder.feeds:
+        elif network.feeder.is_feeding:
             self._training.request_snapshot()
         elif self._move is None and self._claims_left:
-            reason = "more peers can keep its log"
+            reason = "more peers can replicate its log"
             if lost:
-                reason = f"keeper {short(lost)} of the log is gone"
-            self._move = Migration(m.Purpose.MOVE, reason, network.assignment.left, cutting=True)
+                reason = f"log replica {short(lost)} is gone"
+            self._move = Migration(
+                m.Purpose.MOVE, reason, network.assignment.left, snapshotting=True
+            )
             self._training.last_snapshot()
-            self.go_on()
+            self.proceed()

@@ -1,4 +1,4 @@
-"""What hosts, users and programs ask of a network, through the orchestrator that has it."""
+"""The orchestrator's gRPC methods that hosts and clients call for one network."""
 
 from __future__ import annotations
 
@@ -28,9 +28,9 @@ CANCEL_TIMEOUT_S = 40.0
 
 
 class NetworkCalls:
-    """The gRPC methods of the networks that this node orchestrates.
+    """Handles calls for the networks that this node orchestrates.
 
-    `find`: a network by its id; raises RefusedError if this node does not have it.
+    `find` returns a network by id, and raises RefusedError if this node does not orchestrate it.
     """
 
     def __init__(self, swarm: Peers, find: Callable[[str], ControllerShell]) -> None:
@@ -71,9 +71,9 @@ class NetworkCalls:
         state = network.state
         known = state.computes(caller.peer_id, [request.vnode])
         if not known or request.id.epoch < state.term:
-            # a host that lost the VNode meanwhile, or a peer that never had it
+            # The caller has lost the VNode meanwhile, or never had it.
             raise RefusedError(
-                "that VNode has another host or a newer epoch", code=STALE_TERM, epoch=state.term
+                "that VNode has another host or a newer term", code=STALE_TERM, epoch=state.term
             )
         network.feed(m.ReportArrived(caller.peer_id, request, request.ByteSize()))
         return pb.ReportReply()
@@ -86,14 +86,14 @@ class NetworkCalls:
         return pb.CommitReply(step=state.committed_step, states=state.states)
 
     async def _cancel(self, request: pb.CancelRequest, caller: Caller) -> pb.CancelReply:
-        network = self._find(_meant(log_pb2.Cancellation, request.cancellation))
+        network = self._find(_network_id_in(log_pb2.Cancellation, request.cancellation))
         await network.ask(
             lambda ask: m.CancelRequested(ask, request.cancellation), CANCEL_TIMEOUT_S
         )
         return pb.CancelReply()
 
     async def _access(self, request: pb.AccessRequest, caller: Caller) -> pb.AccessReply:
-        network = self._find(_meant(log_pb2.AccessTerms, request.terms))
+        network = self._find(_network_id_in(log_pb2.AccessTerms, request.terms))
         if why := self._too_old(network.state, request.terms):
             raise RefusedError(why, code=BAD_REQUEST)
         asked = partial(m.StatementRequested, what="access", signed=request.terms)
@@ -101,23 +101,25 @@ class NetworkCalls:
         return pb.AccessReply()
 
     def _too_old(self, state: ControllerState, signed: common_pb2.Signed) -> str:
-        """Which peers do not understand terms; "" if that does not matter."""
+        """Names the peers that are too old to enforce these access terms; "" if there are none."""
         terms = log_pb2.AccessTerms.FromString(signed.payload)
         if not (terms.export or terms.revert_to or terms.revoked):
             return ""
         needed = dict.fromkeys((*state.history.log_replicas, *state.current_hosts))
-        old = [it.peer_id for it in self._swarm.members() if it.peer_id in needed and not it.guards]
+        old = [m.peer_id for m in self._swarm.members() if m.peer_id in needed and not m.guards]
         if not old:
             return ""
-        lacks = "gives weights to everybody" if terms.export else "does not know these terms"
+        lacks = (
+            "would give the weights to anyone" if terms.export else "does not support these terms"
+        )
         return f"{', '.join(old)} must first be updated: its version {lacks}"
 
     async def _job(self, request: pb.JobRequest, caller: Caller) -> pb.JobReply:
-        network = self._find(_meant(log_pb2.JobTerms, request.terms))
+        network = self._find(_network_id_in(log_pb2.JobTerms, request.terms))
         signer = request.terms.public_key
         may = False
         if len(signer) == 32 and peer_id_of(signer) in caller.peer_ids:
-            with suppress(RefusedError):  # the controller checks the signer by itself
+            with suppress(RefusedError):  # the controller then checks the signer itself
                 network.state.permissions.authorize(caller, TRAIN)
                 may = True
         asked = partial(m.StatementRequested, what="job", signed=request.terms, may_train=may)
@@ -138,7 +140,7 @@ class NetworkCalls:
         except RefusedError as error:
             yield pb.TrainEvent(refused=refusal_for(error))
             return
-        feeder, events = network.feeder_comes(caller.peer_id, allowed, first.begin)
+        feeder, events = network.connect_feeder(caller.peer_id, allowed, first.begin)
 
         async def listen() -> None:
             async for command in commands:
@@ -152,8 +154,8 @@ class NetworkCalls:
                 if event.HasField("done") or event.HasField("refused"):
                     return
         finally:
-            # Before any await, as a client that hangs up cancels this call.
-            network.feeder_left(feeder)
+            # Do this before any await, because a client's disconnect cancels this call.
+            network.disconnect_feeder(feeder)
             listener.cancel()
             await asyncio.gather(listener, return_exceptions=True)
 
@@ -165,13 +167,13 @@ class NetworkCalls:
         state, name = network.state, network.state.graph.name
         if begin.for_job:
             if state.job is None or self._swarm.keypair.peer_id not in caller.peer_ids:
-                raise RefusedError(f"no job trains {name}", code=NO_ACCESS)
-            if why := state.dataset_refusal:  # the job began before the charter said so
+                raise RefusedError(f"{name} has no running job", code=NO_ACCESS)
+            if why := state.dataset_refusal:  # the job started before the charter changed
                 raise RefusedError(why, code=BAD_REQUEST)
             return caller.peer_ids[-1]
         if state.job is not None:
             raise RefusedError(
-                f"a job trains {name}: wait until it is done, or end it with `p2pnet stop`",
+                f"a job is training {name}: wait until it is done, or end it with `p2pnet stop`",
                 code=BUSY,
             )
         allowed = state.permissions.authorize(caller, FEED)
@@ -180,11 +182,11 @@ class NetworkCalls:
         return allowed
 
 
-def _meant(
+def _network_id_in(
     kind: type[log_pb2.Cancellation] | type[log_pb2.AccessTerms] | type[log_pb2.JobTerms],
     signed: common_pb2.Signed,
 ) -> str:
-    """The network's id in an owner's statement; "" if it cannot be parsed."""
+    """The network id in a signed statement; "" if it cannot be parsed."""
     try:
         return kind.FromString(signed.payload).network_id
     except DecodeError:

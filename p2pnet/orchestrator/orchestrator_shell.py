@@ -1,7 +1,8 @@
-"""The orchestrator role of a PNode, as a gRPC service.
+"""The gRPC service through which a node orchestrates networks.
 
-A node orchestrates networks that were submitted to it or that it took over
-(`ControllerShell`), and watches those that it only keeps or hosts (`LeaderTakeoverShell`).
+A node orchestrates the networks that were submitted to it or that it took over (`ControllerShell`).
+It also watches the orchestrators of networks that it hosts or whose logs it replicates
+(`LeaderTakeoverShell`).
 """
 
 from __future__ import annotations
@@ -19,6 +20,7 @@ from p2pnet.base.driver import TaskSet
 from p2pnet.base.keys import sha256, short
 from p2pnet.errors import P2PNetError, RefusedError
 from p2pnet.graph.compiled import CompiledGraph
+from p2pnet.graph.compiler import from_json
 from p2pnet.graph.draft import OFF
 from p2pnet.hops.peers import Peers
 from p2pnet.hops.refusals import (
@@ -53,7 +55,7 @@ from p2pnet.wiring import Slot
 
 logger = logging.getLogger(__name__)
 
-secret_random = SystemRandom().random  # nobody else can know what it returns
+secret_random = SystemRandom().random  # unpredictable for other peers
 
 VERIFIERS: Slot[Callable[..., Verifier]] = Slot("verifier")
 
@@ -69,12 +71,12 @@ RESIGN_TIMEOUT_S = 6.0
 SUCCEED_TIMEOUT_S = 6.0
 
 
-# Every network that this node keeps or hosts, or knows otherwise.
+# Returns the networks that this node hosts or whose logs it replicates.
 Sightings = Callable[[], Iterable[KnownNetwork]]
 
 
 class Orchestrator:
-    """All networks that this node orchestrates. Lives on the gRPC thread."""
+    """All networks that this node orchestrates. Runs on the gRPC thread."""
 
     def __init__(
         self,
@@ -86,11 +88,11 @@ class Orchestrator:
         draw: Callable[[], float] = secret_random,
         records: Path | None = None,
     ) -> None:
-        """`records`: a file for what it sees of hosts' results; None: it forgets them."""
+        """`records` is the file for hosts' reputations; None keeps them only in memory."""
         self._swarm = swarm
         self._state_url = state_url
         self._serves = serves
-        self._draw = draw  # which steps are checked
+        self._draw = draw  # decides which steps are verified
         self._reputation_path = records
         self._verifier: Verifier | None = None  # created for the first verified network
         self._networks: dict[str, ControllerShell] = {}
@@ -100,7 +102,7 @@ class Orchestrator:
         self._calls = NetworkCalls(swarm, self._find)
         self._tasks = TaskSet("the orchestrator role")
         self._takeover = LeaderTakeoverShell(
-            swarm, sightings, holds=self._holds, take_over=self._take_over, state_url=state_url
+            swarm, sightings, holds=self._term_of, take_over=self._take_over, state_url=state_url
         )
 
     def services(self) -> dict[str, Mapping[str, Method]]:
@@ -113,30 +115,30 @@ class Orchestrator:
         return {"Orchestrator": methods}
 
     def start(self) -> None:
-        """Begins to watch the networks that this node does not orchestrate."""
+        """Starts watching networks that other nodes orchestrate."""
         self._takeover.start()
         if self._state_url:
             self._tasks.spawn(self._clean())
 
     async def _clean(self) -> None:
-        """Deletes states from this node's store that no network needs any more."""
+        """Periodically deletes unreferenced states from this node's state store."""
         while True:
-            await asyncio.sleep(CLEAN_EVERY_S * (0.5 + self._draw()))  # not all nodes at once
+            await asyncio.sleep(CLEAN_EVERY_S * (0.5 + self._draw()))  # jitter across nodes
             try:
                 await asyncio.to_thread(clean, self._state_url)
             except P2PNetError as error:
-                logger.warning("old states stay in %s: %s", self._state_url, error)
+                logger.warning("cannot delete old states in %s: %s", self._state_url, error)
 
     def feeds(self, feed: Callable[[Sequence[OpenJob]], None]) -> None:
-        """Tells `feed` from now on which jobs this node has to feed, when that changes."""
+        """Calls `feed` with the jobs that this node must feed, whenever they change."""
 
         async def watch() -> None:
-            told: list[bytes] = []
+            last: list[bytes] = []
             while True:
-                now = self.jobs()
-                if (keys := [it.job.signed.payload for it in now]) != told:
-                    await asyncio.to_thread(feed, now)  # the first time it loads much
-                    told = keys
+                jobs = self.jobs()
+                if (keys := [job.job.signed.payload for job in jobs]) != last:
+                    await asyncio.to_thread(feed, jobs)  # the first call imports large modules
+                    last = keys
                 await asyncio.sleep(JOBS_EVERY_S)
 
         self._tasks.spawn(watch())
@@ -150,7 +152,7 @@ class Orchestrator:
             await self._verifier.close()
 
     async def resign(self) -> list[str]:
-        """Hands every network to its next orchestrator; returns names of those that failed."""
+        """Hands every network over to another orchestrator; returns the names where that failed."""
         self._draining = True
         networks = list(self._networks.values())
         handed = await asyncio.gather(*(self._hand_over(network) for network in networks))
@@ -161,7 +163,7 @@ class Orchestrator:
         ]
 
     def accept_again(self) -> None:
-        """Orchestrates networks again after `resign`."""
+        """Accepts networks again after `resign`."""
         self._draining = False
 
     def names(self) -> list[str]:
@@ -169,14 +171,14 @@ class Orchestrator:
         return sorted(network.state.graph.name for network in list(self._networks.values()))
 
     def member_changed(self, peer_id: str, alive: bool, why: str) -> None:
-        """Passes a change of the membership on."""
-        known = next((it for it in self._swarm.members() if it.peer_id == peer_id), None)
+        """Forwards a membership change to the controllers and to the takeover logic."""
+        known = next((peer for peer in self._swarm.members() if peer.peer_id == peer_id), None)
         event = m.MemberJoined(peer_id, known) if alive else m.MemberGone(peer_id, why)
         for network in list(self._networks.values()):
             network.feed(event)
         self._takeover.members_changed()
 
-    # Taking networks
+    # Starting and taking over networks
 
     async def _submit(self, request: pb.SubmitRequest, caller: Caller) -> pb.SubmitReply:
         with _refusing():
@@ -192,15 +194,13 @@ class Orchestrator:
         network_id = network_id_of(request.manifest)
         network = self._networks.get(network_id)
         if network is None:  # a repeated request gets the same answer
-            graph = await asyncio.to_thread(CompiledGraph.from_json, request.graph)
+            graph = await asyncio.to_thread(from_json, request.graph)
             if sha256(request.graph) != manifest.spec_digest or graph.name != manifest.name:
-                raise RefusedError(
-                    "the graph is not the one that the manifest names", code=BAD_REQUEST
-                )
-            network = self._networks.get(network_id)  # the request may have been repeated meanwhile
+                raise RefusedError("the graph does not match the manifest", code=BAD_REQUEST)
+            network = self._networks.get(network_id)  # a retry may have overtaken this request
         if network is None:
             history = History(network_id)
-            network = self._conduct(
+            network = self._start_controller(
                 request.manifest, manifest, graph, history, request.states, request.step
             )
             network.feed(m.Begin("submitted"))
@@ -209,7 +209,7 @@ class Orchestrator:
         except TimeoutError:
             state = network.state
             raise RefusedError(
-                f"{manifest.name} is submitted, but {state.state} for now: "
+                f"{manifest.name} was submitted, but is still {state.state}: "
                 f"{state.detail or 'wait'} (`p2pnet status {manifest.name}` shows details)",
                 code=BUSY,
             ) from None
@@ -218,43 +218,43 @@ class Orchestrator:
         return network.state
 
     async def _take_over(
-        self, sighting: KnownNetwork, reason: str, handed_by: str = ""
+        self, target: KnownNetwork, reason: str, handed_by: str = ""
     ) -> ControllerShell:
-        """Reads the log, checks the grant, and begins to claim the network.
+        """Reads the log, checks the owner's grant, and starts claiming the network.
 
-        `handed_by`: the orchestrator that hands it over; the log must confirm that it has it.
+        `handed_by` is the orchestrator that hands it over; the log must confirm that.
 
         Raises:
-            P2PNetError: this node may not or cannot take it.
+            P2PNetError: this node is not allowed or not able to take over.
         """
-        network_id = sighting.network_id
+        network_id = target.network_id
         if (network := self._networks.get(network_id)) is not None:
             return network
-        self._check_may_take(network_id, sighting.charter)
-        history = await self._read(sighting)
+        self._check_may_take(network_id, target.charter)
+        history = await self._read(target)
         if handed_by and history.orchestrator != handed_by:
             raise RefusedError("another orchestrator has that network", code=UNKNOWN_NETWORK)
         if history.genesis is None:
-            raise RefusedError("the beginning of its log cannot be read", code=UNKNOWN_NETWORK)
-        graph = await asyncio.to_thread(CompiledGraph.from_json, history.genesis.graph)
+            raise RefusedError("cannot read the start of the network's log", code=UNKNOWN_NETWORK)
+        graph = await asyncio.to_thread(from_json, history.genesis.graph)
         if (network := self._networks.get(network_id)) is not None:
             return network
-        network = self._conduct(sighting.manifest, sighting.charter, graph, history, {})
-        network.feed(m.Begin(reason, history.term if handed_by else sighting.term))
+        network = self._start_controller(target.manifest, target.charter, graph, history, {})
+        network.feed(m.Begin(reason, history.term if handed_by else target.term))
         return network
 
-    async def _read(self, sighting: KnownNetwork) -> History:
-        """Reads a network's log, continuing where the last attempt stopped, as it may be long.
+    async def _read(self, target: KnownNetwork) -> History:
+        """Reads a network's log, resuming where the last attempt stopped, since it may be long.
 
-        The `Log` is kept for the conductor, or for the next attempt.
+        The open `Log` is cached for the controller, or for the next attempt.
 
         Raises:
             RefusedError: too many logs are being read (code BUSY).
             UnreachableError: the log cannot be read.
         """
-        if not self._logs.has_room_for(sighting.network_id):
+        if not self._logs.has_room_for(target.network_id):
             raise RefusedError("this peer is reading too many logs; try again later", code=BUSY)
-        log = self._logs.open(sighting.network_id, sighting.manifest, sighting.log_replicas)
+        log = self._logs.open(target.network_id, target.manifest, target.log_replicas)
         return (await log.history()).copy()
 
     def _check_may_take(self, network_id: str, charter: records_pb2.Manifest) -> None:
@@ -268,14 +268,14 @@ class Orchestrator:
                 "the network's owner does not let this peer orchestrate it", code=NOT_GRANTED
             )
         if charter.state_url not in ("", self._state_url):
-            # Only this machine's user decides which directories are written.
+            # Only this machine's user decides which directories are written to.
             raise RefusedError(
                 f"this peer was not started with --state {charter.state_url}", code=NOT_GRANTED
             )
         if why := self._serves(network_id, charter.owner):
             raise RefusedError(why, code=NOT_IN_SERVICE)
 
-    def _conduct(
+    def _start_controller(
         self,
         signed: common_pb2.Signed,
         charter: records_pb2.Manifest,
@@ -290,7 +290,7 @@ class Orchestrator:
         key, verifier = self._swarm.keypair, self._verifier_for(graph)
         core = Controller(key, history, signed, graph, states=states, step=step, verifier=verifier)
         log = self._logs.take(network_id, signed)
-        network = ControllerShell(self._swarm, core, log, self._over)
+        network = ControllerShell(self._swarm, core, log, self._stopped)
         self._networks[network_id] = network
         self._former.pop(network_id, None)
         return network
@@ -308,7 +308,7 @@ class Orchestrator:
             )
         return self._verifier
 
-    def _over(self, network: ControllerShell, over: m.Stopped) -> None:
+    def _stopped(self, network: ControllerShell, over: m.Stopped) -> None:
         state = network.state
         if self._networks.get(state.network_id) is network:
             del self._networks[state.network_id]
@@ -321,8 +321,8 @@ class Orchestrator:
         await asyncio.sleep(RESIGN_TIMEOUT_S)
         await network.stop()
 
-    def _holds(self, network_id: str) -> int:
-        """The epoch under which this node orchestrates a network; 0 if it does not."""
+    def _term_of(self, network_id: str) -> int:
+        """The term in which this node orchestrates a network; 0 if it does not."""
         network = self._networks.get(network_id)
         return 0 if network is None else max(1, network.state.term)
 
@@ -334,7 +334,7 @@ class Orchestrator:
             await network.ask(m.Resign, RESIGN_TIMEOUT_S)
         except P2PNetError as error:
             logger.warning(
-                "network %s is handed over without a last commit: %s",
+                "network %s is handed over without a final commit: %s",
                 state.graph.name,
                 error,
             )
@@ -356,18 +356,18 @@ class Orchestrator:
         return False
 
     async def _succeed(self, request: pb.SucceedRequest, caller: Caller) -> pb.SucceedReply:
-        sighting = of_manifest(
+        target = of_manifest(
             request.manifest, request.epoch, caller.peer_id, list(request.keepers)[:16]
         )
-        if sighting is None or sighting.network_id != request.network_id:
-            raise RefusedError("the manifest is not that network's", code=BAD_REQUEST)
+        if target is None or target.network_id != request.network_id:
+            raise RefusedError("the manifest belongs to another network", code=BAD_REQUEST)
         known = self._takeover.known(request.network_id)
         if known is not None and known.term > request.epoch:
             raise RefusedError("another orchestrator has that network", code=BAD_REQUEST)
         with _refusing():
             reason = f"orchestrator {short(caller.peer_id)} hands it over"
-            network = await self._take_over(sighting, reason, handed_by=caller.peer_id)
-        with suppress(TimeoutError):  # it keeps trying
+            network = await self._take_over(target, reason, handed_by=caller.peer_id)
+        with suppress(TimeoutError):  # the controller keeps trying
             await asyncio.wait_for(network.settled.wait(), SUCCEED_TIMEOUT_S)
         return pb.SucceedReply(epoch=network.state.term)
 
@@ -381,9 +381,10 @@ class Orchestrator:
         return pb.LeavingReply(moved=await self.move_away(caller.peer_id))
 
     async def move_away(self, peer_id: str) -> int:
-        """Moves every VNode away from a leaving host; returns their number."""
+        """Moves all VNodes off a leaving host; returns how many were moved."""
         networks = [network for network in self._networks.values() if network.core.needs(peer_id)]
-        return sum(await asyncio.gather(*(self._move_away(it, peer_id) for it in networks)))
+        moves = (self._move_away(network, peer_id) for network in networks)
+        return sum(await asyncio.gather(*moves))
 
     async def _move_away(self, network: ControllerShell, peer_id: str) -> int:
         before = sum(1 for host in network.state.placement.values() if host == peer_id)
@@ -398,7 +399,7 @@ class Orchestrator:
         return before
 
     def jobs(self) -> list[OpenJob]:
-        """The training jobs that this node has to feed."""
+        """The training jobs that this node must feed."""
         loop = asyncio.get_running_loop()
 
         def waits(network: ControllerShell, reason: str) -> None:
@@ -420,7 +421,7 @@ class Orchestrator:
         ]
 
     def _find(self, network_id: str) -> ControllerShell:
-        """A network; RefusedError if this node does not orchestrate it, whose `host` does."""
+        """Returns a network's controller, or raises a RefusedError that names its orchestrator."""
         if (network := self._networks.get(network_id)) is not None:
             return network
         over = self._former.get(network_id)
@@ -439,9 +440,9 @@ class Orchestrator:
 
 @contextmanager
 def _refusing() -> Iterator[None]:
-    """Tells a caller in a reply why something has failed, whatever it is."""
+    """Converts any P2PNetError to a refusal, so that the caller learns the reason."""
     try:
         yield
     except P2PNetError as error:
         code = error.code if isinstance(error, RefusedError) else 0
-        raise RefusedError(str(error) or "not in time", code=code or FAILED) from None
+        raise RefusedError(str(error) or "timed out", code=code or FAILED) from None

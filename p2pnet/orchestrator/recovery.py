@@ -1,6 +1,6 @@
-"""From trouble to a ready network: a plan, a claim, and the agreement of all hosts. Pure.
+"""The procedure that makes a network ready: plan, claim, allocate. Sans-I/O.
 
-A part of `Controller`, which tells what this is for.
+Part of `Controller`, whose module describes when it is used.
 """
 
 from __future__ import annotations
@@ -23,25 +23,26 @@ from p2pnet.orchestrator.training.strategy import TrainingStrategy
 from p2pnet.v1 import common_pb2, log_pb2
 from p2pnet.v1.orchestrator_pb2 import Relocation
 
-WAIT_S = 5.0  # before trying again without enough hosts or log keepers
-FUTILE_MAX = 3  # recoveries without a commit before backing off; each is an entry of the log
+WAIT_S = 5.0  # before retrying when hosts or log replicas are missing
+FRUITLESS_MAX = 3  # recoveries without a commit before backing off; each adds a log entry
 BACKOFF_S = 0.05
 BACKOFF_MAX_S = 60.0
-LIMITED_S = 60.0  # between checks whether the owner's limits allow another claim
+LIMITED_S = 60.0  # between retries while the owner's limits forbid another claim
 STABLE_S = 60.0
 RELOCATIONS_KEPT = 1000
 
 
 class Recovery:
-    """Places one network whenever it is not ready.
+    """Places a network whenever it is not ready.
 
     Args:
-        ready: called when all hosts have agreed; `over`: when the network cannot be placed at all.
+        ready: called when all hosts have accepted.
+        over: called when a new network cannot be placed.
 
     Attributes:
-        pending: the placement that hosts are asked for.
-        relocations: what was moved so far.
-        resume_at: when it tries again.
+        pending: the placement that is being allocated.
+        relocations: the latest moves of VNodes, oldest first.
+        resume_at: the time of the next attempt.
     """
 
     def __init__(
@@ -59,11 +60,11 @@ class Recovery:
         self._ready = ready
         self._over = over
         self._reason = ""
-        self._noticed_at: float | None = None  # when the present trouble was noticed
-        self._futile = 0  # recoveries since the last commit
-        self._tries = 0  # failed allocations in a row
-        self._plans: dict[m.Purpose, None] = {}  # plans being made
-        self._setback = ""  # which steps were lost; "" after a commit
+        self._noticed_at: float | None = None  # when the current failure was detected
+        self._fruitless = 0  # recoveries since the last commit
+        self._tries = 0  # consecutive failed allocations
+        self._plans: dict[m.Purpose, None] = {}  # plans in progress
+        self._rollback_note = ""  # describes a rollback until the next commit
         self._ready_at = 0.0
 
     def load_relocations(self) -> None:
@@ -73,8 +74,8 @@ class Recovery:
                 before, after = placement_of(old), placement_of(new)
                 self.relocations += _relocations(before, after, new.epoch, new.reason)
 
-    def trouble(self, reason: str, host: str = "") -> None:
-        """Goes on without a host that has failed, or starts a recovery; if it was ready."""
+    def recover(self, reason: str, host: str = "") -> None:
+        """Fails over from a host if possible, or else starts a recovery. Only acts when ready."""
         network = self._network
         if not network.ready or (host and host in network.assignment.gone):
             return
@@ -82,78 +83,78 @@ class Recovery:
             self.start(reason)
 
     def start(self, reason: str) -> None:
-        """Places the network anew."""
+        """Starts a recovery, with exponential backoff if earlier ones led to no commit."""
         network = self._network
         if network.ready and network.now >= self._ready_at + STABLE_S:
-            self._futile = 0  # it was stable for a while, even without commits
+            self._fruitless = 0  # it was stable for a while, even without commits
         self._interrupt(reason)
-        self._futile += 1
+        self._fruitless += 1
         if lost_wait_s := self._lost_wait_s:
             self.wait(self._reason, lost_wait_s)
-        elif self._futile > FUTILE_MAX:
+        elif self._fruitless > FRUITLESS_MAX:
             network.phase = Phase.WAITING
-            backoff_s = BACKOFF_S * 2 ** min(self._futile - FUTILE_MAX + 1, 20)
+            backoff_s = BACKOFF_S * 2 ** min(self._fruitless - FRUITLESS_MAX + 1, 20)
             self.resume_at = network.now + min(backoff_s, BACKOFF_MAX_S)
         else:
             self.plan()
 
     def move(self, copies: Copies, reason: str) -> None:
-        """Claims a placement whose hosts have all they need."""
+        """Claims a placement whose hosts have already fetched their states."""
         self.pending.choose(copies)
         self._interrupt(reason)
         self._network.phase = Phase.CLAIMING
         self._network.flush_log()
 
     def wait(self, reason: str, wait_s: float = WAIT_S) -> None:
-        """Tries again later."""
+        """Schedules another attempt."""
         network = self._network
-        network.phase, network.hindered, network.why = Phase.WAITING, True, reason
+        network.phase, network.blocked, network.why = Phase.WAITING, True, reason
         self.resume_at = network.now + wait_s
-        network.note("waiting", reason=reason)
+        network.emit("waiting", reason=reason)
 
-    def member_came(self, peer_id: str) -> None:
-        """A member has joined or returned, which may be what was missing."""
+    def member_joined(self, peer_id: str) -> None:
+        """Retries early, in case the new member is what the network was waiting for."""
         network = self._network
         soon = network.now + BACKOFF_S
         is_lost = network.phase is Phase.LOST and network.is_holder(peer_id)
-        if is_lost or (self._holds and not network.waits_for):
+        if is_lost or (self._awaits_holders and not network.waits_for):
             network.lost.forget()
             self.resume_at = soon
         elif network.phase is Phase.WAITING and self.resume_at is not None:
             self.resume_at = min(self.resume_at, soon)
 
     def reverted(self) -> None:
-        """The owner returns to an earlier commit."""
+        """Starts a recovery because the owner has reverted to an earlier commit."""
         network = self._network
-        if network.ready or self._holds:
+        if network.ready or self._awaits_holders:
             network.lost.forget()
-            self.start(f"its owner returns to step {network.history.revert_to}")
+            self.start(f"its owner reverted it to step {network.history.revert_to}")
 
     def member_gone(self, peer_id: str, reason: str) -> None:
-        """A member has left or failed."""
+        """Handles a member that has left or failed."""
         if self._network.phase is Phase.ALLOCATING:
             if self.pending.gone(peer_id, reason):
                 self._all_answered()
-        elif peer_id in self._network.needed:
-            self.trouble(reason, peer_id)
+        elif peer_id in self._network.required_hosts:
+            self.recover(reason, peer_id)
 
     def committed(self) -> None:
-        """The log has a new commit of ours: there is progress."""
+        """Resets the failure counters, because a commit shows progress."""
         network = self._network
-        self._futile = 0
+        self._fruitless = 0
         network.hosts.forget_blames()
         network.lost.forget()
-        if self._setback and network.why == self._setback:
+        if self._rollback_note and network.why == self._rollback_note:
             network.why = ""
-        self._setback = ""
+        self._rollback_note = ""
 
     def _interrupt(self, reason: str) -> None:
         network = self._network
         if self._noticed_at is None:
             self._noticed_at = network.now
         self._reason = reason[:REASON_CHARS_MAX]
-        network.phase, network.hindered = Phase.PLANNING, False
-        network.note("recovering", reason=self._reason, epoch=network.term)
+        network.phase, network.blocked = Phase.PLANNING, False
+        network.emit("recovering", reason=self._reason, epoch=network.term)
         self._training.interrupt(self._reason)
 
     @property
@@ -165,41 +166,41 @@ class Recovery:
         )
 
     @property
-    def _holds(self) -> bool:
-        """Whether it waits for holders of missing states, and not until some time."""
+    def _awaits_holders(self) -> bool:
+        """Whether the recovery waits for holders of missing states, with no timeout."""
         return self._network.phase is Phase.WAITING and self.resume_at is None
 
     def stop(self) -> None:
-        """This orchestrator has finished with the network."""
+        """Cancels the recovery, because the controller stops."""
         self.resume_at = None
         self.pending.forget()
 
     # Plans
 
     def plan(self) -> None:
-        """Looks for hosts; first it waits for holders of states that hosts have missed."""
+        """Requests a placement, unless it must first wait for holders of missing states."""
         network = self._network
         if network.waits_for:
-            network.phase, network.hindered, self.resume_at = Phase.WAITING, True, None
-            network.note("waiting", reason=network.detail)
+            network.phase, network.blocked, self.resume_at = Phase.WAITING, True, None
+            network.emit("waiting", reason=network.detail)
             return
         network.phase = Phase.PLANNING
         probe = dict.fromkeys((*network.current_hosts, *network.hosts.former(network.now)))
         self.make_plan(m.Purpose.PLACE, tuple(probe))
 
     def make_plan(self, purpose: m.Purpose, probe: tuple[str, ...] = ()) -> None:
-        """Has a plan made, unless one for this purpose is on its way."""
+        """Requests a plan, unless one for this purpose is in progress."""
         network = self._network
         if purpose not in self._plans:
             self._plans[purpose] = None
-            barred = network.hosts.barred(network.now)
+            barred = network.hosts.excluded(network.now)
             verifier = self._training.commits.verifier
             disputed = verifier is not None and verifier.disputed
             current, pace = network.assignment.left, self._training.pace.measured
             network.out.append(m.MakePlan(purpose, current, barred, probe, disputed, pace))
 
     def planned(self, event: m.Planned) -> None:
-        """There is a plan; the conductor deals with those for moves."""
+        """Handles a finished plan; `Migrations` acts on those for migrations."""
         network = self._network
         self._plans.pop(event.purpose, None)
         network.hosts.planned(event, network.now)
@@ -220,10 +221,10 @@ class Recovery:
     # Claims
 
     def claim(self) -> common_pb2.Signed | None:
-        """The entry that claims the network with the chosen placement; None: it has to wait."""
+        """Builds the claim for the chosen placement; None if no claim is possible now."""
         network, history = self._network, self._network.history
         from_step, before = history.revert_to, history.before
-        if network.returns and before is not None:
+        if network.rolls_back and before is not None:
             from_step = int(before.step)
         if network.lost.certain(network.committed_step, network.now):
             from_step = 0 if before is None else int(before.step)
@@ -259,24 +260,24 @@ class Recovery:
         return entry
 
     def _give_up(self) -> None:
-        """Waits, as the last commit's states are lost and there is no earlier commit.
+        """Gives up: the last commit's states are lost, and there is no earlier commit.
 
-        Only the return of a member that held one of them starts another try.
+        Another attempt starts only when a holder of those states rejoins.
         """
         network = self._network
         network.phase = Phase.LOST
         self.resume_at = None
-        why = f"a state of step {network.committed_step} is lost, and nothing is before it"
+        why = f"a state of step {network.committed_step} is lost, and there is no earlier commit"
         network.why = f"{why}: {network.lost.why}"
-        network.note("waiting", reason=network.why)
+        network.emit("waiting", reason=network.why)
         self._training.end(FAILED, network.why)
 
     def claimed(self, entry: common_pb2.Signed) -> None:
-        """The log has our claim: asks all hosts."""
+        """Allocates the VNodes, now that the log has our claim."""
         network = self._network
-        network.term, network.returns = network.history.term, False
+        network.term, network.rolls_back = network.history.term, False
         slot = network.history.next_slot - 1
-        network.note("claimed", epoch=network.term, slot=slot, reason=self._reason)
+        network.emit("claimed", epoch=network.term, slot=slot, reason=self._reason)
         self._note_rollback()
         network.phase = Phase.ALLOCATING
         self.pending.ask(entry)
@@ -285,18 +286,18 @@ class Recovery:
         network = self._network
         if not network.history.claims[-1][1].from_step:
             return
-        self._setback = f"back to step {network.committed_step}"
+        self._rollback_note = f"back to step {network.committed_step}"
         if network.lost.why:
-            self._setback += f": states of a later one are lost: {network.lost.why}"
+            self._rollback_note += f": states of a later commit are lost: {network.lost.why}"
         step, term = network.committed_step, network.term
         why = network.lost.why or self._reason
-        network.note("rolled_back", step=step, epoch=term, reason=why)
+        network.emit("rolled_back", step=step, epoch=term, reason=why)
         network.lost.forget()
 
     # Hosts
 
     def host_replied(self, event: m.HostReplied | m.HostFailed) -> None:
-        """A host has agreed to its part of the placement, or not."""
+        """Handles a host's answer to its allocation."""
         host = event.asked.host
         if isinstance(event, m.HostReplied):
             was_last = self.pending.accepted(host, event.reply.acceptances)
@@ -310,7 +311,7 @@ class Recovery:
             self._placed()
             return
         self.pending.fail()
-        self._tries += 1  # each try is an entry of the log
+        self._tries += 1  # each attempt adds a log entry
         wait_s = min(BACKOFF_S * 2 ** min(self._tries, 20), BACKOFF_MAX_S)
         self.wait(self.pending.why_not, max(wait_s, self._lost_wait_s))
 
@@ -321,11 +322,11 @@ class Recovery:
         for row in _relocations(network.placement, after, term, why, network.now - since):
             self.relocations.append(row)
             hosts = {"from_host": row.from_host, "to_host": row.to_host}
-            network.note("relocated", vnode=row.vnode, **hosts, epoch=term, reason=why)
+            network.emit("relocated", vnode=row.vnode, **hosts, epoch=term, reason=why)
         pending.settle()
-        network.phase, network.hindered, network.why = Phase.READY, False, self._setback
+        network.phase, network.blocked, network.why = Phase.READY, False, self._rollback_note
         if network.graph.checked != OFF and not network.assignment.copied:
-            network.why = self._setback or "no other host can check results: add peers"
+            network.why = self._rollback_note or "no second host can verify results: add peers"
         self._noticed_at, self._tries = None, 0
         self._ready_at = network.now
         self._ready()

@@ -1,6 +1,6 @@
-"""Requests to a conductor: cut, leave, resign, cancel, or write a user's statement into the log.
+"""Pending requests to a controller: snapshot, leave, resign, cancel, or log a statement.
 
-A part of `Controller`. Every request gets exactly one `Answer`. Pure.
+Every request gets exactly one `Answer`. Part of `Controller`. Sans-I/O.
 """
 
 from __future__ import annotations
@@ -28,7 +28,7 @@ RequestT = TypeVar("RequestT", bound=m.Request)
 
 
 class PendingRequests:
-    """Requests that wait for an answer, the oldest first."""
+    """Unanswered requests, oldest first."""
 
     def __init__(self, network: ControllerState) -> None:
         self._network = network
@@ -36,10 +36,10 @@ class PendingRequests:
         self._snapshots_until: dict[int, float] = {}  # by request
 
     def add(self, event: m.Request) -> None:
-        """A new request has come in."""
+        """Queues a new request."""
         network = self._network
         if isinstance(event, m.CancelRequested) and self.has(m.CancelRequested):
-            network.answer(event.ask, BUSY, "it is being cancelled already")
+            network.answer(event.ask, BUSY, "the network is already being cancelled")
             return
         self._waiting[event.ask] = event
         if isinstance(event, m.SnapshotRequested):
@@ -48,10 +48,10 @@ class PendingRequests:
             network.hosts.leaves(event.peer_id)
             copies = event.peer_id in network.current_hosts
             if copies and event.peer_id not in network.placement.values():
-                network.trouble("it is leaving", event.peer_id)
+                network.recover("it is leaving", event.peer_id)
 
     def _all(self, kind: type[RequestT]) -> list[RequestT]:
-        return [it for it in self._waiting.values() if isinstance(it, kind)]
+        return [request for request in self._waiting.values() if isinstance(request, kind)]
 
     def _answer(
         self, asked: m.Request, code: common_pb2.RefusalCode | None = None, why: str = ""
@@ -61,11 +61,11 @@ class PendingRequests:
         self._network.answer(asked.ask, code, why)
 
     def deadline(self) -> float | None:
-        """When the next request for a cut times out."""
+        """When the next snapshot request times out."""
         return min(self._snapshots_until.values(), default=None)
 
     def tick(self) -> None:
-        """Answers requests for cuts that have timed out."""
+        """Refuses snapshot requests that have timed out."""
         network = self._network
         for asked in self._all(m.SnapshotRequested):
             if network.now >= self._snapshots_until[asked.ask]:
@@ -73,32 +73,33 @@ class PendingRequests:
                 self._answer(asked, BUSY, why)
 
     def serve_snapshots(self, training: TrainingStrategy) -> None:
-        """Makes the requested cuts, or confirms finished ones. The network is ready."""
+        """Starts requested snapshots, or confirms committed ones. The network is ready."""
         network, committed = self._network, self._network.history.commit is not None
         for asked in self._all(m.SnapshotRequested):
-            if network.feeder.feeds and not committed:
+            if network.feeder.is_feeding and not committed:
                 why = (
-                    f"{network.graph.name} has no cut yet: ask again when it has trained for "
+                    f"{network.graph.name} has no commit yet: try again once it has trained for "
                     f"{network.graph.cut_every} steps"
                 )
                 self._answer(asked, BUSY, why)
-            elif committed and (network.feeder.feeds or not training.has_uncommitted_work):
+            elif committed and (network.feeder.is_feeding or not training.has_uncommitted_work):
                 self._answer(asked)
             else:
                 training.snapshot_now()
 
     def serve_leaves(self) -> str:
-        """Answers peers that may leave; returns one that still hosts something, or ""."""
+        """Answers the peers that may leave; returns one that still hosts VNodes, or ""."""
         network = self._network
         hosts = {*network.placement.values()}
         kept_by = network.history.log_replicas if network.lost_log_replica else ()
         for asked in self._all(m.HostLeaving):
             if asked.peer_id not in hosts and asked.peer_id not in kept_by:
                 self._answer(asked)
-        return next((it.peer_id for it in self._all(m.HostLeaving) if it.peer_id in hosts), "")
+        leaving = (request.peer_id for request in self._all(m.HostLeaving))
+        return next((peer for peer in leaving if peer in hosts), "")
 
     def entry(self) -> tuple[Entry, common_pb2.Signed] | None:
-        """What users want to have in the log next. What can't be there is refused."""
+        """The next log entry that a user has requested; invalid requests are refused."""
         network = self._network
         for closing in self._all(m.CancelRequested):
             try:
@@ -115,7 +116,7 @@ class PendingRequests:
         return None
 
     def _statement(self, asked: m.StatementRequested) -> common_pb2.Signed:
-        """The entry with a user's statement; raises RemoteError if that does not count."""
+        """Builds the entry for a user's statement; raises RemoteError if it would be void."""
         network = self._network
         new = new_job_entry if asked.what == "job" else new_access_entry
         entry = new(network.history, network.key, asked.signed)
@@ -125,7 +126,7 @@ class PendingRequests:
         return entry
 
     def _check_job(self, asked: m.StatementRequested) -> None:
-        """Raises RemoteError if somebody begins to train who may not, or not now."""
+        """Raises RemoteError if the signer may not start a job, or the network is busy."""
         network = self._network
         signer, terms = open_job(asked.signed, network.network_id)
         if terms.HasField("end") or terms.HasField("score"):
@@ -133,7 +134,8 @@ class PendingRequests:
         exempt = (signer,) if asked.may_train else ()
         network.permissions.authorize(Signer((signer,)), TRAIN, exempt)
         feeder = network.feeder
-        if feeder.here and not feeder.begin.for_job:  # that of a stopped job is about to leave
+        # a stopped job's feeder is about to leave
+        if feeder.connected and not feeder.begin.for_job:
             raise RefusedError(why_busy(network.graph.name))
 
     def has(self, kind: type[m.Request] = m.Request) -> bool:

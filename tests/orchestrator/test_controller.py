@@ -215,7 +215,7 @@ async def test_a_lost_report_is_noticed_and_the_step_done_again(tmp_path: Path) 
         network = await submit(session, swarm["a"].peer_id)
         trained = await train(session, network, STEPS)
         await check_trained(swarm, network, trained)
-        reason = "step 5 stands still: nothing from " + ", ".join(
+        reason = "step 5 has stalled: no report from " + ", ".join(
             vnode for vnode in small_graph().vnodes() if vnode in lost[0].request.vnodes
         )
         assert trained.recoveries == [reason]
@@ -358,7 +358,7 @@ async def test_without_a_majority_of_keepers_steps_go_on_and_count_later(
         hooks.append(lose)
         running = asyncio.ensure_future(train(session, network, STEPS))
         status = await said(session, network, "uncommitted")
-        assert "steps after 0 would be lost with a host" in status.detail
+        assert "steps after 0 are not committed" in status.detail
         assert "2 of 3 replicas" in status.detail
         await swarm.until(lambda: decided_by(swarm) == STEPS)  # nobody waits for the log
         assert (await session.status(network)).committed_step == 0

@@ -35,11 +35,11 @@ def test_who_failed_us_is_left_alone_for_a_while() -> None:
     book.exclude_temporarily("a", 50.0)
     book.exclude_temporarily("b", 50.0)
     book.leaves("c")
-    assert book.barred(51.0) == ("a", "b", "c")
+    assert book.excluded(51.0) == ("a", "b", "c")
     assert book.is_leaving("c")
-    book.came("a")
-    book.came("c")
-    assert book.barred(51.0) == ("b",)
+    book.joined("a")
+    book.joined("c")
+    assert book.excluded(51.0) == ("b",)
 
 
 def test_one_heartbeat_may_be_lost_and_not_two() -> None:
@@ -54,31 +54,31 @@ def test_one_heartbeat_may_be_lost_and_not_two() -> None:
 
 def test_former_hosts_are_told_until_they_have_heard() -> None:
     book = HostHealth("a")
-    book.came("b")
+    book.joined("b")
     book.lost(["a", "b", "d"], ["b"])
     assert book.to_release() == ["a"]  # b is placed on still, d is not there
     assert book.to_release() == []  # it is being told
-    book.released("a", heard=False)
-    book.came("d")
+    book.released("a", confirmed=False)
+    book.joined("d")
     assert book.to_release() == ["a", "d"]
-    book.released("a", heard=True)
+    book.released("a", confirmed=True)
     book.lost([], ["d"])
-    book.released("d", heard=False)
+    book.released("d", confirmed=False)
     assert book.to_release() == []
 
 
 def test_two_that_cannot_reach_each_other_are_no_neighbours_for_long() -> None:
     book = HostHealth()
     book.blame("a", "b", 0.0)
-    assert book.barred(0.0) == ()  # it may have been a moment's trouble
+    assert book.excluded(0.0) == ()  # it may have been a moment's trouble
     book.blame("a", "b", 1.0)
-    assert book.barred(1.0) == ("a",)
+    assert book.excluded(1.0) == ("a",)
     book.blame("a", "b", 2.0)  # and the fault is on the other side
-    assert book.barred(2.0) == ("a", "b")
+    assert book.excluded(2.0) == ("a", "b")
     book.forget_blames()
     later = 2.0 + EXCLUSION_S
     book.blame("a", "b", later)
-    assert book.barred(later) == ()
+    assert book.excluded(later) == ()
 
 
 def test_who_fails_again_and_again_is_left_alone_for_longer() -> None:

@@ -22,7 +22,12 @@ from p2pnet.orchestrator.controller import IMPROVE_S, Controller
 from p2pnet.orchestrator.controller_state import Phase
 from p2pnet.orchestrator.placement.cost_model import HostView
 from p2pnet.orchestrator.placement.planner import PlacementPlanner
-from p2pnet.orchestrator.placement.replicas import choose, count, rows, with_copies
+from p2pnet.orchestrator.placement.replicas import (
+    add_replicas,
+    place_replicas,
+    predict_with_replicas,
+    replica_count,
+)
 from p2pnet.orchestrator.training.synchronous import SNAPSHOT_RETRY_S
 from p2pnet.records.manifest import network_id_of
 from p2pnet.v1 import common_pb2, log_pb2, orchestrator_pb2, pnode_pb2, records_pb2
@@ -46,27 +51,27 @@ def host(name: str, memory: int = GIB, group: str = "") -> HostView:
 def test_a_standby_is_on_another_host_and_in_another_neighbourhood_where_there_is_room() -> None:
     hosts = [host("a", group="x"), host("b", group="x"), host("c", group="y")]
     placed = dict.fromkeys(VNODES, "a")
-    chosen = choose(GRAPH, hosts, placed, current={})
+    chosen = add_replicas(GRAPH, hosts, placed, current={})
     assert chosen == dict.fromkeys(VNODES, ("a", "c"))
-    assert choose(GRAPH, hosts[:2], placed, current={}) == dict.fromkeys(VNODES, ("a", "b"))
-    assert choose(GRAPH, hosts[:1], placed, current={}) == dict.fromkeys(VNODES, ("a",))
+    assert add_replicas(GRAPH, hosts[:2], placed, current={}) == dict.fromkeys(VNODES, ("a", "b"))
+    assert add_replicas(GRAPH, hosts[:1], placed, current={}) == dict.fromkeys(VNODES, ("a",))
 
 
 def test_what_there_is_no_room_for_is_left_out() -> None:
     need = GRAPH.memory_bytes("fc1")
     hosts = [host("a"), host("b", memory=need)]
-    chosen = choose(GRAPH, hosts, dict.fromkeys(VNODES, "a"), current={})
-    assert count(chosen) == len(VNODES) + 1
+    chosen = add_replicas(GRAPH, hosts, dict.fromkeys(VNODES, "a"), current={})
+    assert replica_count(chosen) == len(VNODES) + 1
     # What follows there already is counted in what the host says is used.
     full = [host("a"), host("b", memory=0)]
-    again = choose(GRAPH, full, dict.fromkeys(VNODES, "a"), current=chosen)
+    again = add_replicas(GRAPH, full, dict.fromkeys(VNODES, "a"), current=chosen)
     assert again == chosen
 
 
 def test_the_owners_limit_of_hosts_counts_standbys() -> None:
     hosts = [host(name) for name in "abc"]
     placed = {vnode: "ab"[at % 2] for at, vnode in enumerate(VNODES)}
-    chosen = choose(GRAPH, hosts, placed, current={}, hosts_max=2)
+    chosen = add_replicas(GRAPH, hosts, placed, current={}, hosts_max=2)
     assert {*chosen} == {*VNODES}
     assert all(chosen[vnode][1:] == ("ba"["ab".index(placed[vnode])],) for vnode in VNODES)
 
@@ -78,20 +83,20 @@ def test_what_needs_a_gateway_has_copies_only_where_there_is_one() -> None:
         replace(host(name), neighbours=("hivemind",) if name in "ac" else ()) for name in "abc"
     ]
     current = dict.fromkeys(graph.vnodes(), "a")
-    chosen = choose(graph, hosts, current, current={})
+    chosen = add_replicas(graph, hosts, current, current={})
     assert chosen["act"] == ("a", "c")
 
 
 def test_each_row_of_copies_has_hosts_of_its_own() -> None:
     graph = small_graph(replicas=3, lanes=3)
     hosts = [host(name) for name in "abcd"]
-    copies = rows(graph, hosts, current={})
+    copies = place_replicas(graph, hosts, current={})
     used = [{peers[row] for peers in copies.values()} for row in range(3)]
     assert [len(row) for row in used] == [1, 1, 1]
     assert len(set().union(*used)) == 3
     # Where everybody is still there, nothing moves.
-    assert rows(graph, hosts, current=copies) == copies
-    assert {len(peers) for peers in rows(graph, hosts[:2], current={}).values()} == {2}
+    assert place_replicas(graph, hosts, current=copies) == copies
+    assert {len(peers) for peers in place_replicas(graph, hosts[:2], current={}).values()} == {2}
 
 
 def heavy(**settings: Any) -> CompiledGraph:
@@ -113,7 +118,7 @@ def heavy(**settings: Any) -> CompiledGraph:
 
 def test_more_copies_shorten_a_step_until_its_lanes_or_the_wire_end_that() -> None:
     hosts = [host(f"h{number}") for number in range(8)]
-    steps = [with_copies(heavy(), hosts, count, batch_size=64) for count in (1, 2, 4, 8)]
+    steps = [predict_with_replicas(heavy(), hosts, count, batch_size=64) for count in (1, 2, 4, 8)]
     assert [step.count for step in steps] == [1, 2, 4, 8]
     for fewer, more in pairwise(steps):
         assert 0.4 * fewer.step_s < more.step_s < 0.7 * fewer.step_s
@@ -121,7 +126,7 @@ def test_more_copies_shorten_a_step_until_its_lanes_or_the_wire_end_that() -> No
         replace(each, coordinate=Coordinate((1.0 * number, 0.0, 0.0), 0.01, 0.1))
         for number, each in enumerate(hosts)
     ]
-    away = with_copies(heavy(), far, 8, batch_size=64)
+    away = predict_with_replicas(heavy(), far, 8, batch_size=64)
     assert away.step_s - away.exchange_s == pytest.approx(steps[-1].step_s, rel=0.1)
     assert away.exchange_s > steps[0].step_s
 
@@ -257,7 +262,7 @@ class Swarm(One):
     def report(self, step: int, *, but: str = "", attempt: int | None = None) -> None:
         """Every host reports the step, or all but one."""
         network = self.core.network
-        by: dict[str, list[str]] = {peer: [] for peer in network.needed}
+        by: dict[str, list[str]] = {peer: [] for peer in network.required_hosts}
         for vnode, peer in network.placement.items():
             by[peer].append(vnode)
         for peer, vnodes in by.items():

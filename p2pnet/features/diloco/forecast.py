@@ -1,4 +1,4 @@
-"""How fast peers would train a network in rounds. Pure."""
+"""Predicts the throughput of DiLoCo on the swarm's current hosts. Sans-I/O."""
 
 from __future__ import annotations
 
@@ -14,44 +14,44 @@ from p2pnet.orchestrator.placement.cost_model import (
     work_of,
 )
 
-VALUE_BYTES = 0.5  # of an update on the wire
+VALUE_BYTES = 0.5  # per value of a compressed pseudo-gradient
 
 
 def forecast(
     graph: CompiledGraph, hosts: Sequence[HostView], *, batch_size: int, step_s: float, me: str
 ) -> dict[str, Any] | None:
-    """As `p2pnet plan --json` prints it; None: there are no rounds, or no peer has room.
+    """The value of `rounds` in `p2pnet plan --json`; None if no peer has enough memory.
 
     Args:
-        step_s: what a step takes on `me`, as measured; 0: as estimated.
+        step_s: the measured step time on `me`; 0 uses the cost model's estimate.
     """
     needed = sum(map(graph.memory_bytes, graph.vnodes()))
     work = [work_of(graph, vnode, batch_size) for vnode in graph.vnodes()]
     took_s = {
-        host.peer_id: sum(compute_ns(it, host) for it in work) / 1e9
+        host.peer_id: sum(compute_ns(flops, host) for flops in work) / 1e9
         for host in hosts
         if host.memory_free_bytes >= needed or host.peer_id == me
     }
     if not took_s:
         return None
     here_s = took_s.get(me, min(took_s.values()))
-    off = step_s / here_s if step_s else 1.0  # the same everywhere, as far as anybody knows
-    speeds = {peer: batch_size / (seconds * off) for peer, seconds in took_s.items()}
+    scale = step_s / here_s if step_s else 1.0  # assume the same model error on all hosts
+    speeds = {peer: batch_size / (seconds * scale) for peer, seconds in took_s.items()}
     shares = rounds.divide_batch(batch_size, speeds, graph.micro_batches)
     train_s = graph.rounds * max(share / speeds[peer] for peer, share in shares.items())
     update = VALUE_BYTES * sum(map(graph.gradient_values, graph.vnodes()))
-    lines = [
+    bandwidths = [
         min(host.up_bytes_per_s or UNMEASURED_BYTES_PER_S,
             host.down_bytes_per_s or UNMEASURED_BYTES_PER_S)
         for host in hosts if host.peer_id in shares
     ]  # fmt: skip
-    share_s = update * (len(shares) - 1) / min(lines)  # everybody gets all updates
+    share_s = update * (len(shares) - 1) / min(bandwidths)  # every peer downloads all updates
     rate = batch_size * graph.rounds / (train_s + share_s)
     return {
         "peers": len(shares),
-        "step_ms": round(here_s * off * 1e3, 1),
+        "step_ms": round(here_s * scale * 1e3, 1),
         "round_s": round(train_s + share_s, 1),
         "sharing_s": round(share_s, 1),
         "samples_per_s": round(rate, 1),
-        "times": round(rate * here_s * off / batch_size, 2),
+        "times": round(rate * here_s * scale / batch_size, 2),
     }

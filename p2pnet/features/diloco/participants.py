@@ -1,4 +1,4 @@
-"""The peers that train a network in rounds: who is ready, how fast, and who keeps failing."""
+"""The orchestrator's view of DiLoCo workers: readiness, speed and failures. Sans-I/O."""
 
 from __future__ import annotations
 
@@ -11,34 +11,34 @@ from p2pnet.orchestrator.training.repeated_failures import RepeatedFailures
 from p2pnet.orchestrator.training.snapshots import States
 
 RETRY_S = 0.5  # after a peer's first failure to train
-REFUSED_S = 30.0  # until a peer that takes no part is asked again
-FASTER_MAX = 4.0  # what a peer says of its speed, beside what is seen of it
+REFUSED_S = 30.0  # before a peer that refused is polled again
+FASTER_MAX = 4.0  # a claimed speed counts up to this multiple of the observed one
 SPEEDS_MAX = 1024
-_UNABLE = (NO_MEMORY, NOT_GRANTED, NOT_IN_SERVICE)  # refusals of peers that will not train later
+_UNABLE = (NO_MEMORY, NOT_GRANTED, NOT_IN_SERVICE)  # refusals that retrying will not change
 
 
 @dataclass(slots=True)
 class Participant:
-    """A peer that trains, or could. Times are of the node's clock."""
+    """A worker, or a candidate for one. Times are on the node's clock."""
 
-    at: float = 0.0  # when it is asked next
+    at: float = 0.0  # when it is polled next
     asked: bool = False
-    invited: bool = False  # it was asked to take part, and has not refused
+    invited: bool = False  # it was polled and has not refused
     ready: bool = False
-    kind: str = ""  # the fingerprint of how it rounds
+    kind: str = ""  # its rounding fingerprint
     heard_at: float = 0.0
     states: States | None = None
-    why: str = ""  # it takes no part
-    code: int = 0  # of that refusal
-    has_failed: bool = False  # to train, since its last update
+    why: str = ""  # why it does not take part
+    code: int = 0  # that refusal's code
+    has_failed: bool = False  # since its last update
 
 
 class Participants:
-    """What the orchestrator knows of a network's trainers.
+    """The workers of one network.
 
     Attributes:
-        by_peer: the living peers.
-        speeds: in samples a second, also of peers that are away.
+        by_peer: the live peers.
+        speeds: in samples per second, including peers that are offline.
     """
 
     def __init__(self, network: ControllerState) -> None:
@@ -48,57 +48,57 @@ class Participants:
         self._failures = RepeatedFailures()
 
     def present(self) -> dict[str, Participant]:
-        """Who trains, or could."""
+        """The live peers that are not quarantined."""
         hosts = self._network.hosts
         return {
-            peer: trainer
-            for peer, trainer in self.by_peer.items()
-            if peer in hosts.alive and peer not in hosts.condemned
+            peer: worker
+            for peer, worker in self.by_peer.items()
+            if peer in hosts.alive and peer not in hosts.quarantined
         }
 
     def verifiers(self) -> dict[str, str]:
-        """Who could repeat what others have trained, with their fingerprints."""
+        """The peers that could recompute others' updates, with their fingerprints."""
         hosts, now = self._network.hosts, self._network.now
         return {
-            peer: trainer.kind
-            for peer, trainer in self.present().items()
-            if trainer.invited and hosts.may_host(peer, now)
+            peer: worker.kind
+            for peer, worker in self.present().items()
+            if worker.invited and hosts.may_host(peer, now)
         }
 
     def job_begins(self) -> None:
-        """All are asked anew: what was refused or failed before may succeed in this job."""
+        """Polls all peers again, since earlier refusals and failures may not apply to this job."""
         self._failures.forget()
-        for trainer in self.by_peer.values():
-            trainer.at = trainer.heard_at = self._network.now
-            trainer.why, trainer.code, trainer.has_failed = "", 0, False
+        for worker in self.by_peer.values():
+            worker.at = worker.heard_at = self._network.now
+            worker.why, worker.code, worker.has_failed = "", 0, False
 
     def trained(self, peer: str, samples: int, claimed_s: float, elapsed_s: float) -> float:
-        """A peer has finished its update; returns how many seconds that is believed to take."""
+        """Records a finished inner loop; returns its estimated duration in seconds."""
         self.by_peer[peer].has_failed = False
-        # Who claims to be far faster than it was here would get the others' work, too.
+        # Otherwise a peer that claims to be very fast would get the others' work, too.
         elapsed_s = max(1e-3, elapsed_s)
         seconds = min(max(elapsed_s / FASTER_MAX, claimed_s), elapsed_s)
         keep_latest(self.speeds, peer, samples / seconds, SPEEDS_MAX)
         return seconds
 
     def refused(self, peer: str, code: int, reason: str, after_step: int) -> None:
-        """A peer takes no part in the round after a step. Its first failure is retried at once."""
-        trainer, now = self.by_peer[peer], self._network.now
-        trainer.at, trainer.why, trainer.code = now + REFUSED_S, reason, code
-        trainer.ready = trainer.invited = False
+        """Records a refusal for the round after a step. A first failure is retried promptly."""
+        worker, now = self.by_peer[peer], self._network.now
+        worker.at, worker.why, worker.code = now + REFUSED_S, reason, code
+        worker.ready = worker.invited = False
         if code == BAD_REQUEST:
             self._failures.failed(peer, after_step, reason)
-            if not trainer.has_failed:
-                trainer.at, trainer.has_failed = now + RETRY_S, True
+            if not worker.has_failed:
+                worker.at, worker.has_failed = now + RETRY_S, True
 
     def final_error(self) -> str:
-        """The error that ends the job, once nobody is still trying; "": it goes on."""
+        """The error that ends the job once no peer is still trying; "" if it continues."""
         network, step, present = self._network, self._network.committed_step, self.present()
-        for peer, trainer in present.items():
-            is_trying = trainer.ready or trainer.invited or trainer.code == BAD_REQUEST
+        for peer, worker in present.items():
+            is_trying = worker.ready or worker.invited or worker.code == BAD_REQUEST
             if is_trying and not self._failures.keeps_failing(peer, step):
                 return ""
-        unable = {peer for peer, trainer in present.items() if trainer.code in _UNABLE}
-        known = (*network.hosts.alive, *self.speeds)  # who has trained before may come back
-        excluded = unable.union(network.hosts.condemned)
+        unable = {peer for peer, worker in present.items() if worker.code in _UNABLE}
+        known = (*network.hosts.alive, *self.speeds)  # earlier workers may rejoin
+        excluded = unable.union(network.hosts.quarantined)
         return self._failures.final_error(step, (peer for peer in known if peer not in excluded))

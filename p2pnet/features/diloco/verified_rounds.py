@@ -1,14 +1,15 @@
-"""Has peers repeat what others have trained in a round, and finds out who lies. Pure (DESIGN D14).
+"""Verifies DiLoCo rounds by having peers recompute each other's updates. Sans-I/O.
 
-A peer's update follows from the commit, the data and its name: whoever rounds alike gets the same
-one, to the bit, and others get one that is near it (`p2pnet.features.diloco.outer_step`). Both then
-name the peer's own. Only once a peer has signed its own it is drawn whether another repeats all of
-it. That takes as long as a round, so an update counts meanwhile; unless nobody has ever found one
-of the peer valid: then it has to wait for that.
+A peer's update (its pseudo-gradient) is determined by the commit, the data and its peer id. A
+verifier with the same rounding gets the same bits; others get a close result
+(`p2pnet.features.diloco.outer_step`). In both cases the verifier signs the author's digest. Whether
+an update is recomputed is drawn only after its author has signed it. Recomputing takes as long as a
+round, so the update is used in the meantime, unless its author has no verified results yet.
 
-If a peer gets another update, one of the two has lied, and this node finds out which. Unless their
-fingerprints say that they may differ: then the update is dropped without blame. A fingerprint is a
-peer's own claim, so it never narrows the draw to a minority.
+If a verifier gets a different update, one of the two is faulty, and this node recomputes it to find
+out which. If their fingerprints allow them to differ, the update is dropped without blame instead.
+Peers claim their own fingerprints, so these never narrow the choice of verifier to a minority.
+`Arbiter` has the rules that are shared with the verification of steps.
 """
 
 from __future__ import annotations
@@ -22,14 +23,14 @@ from p2pnet.graph.attestations import may_compare
 from p2pnet.graph.draft import UNITS_REPEATED_MIN
 from p2pnet.v1 import common_pb2
 
-PATIENCE, GRACE_S = 8.0, 60.0  # for who repeats a unit: times what that took its peer, and more
-OTHER_RESULT = "another peer gets something else"
+PATIENCE, GRACE_S = 8.0, 60.0  # a verifier gets this multiple of the author's time, plus a grace
+OTHER_RESULT = "a verifier got a different result"
 NOT_REPRODUCED = "a peer that rounds differently cannot reproduce it"
 
 
 @dataclass(frozen=True, slots=True)
 class SignedUpdate:
-    """An update that a peer has signed. `fingerprint`: of how it rounds."""
+    """A signed pseudo-gradient; `fingerprint` identifies how its signer rounds."""
 
     peer: str
     digest: bytes
@@ -39,46 +40,46 @@ class SignedUpdate:
 
 @dataclass(slots=True)
 class Case:
-    """A peer's update after a step, which `by` is to make, too.
+    """The verification of one update, from the round after step `after`.
 
     Attributes:
-        by: "" if nobody can; see `RoundVerification.without`.
-        said: what it and others have got.
-        doubted: a peer that cannot refute the update has got another one.
-        until: when somebody else is asked; infinity while `by` has not begun.
+        by: the verifier; "" if there is none, see `RoundVerification.without`.
+        said: the results of the author and the verifiers.
+        doubted: a verifier that cannot refute the update got a different one.
+        until: when the verifier is replaced; infinity until it has started.
     """
 
     made: SignedUpdate
     after: int
     takes_s: float
     by: str
-    said: dict[str, SignedUpdate] = field(init=False)
+    results: dict[str, SignedUpdate] = field(init=False)
     until: float = math.inf
     doubted: bool = False
 
     def __post_init__(self) -> None:
-        self.said = {self.made.peer: self.made}
+        self.results = {self.made.peer: self.made}
 
     @property
     def is_contested(self) -> bool:
-        """Whether a verifier has answered, and the case is still open."""
-        return self.doubted or len(self.said) > 1
+        """Whether a verifier has answered without settling the case."""
+        return self.doubted or len(self.results) > 1
 
     @property
     def agreement(self) -> dict[str, bool]:
         """For each peer that has a result: whether it matches the update."""
-        return {peer: result.digest == self.made.digest for peer, result in self.said.items()}
+        return {peer: result.digest == self.made.digest for peer, result in self.results.items()}
 
     def can_refute(self, fingerprint: str) -> bool:
-        """Whether an honest peer with this fingerprint is sure to reproduce an honest update."""
+        """Whether an honest peer with this fingerprint must reproduce an honest update."""
         return may_compare((fingerprint, self.made.fingerprint))
 
 
 @dataclass(frozen=True, slots=True)
 class Finding:
-    """What is known of a peer's update after a step now.
+    """The current finding on a peer's update.
 
-    `why`: it does not count. `liars`: with what shows that they have lied.
+    `why` is the reason for rejecting it, if any. `liars` maps faulty peers to the evidence.
     """
 
     peer: str
@@ -88,15 +89,7 @@ class Finding:
 
 
 class RoundVerification:
-    """The checks of one network.
-
-    Args:
-        check: the network's setting.
-        draw: returns a random number below 1, which nobody else can know.
-
-    Attributes:
-        cases: those that are open.
-    """
+    """Verifies the updates of one network; `cases` are the open verifications."""
 
     def __init__(self, arbiter: Arbiter) -> None:
         self.cases: list[Case] = []
@@ -105,14 +98,14 @@ class RoundVerification:
     def made(
         self, made: SignedUpdate, after: int, takes_s: float, peers: Mapping[str, str]
     ) -> bool:
-        """A peer has trained; returns whether that must not count before it was checked.
+        """Samples a new update; returns whether it must be verified before it is used.
 
-        `peers`: who could repeat it, and how they round.
+        `peers` are the possible verifiers, with their fingerprints.
         """
         if made.peer == self._arbiter.me:
             return False
         if self.awaits(made.peer, after) and not self._arbiter.verifies_all:
-            return True  # it may have lied, which this node finds out now
+            return True  # it is party to a dispute that this node is settling
         rate = self._arbiter.rate([made.peer], UNITS_REPEATED_MIN)
         if self._arbiter.draw() >= rate:
             return False
@@ -120,10 +113,10 @@ class RoundVerification:
         return rate >= 1
 
     def awaits(self, peer: str, after: int) -> bool:
-        """Whether a peer's update is repeated, or the peer may have lied earlier."""
+        """Whether this update is being verified, or the peer is party to an open dispute."""
         return any(
-            (it.made.peer, it.after) == (peer, after) or (it.is_contested and peer in it.said)
-            for it in self.cases
+            (c.made.peer, c.after) == (peer, after) or (c.is_contested and peer in c.results)
+            for c in self.cases
         )
 
     def deadline(self) -> float:
@@ -131,7 +124,7 @@ class RoundVerification:
         return min((case.until for case in self.cases), default=math.inf)
 
     def asked(self, by: str, now: float) -> Case | None:
-        """What a peer is to repeat now, if anything: disputes first, then the oldest."""
+        """The case that a verifier should work on, if any: disputes first, then the oldest."""
         assigned = (case for case in self.cases if case.by == by)
         case = max(assigned, key=lambda case: case.is_contested, default=None)
         if case is not None:
@@ -139,22 +132,22 @@ class RoundVerification:
         return case
 
     def repeated(self, case: Case, made: SignedUpdate, peers: Mapping[str, str]) -> Finding:
-        """A peer has made the same update, or another one. `peers`: as for `made`."""
+        """Handles a verifier's result; `peers` is as for `made`."""
         first, me = case.made, self._arbiter.me
         if made.digest == first.digest or case.can_refute(made.fingerprint):
-            case.said[made.peer] = made
+            case.results[made.peer] = made
             is_settled = self._arbiter.is_confirmed(case.agreement) is not None
         else:
             case.doubted, is_settled = True, False
         if is_settled or made.peer == me or me not in peers or not case.can_refute(peers[me]):
             return self._close(case)
-        case.by, case.until = me, math.inf  # which finds out who of them has lied
+        case.by, case.until = me, math.inf  # this node settles the dispute
         return Finding(first.peer, case.after, OTHER_RESULT)
 
     def without(self, peers: Mapping[str, str], now: float, since: int = 0) -> list[Finding]:
-        """Has others repeat what peers do not that are gone or late; returns what nobody can.
+        """Replaces verifiers that are gone or late; closes the cases that cannot continue.
 
-        `since`: the first step whose states are kept, without which nobody can begin.
+        `since` is the earliest step whose states are retained; older rounds cannot be recomputed.
         """
         found = []
         for case in list(self.cases):
@@ -164,7 +157,7 @@ class RoundVerification:
             if case.after < since:
                 case.by = ""
             elif case.by in peers and self._arbiter.me in peers:
-                # No second draw: the deadline follows from the speed that the author claims.
+                # Do not draw again: the author controls the deadline through its claimed speed.
                 case.by = self._arbiter.me
             else:
                 case.by = self._drawn(case.made, others)
@@ -174,10 +167,10 @@ class RoundVerification:
         return found
 
     def _drawn(self, made: SignedUpdate, peers: Mapping[str, str]) -> str:
-        """A verifier for an update; "" if there is no other peer.
+        """Draws a verifier for an update; "" if there is no other peer.
 
-        The less busy of two random peers ("the power of two choices", Mitzenmacher, 2001). Always
-        taking the least busy would favour an accomplice, who agrees without computing.
+        Takes the less busy of two random peers ("the power of two choices", Mitzenmacher, 2001).
+        Always taking the least busy would favour an accomplice, who agrees without computing.
         """
         pool = [peer for peer in peers if peer != made.peer]
         comparable = [peer for peer in pool if may_compare((peers[peer], made.fingerprint))]
@@ -189,25 +182,31 @@ class RoundVerification:
         return min(choices, key=lambda peer: sum(case.by == peer for case in self.cases))
 
     def _close(self, case: Case) -> Finding:
-        """Says who has lied. If that can't be known, it is who contradicts ever more others."""
+        """Closes a case. If it is undecided, only repeat offenders are found faulty."""
         self.cases.remove(case)
-        said, peer, is_true = case.said, case.made.peer, self._arbiter.is_confirmed(case.agreement)
-        if not is_true or (len(said) == 1 and case.doubted):
+        results, peer, is_true = (
+            case.results,
+            case.made.peer,
+            self._arbiter.is_confirmed(case.agreement),
+        )
+        if not is_true or (len(results) == 1 and case.doubted):
             self._arbiter.reputation.doubt(peer)
-        if len(said) == 1 and case.doubted:
+        if len(results) == 1 and case.doubted:
             return Finding(peer, case.after, NOT_REPRODUCED)
-        if len(said) == 1:
+        if len(results) == 1:
             return Finding(
-                peer, case.after, "nobody can check it" if self._arbiter.verifies_all else ""
+                peer, case.after, "no peer can verify it" if self._arbiter.verifies_all else ""
             )
         agrees = case.agreement
-        against = {one: [other for other in said if agrees[other] != agrees[one]] for one in said}
+        against = {
+            one: [other for other in results if agrees[other] != agrees[one]] for one in results
+        }
         if is_true is None:
             verdicts = self._arbiter.repeat_offenders(against)
         else:
-            verdicts = {one: agrees[one] != is_true for one in said}
+            verdicts = {one: agrees[one] != is_true for one in results}
         liars = {
-            one: [said[signer].signed for signer in (one, *against[one])]
+            one: [results[signer].signed for signer in (one, *against[one])]
             for one, is_faulty in self._arbiter.record(verdicts).items()
             if is_faulty
         }

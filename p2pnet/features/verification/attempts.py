@@ -1,4 +1,4 @@
-"""What hosts have stated about a step, and how attempts at it compare. Pure (DESIGN D14)."""
+"""Compares hosts' signed statements within and between attempts at a step. Sans-I/O."""
 
 from __future__ import annotations
 
@@ -15,21 +15,22 @@ from p2pnet.log.entries import STATEMENTS_MAX
 from p2pnet.orchestrator.training.journal import Statement
 from p2pnet.v1 import common_pb2
 
-NORM_TOLERANCE = 1e-2  # of squares: see `p2pnet.features.verification.comparison`
+NORM_TOLERANCE = 1e-2  # relative, on squared norms; see `comparison`
 PROOF_BYTES_MAX = 256 << 10
 
-Proof = tuple[common_pb2.Signed, ...]  # a liar's statement, and those of hosts that contradict it
+# A faulty host's statement, followed by those that contradict it.
+Proof = tuple[common_pb2.Signed, ...]
 
 
 @dataclass(slots=True)
 class Attempt:
-    """A step as it was computed once; `assignment` says by whom."""
+    """One computation of a step, by the hosts in `assignment`."""
 
     assignment: ReplicaAssignment
     statements: dict[str, Statement] = field(default_factory=dict)
 
     def values(self) -> dict[str, bytes]:
-        """Everything that is known of the step, by name."""
+        """All known digests of the step, by tensor name; a producer's overrides a consumer's."""
         found: dict[str, bytes] = {}
         for said in self.statements.values():
             found |= {name: value for name, value in said.got.items() if name not in found}
@@ -43,7 +44,7 @@ class Attempt:
         return {said.fingerprint: None for said in self.statements.values()}
 
     def contradiction(self) -> tuple[str, ...]:
-        """Two hosts that say different things of the same tensor, of which one has lied."""
+        """Two hosts that state different digests for one tensor; empty if there are none."""
         made: dict[str, tuple[bytes, str]] = {}
         alike = len(self.fingerprints) == 1
         for said in self.statements.values():
@@ -60,7 +61,7 @@ class Attempt:
 
 
 class TensorOrder:
-    """When in a step tensors are computed: so no lie is excused by what came back of it."""
+    """The order of tensors in a step, so that a wrong output is not excused by its effects."""
 
     def __init__(self, graph: CompiledGraph) -> None:
         nodes = (*graph.inputs, TARGET, *(node.id for node in graph.nodes), graph.loss.id)
@@ -68,19 +69,22 @@ class TensorOrder:
         self._micro_batches = graph.micro_batches
         self._in_shard = graph.micro_batches // graph.lanes
 
-    def lied(self, said: Statement, values: Mapping[str, bytes]) -> bool:
-        """Whether a host has made something wrong of what was right; `values` has what is right."""
-        made, got = self._first_wrong(said.made, values), self._first_wrong(said.got, values)
+    def lied(self, statement: Statement, values: Mapping[str, bytes]) -> bool:
+        """Whether a host turned correct inputs into a wrong output, given correct `values`."""
+        made, got = (
+            self._first_wrong(statement.made, values),
+            self._first_wrong(statement.got, values),
+        )
         return any(at < got.get(micro_batch, math.inf) for micro_batch, at in made.items())
 
     def first(self, names: Iterable[str]) -> str:
-        """The one of these tensors that is computed first."""
+        """The earliest of these tensors."""
         return min(names, key=lambda name: (self._when(parse_name(name))[0], name))
 
     def _first_wrong(
         self, stated: Mapping[str, bytes], values: Mapping[str, bytes]
     ) -> dict[int, int]:
-        """The earliest difference from what is right, by micro-batch."""
+        """The position of the earliest wrong tensor, by micro-batch."""
         found: dict[int, int] = {}
         for name, value in stated.items():
             if values.get(name, value) != value:
@@ -91,9 +95,9 @@ class TensorOrder:
 
     def _when(self, tensor: Named) -> tuple[int, Iterable[int]]:
         node, last = self._at.get(tensor.node, 0), 2 * len(self._at)
-        if tensor.micro_batch is not None:  # backward passes come in the opposite order
+        if tensor.micro_batch is not None:  # the backward pass runs in reverse order
             return (node if tensor.slot is None else last - node), (tensor.micro_batch,)
-        if tensor.shards is None:  # norms: they follow from all sums
+        if tensor.shards is None:  # norms depend on all sums
             return last + 1, range(self._micro_batches)
         first, end = tensor.shards
         shards = range(first * self._in_shard, end * self._in_shard)
@@ -101,7 +105,7 @@ class TensorOrder:
 
 
 def _is_same_norm(name: str, one: bytes, other: bytes) -> bool:
-    """Whether these are norms, which each copy computes itself, up to rounding."""
+    """Whether these are equal gradient norms up to rounding; each replica computes its own."""
     if name != norms_name(parse_name(name).node):
         return False
     try:
@@ -112,7 +116,7 @@ def _is_same_norm(name: str, one: bytes, other: bytes) -> bool:
 
 
 def differ(one: Attempt, other: Attempt) -> bool:
-    """Whether two attempts have made something different."""
+    """Whether two attempts produced different digests for any tensor."""
     values = other.values()
     return any(
         values.get(name, value) != value
@@ -122,13 +126,13 @@ def differ(one: Attempt, other: Attempt) -> bool:
 
 
 def agree(one: Attempt, other: Attempt) -> bool:
-    """Whether two attempts have the same result. Sums of gradients must be known of both."""
-    sums, known = ({name for name in it.values() if "+" in name} for it in (one, other))
+    """Whether two attempts have the same results, and both state the same gradient sums."""
+    sums, known = ({name for name in each.values() if "+" in name} for each in (one, other))
     return sums == known and not differ(one, other)
 
 
 def by_others(graph: CompiledGraph, one: ReplicaAssignment, other: ReplicaAssignment) -> bool:
-    """Whether no host has computed the same in both lineups."""
+    """Whether every VNode and shard has a different host in the two assignments."""
     return all(
         one.host(vnode, shard) != other.host(vnode, shard)
         for vnode in graph.vnodes()
@@ -136,17 +140,19 @@ def by_others(graph: CompiledGraph, one: ReplicaAssignment, other: ReplicaAssign
     )
 
 
-def contradicting(liar: Statement, witnesses: Iterable[Statement]) -> dict[str, common_pb2.Signed]:
-    """What others have stated who made something else than a host."""
+def contradicting(
+    suspect: Statement, witnesses: Iterable[Statement]
+) -> dict[str, common_pb2.Signed]:
+    """The statements of other hosts whose outputs differ from the suspect's."""
     return {
-        it.host: it.signed
-        for it in witnesses
-        if it.host != liar.host
-        and any(it.made.get(name, value) != value for name, value in liar.made.items())
+        other.host: other.signed
+        for other in witnesses
+        if other.host != suspect.host
+        and any(other.made.get(name, value) != value for name, value in suspect.made.items())
     }
 
 
-def proof_of(liar: Statement, against: Mapping[str, common_pb2.Signed]) -> Proof:
-    """What shows that a host has lied, without much that does not."""
-    proof = (liar.signed, *list(against.values())[: STATEMENTS_MAX - 1])
-    return proof if sum(it.ByteSize() for it in proof) <= PROOF_BYTES_MAX else ()
+def proof_of(suspect: Statement, against: Mapping[str, common_pb2.Signed]) -> Proof:
+    """The evidence against a host for the log; empty if it would be too large."""
+    proof = (suspect.signed, *list(against.values())[: STATEMENTS_MAX - 1])
+    return proof if sum(signed.ByteSize() for signed in proof) <= PROOF_BYTES_MAX else ()

@@ -1,10 +1,9 @@
-"""Checks steps of copies that round differently. Pure (DESIGN D14).
+"""Plans the verification of a step whose replicas round differently. Sans-I/O.
 
-Their digests differ, so hosts keep the tensors of a step until it is applied
-(`ReplicaAssignment.keeps`). If a step is drawn, another copy of each VNode gets what its host got,
-computes the same, and compares the results within a tolerance
-(`p2pnet.features.verification.comparison`). What counts for all copies are the results of whoever
-computed a lane first, so copies never drift apart.
+Their digests never match, so hosts keep a step's tensors until it is applied
+(`ReplicaAssignment.keeps`). If the step is sampled, another replica of each VNode fetches the
+host's inputs, recomputes them, and compares within a tolerance (`comparison`). All replicas apply
+the results of the host that computed a shard first, so they never drift apart.
 """
 
 from __future__ import annotations

@@ -1,6 +1,4 @@
-"""Compares what another copy has computed in a step; the shell of
-`p2pnet.features.verification.comparison`.
-"""
+"""The shell of `comparison`: fetches another replica's tensors and compares them."""
 
 from __future__ import annotations
 
@@ -16,7 +14,7 @@ from p2pnet.hops.tensors import Array, decode, short_digest
 from p2pnet.v1 import vnode_pb2
 from p2pnet.vnode.hosting.extensions import ResultComparison
 
-FETCHES_MAX = 16  # at a time
+FETCHES_MAX = 16  # concurrent fetches
 FETCH_TIMEOUT_S = 20.0
 
 
@@ -61,7 +59,7 @@ class Comparison(ResultComparison):
             ):
                 found.append(name)
         for span, row in made.sums.items():
-            rows: list[dict[str, Array]] = [{}, {}]  # gradients, and statistics
+            rows: list[dict[str, Array]] = [{}, {}]  # gradients; running statistics
             for number, (begin, end) in enumerate(self.parts(task.vnode)):
                 kind = begin >= graph.gradient_values(task.vnode) > 0
                 rows[kind][sum_name(task.vnode, number, span)] = row[begin:end]
@@ -72,9 +70,9 @@ class Comparison(ResultComparison):
         return found
 
     async def _theirs(self, vnode: str, mine: Mapping[str, Array]) -> list[Array]:
-        """The host's tensors; those that are the same here are not fetched."""
+        """The other host's tensors; those whose digests match ours are not fetched."""
         digests = await asyncio.gather(
-            *(asyncio.to_thread(short_digest, it) for it in mine.values())
+            *(asyncio.to_thread(short_digest, array) for array in mine.values())
         )
         other = [
             name
@@ -89,24 +87,29 @@ class Comparison(ResultComparison):
         return dict(zip(names, fetched, strict=True))
 
     async def _fetch_one(self, vnode: str, name: str) -> Array:
-        """Raises ForgedError if the host shows something else than it has stated."""
-        it, here = self.request, self.kept(name)
+        """Raises ForgedError if the host's tensor does not match its signed digest."""
+        asked, here = self.request, self.kept(name)
         if here is not None and await self._is_stated(name, here):
             return here
         request = vnode_pb2.StatedRequest(
             id=vnode_pb2.StepId(
-                network_id=it.network_id, epoch=it.epoch, step=it.step, attempt=it.repeats
+                network_id=asked.network_id,
+                epoch=asked.epoch,
+                step=asked.step,
+                attempt=asked.repeats,
             ),
             vnode=vnode,
             name=name,
         )
         async with self._fetches:
-            reply, payload = await self.swarm.hop(it.host, request, None, timeout_s=FETCH_TIMEOUT_S)
+            reply, payload = await self.swarm.hop(
+                asked.host, request, None, timeout_s=FETCH_TIMEOUT_S
+            )
         if reply.HasField("refusal"):
             raise_refusal(reply.refusal)
         array = decode(reply.tensor, payload)
         if not await self._is_stated(name, array):
-            raise ForgedError(f"a host shows something else as {name} than it has stated")
+            raise ForgedError(f"a host's tensor {name} does not match its signed digest")
         return array
 
     async def _is_stated(self, name: str, array: Array) -> bool:

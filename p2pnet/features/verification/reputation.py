@@ -1,4 +1,7 @@
-"""How good other hosts' results were, as this node has seen them: so how often to check. Pure."""
+"""Hosts' reputations, which set how often they are verified (adaptive replication).
+
+Each orchestrator keeps its own, from the results that it has seen. Sans-I/O.
+"""
 
 from __future__ import annotations
 
@@ -7,46 +10,46 @@ import math
 from p2pnet.base.core import keep_latest
 from p2pnet.graph.draft import REPEATED_MIN
 
-HALVED_AFTER = 2  # valid results in a row halve the rate so often
-# Registered hosts begin as if so many results had been valid.
+HALVED_AFTER = 2  # this many consecutive valid results halve the sampling rate
+# Registered hosts have a lower minimum rate, and start with credit for this many valid results.
 REGISTERED_RATE_MIN, REGISTERED_VALID = 0.005, 12
 CONTRADICTED_KEPT = 8
 HOSTS_MAX = 10_000
-# Who contradicts hosts of so many IP groups must be the one who lies.
+# A host that has contradicted hosts in this many IP groups is considered faulty.
 CONTRADICTED_MAX = 4
 
 
 class Reputation:
-    """What this node has seen of other hosts' results, in all networks."""
+    """The verification history of hosts, across all networks."""
 
     def __init__(self) -> None:
-        self._valid: dict[str, int] = {}  # in a row
-        self._liars: dict[str, None] = {}
-        self._contradicted: dict[str, tuple[str, ...]] = {}  # the others
+        self._valid: dict[str, int] = {}  # consecutive valid results
+        self._faulty: dict[str, None] = {}
+        self._contradicted: dict[str, tuple[str, ...]] = {}  # host -> the hosts it has contradicted
 
     def rate(self, host: str, *, registered: bool = False) -> float:
-        """The share of a host's steps that are checked."""
+        """The share of a host's results that are verified."""
         least = REGISTERED_RATE_MIN if registered else REPEATED_MIN
         valid = self._valid.get(host, 0)
-        if registered and host not in self._liars:
+        if registered and host not in self._faulty:
             valid += REGISTERED_VALID
         return max(least, math.exp2(-(valid / HALVED_AFTER)))
 
     def valid(self, host: str) -> None:
-        """Others got the same result."""
+        """Records a result that others confirmed."""
         keep_latest(self._valid, host, self._valid.get(host, 0) + 1, HOSTS_MAX)
 
     def doubt(self, host: str) -> None:
-        """Others got another result, whoever is to blame: it is checked like a newcomer again."""
+        """Records a disputed result, whoever is at fault: the host counts as new again."""
         self._valid.pop(host, None)
 
     def invalid(self, host: str) -> None:
-        """It has lied: everything is checked again."""
+        """Records a proven wrong result, which also cancels a registered host's credit."""
         self.doubt(host)
-        keep_latest(self._liars, host, None, HOSTS_MAX)
+        keep_latest(self._faulty, host, None, HOSTS_MAX)
 
     def contradicts(self, host: str, *others: str) -> tuple[str, ...]:
-        """A host and others contradict each other; returns all with whom it has done so."""
+        """Records a contradiction; returns the hosts that this one has recently contradicted."""
         known = tuple(dict.fromkeys((*self._contradicted.get(host, ()), *others)))
         known = known[-CONTRADICTED_KEPT:]
         keep_latest(self._contradicted, host, known, HOSTS_MAX)

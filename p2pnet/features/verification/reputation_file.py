@@ -1,4 +1,4 @@
-"""The hosts' records on disk, so that a restarted orchestrator does not check everybody anew."""
+"""Stores hosts' reputations, so that a restarted orchestrator need not verify all again."""
 
 from __future__ import annotations
 
@@ -21,38 +21,37 @@ _KIND, _VERSION = b"seen", 1
 
 
 class PersistentReputation(Reputation):
-    """`Reputation` in a file. Lives on the gRPC thread.
+    """A `Reputation` backed by a file. Runs on the gRPC thread.
 
-    They are worth no more than a few checks: if the file is damaged or the disk full, this says so
-    and goes on.
+    Losing it only costs some extra verification, so a damaged file or full disk is just a warning.
     """
 
     def __init__(self, path: Path) -> None:
         super().__init__()
         self._path = path
         self._written = b""
-        self._one_at_a_time = asyncio.Lock()
+        self._lock = asyncio.Lock()
         try:
             data = read_whole(path, FILE_BYTES_MAX)
             if data is not None:
-                self._recall(data)
+                self._load(data)
                 self._written = data
         except LocalError as error:
-            logger.warning("%s is ignored, and all hosts are checked anew: %s", path, error)
+            logger.warning("ignoring %s, so all hosts are verified as if new: %s", path, error)
 
     async def run(self) -> None:
-        """Writes down what changes, until cancelled."""
+        """Saves changes periodically, until cancelled."""
         while True:
             await asyncio.sleep(SAVE_EVERY_S)
             await self.save()
 
     async def save(self) -> None:
-        """Writes it down now, if something has changed."""
+        """Saves now, if anything has changed."""
         # A cancelled caller must not release the lock while a thread is still writing.
         await asyncio.shield(asyncio.ensure_future(self._save()))
 
     async def _save(self) -> None:
-        async with self._one_at_a_time:
+        async with self._lock:
             data = self._sealed()
             if data == self._written:
                 return
@@ -60,17 +59,17 @@ class PersistentReputation(Reputation):
                 await asyncio.to_thread(write_whole, self._path, data)
                 self._written = data
             except LocalError as error:
-                logger.warning("after a restart, all hosts will be checked anew: %s", error)
+                logger.warning("after a restart, all hosts will be verified as if new: %s", error)
 
     def _sealed(self) -> bytes:
-        """The content of the file; liars are last, as they must not be forgotten."""
-        hosts = dict.fromkeys((*self._contradicted, *self._valid, *self._liars))
+        """Encodes the file. Faulty hosts come last, so that truncation keeps them."""
+        hosts = dict.fromkeys((*self._contradicted, *self._valid, *self._faulty))
         kept = kept_pb2.KeptHosts(
             hosts=(
                 kept_pb2.KeptHost(
                     peer_id=host,
                     valid=self._valid.get(host, 0),
-                    has_lied=host in self._liars,
+                    has_lied=host in self._faulty,
                     contradicted=self._contradicted.get(host, ())[:CONTRADICTED_KEPT],
                 )
                 for host in hosts
@@ -78,7 +77,7 @@ class PersistentReputation(Reputation):
         )
         return seal(_KIND, _VERSION, kept.SerializeToString(deterministic=True))
 
-    def _recall(self, data: bytes) -> None:
+    def _load(self, data: bytes) -> None:
         kept = unseal_message(kept_pb2.KeptHosts, _KIND, _VERSION, data, FILE_BYTES_MAX)
         hosts = kept.hosts[-HOSTS_MAX:]
         try:
@@ -90,6 +89,6 @@ class PersistentReputation(Reputation):
             if host.valid:
                 self._valid[host.peer_id] = host.valid
             if host.has_lied:
-                self._liars[host.peer_id] = None
+                self._faulty[host.peer_id] = None
             if host.contradicted:
                 self._contradicted[host.peer_id] = tuple(host.contradicted)

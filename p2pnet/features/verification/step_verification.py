@@ -1,23 +1,22 @@
-"""Finds hosts that compute something else than they should. Pure (DESIGN D14).
+"""Finds faulty hosts by recomputing a random sample of steps. Sans-I/O.
 
-Every host of a network that is checked states for each step what it got and what it made of that
-(`p2pnet.graph.attestations`). Only then it is drawn whether the step counts at once, or whether
-other copies compute it again first::
+For each step, every host of a verified network signs digests of its inputs and outputs
+(`p2pnet.graph.attestations`). Only then does the orchestrator draw whether other replicas recompute
+the step before it is decided::
 
-    all have stated ─► draw ─► decided
-                         └───► other copies compute it again ─► the same ─► decided
-                                                             └► another result: a dispute
+    all have signed ─► draw ─► decided
+                         └───► other replicas recompute ─► same result ─► decided
+                                                        └► different result: dispute
 
-After a dispute the network returns to its last commit, without the hosts that may have lied. When
-it comes to the same step again, two copies have agreed on the right result, and whoever had got the
-same as they, but made something else of it, has lied. As friends of a liar would tell the same lie,
-two have nobody condemned unless one of them is sure to be honest: this node itself, which computes
-a copy until the dispute is settled, or a registered host. Where it has no room for that, hosts of
-four IP groups must have contradicted the liar.
+After a dispute, the network rolls back to its last commit without the suspects. When it reaches the
+same step again, two replicas agree on the correct result, and any host that had the same inputs but
+other outputs is faulty. Colluding hosts would agree too, so a quarantine needs a trusted witness: a
+registered host, or this node, which hosts a replica until the dispute is settled. If it lacks the
+memory for that, hosts from four IP groups must have contradicted the suspect. See `Arbiter`.
 
-Between two cuts at least one step is checked, which nobody can foresee: so a host that lies all the
-time is found before a commit has its lies. How many more are checked depends on the hosts' records,
-as in BOINC's adaptive replication.
+At least one unpredictable step between two snapshots is verified, so a host that always cheats is
+caught before a commit. How many more are verified depends on the hosts' reputations, as in BOINC's
+adaptive replication.
 """
 
 from __future__ import annotations
@@ -47,7 +46,7 @@ from p2pnet.graph.data_parallel import Copies, ReplicaAssignment
 from p2pnet.orchestrator.training.journal import Statement
 from p2pnet.v1 import common_pb2
 
-REGISTERED_SHARE = 0.25  # of the steps that are always checked between two cuts, for such hosts
+REGISTERED_SHARE = 0.25  # of intervals that get their mandatory step if all hosts are registered
 INCOMPARABLE_MAX = 3
 UNVERIFIED_MAX = 64  # steps
 DISPUTES_MAX = 2 * UNVERIFIED_MAX
@@ -55,7 +54,7 @@ DISPUTES_MAX = 2 * UNVERIFIED_MAX
 
 @dataclass(frozen=True, slots=True)
 class StepPoint:
-    """A step, the step of the last commit before it, and the run that feeds the network."""
+    """Identifies a step: its number, the last commit before it, and the feeder's stream."""
 
     step: int
     committed: int
@@ -64,20 +63,20 @@ class StepPoint:
 
 @dataclass(slots=True)
 class _Interval:
-    """The steps between two cuts, of which one is checked in any case."""
+    """The steps between two snapshots; step `secret` is always verified."""
 
     after: int
     secret: int
-    spares: bool = False  # no step needs to be checked if all hosts are registered
+    spares: bool = False  # skip that step if all hosts are registered
     checked: bool = False
 
 
 @dataclass(frozen=True, slots=True)
 class _Dispute:
-    """Different results of a step, or different states after it.
+    """Conflicting results of a step, or conflicting states after it.
 
-    It can be settled only if the network comes to the same point with the same steps since the last
-    commit: `since` has the digests of what was applied in them.
+    It can be settled only if the network reaches the same point by the same steps since the last
+    commit; `since` has the digests of the gradients that those applied.
     """
 
     point: StepPoint
@@ -87,12 +86,12 @@ class _Dispute:
     states: Mapping[str, bytes] = field(default_factory=dict)  # digests by host
 
 
-# What to do with a step that all hosts have reported
+# Outcomes for a step that all hosts have reported
 
 
 @dataclass(frozen=True, slots=True)
 class Approve:
-    """The step counts. `verdicts`: whether hosts have lied in earlier disputes about it."""
+    """Decide the step. `verdicts` settle earlier disputes about it."""
 
     verdicts: Mapping[str, bool] = field(default_factory=dict)
     proofs: Mapping[str, Proof] = field(default_factory=dict)
@@ -100,89 +99,90 @@ class Approve:
 
 @dataclass(frozen=True, slots=True)
 class Repeat:
-    """Others compute it again, in this lineup."""
+    """Recompute the step with this replica assignment."""
 
     assignment: ReplicaAssignment
 
 
 @dataclass(frozen=True, slots=True)
 class Compare:
-    """Others repeat parts of it, and compare: see `StepVerification.compared`. `repeats`: the
-    lineup's.
-    """
+    """Have other replicas compare within a tolerance; see `StepVerification.compared`."""
 
     requests: Comparisons
 
 
 @dataclass(frozen=True, slots=True)
 class Disputed:
-    """The network returns to its last commit; one of the suspects has lied."""
+    """Roll back to the last commit; one of the suspects is faulty."""
 
     suspects: tuple[str, ...]
 
 
 @dataclass(frozen=True, slots=True)
 class Unverifiable:
-    """The step must be computed again, but VNodes have no other copy for that.
+    """The step must be verified, but no other replica can do that.
 
-    `without`: hosts that could not be compared with others several times.
+    `without` has the hosts that were repeatedly incomparable with the others.
     """
 
     without: tuple[str, ...] = ()
 
 
 class StepVerification:
-    """The checks of one network, in all epochs of its orchestrator."""
+    """Verifies the steps of one network, across all terms of its orchestrator."""
 
     def __init__(self, graph: CompiledGraph, arbiter: Arbiter) -> None:
         self._graph = graph
         self._order = TensorOrder(graph)
         self.arbiter = arbiter
-        self._now: dict[int, Attempt] = {}  # by step
-        self._first: Attempt | None = None  # at the step that is computed again
-        self._since: dict[int, bytes] = {}  # digests of what was applied, by step
-        self._unchecked: dict[int, Attempt] = {}  # of those steps
+        self._current: dict[int, Attempt] = {}  # by step
+        self._first: Attempt | None = None  # the first attempt at the step being recomputed
+        self._applied: dict[int, bytes] = {}  # digests of the applied gradients, by step
+        self._unverified: dict[int, Attempt] = {}  # applied steps that were not verified
         self._disputes: list[_Dispute] = []
         self._interval = _Interval(-1, 0)
         self._comparing: tuple[int, Attempt] | None = None  # a step, and its results
         self._compared: dict[tuple[str, str], bool] = {}  # (verifier, host) -> whether it agreed
-        self._strange = Counter[str]()  # how often hosts could not be compared with others
-        self._disagreeing: dict[str, None] = {}  # hosts of which one has lied; this node finds out
-        self._unsure: dict[str, int] = {}  # host -> its first step since one of it was checked
+        self._incomparable = Counter[str]()  # how often each host could not be compared
+        self._disagreeing: dict[str, None] = {}  # suspects that this node is to verify
+        # By host: the first step that it has computed since it was last verified.
+        self._unverified_since: dict[str, int] = {}
 
     @property
     def disputed(self) -> bool:
-        """Whether a third host is needed to settle a dispute."""
+        """Whether a dispute is open."""
         return bool(self._disputes or self._disagreeing)
 
     def taints(self, host: str, committed: int) -> bool:
-        """Whether the last commit has work of a host that nobody has checked."""
-        return self._unsure.get(host, math.inf) <= committed
+        """Whether the last commit contains unverified work of a host."""
+        return self._unverified_since.get(host, math.inf) <= committed
 
     def begin_term(self, committed: int) -> None:
-        """The network starts from its last commit."""
-        self._unsure = {host: step for host, step in self._unsure.items() if step <= committed}
-        self._now.clear()
-        self._since.clear()
-        self._unchecked.clear()
+        """Resets to the last commit."""
+        self._unverified_since = {
+            host: step for host, step in self._unverified_since.items() if step <= committed
+        }
+        self._current.clear()
+        self._applied.clear()
+        self._unverified.clear()
         self._first = self._comparing = None
         self._interval = _Interval(-1, 0)
 
-    def stated(self, said: Statement, step: int, assignment: ReplicaAssignment) -> None:
-        """A host has reported a step."""
-        attempt = self._now.get(step)
+    def stated(self, statement: Statement, step: int, assignment: ReplicaAssignment) -> None:
+        """Records a host's statement about a step."""
+        attempt = self._current.get(step)
         if attempt is None or attempt.assignment.number != assignment.number:
-            attempt = self._now[step] = Attempt(assignment)
-        attempt.statements[said.host] = said
+            attempt = self._current[step] = Attempt(assignment)
+        attempt.statements[statement.host] = statement
 
     def complete(
         self, point: StepPoint, saved: int, *, is_last: bool
     ) -> Approve | Repeat | Compare | Disputed | Unverifiable:
-        """All hosts have stated what they did for the step after the last decided one.
+        """Decides what to do with the next step, once all hosts have signed it.
 
-        `saved`: the step of the last cut; `is_last`: a cut follows this step.
+        `saved` is the step of the last snapshot; `is_last` means that a snapshot follows this step.
         """
-        attempt = self._now.pop(point.step)
+        attempt = self._current.pop(point.step)
         here = (point.committed, point.feeder)
         self._disputes = [
             known for known in self._disputes if (known.point.committed, known.point.feeder) == here
@@ -196,7 +196,7 @@ class StepVerification:
         earlier += (one for known in self._open(point) for one in known.attempts)
         for one in earlier:
             if by_others(self._graph, one.assignment, attempt.assignment) and agree(one, attempt):
-                found = self._settle(point, one, attempt, must_condemn=one is not first)
+                found = self._settle(point, one, attempt, must_blame=one is not first)
                 if found is not None:
                     return found
         if first is not None and differ(first, attempt):
@@ -209,14 +209,14 @@ class StepVerification:
                 return Repeat(again)
             if must:
                 return Unverifiable()
-        keep_latest(self._unchecked, point.step, attempt, UNVERIFIED_MAX)
+        keep_latest(self._unverified, point.step, attempt, UNVERIFIED_MAX)
         return self._approve(point, attempt)
 
     def _approve(self, point: StepPoint, attempt: Attempt) -> Approve:
-        """A step counts without being checked."""
+        """Approves a step without verifying it."""
         self._keep(point.step, attempt)
         for host in attempt.statements:
-            self._unsure.setdefault(host, point.step)
+            self._unverified_since.setdefault(host, point.step)
         return Approve()
 
     def _compare(
@@ -226,11 +226,13 @@ class StepVerification:
         assignment, must = attempt.assignment, self.arbiter.verifies_all
         self._first = None
         if not may_compare(attempt.fingerprints):
-            # By now they have said how they round, and are not placed together again; unless one
-            # says something else each time.
-            self._strange.update(list(attempt.statements))
+            # Their fingerprints are known now, so they are not placed together again, unless one
+            # claims a different fingerprint each time.
+            self._incomparable.update(list(attempt.statements))
             return Unverifiable(
-                tuple(it for it, times in self._strange.items() if times >= INCOMPARABLE_MAX)
+                tuple(
+                    host for host, times in self._incomparable.items() if times >= INCOMPARABLE_MAX
+                )
             )
         if not assignment.keeps:
             return Repeat(assignment.keeping(point.step))
@@ -248,7 +250,7 @@ class StepVerification:
     def compared(
         self, point: StepPoint, by: str, host: str, *, is_wrong: bool
     ) -> Approve | Disputed | None:
-        """A copy has repeated what a host computed; None: others have not answered yet."""
+        """Takes the result of one comparison; None while others are outstanding."""
         if self._comparing is None:
             return None
         step, attempt = self._comparing
@@ -263,26 +265,23 @@ class StepVerification:
         self._comparing = None
         hosts = dict.fromkeys((host for pair in self._compared for host in pair), False)
         for verified in self.arbiter.record(hosts):
-            self._unsure.pop(verified, None)
+            self._unverified_since.pop(verified, None)
         if self.arbiter.me in hosts and hosts.keys() & self._disagreeing:
             self._disagreeing.clear()
         self._keep(point.step, attempt)
         return Approve()
 
     def hosts_disagree(self, host: str, other: str) -> Verdicts:
-        """One of two hosts has lied, and nothing else tells which; returns verdicts.
+        """Handles a failed comparison, which does not show who is faulty; returns verdicts.
 
-        If neither is sure to be honest, this node computes a copy until it has met one of them.
+        Unless only one is trusted, this node hosts a replica until it has verified one of them.
         """
         verdicts = self.arbiter.settle_pair(host, other)
         self._disagreeing = {} if verdicts else dict.fromkeys((host, other))
         return verdicts
 
     def states_differ(self, point: StepPoint, vnode: str, states: Mapping[str, bytes]) -> Verdicts:
-        """Two copies of a VNode have different states after a step; returns verdicts.
-
-        `states` has digests by host.
-        """
+        """Handles two replicas with different state digests after a step; returns verdicts."""
         if verdicts := self.arbiter.settle_pair(*states):
             return verdicts
         self._remember(_Dispute(point, self._steps(point), vnode=vnode, states=states))
@@ -294,11 +293,11 @@ class StepVerification:
         states: Mapping[str, common_pb2.BlobRef],
         copies: Copies,
     ) -> Verdicts:
-        """All `copies` have the same states after a step; returns verdicts like `Approve`."""
+        """Settles disputes about states, now that all replicas agree; returns verdicts."""
         verdicts: Verdicts = {}
         for known in self._open(point):
             right = states[known.vnode].digest if known.vnode else b""
-            if right in known.states.values():  # else the step itself came out differently
+            if right in known.states.values():  # otherwise the step itself had another result
                 for host, digest in known.states.items():
                     if digest == right or self._can_condemn(host, copies[known.vnode], copies):
                         verdicts[host] = digest != right
@@ -322,28 +321,28 @@ class StepVerification:
         return False
 
     def _keep(self, step: int, attempt: Attempt) -> None:
-        """Notes which gradients are applied in a step."""
+        """Records a digest of the gradients that a step applies."""
         digest = hashlib.sha256()
         for name, value in sorted(attempt.values().items()):
             if "+" in name:
                 digest.update(f"{name}\0".encode() + value)
-        self._since[step] = digest.digest()
+        self._applied[step] = digest.digest()
 
     def _steps(self, point: StepPoint) -> dict[int, bytes]:
-        return {step: digest for step, digest in self._since.items() if step > point.committed}
+        return {step: digest for step, digest in self._applied.items() if step > point.committed}
 
     def _open(self, point: StepPoint) -> list[_Dispute]:
-        """Disputes about this step, from the same state and the same batches."""
+        """The disputes about this step that started from the same state and batches."""
         since = self._steps(point)
-        return [it for it in self._disputes if it.point == point and it.since == since]
+        return [d for d in self._disputes if d.point == point and d.since == since]
 
     def _remember(self, dispute: _Dispute) -> None:
-        """Keeps what is to be compared when the network comes to the same steps again.
+        """Keeps a dispute for when the network repeats these steps.
 
-        That is also what was not checked since the last commit.
+        The unverified steps since the last commit are kept too, and are compared then.
         """
         point, since = dispute.point, dispute.since
-        for step, attempt in self._unchecked.items():
+        for step, attempt in self._unverified.items():
             if step in since:
                 before = {at: digest for at, digest in since.items() if at < step}
                 there = StepPoint(step, point.committed, point.feeder)
@@ -358,45 +357,49 @@ class StepVerification:
         return Disputed(tuple(sorted(suspects)))
 
     def _settle(
-        self, point: StepPoint, one: Attempt, other: Attempt, *, must_condemn: bool
+        self, point: StepPoint, one: Attempt, other: Attempt, *, must_blame: bool
     ) -> Approve | None:
-        """Two hosts have the same result of everything: whoever said otherwise has lied.
+        """Approves a step on which two attempts agree, and blames hosts that stated otherwise.
 
-        If they cannot have somebody condemned for that, there is no verdict on him, or with
-        `must_condemn` no result at all.
+        If the witnesses are not enough to blame a host, it gets no verdict; with `must_blame`, the
+        step is then not settled, and the result is None.
         """
         values = one.values() | other.values()
-        said = [
+        disputed = [
             statement
             for known in self._open(point)
             for attempt in known.attempts
             for statement in attempt.statements.values()
         ]
-        liars = {it.host: it for it in said if self._order.lied(it, values)}
+        faulty = {each.host: each for each in disputed if self._order.lied(each, values)}
         witnesses = [*one.statements.values(), *other.statements.values()]
-        against = {host: contradicting(it, witnesses) for host, it in liars.items()}
+        against = {host: contradicting(stated, witnesses) for host, stated in faulty.items()}
         copies = other.assignment.copies
-        unsure = [host for host in liars if not self._can_condemn(host, against[host], copies)]
-        if unsure and must_condemn:
+        unsure = [host for host in faulty if not self._can_condemn(host, against[host], copies)]
+        if unsure and must_blame:
             return None
-        verdicts = {it.host: it.host in liars for it in said if it.host not in unsure}
+        verdicts = {s.host: s.host in faulty for s in disputed if s.host not in unsure}
         for known in self._open(point):
             self._separate(known, verdicts)
         for host in (*one.statements, *other.statements):
-            if host not in liars:
-                self._unsure.pop(host, None)
+            if host not in faulty:
+                self._unverified_since.pop(host, None)
         self.arbiter.record(dict.fromkeys((*one.statements, *other.statements), False) | verdicts)
         self._keep(point.step, other)
         return Approve(
             verdicts,
-            {host: proof_of(it, against[host]) for host, it in liars.items() if host not in unsure},
+            {
+                host: proof_of(stated, against[host])
+                for host, stated in faulty.items()
+                if host not in unsure
+            },
         )
 
     def _separate(self, known: _Dispute, verdicts: Verdicts) -> None:
-        """Deals with two hosts of which one has sent the other something else than it states.
+        """Handles a sender and a receiver that state different digests for one tensor.
 
-        Nobody else can know which, so there is no verdict, and they stay apart for a while. But who
-        does that contradicts ever more others.
+        No third party can tell which is faulty, so there is no verdict, and they are only excluded
+        for a while. A host that keeps doing this becomes a repeat offender.
         """
         pair = known.attempts[0].contradiction() if len(known.attempts) == 1 else ()
         if not pair or any(verdicts.get(host) for host in pair):
@@ -410,10 +413,9 @@ class StepVerification:
         return self.arbiter.can_blame(suspect, witnesses, can_recompute=is_here)
 
     def _suspects(self, first: Attempt, again: Attempt) -> tuple[str, ...]:
-        """The hosts of which one must have lied, as two attempts have come to different results.
+        """The hosts that may be faulty when two attempts have different results.
 
-        These are whoever made something else of what others got, too, and who computed the same
-        VNodes the second time.
+        These are the hosts whose outputs differ on equal inputs, and those that recomputed them.
         """
         values = again.values()
         found: dict[str, None] = {}

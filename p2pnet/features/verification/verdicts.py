@@ -1,7 +1,7 @@
-"""What a network's log says of its hosts: who has lied, and who has contributed how much.
+"""Derives quarantines and hosts' contributions from a network's log.
 
-Everything follows from the log, so anybody can work it out again. Results are the dicts that the
-command line prints; scripts depend on their keys.
+Anyone can recompute these from the log. The results are the dicts that the command line prints, and
+scripts depend on their keys.
 """
 
 from __future__ import annotations
@@ -20,15 +20,15 @@ from p2pnet.v1 import log_pb2, orchestrator_pb2
 
 
 def quarantined(checked: Sequence[VerifiedEntry]) -> list[dict[str, Any]]:
-    """The hosts that get no VNodes because they have lied, with the last step of that."""
+    """The hosts in quarantine, each with the last step at which it was found faulty."""
     verdicts, step = _verdicts(checked)
     until = quarantine_ends(verdicts)
     return [
         {
             "peer_id": host,
-            "step": max(it.step for it in verdicts if it.host == host),
+            "step": max(v.step for v in verdicts if v.host == host),
             "until_step": until[host],
-            "times": sum(it.host == host for it in verdicts),
+            "times": sum(v.host == host for v in verdicts),
         }
         for host in sorted(until)
         if step < until[host]
@@ -36,19 +36,21 @@ def quarantined(checked: Sequence[VerifiedEntry]) -> list[dict[str, Any]]:
 
 
 def lies(checked: Sequence[VerifiedEntry], peer_id: str) -> list[dict[str, Any]]:
-    """All verdicts on a host: what it had stated differently from whom. Raises NotFoundError."""
-    found = [it for it in _verdicts(checked)[0] if it.host == peer_id]
+    """All verdicts against a host, with witnesses and tensors. Raises NotFoundError."""
+    found = [v for v in _verdicts(checked)[0] if v.host == peer_id]
     if not found:
-        raise NotFoundError(f"no verdict on {peer_id} counts: see `p2pnet quarantine list`")
+        raise NotFoundError(
+            f"the log has no verdict against {peer_id}: see `p2pnet quarantine list`"
+        )
     return [
-        {"step": it.step, "witnesses": witnesses, "differs": names}
-        for it in found
-        for witnesses, names in [_differences(it)]
+        {"step": verdict.step, "witnesses": witnesses, "differs": names}
+        for verdict in found
+        for witnesses, names in [_differences(verdict)]
     ]
 
 
 def _verdicts(checked: Sequence[VerifiedEntry]) -> tuple[list[log_pb2.Verdict], int]:
-    """The verdicts that count, and the last committed step."""
+    """The verdicts that are valid and not pardoned, and the last committed step."""
     verdicts: list[log_pb2.Verdict] = []
     step = 0
     for each in checked:
@@ -57,34 +59,37 @@ def _verdicts(checked: Sequence[VerifiedEntry]) -> tuple[list[log_pb2.Verdict], 
                 verdicts.append(each.entry.verdict)
             case "access" if not each.void:
                 terms = log_pb2.AccessTerms.FromString(each.entry.access.terms.payload)
-                verdicts = [it for it in verdicts if it.host not in terms.pardoned]
+                verdicts = [v for v in verdicts if v.host not in terms.pardoned]
             case "commit" if not each.void:
                 step = each.entry.commit.step
     return verdicts, step
 
 
 def _differences(verdict: log_pb2.Verdict) -> tuple[list[str], list[str]]:
-    """Who has stated something else than the host, and about which tensors."""
+    """A verdict's witnesses, and the tensors on which they contradict the host."""
     if verdict.units:
-        return [keys.peer_id_of(it.public_key) for it in verdict.units[1:]], ["its part of a round"]
-    said = [
-        (keys.peer_id_of(it.public_key), orchestrator_pb2.StepStatement.FromString(it.payload))
-        for it in verdict.statements
+        return [keys.peer_id_of(u.public_key) for u in verdict.units[1:]], ["its part of a round"]
+    stated = [
+        (
+            keys.peer_id_of(signed.public_key),
+            orchestrator_pb2.StepStatement.FromString(signed.payload),
+        )
+        for signed in verdict.statements
     ]
-    if not said:
+    if not stated:
         return [], []
-    made = said[0][1].made
+    made = stated[0][1].made
     names = {
         name
-        for _, other in said[1:]
+        for _, other in stated[1:]
         for name, value in other.made.items()
         if made.get(name, value) != value
     }
-    return [host for host, _ in said[1:]], sorted(names)
+    return [host for host, _ in stated[1:]], sorted(names)
 
 
 def credits(checked: Sequence[VerifiedEntry], graph: CompiledGraph) -> list[dict[str, Any]]:
-    """What each host has computed in committed steps, the most first."""
+    """Each host's work in committed steps, largest first."""
     found = log_credits((each.entry for each in checked if not each.void), graph)
-    found.sort(key=lambda it: (-it.flops_per_sample, it.peer_id))
-    return [fields(it, "peer_id steps flops_per_sample stored_bytes") for it in found]
+    found.sort(key=lambda row: (-row.flops_per_sample, row.peer_id))
+    return [fields(row, "peer_id steps flops_per_sample stored_bytes") for row in found]

@@ -1,6 +1,6 @@
-"""Has steps of a network that is checked computed again by others, and acts on what is found. Pure.
+"""Connects `StepVerification` to the controller: requests recomputation, applies verdicts.
 
-A part of `Training`; `StepVerification` decides what is checked, and who has lied.
+Sans-I/O.
 """
 
 from __future__ import annotations
@@ -33,7 +33,7 @@ COMPARE_TIMEOUT_S = 60.0
 
 
 class VerifiedSteps(StepVerifier):
-    """The steps of one network, whose hosts sign what they did."""
+    """Verifies the steps of one network; see `StepVerifier` for the methods."""
 
     def __init__(
         self, network: ControllerState, verification: StepVerification, journal: Journal
@@ -41,23 +41,23 @@ class VerifiedSteps(StepVerifier):
         self._network = network
         self._verification = verification
         self._journal = journal
-        self._invalid: dict[int, dict[str, None]] = {}  # hosts that call a step's batch invalid
-        self._to_compare: tuple[int, Compare] | None = None  # once the feeder has said its batch
+        self._invalid: dict[int, dict[str, None]] = {}  # by step: hosts that rejected the batch
+        self._to_compare: tuple[int, Compare] | None = None  # waits for the feeder's digests
 
     @property
     def disputed(self) -> bool:
-        """Whether a third host is needed to settle a dispute."""
+        """Whether a dispute is open."""
         return self._verification.disputed
 
     def begin_term(self) -> None:
-        """The network starts from its last commit."""
+        """Resets to the last commit."""
         self._to_compare = None
         self._verification.begin_term(self._network.committed_step)
 
     def reported(
         self, host: str, vnodes: tuple[str, ...], report: orchestrator_pb2.ReportRequest
     ) -> Reported | None:
-        """A host has reported a step; None: that does not count."""
+        """Reads the signed statement in a host's report; None if it is stale or invalid."""
         network, assignment, step = self._network, self._network.assignment, int(report.id.step)
         if report.id.attempt != assignment.number:
             return None
@@ -73,12 +73,14 @@ class VerifiedSteps(StepVerifier):
             squares = [
                 square
                 for vnode in assignment.copies
-                if assignment.living(vnode)[:1] == (host,)  # the first copy answers for its norm
+                if assignment.living(vnode)[:1] == (host,)  # the first replica reports the norm
                 for square in unpack_norms(said.made.get(norms_name(vnode), b""))
             ]
         except RemoteError as error:
             network.hosts.exclude_temporarily(host, network.now)
-            network.trouble(f"peer {short(host)} reported step {step} wrongly: {error}", host)
+            network.recover(
+                f"peer {short(host)} sent an invalid report of step {step}: {error}", host
+            )
             return None
         self._verification.stated(said, step, assignment)
         self._journal.stated(step, said, assignment.repeats)
@@ -90,22 +92,19 @@ class VerifiedSteps(StepVerifier):
     def complete(
         self, step: int, saved: int, *, is_last: bool
     ) -> Approved | ReplicaAssignment | None:
-        """All hosts have reported a step: it counts, or others compute it again in a lineup.
-
-        None: that is found out later. `saved`, `is_last`: see `StepVerification.complete`.
-        """
+        """Approves a step that all hosts have reported, or starts its verification."""
         network = self._network
         match self._verification.complete(self._point(step), saved, is_last=is_last):
             case Approve() as found:
                 self._invalid.pop(step, None)
                 self._apply_verdicts(step, found.verdicts, found.proofs)
-                if not self._returns(found.verdicts):
+                if not self._rolls_back(found.verdicts):
                     return Approved(step)
             case Repeat(assignment):
-                network.note("repeated", step=step, epoch=network.term)
+                network.emit("repeated", step=step, epoch=network.term)
                 return assignment
             case Compare() as found:
-                network.note("repeated", step=step, epoch=network.term, within_rounding=True)
+                network.emit("repeated", step=step, epoch=network.term, within_rounding=True)
                 if network.feeder.begin.says_fed:
                     self._to_compare = step, found
                     which = orchestrator_pb2.WhichBatch(epoch=network.term, step=step)
@@ -115,15 +114,15 @@ class VerifiedSteps(StepVerifier):
             case Unverifiable(without):
                 for host in without:
                     network.hosts.exclude_temporarily(host, network.now)
-                network.trouble(f"no other copy can check step {step}", "")
+                network.recover(f"no other replica can verify step {step}", "")
             case Disputed(suspects):
                 network.dispute(step, suspects)
         return None
 
-    # Copies that round differently
+    # Replicas that round differently
 
     def fed(self, fed: orchestrator_pb2.TrainFed) -> None:
-        """Compares what hosts say they got with what they were sent, before others repeat it."""
+        """Checks the hosts' stated inputs against the feeder's digests, then has them compared."""
         network, waiting = self._network, self._to_compare
         if waiting is None or (fed.epoch, fed.step) != (network.term, waiting[0]):
             return
@@ -137,15 +136,15 @@ class VerifiedSteps(StepVerifier):
             for name, digest in fed.digests.items()
             if request.stated.get(name, digest) != digest
         }
-        if wrong:  # or the feeder has lied: so they are only kept away for a while
+        if wrong:  # the feeder may be the faulty one, so there is no verdict
             network.dispute(step, tuple(wrong))
         else:
             self._compare(step, found, fed.answers)
 
     def _compare(self, step: int, found: Compare, answers: int = 0) -> None:
-        """Has hosts that round differently repeat a step.
+        """Sends the comparison requests for a step.
 
-        `answers`: how many the feeder has sent; 0: whoever computes the loss says it.
+        `answers` is the batch's number of targets according to the feeder; 0 uses the loss's host.
         """
         network = self._network
         for (verifier, _), request in found.requests.items():
@@ -154,42 +153,42 @@ class VerifiedSteps(StepVerifier):
             network.out.append(m.CallHost(verifier, request, COMPARE_TIMEOUT_S))
 
     def compared(self, event: m.HostReplied | m.HostFailed) -> Approved | None:
-        """A copy has repeated what another host has computed; returns whether the step counts."""
+        """Takes a verifier's reply; approves the step once all replies agree."""
         asked: vnode_pb2.CompareRequest = event.asked.request
         network, by, step = self._network, event.asked.host, int(asked.step)
         if not network.ready or asked.epoch != network.term:
             return None
         if isinstance(event, m.HostFailed):
             network.hosts.blame(asked.host, by, network.now)
-            why = f"peer {short(by)} cannot check step {step}: {event.reason}"
-            network.trouble(why, "")
+            why = f"peer {short(by)} cannot verify step {step}: {event.reason}"
+            network.recover(why, "")
             return None
         is_wrong = bool(event.reply.wrong)
         found = self._verification.compared(self._point(step), by, asked.host, is_wrong=is_wrong)
         if isinstance(found, Disputed):
             verdicts = self._verification.hosts_disagree(asked.host, by)
-            self._one_has_lied(step, verdicts, found.suspects)
+            self._dispute(step, verdicts, found.suspects)
             return None
         return None if found is None else Approved(step)
 
-    # Lies
+    # Disputes
 
     def states_agree(self, snapshot: StoredSnapshot) -> None:
-        """All copies have the same states after a step."""
+        """Records that all replicas stored the same states."""
         point, copies = self._point(snapshot.step), self._network.assignment.copies
         self._apply_verdicts(
             snapshot.step, self._verification.states_agree(point, snapshot.states, copies)
         )
 
     def states_differ(self, step: int, states: StatesDiffer) -> None:
-        """Two copies have stored different states after a step."""
+        """Handles two replicas that stored different states after a step."""
         verdicts = self._verification.states_differ(self._point(step), states.vnode, states.digests)
-        self._one_has_lied(step, verdicts, tuple(states.digests))
+        self._dispute(step, verdicts, tuple(states.digests))
 
     def doubts(self, host: str, report: orchestrator_pb2.ReportRequest) -> bool:
-        """Whether a host may only say that a batch is invalid; then others compute it.
+        """Handles a report of an invalid batch; True if other hosts should try that batch.
 
-        An honest host says itself if it gets NaN, and sends none.
+        An honest host reports NaN when it receives it, and never sends it on.
         """
         network, sender, step = self._network, report.trouble.host, int(report.id.step)
         if sender not in network.current_hosts:
@@ -205,39 +204,37 @@ class VerifiedSteps(StepVerifier):
     def _point(self, step: int) -> StepPoint:
         return StepPoint(step, self._network.committed_step, self._network.feeder.stream)
 
-    def _one_has_lied(
-        self, step: int, verdicts: Mapping[str, bool], suspects: tuple[str, ...]
-    ) -> None:
-        """Goes on without whoever is condemned, or without all suspects if nobody is."""
+    def _dispute(self, step: int, verdicts: Mapping[str, bool], suspects: tuple[str, ...]) -> None:
+        """Continues without the faulty host, or without all suspects if there is no verdict."""
         self._apply_verdicts(step, verdicts)
-        if not verdicts or not self._returns(verdicts):
+        if not verdicts or not self._rolls_back(verdicts):
             self._network.dispute(step, tuple(verdicts) or suspects)
 
     def _apply_verdicts(
         self, step: int, verdicts: Mapping[str, bool], proofs: Mapping[str, Proof] | None = None
     ) -> None:
-        """Acts on verdicts on hosts from earlier disputes: whether each has lied."""
-        for host, has_lied in verdicts.items():
-            if has_lied:
+        """Quarantines the faulty hosts, and clears the others."""
+        for host, is_faulty in verdicts.items():
+            if is_faulty:
                 proof = (proofs or {}).get(host, ())
-                self._network.condemn(log_pb2.Verdict(host=host, step=step, statements=proof))
+                self._network.quarantine(log_pb2.Verdict(host=host, step=step, statements=proof))
             else:
                 self._network.hosts.trust(host)
 
-    def _returns(self, verdicts: Mapping[str, bool]) -> bool:
-        """Whether the network leaves its last commit, which may have lies of a condemned host.
+    def _rolls_back(self, verdicts: Mapping[str, bool]) -> bool:
+        """Discards the last commit if it has unverified work of a faulty host; True if so.
 
-        Only if the feeder still has the batches since the commit before it.
+        That requires the feeder to still have the batches since the previous commit.
         """
         network, before = self._network, self._network.history.before
         held_after = network.feeder.held_after
         if before is None or held_after is None or held_after > before.step:
             return False
         step = network.committed_step
-        for host, has_lied in verdicts.items():
-            if has_lied and self._verification.taints(host, step):
+        for host, is_faulty in verdicts.items():
+            if is_faulty and self._verification.taints(host, step):
                 network.roll_back_commit(
-                    f"peer {short(host)} has lied, maybe before step {step}, too"
+                    f"peer {short(host)} is faulty, and may have been so before step {step}"
                 )
                 return True
         return False

@@ -1,8 +1,8 @@
-"""Cost model of placement: forecasts how long a step takes with a given placement. Pure.
+"""The cost model for placement: predicts the step time of a given placement. Sans-I/O.
 
-Its input is one `HostView` per host, from the peers' own gossiped adverts, which are the same
-everywhere. All times are whole nanoseconds, so sums do not depend on their order, and two
-orchestrators with the same input compute the same result.
+Its input is one `HostView` per host, built from the gossiped member records, which are the same on
+every node. All times are integer nanoseconds, so sums do not depend on their order, and two
+orchestrators with the same input get the same result.
 """
 
 from __future__ import annotations
@@ -18,45 +18,44 @@ from p2pnet.graph.catalogue.components import neighbour_of
 from p2pnet.graph.compiled import CompiledGraph
 from p2pnet.graph.draft import TARGET
 
-# What a VNode takes of a micro-batch beside its arithmetic: Python, and the start of kernels.
+# Fixed overhead per VNode and micro-batch: Python, and kernel launches.
 VNODE_NS = 800_000
-# What is bound by memory, in FLOPs that take as long: a byte of output, there and back, and a
-# trained value in the optimizer. With them an MLP, a ResNet and a transformer are forecast within a
-# tenth of what torch takes (docs/orchestration.md).
+# Memory-bound work, in equivalent FLOPs: per output byte (forward and backward), and per trained
+# value in the optimizer. With these, an MLP, a ResNet and a transformer are predicted within 10% of
+# torch's time.
 FLOPS_PER_BYTE, FLOPS_PER_VALUE = 100, 130
-# A VNode of another network: adverts only tell how many a host has.
+# Assumed load per VNode of another network; member records only give their number.
 OTHERS_NS = 3_000_000
-# An activation to another host and its gradient back, beside the way and the transfer; and the CPU
-# time that this takes on each of the two (docs/performance.md).
+# Fixed latency of sending an activation to another host and its gradient back, excluding round trip
+# and transfer; and the CPU time that this costs on each host (docs/performance.md).
 EDGE_NS = 1_000_000
 EDGE_CPU_NS = 600_000
 CPU_BYTES_PER_S = 700_000_000
-# What copies send and receive of gradients, encryption included: two processes with a core each.
+# CPU limit of the all-reduce, including encryption, between two processes with one core each.
 EXCHANGE_BYTES_PER_S = 350_000_000
-# Assumed per lent CPU, for a host that has not measured its speed yet.
+# Assumed per contributed CPU, for a host that has not measured its speed yet.
 GFLOPS_PER_CPU = 4.0
 GFLOPS_MIN, GFLOPS_MAX = 0.1, 1e6
-# Round trips are rounded down to multiples of this. Hosts closer than that count as one place:
-# on a busy machine the noise of a coordinate is as large.
+# Round trips are rounded down to multiples of this, and closer hosts count as one site. On a busy
+# machine, the noise in a Vivaldi coordinate is this large.
 NEAR_NS = 10_000_000
-# Who is no farther, and knows only lines within a place, answers late: it is busy, or wireless.
+# A host this close that has measured only local links is local, but busy or on Wi-Fi.
 LATE_NS = 3 * NEAR_NS
-# Until a line is measured it counts as a slow one, to another place and within one: so nobody is
-# made slower by it.
+# Unmeasured links count as slow, between sites and within one, so they never cause a bad move.
 UNMEASURED_BYTES_PER_S, UNMEASURED_NEAR_BYTES_PER_S = 1_250_000, 12_500_000
-BYTES_PER_S_MIN = 1_000  # the least that is believed
-# What a relay adds to a round trip, beside the transfer at its rate: others use it, too.
+BYTES_PER_S_MIN = 1_000  # lower advertised rates are raised to this
+# Added to a round trip through a relay, on top of the transfer: the relay is shared.
 RELAY_NS = 100_000_000
-RELAY_BYTES_PER_S = 1_250_000  # of relays that do not say it
+RELAY_BYTES_PER_S = 1_250_000  # for relays that do not advertise a rate
 
 
 @dataclass(frozen=True, slots=True)
 class HostView:
-    """A PNode that can host.
+    """A node that can host, as the cost model sees it.
 
-    `memory_free_bytes` and `vnodes` are as advertised, so they already include what it hosts
-    of this network. `gflops` is 0 if not measured, as are bytes a second: `up` and `down` to other
-    places, `near` within one.
+    `memory_free_bytes` and `vnodes` are as advertised, so they already include this network's
+    VNodes. `gflops` and the bandwidths are 0 if unmeasured. `up` and `down` are the rates to other
+    sites, `near` is the rate within the site.
     """
 
     peer_id: str
@@ -66,39 +65,39 @@ class HostView:
     vnodes: int = 0
     ip_group: str = ""
     coordinate: Coordinate | None = None
-    suspect: bool = False  # accused of having failed, not yet decided
-    neighbours: tuple[str, ...] = ()  # other networks that its gateway reaches
-    copies: bool = True  # it shares steps with other copies of its VNodes
-    fingerprint: str = ""  # of how it rounds; "": unknown
+    suspect: bool = False  # suspected by the failure detector
+    neighbours: tuple[str, ...] = ()  # other systems that its gateways reach
+    copies: bool = True  # it supports replicated VNodes
+    fingerprint: str = ""  # identifies how it rounds; "" if unknown
     up_bytes_per_s: int = 0
     down_bytes_per_s: int = 0
     near_bytes_per_s: int = 0
-    memory_bytes: int = 0  # all that it lends
-    machine: str = ""  # hosts on one share its CPUs; "": unknown
+    memory_bytes: int = 0  # its memory limit
+    machine: str = ""  # hosts on one machine share its CPUs; "" if unknown
 
 
 def speed_of(host: HostView) -> float:
     """Speed in GFLOP/s (FLOPs per nanosecond)."""
     gflops = host.gflops if host.gflops > 0 else GFLOPS_PER_CPU * host.cpus
-    # In this order NaN, which a peer may send, becomes the minimum.
+    # With the arguments in this order, a NaN from a peer becomes the minimum.
     return max(GFLOPS_MIN, min(gflops, GFLOPS_MAX))
 
 
 def work_of(graph: CompiledGraph, vnode: str, batch_size: int) -> int:
-    """What a VNode computes in a step, forward and backward, in FLOPs."""
+    """A VNode's work in one step, forward and backward, in FLOPs."""
     nodes = [graph.node(entry) for entry in graph.entries(vnode)]
-    each = sum(it.flops_forward + it.flops_backward for it in nodes)
-    each += FLOPS_PER_BYTE * sum(it.output.size_bytes for it in nodes)
+    each = sum(node.flops_forward + node.flops_backward for node in nodes)
+    each += FLOPS_PER_BYTE * sum(node.output.size_bytes for node in nodes)
     return each * batch_size + FLOPS_PER_VALUE * graph.held_values(vnode)
 
 
 def compute_ns(work: int, host: HostView, parts: int = 1) -> int:
-    """How long a VNode takes for one of so many micro-batches."""
+    """A VNode's compute time for one of `parts` micro-batches."""
     return VNODE_NS + int(work / speed_of(host)) // parts
 
 
 def memory_by_host(graph: CompiledGraph, placed: Iterable[tuple[str, str]]) -> Counter[str]:
-    """The memory that VNodes take on each host; `placed`: VNodes, each with a host."""
+    """The memory that the (VNode, host) pairs in `placed` use on each host."""
     taken: Counter[str] = Counter()
     for vnode, host in placed:
         taken[host] += graph.memory_bytes(vnode)
@@ -120,25 +119,25 @@ def without_vnodes(hosts: Iterable[HostView], placed_on: Iterable[str]) -> list[
 
 
 def needs_of(graph: CompiledGraph, vnodes: Iterable[str]) -> tuple[str, ...]:
-    """The other networks that a host of these VNodes must reach, sorted."""
+    """The other systems that a host of these VNodes needs a gateway to, sorted."""
     kinds = (neighbour_of(graph.node(entry).type) for v in vnodes for entry in graph.entries(v))
     return tuple(sorted(dict.fromkeys(kind for kind in kinds if kind)))
 
 
 def reaches(host: HostView, needs: Iterable[str]) -> bool:
-    """Whether a host reaches all of these other networks."""
+    """Whether a host has gateways to all of these systems."""
     return all(kind in host.neighbours for kind in needs)
 
 
 def sources_of(graph: CompiledGraph, vnode: str) -> tuple[str, ...]:
-    """The other VNodes whose outputs this one takes, each once; network inputs left out."""
+    """The other VNodes whose outputs this one takes, each once; excludes network inputs."""
     refs = (ref for entry in graph.entries(vnode) for ref in graph.node(entry).inputs)
     homes = (graph.home(ref) for ref in refs if ref not in graph.inputs and ref != TARGET)
     return tuple(dict.fromkeys(home for home in homes if home != vnode))
 
 
 def slowed(loads: Iterable[tuple[HostView, int]]) -> int:
-    """The longest that a machine needs for what its hosts do at the same time, one thread each."""
+    """The time of the slowest machine, when its single-threaded hosts share its CPUs."""
     total, cpus = Counter[str](), Counter[str]()
     for host, load in loads:
         if load:
@@ -148,11 +147,11 @@ def slowed(loads: Iterable[tuple[HostView, int]]) -> int:
     return max((total[machine] // cpus[machine] for machine in total), default=0)
 
 
-# Lines
+# Links
 
 
 class Distances:
-    """Round trips, from coordinates (Vivaldi), and rates between hosts, by their index.
+    """Round-trip times (from Vivaldi coordinates) and bandwidths between hosts, by index.
 
     A host without a coordinate gets the average distance between the others.
     """
@@ -160,15 +159,15 @@ class Distances:
     def __init__(self, hosts: Sequence[HostView]) -> None:
         self._hosts = hosts
         self._places = [None if h.coordinate is None else _micros(h.coordinate) for h in hosts]
-        # Peer ids are hashes, so neighbours in this order are random pairs.
+        # Peer ids are hashes, so adjacent hosts in this order are random pairs.
         order = sorted(range(len(hosts)), key=lambda index: hosts[index].peer_id)
         known = [place for index in order if (place := self._places[index]) is not None]
         pairs = [_apart_ns(a, b) for a, b in pairwise(known)]
-        # Rounded up, so that no host is near two places that are far from each other.
+        # Rounded up, so that no host appears near two sites that are far apart.
         self._unknown_ns = -(-sum(pairs) // max(1, len(pairs) * NEAR_NS)) * NEAR_NS
 
     def between_ns(self, one: int, other: int) -> int:
-        """Round trip between two hosts; a multiple of NEAR_NS. 0: they are in one place."""
+        """The round-trip time between two hosts, a multiple of NEAR_NS; 0 within a site."""
         if one == other:
             return 0
         here, there = self._places[one], self._places[other]
@@ -176,12 +175,12 @@ class Distances:
         return apart_ns + RELAY_NS * self._relayed(one, other)
 
     def bytes_per_s(self, one: int, other: int) -> int:
-        """What one host can send to the other."""
+        """The bandwidth from one host to the other."""
         here, there = self._hosts[one], self._hosts[other]
         apart_ns = self.between_ns(one, other)
         knows_no_other = all(h.near_bytes_per_s and not h.up_bytes_per_s for h in (here, there))
         if not apart_ns or (apart_ns <= LATE_NS and knows_no_other):
-            # Who has measured only the way out may have nobody near, and not know it yet.
+            # A host that has measured only its uplink may have no local peer, and not know it yet.
             rates = [
                 h.near_bytes_per_s or h.up_bytes_per_s or UNMEASURED_NEAR_BYTES_PER_S
                 for h in (here, there)
@@ -198,11 +197,11 @@ class Distances:
         return max(BYTES_PER_S_MIN, min(rates))
 
     def transfer_ns(self, one: int, other: int, size_bytes: int) -> int:
-        """How long this takes to the other host, the way itself left out."""
+        """The transfer time to the other host, excluding latency."""
         return size_bytes * 1_000_000_000 // self.bytes_per_s(one, other)
 
     def edge_ns(self, one: int, other: int, size_bytes: int) -> int:
-        """How long one waits for the other's activation, with its gradient's way back."""
+        """The time to send an activation to the other host, and its gradient back."""
         if one == other:
             return 0
         both_ns = self.transfer_ns(one, other, size_bytes) + self.transfer_ns(
@@ -211,22 +210,22 @@ class Distances:
         return EDGE_NS + self.between_ns(one, other) + both_ns
 
     def exchange_ns(self, one: int, other: int, size_bytes: int, copies: int) -> int:
-        """How long copies take to add up gradients of this size, each a part of them for all."""
-        sent = 2 * size_bytes * (copies - 1) // copies  # and as much received
+        """The time of an all-reduce of gradients of this size among `copies` replicas."""
+        sent = 2 * size_bytes * (copies - 1) // copies  # and as many bytes are received
         cpu_ns = 2 * sent * 1_000_000_000 // EXCHANGE_BYTES_PER_S
         line_ns = max(self.transfer_ns(one, other, sent), self.transfer_ns(other, one, sent))
         return 2 * self.between_ns(one, other) + max(cpu_ns, line_ns)
 
     def _relayed(self, one: int, other: int) -> bool:
-        """Whether only a relay leads there."""
+        """Whether two hosts can reach each other only through a relay."""
         ends = (self._hosts[one].coordinate, self._hosts[other].coordinate)
         return sum(end.hidden for end in ends if end is not None) > 2
 
 
 def gradient_bytes(graph: CompiledGraph) -> int:
-    """What copies exchange of a whole network's gradients."""
+    """The size of a whole network's gradients in the all-reduce."""
     values = sum(map(graph.held_values, graph.vnodes()))
-    return values + values // 64 if graph.exchange == "int8" else 4 * values  # a scale for 256
+    return values + values // 64 if graph.exchange == "int8" else 4 * values  # a scale per 256
 
 
 _Place = tuple[tuple[int, ...], int]  # axes and height, µs
@@ -237,31 +236,32 @@ def _micros(coordinate: Coordinate) -> _Place:
 
 
 def _apart_ns(here: _Place, there: _Place) -> int:
-    # For whole numbers below 2^26 the root of a sum of squares is never so close to a half that
-    # its last bit, which may differ between machines, changes the rounding.
+    # For integers below 2^26, the root of a sum of squares is never so close to a half that its
+    # last bit, which may differ between machines, changes the rounding.
     far_us = round(math.dist(here[0], there[0])) + here[1] + there[1]
     return far_us // (NEAR_NS // 1000) * NEAR_NS
 
 
-# Forecast of a step's duration
+# Predicting the step time
 #
-# A step takes as long as the longest path through the graph: the work of each VNode on its host
-# (forward and backward), edges to other hosts, and waiting for busy hosts and lines. A host does
-# one thing at a time, in the graph's order, and before its first VNode of this network all work for
-# other networks. A tensor goes once to each host that needs it, and within a host costs nothing.
+# A step takes as long as the graph's critical path: each VNode's work on its host (forward and
+# backward), edges between hosts, and waiting for busy hosts and links. A host does one thing at a
+# time, in the graph's order, and finishes all work for other networks first. A tensor is sent once
+# to each host that needs it, and costs nothing within a host.
 #
-# With micro-batches, that is the time of the first. The others follow at the pace of the busiest
-# host or line (Huang et al., "GPipe", 2019).
+# With micro-batches, that is the latency of the first. The others follow at the pace of the busiest
+# host or link (Huang et al., "GPipe", 2019).
 
 
 @dataclass(frozen=True, slots=True)
 class Prediction:
-    """A predicted step: its duration, and the longest path through the graph.
+    """A predicted step: its duration and its critical path.
 
-    `slowest_host` has the largest share of that path's time. `slowest_edge` is the path's
-    slowest edge between hosts (from VNode, to VNode, seconds), if any takes time.
-    `busiest_host` has the most work in a step, on this path or not. `took_ms`: what each VNode
-    adds to a step, from when its host could begin.
+    Attributes:
+        slowest_host: has the largest share of the critical path.
+        slowest_edge: the path's slowest edge between hosts (source, target, seconds), if any.
+        busiest_host: has the most work in a step, on the critical path or not.
+        took_ms: what each VNode adds to a step, from when its host became free.
     """
 
     step_s: float
@@ -283,7 +283,7 @@ def predict(
     current: Mapping[str, str] | None = None,
     micro_batches: int = 0,
 ) -> Prediction:
-    """Predicts a step with one placement; see `Forecast`."""
+    """Predicts the step time of one placement; see `Forecast`."""
     forecast = Forecast(
         graph, hosts, batch_size=batch_size, current=current, micro_batches=micro_batches
     )
@@ -291,18 +291,19 @@ def predict(
 
 
 class Forecast:
-    """Predicts steps of a network with different placements on the same hosts.
+    """Predicts a network's step time for different placements on the same hosts.
 
-    `current` says which VNodes the hosts' own counts already include. `micro_batches`: of the
-    batch, if not as many as the graph says. `for_token`: not a step, but what a language model
-    takes for each token of an answer.
+    Args:
+        current: the placement that the hosts' advertised VNode counts already include.
+        micro_batches: overrides the graph's setting.
+        for_token: predicts the decoding of one token of a language model instead.
 
     Attributes:
-        sources: by VNode, those whose outputs it takes.
+        sources: by VNode, the VNodes whose outputs it takes.
         work: by VNode, in FLOPs.
-        sizes: by VNode, the bytes of its output for one micro-batch.
-        parts: micro-batches.
-        counted: by host, how many of its VNodes are of this network already.
+        sizes: by VNode, its output's bytes for one micro-batch.
+        parts: the number of micro-batches.
+        counted: by host, how many of its VNodes belong to this network.
     """
 
     def __init__(
@@ -330,14 +331,14 @@ class Forecast:
         }
 
     def step(self, assignments: Mapping[str, str]) -> Prediction:
-        """Linear in the graph's edges. Every VNode has one of the hosts."""
+        """Predicts a step with every VNode on one of the hosts; linear in the graph's edges."""
         step = _Step(self, assignments)
         for vnode in self.vnodes:
             step.compute(vnode)
         path = step.longest_path()
         on_path = step.time_on_hosts(path)
         slowest = max(sorted(on_path), key=lambda peer_id: on_path[peer_id])
-        busy = {it: before + self.parts * step.load[it] for it, before in step.load_before.items()}
+        busy = {p: before + self.parts * step.load[p] for p, before in step.load_before.items()}
         busiest = max(sorted(busy), key=lambda peer_id: busy[peer_id])
         loads = ((self.hosts[self.index[peer]], ns) for peer, ns in step.load.items())
         pace_ns = max(*step.load.values(), *step.link_load.values(), slowed(loads), 0)
@@ -354,16 +355,16 @@ class Forecast:
 
 
 class _Step:
-    """The first micro-batch on its way through the graph; `compute` VNodes in the graph's order.
+    """Simulates the first micro-batch; call `compute` for each VNode in the graph's order.
 
-    All times are in ns.
+    All times are in nanoseconds.
 
     Attributes:
         done_at: by VNode.
-        took: by VNode, since its host was free.
-        load: by host, what a micro-batch takes of its time.
+        took: by VNode, measured from when its host became free.
+        load: by host, its busy time per micro-batch.
         load_before: by host, its work for other networks.
-        on_line: by pair of hosts, what a micro-batch takes of the line from one to the other.
+        link_load: by (sender, receiver), the link's busy time per micro-batch.
     """
 
     def __init__(self, forecast: Forecast, assignments: Mapping[str, str]) -> None:
@@ -377,12 +378,12 @@ class _Step:
         self._at = {vnode: forecast.index[assignments[vnode]] for vnode in forecast.vnodes}
         self._last_on: dict[int, str] = {}  # by host
         self._after: dict[str, str] = {}  # the last VNode that each VNode waited for
-        self._spent: dict[str, int] = {}  # on its host, once it waits for none of this network
+        self._spent: dict[str, int] = {}  # time on its host, excluding waits for this network
         self._arrived: dict[tuple[str, int], int] = {}  # by VNode and receiving host
         self._link_free_at: Counter[tuple[int, int]] = Counter()
 
     def compute(self, vnode: str) -> None:
-        """Its host computes it when its inputs are there, and what came before is done."""
+        """Runs a VNode once its inputs have arrived and its host is free."""
         at = self._at[vnode]
         host = self._hosts[at]
         ready, free_at = self._inputs_at(vnode), 0
@@ -414,7 +415,7 @@ class _Step:
         return ready
 
     def _arrival(self, source: str, at: int) -> int:
-        """When an output is at another host; counts what that takes of lines and CPUs."""
+        """When an output arrives at another host; adds the transfer to the link and CPU loads."""
         if (source, at) in self._arrived:
             return self._arrived[source, at]
         home, size, distances = self._at[source], self._of.sizes[source], self._distances
@@ -429,17 +430,17 @@ class _Step:
         self._arrived[source, at] = sent + way_ns
         return sent + way_ns
 
-    # Once all are computed
+    # Results
 
     def longest_path(self) -> tuple[str, ...]:
-        """The VNodes that waited for each other until the last was done."""
+        """The critical path: the chain of VNodes that the last one waited for."""
         path = [max(self._of.vnodes, key=lambda vnode: self.done_at[vnode])]
         while path[-1] in self._after:
             path.append(self._after[path[-1]])
         return tuple(reversed(path))
 
     def time_on_hosts(self, path: Sequence[str]) -> Mapping[str, int]:
-        """How long each host has worked on a path."""
+        """Each host's share of a path's time."""
         spent: Counter[str] = Counter()
         for vnode in path:
             spent[self._hosts[self._at[vnode]].peer_id] += self._spent[vnode]

@@ -1,4 +1,4 @@
-"""The error if a network does not fit into the free memory, which says what would help."""
+"""The error for a network that does not fit into the swarm's free memory."""
 
 from __future__ import annotations
 
@@ -17,10 +17,11 @@ from p2pnet.orchestrator.placement.partitioning import Unit, units_of
 class SwarmTooSmallError(UsageError):
     """The network does not fit into the free memory.
 
-    `memory_missing_bytes` is the missing amount, 0 if there is enough but fragmented.
-    `peers_missing` further peers would suffice, each with `peer_bytes` free: as much as the
-    largest here, or as the largest VNode needs. With batches of at most `batch_max` samples there
-    is probably room; 0: not even then.
+    Attributes:
+        memory_missing_bytes: the shortfall; 0 if there is enough memory, but fragmented.
+        peers_missing: how many more peers with `peer_bytes` free would be enough.
+        peer_bytes: the most that a peer has free, or what the largest VNode needs if more.
+        batch_max: a batch size with which the network probably fits; 0 if there is none.
     """
 
     def __init__(
@@ -45,19 +46,18 @@ def too_small(
     unplaced: Sequence[Unit],
     current: Mapping[str, str],
 ) -> SwarmTooSmallError:
-    """Says what is missing, for people."""
+    """Builds the error, with a message that explains what would help."""
     for unit in unplaced:
         if unit.needs and not any(reaches(host, unit.needs) for host in hosts):
             node = next(graph.node(v) for v in unit.vnodes if neighbour_of(graph.node(v).type))
             return SwarmTooSmallError(
-                f"{node.id} {needs_gateway(neighbour_of(node.type))}, and no peer that can be used "
-                "now has one",
+                f"{node.id} {needs_gateway(neighbour_of(node.type))}, and no usable peer has one",
                 memory_missing_bytes=0,
                 peers_missing=1,
                 peer_bytes=unit.memory_bytes,
             )
     there = {host.peer_id for host in hosts}
-    ours = memory_by_host(graph, (it for it in current.items() if it[1] in there)).total()
+    ours = memory_by_host(graph, (p for p in current.items() if p[1] in there)).total()
     total = sum(map(graph.memory_bytes, graph.vnodes()))
     free = [host.memory_free_bytes for host in hosts]
     largest, need = max(free, default=0), unplaced[0].memory_bytes
@@ -82,8 +82,8 @@ def too_small(
         text = (
             f"the swarm is too small: VNode {unplaced[0].vnodes[0]} needs {format_size(need)} "
             f"{most}; the network needs {format_size(total)} in all, {lack}: {peers} more "
-            f"peer{'s' if peers > 1 else ''} with {format_size(each)} free would do, or larger "
-            f"--memory where peers join{f', or `batch_max: {smaller}`' if smaller else ''}"
+            f"peer{'s' if peers > 1 else ''} with {format_size(each)} free would do, or a larger "
+            f"--memory on existing peers{f', or `batch_max: {smaller}`' if smaller else ''}"
         )
     return SwarmTooSmallError(
         text,
@@ -95,7 +95,7 @@ def too_small(
 
 
 def _smaller_batch(graph: CompiledGraph, free_bytes: int, largest_bytes: int) -> int:
-    """The largest batches, up to the usual size, for which there is memory; 0: for none."""
+    """The largest batch size, up to the usual one, that fits into memory; 0 if none does."""
     size = USUAL_BATCH
     while size >= graph.micro_batches:
         if size < graph.batch_max:
@@ -107,7 +107,7 @@ def _smaller_batch(graph: CompiledGraph, free_bytes: int, largest_bytes: int) ->
 
 
 def _bins(needs: Sequence[int], size: int) -> int:
-    """The number of bins of that size that hold all needs: next fit, largest first."""
+    """The number of bins of that size that hold all needs, by next-fit decreasing."""
     boxes, room = 0, 0
     for need in sorted(needs, reverse=True):
         if need > room:

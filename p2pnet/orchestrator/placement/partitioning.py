@@ -1,8 +1,8 @@
-"""Cuts a network, in its graph's order, into runs of neighbours: one for each host. Pure.
+"""Pipeline partitioning: splits a graph, in order, into one contiguous run per host.
 
-This is the partitioning of chains (Bokhari, "Partitioning Problems in Parallel, Pipelined, and
-Distributed Computing", IEEE Trans. Computers 37(1), 1988), with bisection for the slowest run
-(Pinar, Aykanat, "Fast optimal load balancing algorithms for 1D partitioning", JPDC 64, 2004).
+This is chain partitioning (Bokhari, "Partitioning Problems in Parallel, Pipelined, and Distributed
+Computing", IEEE Trans. Computers 37(1), 1988), with bisection on the slowest run (Pinar, Aykanat,
+"Fast optimal load balancing algorithms for 1D partitioning", JPDC 64, 2004). Sans-I/O.
 """
 
 from __future__ import annotations
@@ -16,14 +16,14 @@ from itertools import accumulate
 from p2pnet.graph.compiled import CompiledGraph
 from p2pnet.orchestrator.placement.cost_model import VNODE_NS, Forecast, needs_of
 
-_ALIKE_NS = 1_000_000  # a smaller difference decides nothing
-_AWAY_MAX = 8  # units from where a run would end if only its length counted
+_NEGLIGIBLE_NS = 1_000_000  # smaller differences count as ties
+_SHIFT_MAX = 8  # how many units a boundary may move from its balanced position
 _FOREVER_NS = 2**62
 
 
 @dataclass(frozen=True, slots=True)
 class Unit:
-    """VNodes that share a host: one, or a whole group. `needs`: networks that it must reach."""
+    """A VNode, or a group that must share a host. `needs` lists the required gateways."""
 
     vnodes: tuple[str, ...]
     memory_bytes: int
@@ -44,22 +44,22 @@ def units_of(graph: CompiledGraph) -> list[Unit]:
 
 @dataclass(frozen=True, slots=True)
 class ChainHost:
-    """A host for one run."""
+    """A candidate host for one run; `at` is its index."""
 
     at: int
-    busy_ns: int  # with other networks
+    busy_ns: int  # its work for other networks
     speed: float  # FLOPs per nanosecond
     free_bytes: int
 
 
 class Chain:
-    """Units one after another, to be cut into runs. Sums begin with 0."""
+    """A sequence of units to be split into runs. Its prefix sums start with 0."""
 
     def __init__(self, forecast: Forecast, units: Sequence[Unit]) -> None:
         self.units = units
         self.memory = [0, *accumulate(unit.memory_bytes for unit in units)]
         self._vnodes = [0, *accumulate(len(unit.vnodes) for unit in units)]
-        self._work = [0, *accumulate(sum(forecast.work[v] for v in it.vnodes) for it in units)]
+        self._work = [0, *accumulate(sum(forecast.work[v] for v in u.vnodes) for u in units)]
         self._distances, self._parts = forecast.distances, forecast.parts
         at = {vnode: number for number, unit in enumerate(units) for vnode in unit.vnodes}
         ends: dict[str, list[int]] = {vnode: [number] for vnode, number in at.items()}
@@ -68,94 +68,94 @@ class Chain:
                 if source in ends:
                     ends[source].append(number)
         steps = Counter[int]()
-        for vnode, places in ends.items():  # a tensor crosses each cut between these places once
+        for vnode, places in ends.items():  # a tensor crosses each boundary in this range once
             steps[min(places) + 1] += forecast.sizes[vnode]
             steps[max(places) + 1] -= forecast.sizes[vnode]
         self._crossing = list(accumulate(steps[cut] for cut in range(len(units) + 1)))
         self.usual_bytes = min(self._crossing[1:-1], default=0)
 
-    def fewest(self, seats: Sequence[ChainHost]) -> list[ChainHost]:
-        """The seats that are needed if each takes all that it has room for; none: too few."""
+    def fewest(self, hosts: Sequence[ChainHost]) -> list[ChainHost]:
+        """The hosts needed if each is filled to its memory limit; empty if they are too few."""
         needed, begin = [], 0
-        for seat in seats:
-            end = self._reach(seat, begin, _FOREVER_NS)
+        for host in hosts:
+            end = self._reach(host, begin, _FOREVER_NS)
             if end > begin:
-                needed.append(seat)
+                needed.append(host)
                 begin = end
             if begin == len(self.units):
                 return needed
         return []
 
     def divide(
-        self, seats: Sequence[ChainHost], *, is_even: bool, for_all: bool = False
+        self, hosts: Sequence[ChainHost], *, is_even: bool, for_all: bool = False
     ) -> list[int] | None:
-        """A host for each unit; None if they do not fit in this order of seats.
+        """Assigns a host index to each unit; None if they do not fit in this order of hosts.
 
-        `is_even`: the slowest run is about as short as possible, and all have one if that makes
-        it no longer, or else if that is wanted `for_all`.
+        With `is_even`, the slowest run is close to minimal, and every host gets a run if that does
+        not lengthen it. With `for_all`, every host gets one regardless.
         """
         count = len(self.units)
-        limit_ns = self._least_ns(seats) if is_even else _FOREVER_NS
+        limit_ns = self._least_ns(hosts) if is_even else _FOREVER_NS
         if for_all:
-            ones = (self._run_ns(seat, at, at + 1) for seat in seats for at in range(count))
+            ones = (self._run_ns(host, at, at + 1) for host in hosts for at in range(count))
             limit_ns = max(limit_ns, *ones)
-        latest = self._latest(seats, limit_ns)
+        latest = self._latest(hosts, limit_ns)
         if latest[-1] < count:
             return None
-        earliest = self._earliest(seats, limit_ns)
+        earliest = self._earliest(hosts, limit_ns)
         found: list[int] = []
-        for number, seat in enumerate(seats):
+        for number, host in enumerate(hosts):
             low = max(len(found), earliest[number + 1])
-            high = self._reach(seat, len(found), limit_ns)
-            if is_even:  # one for this host, and one for each that follows
+            high = self._reach(host, len(found), limit_ns)
+            if is_even:  # at least one unit for this host, and for each later one
                 low = max(low, min(high, len(found) + 1))
-                high = max(low, min(high, count - (len(seats) - number - 1)))
-            wanted = round(count * (number + 1) / len(seats)) if is_even else high
+                high = max(low, min(high, count - (len(hosts) - number - 1)))
+            wanted = round(count * (number + 1) / len(hosts)) if is_even else high
             wanted = max(low, min(wanted, high))
-            ends = range(max(low, wanted - _AWAY_MAX), min(high, wanted + _AWAY_MAX) + 1)
-            to = seats[min(number + 1, len(seats) - 1)].at
+            ends = range(max(low, wanted - _SHIFT_MAX), min(high, wanted + _SHIFT_MAX) + 1)
+            to = hosts[min(number + 1, len(hosts) - 1)].at
 
-            def cost(end: int, way: tuple[int, int] = (seat.at, to), at: int = wanted) -> int:
+            def cost(end: int, way: tuple[int, int] = (host.at, to), at: int = wanted) -> int:
                 wait_ns = self._distances.edge_ns(*way, self._crossing[end])
-                return wait_ns // _ALIKE_NS * len(self.units) + abs(end - at)
+                return wait_ns // _NEGLIGIBLE_NS * len(self.units) + abs(end - at)
 
-            found += [seat.at] * (min(ends, key=cost) - len(found))
+            found += [host.at] * (min(ends, key=cost) - len(found))
         return found
 
-    def _run_ns(self, seat: ChainHost, begin: int, end: int) -> int:
+    def _run_ns(self, host: ChainHost, begin: int, end: int) -> int:
         vnodes = self._vnodes[end] - self._vnodes[begin]
-        work = int((self._work[end] - self._work[begin]) / seat.speed)
-        return seat.busy_ns + vnodes * VNODE_NS * self._parts + work
+        work = int((self._work[end] - self._work[begin]) / host.speed)
+        return host.busy_ns + vnodes * VNODE_NS * self._parts + work
 
-    def _reach(self, seat: ChainHost, begin: int, limit_ns: int) -> int:
-        """The last possible end of a run that begins there, within memory and time."""
-        most = bisect_right(self.memory, self.memory[begin] + seat.free_bytes, begin + 1) - 1
-        if self._run_ns(seat, begin, most) <= limit_ns:
+    def _reach(self, host: ChainHost, begin: int, limit_ns: int) -> int:
+        """The furthest end of a run that starts at `begin`, within memory and time limits."""
+        most = bisect_right(self.memory, self.memory[begin] + host.free_bytes, begin + 1) - 1
+        if self._run_ns(host, begin, most) <= limit_ns:
             return most
         ends = range(begin + 1, most)
-        return begin + bisect_right(ends, limit_ns, key=lambda end: self._run_ns(seat, begin, end))
+        return begin + bisect_right(ends, limit_ns, key=lambda end: self._run_ns(host, begin, end))
 
-    def _latest(self, seats: Sequence[ChainHost], limit_ns: int) -> list[int]:
-        """Ends of the longest runs, from the left."""
-        return list(accumulate(seats, lambda at, seat: self._reach(seat, at, limit_ns), initial=0))
+    def _latest(self, hosts: Sequence[ChainHost], limit_ns: int) -> list[int]:
+        """The ends of the runs when each is as long as possible, from the left."""
+        return list(accumulate(hosts, lambda at, host: self._reach(host, at, limit_ns), initial=0))
 
-    def _earliest(self, seats: Sequence[ChainHost], limit_ns: int) -> list[int]:
-        """Begins of the longest runs, from the right; and the end."""
+    def _earliest(self, hosts: Sequence[ChainHost], limit_ns: int) -> list[int]:
+        """The starts of the runs when each is as long as possible from the right, and the end."""
         begins = [len(self.units)]
-        for seat in reversed(seats):
+        for host in reversed(hosts):
             end = begins[-1]
 
-            def is_enough(at: int, seat: ChainHost = seat, end: int = end) -> bool:
-                return self._reach(seat, at, limit_ns) >= end
+            def is_enough(at: int, host: ChainHost = host, end: int = end) -> bool:
+                return self._reach(host, at, limit_ns) >= end
 
             begins.append(bisect_left(range(end), True, key=is_enough))
         return begins[::-1]
 
-    def _least_ns(self, seats: Sequence[ChainHost]) -> int:
-        """The least duration of the slowest run, within an eighth."""
-        low, high = 0, max(self._run_ns(seat, 0, len(self.units)) for seat in seats)
+    def _least_ns(self, hosts: Sequence[ChainHost]) -> int:
+        """The minimal duration of the slowest run, to within an eighth."""
+        low, high = 0, max(self._run_ns(host, 0, len(self.units)) for host in hosts)
         while high - low > high >> 3:
             middle = (low + high) // 2
-            fits = self._latest(seats, middle)[-1] == len(self.units)
+            fits = self._latest(hosts, middle)[-1] == len(self.units)
             low, high = (low, middle) if fits else (middle, high)
         return high

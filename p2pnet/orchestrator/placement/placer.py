@@ -1,9 +1,9 @@
-"""Placement: assigns the VNodes of a network to hosts. Pure.
+"""Assigns the VNodes of a network to hosts, for pipeline parallelism. Sans-I/O.
 
-A network goes where a step is forecast to be shortest (`costs`), and stays there. Tried are one
-host for all of it, else as few as have room, or as the owner wants; and ever more where
-micro-batches follow each other, as only then several compute at a time. Each gets a run of
-neighbours in the graph's order, and runs end where little data crosses.
+The placement with the shortest predicted step (`cost_model`) wins, and VNodes then stay put. The
+search tries a single host, or else the fewest that have enough memory or that the owner asks for.
+It tries more hosts only with micro-batches, since only then do they compute concurrently. Each host
+gets a contiguous run of the graph, with boundaries where little data crosses.
 """
 
 from __future__ import annotations
@@ -31,12 +31,12 @@ from p2pnet.orchestrator.placement.out_of_memory import SwarmTooSmallError as Sw
 from p2pnet.orchestrator.placement.out_of_memory import too_small
 from p2pnet.orchestrator.placement.partitioning import Chain, ChainHost, Unit, units_of
 
-# How much shorter a step must be elsewhere than where the network is fed. Measured speeds of equal
-# machines are up to a fifth apart.
+# How much faster a step must be to place a network away from its feeder. The measured speeds of
+# identical machines differ by up to 20%.
 FAR_FACTOR = 1.25
-_BEGINNINGS_MAX = 8  # hosts around which others are sought
-_LARGE = 50_000  # VNodes times stretches to place: the first option that is found will do
-_ALIKE_NS = 1_000_000  # a smaller difference decides nothing
+_STARTS_MAX = 8  # hosts to start the search from
+_LARGE = 50_000  # above this many VNodes times unplaced stretches, the first option is taken
+_NEGLIGIBLE_NS = 1_000_000  # smaller differences count as ties
 
 
 def place(
@@ -51,20 +51,22 @@ def place(
 ) -> dict[str, str]:
     """Assigns every VNode of a network to a host.
 
-    `current` says where VNodes live now: only those whose host is missing move, if that is
-    possible. It is on `hosts_min` hosts, if so many can take a part, and on `hosts_max` at most; 0:
-    no limit. `adds_ns`: by host, how much longer a step takes if it takes part, such as for the way
-    to whoever feeds the network. If possible, further hosts keep `headroom_bytes` free.
+    If possible, newly used hosts keep `headroom_bytes` free.
+
+    Args:
+        current: the current placement; if possible, only VNodes whose host is missing move.
+        hosts_min: uses this many hosts, if that many can take a share.
+        hosts_max: uses at most this many; 0 means no limit.
+        adds_ns: the time that using a host adds to a step, such as its latency to the feeder.
 
     Raises:
-        SwarmTooSmallError: names the VNode, its need, the free memory, and how much memory and
-            how many peers are missing.
+        SwarmTooSmallError: the network does not fit; the message says what is missing.
     """
     hosts, current = sorted(hosts, key=lambda host: host.peer_id), current or {}
     many = hosts_min, hosts_max
 
     def attempt(hosts: Sequence[HostView], current: Mapping[str, str]) -> _Search:
-        # Hosts of its VNodes have loaded the kernels, and count them as used.
+        # Current hosts have loaded the kernels, and already count their memory as used.
         headroom, begun = headroom_bytes(graph), set(current.values())
         roomy = [
             host
@@ -79,7 +81,7 @@ def place(
         return search
 
     search = attempt(hosts, current)
-    if search.unplaced and search.kept:  # then all may move, to make room
+    if search.unplaced and search.kept:  # let all VNodes move, to make room
         search = attempt(with_memory_freed(graph, hosts, current.items()), {})
     if search.unplaced:
         raise too_small(graph, hosts, search.unplaced, current)
@@ -90,9 +92,9 @@ class _Search:
     """A placement under construction.
 
     Attributes:
-        assigned: VNodes with their hosts, so far.
-        kept: how many of them were there.
-        unplaced: those for which there is no room.
+        assigned: the hosts of the VNodes that are placed so far.
+        kept: how many VNodes stay on their current hosts.
+        unplaced: the units that fit nowhere.
     """
 
     def __init__(
@@ -119,12 +121,13 @@ class _Search:
         self._hosts, self._hosts_min, self._hosts_max = hosts, hosts_min, hosts_max
         self._free = [host.memory_free_bytes for host in hosts]
         self._adds_ns = [adds_ns.get(host.peer_id, 0) for host in hosts]
-        work, turns = sum(self.forecast.work.values()), _turns(graph.name, hosts)
-        if hosts_max:  # of copies, those with the same host meet each time: peers know each other
+        work, turns = sum(self.forecast.work.values()), _tie_breakers(graph.name, hosts)
+        # among replicas, the same hosts then meet each time, and are already connected
+        if hosts_max:
             turns = [(turn, at) for at, (turn, _) in enumerate(turns)]
-        # What a step would take if a host did all of it; about equal ones come in turn.
+        # Each host's step time if it ran everything, with a tie-breaker for similar hosts.
         self._alone = [
-            ((self._busy_ns(at) + added + int(work / speed_of(host))) // _ALIKE_NS, turns[at])
+            ((self._busy_ns(at) + added + int(work / speed_of(host))) // _NEGLIGIBLE_NS, turns[at])
             for at, (host, added) in enumerate(zip(hosts, self._adds_ns, strict=True))
         ]
         for unit in self.units:
@@ -135,19 +138,19 @@ class _Search:
         self.kept = len(self.assigned)
 
     def place_all(self) -> bool:
-        """Places all units that have no host; False if there is not enough room."""
-        self._by_size([unit for unit in self._homeless() if unit.needs])
+        """Places all units that have no host; False if there is not enough memory."""
+        self._by_size([unit for unit in self._unassigned() if unit.needs])
         stretches = [
             list(units)
-            for placed, units in groupby(self.units, lambda it: it.vnodes[0] in self.assigned)
+            for placed, units in groupby(self.units, lambda u: u.vnodes[0] in self.assigned)
             if not placed
         ]
         is_large = len(self.forecast.vnodes) * len(stretches) > _LARGE
         for stretch in stretches if not self.unplaced else ():
-            row = Chain(self.forecast, stretch)
-            options = self._options(row)
+            chain = Chain(self.forecast, stretch)
+            options = self._options(chain)
             if not is_large:
-                options = iter(sorted(options, key=lambda it: self._rank(row, it)))
+                options = iter(sorted(options, key=lambda option: self._rank(chain, option)))
             best = next(options, None)
             if best is None:
                 self._by_size(stretch)
@@ -156,39 +159,39 @@ class _Search:
                     self._put(unit, at)
         return not self.unplaced
 
-    def _options(self, row: Chain) -> Iterator[list[int]]:
-        """A host for each unit of a stretch; the most promising first."""
+    def _options(self, chain: Chain) -> Iterator[list[int]]:
+        """Yields candidate hosts for the units of a stretch, most promising first."""
         every = range(len(self._hosts))
-        tours = [self._tour(row, begin) for begin in self._beginnings(row)]
+        tours = [self._tour(chain, begin) for begin in self._starting_hosts(chain)]
         tours.append(sorted(every, key=lambda at: (-self._free[at], self._alone[at])))
         used = self._used()
         if (lacking := self._hosts_min - len(used)) > 0:
             tours = [[at for at in tour if at not in used] for tour in tours] + tours
         for tour in tours:
             seats = [self._seat(at) for at in tour]
-            needed = row.fewest(seats)
+            needed = chain.fewest(seats)
             if needed and len(needed) < lacking:
                 needed = seats[:lacking]
             count = len(needed)
             while needed:
                 is_even = count > 1 and (self.forecast.parts > 1 or lacking > 0)
-                found = row.divide(needed, is_even=is_even, for_all=lacking > 0)
+                found = chain.divide(needed, is_even=is_even, for_all=lacking > 0)
                 if found and len({*found, *used}) <= (self._hosts_max or len(every)):
                     yield found
                 count *= 2
                 more = count <= min(len(seats), 2 * self.forecast.parts)
                 needed = seats[:count] if more and self.forecast.parts > 1 else []
 
-    def _rank(self, row: Chain, option: Sequence[int]) -> tuple[int, float, int]:
-        """The least has as many hosts as are wanted, then the shortest step, then fewest hosts."""
+    def _rank(self, chain: Chain, option: Sequence[int]) -> tuple[int, float, int]:
+        """Sort key: hosts lacking to `hosts_min`, then step time, then number of hosts."""
         hosts = len({*option, *self._used()})
-        return max(0, self._hosts_min - hosts), round(self._step_s(row, option), 3), hosts
+        return max(0, self._hosts_min - hosts), round(self._step_s(chain, option), 3), hosts
 
-    def _step_s(self, row: Chain, option: Sequence[int]) -> float:
-        """A step if a stretch is placed so; others without a host count as beside those before."""
+    def _step_s(self, chain: Chain, option: Sequence[int]) -> float:
+        """The step time with this option; unplaced VNodes follow their predecessors."""
         chosen = {
             vnode: self._hosts[at].peer_id
-            for unit, at in zip(row.units, option, strict=True)
+            for unit, at in zip(chain.units, option, strict=True)
             for vnode in unit.vnodes
         }
         last, placed = self._hosts[option[0]].peer_id, {}
@@ -198,32 +201,32 @@ class _Search:
         step_s = self.forecast.step(placed).step_s
         return (step_s + far_s) * (FAR_FACTOR if far_s else 1.0)
 
-    def _beginnings(self, row: Chain) -> list[int]:
-        """The hosts of a stretch's neighbours, and those that would be done first."""
-        here = {vnode for unit in row.units for vnode in unit.vnodes}
+    def _starting_hosts(self, chain: Chain) -> list[int]:
+        """Hosts to start from: those of adjacent VNodes, then the fastest ones."""
+        here = {vnode for unit in chain.units for vnode in unit.vnodes}
         ends = [(a, b) for b, sources in self.forecast.sources.items() for a in sources]
         beside = [b if a in here else a for a, b in ends if (a in here) != (b in here)]
-        near = [self.forecast.index[self.assigned[it]] for it in beside if it in self.assigned]
-        able = [at for at, free in enumerate(self._free) if free >= row.units[0].memory_bytes]
+        near = [self.forecast.index[self.assigned[v]] for v in beside if v in self.assigned]
+        able = [at for at, free in enumerate(self._free) if free >= chain.units[0].memory_bytes]
         best = sorted(able, key=self._alone.__getitem__)
-        first = list(dict.fromkeys(near))[: _BEGINNINGS_MAX - 1]
-        return list(dict.fromkeys([*first, *best[:_BEGINNINGS_MAX]]))[:_BEGINNINGS_MAX]
+        first = list(dict.fromkeys(near))[: _STARTS_MAX - 1]
+        return list(dict.fromkeys([*first, *best[:_STARTS_MAX]]))[:_STARTS_MAX]
 
-    def _tour(self, row: Chain, begin: int) -> list[int]:
-        """All hosts, in the order in which they would help the first one."""
+    def _tour(self, chain: Chain, begin: int) -> list[int]:
+        """All hosts, ordered by how well they would complement the first one."""
 
         def key(at: int) -> tuple[int, tuple[int, int]]:
             if at == begin:
                 return -1, (0, 0)
-            way_ns = self.forecast.distances.edge_ns(begin, at, row.usual_bytes)
-            hops = max(1, row.memory[-1] // max(1, self._free[at]))  # if all hosts were like this
-            return self._alone[at][0] + hops * way_ns // _ALIKE_NS, self._alone[at][1]
+            way_ns = self.forecast.distances.edge_ns(begin, at, chain.usual_bytes)
+            hops = max(1, chain.memory[-1] // max(1, self._free[at]))  # if all hosts were like this
+            return self._alone[at][0] + hops * way_ns // _NEGLIGIBLE_NS, self._alone[at][1]
 
         return sorted(range(len(self._hosts)), key=key)
 
     def _by_size(self, units: Sequence[Unit]) -> None:
-        """The largest first, each into the smallest gap: this may fit where runs do not."""
-        for unit in sorted(units, key=lambda it: -it.memory_bytes):
+        """Places by best-fit decreasing, which may succeed where contiguous runs do not fit."""
+        for unit in sorted(units, key=lambda unit: -unit.memory_bytes):
             used = self._used()
             is_full = 0 < self._hosts_max <= len(used)
             lacks = len(used) < self._hosts_min
@@ -248,7 +251,7 @@ class _Search:
         self._free[at] -= unit.memory_bytes
         self.assigned.update(dict.fromkeys(unit.vnodes, self._hosts[at].peer_id))
 
-    def _homeless(self) -> list[Unit]:
+    def _unassigned(self) -> list[Unit]:
         return [unit for unit in self.units if unit.vnodes[0] not in self.assigned]
 
     def _used(self) -> dict[int, None]:
@@ -262,10 +265,10 @@ class _Search:
         return ChainHost(at, self._busy_ns(at), speed_of(self._hosts[at]), self._free[at])
 
 
-def _turns(salt: str, hosts: Sequence[HostView]) -> list[tuple[int, int]]:
-    """For each host: how many of its IP group come before it, and its position, both by hash.
+def _tie_breakers(salt: str, hosts: Sequence[HostView]) -> list[tuple[int, int]]:
+    """For each host: its rank within its IP group and its overall rank, both by salted hash.
 
-    So networks begin at different hosts, and the loss of one subnet costs little.
+    This spreads networks over different hosts, and limits the damage of losing one subnet.
     """
     by_hash = sorted(
         range(len(hosts)),
@@ -281,14 +284,14 @@ def _turns(salt: str, hosts: Sequence[HostView]) -> list[tuple[int, int]]:
 
 
 def rejected(graph: CompiledGraph, hosts: Sequence[HostView]) -> Iterator[tuple[str, str, str]]:
-    """Each VNode with each host that could not have it, and why."""
+    """Yields (VNode, host, reason) for each host that cannot take a VNode."""
     for unit in units_of(graph):
         need = format_size(unit.memory_bytes)
         need += f" with its group of {len(unit.vnodes)}" if len(unit.vnodes) > 1 else ""
         for host in hosts:
             why = ""
             if not reaches(host, unit.needs):
-                why = f"has no gateway to {' and '.join(unit.needs)} beside it"
+                why = f"has no gateway to {' and '.join(unit.needs)}"
             elif unit.memory_bytes > host.memory_free_bytes:
                 why = f"needs {need}, has {format_size(max(0, host.memory_free_bytes))} free"
             if why:
@@ -298,19 +301,19 @@ def rejected(graph: CompiledGraph, hosts: Sequence[HostView]) -> Iterator[tuple[
 def kernel_warning(
     graph: CompiledGraph, hosts: Sequence[HostView], placed: Mapping[str, str]
 ) -> str:
-    """Names the hosts that are sure to have no room for compiled kernels; "" if there are none."""
+    """A warning that names the hosts without memory for compiled kernels; "" if none."""
     taken = memory_by_host(graph, placed.items())
     lacking = [
         short(host.peer_id)
         for host in hosts
         if host.peer_id in taken
-        and host.memory_bytes - host.memory_free_bytes < KERNEL_BYTES  # so it has not loaded them
+        and host.memory_bytes - host.memory_free_bytes < KERNEL_BYTES  # not loaded yet
         and host.memory_free_bytes - taken[host.peer_id] < KERNEL_BYTES
     ]
     if not (lacking and uses_kernels(graph)):
         return ""
     return (
         f"{graph.name} leaves no memory for compiled kernels on {', '.join(lacking[:8])}, which "
-        f"makes a CPU many times slower: add a peer, or lend {format_size(headroom_bytes(graph))} "
+        f"makes a CPU many times slower: add a peer, or give {format_size(headroom_bytes(graph))} "
         "more on each with --memory"
     )

@@ -1,4 +1,4 @@
-"""Makes the placement plans for the conductor, and the report of `p2pnet plan`."""
+"""Plans a network's placement and replicas for its controller. Sans-I/O."""
 
 from __future__ import annotations
 
@@ -24,26 +24,25 @@ from p2pnet.orchestrator.placement.placer import place
 from p2pnet.orchestrator.placement.rebalance import Rebalancer
 from p2pnet.orchestrator.placement.replicas import (
     NO_LIMITS,
-    choose,
-    complete,
-    count,
-    fastest,
+    add_replicas,
+    fastest_replication,
+    full_replicas,
     latencies_ns,
-    rows,
-    users,
+    place_replicas,
+    replica_count,
+    vnodes_per_host,
 )
 from p2pnet.v1.records_pb2 import Limits
 
-MEASURED_S = 3600.0  # for so long it counts how fast steps were with another number of copies
+MEASURED_S = 3600.0  # how long a measured step time for a number of replicas stays valid
 
 
 class PlacementPlanner:
-    """Plans for one network; the available hosts are given each time.
+    """Plans placements for one network; the available hosts are passed in each time.
 
     Args:
-        limits: the owner's, also for the number of hosts, standbys included.
-        me: this node: networks are placed near it, and it computes a copy itself while hosts have
-            different results.
+        limits: the owner's limits; the number of hosts includes those of all replicas.
+        me: this node. Networks are placed near it, and it hosts a replica during a dispute.
     """
 
     def __init__(self, graph: CompiledGraph, *, limits: Limits = NO_LIMITS, me: str = "") -> None:
@@ -51,18 +50,18 @@ class PlacementPlanner:
         self._me = me
         self._limits = limits
         self._rebalancer = Rebalancer(graph, batch_size=graph.batch_max, limits=limits)
-        # By number of copies: when steps with them were last measured, and seconds a sample.
+        # By number of replicas: when the step time was last measured, and seconds per sample.
         self._measured: dict[int, tuple[float, float]] = {}
 
     def plan(self, request: MakePlan, hosts: Sequence[HostView], now: float) -> Planned:
-        """Makes the requested plan; `hosts` are those that may be used at `now`.
+        """Makes the requested plan; `hosts` are those that are eligible at `now`.
 
         Raises:
             UsageError: the network does not fit; the message says why.
         """
         step_s, samples = request.pace
         if samples:
-            self._measured[complete(request.current)] = now, step_s / samples
+            self._measured[full_replicas(request.current)] = now, step_s / samples
         self._measured = {
             copies: (at, each_s)
             for copies, (at, each_s) in self._measured.items()
@@ -83,31 +82,31 @@ class PlacementPlanner:
                 adds_ns=latencies_ns(hosts, self._me),
             )
             copies = self._with_copies(request, hosts, placed)
-        is_first = not request.current and not request.probe  # later, fewer are better than none
-        if is_first and len(users(copies)) < self._limits.hosts_min:
+        is_first = not request.current and not request.probe  # later, fewer hosts beat none
+        if is_first and len(vnodes_per_host(copies)) < self._limits.hosts_min:
             raise UsageError(
-                f"it is to begin on {self._limits.hosts_min} hosts at least, and only "
-                f"{len(users(copies))} can take a part of it now: add peers, or ask for fewer"
+                f"it must start on at least {self._limits.hosts_min} hosts, but only "
+                f"{len(vnodes_per_host(copies))} can take VNodes now: add peers, or ask for fewer"
             )
         return Planned(request.purpose, copies)
 
     def _improve(self, request: MakePlan, hosts: Sequence[HostView], now: float) -> Planned:
-        """A better placement; or the same one with replacements for lost standbys.
+        """Plans a better placement, or the same one with lost replicas replaced.
 
-        Replacements wait for this periodic search: a claim stops the network for a moment and
-        stays in its log forever, while a missing standby only costs the way back to the last
-        cut, and only if its VNode's host dies.
+        Replacements wait for this periodic search. A claim pauses the network and stays in its log
+        forever, while a missing replica only costs a rollback to the last commit, and only if the
+        VNode's other host dies.
         """
         if self._graph.in_rows:
             copies = self._rows(request, hosts)
-            more = count(copies) - count(request.current)
+            more = replica_count(copies) - replica_count(request.current)
             why = ""
-            if self._graph.checked != OFF and _more_alike(request, hosts, copies):
-                why = "hosts that round alike, to check each other"
+            if self._graph.checked != OFF and _fewer_fingerprints(request, hosts, copies):
+                why = "hosts with identical rounding, for exact verification"
             elif more > 0:
-                why = "another copy"
+                why = "another replica"
             elif more < 0 and self._graph.replicas == AUTO:
-                why = "a copy costs more time than it saves, or makes way for other networks"
+                why = "a replica costs more time than it saves, or its host is needed elsewhere"
             return Planned(request.purpose, copies if why else None, why)
         current = primaries(request.current)
         move = self._rebalancer.improve(hosts, current, now)
@@ -118,34 +117,36 @@ class PlacementPlanner:
         if all(peer in there for peer in current.values()):
             copies = self._with_copies(request, hosts, current)
             missing = sorted(v for v in copies if len(copies[v]) > len(request.current[v]))
-            if missing and count(copies) > count(request.current):
-                reason = f"a copy for {missing[0]}" + (", and others" if missing[1:] else "")
+            if missing and replica_count(copies) > replica_count(request.current):
+                reason = f"a replica for {missing[0]}" + (", and others" if missing[1:] else "")
                 return Planned(request.purpose, copies, reason)
         return Planned(request.purpose, None)
 
     def _with_copies(
         self, request: MakePlan, hosts: Sequence[HostView], placed: Mapping[str, str]
     ) -> Copies:
-        """A placement with further copies, if the network has one lane."""
+        """Adds replicas to the placement of a network with one data-parallel shard."""
         able = {host.peer_id: host for host in hosts if host.copies}
         if not all(peer in able for peer in placed.values()):
-            # An earlier version would not send what another copy lacks.
+            # Older versions would not send other replicas what they need.
             return {vnode: (host,) for vnode, host in placed.items()}
         there, hosts_max = list(able.values()), self._limits.hosts_max
-        return choose(self._graph, there, placed, current=request.current, hosts_max=hosts_max)
+        return add_replicas(
+            self._graph, there, placed, current=request.current, hosts_max=hosts_max
+        )
 
     def _rows(self, request: MakePlan, hosts: Sequence[HostView]) -> Copies:
         able = self._freed(request, [host for host in hosts if host.copies])
         if self._graph.checked == OFF:
             return self._rows_on(request, able)
-        # Hosts that round alike check each other best; else those that keep copies equal.
-        # Fingerprints are the hosts' own claims: a minority must not get all copies by one.
+        # Prefer hosts with identical rounding, then hosts that at least keep replicas identical.
+        # Hosts claim their own fingerprints, so a minority must not win all replicas that way.
         comparable = alike(able, steps_only=True)
         exact = alike(comparable)
         groups = [exact, comparable] if 2 * len(exact) > len(comparable) else [comparable]
         if request.disputed:
             for group in groups:
-                if (judged := self._judged(request, group)) is not None:
+                if (judged := self._with_own_replica(request, group)) is not None:
                     return judged
         alone: Copies | None = None
         problem: SwarmTooSmallError | None = None
@@ -155,7 +156,7 @@ class PlacementPlanner:
             except SwarmTooSmallError as error:
                 problem = problem or error
                 continue
-            if complete(found) > 1 or request.disputed:
+            if full_replicas(found) > 1 or request.disputed:
                 return found
             alone = alone or found
         if alone is None:
@@ -163,8 +164,8 @@ class PlacementPlanner:
             raise problem
         if self._graph.checked == ALL:
             raise UsageError(
-                f"{self._graph.name} has check: all, which needs two copies on machines that can "
-                f"check each other, but only one fits on the {len(able)} there are: add peers"
+                f"{self._graph.name} has check: all, which needs two replicas on machines that "
+                f"can verify each other, but only one fits on the {len(able)} available: add peers"
             )
         return alone
 
@@ -172,7 +173,7 @@ class PlacementPlanner:
         if self._graph.replicas == AUTO:
             samples = request.pace[1]
             measured = self._measured.items() if samples else ()
-            return fastest(
+            return fastest_replication(
                 self._graph,
                 able,
                 current=request.current,
@@ -182,12 +183,12 @@ class PlacementPlanner:
                 measured_s={copies: each_s * samples for copies, (_, each_s) in measured},
             ).copies
         limits, me = self._limits, self._me
-        return rows(self._graph, able, current=request.current, limits=limits, me=me)
+        return place_replicas(self._graph, able, current=request.current, limits=limits, me=me)
 
-    def _judged(self, request: MakePlan, hosts: Sequence[HostView]) -> Copies | None:
-        """A copy on this node, whose results are sure to be right, and one on others.
+    def _with_own_replica(self, request: MakePlan, hosts: Sequence[HostView]) -> Copies | None:
+        """Places one replica on this node, whose results are trusted, and one on other hosts.
 
-        None: this node has no room for it, or there are no others.
+        Returns None if this node lacks the memory, or there are no other hosts.
         """
         mine = [host for host in hosts if host.peer_id == self._me]
         rest = [host for host in hosts if host.peer_id != self._me]
@@ -197,7 +198,7 @@ class PlacementPlanner:
             place(self._graph, mine, batch_size=self._graph.batch_max)
             first = {vnode: peers[:1] for vnode, peers in request.current.items()}
             limits = Limits(hosts_max=max(0, self._limits.hosts_max - 1))
-            found = rows(self._graph, rest, current=first, limits=limits)
+            found = place_replicas(self._graph, rest, current=first, limits=limits)
         except SwarmTooSmallError:
             return None
         return {vnode: (peers[0], self._me) for vnode, peers in found.items()}
@@ -205,10 +206,10 @@ class PlacementPlanner:
     def with_probed_memory(
         self, request: MakePlan, hosts: Sequence[HostView], rooms: Mapping[str, int]
     ) -> list[HostView]:
-        """The hosts with the memory that they have just said to have for this network.
+        """The hosts with their free memory updated from the probes' replies.
 
-        Their adverts may be from before they got VNodes, or gave them up. Of those that have said
-        nothing, at least what they host of this network is known.
+        Member records may predate the latest allocations and releases. For hosts that were not
+        probed, the memory of this network's VNodes gives an upper bound.
         """
         taken = memory_by_host(self._graph, _each(request.current))
 
@@ -221,19 +222,19 @@ class PlacementPlanner:
         return [replace(host, memory_free_bytes=free(host)) for host in hosts]
 
     def _freed(self, request: MakePlan, hosts: Sequence[HostView]) -> list[HostView]:
-        """The hosts with the memory of further copies of this network freed, which may move."""
+        """The hosts as if this network's further replicas, which may move, used no memory."""
         return with_memory_freed(self._graph, hosts, _each(others(request.current)))
 
 
 def _each(copies: Copies) -> list[tuple[str, str]]:
-    """Every VNode with each of its hosts."""
+    """All (VNode, host) pairs."""
     return [(vnode, peer) for vnode, peers in copies.items() for peer in peers]
 
 
 def alike(hosts: Sequence[HostView], *, steps_only: bool = False) -> list[HostView]:
-    """The largest group of hosts that round alike, and those of which that is not known yet.
+    """The largest group of hosts with one fingerprint, plus those with none yet.
 
-    `steps_only`: sums may differ, but copies of a VNode stay equal.
+    `steps_only` compares only the optimizer's rounding, which keeps replicas identical.
     """
     chars = STEPS_CHARS if steps_only else None
     groups = Counter(host.fingerprint[:chars] for host in hosts if host.fingerprint)
@@ -241,8 +242,8 @@ def alike(hosts: Sequence[HostView], *, steps_only: bool = False) -> list[HostVi
     return [host for host in hosts if host.fingerprint[:chars] in ("", most)]
 
 
-def _more_alike(request: MakePlan, hosts: Sequence[HostView], copies: Copies) -> bool:
-    """Whether a placement is on hosts of fewer kinds than the present one."""
+def _fewer_fingerprints(request: MakePlan, hosts: Sequence[HostView], copies: Copies) -> bool:
+    """Whether a placement's hosts have fewer distinct fingerprints than the current one's."""
     kinds = {host.peer_id: host.fingerprint for host in hosts if host.fingerprint}
 
     def count_kinds(copies: Copies) -> tuple[int, int]:
@@ -253,16 +254,16 @@ def _more_alike(request: MakePlan, hosts: Sequence[HostView], copies: Copies) ->
 
 
 def unplanned(purpose: Purpose, error: UsageError, hosts: int, usable: int) -> Planned:
-    """The answer without a plan, and its reason, from the numbers of living and usable hosts."""
+    """The result of a failed plan; `hosts` and `usable` count live and eligible hosts."""
     reason = str(error)
     if hosts and not usable:
         reason = (
-            f"all {hosts} peers that host VNodes have refused or failed lately; "
-            "they are asked again in a while"
+            f"all {hosts} peers that host VNodes have recently refused or failed; "
+            "they will be retried shortly"
         )
     return Planned(purpose, None, reason)
 
 
 def host_view(member: MemberView) -> HostView:
-    """A member as placement sees it."""
+    """Converts a member to the cost model's view."""
     return HostView(*(getattr(member, each.name) for each in fields(HostView)))

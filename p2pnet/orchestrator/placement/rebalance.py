@@ -1,11 +1,11 @@
-"""Decides when a better placement is worth a move. Pure.
+"""Rebalancing with hysteresis: decides when a better placement is worth a migration.
 
-A move stops the network for a moment, and its gain is only estimated: it may be gone half a
-minute later, and two networks may flee to the same idle host. So a move is proposed only if the
-predicted step gets shorter by a factor *and* by an absolute time, if this has been so for a
-while, if it pays back its cost, and after a pause, both of the network and of each VNode; and
-only a few times an hour. There is none to hosts without memory for newcomers while old VNodes are
-still there, nor while one of the hosts is suspected or missing.
+A migration pauses the network, and its gain is only an estimate: it may vanish within a minute, and
+two networks may move to the same idle host. So a move is proposed only if the predicted step gets
+shorter by a factor *and* by an absolute time, the gain has persisted, and it pays back the cost.
+The network and each VNode have a cooldown, and there are only a few moves per hour. No move is made
+to a host that cannot hold the arriving and departing VNodes together, or while a current host is
+suspected or missing. Sans-I/O.
 """
 
 from __future__ import annotations
@@ -34,14 +34,14 @@ RESTART_S = 2.0  # a claim, the allocations, and resent batches
 
 @dataclass(frozen=True, slots=True)
 class Hysteresis:
-    """How large and how lasting a gain must be."""
+    """How large and how persistent a gain must be."""
 
-    factor: float = 1.5  # of the step's time
+    factor: float = 1.5  # on the step time
     gain_s: float = 0.02  # per step
-    held_s: float = 90.0  # how long every check must have found a gain
-    payback_s: float = 300.0  # of training, after which the gain exceeds the cost
-    pause_s: float = 600.0  # since the last relocation, for any reason
-    vnode_pause_s: float = 1800.0  # since the last relocation of the same VNode
+    held_s: float = 90.0  # how long every evaluation must have found a gain
+    payback_s: float = 300.0  # the training time within which the gain must repay the cost
+    pause_s: float = 600.0  # cooldown after any relocation
+    vnode_pause_s: float = 1800.0  # cooldown after a relocation of the same VNode
     moves_per_hour: int = 3
 
 
@@ -65,9 +65,9 @@ def improve(
     hysteresis: Hysteresis = Hysteresis(),
     limits: Limits = NO_LIMITS,
 ) -> Move | None:
-    """The best move now, if it is worth it.
+    """The best move right now, if it is worth its cost.
 
-    `hosts` are those that may be used, with their present load, this network included.
+    `hosts` are the eligible hosts, with their current load including this network.
     """
     by_id = {host.peer_id: host for host in hosts}
     used = [by_id.get(current.get(vnode, "")) for vnode in graph.vnodes()]
@@ -80,7 +80,7 @@ def improve(
     forecast = Forecast(graph, empty, batch_size=batch_size)
     before = forecast.step(current)
     rest = [host for host in choice if host.peer_id != before.slowest_host]
-    # First try to move what the slowest host has, and leave the others; then allow all to move.
+    # First try moving only the slowest host's VNodes; then allow all to move.
     for able, stay in ((rest, current), (empty, None)):
         try:
             placed = place(
@@ -122,9 +122,9 @@ def _pays(before_s: float, after_s: float, rules: Hysteresis, cost_s: float = 0.
 
 
 class Rebalancer:
-    """Decides whether to move one network now; called about every half minute.
+    """Decides when to migrate one network; called about every 30 seconds.
 
-    It detects relocations since the last call by itself, whatever caused them.
+    It detects relocations since the last call, whatever caused them.
     """
 
     def __init__(
@@ -142,7 +142,7 @@ class Rebalancer:
         self._relocated_at: float | None = None
         self._moved_at: dict[str, float] = {}
         self._better_since: float | None = None
-        self._wanted: frozenset[str] = frozenset()  # VNodes that every check since then would move
+        self._wanted: frozenset[str] = frozenset()  # VNodes that every evaluation since would move
         self._proposed: deque[float] = deque(maxlen=max(1, hysteresis.moves_per_hour))
         self._looked_at: tuple[tuple[HostView, ...], Mapping[str, str]] | None = None
         self._found: Move | None = None
@@ -150,33 +150,33 @@ class Rebalancer:
     def improve(
         self, hosts: Sequence[HostView], current: Mapping[str, str], now: float
     ) -> Move | None:
-        """A move that is worth it now, or None. `hosts` as in the function `improve`."""
+        """A move that is due now, or None; `hosts` is as for the function `improve`."""
         rules = self._hysteresis
-        self._notice(current, now)
-        found = self._look(hosts, current)
+        self._detect_moves(current, now)
+        found = self._search(hosts, current)
         if found is None:
             self._better_since = None
             return None
-        # The gain must last, so at least one VNode must be the same each time.
+        # For the gain to count as persistent, at least one VNode must move every time.
         same = [vnode for vnode in found.moved if vnode in self._wanted]
         if self._better_since is None or not same:
             self._better_since = now
             same = list(found.moved)
         self._wanted = frozenset(same)
         rested = self._relocated_at is None or now - self._relocated_at >= rules.pause_s
-        tired = any(
+        cooling_down = any(
             now - self._moved_at.get(vnode, float("-inf")) < rules.vnode_pause_s
             for vnode in found.moved
         )
         spent = len(self._proposed) == self._proposed.maxlen and now - self._proposed[0] < HOUR_S
-        if now - self._better_since < rules.held_s or not rested or tired or spent:
+        if now - self._better_since < rules.held_s or not rested or cooling_down or spent:
             return None
         self._proposed.append(now)
         self._relocated_at = now  # even if the move is not made
         self._better_since = None
         return found
 
-    def _notice(self, current: Mapping[str, str], now: float) -> None:
+    def _detect_moves(self, current: Mapping[str, str], now: float) -> None:
         moved = [vnode for vnode in current if self._seen.get(vnode) not in (None, current[vnode])]
         for vnode in moved:
             self._moved_at[vnode] = now
@@ -184,8 +184,8 @@ class Rebalancer:
             self._relocated_at = now
         self._seen = dict(current)
 
-    def _look(self, hosts: Sequence[HostView], current: Mapping[str, str]) -> Move | None:
-        """Searches again only after a change: a large network takes a second."""
+    def _search(self, hosts: Sequence[HostView], current: Mapping[str, str]) -> Move | None:
+        """Caches the search until the input changes: a large network takes a second."""
         view = tuple(sorted(hosts, key=lambda host: host.peer_id)), dict(current)
         if view != self._looked_at:
             self._looked_at = view

@@ -1,8 +1,8 @@
-"""Chooses the hosts of VNodes' copies, and predicts what more of them bring. Pure, deterministic.
+"""Places the replicas of VNodes, and predicts the speedup of data parallelism. Sans-I/O.
 
-Copies must not die together, so they are on different hosts, and if possible in different IP
-groups. Those that do not fit are left out: a network with too few still trains, and returns to its
-last cut when a host dies.
+Replicas should fail independently, so they get different hosts, in different IP groups if possible.
+Replicas that do not fit are omitted: the network still trains, but rolls back to its last commit
+when a host dies. All choices are deterministic.
 """
 
 from __future__ import annotations
@@ -30,25 +30,25 @@ from p2pnet.orchestrator.placement.placer import place
 from p2pnet.v1.records_pb2 import Limits
 
 NO_LIMITS = Limits()
-WORTH = 1.1  # another copy must make a step shorter by this factor
+WORTH = 1.1  # another replica must speed up a step by this factor
 
 
-def count(copies: Copies) -> int:
-    """The total number of copies of VNodes."""
+def replica_count(copies: Copies) -> int:
+    """The total number of VNode replicas."""
     return sum(map(len, copies.values()))
 
 
-def complete(copies: Copies) -> int:
-    """The number of copies of the whole network; 1 if it is not placed."""
+def full_replicas(copies: Copies) -> int:
+    """The number of complete replicas of the network; 1 if it is not placed."""
     return min(map(len, copies.values()), default=1)
 
 
-def users(copies: Copies) -> Counter[str]:
+def vnodes_per_host(copies: Copies) -> Counter[str]:
     """How many VNodes each host has."""
     return Counter(host for hosts in copies.values() for host in hosts)
 
 
-def choose(
+def add_replicas(
     graph: CompiledGraph,
     hosts: Sequence[HostView],
     placed: Mapping[str, str],
@@ -56,12 +56,12 @@ def choose(
     current: Copies,
     hosts_max: int = 0,
 ) -> Copies:
-    """A placement with further copies, as many as the network wants and as fit.
+    """Adds further replicas to a placement, as many as the spec asks for and as fit.
 
     Args:
-        placed: the first copies.
-        current: the present copies, whose memory on hosts is used by this network.
-        hosts_max: the maximum number of hosts, those of the placement included; 0: no limit.
+        placed: the hosts of the first replicas.
+        current: the current replicas, whose memory this network may reuse.
+        hosts_max: the maximum number of hosts, including those in `placed`; 0 means no limit.
     """
     free = {host.peer_id: host.memory_free_bytes for host in hosts}
     groups = {host.peer_id: host.ip_group or host.peer_id for host in hosts}
@@ -85,7 +85,7 @@ def choose(
             full = 0 < hosts_max <= len(used)
             able = [
                 (
-                    peer not in current.get(first, ())[1:],  # it already follows the VNode
+                    peer not in current.get(first, ())[1:],  # prefer its current host
                     groups[peer] in near,
                     load[peer],
                     -free[peer],
@@ -107,7 +107,7 @@ def choose(
 
 
 def latencies_ns(hosts: Sequence[HostView], me: str) -> dict[str, int]:
-    """How far each other host is from `me`, where steps are decided and most networks are fed."""
+    """Each host's latency to `me`, where steps are decided and most networks are fed."""
     index = {host.peer_id: number for number, host in enumerate(hosts)}
     if me not in index:
         return {}
@@ -118,7 +118,7 @@ def latencies_ns(hosts: Sequence[HostView], me: str) -> dict[str, int]:
     }
 
 
-def rows(
+def place_replicas(
     graph: CompiledGraph,
     hosts: Sequence[HostView],
     *,
@@ -127,13 +127,12 @@ def rows(
     count: int = 0,
     me: str = "",
 ) -> Copies:
-    """A placement for several lanes.
+    """Places complete replicas of the network ("rows"), for data parallelism.
 
-    A row is a copy of the whole network. Each gets its own hosts, so that a lane need not leave
-    them, in IP groups of its own if it fits there. There are `count` rows, or as many as the
-    network wants, if so many fit. The first is near `me`, and the others where they exchange
-    gradients with it soon. The memory that this network uses must be free in `hosts`; for the rest
-    see `choose`.
+    Each row gets its own hosts, so a shard stays within them, and its own IP groups if it fits
+    there. There are `count` rows, or as many as the spec asks for, as far as they fit. The first is
+    placed near `me`, and the others where the all-reduce with it is fastest. This network's own
+    memory must count as free in `hosts`. See `add_replicas` for the other arguments.
 
     Raises:
         SwarmTooSmallError: not even one row fits.
@@ -182,7 +181,7 @@ def _narrow(
     limits: Limits,
     adds_ns: Mapping[str, int],
 ) -> Mapping[str, str]:
-    """A placement on as few hosts as possible, from `fewest` on."""
+    """Places a row on as few hosts as possible, starting with `fewest`."""
     fewest = max(limits.hosts_min, fewest)
     while True:
         try:
@@ -204,7 +203,7 @@ def _narrow(
 def _exchanges_ns(
     graph: CompiledGraph, hosts: Sequence[HostView], first: str, copies: int
 ) -> dict[str, int]:
-    """How long a copy on each host takes to exchange gradients with one on the first."""
+    """For each host, the time of an all-reduce with the host `first`."""
     index = {host.peer_id: number for number, host in enumerate(hosts)}
     distances, size = Distances(hosts), gradient_bytes(graph)
     return {
@@ -215,7 +214,7 @@ def _exchanges_ns(
 
 @dataclass(frozen=True, slots=True)
 class ReplicatedStep:
-    """A predicted step that `count` copies compute together; `exchange_s` of it for gradients."""
+    """A predicted step of `count` replicas, including `exchange_s` for the all-reduce."""
 
     count: int
     step_s: float
@@ -223,7 +222,7 @@ class ReplicatedStep:
     copies: Copies
 
 
-def shared(
+def predict_replicated(
     graph: CompiledGraph,
     hosts: Sequence[HostView],
     copies: Copies,
@@ -231,11 +230,11 @@ def shared(
     batch_size: int,
     current: Copies | None = None,
 ) -> ReplicatedStep:
-    """Predicts a step of a placement with its copies, each of which computes some lanes."""
-    count = complete(copies)
-    shards = -(-graph.lanes // count)  # of the copy that has the most
+    """Predicts the step time when the replicas divide the data-parallel shards."""
+    count = full_replicas(copies)
+    shards = -(-graph.lanes // count)  # on the replica that has the most
     all_rows = [{vnode: peers[at] for vnode, peers in copies.items()} for at in range(count)]
-    free = without_vnodes(hosts, users(current or {}).elements())
+    free = without_vnodes(hosts, vnodes_per_host(current or {}).elements())
     rows_s = [
         predict(
             graph,
@@ -258,7 +257,7 @@ def shared(
     return ReplicatedStep(count, compute_s + exchange_s, exchange_s, copies)
 
 
-def with_copies(
+def predict_with_replicas(
     graph: CompiledGraph,
     hosts: Sequence[HostView],
     count: int,
@@ -268,12 +267,12 @@ def with_copies(
     limits: Limits = NO_LIMITS,
     me: str = "",
 ) -> ReplicatedStep:
-    """Predicts a step with `count` copies, or fewer if they do not fit; see `rows`."""
-    found = rows(graph, hosts, current=current or {}, limits=limits, count=count, me=me)
-    return shared(graph, hosts, found, batch_size=batch_size, current=current)
+    """Places up to `count` replicas with `place_replicas`, and predicts the step time."""
+    found = place_replicas(graph, hosts, current=current or {}, limits=limits, count=count, me=me)
+    return predict_replicated(graph, hosts, found, batch_size=batch_size, current=current)
 
 
-def fastest(
+def fastest_replication(
     graph: CompiledGraph,
     hosts: Sequence[HostView],
     *,
@@ -283,19 +282,22 @@ def fastest(
     batch_size: int = 0,
     measured_s: Mapping[int, float] | None = None,
 ) -> ReplicatedStep:
-    """As many copies as make a step clearly faster, on hosts that would be idle.
+    """Implements `replicas: auto`: adds replicas on idle hosts while steps get clearly faster.
 
-    Two at least if they check each other. `batch_size`: samples a step; 0: as many as there may be.
-    `measured_s`: how long steps took with so many copies; that counts more than any forecast, and
-    the forecasts for other numbers are as wrong as those for the present one.
+    A verified network gets at least two.
+
+    Args:
+        batch_size: samples per step; 0 means the graph's maximum.
+        measured_s: measured step times by number of replicas. They override predictions, and
+            other predictions are scaled by the error for the current number.
     """
     needed = 1 if graph.checked == OFF else 2
-    ours = users(current)
+    ours = vnodes_per_host(current)
     idle = [host for host in hosts if host.vnodes <= ours[host.peer_id]]
     found: list[ReplicatedStep] = []
     for count in range(1, graph.replicas_max + 1):
         try:
-            more = with_copies(
+            more = predict_with_replicas(
                 graph,
                 hosts if count <= needed else idle,
                 count,
@@ -312,9 +314,9 @@ def fastest(
             break
         found.append(more)
     measured_s = measured_s or {}
-    known = {it.count: measured_s[it.count] / it.step_s for it in found if it.count in measured_s}
-    usual = known.get(complete(current), 1.0)
-    steps_s = [it.step_s * known.get(it.count, usual) for it in found]
+    known = {s.count: measured_s[s.count] / s.step_s for s in found if s.count in measured_s}
+    usual = known.get(full_replicas(current), 1.0)
+    steps_s = [step.step_s * known.get(step.count, usual) for step in found]
     best = 0
     for number, step_s in enumerate(steps_s):
         if found[number].count <= needed or steps_s[best] >= WORTH * step_s:

@@ -33,16 +33,16 @@ from p2pnet.orchestrator.placement.placer import kernel_warning, place, rejected
 from p2pnet.orchestrator.placement.planner import PlacementPlanner, host_view
 from p2pnet.orchestrator.placement.replicas import (
     latencies_ns,
-    shared,
-    with_copies,
+    predict_replicated,
+    predict_with_replicas,
 )
 from p2pnet.orchestrator.training.strategy import strategy_for
 
 REJECTED_MAX = 1_000
 SLOWS_FACTOR = 1.25  # warn about a peer that makes a step this much longer
 _WORTH_S = 0.005
-PARTS = 4  # micro-batches for each lane of a network that is cut: more save little
-_SUSPECTS_MAX = 8  # how many hosts are tried with others in their place
+PARTS = 4  # micro-batches per shard in a pipelined network; more gain little
+_SUSPECTS_MAX = 8  # how many hosts are tested as bottlenecks
 
 
 def plan_json(
@@ -53,14 +53,14 @@ def plan_json(
     me: str = "",
     step_s: float = 0.0,
 ) -> dict[str, Any]:
-    """The plan as `p2pnet plan --json` prints it; `--help` has its keys.
+    """The plan as `p2pnet plan --json` prints it; `--help` lists its keys.
+
+    If the network does not fit, the object has `error` and says what is missing.
 
     Args:
-        batch_size: samples per step, for which the time is predicted.
-        me: the node that would orchestrate it.
-        step_s: see `TrainingStrategy.forecast`.
-
-    If the network does not fit, the object has `error` and what is missing.
+        batch_size: the samples per step for the prediction.
+        me: the node that would orchestrate the network.
+        step_s: a measured step time on `me`, for the forecast of rounds; 0 if there is none.
     """
     hosts = [host_view(member) for member in members if member.alive and member.hosting]
     out = [
@@ -83,7 +83,7 @@ def plan_json(
     copies = planned.copies or {}
     placed = primaries(copies)
     step = predict(graph, hosts, placed, batch_size=batch_size)
-    together = shared(graph, hosts, copies, batch_size=batch_size)
+    together = predict_replicated(graph, hosts, copies, batch_size=batch_size)
     step_s = together.step_s if graph.lanes > 1 else step.step_s
     out += [
         {"vnode": vnode, "peer_id": peer_id, "reason": reason}
@@ -107,7 +107,7 @@ def plan_json(
 
 
 def checks_json(graph: CompiledGraph) -> dict[str, Any] | None:
-    """What it costs to check the network, and what goes unseen nevertheless; None: it is not."""
+    """The share of recomputed steps, and the chance of missing wrong ones; None if unverified."""
     if graph.check_mode == OFF:
         return None
     unseen = {str(lies): round((1 - graph.repeated) ** lies, 4) for lies in (1, 10, 100)}
@@ -141,12 +141,12 @@ def _placements(
 def _with_copies(
     graph: CompiledGraph, hosts: Sequence[HostView], batch_size: int, me: str
 ) -> list[dict[str, Any]]:
-    """A step's duration with 1, 2, 4, ... copies, as far as lanes and hosts go."""
+    """The step time with 1, 2, 4, ... replicas, up to the number of shards and hosts."""
     able, rows_of, copies = [host for host in hosts if host.copies], list[dict[str, Any]](), 1
     while able and copies <= min(graph.lanes, len(able), REPLICAS_MAX):
         try:
-            found = with_copies(graph, able, copies, batch_size=batch_size, me=me)
-        except SwarmTooSmallError:  # some hosts run an earlier version, without copies
+            found = predict_with_replicas(graph, able, copies, batch_size=batch_size, me=me)
+        except SwarmTooSmallError:  # some hosts are too old to support replicas
             break
         if found.count < copies:
             break
@@ -182,12 +182,12 @@ def _pipelined(
     batch_size: int,
     me: str,
 ) -> dict[str, Any] | None:
-    """A step with more micro-batches, if that is clearly shorter: more hosts may be worth it then.
+    """Suggests more micro-batches if pipelining them makes a step clearly shorter.
 
-    None, too, if results would differ by more than their last bits, or a host need more memory.
+    Returns None also if results would change beyond rounding, or a host would lack memory.
     """
     parts = PARTS * graph.lanes
-    if not _adds_up(graph) or graph.batch_max % parts:
+    if not _is_splittable(graph) or graph.batch_max % parts:
         return None
     if graph.lanes == 1:
         parted, adds_ns = replace(graph, micro_batches=parts), latencies_ns(hosts, me)
@@ -201,15 +201,17 @@ def _pipelined(
     return {"micro_batches": parts, "step_ms": _ms(found.step_s)}
 
 
-def _adds_up(graph: CompiledGraph) -> bool:
-    """Whether a batch has the gradients of its micro-batches, added up."""
+def _is_splittable(graph: CompiledGraph) -> bool:
+    """Whether a batch's gradient equals the sum over its micro-batches."""
     loss = graph.loss
     return (
         graph.learning == CHAIN
         and loss.type != GIVEN_GRADIENT
         and not loss.config.get("weight")
         and loss.config.get("ignore_index", IGNORED) == IGNORED
-        and not any("running_mean" in it.buffers or neighbour_of(it.type) for it in graph.nodes)
+        and not any(
+            "running_mean" in node.buffers or neighbour_of(node.type) for node in graph.nodes
+        )
     )
 
 
@@ -220,7 +222,7 @@ def _warnings(
     step: Prediction,
     batch_size: int,
 ) -> list[dict[str, Any]]:
-    """Peers whose memory is needed, and that slow the whole network down; the worst first."""
+    """Warns of peers that are needed for their memory but slow the network down, worst first."""
     found = []
     for peer_id in list(dict.fromkeys(placed.values()))[:_SUSPECTS_MAX]:
         others = [host for host in hosts if host.peer_id != peer_id]
@@ -247,7 +249,7 @@ def _warnings(
 
 
 def _like(host: HostView, others: Sequence[HostView]) -> HostView:
-    """The host with typical speed and load, and the coordinate of an idle other host."""
+    """The host with median speed and load, located at the least loaded other host."""
     near = min(others, key=lambda other: (other.vnodes, other.peer_id))
     return replace(
         host,

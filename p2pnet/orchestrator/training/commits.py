@@ -1,6 +1,6 @@
-"""Brings cuts into the log: hosts store the states of all VNodes, then a commit names them. Pure.
+"""Commits snapshots: hosts store the states of all VNodes, then a log entry names them.
 
-A part of `Controller`.
+Part of `Controller`. Sans-I/O.
 """
 
 from __future__ import annotations
@@ -31,15 +31,16 @@ from p2pnet.v1 import common_pb2, orchestrator_pb2, vnode_pb2
 COMMIT_RETRY_S = 2.0
 STORE_TIMEOUT_S = 30.0
 RETAIN_TIMEOUT_S = 2.0
-UPLOAD_BYTES_PER_S = 1_000_000  # the upload rate of a slow volunteer
+UPLOAD_BYTES_PER_S = 1_000_000  # assumed for timeouts: a slow volunteer's uplink
 
 
 class Commits:
-    """The cuts of one network, until they are committed.
+    """The snapshots of one network, until they are committed.
 
     Attributes:
-        going_to: new hosts of VNodes after the next cut, which get copies of it.
-        retry_at: when the log is tried again.
+        going_to: the hosts that a migration adds; they get copies of the next snapshot.
+        retry_at: when a failed append is retried.
+        verifier: if set, two replicas store each state, and it compares them.
     """
 
     def __init__(self, network: ControllerState) -> None:
@@ -49,52 +50,52 @@ class Commits:
         self.journal = Journal()
         self.verifier: StepVerifier | None = None
         self._snapshots = Snapshots()
-        self.norms: tuple[float, ...] = ()  # of the last steps before the cut
-        self._signed = b""  # the journal that the commit which is being written names
+        self.norms: tuple[float, ...] = ()  # gradient norms of the last steps before the snapshot
+        self._signed = b""  # the journal that the pending commit refers to
 
     @property
     def busy(self) -> bool:
-        """Whether a cut is on its way into the log."""
+        """Whether a snapshot is being stored or committed."""
         return self._snapshots.busy
 
     def begin_term(self) -> None:
-        """The network starts from its last commit."""
+        """Resets to the last commit."""
         self._network.uncommitted = ""
         self.going_to, self.retry_at = (), None
         self.journal.forget()
         self.retain_again()
 
     def interrupt(self) -> None:
-        """The epoch ends. A stored cut may still be committed, before the next claim."""
+        """Ends the term. A fully stored snapshot may still be committed before the next claim."""
         self._snapshots.forget_storing()
         self.retry_at = None
 
     # Storing
 
     def store(self, step: int, result: Decide | None) -> None:
-        """Has hosts store all VNodes as they are after a step."""
+        """Asks the hosts to store the states of all VNodes after a step."""
         network, witnesses = self._network, self._witnesses()
         placement, term, trainer = network.placement, network.term, network.trainer
         self._ask(self._snapshots.begin(placement, term, step, result, witnesses, trainer))
 
     def stored(self, result: Decide, states: States, units: Sequence[common_pb2.Signed]) -> None:
-        """Peers have the states after a step already, made of these units: only commit them."""
+        """Commits states that peers already store: the result of a round with these `units`."""
         network = self._network
-        self.journal.trained_apart(result.step, units)
+        self.journal.round_finished(result.step, units)
         self._snapshots.stored = StoredSnapshot(
             network.term, result.step, dict(sorted(states.items())), result, network.trainer
         )
         network.flush_log()
 
     def store_again(self) -> bool:
-        """Asks others after a host has failed; returns whether a cut is being stored."""
+        """Asks other replicas after a host has failed; False if no snapshot is being stored."""
         if self._snapshots.step is None:
             return False
         self._ask(self._snapshots.ask_again(self._network.placement, self._witnesses()))
         return True
 
     def _witnesses(self) -> dict[str, str]:
-        """VNode -> the host of another copy, if the network is checked."""
+        """Maps each VNode to the host of its second replica, if the network is verified."""
         if self.verifier is None:
             return {}
         copies = self._network.assignment.left
@@ -112,14 +113,14 @@ class Commits:
                 norms=self.norms,
             )
             size_bytes = sum(graph.node(vnode).state_bytes for vnode in vnodes)
-            timeout_s = STORE_TIMEOUT_S + graph.slow_step_s  # which is computed first
+            timeout_s = STORE_TIMEOUT_S + graph.slow_step_s  # the step is computed first
             timeout_s += size_bytes * (1 + copies_of(size_bytes)) / UPLOAD_BYTES_PER_S
             network.out.append(m.CallHost(host, request, timeout_s))
 
     def _copy_to(self, host: str, vnodes: Sequence[str]) -> list[str]:
-        """The peers that get copies of a host's states: different ones for each host."""
+        """The peers that get copies of a host's states; the choice differs by host."""
         network, hosts = self._network, self._network.hosts
-        barred, for_all = hosts.barred(network.now), network.access.export == ANYONE
+        barred, for_all = hosts.excluded(network.now), network.access.export == ANYONE
         others = [
             peer
             for peer, member in hosts.members.items()
@@ -135,7 +136,7 @@ class Commits:
         return sorted(turned, key=lambda peer: peer not in self.going_to)[:wanted]
 
     def host_replied(self, event: m.HostReplied | m.HostFailed) -> Saved | Unsaved | None:
-        """A host has stored its part of a cut, or not; returns what has become of the cut."""
+        """Handles the reply to a `SaveRequest`; returns the snapshot's outcome once known."""
         asked: vnode_pb2.SaveRequest = event.asked.request
         host, step = event.asked.host, int(asked.step)
         if isinstance(event, m.HostFailed):
@@ -169,20 +170,20 @@ class Commits:
         if not self._snapshots.is_for(asked.epoch, step):
             return None
         if code == NO_MEMORY:
-            # A new epoch would not free space, and would lose the steps since the last cut.
+            # A new term would not free space, and would lose the steps since the last commit.
             self._snapshots.forget_storing()
-            self._hindered(reason)
+            self._cannot_commit(reason)
             return Unsaved(step)
         if code == STATE_LOST:
             network.lost.reported(network.committed_step, network.term, reason, network.now)
             host = ""
-        network.trouble(f"the cut at step {step} failed: {reason}", host)
+        network.recover(f"the snapshot at step {step} failed: {reason}", host)
         return None
 
     # The log
 
     def entry(self) -> common_pb2.Signed | None:
-        """The commit that is to be appended to the log, if any."""
+        """The commit entry to append next, if any."""
         network, snapshot = self._network, self._snapshots.stored
         if snapshot is None or self.retry_at is not None:
             return None
@@ -191,7 +192,7 @@ class Commits:
             self._snapshots.forget_stored()
             return None
         result, journal, losses = snapshot.result, None, None
-        if not network.hosts.earlier:
+        if not network.hosts.outdated:
             losses = self.journal.losses(network.committed_step, snapshot.step, network.fingerprint)
             self._signed = self.journal.statements(snapshot.step)
             journal = reference(self._signed, _holders(snapshot.states))
@@ -208,24 +209,24 @@ class Commits:
         )
         try:
             check_new_entry(entry, network.history)
-        except RemoteError as error:  # it is in the log already, or can never be
-            network.note("cut_dropped", step=snapshot.step, reason=str(error))
+        except RemoteError as error:  # already in the log, or no longer valid
+            network.emit("cut_dropped", step=snapshot.step, reason=str(error))
             self._snapshots.forget_stored()
             return None
         return entry
 
     def committed(self, before: Mapping[str, common_pb2.BlobRef]) -> None:
-        """The log has a new commit of ours; `before` are the states of the one before."""
+        """Handles a new commit of ours; `before` has the states of the previous one."""
         network, step = self._network, self._network.committed_step
         if self._snapshots.stored is not None and self._snapshots.stored.step <= step:
             self._snapshots.forget_stored()
         network.uncommitted = ""
-        self._keep_journal()
+        self._store_journal()
         self._retain(before)
         committed = orchestrator_pb2.Committed(step=step)
         network.send_to_feeder(orchestrator_pb2.TrainEvent(committed=committed))
         slot = network.history.next_slot - 1
-        network.note("committed", step=step, epoch=network.term, slot=slot)
+        network.emit("committed", step=step, epoch=network.term, slot=slot)
 
     def tick(self) -> None:
         """Retries a failed append when that is due."""
@@ -234,21 +235,21 @@ class Commits:
             self._network.flush_log()
 
     def not_committed(self, reason: str) -> None:
-        """The log has no majority. Steps continue, and are committed when it has one again."""
-        self.retry_at = None  # it is retried before the next claim
+        """Handles a failed append. Steps continue, and are committed once a quorum is back."""
+        self.retry_at = None  # when not ready, it is retried before the next claim
         if self._network.ready:
             self.retry_at = self._network.now + COMMIT_RETRY_S
-            self._hindered(reason)
+            self._cannot_commit(reason)
 
-    def _hindered(self, reason: str) -> None:
-        """Steps can't be committed for now."""
+    def _cannot_commit(self, reason: str) -> None:
+        """Records why steps cannot be committed for now, and reports that once."""
         network, is_known = self._network, bool(self._network.uncommitted)
         network.uncommitted = reason
         if not is_known:
-            network.note("uncommitted", reason=reason, step=network.committed_step)
-            self.tell_uncommitted()
+            network.emit("uncommitted", reason=reason, step=network.committed_step)
+            self.report_uncommitted()
 
-    def tell_uncommitted(self) -> None:
+    def report_uncommitted(self) -> None:
         """Tells the feeder if steps cannot be committed for now."""
         network = self._network
         if network.uncommitted:
@@ -258,17 +259,17 @@ class Commits:
             event = orchestrator_pb2.TrainEvent(uncommitted=uncommitted)
             network.send_to_feeder(event)
 
-    # What others keep
+    # Retention
 
     def retain_again(self) -> None:
-        """Tells holders again which states to keep: one that was off may not know it."""
+        """Repeats which states to retain, since a holder that was offline may have missed it."""
         before = self._network.history.before
         self._retain({} if before is None else before.states)
 
     def _retain(self, before: Mapping[str, common_pb2.BlobRef]) -> None:
-        """Tells holders which states they still have to keep; see `Cuts.to_retain`.
+        """Tells holders which states to retain; see `Snapshots.to_retain`.
 
-        `before`: the states of the commit before the last.
+        `before` has the states of the commit before the last.
         """
         network, history = self._network, self._network.history
         claim = history.entry(history.claims[-1][0])
@@ -278,14 +279,14 @@ class Commits:
         spare = [ref for commit in earlier for ref in commit.states.values()]
         spare += history.journals
         told, digests, unneeded = self._snapshots.to_retain(before, network.states, kept, spare)
-        # With the claim, a holder that does not know the network can check its log.
+        # The claim lets a holder that does not know the network validate its log.
         request = vnode_pb2.RetainRequest(
             network_id=network.network_id, digests=digests, spare=unneeded, claim=claim
         )
         network.out += [m.CallHost(peer, request, RETAIN_TIMEOUT_S) for peer in told]
 
-    def _keep_journal(self) -> None:
-        """Has peers keep what hosts have signed up to the last commit."""
+    def _store_journal(self) -> None:
+        """Stores the journal that the last commit refers to."""
         history, signed = self._network.history, self._signed
         journal = None if history.commit is None else history.commit.journal
         if journal is not None and signed and journal.digest == sha256(signed):
@@ -295,6 +296,6 @@ class Commits:
 
 
 def _holders(states: Mapping[str, common_pb2.BlobRef]) -> tuple[str, ...]:
-    """Some of those who have a cut."""
+    """Picks some holders of a snapshot, to store its journal."""
     holders = dict.fromkeys(holder for ref in states.values() for holder in ref.holders)
     return tuple(sorted(holders)[:HOLDERS])

@@ -1,4 +1,4 @@
-"""Who feeds a network with batches, as its orchestrator knows it. Pure."""
+"""The orchestrator's view of the feeder, the process that sends batches. Sans-I/O."""
 
 from __future__ import annotations
 
@@ -11,17 +11,18 @@ from p2pnet.v1 import common_pb2, orchestrator_pb2
 
 @dataclass(slots=True)
 class Feeder:
-    """The connected feeder, at most one; `stream` is the number of its call.
+    """The network's feeder; there is at most one at a time.
 
     Attributes:
-        peer_id: of the program that feeds; `allowed`: by which it may.
-        last_step: the last step that it will feed, once it has no more batches.
-        dirty: this feeder or an earlier one may have started steps after the commit, so
-            a new run must begin with a new epoch.
-        waits: it is connected, and has not been told to begin yet.
-        begin: how its program has begun.
-        held_after: the step after which it still has all batches, -1 if it has just begun; None: it
-            keeps none that a commit covers.
+        stream: the number of its gRPC stream; None if none is connected.
+        peer_id: identifies the program.
+        allowed: the peer id that authorizes it to train.
+        last_step: the last step that it will feed, once it has run out of batches.
+        dirty: a feeder may have started steps after the commit, so a new run needs a new term.
+        waits: it is connected, but its run has not started yet.
+        begin: its first message.
+        held_after: it still has all batches after this step. -1 until its run starts; None if
+            it drops batches once they are committed.
     """
 
     stream: int | None = None
@@ -34,40 +35,40 @@ class Feeder:
     held_after: int | None = None
 
     @property
-    def here(self) -> bool:
+    def connected(self) -> bool:
         """Whether a feeder is connected."""
         return self.stream is not None
 
     @property
-    def feeds(self) -> bool:
-        """Whether batches come in."""
-        return self.here and not self.waits
+    def is_feeding(self) -> bool:
+        """Whether the feeder's run has started."""
+        return self.connected and not self.waits
 
-    def came(self, came: m.FeederConnected) -> None:
-        """A feeder has connected."""
-        self.stream, self.peer_id, self.allowed = came.feeder, came.peer_id, came.allowed
-        begin = self.begin = came.begin
+    def connect(self, event: m.FeederConnected) -> None:
+        """Registers a new feeder."""
+        self.stream, self.peer_id, self.allowed = event.feeder, event.peer_id, event.allowed
+        begin = self.begin = event.begin
         self.held_after = int(begin.first_step_held) - 1 if begin.keeps_more else None
         self.last_step = None
         self.waits = True
 
-    def leaves(self) -> None:
-        """The feeder has disconnected."""
+    def disconnect(self) -> None:
+        """Unregisters the feeder."""
         self.stream, self.waits = None, False
 
 
 def why_busy(name: str) -> str:
-    """Why a network cannot be trained by one more."""
+    """The refusal for a second feeder."""
     return f"{name} is being trained by somebody else: wait until that is done"
 
 
 def refused(code: common_pb2.RefusalCode, detail: str) -> orchestrator_pb2.TrainEvent:
-    """The last event of a stream that is refused or ended."""
+    """The event that ends a feeder's stream with an error."""
     return orchestrator_pb2.TrainEvent(refused=common_pb2.Refusal(code=code, detail=detail))
 
 
 def decided(term: int, step: Decide) -> orchestrator_pb2.TrainEvent:
-    """A step's gradients are all there: the feeder learns its result."""
+    """The event that gives the feeder a decided step's result."""
     return orchestrator_pb2.TrainEvent(
         decided=orchestrator_pb2.StepDecided(
             epoch=term,

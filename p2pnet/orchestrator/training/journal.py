@@ -1,8 +1,8 @@
-"""What is kept of the steps between two commits, for audits long after. Pure.
+"""The journal: what is recorded about the steps between two commits, for later audits.
 
-A commit names the losses of its steps, which are no work to anybody. In a network that is checked,
-hosts have also signed what they got and made in each step (`p2pnet.graph.attestations`). These
-statements become a blob, whose digest is in the commit: so nobody can change them afterwards.
+A commit includes the losses of its steps, which cost no extra work. In a verified network, hosts
+also sign the digests of each step's inputs and outputs (`p2pnet.graph.attestations`). These
+statements form a blob whose digest is in the commit, so they cannot be changed later. Sans-I/O.
 """
 
 from __future__ import annotations
@@ -20,102 +20,104 @@ from p2pnet.log.entries import LOSSES_MAX
 from p2pnet.v1 import common_pb2, log_pb2, orchestrator_pb2
 
 BYTES_MAX = 4 << 20  # of statements
-# While the log takes no commits, what goes beyond these is left out.
-WAITING_BYTES_MAX, WAITING_MAX = 64 << 20, 100_000  # statements, and steps
+# While commits fail, anything beyond these limits is dropped.
+WAITING_BYTES_MAX, WAITING_MAX = 64 << 20, 100_000  # bytes of statements; steps
 HOLDERS = 3
 
 
 @dataclass(frozen=True, slots=True)
 class Statement:
-    """What a host has signed about a step."""
+    """A host's signed digests of its inputs (`got`) and outputs (`made`) in a step."""
 
     host: str
     got: Mapping[str, bytes]
     made: Mapping[str, bytes]
-    fingerprint: str  # of how it rounds
+    fingerprint: str  # identifies how the host rounds
     signed: common_pb2.Signed
 
 
 def open_statement(
     signed: common_pb2.Signed, host: str, network_id: str, term: int, step: int
 ) -> Statement:
-    """Opens a host's statement of a step.
+    """Verifies and decodes a host's statement about a step.
 
     Raises:
-        MalformedError, ForgedError: it is not one, or of something else.
+        MalformedError, ForgedError: it is invalid, or has another signer or step.
     """
     if verify(STEP, signed) != host:
-        raise ForgedError("a host's statement is signed by another")
+        raise ForgedError("a host's statement is signed by another peer")
     try:
         said = orchestrator_pb2.StepStatement.FromString(signed.payload)
     except DecodeError:
         raise MalformedError("a host's statement cannot be read") from None
     if (said.network_id, said.epoch, said.step) != (network_id, term, step):
-        raise ForgedError("a host's statement is of another step")
+        raise ForgedError("a host's statement is about another step")
     for name in (*said.got, *said.made):
         parse_name(name)
     return Statement(host, dict(said.got), dict(said.made), said.fingerprint, signed)
 
 
 class Journal:
-    """The steps since the last commit."""
+    """Collects losses and signed statements since the last commit."""
 
     def __init__(self) -> None:
         self._losses: dict[int, float] = {}
-        self._said: dict[int, dict[tuple[str, int], common_pb2.Signed]] = {}
-        self._said_bytes = 0
+        self._statements: dict[int, dict[tuple[str, int], common_pb2.Signed]] = {}
+        self._statement_bytes = 0
         self._units: dict[int, Sequence[common_pb2.Signed]] = {}
 
-    def trained_apart(self, step: int, units: Sequence[common_pb2.Signed]) -> None:
-        """What peers have trained in a round gives the states after this step."""
+    def round_finished(self, step: int, units: Sequence[common_pb2.Signed]) -> None:
+        """Records the signed pseudo-gradients of the DiLoCo round that ends at `step`."""
         self._units[step] = units
 
-    def stated(self, step: int, said: Statement, repeats: int) -> None:
-        """A host has signed what it did; `repeats`: see `ReplicaAssignment`."""
-        if self._said_bytes < WAITING_BYTES_MAX:
-            self._said.setdefault(step, {})[said.host, repeats] = said.signed
-            self._said_bytes += said.signed.ByteSize()
+    def stated(self, step: int, statement: Statement, repeats: int) -> None:
+        """Records a host's statement; for `repeats`, see `ReplicaAssignment`."""
+        if self._statement_bytes < WAITING_BYTES_MAX:
+            self._statements.setdefault(step, {})[statement.host, repeats] = statement.signed
+            self._statement_bytes += statement.signed.ByteSize()
 
     def decided(self, step: int, loss: float) -> None:
-        """A step counts."""
+        """Records the loss of a decided step."""
         if len(self._losses) < WAITING_MAX:
             self._losses[step] = loss
 
     def forget(self, step: int | None = None) -> None:
-        """Drops all steps up to this one, or all."""
-        for known in (self._losses, self._said, self._units):
+        """Drops the steps up to `step`, or all steps."""
+        for known in (self._losses, self._statements, self._units):
             for at in [at for at in known if step is None or at <= step]:
                 del known[at]
-        self._said_bytes = sum(it.ByteSize() for at in self._said.values() for it in at.values())
+        self._statement_bytes = sum(
+            signed.ByteSize() for at in self._statements.values() for signed in at.values()
+        )
 
     def losses(self, after: int, step: int, fingerprint: str) -> log_pb2.Losses | None:
-        """The losses of the steps from one commit to the next; None if one is not known."""
+        """The losses between two commits; None if one is unknown or not finite."""
         found = [self._losses.get(at, math.nan) for at in steps_of(after, step)]
         if not found or not all(map(math.isfinite, found)):
             return None
         return log_pb2.Losses(after_step=after, losses=found, fingerprint=fingerprint)
 
     def statements(self, step: int) -> bytes:
-        """What hosts have signed up to a step: of whole steps, the first ones if it is too much."""
+        """Encodes the journal up to a step; beyond `BYTES_MAX`, later steps are omitted."""
         journal = orchestrator_pb2.StepJournal(units=self._units.get(step, ()))
         size_bytes = 0
-        for at in sorted(at for at in self._said if at <= step):
-            said = [self._said[at][place] for place in sorted(self._said[at])]
-            size_bytes += sum(it.ByteSize() + 8 for it in said)
+        for at in sorted(at for at in self._statements if at <= step):
+            in_step = [self._statements[at][place] for place in sorted(self._statements[at])]
+            size_bytes += sum(signed.ByteSize() + 8 for signed in in_step)
             if size_bytes > BYTES_MAX:
                 break
-            journal.statements.extend(said)
+            journal.statements.extend(in_step)
         return journal.SerializeToString(deterministic=True)
 
 
 def steps_of(after: int, step: int) -> range:
-    """The steps after one commit, up to the next, whose losses that has: all, or some of them."""
+    """The steps between two commits whose losses are recorded: all, or an even sample."""
     every = max(1, -(-(step - after) // LOSSES_MAX))
     return range(after + every, step + 1, every)
 
 
 def reference(data: bytes, holders: tuple[str, ...]) -> common_pb2.BlobRef | None:
-    """How a commit names a journal; None: it is empty."""
+    """The reference to a journal in a commit; None if the journal is empty."""
     if not data:
         return None
     return common_pb2.BlobRef(digest=sha256(data), size_bytes=len(data), holders=holders)
@@ -124,10 +126,10 @@ def reference(data: bytes, holders: tuple[str, ...]) -> common_pb2.BlobRef | Non
 def open_journal(
     data: bytes, network_id: str, term: int, hosts: Mapping[str, object]
 ) -> dict[int, list[Statement]]:
-    """What these hosts have signed about steps of an epoch, by step.
+    """Decodes a journal; returns these hosts' statements by step.
 
     Raises:
-        MalformedError, ForgedError: it has something else.
+        MalformedError, ForgedError: it is invalid, or from another network or term.
     """
     try:
         journal = orchestrator_pb2.StepJournal.FromString(data)

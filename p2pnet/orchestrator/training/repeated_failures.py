@@ -1,6 +1,6 @@
-"""Decides when an error that retries repeat ends a training run. Pure.
+"""Decides when an error that persists across retries ends a training run. Sans-I/O.
 
-One peer's word never ends a run that another peer could continue: it may be faulty or malicious.
+One peer's report never ends a run that another peer could continue: it may be faulty or malicious.
 """
 
 from __future__ import annotations
@@ -10,7 +10,7 @@ from dataclasses import dataclass
 
 from p2pnet.base.core import keep_latest
 
-TRIES = 2  # by one peer since the last commit, before its failure counts
+TRIES = 2  # failures of one peer since the last commit before they count
 PEERS_MAX = 1024
 
 
@@ -28,23 +28,23 @@ class RepeatedFailures:
         self._failures: dict[str, _Failure] = {}
 
     def failed(self, peer: str, step: int, reason: str) -> None:
-        """A peer could not compute what follows the commit of that step."""
+        """Records that a peer could not compute the steps after the commit at `step`."""
         before = self._failures.get(peer)
         tries = before.tries + 1 if before is not None and before.step == step else 1
         keep_latest(self._failures, peer, _Failure(step, tries, reason), PEERS_MAX)
 
     def keeps_failing(self, peer: str, step: int) -> bool:
-        """Whether a peer's retry after that commit has failed, too."""
+        """Whether a peer's retry after that commit has also failed."""
         failure = self._failures.get(peer)
         return failure is not None and failure.step == step and failure.tries >= TRIES
 
     def final_error(self, step: int, candidates: Iterable[str]) -> str:
-        """The error that ends the run after that commit; "": it goes on.
+        """The error that ends the run after that commit; "" if the run should continue.
 
-        That takes two peers whose retries have failed, or one if it is the only candidate.
+        It takes failed retries of two peers, or of one if there is no other candidate.
 
         Args:
-            candidates: the peers that may yet succeed, now or once they are back.
+            candidates: the peers that might still succeed, now or after they rejoin.
         """
         failed = [peer for peer in self._failures if self.keeps_failing(peer, step)]
         if not failed or (len(failed) == 1 and any(peer not in failed for peer in candidates)):
@@ -52,5 +52,5 @@ class RepeatedFailures:
         return f"every retry fails: {self._failures[failed[-1]].reason}"
 
     def forget(self) -> None:
-        """Another run begins, whose data or settings may differ."""
+        """Resets for a new run, whose data or settings may differ."""
         self._failures.clear()

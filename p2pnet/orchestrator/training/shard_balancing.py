@@ -1,8 +1,8 @@
-"""Gives copies that are late fewer lanes, as long as that shortens a step. Pure (DESIGN D13).
+"""Straggler mitigation: moves data-parallel shards off slow replicas. Sans-I/O.
 
-What counts is when the other copies get a copy's sums, not what it says of its speed. So whoever
-claims to be fast, or that others are slow, only gets more to do; and as lanes move ever more
-rarely, contradictions cost little.
+Lateness is measured by when the other replicas receive a replica's gradient sums, not by the speed
+that it claims. So a host that claims to be fast, or that others are slow, only gets more work.
+Shards move less and less often, so contradictory reports cost little.
 """
 
 from __future__ import annotations
@@ -15,31 +15,31 @@ from statistics import median
 
 from p2pnet.graph.data_parallel import ReplicaAssignment
 
-STEPS = 16  # decided steps between two looks; doubled after as many moves as there are lanes
+STEPS = 16  # decided steps between evaluations; doubles after as many moves as there are shards
 DOUBLED_MAX = 10
-GAIN = 1.2  # a copy must be late by so many times of what the lane takes elsewhere
+GAIN = 1.2  # a replica must be late by this multiple of the shard's time on another replica
 
 
-PACE_STEPS = 8  # decided steps by which a network's pace is judged
+PACE_STEPS = 8  # decided steps over which the step time is measured
 
 
 class Pace:
-    """How long a step takes, with the present hosts."""
+    """Measures the step time with the current hosts."""
 
     def __init__(self) -> None:
         self._decided = deque[float](maxlen=PACE_STEPS + 1)
         self._samples = 0
 
     def decided(self, now: float, samples: int) -> None:
-        """Notes a decided step."""
+        """Records a decided step."""
         self._decided.append(now)
         self._samples = samples
 
     @property
     def measured(self) -> tuple[float, int]:
-        """Seconds and samples a step; zeros before there are enough.
+        """Seconds and samples per step; zeros until enough steps are decided.
 
-        Without the longest pause between two: whoever trains may have had something else to do.
+        The longest interval is ignored, because the feeder may have paused.
         """
         pauses = sorted(b - a for a, b in pairwise(self._decided))
         if len(pauses) < PACE_STEPS // 2 or not self._samples:
@@ -48,7 +48,7 @@ class Pace:
 
 
 class ShardBalance:
-    """The lateness of a network's copies under its present lineup."""
+    """Tracks how late each replica is under the current assignment."""
 
     def __init__(self, assignment: ReplicaAssignment) -> None:
         self._assignment = assignment
@@ -56,12 +56,12 @@ class ShardBalance:
             host: row for hosts in assignment.copies.values() for row, host in enumerate(hosts)
         }
         self._steps = STEPS << min(assignment.number // assignment.shards, DOUBLED_MAX)
-        self._late: dict[tuple[int, int], list[float]] = {}  # by who waited and for whom
+        self._late: dict[tuple[int, int], list[float]] = {}  # by (waiting row, late row)
         self._decided = 0
         self._since: float | None = None
 
     def late_reported(self, host: str, late: Mapping[str, float]) -> None:
-        """A host reports how many seconds after its own the sums of others came."""
+        """Records how many seconds after a host's own sums those of other hosts arrived."""
         here = self._row_of.get(host)
         for other, seconds in late.items():
             there = self._row_of.get(other)
@@ -70,7 +70,7 @@ class ShardBalance:
                 self._late.setdefault(pair, []).append(abs(seconds))
 
     def decided(self, now: float) -> tuple[int, ...] | None:
-        """Notes a decided step; returns new rows for the lineup if a lane should move."""
+        """Records a decided step; returns the assignment's new rows if a shard should move."""
         if self._since is None:
             self._since = now
             self._late.clear()

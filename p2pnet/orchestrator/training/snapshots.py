@@ -1,8 +1,8 @@
-"""Cuts: the states of all VNodes after one step, first stored by hosts, then committed. Pure.
+"""Snapshots: the states of all VNodes after one step, stored by hosts, then committed.
 
-States stored on hosts are candidates; they count once the log names them (DESIGN D6). While the log
-is slow or has no majority, the newest stored cut waits for it, replacing any older one, and
-training continues.
+A stored snapshot takes effect only once the log names it (architecture.md, D6). While the log is
+slow or has no quorum, training continues, and the newest stored snapshot replaces any older one
+that is waiting. Sans-I/O.
 """
 
 from __future__ import annotations
@@ -16,33 +16,33 @@ from p2pnet.orchestrator.training.step_ledger import Decide
 from p2pnet.v1 import common_pb2, log_pb2
 
 DIGEST_BYTES = 32
-BLOB_COPIES = 2  # beside the host's own
-SMALL_BYTES = 1 << 20  # a host that stores less than this in a cut makes twice as many copies
+BLOB_COPIES = 2  # in addition to the host's own
+SMALL_BYTES = 1 << 20  # a host whose states are at most this large makes twice as many copies
 
 States = Mapping[str, common_pb2.BlobRef]
 
 
 @dataclass(frozen=True, slots=True)
 class StoredSnapshot:
-    """A cut that is ready to be committed. `result`: the step's decision, None if it has none."""
+    """A snapshot that is ready to be committed; `result` is its step's decision, if any."""
 
     term: int
     step: int
     states: States
     result: Decide | None
-    feeder: str = ""  # who has trained up to there, if the log is to say so
+    feeder: str = ""  # the trainer that the commit names, if any
 
 
 def copies_of(size_bytes: int) -> int:
-    """How many other peers get copies of what a host stores in a cut."""
+    """How many other peers get copies of a host's states of this size."""
     return BLOB_COPIES if size_bytes > SMALL_BYTES else 2 * BLOB_COPIES
 
 
 class StatesDiffer(Exception):
-    """Copies of a VNode are not in the same state; `digests` has theirs by host."""
+    """Two replicas of a VNode stored different states; `digests` has them by host."""
 
     def __init__(self, vnode: str, digests: Mapping[str, bytes]) -> None:
-        super().__init__(f"copies of {vnode} have different states")
+        super().__init__(f"replicas of {vnode} have different states")
         self.vnode, self.digests = vnode, digests
 
 
@@ -51,16 +51,16 @@ class _Storing:
     term: int
     step: int
     result: Decide | None
-    asked: dict[str, dict[tuple[str, ...], None]]  # host -> VNodes, by request
+    asked: dict[str, dict[tuple[str, ...], None]]  # host -> the VNodes of each request
     waiting: dict[str, None]  # VNodes that are not stored yet
-    witnesses: dict[str, str]  # VNode -> another copy's host, which must store the same
+    witnesses: dict[str, str]  # VNode -> a second host, whose state must match
     states: dict[str, common_pb2.BlobRef] = field(default_factory=dict)
-    stored_by: dict[str, str] = field(default_factory=dict)  # VNode -> the first that has done so
+    stored_by: dict[str, str] = field(default_factory=dict)  # VNode -> the first host to store it
     feeder: str = ""
 
 
 class Snapshots:
-    """At most one cut being stored, and at most one waiting for the log."""
+    """Tracks at most one snapshot being stored, and at most one waiting for the log."""
 
     def __init__(self) -> None:
         self.stored: StoredSnapshot | None = None
@@ -69,12 +69,12 @@ class Snapshots:
 
     @property
     def step(self) -> int | None:
-        """The step of the cut that is being stored."""
+        """The step of the snapshot that is being stored."""
         return None if self._storing is None else self._storing.step
 
     @property
     def busy(self) -> bool:
-        """Whether a cut is on its way into the log."""
+        """Whether a snapshot is being stored or is waiting for the log."""
         return self._storing is not None or self.stored is not None
 
     def begin(
@@ -86,9 +86,9 @@ class Snapshots:
         witnesses: Mapping[str, str] | None = None,
         feeder: str = "",
     ) -> dict[str, tuple[str, ...]]:
-        """Starts a cut; returns the VNodes that each host must store.
+        """Starts a snapshot; returns the VNodes that each host must store.
 
-        `witnesses`: VNode -> the host of another copy, which must have the same state.
+        `witnesses` maps VNodes to the host of another replica, which must store the same state.
         """
         waiting = dict.fromkeys(placement)
         self._storing = _Storing(term, step, result, {}, waiting, {}, feeder=feeder)
@@ -97,9 +97,9 @@ class Snapshots:
     def ask_again(
         self, placement: Mapping[str, str], witnesses: Mapping[str, str] | None = None
     ) -> dict[str, tuple[str, ...]]:
-        """Returns what each host must store of the present cut, after a change of placement.
+        """Returns the VNodes that each host must still store, after a failover.
 
-        Earlier requests still count, but may wait for hosts that are gone.
+        Replies to earlier requests still count, but may be stuck on hosts that are gone.
         """
         snapshot = self._storing
         if snapshot is None:
@@ -120,11 +120,11 @@ class Snapshots:
         return requests
 
     def host_stored(self, host: str, term: int, step: int, states: States) -> StoredSnapshot | None:
-        """A host has stored its part; returns the cut if that was the last.
+        """Records a host's stored states; returns the snapshot once it is complete.
 
-        Raises ValueError: the host reports other VNodes than requested, or references that
-        no commit can contain.
-        Raises StatesDiffer: two copies have stored different states.
+        Raises:
+            ValueError: the host reports other VNodes than requested, or invalid references.
+            StatesDiffer: two replicas have stored different states.
         """
         snapshot = self._storing
         if snapshot is None or not self.is_for(term, step) or host not in snapshot.asked:
@@ -150,16 +150,16 @@ class Snapshots:
         return self.stored
 
     def is_for(self, term: int, step: int) -> bool:
-        """Whether this is the cut that is being stored."""
+        """Whether the snapshot being stored is for this term and step."""
         snapshot = self._storing
         return snapshot is not None and (snapshot.term, snapshot.step) == (term, step)
 
     def forget_storing(self) -> None:
-        """Gives up the cut that is being stored."""
+        """Abandons the snapshot that is being stored."""
         self._storing = None
 
     def forget_stored(self) -> None:
-        """Drops the waiting cut: it is in the log, or can no longer be committed."""
+        """Drops the waiting snapshot: it is in the log, or can no longer be committed."""
         self.stored = None
 
     def to_retain(
@@ -169,14 +169,14 @@ class Snapshots:
         kept: Sequence[log_pb2.Commit] = (),
         spare: Sequence[common_pb2.BlobRef] = (),
     ) -> tuple[tuple[str, ...], tuple[bytes, ...], tuple[bytes, ...]]:
-        """(peers to tell, digests still in use, of these the spare ones) after a commit.
+        """Returns (peers to notify, digests to retain, the evictable ones among those).
+
+        Holders from the previous call are notified too, since they may now drop everything.
 
         Args:
-            before: the states of the commit before it.
-            kept: earlier commits that a job keeps.
-            spare: what else is kept as long as there is space.
-
-        Holders of the cut before these are told, too: they may drop all its states.
+            before, after: the states of the last two commits.
+            kept: earlier commits that a job retains.
+            spare: blobs that are retained only while there is space.
         """
         refs = [*before.values(), *after.values()]
         refs += [ref for commit in kept for ref in commit.states.values()]

@@ -1,18 +1,18 @@
-"""The step ledger: decides steps, and when the states after one are stored (a cut).
+"""The step ledger: decides steps, and schedules snapshots. Sans-I/O.
 
-A step is decided when every VNode has reported that it holds the step's gradients; with
-`chain` learning, VNodes do not apply them before. Several steps may be reported at a time
-(`window`), and they are decided in order.
+A step is decided when every VNode has reported that it holds the step's gradients; with `chain`
+learning, VNodes do not apply them earlier. Up to `window` steps may be in flight, and they are
+decided in order.
 
-States are stored after each step divisible by `cut_every`, and on request. That takes long where
-copies go over a slow line. Hosts keep such a state until the next one is there, so steps go on, and
-decisions pause only before a host might drop what is being stored. After another step, or with
-hosts of earlier versions, they pause at once. `local` VNodes do not wait for decisions: they keep
-two states, and others cannot be cut (but for the last step of a run). Steps do not wait for the log
-to take the cut.
+A snapshot is taken after each step divisible by `cut_every`, and on request. Replicating it takes
+long on a slow link. Hosts keep a periodic snapshot in memory until the next one, so training
+continues, and decisions pause only before a host might drop the snapshot that is being stored. For
+any other snapshot, or with hosts of older versions, decisions pause immediately. `local` VNodes do
+not wait for decisions: they keep two periodic snapshots, and can take no others except after a
+run's last step. Steps never wait for a snapshot to be committed.
 
-For gradient clipping, the total norm is computed from the squared norms of all tensors, which
-VNodes report. They are summed without rounding error, so their order does not matter.
+For gradient clipping, VNodes report the squared norm of each tensor. These are summed exactly, so
+the total norm does not depend on their order.
 """
 
 from __future__ import annotations
@@ -23,18 +23,20 @@ from dataclasses import dataclass, field
 
 from p2pnet.base.core import Tick
 
-# A step that only some VNodes have reported for this long has lost a message or a host.
+# If only some VNodes have reported a step for this long, a message or a host was lost.
 STALL_S = 10.0
 
 
 @dataclass(frozen=True, slots=True)
 class Reported:
-    """VNodes of one host hold the gradients of a step. Loss is the mean over `samples`.
+    """A host's VNodes hold the gradients of a step; `loss` is the mean over `samples`.
 
-    `squares`: the squared norm of each gradient tensor, if the network clips. With several lanes
-    `results` has the loss, correct answers and samples of some. If VNodes have copies, `vnodes` is
-    the host, and `attempt` the number of the lineup that this was so in. `keeps`: it keeps the
-    states of steps divisible by `cut_every` until the next ones are there.
+    Attributes:
+        vnodes: the VNodes, or just the host if the network has replicas.
+        squares: the squared norm of each gradient tensor, if gradients are clipped.
+        results: (shard, loss, correct, samples) for each data-parallel shard computed here.
+        attempt: the number of the replica assignment under which the step was computed.
+        keeps: the host keeps each periodic snapshot in memory until the next one.
     """
 
     vnodes: tuple[str, ...]
@@ -51,14 +53,14 @@ class Reported:
 
 @dataclass(frozen=True, slots=True)
 class Saved:
-    """Every state of the cut at `step` is stored; it may not be committed yet."""
+    """The snapshot at `step` is fully stored, though perhaps not committed yet."""
 
     step: int
 
 
 @dataclass(frozen=True, slots=True)
 class Unsaved:
-    """The cut at `step` could not be stored. Steps continue; the next cut must be requested."""
+    """The snapshot at `step` failed. Steps continue; the next one must be requested."""
 
     step: int
 
@@ -72,9 +74,9 @@ class EndOfData:
 
 @dataclass(frozen=True, slots=True)
 class SnapshotWanted:
-    """Cut as soon as possible, if a decided step is not stored yet.
+    """Take a snapshot as soon as possible, if a decided step is not stored yet.
 
-    `last`: decide nothing after that cut, because the network moves.
+    `last`: decide no steps after it, because the term is ending.
     """
 
     last: bool = False
@@ -82,7 +84,7 @@ class SnapshotWanted:
 
 @dataclass(frozen=True, slots=True)
 class Approved:
-    """A step that was `Complete` may be decided."""
+    """The verifier allows a `Complete` step to be decided."""
 
     step: int
 
@@ -92,7 +94,7 @@ Event = Reported | Saved | Unsaved | EndOfData | SnapshotWanted | Approved | Tic
 
 @dataclass(frozen=True, slots=True)
 class Decide:
-    """The step counts: tell the feeder. `norm`: of all gradients; 0 without clipping."""
+    """A step is decided. `norm` is the total gradient norm; 0 without clipping."""
 
     step: int
     loss: float
@@ -103,7 +105,7 @@ class Decide:
 
 @dataclass(frozen=True, slots=True)
 class Snapshot:
-    """Store every VNode's state as of a decided step."""
+    """Store every VNode's state after a decided step."""
 
     decided: Decide
 
@@ -115,14 +117,14 @@ class Snapshot:
 
 @dataclass(frozen=True, slots=True)
 class Complete:
-    """Everybody has reported the next step, which is decided once it is `Approved`."""
+    """All VNodes have reported the next step; it is decided once it is `Approved`."""
 
     step: int
 
 
 @dataclass(frozen=True, slots=True)
 class Finished:
-    """Everything that was fed is decided and stored."""
+    """All steps that were fed are decided and stored."""
 
     step: int
 
@@ -137,7 +139,7 @@ class Stalled:
 
 @dataclass(frozen=True, slots=True)
 class NotFinite:
-    """A step's gradients have no finite norm. Computing it again would not help."""
+    """A step's gradient norm is not finite; recomputing it would not help."""
 
     step: int
 
@@ -147,21 +149,20 @@ Effect = Decide | Snapshot | Complete | Finished | Stalled | NotFinite
 
 @dataclass(slots=True)
 class StepLedger:
-    """The steps of one network under one claim.
+    """Tracks the steps of one network in one term.
 
     Args:
-        vnodes: all VNodes of the network; or if they have copies, all its hosts, as each reports
-            that it holds all gradients.
-        epoch: of the claim; reports of other epochs are ignored.
-        step: the cut that the claim starts from.
-        cut_every: there is a cut after each step divisible by this.
+        vnodes: the reporters: all VNodes, or all hosts if the network has replicas.
+        term: reports from other terms are ignored.
+        step: the committed step that the term starts from.
+        cut_every: the interval of periodic snapshots, in steps.
         window: how many undecided steps VNodes may work on.
         local: VNodes apply gradients before a step is decided.
-        clips: reports have squared norms.
+        clips: reports include squared norms.
         norms_kept: how many decided steps' norms are remembered.
-        attempt: the number of the present lineup; reports of others do not count.
+        attempt: the current replica assignment's number; other reports are ignored.
         checked: a step is decided only once it is `Approved`.
-        patience_s: how long hosts may work between two reports.
+        patience_s: how long to wait between two reports before a step counts as stalled.
     """
 
     vnodes: tuple[str, ...]
@@ -179,18 +180,18 @@ class StepLedger:
     norms: tuple[float, ...] = field(init=False, default=())  # of the last decided steps
     decided: int = field(init=False)
     saved: int = field(init=False)
-    _cutting: int | None = field(init=False, default=None)
-    _keeps: bool = field(init=False, default=False)  # all hosts do; see `Reported`
+    _storing_step: int | None = field(init=False, default=None)
+    _keeps: bool = field(init=False, default=False)  # true of all hosts; see `Reported`
     # Undecided steps: step -> VNode -> its report.
     _held: dict[int, dict[str, Reported]] = field(init=False, default_factory=dict)
     _progress_at: float | None = field(init=False, default=None)
     _last: int | None = field(init=False, default=None)  # the last step that will be fed
     _finished: bool = field(init=False, default=False)
     _wanted: bool = field(init=False, default=False)
-    _failed: bool = field(init=False, default=False)  # the last cut failed: wait for a request
+    _failed: bool = field(init=False, default=False)  # the last snapshot failed: await a request
     _halting: bool = field(init=False, default=False)
-    _spoilt: bool = field(init=False, default=False)  # a step can never be decided
-    _complete: int = field(init=False, default=0)  # the last step that was said to be
+    _diverged: bool = field(init=False, default=False)  # a step can never be decided
+    _complete: int = field(init=False, default=0)  # the last step announced as `Complete`
     _approved: int = field(init=False, default=0)
 
     def __post_init__(self) -> None:
@@ -201,12 +202,12 @@ class StepLedger:
         if isinstance(event, Reported):
             return self._reported(event, now)
         if isinstance(event, Saved):
-            if event.step == self._cutting:
-                self.saved, self._cutting, self._failed = event.step, None, False
+            if event.step == self._storing_step:
+                self.saved, self._storing_step, self._failed = event.step, None, False
             return self._advance(now)
         if isinstance(event, Unsaved):
-            if event.step == self._cutting:
-                self._cutting, self._failed = None, True
+            if event.step == self._storing_step:
+                self._storing_step, self._failed = None, True
             return self._advance(now)
         if isinstance(event, Approved):
             self._approved = event.step
@@ -220,8 +221,8 @@ class StepLedger:
             return self._advance(now)
         if self._progress_at is not None and now >= self._progress_at + self.patience_s:
             self._progress_at = now
-            is_checked = self._complete > self.decided  # which has a limit of its own
-            if self._held and self._may_decide() and not is_checked:
+            is_verifying = self._complete > self.decided  # verification has its own timeout
+            if self._held and self._may_decide() and not is_verifying:
                 return [Stalled(self.decided + 1, self._missing())]
         return []
 
@@ -232,17 +233,19 @@ class StepLedger:
     def check(self) -> None:
         """See `p2pnet.base.core.Core`."""
         assert self.step <= self.saved <= self.decided
-        if self._cutting is not None:
-            assert self.saved < self._cutting <= self.decided
-            if self.local:  # no VNode drops the state that is being stored
-                assert self.decided <= self._cutting + self.cut_every
+        if self._storing_step is not None:
+            assert self.saved < self._storing_step <= self.decided
+            if self.local:  # no VNode may drop the state that is being stored
+                assert self.decided <= self._storing_step + self.cut_every
                 assert (
-                    self.decided == self._cutting
-                    or self.decided + self.window < self._cutting + 2 * self.cut_every
+                    self.decided == self._storing_step
+                    or self.decided + self.window < self._storing_step + 2 * self.cut_every
                 )
             else:
-                assert self.decided < self._cutting + self.cut_every
-                assert self.decided == self._cutting or self._cutting % self.cut_every == 0
+                assert self.decided < self._storing_step + self.cut_every
+                assert (
+                    self.decided == self._storing_step or self._storing_step % self.cut_every == 0
+                )
         for step, reports in self._held.items():
             assert self.decided < step <= self.decided + self.window
             assert reports
@@ -252,7 +255,7 @@ class StepLedger:
         assert all(map(math.isfinite, self.norms))
 
     def snapshots_after(self, step: int) -> bool:
-        """Whether the next step that is decided, this one, is to be followed by a cut."""
+        """Whether a snapshot will follow this step, which is the next to be decided."""
         return self._wanted or step == self._last or step % self.cut_every == 0
 
     def _missing(self) -> tuple[str, ...]:
@@ -263,10 +266,10 @@ class StepLedger:
         in_window = self.decided < report.step <= self.decided + self.window
         known = report.term == self.term and report.attempt == self.attempt
         if not known or not in_window or not report.vnodes:
-            return []  # late, or of another claim
+            return []  # late, or from another term
         held = self._held.get(report.step, {})
         if any(vnode in held or vnode not in self.vnodes for vnode in report.vnodes):
-            return []  # duplicate, or of another network
+            return []  # a duplicate, or from an unknown VNode
         self._held[report.step] = held | dict.fromkeys(report.vnodes, report)
         self._progress_at = now
         return self._advance(now)
@@ -274,8 +277,8 @@ class StepLedger:
     def _advance(self, now: float) -> Sequence[Effect]:
         effects: list[Effect] = []
         while True:
-            if self._cutting is None and self._snapshot_is_due() and self.last is not None:
-                self._cutting = self.decided
+            if self._storing_step is None and self._snapshot_is_due() and self.last is not None:
+                self._storing_step = self.decided
                 self._wanted = False
                 effects.append(Snapshot(self.last))
             if not self._may_decide() or not self._is_held(self.decided + 1):
@@ -303,7 +306,7 @@ class StepLedger:
 
     @property
     def _has_states(self) -> bool:
-        """Whether the VNodes have the states of the last decided step, to be stored."""
+        """Whether the VNodes can still store their states of the last decided step."""
         return not self.local or self._at_end or self.decided % self.cut_every == 0
 
     def _snapshot_is_due(self) -> bool:
@@ -314,18 +317,20 @@ class StepLedger:
         return self._at_end or self._wanted or self.decided % self.cut_every == 0
 
     def _may_decide(self) -> bool:
-        """Whether the next step may be decided once it is held."""
-        if self._spoilt or (self._halting and self._has_states):
+        """Whether the next step may be decided once all VNodes hold it."""
+        if self._diverged or (self._halting and self._has_states):
             return False
-        if self._cutting is None:
+        if self._storing_step is None:
             return True
-        following, next_snapshot = self.decided + 1, self._cutting + self.cut_every
+        following, next_snapshot = self.decided + 1, self._storing_step + self.cut_every
         if self.local:
             return (
                 following <= next_snapshot
                 and following + self.window < next_snapshot + self.cut_every
             )
-        return self._keeps and self._cutting % self.cut_every == 0 and following < next_snapshot
+        return (
+            self._keeps and self._storing_step % self.cut_every == 0 and following < next_snapshot
+        )
 
     def _decide(self, now: float) -> Decide | NotFinite:
         step = self.decided + 1
@@ -335,7 +340,7 @@ class StepLedger:
         norm = _norm(square for report in whole.values() for square in report.squares)
         self._progress_at = now if self._held else None
         if self.clips and not math.isfinite(norm):
-            self._spoilt = True
+            self._diverged = True
             return NotFinite(step)
         self.decided, self._keeps = step, all(report.keeps for report in reports.values())
         if self.clips:
@@ -345,7 +350,7 @@ class StepLedger:
         return self.last
 
     def assignment_changed(self, hosts: tuple[str, ...], attempt: int, now: float) -> None:
-        """Other copies do the work of hosts that failed: `hosts` are left, and report anew."""
+        """Discards undecided reports after a reassignment; `hosts` must report again."""
         self.vnodes, self.attempt = hosts, attempt
         self._complete = self._approved = 0
         self._held.clear()
@@ -353,7 +358,7 @@ class StepLedger:
 
 
 def _loss_of(reports: Sequence[Reported]) -> Reported:
-    """The report with the step's loss, or that of its lanes, in their order."""
+    """The step's loss: from the report that has it, or combined over shards in order."""
     shards = sorted({result[0]: result for report in reports for result in report.results}.items())
     if not shards:
         return max(reports, key=lambda report: report.samples)
@@ -366,7 +371,7 @@ def _loss_of(reports: Sequence[Reported]) -> Reported:
 
 
 def _norm(squares: Iterable[float]) -> float:
-    """The root of the sum; NaN if it cannot be computed."""
+    """The square root of the sum; NaN if that cannot be computed."""
     try:
         return math.sqrt(math.fsum(squares))
     except (ValueError, OverflowError):

@@ -124,7 +124,7 @@ class TrainingStrategy(ABC):
     @property
     def detail(self) -> str:
         """A sentence about progress for `p2pnet status`; may be empty."""
-        is_blocked = self._network.job is not None and not self._feeder.feeds
+        is_blocked = self._network.job is not None and not self._feeder.is_feeding
         return self._job_blocked if is_blocked else ""
 
     def job_status(self) -> orchestrator_pb2.JobStatus | None:
@@ -151,7 +151,7 @@ class TrainingStrategy(ABC):
         self._reset()
         self._metrics.undone()
         self.commits.begin_term()
-        if self._feeder.here:
+        if self._feeder.connected:
             self._start_run()
 
     def interrupt(self, reason: str) -> None:
@@ -163,7 +163,7 @@ class TrainingStrategy(ABC):
     def end(self, code: common_pb2.RefusalCode, reason: str) -> None:
         """Ends the feeder's session, because this orchestrator gives up the network."""
         self._network.send_to_feeder(refused(code, reason))
-        self._feeder.leaves()
+        self._feeder.disconnect()
 
     def fail_over(self, host: str, reason: str) -> bool:
         """Lets other replicas take over a failed host's work, in the same step.
@@ -181,7 +181,7 @@ class TrainingStrategy(ABC):
         self._reassign(after)
         if not self.commits.store_again() and remaining == 1:
             self.request_snapshot()  # the next failure would lose whatever is not stored
-        network.note(
+        network.emit(
             "copy_lost", peer=host, epoch=network.term, step=after.from_step, reason=reason
         )
         return True
@@ -229,7 +229,7 @@ class TrainingStrategy(ABC):
             fields["loss"] = step.loss
         if step.correct:  # the network is a classifier
             fields["accuracy"] = step.correct / step.samples
-        network.note("decided", **fields)
+        network.emit("decided", **fields)
         self.pace.decided(network.now, step.samples)
 
     def _record(self, step: Decide) -> None:
@@ -263,9 +263,9 @@ class TrainingStrategy(ABC):
             network.lost.reported(network.committed_step, network.term, why, network.now)
         elif not trouble.host:  # the reporter itself failed
             network.hosts.exclude_temporarily(host, network.now)
-        elif trouble.host in network.needed:
+        elif trouble.host in network.required_hosts:
             network.hosts.blame(trouble.host, host, network.now)
-        network.trouble(f"{report.vnode}: {reason}", culprit)
+        network.recover(f"{report.vnode}: {reason}", culprit)
 
     def _final_error(self, host: str, report: ReportRequest) -> str:
         """Counts a host's own failure; returns the error if it ends the run.
@@ -282,7 +282,7 @@ class TrainingStrategy(ABC):
             peer
             for peer, member in hosts.members.items()
             if member.memory_bytes >= needed_bytes
-            and peer not in hosts.condemned
+            and peer not in hosts.quarantined
             and not (member.hosting and hosts.may_host(peer, network.now))
         ]
         return self._failures.final_error(step, untried)
@@ -297,20 +297,22 @@ class TrainingStrategy(ABC):
 
     def _feeder_connected(self, event: m.FeederConnected) -> None:
         network, feeder = self._network, self._feeder
-        if feeder.here and event.peer_id == feeder.peer_id:
+        if feeder.connected and event.peer_id == feeder.peer_id:
             # It reconnected before we noticed that its old connection was lost.
-            network.send_to_feeder(refused(BUSY, "the feeder has come back"))
+            network.send_to_feeder(
+                refused(BUSY, "replaced by a newer connection of the same feeder")
+            )
             self._feeder_disconnected()
         if network.phase is Phase.LOST:
             network.out.append(m.SendToFeeder(event.feeder, refused(FAILED, network.detail)))
             return
-        if feeder.here:
+        if feeder.connected:
             network.out.append(
                 m.SendToFeeder(event.feeder, refused(BUSY, why_busy(network.graph.name)))
             )
             return
-        feeder.came(event)
-        self.commits.tell_uncommitted()
+        feeder.connect(event)
+        self.commits.report_uncommitted()
         # Otherwise the run starts after the recovery, or after the previous run's last commit.
         if network.ready and not self.has_uncommitted_work:
             self._start_run()
@@ -322,14 +324,14 @@ class TrainingStrategy(ABC):
             if network.ready and not self._feeder.waits:
                 self._data_ends(command.end.last_step)
         elif command.HasField("failed") and failed.epoch == network.term:
-            if failed.host in network.needed:
+            if failed.host in network.required_hosts:
                 network.hosts.blame(failed.host, "", network.now)
-            network.trouble(failed.reason, failed.host)
+            network.recover(failed.reason, failed.host)
 
     def _start_run(self) -> None:
         network, feeder = self._network, self._feeder
         if feeder.dirty:  # the previous feeder may have left an unfinished step
-            network.trouble("a new training run begins", "")
+            network.recover("a new training run begins", "")
             return
         feeder.waits, feeder.dirty = False, True
         if feeder.held_after == -1:
@@ -353,7 +355,7 @@ class TrainingStrategy(ABC):
             self._data_ends(feeder.last_step)
 
     def _feeder_disconnected(self) -> None:
-        self._feeder.leaves()
+        self._feeder.disconnect()
 
     def _finish(self) -> None:
         """Ends the run once its last step is committed."""
@@ -364,7 +366,7 @@ class TrainingStrategy(ABC):
         network.send_to_feeder(TrainEvent(done=done))
         self._finishing = None
         self._feeder.dirty = False
-        self._feeder.leaves()
+        self._feeder.disconnect()
 
 
 _STRATEGIES: Slot[type[TrainingStrategy]] = Slot("training strategy")

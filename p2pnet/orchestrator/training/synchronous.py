@@ -140,8 +140,8 @@ class SynchronousTraining(TrainingStrategy):
                     self._abort_run(f"step {effect.step}: its gradients have no finite norm")
                 case step_ledger.Stalled():
                     missing = ", ".join(effect.missing)
-                    reason = f"step {effect.step} stands still: nothing from {missing}"
-                    self._network.trouble(reason, effect.missing[0])
+                    reason = f"step {effect.step} has stalled: no report from {missing}"
+                    self._network.recover(reason, effect.missing[0])
 
     def _complete(self, step: int) -> None:
         """Has the verifier approve a step, or other replicas recompute it first."""
@@ -159,7 +159,7 @@ class SynchronousTraining(TrainingStrategy):
         rows = self._balance.decided(network.now) if network.graph.lanes > 1 else None
         if rows is not None:
             after = network.assignment.with_rows(rows, self.step + 1)
-            network.note("lanes_moved", rows=list(rows), epoch=network.term, step=after.from_step)
+            network.emit("lanes_moved", rows=list(rows), epoch=network.term, step=after.from_step)
             self._reassign(after)
 
     def _reported(self, host: str, vnodes: tuple[str, ...], report: ReportRequest) -> None:
@@ -216,4 +216,4 @@ class SynchronousTraining(TrainingStrategy):
         """
         self._rolls_back = False
         step = self._network.committed_step
-        self._network.trouble(f"its feeder has left: back to the cut at step {step}", "")
+        self._network.recover(f"its feeder has left: back to the commit at step {step}", "")

@@ -1,4 +1,4 @@
-"""Validates allocation requests: signatures, grants, and whether their parts match. No I/O.
+"""Validates allocation requests: signatures, grants and internal consistency. Sans-I/O.
 
 `Tenancy` then checks that the claim is in the log and is the newest one.
 """
@@ -27,15 +27,15 @@ from p2pnet.vnode.hosting.hosted_network import HostedNetwork
 from p2pnet.vnode.hosting.reservations import Reservations, Use
 
 LEASE_S_MAX = 3600
-_MISFIT = "the allocation's graph or VNodes do not match the network's manifest"
+_MISMATCH = "the allocation's graph or VNodes do not match the network's manifest"
 
 
 @dataclass(frozen=True, slots=True)
 class Limits:
-    """What a host lends, and to whom.
+    """A host's resource limits and policy.
 
-    `state_url` is the one given with --state; empty: states are stored on peers. `neighbours`
-    returns the other systems (hivemind) that its gateways reach now.
+    `state_url` is the value of --state; if empty, states are stored on peers. `neighbours` returns
+    the other systems (hivemind) that the host's gateways currently reach.
     """
 
     me: str  # peer id
@@ -48,28 +48,28 @@ class Limits:
 
 @dataclass(frozen=True, slots=True)
 class Offer:
-    """A valid allocation, and what this host would run for it."""
+    """A validated allocation: what this host would run for it."""
 
     network_id: str
     manifest: common_pb2.Signed
     opened: records_pb2.Manifest
     graph: CompiledGraph
-    sizes: Mapping[str, int]  # VNode -> bytes of memory, with the largest batch
-    following: Mapping[str, int]  # likewise, for VNodes whose standby it would be
-    slot: int  # of its claim; 0: no claim yet
+    sizes: Mapping[str, int]  # primary VNode -> bytes of memory for the largest batch
+    following: Mapping[str, int]  # the same for further replicas
+    slot: int  # the claim's slot in the log; 0 if there is no claim yet
     term: int
     claimant: str  # peer id
     claim: bytes  # SHA-256 of the claim's payload
-    copies: Copies  # of the whole network
+    copies: Copies  # the hosts of all of the network's VNodes
     terms: TrainingTerms = NO_TERMS
 
     @property
     def size_bytes(self) -> int:
-        """The memory for all of it."""
+        """The memory for all of these VNodes."""
         return sum(self.sizes.values()) + sum(self.following.values())
 
     def network(self, base_step: int) -> HostedNetwork:
-        """The network while it is hosted, from the state after a step on."""
+        """Creates the hosted network, starting from the states after `base_step`."""
         assignment = ReplicaAssignment(self.graph.lanes, self.copies)
         return HostedNetwork(
             network_id=self.network_id,
@@ -88,7 +88,7 @@ class Offer:
 def validate_allocation(
     request: pnode_pb2.AllocateRequest, caller: str, limits: Limits, wall_ms: int
 ) -> Offer:
-    """Checks an Allocate request by `caller`; raises RemoteError if it is not acceptable."""
+    """Validates an Allocate request from `caller`; raises RemoteError if it is refused."""
     offer = validate_manifest(request, caller, limits, wall_ms)
     if not 0 < request.lease_s <= LEASE_S_MAX:
         raise bad_request(
@@ -103,17 +103,17 @@ def validate_allocation(
     if entry.WhichOneof("what") != "claim":
         raise bad_request("the allocation's log entry is not a claim")
     try:
-        terms = open_terms(request.terms or _only(request), request.network_id)
-    except RemoteError as error:  # perhaps newer than this host: it must not train by others
-        raise bad_request(f"the allocation's terms for training are invalid: {error}") from None
+        terms = open_terms(request.terms or _legacy_terms(request), request.network_id)
+    except RemoteError as error:  # perhaps from a newer version; never train with other terms
+        raise bad_request(f"the allocation's training terms are invalid: {error}") from None
     _check_claim(request, entry, signer, caller)
     if sorted(request.vnodes) != [vnode for vnode in placed if placed[vnode] == limits.me]:
         raise bad_request("the allocation and its claim name different VNodes for this peer")
     if sorted(request.standbys) != [vnode for vnode in followed if limits.me in followed[vnode]]:
-        raise bad_request("the allocation and its claim name different copies for this peer")
+        raise bad_request("the allocation and its claim name different replicas for this peer")
     hosts_max = offer.opened.limits.hosts_max
     if hosts_max and len(entry.claim.hosts) > hosts_max:
-        raise _no(f"the owner of {offer.opened.name} allows only {hosts_max} hosts")
+        raise _not_granted(f"the owner of {offer.opened.name} allows only {hosts_max} hosts")
     return replace(
         offer,
         slot=entry.slot,
@@ -130,11 +130,9 @@ def validate_manifest(
     limits: Limits,
     wall_ms: int,
 ) -> Offer:
-    """The part of `validate_allocation` that needs no claim: checks manifest, grant, graph and
-    service.
-    """
+    """The checks that need no claim: manifest, grant, graph and service."""
     if not limits.hosts:
-        raise _no("this peer hosts no VNodes")
+        raise _not_granted("this peer hosts no VNodes")
     manifest = open_manifest(request.manifest)
     following = request.standbys if isinstance(request, pnode_pb2.AllocateRequest) else ()
     wanted = dict.fromkeys((*request.vnodes, *following))
@@ -143,28 +141,28 @@ def validate_manifest(
         or sha256(request.graph) != manifest.spec_digest
         or not 0 < len(wanted) == len(request.vnodes) + len(following)
     ):
-        raise bad_request(_MISFIT)
+        raise bad_request(_MISMATCH)
     name = manifest.name
     if not grants(manifest, caller):
-        raise _no(f"the owner of {name} does not let {short(caller)} orchestrate it")
+        raise _not_granted(f"the owner of {name} does not let {short(caller)} orchestrate it")
     if manifest.state_url not in ("", limits.state_url):
-        # Only this machine's user decides which of its directories are written.
-        raise _no(f"this peer was not started with --state {manifest.state_url}")
+        # Only this machine's user decides which directories are written to.
+        raise _not_granted(f"this peer was not started with --state {manifest.state_url}")
     expires_at_ms = manifest.limits.expires_at_ms
     if expires_at_ms and wall_ms > expires_at_ms:
-        raise _no(f"{name} has expired: its owner limited its lifetime")
+        raise _not_granted(f"{name} has expired: its owner limited its lifetime")
     if why := limits.serves(request.network_id, manifest.owner):
         raise RefusedError(why, code=NOT_IN_SERVICE)
     # Last, since it is the slowest check: 0.1 ms per VNode.
     graph = from_json(request.graph)
     known = dict.fromkeys(graph.vnodes())
     if any(vnode not in known for vnode in wanted):
-        raise bad_request(_MISFIT)
+        raise bad_request(_MISMATCH)
     reached = limits.neighbours()
     for vnode in wanted:
         neighbour = neighbour_of(graph.node(vnode).type)
         if neighbour and neighbour not in reached:
-            raise _no(f"{vnode} {needs_gateway(neighbour)}: this one has none")
+            raise _not_granted(f"{vnode} {needs_gateway(neighbour)}, and this peer has none")
     return Offer(
         network_id=request.network_id,
         manifest=request.manifest,
@@ -181,10 +179,10 @@ def validate_manifest(
 
 
 def validate_history(history: History, limits: Limits, wall_ms: int) -> Offer:
-    """The checks of any allocation for a whole network, as its log has it.
+    """Validates hosting a whole network, given its log.
 
     Raises:
-        RemoteError: this host does not lend itself to it.
+        RemoteError: this host's limits or policy do not allow it.
     """
     assert history.genesis is not None
     asked = pnode_pb2.ReadyRequest(
@@ -203,7 +201,7 @@ def reserve_or_refuse(
     """Reserves memory to serve a whole network or train it in rounds; raises RefusedError."""
     if not memory.reserve(use, network_id, size_bytes, evict):
         raise RefusedError(
-            f"this peer has no memory to {'serve' if use is Use.SERVED else 'train'} it: "
+            f"this peer lacks the memory to {'serve' if use is Use.SERVED else 'train'} it: "
             f"{format_size(size_bytes)} are needed, and "
             f"{format_size(memory.room_bytes(use, network_id))} free",
             code=NO_MEMORY,
@@ -211,31 +209,31 @@ def reserve_or_refuse(
 
 
 def claim_in(signed: common_pb2.Signed, network_id: str, caller: str) -> log_pb2.Claim:
-    """Checks that a signed log entry is `caller`'s claim of that network, and returns it.
+    """Returns the claim in a signed log entry, if `caller` made it for that network.
 
     Raises:
-        MalformedError: it is not a claim of that network.
-        ForgedError: somebody else made it, or the owner does not allow it.
+        MalformedError: the entry is not a claim of that network.
+        ForgedError: another peer made it, or the owner does not allow it.
     """
     entry = parse_entry(signed)
     if entry.WhichOneof("what") != "claim" or entry.network_id != network_id:
         raise MalformedError("the log entry is not a claim of that network")
     if keys.verify(keys.LOG_ENTRY, signed) != caller or entry.claim.orchestrator != caller:
-        raise ForgedError("the claim was made by somebody other than the caller")
+        raise ForgedError("the claim was made by a peer other than the caller")
     if not manifest_grants(network_id, entry.claim.manifest, caller):
         raise ForgedError(f"the network's owner does not let {short(caller)} orchestrate it")
     return entry.claim
 
 
-def _only(request: pnode_pb2.AllocateRequest) -> list[common_pb2.Signed]:
-    """The terms as an older orchestrator names them."""
+def _legacy_terms(request: pnode_pb2.AllocateRequest) -> list[common_pb2.Signed]:
+    """The training terms from the field that older orchestrators use."""
     return [request.job] if request.HasField("job") else []
 
 
 def _check_claim(
     request: pnode_pb2.AllocateRequest, entry: log_pb2.LogEntry, signer: str, caller: str
 ) -> None:
-    """Refuses a claim that does not belong to this request by this caller."""
+    """Refuses a claim that does not match the request or the caller."""
     if signer != caller or entry.claim.orchestrator != caller:
         raise bad_request(f"the claim was made by {short(signer)}, not by the caller")
     if entry.network_id != request.network_id:
@@ -243,10 +241,8 @@ def _check_claim(
     if network_id_of(entry.claim.manifest) != request.network_id:
         raise bad_request("the claim carries another network's manifest")
     if entry.claim.epoch != request.epoch:
-        raise bad_request(
-            f"the claim has number {entry.claim.epoch}, the allocation {request.epoch}"
-        )
+        raise bad_request(f"the claim has term {entry.claim.epoch}, the allocation {request.epoch}")
 
 
-def _no(detail: str) -> RefusedError:
+def _not_granted(detail: str) -> RefusedError:
     return RefusedError(detail, code=NOT_GRANTED)

@@ -1,6 +1,6 @@
-"""Faults for tests: a VNode stops at a chosen point, so that its node can be killed there.
+"""Fault injection: a VNode stops at a chosen point, so that a test can kill its node there.
 
-They work only in nodes started with `p2pnet join --faults`: see `p2pnet.features.demo.faults`.
+Breakpoints work only with `p2pnet join --faults`; see `p2pnet.features.demo.faults`.
 """
 
 from __future__ import annotations
@@ -13,10 +13,10 @@ from p2pnet.errors import UsageError
 
 
 class Breakpoints:
-    """The armed breakpoints. Lives on the gRPC thread.
+    """The armed breakpoints. Runs on the gRPC thread.
 
     Attributes:
-        make_runner: makes what computes VNodes here; None: `StageRunner`.
+        make_runner: replaces `StageRunner` on this host, to compute wrong results.
     """
 
     make_runner: Callable[..., Any] | None = None
@@ -27,7 +27,7 @@ class Breakpoints:
         self._armed: dict[tuple[str, str], tuple[int, asyncio.Future[int]]] = {}
 
     async def stop_at(self, point: str, vnode: str, from_step: int) -> int:
-        """Arms a point; returns the step once the VNode has stopped there, permanently.
+        """Arms a breakpoint; returns the step once the VNode has stopped there permanently.
 
         Raises:
             UsageError: this node was not started with --faults.
@@ -39,11 +39,11 @@ class Breakpoints:
         return await stopped
 
     def tell(self, lie: str, from_step: int) -> None:
-        """Raises UsageError, as this host cannot lie."""
-        raise UsageError("only a node started with --faults can lie")
+        """Would make the host compute wrong results; this class raises UsageError."""
+        raise UsageError("only a node started with --faults can produce wrong results on purpose")
 
     async def reach(self, point: str, vnode: str, step: int) -> None:
-        """Called at each point: returns at once unless it is armed."""
+        """Blocks forever if this breakpoint is armed; otherwise returns immediately."""
         if not self.enabled:
             return
         from_step, stopped = self._armed.get((point, vnode), (0, None))

@@ -1,11 +1,11 @@
-"""What a host knows of each network's log, and the refusals that follow from it. No I/O (D6).
+"""A host's view of each network's log, and the fencing of stale terms. Sans-I/O.
 
-A host keeps no log entries. It keeps where the verified log ended and what the newest claim says;
-entries that it reads later are checked by the log's own rules from there.
+A host stores no log entries, only the position up to which it has validated the log, and the newest
+claim. Later entries are validated from that position (architecture.md, D6).
 
 At most one read per network is in progress. Calls that arrive meanwhile wait for it, and for one
-more if their claim may have been decided after it began. Reading a long log may take longer than
-a caller's timeout: the caller is told to retry, and the read continues.
+more read if their claim may have been decided after it began. If a long log takes longer than the
+caller's timeout, the caller is told to retry and the read continues.
 """
 
 from __future__ import annotations
@@ -32,11 +32,10 @@ RECORD_BYTES_MAX = NEWEST_BYTES_MAX + (16 << 10)
 
 @dataclass(frozen=True, slots=True)
 class LogPosition:
-    """A summary of a log, verified up to `slot`; 0: nothing is known.
+    """A summary of a log that is validated up to `slot`; 0 means that nothing is known.
 
-    `previous` is the SHA-256 of the payload in `slot`, and `keepers` are those of the next slot.
-    `epoch`, `claimant` (peer id) and `claim` (SHA-256 of its payload) are of the newest valid
-    claim.
+    `previous` is the SHA-256 of the payload in `slot`, and `log_replicas` decide the next slot.
+    `term`, `claimant` (a peer id) and `claim` (its payload's SHA-256) describe the newest claim.
     """
 
     network_id: str
@@ -47,11 +46,11 @@ class LogPosition:
     claimant: str = ""
     claim: bytes = b""
     committed_step: int = 0
-    before_step: int = 0  # of the previous commit
+    before_step: int = 0  # the step of the previous commit
     closed: bool = False
 
     def seal(self, newest: common_pb2.Signed | None = None) -> bytes:
-        """Encodes it for the disk, with the newest claim's entry if known and not too large."""
+        """Encodes the position for disk, with the newest claim's entry unless it is too large."""
         if newest is not None and newest.ByteSize() > NEWEST_BYTES_MAX:
             newest = None
         values = {_STORED_AS.get(name, name): value for name, value in asdict(self).items()}
@@ -62,10 +61,10 @@ class LogPosition:
 def unseal_position(
     network_id: str, data: bytes
 ) -> tuple[LogPosition, tuple[common_pb2.Signed, log_pb2.Claim] | None]:
-    """Decodes what `LogPosition.seal` encoded; returns the newest claim's entry and claim too.
+    """Reverses `LogPosition.seal`; also returns the newest claim's entry and the claim.
 
     Raises:
-        LocalError: it is damaged; the message says how.
+        LocalError: the data is damaged; the message says how.
     """
     kept = versioned_files.unseal_message(
         kept_pb2.KeptStanding, _KIND, _VERSION, data, RECORD_BYTES_MAX
@@ -75,7 +74,7 @@ def unseal_position(
     except MalformedError as error:
         raise LocalError(str(error)) from None
     if kept.network_id != network_id:
-        raise LocalError("its content belongs to another network than its file name says")
+        raise LocalError("its content belongs to another network than its file name")
     found = {f.name: getattr(kept, _STORED_AS.get(f.name, f.name)) for f in fields(LogPosition)}
     position = LogPosition(**{**found, "log_replicas": tuple(kept.keepers)})
     if not kept.HasField("newest"):
@@ -126,7 +125,7 @@ def follow(
     newest = tail.entry(tail.claims[-1][0]) if tail.claims else None
     claim = position.claim if newest is None else sha256(newest.payload)
     if claim == position.claim:
-        newest = None  # a checkpoint has told it again
+        newest = None  # a checkpoint only repeated it
     after = LogPosition(
         network_id=position.network_id,
         slot=tail.next_slot - 1,
@@ -151,7 +150,7 @@ class Call:
 
     asked: m.Asked
     until: float
-    offer: Offer | None = None  # of a checked Allocate or Ready
+    offer: Offer | None = None  # for a validated Allocate or Ready
 
     @property
     def claim(self) -> common_pb2.Signed | None:
@@ -163,15 +162,15 @@ class Call:
 
 
 class LogFollower:
-    """What a host knows of one network's log, and the calls that wait for it.
+    """Follows one network's log, and holds the calls that wait for it.
 
     Attributes:
-        position: how far the log has been followed.
-        manifest: the network's; None after a restart, until a caller sends it.
-        claim: the newest claim; None after a restart if it was too large to keep.
-        placement: VNode -> peer id, by that claim.
+        position: how far the log has been validated.
+        manifest: the network's manifest; None after a restart, until a caller sends it.
+        claim: the newest claim; None after a restart if it was too large to store.
+        placement: maps VNodes to hosts, according to that claim.
         is_read: a read is in progress.
-        is_behind: the last read ended before the log's end, so there may be newer claims.
+        is_behind: the last read stopped before the log's end, so there may be newer claims.
     """
 
     def __init__(self, position: LogPosition) -> None:
@@ -194,7 +193,7 @@ class LogFollower:
 
     @property
     def is_full(self) -> bool:
-        """Whether no more calls may wait."""
+        """Whether the limit of waiting calls is reached."""
         return len(self._waiting) + len(self._queued) >= WAITING_MAX
 
     def start_read(self, call: Call | None = None) -> m.ReadLog:
@@ -215,11 +214,11 @@ class LogFollower:
         )
 
     def queue(self, call: Call) -> None:
-        """Lets a call wait for the current read and try again after it."""
+        """Queues a call, to be retried after the current read."""
         self._queued.append(call)
 
     def entries_read(self, entries: Sequence[common_pb2.Signed]) -> bool:
-        """Applies new entries; returns whether they end the previous claim.
+        """Applies new entries; returns whether they supersede the previous claim.
 
         Raises:
             MalformedError, ForgedError: these are not the log's next entries.
@@ -256,9 +255,9 @@ class LogFollower:
         )
 
     def stale(self, host: str = "") -> RefusedError:
-        """The refusal of an older claim; `host` is the VNode's present host, if known."""
+        """The refusal of a stale term; `host` is the VNode's current host, if known."""
         return RefusedError(
-            f"the network is at claim {self.position.term}, by {short(self.position.claimant)}",
+            f"the network is in term {self.position.term}, under {short(self.position.claimant)}",
             code=refusals.STALE_TERM,
             epoch=self.position.term,
             host=host,
@@ -275,7 +274,7 @@ class LogFollower:
         )
 
 
-# Deciding about calls and claims
+# Checks of calls and claims
 
 NETWORKS_MAX = 256  # hosted
 VNODES_MAX = 10_000
@@ -283,19 +282,19 @@ VNODES_MAX = 10_000
 
 @dataclass(slots=True)
 class NetworkRecord:
-    """What this host knows of a network: its log, and which VNodes are here."""
+    """A host's record of a network: its log position, and its VNodes here."""
 
     log: LogFollower
-    kept: LogPosition | None = None  # what is on disk
-    spent: int = 0  # the newest epoch whose VNodes this host has dropped
+    kept: LogPosition | None = None  # the position on disk
+    spent: int = 0  # the newest term whose VNodes this host has dropped
     was_here: bool = False  # hosted before a restart, and no newer claim is known
-    tenant: Offer | None = None  # what is hosted
+    tenant: Offer | None = None  # the current allocation
     lease_until: float = 0.0
-    look_at: float = 0.0  # when to check in the log whether the tenant's claim is still the newest
+    look_at: float = 0.0  # when to check the log for a newer claim
 
     @property
     def position(self) -> LogPosition:
-        """The verified part of the log."""
+        """The validated part of the log."""
         return self.log.position
 
 
@@ -362,7 +361,7 @@ def check_newest(net: NetworkRecord, offer: Offer) -> None:
     )
     if gone:
         raise RefusedError(
-            f"this peer has dropped its VNodes of claim {offer.term}: claim the network again",
+            f"this peer has dropped its VNodes of term {offer.term}: claim the network again",
             code=refusals.FAILED,
             epoch=position.term,
         )
@@ -371,9 +370,9 @@ def check_newest(net: NetworkRecord, offer: Offer) -> None:
 
 
 def check_capacity(free_bytes: int, others: Iterable[NetworkRecord], offer: Offer) -> None:
-    """Refuses an offer that does not fit beside the other networks."""
+    """Refuses an offer that does not fit in addition to the other networks."""
     tenants = [net.tenant for net in others if net.tenant is not None]
-    hosted = sum(len(it.sizes) + len(it.following) for it in tenants)
+    hosted = sum(len(other.sizes) + len(other.following) for other in tenants)
     if (
         offer.size_bytes > free_bytes
         or hosted + len(offer.sizes) + len(offer.following) > VNODES_MAX
@@ -387,9 +386,9 @@ def check_capacity(free_bytes: int, others: Iterable[NetworkRecord], offer: Offe
 
 
 def cannot_resume(live_step: int, offer: Offer) -> RefusedError:
-    """The refusal to continue from a step in memory, which earlier versions did after a failure."""
+    """The refusal to resume from a step in memory, as earlier versions did."""
     return RefusedError(
-        f"this peer cannot continue from step {live_step} of {offer.opened.name}, only from a cut",
+        f"this peer resumes {offer.opened.name} only from a commit, not from step {live_step}",
         code=refusals.FAILED,
         epoch=offer.term,
     )
@@ -401,6 +400,6 @@ def leaving() -> RefusedError:
 
 
 def busy(call: Call, why: str) -> m.Reply:
-    """The reply if an answer would take too long."""
+    """The reply that tells a caller to retry, because answering would take too long."""
     detail = f"{why}: retry in a moment"
     return m.Reply(call.asked.ask, RefusedError(detail, code=refusals.BUSY))

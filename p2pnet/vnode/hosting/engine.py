@@ -1,4 +1,4 @@
-"""Starts hosted VNodes, and serves requests for single parts of a network.
+"""Starts hosted VNodes, and serves calls to a network's parts (named subgraphs).
 
 This module needs numpy, so a host imports it only with its first VNode.
 """
@@ -28,61 +28,61 @@ from p2pnet.vnode.router import HopRouter
 from p2pnet.vnode.training.step_events import PartsArrived, bytes_max, misfit, tensor_ref
 from p2pnet.vnode.training.step_shell import TrainingVNodes
 
-# Single parts of a network, for callers outside it
+# Calls to parts, from outside the network
 #
-# A `PartRequest` computes a part's outputs or its inputs' gradients; nothing is kept and no weight
-# changes. A `PartsRequest` trains parts in a step of the network, in which all other VNodes rest.
+# A `PartRequest` computes a part's outputs or input gradients, without state or weight updates.
+# A `PartsRequest` trains parts in a step of the network during which all other VNodes are idle.
 
 
 async def answer_part(
     compute: ComputeThread,
-    crew: LoadedVNodes,
+    hosted: LoadedVNodes,
     request: vnode_pb2.PartRequest,
     payload: Buffer | None,
 ) -> tuple[vnode_pb2.HopReply, Buffer | None]:
     """Runs a part; returns its outputs or gradients.
 
     Raises:
-        RefusedError: the part is not for that.
-        MalformedError: invalid tensors, or tensors that the part does not support.
+        RefusedError: the spec does not allow this use of the part.
+        MalformedError: the tensors are invalid, or the part does not support them.
     """
-    graph = crew.net.graph
+    graph = hosted.net.graph
     part = graph.parts[request.part]
     use = GRADIENTS if request.backward else FORWARD
     _check_part(graph, part, use, request.tensors)
     tensors = decode_all(request.tensors, payload)
-    hosted = await crew.ready()
+    runner = await hosted.ready()
     compute.refuse_if_paused()
     inputs, gradients = tensors[: len(part.inputs)], tensors[len(part.inputs) :]
     if request.backward:
-        found = await compute.run(partial(hosted.do_part_backward, part, inputs, gradients))
+        found = await compute.run(partial(runner.do_part_backward, part, inputs, gradients))
     else:
-        found = await compute.run(hosted.do_part, part, inputs)
+        found = await compute.run(runner.do_part, part, inputs)
     heads, whole = encode_all(found)
     return vnode_pb2.HopReply(tensors=heads), whole
 
 
 def parts_arrival(
-    crew: TrainingVNodes,
+    hosted: TrainingVNodes,
     request: vnode_pb2.PartsRequest,
     payload: Buffer | None,
 ) -> PartsArrived:
-    """Decodes a step of parts for these VNodes.
+    """Decodes a training step of parts for these VNodes.
 
     Raises:
-        RefusedError: the network is not trained so, or not here.
-        MalformedError: invalid tensors.
+        RefusedError: the spec does not allow training parts, or they are not hosted here.
+        MalformedError: the tensors are invalid.
     """
-    graph = crew.net.graph
+    graph = hosted.net.graph
     _check_granted(graph, TRAIN)
     for batch in request.parts:
         part = graph.parts.get(batch.part)
-        if part is None or graph.home(part.nodes[0]) not in crew.vnodes:
+        if part is None or graph.home(part.nodes[0]) not in hosted.vnodes:
             raise bad_request(f"{graph.name} has no part {batch.part[:80]!r} here")
         _check_part(graph, part, TRAIN, batch.tensors)
     if len({batch.part for batch in request.parts}) < len(request.parts):
         raise bad_request("a step trains each part with one batch only")
-    tensors = iter(decode_all([it for batch in request.parts for it in batch.tensors], payload))
+    tensors = iter(decode_all([head for batch in request.parts for head in batch.tensors], payload))
     found = tuple(
         (graph.parts[batch.part], [next(tensors) for _ in batch.tensors]) for batch in request.parts
     )
@@ -91,10 +91,10 @@ def parts_arrival(
 
 
 async def answer_gradient(
-    crew: TrainingVNodes, request: vnode_pb2.GradientRequest
+    hosted: TrainingVNodes, request: vnode_pb2.GradientRequest
 ) -> tuple[vnode_pb2.HopReply, Buffer | None]:
-    """Returns a step's gradients of a network input or part; raises RefusedError if dropped."""
-    found = await crew.input_gradients(request.id.step, request.input, request.part)
+    """Returns a step's gradients of an input or part; RefusedError if no longer kept."""
+    found = await hosted.input_gradients(request.id.step, request.input, request.part)
     if request.part:
         heads, whole = encode_all(found)
         return vnode_pb2.HopReply(tensors=heads), whole
@@ -127,17 +127,17 @@ def _check_part(
             raise bad_request(f"{part.name} needs as many samples of {ref} as of {refs[0]}")
 
 
-HEADER_BYTES = 64 << 10  # of a safetensors file
+HEADER_BYTES = 64 << 10  # allowance for a safetensors header
 
 
 class Engine:
-    """Creates VNodes and runs inference. Lives on the gRPC thread.
+    """Creates VNodes and runs inference. Runs on the gRPC thread.
 
     Args:
-        fetch: returns the state that a VNode starts with.
+        fetch: returns a VNode's initial state.
         forward: passes an inference request to a VNode on this host.
-        neighbours: gateways to other systems, which compute for some VNodes here.
-        traffic: counts what goes to other hosts.
+        neighbours: the gateways that compute remote layers.
+        traffic: counts the bytes sent to other hosts.
     """
 
     def __init__(
@@ -163,11 +163,11 @@ class Engine:
         net: HostedNetwork,
         vnodes: Sequence[str],
     ) -> TrainingVNodes:
-        """Hosts copies of VNodes of a network in its current epoch."""
+        """Starts replicas of VNodes in a network's current term."""
         return TrainingVNodes(net, vnodes, self._around)
 
     def load(self, net: HostedNetwork, fetch: FetchState) -> LoadedVNodes:
-        """A whole network that only answers inference, with the states from `fetch`."""
+        """Loads a whole network for inference only, with the states from `fetch`."""
         return LoadedVNodes(net, net.graph.vnodes(), replace(self._around, fetch=fetch))
 
 
@@ -193,5 +193,5 @@ def payload_bytes_max(
     elif request.source:
         ref = request.source
     else:
-        return 0  # it reports a failure, without a tensor
+        return 0  # a failure report has no tensor
     return packed_bytes(bytes_max(graph, ref), request.tensor.codec)

@@ -1,7 +1,7 @@
-"""Answers the requests of VNodes, feeders and callers that come over streams: the hot path.
+"""Handles hops from VNodes, feeders and inference clients: the hot path.
 
-It uses only the gRPC thread and the compute thread. Each request is checked here: its epoch and
-lease, and its sender against the claim.
+It uses only the gRPC thread and the compute thread. Each request's term and lease are checked here,
+and its sender is checked against the claim.
 """
 
 from __future__ import annotations
@@ -32,10 +32,10 @@ if TYPE_CHECKING:
 
 
 class HopHandlers:
-    """The hops of all networks on this host. Lives on the gRPC thread.
+    """Handles the hops for all networks on this host. Runs on the gRPC thread.
 
     Args:
-        engine: returns what computes, which is imported at its first use.
+        engine: returns the `Engine`, which is imported at first use.
     """
 
     def __init__(
@@ -55,34 +55,34 @@ class HopHandlers:
     ) -> ServedAnswer | Coroutine[Any, Any, ServedAnswer]:
         """Handles a request from another VNode, a feeder or an inference client.
 
-        Most training messages are answered at once: a task would cost more than handling them.
+        Most training messages are handled synchronously: creating a task would cost more.
         """
         if isinstance(request, vnode_pb2.TrainRequest):
-            with suppress(RefusedError):  # its task waits for room, or says where the VNode is now
-                crew = self._trained(request, caller)
-                crew.receive_now(request, payload)
+            with suppress(RefusedError):  # the slow path waits for queue space, or redirects
+                hosted = self._find_for_training(request, caller)
+                hosted.receive_now(request, payload)
                 return answer(), None
         return self._hop(request, payload, caller)
 
     async def _hop(
         self, request: Request, payload: memoryview | None, caller: Caller
     ) -> ServedAnswer:
-        """Raises RefusedError, like all that follows, if the request is refused."""
+        """The slow path. This and the methods below refuse by raising RefusedError."""
         match request:
             case vnode_pb2.TrainRequest():
-                async with self._pointing(request.id.network_id, request.vnode):
-                    crew = self._trained(request, caller)
-                await crew.receive(request, payload)
+                async with self._redirecting(request.id.network_id, request.vnode):
+                    hosted = self._find_for_training(request, caller)
+                await hosted.receive(request, payload)
                 return answer(), None
             case vnode_pb2.DecidedRequest():
-                crew = self._hosted.find_present(request.network_id, request.epoch)
-                crew.net.authorize(caller, FEED)
-                crew.decided(request.step, request.norms)
+                hosted = self._hosted.find_present(request.network_id, request.epoch)
+                hosted.net.authorize(caller, FEED)
+                hosted.decided(request.step, request.norms)
                 return answer(), None
             case vnode_pb2.FollowRequest():
-                crew = self._find(request.id, request.vnode)
-                crew.net.check_sender(request.vnode, caller.peer_id)
-                crew.sum_received(request, payload, caller.peer_id)
+                hosted = self._find(request.id, request.vnode)
+                hosted.net.check_sender(request.vnode, caller.peer_id)
+                hosted.sum_received(request, payload, caller.peer_id)
                 return answer(), None
             case vnode_pb2.PartsRequest():
                 await self._parts(request, payload, caller)
@@ -92,10 +92,10 @@ class HopHandlers:
             case vnode_pb2.GradientRequest():
                 from p2pnet.vnode.hosting.engine import answer_gradient
 
-                async with self._pointing(request.id.network_id, request.vnode):
-                    crew = self._find(request.id, request.vnode)
-                crew.net.authorize(caller, FEED)
-                return await answer_gradient(crew, request)
+                async with self._redirecting(request.id.network_id, request.vnode):
+                    hosted = self._find(request.id, request.vnode)
+                hosted.net.authorize(caller, FEED)
+                return await answer_gradient(hosted, request)
             case vnode_pb2.StatedRequest():
                 return self._stated(request, caller.peer_id)
             case _:
@@ -105,8 +105,8 @@ class HopHandlers:
         return self._hosted.find(step.network_id, step.epoch, vnode)
 
     @asynccontextmanager
-    async def _pointing(self, network_id: str, node: str) -> AsyncIterator[None]:
-        """Adds to a refusal where the VNode has gone, if that is known."""
+    async def _redirecting(self, network_id: str, node: str) -> AsyncIterator[None]:
+        """Adds the VNode's new host to a refusal, if that is known."""
         try:
             yield
         except RefusedError as error:
@@ -139,11 +139,11 @@ class HopHandlers:
         except KeyError:
             return None
 
-    def _trained(self, request: vnode_pb2.TrainRequest, caller: Caller) -> TrainingVNodes:
-        """The VNodes that a training message is for."""
-        crew = self._find(request.id, request.vnode)
-        crew.net.check_input(caller, FEED, request.source)
-        return crew
+    def _find_for_training(self, request: vnode_pb2.TrainRequest, caller: Caller) -> TrainingVNodes:
+        """Finds the VNodes for a training message, and checks its sender."""
+        hosted = self._find(request.id, request.vnode)
+        hosted.net.check_input(caller, FEED, request.source)
+        return hosted
 
     async def _infer(
         self,
@@ -152,18 +152,18 @@ class HopHandlers:
         caller: Caller,
     ) -> ServedAnswer:
         if request.epoch == SERVED_TERM:
-            crew = self._find_for_inference(request)
+            hosted = self._find_for_inference(request)
         else:
-            async with self._pointing(request.network_id, request.vnode):
-                crew = self._find_for_inference(request)
-        if crew.net.permissions.access.infer != access.ANYONE:
-            source = getattr(request, "source", TARGET)  # to collect an output is to ask, too
-            crew.net.check_input(caller, access.INFER, source)
+            async with self._redirecting(request.network_id, request.vnode):
+                hosted = self._find_for_inference(request)
+        if hosted.net.permissions.access.infer != access.ANYONE:
+            source = getattr(request, "source", TARGET)  # collecting an output needs permission too
+            hosted.net.check_input(caller, access.INFER, source)
         inference = self._engine().inference
         if isinstance(request, vnode_pb2.CollectRequest):
-            return await inference.collect(crew.net, request.request_id, caller.timeout_s)
-        await _settle(crew, request.after_step)
-        return await inference.forward(crew.net, crew, request, payload, caller.timeout_s)
+            return await inference.collect(hosted.net, request.request_id, caller.timeout_s)
+        await _await_step(hosted, request.after_step)
+        return await inference.forward(hosted.net, hosted, request, payload, caller.timeout_s)
 
     def _find_for_inference(
         self, request: vnode_pb2.ForwardRequest | vnode_pb2.CollectRequest
@@ -184,45 +184,45 @@ class HopHandlers:
                     f"{here.graph.name} has no part {request.part[:80]!r}", code=BAD_REQUEST
                 )
             node = here.graph.parts[request.part].nodes[0]
-        async with self._pointing(request.network_id, node):
-            crew = self._hosted.find(request.network_id, request.epoch, node)
-        crew.net.authorize(caller, access.INFER)
-        await _settle(crew, request.after_step)
-        return await answer_part(self._compute, crew, request, payload)
+        async with self._redirecting(request.network_id, node):
+            hosted = self._hosted.find(request.network_id, request.epoch, node)
+        hosted.net.authorize(caller, access.INFER)
+        await _await_step(hosted, request.after_step)
+        return await answer_part(self._compute, hosted, request, payload)
 
     async def _parts(
         self, request: vnode_pb2.PartsRequest, payload: Buffer | None, caller: Caller
     ) -> None:
         from p2pnet.vnode.hosting.engine import parts_arrival
 
-        crew = self._hosted.find_present(request.id.network_id, request.id.epoch)
-        crew.net.authorize(caller, FEED)
-        await crew.receive_parts(parts_arrival(crew, request, payload))
+        hosted = self._hosted.find_present(request.id.network_id, request.id.epoch)
+        hosted.net.authorize(caller, FEED)
+        await hosted.receive_parts(parts_arrival(hosted, request, payload))
 
     def _stated(self, request: vnode_pb2.StatedRequest, caller: str) -> ServedAnswer:
-        """Shows another copy what this host has computed."""
+        """Returns a tensor that this host computed, for another replica to verify."""
         from p2pnet.hops.tensors import encode
 
-        crew = self._find(request.id, request.vnode)
-        crew.net.check_sender(request.vnode, caller)
-        head, payload = encode(crew.stated(request.id.attempt, request.id.step, request.name))
+        hosted = self._find(request.id, request.vnode)
+        hosted.net.check_sender(request.vnode, caller)
+        head, payload = encode(hosted.stated(request.id.attempt, request.id.step, request.name))
         return vnode_pb2.HopReply(tensor=head), payload
 
     async def deliver_forward(
         self, request: vnode_pb2.ForwardRequest, payload: Buffer | None
     ) -> common_pb2.Refusal | None:
         """Passes an inference request from one VNode on this host to another."""
-        crew = self._find_for_inference(request)
-        return self._engine().inference.take(crew.net, crew, request, payload)
+        hosted = self._find_for_inference(request)
+        return self._engine().inference.take(hosted.net, hosted, request, payload)
 
 
-async def _settle(crew: LoadedVNodes, after_step: int) -> None:
-    """Refuses a request if this host has not applied `after_step` yet: the caller retries.
+async def _await_step(hosted: LoadedVNodes, after_step: int) -> None:
+    """Refuses a request until this host has applied `after_step`; the caller retries.
 
-    So callers that train a network see the effect of their own steps.
+    This gives callers that train a network read-your-writes consistency.
     """
-    if crew.net.graph.experts == TRAIN and not await crew.settled(after_step):
+    if hosted.net.graph.experts == TRAIN and not await hosted.settled(after_step):
         raise RefusedError(
-            f"{crew.net.graph.name} has not applied step {after_step} here yet: try again",
+            f"{hosted.net.graph.name} has not applied step {after_step} here yet: try again",
             code=BUSY,
         )

@@ -50,16 +50,16 @@ if TYPE_CHECKING:
 logger = logging.getLogger(__name__)
 
 WARM_AFTER_S = 1.0
-MOVED_S = 0.5  # after which VNodes that were dropped have not come back
+MOVED_S = 0.5  # dropped VNodes that are not back after this long have moved
 READY_KEPT_S = 300.0  # how long prefetched states are kept if no VNode is placed here
 READYING_MAX = 4  # concurrent prefetches
 
 
 class Host:
-    """Every VNode on this PNode. Lives on the gRPC thread.
+    """Hosts all VNodes on this node. Runs on the gRPC thread.
 
     Attributes:
-        hop: handles a request that came over a stream; see `HopHandlers`.
+        hop: handles a hop; see `HopHandlers`.
         claims, drain, drop_all, forget_locations: see `Hosting`.
     """
 
@@ -78,12 +78,13 @@ class Host:
         service: Callable[[], str] = str,
         neighbours: Gateways | None = None,
     ) -> None:
-        """Reads from `directory` what this host knew of networks before a restart.
+        """Loads the log positions from before a restart from `directory`.
 
         Args:
-            hosting: whether this node hosts VNodes at all.
-            serves: decides which networks it serves; `service` returns the pinned service.
-            neighbours: gateways to other systems, which compute for some VNodes here.
+            hosting: whether this node accepts VNodes.
+            serves: decides which networks it accepts.
+            service: returns the id of the pinned service.
+            neighbours: the gateways that compute remote layers.
         """
         self._state_url = state_url
         self._service = service
@@ -103,9 +104,11 @@ class Host:
         self.claims, self.forget_locations = hosted.claims, hosted.forget_locations
         self.drain, self.drop_all = hosted.drain, hosted.drop_all
         self._memory = hosted.memory
-        self._serving = Serving(swarm, blobs, limits, self._memory, self._load_whole, self._dropped)
+        self._serving = Serving(
+            swarm, blobs, limits, self._memory, self._load_served, self._dropped
+        )
         self._worker: RoundWorker | None = None  # created for the first round
-        answers = HopHandlers(self._hosted, self._serving, compute, self._tensors)
+        answers = HopHandlers(self._hosted, self._serving, compute, self._get_engine)
         self.hop, self._deliver = answers.hop, answers.deliver_forward
         self._hops = HopsServer(answers.hop, answers.bytes_max)
         blobs.check_claimant, blobs.frozen_states = hosted.check_claimant, hosted.frozen_states
@@ -139,41 +142,43 @@ class Host:
 
     @property
     def usage(self) -> Usage:
-        """How much is hosted; may be read from any thread."""
+        """The hosted VNodes and their memory. Thread-safe."""
         return self._hosted.usage
 
     @property
     def serving(self) -> tuple[str, ...]:
-        """The ids of the networks that it serves whole; may be read from any thread."""
+        """The ids of the networks that this node serves whole. Thread-safe."""
         return self._serving.networks
 
     @property
     def fingerprint(self) -> str:
-        """Of how this machine rounds; "" until it computes. May be read from any thread."""
+        """This machine's rounding fingerprint; "" until it has computed. Thread-safe."""
         return self.compute.fingerprint
 
     def working_for(self) -> list[control_pb2.HostedHere]:
-        """The networks that this node computes for now."""
+        """The networks that this node currently computes for."""
         here = [
             control_pb2.HostedHere(
-                network_id=it.net.network_id,
-                name=it.net.graph.name,
-                vnodes=it.vnodes,
-                step=it.step,
+                network_id=hosted.net.network_id,
+                name=hosted.net.graph.name,
+                vnodes=hosted.vnodes,
+                step=hosted.step,
             )
-            for it in self._hosted.present()
+            for hosted in self._hosted.present()
         ]
         return here + [
-            control_pb2.HostedHere(network_id=it.network_id, name=it.graph.name, step=it.base_step)
-            for it in self._serving.present()
+            control_pb2.HostedHere(
+                network_id=net.network_id, name=net.graph.name, step=net.base_step
+            )
+            for net in self._serving.present()
         ]
 
     def claimants(self) -> list[str]:
-        """The peer ids of the orchestrators of networks here; may be called from any thread."""
+        """The peer ids of the hosted networks' orchestrators. Thread-safe."""
         return list(self._hosted.claimants)
 
     def pause(self) -> None:
-        """Computes no more steps and answers until `accept_again`, but still stores states."""
+        """Stops training and inference until `accept_again`; snapshots are still stored."""
         self.compute.paused = True
         self._serving.end_all("this peer has paused")
         if self._worker is not None:
@@ -189,7 +194,7 @@ class Host:
     async def _register(
         self, request: pnode_pb2.RegisterRequest, caller: Caller
     ) -> pnode_pb2.RegisterReply:
-        """First contact: passes the caller's advert to the membership, and returns ours."""
+        """First contact: passes the caller's member record to gossip, and returns ours."""
         await self._swarm.introduce(caller.peer_id, request.advert)
         return pnode_pb2.RegisterReply(advert=self._swarm.member_record())
 
@@ -208,12 +213,12 @@ class Host:
         self, request: pnode_pb2.HeartbeatRequest, caller: Caller
     ) -> pnode_pb2.HeartbeatReply:
         await self._hosted.ask(request, caller.peer_id)
-        with suppress(RefusedError):  # it is starting, or was ended meanwhile
-            crew = self._for_orchestrator(request, caller)
+        with suppress(RefusedError):  # the VNodes are starting, or were just dropped
+            hosted = self._for_orchestrator(request, caller)
             if request.HasField("access"):
-                crew.net.access_changed(request.access)
+                hosted.net.access_changed(request.access)
             if request.HasField("moved"):
-                crew.shards_moved(request.moved)
+                hosted.shards_moved(request.moved)
         rates = self.traffic.rates(request.network_id, self._swarm.now())
         return pnode_pb2.HeartbeatReply(
             vnodes=self._hosted.rows(request.network_id),
@@ -319,12 +324,12 @@ class Host:
 
     async def _save(self, request: vnode_pb2.SaveRequest, caller: Caller) -> vnode_pb2.SaveReply:
         """Stores the states after a decided step, here and on peers."""
-        crew = self._for_orchestrator(request, caller)
-        if any(vnode not in crew.vnodes for vnode in request.vnodes):
+        hosted = self._for_orchestrator(request, caller)
+        if any(vnode not in hosted.vnodes for vnode in request.vnodes):
             raise bad_request("this peer does not host all of the VNodes to save")
-        net, asked = crew.net, dict.fromkeys(request.vnodes)
+        net, asked = hosted.net, dict.fromkeys(request.vnodes)
         where = (net.network_id, request.copy_to, net.state_url, net.guard)
-        # What never changes was stored when the network began, or by the first cut.
+        # Frozen states were stored at submission, or by the first snapshot.
         unchanged = {
             vnode: ref
             for vnode in asked
@@ -333,7 +338,7 @@ class Host:
         }
         changed = [vnode for vnode in asked if vnode not in unchanged]
         try:
-            states = await crew.save(request.step, request.norms, changed)
+            states = await hosted.save(request.step, request.norms, changed)
             refs = await asyncio.gather(
                 *(
                     self._blobs.keep_copies(unchanged[vnode], *where)
@@ -352,18 +357,18 @@ class Host:
         return vnode_pb2.SaveReply(states=stored)
 
     async def _load(self, request: vnode_pb2.LoadRequest, caller: Caller) -> vnode_pb2.LoadReply:
-        """Loads the components now instead of at first use."""
-        crew = self._for_orchestrator(request, caller)
-        net = crew.net
-        if net.graph.rounds:  # they are loaded once somebody asks
-            if any(vnode not in request.states for vnode in crew.vnodes):
+        """Loads the VNodes now instead of at first use, or sets their states after a round."""
+        hosted = self._for_orchestrator(request, caller)
+        net = hosted.net
+        if net.graph.rounds:  # loaded only when inference needs them
+            if any(vnode not in request.states for vnode in hosted.vnodes):
                 raise bad_request("the request lacks states of VNodes here")
             self._hosted.restart_from(net.network_id, request.step, request.states)
             return vnode_pb2.LoadReply()
         try:
             for vnode in sorted(request.states):
                 self._hosted.set_state(net.network_id, vnode, request.states[vnode])
-            await crew.ready()
+            await hosted.ready()
         except P2PNetError as error:
             raise refused(error) from None
         return vnode_pb2.LoadReply()
@@ -371,14 +376,14 @@ class Host:
     async def _compare(
         self, request: vnode_pb2.CompareRequest, caller: Caller
     ) -> vnode_pb2.CompareReply:
-        """Repeats what another copy has computed."""
-        crew = self._for_orchestrator(request, caller)
-        if any(part.vnode not in crew.vnodes for part in request.parts):
-            raise bad_request("this peer has no copy of all VNodes to compare")
+        """Verifies another replica's results by recomputing them."""
+        hosted = self._for_orchestrator(request, caller)
+        if any(part.vnode not in hosted.vnodes for part in request.parts):
+            raise bad_request("this peer does not host all of the VNodes to compare")
         try:
-            return vnode_pb2.CompareReply(wrong=await crew.compare(request))
+            return vnode_pb2.CompareReply(wrong=await hosted.compare(request))
         except P2PNetError as error:
-            raise RefusedError(f"it cannot be compared: {error}", code=FAILED) from None
+            raise RefusedError(f"the comparison failed: {error}", code=FAILED) from None
 
     # Helpers
 
@@ -390,7 +395,7 @@ class Host:
         | vnode_pb2.CompareRequest,
         caller: Caller,
     ) -> TrainingVNodes:
-        """The VNodes that an orchestrator has asked something of; raises RefusedError."""
+        """The VNodes for a call that only the orchestrator may make; raises RefusedError."""
         return self._hosted.for_orchestrator(request.network_id, caller.peer_id, request.epoch)
 
     async def _release(self, network_id: str, fetched: tuple[bytes, ...]) -> None:
@@ -402,13 +407,13 @@ class Host:
     async def _provide(self, key: bytes) -> None:
         try:
             await self._swarm.provide(key)
-        except P2PNetError as error:  # only a hint for other libp2p tools: allocations matter
+        except P2PNetError as error:  # provider records are only hints for other libp2p tools
             logger.info("could not announce this peer as a provider in the DHT: %s", error)
 
     async def _warm(self) -> None:
         """Imports torch, which takes seconds, before the first step.
 
-        It waits a moment, so that the orchestrator can first publish the new allocations.
+        Waits briefly first, so that the orchestrator can publish the new allocations.
         """
         await asyncio.sleep(WARM_AFTER_S)
         if self.usage.vnodes:
@@ -423,28 +428,28 @@ class Host:
         return await self._blobs.fetch(ref, net.network_id, net.state_url, net.guard)
 
     def _start_network(self, net: HostedNetwork, vnodes: Sequence[str]) -> TrainingVNodes:
-        return self._tensors().begin(net, vnodes)
+        return self._get_engine().begin(net, vnodes)
 
     def _dropped(self, net: HostedNetwork) -> None:
         if self._engine is not None:
             self._engine.inference.dropped(net)
 
     def _ended(self, net: HostedNetwork) -> None:
-        """The VNodes here were dropped, if only to begin again in a newer epoch."""
+        """Cleans up after dropped VNodes, which may restart in a newer term."""
         self._dropped(net)
 
-        def look() -> None:
+        def check_moved() -> None:
             output = net.graph.output and net.graph.home(net.graph.output)
             here = [row.vnode for row in self._hosted.rows(net.network_id)]
             if self._engine is not None and output not in here:
                 self._engine.inference.output_moved(net.network_id)
 
-        asyncio.get_running_loop().call_later(MOVED_S, look)
+        asyncio.get_running_loop().call_later(MOVED_S, check_moved)
 
-    def _load_whole(self, net: HostedNetwork, fetch: FetchState) -> LoadedVNodes:
-        return self._tensors().load(net, fetch)
+    def _load_served(self, net: HostedNetwork, fetch: FetchState) -> LoadedVNodes:
+        return self._get_engine().load(net, fetch)
 
-    def _tensors(self) -> Engine:
+    def _get_engine(self) -> Engine:
         if self._engine is None:
             from p2pnet.vnode.hosting.engine import Engine
 

@@ -1,4 +1,4 @@
-"""What a host knows of a network while it hosts VNodes of it."""
+"""A host's view of a network while it hosts some of its VNodes."""
 
 from __future__ import annotations
 
@@ -15,17 +15,16 @@ from p2pnet.log.permissions import Permissions, Principal
 from p2pnet.records.access import ANYONE
 from p2pnet.v1 import common_pb2, vnode_pb2
 
-LOOKUP_TIMEOUT_S = 3.0  # for asking the DHT where a VNode lives
-SERVED_TERM = 0  # of inference requests to peers that serve a whole network; claims count from 1
+LOOKUP_TIMEOUT_S = 3.0  # for looking up a VNode's host in the DHT
+SERVED_TERM = 0  # in inference requests for a network that is served whole; terms start at 1
 
 
 @dataclass(slots=True)
 class HostedNetwork:
-    """One network in one epoch.
+    """One network in one term.
 
-    `assignment` says which copy computes what, `permissions` who may use the network.
-    `locations` caches where VNodes were last found; it may be emptied at any time, since the DHT
-    knows.
+    `assignment` says which replica computes what, and `permissions` who may use the network.
+    `locations` caches the VNodes' hosts; it may be cleared at any time, since the DHT has them.
     """
 
     network_id: str
@@ -33,7 +32,7 @@ class HostedNetwork:
     manifest: common_pb2.Signed
     term: int
     claimant: str  # the orchestrator's peer id
-    base_step: int  # the cut that the epoch starts from
+    base_step: int  # the committed step that the term starts from
     state_url: str
     assignment: ReplicaAssignment
     locations: dict[str, str] = field(default_factory=dict)
@@ -44,25 +43,25 @@ class HostedNetwork:
         self.permissions = Permissions.of(self.network_id, self.manifest.public_key, self.graph)
 
     def access_changed(self, terms: common_pb2.Signed | None) -> None:
-        """Takes the owner's terms for users from the log, unless it knows newer ones.
+        """Applies the owner's access terms from the log, unless newer ones are known.
 
         Raises:
-            MalformedError, ForgedError: they are not the owner's.
+            MalformedError, ForgedError: they are invalid or not signed by the owner.
         """
         self.permissions = self.permissions.updated(terms)
 
     @property
     def guard(self) -> common_pb2.Signed | None:
-        """The manifest, if not everybody may have the network's states."""
+        """The manifest, if access to the network's states is restricted."""
         return None if self.permissions.access.export == ANYONE else self.manifest
 
     def assignment_changed(self, assignment: ReplicaAssignment) -> None:
-        """Hosts have failed since the claim."""
+        """Applies a new replica assignment within the term."""
         self.assignment = assignment
         self.locations.update(assignment.placement)
 
     def shard(self, micro_batch: int) -> int:
-        """The lane of a micro-batch."""
+        """The data-parallel shard of a micro-batch."""
         return micro_batch * self.graph.lanes // self.graph.micro_batches
 
     def authorize(self, caller: Principal, action: str) -> None:
@@ -73,7 +72,7 @@ class HostedNetwork:
         self.permissions.authorize(caller, action, (self.claimant,))
 
     def check_dataset(self, dataset_id: str) -> None:
-        """Refuses a job's dataset if the network's charter lists only others."""
+        """Refuses a job's dataset if the network's charter does not allow it."""
         if why := self.permissions.access.why_dataset_denied(self.graph.name, dataset_id):
             raise RefusedError(why, code=NO_ACCESS)
 
@@ -88,19 +87,19 @@ class HostedNetwork:
             self.check_sender(source, caller.peer_ids[0])
 
     def check_sender(self, source: str, caller: str) -> None:
-        """Refuses the output of a node if `caller` does not host it in this epoch."""
+        """Refuses a graph node's output if `caller` does not host that node in this term."""
         try:
             home = self.graph.home(source)
         except KeyError:
             return
         if caller not in self.assignment.copies.get(home, (caller,)):
-            raise RefusedError(f"the sender does not host {source} by this claim", code=NOT_GRANTED)
+            raise RefusedError(f"the sender does not host {source} in this term", code=NOT_GRANTED)
 
 
-# Returns the state that a VNode starts with; None: initialise it from the seed.
+# Returns a VNode's initial state; None means that it is initialized from the seed.
 FetchState = Callable[[HostedNetwork, str], Awaitable[bytes | None]]
 
 
 def answer(no: common_pb2.Refusal | None = None) -> vnode_pb2.HopReply:
-    """The reply to a request that brings a tensor, unless there is another one to return."""
+    """The reply to a hop that has no tensor to return."""
     return vnode_pb2.HopReply(refusal=no, reads_also=True)

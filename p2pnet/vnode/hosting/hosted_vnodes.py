@@ -1,6 +1,6 @@
-"""Runs the VNodes on this host, and finds the ones that a call is for.
+"""Starts and stops the VNodes on this host, and routes calls to them.
 
-`Tenancy` decides what this host accepts; this module carries that out. Lives on the gRPC thread.
+`Tenancy` decides what this host accepts; this module acts on that. Runs on the gRPC thread.
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ if TYPE_CHECKING:
 
 @dataclass(frozen=True, slots=True)
 class Usage:
-    """The number of hosted VNodes, and the memory that is not free for further ones."""
+    """The number of hosted VNodes, and the memory that is not available for more."""
 
     vnodes: int
     memory_bytes: int
@@ -38,7 +38,7 @@ class Hosting:
 
     Attributes:
         memory: the node's reservation table.
-        frozen_states: by a network's id, those that its log says never change.
+        frozen_states: returns a network's immutable states, according to its log.
         claimants: the peer ids of the networks' orchestrators. Other threads read it, so it is
             replaced, never modified.
     """
@@ -51,7 +51,7 @@ class Hosting:
         files: TenancyFiles,
         ended: Callable[[HostedNetwork], None] = lambda net: None,
     ) -> None:
-        """`begin` starts VNodes of a network; `ended` is told of one whose VNodes were dropped."""
+        """`begin` starts a network's VNodes; `ended` is called after they are dropped."""
         self._vnodes = 0
         self.claimants: tuple[str, ...] = ()
         self._swarm = swarm
@@ -68,17 +68,17 @@ class Hosting:
         """Stops every VNode."""
         await self._tenancy.close()
         await self._closing.close()
-        await asyncio.gather(*(crew.close() for crew in self._present.values()))
+        await asyncio.gather(*(hosted.close() for hosted in self._present.values()))
         self._present.clear()
-        self._note_usage()
+        self._update_usage()
 
-    # Calls to the core: each raises RefusedError if the answer is no
+    # Calls to the core; a refusal raises RefusedError
 
     async def allocate(self, request: pnode_pb2.AllocateRequest, caller: str) -> HostedNetwork:
-        """Hosts exactly the request's VNodes and standbys of a network, under its claim."""
+        """Hosts exactly the VNodes in an allocation request, under its claim."""
         await self.ask(request, caller)
         present = self._present.get(request.network_id)
-        if present is None or present.net.term != request.epoch:  # or has ended again
+        if present is None or present.net.term != request.epoch:  # superseded or dropped meanwhile
             raise RefusedError(
                 "a newer claim has replaced this one",
                 code=STALE_TERM,
@@ -87,11 +87,11 @@ class Hosting:
         return present.net
 
     async def ask(self, request: m.Request, caller: str) -> None:
-        """Does what a caller asks for, if it may: to prepare, to renew a lease, to drop VNodes."""
+        """Handles a request to prepare, to renew a lease, or to drop VNodes."""
         await self._tenancy.ask(request, caller)
 
     async def check_claimant(self, network_id: str, caller: str, claim: common_pb2.Signed) -> None:
-        """Whether a caller orchestrates a network by its log, hosted here or not."""
+        """Refuses a caller that is not a network's orchestrator according to its log."""
         await self.ask(m.ClaimPresented(network_id, claim), caller)
 
     def drain(self) -> None:
@@ -103,14 +103,14 @@ class Hosting:
         self._tenancy.feed(m.Draining(False))
 
     def drop_all(self) -> None:
-        """Drops all VNodes now, whether they have another host or not."""
+        """Drops all VNodes now, even those that have no other host."""
         self._tenancy.feed(m.DropAll())
 
-    # Queries: those for a call raise RefusedError
+    # Queries; those for a call raise RefusedError
 
     @property
     def usage(self) -> Usage:
-        """How much is hosted; may be read from any thread."""
+        """The hosted VNodes and their memory. Thread-safe."""
         return Usage(self._vnodes, self.memory.pinned_bytes)
 
     @property
@@ -119,7 +119,7 @@ class Hosting:
         return self._tenancy.core.draining
 
     def present(self) -> list[TrainingVNodes]:
-        """The networks with VNodes here."""
+        """The hosted VNodes, by network."""
         return list(self._present.values())
 
     def claims(self) -> list[tuple[common_pb2.Signed, bool]]:
@@ -132,28 +132,32 @@ class Hosting:
         return None if present is None else present.net
 
     def for_orchestrator(self, network_id: str, caller: str, term: int) -> TrainingVNodes:
-        """The VNodes here, for a call by the network's orchestrator."""
+        """The local VNodes, for a call that only the network's orchestrator may make."""
         self._tenancy.core.check_caller(network_id, caller, term)
-        if (crew := self._present.get(network_id)) is None:
-            raise _beginning()
-        return crew
+        if (hosted := self._present.get(network_id)) is None:
+            raise _still_starting()
+        return hosted
 
     def find(self, network_id: str, term: int, node: str) -> TrainingVNodes:
-        """The VNodes here, for a call to that node."""
+        """The local VNodes, for a call to one graph node."""
         home, now = self._home(network_id, node), self._swarm.now()
         self._tenancy.core.check_call(network_id, term, home, now)
-        crew = self._present.get(network_id)
-        if crew is None or crew.net.term != term or crew.net.graph.home(node) not in crew.vnodes:
-            raise _beginning()
-        return crew
+        hosted = self._present.get(network_id)
+        if (
+            hosted is None
+            or hosted.net.term != term
+            or hosted.net.graph.home(node) not in hosted.vnodes
+        ):
+            raise _still_starting()
+        return hosted
 
     def find_present(self, network_id: str, term: int) -> TrainingVNodes:
-        """A network's VNodes here, for a call to all of them."""
+        """A network's local VNodes, for a call to all of them."""
         present = self._present.get(network_id)
         return self.find(network_id, term, "" if present is None else present.vnodes[0])
 
     async def add_new_host(self, no: RefusedError, network_id: str, node: str) -> None:
-        """Has a refusal say where the VNode has gone, too, if the log or the DHT knows."""
+        """Adds the VNode's new host from the DHT to a refusal that names none."""
         gone = (NOT_HOSTED, LEASE_EXPIRED)
         if no.code in gone and not no.host:
             with suppress(P2PNetError):
@@ -168,9 +172,9 @@ class Hosting:
                     no.host, no.epoch = elsewhere[0].host, elsewhere[0].epoch
 
     def state_of(self, network_id: str, vnode: str) -> common_pb2.BlobRef | None:
-        """The state that a VNode starts with; None: it is initialised from the seed.
+        """A VNode's initial state; None means that it is initialized from the seed.
 
-        That of a frozen network is the log's, whichever the orchestrator has named.
+        For a frozen network, the log's state overrides the one that the orchestrator names.
         """
         named = self._states.get((network_id, vnode))
         frozen = self.frozen_states(network_id).get(vnode)
@@ -178,13 +182,13 @@ class Hosting:
         return named if is_right else frozen
 
     def set_state(self, network_id: str, vnode: str, state: common_pb2.BlobRef) -> None:
-        """Sets the state that a VNode starts with; no effect once it is loaded."""
+        """Sets a VNode's initial state; has no effect once the VNode is loaded."""
         self._states[network_id, vnode] = state
 
     def restart_from(
         self, network_id: str, step: int, states: Mapping[str, common_pb2.BlobRef]
     ) -> None:
-        """Begins anew from the states after a round, in which others have trained the network."""
+        """Restarts a network's VNodes from the states after a DiLoCo round."""
         present = self._present[network_id]
         for vnode in present.vnodes:
             self._states[network_id, vnode] = states[vnode]
@@ -194,7 +198,7 @@ class Hosting:
         self._present[network_id] = self._begin_with(present.net, present.vnodes)
 
     def rows(self, network_id: str) -> list[pnode_pb2.HostedVNode]:
-        """The VNodes of a network here, or of all networks if it is ""."""
+        """The status of a network's local VNodes, or of all networks' if the id is ""."""
         me = self._swarm.keypair.peer_id
         if network_id:
             present = self._present.get(network_id)
@@ -203,12 +207,12 @@ class Hosting:
         return [row for name, present in present_here for row in _rows_of(name, present, me)]
 
     def forget_locations(self) -> None:
-        """Empties the caches of where VNodes live; they are looked up in the DHT again."""
+        """Clears the cached locations of VNodes, so that they are looked up in the DHT again."""
         for present in self._present.values():
             present.net.locations.clear()
 
     def _home(self, network_id: str, node: str) -> str:
-        """The VNode of a node, if its network is known here; otherwise the node."""
+        """The VNode that contains a graph node; the node itself if that is unknown."""
         present = self._present.get(network_id)
         try:
             return node if present is None else present.net.graph.home(node)
@@ -222,7 +226,7 @@ class Hosting:
             self._begin(effect)
         else:
             self._end(effect)
-        self._note_usage()
+        self._update_usage()
 
     def _begin(self, effect: m.Begin) -> None:
         offer, request = effect.offer, effect.request
@@ -242,13 +246,13 @@ class Hosting:
         )
 
     def _end(self, effect: m.End) -> None:
-        crew = self._present.pop(effect.network_id, None)
-        if crew is None:
+        hosted = self._present.pop(effect.network_id, None)
+        if hosted is None:
             return
-        net = crew.net
+        net = hosted.net
         # A stage needs all of its VNodes, so if one is dropped, all stop.
-        self._closing.spawn(crew.close())
-        for vnode in crew.vnodes:
+        self._closing.spawn(hosted.close())
+        for vnode in hosted.vnodes:
             self._states.pop((net.network_id, vnode), None)
         self._ended(net)
         self._swarm.emit(
@@ -256,31 +260,31 @@ class Hosting:
             network=net.graph.name,
             network_id=net.network_id,
             epoch=net.term,
-            vnodes=list(crew.vnodes),
+            vnodes=list(hosted.vnodes),
             peer=net.claimant,
         )
 
-    def _note_usage(self) -> None:
+    def _update_usage(self) -> None:
         tenants = self._tenancy.core.tenants()
         self._vnodes = sum(len(tenant.sizes) for tenant in tenants)
         self.claimants = tuple(sorted(dict.fromkeys(tenant.claimant for tenant in tenants)))
 
 
-def _rows_of(network_id: str, crew: TrainingVNodes, me: str) -> list[pnode_pb2.HostedVNode]:
-    net = crew.net
+def _rows_of(network_id: str, hosted: TrainingVNodes, me: str) -> list[pnode_pb2.HostedVNode]:
+    net = hosted.net
     return [
         pnode_pb2.HostedVNode(
             network_id=network_id,
             vnode=vnode,
             epoch=net.term,
-            step=crew.step,
-            instantiated=crew.hosted is not None,
-            error=crew.errors.get(vnode, ""),
+            step=hosted.step,
+            instantiated=hosted.hosted is not None,
+            error=hosted.errors.get(vnode, ""),
             standby=net.assignment.living(vnode)[:1] != (me,),
         )
-        for vnode in sorted(crew.vnodes)
+        for vnode in sorted(hosted.vnodes)
     ]
 
 
-def _beginning() -> RefusedError:
+def _still_starting() -> RefusedError:
     return RefusedError("this peer is still starting the VNode: retry in a moment", code=BUSY)

@@ -1,7 +1,4 @@
-"""Loads VNodes into memory, and reports steps.
-
-Components are created, or their states fetched, at first use.
-"""
+"""Loads VNodes into memory at first use, and reports their steps to the orchestrator."""
 
 from __future__ import annotations
 
@@ -40,7 +37,7 @@ REPORT_TIMEOUT_S = 5.0
 
 @dataclass(frozen=True, slots=True)
 class HostContext:
-    """What all networks on a host share. `fetch` returns the state that a VNode starts with."""
+    """What all networks on a host share. `fetch` returns a VNode's initial state."""
 
     swarm: Peers
     compute: ComputeThread
@@ -52,29 +49,28 @@ class HostContext:
 
 
 class LoadedVNodes:
-    """VNodes of one network in one epoch. Lives on the gRPC thread.
+    """A network's VNodes on this host, in one term. Runs on the gRPC thread.
 
     Attributes:
         net: their network.
-        errors: VNode -> why it cannot continue.
-        inference_stages: the stages for inference.
-        session_bytes: the memory that is set aside for sessions here.
+        errors: by VNode, why it cannot continue.
+        session_bytes: the memory that is reserved for their KV caches.
     """
 
     def __init__(
         self,
         net: HostedNetwork,
         vnodes: Sequence[str],
-        around: HostContext,
+        context: HostContext,
     ) -> None:
         self.vnodes = tuple(vnodes)
         self.errors: dict[str, str] = {}
         self.inference_stages = inference_stages_of(net.graph, vnodes)
         self.session_bytes = sum(map(net.graph.session_bytes, vnodes))
         self.net = net
-        self._around = around
-        make = around.compute.make_runner or around.faults.make_runner or StageRunner
-        self._hosted: StageRunner = make(net.graph, vnodes, around.compute.device)
+        self._around = context
+        make = context.compute.make_runner or context.faults.make_runner or StageRunner
+        self._hosted: StageRunner = make(net.graph, vnodes, context.compute.device)
         self._hosted.terms = net.terms
         self._hosted.kernels = self._reserve_kernels()
         self._made = False
@@ -83,19 +79,19 @@ class LoadedVNodes:
 
     @property
     def hosted(self) -> StageRunner | None:
-        """The components; None until they are in memory."""
+        """The runner for the VNodes; None until they are loaded."""
         return self._hosted if self._made else None
 
     @cached_property
     def elsewhere(self) -> RemoteLayers:
         """Computes the stages whose layers run in other systems."""
-        around = self._around
-        assert around.neighbours is not None  # without gateways, such VNodes are not admitted
+        context = self._around
+        assert context.neighbours is not None  # without gateways, such VNodes are not admitted
         remote = REMOTE_LAYERS["hivemind"]
-        return remote(self.net.graph, self._hosted.stages, around.compute, around.neighbours)
+        return remote(self.net.graph, self._hosted.stages, context.compute, context.neighbours)
 
     async def ready(self) -> StageRunner:
-        """Loads the components with their states at first use; raises P2PNetError."""
+        """Loads the VNodes with their states at first use; raises P2PNetError."""
         if self._made:
             return self._hosted
         async with self._loading:
@@ -108,12 +104,12 @@ class LoadedVNodes:
                     except P2PNetError as error:
                         self.errors[vnode] = clip(str(error))
                         raise
-                self._hosted.step = self.net.base_step  # also if all VNodes here are frozen
+                self._hosted.step = self.net.base_step  # even if all local VNodes are frozen
                 self._made = True
         return self._hosted
 
     async def settled(self, step: int) -> bool:
-        """Waits briefly until `step`, and all known decisions, are applied; False: not in time."""
+        """Waits briefly until `step` and all known decisions are applied; False on timeout."""
         return True
 
     @property
@@ -123,13 +119,13 @@ class LoadedVNodes:
 
     @contextmanager
     def capturing(self) -> Iterator[None]:
-        """Lets the computation within capture graphs, as far as there is free memory."""
+        """Allows the enclosed computation to capture graphs, within the free memory."""
         memory, decoder, use = self._around.memory, self.decoder, Use.CAPTURED_GRAPHS
         decoder.captured_bytes_max = memory.room_bytes(use, self)
         try:
             yield
         finally:
-            # An empty reservation would keep these VNodes in memory after a newer commit's.
+            # Even an empty reservation would keep superseded VNodes in memory.
             size_bytes = 0 if self._released else decoder.captured_bytes
             if not (size_bytes and memory.reserve(use, self, size_bytes, decoder.drop_captured)):
                 memory.release(use, self)
@@ -137,27 +133,25 @@ class LoadedVNodes:
                     decoder.drop_captured()
 
     def release(self) -> None:
-        """Gives back what these VNodes have reserved while they answered: they are dropped."""
+        """Releases the memory of captured graphs, because these VNodes are being dropped."""
         self._released = True
         self._around.memory.release(Use.CAPTURED_GRAPHS, self)
 
     def _reserve_kernels(self) -> bool:
-        """Whether these VNodes compute with `p2pnet.features.language.kernels`, whose memory is
-        then reserved.
-        """
+        """Reserves memory for the compiled CPU kernels; returns whether these VNodes use them."""
         memory, graph = self._around.memory, self.net.graph
         if self._around.compute.device != CPU or not uses_kernels(graph):
             return False
         if memory.size_bytes(Use.KERNELS):
             return True
-        # For a served network they evict only what it could evict itself.
+        # For a served network, the kernels evict only what that network could evict.
         priority = Use.SERVED if self.net.term == SERVED_TERM else Use.KERNELS
         room_bytes = memory.room_bytes(priority)
         if room_bytes >= KERNEL_BYTES:
             return memory.reserve(Use.KERNELS, "", KERNEL_BYTES)
         logger.warning(
             "this node has no memory left for its compiled kernels, so it computes %s with torch, "
-            "many times slower: lend %s more with --memory",
+            "many times slower: raise --memory by %s",
             graph.name,
             format_size(KERNEL_BYTES - room_bytes),
         )
@@ -172,28 +166,28 @@ class LoadedVNodes:
 
 
 class Reporter:
-    """Reports the steps of a network's VNodes on this host, in one epoch."""
+    """Reports the steps of a network's local VNodes to the orchestrator, in one term."""
 
     def __init__(
         self,
         net: HostedNetwork,
         vnodes: Sequence[str],
         hosted: StageRunner,
-        around: HostContext,
+        context: HostContext,
         statements: DigestRecorder | None,
     ) -> None:
         self._statements = statements
         self._net = net
         self._vnodes = tuple(vnodes)
         self._hosted, self._keeps_states = hosted, keeps_states(net.graph)
-        self._swarm, self._compute = around.swarm, around.compute
+        self._swarm, self._compute = context.swarm, context.compute
 
     async def report_held(self, effect: Report, late: Mapping[str, float]) -> None:
-        """Reports that all VNodes here hold a step's gradients, and how late other copies were."""
+        """Reports that the VNodes hold a step's gradients, and how late other replicas were."""
         step, graph = effect.step, self._net.graph
         held, vnodes = orchestrator_pb2.Held(keeps_states=self._keeps_states), self._vnodes
         if self._net.assignment.copied:
-            # Every copy holds all of it; the first of each VNode answers for its norm.
+            # Every replica has the full gradients; the first of each VNode reports the norm.
             assignment, me = self._net.assignment, self._swarm.keypair.peer_id
             vnodes = tuple(vnode for vnode in vnodes if assignment.living(vnode)[:1] == (me,))
         if graph.lanes > 1:
@@ -226,7 +220,7 @@ class Reporter:
     async def _signed_statement(
         self, statements: DigestRecorder, effect: Report
     ) -> common_pb2.Signed:
-        """The signed statement of a step, which others may check."""
+        """Signs the digests of a step's inputs and outputs, for verification."""
         net, step, repeats = self._net, effect.step, self._net.assignment.repeats
         got, made = await asyncio.to_thread(statements.of, repeats, step)
         if net.graph.clip_norm:
@@ -254,7 +248,7 @@ class Reporter:
         state_lost: bool = False,
         repeatable: bool = False,
     ) -> None:
-        """Reports what blocks a step; `host` is the peer that could not be reached, if any."""
+        """Reports what blocks a step; `host` is the peer that was unreachable, if any."""
         trouble = orchestrator_pb2.Trouble(
             host=host,
             reason=clip(reason),
@@ -269,7 +263,7 @@ class Reporter:
     async def _send(self, report: orchestrator_pb2.ReportRequest) -> None:
         try:
             await self._swarm.call(self._net.claimant, report, timeout_s=REPORT_TIMEOUT_S)
-        except P2PNetError as error:  # it notices a stalled step by itself
+        except P2PNetError as error:  # the orchestrator detects the stalled step itself
             logger.info("%s could not report to its orchestrator: %s", report.vnode, error)
 
     def _id(self, step: int) -> vnode_pb2.StepId:

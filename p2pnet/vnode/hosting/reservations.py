@@ -1,8 +1,8 @@
-"""The reservation table: everything that uses the memory that a node lends. No I/O.
+"""The reservation table: accounts for all memory within a node's limit. Sans-I/O.
 
 Hosted VNodes and compiled kernels are never evicted. Their sum is what a node advertises as used,
-so a host accepts whatever an orchestrator finds to fit. All else runs in the memory that they
-leave, and is evicted when something of higher priority needs it.
+so a host accepts whatever an orchestrator finds to fit. Everything else uses the remaining memory,
+and is evicted when something of higher priority needs it.
 """
 
 from __future__ import annotations
@@ -17,8 +17,8 @@ class Use(IntEnum):
 
     HOSTED = 1  # the VNodes of a network
     KERNELS = 2
-    ROUNDS = 3  # one inner loop of a network in rounds: the peer's own, or a replay of another's
-    SERVED = 4  # a whole network that answers with its last commit
+    ROUNDS = 3  # one DiLoCo inner loop: the peer's own, or the recomputation of another's
+    SERVED = 4  # a whole network, served from its last commit
     KV_CACHES = 5  # beyond what their networks have reserved
     CAPTURED_GRAPHS = 6
 
@@ -35,11 +35,11 @@ class _Reservation:
 class Reservations:
     """Reservations by use and name, which together never exceed `limit_bytes`.
 
-    The hosted VNodes of a network in rounds compute no training steps, so its HOSTED and ROUNDS
-    reservations are the same memory if they have the same name: the larger one counts.
+    In DiLoCo, a network's hosted VNodes compute no training steps. So HOSTED and ROUNDS
+    reservations with the same name share their memory, and only the larger one counts.
 
     Attributes:
-        pinned_bytes: the sum of those that cannot be evicted. Any thread may read it.
+        pinned_bytes: the sum of the reservations that cannot be evicted. Thread-safe.
     """
 
     def __init__(self, limit_bytes: int) -> None:
@@ -64,25 +64,25 @@ class Reservations:
     def room_bytes(self, use: Use, name: Hashable = "") -> int:
         """The largest size that `reserve` would grant."""
         own = _region((use, name))
-        staying = (key for key in self._table if not self._yields(key, use))
+        staying = (key for key in self._table if not self._is_evictable_by(key, use))
         return self.limit_bytes - self._total(key for key in staying if _region(key) != own)
 
     def reserve(
         self, use: Use, name: Hashable, size_bytes: int, evict: Callable[[], None] | None = None
     ) -> bool:
-        """Makes or resizes a reservation; returns False, and changes nothing, if there is no room.
+        """Makes or resizes a reservation; returns False, and changes nothing, if it cannot fit.
 
-        As far as needed it evicts others: the lowest priority first, and of these the newest.
+        Evicts others as needed: lowest priority first, and newest first within a priority.
 
         Args:
-            evict: frees the memory, after the reservation was removed; it may reserve a smaller
-                size. None: this reservation is never evicted.
+            evict: frees the memory after the reservation was removed; it may reserve a smaller
+                size. None means that this reservation is never evicted.
         """
         if size_bytes > self.room_bytes(use, name):
             return False
         self._table[use, name] = _Reservation(size_bytes, evict)
         self._count_pinned()
-        lower = [key for key in reversed(self._table) if self._yields(key, use)]
+        lower = [key for key in reversed(self._table) if self._is_evictable_by(key, use)]
         for key in sorted(lower, key=lambda key: -key[0]):
             if (used_bytes := self.used_bytes) <= self.limit_bytes:
                 break
@@ -97,7 +97,7 @@ class Reservations:
         self._table.pop((use, name), None)
         self._count_pinned()
 
-    def _yields(self, key: _Key, to: Use) -> bool:
+    def _is_evictable_by(self, key: _Key, to: Use) -> bool:
         return key[0] > to and self._table[key].evict is not None
 
     def _total(self, keys: Iterable[_Key]) -> int:
@@ -112,6 +112,6 @@ class Reservations:
 
 
 def _region(key: _Key) -> _Key:
-    """Equal for reservations that share their memory."""
+    """A key that is equal for reservations that share their memory."""
     use, name = key
     return (Use.HOSTED, name) if use is Use.ROUNDS else key

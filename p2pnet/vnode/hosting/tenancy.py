@@ -1,11 +1,11 @@
-"""Decides which networks a PNode hosts, and under which claim. No I/O (DESIGN D6).
+"""Decides which networks a node hosts, and under which claim. Sans-I/O (architecture.md, D6).
 
-A claim counts if it is in the network's log, and only the newest one does. What a host knows of a
-log is written to disk (`Persist`) before it sends an answer based on it (`Reply`). So after a
-restart it still refuses older claims. VNodes are not restored: the orchestrator notices, and
-places them under a new claim.
+Only the newest claim in a network's log is valid; its term is a fencing token. A host writes its
+log position to disk (`Persist`) before it sends a reply that depends on it (`Reply`), so it still
+refuses older claims after a restart. VNodes are not restored: the orchestrator notices, and places
+them under a new claim.
 
-`LogFollower` (`claims.py`) has what is known of each log, and the calls that wait for it.
+`LogFollower` (`claims.py`) tracks each log, and the calls that wait for it.
 """
 
 from __future__ import annotations
@@ -49,23 +49,24 @@ from p2pnet.vnode.hosting.reservations import Reservations, Use
 
 logger = logging.getLogger(__name__)
 
-KNOWN_MAX = 1024  # networks hosted now or earlier, whose logs' positions are kept on disk
-HEARD_MAX = 32  # other networks whose log was asked for recently
+KNOWN_MAX = 1024  # current and former networks whose log positions are kept on disk
+UNHOSTED_MAX = 32  # other networks whose logs were read recently
 READS_MAX = 32  # concurrent reads of logs
 WAITS_S = 3.0  # for a log; shorter than callers' timeouts
 READY_WAITS_S = 15.0
-# Without so many heartbeats, and for so long, a host checks in the log whether it was replaced.
+# After this many missed heartbeats, and at least this long, a host checks the log for a newer
+# claim.
 QUIET_BEATS = 3
 QUIET_S = 3.0
 LOOK_AGAIN_S = 10.0
-ORPHANED_S = 600.0  # how long VNodes are kept after their lease, in case the orchestrator returns
+ORPHANED_S = 600.0  # how long VNodes outlive their lease, in case the orchestrator returns
 
 
 class Tenancy:
-    """The networks that this PNode hosts, or has hosted, by network id.
+    """The networks that this node hosts or has hosted, by network id.
 
     Attributes:
-        memory: the node's reservation table, in which it keeps the networks' VNodes.
+        memory: the node's reservation table, in which the hosted VNodes are reserved.
     """
 
     def __init__(self, limits: Limits) -> None:
@@ -74,12 +75,12 @@ class Tenancy:
         self._networks: dict[str, NetworkRecord] = {}  # least recently changed first
         self._draining = False
         self._wakes_at: float | None = None  # the next deadline, or earlier
-        self._is_postponed = False  # nothing but later deadlines since then
+        self._is_postponed = False  # since then, deadlines have only been postponed
 
-    # The core
+    # The `Core` interface
 
     def handle(self, event: m.Event, now: float) -> list[m.Effect]:
-        """Processes an event; returns effects, to be carried out in order."""
+        """Handles an event; returns effects that must be performed in order."""
         is_heartbeat = isinstance(event, m.Asked) and isinstance(event.request, HeartbeatRequest)
         self._is_postponed = self._is_postponed and is_heartbeat
         match event:
@@ -100,11 +101,11 @@ class Tenancy:
                 return self._tick(now)
 
     def deadline(self) -> float | None:
-        """When the next timeout expires: of a waiting call, a lease, or VNodes kept in memory.
+        """The next timeout: of a waiting call, a lease, or orphaned VNodes.
 
-        Without heartbeats the log is checked. So a host that was suspended for a while learns that
-        it was replaced. Heartbeats come every second for each network, and only postpone deadlines;
-        so the next one is not looked for after them.
+        When heartbeats stop, the log is checked, so a host that was suspended learns that it was
+        replaced. Heartbeats arrive every second for each network and only postpone deadlines, so
+        they do not trigger a recomputation.
         """
         if not self._is_postponed:
             self._wakes_at, self._is_postponed = self._next_deadline(), True
@@ -153,7 +154,9 @@ class Tenancy:
             try:
                 position, newest = unseal_position(network_id, records[network_id])
             except LocalError as error:
-                logger.warning("ignoring what is stored of network %s: %s", network_id, error)
+                logger.warning(
+                    "ignoring the stored log position of network %s: %s", network_id, error
+                )
                 continue
             log = LogFollower(position)
             net = NetworkRecord(log, kept=position, spent=position.term)
@@ -176,14 +179,14 @@ class Tenancy:
         return [net.tenant for net in nets if net.tenant is not None]
 
     def tenant(self, network_id: str) -> Offer | None:
-        """The VNodes of a network here, or None."""
+        """A network's current allocation here, or None."""
         net = self._networks.get(network_id)
         return None if net is None else net.tenant
 
     def claims(self) -> list[tuple[common_pb2.Signed, bool]]:
         """The newest known claim of each network, and whether the network is closed.
 
-        Includes networks that are hosted, or were when this node restarted or they were closed.
+        Includes hosted networks, and those that were hosted at a restart or when they closed.
         """
         nets = (self._networks[network_id] for network_id in sorted(self._networks))
         return [
@@ -199,14 +202,14 @@ class Tenancy:
         return None if net is None else net.position
 
     def check_call(self, network_id: str, term: int, vnode: str, now: float) -> None:
-        """Refuses a call for a VNode if its epoch is wrong or no copy of the VNode is here."""
+        """Refuses a call for a VNode if its term is wrong or the VNode is not hosted here."""
         check_call(self._networks.get(network_id), term, vnode, now, me=self._limits.me)
 
     def check_caller(self, network_id: str, caller: str, term: int | None = None) -> None:
-        """Refuses a call that only the network's orchestrator may make, if `caller` is not it."""
+        """Refuses a call that only the network's orchestrator may make, unless `caller` is it."""
         check_caller(self._networks.get(network_id), caller, term)
 
-    # Deciding: what a call refuses, raises RefusedError
+    # Handling calls; a refusal raises RefusedError
 
     def _asked(self, event: m.Asked, now: float) -> list[m.Effect]:
         waits_s, offer = WAITS_S, None
@@ -275,7 +278,7 @@ class Tenancy:
         check_capacity(self.memory.room_bytes(Use.HOSTED, offer.network_id), others, offer)
 
     def _prepare(self, call: Call, final: bool) -> list[m.Effect]:
-        """Checks capacity, after reading the log, so that a later claim need not wait for that."""
+        """Checks capacity, and reads the log now so that a later claim need not wait for that."""
         ask, offer = call.asked.ask, call.offer
         assert offer is not None
         net = self._networks.get(offer.network_id)
@@ -293,7 +296,7 @@ class Tenancy:
         net = self._networks[request.network_id]
         if net.tenant is not None and (
             why := self._limits.serves(request.network_id, net.tenant.manifest.public_key)
-        ):  # a newer list of the service no longer has it
+        ):  # the service's list no longer includes the network
             no = RefusedError(why, code=NOT_IN_SERVICE)
             return [*self._end(net), m.Reply(event.ask, no)]
         lease_s = min(request.lease_s, LEASE_S_MAX)
@@ -321,7 +324,7 @@ class Tenancy:
             net = None  # there may be a newer claim
         is_newest = net is not None and caller == net.position.claimant
         if is_newest and (final or self.tenant(event.network_id) is not None):
-            return [m.Reply(ask)]  # if not hosted, only a fresh read shows newer claims
+            return [m.Reply(ask)]  # if not hosted, only a fresh read reveals newer claims
         try:
             shown = claim_in(event.claim, event.network_id, caller)
         except RemoteError as error:
@@ -367,23 +370,23 @@ class Tenancy:
                 if net.kept is not None:
                     effects += self._persist(net)
         except RemoteError as error:
-            silent = f"it has an invalid entry: {error}"
-            return self._read_ended(event.network_id, silent, now)
+            failure = f"it has an invalid entry: {error}"
+            return self._read_ended(event.network_id, failure, now)
         net.log.is_behind = event.more
         return effects if event.more else effects + self._read_ended(event.network_id, "", now)
 
-    def _read_ended(self, network_id: str, silent: str, now: float) -> list[m.Effect]:
-        """Retries the calls that waited for a log; `silent`: why it could not be read, or ""."""
+    def _read_ended(self, network_id: str, failure: str, now: float) -> list[m.Effect]:
+        """Retries the calls that waited for a log; `failure` is why the read failed, or ""."""
         net = self._networks.get(network_id)
         if net is None or not net.log.is_read:
             return []
-        self._networks[network_id] = self._networks.pop(network_id)  # now the last to be forgotten
+        self._networks[network_id] = self._networks.pop(network_id)  # most recently used
         asked, queued = net.log.end_read()
         net.look_at = max(net.look_at, now + LOOK_AGAIN_S)
         effects: list[m.Effect] = []
         for call in asked:
-            if silent and not isinstance(call.asked.request, ReadyRequest):
-                effects.append(busy(call, f"the network's log cannot be read: {silent}"[:200]))
+            if failure and not isinstance(call.asked.request, ReadyRequest):
+                effects.append(busy(call, f"the network's log cannot be read: {failure}"[:200]))
             else:
                 effects += self._try(call, now, final=True)
         for call in queued:
@@ -391,10 +394,10 @@ class Tenancy:
         return [*effects, *self._forget()]
 
     def _answer_overdue(self, net: NetworkRecord, now: float) -> list[m.Effect]:
-        """Answers calls that timed out while a log is read; the read continues."""
+        """Answers calls that timed out during a read of the log; the read continues."""
         effects: list[m.Effect] = []
         for call in net.log.overdue(now):
-            if isinstance(call.asked.request, ReadyRequest):  # it needs capacity, not the log
+            if isinstance(call.asked.request, ReadyRequest):  # needs only capacity, not the log
                 effects += self._try(call, now, final=True)
             else:
                 effects.append(busy(call, "this peer is still reading the network's log"))
@@ -403,7 +406,7 @@ class Tenancy:
     # Helpers
 
     def _set_tenant(self, net: NetworkRecord, tenant: Offer | None) -> None:
-        """Changes what is hosted of a network, and its reservation; the capacity is checked."""
+        """Updates a network's allocation and reservation; capacity was checked before."""
         net.tenant = tenant
         if tenant is None:
             self.memory.release(Use.HOSTED, net.position.network_id)
@@ -425,7 +428,7 @@ class Tenancy:
         return [*ended, *self._forget()]
 
     def _end(self, net: NetworkRecord, vnodes: tuple[str, ...] = ()) -> list[m.Effect]:
-        """Ends hosting of VNodes and standbys of a network; of all if none are named."""
+        """Stops hosting the named VNodes of a network, or all if none are named."""
         tenant = net.tenant
         if tenant is None:
             return []
@@ -456,15 +459,15 @@ class Tenancy:
         return effects
 
     def _forget(self) -> list[m.Effect]:
-        """Forgets networks over KNOWN_MAX and HEARD_MAX, least recently used first."""
+        """Evicts records beyond KNOWN_MAX and UNHOSTED_MAX, least recently used first."""
         idle = [
             network_id
             for network_id, net in self._networks.items()
             if net.tenant is None and not net.log.is_read
         ]
         kept = [network_id for network_id in idle if self._networks[network_id].kept]
-        heard = [network_id for network_id in idle if not self._networks[network_id].kept]
+        unhosted = [network_id for network_id in idle if not self._networks[network_id].kept]
         over = kept[: max(0, len(kept) - KNOWN_MAX)]
-        for network_id in (*over, *heard[: max(0, len(heard) - HEARD_MAX)]):
+        for network_id in (*over, *unhosted[: max(0, len(unhosted) - UNHOSTED_MAX)]):
             del self._networks[network_id]
         return [m.Persist(network_id, None) for network_id in over]

@@ -15,7 +15,7 @@ from p2pnet.vnode.hosting.admission import Offer
 
 @dataclass(frozen=True, slots=True)
 class ClaimPresented:
-    """The claim by which a caller says that it orchestrates a network, hosted here or not."""
+    """A caller presents a claim to prove that it orchestrates a network, hosted here or not."""
 
     network_id: str
     claim: common_pb2.Signed
@@ -29,9 +29,9 @@ Request = (
 
 @dataclass(frozen=True, slots=True)
 class Asked:
-    """An authenticated caller asks something of this host; a `Reply` has the same number `ask`.
+    """An authenticated caller's request; its `Reply` has the same `ask` number.
 
-    `wall_ms` is the wall clock.
+    `wall_ms` is the wall-clock time.
     """
 
     ask: int
@@ -42,10 +42,10 @@ class Asked:
 
 @dataclass(frozen=True, slots=True)
 class LogRead:
-    """The decided entries that a `ReadLog` asked for; may be empty.
+    """The decided entries that a `ReadLog` requested; may be empty.
 
-    A long log arrives in parts, since checking each entry's signature takes time; `more`: another
-    part follows.
+    A long log arrives in chunks, since verifying signatures takes time; `more` means that another
+    chunk follows.
     """
 
     network_id: str
@@ -63,36 +63,36 @@ class LogReadFailed:
 
 @dataclass(frozen=True, slots=True)
 class NotPersisted:
-    """A `Persist` or `Begin` failed: the VNodes are dropped."""
+    """A `Persist` or `Begin` failed, so the network's VNodes are dropped."""
 
     network_id: str
 
 
 @dataclass(frozen=True, slots=True)
 class Draining:
-    """Whether this host is about to leave, or has paused: then it accepts no new VNodes."""
+    """Sets whether this host is leaving or paused, and so accepts no new VNodes."""
 
     is_so: bool
 
 
 @dataclass(frozen=True, slots=True)
 class DropAll:
-    """This host drops all VNodes now, whether they have another host or not."""
+    """Drop all VNodes now, even those that have no other host."""
 
 
 Event = Asked | LogRead | LogReadFailed | NotPersisted | Draining | DropAll | Tick
 
 
-# Effects, to be carried out in order
+# Effects, to be performed in order
 
 
 @dataclass(frozen=True, slots=True)
 class ReadLog:
-    """Read a network's log from a slot on; the result is a `LogRead` or `LogReadFailed`.
+    """Read a network's log from a slot. Result: `LogRead` or `LogReadFailed`.
 
-    There is one read per network at a time. `keepers` are those of that slot; empty for a log that
-    is not on peers. `claim` may be so new that keepers do not know yet that it is decided: then
-    wait for it briefly.
+    There is one read per network at a time. `log_replicas` are those of that slot; empty for a log
+    in a store. `claim` may be so new that the replicas have not learned that it is decided; the
+    read then waits for it briefly.
     """
 
     network_id: str
@@ -103,13 +103,13 @@ class ReadLog:
 
     @property
     def at_least(self) -> int:
-        """The slot of that claim, or 0."""
+        """The slot of `claim`, or 0."""
         return 0 if self.claim is None else int(parse_entry(self.claim).slot)
 
 
 @dataclass(frozen=True, slots=True)
 class Persist:
-    """Replace the network's record on disk with `data`, and sync it; None: delete it."""
+    """Replace and fsync the network's record on disk; None deletes it."""
 
     network_id: str
     data: bytes | None
@@ -117,7 +117,7 @@ class Persist:
 
 @dataclass(frozen=True, slots=True)
 class Begin:
-    """Run the offer's VNodes by the request, replacing earlier ones of the same network."""
+    """Start the offer's VNodes, replacing earlier ones of the same network."""
 
     offer: Offer
     request: pnode_pb2.AllocateRequest

@@ -37,15 +37,14 @@ class Logs:
         self._frozen: dict[str, States] = {}  # by network id
 
     def frozen_states(self, network_id: str) -> States:
-        """The states that a known network never changes, once its log has been read."""
+        """A known network's immutable states, once its log has been read."""
         return self._frozen.get(network_id, {})
 
     async def read(self, wanted: m.ReadLog) -> Sequence[common_pb2.Signed]:
-        """Reads a log from a slot on.
+        """Reads a log from a slot.
 
         Raises:
-            UnreachableError: it cannot be read, or not in time; then the next read continues from
-                there.
+            UnreachableError: the read failed or timed out; the next one resumes where it stopped.
             ForgedError, MalformedError, UsageError: see `open_log` and `Log.read`.
         """
         log = self._cache.open(wanted.network_id, wanted.manifest, wanted.log_replicas)
@@ -71,7 +70,7 @@ async def _read(log: Log, wanted: m.ReadLog) -> Sequence[common_pb2.Signed]:
     last = parse_entry(entries[-1]).slot if entries else wanted.from_slot - 1
     if wanted.claim is None or last >= wanted.at_least:
         return entries
-    # The proposer tells us and the keepers at the same time, so they may learn it a little later.
+    # The proposer notifies us and the log replicas concurrently, so they may learn it later.
     try:
         history = await log.confirm(wanted.claim)
     except P2PNetError as error:
@@ -81,23 +80,23 @@ async def _read(log: Log, wanted: m.ReadLog) -> Sequence[common_pb2.Signed]:
 
 
 ASKS_MAX = 1024  # calls waiting for an answer
-PART_ENTRIES = 16  # of a log; checking a signature takes a millisecond on a busy machine
+PART_ENTRIES = 16  # per chunk; verifying a signature takes a millisecond on a busy machine
 
 
 class TenancyFiles:
-    """What a host has to remember of networks: one file each, under a directory."""
+    """Stores a host's log positions in a directory, one file per network."""
 
     def __init__(self, directory: Path) -> None:
         self._directory = directory
 
     def read_all(self) -> dict[str, bytes]:
-        """All that is stored, by network id; what cannot be read is left out."""
+        """All stored records by network id; unreadable files are skipped with a warning."""
         records: dict[str, bytes] = {}
         for path in finished_files(self._directory):
             try:
                 records[path.name] = read_whole(path, RECORD_BYTES_MAX) or b""
             except ResourceError as error:
-                logger.warning("it is not used: %s", error)
+                logger.warning("ignoring a stored log position: %s", error)
         return records
 
     def write(self, effect: m.Persist) -> None:
@@ -113,9 +112,9 @@ class TenancyFiles:
 
 
 class TenancyShell:
-    """Drives a `Tenancy`. Lives on the gRPC thread.
+    """Drives a `Tenancy`. Runs on the gRPC thread.
 
-    Decisions of the core count at once; effects are carried out one by one, in order.
+    The core's decisions apply immediately; its effects are performed one by one, in order.
 
     Args:
         carry_out: starts or stops VNodes, without waiting for them.
@@ -134,7 +133,7 @@ class TenancyShell:
         self.core = Tenancy.load(limits, files.read_all())
         self._logs = Logs(swarm)
         self.frozen_states = self._logs.frozen_states
-        self._decided: list[m.Effect] = []  # by the current event
+        self._decided: list[m.Effect] = []  # effects of the current event
         self._batches: asyncio.Queue[Sequence[m.Effect]] = asyncio.Queue()
         self._driver = Driver[m.Event, m.Effect, RefusedError | None](
             self.core, self._decided.append, swarm.now, handled=self._queue_decided
@@ -148,7 +147,7 @@ class TenancyShell:
         await self._tasks.close()
 
     async def ask(self, request: m.Request, caller: str) -> None:
-        """Passes a call to the core and waits for its answer; raises RefusedError if it is no."""
+        """Passes a call to the core and waits for its reply; a refusal raises RefusedError."""
         if self._driver.asking >= ASKS_MAX:
             raise RefusedError("this peer has too many pending calls: try again later", code=BUSY)
         asked = partial(m.Asked, caller=caller, request=request, wall_ms=wall_ms())
@@ -160,7 +159,7 @@ class TenancyShell:
         self._driver.feed(event)
 
     def _queue_decided(self) -> None:
-        """Queues the effects of an event: no answer may leave before its record is on disk."""
+        """Queues an event's effects, so that no reply is sent before its record is on disk."""
         if self._decided:
             self._batches.put_nowait(tuple(self._decided))
             self._decided.clear()
@@ -175,7 +174,7 @@ class TenancyShell:
                 try:
                     await self._perform(effect, lost)
                 except Exception as error:
-                    logger.exception("this host could not carry out a decision")
+                    logger.exception("internal error while hosting VNodes")
                     if isinstance(effect, m.Begin):
                         lost[effect.offer.network_id] = f"this peer failed: {error}"[:200]
             for network_id in lost:
@@ -186,8 +185,8 @@ class TenancyShell:
             try:
                 await asyncio.to_thread(self._files.write, effect)
             except ResourceError as error:
-                logger.error("cannot save what is known of a network's log: %s", error)
-                why = f"this peer cannot save what it knows of the network's log: {error}"
+                logger.error("cannot save a network's log position: %s", error)
+                why = f"this peer cannot save its position in the network's log: {error}"
                 lost[effect.network_id] = why
         elif isinstance(effect, m.ReadLog):
             self._tasks.spawn(self._read_log(effect))

@@ -102,7 +102,7 @@ def test_steps_continue_on_full_disks_and_commit_later(alone: Swarm) -> None:
     )
     assert status.step == 2 * SNAPSHOT_EVERY + 1
     assert status.committed_step == 0
-    assert "would be lost with a host" in status.detail
+    assert "are not committed" in status.detail
     assert "No space left on device" in status.detail
     for node in nodes:
         make_room(node)

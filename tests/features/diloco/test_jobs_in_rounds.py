@@ -141,7 +141,7 @@ async def test_it_waits_for_peers_and_says_so(tmp_path: Path) -> None:
         network = await begun(swarm)
         await asyncio.sleep(5)
         status = await network.status()
-        assert status.detail == "no peer trains it yet: this peer has paused"
+        assert status.detail == "no peer is training it yet: this peer has paused"
         for node in swarm.nodes.values():
             node.host.compute.paused = False
         await done(swarm, network)

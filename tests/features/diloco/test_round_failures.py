@@ -65,7 +65,7 @@ async def test_rounds_say_why_no_peer_trains(tmp_path: Path) -> None:
         said: list[str] = []
         run = asyncio.ensure_future(network.train(data(), batch_size=BATCH, on_notice=said.append))
         await asyncio.sleep(4 * REPORT_AFTER_S)
-        why = "no peer trains it yet: this peer has paused"
+        why = "no peer is training it yet: this peer has paused"
         assert said == [f"waiting for the training of small: {why}"]
         for node in swarm.nodes.values():
             node.host.compute.paused = False

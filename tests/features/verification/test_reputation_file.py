@@ -79,4 +79,4 @@ async def test_a_damaged_file_is_said_and_ignored(
     file.write_bytes(file.read_bytes()[:-1] + b"?")
     with caplog.at_level(logging.WARNING):
         assert PersistentReputation(file).rate(GOOD) == 1.0
-    assert "all hosts are checked anew: it is damaged" in caplog.text
+    assert "all hosts are verified as if new: it is damaged" in caplog.text

@@ -122,12 +122,12 @@ async def test_who_wants_all_checked_needs_two_hosts(tmp_path: Path) -> None:
     async with MemorySwarm(tmp_path, "a") as swarm:
         session = MemorySession(swarm)
         with pytest.raises(
-            P2PNetError, match="needs two copies on machines that can check each other"
+            P2PNetError, match="needs two replicas on machines that can verify each other"
         ):
             await submit(session, swarm["a"].peer_id, check="all")
         network = await submit(session, swarm["a"].peer_id, check="auto")
         assert (await train(session, network, STEPS)).digest == plain(STEPS)[0]
-        assert "no other host can check" in (await session.status(network)).detail
+        assert "no second host can verify" in (await session.status(network)).detail
 
 
 async def test_machines_whose_copies_would_differ_are_not_together(tmp_path: Path) -> None:

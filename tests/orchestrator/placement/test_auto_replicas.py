@@ -13,7 +13,12 @@ from p2pnet.graph.draft import AUTO, Draft, Settings, TensorSpec
 from p2pnet.orchestrator.controller_events import MakePlan, Planned, Purpose
 from p2pnet.orchestrator.placement.cost_model import HostView
 from p2pnet.orchestrator.placement.planner import PlacementPlanner
-from p2pnet.orchestrator.placement.replicas import ReplicatedStep, complete, fastest, rows
+from p2pnet.orchestrator.placement.replicas import (
+    ReplicatedStep,
+    fastest_replication,
+    full_replicas,
+    place_replicas,
+)
 
 HOME, LAN = (2_400_000, 12_000_000), (110_000_000, 110_000_000)
 
@@ -46,7 +51,7 @@ def hosts(line: tuple[int, int], count: int = 2, apart_s: float = 0.05) -> list[
 
 
 def chosen(graph: CompiledGraph, there: list[HostView]) -> ReplicatedStep:
-    return fastest(graph, there, current={})
+    return fastest_replication(graph, there, current={})
 
 
 @pytest.mark.parametrize(
@@ -70,7 +75,7 @@ def test_copies_are_where_the_lines_carry_their_gradients(
 def test_a_copy_is_where_it_exchanges_gradients_soon_not_where_the_fastest_host_is() -> None:
     near, home = hosts(LAN, apart_s=0.0), replace(hosts(HOME, 3)[2], gflops=5.0)
     there = [replace(near[0], gflops=5.2), near[1], home]
-    assert {*rows(wide(), there, current={}, count=2).values()} == {("p0", "p1")}
+    assert {*place_replicas(wide(), there, current={}, count=2).values()} == {("p0", "p1")}
 
 
 def planned(
@@ -82,7 +87,7 @@ def planned(
 
 def copies_in(found: Planned) -> int:
     assert found.copies is not None
-    return complete(found.copies)
+    return full_replicas(found.copies)
 
 
 def test_a_copy_that_makes_steps_longer_is_given_up_and_not_tried_again_soon() -> None:

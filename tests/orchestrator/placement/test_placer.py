@@ -202,8 +202,8 @@ def test_a_swarm_that_is_too_small_is_told_by_how_much() -> None:
     assert str(error.value) == (
         "the swarm is too small: VNode fc1 needs 580.3 KiB and the most that a peer has free is "
         "400.0 KiB; the network needs 2.3 MiB in all, 1.1 MiB more than the 1.2 MiB that 3 "
-        "peers have free: 3 more peers with 580.3 KiB free would do, or larger --memory where "
-        "peers join"
+        "peers have free: 3 more peers with 580.3 KiB free would do, or a larger --memory on "
+        "existing peers"
     )
     total = sum(DIGITS.memory_bytes(vnode) for vnode in DIGITS.vnodes())
     assert error.value.memory_missing_bytes == total - 3 * (400 << 10)
@@ -396,7 +396,7 @@ def test_more_hosts_than_can_take_a_part_are_refused_at_first_and_later_no_more(
     with pytest.raises(UsageError) as raised:
         planning.plan(MakePlan(Purpose.PLACE, {}, ()), hosts, 0.0)
     assert str(raised.value) == (
-        "it is to begin on 4 hosts at least, and only 3 can take a part of it now: add peers, or "
+        "it must start on at least 4 hosts, but only 3 can take VNodes now: add peers, or "
         "ask for fewer"
     )
     lost = MakePlan(Purpose.PLACE, dict.fromkeys(DIGITS.vnodes(), ("gone",)), ())
@@ -676,7 +676,7 @@ def test_what_another_network_computes_goes_where_there_is_a_gateway(far_apart: 
         hosts = [replace(h, coordinate=at(0.1 * n)) for n, h in enumerate(hosts)]
     placed = place(graph, hosts, batch_size=BATCH_MAX)
     assert {placed[f"far{n}"] for n in range(3)} <= {"b", "e"}
-    assert ("far0", "a", "has no gateway to hivemind beside it") in [*rejected(graph, hosts)]
+    assert ("far0", "a", "has no gateway to hivemind") in [*rejected(graph, hosts)]
     again = place(graph, hosts[::-1], batch_size=BATCH_MAX)
     assert again == placed
 
@@ -718,7 +718,7 @@ def test_where_no_gateway_is_it_says_what_to_start() -> None:
         place(mixed(), reaching(), batch_size=BATCH_MAX)
     assert str(raised.value) == (
         "far0 needs a peer with a gateway to hivemind beside it (run `p2pnet gateway hivemind` "
-        "there), and no peer that can be used now has one"
+        "there), and no usable peer has one"
     )
     assert raised.value.peers_missing == 1
 

@@ -49,7 +49,7 @@ def test_others_will_do_if_their_copies_stay_equal() -> None:
 
 def test_machines_whose_copies_would_differ_never_check_each_other() -> None:
     assert len(used(plan("auto", ONE, OLD))) == 1
-    with pytest.raises(UsageError, match="can check each other"):
+    with pytest.raises(UsageError, match="can verify each other"):
         plan("all", ONE, OLD)
 
 
@@ -61,7 +61,7 @@ def test_machines_that_round_alike_take_over_once_they_come() -> None:
     assert planning.plan(ask, (ONE, TWO), 0.0).copies is None
     better = planning.plan(ask, (ONE, TWO, THREE), 0.0)
     assert used(better) == {"two", "three"}
-    assert "round alike" in better.reason
+    assert "identical rounding" in better.reason
 
 
 def test_the_orchestrator_computes_a_copy_while_there_is_a_dispute() -> None:

@@ -33,7 +33,7 @@ async def test_steps_go_on_while_every_disk_is_full(tmp_path: Path) -> None:
         await swarm.until(lambda: swarm.emitted("uncommitted"))
         status = await session.status(network)
         assert (status.state, status.committed_step) == ("uncommitted", 0)
-        assert "steps after 0 would be lost with a host" in status.detail
+        assert "steps after 0 are not committed" in status.detail
         assert "no space for a state" in status.detail
         assert status.epoch == 1, "nothing was placed anew for it"
         set_room(swarm, "abc", 1 << 30)

@@ -496,7 +496,7 @@ async def test_a_host_that_cannot_begin_says_so_and_goes_on(
             reply = await allocate(swarm, "a", GRAPH)
             assert reply.refusal.code == code("FAILED")
             assert "by zero" in reply.refusal.detail
-        assert "could not carry out a decision" in caplog.text
+        assert "internal error while hosting" in caplog.text
         assert swarm["a"].host.usage == Usage(0, 0)
         beat = pnode_pb2.HeartbeatRequest(network_id=NETWORK, epoch=1, lease_s=10)
         said = await swarm.ask("a", beat, by=BOSS)

@@ -324,7 +324,7 @@ async def test_a_save_ends_with_its_epoch(
             await place(swarm, GRAPH, HERE, by="b", term=2)
         for reply in await asyncio.gather(*saving):
             assert reply.refusal.code == common_pb2.REFUSAL_CODE_STALE_EPOCH
-            assert "claim 1 of small has ended" in reply.refusal.detail
+            assert "term 1 of small has ended" in reply.refusal.detail
         assert swarm.loop.time() < began + 1
 
 

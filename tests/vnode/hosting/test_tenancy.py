@@ -21,12 +21,12 @@ from p2pnet.vnode.hosting import claims as standing
 from p2pnet.vnode.hosting.admission import Limits
 from p2pnet.vnode.hosting.claims import WAITING_MAX, unseal_position
 from p2pnet.vnode.hosting.tenancy import (
-    HEARD_MAX,
     LOOK_AGAIN_S,
     ORPHANED_S,
     QUIET_S,
     READS_MAX,
     READY_WAITS_S,
+    UNHOSTED_MAX,
     WAITS_S,
     Tenancy,
 )
@@ -553,13 +553,13 @@ def test_who_asks_is_not_kept_waiting_for_a_long_log_and_the_read_goes_on() -> N
 
 
 def test_what_was_heard_of_networks_that_never_lived_here_is_bounded() -> None:
-    logs = [Log(small_graph(seed=seed)) for seed in range(HEARD_MAX + 1)]
+    logs = [Log(small_graph(seed=seed)) for seed in range(UNHOSTED_MAX + 1)]
     rig = Rig(*logs)
     for log in logs:
         log.claim("boss", HERE)
         assert rig.code(rig.allocate(log, renumbered(log.entries[0], 2))) == "UNKNOWN_EPOCH"
     known = [rig.core.position(log.network_id) is not None for log in logs]
-    assert known == [False] + [True] * HEARD_MAX
+    assert known == [False] + [True] * UNHOSTED_MAX
     assert not rig.disk
 
 

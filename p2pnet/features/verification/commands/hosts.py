@@ -1,4 +1,4 @@
-"""`p2pnet quarantine` and `credits`: what a network's log says of its hosts."""
+"""`p2pnet quarantine`: hosts that verification has found faulty."""
 
 from __future__ import annotations
 
@@ -9,14 +9,14 @@ from p2pnet.cli.options import CommandGroup, CommonOptions, client_options
 
 @click.group(cls=CommandGroup)
 def quarantine() -> None:
-    """Show hosts that have lied, and get no VNodes of a network for a while (docs/trust.md)."""
+    """Show hosts that are barred from a network for wrong results (docs/trust.md)."""
 
 
 @quarantine.command("list")
 @click.argument("name", required=False)
 @client_options
 def list_(name: str | None, common: CommonOptions) -> None:
-    """List hosts that have lied, of one network or of all.
+    """List quarantined hosts, of one network or of all.
 
     JSON: a list of {"network", "peer_id", "step", "until_step", "times"}.
     """
@@ -26,8 +26,8 @@ def list_(name: str | None, common: CommonOptions) -> None:
             network = client.network(of)
             rows += [{"network": network.name, **row} for row in network.quarantined()]
     lines = (
-        f"{row['peer_id']}  {row['network']}: lied about step {row['step']}, "
-        f"gets nothing before step {row['until_step']}"
+        f"{row['peer_id']}  {row['network']}: wrong result at step {row['step']}, "
+        f"quarantined until step {row['until_step']}"
         for row in rows
     )
     common.print(rows, lines, "No host is in quarantine.")
@@ -38,7 +38,7 @@ def list_(name: str | None, common: CommonOptions) -> None:
 @click.argument("peer_id")
 @client_options
 def show(name: str, peer_id: str, common: CommonOptions) -> None:
-    """Show what a host has stated, and who contradicts it.
+    """Show a host's wrong results, and which hosts contradict them.
 
     JSON: a list of {"step", "witnesses", "differs"}.
     """
@@ -46,7 +46,7 @@ def show(name: str, peer_id: str, common: CommonOptions) -> None:
         rows = client.network(name).lies(peer_id)
     lines: list[str] = []
     for row in rows:
-        what = ", ".join(row["differs"][:8]) or "its state afterwards"
+        what = ", ".join(row["differs"][:8]) or "its state after the step"
         lines += [f"Step {row['step']}: {what}"]
         lines += [f"    contradicted by {witness}" for witness in row["witnesses"]]
     common.print(rows, lines)
@@ -57,10 +57,10 @@ def show(name: str, peer_id: str, common: CommonOptions) -> None:
 @click.argument("peer_id")
 @client_options
 def lift(name: str, peer_id: str, common: CommonOptions) -> None:
-    """Let a host get VNodes again, if you submitted the network.
+    """End a host's quarantine; only the network's owner can do this.
 
     JSON: {"peer_id"}.
     """
     with common.connect() as client:
         client.network(name).pardon(peer_id)
-    common.print({"peer_id": peer_id}, f"{peer_id} may get VNodes of {name} again.")
+    common.print({"peer_id": peer_id}, f"{peer_id} may host VNodes of {name} again.")

@@ -1,4 +1,4 @@
-"""`p2pnet trust`: registers hosts, which networks that name their authority check less."""
+"""`p2pnet trust`: registers hosts with an authority, so that they are verified less often."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ key_option = click.option(
 
 @click.group(cls=CommandGroup)
 def trust() -> None:
-    """Register hosts that you know, so that networks check them less (docs/trust.md)."""
+    """Register hosts that you know, so that they are verified less often (docs/trust.md)."""
 
 
 @trust.command()
@@ -47,12 +47,12 @@ def keygen(file: Path | None, data_dir: Path, as_json: bool) -> None:
 
 @trust.command()
 @click.argument("peer_id")
-@click.option("--days", type=Integer(1, 3650), default=365, show_default=True, help="How long.")
+@click.option("--days", type=Integer(1, 3650), default=365, show_default=True, help="Validity.")
 @key_option
 @data_dir_option
 @json_option
 def issue(peer_id: str, days: int, file: Path | None, data_dir: Path, as_json: bool) -> None:
-    """Print a credential for a host, for its `join --credential FILE`. Works offline.
+    """Print a credential for a host to pass to `join --credential FILE`. Works offline.
 
     JSON: {"peer_id", "authority", "credential"}.
     """
@@ -64,7 +64,7 @@ def issue(peer_id: str, days: int, file: Path | None, data_dir: Path, as_json: b
     try:
         signed = credentials.issue(authority, peer_id, wall_ms(), days * _DAY_MS)
     except RemoteError:
-        raise UsageError(f"{peer_id[:80]!r} is not a peer id, as `p2pnet join` prints it") from None
+        raise UsageError(f"{peer_id[:80]!r} is not a peer id; `p2pnet join` prints one") from None
     text = base64.b64encode(signed.SerializeToString(deterministic=True)).decode()
     row = {"peer_id": peer_id, "authority": authority.peer_id, "credential": text}
     print_result(row, as_json, text)
@@ -75,7 +75,7 @@ def issue(peer_id: str, days: int, file: Path | None, data_dir: Path, as_json: b
 @key_option
 @client_options
 def revoke(peer_id: str, file: Path | None, common: CommonOptions) -> None:
-    """Take a host's credentials back; orchestrators and closed swarms know within seconds.
+    """Revoke a host's credentials; orchestrators and closed swarms notice within seconds.
 
     JSON: {"peer_id", "authority"}.
     """
