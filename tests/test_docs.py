@@ -22,7 +22,6 @@ from manual import (
 from p2pnet.cli import cli
 from p2pnet.cli.node.config_file import read_config
 from p2pnet.cli.node.join import join
-from p2pnet.features.sim.scenarios import SCENARIOS
 from p2pnet.graph.spec import load_spec
 
 # What the excerpts of specs leave out.
@@ -117,16 +116,6 @@ def test_every_command_exists_with_its_flags(page: Path) -> None:
                 assert unknown(command.words) == [], command
             case ("make", target, *_):
                 assert target in targets
-
-
-def test_every_scenario_has_these_options() -> None:
-    shown = [it for page in PAGES for it in commands(page) if it.words[:2] == ("p2pnet", "sim")]
-    assert shown
-    for command in shown:
-        given = dict(zip(command.words, command.words[1:], strict=False))
-        if "--scenario" in given:
-            options = SCENARIOS[given["--scenario"]].options
-            assert given.get("--option", "=").partition("=")[0] in ("", *options), command
 
 
 @pytest.mark.parametrize(

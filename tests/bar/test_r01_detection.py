@@ -1,10 +1,9 @@
-"""R1: whoever dies is missed by everybody, soon.
+"""R1: every member detects every failure quickly.
 
-Short form: 32 nodes with 1 % loss, of which 4 die at once, two that vanish and two that
-are killed. As written: 32, 1,000 and 10,000 nodes (the last two take minutes and hours), and
-32 real processes (3.5 GB), of which two are killed and two stopped (rig P). The mutant
-never suspects whoever is silent. Both again where 70 % are at home, behind routers; there the
-mutant counts relayed members to the IP group in which each node happens to see them.
+Short form: 32 nodes with 1 % loss; two vanish and two are killed at once. Full form: 32, 1,000 and
+10,000 nodes (minutes and hours), and 32 real processes (3.5 GB), of which two are killed and two
+stopped. The mutant never suspects a silent member. Both run again with 70 % of the nodes behind
+NAT, where the mutant assigns a relayed member to whichever IP group each node observes.
 """
 
 from __future__ import annotations
@@ -44,7 +43,7 @@ def judge(report: Report) -> list[str]:
 
 
 def failed(node: Node) -> set[str]:
-    """Whom `p2pnet members` shows as failed."""
+    """The members that `p2pnet members` shows as failed."""
     return {row["peer_id"] for row in node.client.members() if row["state"] == "failed"}
 
 
@@ -86,7 +85,7 @@ def test_r01_mutant(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 @pytest.mark.more
-def test_r01_at_home(scale: Scale, figure: Callable[[str], None]) -> None:
+def test_r01_behind_nat(scale: Scale, figure: Callable[[str], None]) -> None:
     for nodes in LIMITS if scale.as_written else (32,):
         report = SCENARIO.play(nodes, SEED, AT_HOME)
         figure(report.text())

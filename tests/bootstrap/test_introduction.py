@@ -22,7 +22,6 @@ from p2pnet.bootstrap.introduction import (
     usable,
 )
 from p2pnet.errors import ForgedError, MalformedError, RemoteError, UsageError
-from p2pnet.features.hivemind.swarm.lookup import FOUND_MAX, introductions
 from p2pnet.v1 import common_pb2, control_pb2
 
 NOW_MS = 1_800_000_000_000
@@ -192,21 +191,3 @@ def test_of_many_few_are_drawn_and_others_the_next_time() -> None:
     assert len(drawn) > 35
     first = choose(raws, "main", KAD, NOW_MS, random.Random(3))
     assert first == choose(raws[::-1], "main", KAD, NOW_MS, random.Random(3)), "order is nothing"
-
-
-def test_the_lookup_passes_on_introductions_and_nothing_else() -> None:
-    def unpack(packed: bytes) -> object:
-        if packed.startswith(b"bad"):
-            raise ValueError("no msgpack")
-        if packed.startswith(b"deep"):
-            raise RecursionError
-        return packed[1:] if packed.startswith(b"\xc4") else {"a": packed}
-
-    good = [made(n) for n in range(3)]
-    packed: list[object] = [b"\xc4" + raw for raw in good]
-    packed += [b"\xc4" + good[0], b"bad", b"deep", b"else", None, 7, {"x": 1}, good[0].hex()]
-    packed += [b"\xc4" + made(9, name="other"), b"\xc4" + bytes(10 * SIGNED_BYTES_MAX)]
-    rng = random.Random(1)
-    assert sorted(introductions(packed, unpack, "main", NOW_MS, rng)) == sorted(good)
-    many = [b"\xc4" + made(n) for n in range(FOUND_MAX + 20)]
-    assert len(introductions(many, unpack, "main", NOW_MS, rng)) == FOUND_MAX

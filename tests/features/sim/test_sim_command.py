@@ -10,6 +10,7 @@ from pathlib import Path
 
 import pytest
 from click.testing import CliRunner, Result
+from manual import PAGES, commands
 
 from p2pnet.features.sim.commands import sim
 from p2pnet.features.sim.scenario import Report, Scenario, quantile
@@ -31,6 +32,12 @@ def coin(monkeypatch: pytest.MonkeyPatch) -> None:
 
 def _sim(*arguments: str) -> Result:
     return CliRunner().invoke(sim, ["--scenario", "coin", *arguments])
+
+
+@pytest.mark.parametrize("name", ["all-reduce", "exchange"])
+def test_a_scenario_is_reported_under_the_name_or_alias_given(name: str) -> None:
+    result = _sim("--scenario", name, "--nodes", "2", "--option", "mbytes=1", "--json")
+    assert json.loads(result.stdout)["scenario"] == name
 
 
 def test_text_report() -> None:
@@ -119,3 +126,18 @@ def test_plot_without_matplotlib_is_a_clear_error(monkeypatch: pytest.MonkeyPatc
 @pytest.mark.parametrize(("q", "value"), [(0.0, 1.0), (0.5, 2.0), (0.51, 3.0), (0.99, 4.0)])
 def test_quantile_is_an_observed_value(q: float, value: float) -> None:
     assert quantile([4.0, 1.0, 3.0, 2.0], q) == value
+
+
+def test_scenarios_and_options_in_the_docs_exist() -> None:
+    shown = [
+        command
+        for page in PAGES
+        for command in commands(page)
+        if command.words[:2] == ("p2pnet", "sim")
+    ]
+    assert shown
+    for command in shown:
+        given = dict(zip(command.words, command.words[1:], strict=False))
+        if "--scenario" in given:
+            options = SCENARIOS[given["--scenario"]].options
+            assert given.get("--option", "=").partition("=")[0] in ("", *options), command
