@@ -52,8 +52,8 @@ class Home:
         try:
             lock_file(lock, self.path)
         except BlockingIOError:
-            said = (self.path / "lock").read_bytes()[:32].decode(errors="replace")
-            holder = said.strip() or "unknown"
+            pid = (self.path / "lock").read_bytes()[:32].decode(errors="replace")
+            holder = pid.strip() or "unknown"
             raise ResourceError(
                 f"another gateway is running in {self._data_dir} (process {holder}): stop it "
                 "first, or choose another node's data dir with --data-dir"
@@ -64,14 +64,12 @@ class Home:
             os.pwrite(lock, f"{os.getpid()}\n".encode(), 0)
         except OSError as error:
             raise ResourceError(f"cannot write to {self.path}: {error.strerror}") from error
-        for left in self._run_dirs():
-            shutil.rmtree(left, ignore_errors=True)
+        self._remove_run_dirs()
 
     def close(self) -> None:
         """Removes the sockets and releases the lock."""
         if self._lock is not None:
-            for left in self._run_dirs():
-                shutil.rmtree(left, ignore_errors=True)
+            self._remove_run_dirs()
             os.ftruncate(self._lock, 0)
             os.close(self._lock)
             self._lock = None
@@ -113,10 +111,11 @@ class Home:
         name = hashlib.sha256(os.fsencode(self.path)).hexdigest()[:16]
         return Path(tempfile.gettempdir()), f"p2pnet-gateway-{os.getuid()}-{name}-"
 
-    def _run_dirs(self) -> list[Path]:
+    def _remove_run_dirs(self) -> None:
         folder, prefix = self._run_place()
-        found = sorted(folder.glob(f"{prefix}*"))
-        return [path for path in found if path.is_dir() and path.lstat().st_uid == os.getuid()]
+        for path in folder.glob(f"{prefix}*"):
+            if path.is_dir() and path.lstat().st_uid == os.getuid():
+                shutil.rmtree(path, ignore_errors=True)
 
 
 def _with_free_port(match: re.Match[str]) -> str:

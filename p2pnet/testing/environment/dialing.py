@@ -8,8 +8,10 @@ idle ones.
 from __future__ import annotations
 
 from collections.abc import Sequence
+from functools import partial
 
 from p2pnet.testing.environment.machine import BaseMachine, Phase, Request
+from p2pnet.testing.environment.scheduler import Action
 from p2pnet.testing.environment.wire import Wire
 
 # The same limits as in `net.libp2p.open_network`.
@@ -51,15 +53,15 @@ class Connector:
 
     def dial(self, request: Request, addrs: Sequence[str]) -> None:
         """Sends a request over a new connection, or fails it."""
-        requester, peer_id = request.requester, request.peer_id
+        requester, peer_id, now = request.requester, request.peer_id, self._scheduler.now
         pending = self._dials.get((requester.number, peer_id))
         if pending is not None and pending.boots == requester.boots:
             pending.waiting.append(request)
             if new := tuple(addr for addr in addrs if addr not in pending.addrs):
                 pending.addrs += new
                 self._next_addr(pending, len(pending.addrs) - len(new))
-            if self._scheduler.now >= pending.syn_sent_at + _SYN_RETRY_S:
-                pending.syn_sent_at = self._scheduler.now
+            if now >= pending.syn_sent_at + _SYN_RETRY_S:
+                pending.syn_sent_at = now
                 for turn in range(pending.turn + 1):
                     self._send_syn(pending, turn, _SYN_RETRY_S)
             return
@@ -68,14 +70,12 @@ class Connector:
         if not candidates or peer_id == requester.peer_id or not self._make_room(requester):
             self._wire.soon(request, None)
             return
-        dial = self._dials[requester.number, peer_id] = _Dial(
-            request, candidates, self._scheduler.now
-        )
+        dial = self._dials[requester.number, peer_id] = _Dial(request, candidates, now)
         if request.protocol in self._wire.repeated:
-            dial.until = max(dial.until, self._scheduler.now + _CHANNEL_S)
+            dial.until = max(dial.until, now + _CHANNEL_S)
         # Slightly earlier than the request's timeout, so that the dial ends first.
-        lasts_s = (dial.until - self._scheduler.now) * 0.999
-        self._scheduler.after(lasts_s, requester.dispatch, dial.boots, self._failed, dial)
+        lasts_s = (dial.until - now) * 0.999
+        self._at_dialer(dial, lasts_s, self._failed)
         self._next_addr(dial, 0)
 
     def _make_room(self, machine: BaseMachine) -> bool:
@@ -92,9 +92,13 @@ class Connector:
             return
         dial.turn = turn
         if turn + 1 < len(dial.addrs):
-            next_addr = (dial.boots, self._next_addr, dial, turn + 1)
-            self._scheduler.after(dial.share_s, dial.requester.dispatch, *next_addr)
+            self._at_dialer(dial, dial.share_s, self._next_addr, turn + 1)
         self._send_syn(dial, turn, _SYN_RETRY_S)
+
+    def _at_dialer(self, dial: _Dial, delay_s: float, action: Action, *arguments: object) -> None:
+        """Schedules `action(dial, *arguments)` in the process that dials."""
+        call = partial(action, dial, *arguments)
+        self._scheduler.after(delay_s, dial.requester.dispatch, dial.boots, call)
 
     def _refused(self, dial: _Dial, turn: int) -> None:
         dial.refused[turn] = None
@@ -119,9 +123,9 @@ class Connector:
             scheduler.after(out_s, self._syn_arrived, dial, turn, target, back_s)
 
     def _syn_arrived(self, dial: _Dial, turn: int, target: BaseMachine, back_s: float) -> None:
-        scheduler, requester = self._scheduler, dial.requester
+        requester = dial.requester
         if target.phase is Phase.DOWN:
-            scheduler.after(back_s, requester.dispatch, dial.boots, self._refused, dial, turn)
+            self._at_dialer(dial, back_s, self._refused, turn)
         elif target.phase is Phase.VANISHED:
             return
         elif dial.addrs[turn] != target.addr:
@@ -129,42 +133,29 @@ class Connector:
         else:
             # The kernel accepts on behalf of a paused process, which does the handshake later.
             more_s = (_HANDSHAKE_TRIPS - 1) * 2 * self._links.base_s(requester, target)
-            scheduler.after(
-                more_s, target.dispatch, target.boots, self._handshake, dial, turn, target, back_s
-            )
+            target.deliver(more_s, self._handshake, dial, turn, target, back_s)
 
     def _dial_back(self, dial: _Dial, turn: int, relay: BaseMachine, back_s: float) -> None:
         """The relay notifies the peer behind NAT, which dials back to accept the caller."""
-        scheduler, requester = self._scheduler, dial.requester
+        requester = dial.requester
         port = self._wire.relay_ports.get(dial.addrs[turn])
         if port is None or not port.open:
-            scheduler.after(back_s, requester.dispatch, dial.boots, self._refused, dial, turn)
+            self._at_dialer(dial, back_s, self._refused, turn)
             return
         home = port.home
         inner_s, outer_s = self._links.base_s(relay, home), self._links.base_s(requester, relay)
         more_s = 3 * inner_s + (_HANDSHAKE_TRIPS - 1) * 2 * (inner_s + outer_s)
         if home.alive and not self._links.is_cut(relay.number, home.number):
             back_s += inner_s
-            scheduler.after(
-                more_s, home.dispatch, home.boots, self._handshake, dial, turn, home, back_s
-            )
+            home.deliver(more_s, self._handshake, dial, turn, home, back_s)
 
     def _handshake(self, dial: _Dial, turn: int, target: BaseMachine, back_s: float) -> None:
-        scheduler, requester = self._scheduler, dial.requester
+        requester = dial.requester
         full = len(target.connections) >= INBOUND_CONNECTIONS_MAX
         if target.peer_id != dial.peer_id or (full and requester.peer_id not in target.connections):
-            scheduler.after(back_s, requester.dispatch, dial.boots, self._refused, dial, turn)
+            self._at_dialer(dial, back_s, self._refused, turn)
         elif not self._links.is_cut(target.number, requester.number):
-            scheduler.after(
-                back_s,
-                requester.dispatch,
-                dial.boots,
-                self._established,
-                dial,
-                turn,
-                target,
-                target.boots,
-            )
+            self._at_dialer(dial, back_s, self._established, turn, target, target.boots)
 
     def _established(self, dial: _Dial, turn: int, target: BaseMachine, boots: int) -> None:
         requester = dial.requester
@@ -182,14 +173,8 @@ class Connector:
             return
         requester.remembered[target.peer_id] = dial.addrs[turn]
         connection = requester.connections.get(target.peer_id)
-        new = (
-            connection is None
-            or target.connections.get(requester.peer_id) is not connection.other_end
-        )
-        if new:
-            self._wire.join(
-                requester, target, dial.addrs[turn], None if port is None else port.relay
-            )
+        if connection is None or not connection.other_end.is_open:
+            self._wire.join(requester, target, dial.addrs[turn], port.relay if port else None)
         connection = requester.connections[target.peer_id]
         self._finish(dial)
         for request in dial.waiting:

@@ -177,8 +177,11 @@ class BaseMachine:
 
     def after(self, local_s: float, action: Callable[..., object], *arguments: Any) -> None:
         """Schedules an action by the local clock. It is dropped if the process ends first."""
-        when = self._scheduler.now + self.clock.real(local_s)
-        self._scheduler.at(when, self.dispatch, self.boots, action, *arguments)
+        self.deliver(self.clock.real(local_s), action, *arguments)
+
+    def deliver(self, delay_s: float, action: Callable[..., object], *arguments: Any) -> None:
+        """Like `after`, but in virtual time, as for a message to the current process."""
+        self._scheduler.after(delay_s, self.dispatch, self.boots, action, *arguments)
 
     # Faults
 
@@ -239,6 +242,11 @@ class Connection:
         self.relay_boots = 0 if self.relay is None else self.relay.boots
         self.used_at = self.heard_at
         self.other_end = self  # until the other end is created
+
+    @property
+    def is_open(self) -> bool:
+        """Whether the owner still uses this connection to the peer."""
+        return self.owner.connections.get(self.peer.peer_id) is self
 
     @property
     def came_through_relay(self) -> bool:

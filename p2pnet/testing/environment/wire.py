@@ -13,14 +13,7 @@ from typing import Any
 
 from p2pnet.errors import RemoteError
 from p2pnet.testing.environment.links import Links
-from p2pnet.testing.environment.machine import (
-    HERE,
-    BaseMachine,
-    Connection,
-    Done,
-    Phase,
-    Request,
-)
+from p2pnet.testing.environment.machine import HERE, BaseMachine, Connection, Done, Phase, Request
 from p2pnet.testing.environment.replies import DeferredReply, NoReply
 from p2pnet.testing.environment.scheduler import Scheduler
 
@@ -30,6 +23,7 @@ SILENCE_S = 5.0  # the same as in `net.libp2p.open_network`
 
 # Sends a request over a new connection to one of these addresses.
 Dial = Callable[[Request, Sequence[str]], None]
+Arrival = Callable[[], None]
 
 
 class RelayPort:
@@ -104,13 +98,6 @@ class Wire:
         """Connects to a peer unless there is a connection."""
         self.request(requester, peer_id, "", None, timeout_s=timeout_s, addrs=addrs, done=done)
 
-    def drop(self, machine: BaseMachine, peer_id: str) -> None:
-        """Closes the connection to a peer, if there is one, and forgets its address."""
-        machine.remembered.pop(peer_id, None)
-        connection = machine.connections.get(peer_id)
-        if connection is not None:
-            self.close(connection)
-
     def killed(self, machine: BaseMachine) -> None:
         """Closes all connections of a killed process, as its kernel would."""
         for connection in machine.connections.values():
@@ -128,14 +115,10 @@ class Wire:
     def link(self, machine: BaseMachine, other: BaseMachine) -> None:
         """Connects two machines instantly."""
         if other.peer_id not in machine.connections:
-            self.join(machine, other, other.addr)
+            self.join(machine, other, other.addr, None)
 
     def join(
-        self,
-        requester: BaseMachine,
-        target: BaseMachine,
-        addr: str,
-        relay: BaseMachine | None = None,
+        self, requester: BaseMachine, target: BaseMachine, addr: str, relay: BaseMachine | None
     ) -> None:
         """Connects two machines instantly, as if `requester` had dialed `target`."""
         now = self.scheduler.now
@@ -155,7 +138,7 @@ class Wire:
         target.dispatch(target.boots, self._accepted, far)
 
     def _accepted(self, connection: Connection) -> None:
-        if connection.owner.connections.get(connection.peer.peer_id) is connection:
+        if connection.is_open:
             for program in connection.owner.programs.values():
                 program.connected(connection.peer.peer_id, connection.addr)
 
@@ -170,73 +153,59 @@ class Wire:
             self.soon(request, connection)
             return
         connection.asked[request] = None
-        if (
-            connection.relay is not None
-            and not connection.upgrading
-            and request.protocol in self.repeated
-        ):
+        if connection.relay and not connection.upgrading and request.protocol in self.repeated:
             connection.upgrading = connection.other_end.upgrading = True
             scheduler.after(_UPGRADE_S, self._upgrade, connection)
         self._count(request.requester, request.protocol, request.payload)
-        for _ in range(2 if self.links.duplicates() else 1):
-            self._transmit_request(request, connection, _RETRANSMIT_S)
+        self._send_message(request, connection, partial(self._arrive, request, connection))
         if not request.wants_reply:
             self.soon(request, connection)
 
-    def _transmit(
-        self, connection: Connection, action: Callable[..., None], *arguments: Any
-    ) -> bool:
-        """Schedules an action for a message's arrival. Returns False if the message is lost."""
-        scheduler, relay = self.scheduler, connection.relay
-        sample_delay_s = self.links.sample_delay_s
-        if relay is None:
-            delay_s = sample_delay_s(connection.owner, connection.peer)
-            if delay_s is not None:
-                scheduler.at(scheduler.now + delay_s, action, *arguments)
-            return delay_s is not None
-        there_s, on_s = (
-            sample_delay_s(connection.owner, relay),
-            sample_delay_s(relay, connection.peer),
-        )
-        if there_s is None or on_s is None:
-            return False
-        forward = partial(
-            relay.dispatch, connection.relay_boots, scheduler.after, on_s, action, *arguments
-        )
-        scheduler.after(there_s, forward)
-        return True
+    def _send_message(self, request: Request, connection: Connection, arrive: Arrival) -> None:
+        """Sends a request or its reply, which the link may duplicate or lose."""
+
+        def attempt(timeout_s: float) -> None:
+            is_lost = not self._transmit(connection, arrive)
+            if is_lost and request.protocol in self.repeated and request.done is not None:
+                self.scheduler.after(timeout_s, attempt, 2 * timeout_s)
+
+        for _ in range(2 if self.links.duplicates() else 1):
+            attempt(_RETRANSMIT_S)
+
+    def _transmit(self, connection: Connection, arrive: Arrival) -> bool:
+        """Schedules a message's arrival. Returns False if the message is lost."""
+        relay = connection.relay
+        delay_s = self.links.sample_delay_s(connection.owner, relay or connection.peer)
+        if relay is not None:
+            onward_s = self.links.sample_delay_s(relay, connection.peer)
+            if onward_s is None:
+                return False
+            forward = partial(self.scheduler.after, onward_s, arrive)
+            arrive = partial(relay.dispatch, connection.relay_boots, forward)
+        if delay_s is not None:
+            self.scheduler.after(delay_s, arrive)
+        return delay_s is not None
 
     def _upgrade(self, connection: Connection) -> None:
         """Upgrades a relayed connection to a direct one, if the NATs allow it."""
         one, other = connection.owner.nat, connection.peer.nat
-        up = connection.owner.connections.get(connection.peer.peer_id) is connection
+        up = connection.is_open
         if up and (one is None or other is None or (one.hole_punching and other.hole_punching)):
             for end in (connection, connection.other_end):
                 if end.relay is not None:
                     end.relay.relayed.pop(end, None)
                 end.relay = None
 
-    def _transmit_request(self, request: Request, connection: Connection, repeat_s: float) -> None:
-        scheduler = self.scheduler
-        if self._transmit(connection, self._arrive, request, connection):
-            return
-        if request.protocol in self.repeated and request.done is not None:
-            when = scheduler.now + repeat_s
-            scheduler.at(when, self._transmit_request, request, connection, 2 * repeat_s)
-
     def _arrive(self, request: Request, connection: Connection) -> None:
         server = connection.peer
-        phase = server.phase
-        if phase is Phase.UP:
-            self._serve(request, connection)
-        elif phase is Phase.PAUSED:
-            server.dispatch(server.boots, self._serve, request, connection)
-        elif phase is Phase.DOWN:
+        if server.phase is Phase.DOWN:
             self._reset(request, connection)
+        else:
+            server.dispatch(server.boots, self._serve, request, connection)
 
     def _serve(self, request: Request, connection: Connection) -> None:
         scheduler, server, requester = self.scheduler, connection.peer, connection.owner
-        if server.connections.get(requester.peer_id) is not connection.other_end:
+        if not connection.other_end.is_open:
             self._reset(request, connection)
             return
         connection.other_end.heard_at = connection.other_end.used_at = scheduler.now
@@ -259,33 +228,19 @@ class Wire:
         self, request: Request, connection: Connection, boots: int, reply: Any
     ) -> None:
         server = connection.peer
-        if (
-            server.boots == boots
-            and server.connections.get(connection.owner.peer_id) is connection.other_end
-        ):
+        if server.boots == boots and connection.other_end.is_open:
             self._answer(request, connection, reply, True)
 
     def _answer(self, request: Request, connection: Connection, reply: Any, ok: bool) -> None:
-        server = connection.peer
         if ok:
-            self._count(server, request.protocol, reply)
-        for _ in range(2 if self.links.duplicates() else 1):
-            self._transmit_reply(request, connection, reply, ok, _RETRANSMIT_S)
-
-    def _transmit_reply(
-        self, request: Request, connection: Connection, reply: Any, ok: bool, repeat_s: float
-    ) -> None:
-        scheduler, requester = self.scheduler, connection.owner
-        replied = (request.boots, self._replied, request, connection, reply, ok)
-        if self._transmit(connection.other_end, requester.dispatch, *replied):
-            return
-        if request.protocol in self.repeated and request.done is not None:
-            when = scheduler.now + repeat_s
-            scheduler.at(when, self._transmit_reply, request, connection, reply, ok, 2 * repeat_s)
+            self._count(connection.peer, request.protocol, reply)
+        replied = partial(self._replied, request, connection, reply, ok)
+        arrive = partial(connection.owner.dispatch, request.boots, replied)
+        self._send_message(request, connection.other_end, arrive)
 
     def _replied(self, request: Request, connection: Connection, reply: Any, ok: bool) -> None:
         connection.heard_at = self.scheduler.now
-        if request.requester.connections.get(request.peer_id) is connection:
+        if connection.is_open:
             self.finish(request, reply, connection if ok else None)
 
     def finish(self, request: Request, reply: Any, connection: Connection | None) -> None:
@@ -301,24 +256,18 @@ class Wire:
             return
         connection = request.connection
         self.finish(request, None, None)
-        if (
-            connection is not None
-            and self.scheduler.now - connection.heard_at >= SILENCE_S
-            and request.requester.connections.get(request.peer_id) is connection
-        ):
-            self.drop(request.requester, request.peer_id)
+        if connection is None or not connection.is_open:
+            return
+        if self.scheduler.now - connection.heard_at >= SILENCE_S:
+            request.requester.remembered.pop(request.peer_id, None)
+            self.close(connection)
 
     # Closing connections
 
     def _reset(self, request: Request, connection: Connection) -> None:
         """Resets a connection that the other end does not know."""
-        self._transmit(
-            connection.other_end,
-            request.requester.dispatch,
-            request.boots,
-            self._closed_by_peer,
-            connection,
-        )
+        reset = partial(request.requester.dispatch, request.boots, self._closed_by_peer, connection)
+        self._transmit(connection.other_end, reset)
 
     def _send_close(self, connection: Connection) -> None:
         # TCP retransmits the close until it arrives; only a cut link prevents that.
@@ -332,15 +281,12 @@ class Wire:
 
     def _deliver_close(self, closer: BaseMachine, connection: Connection) -> None:
         """Notifies a connection's owner that it was closed."""
-        links, owner = self.links, connection.owner
-        if not links.is_cut(closer.number, owner.number):
-            delay_s = links.base_s(closer, owner)
-            self.scheduler.after(
-                delay_s, owner.dispatch, owner.boots, self._closed_by_peer, connection
-            )
+        owner = connection.owner
+        if not self.links.is_cut(closer.number, owner.number):
+            owner.deliver(self.links.base_s(closer, owner), self._closed_by_peer, connection)
 
     def _closed_by_peer(self, connection: Connection) -> None:
-        if connection.owner.connections.get(connection.peer.peer_id) is connection:
+        if connection.is_open:
             self.end(connection)
 
     def close(self, connection: Connection) -> None:
@@ -372,10 +318,8 @@ class Wire:
 
     def soon(self, request: Request, connection: Connection | None) -> None:
         """Completes a request asynchronously, never within the call that made it."""
-        scheduler, requester = self.scheduler, request.requester
-        scheduler.at(
-            scheduler.now, requester.dispatch, request.boots, self.finish, request, None, connection
-        )
+        finish = partial(self.finish, request, None, connection)
+        self.scheduler.after(0.0, request.requester.dispatch, request.boots, finish)
 
     # Statistics
 

@@ -189,77 +189,70 @@ class AdmissionControl:
     """Admission control for streamed calls. One caller gets at most half of the capacity."""
 
     def __init__(self, bytes_max: int = BYTES_MAX, calls_max: int = CALLS_MAX) -> None:
-        self._bytes_max = bytes_max
+        self.bytes_max = bytes_max
         self._calls_max = calls_max
-        self._all = _Usage()
-        self._by_caller: dict[str, _Usage] = {}  # by caller, only those with open calls
+        self.total = _Usage()
+        self.by_caller: dict[str, _Usage] = {}  # by caller, only those with open calls
 
     def enter(self, caller: str) -> Reservation:
         """Admits one more call of a caller; raises CallError if too many are open."""
-        theirs = self._by_caller.get(caller) or _Usage()
-        if self._all.calls >= self._calls_max or theirs.calls >= self._calls_max // 2:
+        theirs = self.by_caller.get(caller) or _Usage()
+        if self.total.calls >= self._calls_max or theirs.calls >= self._calls_max // 2:
             raise CallError(
-                f"this gateway is busy: {self._all.calls} large calls are open ({theirs.calls} of "
+                f"this gateway is busy: {self.total.calls} large calls are open ({theirs.calls} of "
                 f"them yours), the limit is {self._calls_max} ({self._calls_max // 2} per caller). "
                 "Try again in a moment"
             )
-        self._by_caller[caller] = theirs
+        self.by_caller[caller] = theirs
         theirs.calls += 1
-        self._all.calls += 1
+        self.total.calls += 1
         return Reservation(self, caller)
-
-    def hold(self, caller: str, before_bytes: int, size_bytes: int) -> None:
-        """Changes a call's reserved bytes; raises CallError, without changes, if it is too much."""
-        theirs, more_bytes = self._by_caller[caller], size_bytes - before_bytes
-        if size_bytes > self._bytes_max:
-            raise CallError(
-                f"this call needs {format_size(size_bytes)} with its answer, the limit is "
-                f"{format_size(self._bytes_max)}: call with fewer samples"
-            )
-        # A caller's only call may exceed half of the capacity.
-        half_bytes = max(self._bytes_max // 2, size_bytes)
-        full = self._all.size_bytes + more_bytes > self._bytes_max
-        if more_bytes > 0 and (full or theirs.size_bytes + more_bytes > half_bytes):
-            raise CallError(
-                f"this gateway is busy: large calls use {format_size(self._all.size_bytes)} "
-                f"({format_size(theirs.size_bytes)} of them yours), the limit is "
-                f"{format_size(self._bytes_max)} ({format_size(half_bytes)} per caller). "
-                "Try again in a moment"
-            )
-        theirs.size_bytes += more_bytes
-        self._all.size_bytes += more_bytes
-
-    def leave(self, caller: str, size_bytes: int) -> None:
-        """Removes a call and its reserved bytes."""
-        theirs = self._by_caller[caller]
-        for taken in (theirs, self._all):
-            taken.calls -= 1
-            taken.size_bytes -= size_bytes
-        if not theirs.calls:
-            del self._by_caller[caller]
 
     def check(self) -> None:
         """Raises AssertionError if an invariant does not hold."""
-        assert self._all.calls == sum(taken.calls for taken in self._by_caller.values())
-        assert self._all.size_bytes == sum(taken.size_bytes for taken in self._by_caller.values())
-        assert 0 <= self._all.size_bytes <= self._bytes_max
-        assert 0 <= self._all.calls <= self._calls_max
-        assert all(taken.calls > 0 for taken in self._by_caller.values())
+        assert self.total.calls == sum(taken.calls for taken in self.by_caller.values())
+        assert self.total.size_bytes == sum(taken.size_bytes for taken in self.by_caller.values())
+        assert 0 <= self.total.size_bytes <= self.bytes_max
+        assert 0 <= self.total.calls <= self._calls_max
+        assert all(taken.calls > 0 for taken in self.by_caller.values())
 
 
 class Reservation:
-    """The reservation of one call."""
+    """The memory that is reserved for one call."""
 
-    def __init__(self, room: AdmissionControl, caller: str) -> None:
-        self._room = room
+    def __init__(self, control: AdmissionControl, caller: str) -> None:
+        self._control = control
         self._caller = caller
         self._size_bytes = 0
 
     def hold(self, size_bytes: int) -> None:
-        """Changes the reserved bytes; raises CallError if the memory limit is reached."""
-        self._room.hold(self._caller, self._size_bytes, size_bytes)
+        """Changes the reserved bytes. Raises CallError, without a change, if it exceeds a limit."""
+        control, more_bytes = self._control, size_bytes - self._size_bytes
+        theirs = control.by_caller[self._caller]
+        if size_bytes > control.bytes_max:
+            raise CallError(
+                f"this call needs {format_size(size_bytes)} with its answer, the limit is "
+                f"{format_size(control.bytes_max)}: call with fewer samples"
+            )
+        # A caller's only call may exceed half of the capacity.
+        half_bytes = max(control.bytes_max // 2, size_bytes)
+        full = control.total.size_bytes + more_bytes > control.bytes_max
+        if more_bytes > 0 and (full or theirs.size_bytes + more_bytes > half_bytes):
+            raise CallError(
+                f"this gateway is busy: large calls use {format_size(control.total.size_bytes)} "
+                f"({format_size(theirs.size_bytes)} of them yours), the limit is "
+                f"{format_size(control.bytes_max)} ({format_size(half_bytes)} per caller). "
+                "Try again in a moment"
+            )
+        theirs.size_bytes += more_bytes
+        control.total.size_bytes += more_bytes
         self._size_bytes = size_bytes
 
     def leave(self) -> None:
         """Releases the reservation. To be called exactly once."""
-        self._room.leave(self._caller, self._size_bytes)
+        self.hold(0)
+        theirs = self._control.by_caller[self._caller]
+        theirs.calls -= 1
+        self._control.total.calls -= 1
+        if not theirs.calls:
+            del self._control.by_caller[self._caller]

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import closing
 from functools import partial
 from typing import Any, Protocol
@@ -128,15 +128,6 @@ async def _discard(reader: asyncio.StreamReader) -> None:
             discarded += len(data)
 
 
-def handler(begin: Callable[[str], Incoming]) -> Callable[..., Awaitable[None]]:
-    """A handler for hivemind's `P2P.add_binary_stream_handler`; `begin` gets the caller's id."""
-
-    async def handle(info: Any, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        await answer_stream(reader, writer, lambda: begin(str(info.peer_id)))
-
-    return handle
-
-
 UIDS_LISTED = 5
 HEAD_BYTES_MAX = 64 << 10  # allowed per message on top of a tensor's bytes
 _KINDS = (("forward", False), ("backward", True))
@@ -166,14 +157,14 @@ class ConnectionHandler:
     def __init__(self, experts: Experts, compression: int = NONE) -> None:
         self._experts = experts
         self._compression = compression
-        self._room = AdmissionControl()
+        self._admission = AdmissionControl()
 
     async def add_p2p_handlers(self, p2p: P2P) -> None:
         """Starts answering calls through this daemon. As in hivemind's `ServicerBase`."""
         await p2p.add_protobuf_handler(_name("info"), self._info, runtime_pb2.ExpertUID)
         for kind, backward in _KINDS:
             unary = partial(self._unary, backward=backward)
-            stream = handler(partial(self._begin, backward=backward))
+            stream = partial(self._stream, backward=backward)
             await p2p.add_protobuf_handler(_name(kind), unary, runtime_pb2.ExpertRequest)
             await p2p.add_binary_stream_handler(_name(f"{kind}_stream"), stream)
 
@@ -216,8 +207,12 @@ class ConnectionHandler:
             )
         return answer
 
-    def _begin(self, caller: str, *, backward: bool) -> _Stream:
-        return _Stream(self, self._room.enter(caller), backward)
+    async def _stream(
+        self, info: Any, reader: asyncio.StreamReader, writer: asyncio.StreamWriter, backward: bool
+    ) -> None:
+        """Handles a streamed call."""
+        admit = partial(self._admission.enter, str(info.peer_id))
+        await answer_stream(reader, writer, lambda: _Stream(self, admit(), backward))
 
     def find(self, uid: str, backward: bool) -> tuple[OfferedNetwork, Expert]:
         """The expert for a call; raises CallError if its owner forbids the call."""
@@ -267,9 +262,11 @@ class ConnectionHandler:
 class _Stream:
     """A streamed call; see `Incoming`."""
 
-    def __init__(self, handler: ConnectionHandler, place: Reservation, backward: bool) -> None:
+    def __init__(
+        self, handler: ConnectionHandler, reservation: Reservation, backward: bool
+    ) -> None:
         self._handler = handler
-        self._place = place
+        self._reservation = reservation
         self._backward = backward
         self._uid = ""
         self._found: tuple[OfferedNetwork, Expert, TensorAssembler] | None = None
@@ -285,7 +282,7 @@ class _Stream:
                     f"{self._uid} need only {format_size(assembler.room_bytes)} more"
                 )
             held_bytes = assembler.size_bytes
-        self._place.hold(max(size_bytes, held_bytes))
+        self._reservation.hold(max(size_bytes, held_bytes))
 
     def receive(self, request: runtime_pb2.ExpertRequest) -> None:
         """Keeps the tensors' bytes. The first header shows how much memory the call needs."""
@@ -298,7 +295,7 @@ class _Stream:
         assembler = self._found[2]
         for tensor in request.tensors:
             assembler.add(tensor)
-        self._place.hold(assembler.size_bytes)
+        self._reservation.hold(assembler.size_bytes)
 
     async def answer(self) -> Iterable[runtime_pb2.ExpertResponse]:
         """The answer, split into messages that hivemind can send."""
@@ -313,7 +310,7 @@ class _Stream:
 
     def close(self) -> None:
         """Releases the memory that is reserved for it."""
-        self._place.leave()
+        self._reservation.leave()
 
 
 def _name(method: str) -> str:
