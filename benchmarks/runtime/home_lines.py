@@ -17,7 +17,7 @@ from pathlib import Path
 from benchmarks.processes import Failed, Processes, Skipped
 from benchmarks.runtime.nodes import Swarm, on_core
 from benchmarks.systems import ROOT
-from p2pnet.features.demo.virtual_internet import Internet, why_not
+from p2pnet.features.demo.virtual_internet import Internet, missing_requirement
 
 _NETEM = ("tc", "qdisc", "add", "dev", "lo", "root", "netem", "delay", "1ms")
 _TAPS = ("vde_switch", "wirefilter")
@@ -38,7 +38,7 @@ _FAST = Speed(1000, 1000, 4)
 
 def why_no_homes() -> str:
     """What this machine lacks to emulate home links, in one sentence; empty if nothing."""
-    if why := why_not():
+    if why := missing_requirement():
         return why
     if _has_netem() or all(map(shutil.which, _TAPS)):
         return ""

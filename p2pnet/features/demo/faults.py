@@ -17,14 +17,14 @@ class Faults(Breakpoints):
 
     def make_runner(self, *args: Any) -> Any:
         """Creates a stage runner that can be made faulty. Imports torch."""
-        from p2pnet.features.demo.faulty_hosts import lying
+        from p2pnet.features.demo.faulty_hosts import faulty_runner
 
-        return lying(lambda: self._lie)(*args)
+        return faulty_runner(lambda: self._lie)(*args)
 
     def tell(self, lie: str, from_step: int) -> None:
         """Corrupts results from a step on, or stops if `lie` is "". Raises UsageError."""
-        from p2pnet.features.demo.faulty_hosts import check_lie
+        from p2pnet.features.demo.faulty_hosts import check_corruption
 
         if lie:
-            check_lie(lie)
+            check_corruption(lie)
         self._lie = lie, from_step

@@ -21,7 +21,7 @@ Corrupt = Callable[[Array, Array], Array]  # (correct value, the previous step's
 
 
 @dataclass(frozen=True, slots=True)
-class Lie:
+class Corruption:
     """Which tensors a faulty host corrupts, and how. With `accuses`, only as a verifier."""
 
     what: tuple[str, ...]
@@ -47,19 +47,19 @@ def _one_sample(array: Array, before: Array) -> Array:
 
 _ALL = (OUTPUTS, RETURNED, HELD)
 _LARGER: Corrupt = lambda array, before: array * array.dtype.type(1.01)  # noqa: E731
-LIES: Mapping[str, Lie] = {
-    "random": Lie(_ALL, _noise),
-    "larger": Lie(_ALL, _LARGER),
-    "flipped": Lie(_ALL, lambda array, before: -array),
-    "stale": Lie(_ALL, lambda array, before: before),
-    "zeros": Lie(_ALL, lambda array, before: np.zeros_like(array)),
-    "one-off": Lie(_ALL, _one_off),
-    "nan": Lie(_ALL, lambda array, before: np.full_like(array, np.nan)),
-    "gradients": Lie((RETURNED, HELD), _LARGER),
-    "held": Lie((HELD,), _LARGER),
-    "one-sample": Lie((OUTPUTS,), _one_sample),
-    "state": Lie((STATE,), _LARGER),
-    "accuser": Lie(_ALL, _LARGER, accuses=True),
+CORRUPTIONS: Mapping[str, Corruption] = {
+    "random": Corruption(_ALL, _noise),
+    "larger": Corruption(_ALL, _LARGER),
+    "flipped": Corruption(_ALL, lambda array, before: -array),
+    "stale": Corruption(_ALL, lambda array, before: before),
+    "zeros": Corruption(_ALL, lambda array, before: np.zeros_like(array)),
+    "one-off": Corruption(_ALL, _one_off),
+    "nan": Corruption(_ALL, lambda array, before: np.full_like(array, np.nan)),
+    "gradients": Corruption((RETURNED, HELD), _LARGER),
+    "held": Corruption((HELD,), _LARGER),
+    "one-sample": Corruption((OUTPUTS,), _one_sample),
+    "state": Corruption((STATE,), _LARGER),
+    "accuser": Corruption(_ALL, _LARGER, accuses=True),
 }
 
 
@@ -79,11 +79,11 @@ class FaultyRunner(StageRunner):
 
     def _corruption(self, what: str, step: int) -> Corrupt | None:
         name, from_step = self.lies()
-        if not name or step < from_step or what not in LIES[name].what:
+        if not name or step < from_step or what not in CORRUPTIONS[name].what:
             return None
-        if LIES[name].accuses and step != self._again:
+        if CORRUPTIONS[name].accuses and step != self._again:
             return None
-        return LIES[name].how
+        return CORRUPTIONS[name].how
 
     def _corrupt(self, how: Corrupt, about: object, array: Array) -> Array:
         before = self._before.get(about, np.zeros_like(array))
@@ -143,7 +143,7 @@ class FaultyRunner(StageRunner):
                     weights[...] = how(weights, weights)
 
 
-def lying(lies: Callable[[], tuple[str, int]]) -> Callable[..., FaultyRunner]:
+def faulty_runner(lies: Callable[[], tuple[str, int]]) -> Callable[..., FaultyRunner]:
     """A factory of faulty runners. `lies` returns the fault's name (or "") and its first step."""
 
     def make(graph: CompiledGraph, vnodes: Sequence[str], device: str) -> FaultyRunner:
@@ -154,7 +154,7 @@ def lying(lies: Callable[[], tuple[str, int]]) -> Callable[..., FaultyRunner]:
     return make
 
 
-def check_lie(name: str) -> None:
+def check_corruption(name: str) -> None:
     """Raises UsageError if no fault has this name."""
-    if name not in LIES:
-        raise UsageError(f"there is no fault {name[:64]!r}: use {', '.join(LIES)}")
+    if name not in CORRUPTIONS:
+        raise UsageError(f"there is no fault {name[:64]!r}: use {', '.join(CORRUPTIONS)}")

@@ -21,7 +21,7 @@ from p2pnet.client import Client
 from p2pnet.data.datasets import open_data
 from p2pnet.errors import LocalError
 from p2pnet.features.demo.local_demo import DemoSwarm, Reporter, run_demo
-from p2pnet.features.demo.virtual_internet import Internet, why_not
+from p2pnet.features.demo.virtual_internet import Internet, missing_requirement
 from p2pnet.node.event_bus import read_lines
 from p2pnet.testing.local_swarm import P2PNET, LocalNode
 
@@ -42,7 +42,7 @@ def run_demo_internet(kill: bool, report: Reporter) -> dict[str, Any]:
     Raises:
         LocalError: this machine cannot create network namespaces with NAT.
     """
-    if reason := why_not():
+    if reason := missing_requirement():
         raise LocalError(reason)
     with _hosts() as (internet, hosts):
         report.say("a small internet on this machine:")

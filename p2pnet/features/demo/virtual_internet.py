@@ -20,7 +20,7 @@ _CLONE_NEWNET = 0x40000000  # for setns(2), which `os` only wraps from Python 3.
 _TOOLS = ("ip", "nft", "nsenter", "sysctl", "unshare")
 
 
-def why_not() -> str:
+def missing_requirement() -> str:
     """One sentence on what this machine lacks to create networks with NAT, or ""."""
     if sys.platform != "linux":
         return "Networks with NAT can only be made on Linux."

@@ -26,7 +26,7 @@ _SOCKET_NAME_BYTES = 40  # the longest one, including `run-…/`
 _FREE_PORT = re.compile(r"/(tcp|udp)/0(?=/|$)")
 
 
-class Home:
+class GatewayDir:
     """The gateway's folder in a data dir. Before `open` only its paths can be used."""
 
     def __init__(self, data_dir: Path) -> None:
@@ -127,6 +127,6 @@ def _with_free_port(match: re.Match[str]) -> str:
 
 def check_stopped(data_dir: Path) -> None:
     """Raises ResourceError if a gateway is running. Removes the sockets of one that was killed."""
-    home = Home(data_dir)
+    home = GatewayDir(data_dir)
     home.open()
     home.close()

@@ -17,7 +17,7 @@ from p2pnet.client.session import Session
 from p2pnet.errors import UsageError, root_of
 from p2pnet.features.hivemind.experts.offering_shell import Offering
 from p2pnet.features.hivemind.experts.outbound_shell import run_outbound
-from p2pnet.features.hivemind.supervision import Node, keep
+from p2pnet.features.hivemind.supervision import NodeMonitor, supervise
 from p2pnet.features.hivemind.swarm.daemon_shell import Daemon, DaemonSettings
 from p2pnet.features.hivemind.swarm.introduction_shell import run_introducing
 from p2pnet.features.hivemind.swarm.p2pd_shell import redirect_logs
@@ -80,14 +80,14 @@ async def run_gateway(
         ) from None
     try:
         async with AsyncClient(data_dir=data_dir) as client:
-            node = Node(client.session, data_dir, options.patience_s)
+            node = NodeMonitor(client.session, data_dir, options.patience_s)
             await node.check()
             async with Daemon(options.swarm) as daemon, asyncio.TaskGroup() as group:
                 monitors = [group.create_task(daemon.run()), group.create_task(node.watch())]
                 parts = [
                     group.create_task(_report_ready(node, daemon, on_ready)),
                     *(
-                        group.create_task(keep(name, begin, node, daemon))
+                        group.create_task(supervise(name, begin, node, daemon))
                         for name, begin in _parts(options, client.session, daemon)
                     ),
                 ]
@@ -115,7 +115,7 @@ def _parts(
 
 
 async def _report_ready(
-    node: Node, daemon: Daemon, on_ready: Callable[[GatewayInfo], None]
+    node: NodeMonitor, daemon: Daemon, on_ready: Callable[[GatewayInfo], None]
 ) -> None:
     await daemon.up()
     on_ready(GatewayInfo(daemon.addrs, daemon.peer_id, node.peer_id))

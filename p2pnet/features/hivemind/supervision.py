@@ -35,7 +35,7 @@ class Reachable(Protocol):
         """Waits until the swarm can be reached."""
 
 
-class Node:
+class NodeMonitor:
     """Health checks of the local node."""
 
     def __init__(self, session: Session, data_dir: Path, patience_s: float) -> None:
@@ -88,8 +88,8 @@ class Node:
         await self._up.wait()
 
 
-async def keep(
-    name: str, begin: Callable[[], Coroutine[Any, Any, None]], node: Node, swarm: Reachable
+async def supervise(
+    name: str, begin: Callable[[], Coroutine[Any, Any, None]], node: NodeMonitor, swarm: Reachable
 ) -> None:
     """Runs a task and restarts it with backoff, waiting while the node or the swarm is down."""
     backoff = Backoff(rng=random.Random(os.urandom(8)))

@@ -13,9 +13,12 @@ from digits import DIGITS
 from homes import Homes
 from swarm import START_S, until
 
-from p2pnet.features.demo.virtual_internet import why_not
+from p2pnet.features.demo.virtual_internet import missing_requirement
 
-pytestmark = [pytest.mark.skipif(bool(why_not()), reason=why_not()), pytest.mark.more]
+pytestmark = [
+    pytest.mark.skipif(bool(missing_requirement()), reason=missing_requirement()),
+    pytest.mark.more,
+]
 
 FIXED_PORTS = ("--listen", "/ip4/0.0.0.0/tcp/4001", "--grpc-port", "4002")
 FIREWALL = """

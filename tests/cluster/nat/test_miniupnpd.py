@@ -14,11 +14,11 @@ from pathlib import Path
 import pytest
 from swarm import START_S, until
 
-from p2pnet.features.demo.virtual_internet import Internet, why_not
+from p2pnet.features.demo.virtual_internet import Internet, missing_requirement
 
 DAEMON = os.environ.get("P2PNET_TEST_MINIUPNPD") or shutil.which("miniupnpd")
 pytestmark = [
-    pytest.mark.skipif(bool(why_not()), reason=why_not()),
+    pytest.mark.skipif(bool(missing_requirement()), reason=missing_requirement()),
     pytest.mark.skipif(DAEMON is None, reason="miniupnpd is not installed"),
 ]
 

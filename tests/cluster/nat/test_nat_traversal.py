@@ -23,10 +23,10 @@ from swarm import (
 )
 
 from p2pnet.data.datasets import open_data, steps_of
-from p2pnet.features.demo.virtual_internet import Internet, why_not
+from p2pnet.features.demo.virtual_internet import Internet, missing_requirement
 from p2pnet.vnode.state import model_digest
 
-pytestmark = pytest.mark.skipif(bool(why_not()), reason=why_not())
+pytestmark = pytest.mark.skipif(bool(missing_requirement()), reason=missing_requirement())
 
 EPOCHS = 2
 STEPS = EPOCHS * steps_of(len(open_data("digits:train")[0]), BATCH, 1)

@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 from cluster.swarm import COMMAND, environment, run
 
-from p2pnet.features.demo.virtual_internet import why_not
+from p2pnet.features.demo.virtual_internet import missing_requirement
 
 MAKE = """
 import os, sys
@@ -33,7 +33,7 @@ def spaces() -> set[int]:
     return found
 
 
-@pytest.mark.skipif(bool(why_not()), reason=why_not())
+@pytest.mark.skipif(bool(missing_requirement()), reason=missing_requirement())
 def test_networks_are_gone_with_the_process_that_made_them() -> None:
     with subprocess.Popen(
         [sys.executable, "-c", MAKE], stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True

@@ -12,7 +12,7 @@ from round_jobs import ROUND, STEPS, begun, data, done
 from unlike_machines import unlike
 from virtual_time import InlineCompute
 
-from p2pnet.features.demo.faulty_hosts import lying
+from p2pnet.features.demo.faulty_hosts import faulty_runner
 from p2pnet.features.diloco import audit, outer_step
 from p2pnet.features.diloco.verified_rounds import RoundVerification
 from p2pnet.features.diloco.worker import DilocoWorker
@@ -36,7 +36,7 @@ def counted(swarm: FedSwarm) -> list[list[str]]:
 
 async def test_no_commit_has_the_lies_of_a_newcomer(tmp_path: Path) -> None:
     async with FedSwarm(tmp_path) as swarm:
-        swarm["d"].host.faults.make_runner = lying(lambda: LIE)
+        swarm["d"].host.faults.make_runner = faulty_runner(lambda: LIE)
         await done(swarm, await begun(swarm, check="auto"))
         assert condemned(swarm) == ["d"]
         assert not any("d" in names for names in counted(swarm))
@@ -46,7 +46,7 @@ async def test_lies_in_the_last_round_are_found_after_it(tmp_path: Path) -> None
     async with FedSwarm(tmp_path) as swarm:
         for node in swarm.nodes.values():
             node.orchestrator._draw = lambda: 0.0  # everything is repeated, in its time
-        swarm["d"].host.faults.make_runner = lying(lambda: ("state", STEPS - 2))
+        swarm["d"].host.faults.make_runner = faulty_runner(lambda: ("state", STEPS - 2))
         network = await begun(swarm, check="auto")
         await ended(network)
         await swarm.until(lambda: condemned(swarm) == ["d"])
@@ -58,7 +58,9 @@ async def test_who_accuses_others_falsely_is_condemned(tmp_path: Path) -> None:
 
         def make(graph: CompiledGraph, vnodes: Any, device: str) -> StageRunner:
             own = {outer_step.alone(graph, liar.peer_id, step).seed for step in range(STEPS)}
-            return (honest if graph.seed in own else lying(lambda: LIE))(graph, vnodes, device)
+            return (honest if graph.seed in own else faulty_runner(lambda: LIE))(
+                graph, vnodes, device
+            )
 
         liar.host.faults.make_runner = make
         await done(swarm, await begun(swarm, check="all"))
@@ -77,7 +79,7 @@ async def test_machines_that_round_differently_are_not_accused(tmp_path: Path) -
 async def test_who_rounds_like_nobody_else_is_checked_too(tmp_path: Path) -> None:
     async with FedSwarm(tmp_path) as swarm:
         await unlike(swarm, d="exact")
-        swarm["d"].host.faults.make_runner = lying(lambda: LIE)
+        swarm["d"].host.faults.make_runner = faulty_runner(lambda: LIE)
         await done(swarm, await begun(swarm, check="auto"))
         assert condemned(swarm) == ["d"]
         assert not any("d" in names for names in counted(swarm))
@@ -89,7 +91,7 @@ async def test_an_audit_names_the_first_wrong_update(
     monkeypatch.setattr("p2pnet.features.verification.audit.ComputeThread", InlineCompute)
     async with FedSwarm(tmp_path, "abc") as swarm:
         await unlike(swarm)
-        swarm["c"].host.faults.make_runner = lying(lambda: ("state", STEPS - 2))
+        swarm["c"].host.faults.make_runner = faulty_runner(lambda: ("state", STEPS - 2))
         network = await begun(swarm)
         await ended(network)
         last = STEPS - STEPS % ROUND

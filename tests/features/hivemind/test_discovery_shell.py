@@ -10,7 +10,7 @@ import pytest
 
 from p2pnet.client.session import NetworkInfo, Session
 from p2pnet.errors import NotFoundError, UnreachableError
-from p2pnet.features.hivemind.experts.discovery_shell import VNODES_MAX, Finder
+from p2pnet.features.hivemind.experts.discovery_shell import VNODES_MAX, NetworkFinder
 from p2pnet.v1 import pnode_pb2
 
 pytestmark = pytest.mark.runs_on("asyncio")
@@ -44,7 +44,7 @@ class FakeSession:
         return self.networks[name]
 
 
-async def look(finder: Finder) -> list[str]:
+async def look(finder: NetworkFinder) -> list[str]:
     return [one.network_id for one in await finder.find()]
 
 
@@ -53,7 +53,7 @@ async def test_all_that_members_host_are_found_and_looked_up_once() -> None:
         {"1": info("1", "one"), "2": info("2", "two")},
         {"A": ["2", "1"], "B": ["1", "3"], "C": []},
     )
-    finder = Finder(cast(Session, here), ())
+    finder = NetworkFinder(cast(Session, here), ())
     assert await look(finder) == await look(finder) == ["1", "2"]
     assert here.asked == ["1", "2", "3", "3"]  # 3 has no record yet
     here.hosts = {"B": ["2"]}
@@ -62,7 +62,7 @@ async def test_all_that_members_host_are_found_and_looked_up_once() -> None:
 
 async def test_a_name_follows_its_current_network() -> None:
     here = FakeSession({"one": info("1", "one")})
-    finder = Finder(cast(Session, here), ("one", "two"))
+    finder = NetworkFinder(cast(Session, here), ("one", "two"))
     assert await look(finder) == ["1"]
     here.networks["one"] = info("7", "one")  # cancelled and resubmitted
     assert await look(finder) == ["7"]
@@ -72,7 +72,7 @@ async def test_one_of_two_namesakes_is_offered_with_one_warning(
     caplog: pytest.LogCaptureFixture,
 ) -> None:
     here = FakeSession({"1": info("1", "one"), "2": info("2", "one")}, {"A": ["1", "2"]})
-    finder = Finder(cast(Session, here), ())
+    finder = NetworkFinder(cast(Session, here), ())
     with caplog.at_level(logging.WARNING):
         assert await look(finder) == await look(finder) == ["1"]
     assert [record.getMessage() for record in caplog.records] == [
@@ -82,5 +82,5 @@ async def test_one_of_two_namesakes_is_offered_with_one_warning(
 
 async def test_the_number_of_offered_vnodes_is_limited() -> None:
     big = {str(n): info(str(n), f"n{n}", VNODES_MAX // 2) for n in range(3)}
-    finder = Finder(cast(Session, FakeSession(big, {"A": list(big)})), ())
+    finder = NetworkFinder(cast(Session, FakeSession(big, {"A": list(big)})), ())
     assert await look(finder) == ["0", "1"]

@@ -11,7 +11,7 @@ import pytest
 
 from p2pnet.client.session import Session
 from p2pnet.errors import LocalError, RefusedError, UsageError
-from p2pnet.features.hivemind.supervision import Node, keep
+from p2pnet.features.hivemind.supervision import NodeMonitor, supervise
 from p2pnet.v1 import control_pb2
 
 pytestmark = pytest.mark.runs_on("virtual asyncio")
@@ -63,15 +63,15 @@ def now() -> float:
     return asyncio.get_running_loop().time()
 
 
-def node_of(session: FakeSession) -> Node:
-    return Node(cast(Session, session), Path("/data"), PATIENCE_S)
+def node_of(session: FakeSession) -> NodeMonitor:
+    return NodeMonitor(cast(Session, session), Path("/data"), PATIENCE_S)
 
 
 async def test_a_failed_task_is_restarted(caplog: pytest.LogCaptureFixture) -> None:
     node = node_of(FakeSession())
     await node.check()
     part = Part(RefusedError("not now"), ExceptionGroup("some", [RefusedError("not yet")]))
-    keeping = asyncio.create_task(keep("greeting", part.run, node, FakeSwarm()))
+    keeping = asyncio.create_task(supervise("greeting", part.run, node, FakeSwarm()))
     await asyncio.sleep(100)
     assert not keeping.done()
     keeping.cancel()
@@ -90,7 +90,7 @@ async def test_a_failed_task_is_restarted(caplog: pytest.LogCaptureFixture) -> N
 async def test_a_bug_is_logged_as_an_internal_error(caplog: pytest.LogCaptureFixture) -> None:
     node = node_of(FakeSession())
     await node.check()
-    keeping = asyncio.create_task(keep("x", Part(KeyError("k")).run, node, FakeSwarm()))
+    keeping = asyncio.create_task(supervise("x", Part(KeyError("k")).run, node, FakeSwarm()))
     await asyncio.sleep(10)
     keeping.cancel()
     await asyncio.wait([keeping])
@@ -111,7 +111,7 @@ async def test_a_task_that_fails_during_shutdown_is_not_restarted(
 
     node = node_of(FakeSession())
     await node.check()
-    keeping = asyncio.create_task(keep("x", run, node, FakeSwarm()))
+    keeping = asyncio.create_task(supervise("x", run, node, FakeSwarm()))
     await asyncio.sleep(10)
     keeping.cancel()
     await asyncio.wait([keeping], timeout=100)
@@ -127,7 +127,7 @@ async def test_nothing_is_restarted_or_logged_while_the_swarm_is_down(
     await node.check()
     swarm.event.clear()
     part = Part()
-    keeping = asyncio.create_task(keep("x", part.run, node, swarm))
+    keeping = asyncio.create_task(supervise("x", part.run, node, swarm))
     await asyncio.sleep(1000)
     assert part.began_at == []
     swarm.event.set()
@@ -149,7 +149,7 @@ async def test_tasks_wait_quietly_while_the_node_is_down(
     await asyncio.sleep(1)
     session.there = False
     part = Part(UsageError("the node is gone"))
-    keeping = asyncio.create_task(keep("x", part.run, node, FakeSwarm()))
+    keeping = asyncio.create_task(supervise("x", part.run, node, FakeSwarm()))
     await asyncio.sleep(30)
     assert len(part.began_at) == 1
     session.there = True

@@ -20,7 +20,7 @@ from p2pnet.client.network_handle import NetworkHandle
 from p2pnet.client.training.audits import Audit, AuditedRun
 from p2pnet.client.training.network_data import NetworkData
 from p2pnet.errors import UsageError
-from p2pnet.features.demo.faulty_hosts import LIES, lying
+from p2pnet.features.demo.faulty_hosts import CORRUPTIONS, faulty_runner
 from p2pnet.features.verification import audit
 from p2pnet.features.verification.step_verification import StepVerification
 from p2pnet.log import compaction
@@ -170,7 +170,7 @@ async def test_the_first_wrong_commit_is_found_long_after(
         [
             ("larger", {"micro_batches": 2, "clip_norm": 0.1}),
             ("held", {"lanes": 3, "replicas": 3, "exchange": "int8"}),
-            *((lie, {}) for lie in reversed(LIES) if lie not in ("nan", "state", "accuser")),
+            *((lie, {}) for lie in reversed(CORRUPTIONS) if lie not in ("nan", "state", "accuser")),
             ("held", {"lanes": 2, "replicas": 2}),
         ],
         4,
@@ -186,7 +186,7 @@ async def test_faulty_host_is_identified_by_its_signatures(
     async with MemorySwarm(tmp_path) as swarm:
         # c hosts the last stage, so it sends no outputs.
         session, liar = MemorySession(swarm), swarm["a" if lie == "one-sample" else "c"]
-        liar.host.faults.make_runner = lying(lambda: (lie, at))
+        liar.host.faults.make_runner = faulty_runner(lambda: (lie, at))
         network = await submit(session, swarm["a"].peer_id, **changes)
         await train(session, network, steps)
         await forget(swarm, network)

@@ -16,7 +16,7 @@ from unlike_machines import unlike
 
 from p2pnet.client.session import NetworkInfo, Session
 from p2pnet.client.weights import fetch_weights
-from p2pnet.features.demo.faulty_hosts import LIES, lying
+from p2pnet.features.demo.faulty_hosts import CORRUPTIONS, faulty_runner
 from p2pnet.hops.frames import Request
 from p2pnet.hops.tensors import Array
 from p2pnet.net.rpc.server import Caller
@@ -58,14 +58,14 @@ async def test_two_machines_that_round_differently_check_each_other(
         await are_right(session, network, trained)
 
 
-@pytest.mark.parametrize("lie", first(LIES, 3))
+@pytest.mark.parametrize("lie", first(CORRUPTIONS, 3))
 async def test_a_liar_is_found_by_a_machine_that_rounds_differently(
     tmp_path: Path, lie: str
 ) -> None:
     async with MemorySwarm(tmp_path, "ad") as swarm:
         await unlike(swarm, d="exact")
         session = MemorySession(swarm)
-        swarm["d"].host.faults.make_runner = lying(lambda: (lie, LIES_FROM))
+        swarm["d"].host.faults.make_runner = faulty_runner(lambda: (lie, LIES_FROM))
         network = await submit(session, swarm["a"].peer_id, check="auto", **BOTH)
         trained = await train(session, network, STEPS)
         assert condemned(swarm) == ([] if lie == "nan" else ["d"])
@@ -138,7 +138,7 @@ async def test_two_that_disagree_meet_the_orchestrator(tmp_path: Path) -> None:
     async with MemorySwarm(tmp_path, "acd") as swarm:
         await unlike(swarm, c="exact", d="twice")
         session = MemorySession(swarm)
-        swarm["d"].host.faults.make_runner = lying(lambda: ("random", LIES_FROM))
+        swarm["d"].host.faults.make_runner = faulty_runner(lambda: ("random", LIES_FROM))
         await submit(session, swarm["a"].peer_id, hosts_min=0, name="other")  # keeps a busy
         network = await submit(session, swarm["a"].peer_id, hosts_min=0, check="auto")
         trained = await train(session, network, 60, pause_s=3.0)

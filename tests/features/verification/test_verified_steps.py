@@ -15,7 +15,7 @@ from small_network import batch, plain, submit, train
 
 from p2pnet.client.training.feeder_shell import TrainingRun
 from p2pnet.errors import BatchError, P2PNetError
-from p2pnet.features.demo.faulty_hosts import LIES, lying
+from p2pnet.features.demo.faulty_hosts import CORRUPTIONS, faulty_runner
 
 pytestmark = pytest.mark.runs_on("virtual asyncio")
 
@@ -27,25 +27,25 @@ def condemned(swarm: MemorySwarm) -> list[str]:
     return sorted(set(swarm.names([it["peer"] for it in swarm.emitted("condemned")])))
 
 
-@pytest.mark.parametrize(("lie", "check"), first(cases(LIES, ["auto", "all"]), 4))
+@pytest.mark.parametrize(("lie", "check"), first(cases(CORRUPTIONS, ["auto", "all"]), 4))
 async def test_a_host_that_lies_is_found_before_a_commit_has_its_lies(
     tmp_path: Path, lie: str, check: str
 ) -> None:
     async with MemorySwarm(tmp_path) as swarm:
         session = MemorySession(swarm)
-        swarm["d"].host.faults.make_runner = lying(lambda: (lie, LIES_FROM))
+        swarm["d"].host.faults.make_runner = faulty_runner(lambda: (lie, LIES_FROM))
         network = await submit(session, swarm["a"].peer_id, check=check)
         assert (await train(session, network, STEPS)).digest == plain(STEPS)[0]
         # Only who gets it knows who has sent NaN, so those two are just kept apart.
         assert condemned(swarm) == ([] if lie == "nan" else ["d"])
 
 
-@pytest.mark.parametrize(("lie", "since"), first(cases(reversed(LIES), [5, 6]), 5))
+@pytest.mark.parametrize(("lie", "since"), first(cases(reversed(CORRUPTIONS), [5, 6]), 5))
 async def test_a_commit_that_has_lies_is_left_again(tmp_path: Path, lie: str, since: int) -> None:
     """They begin between two cuts, perhaps after the one step there that was checked."""
     async with MemorySwarm(tmp_path) as swarm:
         session = MemorySession(swarm)
-        swarm["d"].host.faults.make_runner = lying(lambda: (lie, since))
+        swarm["d"].host.faults.make_runner = faulty_runner(lambda: (lie, since))
         network = await submit(session, swarm["a"].peer_id, check="auto")
         assert (await train(session, network, STEPS)).digest == plain(STEPS)[0]
         assert condemned(swarm) == ([] if lie == "nan" else ["d"])
@@ -84,7 +84,7 @@ async def test_checks_change_no_bit(tmp_path: Path, settings: dict[str, Any]) ->
 async def test_three_hosts_are_enough_to_settle_a_dispute(tmp_path: Path) -> None:
     async with MemorySwarm(tmp_path, "abc") as swarm:
         session = MemorySession(swarm)
-        swarm["c"].host.faults.make_runner = lying(lambda: ("larger", LIES_FROM))
+        swarm["c"].host.faults.make_runner = faulty_runner(lambda: ("larger", LIES_FROM))
         network = await submit(session, swarm["a"].peer_id, check="all")
         assert (await train(session, network, STEPS)).digest == plain(STEPS)[0]
         assert condemned(swarm) == ["c"]
@@ -99,7 +99,7 @@ async def test_one_host_alone_settles_a_dispute_and_no_honest_one_is_condemned(
         jitter = random.Random(seed)
         swarm.latency_s = lambda letter: jitter.uniform(0.0005, 0.05)
         session = MemorySession(swarm)
-        swarm["c"].host.faults.make_runner = lying(lambda: (lie, since))
+        swarm["c"].host.faults.make_runner = faulty_runner(lambda: (lie, since))
         network = await submit(session, swarm["a"].peer_id, check="auto")
         assert (await train(session, network, 18)).digest == plain(18)[0]
         assert condemned(swarm) == ["c"]

@@ -20,7 +20,7 @@ ASKED_AT_ONCE = 16
 DESCRIBE_TIMEOUT_S = 5.0
 
 
-class Finder:
+class NetworkFinder:
     """Finds the given networks, by name or id, or all that members host."""
 
     def __init__(self, session: Session, names: Sequence[str]) -> None:

@@ -14,7 +14,7 @@ from p2pnet.base.keys import short
 from p2pnet.client.session import NetworkInfo, Session
 from p2pnet.errors import P2PNetError, UnreachableError
 from p2pnet.features.hivemind.experts.batching_shell import Batcher
-from p2pnet.features.hivemind.experts.discovery_shell import Finder
+from p2pnet.features.hivemind.experts.discovery_shell import NetworkFinder
 from p2pnet.features.hivemind.experts.incoming_calls import COMPRESSIONS
 from p2pnet.features.hivemind.experts.offered_network import OfferedNetwork
 from p2pnet.features.hivemind.experts.server_shell import ConnectionHandler, Experts
@@ -61,7 +61,7 @@ class Offering:
     ) -> None:
         self._session = session
         self._daemon = daemon
-        self._finder = Finder(session, networks)
+        self._finder = NetworkFinder(session, networks)
         self._batcher = Batcher()
         self._experts = Experts()
         self._handler = ConnectionHandler(self._experts, COMPRESSIONS[compression])

@@ -23,12 +23,12 @@ from hivemind.utils.timed_storage import ValueWithExpiration
 from p2pnet.base.backoff import Backoff
 from p2pnet.base.keys import short
 from p2pnet.errors import P2PNetError, ResourceError, UnreachableError, UsageError
-from p2pnet.features.hivemind.datadir import Home
+from p2pnet.features.hivemind.datadir import GatewayDir
 from p2pnet.features.hivemind.swarm import daemon_errors, swarm_shell
 from p2pnet.features.hivemind.swarm.dht_entries import Found, Stored
 from p2pnet.features.hivemind.swarm.dht_storage import BoundedStorage
 from p2pnet.features.hivemind.swarm.p2pd_shell import DaemonError, GoDaemon, make_identity
-from p2pnet.features.hivemind.swarm.swarm_shell import Link
+from p2pnet.features.hivemind.swarm.swarm_shell import DaemonLink
 
 T = TypeVar("T")
 logger = logging.getLogger(__name__)
@@ -68,12 +68,12 @@ class Daemon:
 
     def __init__(self, settings: DaemonSettings) -> None:
         self._settings = settings
-        self._home = Home(settings.data_dir)
+        self._dir = GatewayDir(settings.data_dir)
         self._rng = random.Random(os.urandom(8))
         self._backoff = Backoff(rng=self._rng)
         self._listen: tuple[str, ...] = ()
         self._handlers: dict[str, Any] = {}  # by class name, which is in their protocol ids
-        self._link: Link | None = None
+        self._link: DaemonLink | None = None
         # our part of the DHT, kept while the daemon is down
         self._held: BoundedStorage | None = None
         self._up = asyncio.Event()
@@ -90,12 +90,12 @@ class Daemon:
             UsageError: `initial_peers` has an invalid multiaddr.
         """
         swarm_shell.check_peers(self._settings.initial_peers)
-        self._home.open()
+        self._dir.open()
         return self
 
     async def __aexit__(self, *error: object) -> None:
         """Releases the data dir. The daemon has already ended with `run`."""
-        self._home.close()
+        self._dir.close()
 
     async def run(self) -> None:
         """Runs the daemon until cancelled, and restarts it when it dies.
@@ -104,8 +104,8 @@ class Daemon:
             UsageError: its first start failed for a permanent reason, such as a bad multiaddr.
             ResourceError: likewise, because an address is taken.
         """
-        make_identity(self._home.identity)
-        self._listen = self._home.with_ports(self._settings.listen)
+        make_identity(self._dir.identity)
+        self._listen = self._dir.with_ports(self._settings.listen)
         while True:
             began = time.monotonic()
             try:
@@ -217,14 +217,14 @@ class Daemon:
             logger.warning("restarting hivemind's daemon (try %d)", self._backoff.failures + 1)
         relays = self._settings.initial_peers if self._settings.nat else None
         daemon = await GoDaemon.start(
-            self._home.new_run_dir(),
-            self._home.identity,
+            self._dir.new_run_dir(),
+            self._dir.identity,
             self._listen,
             self._settings.announce,
             relays,
         )
         try:
-            link = Link(
+            link = DaemonLink(
                 daemon, await swarm_shell.join(daemon, self._settings.initial_peers, self._held)
             )
             served: list[Any] = []
@@ -235,7 +235,7 @@ class Daemon:
         finally:
             await daemon.stop()
 
-    async def _run_while_up(self, link: Link) -> None:
+    async def _run_while_up(self, link: DaemonLink) -> None:
         self._addrs = await link.addrs()
         self._peer_id = link.daemon.p2p.peer_id.to_base58()
         self._held = link.node.protocol.storage
@@ -255,7 +255,7 @@ class Daemon:
             self._up.clear()
             link.close()
 
-    async def _watch(self, link: Link) -> None:
+    async def _watch(self, link: DaemonLink) -> None:
         """Checks daemon and swarm until the daemon dies; raises DaemonError."""
         warned_at = NEVER
         while not link.daemon.ended.done():
@@ -275,7 +275,7 @@ class Daemon:
         if self._starts:  # it has worked before, so the problem may be temporary
             return
         if problem.taken:
-            others = self._home.with_ports(self._settings.listen, others=True)
+            others = self._dir.with_ports(self._settings.listen, others=True)
             if others != self._listen:  # we had picked the port, so pick another
                 self._listen = others
                 return
@@ -283,7 +283,7 @@ class Daemon:
             kind = ResourceError if problem.taken else UsageError
             raise kind(problem.text)
 
-    def _linked(self) -> Link:
+    def _linked(self) -> DaemonLink:
         if self._link is None:
             raise _unreachable(self._why_down)
         return self._link

@@ -30,7 +30,7 @@ HANDLER_TIMEOUT_S = 10.0
 
 
 @dataclass(frozen=True, slots=True)
-class Link:
+class DaemonLink:
     """A running daemon and its `DHTNode`."""
 
     daemon: GoDaemon
@@ -123,7 +123,7 @@ async def join(daemon: GoDaemon, peers: Sequence[str], held: BoundedStorage | No
 
 
 async def stay(
-    link: Link, peers: Sequence[str], rng: random.Random
+    link: DaemonLink, peers: Sequence[str], rng: random.Random
 ) -> daemon_errors.Problem | None:
     """Checks that a peer of the DHT answers, and rejoins through `peers` if none is known.
 
