@@ -1,4 +1,4 @@
-"""The verbs infer and generate: what they print and write, over a network that is made up."""
+"""The output and files of `p2pnet infer`, with a fake network."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ from p2pnet.v1.control_pb2 import InfoReply
 
 
 class FakeNetwork:
-    """Twice its input, and nothing for the rows from 3 to 4; writes in three pieces."""
+    """Doubles its input, but fails for rows 3 and 4."""
 
     def __init__(self) -> None:
         spec = SimpleNamespace(shape=(2,), dtype="float32")
@@ -79,11 +79,11 @@ def write(path: Path) -> np.ndarray[Any, Any]:
     return x
 
 
-def run(verb: Any, *arguments: str) -> Any:
-    return CliRunner().invoke(verb, arguments)
+def run(command: Any, *arguments: str) -> Any:
+    return CliRunner().invoke(command, arguments)
 
 
-def test_what_could_be_had_is_written_and_the_rest_listed(
+def test_available_outputs_are_written_and_missing_ones_listed(
     network: FakeNetwork, tmp_path: Path
 ) -> None:
     x = write(tmp_path / "x.npy")
@@ -104,7 +104,7 @@ def test_what_could_be_had_is_written_and_the_rest_listed(
     assert "4 samples in" in shown.stdout
 
 
-def test_nothing_missing_is_nothing_to_say(network: FakeNetwork, tmp_path: Path) -> None:
+def test_no_warning_if_nothing_is_missing(network: FakeNetwork, tmp_path: Path) -> None:
     network.lose = False
     x = write(tmp_path / "x.npy")
     files = ["--output", str(tmp_path / "y.npy"), "--input", f"x={tmp_path / 'x.npy'}"]
@@ -115,9 +115,7 @@ def test_nothing_missing_is_nothing_to_say(network: FakeNetwork, tmp_path: Path)
     np.testing.assert_array_equal(np.load(tmp_path / "y.npy"), 2 * x)
 
 
-def test_some_samples_of_training_data_can_be_asked_about(
-    network: FakeNetwork, tmp_path: Path
-) -> None:
+def test_input_may_be_a_slice_of_training_data(network: FakeNetwork, tmp_path: Path) -> None:
     network.lose = False
     x = write(tmp_path / "x.npy")
     np.savez(tmp_path / "data.npz", x=x, y=np.arange(len(x)))
@@ -129,7 +127,7 @@ def test_some_samples_of_training_data_can_be_asked_about(
 
 @pytest.mark.parametrize("labels", [False, True])
 @pytest.mark.parametrize("suffix", ["csv", "npz", "npy", "parquet", "safetensors"])
-def test_every_kind_of_file_can_be_asked_about(
+def test_every_input_file_format_is_accepted(
     network: FakeNetwork, tmp_path: Path, suffix: str, labels: bool
 ) -> None:
     network.lose = False
@@ -152,7 +150,7 @@ def test_every_kind_of_file_can_be_asked_about(
     np.testing.assert_array_equal(np.load(out), 2 * x)
 
 
-def test_classes_are_written_by_their_names(network: FakeNetwork, tmp_path: Path) -> None:
+def test_classes_are_written_by_name(network: FakeNetwork, tmp_path: Path) -> None:
     np.save(tmp_path / "x.npy", np.array([[0, 1], [1, 0], [0, 0], [9, 9], [9, 9]], np.float32))
     given = ["net", "--input", str(tmp_path / "x.npy"), "--output", str(tmp_path / "y.csv")]
     assert isinstance(run(infer, *given).exception, UnreachableError)
@@ -170,7 +168,7 @@ def test_classes_are_written_by_their_names(network: FakeNetwork, tmp_path: Path
     assert "the outputs of net do not fit in table rows: write them to" in str(done.exception)
 
 
-def test_a_table_for_other_programs(network: FakeNetwork, tmp_path: Path) -> None:
+def test_output_may_be_a_table(network: FakeNetwork, tmp_path: Path) -> None:
     write(tmp_path / "x.npy")
     given = ["net", "--input", str(tmp_path / "x.npy"), "--output", str(tmp_path / "y.parquet")]
     run(infer, *given)

@@ -1,4 +1,4 @@
-"""The owner says who may train a network and who may ask it; hosts and orchestrators obey."""
+"""The owner decides who may train a network and run inference; hosts and orchestrators enforce it."""
 
 from __future__ import annotations
 
@@ -36,7 +36,7 @@ async def output(session: Any, network: Any) -> Any:
     return (await batched.infer_all(passes, {"x": x})).output
 
 
-async def test_the_owner_trains_and_friends_ask(tmp_path: Path) -> None:
+async def test_owner_trains_and_listed_peers_infer(tmp_path: Path) -> None:
     async with MemorySwarm(tmp_path) as swarm:
         owner, friend, stranger = (MemorySession(swarm, n) for n in ("owner", "friend", "client"))
         network = await submit(owner, swarm["a"].peer_id, access=ACCESS)
@@ -54,7 +54,7 @@ async def test_the_owner_trains_and_friends_ask(tmp_path: Path) -> None:
             await output(stranger, network)
 
 
-async def test_the_owner_changes_it_and_a_new_orchestrator_knows(tmp_path: Path) -> None:
+async def test_changed_access_survives_a_leader_takeover(tmp_path: Path) -> None:
     async with MemorySwarm(tmp_path) as swarm:
         owner, friend = MemorySession(swarm, "owner"), MemorySession(swarm, "friend")
         network = await submit(owner, swarm["a"].peer_id, access=ACCESS)
@@ -62,7 +62,7 @@ async def test_the_owner_changes_it_and_a_new_orchestrator_knows(tmp_path: Path)
             await ownership.change_access(
                 friend, network, keypair_of("friend"), {"train": "anyone"}
             )
-        # At once, also in the middle of a run; what is not named stays.
+        # It applies at once, even during a run. Uses that are not named stay unchanged.
         changed = await ownership.change_access(
             owner, network, keypair_of("owner"), {"train": [FRIEND]}
         )
@@ -77,7 +77,7 @@ async def test_the_owner_changes_it_and_a_new_orchestrator_knows(tmp_path: Path)
 
 
 def requests(network_id: str, vnode: str) -> dict[str, tuple[Any, ...]]:
-    """What only some may send to a host, by whom: the feeder, or who asks."""
+    """Restricted requests to a host, by the use that they need."""
     step = vnode_pb2.StepId(network_id=network_id, epoch=1, step=1)
     head, _ = encode(batch(1)[0])
     return {
@@ -99,8 +99,8 @@ def requests(network_id: str, vnode: str) -> dict[str, tuple[Any, ...]]:
     }
 
 
-async def test_a_host_refuses_each_request_of_every_wrong_caller(tmp_path: Path) -> None:
-    """Another host is one, too: it may only send what it computes. The orchestrator feeds jobs."""
+async def test_host_refuses_every_request_from_unauthorized_callers(tmp_path: Path) -> None:
+    """Other hosts may send only what they compute. The orchestrator may feed jobs."""
     async with MemorySwarm(tmp_path, "ab") as swarm:
         owner = MemorySession(swarm, "owner")
         network = await submit(owner, swarm["a"].peer_id, access=ACCESS)
@@ -114,8 +114,8 @@ async def test_a_host_refuses_each_request_of_every_wrong_caller(tmp_path: Path)
                     assert reply.refusal.code == NO_ACCESS, (type(request).__name__, name, reply)
 
 
-async def test_the_log_names_a_trainer_by_the_key_that_the_owner_knows(tmp_path: Path) -> None:
-    """A program has a key of its own, and proves its user's, too."""
+async def test_log_names_a_trainer_by_its_authorized_key(tmp_path: Path) -> None:
+    """A client has a temporary key, and also proves its user's."""
     async with MemorySwarm(tmp_path) as swarm:
         owner = MemorySession(swarm, "owner")
         network = await submit(owner, swarm["a"].peer_id, access={"train": [FRIEND]})
@@ -127,13 +127,15 @@ async def test_the_log_names_a_trainer_by_the_key_that_the_owner_knows(tmp_path:
         swarm.tickets[program] = (ticket.SerializeToString(),)
         session = MemorySession(swarm, "program")
         await train(session, network, 2 * SNAPSHOT_EVERY, first=SNAPSHOT_EVERY + 1)
-        entries = [parse_entry(it) for it in (await swarm.log_of(network.network_id)).entries]
-        fed = [it.commit.feeder for it in entries if it.HasField("commit")]
+        entries = [
+            parse_entry(signed) for signed in (await swarm.log_of(network.network_id)).entries
+        ]
+        fed = [entry.commit.feeder for entry in entries if entry.HasField("commit")]
         assert list(dict.fromkeys(fed)) == [FRIEND, guest]
 
 
-async def test_an_owner_takes_tickets_back(tmp_path: Path) -> None:
-    """Also in the middle of a run. A ticket that is issued later counts."""
+async def test_owner_revokes_tickets(tmp_path: Path) -> None:
+    """This works during a run too. A ticket that is issued later is valid."""
 
     def show(issued_at_ms: int) -> None:
         uses, until_ms = ["train", "infer"], 10**14
@@ -148,7 +150,7 @@ async def test_an_owner_takes_tickets_back(tmp_path: Path) -> None:
         await ownership.change_access(owner, network, keypair_of("owner"), {}, revoked=FRIEND)
         await ownership.change_access(
             owner, network, keypair_of("owner"), {"infer": "owner"}
-        )  # and it stays
+        )  # the revocation persists
         with pytest.raises(RefusedError, match="only the owner of small may train it"):
             await train(friend, network, 2 * SNAPSHOT_EVERY, first=SNAPSHOT_EVERY + 1)
         host = next(row.peer_id for row in await owner.where_is(network, ["fc1"]))
@@ -159,8 +161,8 @@ async def test_an_owner_takes_tickets_back(tmp_path: Path) -> None:
         await train(friend, network, 2 * SNAPSHOT_EVERY, first=SNAPSHOT_EVERY + 1)
 
 
-async def test_an_owner_undoes_the_last_commit(tmp_path: Path) -> None:
-    """And the log says who has fed each one, as not anybody may."""
+async def test_owner_reverts_the_last_commit(tmp_path: Path) -> None:
+    """Since training is restricted, the log records each commit's feeder."""
     async with MemorySwarm(tmp_path) as swarm:
         owner, friend = MemorySession(swarm, "owner"), MemorySession(swarm, "friend")
         network = await submit(owner, swarm["a"].peer_id, access={"train": [FRIEND]})
@@ -174,6 +176,8 @@ async def test_an_owner_undoes_the_last_commit(tmp_path: Path) -> None:
         await ownership.change_access(owner, network, key, {}, revert_to=back)
         done = await train(owner, network, 3 * SNAPSHOT_EVERY, first=back + 1)
         assert done.digest == plain(3 * SNAPSHOT_EVERY)[0]
-        entries = [parse_entry(it) for it in (await swarm.log_of(network.network_id)).entries]
-        fed = [it.commit.feeder for it in entries if it.HasField("commit")]
+        entries = [
+            parse_entry(signed) for signed in (await swarm.log_of(network.network_id)).entries
+        ]
+        fed = [entry.commit.feeder for entry in entries if entry.HasField("commit")]
         assert list(dict.fromkeys(fed)) == [keypair_of("owner").peer_id, FRIEND]

@@ -1,4 +1,4 @@
-"""`AsyncClient` from the first call to the last, over a swarm in memory."""
+"""`AsyncClient` end to end, over an in-memory swarm."""
 
 from __future__ import annotations
 
@@ -25,13 +25,13 @@ STEPS = 6
 
 
 async def batches(first: int = 1, last: int = STEPS) -> AsyncIterator[tuple[Any, Any]]:
-    """The small network's, each after a while."""
+    """Yields the small network's batches, each after a delay."""
     for step in range(first, last + 1):
         await asyncio.sleep(0.1)
         yield batch(step)
 
 
-async def test_a_network_from_submit_to_cancel(tmp_path: Path) -> None:
+async def test_network_lifecycle_from_submit_to_cancel(tmp_path: Path) -> None:
     async with MemorySwarm(tmp_path, "abcd") as swarm, InMemory(swarm, tmp_path) as client:
         assert len(await client.members()) == 4
         net = await client.submit(SMALL)
@@ -77,11 +77,11 @@ async def test_spec_is_submitted_under_another_name(tmp_path: Path) -> None:
                 await client.submit(SMALL, name=invalid)
 
 
-async def test_training_and_asking_at_once_take_turns(tmp_path: Path) -> None:
+async def test_concurrent_training_and_inference_take_turns(tmp_path: Path) -> None:
     async with MemorySwarm(tmp_path, "abcd") as swarm, InMemory(swarm, tmp_path) as client:
         net = await client.submit(SMALL)
         x, _ = batch(99)
-        for step in (1, 3, 5):  # asking ends the run, which the next step begins anew
+        for step in (1, 3, 5):  # inference ends the run, and the next step starts a new one
             one, output, other = await asyncio.gather(
                 net.train_step(*batch(step)), net(x), net.train_step(*batch(step + 1))
             )
@@ -91,7 +91,7 @@ async def test_training_and_asking_at_once_take_turns(tmp_path: Path) -> None:
         assert await net.digest() == plain(6)[0]
 
 
-async def test_a_torch_model_comes_back_trained(tmp_path: Path) -> None:
+async def test_torch_model_is_trained_and_its_weights_are_returned(tmp_path: Path) -> None:
     torch.manual_seed(3)
     model = nn.Sequential(nn.Linear(6, 8), nn.ReLU(), nn.Linear(8, 3))
     optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
@@ -120,7 +120,7 @@ async def test_a_torch_model_comes_back_trained(tmp_path: Path) -> None:
         assert torch.linalg.norm(trained[name] - tensor) <= 1e-6 * torch.linalg.norm(tensor)
 
 
-async def test_mistakes_are_said_at_once(tmp_path: Path) -> None:
+async def test_invalid_calls_fail_immediately(tmp_path: Path) -> None:
     async with MemorySwarm(tmp_path, "abc") as swarm:
         client = InMemory(swarm, tmp_path)
         with pytest.raises(LocalError, match="async with"):
@@ -133,11 +133,11 @@ async def test_mistakes_are_said_at_once(tmp_path: Path) -> None:
             net = await client.submit({**SMALL, "micro_batches": 3})
             with pytest.raises(UsageError, match="cannot be split into the 3 micro-batches"):
                 await net.train_step(*(array[:2] for array in batch(1)))
-            assert await net.train_step(*batch(1)) > 0  # and it is none the worse
+            assert await net.train_step(*batch(1)) > 0  # the network still works
 
 
 @pytest.mark.runs_on("asyncio")
-async def test_without_a_node_it_says_what_to_do(tmp_path: Path) -> None:
+async def test_error_without_a_node_gives_advice(tmp_path: Path) -> None:
     with pytest.raises(UsageError, match=r"p2pnet join|--bootstrap"):
         async with p2pnet.AsyncClient(data_dir=tmp_path):
             pass

@@ -1,4 +1,4 @@
-"""Who may call which method, as `docs/permissions.md` lists it: every wrong caller is refused."""
+"""Every RPC method refuses the callers that `docs/permissions.md` does not list for it."""
 
 from __future__ import annotations
 
@@ -34,13 +34,14 @@ ROOT = Path(__file__).parents[2]
 STEPS = 3
 NOT_YET_MS = 10**14
 
-# "a" orchestrates, "host" has all VNodes. Three have a ticket for one use, and "late" had some.
+# "a" orchestrates and "host" has all VNodes. Three callers each have a ticket for one use, and the
+# tickets of "late" are no longer valid.
 TICKETS = {"trainer": ("train",), "asker": ("infer",), "reader": ("export",)}
 CALLERS = ("owner", "a", "host", "other", *TICKETS, "late", "stranger")
 
 
 def services() -> list[str]:
-    """All methods that peers can call, by the protocol."""
+    """All methods in the protocol that peers can call."""
     found = []
     for file in sorted((ROOT / "proto/p2pnet/v1").glob("*.proto")):
         for service, body in re.findall(
@@ -52,7 +53,7 @@ def services() -> list[str]:
 
 
 def table() -> dict[str, list[str]]:
-    """The manual's table: methods by who may call them."""
+    """Parses the manual's table: methods by permitted caller."""
     text = (
         (ROOT / "docs/permissions.md")
         .read_text()
@@ -71,7 +72,7 @@ def test_the_manual_lists_every_method_once() -> None:
 
 @dataclass
 class World:
-    """A trained network that lets only its owner do things, and what its methods are about."""
+    """A trained network that only its owner may use, and the values that requests refer to."""
 
     network_id: str
     history: History
@@ -79,7 +80,7 @@ class World:
     dataset: str
 
 
-Make = Callable[[World, str], Message]  # what that caller would send
+Make = Callable[[World, str], Message]  # builds the request that a caller would send
 
 
 def about(world: World, **more: Any) -> dict[str, Any]:
@@ -87,7 +88,7 @@ def about(world: World, **more: Any) -> dict[str, Any]:
 
 
 def claimed(world: World, by: str) -> common_pb2.Signed:
-    """The next claim, if somebody else could make it."""
+    """The next claim, as another peer would sign it."""
     history = world.history
     assert history.manifest is not None
     me = keypair_of(by)
@@ -148,10 +149,10 @@ def begin(world: World, by: str) -> Message:
     )
 
 
-# Each method that not everybody may call: who may, besides, what is sent, and the reply's type.
-# Those with the right to it are asked only if that leaves the network as it is.
+# For each restricted method: the other permitted callers, the request, and the reply's type.
+# Permitted callers are tried only if the call does not change the network.
 MAKES: dict[str, tuple[tuple[str, ...], Make, type[Message]]] = {
-    "VNode/Hops": (  # of each kind of hop, `test_access` asks who may
+    "VNode/Hops": (  # `test_access` covers each kind of hop
         ("owner", "trainer", "a"),
         lambda w, by: vnode_pb2.DecidedRequest(**about(w, step=STEPS)),
         vnode_pb2.HopReply,
@@ -244,8 +245,8 @@ async def is_refused(swarm: MemorySwarm, to: str, method: str, by: str, request:
     return bool(reply.HasField("refused" if method == "Orchestrator/Train" else "refusal"))
 
 
-async def test_every_wrong_caller_is_refused(tmp_path: Path) -> None:
-    assert sorted(MAKES) == sorted(it for row in list(table().values())[1:] for it in row)
+async def test_every_unauthorized_caller_is_refused(tmp_path: Path) -> None:
+    assert sorted(MAKES) == sorted(method for row in list(table().values())[1:] for method in row)
     async with MemorySwarm(tmp_path, "") as swarm:
         for name in ("a", "host", "other"):
             swarm.add(name, hosting=name == "host")
@@ -269,7 +270,7 @@ async def test_every_wrong_caller_is_refused(tmp_path: Path) -> None:
             me = keypair_of(name).peer_id
             ticket = new_ticket(keypair_of("owner"), network.network_id, me, uses, until_ms)
             forged = new_ticket(keypair_of(name), network.network_id, me, USES, NOT_YET_MS)
-            swarm.tickets[me] = tuple(it.SerializeToString() for it in (ticket, forged))
+            swarm.tickets[me] = tuple(signed.SerializeToString() for signed in (ticket, forged))
 
         for method, (right, make, _) in MAKES.items():
             to = "a" if method.startswith("Orchestrator") else "host"

@@ -1,4 +1,4 @@
-"""The owner says who may have a network's weights; orchestrators and whoever keeps them obey."""
+"""The owner decides who may download the weights; orchestrators and holders enforce it."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ ONLY_OWNER = "only the owner of small may have its weights"
 
 
 async def states_of(swarm: MemorySwarm, network_id: str) -> Any:
-    """The last commit's states, which anybody can read in the log."""
+    """The latest commit's states, which anyone can read in the log."""
     commit = (await swarm.log_of(network_id)).commit
     assert commit is not None
     return commit.states
@@ -36,11 +36,11 @@ async def weights(session: Any, network: Any, states: Any) -> str:
     return model_digest(await fetch_weights(session, network, states))
 
 
-async def test_only_the_owner_gets_the_weights_and_hosts_what_they_need(tmp_path: Path) -> None:
+async def test_only_the_owner_and_the_hosts_get_the_weights(tmp_path: Path) -> None:
     async with MemorySwarm(tmp_path) as swarm:
         owner, friend = MemorySession(swarm, "owner"), MemorySession(swarm, "friend")
         network = await submit(owner, swarm["a"].peer_id, access={"export": "owner"})
-        run = TrainingRun(friend, network)  # anybody may train it
+        run = TrainingRun(friend, network)  # anyone may train it
         for step in range(1, STEPS + 1):
             x, y = batch(step)
             await run.step({"x": x}, y)
@@ -51,7 +51,7 @@ async def test_only_the_owner_gets_the_weights_and_hosts_what_they_need(tmp_path
         for ask in (friend.commit(network), weights(friend, network, done.states)):
             with pytest.raises(RefusedError, match=ONLY_OWNER):
                 await ask
-        # Of the nodes, only the orchestrator and the VNode's host get its state.
+        # Among the nodes, only the orchestrator and the VNode's host get its state.
         placement = (await swarm.log_of(network.network_id)).placement
         for node in swarm.nodes.values():
             asked = MemorySession(swarm, node.name).fetch(done.states["fc1"], "")
@@ -60,7 +60,7 @@ async def test_only_the_owner_gets_the_weights_and_hosts_what_they_need(tmp_path
             else:
                 with pytest.raises(RefusedError, match=ONLY_OWNER):
                     await asked
-        # A host that has never been one before gets the states of the last commit.
+        # A new host gets the states of the latest commit.
         old = next(row.peer_id for row in await owner.where_is(network, ["fc1"]))
         swarm.kill(old)
         again = await train(owner, network, 2 * STEPS, first=STEPS + 1)
@@ -74,7 +74,7 @@ async def test_only_the_owner_gets_the_weights_and_hosts_what_they_need(tmp_path
             await weights(MemorySession(swarm), network, again.done.states)
 
 
-async def test_a_peer_knows_after_a_restart_whose_states_it_has(tmp_path: Path) -> None:
+async def test_holder_still_guards_states_after_a_restart(tmp_path: Path) -> None:
     async with MemorySwarm(tmp_path) as swarm:
         owner, stranger = MemorySession(swarm, "owner"), MemorySession(swarm)
         network = await submit(owner, swarm["a"].peer_id, access={"export": "owner"})
@@ -91,10 +91,10 @@ async def test_a_peer_knows_after_a_restart_whose_states_it_has(tmp_path: Path) 
         damaged.machine.restart()
         only = common_pb2.BlobRef(digest=ref.digest, holders=ref.holders[:1])
         with pytest.raises(RefusedError, match="belongs to another network"):
-            await owner.fetch(only, "")  # others have it
+            await owner.fetch(only, "")  # other peers have it
 
 
-async def test_states_come_from_the_own_node_if_it_has_them(
+async def test_states_are_fetched_from_the_local_node_first(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async with MemorySwarm(tmp_path) as swarm:
@@ -115,14 +115,14 @@ async def test_states_come_from_the_own_node_if_it_has_them(
         assert asked == [*ref.holders]
 
 
-async def test_no_host_fetches_another_networks_states_for_somebody(tmp_path: Path) -> None:
-    """Who may not have them submits a network that begins with them, or data made of them."""
+async def test_host_does_not_fetch_guarded_states_for_another_network(tmp_path: Path) -> None:
+    """An unauthorized user submits a network, or a dataset, that refers to those states."""
     async with MemorySwarm(tmp_path, "ab") as swarm:
         owner, thief = MemorySession(swarm, "owner"), MemorySession(swarm, "thief")
         network = await submit(owner, swarm["a"].peer_id, access={"export": "owner"})
         await train(owner, network, STEPS)
         states = await states_of(swarm, network.network_id)
-        for name in "ab":  # both host VNodes or keep states, and could have them all
+        for name in "ab":  # both host VNodes or hold states, so they could get all of them
             node = swarm[name]
             for ref in states.values():
                 with pytest.raises(RefusedError, match="belongs to another network"):

@@ -29,7 +29,7 @@ from p2pnet.vnode.state import PARAM, encode_state
 
 pytestmark = pytest.mark.runs_on("virtual asyncio")
 
-RIGHT, WRONG = 3, 1  # the weights after so many steps
+RIGHT, WRONG = 3, 1  # the weights after this many steps
 
 
 def states_after(steps: int) -> dict[str, bytes]:
@@ -58,7 +58,7 @@ async def stored_wrong_states(swarm: MemorySwarm, network: AsyncNetwork) -> Mapp
 
 
 async def take_over_and_commit(swarm: MemorySwarm, network: AsyncNetwork, step: int) -> None:
-    """Node "d" claims the network, which anybody may, and commits other weights."""
+    """Node "d" claims the network, which any peer may, and commits other weights."""
     info, node = network.info, swarm["d"]
     states = await stored_wrong_states(swarm, network)
 
@@ -100,10 +100,10 @@ async def test_log_replicas_refuse_a_commit_of_other_weights(
 
 
 @pytest.mark.parametrize("replica", "abc")
-async def test_a_minority_of_an_earlier_version_does_not_block_the_log(
+async def test_minority_of_old_replicas_does_not_block_the_log(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, replica: str
 ) -> None:
-    """One log replica has accepted the commit, and Paxos would propose it again for ever."""
+    """One log replica has accepted the commit, so Paxos would propose it again forever."""
     async with MemorySwarm(tmp_path, "abc") as swarm:
         network = await imported(swarm)
         history, key = await swarm.log_of(network.info.network_id), swarm["a"].keypair
@@ -120,7 +120,7 @@ async def test_a_minority_of_an_earlier_version_does_not_block_the_log(
         assert commits_of(await swarm.log_of(history.network_id)) == [0]
 
 
-async def test_a_commit_that_an_earlier_version_accepted_changes_no_weights(
+async def test_commit_accepted_by_old_replicas_changes_no_weights(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async with MemorySwarm(tmp_path) as swarm:
@@ -152,7 +152,7 @@ async def test_hosts_and_clients_ignore_the_weights_that_an_orchestrator_names(
         assert await (await network.copy("copy")).digest() == plain(RIGHT)[0]
 
 
-async def test_a_client_refuses_another_graph_from_an_orchestrator(tmp_path: Path) -> None:
+async def test_client_rejects_an_unsigned_graph_from_an_orchestrator(tmp_path: Path) -> None:
     async with MemorySwarm(tmp_path, "a") as swarm:
         network = await imported(swarm)
         state = swarm["a"].orchestrator._find(network.info.network_id).state

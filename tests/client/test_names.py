@@ -1,4 +1,4 @@
-"""Labels that are text: they mean the same to a network in every file, run and program."""
+"""Text labels map to the same class indices in every file, run and program."""
 
 from __future__ import annotations
 
@@ -28,13 +28,13 @@ def table(path: Path, name: str, labels: list[str]) -> str:
 
 
 class Another(InMemory):
-    """A program on another machine, of another user."""
+    """Another user's client, on another machine."""
 
     def __init__(self, swarm: MemorySwarm, path: Path) -> None:
         super().__init__(swarm, path / "another")
 
 
-async def test_the_first_training_decides_for_good(tmp_path: Path) -> None:
+async def test_first_training_fixes_the_class_names(tmp_path: Path) -> None:
     first = table(tmp_path, "train.csv", [*FLOWERS] * 4)
     few = table(tmp_path, "few.csv", ["tulip", "iris"])
     wrong = table(tmp_path, "wrong.csv", ["tulip", "daisy"])
@@ -46,7 +46,7 @@ async def test_the_first_training_decides_for_good(tmp_path: Path) -> None:
         async with Another(swarm, tmp_path) as other:
             again = await other.network("small")
             assert await again.classes() == tuple(FLOWERS)
-            assert await other.datasets() == []  # these names are no training data
+            assert await other.datasets() == []  # stored names are not listed as datasets
             assert (await again.samples(few))[1].tolist() == [2, 0]
             assert (await again.samples((X[:2], FLOWERS[[2, 1]])))[1].tolist() == [2, 1]
             with pytest.raises(UsageError, match="small does not know the label 'daisy'"):
@@ -58,8 +58,8 @@ async def test_the_first_training_decides_for_good(tmp_path: Path) -> None:
         assert await copy.classes() == tuple(FLOWERS)
 
 
-async def test_the_columns_of_a_table_may_come_in_another_order(tmp_path: Path) -> None:
-    first, second, other = (tmp_path / f"{it}.csv" for it in ("first", "second", "other"))
+async def test_table_columns_may_be_reordered(tmp_path: Path) -> None:
+    first, second, other = (tmp_path / f"{stem}.csv" for stem in ("first", "second", "other"))
     first.write_text("a,b,c,d,e,f,y\n1,2,3,4,5,6,0\n7,8,9,10,11,12,1\n")
     second.write_text("y,F,note,e,d,c,b,a\n0,6,99,5,4,3,2,1\n")
     other.write_text("u,v,w,x1,y1,z1,y\n1,2,3,4,5,6,0\n")
@@ -75,7 +75,7 @@ async def test_the_columns_of_a_table_may_come_in_another_order(tmp_path: Path) 
         assert (await net.samples("second"))[0].tolist() == [[1, 2, 3, 4, 5, 6]]
 
 
-async def test_a_job_has_them_too_and_so_does_what_peers_keep(tmp_path: Path) -> None:
+async def test_jobs_and_registered_datasets_use_the_names(tmp_path: Path) -> None:
     first = table(tmp_path, "train.csv", [*FLOWERS] * 4)
     few = table(tmp_path, "few.csv", ["tulip", "iris"])
     async with MemorySwarm(tmp_path, "abcd") as swarm, InMemory(swarm, tmp_path) as client:
@@ -90,7 +90,7 @@ async def test_a_job_has_them_too_and_so_does_what_peers_keep(tmp_path: Path) ->
         assert (await net.samples("few"))[1].tolist() == [2, 0]
 
 
-async def test_what_has_too_few_outputs_or_none_for_names_is_said(tmp_path: Path) -> None:
+async def test_labels_that_do_not_fit_the_outputs_are_rejected(tmp_path: Path) -> None:
     async with MemorySwarm(tmp_path, "abc") as swarm, InMemory(swarm, tmp_path) as client:
         net = await client.submit(SMALL)
         with pytest.raises(
@@ -106,26 +106,26 @@ async def test_what_has_too_few_outputs_or_none_for_names_is_said(tmp_path: Path
 
 
 class Frame:
-    """What counts of a DataFrame of pandas."""
+    """The parts of a pandas DataFrame that the client uses."""
 
     def __init__(self, **columns: Any) -> None:
         self.columns = list(columns)
         self._values = [[*row] for row in zip(*columns.values(), strict=True)]
 
     def __array__(self, dtype: Any = None, copy: Any = None) -> Any:
-        is_mixed = len({type(it) for it in self._values[0]}) > 1
+        is_mixed = len({type(value) for value in self._values[0]}) > 1
         return np.array(self._values, object if is_mixed else dtype)
 
 
-async def test_the_columns_of_a_dataframe_go_by_name(tmp_path: Path) -> None:
+async def test_dataframe_columns_are_matched_by_name(tmp_path: Path) -> None:
     columns = {name: X[:, at].tolist() for at, name in enumerate("abcdef")}
-    columns["f"] = [it > 0.5 for it in columns["f"]]
+    columns["f"] = [value > 0.5 for value in columns["f"]]
     turned = dict(reversed(columns.items()))
     labels = np.array([*FLOWERS] * 4, object)
     async with MemorySwarm(tmp_path, "abc") as swarm, InMemory(swarm, tmp_path) as client:
         net = await client.submit(SMALL)
         await net.train((Frame(**columns), labels))
-        one, other = [await net.samples((Frame(**it), labels)) for it in (columns, turned)]
+        one, other = [await net.samples((Frame(**given), labels)) for given in (columns, turned)]
         assert np.array_equal(one[0], other[0])
         assert one[0][:, :5].tolist() == X[:, :5].tolist()
         assert np.array_equal(await net(Frame(**columns)), await net(Frame(**turned)))
@@ -138,7 +138,7 @@ async def test_the_columns_of_a_dataframe_go_by_name(tmp_path: Path) -> None:
                 await net.samples(wrong)
 
 
-async def test_held_out_data_may_have_one_class_and_decides_no_names(tmp_path: Path) -> None:
+async def test_held_out_data_may_have_one_class_and_sets_no_names(tmp_path: Path) -> None:
     first = table(tmp_path, "train.csv", [*FLOWERS] * 4)
     tulips = table(tmp_path, "tulips.csv", ["tulip"] * 3)
     other = table(tmp_path, "other.csv", ["tulip", "daisy"])

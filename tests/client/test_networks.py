@@ -1,4 +1,4 @@
-"""What a client asks of networks while orchestrators come and go."""
+"""A client's calls to networks while orchestrators fail and are replaced."""
 
 from __future__ import annotations
 
@@ -37,10 +37,10 @@ OWNER = keypair_of("owner")
 
 
 def submissions(swarm: MemorySwarm) -> list[Letter]:
-    return [it for it in swarm.letters if it.method == "Orchestrator/Submit"]
+    return [letter for letter in swarm.letters if letter.method == "Orchestrator/Submit"]
 
 
-async def test_every_verb_works_after_the_orchestrator_has_died(
+async def test_every_call_works_after_the_orchestrator_dies(
     tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
     async with MemorySwarm(tmp_path, "abcde") as swarm:
@@ -48,11 +48,16 @@ async def test_every_verb_works_after_the_orchestrator_has_died(
         network = await submit(session, swarm["a"].peer_id)
         await train(session, network, 4)
         swarm.kill(swarm["a"].peer_id)
-        status = await session.status(network)  # at once, before anybody has noticed
+        status = await session.status(network)  # before the failure has been detected
         assert status.orchestrator != swarm["a"].peer_id
         assert status.committed_step == 4
-        said = [it.message for it in caplog.records if it.name.startswith("p2pnet.client")]
-        assert len([it for it in said if it.startswith("waiting for the orchestrator")]) == 1
+        said = [
+            record.message for record in caplog.records if record.name.startswith("p2pnet.client")
+        ]
+        assert (
+            len([message for message in said if message.startswith("waiting for the orchestrator")])
+            == 1
+        )
         weights = await fetch_weights(session, network, await session.snapshot(network))
         assert model_digest(weights) == plain(4)[0]
         x, _ = batch(1)
@@ -64,31 +69,32 @@ async def test_every_verb_works_after_the_orchestrator_has_died(
         assert (await session.find("small")).orchestrator == status.orchestrator
         trained = await train(session, network, 6, first=5)
         assert trained.digest == plain(6)[0]
-        # Who it is now is asked once, not at every call.
-        asked = len([it for it in swarm.letters if it.method == "Orchestrator/Lease"])
+        # The new orchestrator is looked up once, not on every call.
+        asked = len([letter for letter in swarm.letters if letter.method == "Orchestrator/Lease"])
         await session.status(network)
         leases = [
-            it
-            for it in swarm.letters[asked:]
-            if it.method == "Orchestrator/Lease" and it.source == keypair_of("client").peer_id
+            letter
+            for letter in swarm.letters[asked:]
+            if letter.method == "Orchestrator/Lease"
+            and letter.source == keypair_of("client").peer_id
         ]
-        assert len({it.to for it in leases}) <= 5
+        assert len({letter.to for letter in leases}) <= 5
 
 
-async def test_what_was_just_submitted_is_in_the_dht(tmp_path: Path) -> None:
+async def test_submitted_network_is_in_the_dht_at_once(tmp_path: Path) -> None:
     async with MemorySwarm(tmp_path, "abcd") as swarm:
         swarm.storing_s = 1.0
         session = MemorySession(swarm)
         network = await submit(session, swarm["a"].peer_id)
         rows = await session.where_is(network)
         assert [row.vnode for row in rows] == list(network.vnodes)
-        swarm.storing_s = 1e6  # no submission waits for ever for a DHT that does not answer
+        swarm.storing_s = 1e6  # a submission does not wait forever for the DHT
         began = swarm.loop.time()
         await submit(session, swarm["a"].peer_id, name="another")
         assert swarm.loop.time() - began < 2 * PUBLISH_TIMEOUT_S
 
 
-async def test_a_record_that_is_behind_is_no_hindrance(tmp_path: Path) -> None:
+async def test_stale_record_still_leads_to_the_orchestrator(tmp_path: Path) -> None:
     async with MemorySwarm(tmp_path, "abcde") as swarm:
         session = MemorySession(swarm)
         network = await submit(session, swarm["a"].peer_id)
@@ -97,12 +103,12 @@ async def test_a_record_that_is_behind_is_no_hindrance(tmp_path: Path) -> None:
             found = await MemorySession(swarm).locate(stale)
             assert (found.orchestrator, found.term) == (swarm["a"].peer_id, 1)
             assert (await MemorySession(swarm).status(stale)).name == "small"
-        swarm.dht_answers = False  # its host or keeper knows who it is
+        swarm.dht_answers = False  # a host or log replica knows the orchestrator
         found = await MemorySession(swarm).locate(stale)
         assert found.orchestrator == swarm["a"].peer_id
 
 
-async def test_without_any_orchestrator_a_verb_gives_up_in_the_end(tmp_path: Path) -> None:
+async def test_call_times_out_without_any_orchestrator(tmp_path: Path) -> None:
     async with MemorySwarm(tmp_path, "abc") as swarm:
         session = MemorySession(swarm)
         network = await submit(session, swarm["a"].peer_id)
@@ -135,7 +141,7 @@ async def test_only_the_owner_cancels_and_only_once(tmp_path: Path) -> None:
                 await verb
 
 
-async def test_the_name_of_a_closed_network_is_soon_free_again(
+async def test_name_of_a_cancelled_network_is_soon_free(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     makers: dict[bytes, Callable[[], Signed]] = {}
@@ -146,7 +152,7 @@ async def test_the_name_of_a_closed_network_is_soon_free_again(
         return await keep(records, key, make)
 
     def ttl_s(key: bytes) -> int:
-        """Of the record if it is renewed now."""
+        """The TTL that the record would get if it were renewed now."""
         return Record.FromString(makers[key]().payload).ttl_s
 
     monkeypatch.setattr(Records, "keep", noted)
@@ -162,7 +168,7 @@ async def test_the_name_of_a_closed_network_is_soon_free_again(
         assert [ttl_s(key) for key in keys] == [CLOSED_TTL_S, CLOSED_TTL_S]
 
 
-async def test_the_owners_word_is_taken_to_a_new_orchestrator_too(tmp_path: Path) -> None:
+async def test_cancellation_reaches_a_new_orchestrator(tmp_path: Path) -> None:
     async with MemorySwarm(tmp_path, "abcde") as swarm:
         session = MemorySession(swarm)
         network = await submit(session, swarm["a"].peer_id)
@@ -171,7 +177,7 @@ async def test_the_owners_word_is_taken_to_a_new_orchestrator_too(tmp_path: Path
         assert (await swarm.log_of(network.network_id)).closing is not None
 
 
-async def test_the_terms_are_in_the_manifest_and_hold(tmp_path: Path) -> None:
+async def test_terms_are_in_the_manifest_and_enforced(tmp_path: Path) -> None:
     async with MemorySwarm(tmp_path, "abcde") as swarm:
         session = MemorySession(swarm)
         terms = Terms((swarm["b"].peer_id, swarm["c"].peer_id), hosts_max=2)
@@ -187,7 +193,7 @@ async def test_the_terms_are_in_the_manifest_and_hold(tmp_path: Path) -> None:
             )
 
 
-async def test_with_a_store_the_manifest_says_where_it_is(tmp_path: Path) -> None:
+async def test_manifest_names_the_store(tmp_path: Path) -> None:
     url = f"file://{tmp_path}/shared"
     async with MemorySwarm(tmp_path, "abc", state_url=url) as swarm:
         session = MemorySession(swarm)
@@ -200,7 +206,7 @@ async def test_with_a_store_the_manifest_says_where_it_is(tmp_path: Path) -> Non
 
 @pytest.mark.parametrize("when", ["before", "after"])
 @pytest.mark.parametrize("method", ["Orchestrator/Submit", "PNode/Allocate", "Keeper/Accept"])
-async def test_an_orchestrator_that_dies_over_a_submission_leaves_one_network(
+async def test_orchestrator_failure_during_submission_leaves_one_network(
     tmp_path: Path, method: str, when: str
 ) -> None:
     async with MemorySwarm(tmp_path, "abcdef") as swarm:
@@ -216,14 +222,14 @@ async def test_an_orchestrator_that_dies_over_a_submission_leaves_one_network(
         session = MemorySession(swarm)
         network = await submit(session, swarm["a"].peer_id)
         assert killed
-        manifests = {it.request.manifest.payload for it in submissions(swarm)}
+        manifests = {letter.request.manifest.payload for letter in submissions(swarm)}
         assert len(manifests) == 1
         assert network.orchestrator != swarm["a"].peer_id
         assert (await session.find("small")).network_id == network.network_id
         assert (await train(session, network, 4)).digest == plain(4)[0]
 
 
-async def test_a_swarm_of_nobody(tmp_path: Path) -> None:
+async def test_empty_swarm_is_reported(tmp_path: Path) -> None:
     async with MemorySwarm(tmp_path, "ab") as swarm:
         session = MemorySession(swarm)
         with pytest.raises(UnreachableError):

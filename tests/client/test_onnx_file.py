@@ -1,4 +1,4 @@
-"""An ONNX file computes what the network computes, in another program, for batches of any size."""
+"""An exported ONNX file gives the network's outputs in another runtime, for any batch size."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ from p2pnet.graph.spec import load_spec
 
 
 class Mixed(nn.Module):
-    """Weights, constants and functions of a forward's own."""
+    """A forward with its own weights, constants and functions."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -40,14 +40,14 @@ def graph_of(model: nn.Module, shape: tuple[int, ...]) -> CompiledGraph:
     return load_spec(spec_of(model, **options))  # type: ignore[arg-type]
 
 
-CASES = {name: (it.make, it.input_shape or (16,)) for name, it in EXAMPLES.items()} | {
-    "mixed": (Mixed, (3, 6))
-}
+CASES = {
+    name: (example.make, example.input_shape or (16,)) for name, example in EXAMPLES.items()
+} | {"mixed": (Mixed, (3, 6))}
 
 
 @pytest.mark.more
 @pytest.mark.parametrize("name", CASES)
-def test_another_program_computes_the_same(name: str, tmp_path: Path) -> None:
+def test_onnx_runtime_gives_the_same_outputs(name: str, tmp_path: Path) -> None:
     runtime = pytest.importorskip("onnxruntime")
     make, shape = CASES[name]
     model = make()
@@ -56,7 +56,7 @@ def test_another_program_computes_the_same(name: str, tmp_path: Path) -> None:
     path = tmp_path / "model.onnx"
     write_onnx(path, graph, by_hand.weights(), Names(("é", "b")))
     session = runtime.InferenceSession(str(path))
-    assert [it.name for it in session.get_inputs()] == list(graph.inputs)
+    assert [node.name for node in session.get_inputs()] == list(graph.inputs)
     assert session.get_modelmeta().custom_metadata_map["classes"] == '["é", "b"]'
     rng = np.random.default_rng(3)
     for samples in (1, 5):
@@ -67,7 +67,7 @@ def test_another_program_computes_the_same(name: str, tmp_path: Path) -> None:
         np.testing.assert_allclose(found, by_hand.infer(x).numpy(), atol=1e-5, rtol=1e-5)
 
 
-def test_what_is_missing_is_said(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
+def test_missing_packages_are_reported(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
     monkeypatch.setattr(onnx_file, "find_spec", lambda name: None)
     with pytest.raises(
         UsageError, match=r"needs the packages onnx and onnxscript: pip install 'p2"
@@ -75,7 +75,7 @@ def test_what_is_missing_is_said(monkeypatch: pytest.MonkeyPatch, tmp_path: Path
         check_onnx()
 
 
-def test_what_another_system_computes_is_in_no_file() -> None:
+def test_remote_layers_cannot_be_exported() -> None:
     if importlib.util.find_spec("onnx") is None:
         pytest.skip("the package onnx is missing")
     spec = {

@@ -66,7 +66,7 @@ async def switch_off(swarm: MemorySwarm, name: str) -> None:
 
 
 async def switch_on(swarm: MemorySwarm, name: str) -> None:
-    """Also waits for its first check."""
+    """Restarts a node, and waits for its first garbage collection."""
     node = swarm[name]
     node.machine.restart()
     swarm.thaw(node.peer_id)
@@ -84,7 +84,7 @@ async def submit_base(
 
 async def derive(session: MemorySession, swarm: MemorySwarm, base: NetworkInfo) -> NetworkInfo:
     """Refers to two of the base's states, as adapters and releases do."""
-    kept = {vnode: (await session.snapshot(base))[vnode] for vnode in "uv"}
+    kept = {vnode: (await session.disconnect(base))[vnode] for vnode in "uv"}
     graph, new = replace(GRAPH, name="derived"), {"w": state_of(9)}
     return await submission.submit(session, graph, OWNER, new, swarm["a"].peer_id, kept=kept)
 
@@ -115,7 +115,7 @@ async def test_shared_states_are_deleted_with_their_last_network(
             network = await submit_base(session, swarm, "again")
         needed = {
             ref.digest.hex()
-            for ref in (await session.snapshot(network)).values()
+            for ref in (await session.disconnect(network)).values()
             if ref.size_bytes > WIDTH
         }
         await ownership.cancel(session, base, OWNER)
@@ -129,7 +129,7 @@ async def test_shared_states_are_deleted_with_their_last_network(
 async def test_node_that_was_off_deletes_only_what_no_open_network_needs(
     tmp_path: Path, owners_file: str
 ) -> None:
-    """It has missed the derived network, too. Earlier versions have saved no owners."""
+    """The node missed the derived network too. Earlier versions did not record blobs' owners."""
     async with MemorySwarm(tmp_path, "abc") as swarm:
         session = MemorySession(swarm)
         base = await submit_base(session, swarm)
@@ -156,14 +156,14 @@ async def test_nothing_is_deleted_while_an_open_log_cannot_be_read(tmp_path: Pat
         derived = await derive(session, swarm, base)
         await ownership.cancel(session, base, OWNER)
 
-        def snapshot(letter: Letter) -> None:
+        def disconnect(letter: Letter) -> None:
             if letter.method == "Keeper/ReadLog" and derived.network_id in str(letter.request):
                 raise UnreachableError("the connection broke")
 
-        swarm.before.append(snapshot)
+        swarm.before.append(disconnect)
         await switch_on(swarm, "c")
         assert stored(swarm["c"]) >= DIGESTS
-        swarm.before.remove(snapshot)
+        swarm.before.remove(disconnect)
         await asyncio.sleep(5 * FIRST_CHECK_S)
         assert len(stored(swarm["c"]) & DIGESTS) == 2
 
@@ -225,7 +225,7 @@ async def test_interrupted_upload_is_kept_for_an_hour_also_across_a_restart(
             )
         await switch_off(swarm, "a")
         await switch_on(swarm, "a")
-        await swarm["a"].run(swarm["a"].orchestrator.close())  # its timers make hours slow
+        await swarm["a"].run(swarm["a"].orchestrator.close())  # its timers slow down virtual hours
         await asyncio.sleep(UPLOAD_KEPT_S - 60)
         assert stored(swarm["a"]) == DIGESTS
         await asyncio.sleep(CHECK_EVERY_S_MAX + 60)

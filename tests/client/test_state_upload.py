@@ -1,4 +1,4 @@
-"""Where the weights of an imported model go: to members with room, and none of them twice."""
+"""Initial states are uploaded to members that have room, and never twice."""
 
 from __future__ import annotations
 
@@ -39,8 +39,8 @@ SPEC = {
 }
 
 
-class BreakingOff(MemorySession):
-    """A client that is gone after so many states."""
+class InterruptedSession(MemorySession):
+    """A client that is interrupted after uploading `after` states."""
 
     def __init__(self, swarm: MemorySwarm, after: int) -> None:
         super().__init__(swarm)
@@ -54,7 +54,7 @@ class BreakingOff(MemorySession):
 
 
 @pytest.mark.runs_on("virtual asyncio")
-async def test_what_peers_have_is_not_sent_again(tmp_path: Path) -> None:
+async def test_states_that_peers_hold_are_not_uploaded_again(tmp_path: Path) -> None:
     graph, owner = load_spec(SPEC), keypair_of("owner")
     random, stored = np.random.default_rng(0), []
     states = {
@@ -69,17 +69,17 @@ async def test_what_peers_have_is_not_sent_again(tmp_path: Path) -> None:
     }
     async with MemorySwarm(tmp_path, "abc") as swarm:
         with pytest.raises(KeyboardInterrupt):
-            await submission.submit(BreakingOff(swarm, 2), graph, owner, states)
-        session = BreakingOff(swarm, 100)
+            await submission.submit(InterruptedSession(swarm, 2), graph, owner, states)
+        session = InterruptedSession(swarm, 100)
         network = await submission.submit(session, graph, owner, states, stored=stored.append)
-        assert session.sent == 1, "of each, one copy goes over this line"
+        assert session.sent == 1, "the client uploads each state once"
         assert stored == ["a", "b", "c"]
         assert await has_states(session, network, states)
         assert not await has_states(session, network, {"a": b"others"})
 
 
 class Members(Session):
-    """Members, of which some have no room."""
+    """A session to members, some of which have full disks."""
 
     def __init__(self, full: int, others: int) -> None:
         self.full = [f"full{number}" for number in range(full)]
@@ -91,20 +91,20 @@ class Members(Session):
         if peer_id in self.full:
             raise RefusedError(FULL, code=common_pb2.REFUSAL_CODE_NO_MEMORY)
 
-    async def ship(self, *vnodes: str) -> list[list[str]]:
+    async def upload(self, *vnodes: str) -> list[list[str]]:
         hosting = [gossip_pb2.Advert(peer_id=name) for name in self.names]
         states = dict.fromkeys(vnodes, b"data")
         refs = await submission._store_states(self, SIGNED, states, hosting, "", guarded=False)
         return [list(refs[vnode].holders) for vnode in vnodes]
 
 
-async def test_members_with_room_take_the_place_of_full_ones() -> None:
+async def test_members_with_room_replace_full_ones() -> None:
     members = Members(full=BLOB_COPIES, others=BLOB_COPIES)
     free = [name for name in members.names if name not in members.full]
-    assert await members.ship("a", "b") == [free, free]
-    assert members.asked.count("full0") == 1, "it is not sent everything in vain"
+    assert await members.upload("a", "b") == [free, free]
+    assert members.asked.count("full0") == 1, "a full member is skipped afterwards"
 
 
-async def test_an_import_says_that_nobody_has_room() -> None:
+async def test_upload_fails_with_advice_if_all_disks_are_full() -> None:
     with pytest.raises(UnreachableError, match=r"weights of a: .*no space.*--disk"):
-        await Members(full=2, others=0).ship("a")
+        await Members(full=2, others=0).upload("a")

@@ -1,4 +1,4 @@
-"""States in a directory or bucket that nobody needs any more go; the others stay."""
+"""Garbage collection in a directory or bucket deletes only the states that no network needs."""
 
 from __future__ import annotations
 
@@ -39,7 +39,7 @@ def url(request: pytest.FixtureRequest, tmp_path: Path) -> str:
     return f"file://{tmp_path}/shared"
 
 
-async def test_what_no_network_needs_is_deleted_after_a_while(url: str, tmp_path: Path) -> None:
+async def test_unused_states_are_deleted_after_a_grace_period(url: str, tmp_path: Path) -> None:
     async with MemorySwarm(tmp_path / "nodes", state_url=url) as swarm:
         session = MemorySession(swarm)
         first = await submit(session, swarm["a"].peer_id)
@@ -48,10 +48,10 @@ async def test_what_no_network_needs_is_deleted_after_a_while(url: str, tmp_path
         await train(session, second, SNAPSHOT_EVERY)
         assert clean(url) == 0, "all are new"
         later = time.time() + 2 * GRACE_S
-        found = {it.name: it for it in stored_networks(url)}
+        found = {stored.name: stored for stored in stored_networks(url)}
         assert list(found["small"].steps) == [STEPS - SNAPSHOT_EVERY, STEPS]
         assert list(found["second"].steps) == [0, SNAPSHOT_EVERY]
-        used = {digest for it in found.values() for digest in it.digests}
+        used = {digest for stored in found.values() for digest in stored.digests}
         stored = open_state(url, 1 << 30).written_at()
         assert clean(url, now=later) == len(stored) - len(used) > 0
         assert set(open_state(url, 1 << 30).written_at()) == used
@@ -64,7 +64,7 @@ async def test_states_of_a_cancelled_network_are_deleted(url: str, tmp_path: Pat
     async with MemorySwarm(tmp_path / "nodes", state_url=url) as swarm:
         session = MemorySession(swarm)
         networks = [await submit(session, swarm["a"].peer_id, name=name) for name in ("a", "b")]
-        for network in networks:  # to the same states
+        for network in networks:  # both reach the same states
             await train(session, network, SNAPSHOT_EVERY)
         later = time.time() + 2 * GRACE_S
         await ownership.cancel(session, networks[0], keypair_of("owner"))
@@ -76,7 +76,7 @@ async def test_states_of_a_cancelled_network_are_deleted(url: str, tmp_path: Pat
         assert not open_state(url, 1 << 30).written_at()
 
 
-async def test_a_network_outlives_its_orchestrator_with_a_log_that_has_forgotten(
+async def test_network_with_a_compacted_log_survives_a_takeover(
     url: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(compaction, "ENTRIES_MAX", 4)
@@ -88,7 +88,7 @@ async def test_a_network_outlives_its_orchestrator_with_a_log_that_has_forgotten
             swarm.kill(swarm["a"].peer_id)
             found = await train(session, network, 4 * STEPS, first=2 * STEPS + 1)
             assert found.digest == plain(4 * STEPS)[0]
-            if place:  # there two checkpoints stay
+            if place:  # a store keeps two checkpoints
                 log = open_store(place).read(network.network_id)
             else:
                 log = swarm["b"].log_replica.histories()[0].entries
@@ -96,7 +96,7 @@ async def test_a_network_outlives_its_orchestrator_with_a_log_that_has_forgotten
             assert parse_entry(log[-1]).slot > 20
 
 
-async def test_damage_is_named_and_nothing_is_deleted_on_a_guess(tmp_path: Path) -> None:
+async def test_damaged_log_is_reported_and_nothing_is_deleted(tmp_path: Path) -> None:
     shared = tmp_path / "shared"
     url = f"file://{shared}"
     async with MemorySwarm(tmp_path / "nodes", state_url=url) as swarm:

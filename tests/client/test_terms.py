@@ -1,4 +1,4 @@
-"""What an owner signs, and whom a submission is taken to first."""
+"""The terms that an owner signs, and the order in which orchestrators are tried."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ def manifest(
 @pytest.mark.parametrize(
     ("members", "log_replicas"), [(0, 0), (1, 1), (2, 1), (3, 3), (4, 3), (5, 5), (6, 5), (10, 9)]
 )
-def test_an_odd_number_of_members_keeps_the_log_first(members: int, log_replicas: int) -> None:
+def test_initial_number_of_log_replicas_is_odd(members: int, log_replicas: int) -> None:
     chosen = first_log_replicas("small", PEERS[:members])
     assert len(chosen) == log_replicas
     assert list(chosen) == sorted(chosen)
@@ -44,7 +44,7 @@ def test_an_odd_number_of_members_keeps_the_log_first(members: int, log_replicas
     assert first_log_replicas("small", PEERS[:members][::-1]) == chosen
 
 
-def test_by_default_anybody_may_and_nothing_is_limited() -> None:
+def test_default_terms_have_no_restrictions() -> None:
     signed = manifest(Terms(), log_replicas=first_log_replicas("small", PEERS))
     opened = open_manifest(signed)
     assert opened.any_orchestrator
@@ -54,7 +54,7 @@ def test_by_default_anybody_may_and_nothing_is_limited() -> None:
     assert all(grants(opened, peer) for peer in PEERS)
 
 
-def test_what_the_terms_say_is_signed() -> None:
+def test_terms_are_signed_in_the_manifest() -> None:
     terms = Terms((PEERS[3], PEERS[1], PEERS[3]), hosts_max=4, claims_max=9, expires_in_s=60)
     opened = open_manifest(manifest(terms, log_replicas=(PEERS[0],)))
     assert [grants(opened, peer) for peer in PEERS[:4]] == [False, True, False, True]
@@ -63,7 +63,7 @@ def test_what_the_terms_say_is_signed() -> None:
     assert (limits.hosts_max, limits.claims_max, limits.expires_at_ms) == (4, 9, 61_000)
 
 
-def test_with_a_store_there_are_no_keepers() -> None:
+def test_network_in_a_store_has_no_log_replicas() -> None:
     signed = manifest(Terms(), log_replicas=tuple(PEERS[:3]), state_url="file:///srv/state")
     opened = open_manifest(signed)
     assert not opened.keepers
@@ -84,12 +84,12 @@ def test_with_a_store_there_are_no_keepers() -> None:
         (Terms(expires_in_s=float("nan")), "100 years"),
     ],
 )
-def test_terms_that_cannot_be(terms: Terms, why: str) -> None:
+def test_invalid_terms_are_rejected(terms: Terms, why: str) -> None:
     with pytest.raises(UsageError, match=why):
         terms.check()
 
 
-def test_whom_a_submission_is_taken_to() -> None:
+def test_order_of_orchestrator_candidates() -> None:
     Terms().check()
     first = Terms().candidates(PEERS, "small", PEERS[7])
     assert first[0] == PEERS[7]

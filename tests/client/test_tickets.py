@@ -1,4 +1,4 @@
-"""Tickets as files: whoever has one uses it with every verb, as long as it counts."""
+"""Tickets are stored as files, and every command presents them until they expire."""
 
 from __future__ import annotations
 
@@ -35,15 +35,15 @@ def test_a_ticket_is_used_until_it_expires(tmp_path: Path) -> None:
     assert list((tmp_path / "tickets").iterdir()) == []
 
 
-def test_who_reads_tickets_leaves_alone_what_is_being_written(tmp_path: Path) -> None:
-    """The node looks every second."""
+def test_reading_tickets_skips_files_being_written(tmp_path: Path) -> None:
+    """The node reads them every second."""
     tickets.keep(tmp_path, ticket(tmp_path, NOW_MS + 10), NOW_MS)
     (tmp_path / "tickets" / ".new.1").write_text("half")
     assert len(tickets.kept(tmp_path, NOW_MS)) == 1
     assert (tmp_path / "tickets" / ".new.1").exists()
 
 
-def test_what_is_no_ticket_of_this_node_is_refused(tmp_path: Path) -> None:
+def test_invalid_or_foreign_tickets_are_refused(tmp_path: Path) -> None:
     with pytest.raises(UsageError, match="this is not a ticket: use the line that"):
         tickets.keep(tmp_path, "hello", NOW_MS)
     with pytest.raises(UsageError, match="has expired: ask the network's owner"):
@@ -52,12 +52,12 @@ def test_what_is_no_ticket_of_this_node_is_refused(tmp_path: Path) -> None:
         tickets.keep(tmp_path / "other", ticket(tmp_path, NOW_MS + 1), NOW_MS)
     for more in range(1, tickets.TICKETS_MAX + 1):
         tickets.keep(tmp_path, ticket(tmp_path, NOW_MS + more), NOW_MS)
-    tickets.keep(tmp_path, ticket(tmp_path, NOW_MS + 1), NOW_MS)  # it is there already
+    tickets.keep(tmp_path, ticket(tmp_path, NOW_MS + 1), NOW_MS)  # already installed
     with pytest.raises(UsageError, match="delete one that you no longer need"):
         tickets.keep(tmp_path, ticket(tmp_path, 2 * NOW_MS), NOW_MS)
 
 
-def test_what_is_revoked_counts_no_more() -> None:
+def test_revoked_tickets_are_invalid() -> None:
     peer = KeyPair.from_seed(b"p" * 32).peer_id
 
     def lets(issued_at_ms: int, revoked: Access) -> dict[str, str]:
@@ -69,10 +69,10 @@ def test_what_is_revoked_counts_no_more() -> None:
 
     terms = Access().without_tickets(peer, NOW_MS)
     assert lets(0, Access()) == lets(NOW_MS + 1, terms) == {"infer": peer}
-    assert lets(0, terms) == lets(NOW_MS, terms) == {}  # of an earlier version, too
-    # After a year no such ticket is valid, so nobody need remember it.
+    assert lets(0, terms) == lets(NOW_MS, terms) == {}  # 0: issued by an earlier version
+    # After a year all such tickets have expired, so the revocation is dropped.
     later = terms.without_tickets(OWNER.peer_id, NOW_MS + TICKET_MS_MAX)
-    assert [it for it, _ in later.revoked] == [OWNER.peer_id]
+    assert [peer for peer, _ in later.revoked] == [OWNER.peer_id]
     for number in range(REVOKED_MAX - 1):
         other = KeyPair.from_seed(number.to_bytes(32)).peer_id
         terms = terms.without_tickets(other, NOW_MS)
@@ -80,14 +80,14 @@ def test_what_is_revoked_counts_no_more() -> None:
         terms.without_tickets(OWNER.peer_id, NOW_MS)
 
 
-def test_the_verbs_use_and_list_them(tmp_path: Path) -> None:
+def test_commands_install_and_list_tickets(tmp_path: Path) -> None:
     def run(*words: Any) -> str:
         result = CliRunner().invoke(cli, ["ticket", *map(str, words), "--data-dir", str(tmp_path)])
         assert result.exception is None, result.output
         return result.output
 
     assert "`p2pnet ticket use FILE` adds one" in run("list")
-    text = ticket(tmp_path, 10**14)  # as a mail program wraps it, and Notepad saves it
+    text = ticket(tmp_path, 10**14)  # wrapped by a mail program, and saved by Notepad
     (tmp_path / "given").write_bytes(f"{text[:76]}\r\n{text[76:]}\r\n".encode("utf-16"))
     assert f"may train {NETWORK} until" in run("use", tmp_path / "given")
     assert f"may train {NETWORK} until" in run("list")

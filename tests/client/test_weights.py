@@ -1,4 +1,4 @@
-"""A network's weights, from the last cut into a dict or a file, named as torch names them."""
+"""Downloading a network's weights into a dict or a file, under torch's names."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ SHAPES = {
 }
 
 
-async def test_weights_are_those_of_torch_under_torchs_names(tmp_path: Path) -> None:
+async def test_weights_match_torch_in_value_and_name(tmp_path: Path) -> None:
     async with MemorySwarm(tmp_path, "abc") as swarm:
         session = MemorySession(swarm)
         network = await submit(session, swarm["a"].peer_id)
@@ -42,7 +42,7 @@ async def test_weights_are_those_of_torch_under_torchs_names(tmp_path: Path) -> 
         assert model_digest(weights) == plain(5)[0]
 
 
-async def test_weights_come_from_whoever_still_has_them(tmp_path: Path) -> None:
+async def test_weights_come_from_any_remaining_holder(tmp_path: Path) -> None:
     async with MemorySwarm(tmp_path, "abcdefg") as swarm:
         session = MemorySession(swarm)
         network = await submit(session, swarm["a"].peer_id)
@@ -50,7 +50,7 @@ async def test_weights_come_from_whoever_still_has_them(tmp_path: Path) -> None:
         states = trained.done.states
         *others, last = states["fc1"].holders
         assert len(others) >= 2
-        for vnode in states:  # the others' states are not what this is about
+        for vnode in states:  # only one VNode's holders matter here
             states[vnode].holders[:] = [*dict.fromkeys([*states[vnode].holders, last])]
         for holder in others:
             swarm.kill(holder)
@@ -60,7 +60,7 @@ async def test_weights_come_from_whoever_still_has_them(tmp_path: Path) -> None:
             await fetch_weights(session, network, states)
 
 
-async def test_states_of_several_steps_are_no_cut(tmp_path: Path) -> None:
+async def test_states_from_different_steps_are_rejected(tmp_path: Path) -> None:
     async with MemorySwarm(tmp_path, "abc") as swarm:
         session = MemorySession(swarm)
         network = await submit(session, swarm["a"].peer_id)
@@ -70,7 +70,7 @@ async def test_states_of_several_steps_are_no_cut(tmp_path: Path) -> None:
             await fetch_weights(session, network, newer | {"fc1": older["fc1"]})
 
 
-async def test_a_cut_in_a_directory_is_read_there(tmp_path: Path) -> None:
+async def test_states_in_a_directory_are_read_directly(tmp_path: Path) -> None:
     url = f"file://{tmp_path}/shared"
     async with MemorySwarm(tmp_path, "abc", state_url=url) as swarm:
         session = MemorySession(swarm)
@@ -79,10 +79,10 @@ async def test_a_cut_in_a_directory_is_read_there(tmp_path: Path) -> None:
         assert network.state_url == url
         trained = await train(session, network, 3)
         assert trained.digest == plain(3)[0]
-        assert not [it for it in swarm.letters if it.method == "Blob/Get"]
+        assert not [letter for letter in swarm.letters if letter.method == "Blob/Get"]
 
 
-async def test_a_running_trainings_weights_are_those_of_its_last_cut(tmp_path: Path) -> None:
+async def test_weights_during_training_are_from_the_last_commit(tmp_path: Path) -> None:
     async with MemorySwarm(tmp_path, "abc") as swarm:
         session = MemorySession(swarm)
         network = await submit(session, swarm["a"].peer_id)
@@ -102,7 +102,7 @@ def arrays() -> dict[str, Any]:
     }
 
 
-def test_a_file_holds_what_was_written(tmp_path: Path) -> None:
+def test_written_file_has_the_weights(tmp_path: Path) -> None:
     path = tmp_path / "weights.safetensors"
     path.write_bytes(b"of before")
     write_weights(path, arrays())
@@ -113,7 +113,7 @@ def test_a_file_holds_what_was_written(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("broken", ["the folder", "the disk"])
-def test_a_file_that_cannot_be_written_leaves_the_old_one(
+def test_failed_write_keeps_the_old_file(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, broken: str
 ) -> None:
     path = tmp_path / "weights.safetensors"

@@ -1,4 +1,4 @@
-"""A torch model as a network: its layers, its own names, its own weights."""
+"""A torch model as a network keeps its layers, names and weights."""
 
 from __future__ import annotations
 
@@ -70,13 +70,13 @@ def test_layers_keep_their_names_and_settings() -> None:
     assert graph.tensor("x").shape == (6,)
 
 
-def test_a_layer_that_stands_twice_is_there_twice() -> None:
+def test_layer_used_twice_becomes_two_nodes() -> None:
     relu = nn.ReLU()
     model = nn.Sequential(nn.Linear(6, 8), relu, nn.Linear(8, 8), relu, nn.Linear(8, 3))
     assert [node["id"] for node in spec(model)["nodes"]] == ["0", "1", "2", "3", "4"]
 
 
-def test_shared_weights_are_not_taken_for_separate_ones() -> None:
+def test_shared_weights_are_not_treated_as_separate() -> None:
     shared = nn.Linear(6, 6)
     with pytest.raises(SpecError, match="layer 2 "):
         spec(nn.Sequential(shared, nn.ReLU(), shared))
@@ -91,12 +91,12 @@ def test_shared_weights_are_not_taken_for_separate_ones() -> None:
         (nn.Sequential(nn.Linear(6, 8), nn.Conv1d(1, 1, 1)), "layer 1 fails"),
     ],
 )
-def test_what_cannot_be_a_network(model: nn.Sequential, why: str) -> None:
+def test_unsupported_models_are_rejected(model: nn.Sequential, why: str) -> None:
     with pytest.raises(SpecError, match=why):
         spec(model)
 
 
-def test_the_shape_of_a_sample_is_told_or_given() -> None:
+def test_input_shape_is_inferred_or_given() -> None:
     assert spec(nn.Sequential(nn.LayerNorm((2, 3))))["inputs"]["x"]["shape"] == [2, 3]
     flat = nn.Sequential(nn.Flatten(), nn.Linear(6, 3))
     given = spec(flat, input_shape=(2, 3))
@@ -104,7 +104,7 @@ def test_the_shape_of_a_sample_is_told_or_given() -> None:
     assert load_spec(given).node("1").output.shape == (3,)
 
 
-def test_first_states_are_the_models_own_weights() -> None:
+def test_initial_states_are_the_models_weights() -> None:
     model = mlp()
     graph = load_spec(spec(model))
     states = states_of(model, graph)
@@ -123,7 +123,7 @@ def test_first_states_are_the_models_own_weights() -> None:
         assert np.array_equal(found[name], array)
 
 
-def test_a_model_of_another_precision_is_refused_here() -> None:
+def test_model_of_another_dtype_is_rejected() -> None:
     model = mlp().double()
     with pytest.raises(SpecError, match="float64"):
         states_of(model, load_spec(spec(model)))
@@ -141,8 +141,8 @@ async def submitted(
     return session, network
 
 
-def plainly(model: nn.Module, steps: int) -> str:
-    """The same training in torch; the weights' digest."""
+def train_in_torch(model: nn.Module, steps: int) -> str:
+    """Runs the same training in plain torch, and returns the weights' digest."""
     torch.set_num_threads(1)
     optimizer = torch.optim.Adam(model.parameters(), lr=0.01)
     for step in range(1, steps + 1):
@@ -159,23 +159,23 @@ def digest_of(model: nn.Module) -> str:
 
 
 @pytest.mark.parametrize("kill", [False, True])
-async def test_a_submitted_model_goes_on_from_its_own_weights(tmp_path: Path, kill: bool) -> None:
+async def test_submitted_model_continues_from_its_own_weights(tmp_path: Path, kill: bool) -> None:
     async with MemorySwarm(tmp_path, "abcd") as swarm:
         session, network = await submitted(swarm, mlp())
         graph_of = (await session.status(network)).graph
         assert b'"1.0"' in graph_of
-        # its weights are in the log's first entry, so that they outlast their hosts
+        # the log's first entry refers to the weights, so they outlive their hosts
         genesis = (await swarm.log_of(network.network_id)).genesis
         assert genesis is not None
         assert sorted(genesis.states) == sorted(states_of(mlp(), load_spec(spec(mlp()))))
         weights = await fetch_weights(session, network, await session.snapshot(network))
         assert model_digest(weights) == digest_of(mlp())
         if kill:
-            hosts = {it.host for it in (await session.status(network)).locations}
+            hosts = {location.host for location in (await session.status(network)).locations}
             swarm.kill(sorted(hosts - {swarm["a"].peer_id})[0])
         trained: Trained = await train(session, network, 5)
         expected = mlp()
-        assert trained.digest == plainly(expected, 5)
+        assert trained.digest == train_in_torch(expected, 5)
         x, _ = batch(9)
         passes = InferenceRouter(session, network, load_spec(spec(mlp())))
         output = (await infer_all(passes, {"x": x})).output
@@ -185,7 +185,7 @@ async def test_a_submitted_model_goes_on_from_its_own_weights(tmp_path: Path, ki
 
 
 class Owned(nn.Module):
-    """Weights and constants of its own, and a mask, which has no gradient."""
+    """Has its own weights and constants, and a mask, which has no gradient."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -199,14 +199,14 @@ class Owned(nn.Module):
         return self.out((x * (x > -0.1)).flatten(1))  # type: ignore[no-any-return]
 
 
-async def test_what_has_no_gradient_may_be_on_another_host(tmp_path: Path) -> None:
+async def test_nodes_without_gradients_may_be_on_another_host(tmp_path: Path) -> None:
     model = Owned()
     async with MemorySwarm(tmp_path, "abcd") as swarm:
         session, network = await submitted(swarm, model, fuse=False)
-        assert len({it.host for it in (await session.status(network)).locations}) > 1
+        assert len({location.host for location in (await session.status(network)).locations}) > 1
         await train(session, network, 5)
         weights = await fetch_weights(session, network, await session.snapshot(network))
         found = torch_names(load_spec(spec(model, fuse=False)), weights)
-    plainly(model, 5)
+    train_in_torch(model, 5)
     for name, tensor in model.state_dict().items():
         assert np.array_equal(found[name], tensor.numpy()), name

@@ -1,6 +1,6 @@
-"""Any traceable module becomes nodes that compute what it computes, to the bit, and learn so.
+"""Any traceable module becomes nodes whose outputs and training are bit-identical to torch's.
 
-Short form: 16 steps of three models. As written: 50.
+Three models are trained for 16 steps in the short form, and for 50 in the full one.
 """
 
 from __future__ import annotations
@@ -51,7 +51,7 @@ def types(graph: CompiledGraph) -> list[tuple[str, str]]:
 def same(
     model: nn.Module, shape: tuple[int, ...], tokens: int = 0, within: float = 0.0
 ) -> CompiledGraph:
-    """The graph of a model, whose forward and gradients are the model's, to the bit or `within`."""
+    """Returns a model's graph, after checking outputs and gradients: exactly, or `within`."""
     graph = graph_of(model, shape, loss="MSELoss")
     torch.manual_seed(2)
     x = torch.randint(tokens, (4, *shape)) if tokens else torch.randn(4, *shape)
@@ -81,8 +81,10 @@ def same_weights(
 # --- three models -------------------------------------------------------------
 
 
-def plainly(example: Example, model: nn.Module, steps: int, parts: int, clip: float) -> list[float]:
-    """Plain torch with the same micro-batches; each one's loss weighs by its samples."""
+def train_in_torch(
+    example: Example, model: nn.Module, steps: int, parts: int, clip: float
+) -> list[float]:
+    """Plain torch with the same micro-batches, each loss weighted by its number of samples."""
     optimizer = example.plain_optimizer(model)
     losses = []
     for x, y in example.batches(steps):
@@ -102,7 +104,7 @@ def plainly(example: Example, model: nn.Module, steps: int, parts: int, clip: fl
 
 @pytest.mark.parametrize(("parts", "clip"), [(4, 0.0), (3, 0.3)])
 @pytest.mark.parametrize("name", list(EXAMPLES))
-def test_every_step_is_torchs(name: str, parts: int, clip: float, scale: Scale) -> None:
+def test_every_step_matches_torch(name: str, parts: int, clip: float, scale: Scale) -> None:
     steps = STEPS if scale.as_written else SHORT_STEPS
     example = EXAMPLES[name]
     model = example.make()
@@ -113,10 +115,10 @@ def test_every_step_is_torchs(name: str, parts: int, clip: float, scale: Scale) 
     by_hand = ByHand(graph, states_of(model, graph))
     x, _ = example.batches(1)[0]
     assert torch.equal(by_hand.infer(x), model.eval()(torch.from_numpy(x)))
-    expected = plainly(example, model.train(), steps, parts, clip)
+    expected = train_in_torch(example, model.train(), steps, parts, clip)
     losses = [by_hand.train(x, y) for x, y in example.batches(steps)]
     assert sum(losses[-8:]) < sum(losses[:8])
-    if not clip:  # the norm of all is summed in another order than torch's
+    if not clip:  # the global norm is summed in another order than in torch
         assert losses == expected
         same_weights(graph, by_hand, model)
         return
@@ -126,7 +128,7 @@ def test_every_step_is_torchs(name: str, parts: int, clip: float, scale: Scale) 
         assert apart <= 1e-6 * np.linalg.norm(tensor.numpy()), key
 
 
-def test_what_is_cheap_goes_where_its_input_is_made() -> None:
+def test_cheap_operations_join_their_inputs_group() -> None:
     graph = graph_of(EXAMPLES["resnet"].make(), (3, 8, 8))
     assert {node.id: node.group for node in graph.nodes if node.id.startswith("layer1")} == {
         "layer1.conv1": "layer1.conv1", "layer1.bn1": "layer1.conv1",
@@ -139,7 +141,7 @@ def test_what_is_cheap_goes_where_its_input_is_made() -> None:
     assert not any(node.group for node in (*apart.nodes, apart.loss))
 
 
-def test_a_tied_head_is_a_second_entry_of_the_embedding() -> None:
+def test_tied_head_shares_the_embeddings_weight() -> None:
     graph = graph_of(EXAMPLES["transformer"].make(), (12,))
     assert graph.home("head") == "tokens"
     assert graph.entries("tokens") == ("tokens", "head")
@@ -171,7 +173,7 @@ class Lambda(nn.Module):
 
 
 def masked(x: Tensor, mask: Tensor) -> Tensor:
-    """True says that a position takes part; to torch's modules, that it does not."""
+    """Here True means attend, whereas for torch's modules it means mask out."""
     return F.scaled_dot_product_attention(x, x, x, attn_mask=mask)
 
 
@@ -278,20 +280,20 @@ def test_functions_and_methods(name: str) -> None:
         lambda x: F.dropout(x, 0.5, False),
     ],
 )
-def test_a_dropout_that_is_off_drops_nothing(function: Any) -> None:
+def test_disabled_dropout_drops_nothing(function: Any) -> None:
     assert types(same(Lambda(function), (3, 6))) == [("fc", "Linear")]
 
 
 @pytest.mark.filterwarnings("ignore:Implicit dimension choice for softmax")
 @pytest.mark.parametrize("softmax", [nn.Softmax(), F.softmax])
-def test_a_softmax_without_dim_is_torchs_or_refused(softmax: Any) -> None:
+def test_softmax_without_dim_matches_torch_or_is_rejected(softmax: Any) -> None:
     assert same(Lambda(softmax), (6,)).nodes[-1].config["dim"] == 1
     assert same(Lambda(softmax), (2, 3, 6)).nodes[-1].config["dim"] == 1
     with pytest.raises(SpecError, match="a softmax without dim, which is over the batch here"):
         graph_of(Lambda(softmax), (3, 6))
 
 
-def test_a_reshape_says_nothing_of_a_sequences_length() -> None:
+def test_reshape_does_not_fix_the_sequence_length() -> None:
     graph = graph_of(Lambda(heads), (3, 6), loss="MSELoss")
     assert at_length(graph, 9).tensor(graph.output).shape == (9, 6)
 
@@ -316,8 +318,8 @@ def test_a_parameter_may_be_a_positional_embedding(batched: bool) -> None:
     assert graph.node("places").param_shapes == {"weight": (8, 6)}
 
 
-class LargerPicture(nn.Module):
-    """Vision transformers stretch the places that they have learned over a larger picture."""
+class LargerImage(nn.Module):
+    """Vision transformers interpolate their learned positional embedding for a larger image."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -330,14 +332,14 @@ class LargerPicture(nn.Module):
         return self.fc(x) + torch.cat([self.places[:, :1], places], dim=1)
 
 
-def test_weights_alone_can_be_stretched() -> None:
+def test_weights_can_be_interpolated() -> None:
     assert "Upsample" in dict.fromkeys(
-        kind for _, kind in types(same(LargerPicture(), (10, 6), within=1e-6))
+        kind for _, kind in types(same(LargerImage(), (10, 6), within=1e-6))
     )
 
 
 class Tokens(nn.Module):
-    """What vision transformers do with weights and constants of their own."""
+    """Uses weights and constants directly, as vision transformers do."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -360,7 +362,7 @@ class Tokens(nn.Module):
         return F.layer_norm(x, (6,), norm.weight, norm.bias, norm.eps)[:, 0]
 
 
-def test_weights_that_a_forward_uses_itself() -> None:
+def test_weights_used_directly_in_a_forward() -> None:
     graph = same(Tokens(), (3, 6))
     kinds = dict(types(graph))
     assert (kinds["first"], kinds["places"]) == ("Parameter", "PositionalEmbedding")
@@ -385,7 +387,7 @@ def test_the_last_state_of_a_recurrent_layer(layer: nn.RNNBase) -> None:
     assert types(same(Model(), (3, 6)))[0] == ("layer", type(layer).__name__)
 
 
-def test_padding_is_not_seen() -> None:
+def test_padding_is_masked() -> None:
     class Model(nn.Module):
         def __init__(self) -> None:
             super().__init__()
@@ -403,13 +405,13 @@ def test_padding_is_not_seen() -> None:
         def forward(self, x: Tensor) -> Tensor:
             return super().forward(torch.cat([x[:, :1].clamp(min=1), x[:, 1:]], dim=1))
 
-    graph = same_but_for_inference(Model(), (5,), tokens=9)
+    graph = same_in_training(Model(), (5,), tokens=9)
     assert graph.node("encoder.layers.0.self_attn").type == "MaskedAttention"
-    same_but_for_inference(Filled(), (5,), tokens=9)
+    same_in_training(Filled(), (5,), tokens=9)
 
 
 @pytest.mark.parametrize("norm_first", [False, True])
-def test_torchs_own_encoder(norm_first: bool) -> None:
+def test_transformer_encoder(norm_first: bool) -> None:
     class Model(nn.Module):
         def __init__(self) -> None:
             super().__init__()
@@ -425,13 +427,13 @@ def test_torchs_own_encoder(norm_first: bool) -> None:
             out: Tensor = self.encoder(self.tokens(x), mask=mask)
             return F.linear(out, self.tokens.weight)
 
-    graph = same_but_for_inference(Model(), (5,), tokens=9)
+    graph = same_in_training(Model(), (5,), tokens=9)
     assert graph.home("linear") == "tokens"
     assert graph.node("encoder.layers.1.self_attn").config["causal"] is True
 
 
-def same_but_for_inference(model: nn.Module, shape: tuple[int, ...], tokens: int) -> CompiledGraph:
-    """torch's encoder computes otherwise when it does not learn; here it does not."""
+def same_in_training(model: nn.Module, shape: tuple[int, ...], tokens: int) -> CompiledGraph:
+    """Compares only training, since torch's encoder takes another code path in inference."""
     graph = graph_of(model, shape, loss="MSELoss")
     torch.manual_seed(2)
     x = torch.randint(tokens, (4, *shape))
@@ -444,7 +446,7 @@ def same_but_for_inference(model: nn.Module, shape: tuple[int, ...], tokens: int
     return graph
 
 
-def test_attention_that_also_wants_its_weights_has_other_bits_and_keeps_them() -> None:
+def test_attention_with_need_weights_stays_bit_identical() -> None:
     class Model(nn.Module):
         def __init__(self) -> None:
             super().__init__()
@@ -455,11 +457,11 @@ def test_attention_that_also_wants_its_weights_has_other_bits_and_keeps_them() -
             found: Tensor = self.attention(x, x, x, attn_mask=mask)[0]
             return found
 
-    graph = same_but_for_inference_of_numbers(Model(), (5, 8))
+    graph = same_in_training_with_floats(Model(), (5, 8))
     assert graph.node("attention").config["need_weights"] is True
 
 
-def same_but_for_inference_of_numbers(model: nn.Module, shape: tuple[int, ...]) -> CompiledGraph:
+def same_in_training_with_floats(model: nn.Module, shape: tuple[int, ...]) -> CompiledGraph:
     graph = graph_of(model, shape, loss="MSELoss")
     torch.manual_seed(2)
     x, target = torch.randn(4, *shape), torch.randn(4, *shape)
@@ -471,13 +473,13 @@ def same_but_for_inference_of_numbers(model: nn.Module, shape: tuple[int, ...]) 
     return graph
 
 
-def test_dropout_learns_with_and_infers_without() -> None:
+def test_dropout_applies_only_in_training() -> None:
     model = nn.Sequential(nn.Linear(6, 50), nn.Dropout(0.5), nn.Linear(50, 2))
     graph = graph_of(model, None, loss="MSELoss")
     by_hand, again = (ByHand(graph, states_of(model, graph)) for _ in range(2))
     x, y = np.ones((4, 6), np.float32), np.ones((4, 2), np.float32)
     assert torch.equal(by_hand.infer(x), model.eval()(torch.from_numpy(x)))
-    assert by_hand.train(x, y) == again.train(x, y)  # the seed is the step's
+    assert by_hand.train(x, y) == again.train(x, y)  # the seed depends on the step
     assert by_hand.train(x, y) != by_hand.train(x, y)
 
 
@@ -500,14 +502,14 @@ def test_several_inputs_and_arguments_with_defaults() -> None:
 
 
 @pytest.mark.parametrize("batched", [True, False])
-def test_positions_of_their_own_can_be_frozen(batched: bool) -> None:
+def test_positional_parameter_can_be_frozen(batched: bool) -> None:
     model = Learned(batched=batched)
     model.places.requires_grad_(False)
     frozen = [node.id for node in graph_of(model, (5, 6)).nodes if node.frozen]
     assert frozen == ["places"]
 
 
-# --- what cannot be -----------------------------------------------------------
+# --- unsupported models -------------------------------------------------------
 
 
 class Frozen(nn.Module):
@@ -523,7 +525,7 @@ def branching(x: Tensor) -> Tensor:
     return x if x.sum() > 0 else x * 2
 
 
-def by_chance(x: Tensor) -> Tensor:
+def random_branch(x: Tensor) -> Tensor:
     return x if torch.rand([]) > 0.1 else x * 2
 
 
@@ -609,7 +611,7 @@ BAD: dict[str, tuple[nn.Module, str]] = {
     "branch": (
         Lambda(branching), r"bool in .*line \d+\): the control flow depends on values of ten",
     ),
-    "chance": (Lambda(by_chance), r"depends on random numbers, .* turn that off"),
+    "chance": (Lambda(random_branch), r"depends on random numbers, .* turn that off"),
     "Python's chance": (
         Lambda(lambda x: x * random.random()), "draws random numbers with Python or numpy before",
     ),
@@ -636,7 +638,7 @@ BAD: dict[str, tuple[nn.Module, str]] = {
 
 
 @pytest.mark.parametrize("name", BAD)
-def test_what_cannot_be_a_network_is_said_with_its_place(name: str) -> None:
+def test_unsupported_operation_is_reported_with_its_location(name: str) -> None:
     model, words = BAD[name]
     with pytest.raises(SpecError, match=words) as error:
         graph_of(model, (3, 6))
@@ -645,7 +647,7 @@ def test_what_cannot_be_a_network_is_said_with_its_place(name: str) -> None:
 
 
 class Random(nn.Module):
-    """A few random operations and layers, one after the other, on [4, 6]."""
+    """A random sequence of operations and layers on inputs of shape [4, 6]."""
 
     def __init__(self, seed: int) -> None:
         super().__init__()
@@ -681,8 +683,8 @@ class Random(nn.Module):
 
 
 @pytest.mark.parametrize("seed", range(20))
-def test_a_random_model_and_its_network_are_one(seed: int) -> None:
-    """But for the last bits: gradients are summed, and attention is masked, in another order."""
+def test_random_model_matches_its_network(seed: int) -> None:
+    """Up to rounding, since gradients are summed and attention is masked in another order."""
     torch.manual_seed(seed)
     model, x = Random(seed), torch.randn(4, 4, 6)
     graph = graph_of(model, (4, 6), loss="MSELoss")
@@ -701,7 +703,7 @@ def test_a_random_model_and_its_network_are_one(seed: int) -> None:
 
 
 class Changing(nn.Module):
-    """Gives on what a change in place gives, what it was done to, or a view of that."""
+    """Passes on an in-place operation's result, its operand, or a view of the operand."""
 
     def __init__(self, change: Callable[[Tensor], Tensor] | None, given: str) -> None:
         super().__init__()
@@ -725,19 +727,21 @@ CHANGES: dict[str, Callable[[Tensor], Tensor] | None] = {
 
 
 @pytest.mark.parametrize("change", [name for name in CHANGES if name != "out="])
-def test_what_is_changed_in_place_is_what_the_operation_gives(change: str) -> None:
+def test_in_place_operation_updates_its_operand(change: str) -> None:
     assert len(graph_of(Changing(CHANGES[change], "after"), (6,)).nodes) >= 2
 
 
 @pytest.mark.parametrize("change", [name for name in CHANGES if name != "out="])
-def test_a_view_of_what_was_changed_in_place_is_not_taken_as_it_was(change: str) -> None:
-    changed, part = (graph_of(Changing(CHANGES[change], it), (6,)) for it in ("after", "before"))
+def test_view_of_a_tensor_changed_in_place_is_not_stale(change: str) -> None:
+    changed, part = (
+        graph_of(Changing(CHANGES[change], given), (6,)) for given in ("after", "before")
+    )
     assert changed == part, "it is the same tensor"
     with pytest.raises(SpecError, match=r"changes in place what the forward returns"):
         graph_of(Changing(CHANGES[change], "part"), (6,))
 
 
-def test_what_torch_cannot_learn_is_refused() -> None:
+def test_model_that_torch_cannot_train_is_rejected() -> None:
     with pytest.raises(SpecError, match="don't support automatic differentiation"):
         graph_of(Changing(CHANGES["out="], "after"), (6,))
 
@@ -768,7 +772,7 @@ HUNG: dict[str, Callable[[nn.Linear], object]] = {
 
 
 @pytest.mark.parametrize("words", HUNG)
-def test_what_was_hung_on_a_layer_is_not_left_out_unsaid(words: str) -> None:
+def test_hooks_are_not_dropped_silently(words: str) -> None:
     with pytest.raises(SpecError, match=words):
         graph_of(hooked(HUNG[words]), (6,))
 
@@ -788,7 +792,7 @@ def test_a_mask_that_is_not_causal_is_refused() -> None:
         graph_of(Model(), (5, 8))
 
 
-def test_a_forward_with_two_modes_is_mentioned(caplog: pytest.LogCaptureFixture) -> None:
+def test_forward_that_differs_in_eval_mode_warns(caplog: pytest.LogCaptureFixture) -> None:
     class Model(Mixed):
         def forward(self, x: Tensor) -> Tensor:
             x = F.dropout(super().forward(x), 0.1, self.training)

@@ -1,4 +1,4 @@
-"""Models of transformers become networks as they are, which compute and learn the same."""
+"""Unmodified transformers models become networks with the same outputs and gradients."""
 
 from __future__ import annotations
 
@@ -56,7 +56,7 @@ def predicted(model: nn.Module, x: Tensor, **more: Tensor) -> Tensor:
 
 
 @pytest.mark.parametrize("name", MODELS)
-def test_a_published_model_is_taken_as_it_is(name: str) -> None:
+def test_published_architecture_converts_unmodified(name: str) -> None:
     make, shape = MODELS[name]
     model = make()
     options: dict[str, Any] = {"loss": "MSELoss", "optimizer": {"type": "SGD", "lr": 0.1}}

@@ -1,4 +1,4 @@
-"""What `submit` takes from programs that know torch, and from those that run again."""
+"""`submit` accepts torch's losses and optimizers, and can be repeated with `exist_ok`."""
 
 from __future__ import annotations
 
@@ -56,7 +56,7 @@ def test_optimizers(given: object, meant: dict[str, Any]) -> None:
 
 
 class Mine(nn.Module):
-    """A loss that hosts cannot know."""
+    """A custom loss, whose code hosts do not have."""
 
 
 @pytest.mark.parametrize(
@@ -76,13 +76,13 @@ class Mine(nn.Module):
         ),
     ],
 )
-def test_what_hosts_cannot_do_is_said(describe: Any, given: object, says: str) -> None:
+def test_unsupported_settings_are_reported(describe: Any, given: object, says: str) -> None:
     with pytest.raises(SpecError, match=says):
         describe(given)
 
 
 @pytest.mark.runs_on("virtual asyncio")
-async def test_a_program_that_runs_again_goes_on(tmp_path: Path) -> None:
+async def test_rerun_program_continues_training(tmp_path: Path) -> None:
     model = nn.Sequential(nn.Linear(6, 3))
     async with MemorySwarm(tmp_path, "abc") as swarm, InMemory(swarm, tmp_path) as client:
         net = await client.submit(
@@ -100,7 +100,7 @@ async def test_a_program_that_runs_again_goes_on(tmp_path: Path) -> None:
 
 
 @pytest.mark.runs_on("virtual asyncio")
-async def test_what_a_spec_leaves_open_suits_the_swarm(
+async def test_open_settings_are_chosen_for_the_swarm(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     planned = {"predicted": {"pipelined": {"micro_batches": 4}}}
@@ -111,11 +111,11 @@ async def test_what_a_spec_leaves_open_suits_the_swarm(
         said = await client.submit({**SMALL, "name": "said", "micro_batches": 1})
         assert (await said.graph()).micro_batches == 1
         planned.clear()
-        planned["batch_max"] = 16  # for more there is no memory
+        planned["batch_max"] = 16  # memory allows no larger batch
         little = await client.submit({**SMALL, "name": "little"})
         assert (await little.graph()).batch_max == 16
         said = await client.submit({**SMALL, "name": "said-too", "batch_max": 64})
         assert (await said.graph()).batch_max == 64
-        planned.clear()  # others have room for all by now
+        planned.clear()  # by now the swarm has room for any batch
         again = await client.submit({**SMALL, "name": "open"}, exist_ok=True)
         assert again.info.network_id == net.info.network_id

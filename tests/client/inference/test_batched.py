@@ -1,4 +1,4 @@
-"""Outputs for many samples: in order, as they come, together with others', and what is missing."""
+"""Batched inference: ordering, backpressure, batching across clients, and missing samples."""
 
 from __future__ import annotations
 
@@ -37,7 +37,7 @@ def is_right(output: Array, x: Array) -> bool:
     return np.allclose(output, plain_output(0, x), rtol=1e-5, atol=1e-6)
 
 
-async def test_chunks_come_in_order_and_no_faster_than_they_are_taken(tmp_path: Path) -> None:
+async def test_chunks_arrive_in_order_with_backpressure(tmp_path: Path) -> None:
     async with MemorySwarm(tmp_path, "abc") as swarm:
         session = MemorySession(swarm)
         network = await submit(session, swarm["a"].peer_id)
@@ -59,7 +59,7 @@ async def test_chunks_come_in_order_and_no_faster_than_they_are_taken(tmp_path: 
         assert is_right(np.concatenate(found), x)
 
 
-async def test_clients_that_ask_at_once_are_computed_together(
+async def test_concurrent_clients_are_batched_together(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     sizes: list[int] = []
@@ -76,7 +76,7 @@ async def test_clients_that_ask_at_once_are_computed_together(
     async with MemorySwarm(tmp_path, "a") as swarm:
         session = MemorySession(swarm)
         network = await submit(session, swarm["a"].peer_id)
-        # it is made now
+        # the first request instantiates the VNodes
         await client.infer_all(InferenceRouter(session, network, GRAPH), {"x": samples(1)})
         monkeypatch.setattr(StageRunner, "do_infer", counted)
         monkeypatch.setattr(InlineCompute, "run", slow)
@@ -105,14 +105,14 @@ async def test_one_bad_sample_costs_one_row(tmp_path: Path) -> None:
         began = swarm.loop.time()
         outcome = await client.infer_all(InferenceRouter(session, network, GRAPH), {"x": x})
         assert swarm.loop.time() - began < 5, "what can never be is not tried for a minute"
-        assert [(it.first, it.last) for it in outcome.missing] == [(300, 300), (599, 599)]
+        assert [(lost.first, lost.last) for lost in outcome.missing] == [(300, 300), (599, 599)]
         assert "NaN or infinity" in outcome.missing[0].reason
         good = np.delete(np.arange(600), [300, 599])
         assert is_right(outcome.output[good], x[good])
         assert np.isnan(outcome.output[[300, 599]]).all()
 
 
-async def test_what_is_missing_is_said_with_where_and_why(tmp_path: Path) -> None:
+async def test_missing_samples_have_a_location_and_a_reason(tmp_path: Path) -> None:
     async with MemorySwarm(tmp_path, "a") as swarm:
         session = MemorySession(swarm)
         network = await submit(session, swarm["a"].peer_id)
@@ -135,14 +135,14 @@ async def test_what_is_missing_is_said_with_where_and_why(tmp_path: Path) -> Non
         missing = [item for item in items if isinstance(item, Missing)]
         assert len(done) == client.CHUNKS_AT_ONCE
         assert (missing[0].first, missing[0].last) == (1024, 1279)
-        assert {it.vnode for it in missing} <= {"fc1", "skip"}
-        assert {it.host for it in missing} == {swarm["a"].peer_id}
+        assert {lost.vnode for lost in missing} <= {"fc1", "skip"}
+        assert {lost.host for lost in missing} == {swarm["a"].peer_id}
         assert "a tree fell on the line" in str(missing[0])
         assert "samples 1024 to 1279 are missing" in str(missing[0])
         assert len(x) == 1024
 
 
-async def test_inputs_need_as_many_samples(tmp_path: Path) -> None:
+async def test_inputs_need_the_same_number_of_samples(tmp_path: Path) -> None:
     async with MemorySwarm(tmp_path, "a") as swarm:
         session = MemorySession(swarm)
         network = await submit(session, swarm["a"].peer_id)
@@ -181,7 +181,8 @@ async def test_several_inputs_each_with_its_dtype(tmp_path: Path) -> None:
             session, graph, keypair_of("owner"), {}, swarm["a"].peer_id
         )
         rng = np.random.default_rng(1)
-        tokens = rng.integers(0, 9, (300, 4)).astype(np.int32)  # a width that fits is taken
+        # a narrower integer type is accepted
+        tokens = rng.integers(0, 9, (300, 4)).astype(np.int32)
         x = rng.standard_normal((300, 4, 6)).astype(np.float32)
         passes = InferenceRouter(session, network, graph)
         outcome = await client.infer_all(passes, {"x": x, "tokens": tokens})
@@ -192,10 +193,10 @@ async def test_several_inputs_each_with_its_dtype(tmp_path: Path) -> None:
             await client.infer_all(passes, {"x": x, "tokens": tokens[:7]})
         tokens[17, 2] = 9
         outcome = await client.infer_all(passes, {"x": x, "tokens": tokens})
-        assert [(it.first, it.last) for it in outcome.missing] == [(17, 17)]
+        assert [(lost.first, lost.last) for lost in outcome.missing] == [(17, 17)]
 
 
-async def test_nobody_waits_long_while_vnodes_move(tmp_path: Path) -> None:
+async def test_latency_stays_low_while_vnodes_move(tmp_path: Path) -> None:
     """One input of `skip` may be at its old host, and the other at its new one."""
     async with MemorySwarm(tmp_path, "abcde") as swarm:
         session = MemorySession(swarm)

@@ -1,4 +1,4 @@
-"""Standbys answer too: they share the load, and take over while a host is gone."""
+"""Replicas share the inference load, and take over while a host is down."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ GRAPH = small_graph(replicas=2)
 
 
 @pytest.mark.parametrize(("replicas", "hosts"), [(2, "abcd"), (3, "abcdef")])
-async def test_standbys_share_the_load(tmp_path: Path, replicas: int, hosts: str) -> None:
+async def test_replicas_share_the_load(tmp_path: Path, replicas: int, hosts: str) -> None:
     async with MemorySwarm(tmp_path, hosts) as swarm:
         session = MemorySession(swarm)
         graph = small_graph(replicas=replicas)
@@ -28,17 +28,17 @@ async def test_standbys_share_the_load(tmp_path: Path, replicas: int, hosts: str
         outcome = await client.infer_all(InferenceRouter(session, network, graph), {"x": x})
         assert not outcome.missing
         np.testing.assert_allclose(outcome.output, plain_output(0, x), rtol=1e-5, atol=1e-6)
-        hops = [it for it in swarm.letters if it.method == "VNode/Forward"]
-        assert {it.request.replica for it in hops} == set(range(replicas))
+        hops = [letter for letter in swarm.letters if letter.method == "VNode/Forward"]
+        assert {hop.request.replica for hop in hops} == set(range(replicas))
         rows = await session.where_is(network)
         hosts_of: dict[str, list[str]] = {}
-        for row in rows:  # the VNode's own first, then its standbys in order
+        for row in rows:  # the primary first, then the other replicas in order
             hosts_of.setdefault(row.vnode, []).append(row.peer_id)
         for hop in hops:
             assert hop.to == hosts_of[hop.request.vnode][hop.request.replica]
 
 
-async def test_after_training_all_say_the_same(tmp_path: Path) -> None:
+async def test_all_replicas_agree_after_training(tmp_path: Path) -> None:
     async with MemorySwarm(tmp_path, "abcd") as swarm:
         session = MemorySession(swarm)
         network = await submit(session, swarm["a"].peer_id, replicas=2)
@@ -48,8 +48,8 @@ async def test_after_training_all_say_the_same(tmp_path: Path) -> None:
         np.testing.assert_allclose(outcome.output, plain_output(4, x), rtol=1e-5, atol=1e-6)
 
 
-async def test_a_dead_host_is_gone_around(tmp_path: Path) -> None:
-    """All VNodes on one host, their standbys on the other: nobody has to be placed anew."""
+async def test_requests_avoid_a_dead_host(tmp_path: Path) -> None:
+    """One host has all primaries and the other all replicas, so no new placement is needed."""
 
     async with MemorySwarm(tmp_path, "abc") as swarm:
         session = MemorySession(swarm)

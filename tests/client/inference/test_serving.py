@@ -1,4 +1,4 @@
-"""Peers that serve a whole network answer with its last commit, and take each new one over."""
+"""Peers that serve a whole network answer from its latest commit, and load each new one."""
 
 from __future__ import annotations
 
@@ -42,13 +42,13 @@ async def serve(session: Any, network: Any, copies: int = 0) -> AsyncIterator[An
 
     task = asyncio.create_task(follow())
 
-    def is_so(peers: int, step: int, without: str) -> bool:
+    def has_state(peers: int, step: int, without: str) -> bool:
         last = seen[-1] if seen else Serving((), -1)
         return (len(last.peers), last.step) == (peers, step) and without not in last.peers
 
     async def until(peers: int, step: int, without: str = "") -> Serving:
         async with asyncio.timeout(120):
-            while not is_so(peers, step, without):
+            while not has_state(peers, step, without):
                 changed.clear()
                 await changed.wait()
         return seen[-1]
@@ -66,14 +66,14 @@ def hosts(swarm: MemorySwarm) -> list[str]:
 
 
 async def ask_only(swarm: MemorySwarm, session: Any, network: Any, peers: Any) -> Any:
-    """The output when every request must go to one of these peers."""
+    """Returns the output when every request must go to one of these peers."""
     passes = InferenceRouter(session, network, GRAPH)
     passes._ways = [way for way in await passes._found_serving() if way.host("fc1") in peers]
     passes._served = []
     return (await batched.infer_all(passes, {"x": X})).output
 
 
-async def test_each_commit_is_taken_over_and_requests_are_spread(tmp_path: Path) -> None:
+async def test_each_commit_is_loaded_and_requests_are_spread(tmp_path: Path) -> None:
     async with MemorySwarm(tmp_path, "abcdefgh") as swarm:
         session = MemorySession(swarm)
         network = await submit(session, swarm["a"].peer_id)
@@ -98,7 +98,7 @@ async def test_each_commit_is_taken_over_and_requests_are_spread(tmp_path: Path)
         )
 
 
-async def test_a_commit_replaces_another_while_requests_are_answered(tmp_path: Path) -> None:
+async def test_new_commit_is_loaded_while_requests_are_answered(tmp_path: Path) -> None:
     async with MemorySwarm(tmp_path, "abcdefgh") as swarm:
         session = MemorySession(swarm)
         network = await submit(session, swarm["a"].peer_id)
@@ -118,14 +118,15 @@ async def test_a_commit_replaces_another_while_requests_are_answered(tmp_path: P
             asking.cancel()
             outputs = [plain_output(0, X), plain_output(3, X)]
             right = [
-                [np.allclose(it, out, rtol=1e-5, atol=1e-6) for out in outputs] for it in answers
+                [np.allclose(answer, out, rtol=1e-5, atol=1e-6) for out in outputs]
+                for answer in answers
             ]
             assert all(any(row) for row in right)
             assert right[0] == [True, False]
             assert right[-1] == [False, True]
 
 
-async def test_a_dead_one_is_replaced_and_one_whose_caller_died_ends(tmp_path: Path) -> None:
+async def test_dead_server_is_replaced_and_leases_expire_without_the_caller(tmp_path: Path) -> None:
     async with MemorySwarm(tmp_path, "abcdefgh") as swarm:
         session = MemorySession(swarm)
         network = await submit(session, swarm["a"].peer_id)
@@ -139,7 +140,7 @@ async def test_a_dead_one_is_replaced_and_one_whose_caller_died_ends(tmp_path: P
                 assert not outcome.missing
             (other,) = (await until(1, 0, without=peer)).peers
             assert swarm.nodes[other].host.serving == (network.network_id,)
-            for node in swarm.nodes.values():  # the caller is gone without a word
+            for node in swarm.nodes.values():  # the caller has died silently
                 node.methods.pop("PNode/Serve")
             await asyncio.sleep(LEASE_S + 1)
             assert not any(node.host.serving for node in swarm.nodes.values() if not node.dead)
@@ -157,7 +158,7 @@ async def test_all_idle_peers_serve_until_another_network_needs_them(tmp_path: P
             await until(10 - len(hosts(swarm)), 0)
 
 
-async def test_memory_that_vnodes_need_is_given_back(tmp_path: Path) -> None:
+async def test_serving_yields_memory_to_vnodes(tmp_path: Path) -> None:
     size = sum(map(GRAPH.memory_bytes, GRAPH.vnodes()))
     async with MemorySwarm(tmp_path, "a") as swarm:
         session = MemorySession(swarm)
@@ -176,7 +177,7 @@ async def test_memory_that_vnodes_need_is_given_back(tmp_path: Path) -> None:
             assert swarm.emitted("serving_over")[-1]["reason"] == "VNodes need its memory"
 
 
-async def test_a_closed_network_is_served_no_longer(tmp_path: Path) -> None:
+async def test_cancelled_network_is_no_longer_served(tmp_path: Path) -> None:
     async with MemorySwarm(tmp_path, "abcdefgh") as swarm:
         session = MemorySession(swarm)
         network = await submit(session, swarm["a"].peer_id)
@@ -188,7 +189,7 @@ async def test_a_closed_network_is_served_no_longer(tmp_path: Path) -> None:
                 pass
 
 
-def test_so_many_networks_and_callers_and_no_more() -> None:
+def test_numbers_of_networks_and_callers_are_bounded() -> None:
     leases = Leases()
     for number in range(SERVED_MAX):
         assert leases.renew(f"n{number}", "caller", 10.0 + number)
@@ -198,11 +199,11 @@ def test_so_many_networks_and_callers_and_no_more() -> None:
         assert leases.renew("n0", f"c{number}", 20.0)
     assert not leases.renew("n0", "one more", 99.0)
     leases.end("n1", "caller")
-    assert leases.expire(12.0) == ["n1", "n2"]  # others want n0 still
+    assert leases.expire(12.0) == ["n1", "n2"]  # other callers still lease n0
     assert leases.renew("one more", "caller", 99.0)
 
 
-def test_the_same_peers_are_chosen_by_everybody() -> None:
+def test_all_callers_choose_the_same_peers() -> None:
     idle = [Volunteer(f"p{n}", True, False) for n in range(6)]
     two = choose("n", idle, 2, ())
     assert choose("n", idle[::-1], 2, ()) == two
@@ -213,7 +214,7 @@ def test_the_same_peers_are_chosen_by_everybody() -> None:
     assert choose("n", [*idle, Volunteer("q", True, True)], 1, ()) == ["q"]
 
 
-def test_a_slower_route_gets_fewer_requests_and_a_broken_one_another_chance() -> None:
+def test_slow_route_gets_fewer_requests_and_failed_route_is_retried() -> None:
     turns, routes = LoadBalancer(0), ["quick", "slow", "broken"]
     took = {"quick": 0.01, "slow": 0.05, "broken": FAILED_S}
     chosen = []
@@ -224,4 +225,4 @@ def test_a_slower_route_gets_fewer_requests_and_a_broken_one_another_chance() ->
     assert chosen.count("quick") > 2 * chosen.count("slow") > 0
     assert 1 < chosen.count("broken") < 8
     both = [turns.choose(["quick", "new"]) for _ in range(4)]
-    assert set(both) == {0, 1}  # those that wait count
+    assert set(both) == {0, 1}  # requests in flight count

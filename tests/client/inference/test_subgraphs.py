@@ -1,4 +1,4 @@
-"""Parts asked by themselves, and networks that their callers train: as torch would have it."""
+"""Calls to subgraphs, and networks that their callers train, compared with torch."""
 
 from __future__ import annotations
 
@@ -41,7 +41,7 @@ TRAINED: dict[str, Any] = {
 
 
 class Connected:
-    """What an `AsyncNetwork` is reached through."""
+    """The minimal client that an `AsyncNetwork` needs."""
 
     def __init__(self, session: Session) -> None:
         self.session = session
@@ -64,7 +64,7 @@ async def trained_by_callers(tmp_path: Path) -> AsyncIterator[tuple[MemorySwarm,
 
 
 def modules() -> nn.ModuleDict:
-    """The small network's layers with the weights that it begins with."""
+    """The small network's layers, with its initial weights."""
     made = nn.ModuleDict()
     for node in small_graph().nodes:
         if node.type == "Linear":
@@ -82,7 +82,7 @@ def some(*shape: int, seed: int = 1) -> Array:
     return np.random.default_rng(seed).standard_normal(shape).astype(np.float32)
 
 
-async def test_a_part_gives_what_torch_gives(tmp_path: Path) -> None:
+async def test_subgraph_matches_torch(tmp_path: Path) -> None:
     async with MemorySwarm(tmp_path, "abc") as swarm:
         session = MemorySession(swarm)
         graph = small_graph(experts="gradients")
@@ -98,7 +98,7 @@ async def test_a_part_gives_what_torch_gives(tmp_path: Path) -> None:
             back = await calls.backward("fc1", [x.detach().numpy()], [gradient.numpy()])
             assert x.grad is not None
             np.testing.assert_allclose(back[0], x.grad.numpy(), rtol=1e-6, atol=1e-6)
-        # of two inputs each has its gradient
+        # each of two inputs gets its own gradient
         one, other = some(3, 6), some(3, 6, seed=9)
         both = await calls.backward("skip", [one, other], [one])
         np.testing.assert_array_equal(both[0], one)
@@ -106,7 +106,7 @@ async def test_a_part_gives_what_torch_gives(tmp_path: Path) -> None:
         assert (await calls.forward("skip", [one, other]))[0].tolist() == (one + other).tolist()
 
 
-async def test_a_group_is_asked_as_one(tmp_path: Path) -> None:
+async def test_group_is_called_with_one_request(tmp_path: Path) -> None:
     nodes = [dict(node) for node in small_graph_nodes()]
     for node in nodes[:3]:
         node["group"] = "ffn"
@@ -121,7 +121,7 @@ async def test_a_group_is_asked_as_one(tmp_path: Path) -> None:
         y.backward(torch.ones_like(y))
         before = len(swarm.letters)
         found = await calls.forward("ffn", [x.detach().numpy()])
-        assert sum(it.method == "VNode/Part" for it in swarm.letters[before:]) == 1
+        assert sum(letter.method == "VNode/Part" for letter in swarm.letters[before:]) == 1
         np.testing.assert_allclose(found[0], y.detach().numpy(), rtol=1e-6, atol=1e-6)
         back = await calls.backward("ffn", [x.detach().numpy()], [np.ones((5, 6), np.float32)])
         assert x.grad is not None
@@ -135,7 +135,7 @@ def small_graph_nodes() -> Sequence[dict[str, Any]]:
     return nodes
 
 
-async def test_whole_numbers_have_no_gradient(tmp_path: Path) -> None:
+async def test_integer_inputs_have_no_gradient(tmp_path: Path) -> None:
     graph = small_graph(
         inputs={"t": {"shape": [2], "dtype": "int64"}, "x": {"shape": [2, 6]}},
         nodes=[
@@ -168,7 +168,7 @@ async def test_whole_numbers_have_no_gradient(tmp_path: Path) -> None:
     ("experts", "forward", "backward"),
     [("closed", False, False), ("forward", True, False), ("gradients", True, True)],
 )
-async def test_the_owner_says_what_is_allowed(
+async def test_experts_setting_limits_the_calls(
     tmp_path: Path, experts: str, forward: bool, backward: bool
 ) -> None:
     async with MemorySwarm(tmp_path, "a") as swarm:
@@ -190,7 +190,7 @@ async def test_the_owner_says_what_is_allowed(
             await AsyncNetwork(Connected(session), info).backward(x, some(2, 3))
 
 
-async def test_wrong_tensors_are_named_before_they_are_sent(tmp_path: Path) -> None:
+async def test_invalid_tensors_are_rejected_before_sending(tmp_path: Path) -> None:
     async with MemorySwarm(tmp_path, "a") as swarm:
         session = MemorySession(swarm)
         graph = small_graph(experts="gradients", batch_max=8)
@@ -207,17 +207,19 @@ async def test_wrong_tensors_are_named_before_they_are_sent(tmp_path: Path) -> N
                 await calls.forward("fc1", inputs)
         with pytest.raises(UsageError, match="no part 'fc9'"):
             await calls.forward("fc9", [some(2, 6)])
-        assert not [it for it in swarm.letters[before:] if it.method == "VNode/Part"]
+        assert not [letter for letter in swarm.letters[before:] if letter.method == "VNode/Part"]
 
 
-async def test_a_host_refuses_what_no_honest_client_sends(tmp_path: Path) -> None:
+async def test_host_refuses_malformed_requests(tmp_path: Path) -> None:
     async with MemorySwarm(tmp_path, "a") as swarm:
         session = MemorySession(swarm)
         graph = small_graph(experts="gradients", batch_max=8)
         info = await submit(session, graph, swarm["a"].peer_id)
         calls = SubgraphCalls(session, info, graph)
         await calls.forward("fc1", [some(2, 6)])
-        good = next(it.request for it in reversed(swarm.letters) if it.method == "VNode/Part")
+        good = next(
+            letter.request for letter in reversed(swarm.letters) if letter.method == "VNode/Part"
+        )
         host = swarm["a"].peer_id
 
         async def asked(payload: bytes, **changes: Any) -> str:
@@ -252,16 +254,16 @@ async def test_a_host_refuses_what_no_honest_client_sends(tmp_path: Path) -> Non
         assert "must be sent raw" in await asked(whole, tensors=[zipped])
         assert "has a payload of 44, not 48" in await asked(whole[:-4])
         assert "52 bytes for tensors of 48" in await asked(whole + b"1234")
-        np.testing.assert_allclose(  # and goes on
+        np.testing.assert_allclose(  # the host still works
             (await calls.forward("fc1", [np.zeros((1, 6), np.float32)]))[0].shape, (1, 8)
         )
 
 
-async def test_a_host_trains_no_part_that_it_should_not(tmp_path: Path) -> None:
+async def test_host_refuses_invalid_subgraph_training(tmp_path: Path) -> None:
     async with trained_by_callers(tmp_path) as (swarm, network):
         x, gradient = some(2, 6), some(2, 8)
         await network.backward_parts({"fc1": [x, gradient]})
-        asked = [it for it in swarm.letters if it.method == "VNode/Parts"]
+        asked = [letter for letter in swarm.letters if letter.method == "VNode/Parts"]
         good = asked[0].request
         payload = encode_all([x, gradient])[1]
 
@@ -289,7 +291,7 @@ async def test_a_host_trains_no_part_that_it_should_not(tmp_path: Path) -> None:
         bad[0, 0] = np.inf
         with pytest.raises(UsageError, match="NaN or infinity in step 2"):
             await network.backward_parts({"fc1": [x, bad]})
-        await network.backward_parts({"fc1": [x, gradient]})  # and goes on
+        await network.backward_parts({"fc1": [x, gradient]})  # the host still works
         assert (await network.status()).step == 2
 
     async with MemorySwarm(tmp_path / "other", "a") as swarm:
@@ -305,7 +307,7 @@ async def test_a_host_trains_no_part_that_it_should_not(tmp_path: Path) -> None:
             assert reply.refusal.code == common_pb2.REFUSAL_CODE_NOT_GRANTED
 
 
-async def test_a_part_is_found_again_where_it_has_gone(tmp_path: Path) -> None:
+async def test_subgraph_is_found_after_it_moves(tmp_path: Path) -> None:
     async with MemorySwarm(tmp_path, "abc") as swarm:
         session = MemorySession(swarm)
         graph = small_graph()
@@ -321,7 +323,7 @@ async def test_a_part_is_found_again_where_it_has_gone(tmp_path: Path) -> None:
                     after = await calls.forward("fc1", [x])
                     break
                 except TransientError:
-                    await asyncio.sleep(0.5)  # of virtual time
+                    await asyncio.sleep(0.5)  # virtual time
         np.testing.assert_array_equal(after[0], before[0])
 
 
@@ -335,13 +337,13 @@ async def test_a_part_is_found_again_where_it_has_gone(tmp_path: Path) -> None:
         ("abcd", {"replicas": 2}),
     ],
 )
-async def test_callers_train_a_network_as_torch_would(
+async def test_callers_train_a_network_like_torch(
     tmp_path: Path, hosts: str, changes: dict[str, Any]
 ) -> None:
     torch.set_num_threads(1)
     async with MemorySwarm(tmp_path, hosts) as swarm:
         session = MemorySession(swarm)
-        if len(hosts) == 1:  # on one stream what is sent first comes first; letters may not
+        if len(hosts) == 1:  # one stream keeps the order; in-memory messages may not
             swarm.latency_s = lambda letter: (
                 LATENCY_S / 2 if letter.method == "VNode/Decided" else LATENCY_S
             )
@@ -362,7 +364,7 @@ async def test_callers_train_a_network_as_torch_would(
             optimizer.step()
             assert x.grad is not None
             np.testing.assert_allclose(found["x"], x.grad.numpy(), rtol=1e-6, atol=1e-6)
-            # whoever asks right after it sees the step
+            # a call right afterwards sees the step
             parts = await network.parts()
             out = await parts.forward("fc1", [x.detach().numpy()])
             whole = await passes.try_once({"x": x.detach().numpy()})
@@ -383,10 +385,10 @@ async def test_callers_train_a_network_as_torch_would(
         ("abcd", {"replicas": 2, "optimizer": {"type": "Adam", "lr": 0.01}}),
     ],
 )
-async def test_parts_are_trained_by_themselves_as_torch_would(
+async def test_subgraphs_are_trained_separately_like_torch(
     tmp_path: Path, hosts: str, changes: dict[str, Any]
 ) -> None:
-    """Now one, now several, now the whole network; and a host dies, after a cut and before one."""
+    """Trains one subgraph, several, or all. A host dies after a snapshot, and before one."""
 
     torch.set_num_threads(1)
     async with MemorySwarm(tmp_path, hosts) as swarm:
@@ -415,7 +417,7 @@ async def test_parts_are_trained_by_themselves_as_torch_would(
                 batches, expected = {}, {}
                 for part in chosen:
                     layer = model[part]
-                    samples = step + len(part)  # as many as each likes
+                    samples = step + len(part)  # each has its own batch size
                     x = torch.from_numpy(some(samples, layer.in_features, seed=step))
                     gradient = torch.from_numpy(some(samples, layer.out_features, seed=step))
                     batches[part] = [x.numpy(), gradient.numpy()]
@@ -437,7 +439,7 @@ async def test_parts_are_trained_by_themselves_as_torch_would(
         assert bool(network.recoveries) == (len(hosts) > 1)
 
 
-async def test_who_has_trained_sees_it_also_while_steps_are_done_again(tmp_path: Path) -> None:
+async def test_trainer_reads_its_writes_while_steps_are_replayed(tmp_path: Path) -> None:
     torch.set_num_threads(1)
     async with MemorySwarm(tmp_path, "abcd") as swarm:
         session = MemorySession(swarm)
@@ -447,7 +449,7 @@ async def test_who_has_trained_sees_it_also_while_steps_are_done_again(tmp_path:
         model = modules()
         optimizer = torch.optim.SGD(model.parameters(), lr=0.1, momentum=0.9)
         x, gradient = some(4, 6), some(4, 3)
-        for _ in range(5):  # the cut is of step 3
+        for _ in range(5):  # the snapshot is of step 3
             await network.backward(x, gradient)
             optimizer.zero_grad()
             plain(model, torch.from_numpy(x)).backward(torch.from_numpy(gradient))
@@ -479,7 +481,7 @@ async def test_who_has_trained_sees_it_also_while_steps_are_done_again(tmp_path:
         assert network.uncommitted_step == 0
 
 
-async def test_nobody_sees_older_weights_because_a_step_takes_long_to_apply(
+async def test_slow_step_never_exposes_older_weights(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     real = InlineCompute.run
@@ -499,7 +501,7 @@ async def test_nobody_sees_older_weights_because_a_step_takes_long_to_apply(
         assert not np.array_equal(after[0], before[0])
 
 
-async def test_gradients_that_are_lost_are_said_to_be(tmp_path: Path) -> None:
+async def test_lost_gradients_are_reported(tmp_path: Path) -> None:
     async with trained_by_callers(tmp_path) as (swarm, network):
         x, gradient = some(2, 6), some(2, 3)
         await network.backward(x, gradient)
@@ -516,7 +518,7 @@ async def test_gradients_that_are_lost_are_said_to_be(tmp_path: Path) -> None:
         assert (await network.status()).step == 3, "the lost one counts"
 
 
-async def test_a_batch_that_does_not_fit_ends_nothing(tmp_path: Path) -> None:
+async def test_invalid_batch_does_not_end_the_run(tmp_path: Path) -> None:
     async with trained_by_callers(tmp_path) as (_, network):
         good = [network.backward(some(2, 6), some(2, 3)) for _ in range(4)]
         bad = network.backward(some(2, 5), some(2, 3))
@@ -526,7 +528,7 @@ async def test_a_batch_that_does_not_fit_ends_nothing(tmp_path: Path) -> None:
         assert (await network.status()).step == 4
 
 
-async def test_a_host_is_not_asked_for_gradients_that_are_not_near(tmp_path: Path) -> None:
+async def test_host_refuses_gradient_requests_for_distant_steps(tmp_path: Path) -> None:
     async with trained_by_callers(tmp_path) as (_, network):
         calls = await network.parts()
         for _ in range(1, 7):
@@ -546,7 +548,7 @@ async def test_a_host_is_not_asked_for_gradients_that_are_not_near(tmp_path: Pat
 
 
 class Moving:
-    """A session to two hosts, which have the consumers of one input, and move them."""
+    """A fake session to two hosts, between which the consumers of one input move."""
 
     def __init__(self) -> None:
         self.term = 1
@@ -587,7 +589,7 @@ class Moving:
     ],
     ids=["together", "apart", "crossed"],
 )
-async def test_no_consumers_gradient_is_lost_or_doubled_by_a_move(
+async def test_move_neither_loses_nor_doubles_a_gradient(
     before: dict[str, list[str]], after: dict[str, list[str]]
 ) -> None:
     wide = {"in_features": 4, "out_features": 4}
@@ -606,7 +608,8 @@ async def test_no_consumers_gradient_is_lost_or_doubled_by_a_move(
     for step, (term, here) in enumerate([(1, before), (2, after), (3, before)], 1):
         session.term, session.here = term, here
         if step > 1:
-            with pytest.raises(TransientError):  # where they are is out of date, and asked anew
+            # the cached places are stale, and are looked up again
+            with pytest.raises(TransientError):
                 await calls.input_gradients(step, 2)
         found = await calls.input_gradients(step, 2)
         np.testing.assert_array_equal(found["x"], np.full((2, 4), 11, np.float32))
@@ -616,7 +619,7 @@ class _Info:
     network_id, name = "n", "small"
 
 
-async def test_a_gradient_of_no_number_is_refused_and_the_network_goes_on(tmp_path: Path) -> None:
+async def test_nan_gradient_is_refused_and_training_continues(tmp_path: Path) -> None:
     async with trained_by_callers(tmp_path) as (_, network):
         x, gradient = some(2, 6), some(2, 3)
         await network.backward(x, gradient)
@@ -628,23 +631,23 @@ async def test_a_gradient_of_no_number_is_refused_and_the_network_goes_on(tmp_pa
         assert (await network.status()).step == 2
 
 
-async def test_a_host_that_answers_with_anything_is_not_believed(tmp_path: Path) -> None:
+async def test_invalid_answers_from_a_host_are_rejected(tmp_path: Path) -> None:
     async with MemorySwarm(tmp_path, "a") as swarm:
         session = MemorySession(swarm)
         graph = small_graph()
         calls = SubgraphCalls(session, await submit(session, graph, swarm["a"].peer_id), graph)
         x = some(2, 6)
-        for reply, payload in _lies():
+        for reply, payload in _invalid_answers():
 
-            async def lie(*_: Any, answer: Any = (reply, payload), **__: Any) -> Any:
+            async def wrong_hop(*_: Any, answer: Any = (reply, payload), **__: Any) -> Any:
                 return answer
 
-            session.hop = lie  # type: ignore[method-assign]
+            session.hop = wrong_hop  # type: ignore[method-assign]
             with pytest.raises(TransientError, match="sent an invalid answer"):
                 await calls.forward("fc1", [x])
 
 
-def _lies() -> list[tuple[vnode_pb2.HopReply, memoryview | None]]:
+def _invalid_answers() -> list[tuple[vnode_pb2.HopReply, memoryview | None]]:
     head, data = encode(some(2, 8))
     other, more = encode(some(2, 7))
     whole = memoryview(data)

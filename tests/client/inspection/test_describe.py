@@ -1,4 +1,4 @@
-"""What is printed of a network: where its VNodes and their standbys are, and how it is trained."""
+"""The JSON of a network's status: its VNodes' replicas, and its training settings."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from p2pnet.v1 import orchestrator_pb2, pnode_pb2
 
 
 def reply(graph: bytes) -> orchestrator_pb2.StatusReply:
-    """fc1 lives on a and is followed on b, at another step."""
+    """fc1 has its primary on a, and a replica at another step on b."""
     return orchestrator_pb2.StatusReply(
         name="small",
         committed_step=2,
@@ -28,7 +28,7 @@ def reply(graph: bytes) -> orchestrator_pb2.StatusReply:
     )
 
 
-def test_a_standby_is_no_vnode_of_its_own() -> None:
+def test_replica_is_not_listed_as_a_vnode() -> None:
     shown = status_json(reply(small_graph(replicas=2).to_json()))
     assert shown["replicas"] == 2
     first, second = shown["vnodes"]
@@ -37,7 +37,7 @@ def test_a_standby_is_no_vnode_of_its_own() -> None:
     assert (second["vnode"], second["standbys"], second["step"]) == ("act", [], 2), "as it begins"
 
 
-def test_which_copy_computes_which_lanes() -> None:
+def test_shards_are_listed_by_replica() -> None:
     said = reply(small_graph(replicas=2, lanes=3).to_json())
     said.locations[0].lanes.extend([0, 1])
     said.locations[1].lanes.append(2)
@@ -46,13 +46,13 @@ def test_which_copy_computes_which_lanes() -> None:
     assert [row["lanes"] for row in shown["vnodes"]] == [{"a": [0, 1], "b": [2]}, {}]
 
 
-def test_how_it_is_trained() -> None:
+def test_training_settings_are_listed() -> None:
     graph = small_graph(micro_batches=3, staleness=2, clip_norm=0.5)
     shown = status_json(reply(graph.to_json()))
     keys = ("learning", "micro_batches", "staleness", "clip_norm", "replicas")
     assert [shown[key] for key in keys] == ["chain", 3, 2, 0.5, 1]
 
 
-def test_an_orchestrator_that_gives_no_graph_is_wrong() -> None:
+def test_status_without_a_graph_is_malformed() -> None:
     with pytest.raises(MalformedError):
         status_json(reply(b"{}"))

@@ -1,4 +1,4 @@
-"""What `p2pnet doctor` finds, and what it says to do."""
+"""The findings and advice of `p2pnet doctor`."""
 
 from __future__ import annotations
 
@@ -25,15 +25,15 @@ def member(peer_id: str, reach: str, *relays: str) -> dict[str, Any]:
 
 
 def advised(found: list[Finding]) -> dict[str, bool]:
-    return {it.check: it.fatal for it in found if it.advice}
+    return {finding.check: finding.fatal for finding in found if finding.advice}
 
 
-def test_this_machine_is_well(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_healthy_machine_gets_no_advice(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(doctor, "machine_ips", lambda: [ip_address("192.0.2.7")])
     assert advised(of_machine(tmp_path / "not" / "yet")) == {}
 
 
-def test_what_keeps_a_machine_from_working_is_said(
+def test_fatal_machine_problems_are_reported(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(doctor, "wall_ms", lambda: 0)
@@ -49,11 +49,11 @@ def test_what_keeps_a_machine_from_working_is_said(
         (["192.0.2.7", "fd00::7"], "IPv4 and IPv6", ""),
     ],
 )
-def test_which_peers_this_machine_can_reach(
+def test_ip_versions_are_reported(
     ips: list[str], says: str, advice: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(doctor, "machine_ips", lambda: list(map(ip_address, ips)))
-    (found,) = (it for it in of_machine(tmp_path) if it.check == "network")
+    (found,) = (finding for finding in of_machine(tmp_path) if finding.check == "network")
     assert says in found.detail
     assert advice in found.advice
 
@@ -74,15 +74,18 @@ def test_systems(name: str, release: str, says: str, advice: str) -> None:
     assert bool(advice) == bool(found.advice)
 
 
-def test_a_peer_of_the_other_ip_version_is_no_puzzle(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_peer_with_another_ip_version_is_explained(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(doctor, "machine_ips", lambda: [ip_address("fd00::7")])
     assert "this machine has no IPv4" in doctor._advice_for(parse("/ip4/192.0.2.9/tcp/4001"))
     assert "firewalls" in doctor._advice_for(parse("/ip6/fd00::9/tcp/4001"))
 
 
-def test_peers_to_start_from_are_tried(tmp_path: Path) -> None:
+def test_bootstrap_peers_are_probed(tmp_path: Path) -> None:
     found = of_bootstrap([NOBODY])
-    assert [(it.check, it.fatal) for it in found] == [("bootstrap", False), ("bootstrap", True)]
+    assert [(finding.check, finding.fatal) for finding in found] == [
+        ("bootstrap", False),
+        ("bootstrap", True),
+    ]
     assert "127.0.0.1:1" in found[0].detail
 
 
@@ -95,8 +98,10 @@ def test_peers_to_start_from_are_tried(tmp_path: Path) -> None:
         (member("me", ""), "not known yet", False),
     ],
 )
-def test_how_others_reach_this_node(mine: dict[str, Any], says: str, fatal: bool) -> None:
-    found = {it.check: it for it in of_swarm("me", [mine, member("other", "direct")])}
+def test_reachability_is_reported(mine: dict[str, Any], says: str, fatal: bool) -> None:
+    found = {
+        finding.check: finding for finding in of_swarm("me", [mine, member("other", "direct")])
+    }
     assert says in found["reach"].detail
     assert found["reach"].fatal == fatal
 
@@ -126,7 +131,7 @@ def test_a_lost_bootstrap_peer_does_not_stop_a_node_that_has_joined() -> None:
 
 
 @pytest.mark.runs_on("trio")
-async def test_a_member_that_refuses_strangers_is_no_problem() -> None:
+async def test_closed_swarm_member_that_refuses_the_probe_is_fine() -> None:
     keypair = KeyPair.from_seed(bytes(32))
     listen = ["/ip4/127.0.0.1/tcp/0"]
     async with open_network(keypair, listen=listen, admits=lambda peer_id: False) as closed:

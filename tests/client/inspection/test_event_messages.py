@@ -1,4 +1,4 @@
-"""Events as sentences: all that the manual lists, in plain text, whatever a peer has sent."""
+"""Every documented event has a sentence, which stays plain text whatever a peer sends."""
 
 from __future__ import annotations
 
@@ -46,8 +46,8 @@ def test_every_event_of_the_manual_has_a_sentence() -> None:
         ),
     ],
 )  # fmt: skip
-def test_sentences(event: str, fields: dict[str, Any], said: str) -> None:
-    assert sentence(event, fields) == said
+def test_sentences(event: str, fields: dict[str, Any], expected: str) -> None:
+    assert sentence(event, fields) == expected
 
 
 def test_another_nodes_event_names_that_node() -> None:

@@ -1,4 +1,4 @@
-"""`explain` over logs made by hand: moves, void entries, signatures that do not hold."""
+"""`explain` on hand-built logs: relocations, void entries and invalid signatures."""
 
 from __future__ import annotations
 
@@ -36,7 +36,7 @@ def peer(name: str) -> str:
 
 
 def a_takeover(**fields: Any) -> Log:
-    """o places everything on a and b; two cuts; then p takes over and moves what a had to c."""
+    """o places all VNodes on a and b, and commits twice. p takes over and moves a's to c."""
     log = Log(GRAPH, **fields)
     log.add(log.proposal("o", FIRST, reason="submitted"))
     log.commit("o", 20)
@@ -47,7 +47,7 @@ def a_takeover(**fields: Any) -> Log:
 
 
 @pytest.mark.parametrize("fields", [{"log_replicas": "xyz"}, {"state_url": "file:///x"}])
-def test_a_vnodes_history_says_who_put_it_where_and_why(fields: dict[str, Any]) -> None:
+def test_vnode_history_has_orchestrator_host_and_reason(fields: dict[str, Any]) -> None:
     log = a_takeover(**fields)
     rows = vnode_history(check_log(log.network_id, log.entries), VNODE)
     log_replicas = sorted(map(peer, fields.get("log_replicas", "")))
@@ -72,7 +72,7 @@ def test_a_vnodes_history_says_who_put_it_where_and_why(fields: dict[str, Any]) 
     assert [(row["host"], row["from"]) for row in stayed] == [(peer("b"), None)] * 2
 
 
-def test_a_networks_history_has_every_entry_and_what_moved() -> None:
+def test_network_history_has_every_entry_and_relocation() -> None:
     log = a_takeover(log_replicas="xyz")
     rows = network_history(check_log(log.network_id, log.entries))
     assert [(row["kind"], row.get("step")) for row in rows] == [
@@ -84,7 +84,7 @@ def test_a_networks_history_has_every_entry_and_what_moved() -> None:
     assert rows[3]["hosts"] == sorted([peer("b"), peer("c")])
 
 
-def test_what_is_said_of_a_job_is_shown() -> None:
+def test_job_entries_are_shown() -> None:
     log, key = a_takeover(log_replicas="xyz"), keypair_of("p")
     begin = log_pb2.JobBegin(dataset=log.network_id, epochs=1, batch_size=8, after_step=60, steps=9)
     said = ({"begin": begin}, {"score": log_pb2.JobScore()}, {"end": log_pb2.JobEnd(state=STOPPED)})
@@ -95,7 +95,7 @@ def test_what_is_said_of_a_job_is_shown() -> None:
     assert [row["state"] for row in rows[-3:]] == ["begun", "judged", STOPPED]
 
 
-def test_the_end_is_shown() -> None:
+def test_cancellation_is_shown() -> None:
     log = a_takeover(log_replicas="xyz")
     log.close("p")
     last = network_history(check_log(log.network_id, log.entries))[-1]
@@ -103,8 +103,8 @@ def test_the_end_is_shown() -> None:
     assert last["reason"] == "ended by its owner: enough"
 
 
-def test_what_does_not_count_is_shown_with_the_reason() -> None:
-    """In a store an entry stands there though it does not count."""
+def test_void_entries_are_shown_with_the_reason() -> None:
+    """A store keeps an entry even if it is void."""
     log = a_takeover(state_url="file:///x")
     states = {VNODE: common_pb2.BlobRef(digest=b"x" * 32)}
     stale = new_commit(log.history, keypair_of("o"), 80, states)
@@ -148,7 +148,7 @@ def of_another_log(signed: common_pb2.Signed) -> common_pb2.Signed:
 
 
 @pytest.mark.parametrize(("spoil", "signature_ok"), [(forged, False), (of_another_log, True)])
-def test_an_entry_that_does_not_hold_ends_the_history(spoil: Any, signature_ok: bool) -> None:
+def test_invalid_entry_ends_the_history(spoil: Any, signature_ok: bool) -> None:
     log = a_takeover(log_replicas="xyz")
     entries = list(log.entries)
     entries[3] = spoil(entries[3])
@@ -158,14 +158,14 @@ def test_an_entry_that_does_not_hold_ends_the_history(spoil: Any, signature_ok: 
     assert rows[3]["void"]
 
 
-def test_what_is_no_entry_is_malformed() -> None:
+def test_unparsable_entry_is_malformed() -> None:
     log = a_takeover(log_replicas="xyz")
     junk = keypair_of("o").sign(keys.LOG_ENTRY, b"\xff")
     with pytest.raises(MalformedError):
         check_log(log.network_id, [junk])
 
 
-class Told:
+class FakeSession:
     """A session whose node knows one network."""
 
     def __init__(self, log: Log, where: list[control_pb2.WhereIsRow] | None = None) -> None:
@@ -187,9 +187,9 @@ class Told:
         return self._where
 
 
-async def test_now_is_what_the_dht_and_the_last_commit_say() -> None:
+async def test_current_host_comes_from_the_dht_and_the_last_commit() -> None:
     row = control_pb2.WhereIsRow(vnode=VNODE, peer_id=peer("c"), epoch=2, expires_in_s=30.0)
-    shown = await explain(Told(a_takeover(log_replicas="xyz"), [row]), f"small/{VNODE}")
+    shown = await explain(FakeSession(a_takeover(log_replicas="xyz"), [row]), f"small/{VNODE}")
     assert list(shown) == ["network_id", "name", "vnode", "history", "now"]
     assert shown["now"] == {
         "host": peer("c"),
@@ -204,25 +204,25 @@ async def test_now_is_what_the_dht_and_the_last_commit_say() -> None:
 async def test_before_the_first_commit_and_without_a_record() -> None:
     log = Log(GRAPH, log_replicas="xyz")
     log.claim("o", FIRST)
-    now = (await explain(Told(log), f"small/{VNODE}"))["now"]
+    now = (await explain(FakeSession(log), f"small/{VNODE}"))["now"]
     assert now == dict.fromkeys(("host", "epoch", "expires_in_s", "committed_step", "state_digest"))
 
 
 @pytest.mark.parametrize("text", ["nobody", "nobody/fc1", "small/nothing", "small/fc1/fc2"])
-async def test_what_is_not_there_is_said(text: str) -> None:
+async def test_unknown_network_or_vnode_is_reported(text: str) -> None:
     with pytest.raises(NotFoundError):
-        await explain(Told(a_takeover(log_replicas="xyz")), text)
+        await explain(FakeSession(a_takeover(log_replicas="xyz")), text)
 
 
-async def test_a_log_that_cannot_be_read_is_said() -> None:
-    session = Told(a_takeover(log_replicas="xyz"))
+async def test_unreadable_log_is_reported() -> None:
+    session = FakeSession(a_takeover(log_replicas="xyz"))
     session.readable = False
     with pytest.raises(UnreachableError, match="keepers"):
         await explain(session, "small")
 
 
 class Client:
-    """What `connect` gives a verb."""
+    """Stands in for the client that `connect` gives a command."""
 
     def __init__(self, session: Any) -> None:
         self.session = session
@@ -237,23 +237,23 @@ class Client:
 
 
 @pytest.mark.parametrize("of", ["small", f"small/{VNODE}"])
-def test_people_read_a_table(of: str, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_text_output_is_a_table(of: str, monkeypatch: pytest.MonkeyPatch) -> None:
     log = a_takeover(state_url="file:///x")
     log.history.add(log.proposal("robber", FIRST, reason="\x1b[31mmine"))
-    verb = importlib.import_module("p2pnet.cli.explain")  # the package has the verb by that name
-    monkeypatch.setattr(options, "connect", lambda data_dir, bootstrap: Client(Told(log)))
+    module = importlib.import_module("p2pnet.cli.explain")  # the package's attribute is the command
+    monkeypatch.setattr(options, "connect", lambda data_dir, bootstrap: Client(FakeSession(log)))
     monkeypatch.setenv("COLUMNS", "200")
-    done = CliRunner().invoke(verb.explain, [of], catch_exceptions=False)
+    done = CliRunner().invoke(module.explain, [of], catch_exceptions=False)
     assert done.exit_code == 0
     assert log.network_id in done.output
     for said in ("submitted", "peer …aaa is gone", keys.short(peer("p")), "60"):
         assert said in done.output
     assert "\x1b" not in done.output
-    as_json = CliRunner().invoke(verb.explain, [of, "--json"], catch_exceptions=False)
-    assert json.loads(as_json.output) == asyncio.run(explain(Told(log), of))
+    as_json = CliRunner().invoke(module.explain, [of, "--json"], catch_exceptions=False)
+    assert json.loads(as_json.output) == asyncio.run(explain(FakeSession(log), of))
 
 
-def test_a_log_that_has_forgotten_begins_with_what_still_matters() -> None:
+def test_compacted_log_starts_with_its_checkpoint() -> None:
     log = a_takeover(log_replicas="xyz")
     checkpoint = new_checkpoint(log.history, keypair_of("p"))
     assert checkpoint is not None

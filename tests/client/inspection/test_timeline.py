@@ -1,4 +1,4 @@
-"""Timelines of several nodes: causal order under clocks that are hours apart, and the picture."""
+"""Causal order of several nodes' events under clock skew of hours, and the Chrome trace."""
 
 from __future__ import annotations
 
@@ -36,7 +36,7 @@ ID = "ab" * 16
 
 
 class Swarm:
-    """Nodes with wrong clocks that send each other messages and note what happens."""
+    """Nodes with skewed clocks that exchange messages and record events."""
 
     def __init__(self, wrong_ms: dict[str, int]) -> None:
         self.true_ms = NOW_MS
@@ -100,7 +100,7 @@ EXPECTED = [
 
 
 @pytest.mark.parametrize("wrong_ms", [STEADY, WRONG], ids=["right clocks", "clocks an hour wrong"])
-def test_causes_come_before_effects_whatever_the_clocks_say(wrong_ms: dict[str, int]) -> None:
+def test_causes_precede_effects_despite_clock_skew(wrong_ms: dict[str, int]) -> None:
     happened = a_takeover(wrong_ms).timeline().events
     names = [event.event for event in happened if event.event != "member_failed"]
     assert names == EXPECTED * 2
@@ -116,12 +116,12 @@ def test_times_are_aligned_to_within_a_message(wrong_ms: dict[str, int]) -> None
     wrong, right = a_takeover(wrong_ms).timeline(), a_takeover(STEADY).timeline()
     true = [event.wall_ms - right.events[0].wall_ms for event in right.events]
     assert wrong.times_ms() == true
-    error_ms = LATENCY_MS // 2  # of a call that took longer one way than the other
+    error_ms = LATENCY_MS // 2  # the call's latency was asymmetric
     assert {n: ahead + error_ms for n, ahead in wrong.ahead_ms.items()} == wrong_ms
 
 
-def test_a_clock_that_nobody_follows_shows() -> None:
-    """So far apart that timestamps are not followed: the order is not known, and that is said."""
+def test_ignored_clock_is_reported() -> None:
+    """With skew so large that timestamps are ignored, the order is unknown, which is reported."""
     swarm = a_takeover({**STEADY, "b": -5 * HOUR_MS})
     happened = swarm.timeline().events
     sentences = out_of_order(happened)
@@ -137,7 +137,7 @@ def readings(timeline: Timeline) -> list[NodeEvent]:
     ]
 
 
-def test_a_liar_spoils_only_its_own_times() -> None:
+def test_faulty_node_distorts_only_its_own_times() -> None:
     honest = a_takeover(STEADY).timeline()
     lie = NodeEvent(Timestamp(NOW_MS + 9 * HOUR_MS, 0), "liar", "placed", 0, {})
     read = read_clock("liar", lie.at, 0, NOW_MS, NOW_MS)
@@ -181,7 +181,7 @@ GOOD = {"event": "placed", "at": str(Timestamp(NOW_MS, 0)), "wall_ms": NOW_MS}
         json.dumps({**GOOD, "reason": "x" * LINE_CHARS_MAX}),
     ],
 )  # fmt: skip
-def test_what_is_no_event_is_malformed(line: str) -> None:
+def test_invalid_event_is_malformed(line: str) -> None:
     with pytest.raises(MalformedError):
         parse_event(line)
 
@@ -194,7 +194,7 @@ def test_any_line_parses_or_is_malformed(line: str) -> None:
         pass
 
 
-def test_who_tells_an_event_is_not_for_the_event_to_say() -> None:
+def test_event_cannot_choose_its_sender() -> None:
     line = json.dumps({**GOOD, "node": "somebody else"})
     assert parse_event(line, "peer").node == "peer"
     assert parse_event(line).node == "somebody else"
@@ -208,9 +208,9 @@ def test_peers_are_found_wherever_they_are_named() -> None:
     assert mentioned(happened, peers) == ["p1", "p2", "p3", "p4"]
 
 
-def check_format(picture: dict[str, Any]) -> list[dict[str, Any]]:
-    """What the Trace Event Format asks for; returns the records without the names."""
-    loaded = json.loads(json.dumps(picture, allow_nan=False))
+def check_format(trace_file: dict[str, Any]) -> list[dict[str, Any]]:
+    """Checks the Trace Event Format's rules. Returns the records other than metadata."""
+    loaded = json.loads(json.dumps(trace_file, allow_nan=False))
     named = {(r["pid"], r["tid"]) for r in loaded["traceEvents"] if r["name"] == "thread_name"}
     records = []
     ends: dict[int, list[dict[str, Any]]] = {}
@@ -235,7 +235,7 @@ def check_format(picture: dict[str, Any]) -> list[dict[str, Any]]:
     for start, end in ends.values():
         assert (start["ph"], end["ph"], end["bp"]) == ("s", "f", "e")
         assert start["ts"] <= end["ts"]
-        for arrow in (start, end):  # an end without a span around it is not drawn
+        for arrow in (start, end):  # viewers draw only arrow ends inside a span
             assert any(
                 (r["ph"], r["pid"], r["tid"]) == ("X", arrow["pid"], arrow["tid"])
                 and r["ts"] <= arrow["ts"] <= r["ts"] + r["dur"]
@@ -249,10 +249,10 @@ def of(records: Sequence[dict[str, Any]], ph: str, name: str) -> list[dict[str, 
 
 
 @pytest.mark.parametrize("wrong_ms", [STEADY, WRONG], ids=["right clocks", "clocks an hour wrong"])
-def test_the_picture_has_spans_instants_and_arrows(wrong_ms: dict[str, int]) -> None:
-    picture = chrome_trace(a_takeover(wrong_ms).timeline())
-    records = check_format(picture)
-    peers = [r for r in picture["traceEvents"] if r["name"] == "process_name"]
+def test_chrome_trace_has_spans_instants_and_arrows(wrong_ms: dict[str, int]) -> None:
+    trace_file = chrome_trace(a_takeover(wrong_ms).timeline())
+    records = check_format(trace_file)
+    peers = [r for r in trace_file["traceEvents"] if r["name"] == "process_name"]
     assert [r["args"]["name"] for r in peers] == ["peer a", "peer b", "peer c", "peer o"]
     placing = of(records, "X", "placing")
     assert [span["dur"] // 1000 for span in placing] == [100 + 4 * LATENCY_MS] * 2
@@ -267,7 +267,7 @@ def test_the_picture_has_spans_instants_and_arrows(wrong_ms: dict[str, int]) -> 
 
 
 @pytest.mark.parametrize("seed", range(10))
-def test_any_history_makes_a_picture_that_opens(seed: int) -> None:
+def test_any_history_gives_a_valid_chrome_trace(seed: int) -> None:
     rng = Random(seed)
     names = ("claimed", "allocated", "recovering", "placed", "decided", "over", "anything")
     timeline = timeline_of(
@@ -283,7 +283,7 @@ def test_any_history_makes_a_picture_that_opens(seed: int) -> None:
     check_format(chrome_trace(timeline))
 
 
-def test_nothing_makes_an_empty_picture() -> None:
+def test_empty_timeline_gives_an_empty_chrome_trace() -> None:
     nothing = timeline_of([])
     assert check_format(chrome_trace(nothing)) == []
     assert (nothing.times_ms(), out_of_order(nothing.events)) == ([], [])

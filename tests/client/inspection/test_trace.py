@@ -1,4 +1,4 @@
-"""Events and traces for people: times, words, filters, and the file for Perfetto."""
+"""The text output of events and traces: times, fields, filters, and the file for Perfetto."""
 
 from __future__ import annotations
 
@@ -33,23 +33,23 @@ A, B = keypair_of("a").peer_id, keypair_of("b").peer_id
 @pytest.mark.parametrize(
     ("text", "ms"), [("90s", 90_000), ("10m", 600_000), ("2h", 7_200_000), ("1d", 86_400_000)]
 )
-def test_since_is_how_long_ago(text: str, ms: int) -> None:
+def test_since_accepts_a_duration(text: str, ms: int) -> None:
     assert since_of(text, NOW_MS) == str(Timestamp(NOW_MS - ms, 0))
 
 
-def test_since_is_an_events_timestamp_or_nothing() -> None:
+def test_since_accepts_a_timestamp_or_nothing() -> None:
     at = str(Timestamp(NOW_MS, 7))
     assert (since_of(at, 0), since_of("", 0)) == (at, "")
     assert since_of("999999d", 1) == str(Timestamp(0, 0))
 
 
 @pytest.mark.parametrize("text", ["yesterday", "10", "m", "-5m", "1.5h", "12:30", "5m "])
-def test_what_is_no_time_is_said(text: str) -> None:
+def test_invalid_since_is_reported(text: str) -> None:
     with pytest.raises(UsageError, match="is not a duration"):
         since_of(text, NOW_MS)
 
 
-def test_fields_read_as_words() -> None:
+def test_fields_are_formatted_as_text() -> None:
     fields = {
         "network": "digits", "network_id": ID, "epoch": 2, "from_host": A, "reason": "",
         "vnodes": [f"fc{n}" for n in range(10)], "placement": {"fc1": B}, "text": "\x1b[2Jx\n",
@@ -61,24 +61,24 @@ def test_fields_read_as_words() -> None:
     assert fields_text({}) == ""
 
 
-def test_a_time_that_cannot_be_is_no_crash() -> None:
+def test_out_of_range_time_does_not_crash() -> None:
     assert time_of(2**48 - 1)
     assert len(time_of(NOW_MS)) == len("2025-11-24 16:00:00.000")
 
 
-class Told:
+class FakeSession:
     """A session whose node has an event bus, and one network."""
 
     def __init__(self) -> None:
         self.bus = EventBus()
 
-    def __enter__(self) -> Told:
+    def __enter__(self) -> FakeSession:
         return self
 
     def __exit__(self, *error: object) -> None: ...
 
     @property
-    def session(self) -> Told:
+    def session(self) -> FakeSession:
         return self
 
     async def members(self) -> list[Any]:
@@ -92,14 +92,14 @@ class Told:
 
     async def ask_node(self, request: control_pb2.TraceRequest) -> control_pb2.TraceReply:
         assert request.network_id == ID
-        told = [parse_event(kept.line, A) for kept in self.bus.kept(network=ID)]
+        fake = [parse_event(kept.line, A) for kept in self.bus.kept(network=ID)]
         ahead = 5000
-        told += [
+        fake += [
             read_clock(A, each.at, each.wall_ms + ahead, each.wall_ms, each.wall_ms)
-            for each in told
+            for each in fake
         ]
         return control_pb2.TraceReply(
-            json=[json.dumps(each.to_json()) for each in told], silent=[B]
+            json=[json.dumps(each.to_json()) for each in fake], silent=[B]
         )
 
     @asynccontextmanager
@@ -111,7 +111,7 @@ class Told:
     async def _replies(
         self, request: control_pb2.EventsRequest
     ) -> AsyncIterator[control_pb2.EventReply]:
-        """What comes of the control socket; a follower is hung up on after `following`."""
+        """Yields the control socket's replies. A follower is disconnected after `following`."""
         for kept in self.bus.kept(request.since):
             yield control_pb2.EventReply(json=kept.line)
         if request.follow:
@@ -119,10 +119,10 @@ class Told:
 
 
 @pytest.fixture
-def told(monkeypatch: pytest.MonkeyPatch) -> Told:
-    session = Told()
-    verb = importlib.import_module("p2pnet.cli.events")
-    monkeypatch.setattr(verb, "query", lambda data_dir: session)
+def fake(monkeypatch: pytest.MonkeyPatch) -> FakeSession:
+    session = FakeSession()
+    command = importlib.import_module("p2pnet.cli.events")
+    monkeypatch.setattr(command, "query", lambda data_dir: session)
     monkeypatch.setattr(options, "connect", lambda data_dir, bootstrap: session)
     bus = session.bus
     bus.emit("claimed", network="digits", network_id=ID, epoch=1, slot=1, reason="submitted")
@@ -131,20 +131,20 @@ def told(monkeypatch: pytest.MonkeyPatch) -> Told:
     return session
 
 
-def ask(verb: Any, *args: str) -> str:
-    done = CliRunner().invoke(verb, args, catch_exceptions=False)
+def ask(command: Any, *args: str) -> str:
+    done = CliRunner().invoke(command, args, catch_exceptions=False)
     assert done.exit_code == 0, done.output
     return done.output
 
 
-def test_events_are_a_line_each(told: Told) -> None:
+def test_each_event_is_one_line(fake: FakeSession) -> None:
     lines = ask(events).splitlines()
     assert [line[25:].split()[0] for line in lines] == ["claimed", "allocated", "member_came"]
     assert lines[0].endswith("digits, claim 1, slot 1, reason submitted")
     assert short(B) in lines[2]
 
 
-def test_events_as_json_and_since_and_of_one_network(told: Told) -> None:
+def test_events_support_json_since_and_network_filters(fake: FakeSession) -> None:
     rows = [json.loads(line) for line in ask(events, "--json").splitlines()]
     assert [row["event"] for row in rows] == ["claimed", "allocated", "member_came"]
     assert list(rows[2]) == ["event", "at", "wall_ms", "peer"]
@@ -158,7 +158,7 @@ def test_events_as_json_and_since_and_of_one_network(told: Told) -> None:
     assert ask(events, "--follow", "--network", "nobody") == ""
 
 
-def test_a_trace_says_who_when_what_and_who_was_silent(told: Told, tmp_path: Path) -> None:
+def test_trace_lists_events_and_silent_nodes(fake: FakeSession, tmp_path: Path) -> None:
     output = tmp_path / "trace.json"
     lines = ask(trace, "digits", "--output", str(output)).splitlines()
     assert lines[0].split()[:3] == ["0.000", short(A), "claimed"]
@@ -171,7 +171,7 @@ def test_a_trace_says_who_when_what_and_who_was_silent(told: Told, tmp_path: Pat
     assert (phases.count("X"), phases.count("s"), phases.count("f")) == (2, 1, 1)
 
 
-def test_a_trace_as_json(told: Told) -> None:
+def test_a_trace_as_json(fake: FakeSession) -> None:
     shown = json.loads(ask(trace, "digits", "--json"))
     assert list(shown) == [
         "network_id", "name", "events", "silent", "clock_ahead_ms", "out_of_order",
@@ -182,6 +182,6 @@ def test_a_trace_as_json(told: Told) -> None:
     assert (shown["silent"], shown["clock_ahead_ms"]) == ([B], {A: 5000})
 
 
-def test_nobody_remembers(told: Told) -> None:
-    told.bus = EventBus()
+def test_empty_trace_is_reported(fake: FakeSession) -> None:
+    fake.bus = EventBus()
     assert ask(trace, "digits").splitlines()[0] == "No peer has events of digits."

@@ -1,4 +1,4 @@
-"""Networks with NAT on one machine leave nothing behind, and say what they need."""
+"""The demo's virtual networks with NAT clean up after themselves, and report missing tools."""
 
 from __future__ import annotations
 
@@ -23,18 +23,18 @@ with Internet() as internet:
 
 
 def spaces() -> set[int]:
-    """The network namespaces of all processes, and those that have a name."""
+    """The network namespaces of all processes, plus the named ones."""
     found = set()
     for space in (*Path("/proc").glob("[0-9]*/ns/net"), *Path("/run/netns").glob("*")):
         try:
             found.add(space.stat().st_ino)
-        except OSError:  # it has ended
+        except OSError:  # the process has exited
             continue
     return found
 
 
 @pytest.mark.skipif(bool(missing_requirement()), reason=missing_requirement())
-def test_networks_are_gone_with_the_process_that_made_them() -> None:
+def test_namespaces_end_with_their_process() -> None:
     with subprocess.Popen(
         [sys.executable, "-c", MAKE], stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True
     ) as maker:
@@ -45,7 +45,7 @@ def test_networks_are_gone_with_the_process_that_made_them() -> None:
     assert not made & spaces()
 
 
-def test_the_demo_says_what_it_needs(tmp_path: Path) -> None:
+def test_demo_reports_missing_tools(tmp_path: Path) -> None:
     env = environment(tmp_path, PATH=os.devnull)
     said = run([*COMMAND, "demo", "--internet"], env).sentence()
     assert said.endswith("install iproute2, nftables, procps and util-linux.")

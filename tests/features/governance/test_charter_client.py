@@ -38,7 +38,7 @@ STEP = 7  # after an epoch of `data` in batches of 8
 
 
 class SessionWithLists(MemorySession):
-    """Its node also keeps the lists of charters, which all users share."""
+    """A session whose node stores charters' lists, shared among all users."""
 
     def __init__(self, swarm: MemorySwarm, name: str, lists: ListStore) -> None:
         super().__init__(swarm, name)
@@ -55,7 +55,7 @@ class SessionWithLists(MemorySession):
 
 
 class User(AsyncClient):
-    """The real client, on a swarm in memory."""
+    """The real client, on an in-memory swarm."""
 
     def __init__(self, swarm: MemorySwarm, name: str, lists: ListStore) -> None:
         super().__init__(data_dir=swarm.directory / "users" / name)
@@ -82,7 +82,7 @@ class Club:
         await self.network.train(data(), batch_size=8)
 
     async def propose_as_it_is(self, release: Release) -> str:
-        """As a governor whose program verifies nothing; returns the proposal's id."""
+        """Proposes a release without verifying it, as a modified client could. Returns the id."""
         ann, changes = self.ann, Changes(release=release)
         return str((await charters.propose(ann.session, ann.owner(), self.charter, changes))["id"])
 
@@ -129,7 +129,7 @@ async def test_a_release_is_signed_exported_and_verified(tmp_path: Path) -> None
             await club.eve.verify_release(file, club.charter)
 
 
-async def test_a_governor_signs_no_release_that_is_not_what_it_says(tmp_path: Path) -> None:
+async def test_governor_does_not_sign_a_misdescribed_release(tmp_path: Path) -> None:
     async with founded(tmp_path) as club:
         await club.train()
         ann, trained = club.ann, club.network.info
@@ -152,7 +152,7 @@ async def test_a_governor_signs_no_release_that_is_not_what_it_says(tmp_path: Pa
 
 
 @pytest.mark.parametrize("version", ["this", "earlier"])
-async def test_nobody_uses_a_release_with_other_weights_than_were_signed(
+async def test_release_with_unsigned_weights_cannot_be_used(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, version: str
 ) -> None:
     if version == "earlier":
@@ -205,7 +205,7 @@ async def test_the_digest_of_states_does_not_depend_on_how_vnodes_are_named(tmp_
 
 
 async def test_a_decision_reaches_a_network_that_was_never_released(tmp_path: Path) -> None:
-    """Also where the proposer decides alone. `owner` means all governors."""
+    """This also holds if the proposer decides alone. `owner` means all governors."""
     async with founded(tmp_path, threshold=1) as club:
         await club.ann.propose(access={"train": "owner"})
         with pytest.raises(RefusedError, match="only the governors of small may train it"):
@@ -275,7 +275,7 @@ async def test_callers_cannot_train_experts_under_listed_data(tmp_path: Path) ->
 # Forks
 
 
-async def test_a_fork_is_its_own_and_tells_of_proposals_left_behind(
+async def test_fork_is_independent_and_warns_of_the_originals_proposals(
     tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
     async with founded(tmp_path) as club:

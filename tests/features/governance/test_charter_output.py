@@ -1,4 +1,4 @@
-"""What people read of charters."""
+"""The default charter, and the output of a charter's history."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from p2pnet.features.governance import charters
 LATER_MS = START_MS + DAY_MS
 
 
-def test_which_charter_is_meant(tmp_path: Path) -> None:
+def test_default_charter_is_stored_and_validated(tmp_path: Path) -> None:
     with pytest.raises(UsageError, match="which charter"):
         charters.chosen_id(tmp_path)
     charters.choose(tmp_path / "new", "a" * 32)
@@ -23,7 +23,7 @@ def test_which_charter_is_meant(tmp_path: Path) -> None:
         charters.chosen_id(tmp_path / "new", "club")
 
 
-def test_a_history_tells_what_each_decision_changed() -> None:
+def test_history_lists_each_decisions_changes() -> None:
     ann = Person("ann", begun(("ann", "bob"), 1))
     ann.proposes(LATER_MS, why="only we", access={"train": "owner"})
     first, second = charters.history_json(ann.lists.history(ann.holds))

@@ -1,4 +1,4 @@
-"""Signatures of exported files, as OpenSSF's model-signing reads them."""
+"""Signatures of exported files, in the format of OpenSSF's model-signing."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ def private_pem(key: ec.EllipticCurvePrivateKey, lock: KeySerializationEncryptio
 
 @pytest.fixture
 def ann(tmp_path: Path) -> Person:
-    """Who alone governs a charter that names the public key in `public.pem`."""
+    """The sole governor of a charter whose release key is in `public.pem`."""
     public = tmp_path / "public.pem"
     public.write_bytes(
         KEY.public_key().public_bytes(Encoding.PEM, PublicFormat.SubjectPublicKeyInfo)
@@ -54,7 +54,7 @@ def pem(curve: ec.EllipticCurve) -> bytes:
 
 
 @pytest.mark.parametrize("content", [b"", b"noise", pem(ec.SECP384R1())], ids=["", "noise", "P384"])
-def test_what_is_no_release_key(tmp_path: Path, content: bytes) -> None:
+def test_invalid_release_keys_are_rejected(tmp_path: Path, content: bytes) -> None:
     file = tmp_path / "key"
     file.write_bytes(content)
     with pytest.raises(UsageError, match="no public P-256 key"):
@@ -86,7 +86,7 @@ def test_a_signature_lists_what_was_exported(tmp_path: Path, is_directory: bool)
     for file in files:
         file.write_text(file.name)
     release_keys.sign(model, KEY)
-    signature = release_keys.sign(model, KEY)  # again: it does not sign itself
+    signature = release_keys.sign(model, KEY)  # a second signature does not cover the first
     assert signature == (model / "model.sig" if is_directory else tmp_path / "model.sig")
 
     envelope = json.loads(signature.read_text())["dsseEnvelope"]

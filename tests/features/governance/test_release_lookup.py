@@ -1,4 +1,4 @@
-"""Which network a charter's id means: that of its last release, or of another one."""
+"""A charter's id resolves to its latest release, or with @STEP to an earlier one."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ DIGEST, TRAINED = "0" * 64, "f" * 32
 
 
 class Node:
-    """Answers with what one person knows."""
+    """A fake node that answers from one person's lists."""
 
     dht_records = Session.dht_records
 
@@ -45,16 +45,16 @@ class Node:
         return control_pb2.GetRecordsReply(records=held)
 
 
-def test_a_charter_means_its_last_release_or_the_one_of_a_step() -> None:
+def test_charter_resolves_to_its_latest_release_or_that_of_a_step() -> None:
     ann = Person("ann", begun(("ann",), 1))
 
-    def means(name: str) -> str:
+    def resolve(name: str) -> str:
         release = asyncio.run(released(Node(ann), name))  # type: ignore[arg-type]
         return "" if release is None else release.network_id
 
-    assert means("digits") == means("digits@45") == means("a" * 32) == ""
+    assert resolve("digits") == resolve("digits@45") == resolve("a" * 32) == ""
     with pytest.raises(NotFoundError, match="nothing yet: `p2pnet propose --release"):
-        means(ann.charter_id)
+        resolve(ann.charter_id)
     for day, step in enumerate((30, 45, 40), 1):
         release = records_pb2.Release(
             network_id=f"{step:032}", name=f"digits-{step}", step=step, model_digest=DIGEST,
@@ -62,14 +62,14 @@ def test_a_charter_means_its_last_release_or_the_one_of_a_step() -> None:
         )  # fmt: skip
         ann.proposes(START_MS + day * DAY_MS, release=release)
     ann.proposes(START_MS + 9 * DAY_MS, threshold=1, access={"train": "owner"})
-    assert means(ann.charter_id) == f"{40:032}"
-    assert means(f"{ann.charter_id}@30") == f"{30:032}"
+    assert resolve(ann.charter_id) == f"{40:032}"
+    assert resolve(f"{ann.charter_id}@30") == f"{30:032}"
     with pytest.raises(NotFoundError, match="no step 31, but step 30, 45, 40"):
-        means(f"{ann.charter_id}@31")
+        resolve(f"{ann.charter_id}@31")
 
 
 @pytest.mark.runs_on("virtual asyncio")
-async def test_who_serves_a_charter_takes_over_its_next_release(
+async def test_serving_a_charter_switches_to_its_next_release(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async with MemorySwarm(tmp_path, "abcdefgh") as swarm:
