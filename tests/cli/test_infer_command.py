@@ -21,7 +21,6 @@ from p2pnet.cli import options
 from p2pnet.cli.infer import infer
 from p2pnet.client.inference.batched import Chunk, Missing
 from p2pnet.errors import UnreachableError, UsageError
-from p2pnet.features.language.commands.generate import generate
 from p2pnet.v1.control_pb2 import InfoReply
 
 
@@ -54,10 +53,6 @@ class FakeNetwork:
 
     def classes(self) -> tuple[str, ...]:
         return self.names
-
-    def generate(self, prompt: str, **settings: Any) -> Iterator[str]:
-        self.asked = (prompt, settings)
-        yield from ("ovo", " usque", " ad mala")
 
 
 @pytest.fixture
@@ -183,19 +178,3 @@ def test_several_inputs_need_their_names(network: FakeNetwork, tmp_path: Path) -
     done = run(infer, "net", "--input", file, "--input", file, "--output", f"{tmp_path}/y.npy")
     assert isinstance(done.exception, UsageError)
     assert "NAME=FILE.npy" in str(done.exception)
-
-
-def test_text_is_printed_as_it_comes(network: FakeNetwork) -> None:
-    done = run(generate, "net", "--prompt", "Ab ", "--top-k", "5", "--seed", "7")
-    assert done.exit_code == 0, done.exception
-    assert done.stdout == "Ab ovo usque ad mala\n"
-    prompt, settings = network.asked
-    assert (prompt, settings["top_k"], settings["seed"]) == ("Ab ", 5, 7)
-    said = json.loads(run(generate, "net", "--prompt", "Ab ", "--json").stdout)
-    assert said["text"] == "ovo usque ad mala"
-    assert sorted(said) == ["prompt", "seconds", "text", "tokens"]
-
-
-@pytest.mark.parametrize("wrong", [["--tokens", "0"], ["--temperature", "-1"], ["--top-k", "x"]])
-def test_wrong_numbers_are_wrong_usage(network: FakeNetwork, wrong: list[str]) -> None:
-    assert run(generate, "net", "--prompt", "x", *wrong).exit_code == 2

@@ -1,4 +1,4 @@
-"""The owner decides who may train a network and run inference; hosts and orchestrators enforce it."""
+"""The owner decides who may train and run a network; hosts and orchestrators enforce it."""
 
 from __future__ import annotations
 
@@ -10,6 +10,7 @@ import pytest
 from memory_client import MemorySession
 from memory_swarm import MemorySwarm
 from memory_wire import keypair_of
+from restricted_requests import requests
 from small_network import SNAPSHOT_EVERY, batch, plain, plain_output, small_graph, submit, train
 
 from p2pnet.base.clock import wall_ms
@@ -17,17 +18,15 @@ from p2pnet.client import ownership
 from p2pnet.client.inference import batched
 from p2pnet.client.inference.routing import InferenceRouter
 from p2pnet.errors import RefusedError, UsageError
-from p2pnet.hops.tensors import encode
+from p2pnet.hops.refusals import NO_ACCESS
 from p2pnet.log.entries import parse_entry
 from p2pnet.log.tickets import new_ticket
-from p2pnet.v1 import common_pb2, vnode_pb2
 
 pytestmark = pytest.mark.runs_on("virtual asyncio")
 
 STEPS = 4
 FRIEND = keypair_of("friend").peer_id
 ACCESS = {"train": "owner", "infer": [FRIEND]}
-NO_ACCESS = common_pb2.REFUSAL_CODE_NO_ACCESS
 
 
 async def output(session: Any, network: Any) -> Any:
@@ -74,29 +73,6 @@ async def test_changed_access_survives_a_leader_takeover(tmp_path: Path) -> None
         assert await ownership.change_access(friend, network, keypair_of("friend"), {}) == changed
         with pytest.raises(RefusedError, match="may train it"):
             await train(MemorySession(swarm), network, STEPS)
-
-
-def requests(network_id: str, vnode: str) -> dict[str, tuple[Any, ...]]:
-    """Restricted requests to a host, by the use that they need."""
-    step = vnode_pb2.StepId(network_id=network_id, epoch=1, step=1)
-    head, _ = encode(batch(1)[0])
-    return {
-        "train": (
-            vnode_pb2.TrainRequest(
-                id=step, vnode=vnode, source="x", direction=vnode_pb2.DIRECTION_FORWARD, tensor=head
-            ),
-            vnode_pb2.DecidedRequest(network_id=network_id, epoch=1, step=1),
-            vnode_pb2.PartsRequest(id=step),
-            vnode_pb2.GradientRequest(id=step, vnode=vnode),
-        ),
-        "infer": (
-            vnode_pb2.ForwardRequest(
-                network_id=network_id, epoch=1, vnode=vnode, source="x", tensor=head
-            ),
-            vnode_pb2.CollectRequest(network_id=network_id, epoch=1, vnode=vnode),
-            vnode_pb2.PartRequest(network_id=network_id, epoch=1, part=vnode),
-        ),
-    }
 
 
 async def test_host_refuses_every_request_from_unauthorized_callers(tmp_path: Path) -> None:

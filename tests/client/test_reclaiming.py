@@ -84,7 +84,7 @@ async def submit_base(
 
 async def derive(session: MemorySession, swarm: MemorySwarm, base: NetworkInfo) -> NetworkInfo:
     """Refers to two of the base's states, as adapters and releases do."""
-    kept = {vnode: (await session.disconnect(base))[vnode] for vnode in "uv"}
+    kept = {vnode: (await session.snapshot(base))[vnode] for vnode in "uv"}
     graph, new = replace(GRAPH, name="derived"), {"w": state_of(9)}
     return await submission.submit(session, graph, OWNER, new, swarm["a"].peer_id, kept=kept)
 
@@ -115,7 +115,7 @@ async def test_shared_states_are_deleted_with_their_last_network(
             network = await submit_base(session, swarm, "again")
         needed = {
             ref.digest.hex()
-            for ref in (await session.disconnect(network)).values()
+            for ref in (await session.snapshot(network)).values()
             if ref.size_bytes > WIDTH
         }
         await ownership.cancel(session, base, OWNER)
@@ -188,7 +188,7 @@ async def test_nothing_is_uploaded_to_a_swarm_that_is_too_small(tmp_path: Path) 
 
 async def test_upload_is_deleted_when_the_orchestrator_refuses_the_network(tmp_path: Path) -> None:
     async with MemorySwarm(tmp_path, "ab") as swarm:
-        with pytest.raises(UsageError, match="3 hosts at least"):
+        with pytest.raises(UsageError, match="at least 3 hosts"):
             await submission.submit(
                 MemorySession(swarm), GRAPH, OWNER, STATES, terms=Terms(hosts_min=3)
             )

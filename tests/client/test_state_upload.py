@@ -11,12 +11,11 @@ from memory_client import MemorySession
 from memory_swarm import MemorySwarm
 from memory_wire import keypair_of
 
-from p2pnet.base.keys import MANIFEST, KeyPair
+from p2pnet.base.keys import MANIFEST, KeyPair, sha256
 from p2pnet.client import submission
 from p2pnet.client.session import Session
 from p2pnet.client.submission import BLOB_COPIES
 from p2pnet.errors import RefusedError, UnreachableError
-from p2pnet.features.language.import_export import has_states
 from p2pnet.graph.spec import load_spec
 from p2pnet.v1 import common_pb2, gossip_pb2
 from p2pnet.vnode.state import encode_state
@@ -74,8 +73,8 @@ async def test_states_that_peers_hold_are_not_uploaded_again(tmp_path: Path) -> 
         network = await submission.submit(session, graph, owner, states, stored=stored.append)
         assert session.sent == 1, "the client uploads each state once"
         assert stored == ["a", "b", "c"]
-        assert await has_states(session, network, states)
-        assert not await has_states(session, network, {"a": b"others"})
+        committed = await session.snapshot(network)
+        assert all(committed[vnode].digest == sha256(data) for vnode, data in states.items())
 
 
 class Members(Session):

@@ -3,13 +3,12 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator
-from contextlib import aclosing, asynccontextmanager
 from pathlib import Path
 from typing import Any
 
 import numpy as np
 import pytest
+from background_serving import serve
 from memory_client import MemorySession
 from memory_swarm import MemorySwarm
 from memory_wire import keypair_of
@@ -18,7 +17,7 @@ from small_network import plain_output, small_graph, submit, train
 from p2pnet.client import ownership
 from p2pnet.client.inference import batched, serving
 from p2pnet.client.inference.routing import FAILED_S, InferenceRouter, LoadBalancer
-from p2pnet.client.inference.serving import LEASE_S, Serving, Volunteer, choose
+from p2pnet.client.inference.serving import LEASE_S, Volunteer, choose
 from p2pnet.errors import UsageError
 from p2pnet.vnode.inference.serving import CALLERS_MAX, SERVED_MAX, Leases
 
@@ -26,38 +25,6 @@ pytestmark = pytest.mark.runs_on("virtual asyncio")
 
 X = np.random.default_rng(1).standard_normal((8, 6)).astype(np.float32)
 GRAPH = small_graph()
-
-
-@asynccontextmanager
-async def serve(session: Any, network: Any, copies: int = 0) -> AsyncIterator[Any]:
-    """Serves in the background; yields a function that waits for a state."""
-    changed = asyncio.Event()
-    seen: list[Serving] = []
-
-    async def follow() -> None:
-        async with aclosing(serving.serve(session, network, copies)) as states:
-            async for state in states:
-                seen.append(state)
-                changed.set()
-
-    task = asyncio.create_task(follow())
-
-    def has_state(peers: int, step: int, without: str) -> bool:
-        last = seen[-1] if seen else Serving((), -1)
-        return (len(last.peers), last.step) == (peers, step) and without not in last.peers
-
-    async def until(peers: int, step: int, without: str = "") -> Serving:
-        async with asyncio.timeout(120):
-            while not has_state(peers, step, without):
-                changed.clear()
-                await changed.wait()
-        return seen[-1]
-
-    try:
-        yield until
-    finally:
-        task.cancel()
-        await asyncio.gather(task, return_exceptions=True)
 
 
 def hosts(swarm: MemorySwarm) -> list[str]:
@@ -68,7 +35,7 @@ def hosts(swarm: MemorySwarm) -> list[str]:
 async def ask_only(swarm: MemorySwarm, session: Any, network: Any, peers: Any) -> Any:
     """Returns the output when every request must go to one of these peers."""
     passes = InferenceRouter(session, network, GRAPH)
-    passes._ways = [way for way in await passes._found_serving() if way.host("fc1") in peers]
+    passes._ways = [way for way in await passes._serving_routes() if way.host("fc1") in peers]
     passes._served = []
     return (await batched.infer_all(passes, {"x": X})).output
 

@@ -12,7 +12,7 @@ from memory_wire import keypair_of
 from p2pnet.base.keys import short
 from p2pnet.client.inspection.event_messages import sentence
 
-EVENTS = Path(__file__).parents[2] / "docs" / "events.md"
+EVENTS = Path(__file__).parents[3] / "docs" / "events.md"
 A, B = keypair_of("a").peer_id, keypair_of("b").peer_id
 
 
@@ -25,7 +25,7 @@ def test_every_event_of_the_manual_has_a_sentence() -> None:
 
 
 @pytest.mark.parametrize(
-    ("event", "fields", "said"),
+    ("event", "fields", "expected"),
     [
         ("member_failed", {"peer": A}, f"{short(A)} has failed"),
         (

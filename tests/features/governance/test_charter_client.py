@@ -14,9 +14,9 @@ from job_swarm import FedSwarm, data, ended
 from memory_client import MemorySession
 from memory_swarm import MemorySwarm
 from memory_wire import keypair_of
+from restricted_requests import requests
 from small_network import SMALL, batch
-from test_access import NO_ACCESS, requests
-from test_released import Node
+from test_release_lookup import Node
 
 from p2pnet.base.keys import KeyPair
 from p2pnet.client import AsyncClient, AsyncNetwork, submission
@@ -24,6 +24,7 @@ from p2pnet.client.release_checks import digest_of
 from p2pnet.client.weights import write_weights
 from p2pnet.errors import ForgedError, RefusedError, UsageError
 from p2pnet.features.governance import charters, releases
+from p2pnet.hops.refusals import NO_ACCESS
 from p2pnet.log.frozen import Pin
 from p2pnet.records.charter import Changes
 from p2pnet.records.list_store import ListStore
