@@ -69,7 +69,7 @@ def _invalid(error: ValidationError) -> Failure:
     """The response for a request's first validation error."""
     first = error.errors(include_url=False)[0]
     path = [str(part) for part in first["loc"] if not str(part).startswith("list[")]
-    if first["type"] == "undone":
+    if first["type"] == "unsupported":
         field = ".".join([*path, first["ctx"]["field"]])
         value = repr(first["ctx"]["value"])[:60]
         return Failure(400, f"{field} cannot be {value} here: leave it out", field)

@@ -18,7 +18,7 @@ class RequestModel(BaseModel):
     """The base class of all objects in a request.
 
     Attributes:
-        undone: unsupported fields, each with its neutral values, which are accepted.
+        unsupported: unsupported fields, each with its neutral values, which are accepted.
         hints: likewise, fields that are ignored because a reply is valid without them.
         unused: the names of the hints that were given.
     """
@@ -36,7 +36,7 @@ class RequestModel(BaseModel):
         fields = {name: value for name, value in given.items() if value is not None}
         for name, neutral in cls.unsupported.items():
             if name in fields and fields[name] not in neutral:
-                raise PydanticCustomError("undone", "", {"field": name, "value": given[name]})
+                raise PydanticCustomError("unsupported", "", {"field": name, "value": given[name]})
         fields["unused"] = [
             name
             for name, neutral in cls.hints.items()

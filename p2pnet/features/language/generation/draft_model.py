@@ -122,7 +122,7 @@ class DraftModel:
         """Stops drafting, as the text has ended."""
         self._is_wanted, self._text = False, self._text[:0]
 
-    async def guess(self, sampler: Sampler, text: Array, count: int) -> Array:
+    async def draft(self, sampler: Sampler, text: Array, count: int) -> Array:
         """Drafts `count` tokens with a copy of `sampler`; fewer on failure.
 
         While they are verified, it keeps drafting on the assumption that they are accepted.

@@ -205,7 +205,7 @@ class TextGenerator:
                 await self._budget.reserve(session, self._fixed + len(window))
             small, ahead = None, self._budget.is_quiet
             if ahead and self._draft_model is not None and self._draft_model.follow(window):
-                small = partial(self._draft_model.guess, sampler)
+                small = partial(self._draft_model.draft, sampler)
             writing = None
             if not (sampling.bias or guide or chances is not None):  # these need the logits here
                 writing = Writing(sampler, sampling.tokens - number, self.tokenizer.ends)

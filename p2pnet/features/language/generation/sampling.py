@@ -99,7 +99,7 @@ class Sampler:
         twin._counts, twin._seen = dict(self._counts), set(self._seen)
         return twin
 
-    def told(self, tokens: int, ends: Collection[int] = ()) -> vnode_pb2.Writing:
+    def to_proto(self, tokens: int, ends: Collection[int] = ()) -> vnode_pb2.Writing:
         """Serializes the state, except bias and grammar, for a host to sample `tokens` tokens."""
         params, luck = self._sampling, self._bit_generator.state["state"]
         return vnode_pb2.Writing(
@@ -111,7 +111,7 @@ class Sampler:
         )  # fmt: skip
 
     @staticmethod
-    def of(proto: vnode_pb2.Writing, vocab_size: int) -> Sampler:
+    def from_proto(proto: vnode_pb2.Writing, vocab_size: int) -> Sampler:
         """Restores a sampler from `to_proto`; raises UsageError."""
         sampling = Sampling(
             tokens=proto.tokens, temperature=proto.temperature, top_k=proto.top_k,

@@ -46,9 +46,9 @@ class Writing:
     tokens: int
     ends: Collection[int] = ()
 
-    def told(self, count: int) -> vnode_pb2.Writing:
+    def to_proto(self, count: int) -> vnode_pb2.Writing:
         """The request to sample up to `count` of these tokens."""
-        return self.sampler.told(min(count, self.tokens), self.ends)
+        return self.sampler.to_proto(min(count, self.tokens), self.ends)
 
 
 class KVCacheBudget:
@@ -209,14 +209,14 @@ class TextSession:
             room = min(self._graph.context_tokens - len(window), self._graph.part_tokens - 1)
             room = room if ahead and self._can_rewind else 0
             host = writing is not None and self._host_samples
-            guess = self._speculator.guess(window, room, small=bool(small and room), host=host)
+            guess = self._speculator.draft(window, room, small=bool(small and room), host=host)
             if small is not None and guess.small:
                 guess = Draft(await small(window, guess.small))
                 began_s = began_s if len(guess.tokens) else loop_time()
             whole = np.append(window, guess.tokens)
         while True:
             drafted = len(whole) - len(window)
-            told = None if writing is None or drafted else writing.told(1 + guess.written)
+            told = None if writing is None or drafted else writing.to_proto(1 + guess.written)
             found = await self._advance(
                 whole, choice, patience, last=not drafted, drafted=drafted, writing=told
             )

@@ -90,7 +90,7 @@ class Speculator:
         self._lookup, self._small, self._host = DraftSource(), DraftSource(), HostSampling()
         self._last = self._lookup  # the source of the last draft
 
-    def guess(self, text: Array, room: int, *, small: bool = False, host: bool = False) -> Draft:
+    def draft(self, text: Array, room: int, *, small: bool = False, host: bool = False) -> Draft:
         """Drafts up to `room` tokens by lookup, unless the draft model or the host is faster."""
         if not self._alone_s:
             return Draft()

@@ -81,7 +81,9 @@ class LanguageDecoder(Decoder):
         if not (reads_tokens(graph) and len(shape) == 2 and tokens) or request.hidden:
             raise UsageError("a host generates tokens only for a language model, in a session")
         count = min(params.tokens, graph.context_tokens - request.position - tokens + 1)
-        return HostGeneration(Sampler.of(params, shape[-1]).choose, count, frozenset(params.ends))
+        return HostGeneration(
+            Sampler.from_proto(params, shape[-1]).choose, count, frozenset(params.ends)
+        )
 
     def drop_captured(self) -> None:
         self._captured, self.captured_bytes = {}, 0

@@ -25,7 +25,8 @@ from p2pnet.features.language.checkpoints.gguf_tokens import tokenizer_files
 from p2pnet.features.language.import_export import States, network_of, write_checkpoint
 from p2pnet.features.language.models.architecture import Source
 from p2pnet.features.language.text.tokenizer import PretrainedTokenizer
-from p2pnet.vnode.quantization import plain, unpack
+from p2pnet.vnode import quantization
+from p2pnet.vnode.quantization import plain
 from p2pnet.vnode.state import decode_state, weights_of
 
 TEXT = "The quick brown fox isn't 42 years old; größer als 7 Bäume!\n\n  Ja?"
@@ -239,7 +240,9 @@ def test_four_bits_stay_four_bits(kind: Type, tmp_path: Path) -> None:
         tensor = f"blk.1.{name}.weight"
         packed = checkpoint.packed(Source(tensor), "int4")
         assert packed is not None
-        np.testing.assert_allclose(unpack(packed), checkpoint.read(tensor), atol=1e-6)
+        np.testing.assert_allclose(
+            quantization.dequantize(packed), checkpoint.read(tensor), atol=1e-6
+        )
 
 
 def test_more_bits_stay_more_bits(tmp_path: Path) -> None:

@@ -39,7 +39,7 @@ class Model(Script):
         return await super().try_once(inputs, part)
 
 
-async def told(large: Model, small: DraftModel | None, times: int = 1, **how: Any) -> str:
+async def to_proto(large: Model, small: DraftModel | None, times: int = 1, **how: Any) -> str:
     """What the large model says, the last time."""
     writer = TextGenerator(large, large.tokenizer, together=True, small=small)  # type: ignore[arg-type]
     begin = large.tokenizer.converse([{"role": "user", "content": "Tell"}])

@@ -144,7 +144,7 @@ async def test_a_host_that_writes_something_else_is_not_believed(
     monkeypatch.setattr(LanguageDecoder, "_generate", lambda *given: [np.array([tokens], np.int64)])
     async with MemorySwarm(tmp_path, "a") as swarm:
         session, network = await submit(swarm)
-        part = TokenChunk(b"session", 0, writing=Sampler(Sampling()).told(1))
+        part = TokenChunk(b"session", 0, writing=Sampler(Sampling()).to_proto(1))
         with pytest.raises(TransientError):
             await InferenceRouter(session, network, GRAPH).try_once(
                 {"tokens": encode(PROMPT)[None]}, part

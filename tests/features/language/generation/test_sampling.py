@@ -47,7 +47,7 @@ def test_a_host_chooses_as_its_caller_would(words: int, how: dict[str, Any]) -> 
     alone, caller = (Sampler(Sampling(**how), [3, 8]) for _ in range(2))
     found = []
     for some in np.split(rows, 6):
-        host = Sampler.of(caller.told(4), words)
+        host = Sampler.from_proto(caller.to_proto(4), words)
         found += [caller.choose(np.array(host.choose(row))) for row in some[:4]]
         found.append(caller.choose(some[4]))
     assert found == [alone.choose(row) for row in rows]
@@ -59,12 +59,12 @@ def test_a_host_chooses_as_its_caller_would(words: int, how: dict[str, Any]) -> 
      {"top_p": 0}, {"luck": b"1"}, {"luck": bytes(32)}, {"times": {24: 1}}, {"seen": range(25)}],
 )  # fmt: skip
 def test_a_host_checks_what_it_is_told(wrong: dict[str, Any]) -> None:
-    told = Sampler(Sampling()).told(4)
+    told = Sampler(Sampling()).to_proto(4)
     for name in wrong:
         told.ClearField(name)
     told.MergeFrom(type(told)(**wrong))
     with pytest.raises(UsageError):
-        Sampler.of(told, 24)
+        Sampler.from_proto(told, 24)
 
 
 @pytest.mark.parametrize("how", [{"temperature": 1e-320}, {"repetition": 1e-300}])

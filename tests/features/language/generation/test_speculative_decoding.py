@@ -20,7 +20,7 @@ TEXT = np.array([5, 6, 7, 8, 9, 1, 2, 5, 6, 7])
 
 def knowing(alone_s: float = 1.0) -> Speculator:
     guesser = Speculator()
-    assert len(guesser.guess(TEXT, 9)[0]) == 0, "it does not know yet what a token costs"
+    assert len(guesser.draft(TEXT, 9)[0]) == 0, "it does not know yet what a token costs"
     guesser.record(0, 0, alone_s)
     return guesser
 
@@ -28,8 +28,8 @@ def knowing(alone_s: float = 1.0) -> Speculator:
 def test_a_guess_is_what_came_before() -> None:
     guesser = knowing()
 
-    def guess(text: Array, room: int = 9) -> list[int]:
-        found, *others = guesser.guess(text, room)
+    def draft(text: Array, room: int = 9) -> list[int]:
+        found, *others = guesser.draft(text, room)
         assert not any(others)
         return found.tolist()
 
@@ -47,7 +47,7 @@ def test_right_guesses_become_longer() -> None:
     guesser, text = knowing(), np.tile(np.arange(40), 3)
     sizes = []
     for _ in range(4):
-        sizes.append(len(guesser.guess(text, 99)[0]))
+        sizes.append(len(guesser.draft(text, 99)[0]))
         guesser.record(sizes[-1], sizes[-1], 2.0)
     assert sizes == sorted(sizes)
     assert sizes[0] < 8 < sizes[-1] == DRAFT_TOKENS_MAX
@@ -56,7 +56,7 @@ def test_right_guesses_become_longer() -> None:
 def test_guesses_that_cost_time_pause() -> None:
     guesser, sizes = knowing(), []
     for _ in range(60):
-        sizes.append(len(guesser.guess(TEXT, 9)[0]))
+        sizes.append(len(guesser.draft(TEXT, 9)[0]))
         guesser.record(sizes[-1], 0, 1.0 + 0.5 * sizes[-1])
     assert sizes[0] > 0 == sizes[9]
     assert 1 <= sum(size > 0 for size in sizes[9:]) <= 3, "it tries again now and then"
@@ -64,15 +64,15 @@ def test_guesses_that_cost_time_pause() -> None:
 
 def test_a_small_model_guesses_where_that_is_faster() -> None:
     guesser = knowing()
-    found, count, _ = guesser.guess(np.arange(9), 9, small=True)
+    found, count, _ = guesser.draft(np.arange(9), 9, small=True)
     assert (len(found), count > 1) == (0, True), "nothing is repeated"
-    assert guesser.guess(np.arange(9), 2, small=True)[1] == 2
+    assert guesser.draft(np.arange(9), 2, small=True)[1] == 2
     for _ in range(6):
         guesser.record(count, count, 1.1)
-    assert guesser.guess(TEXT, 99, small=True)[1] == DRAFT_TOKENS_MAX
+    assert guesser.draft(TEXT, 99, small=True)[1] == DRAFT_TOKENS_MAX
     for _ in range(9):
         guesser.record(4, 0, 3.0)
-    assert len(guesser.guess(TEXT, 99, small=True)[0]) > 0, "what is repeated costs nothing"
+    assert len(guesser.draft(TEXT, 99, small=True)[0]) > 0, "what is repeated costs nothing"
 
 
 @pytest.mark.parametrize(("line_s", "burst_s"), [(0.003, 0.1), (0.1, 0.4)])
@@ -80,7 +80,7 @@ def test_a_host_writes_for_longer_the_longer_the_line(line_s: float, burst_s: fl
     """Even if the first token had to wait for something."""
     guesser, sizes = knowing(line_s + 0.5), []
     for _ in range(200):
-        sizes.append(guesser.guess(np.arange(9), 9, host=True).written)
+        sizes.append(guesser.draft(np.arange(9), 9, host=True).written)
         guesser.record(sizes[-1], sizes[-1], line_s + 0.01 * (1 + sizes[-1]))
     assert sizes[-1] * 0.01 == pytest.approx(burst_s, rel=0.3)
 
@@ -88,9 +88,9 @@ def test_a_host_writes_for_longer_the_longer_the_line(line_s: float, burst_s: fl
 def test_a_guess_has_to_be_faster_than_the_host() -> None:
     for line_s, guessed in ((0.001, True), (0.2, False)):
         guesser = knowing(line_s + 0.01)
-        count = guesser.guess(np.arange(9), 9, host=True).written
+        count = guesser.draft(np.arange(9), 9, host=True).written
         guesser.record(count, count, line_s + 0.01 * (1 + count))
-        found = guesser.guess(TEXT, 9, host=True)
+        found = guesser.draft(TEXT, 9, host=True)
         assert (len(found.tokens) > 0, found.written > 0) == (guessed, not guessed)
 
 
