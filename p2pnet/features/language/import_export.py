@@ -98,7 +98,7 @@ class States(Mapping[str, bytes]):
                 kind = self._checkpoint.kept_as(source.tensor, kind)
             shape = self._shapes[vnode][name]
             if kind != "float32" and can_quantize(shape, kind):
-                if parts := self._checkpoint.packed(source, kind):
+                if parts := self._checkpoint.read_quantized(source, kind):
                     parts = {key: source.taken(part, shape[0]) for key, part in parts.items()}
                 else:
                     parts = quantize(self._read(source, shape[0]), kind)

@@ -16,7 +16,7 @@ from p2pnet.data.fitting import sequence_length
 from p2pnet.data.references import files_of, is_pattern
 from p2pnet.errors import UsageError
 from p2pnet.features.language.import_export import tokenizer_of
-from p2pnet.features.language.text.conversations import LINES, Talks, has_conversations
+from p2pnet.features.language.text.conversations import LINES, Conversations, has_conversations
 from p2pnet.graph.compiled import CompiledGraph
 from p2pnet.hops.tensors import Array
 
@@ -32,13 +32,13 @@ class TokenizedData(LanguageData):
             if name_in(place).suffix.lower() not in LINES:
                 return None
             with downloaded(place) as path:
-                return partial(_samples, Talks([path]))
+                return partial(_samples, Conversations([path]))
         if is_pattern(place) and Path(place).suffix.lower() in LINES:
             if place.startswith("s3://"):
                 raise UsageError(f"{place}: name one file of conversations, or download them first")
-            return partial(_samples, Talks(list(map(Path, files_of(place, LINES)))))
+            return partial(_samples, Conversations(list(map(Path, files_of(place, LINES)))))
         path = Path(place).expanduser()
-        return partial(_samples, Talks([path])) if has_conversations(path) else None
+        return partial(_samples, Conversations([path])) if has_conversations(path) else None
 
     async def tokenize(self, session: Session, graph: CompiledGraph, text: Array) -> Array:
         """See `LanguageData`."""
@@ -52,6 +52,6 @@ class TokenizedData(LanguageData):
         return await asyncio.to_thread(encode)
 
 
-async def _samples(conversations: Talks, session: Session, graph: CompiledGraph) -> Samples:
+async def _samples(conversations: Conversations, session: Session, graph: CompiledGraph) -> Samples:
     length, tokenizer = sequence_length(graph), await tokenizer_of(session, graph)
     return Samples(*await asyncio.to_thread(conversations.samples, tokenizer, length))

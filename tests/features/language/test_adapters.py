@@ -1,4 +1,4 @@
-"""Low-rank adapters learn as in peft, which can go on with them."""
+"""LoRA adapters train as in PEFT, and can be exchanged with it."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ LR, STEPS = 0.01, 3
 
 
 class Tuned:
-    """A checkpoint with an adapter on this machine."""
+    """A checkpoint with an adapter, trained in this process."""
 
     def __init__(self, path: Path, how: Adaptation) -> None:
         self.checkpoint: Checkpoint = open_checkpoint(path)
@@ -45,7 +45,7 @@ class Tuned:
 
     @classmethod
     def from_file(cls, path: Path, adapter: Path) -> Tuned:
-        """With one that was written before."""
+        """Loads a saved adapter."""
         file = AdapterFile(adapter)
         made = cls(path, Adaptation(file.rank, file.alpha, LR))
         made.states |= file.states(made.graph, made.checkpoint.files)
@@ -71,8 +71,8 @@ class Tuned:
         return outputs(runner, TOKENS)
 
 
-def test_adapters_learn_as_in_peft(tmp_path: Path) -> None:
-    import peft  # seconds, for tests that need neither
+def test_adapters_train_as_in_peft(tmp_path: Path) -> None:
+    import peft  # takes seconds, and not all tests need it
     from transformers import AutoModelForCausalLM
 
     for name in ("llama, untied, with biases", "gpt2"):
@@ -84,7 +84,9 @@ def test_adapters_learn_as_in_peft(tmp_path: Path) -> None:
         tuned.write(path / "begin")
         whole = AutoModelForCausalLM.from_pretrained(path / "model")
         model: Any = peft.PeftModel.from_pretrained(whole, path / "begin", is_trainable=True)
-        optimizer = torch.optim.AdamW([it for it in model.parameters() if it.requires_grad], LR)
+        optimizer = torch.optim.AdamW(
+            [param for param in model.parameters() if param.requires_grad], LR
+        )
         for step in range(1, STEPS + 1):
             x, y = map(torch.from_numpy, batch(step))
             optimizer.zero_grad()
@@ -92,13 +94,13 @@ def test_adapters_learn_as_in_peft(tmp_path: Path) -> None:
             torch.nn.functional.cross_entropy(logits.flatten(0, 1), y.flatten()).backward()  # type: ignore[no-untyped-call]
             optimizer.step()
         tuned.train(STEPS)
-        assert {vnode: tuned.states[vnode] for vnode in before} == before  # the model's own
+        assert {vnode: tuned.states[vnode] for vnode in before} == before  # the base weights
         with torch.no_grad():
             wanted = model(TOKENS).logits.numpy()
             with model.disable_adapter():
                 assert np.abs(wanted - model(TOKENS).logits.numpy()).max() > 0.1
         np.testing.assert_allclose(tuned.logits(), wanted, atol=2e-3, err_msg=name)
-        tuned.write(path / "end")  # and what was learned is what peft reads
+        tuned.write(path / "end")  # PEFT loads what was trained
         again: Any = peft.PeftModel.from_pretrained(
             AutoModelForCausalLM.from_pretrained(path / "model"), path / "end"
         )
@@ -114,14 +116,12 @@ def test_adapters_learn_as_in_peft(tmp_path: Path) -> None:
         ("gpt2", {"c_attn": 2}),
     ],
 )
-def test_an_adapter_of_peft_answers_as_there(
-    name: str, ranks: dict[str, int], tmp_path: Path
-) -> None:
-    """Also after it was exported, and imported once more."""
+def test_imported_adapter_matches_peft(name: str, ranks: dict[str, int], tmp_path: Path) -> None:
+    """Also after exporting and importing it again."""
     import peft
     from transformers import AutoModelForCausalLM
 
-    path, first, second = (tmp_path / it for it in ("model", "first", "second"))
+    path, first, second = (tmp_path / folder for folder in ("model", "first", "second"))
     saved(path, *MODELS[name])
     how = peft.LoraConfig(
         r=2, lora_alpha=3, target_modules=[*ranks], rank_pattern=ranks, use_rslora=True,
@@ -142,7 +142,7 @@ def test_an_adapter_of_peft_answers_as_there(
     np.testing.assert_allclose(Tuned.from_file(path, second).logits(), wanted, atol=1e-4)
 
 
-def test_adapters_that_are_refused(tmp_path: Path) -> None:
+def test_invalid_adapters_are_refused(tmp_path: Path) -> None:
     saved(tmp_path / "llama", *MODELS["llama"])
     saved(tmp_path / "gpt2", *MODELS["gpt2"])
     tuned = Tuned(tmp_path / "gpt2", Adaptation(2))
@@ -167,7 +167,7 @@ def test_adapters_that_are_refused(tmp_path: Path) -> None:
         ("8", None), ("r=x", None), ("rank=8", None),
     ],
 )  # fmt: skip
-def test_how_adapters_are_written(text: str, found: Adaptation | None) -> None:
+def test_adapter_option_syntax(text: str, found: Adaptation | None) -> None:
     if found is not None:
         assert parse_adaptation(text) == found
     else:
@@ -175,7 +175,7 @@ def test_how_adapters_are_written(text: str, found: Adaptation | None) -> None:
             parse_adaptation(text)
 
 
-def test_what_cannot_be_adapted(tmp_path: Path) -> None:
+def test_unadaptable_networks_are_refused(tmp_path: Path) -> None:
     saved(tmp_path, *MODELS["llama"])
     graph, _ = network_of(open_checkpoint(tmp_path), "lm")
     with pytest.raises(SpecError, match="a rank r of 1 to 1024, not 0"):
@@ -191,7 +191,7 @@ def test_what_cannot_be_adapted(tmp_path: Path) -> None:
 
 @pytest.mark.runs_on("virtual asyncio")
 @pytest.mark.parametrize("trained", [(), ("norm",)])
-async def test_peers_have_the_weights_already(trained: Sequence[str], tmp_path: Path) -> None:
+async def test_base_weights_are_not_uploaded_again(trained: Sequence[str], tmp_path: Path) -> None:
     saved(tmp_path / "model", *MODELS["llama"])
     checkpoint = open_checkpoint(tmp_path / "model")
     graph, plan = network_of(checkpoint, "lm", train=trained)
@@ -218,9 +218,9 @@ async def test_peers_have_the_weights_already(trained: Sequence[str], tmp_path: 
         before = await session.snapshot(network)
         with mock.patch.object(session, "put_blob", wraps=session.put_blob) as put:
             adapter = await adapt(session, owner, network, graph, how)
-        assert put.call_count == 3 * len(trained)  # whose states have more than weights
+        assert put.call_count == 3 * len(trained)  # their states include the optimizer's
         after = await learn(adapter, 21)
-        same = [it for it in states if after[it].digest == before[it].digest]
+        same = [vnode for vnode in states if after[vnode].digest == before[vnode].digest]
         assert sorted(same) == sorted(set(states) - set(trained))
         assert await session.snapshot(network) == before
         assert (await adapt(session, owner, network, graph, how)).network_id == adapter.network_id
@@ -229,7 +229,7 @@ async def test_peers_have_the_weights_already(trained: Sequence[str], tmp_path: 
 
 
 @pytest.mark.runs_on("virtual asyncio")
-async def test_an_adapter_of_a_network_whose_weights_are_not_for_all(tmp_path: Path) -> None:
+async def test_adapter_of_a_network_with_restricted_weights(tmp_path: Path) -> None:
     saved(tmp_path / "model", *MODELS["llama"])
     checkpoint = open_checkpoint(tmp_path / "model")
     whole, plan = network_of(checkpoint, "lm")

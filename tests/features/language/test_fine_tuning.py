@@ -1,4 +1,4 @@
-"""Published models are trained in part, as transformers would train them."""
+"""Fine-tuning some layers of an imported model matches transformers."""
 
 from __future__ import annotations
 
@@ -35,8 +35,10 @@ def batch(step: int) -> tuple[Array, Array]:
 
 
 def learn(model: torch.nn.Module, steps: int) -> None:
-    """Trains what has gradients, by torch."""
-    optimizer = torch.optim.SGD([it for it in model.parameters() if it.requires_grad], lr=0.1)
+    """Trains the parameters that require gradients, in torch."""
+    optimizer = torch.optim.SGD(
+        [param for param in model.parameters() if param.requires_grad], lr=0.1
+    )
     for step in range(1, steps + 1):
         x, y = map(torch.from_numpy, batch(step))
         optimizer.zero_grad()
@@ -50,12 +52,12 @@ def learn(model: torch.nn.Module, steps: int) -> None:
     ("name", "trained"),
     [
         ("llama", ["layers.2", "norm"]),
-        ("llama", ["lm_head"]),  # which is the Embedding's weight, too
+        ("llama", ["lm_head"]),  # tied to the embedding
         ("gpt2", ["h.1.mlp.*"]),
         ("qwen3", ["layers.0.self_attn"]),
     ],
 )
-def test_a_part_of_a_model_learns(name: str, trained: list[str], tmp_path: Path) -> None:
+def test_selected_layers_train_as_in_torch(name: str, trained: list[str], tmp_path: Path) -> None:
     model = saved(tmp_path, *MODELS[name])
     checkpoint = open_checkpoint(tmp_path)
     graph, plan = network_of(checkpoint, "lm", train=trained, optimizer=SGD)
@@ -79,12 +81,12 @@ def test_a_part_of_a_model_learns(name: str, trained: list[str], tmp_path: Path)
             source = plan.sources[key]
             found[source.tensor] = array.T if source.turned else array
     for param, tensor in model.named_parameters():
-        array = next(it for source, it in found.items() if param.endswith(source))
+        array = next(value for source, value in found.items() if param.endswith(source))
         assert torch.equal(tensor, before[param]) != tensor.requires_grad, param
         np.testing.assert_allclose(array, tensor.detach().numpy(), atol=1e-5, err_msg=param)
 
 
-def test_what_is_not_there_cannot_be_trained() -> None:
+def test_unknown_layers_cannot_be_trained() -> None:
     with pytest.raises(SpecError, match=r"has no 'layer.1' to train: it has embed_tokens, layers"):
         with_trainable_nodes(design(config()).spec, ["layer.1"])
 
@@ -94,12 +96,14 @@ def speaker(**more: Any) -> CompiledGraph:
     return load_spec({"name": "lm", "tokenizer": "00" * 16, **spec, **more})
 
 
-def test_it_reads_a_text_in_its_own_tokens(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_training_text_uses_the_models_tokenizer(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     async def tokenizer_of(session: Any, graph: CompiledGraph) -> PretrainedTokenizer:
         return PretrainedTokenizer(tokenizer_files())
 
     monkeypatch.setattr(data_sources, "tokenizer_of", tokenizer_of)
-    monkeypatch.setattr(data_sources, "_PART", 100)  # characters that are read at a time
+    monkeypatch.setattr(data_sources, "_PART", 100)  # characters tokenized at a time
     nobody: Any = None
     path = tmp_path / "text"
     path.write_text("größer " * 60)
@@ -108,7 +112,7 @@ def test_it_reads_a_text_in_its_own_tokens(tmp_path: Path, monkeypatch: pytest.M
     assert x.shape == y.shape == (4, 128)
     assert np.array_equal(x.flatten()[1:], y.flatten()[:-1])
     decoder = tokenizer.decoder()
-    read = "".join(decoder.feed(int(it)) for it in x.flatten())
+    read = "".join(decoder.feed(int(token)) for token in x.flatten())
     assert read.encode() == path.read_bytes()[: x.size]
     path.write_text("short")
     with pytest.raises(UsageError, match="too short"):

@@ -1,4 +1,4 @@
-"""An adapter's files give what peft gives, in both directions, or are refused with the cause."""
+"""Adapter files match PEFT in both directions, or are refused with the cause."""
 
 from __future__ import annotations
 
@@ -54,7 +54,7 @@ def save_adapter(model: Any, directory: Path, **settings: Any) -> None:
 
 
 def output_of_peft(model: Any, adapter: Path) -> Any:
-    """Logits, or an encoder's states. Warnings are errors, so peft has found every weight."""
+    """Logits, or an encoder's states. Warnings are errors, so PEFT has found every weight."""
     import peft
 
     with torch.no_grad():
@@ -188,7 +188,9 @@ def test_tensors_that_are_refused(
 ) -> None:
     shutil.copy(plain_adapter / CONFIG, tmp_path)
     tensors = {**load_file(plain_adapter / WEIGHTS), name: tensor}
-    save_file({key: it for key, it in tensors.items() if it is not None}, tmp_path / WEIGHTS)
+    save_file(
+        {key: tensor for key, tensor in tensors.items() if tensor is not None}, tmp_path / WEIGHTS
+    )
     with pytest.raises(SpecError, match=cause):
         AdapterFile(tmp_path)
 
@@ -203,7 +205,7 @@ def test_layers_that_are_refused(target: str, cause: str, llama: Path, tmp_path:
 
 
 def check_export(model: Path, directory: Path, *autos: str) -> None:
-    """An adapter with random weights gives the same in peft, and after it is imported again."""
+    """Checks that a random adapter gives the same output in PEFT, and after reimporting it."""
     tuned, random = Tuned(model, Adaptation(2)), np.random.default_rng(0)
     for node in adapters_of(tuned.graph).values():
         tensors = {
@@ -260,7 +262,7 @@ def save_multimodal(path: Path, kind: str, text: str, **settings: Any) -> None:
             "qwen3.5",
             {"vision_config": QWEN_VISION},
             [IMAGE_TEXT, "AutoModelForCausalLM"],
-            # Each of the two classes ignores the names that are for the other.
+            # Each of the two classes ignores the other's names.
             marks=pytest.mark.filterwarnings("ignore:Found unexpected adapter keys"),
         ),
         pytest.param("gemma4", "gemma4 E2B", {}, [IMAGE_TEXT], marks=pytest.mark.more),
@@ -280,7 +282,7 @@ def test_adapters_of_a_multimodal_model(
     model = tmp_path / "model"
     save_multimodal(model, kind, text, **settings)
     check_export(model, tmp_path / "ours", *autos)
-    # It has layers of the vision model too, and a pattern that needs the whole name.
+    # It also adapts the vision model, and has a pattern that matches only full names.
     pattern = {r"language_model\.layers\.1\..*": 20}
     save_adapter(loaded(model, IMAGE_TEXT), tmp_path / "theirs", alpha_pattern=pattern)
     check_import(model, tmp_path / "theirs", IMAGE_TEXT)

@@ -113,12 +113,12 @@ ENCODERS: dict[str, tuple[str, dict[str, Any]]] = {
     "xlm-roberta": ("xlm-roberta", {"pad_token_id": 1, "max_position_embeddings": 66}),
     "mpnet": ("mpnet", {"pad_token_id": 1, "max_position_embeddings": 66}),
 }
-PLACES = [("embeddings.position_embeddings.weight", it) for it in ("roberta", "mpnet")]
+PLACES = [("embeddings.position_embeddings.weight", family) for family in ("roberta", "mpnet")]
 TOKENS = torch.tensor([[5, 17, 80, 3, 9, 41, 41, 2, 60, 33, 7, 11, 95]])
 
 
 def saved(path: Path, kind: str, settings: Mapping[str, Any]) -> torch.nn.Module:
-    """A model with random weights, and on disk."""
+    """Creates a model with random weights, and saves it."""
     from transformers import CONFIG_MAPPING, AutoModel, AutoModelForCausalLM  # takes seconds
 
     base = {} if kind == "gpt2" else LLAMA
@@ -126,7 +126,7 @@ def saved(path: Path, kind: str, settings: Mapping[str, Any]) -> torch.nn.Module
     config = CONFIG_MAPPING[kind](**copy.deepcopy({**base, **settings}))
     auto = AutoModel if kind in ENCODERS else AutoModelForCausalLM
     model = auto.from_config(config, attn_implementation="eager").eval()
-    with torch.no_grad():  # norms and biases begin as ones and zeros, which would prove little
+    with torch.no_grad():  # norms and biases start as ones and zeros, which would hide errors
         for param in model.parameters():
             param.add_(0.2 * torch.randn(param.shape))
         for name, buffer in model.named_buffers():
@@ -137,7 +137,7 @@ def saved(path: Path, kind: str, settings: Mapping[str, Any]) -> torch.nn.Module
 
 
 def runner(path: Path, weights: str = "", context: int = 0) -> StageRunner:
-    """All VNodes of a checkpoint's network."""
+    """A runner with all VNodes of a checkpoint's network."""
     checkpoint = open_checkpoint(path)
     graph, plan = network_of(checkpoint, "lm", context, weights)
     made = StageRunner(graph, graph.vnodes())

@@ -32,7 +32,7 @@ WORDS = ("<unk>", "<s>", "</s>", "<u>", "<a>", "</a>")
 
 
 def _trained(tokenizer: Tokenizer, letters: list[str]) -> tuple[dict[str, int], list[Any]]:
-    """A vocabulary behind the special words, and its merges."""
+    """Trains BPE; returns the vocabulary, which starts with the special tokens, and the merges."""
     trainer = trainers.BpeTrainer(
         vocab_size=500, special_tokens=list(WORDS), initial_alphabet=letters, show_progress=False
     )
@@ -42,7 +42,7 @@ def _trained(tokenizer: Tokenizer, letters: list[str]) -> tuple[dict[str, int], 
 
 
 def _sentence_pieces(*, old: bool) -> Tokenizer:
-    """As those of Llama 2 (`old`) and Mistral."""
+    """A tokenizer like Llama 2's (`old`) or Mistral's."""
     first = Tokenizer(models.BPE())
     first.pre_tokenizer = pre_tokenizers.Metaspace(SPACE, "always")
     words, merges = _trained(first, [])
@@ -66,7 +66,7 @@ def _sentence_pieces(*, old: bool) -> Tokenizer:
 
 
 def _bytes(*, whole: bool) -> Tokenizer:
-    """As those of Llama 3 (`whole`: words that are tokens are not split) and GPT-2."""
+    """A tokenizer like GPT-2's, or with `whole` like Llama 3's, which ignores merges for words."""
     alphabet = sorted(pre_tokenizers.ByteLevel.alphabet())
     first = Tokenizer(models.BPE())
     first.pre_tokenizer = pre_tokenizers.ByteLevel(add_prefix_space=False)
@@ -96,7 +96,7 @@ KINDS = {
 
 
 def files(model: Tokenizer, **settings: Any) -> dict[str, str]:
-    """A checkpoint's small files."""
+    """A checkpoint's text files for a tokenizer."""
     model.add_special_tokens(list(WORDS))
     model.post_processor = processors.TemplateProcessing(
         single=["<s>", "$A"], special_tokens=[("<s>", 1)]

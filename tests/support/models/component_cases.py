@@ -141,7 +141,7 @@ def check_matches_torch(type: str, create: Callable[[], Callable[..., Tensor]]) 
     if expected.requires_grad:
         expected.backward(gradient)
 
-    output, metrics = component.forward("k", inputs, [it.requires_grad for it in copies])
+    output, metrics = component.forward("k", inputs, [copy.requires_grad for copy in copies])
     assert metrics is None
     assert torch.equal(output, expected)
     assert not output.requires_grad

@@ -1,4 +1,4 @@
-"""Requests through a stage at once, and sequences in parts: what each would get alone."""
+"""Batched requests get the same outputs as they would alone."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ def test_each_request_gets_its_own_rows() -> None:
         np.testing.assert_allclose(result["out"], plain_output(0, x), rtol=1e-5, atol=1e-6)
 
 
-def test_requests_are_computed_at_once(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_requests_are_computed_in_one_call(monkeypatch: pytest.MonkeyPatch) -> None:
     hosted, stage = hosted_all(small_graph())
     calls: list[int] = []
     real = hosted.do_infer
@@ -41,7 +41,7 @@ def test_requests_are_computed_at_once(monkeypatch: pytest.MonkeyPatch) -> None:
     assert calls == [16]
 
 
-def test_a_bad_input_costs_nobody_else() -> None:
+def test_invalid_input_fails_only_its_own_request() -> None:
     hosted, stage = hosted_all(small_graph())
     bad = rows(2)
     bad[1, 3] = np.nan
@@ -50,7 +50,7 @@ def test_a_bad_input_costs_nobody_else() -> None:
     )
     assert isinstance(refused, Failure)
     assert refused.bad_input
-    assert "fc1" in refused.reason  # the first VNode that gives it
+    assert "fc1" in refused.reason  # the first VNode that outputs NaN
     for x, result in ((rows(1), good), (rows(3), other)):
         assert not isinstance(result, Failure)
         np.testing.assert_allclose(result["out"], plain_output(0, x), rtol=1e-5, atol=1e-6)
@@ -58,7 +58,7 @@ def test_a_bad_input_costs_nobody_else() -> None:
 
 @pytest.mark.parametrize("size", [5, 64, 1001])
 @pytest.mark.parametrize("count", [1, 2, 5])
-def test_the_largest_values_are_found_wherever_they_are(size: int, count: int) -> None:
+def test_top_k_indices_finds_the_largest_values(size: int, count: int) -> None:
     rising = np.arange(size, dtype=np.float32)
     for values in (rising, -rising, np.random.default_rng(size).permutation(rising), rising % 4):
         places = top_k_indices(values, count)

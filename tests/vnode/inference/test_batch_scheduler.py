@@ -1,4 +1,4 @@
-"""Which forward passes are run together: no waiting, no mixing, no growing without end."""
+"""Continuous batching: which requests run together, how long they wait, and the limits."""
 
 from __future__ import annotations
 
@@ -39,16 +39,16 @@ def names(effect: Any) -> list[str]:
     return [part.request.decode() for part in effect.parts]
 
 
-def test_what_comes_alone_runs_at_once_and_what_comes_meanwhile_together() -> None:
+def test_lone_request_runs_at_once_and_later_ones_are_batched() -> None:
     core = BatchScheduler()
-    assert [names(it) for it in core.handle(arrived("a"), 0)] == [["a"]]
+    assert [names(effect) for effect in core.handle(arrived("a"), 0)] == [["a"]]
     for name in "bcd":
         assert core.handle(arrived(name), 0) == []
-    assert [names(it) for it in core.handle(BatchDone(), 0)] == [["b", "c", "d"]]
+    assert [names(effect) for effect in core.handle(BatchDone(), 0)] == [["b", "c", "d"]]
     assert core.handle(BatchDone(), 0) == []
 
 
-def test_stages_take_turns_and_the_longest_complete_goes_first() -> None:
+def test_stages_alternate_and_the_longest_ready_runs_first() -> None:
     core = BatchScheduler()
     core.handle(arrived("busy"), 0)
     for name, stage in (("a", "s"), ("b", "t"), ("c", "s"), ("d", "t")):
@@ -57,7 +57,7 @@ def test_stages_take_turns_and_the_longest_complete_goes_first() -> None:
     assert names(core.handle(BatchDone(), 0)[0]) == ["b", "d"]
 
 
-def test_no_more_samples_go_together_than_the_largest_batch_has() -> None:
+def test_batch_size_is_limited() -> None:
     core = BatchScheduler()
     core.handle(arrived("busy"), 0)
     for name, samples in (("a", 5), ("b", 4), ("c", 3), ("d", 1)):
@@ -66,20 +66,20 @@ def test_no_more_samples_go_together_than_the_largest_batch_has() -> None:
     assert names(core.handle(BatchDone(), 0)[0]) == ["b", "d"]
 
 
-def test_who_lacks_an_input_is_told_at_once_when_the_vnode_moves() -> None:
+def test_incomplete_request_is_rejected_when_its_vnode_moves() -> None:
     core = BatchScheduler()
     core.handle(arrived("busy"), 0)
     core.handle(arrived("half", places=2, crew=1), 0)
     core.handle(arrived("whole", crew=1), 0)
     core.handle(arrived("newer", places=2, crew=2), 0)
-    assert [it.request for it in core.handle(VNodesDropped(1), 1) if isinstance(it, Reject)] == [
-        b"half"
-    ]
-    assert names(core.handle(BatchDone(), 1)[0]) == ["whole"]  # nothing else will come for it
-    assert core.deadline() is not None  # of the newer
+    assert [
+        effect.request for effect in core.handle(VNodesDropped(1), 1) if isinstance(effect, Reject)
+    ] == [b"half"]
+    assert names(core.handle(BatchDone(), 1)[0]) == ["whole"]  # it needs no further input
+    assert core.deadline() is not None  # the newer request's
 
 
-def test_a_pass_waits_for_all_inputs_and_gets_them_in_order() -> None:
+def test_request_waits_for_all_inputs_and_gets_them_in_order() -> None:
     core = BatchScheduler()
     assert core.handle(arrived("a", place=1, places=2), 0) == []
     assert core.handle(arrived("a", place=1, places=2, tensor="copy"), 0) == []
@@ -88,7 +88,7 @@ def test_a_pass_waits_for_all_inputs_and_gets_them_in_order() -> None:
     assert run.parts[0].tensors == ("a0", "a1")
 
 
-def test_parts_of_sessions_go_alone() -> None:
+def test_session_chunks_run_alone() -> None:
     core = BatchScheduler()
     core.handle(arrived("busy"), 0)
     for name, session in (("a", b""), ("b", b"one"), ("c", b""), ("d", b"two")):
@@ -97,7 +97,7 @@ def test_parts_of_sessions_go_alone() -> None:
     assert runs == [["a", "c"], ["b"], ["d"]]
 
 
-def test_the_oldest_incomplete_gives_way(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_oldest_incomplete_request_is_shed(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(batching, "REQUESTS_MAX", 3)
     core = BatchScheduler()
     core.handle(arrived("busy"), 0)
@@ -115,13 +115,13 @@ def test_bytes_are_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
     core = BatchScheduler()
     core.handle(arrived("busy"), 0)
     gone = [core.handle(arrived(str(i), size_bytes=40), i) for i in range(4)]
-    assert [[it.request for it in them if isinstance(it, Reject)] for them in gone] == [
+    assert [[out.request for out in effects if isinstance(out, Reject)] for effects in gone] == [
         [], [], [b"0"], [b"1"],
     ]  # fmt: skip
     core.check()
 
 
-def test_what_waits_for_too_long_is_given_up_in_time() -> None:
+def test_waiting_request_times_out() -> None:
     core = BatchScheduler()
     core.handle(arrived("half", places=2), 5)
     assert core.deadline() == 5 + batching.WAIT_MAX_S
@@ -132,7 +132,7 @@ def test_what_waits_for_too_long_is_given_up_in_time() -> None:
 
 
 @pytest.mark.parametrize("seed", range(20))
-def test_every_complete_pass_runs_exactly_once(seed: int) -> None:
+def test_every_complete_request_runs_exactly_once(seed: int) -> None:
     rng = random.Random(seed)
     core, ran, busy = BatchScheduler(), [], False
     edges = [(f"r{i}", rng.choice("st"), place) for i in range(40) for place in range(2)]
@@ -161,7 +161,7 @@ def shared(request: str, stage: str = "s") -> InputArrived:
     return arrived(request, stage, session=request.encode(), shared=5)
 
 
-def test_texts_written_together_stay_together() -> None:
+def test_batched_sequences_stay_batched() -> None:
     core = BatchScheduler()
     core.handle(arrived("busy"), 0)
     for name in "abc":
@@ -174,7 +174,7 @@ def test_texts_written_together_stay_together() -> None:
     assert names(core.handle(shared("a"), 1.013)[0]) == ["b", "c", "a"]
 
 
-def test_who_waits_for_others_texts_waits_only_a_moment_and_holds_up_nobody() -> None:
+def test_wait_for_a_batch_is_brief_and_blocks_no_other_request() -> None:
     core = BatchScheduler()
     core.handle(arrived("busy"), 0)
     for name in "ab":
@@ -190,7 +190,7 @@ def test_who_waits_for_others_texts_waits_only_a_moment_and_holds_up_nobody() ->
     assert names(core.handle(shared("b"), 3.001)[0]) == ["b"], "who is alone never waits"
 
 
-def test_a_text_that_ended_is_waited_for_half_a_token_however_many_were_written() -> None:
+def test_wait_for_a_finished_sequence_is_half_a_decode_step() -> None:
     core = BatchScheduler()
     core.handle(arrived("busy"), 0)
     for name in "ab":

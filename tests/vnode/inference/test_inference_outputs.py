@@ -1,4 +1,4 @@
-"""Outputs wait for who asked for them: once, for a while, within bounds."""
+"""Outputs are kept for their callers: returned once, for a limited time, in bounded memory."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ def ones(count: int = 4) -> Array:
     return np.ones(count, np.float32)
 
 
-async def test_whoever_comes_first_waits_for_the_other() -> None:
+async def test_output_and_caller_may_arrive_in_either_order() -> None:
     table = Outputs()
     table.settle("late", ones())
     assert (await table.wait("late", 1)).sum() == 4
@@ -31,7 +31,7 @@ async def test_whoever_comes_first_waits_for_the_other() -> None:
     assert (await waiting).sum() == 3
 
 
-async def test_an_output_is_given_out_once_and_then_gone() -> None:
+async def test_output_is_returned_only_once() -> None:
     table = Outputs()
     output = ones(10_000)
     gone = weakref.ref(output)
@@ -44,7 +44,7 @@ async def test_an_output_is_given_out_once_and_then_gone() -> None:
         await table.wait("id", 1)
 
 
-async def test_the_first_word_counts() -> None:
+async def test_first_result_wins() -> None:
     table = Outputs()
     table.fail("id", MalformedError("never"))
     table.settle("id", ones())
@@ -70,9 +70,11 @@ async def test_bytes_and_time_are_bounded(monkeypatch: pytest.MonkeyPatch) -> No
         await table.wait(2, 1)
 
 
-async def test_whoever_waits_hears_that_the_output_comes_out_elsewhere() -> None:
+async def test_waiting_callers_fail_when_the_output_vnode_moves() -> None:
     table = Outputs()
-    moved, other = (asyncio.ensure_future(table.wait((it, b"1"), 9)) for it in ("moved", "other"))
+    moved, other = (
+        asyncio.ensure_future(table.wait((network, b"1"), 9)) for network in ("moved", "other")
+    )
     table.settle(("moved", b"0"), ones())
     await asyncio.sleep(1)
     table.fail_all(lambda key: key[0] == "moved", ResourceError("ask again"))  # type: ignore[index]

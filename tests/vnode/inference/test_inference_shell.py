@@ -1,4 +1,4 @@
-"""Forward passes through several hosts: what torch says, or a clear no, and never a hang."""
+"""Inference across several hosts matches torch or fails clearly, and never hangs."""
 
 from __future__ import annotations
 
@@ -49,10 +49,10 @@ async def trained_swarm(swarm: MemorySwarm, steps: int) -> Any:
 
 
 @pytest.mark.parametrize("count", [0, 1, 4, 300, 1100])
-async def test_three_hosts_say_what_torch_says(tmp_path: Path, count: int) -> None:
+async def test_three_hosts_match_torch(tmp_path: Path, count: int) -> None:
     async with MemorySwarm(tmp_path, "abc") as swarm:
         session, network = await trained_swarm(swarm, 3)
-        hosts = {it.host for it in (await session.status(network)).locations}
+        hosts = {location.host for location in (await session.status(network)).locations}
         assert len(hosts) == 3
         x = samples(count)
         output = (await client.infer_all(InferenceRouter(session, network, GRAPH), {"x": x})).output
@@ -82,7 +82,7 @@ async def test_inference_changes_nothing(tmp_path: Path) -> None:
         ({}, NotFoundError, "needs the input 'x'"),
     ],
 )
-async def test_inputs_that_do_not_fit_are_not_sent(
+async def test_invalid_inputs_are_not_sent(
     tmp_path: Path, inputs: dict[str, Array], error: type[Exception], why: str
 ) -> None:
     async with MemorySwarm(tmp_path, "abc") as swarm:
@@ -90,10 +90,10 @@ async def test_inputs_that_do_not_fit_are_not_sent(
         network = await submit(session, swarm["a"].peer_id)
         with pytest.raises(error, match=why):
             await client.infer_all(InferenceRouter(session, network, GRAPH), inputs)
-        assert not [it for it in swarm.letters if it.method == "VNode/Forward"]
+        assert not [letter for letter in swarm.letters if letter.method == "VNode/Forward"]
 
 
-async def test_a_host_that_dies_on_the_way_costs_a_little_time(tmp_path: Path) -> None:
+async def test_request_is_retried_after_a_host_failure(tmp_path: Path) -> None:
     async with MemorySwarm(tmp_path, "abcd") as swarm:
         session, network = await trained_swarm(swarm, 3)
         killed: list[str] = []
@@ -112,7 +112,7 @@ async def test_a_host_that_dies_on_the_way_costs_a_little_time(tmp_path: Path) -
         np.testing.assert_allclose(output, plain_output(3, x), rtol=1e-5, atol=1e-6)
 
 
-# By hand, on hosts without an orchestrator
+# Direct requests to hosts, without an orchestrator
 
 
 def forward(
@@ -148,7 +148,7 @@ async def collect(
 
 
 def is_right(answer: tuple[vnode_pb2.HopReply, memoryview | None], x: Array) -> bool:
-    """Whether it is the untrained network's output."""
+    """Whether a reply is the untrained network's output."""
     reply, payload = answer
     assert not reply.HasField("refusal"), reply.refusal
     output = decode(reply.tensor, payload, bytes_max=1 << 20)
@@ -160,7 +160,7 @@ async def ask(swarm: MemorySwarm, hosts: dict[str, str], x: Array, request_id: b
         assert (await give(swarm, hosts[vnode], forward(vnode, "x", x, request_id))).code == 0
 
 
-async def test_the_output_waits_for_who_comes_late(tmp_path: Path) -> None:
+async def test_output_is_kept_for_a_late_caller(tmp_path: Path) -> None:
     async with MemorySwarm(tmp_path, "abc") as swarm:
         await place(swarm, GRAPH, SPREAD, lease_s=600)
         x = samples(4)
@@ -172,12 +172,12 @@ async def test_the_output_waits_for_who_comes_late(tmp_path: Path) -> None:
             await ask(swarm, SPREAD, x, request_id)
         await asyncio.sleep(30)
         assert is_right(await collect(swarm, SPREAD["out"], b"late"), x)
-        await asyncio.sleep(60)  # and it is not kept for ever
+        await asyncio.sleep(60)  # but not forever
         gone, _ = await collect(swarm, SPREAD["out"], b"later")
         assert gone.refusal.code == common_pb2.REFUSAL_CODE_FAILED
 
 
-async def test_the_host_that_makes_the_output_answers_at_once(tmp_path: Path) -> None:
+async def test_output_host_replies_with_the_output_directly(tmp_path: Path) -> None:
     async with MemorySwarm(tmp_path, "a") as swarm:
         await place(swarm, GRAPH, HERE)
         x = samples(4)
@@ -188,7 +188,7 @@ async def test_the_host_that_makes_the_output_answers_at_once(tmp_path: Path) ->
             assert is_right(await swarm.ask_hop("a", request, payload), x)
 
 
-async def test_an_output_that_does_not_come_is_a_refusal_in_time(tmp_path: Path) -> None:
+async def test_missing_output_is_refused_before_the_timeout(tmp_path: Path) -> None:
     async with MemorySwarm(tmp_path, "abc") as swarm:
         await place(swarm, GRAPH, SPREAD)
         began = swarm.loop.time()
@@ -206,7 +206,7 @@ async def test_an_output_that_does_not_come_is_a_refusal_in_time(tmp_path: Path)
         (MalformedError("no such colour"), True),
     ],
 )
-async def test_a_stage_that_fails_says_so_to_who_waits(
+async def test_stage_failure_is_reported_to_the_caller(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, error: Exception, bad_input: bool
 ) -> None:
     real = StageRunner.do_infer
@@ -229,7 +229,7 @@ async def test_a_stage_that_fails_says_so_to_who_waits(
         assert str(error) in reply.refusal.detail
 
 
-async def test_what_is_passed_on_of_a_failure_is_short(tmp_path: Path) -> None:
+async def test_forwarded_failure_message_is_clipped(tmp_path: Path) -> None:
     async with MemorySwarm(tmp_path, "abc") as swarm:
         await place(swarm, GRAPH, SPREAD)
         failed = forward("out", "skip", samples(1), b"id", failed="no " * 100_000)
@@ -254,7 +254,7 @@ async def test_a_client_gives_up_on_a_network_that_always_fails(
             InferenceRouter(session, network, GRAPH), {"x": samples(3000)}
         )
         assert 60 < swarm.loop.time() - began < 90, "one waits, and the others do not any more"
-        assert [(it.first, it.last) for it in outcome.missing][-1] == (2816, 2999)
+        assert [(gap.first, gap.last) for gap in outcome.missing][-1] == (2816, 2999)
         assert len(outcome.missing) == 12
         assert "no more registers" in outcome.missing[0].reason
         assert "waited 60 s" in outcome.missing[0].reason
@@ -277,7 +277,7 @@ BAD: dict[str, dict[str, Any]] = {
 
 
 @pytest.mark.parametrize("what", BAD)
-async def test_a_tensor_that_cannot_be_is_refused(
+async def test_invalid_tensor_is_refused(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, what: str
 ) -> None:
     async with MemorySwarm(tmp_path, "a") as swarm:
@@ -292,11 +292,11 @@ async def test_a_tensor_that_cannot_be_is_refused(
         short = await give(swarm, "a", (head, memoryview(payload)[1:]))
         assert short.code == BAD_REQUEST
         x = samples(4)
-        await ask(swarm, HERE, x, b"id")  # and the right one still counts
+        await ask(swarm, HERE, x, b"id")  # a valid one with the same id still works
         assert is_right(await collect(swarm, "a", b"id"), x)
 
 
-async def test_requests_that_are_never_finished_give_way_to_newer_ones(
+async def test_incomplete_requests_are_evicted_for_newer_ones(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(batching, "REQUESTS_MAX", 4)
@@ -315,7 +315,7 @@ async def test_requests_that_are_never_finished_give_way_to_newer_ones(
         assert answered == [True, True, True, True, False, False]
 
 
-async def test_outputs_that_nobody_fetches_give_way_to_newer_ones(
+async def test_uncollected_outputs_are_evicted_for_newer_ones(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(outputs, "OUTPUTS_MAX", 4)
@@ -338,14 +338,14 @@ def moved(log_hosts: Any, swarm: MemorySwarm, name: str, term: int, **changes: A
     return allocate(swarm, name, GRAPH, mine, term=term, hosts=log_hosts, **changes)
 
 
-async def test_a_pass_goes_where_the_vnodes_live_now(tmp_path: Path) -> None:
-    """A host is at an epoch that is over; the next one tells it, and the pass goes on there."""
+async def test_request_follows_moved_vnodes(tmp_path: Path) -> None:
+    """A host with a stale term is redirected by the next host, and the request continues."""
 
     async with MemorySwarm(tmp_path, "abcd") as swarm:
         before = dict(zip(ORDER, "abcbcc", strict=True))
         await place(swarm, GRAPH, before)
         now = {vnode: "d" if name == "c" else name for vnode, name in before.items()}
-        for name in "bd":  # "a" has not heard yet, and "c" never will
+        for name in "bd":  # "a" does not know yet, and "c" never will
             assert not (await moved(now, swarm, name, 2)).HasField("refusal")
         x = samples(4)
         assert (await give(swarm, "a", forward("fc1", "x", x, b"id"))).code == 0
@@ -358,8 +358,8 @@ async def test_a_pass_goes_where_the_vnodes_live_now(tmp_path: Path) -> None:
         assert is_right(await collect(swarm, "d", b"id", term=2), x)
 
 
-async def test_a_client_with_old_allocations_is_sent_on(tmp_path: Path) -> None:
-    """All VNodes have moved and the DHT has not heard of it: the hosts say where they are."""
+async def test_client_with_stale_allocations_is_redirected(tmp_path: Path) -> None:
+    """All VNodes have moved and the DHT is stale, so the hosts redirect the client."""
 
     async with MemorySwarm(tmp_path, "abcd") as swarm:
         session = MemorySession(swarm)

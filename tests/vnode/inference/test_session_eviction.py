@@ -1,4 +1,4 @@
-"""Sequences that are fed in parts: continued where they end, or said to be gone."""
+"""Sessions continue where their KV cache ends, and are evicted by LRU, age and memory."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from p2pnet.vnode.inference.sessions import Session, Sessions
 
 
 def fed(table: Sessions, key: str, position: int, tokens: int, now: float = 0.0) -> bool:
-    """Feeds a part; whether it was taken."""
+    """Feeds a chunk; returns whether it was accepted."""
     session = table.take(key, position, now)
     if session is None:
         return False
@@ -20,7 +20,7 @@ def fed(table: Sessions, key: str, position: int, tokens: int, now: float = 0.0)
     return True
 
 
-def test_a_part_begins_where_the_cache_ends() -> None:
+def test_chunk_starts_where_the_cache_ends() -> None:
     table = Sessions(Reservations(1000))
     assert not fed(table, "a", 3, 1)
     assert fed(table, "a", 0, 4)
@@ -29,14 +29,14 @@ def test_a_part_begins_where_the_cache_ends() -> None:
     assert table.size_bytes == 70
 
 
-def test_a_part_can_replace_the_end() -> None:
+def test_chunk_can_replace_the_end() -> None:
     table = Sessions(Reservations(1000))
     fed(table, "a", 0, 4)
     assert fed(table, "a", 2, 1)
     assert not fed(table, "a", 4, 1)
 
 
-def test_what_cannot_go_back_goes_on_or_ends() -> None:
+def test_recurrent_state_cannot_rewind() -> None:
     table = Sessions(Reservations(1000))
     for position in (4, 3):
         fed(table, "a", 0, 4)
@@ -47,7 +47,7 @@ def test_what_cannot_go_back_goes_on_or_ends() -> None:
         assert fed(table, "a", position, 1) == (position == 4)
 
 
-def test_a_part_from_elsewhere_ends_the_session() -> None:
+def test_chunk_at_a_wrong_position_ends_the_session() -> None:
     table = Sessions(Reservations(1000))
     fed(table, "a", 0, 4)
     assert not fed(table, "a", 5, 1)
@@ -56,14 +56,14 @@ def test_a_part_from_elsewhere_ends_the_session() -> None:
     assert table.size_bytes == 50
 
 
-def test_a_part_that_fails_ends_the_session() -> None:
+def test_failed_chunk_ends_the_session() -> None:
     table = Sessions(Reservations(1000))
     fed(table, "a", 0, 4)
     assert table.take("a", 4, 0) is not None  # and nothing is put back
     assert not fed(table, "a", 4, 1)
 
 
-def test_the_least_recently_used_goes(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_least_recently_used_session_is_evicted(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(sessions_module, "SESSION_BYTES_MAX", 60)
     table = Sessions(Reservations(1000))
     fed(table, "a", 0, 4)
@@ -77,7 +77,7 @@ def test_the_least_recently_used_goes(monkeypatch: pytest.MonkeyPatch) -> None:
     assert len(table) == 2
 
 
-def test_what_nobody_uses_is_let_go() -> None:
+def test_idle_session_expires() -> None:
     table = Sessions(Reservations(1000))
     fed(table, "a", 0, 4, now=10)
     fed(table, "b", 0, 4, now=20)

@@ -1,4 +1,4 @@
-"""Components in torch: made as torch makes them, and each with a backward of its own."""
+"""Components match torch in initialization, forward and backward pass, and optimizer step."""
 
 from __future__ import annotations
 
@@ -42,7 +42,7 @@ class Attention(nn.MultiheadAttention):
 
 
 class Alone(nn.Module):
-    """A weight that a forward uses itself, as a class token."""
+    """A bare parameter, such as a class token."""
 
     def __init__(self, *shape: int) -> None:
         super().__init__()
@@ -59,7 +59,7 @@ class Scaled(Alone):
 
 
 class Padded(nn.MultiheadAttention):
-    """The first token is always seen: none would be NaN."""
+    """The first token is never masked, as a fully masked row would be NaN."""
 
     def forward(self, x: Tensor, seen: Tensor) -> Tensor:  # type: ignore[override]
         later = torch.ones(x.shape[1], x.shape[1], dtype=torch.bool).triu(1)
@@ -72,7 +72,7 @@ def attended(*inputs: Tensor) -> Tensor:
     return F.scaled_dot_product_attention(*inputs, is_causal=True)
 
 
-# By type: plain torch, as people write it
+# The plain torch equivalent of each type
 MAKES: dict[str, Callable[[], Callable[..., Tensor]]] = {
     "Linear": lambda: nn.Linear(6, 4),
     "LayerNorm": lambda: nn.LayerNorm(6),
@@ -153,7 +153,7 @@ def test_the_seed_is_pinned() -> None:
     assert init_seed(2**63 - 1, "ümlaut") == 0x8B0A83A01308A5B
 
 
-def test_the_beginning_is_torchs_own() -> None:
+def test_initial_weights_match_torch() -> None:
     torch.manual_seed(init_seed(5, "v"))
     plain = nn.Linear(6, 4)
     torch.manual_seed(1)
@@ -171,8 +171,8 @@ def test_forward_and_backward_match_torch(type: str) -> None:
     check_matches_torch(type, MAKES[type])
 
 
-def test_what_leaves_is_in_row_major_order() -> None:
-    """As after a hop: what is computed from it may depend on that."""
+def test_outputs_and_gradients_are_contiguous() -> None:
+    """As after a hop, since later results may depend on the memory layout."""
     component = a_component("Transpose")
     output, _ = component.forward(0, [torch.randn(3, 2, 6)])
     (gradient,), _ = component.backward(0, [torch.randn(3, 6, 2)])
@@ -200,7 +200,7 @@ def test_a_tied_weight_has_two_entries_and_one_gradient() -> None:
     assert torch.equal(component.infer([hidden], entry=1), scores)
 
 
-def test_running_statistics_wait_for_the_step() -> None:
+def test_running_statistics_are_held_until_the_step() -> None:
     component, plain = a_component("BatchNorm1d"), nn.BatchNorm1d(2)
     fresh = component.state()
     for part in range(3):
@@ -208,7 +208,7 @@ def test_running_statistics_wait_for_the_step() -> None:
         component.forward(part, [x])
         plain(x)
         seen = component.infer([x])
-        assert torch.equal(seen, nn.BatchNorm1d(2).eval()(x))  # still those of before
+        assert torch.equal(seen, nn.BatchNorm1d(2).eval()(x))  # still the old statistics
     for part in range(3):
         component.backward(part, [torch.zeros(5, 2, 6)])
     assert all(np.array_equal(component.state()[name], fresh[name]) for name in fresh)
@@ -221,7 +221,7 @@ def test_running_statistics_wait_for_the_step() -> None:
     assert np.array_equal(component.state()["buffer.running_mean"], plain.running_mean.numpy())
 
 
-def test_a_stashing_component_goes_on_with_what_it_holds() -> None:
+def test_stashing_component_keeps_held_buffers_across_steps() -> None:
     component = a_component("BatchNorm1d", stash=1)
     component.forward(1, [torch.randn(5, 2, 6)])
     held = component.held_buffers()
@@ -248,7 +248,7 @@ def test_a_stashed_pass_keeps_the_weights_of_its_forward() -> None:
     assert all(torch.equal(a, b) for a, b in zip(params, expected[1], strict=True))
 
 
-def test_a_draw_is_the_seeds() -> None:
+def test_random_numbers_follow_the_seed() -> None:
     component = a_component("Dropout", p=0.5)
     assert component.draws
     x = torch.ones(4, 50)
@@ -264,7 +264,7 @@ def test_a_draw_is_the_seeds() -> None:
     assert not a_component("Linear").draws
 
 
-def test_gradients_are_clipped_as_torch_does_it() -> None:
+def test_gradient_clipping_matches_torch() -> None:
     component = a_component("Linear", optimizer_config={"lr": 1.0})
     torch.manual_seed(init_seed(0, "v"))
     plain = nn.Linear(6, 4)
@@ -285,7 +285,7 @@ def test_gradients_are_clipped_as_torch_does_it() -> None:
     assert gradient_squares([]) == []
 
 
-def test_added_embeddings_check_their_tokens() -> None:
+def test_token_embedding_validates_its_tokens() -> None:
     with pytest.raises(MalformedError, match="got tokens 0 to 7, but it has 7"):
         a_component("TokenEmbedding").infer([torch.zeros(1, 2, 6), torch.tensor([[0, 7]])])
 
@@ -293,7 +293,7 @@ def test_added_embeddings_check_their_tokens() -> None:
 @pytest.mark.parametrize("hidden", [0, 5])
 @pytest.mark.parametrize("over", ["all", "last", "picture"])
 @pytest.mark.parametrize("loss", ["CrossEntropyLoss", "MSELoss"])
-def test_a_blocks_head_is_a_loss_with_weights(loss: str, over: str, hidden: int) -> None:
+def test_local_head_is_a_loss_with_weights(loss: str, over: str, hidden: int) -> None:
     shape = {"all": (2, 6), "last": (4, 6), "picture": (3, 5, 2)}[over]
     config = {
         "loss": loss, "over": over, "hidden": hidden, "in_features": 6 if over == "last" else 12,
@@ -327,7 +327,7 @@ def test_gradients_are_held_until_applied() -> None:
     assert np.allclose(component.state()["param.weight"], before["param.weight"] - 2)
 
 
-def test_a_backward_stays_inside() -> None:
+def test_backward_pass_stays_within_the_component() -> None:
     source = torch.ones(2, 6, requires_grad=True)
     component = a_component("Linear")
     component.forward("k", [source * 2])
@@ -335,14 +335,14 @@ def test_a_backward_stays_inside() -> None:
     assert source.grad is None
 
 
-def test_only_what_is_wanted_is_computed() -> None:
+def test_only_requested_gradients_are_computed() -> None:
     component = a_component("Add")
     component.forward("k", [torch.ones(2, 3)] * 2, [True, False])
     (wanted, unwanted), params = component.backward("k", [torch.ones(2, 3)])
     assert wanted is not None
     assert unwanted is None
     assert params == []
-    component.forward("k", [torch.ones(2, 3)] * 2, [False, False])  # nothing at all to do
+    component.forward("k", [torch.ones(2, 3)] * 2, [False, False])  # no gradients
     assert component.backward("k", [torch.ones(2, 3)]) == ([None, None], [])
 
 
@@ -384,9 +384,11 @@ OTHER_LOSSES: dict[str, list[dict[str, Any]]] = {
 
 
 @pytest.mark.parametrize(
-    ("type", "config"), [(type, it) for type, all in OTHER_LOSSES.items() for it in all], ids=str
+    ("type", "config"),
+    [(type, config) for type, configs in OTHER_LOSSES.items() for config in configs],
+    ids=str,
 )
-def test_losses_are_torchs_to_the_bit(type: str, config: dict[str, Any]) -> None:
+def test_losses_are_bit_identical_to_torch(type: str, config: dict[str, Any]) -> None:
     torch.manual_seed(5)
     prediction = torch.randn(6, 3).log_softmax(-1).requires_grad_()
     classes = torch.tensor([0, 1, 2, -100, 2, 0])
@@ -406,7 +408,7 @@ def test_losses_are_torchs_to_the_bit(type: str, config: dict[str, Any]) -> None
         assert metrics.samples == int((target != config.get("ignore_index", -100)).sum())
 
 
-def test_answers_that_are_all_ignored_are_nothing_to_learn_from() -> None:
+def test_fully_ignored_targets_give_zero_loss() -> None:
     component = a_component("CrossEntropyLoss")
     target = torch.full((2,), -100)
     _, metrics = component.forward(0, [torch.ones(2, 3), target], [True, False])
@@ -452,7 +454,7 @@ BAD_INPUTS = {
 
 
 @pytest.mark.parametrize("name", BAD_INPUTS)
-def test_inputs_that_do_not_fit(name: str) -> None:
+def test_invalid_inputs_are_refused(name: str) -> None:
     type, inputs = BAD_INPUTS[name]
     component = a_component(type)
     with pytest.raises(MalformedError, match=r"^v "):
@@ -465,7 +467,7 @@ def test_inputs_that_do_not_fit(name: str) -> None:
     ("type", "few", "enough"),
     [("BatchNorm1d", (1, 2), (2, 2)), ("BatchNorm2d", (1, 2, 1, 1), (1, 2, 1, 2))],
 )
-def test_one_value_a_channel_is_nothing_to_learn_from(
+def test_batch_norm_refuses_one_value_per_channel(
     type: str, few: tuple[int, ...], enough: tuple[int, ...]
 ) -> None:
     component = a_component(type)
@@ -477,7 +479,7 @@ def test_one_value_a_channel_is_nothing_to_learn_from(
     assert component.infer([torch.ones(few)]).shape == few
 
 
-def test_a_gradient_that_does_not_fit_leaves_the_pass_as_it_is() -> None:
+def test_mismatched_gradient_leaves_the_pass_intact() -> None:
     component = a_component("Linear")
     component.forward("k", [torch.ones(2, 6)])
     for gradient in (torch.ones(2, 1), torch.ones(1, 4), torch.ones(2, 4, dtype=torch.float64)):
@@ -498,7 +500,7 @@ def test_the_catalogue_is_closed(type: str, config: dict[str, object]) -> None:
         Component("v", type, config, seed=0)
 
 
-def test_too_large_for_this_machine() -> None:
+def test_oversized_component_raises_a_resource_error() -> None:
     with pytest.raises(ResourceError, match="not enough memory for v"):
         Component("v", "Linear", {"in_features": 2**30, "out_features": 2**30}, seed=0)
 
@@ -519,7 +521,7 @@ OPTIMIZER_STATES = {
 
 
 @pytest.mark.parametrize("name", OPTIMIZER_STATES)
-def test_a_state_goes_on_where_it_was(name: str) -> None:
+def test_training_resumes_from_a_saved_state(name: str) -> None:
     optimizer, config, keys = OPTIMIZER_STATES[name]
     component = stepped(optimizer, config)
     state = component.state()
@@ -553,7 +555,7 @@ def test_a_state_goes_on_where_it_was(name: str) -> None:
     ],
     ids=str,
 )
-def test_optimizers_are_torchs_to_the_bit(type: str, config: dict[str, object]) -> None:
+def test_optimizers_are_bit_identical_to_torch(type: str, config: dict[str, object]) -> None:
     torch.manual_seed(4)
     params = {"a": torch.randn(7, 5), "b": torch.randn(3)}
     plain = [nn.Parameter(param.clone()) for param in params.values()]
@@ -574,7 +576,7 @@ def test_optimizers_are_torchs_to_the_bit(type: str, config: dict[str, object]) 
         assert ours.kept(param.shape) == shapes
 
 
-def test_weights_alone_begin_anew_at_step_0_only() -> None:
+def test_state_without_optimizer_loads_only_at_step_0() -> None:
     weights = {name: a for name, a in stepped("Adam", {}).state().items() if "param." in name}
     component = stepped("Adam", {})
     component.load(weights, 0)
@@ -583,7 +585,7 @@ def test_weights_alone_begin_anew_at_step_0_only() -> None:
         component.load(weights, 2)
 
 
-def test_a_state_that_does_not_fit_changes_nothing() -> None:
+def test_mismatched_state_changes_nothing() -> None:
     component = stepped("Adam", {})
     before = component.state()
     good = stepped("Adam", {}, steps=4).state()
@@ -617,7 +619,7 @@ def test_a_linears_gradients_are_within_the_bound(shape: tuple[int, ...]) -> Non
         assert largest <= component.bound < 1e6
 
 
-def test_there_is_no_bound_where_only_a_look_can_tell() -> None:
+def test_other_layers_have_no_gradient_bound() -> None:
     component = a_component("Linear")
     output, _ = component.forward(0, [torch.full((2, 6), 1e30)])
     _, gradients = component.backward(0, [torch.full_like(output, 1e30)])

@@ -1,4 +1,4 @@
-"""Nodes whose weights stay as they are: the others train as in torch with requires_grad=False."""
+"""Frozen nodes keep their weights, and the others train as in torch with requires_grad=False."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ ADAM = {"type": "Adam", "lr": 0.01}
 
 
 def mlp(*frozen: int) -> nn.Sequential:
-    """Four layers; those at `frozen` stay as they are."""
+    """Four layers, of which those at `frozen` are not trained."""
     torch.manual_seed(2)
     model = nn.Sequential(
         nn.Linear(6, 8), nn.ReLU(), nn.Linear(8, 8), nn.Tanh(), nn.Linear(8, 8), nn.ReLU(),
@@ -88,7 +88,7 @@ async def test_the_rest_trains_as_in_torch(name: str, tmp_path: Path) -> None:
             session, graph, keypair_of("owner"), states, swarm["a"].peer_id, terms
         )
         trained = await train(session, network, 4)
-        hosts = {it.host for it in (await session.status(network)).locations}
+        hosts = {location.host for location in (await session.status(network)).locations}
         swarm.kill(sorted(hosts - {swarm["a"].peer_id})[0])
         again = await train(session, network, STEPS, first=5)
         clip_norm = settings.get("clip_norm", 0.0)
@@ -105,13 +105,15 @@ async def test_the_rest_trains_as_in_torch(name: str, tmp_path: Path) -> None:
         for vnode, ref in genesis.states.items():
             same = {done.states[vnode].digest == ref.digest for done in (trained.done, again.done)}
             assert same == {int(vnode) in frozen}, vnode
-            if int(vnode) in frozen:  # the copies that died with a host are replaced
-                alive = [swarm[it].peer_id for it in "abcd" if swarm[it].peer_id in swarm.nodes]
+            if int(vnode) in frozen:  # the copies lost with a host are replaced
+                alive = [
+                    swarm[node].peer_id for node in "abcd" if swarm[node].peer_id in swarm.nodes
+                ]
                 assert len(set(alive) & set(again.done.states[vnode].holders)) > 1
 
 
 class Speaker(nn.Module):
-    """A small language model whose head has the weight of its Embedding."""
+    """A small language model with a tied head."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -150,11 +152,13 @@ def test_every_kind_of_layer_can_be_frozen(name: str) -> None:
     torch.manual_seed(4)
     torch.set_num_threads(1)
     model = make()
-    for layer in frozen:  # which for running statistics is what torch's eval mode does
+    for layer in frozen:  # for running statistics, that is torch's eval mode
         model.get_submodule(layer).requires_grad_(False).eval()
     graph = graph_of(model, input_shape=shape)
     replay = Replay(graph, states_of(model, graph), 0)
-    optimizer = torch.optim.Adam([it for it in model.parameters() if it.requires_grad], lr=0.01)
+    optimizer = torch.optim.Adam(
+        [param for param in model.parameters() if param.requires_grad], lr=0.01
+    )
     rng = np.random.default_rng(3)
     for _ in range(3):
         x = rng.integers(0, 16, (4, *shape))
@@ -177,7 +181,7 @@ def test_every_kind_of_layer_can_be_frozen(name: str) -> None:
             np.testing.assert_array_equal(found[key], wanted.numpy(), key)
 
 
-def test_only_what_is_trained_costs_memory_and_work() -> None:
+def test_only_trained_layers_cost_memory_and_work() -> None:
     whole, partly, last = graph_of(mlp()), graph_of(mlp(2)), graph_of(mlp(0, 2, 4))
     for vnode, params in (("0", 56), ("2", 72)):
         # Adam keeps the parameters, their gradients, two copies and a step for each
@@ -185,7 +189,7 @@ def test_only_what_is_trained_costs_memory_and_work() -> None:
         assert last.node(vnode).state_bytes == 4 * params
         assert last.memory_bytes(vnode) < whole.memory_bytes(vnode) - 12 * params
         assert last.node(vnode).flops_backward == 0
-    # a gradient still passes through "2" to "0", but no further than to what is trained
+    # a gradient still flows through "2" to "0", but not beyond the first trained layer
     assert partly.node("2").flops_backward == whole.node("2").flops_backward // 2
     assert partly.gradient_flows("2", 0)
     assert not last.gradient_flows("6", 0)
@@ -203,7 +207,7 @@ def spec(nodes: Mapping[str, bool], **more: Any) -> dict[str, Any]:
     }  # fmt: skip
 
 
-def test_packed_weights_are_trained_through_as_if_they_were_whole() -> None:
+def test_quantized_frozen_layer_trains_like_its_dequantized_form() -> None:
     graph = load_spec(spec({"a": True, "b": False}, weights="int8"))
     matrix = np.random.default_rng(1).standard_normal((32, 32)).astype(np.float32)
     bias, packed = np.zeros(32, np.float32), quantize(matrix, "int8")
@@ -227,7 +231,7 @@ def test_packed_weights_are_trained_through_as_if_they_were_whole() -> None:
         (spec({"a": "perhaps"}), "node a.trainable: expected true or false, not 'perhaps'"),  # type: ignore[dict-item]
     ],
 )
-def test_what_cannot_be_frozen_is_said(given: dict[str, Any], said: str) -> None:
+def test_invalid_freezing_is_refused(given: dict[str, Any], said: str) -> None:
     with pytest.raises(SpecError, match=said):
         load_spec(given)
 
@@ -239,8 +243,8 @@ def test_half_a_layer_cannot_be_frozen() -> None:
         graph_of(model)
 
 
-def test_large_steps_are_waited_for() -> None:
-    """The host of a frozen layer reports long before others, which does not mean that they fail."""
+def test_slow_step_timeout_covers_large_steps() -> None:
+    """A frozen layer's host reports long before the others, which must not count as failed."""
     assert graph_of(mlp(0)).slow_step_s == 0
     given = spec({"a": False, "b": True}, inputs={"x": {"shape": [32_768]}}, batch_max=20)
     for node in given["nodes"]:

@@ -1,4 +1,4 @@
-"""Every component gives the same on a stand-in for a GPU as on the CPU, and as CUDA allows."""
+"""Every component gives the same results on a mock GPU as on the CPU, within CUDA's rules."""
 
 from __future__ import annotations
 
@@ -134,7 +134,7 @@ async def test_a_gpu_is_made_deterministic(device: str) -> None:
 
 
 def test_gpus_of_other_models_are_not_compared_bit_for_bit(monkeypatch: pytest.MonkeyPatch) -> None:
-    """The few small sums of a fingerprint may be equal where larger ones are not."""
+    """A fingerprint's few small sums may agree where larger ones do not."""
     found = []
     for name in ("NVIDIA A", "NVIDIA A", "NVIDIA B"):
         monkeypatch.setattr(torch.cuda, "get_device_name", lambda device, name=name: name)

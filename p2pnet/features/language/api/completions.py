@@ -97,7 +97,7 @@ class ChatCompletion(Completion):
             message["reasoning_content"] = reasoning
         if calls:
             message |= {"content": text.strip() or None, "tool_calls": calls}
-        asked_for_logprobs = self._generation.asked.chances is not None
+        asked_for_logprobs = self._generation.asked.logprob_count is not None
         return {
             "index": answer.index,
             "message": message,
@@ -107,7 +107,7 @@ class ChatCompletion(Completion):
 
     async def _deltas(self, answer: Reply) -> AsyncGenerator[Choice, None]:
         def choice(delta: dict[str, Any], end: str | None = None) -> Choice:
-            logprobs = {"logprobs": self._logprobs(answer)} if answer.chances else {}
+            logprobs = {"logprobs": self._logprobs(answer)} if answer.logprobs else {}
             return {"index": answer.index, "delta": delta, "finish_reason": end, **logprobs}
 
         called = False
@@ -127,10 +127,9 @@ class ChatCompletion(Completion):
             return {"token": _readable(spelled), "logprob": logprob, "bytes": list(spelled)}
 
         content = [
-            shown(chance.token, chance.logprob)
-            | {"top_logprobs": [shown(*top) for top in chance.top]}
-            for chance in answer.take_logprobs()
-            if chance.token not in self._tokenizer.ends
+            shown(entry.token, entry.logprob) | {"top_logprobs": [shown(*top) for top in entry.top]}
+            for entry in answer.take_logprobs()
+            if entry.token not in self._tokenizer.ends
         ]
         return {"content": content, "refusal": None}
 
@@ -162,17 +161,17 @@ class TextCompletion(Completion):
         if not self._asked.echo:
             return ""
         if (count := self._asked.logprobs) is not None:
-            answer.chances += await self._generation.writer.score(answer.prompt, count)
+            answer.logprobs += await self._generation.writer.score(answer.prompt, count)
         decoder = self._tokenizer.decoder(begins=True)
         return "".join(map(decoder.feed, answer.prompt)) + decoder.finish()
 
     def _with_text(self, answer: Reply, text: str) -> Choice:
-        chances = answer.take_logprobs()
+        logprobs = answer.take_logprobs()
         return {
             "index": answer.index,
             "text": text,
             "finish_reason": answer.end or None,
-            "logprobs": self._logprobs[answer.index].of(chances) if chances else None,
+            "logprobs": self._logprobs[answer.index].of(logprobs) if logprobs else None,
         }
 
 
@@ -183,12 +182,12 @@ class _TextLogprobs:
         self._tokenizer, self._decoder = tokenizer, tokenizer.decoder(begins=begins)
         self._length = 0  # of the text so far
 
-    def of(self, chances: Iterable[TokenLogprob]) -> dict[str, Any]:
+    def of(self, logprobs: Iterable[TokenLogprob]) -> dict[str, Any]:
         """The `logprobs` object for the next tokens."""
         found: dict[str, list[Any]] = {
             "tokens": [], "token_logprobs": [], "top_logprobs": [], "text_offset": [],
         }  # fmt: skip
-        for chosen in chances:
+        for chosen in logprobs:
             text = self._show(chosen.token)
             top: dict[str, float] | None = None
             if chosen.logprob is not None:  # the first token has no logprob

@@ -32,7 +32,7 @@ class Reply:
         sampling: None if no tokens are requested.
         reader: parses reasoning and tool calls; None for plain text.
         end, stop: see `Piece`.
-        chances: the logprobs that have not been sent yet.
+        logprobs: the logprobs that have not been sent yet.
     """
 
     index: int
@@ -43,13 +43,13 @@ class Reply:
     reasoning_tokens: int = 0
     end: str = ""
     stop: str = ""
-    chances: list[TokenLogprob] = field(default_factory=list)
+    logprobs: list[TokenLogprob] = field(default_factory=list)
 
     def add(self, piece: Piece) -> list[Part]:
         """Takes the next piece; returns the parts that are now known."""
         self.tokens, self.end, self.stop = piece.tokens, piece.end, piece.stop
-        if piece.chance:
-            self.chances.append(piece.chance)
+        if piece.logprob:
+            self.logprobs.append(piece.logprob)
         if not self.reader:
             return [piece.text] if piece.text else []
         parts = self.reader.feed(piece.text) + (self.reader.finish() if piece.end else [])
@@ -59,7 +59,7 @@ class Reply:
 
     def take_logprobs(self) -> list[TokenLogprob]:
         """Removes and returns the logprobs that have not been sent yet."""
-        found, self.chances = self.chances, []
+        found, self.logprobs = self.logprobs, []
         return found
 
 
@@ -77,7 +77,7 @@ class Generation:
     def __init__(self, writer: TextGenerator, asked: ChatRequest | CompletionRequest) -> None:
         self.writer, self.asked = writer, asked
         self.dropped, self.unused = 0, list(asked.unused)
-        self._chances = asked.chances
+        self._top_logprobs = asked.logprob_count
         tokenizer, context = writer.tokenizer, writer.context
         if isinstance(asked, ChatRequest):
             form = asked.grammar_with_tools(tokenizer.calls)
@@ -115,7 +115,7 @@ class Generation:
             answer.sampling,
             begins=isinstance(asked, ChatRequest),
             continues=isinstance(asked, ChatRequest) and asked.continue_final_message,
-            chances=self._chances,
+            top_logprobs=self._top_logprobs,
         )
         async with aclosing(written) as pieces:
             async for piece in pieces:

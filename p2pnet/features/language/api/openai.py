@@ -310,7 +310,7 @@ class ChatRequest(GenerationRequest):
         return ReplyReader(CallReader(offered, most) if offered else None, separate=separate)
 
     @property
-    def chances(self) -> int | None:
+    def logprob_count(self) -> int | None:
         """The number of top logprobs per token; None: no logprobs."""
         if self.top_logprobs and not self.logprobs:
             raise UsageError("top_logprobs requires logprobs: true")
@@ -330,7 +330,7 @@ class CompletionRequest(GenerationRequest):
     ] = None
 
     @property
-    def chances(self) -> int | None:
+    def logprob_count(self) -> int | None:
         """The number of top logprobs per token; None: no logprobs."""
         return self.logprobs
 

@@ -43,7 +43,7 @@ class Checkpoint(Protocol):
     def kept_as(self, tensor: str, kind: str) -> str:
         """The format to store a matrix in, if the network's is `weights` and the layer's `kind`."""
 
-    def packed(self, source: Source, kind: str) -> dict[str, Array] | None:
+    def read_quantized(self, source: Source, kind: str) -> dict[str, Array] | None:
         """The tensor in the quantized format `kind`, or None if that needs requantizing."""
 
     def unread(self, tensors: Iterable[str]) -> list[str]:

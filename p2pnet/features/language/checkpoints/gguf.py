@@ -91,7 +91,7 @@ class GgufFile:
         fits = type in _FOUR_BITS if kind == "int4" else type in (*_UNQUANTIZED, "BF16")
         return kind if fits or self.weights != "int4" else "int8"
 
-    def packed(self, source: Source, kind: str) -> dict[str, Array] | None:
+    def read_quantized(self, source: Source, kind: str) -> dict[str, Array] | None:
         tensor, type = source.tensor, self._tensors[source.tensor].type
         if kind != "int4" or type not in _FOUR_BITS:
             return None

@@ -149,7 +149,7 @@ class Directory:
     def kept_as(self, tensor: str, kind: str) -> str:
         return kind
 
-    def packed(self, source: Source, kind: str) -> dict[str, Array] | None:
+    def read_quantized(self, source: Source, kind: str) -> dict[str, Array] | None:
         return None
 
     def unread(self, tensors: Iterable[str]) -> list[str]:

@@ -71,13 +71,13 @@ class Piece:
         tokens: the number of tokens generated so far.
         end: in the last piece, the finish reason: "stop", or "length" if the reply was cut off.
         stop: the stop sequence that ended the reply, if any.
-        chance: the token's logprob, if requested; in the last piece, that of the end token.
+        logprob: the token's logprob, if requested; in the last piece, that of the end token.
     """
 
     text: str
     tokens: int
     end: str = ""
-    chance: TokenLogprob | None = None
+    logprob: TokenLogprob | None = None
     stop: str = ""
 
 
@@ -128,7 +128,7 @@ class TextGenerator:
         begins: bool = False,
         continues: bool = False,
         endless: bool = False,
-        chances: int | None = None,
+        top_logprobs: int | None = None,
     ) -> AsyncGenerator[Piece, None]:
         """Yields a piece for each generated token; the last piece has the finish reason.
 
@@ -136,7 +136,7 @@ class TextGenerator:
             begins: the output is a chat reply.
             continues: the prompt contains the start of that reply.
             endless: when the text exceeds the context, continue with its last half.
-            chances: report each token's logprob, and this many top logprobs.
+            top_logprobs: report each token's logprob, and this many top logprobs.
 
         Raises:
             TooLongError: the prompt exceeds the model's context.
@@ -152,7 +152,7 @@ class TextGenerator:
             decoder = self.tokenizer.decoder()
             if begins:
                 decoder = self.tokenizer.reply_decoder(prompt, continues=continues)
-            pieces = self._pieces(session, window, sampling, guide, decoder, endless, chances)
+            pieces = self._pieces(session, window, sampling, guide, decoder, endless, top_logprobs)
             async with aclosing(pieces):
                 async for piece in pieces:
                     yield piece
@@ -182,14 +182,14 @@ class TextGenerator:
         guide: GrammarMatcher | None,
         decoder: Decoder,
         endless: bool,
-        chances: int | None,
+        top_logprobs: int | None,
     ) -> AsyncGenerator[Piece, None]:
         sampler, text = Sampler(sampling, window.tolist(), guide), _StopDetector(sampling.stops)
-        end, number, chance = LENGTH, 0, None
+        end, number, logprob = LENGTH, 0, None
         # Request all logits only if needed: a large vocabulary takes long to transfer.
         if not self._together or sampling.bias or guide:
             choice = ALL_LOGITS
-        elif chances is None:
+        elif top_logprobs is None:
             choice = TopLogits(best=_effective_top_k(sampling))
         elif sampling.repetition != 1.0:  # this penalty applies to logits, not logprobs
             choice = ALL_LOGITS
@@ -207,29 +207,31 @@ class TextGenerator:
             if ahead and self._draft_model is not None and self._draft_model.follow(window):
                 small = partial(self._draft_model.draft, sampler)
             writing = None
-            if not (sampling.bias or guide or chances is not None):  # these need the logits here
+            if not (
+                sampling.bias or guide or top_logprobs is not None
+            ):  # these need the logits here
                 writing = Writing(sampler, sampling.tokens - number, self.tokenizer.ends)
             logits = await session.read(window, choice, ahead=ahead, small=small, writing=writing)
             token = sampler.choose(logits)
             number += 1
-            if chances is not None:
-                chance = _token_logprob(log_softmax(logits), token, chances)
+            if top_logprobs is not None:
+                logprob = _token_logprob(log_softmax(logits), token, top_logprobs)
             if token in self.tokenizer.ends:
                 end = STOP
                 break
             window = np.append(window, token)
             piece = text.feed(decoder.feed(token))
             if text.found:
-                yield Piece(piece, number, STOP, chance, text.found)
+                yield Piece(piece, number, STOP, logprob, text.found)
                 return
-            yield Piece(piece, number, chance=chance)
-            chance = None
+            yield Piece(piece, number, logprob=logprob)
+            logprob = None
             if guide and guide.complete:
                 end = STOP
                 break
         rest = text.feed(decoder.finish())
         rest, end = (rest, STOP) if text.found else (rest + text.held, end)
-        yield Piece(rest, number, end, chance, text.found)
+        yield Piece(rest, number, end, logprob, text.found)
 
     async def score(self, text: Sequence[int], count: int) -> list[TokenLogprob]:
         """The logprob of each token of a text, with the top `count` logprobs at its position.

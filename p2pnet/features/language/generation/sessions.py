@@ -204,21 +204,21 @@ class TextSession:
         before, more, took_s = self._round_trip
         if took_s:
             self._speculator.record(more, known - before, took_s)
-        is_decode, began_s, guess = known == len(window) - 1, loop_time(), Draft()
+        is_decode, began_s, draft = known == len(window) - 1, loop_time(), Draft()
         if is_decode:
             room = min(self._graph.context_tokens - len(window), self._graph.part_tokens - 1)
             room = room if ahead and self._can_rewind else 0
             host = writing is not None and self._host_samples
-            guess = self._speculator.draft(window, room, small=bool(small and room), host=host)
-            if small is not None and guess.small:
-                guess = Draft(await small(window, guess.small))
-                began_s = began_s if len(guess.tokens) else loop_time()
-            whole = np.append(window, guess.tokens)
+            draft = self._speculator.draft(window, room, small=bool(small and room), host=host)
+            if small is not None and draft.small:
+                draft = Draft(await small(window, draft.small))
+                began_s = began_s if len(draft.tokens) else loop_time()
+            whole = np.append(window, draft.tokens)
         while True:
             drafted = len(whole) - len(window)
-            told = None if writing is None or drafted else writing.to_proto(1 + guess.written)
+            request = None if writing is None or drafted else writing.to_proto(1 + draft.written)
             found = await self._advance(
-                whole, choice, patience, last=not drafted, drafted=drafted, writing=told
+                whole, choice, patience, last=not drafted, drafted=drafted, writing=request
             )
             if found is None:
                 is_decode, whole = False, window

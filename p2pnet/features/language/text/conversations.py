@@ -61,7 +61,7 @@ class Conversation:
 Record = Conversation | Pair | str
 
 
-class Talks:
+class Conversations:
     """The records of some files; raises UsageError for an invalid one."""
 
     def __init__(self, paths: Sequence[Path]) -> None:

@@ -1,4 +1,4 @@
-"""What coding agents send on their first and later messages, through the official clients."""
+"""The requests of coding agents, on their first and later turns, through the official clients."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ def request_for(path: str, text: str = "Hi") -> dict[str, Any]:
 
 @asynccontextmanager
 async def reciting(template: str, reply: str = "Hello") -> AsyncIterator[Any]:
-    """A server with such a model, its `url`, and both clients."""
+    """A server with a scripted model; yields the model with its `url` and both clients."""
     model = Reciter(template, reply)
 
     async def writer() -> Reciter:
@@ -49,7 +49,7 @@ async def reciting(template: str, reply: str = "Hello") -> AsyncIterator[Any]:
         yield SimpleNamespace(model=model, url=url, openai=gpt, anthropic=claude)
 
 
-def test_a_session_of_claude_code(caplog: pytest.LogCaptureFixture) -> None:
+def test_claude_code_session(caplog: pytest.LogCaptureFixture) -> None:
     def request(number: int) -> dict[str, Any]:
         billing = f"x-anthropic-billing-header: cc_version=2.1; cch={number};"
         return {
@@ -101,7 +101,7 @@ def test_a_session_of_claude_code(caplog: pytest.LogCaptureFixture) -> None:
             assert counted.input_tokens == answer.usage.input_tokens
 
     run(work())
-    first, second = caplog.messages  # not once more for the same hints
+    first, second = caplog.messages  # not repeated for the same hints
     assert first == (
         "/v1/messages with lm does not use: context_management, the tool web_search_20250305, "
         "reasoning effort"
@@ -109,7 +109,7 @@ def test_a_session_of_claude_code(caplog: pytest.LogCaptureFixture) -> None:
     assert "image in a tool's result" in second
 
 
-def test_a_session_of_codex(caplog: pytest.LogCaptureFixture) -> None:
+def test_codex_session(caplog: pytest.LogCaptureFixture) -> None:
     grammar = {"type": "grammar", "syntax": "lark", "definition": 'start: "*** Begin"'}
     read = {"type": "function", "name": "read", "parameters": READ, "strict": False}
     request: dict[str, Any] = {
@@ -182,7 +182,7 @@ def test_tool_choice_names_a_function_in_a_namespace() -> None:
     run(work())
 
 
-def test_a_call_that_was_cut_off_can_be_sent_back() -> None:
+def test_truncated_tool_call_can_be_sent_back() -> None:
     function = {"name": "Read", "parameters": READ}
 
     async def work() -> None:
@@ -214,7 +214,7 @@ def test_a_call_that_was_cut_off_can_be_sent_back() -> None:
     run(work())
 
 
-def test_reasoning_stays_in_the_content_unless_it_is_asked_for() -> None:
+def test_reasoning_stays_in_content_unless_requested() -> None:
     async def work() -> None:
         async with reciting(XML, f"{THOUGHT}Hi") as served:
 
@@ -277,7 +277,7 @@ def test_a_trailing_assistant_message_is_continued(template: str) -> None:
     run(work())
 
 
-def test_a_prompt_that_does_not_fit_can_be_counted() -> None:
+def test_overlong_prompt_can_be_counted() -> None:
     async def work() -> None:
         async with reciting(XML) as served:
             api, messages = served.anthropic.messages, said("x" * CONTEXT)

@@ -1,4 +1,4 @@
-"""/v1/messages, as the official client of Anthropic's API sees it."""
+"""/v1/messages, through Anthropic's official client."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ async def talking(
         yield client, swarm
 
 
-def test_a_whole_answer_and_the_same_one_streamed() -> None:
+def test_streamed_reply_matches_complete_reply() -> None:
     async def ask() -> None:
         async with talking("secret", token="secret") as (client, _):
             given: Any = {"model": "lm", "messages": said("Hi"), "max_tokens": 99}
@@ -51,7 +51,7 @@ def test_a_whole_answer_and_the_same_one_streamed() -> None:
     run(ask())
 
 
-def test_a_talk_with_a_tool() -> None:
+def test_conversation_with_a_tool() -> None:
     async def ask() -> None:
         async with talking() as (client, swarm):
             talk: list[Any] = said("Weather?")
@@ -75,7 +75,7 @@ def test_a_talk_with_a_tool() -> None:
     run(ask())
 
 
-def test_errors() -> None:
+def test_errors_use_anthropic_types() -> None:
     async def ask() -> None:
         async with talking() as (client, _):
             make = client.messages.create

@@ -1,4 +1,4 @@
-"""What long requests cost, counted in renderings and tokenized characters, and on which thread."""
+"""The cost of long requests, in renderings and tokenized characters, and the threads they use."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ from p2pnet.features.language.text.encoding import CHUNK_CHARACTERS, Encoder
 
 @dataclass
 class Work:
-    """What has been rendered and tokenized."""
+    """Counts what has been rendered and tokenized."""
 
     messages: int = 0
     characters: int = 0
@@ -94,7 +94,7 @@ def test_a_huge_prompt_is_refused_after_its_first_chunk(path: str, work: Work) -
 
 
 def test_a_long_text_that_just_fits_is_not_refused(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(encoding, "CHUNK_CHARACTERS", 1005)  # cuts special tokens into bytes
+    monkeypatch.setattr(encoding, "CHUNK_CHARACTERS", 1005)  # splits special tokens into bytes
     tokenizer, text = tokenizer_with(TEMPLATE), "<|im_end|>a" * 2000
     assert len(tokenizer.encode(text, 4000)) == 4000
     with pytest.raises(TooLongError, match="has 4000 tokens"):

@@ -1,4 +1,4 @@
-"""The HTTP server, as the official client of OpenAI's API sees it."""
+"""The HTTP API, through OpenAI's official client."""
 
 from __future__ import annotations
 
@@ -42,7 +42,7 @@ TOOLS = [{"type": "function", "function": {"name": "weather", "parameters": {"ty
 
 
 class Swarm:
-    """What the server needs of a client."""
+    """A stub for the parts of `AsyncClient` that the server uses."""
 
     def __init__(self) -> None:
         self.script = Script(ANSWERS)
@@ -60,11 +60,9 @@ class Swarm:
         }
 
     async def networks(self) -> list[dict[str, Any]]:
-        """As `p2pnet networks` has them."""
         return [{"name": name} for name in self._networks]
 
     async def network(self, name: str) -> Any:
-        """One of them."""
         if name not in self._networks:
             raise NotFoundError(f"there is no network {name!r} in this swarm")
         return self._networks[name]
@@ -101,7 +99,7 @@ def run(work: Any) -> Any:
     return asyncio.run(asyncio.wait_for(work, 30))
 
 
-def test_a_whole_answer_and_the_same_one_streamed() -> None:
+def test_streamed_reply_matches_complete_reply() -> None:
     async def ask() -> None:
         async with talking() as (client, _):
             whole = await client.chat.completions.create(
@@ -114,14 +112,14 @@ def test_a_whole_answer_and_the_same_one_streamed() -> None:
             assert choice.logprobs is not None
             assert choice.logprobs.content is not None
             first = choice.logprobs.content[0]
-            assert [it.token for it in first.top_logprobs] == ["H", "?"]
+            assert [top.token for top in first.top_logprobs] == ["H", "?"]
             assert first.logprob == pytest.approx(-0.1269, abs=1e-3)  # -log(1 + e**-2)
             stream = await client.chat.completions.create(
                 model="lm", messages=said("Hi"), temperature=0, stream=True,
                 stream_options={"include_usage": True},
             )  # fmt: skip
             chunks = [chunk async for chunk in stream]
-            pieces = [it.choices[0].delta.content or "" for it in chunks if it.choices]
+            pieces = [chunk.choices[0].delta.content or "" for chunk in chunks if chunk.choices]
             assert "".join(pieces) == ANSWERS["Hi"]
             assert len(pieces) > 10, "it comes as it is written"
             assert chunks[-2].choices[0].finish_reason == "stop"
@@ -131,7 +129,7 @@ def test_a_whole_answer_and_the_same_one_streamed() -> None:
 
 
 @pytest.mark.filterwarnings("ignore:deprecated")  # /v1/completions, in OpenAI's own client
-def test_where_an_answer_ends() -> None:
+def test_stop_sequences_max_tokens_and_several_choices() -> None:
     async def ask() -> None:
         async with talking() as (client, _):
             make = client.chat.completions.create
@@ -142,57 +140,62 @@ def test_where_an_answer_ends() -> None:
             assert stopped.choices[0].message.content == "Hello"
             assert stopped.choices[0].finish_reason == "stop"
             two = await make(model="lm", messages=said("Hi"), temperature=0, n=2)
-            assert [it.message.content for it in two.choices] == [ANSWERS["Hi"]] * 2
+            assert [choice.message.content for choice in two.choices] == [ANSWERS["Hi"]] * 2
             text = await client.completions.create(
                 model="lm", prompt=["Once upon", "Hi"], temperature=0, echo=True
             )
-            assert [it.text for it in text.choices] == ["Once upon a time", "Hi" + ANSWERS["Hi"]]
+            assert [choice.text for choice in text.choices] == [
+                "Once upon a time",
+                "Hi" + ANSWERS["Hi"],
+            ]
 
     run(ask())
 
 
 @pytest.mark.parametrize("stream", [False, True])
-def test_each_token_is_named_once_with_its_own_bytes(stream: bool) -> None:
+def test_logprobs_list_each_token_once_with_its_bytes(stream: bool) -> None:
     async def ask() -> None:
         async with talking() as (client, _):
             answer = await client.chat.completions.create(
                 model="lm", messages=said("Hi"), temperature=0, logprobs=True, stream=stream
             )
-            choices = [it.choices[0] async for it in answer] if stream else answer.choices
-            told = [it for choice in choices if choice.logprobs for it in choice.logprobs.content]
-            assert [it.bytes for it in told] == [[byte] for byte in ANSWERS["Hi"].encode()]
-            assert [it.token for it in told][7:10] == ["w", "\\xc3", "\\xb6"]
+            choices = [chunk.choices[0] async for chunk in answer] if stream else answer.choices
+            entries = [
+                entry for choice in choices if choice.logprobs for entry in choice.logprobs.content
+            ]
+            assert [entry.bytes for entry in entries] == [[byte] for byte in ANSWERS["Hi"].encode()]
+            assert [entry.token for entry in entries][7:10] == ["w", "\\xc3", "\\xb6"]
 
     run(ask())
 
 
 @pytest.mark.filterwarnings("ignore:deprecated")
 @pytest.mark.parametrize("stream", [False, True])
-def test_where_each_token_stands_in_a_text(stream: bool) -> None:
+def test_completion_logprobs_have_text_offsets(stream: bool) -> None:
     async def ask() -> None:
         async with talking() as (client, _):
             answer = await client.completions.create(
                 model="lm", prompt="Hi", echo=True, logprobs=1, temperature=0, max_tokens=99,
                 stream=stream,
             )  # fmt: skip
-            choices = [it.choices[0] async for it in answer] if stream else answer.choices
-            assert "".join(it.text for it in choices) == "Hi" + ANSWERS["Hi"]
-            told = [it.logprobs for it in choices if it.logprobs]
-            tokens = [it for part in told for it in part.tokens]
-            chances = [it for part in told for it in part.token_logprobs]
+            choices = [chunk.choices[0] async for chunk in answer] if stream else answer.choices
+            assert "".join(choice.text for choice in choices) == "Hi" + ANSWERS["Hi"]
+            reports = [choice.logprobs for choice in choices if choice.logprobs]
+            tokens = [token for part in reports for token in part.tokens]
+            logprobs = [logprob for part in reports for logprob in part.token_logprobs]
             assert tokens[:3] == ["H", "i", "H"]
             assert tokens[-6:] == ["bytes:\\xb6", "r", "l", "d", "!", "<|im_end|>"]
-            assert chances[0] is None, "it follows nothing"
-            assert chances[1] < -20, "the model expected another one"
-            assert chances[2:] == pytest.approx([-0.1269] * (len(tokens) - 2), abs=1e-3)
-            places = [it for part in told for it in part.text_offset]
+            assert logprobs[0] is None, "it follows nothing"
+            assert logprobs[1] < -20, "the model expected another one"
+            assert logprobs[2:] == pytest.approx([-0.1269] * (len(tokens) - 2), abs=1e-3)
+            places = [offset for part in reports for offset in part.text_offset]
             assert places == [*range(11), 10, 11, 12, 13, 14, 15], "ö is one letter of two tokens"
 
     run(ask())
 
 
 @pytest.mark.filterwarnings("ignore:deprecated")
-def test_a_text_is_scored_without_an_answer() -> None:
+def test_prompt_logprobs_without_generation() -> None:
     async def ask() -> None:
         async with talking() as (client, _):
             long = "so long that it is read in parts: " * 9
@@ -212,20 +215,20 @@ def test_a_text_is_scored_without_an_answer() -> None:
     run(ask())
 
 
-def test_tokens_are_scored_as_lm_eval_asks_for_it() -> None:
-    """It adds up what follows the context, but for the last token, which it has to ask for."""
+def test_prompt_logprobs_as_lm_eval_requests_them() -> None:
+    """lm-eval sums the logprobs after the context, except for the one token that it generates."""
 
     async def ask() -> None:
         async with server() as (swarm, url), aiohttp.ClientSession() as client:
             swarm.script.free = True
-            prompts = [swarm.script.tokenizer.encode(it) for it in ("Once upon a time", "Hill")]
+            prompts = [swarm.script.tokenizer.encode(text) for text in ("Once upon a time", "Hill")]
             asked = {
                 "model": "lm", "prompt": prompts, "temperature": 0, "max_tokens": 1, "logprobs": 1,
                 "seed": 1234, "echo": True,
             }  # fmt: skip
             async with client.post(f"{url}/v1/completions", json=asked) as answer:
                 choices = (await answer.json())["choices"]
-            assert [it["index"] for it in choices] == [0, 1]
+            assert [choice["index"] for choice in choices] == [0, 1]
             for prompt, choice in zip(prompts, choices, strict=True):
                 told = choice["logprobs"]
                 assert len(told["token_logprobs"]) == len(told["top_logprobs"]) == len(prompt) + 1
@@ -252,7 +255,7 @@ NOT_GIVEN = (
         {"messages": [{"role": "user", "content": [{"type": "text", "text": "Hi"}], "name": None}]},
     ],
 )  # fmt: skip
-def test_what_clients_say_when_they_ask_for_nothing(given: dict[str, Any]) -> None:
+def test_neutral_values_of_unsupported_fields_are_accepted(given: dict[str, Any]) -> None:
     async def ask() -> None:
         async with server() as (_, url), aiohttp.ClientSession() as client:
             asked = {"model": "lm", "messages": said("Hi"), **given}
@@ -275,7 +278,7 @@ def test_what_clients_say_when_they_ask_for_nothing(given: dict[str, Any]) -> No
         ("completions", "best_of", 3),
     ],
 )
-def test_what_is_not_done_is_refused_by_name(path: str, field: str, value: Any) -> None:
+def test_unsupported_fields_are_refused_by_name(path: str, field: str, value: Any) -> None:
     async def ask() -> None:
         async with server() as (_, url), aiohttp.ClientSession() as client:
             asked = {"model": "lm", "messages": said("Hi"), "prompt": "Hi", field: value}
@@ -288,11 +291,11 @@ def test_what_is_not_done_is_refused_by_name(path: str, field: str, value: Any) 
 
 
 @pytest.mark.parametrize("base", ["/v1", "", "/v1/v1"])
-def test_programs_may_have_the_address_with_v1_or_without(base: str) -> None:
+def test_base_url_works_with_or_without_v1(base: str) -> None:
     async def ask() -> None:
         async with server() as (_, url), aiohttp.ClientSession() as client:
             async with client.get(f"{url}{base}/models") as answer:
-                assert [it["id"] for it in (await answer.json())["data"]] == ["lm"]
+                assert [model["id"] for model in (await answer.json())["data"]] == ["lm"]
             asked = {"model": "lm", "messages": said("Hi"), "max_tokens": 99, "temperature": 0}
             async with client.post(f"{url}{base}/messages", json=asked) as answer:
                 assert (await answer.json())["content"][0]["text"] == ANSWERS["Hi"]
@@ -311,20 +314,20 @@ def test_a_call_and_its_result_keep_a_common_id() -> None:
             ],
         }
     )
-    calls, result = [it.plain() for it in asked.messages]
+    calls, result = [message.plain() for message in asked.messages]
     assert calls["tool_calls"][0]["id"] == result["tool_call_id"]
     assert len(result["tool_call_id"]) == 9
 
 
 class Person(BaseModel):
-    """What an answer is to be."""
+    """The schema for structured output."""
 
     name: str
     age: int
 
 
-def test_an_answer_in_a_form() -> None:
-    """The model wants to say `Hello, wörld!`, and a question mark otherwise."""
+def test_constrained_decoding() -> None:
+    """Unconstrained, the model predicts `Hello, wörld!`, and otherwise question marks."""
 
     async def ask() -> None:
         async with talking() as (client, swarm):
@@ -355,7 +358,7 @@ def test_an_answer_in_a_form() -> None:
     run(ask())
 
 
-def test_a_tool_that_must_be_called() -> None:
+def test_required_tool_is_called() -> None:
     async def ask() -> None:
         async with talking() as (client, swarm):
             swarm.script.free = True
@@ -389,12 +392,13 @@ def test_tools_are_called(stream: bool) -> None:
             }  # fmt: skip
             if stream:
                 chunks = [
-                    it async for it in await client.chat.completions.create(**given, stream=True)
+                    chunk
+                    async for chunk in await client.chat.completions.create(**given, stream=True)
                 ]
-                deltas = [it.choices[0].delta for it in chunks]
-                first, *rest = [call for it in deltas for call in it.tool_calls or ()]
+                deltas = [chunk.choices[0].delta for chunk in chunks]
+                first, *rest = [call for delta in deltas for call in delta.tool_calls or ()]
                 assert len(rest) > 10, "its arguments come as they are written"
-                arguments = "".join(it.function.arguments or "" for it in rest if it.function)
+                arguments = "".join(call.function.arguments or "" for call in rest if call.function)
                 assert first.function
                 assert first.function.name == "weather"
                 end = chunks[-1].choices[0].finish_reason
@@ -410,7 +414,7 @@ def test_tools_are_called(stream: bool) -> None:
     run(ask())
 
 
-def test_a_model_may_be_asked_not_to_think() -> None:
+def test_reasoning_can_be_disabled() -> None:
     talk: dict[str, Any] = {"model": "lm", "messages": said("Hi")}
     tokenizer = PretrainedTokenizer(tokenizer_files())
     for asked in (
@@ -430,7 +434,7 @@ def test_a_model_may_be_asked_not_to_think() -> None:
     assert ChatRequest.model_validate(talk).settings_for(tokenizer)[0] == {}
 
 
-def test_a_long_conversation_goes_on_without_its_beginning() -> None:
+def test_long_conversation_is_truncated_from_the_start() -> None:
     async def ask() -> None:
         async with talking() as (client, _):
             talk: Any = [{"role": "system", "content": "Be kind."}]
@@ -451,7 +455,7 @@ def test_a_long_conversation_goes_on_without_its_beginning() -> None:
     run(ask())
 
 
-def test_errors_are_those_of_the_protocol() -> None:
+def test_errors_use_openai_types() -> None:
     async def ask() -> None:
         async with talking() as (client, _):
             make = client.chat.completions.create
@@ -479,7 +483,7 @@ def test_errors_are_those_of_the_protocol() -> None:
     run(ask())
 
 
-def test_a_charter_answers_by_what_it_has_released_last() -> None:
+def test_charter_name_serves_its_latest_release() -> None:
     charter = "c" * 32
 
     async def ask() -> None:
@@ -507,15 +511,17 @@ def test_embeddings() -> None:
             encode, make = swarm.script.tokenizer.encode, client.embeddings.create
 
             def wanted(text: str, dimensions: int = 32) -> Any:
-                """The mean of its tokens' embeddings, of length 1."""
-                total = np.bincount([it % 32 for it in encode(text)], minlength=32)[:dimensions]
+                """The normalized mean of the token embeddings."""
+                total = np.bincount([token % 32 for token in encode(text)], minlength=32)[
+                    :dimensions
+                ]
                 return pytest.approx((total / np.linalg.norm(total)).tolist(), abs=1e-6)
 
             long = "so long that it is read in parts: " * 9
             texts = ["Hi", "Hello, wörld!", long]
             for more in ({}, {"encoding_format": "float"}, {"encoding_format": "base64"}):
                 found = await make(model="lm", input=texts, **more)  # type: ignore[arg-type]
-                assert [it.index for it in found.data] == [0, 1, 2]
+                assert [row.index for row in found.data] == [0, 1, 2]
                 for text, row in zip(texts, found.data, strict=True):
                     assert row.embedding == wanted(text) or more == {"encoding_format": "base64"}
                 assert found.usage.prompt_tokens == sum(len(encode(text)) for text in texts)
@@ -523,17 +529,17 @@ def test_embeddings() -> None:
             assert np.frombuffer(base64.b64decode(raw), "<f4").tolist() == wanted("Hi")
             (row,) = (await make(model="lm", input="Hello", dimensions=20)).data
             assert row.embedding == wanted("Hello", 20)
-            # What is too long for the model counts by pieces.
+            # A text that exceeds the context is embedded in pieces.
             long = "Hi" * 300
             (row,) = (await make(model="lm", input=long)).data
-            first, rest = (np.array(wanted(it).expected) for it in (long[:512], long[512:]))
+            first, rest = (np.array(wanted(text).expected) for text in (long[:512], long[512:]))
             both = 512 * first + 88 * rest
             assert row.embedding == pytest.approx((both / np.linalg.norm(both)).tolist(), abs=1e-6)
             wrong: list[tuple[str, Any]] = [
                 ("none of them empty", ""), ("none of them empty", ["Hi", ""]),
                 ("one or more texts", []), ("at most 2048", ["Hi"] * 2049),
                 ("input", 7),
-                ("send texts", [9906]), ("send texts", [[9906, 11]]),  # as OpenAI counts them
+                ("send texts", [9906]), ("send texts", [[9906, 11]]),  # OpenAI's token ids
             ]  # fmt: skip
             for message, value in wrong:
                 with pytest.raises(openai.BadRequestError, match=message):
@@ -546,7 +552,7 @@ def test_embeddings() -> None:
     run(ask())
 
 
-def test_a_models_makers_say_how_its_embeddings_are_made() -> None:
+def test_embeddings_use_the_checkpoints_pooling() -> None:
     script = Script({})
 
     def embedded(mode: str) -> Any:
@@ -561,7 +567,7 @@ def test_a_models_makers_say_how_its_embeddings_are_made() -> None:
         embedded("pooling_mode_max_tokens")
 
 
-def test_who_hangs_up_frees_his_place() -> None:
+def test_disconnecting_client_frees_its_slot() -> None:
     async def ask() -> None:
         async with talking() as (client, swarm):
 
@@ -569,7 +575,7 @@ def test_who_hangs_up_frees_his_place() -> None:
                 stream = await client.chat.completions.create(
                     model="lm", messages=said("Sing"), temperature=0, stream=True
                 )
-                for _ in range(2):  # the role comes before it has a place
+                for _ in range(2):  # the role is sent before the sequence is admitted
                     await anext(aiter(stream))
                 return stream
 
@@ -585,7 +591,7 @@ def test_who_hangs_up_frees_his_place() -> None:
     run(ask())
 
 
-def test_strangers_are_refused() -> None:
+def test_foreign_origins_hosts_and_keys_are_refused() -> None:
     async def ask() -> None:
         async with talking("wrong", token="secret") as (client, _):
             with pytest.raises(openai.AuthenticationError):
@@ -599,7 +605,7 @@ def test_strangers_are_refused() -> None:
                 ({"Origin": url}, 200),
                 ({"Origin": "https://other.example"}, 403),
                 ({"Origin": "null"}, 403),  # a sandboxed frame of any site
-                ({"Host": "other.example"}, 403),  # as a name that has come to mean this machine
+                ({"Host": "other.example"}, 403),  # DNS rebinding
             ):
                 async with browser.get(models, headers=headers) as answer:
                     assert answer.status == status, headers
@@ -622,6 +628,6 @@ def test_strangers_are_refused() -> None:
         ("127.0.0.1:99999", "no address"),
     ],
 )
-def test_addresses_that_cannot_be(address: str, error: str) -> None:
+def test_invalid_listen_addresses_are_refused(address: str, error: str) -> None:
     with pytest.raises(UsageError, match=error):
         listen(address, "")

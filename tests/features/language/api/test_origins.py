@@ -1,4 +1,4 @@
-"""Which pages a browser may let use the HTTP API."""
+"""CORS: which origins may use the HTTP API from a browser."""
 
 from __future__ import annotations
 
@@ -74,6 +74,6 @@ def test_an_allowed_origin_needs_the_key_or_this_machines_address() -> None:
         ("https://*.example", "is not an origin"),
     ],
 )
-def test_origins_that_are_refused(origin: str, error: str) -> None:
+def test_invalid_origins_are_refused(origin: str, error: str) -> None:
     with pytest.raises(UsageError, match=error):
         Access("", [origin])

@@ -1,4 +1,4 @@
-"""The page to chat with, in a real browser."""
+"""The chat page, in a real browser."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ async def opened() -> AsyncIterator[tuple[api.Page, Swarm]]:
         chromium = await play.chromium.launch(
             executable_path=browser, args=QUIET, chromium_sandbox=os.geteuid() != 0
         )
-        swarm.script.doubt = -20.0  # the page does not always take the likeliest token
+        swarm.script.doubt = -20.0  # the page does not sample greedily
         page = await chromium.new_page()
         await page.goto(url)
         yield page, swarm
@@ -42,10 +42,10 @@ async def say(page: api.Page, text: str) -> None:
 
 
 @pytest.mark.more
-def test_a_new_chat_knows_nothing_of_the_old_one() -> None:
+def test_new_chat_starts_without_history() -> None:
     async def use() -> None:
         async with opened() as (page, swarm):
-            swarm.script.stuck = ENDLESS[:20]  # the answer is never complete
+            swarm.script.stuck = ENDLESS[:20]  # the reply never finishes
             await say(page, "Sing")
             lines = page.locator("#talk p")
             await api.expect(lines.nth(1)).to_contain_text("nana")
@@ -61,7 +61,7 @@ def test_a_new_chat_knows_nothing_of_the_old_one() -> None:
 
 
 @pytest.mark.more
-def test_a_talk_is_still_there_when_the_page_is_loaded_again() -> None:
+def test_conversation_survives_a_reload() -> None:
     async def use() -> None:
         async with opened() as (page, _):
             await say(page, "Hi")
@@ -78,7 +78,7 @@ def test_a_talk_is_still_there_when_the_page_is_loaded_again() -> None:
 
 
 @pytest.mark.more
-def test_thoughts_code_and_bold_words_look_like_that() -> None:
+def test_reasoning_code_and_bold_text_are_formatted() -> None:
     said = "<think>\nHm.\n</think>\n\nUse **two** `x`:\n```python\nx = 2 * '<b>'\n```\nIt is 2 ** 3"
 
     async def use() -> None:
@@ -97,7 +97,7 @@ def test_thoughts_code_and_bold_words_look_like_that() -> None:
 
 
 @pytest.mark.more
-def test_what_was_not_answered_can_be_said_again() -> None:
+def test_unanswered_message_can_be_resent() -> None:
     async def use() -> None:
         async with opened() as (page, swarm):
             swarm.script.stuck = "Sing"
@@ -109,7 +109,7 @@ def test_what_was_not_answered_can_be_said_again() -> None:
     run(use())
 
 
-def test_a_long_talk_goes_on_and_says_what_is_forgotten() -> None:
+def test_long_conversation_is_truncated_with_a_note() -> None:
     async def use() -> None:
         async with opened() as (page, _):
             for number in range(12):
@@ -122,7 +122,7 @@ def test_a_long_talk_goes_on_and_says_what_is_forgotten() -> None:
 
 
 @pytest.mark.more
-def test_the_page_reads_past_keep_alives(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_page_ignores_keep_alives(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(sse, "KEEP_ALIVE_S", 0.0001)
 
     async def use() -> None:

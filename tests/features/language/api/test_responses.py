@@ -1,4 +1,4 @@
-"""/v1/responses, as the official client of OpenAI's API sees it."""
+"""/v1/responses, through OpenAI's official client."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ TOOL: Any = {
 }  # fmt: skip
 
 
-def test_a_whole_answer_and_the_same_one_streamed() -> None:
+def test_streamed_reply_matches_complete_reply() -> None:
     async def ask() -> None:
         async with talking() as (client, _):
             whole = await client.responses.create(model="lm", input="Hi", temperature=0)
@@ -37,7 +37,7 @@ def test_a_whole_answer_and_the_same_one_streamed() -> None:
     run(ask())
 
 
-def test_a_talk_with_a_tool() -> None:
+def test_conversation_with_a_tool() -> None:
     async def ask() -> None:
         async with talking() as (client, swarm):
             talk: list[Any] = [{"role": "user", "content": "Weather?"}]
@@ -74,7 +74,7 @@ def test_a_talk_with_a_tool() -> None:
         ("background", True),
     ],
 )
-def test_what_is_not_done_is_refused_by_name(field: str, value: Any) -> None:
+def test_unsupported_fields_are_refused_by_name(field: str, value: Any) -> None:
     async def ask() -> None:
         async with talking() as (client, _):
             with pytest.raises(openai.BadRequestError, match=f"{field}.* (here|not supported)"):

@@ -24,7 +24,7 @@ KEEP_ALIVES = {
 
 
 def check_error(path: str, body: Any) -> None:
-    """Raises unless it validates against the types of that protocol's client."""
+    """Validates an error body against the types of that protocol's client."""
     if path == "messages":
         anthropic.types.ErrorResponse.model_validate(body)
     else:
@@ -51,7 +51,7 @@ def test_headers_and_keep_alives_come_before_the_first_token(
     run(work())
 
 
-def test_the_clients_read_past_keep_alives(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_clients_ignore_keep_alives(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(sse, "KEEP_ALIVE_S", 0.001)
 
     async def work() -> None:

@@ -1,4 +1,4 @@
-"""The metadata and tensors that llama.cpp's converter writes for a model of transformers."""
+"""The metadata and tensors that llama.cpp's converter writes for a transformers model."""
 
 import math
 from collections.abc import Iterator
@@ -49,7 +49,7 @@ def _settings(model: Any) -> dict[str, Any]:
 
 
 def metadata(model: Any, architecture: str) -> dict[str, Any]:
-    """By their keys, without the architecture in front."""
+    """The metadata by key, without the architecture prefix."""
     config = _settings(model)
     found = {
         key: config[name]
@@ -83,7 +83,7 @@ def metadata(model: Any, architecture: str) -> dict[str, Any]:
 
 
 def tensors(model: Any, architecture: str) -> Iterator[tuple[str, Array]]:
-    """By their names, which the package `gguf` knows."""
+    """The tensors with their GGUF names."""
     config = _settings(model)
     known = {name: number for number, name in gguf.MODEL_ARCH_NAMES.items()}
     names = gguf.get_tensor_name_map(known[architecture], model.config.num_hidden_layers)
@@ -137,7 +137,7 @@ def _converted(
 
 
 def _recurrent(name: str, array: Array, config: dict[str, Any]) -> tuple[str, Array]:
-    """Value heads, which transformers has by key head, take turns."""
+    """Interleaves the value heads, which transformers groups by key head."""
     keys, heads = config["linear_num_key_heads"], config["linear_num_value_heads"]
     size = config["linear_value_head_dim"]
     order = np.arange(heads).reshape(keys, -1).T.flatten()

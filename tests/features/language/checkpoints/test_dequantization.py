@@ -35,7 +35,7 @@ def read(path: Path) -> tuple[Tensors, dict[str, Any]]:
 
 
 def in_fp8(weight: torch.Tensor, rows: int, columns: int) -> tuple[torch.Tensor, ...]:
-    """Its values, the scales of its blocks, and what these stand for."""
+    """The FP8 values, the block scales, and the dequantized matrix."""
     values = torch.empty_like(weight)
     scales = torch.empty(-(-weight.shape[0] // rows), -(-weight.shape[1] // columns))
     exact = torch.empty_like(weight)

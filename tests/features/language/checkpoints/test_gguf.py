@@ -32,7 +32,7 @@ from p2pnet.vnode.state import decode_state, weights_of
 TEXT = "The quick brown fox isn't 42 years old; größer als 7 Bäume!\n\n  Ja?"
 ROPE = {"rope_type": "default", "rope_theta": 10_000.0}
 TEMPLATE = "{% for m in messages %}<s>{{ m.role }}\n{{ m.content }}</s>{% endfor %}<s>assistant\n"
-# What GGUF has no keys for is as the published models have it.
+# Settings without a GGUF key have the values of the published models.
 FAMILIES = {
     **{
         name: MODELS[name]
@@ -68,7 +68,7 @@ def trained() -> Tokenizer:
 
 
 def written(path: Path, model: torch.nn.Module, tokenizer: Tokenizer, **changes: Any) -> None:
-    """A model as GGUF, with matrices of 4 bits where `quantised`, and in `parts`."""
+    """Writes a model as GGUF; `quantised` gives 4-bit matrices, and `parts` shards."""
     quantised = changes.pop("quantised", None)
     family = model.config.model_type  # type: ignore[union-attr]
     own = gguf_files.ARCHITECTURES.get(family, family)
@@ -76,7 +76,7 @@ def written(path: Path, model: torch.nn.Module, tokenizer: Tokenizer, **changes:
     writer = gguf.GGUFWriter(path, architecture, split_max_tensors=changes.pop("parts", 0))
     for key, value in (gguf_files.metadata(model, own) | changes.pop("metadata", {})).items():
         writer.add_key_value(f"{architecture}.{key}", value, gguf.GGUFValueType.get_type(value))
-    words = sorted(tokenizer.get_vocab().items(), key=lambda it: it[1])
+    words = sorted(tokenizer.get_vocab().items(), key=lambda entry: entry[1])
     writer.add_tokenizer_model(changes.pop("model_type", "gpt2"))
     writer.add_tokenizer_pre("gpt-2")
     writer.add_token_list([word for word, _ in words])
@@ -91,7 +91,7 @@ def written(path: Path, model: torch.nn.Module, tokenizer: Tokenizer, **changes:
     writer.add_chat_template(TEMPLATE)
     for name, array in [*gguf_files.tensors(model, own), *changes.pop("tensors", {}).items()]:
         if quantised == Type.Q4_K and array.ndim == 2:
-            # as llama-quantize: more bits for what counts most
+            # like llama-quantize: more bits for the sensitive matrices
             type = Type.Q6_K if "attn_v" in name or "ffn_down" in name else quantised
             writer.add_tensor(name, _blocks(array.shape, type), raw_dtype=type)
         elif quantised and array.ndim > 1 and array.shape[-1] % 32 == 0 and "_inp" not in name:
@@ -105,7 +105,7 @@ def written(path: Path, model: torch.nn.Module, tokenizer: Tokenizer, **changes:
 
 
 def _blocks(shape: tuple[int, int], type: Type) -> Any:
-    """Random values in blocks of 256, whose scales are small."""
+    """Random values in blocks of 256, with small scales."""
     size = gguf.GGML_QUANT_SIZES[type][1]
     rng = np.random.default_rng(shape)
     data = rng.integers(0, 256, (shape[0], shape[1] // 256, size), np.uint8)
@@ -116,7 +116,7 @@ def _blocks(shape: tuple[int, int], type: Type) -> Any:
 
 
 @pytest.mark.parametrize("kind", ["llama", "smollm3"])
-def test_the_logits_and_tokens_are_the_models(kind: str, tmp_path: Path) -> None:
+def test_logits_and_tokens_match_the_model(kind: str, tmp_path: Path) -> None:
     tokenizer = trained()
     settings = {"tie_word_embeddings": True, "num_hidden_layers": 4, "rope_parameters": ROPE}
     size = tokenizer.get_vocab_size()
@@ -168,7 +168,7 @@ def test_each_family_is_read_and_exported(name: str, tmp_path: Path) -> None:
     ],
 )
 @pytest.mark.more
-def test_pieces_of_four_bit_tensors_are_not_rounded_again(
+def test_slices_of_four_bit_tensors_are_not_requantized(
     name: str, more: dict[str, Any], tmp_path: Path
 ) -> None:
     kind, settings = FAMILIES[name]
@@ -201,7 +201,7 @@ def test_experts_in_mxfp4_become_bfloat16(tmp_path: Path) -> None:
     np.testing.assert_array_equal(checkpoint.read("blk.1.ffn_down_exps.weight", 2), wanted)
 
 
-def test_only_layers_that_draft_tokens_are_left_out(tmp_path: Path) -> None:
+def test_only_multi_token_prediction_layers_are_ignored(tmp_path: Path) -> None:
     model, path = saved(tmp_path / "in", *FAMILIES["qwen3.5"]), tmp_path / "model.gguf"
     more = {"blk.3.nextn.enorm.weight": np.ones(32, np.float32)}
     written(
@@ -216,7 +216,7 @@ def test_only_layers_that_draft_tokens_are_left_out(tmp_path: Path) -> None:
         runner(path)
 
 
-def test_a_model_for_embeddings_says_how_they_are_made(tmp_path: Path) -> None:
+def test_embedding_model_declares_its_pooling(tmp_path: Path) -> None:
     tokenizer = trained()
     settings = MODELS["llama"][1] | {"vocab_size": tokenizer.get_vocab_size()}
     model = saved(tmp_path / "in", "llama", settings)
@@ -228,7 +228,7 @@ def test_a_model_for_embeddings_says_how_they_are_made(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("kind", [Type.Q4_0, Type.Q4_1])
-def test_four_bits_stay_four_bits(kind: Type, tmp_path: Path) -> None:
+def test_four_bit_weights_are_not_requantized(kind: Type, tmp_path: Path) -> None:
     tokenizer = trained()
     settings = MODELS["llama"][1] | {"vocab_size": tokenizer.get_vocab_size()}
     model = saved(tmp_path / "in", "llama", settings)
@@ -238,14 +238,14 @@ def test_four_bits_stay_four_bits(kind: Type, tmp_path: Path) -> None:
     assert checkpoint.weights == "int4"
     for name in ("attn_q", "attn_v", "ffn_up"):
         tensor = f"blk.1.{name}.weight"
-        packed = checkpoint.packed(Source(tensor), "int4")
+        packed = checkpoint.read_quantized(Source(tensor), "int4")
         assert packed is not None
         np.testing.assert_allclose(
             quantization.dequantize(packed), checkpoint.read(tensor), atol=1e-6
         )
 
 
-def test_more_bits_stay_more_bits(tmp_path: Path) -> None:
+def test_mixed_precision_is_preserved(tmp_path: Path) -> None:
     tokenizer = trained()
     size = {"hidden_size": 256, "intermediate_size": 256, "num_hidden_layers": 1}
     model = saved(
@@ -273,7 +273,7 @@ def test_more_bits_stay_more_bits(tmp_path: Path) -> None:
         assert f"param.{name}:bfloat16" in decode_state(whole[vnode])[0]
 
 
-def test_a_model_in_parts(tmp_path: Path) -> None:
+def test_sharded_model(tmp_path: Path) -> None:
     tokenizer = trained()
     settings = MODELS["llama"][1] | {"vocab_size": tokenizer.get_vocab_size()}
     model = saved(tmp_path / "in", "llama", settings)
@@ -293,7 +293,7 @@ def test_a_model_in_parts(tmp_path: Path) -> None:
 def fields(own: Tokenizer, **more: Any) -> dict[str, Any]:
     """What llama.cpp's converter writes for a tokenizer."""
     known = json.loads(own.to_str())["model"]
-    words = [word for word, _ in sorted(known["vocab"].items(), key=lambda it: it[1])]
+    words = [word for word, _ in sorted(known["vocab"].items(), key=lambda entry: entry[1])]
     ranks = {"".join(pair): -number for number, pair in enumerate(known["merges"])}
     types = [3 if word in WORDS else 6 if word.startswith("<0x") else 1 for word in words]
     found = {
@@ -312,7 +312,7 @@ def fields(own: Tokenizer, **more: Any) -> dict[str, Any]:
         ("GPT-2", {"model": "gpt2", "pre": "gpt-2", "add_bos_token": True}),
     ],
 )
-def test_tokens_are_those_of_the_models_own_tokenizer(kind: str, more: dict[str, Any]) -> None:
+def test_tokens_match_the_original_tokenizer(kind: str, more: dict[str, Any]) -> None:
     model = KINDS[kind]()
     own = PretrainedTokenizer(files(model))
     found = PretrainedTokenizer(
@@ -323,7 +323,7 @@ def test_tokens_are_those_of_the_models_own_tokenizer(kind: str, more: dict[str,
     assert found.ends == ({2, 5} if kind == "Llama 3" else {2})
 
 
-def test_gemma_4_lists_its_merges_and_answers_end_with_a_turn() -> None:
+def test_gemma_4_has_explicit_merges_and_an_end_of_turn_token() -> None:
     model = KINDS["Llama 2"]()
     given = fields(model, model="gemma4", scores=None)
     found = PretrainedTokenizer(tokenizer_files(given.get, embeds=False, ends=("</a>", "<absent>")))
@@ -332,7 +332,7 @@ def test_gemma_4_lists_its_merges_and_answers_end_with_a_turn() -> None:
 
 
 @pytest.mark.parametrize("kind", ["bert", "t5"])
-def test_the_tokenizers_of_encoders(kind: str) -> None:
+def test_encoder_tokenizers(kind: str) -> None:
     special = ["<s>", "<pad>", "</s>", "<unk>"]
     if kind == "bert":
         own = Tokenizer(models.WordPiece(unk_token="<unk>"))
@@ -364,7 +364,7 @@ def test_the_tokenizers_of_encoders(kind: str) -> None:
     else:
         more["scores"] = [score for _, score in json.loads(own.to_str())["model"]["vocab"]]
     more |= {"tokens": words, "token_type": [3 if word in special else 1 for word in words]}
-    if kind == "t5":  # XLM-RoBERTa's file has no number for it, only a type
+    if kind == "t5":  # XLM-RoBERTa's file has only a token type for it, no id
         more["token_type"][more.pop("unknown_token_id")] = 2
     given = {f"tokenizer.ggml.{key}": value for key, value in more.items()}
     found = PretrainedTokenizer(
@@ -375,13 +375,13 @@ def test_the_tokenizers_of_encoders(kind: str) -> None:
 
 
 @pytest.mark.parametrize("pre", [None, "default", "unheard-of"])
-def test_an_unknown_way_to_split_texts_is_refused(pre: str | None) -> None:
+def test_unknown_pre_tokenizer_is_refused(pre: str | None) -> None:
     given = fields(KINDS["GPT-2"](), model="gpt2", pre=pre)
     with pytest.raises(SpecError, match="pre-tokenizer"):
         tokenizer_files(given.get, embeds=False)
 
 
-def test_how_llama_3_came_to_longer_texts(tmp_path: Path) -> None:
+def test_llama_3_rope_scaling_is_recovered(tmp_path: Path) -> None:
     waves = 2 * np.pi * 500_000.0 ** (np.arange(0, 64, 2) / 64)
     share = ((8192 / waves - 1) / 3).clip(0, 1)
     found = llama3_scaling(1 / ((1 - share) / 8 + share), 500_000.0, 64)
@@ -410,7 +410,7 @@ def test_a_damaged_header_is_refused_or_harmless(tmp_path: Path) -> None:
     assert refused > 50
 
 
-def test_what_is_not_supported_is_named(tmp_path: Path) -> None:
+def test_unsupported_files_are_refused_by_name(tmp_path: Path) -> None:
     tokenizer = trained()
     settings = MODELS["llama"][1] | {"vocab_size": tokenizer.get_vocab_size()}
     model = saved(tmp_path / "in", "llama", settings)

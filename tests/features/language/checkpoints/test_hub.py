@@ -1,4 +1,4 @@
-"""What is downloaded of a model, and in which order: an unsupported one costs no gigabytes."""
+"""Downloads from the Hub: an unsupported model is refused before its weights are fetched."""
 
 from __future__ import annotations
 
@@ -34,13 +34,13 @@ Get = Callable[[dict[str, str], str], tuple[Path, list[str]]]
 
 @pytest.fixture
 def get(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Get:
-    """Downloads from a repository that has these files; also says which ones came."""
+    """Downloads from a mock repository with these files; also returns the files fetched."""
     there, here = tmp_path / "there", tmp_path / "here"
 
     def snapshot_download(
         repo: str, allow_patterns: Sequence[str], ignore_patterns: Any = None, **_: Any
     ) -> str:
-        found = [it.relative_to(there).as_posix() for it in there.rglob("*") if it.is_file()]
+        found = [file.relative_to(there).as_posix() for file in there.rglob("*") if file.is_file()]
         wanted = filter_repo_objects(
             found, allow_patterns=list(allow_patterns), ignore_patterns=ignore_patterns
         )
@@ -53,7 +53,7 @@ def get(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Get:
         return str(shutil.copy(there / name, here / name))
 
     def list_repo_files(repo: str, **_: Any) -> list[str]:
-        return [it.relative_to(there).as_posix() for it in there.rglob("*") if it.is_file()]
+        return [file.relative_to(there).as_posix() for file in there.rglob("*") if file.is_file()]
 
     def download(files: dict[str, str], name: str) -> tuple[Path, list[str]]:
         for file, text in files.items():
@@ -61,7 +61,7 @@ def get(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Get:
             (there / file).write_text(text)
         path = hub.download(name)
         return path, sorted(
-            it.relative_to(here).as_posix() for it in here.rglob("*") if it.is_file()
+            file.relative_to(here).as_posix() for file in here.rglob("*") if file.is_file()
         )
 
     here.mkdir()
@@ -84,17 +84,17 @@ def test_progress_is_reported_with_the_arguments_of_huggingface_hub_1_1() -> Non
     assert told == [(4, 9)]
 
 
-def test_an_adapter_has_no_model(get: Get) -> None:
+def test_adapter_is_downloaded_without_a_model(get: Get) -> None:
     files = {"adapter_config.json": "{}", "adapter_model.safetensors": "", "optimizer.pt": ""}
     _, came = get(files, "owner/name")
     assert came == ["adapter_config.json", "adapter_model.safetensors"]
 
 
-def test_weights_in_several_files(get: Get) -> None:
+def test_sharded_weights_are_downloaded(get: Get) -> None:
     parts = dict.fromkeys(INDEX["weight_map"].values(), "")
     index = {"model.safetensors.index.json": json.dumps(INDEX)}
     _, came = get(CHECKPOINT | parts | index, "owner/name")
-    assert {it for it in came if it.endswith(".safetensors")} == set(parts)
+    assert {name for name in came if name.endswith(".safetensors")} == set(parts)
 
 
 @pytest.mark.parametrize(
@@ -114,7 +114,7 @@ def test_weights_in_several_files(get: Get) -> None:
         ),
     ],
 )
-def test_an_unsupported_model_is_refused_before_its_weights_come(
+def test_unsupported_model_is_refused_before_its_weights_are_downloaded(
     get: Get, changes: dict[str, str], said: str, tmp_path: Path
 ) -> None:
     with pytest.raises(SpecError, match=said):
@@ -122,7 +122,7 @@ def test_an_unsupported_model_is_refused_before_its_weights_come(
     assert not list(tmp_path.glob("here/*.safetensors"))
 
 
-def test_a_repository_of_gguf_files(get: Get) -> None:
+def test_gguf_repository_needs_a_file_name(get: Get) -> None:
     parts = {f"Q8/model-0000{part}-of-00002.gguf": "" for part in (1, 2)}
     with pytest.raises(UsageError, match=r"3 GGUF files.* such as owner/name/model.Q4_K_M.gguf"):
         get({"model.Q4_K_M.gguf": "", **parts}, "owner/name")
@@ -130,7 +130,7 @@ def test_a_repository_of_gguf_files(get: Get) -> None:
 
 @pytest.fixture
 def served(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
-    """The files of `get` are also on loopback, where headers are read."""
+    """Also serves the files of `get` on loopback, for reading headers."""
     there = tmp_path / "there"
     there.mkdir()
     monkeypatch.setattr(huggingface_hub.constants, "HF_HUB_OFFLINE", False)
@@ -163,7 +163,7 @@ def test_a_gguf_file_is_checked_by_its_header_first(get: Get, tmp_path: Path) ->
     assert came == [path.name, "model-00002-of-00002.gguf"]
 
 
-def test_a_repository_without_safe_weights(get: Get) -> None:
+def test_repository_without_safetensors_is_refused(get: Get) -> None:
     files = {name: text for name, text in CHECKPOINT.items() if name != "model.safetensors"}
     with pytest.raises(UsageError, match=r"no weights as \*.safetensors"):
         get(files | {"pytorch_model.bin": ""}, "owner/name")

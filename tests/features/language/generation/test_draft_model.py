@@ -1,4 +1,4 @@
-"""A small model that guesses how a large one goes on."""
+"""Speculative decoding with a draft model."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ STORY = "It was a cold morning when she came to the village, and nobody was in t
 
 
 class Model(Script):
-    """A model that takes so long for a token, or several."""
+    """A scripted model whose forward pass takes `token_s`, for one token or several."""
 
     def __init__(self, answer: str, token_s: float) -> None:
         super().__init__({"Tell": answer})
@@ -39,8 +39,8 @@ class Model(Script):
         return await super().try_once(inputs, part)
 
 
-async def to_proto(large: Model, small: DraftModel | None, times: int = 1, **how: Any) -> str:
-    """What the large model says, the last time."""
+async def generate(large: Model, small: DraftModel | None, times: int = 1, **how: Any) -> str:
+    """The target model's last reply."""
     writer = TextGenerator(large, large.tokenizer, together=True, small=small)  # type: ignore[arg-type]
     begin = large.tokenizer.converse([{"role": "user", "content": "Tell"}])
     sampling = Sampling(**{"tokens": 90, "temperature": 0.0, **how})
@@ -57,29 +57,31 @@ def answering(model: Model) -> DraftModel:
     return DraftModel("small", load)
 
 
-async def test_it_saves_journeys_and_changes_nothing() -> None:
+async def test_draft_model_saves_round_trips_without_changing_the_text() -> None:
     for how in ({}, {"temperature": 1.0, "seed": 3}, {"temperature": 1.5, "top_k": 3, "seed": 4}):
         large, small = Model(STORY, 0.2), Model(STORY[:60] + "?", 0.01)
-        alone = await told(large, None, **how)
+        alone = await generate(large, None, **how)
         journeys = large.journeys
-        assert await told(large, answering(small), 2, **how) == alone
+        assert await generate(large, answering(small), 2, **how) == alone
         assert large.journeys < 0.5 * journeys, how
     assert alone != STORY, "another seed is another text"
 
 
-async def test_one_that_is_always_wrong_is_seldom_asked() -> None:
+async def test_draft_model_that_is_always_wrong_is_rarely_used() -> None:
     large, small = Model(STORY, 0.2), Model("x" * 99, 0.05)
-    assert await told(large, answering(small)) == STORY
+    assert await generate(large, answering(small)) == STORY
     assert small.journeys < 60
 
 
-async def test_a_text_goes_on_without_it(caplog: pytest.LogCaptureFixture) -> None:
+async def test_generation_continues_if_the_draft_model_fails(
+    caplog: pytest.LogCaptureFixture,
+) -> None:
     large, small = Model(STORY, 0.2), Model(STORY, 0.01)
     guesser = answering(small)
-    assert await told(large, guesser) == STORY
+    assert await generate(large, guesser) == STORY
     small.broken = True
-    assert await told(large, guesser, 2) == STORY
-    assert [it.getMessage() for it in caplog.records] == [
+    assert await generate(large, guesser, 2) == STORY
+    assert [record.getMessage() for record in caplog.records] == [
         "generating without the draft model small: its host is gone"
     ]
 
@@ -87,13 +89,13 @@ async def test_a_text_goes_on_without_it(caplog: pytest.LogCaptureFixture) -> No
         raise ResourceError("this peer has no memory to serve it")
 
     caplog.clear()
-    assert await told(large, DraftModel("small", refused), 2) == STORY
-    assert [it.getMessage() for it in caplog.records] == [
+    assert await generate(large, DraftModel("small", refused), 2) == STORY
+    assert [record.getMessage() for record in caplog.records] == [
         "generating without the draft model small: this peer has no memory to serve it"
     ]
 
 
-async def test_its_tokenizer_must_be_the_same(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_draft_model_must_have_the_same_tokenizer(monkeypatch: pytest.MonkeyPatch) -> None:
     model = Script({})
 
     class Session:

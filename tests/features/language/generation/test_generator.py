@@ -1,4 +1,4 @@
-"""Text token by token: the same as plain torch says, whatever happens to hosts and sessions."""
+"""Generated text matches plain torch, also when hosts fail and sessions are lost."""
 
 from __future__ import annotations
 
@@ -44,7 +44,7 @@ PROMPT = "Ab ovo"
 
 @pytest.fixture(autouse=True)
 def two_at_a_time(monkeypatch: pytest.MonkeyPatch) -> None:
-    """What a host writes for a journey does not depend on how fast this machine is."""
+    """Makes the number of tokens that a host samples per round trip independent of timing."""
     monkeypatch.setattr(speculative_decoding.Host, "size", lambda self, alone_s: (1, math.inf))
     monkeypatch.setattr(inference_shell, "GENERATION_S", math.inf)
 
@@ -84,20 +84,24 @@ def parts(swarm: MemorySwarm) -> list[Any]:
 
 
 @pytest.mark.parametrize(("hosts", "places"), [(1, [6, 7, 9, 11, 13]), (3, range(6, 15))])
-async def test_the_same_tokens_as_computing_all_anew_in_torch(
+async def test_tokens_match_torch_without_a_kv_cache(
     tmp_path: Path, hosts: int, places: Any
 ) -> None:
     async with MemorySwarm(tmp_path, "abc") as swarm:
         session, network = await submit(swarm, terms=Terms(hosts_min=hosts))
         assert await greedy(session, network, 10) == plainly(10)
-        fed = [(it.position, it.tensor.shape[1]) for it in parts(swarm) if it.source == "tokens"]
+        fed = [
+            (request.position, request.tensor.shape[1])
+            for request in parts(swarm)
+            if request.source == "tokens"
+        ]
         assert fed == [(0, 6), *((n, 1) for n in places)]
-        assert len({it.session for it in parts(swarm)}) == 1
+        assert len({request.session for request in parts(swarm)}) == 1
 
 
 @pytest.mark.parametrize("together", [False, True])
-async def test_a_host_writes_what_its_caller_would(tmp_path: Path, together: bool) -> None:
-    """As callers still do with older hosts; also where the context is full, or a session lost."""
+async def test_host_samples_the_same_tokens_as_the_client(tmp_path: Path, together: bool) -> None:
+    """Clients still sample with older hosts. Covers a full context and a lost session too."""
     sampling = Sampling(tokens=3 * CONTEXT, top_p=0.9, repetition=1.2, frequency=0.3, seed=5)
     async with MemorySwarm(tmp_path, "a") as swarm:
         session, network = await submit(swarm)
@@ -127,7 +131,7 @@ async def test_a_host_writes_what_its_caller_would(tmp_path: Path, together: boo
     assert few < more < many == 3 * CONTEXT
 
 
-async def test_a_host_stops_writing_for_another_request(
+async def test_host_stops_generating_for_another_request(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(batching.BatchScheduler, "is_wanted", True)
@@ -138,7 +142,7 @@ async def test_a_host_stops_writing_for_another_request(
 
 
 @pytest.mark.parametrize("tokens", [[], [256], [-1], [1, 2]])
-async def test_a_host_that_writes_something_else_is_not_believed(
+async def test_invalid_tokens_from_a_host_are_rejected(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, tokens: list[int]
 ) -> None:
     monkeypatch.setattr(LanguageDecoder, "_generate", lambda *given: [np.array([tokens], np.int64)])
@@ -151,7 +155,7 @@ async def test_a_host_that_writes_something_else_is_not_believed(
             )
 
 
-async def test_a_host_refuses_to_write_without_knowing_how(tmp_path: Path) -> None:
+async def test_host_refuses_an_invalid_generation_request(tmp_path: Path) -> None:
     async with MemorySwarm(tmp_path, "a") as swarm:
         session, network = await submit(swarm)
         part = TokenChunk(b"session", 0, writing=vnode_pb2.Writing(tokens=1))
@@ -161,19 +165,19 @@ async def test_a_host_refuses_to_write_without_knowing_how(tmp_path: Path) -> No
             )
 
 
-async def test_a_full_context_goes_on_with_its_last_half(tmp_path: Path) -> None:
+async def test_full_context_continues_with_its_last_half(tmp_path: Path) -> None:
     async with MemorySwarm(tmp_path, "a") as swarm:
         session, network = await submit(swarm)
         assert await greedy(session, network, 3 * CONTEXT) == plainly(3 * CONTEXT)
-        anew = [it.tensor.shape[1] for it in parts(swarm) if it.position == 0]
-        assert anew[1:] == [CONTEXT // 2] * (len(anew) - 1)
-        assert len(anew) > 3
+        prefills = [request.tensor.shape[1] for request in parts(swarm) if request.position == 0]
+        assert prefills[1:] == [CONTEXT // 2] * (len(prefills) - 1)
+        assert len(prefills) > 3
 
 
-async def test_long_texts_are_read_a_few_at_a_time(
+async def test_long_prompts_are_prefilled_a_few_at_a_time(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Read all at once, each would wait for all others, and many be late."""
+    """If all were prefilled at once, each would wait for all others, and many would time out."""
     under_way, most, once = [0], [0], InferenceRouter._send
 
     async def counted(self: InferenceRouter, inputs: Any, *rest: Any) -> Any:
@@ -200,7 +204,7 @@ async def test_long_texts_are_read_a_few_at_a_time(
     assert most == [LONG_AT_ONCE]
 
 
-async def test_a_session_that_is_let_go_begins_anew(
+async def test_evicted_session_is_prefilled_again(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("p2pnet.vnode.inference.sessions.SESSIONS_MAX", 1)
@@ -210,12 +214,14 @@ async def test_a_session_that_is_let_go_begins_anew(
         began = swarm.loop.time()
         texts = await asyncio.gather(*(greedy(session, network, 6) for _ in range(3)))
         assert texts == [plainly(6)] * 3
-        assert sum(it.position == 0 for it in parts(swarm)) > 3, "they chase each other away"
+        assert sum(request.position == 0 for request in parts(swarm)) > 3, (
+            "they chase each other away"
+        )
         assert swarm.loop.time() - began < 10
 
 
 def kill_at(swarm: MemorySwarm, peer_id: str) -> list[str]:
-    """Kills a node in the middle of an answer; returns a list that is then no longer empty."""
+    """Kills a node in the middle of a reply; the returned list is then non-empty."""
     killed: list[str] = []
 
     def hook(letter: Letter) -> None:
@@ -229,7 +235,7 @@ def kill_at(swarm: MemorySwarm, peer_id: str) -> list[str]:
 
 
 @pytest.mark.parametrize("hosts", ["a", "abc"])
-async def test_a_text_is_as_likely_as_in_plain_torch(tmp_path: Path, hosts: str) -> None:
+async def test_logprobs_match_plain_torch(tmp_path: Path, hosts: str) -> None:
     text = encode("To be or not")
     logits = plain_logits(text).astype(np.float64)
     shares = logits - np.log(np.exp(logits).sum(-1, keepdims=True))
@@ -240,14 +246,14 @@ async def test_a_text_is_as_likely_as_in_plain_torch(tmp_path: Path, hosts: str)
         )
         first, *others = await writer.score(text.tolist(), 2)
         assert (first.token, first.logprob) == (text[0], None)
-        for row, token, chance in zip(shares, text[1:], others, strict=False):
+        for row, token, entry in zip(shares, text[1:], others, strict=False):
             best = np.argsort(-row)[:2]
-            assert chance.logprob == pytest.approx(row[token], abs=1e-5)
-            assert [token for token, _ in chance.top] == best.tolist()
-            assert [it for _, it in chance.top] == pytest.approx(row[best], abs=1e-5)
+            assert entry.logprob == pytest.approx(row[token], abs=1e-5)
+            assert [token for token, _ in entry.top] == best.tolist()
+            assert [logprob for _, logprob in entry.top] == pytest.approx(row[best], abs=1e-5)
 
 
-async def test_a_host_that_dies_is_not_seen_in_the_text(tmp_path: Path) -> None:
+async def test_host_failure_does_not_change_the_text(tmp_path: Path) -> None:
     async with MemorySwarm(tmp_path, "abcd") as swarm:
         session, network = await submit(swarm, terms=Terms(hosts_min=4))
         killed: list[str] = []
@@ -262,10 +268,10 @@ async def test_a_host_that_dies_is_not_seen_in_the_text(tmp_path: Path) -> None:
         swarm.before.append(hook)
         assert await greedy(session, network, 8) == plainly(8)
         assert killed
-        assert len({it.session for it in parts(swarm)}) > 1
+        assert len({request.session for request in parts(swarm)}) > 1
 
 
-async def test_of_two_machines_the_one_that_did_not_import_may_die(tmp_path: Path) -> None:
+async def test_with_two_machines_the_one_that_did_not_import_may_fail(tmp_path: Path) -> None:
     async with MemorySwarm(tmp_path, "ab") as swarm:
         session, network = await submit(swarm)
         hook = kill_at(swarm, swarm["b"].peer_id)
@@ -273,7 +279,7 @@ async def test_of_two_machines_the_one_that_did_not_import_may_die(tmp_path: Pat
         assert hook
 
 
-async def test_a_chat_that_nobody_can_go_on_with_ends_at_once(tmp_path: Path) -> None:
+async def test_chat_fails_at_once_if_no_host_can_take_over(tmp_path: Path) -> None:
     async with MemorySwarm(tmp_path, "ab") as swarm:
         session, network = await submit(swarm)
         kill_at(swarm, swarm["a"].peer_id)
@@ -283,7 +289,7 @@ async def test_a_chat_that_nobody_can_go_on_with_ends_at_once(tmp_path: Path) ->
         assert swarm.loop.time() - began < 20
 
 
-async def test_an_answer_ends_with_what_the_swarm_lacks(tmp_path: Path) -> None:
+async def test_error_names_the_resource_that_the_swarm_lacks(tmp_path: Path) -> None:
     needed = sum(map(GRAPH.memory_bytes, GRAPH.vnodes()))
     async with MemorySwarm(tmp_path, "") as swarm:
         for name in "ab":
@@ -294,7 +300,7 @@ async def test_an_answer_ends_with_what_the_swarm_lacks(tmp_path: Path) -> None:
             await greedy(session, network, 8)
 
 
-async def test_the_seed_decides(tmp_path: Path) -> None:
+async def test_seed_determines_the_text(tmp_path: Path) -> None:
     async with MemorySwarm(tmp_path, "a") as swarm:
         session, network = await submit(swarm)
 
@@ -306,7 +312,7 @@ async def test_the_seed_decides(tmp_path: Path) -> None:
         assert first == again != other
 
 
-async def test_what_is_no_language_model_is_named(tmp_path: Path) -> None:
+async def test_other_networks_are_refused_as_language_models(tmp_path: Path) -> None:
     async with MemorySwarm(tmp_path, "a") as swarm:
         session = MemorySession(swarm)
         network = await submit_small(session, swarm["a"].peer_id)
@@ -317,7 +323,9 @@ async def test_what_is_no_language_model_is_named(tmp_path: Path) -> None:
 @pytest.mark.parametrize(
     "wrong", [{"tokens": 0}, {"temperature": -1.0}, {"temperature": float("nan")}, {"top_k": -1}]
 )
-async def test_numbers_that_cannot_be_are_refused(tmp_path: Path, wrong: dict[str, Any]) -> None:
+async def test_invalid_sampling_parameters_are_refused(
+    tmp_path: Path, wrong: dict[str, Any]
+) -> None:
     async with MemorySwarm(tmp_path, "a") as swarm:
         session, network = await submit(swarm)
         with pytest.raises(UsageError, match=r"temperature|tokens"):
@@ -360,8 +368,8 @@ def test_large_vocabularies_are_sampled_as_small_ones(top_k: int, top_p: float) 
     )
 
 
-def test_models_that_are_alike_choose_alike_with_one_seed() -> None:
-    """Also where one has some tokens more, as the sizes of Qwen have."""
+def test_similar_models_sample_alike_with_the_same_seed() -> None:
+    """Also if one vocabulary is slightly larger, as between the sizes of Qwen."""
     rng = np.random.default_rng(0)
     large = rng.standard_normal(2000).astype(np.float32)
     small = (large + 0.2 * rng.standard_normal(2000).astype(np.float32))[:1990]

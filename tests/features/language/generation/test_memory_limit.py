@@ -42,14 +42,14 @@ IN_ROUNDS = size_of(small_graph(**ROUNDS, check="off"))
 
 
 def trains(swarm: MemorySwarm, name: str) -> bool:
-    """Whether a node's update counted in the last round."""
+    """Whether a node's pseudo-gradient counted in the last round."""
     rounds = swarm.emitted("round_over")
     return bool(rounds) and swarm[name].peer_id in rounds[-1]["counted"]
 
 
 @pytest.fixture
 def running(monkeypatch: pytest.MonkeyPatch) -> list[Any]:
-    """The compute thread of each inner loop that runs now; a loop takes seconds."""
+    """The compute threads of the running inner loops, which are slowed to take seconds."""
     found: list[Any] = []
     train = InnerLoop.train
 
@@ -144,10 +144,10 @@ async def test_kernels_stay_reserved_and_captured_graphs_do_not(tmp_path: Path) 
         assert host._memory.used_bytes == host.usage.memory_bytes == 100 * MIB
 
 
-async def test_a_full_host_answers_without_kernels_and_says_so(
+async def test_full_host_serves_without_kernels_and_warns(
     tmp_path: Path, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """It accepts all that fits by the sums of orchestrators, whatever their version."""
+    """A host accepts whatever fits by an orchestrator's accounting, of any version."""
     monkeypatch.setattr(
         "p2pnet.features.language.layers.quantized_kernels.has_kernels", pytest.fail
     )
@@ -172,7 +172,7 @@ async def test_long_prompts_on_a_full_host_do_not_evict_each_other_forever(tmp_p
             )
 
 
-async def test_after_an_eviction_newer_texts_wait_for_older_ones() -> None:
+async def test_after_an_eviction_newer_sequences_wait_for_older_ones() -> None:
     room = KVCacheBudget(tokens_max=100, tokens_min=10)
     for text in ("older", "newer"):
         await room.reserve(text, 8)

@@ -1,4 +1,4 @@
-"""Penalties are those of transformers, and a host chooses tokens as its caller would."""
+"""Penalties match transformers, and a host samples the same tokens as its caller."""
 
 from __future__ import annotations
 
@@ -41,7 +41,7 @@ def test_a_penalty_out_of_range_is_refused(repetition: float) -> None:
     [{"temperature": 0}, {"top_k": 5, "seed": 2**70}, {"top_k": 2**40, "top_p": 0.8},
      {"presence": 1.0, "frequency": 0.5, "repetition": 1.3}],
 )  # fmt: skip
-def test_a_host_chooses_as_its_caller_would(words: int, how: dict[str, Any]) -> None:
+def test_host_samples_like_its_caller(words: int, how: dict[str, Any]) -> None:
     rng = np.random.default_rng(7)
     rows = (3 * rng.standard_normal(words) + rng.standard_normal((30, words))).astype(np.float32)
     alone, caller = (Sampler(Sampling(**how), [3, 8]) for _ in range(2))
@@ -58,7 +58,7 @@ def test_a_host_chooses_as_its_caller_would(words: int, how: dict[str, Any]) -> 
     [{"tokens": 0}, {"temperature": np.nan}, {"presence": np.nan}, {"frequency": np.inf},
      {"top_p": 0}, {"luck": b"1"}, {"luck": bytes(32)}, {"times": {24: 1}}, {"seen": range(25)}],
 )  # fmt: skip
-def test_a_host_checks_what_it_is_told(wrong: dict[str, Any]) -> None:
+def test_host_validates_the_sampler_state(wrong: dict[str, Any]) -> None:
     told = Sampler(Sampling()).to_proto(4)
     for name in wrong:
         told.ClearField(name)
@@ -68,7 +68,7 @@ def test_a_host_checks_what_it_is_told(wrong: dict[str, Any]) -> None:
 
 
 @pytest.mark.parametrize("how", [{"temperature": 1e-320}, {"repetition": 1e-300}])
-def test_numbers_at_the_end_of_their_range_give_a_token(how: dict[str, Any]) -> None:
-    """On a host, a failure would be one of all texts in the batch."""
+def test_extreme_parameters_still_give_a_token(how: dict[str, Any]) -> None:
+    """On a host, an exception would fail all sequences in the batch."""
     with np.errstate(over="ignore"):
         assert Sampler(Sampling(**how), [2]).choose(np.array([1, -2, 3], np.float32)) == 2

@@ -1,4 +1,4 @@
-"""Guesses of how a text goes on."""
+"""Speculative decoding: prompt lookup, and the choice of draft source and length."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ def knowing(alone_s: float = 1.0) -> Speculator:
     return guesser
 
 
-def test_a_guess_is_what_came_before() -> None:
+def test_prompt_lookup_drafts_the_earlier_continuation() -> None:
     guesser = knowing()
 
     def draft(text: Array, room: int = 9) -> list[int]:
@@ -33,17 +33,17 @@ def test_a_guess_is_what_came_before() -> None:
         assert not any(others)
         return found.tolist()
 
-    assert guess(TEXT) == [8, 9, 1, 2, 5]
-    assert guess(TEXT, 2) == [8, 9]
-    assert guess(TEXT, 0) == []
-    assert guess(np.arange(9)) == []
-    assert guess(np.array([3])) == []
-    assert guess(np.array([3, 3, 3, 3])) == [3] * 5, "it repeats itself"
+    assert draft(TEXT) == [8, 9, 1, 2, 5]
+    assert draft(TEXT, 2) == [8, 9]
+    assert draft(TEXT, 0) == []
+    assert draft(np.arange(9)) == []
+    assert draft(np.array([3])) == []
+    assert draft(np.array([3, 3, 3, 3])) == [3] * 5, "it repeats itself"
     like = np.array([1, 2, 3, 4, 9, 5, 2, 3, 4, 8, 1, 2, 3, 4])
-    assert guess(like)[0] == 9, "where more of the last tokens stood"
+    assert draft(like)[0] == 9, "where more of the last tokens stood"
 
 
-def test_right_guesses_become_longer() -> None:
+def test_accepted_drafts_become_longer() -> None:
     guesser, text = knowing(), np.tile(np.arange(40), 3)
     sizes = []
     for _ in range(4):
@@ -53,7 +53,7 @@ def test_right_guesses_become_longer() -> None:
     assert sizes[0] < 8 < sizes[-1] == DRAFT_TOKENS_MAX
 
 
-def test_guesses_that_cost_time_pause() -> None:
+def test_drafting_pauses_if_it_costs_time() -> None:
     guesser, sizes = knowing(), []
     for _ in range(60):
         sizes.append(len(guesser.draft(TEXT, 9)[0]))
@@ -62,7 +62,7 @@ def test_guesses_that_cost_time_pause() -> None:
     assert 1 <= sum(size > 0 for size in sizes[9:]) <= 3, "it tries again now and then"
 
 
-def test_a_small_model_guesses_where_that_is_faster() -> None:
+def test_draft_model_is_used_where_it_is_faster() -> None:
     guesser = knowing()
     found, count, _ = guesser.draft(np.arange(9), 9, small=True)
     assert (len(found), count > 1) == (0, True), "nothing is repeated"
@@ -76,8 +76,8 @@ def test_a_small_model_guesses_where_that_is_faster() -> None:
 
 
 @pytest.mark.parametrize(("line_s", "burst_s"), [(0.003, 0.1), (0.1, 0.4)])
-def test_a_host_writes_for_longer_the_longer_the_line(line_s: float, burst_s: float) -> None:
-    """Even if the first token had to wait for something."""
+def test_host_samples_for_longer_at_higher_latency(line_s: float, burst_s: float) -> None:
+    """Even if the first token was delayed by queueing."""
     guesser, sizes = knowing(line_s + 0.5), []
     for _ in range(200):
         sizes.append(guesser.draft(np.arange(9), 9, host=True).written)
@@ -85,7 +85,7 @@ def test_a_host_writes_for_longer_the_longer_the_line(line_s: float, burst_s: fl
     assert sizes[-1] * 0.01 == pytest.approx(burst_s, rel=0.3)
 
 
-def test_a_guess_has_to_be_faster_than_the_host() -> None:
+def test_draft_must_beat_sampling_on_the_host() -> None:
     for line_s, guessed in ((0.001, True), (0.2, False)):
         guesser = knowing(line_s + 0.01)
         count = guesser.draft(np.arange(9), 9, host=True).written
@@ -95,7 +95,7 @@ def test_a_guess_has_to_be_faster_than_the_host() -> None:
 
 
 class Far(Script):
-    """A model that is far away."""
+    """A scripted model with network latency."""
 
     journeys = 0
 
@@ -106,7 +106,7 @@ class Far(Script):
 
 
 @pytest.mark.runs_on("virtual asyncio")
-async def test_right_guesses_save_journeys_and_wrong_ones_change_nothing() -> None:
+async def test_accepted_drafts_save_round_trips_and_rejected_ones_change_nothing() -> None:
     song = "One, two, three. One, two, three. One, two, four. One, two, three. One, two!"
     model = Far({"Sing": song})
     writer = TextGenerator(model, model.tokenizer, together=True)  # type: ignore[arg-type]
@@ -119,8 +119,8 @@ async def test_right_guesses_save_journeys_and_wrong_ones_change_nothing() -> No
 
 
 @pytest.mark.runs_on("virtual asyncio")
-async def test_a_text_that_a_session_has_already_is_guessed_again() -> None:
-    """A talk that repeats itself, and forgets its beginning, is the same text as before."""
+async def test_cached_draft_tokens_are_verified_again() -> None:
+    """A repetitive conversation that is truncated yields a text that is already cached."""
     model = Far({"Hi": "Hello, world!"})
     writer = TextGenerator(model, model.tokenizer, together=True)  # type: ignore[arg-type]
     talk: list[dict[str, str]] = []

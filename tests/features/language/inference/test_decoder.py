@@ -20,7 +20,7 @@ from p2pnet.vnode.inference.top_logits import TopLogits
 
 
 @pytest.mark.parametrize("cuts", [(5,), (1, 1, 1, 1, 1, 1), (3, 1, 7, 1, 1), (CONTEXT,)])
-def test_a_sequence_in_parts_is_the_whole_sequence(cuts: tuple[int, ...]) -> None:
+def test_chunked_prefill_matches_the_whole_sequence(cuts: tuple[int, ...]) -> None:
     hosted, stage = hosted_all(language_graph())
     tokens = np.random.default_rng(7).integers(0, 256, sum(cuts))
     session, found, at = Session(), [], 0
@@ -34,7 +34,7 @@ def test_a_sequence_in_parts_is_the_whole_sequence(cuts: tuple[int, ...]) -> Non
     np.testing.assert_allclose(np.concatenate(found), plain_logits(tokens), rtol=1e-4, atol=1e-5)
 
 
-def test_only_the_largest_values_are_sent_if_asked_for() -> None:
+def test_only_top_logits_are_sent_if_requested() -> None:
     hosted, stage = hosted_all(language_graph())
     tokens = np.random.default_rng(7).integers(0, 256, (2, 3))
     pieces = [part(stage, row[None]) for row in tokens]
@@ -51,7 +51,7 @@ def test_only_the_largest_values_are_sent_if_asked_for() -> None:
         assert (result["out"] > -1e8).sum() == count
 
 
-def test_a_text_is_scored_where_its_scores_are() -> None:
+def test_logprobs_are_computed_on_the_host() -> None:
     hosted, stage = hosted_all(language_graph())
     tokens = np.random.default_rng(7).integers(0, 256, 6)
     following = (*tokens[1:].tolist(), 0)
@@ -68,7 +68,7 @@ def test_a_text_is_scored_where_its_scores_are() -> None:
         np.testing.assert_allclose(found[wanted], expected[wanted], rtol=1e-4, atol=1e-5)
 
 
-def test_answers_go_on_until_one_ends_or_another_needs_the_host() -> None:
+def test_host_generates_until_a_sequence_ends_or_time_is_up() -> None:
     hosted, stage = hosted_all(language_graph())
     texts = np.random.default_rng(7).integers(0, 256, (2, 3))
     wanted = [list(plain_greedy(text, 6)) for text in texts]
@@ -80,25 +80,25 @@ def test_answers_go_on_until_one_ends_or_another_needs_the_host() -> None:
                 part(stage, text[None]),
                 Session(),
                 0,
-                generation=it and HostGeneration(greedy.choose, *it),
+                generation=limits and HostGeneration(greedy.choose, *limits),
             )
-            for text, it in zip(texts, answers, strict=True)
+            for text, limits in zip(texts, answers, strict=True)
         ]
         results: Any = hosted.decoder.do_continue(stage, ("out",), turns, last=True, **more)
-        return [it["out"][0].tolist() for it in results]
+        return [result["out"][0].tolist() for result in results]
 
     assert written((6, ()), (9, ())) == wanted
     until = wanted[1].index(wanted[1][3]) + 1
-    assert written((6, ()), (6, {wanted[1][3]})) == [it[:until] for it in wanted]
+    assert written((6, ()), (6, {wanted[1][3]})) == [row[:until] for row in wanted]
     left = iter([True, False])
-    assert written((6, ()), (6, ()), has_time=lambda: next(left)) == [it[:2] for it in wanted]
+    assert written((6, ()), (6, ()), has_time=lambda: next(left)) == [row[:2] for row in wanted]
     tokens, (scores,) = written((6, ()), None)
     assert (tokens, np.argmax(scores)) == (wanted[0][:1], wanted[1][0]), "one that wants scores"
 
 
 @pytest.mark.parametrize("room", [64, 4])
-def test_texts_come_and_go(room: int, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Each gets what it would get alone, and none keeps the memory of others that are gone."""
+def test_sequences_join_and_leave_a_batch(room: int, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Each gets the same logits as alone, and none keeps the memory of finished ones alive."""
     monkeypatch.setattr("p2pnet.features.language.layers.kv_cache.BLOCK", room)
     monkeypatch.setattr("p2pnet.features.language.layers.kv_cache._SOON", 1)
     hosted, stage = hosted_all(language_graph())
@@ -106,27 +106,28 @@ def test_texts_come_and_go(room: int, monkeypatch: pytest.MonkeyPatch) -> None:
     sessions, at = [Session() for _ in texts], [0] * len(texts)
 
     def read(*who: int, length: int = 1) -> None:
-        pieces = [part(stage, texts[it][None, at[it] : at[it] + length]) for it in who]
+        pieces = [part(stage, texts[row][None, at[row] : at[row] + length]) for row in who]
         turns = [
-            SessionChunk(piece, sessions[it], at[it]) for it, piece in zip(who, pieces, strict=True)
+            SessionChunk(piece, sessions[row], at[row])
+            for row, piece in zip(who, pieces, strict=True)
         ]
         results = hosted.decoder.do_continue(stage, ("out",), turns)
-        for it, result in zip(who, results, strict=True):
+        for row, result in zip(who, results, strict=True):
             assert not isinstance(result, Failure), result
-            at[it] += length
-            wanted = plain_logits(texts[it][: at[it]])[-length:]
+            at[row] += length
+            wanted = plain_logits(texts[row][: at[row]])[-length:]
             np.testing.assert_allclose(result["out"][0], wanted, rtol=1e-4, atol=1e-5)
 
-    for it, length in enumerate((1, 3, 2, 3)):
-        read(it, length=length)
+    for row, length in enumerate((1, 3, 2, 3)):
+        read(row, length=length)
     for who in ((0, 1, 2), (0, 1, 2), (0, 1, 2, 3), (1, 3), (2,), (0, 1, 2, 3), (3,), (3,), (0, 3)):
         read(*who)
-    at[1] = 2  # as after a wrong guess
+    at[1] = 2  # as after a rejected draft
     read(0, 1)
     sessions[0], at[0] = Session(), 0
     read(0, 1)
     read(0, 1)
-    caches = [cache for it in sessions for cache in (it.caches or {}).values()]
+    caches = [cache for session in sessions for cache in (session.caches or {}).values()]
     kept = {
         tensor.untyped_storage().data_ptr(): tensor.untyped_storage().nbytes()
         for cache in caches
@@ -140,7 +141,7 @@ def test_captured_graphs_stay_within_their_limit() -> None:
     hosted, stage = hosted_all(language_graph(trainable=False, context=CONTEXT))
 
     def decode(texts: int) -> list[Array]:
-        """The logits after the fourth token, by when a graph is captured if there is room."""
+        """The logits after the fourth token, by which time a graph is captured if it fits."""
         sessions, given = [Session() for _ in range(texts)], part(stage, np.array([[7]]))
         for position in range(4):
             turns = [SessionChunk(given, session, position) for session in sessions]

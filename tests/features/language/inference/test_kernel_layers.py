@@ -1,4 +1,4 @@
-"""Hosts compute tokens in few calls, and get what transformers gets."""
+"""The kernel layers and captured graphs match transformers, and are batch-invariant."""
 
 import gc
 import weakref
@@ -28,47 +28,45 @@ def session(lm: StageRunner) -> dict[str, KVCache]:
 
 
 def together(*sessions: dict[str, KVCache]) -> dict[str, KVCacheBatch]:
-    return {node: KVCacheBatch([it[node] for it in sessions]) for node in sessions[0]}
+    return {node: KVCacheBatch([caches[node] for caches in sessions]) for node in sessions[0]}
 
 
 @pytest.mark.parametrize("name", NAMES)
 def test_logits_with_bfloat16_are_near_those_of_transformers(name: str, tmp_path: Path) -> None:
-    """Which has the same weights as float32."""
+    """transformers computes with the same weights in float32."""
     model = saved(tmp_path, *MODELS[name])
     with torch.no_grad():
-        for param in model.parameters():  # few digits, so that they stay when 1 is added
+        for param in model.parameters():  # few bits, so that adding 1 is exact
             param.copy_((param * 64).round() / 64)
         wanted = model(TOKENS).logits.numpy()
     model.to(torch.bfloat16).save_pretrained(tmp_path)  # type: ignore[operator]
     lm = runner(tmp_path)
     caches = together(session(lm))
     parts = [outputs(lm, part, caches) for part in TOKENS.split([6, 1, 3, 1, 1, 1], dim=1)]
-    near = 3e-2 if name.startswith("qwen3.5") else 3e-3  # whose norms enlarge small outputs
+    near = 3e-2 if name.startswith("qwen3.5") else 3e-3  # its norms amplify small outputs
     np.testing.assert_allclose(np.concatenate(parts, 1), wanted, atol=near)
 
 
 @pytest.mark.parametrize("weights", ["float32", "bfloat16", "int8", "int4"])
 @pytest.mark.parametrize("name", NAMES)
-def test_logits_do_not_depend_on_what_is_computed_together(
-    name: str, weights: str, tmp_path: Path
-) -> None:
-    """A text read at once, as after a host's death; in parts, as guesses are; beside another."""
+def test_logits_are_batch_invariant(name: str, weights: str, tmp_path: Path) -> None:
+    """A text in one prefill, in chunks as for drafts, and batched with another text."""
     saved(tmp_path, *MODELS[name])
     lm = runner(tmp_path, weights)
     texts = torch.randint(96, (2, 30), generator=torch.Generator().manual_seed(1))
-    wanted = np.concatenate([outputs(lm, it[None], together(session(lm))) for it in texts])
+    wanted = np.concatenate([outputs(lm, text[None], together(session(lm))) for text in texts])
     for sizes in ([1] * 30, [3, 17, 1, 1, 1, 1, 6]):
         sessions = [session(lm), session(lm)]
-        parts = [outputs(lm, it, together(*sessions)) for it in texts.split(sizes, dim=1)]
+        parts = [outputs(lm, chunk, together(*sessions)) for chunk in texts.split(sizes, dim=1)]
         np.testing.assert_array_equal(np.concatenate(parts, 1), wanted)
 
 
 @pytest.mark.parametrize("kernels", [True, False])
 @pytest.mark.parametrize("name", ["qwen3", "mistral", "gpt-oss", "gpt2"])
-def test_texts_join_grow_go_back_and_part(
+def test_sequences_join_grow_rewind_and_leave(
     name: str, kernels: bool, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Their caches move meanwhile."""
+    """Their KV caches are reallocated meanwhile."""
     monkeypatch.setattr(quantized_kernels, "has_kernels", lambda: kernels)
     kind, settings = MODELS[name]
     model = saved(tmp_path, kind, {**settings, "max_position_embeddings": 160})
@@ -111,15 +109,17 @@ def test_a_session_of_several_samples_gives_each_its_own(tmp_path: Path) -> None
     saved(tmp_path, *MODELS["llama"])
     lm, texts = runner(tmp_path), torch.cat([TOKENS, TOKENS.flip(1)])
     caches = together(session(lm))
-    found = np.concatenate([outputs(lm, it, caches) for it in texts.split([9, 1, 1, 1, 1], 1)], 1)
+    found = np.concatenate(
+        [outputs(lm, chunk, caches) for chunk in texts.split([9, 1, 1, 1, 1], 1)], 1
+    )
     np.testing.assert_allclose(found, outputs(lm, texts), atol=1e-4)
 
 
 @pytest.mark.parametrize("name", NAMES)
-def test_a_tape_repeats_a_token_to_the_bit(
+def test_captured_graph_replays_bit_identically(
     name: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Two texts take turns on it, then go on together."""
+    """Two sequences alternate on one graph, then continue in a batch."""
     saved(tmp_path, *MODELS[name])
     lm, played, replay = runner(tmp_path, "int4"), [], CapturedGraph.replay
     monkeypatch.setattr(CapturedGraph, "replay", lambda *given: played.append(1) or replay(*given))
@@ -132,7 +132,9 @@ def test_a_tape_repeats_a_token_to_the_bit(
             for at in range(12)
             for row in (0, 1)
         ]
-        return found + [outputs(lm, it, together(*sessions)) for it in texts[:, 12:].split(1, 1)]
+        return found + [
+            outputs(lm, chunk, together(*sessions)) for chunk in texts[:, 12:].split(1, 1)
+        ]
 
     taped = read()
     assert len(played) > 18
@@ -141,7 +143,7 @@ def test_a_tape_repeats_a_token_to_the_bit(
         np.testing.assert_array_equal(found, wanted)
 
 
-def test_a_tape_checks_its_tokens_and_keeps_no_session(tmp_path: Path) -> None:
+def test_captured_graph_validates_tokens_and_keeps_no_cache_alive(tmp_path: Path) -> None:
     saved(tmp_path, *MODELS["llama"])
     lm = runner(tmp_path)
     own = session(lm)
@@ -166,7 +168,9 @@ def test_any_number_of_threads_gives_the_same_bits(
         for threads in (1, 2, 5):
             torch.set_num_threads(threads)
             caches = together(session(lm))
-            found.append([outputs(lm, it, caches) for it in TOKENS.split([9, 1, 1, 1, 1], dim=1)])
+            found.append(
+                [outputs(lm, chunk, caches) for chunk in TOKENS.split([9, 1, 1, 1, 1], dim=1)]
+            )
     finally:
         torch.set_num_threads(before)
     for one, *others in zip(*found, strict=True):

@@ -1,4 +1,4 @@
-"""Kernels compute what numpy does in float64, and the same bits on every CPU. Without torch."""
+"""Kernels match numpy in float64, and give the same bits on every CPU. Needs no torch."""
 
 import ctypes
 import hashlib
@@ -34,7 +34,7 @@ FORMS = [
 
 
 def numbers(*shape: int, seed: int = 0) -> Any:
-    """Between -2 and 2; the same on every machine."""
+    """Values between -2 and 2, the same on every machine."""
     count = math.prod(shape)
     drawn = hashlib.shake_128(f"{shape}{seed}".encode()).digest(4 * count)
     return (np.frombuffer(drawn, "<i4") / 2**30).astype(np.float32).reshape(shape)
@@ -48,7 +48,7 @@ def packed(kind: str, matrix: Any) -> dict[str, Any]:
 
 
 def at_the_end(array: Any) -> Any:
-    """A copy, behind which nothing can be read or written."""
+    """A copy that is followed by a guard page."""
     size = -(-array.nbytes // mmap.PAGESIZE) * mmap.PAGESIZE
     room = np.frombuffer(mmap.mmap(-1, size + mmap.PAGESIZE), np.uint8)
     assert not ctypes.CDLL(None).mprotect(ctypes.c_void_p(room.ctypes.data + size), 1, 0)
@@ -58,13 +58,15 @@ def at_the_end(array: Any) -> Any:
 
 
 def fenced(operation: Any, *inputs: Any) -> Any:
-    found = at_the_end(np.empty(operation.shape_for(*(it.shape for it in inputs)), np.float32))
+    found = at_the_end(
+        np.empty(operation.shape_for(*(array.shape for array in inputs)), np.float32)
+    )
     operation.plan(found, *map(at_the_end, inputs))()
     return found
 
 
 def attended(heads: Heads, x: Any, sizes: list[int]) -> Any:
-    """Of one sequence, in parts."""
+    """The attention of one sequence, computed in chunks."""
     norms = numbers(2, heads.size) if heads.eps else ()
     attention = Attention(heads, norms, numbers(heads.queries) if heads.window else None)
     room = -(-len(x) // BLOCK) * BLOCK
@@ -81,7 +83,7 @@ def attended(heads: Heads, x: Any, sizes: list[int]) -> Any:
 
 @pytest.mark.parametrize("columns", [32, 81, 160])
 @pytest.mark.parametrize("kind", ["float32", "bfloat16", "int8", "int4", "Q4_0"])
-def test_a_product_is_right_and_each_row_its_own(
+def test_product_is_correct_and_rows_are_independent(
     kind: str, columns: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(matmul, "_LAID_OUT", 32)
@@ -100,7 +102,7 @@ def test_a_product_is_right_and_each_row_its_own(
             np.testing.assert_array_equal(fenced(product, x[-rows:]), found[-rows:])
 
 
-def test_values_that_both_have_are_multiplied_exactly() -> None:
+def test_representable_values_are_multiplied_exactly() -> None:
     x = np.rint(numbers(3, 64) * 63)
     x[:, ::32] = 127
     parts = {
@@ -112,7 +114,7 @@ def test_values_that_both_have_are_multiplied_exactly() -> None:
 
 @pytest.mark.parametrize("size", [1e-12, 1e-3, 1.0, 1e12])
 def test_the_largest_sums_of_16_bits_do_not_overflow(size: float) -> None:
-    """A row like an output's weights has them, whether it is even or has one large value."""
+    """The largest sums come from a row parallel to the weights, flat or with one large value."""
     even = np.linspace(1, 2, 200, dtype=np.float32)[:, None] * np.ones(32, np.float32)
     matrix = np.concatenate([even, -even, even * np.eye(32, dtype=np.float32)[0]]) * size
     parts = quantize(matrix, "bfloat16")
@@ -122,7 +124,7 @@ def test_the_largest_sums_of_16_bits_do_not_overflow(size: float) -> None:
 
 @pytest.mark.parametrize("bad", [np.nan, np.inf])
 @pytest.mark.parametrize("kind", ["bfloat16", "int8", "int4"])
-def test_rounding_hides_nothing_that_is_no_number(kind: str, bad: float) -> None:
+def test_quantization_does_not_hide_nan_or_infinity(kind: str, bad: float) -> None:
     matrix, x = numbers(16, 64), numbers(3, 64)
     x[1, 40], x[2] = bad, 0
     found = Product(quantize(matrix, kind))(x)
@@ -134,12 +136,13 @@ def test_rounding_hides_nothing_that_is_no_number(kind: str, bad: float) -> None
 
 
 @pytest.mark.parametrize("columns", [1, 16, 45])
-def test_norms_and_activations_are_right(columns: int) -> None:
+def test_norms_and_activations_match_numpy(columns: int) -> None:
     x, weight, bias = numbers(50, columns) ** 7, *numbers(2, columns)
     exact = x.astype(float)
     centred = exact - exact.mean(-1, keepdims=True)
     normed = [
-        it / np.sqrt((it**2).mean(-1, keepdims=True) + 0.1) * weight for it in (exact, centred)
+        rows / np.sqrt((rows**2).mean(-1, keepdims=True) + 0.1) * weight
+        for rows in (exact, centred)
     ]
     low, inner = np.minimum(exact, 7), (2 / np.pi) ** 0.5 * (exact + 0.044715 * exact**3)
     silu, twice = exact / (1 + np.exp(-exact)), np.concatenate([x, x[::-1]], axis=1)
@@ -158,18 +161,20 @@ def test_norms_and_activations_are_right(columns: int) -> None:
 
 
 @pytest.mark.parametrize("heads", FORMS, ids=str)
-def test_attention_is_right_and_the_same_in_any_parts(heads: Heads) -> None:
+def test_attention_matches_numpy_in_any_chunking(heads: Heads) -> None:
     x, half = numbers(150, heads.inputs), heads.turned // 2
     each = x.astype(float).reshape(150, -1, heads.size).swapaxes(0, 1)
     query, key, value = np.split(each, [-2 * heads.keys, -heads.keys])
     query, gate = (query[::2], query[1::2]) if heads.gated else (query, np.inf)
     cos, sin = np.split(numbers(150, heads.turned) / 2, 2, axis=1)
-    for it, weight in zip((query, key), numbers(2, heads.size), strict=True):
+    for vectors, weight in zip((query, key), numbers(2, heads.size), strict=True):
         if heads.eps:
-            it *= weight / np.sqrt((it**2).mean(-1, keepdims=True) + heads.eps)
-        one, other = it[..., :half].copy(), it[..., half : 2 * half].copy()
-        it[..., : 2 * half] = np.concatenate([one * cos - other * sin, other * cos + one * sin], -1)
-    key, value = (it.repeat(heads.queries // heads.keys, axis=0) for it in (key, value))
+            vectors *= weight / np.sqrt((vectors**2).mean(-1, keepdims=True) + heads.eps)
+        one, other = vectors[..., :half].copy(), vectors[..., half : 2 * half].copy()
+        vectors[..., : 2 * half] = np.concatenate(
+            [one * cos - other * sin, other * cos + one * sin], -1
+        )
+    key, value = (vectors.repeat(heads.queries // heads.keys, axis=0) for vectors in (key, value))
     away = np.arange(150)[:, None] - np.arange(150)
     shares = np.exp(query @ key.swapaxes(1, 2) / heads.size**0.5)
     shares *= (away >= 0) & (away < (heads.window or 150))
@@ -181,7 +186,7 @@ def test_attention_is_right_and_the_same_in_any_parts(heads: Heads) -> None:
         np.testing.assert_array_equal(attended(heads, x, sizes), found)
 
 
-def test_what_a_kernel_would_misread_is_refused() -> None:
+def test_inputs_that_a_kernel_would_overrun_are_refused() -> None:
     x = numbers(2, 32)
     for call in (
         lambda: Product(quantize(x, "int8"))(x[:, :31]),
@@ -209,10 +214,10 @@ def of_everything() -> Iterator[Any]:
 
 
 def digest() -> str:
-    return hashlib.sha256(b"".join(it.tobytes() for it in of_everything())).hexdigest()[:16]
+    return hashlib.sha256(b"".join(output.tobytes() for output in of_everything())).hexdigest()[:16]
 
 
-# Hosts of two versions write the same text only as long as this stays.
+# Hosts of different versions generate the same text only while this digest is unchanged.
 DIGEST = "bca1a55be268d4ef"
 
 
@@ -225,11 +230,11 @@ def test_every_cpu_gives_the_same_bits(name: str, monkeypatch: pytest.MonkeyPatc
     assert digest() == DIGEST
 
 
-def test_a_cpu_of_2008_gives_nearly_the_same(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_cpu_without_fma_gives_close_results(monkeypatch: pytest.MonkeyPatch) -> None:
     if not codegen.this_cpu().has("sse2"):
         pytest.skip("this CPU cannot stand for that one")
     wanted = list(of_everything())
     for module in (codegen, matmul):
         monkeypatch.setattr(module, "this_cpu", lambda: Cpu("generic", ("+sse2",)))
-    for found, it in zip(of_everything(), wanted, strict=True):
-        np.testing.assert_allclose(found, it, atol=1e-3)
+    for found, expected in zip(of_everything(), wanted, strict=True):
+        np.testing.assert_allclose(found, expected, atol=1e-3)

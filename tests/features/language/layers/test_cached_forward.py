@@ -21,7 +21,7 @@ SEQUENCES = (
 
 
 @pytest.mark.parametrize("type", SEQUENCES)
-def test_a_sequence_in_parts_is_the_whole_sequence(type: str) -> None:
+def test_chunks_match_the_whole_sequence(type: str) -> None:
     component = a_component(type, **({"bidirectional": False} if type == "GRU" else {}))
     x = torch.randn(3, 9, 6)
     inputs = [x] * (3 if type.startswith("Scaled") else 1)
@@ -34,14 +34,14 @@ def test_a_sequence_in_parts_is_the_whole_sequence(type: str) -> None:
     ]
     assert torch.allclose(torch.cat(parts, dim=1), whole, atol=1e-6)
     assert cache.tokens == 9
-    if type == "GatedDeltaNet":  # which keeps a state, and no tokens
+    if type == "GatedDeltaNet":  # it caches a state instead of tokens
         assert (cache.earliest, cache.size_bytes) == (9, 4 * 3 * (2 * 3 * 4 + 14))
         return
-    width = cache.size_bytes / (2 * 4 * 3 * 64)  # there is room for 64 tokens
+    width = cache.size_bytes / (2 * 4 * 3 * 64)  # the capacity is 64 tokens
     assert width == {"RotaryAttention": 4, "LSTM": 8, "GRU": 4}.get(type, 6)
 
 
-def test_places_go_on_in_the_next_part_until_there_are_none() -> None:
+def test_positions_continue_across_chunks_up_to_the_limit() -> None:
     component = a_component("PositionalEmbedding")
     x = torch.randn(1, 9, 6)
     cache = new_cache(component)
@@ -55,7 +55,7 @@ def test_places_go_on_in_the_next_part_until_there_are_none() -> None:
     assert new_cache(a_component("MultiheadAttention", causal=False)) is None
 
 
-def test_grouped_attention_to_a_cache() -> None:
+def test_gqa_with_a_kv_cache_on_other_device() -> None:
     inputs = inputs_for("ScaledDotProductAttention", GROUPED)
 
     def in_parts(device: str) -> list[Tensor]:

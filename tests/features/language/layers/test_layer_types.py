@@ -23,7 +23,7 @@ from p2pnet.vnode.layers.components import init_seed
 
 
 class Rotary(nn.Module):
-    """As transformers has it for Llama."""
+    """Llama's attention, as in transformers."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -48,7 +48,7 @@ class Rotary(nn.Module):
 
 
 class Recurrent(nn.Module):
-    """The gated delta rule as it is written, token by token."""
+    """The gated delta rule in its recurrent form, token by token."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -64,8 +64,8 @@ class Recurrent(nn.Module):
         matrix, found = torch.zeros(len(x), 2, 3, 4), []
         for at in range(x.shape[1]):
             query, key = (
-                it / ((it * it).sum(-1, keepdim=True) + 1e-6).sqrt()
-                for it in mixed[:, at, :6].split(3, dim=-1)
+                part / ((part * part).sum(-1, keepdim=True) + 1e-6).sqrt()
+                for part in mixed[:, at, :6].split(3, dim=-1)
             )
             value = mixed[:, at, 6:].view(-1, 2, 4)
             matrix = matrix * (-self.A_log.exp() * speed[:, at]).exp()[..., None, None]
@@ -96,7 +96,7 @@ class Chosen(nn.Linear):
 
 
 class Mixed(nn.ModuleDict):
-    """As transformers has it: each expert computes the tokens that are its own."""
+    """MoE as in transformers: each expert computes the tokens routed to it."""
 
     def __init__(self) -> None:
         super().__init__({"1": Gated(), "2": Gated()})
@@ -143,7 +143,7 @@ def test_sliding_window_with_gqa_on_other_device() -> None:
     )
 
 
-def test_the_delta_rule_for_many_tokens_at_once() -> None:
+def test_chunkwise_delta_rule_matches_the_recurrent_form() -> None:
     component = a_component("GatedDeltaNet")
     torch.manual_seed(init_seed(0, "v"))
     plain, x = Recurrent(), torch.randn(2, 70, 6, requires_grad=True)
@@ -153,7 +153,7 @@ def test_the_delta_rule_for_many_tokens_at_once() -> None:
     output, _ = component.forward(0, [x.detach()], [True])
     assert torch.allclose(output, expected, atol=1e-6)
     (mine,), params = component.backward(0, [gradient])
-    wanted = [x.grad, *(it.grad for it in plain.parameters())]
+    wanted = [x.grad, *(param.grad for param in plain.parameters())]
     for found, other in zip([mine, *params], wanted, strict=True):
         assert found is not None
         assert other is not None

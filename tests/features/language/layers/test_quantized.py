@@ -1,4 +1,4 @@
-"""Weights in fewer bits: near what they were, and computed as they are."""
+"""Quantized weights: their error, and computing with them in torch and with the kernels."""
 
 from typing import Any
 from unittest.mock import Mock
@@ -29,7 +29,7 @@ NEAR = {"bfloat16": 2**-8, "int8": 1 / 127, "int4": 1 / 15}  # relative to the l
 
 
 @pytest.mark.parametrize("kind", KINDS)
-def test_a_matrix_is_nearly_itself(kind: str) -> None:
+def test_quantization_error_is_bounded(kind: str) -> None:
     packed = quantize(MATRIX, kind)
     found = dequantize(packed)
     assert np.abs(found - MATRIX).max() < NEAR[kind] * np.abs(MATRIX).max()
@@ -37,13 +37,13 @@ def test_a_matrix_is_nearly_itself(kind: str) -> None:
     assert np.array_equal(plain(state)["param.weight"], found)
 
 
-def test_bfloat16_is_torchs() -> None:
+def test_bfloat16_rounds_like_torch() -> None:
     values = np.concatenate([MATRIX, -MATRIX, np.float32([[0.0, 1e-40, 3.4e38] * 32])])
     wanted = torch.from_numpy(values).bfloat16().float().numpy()
     assert np.array_equal(dequantize(quantize(values, "bfloat16")), wanted)
 
 
-def test_what_does_not_fit_is_named() -> None:
+def test_mismatched_quantized_tensors_are_refused() -> None:
     state = {f"w:{suffix}": array for suffix, array in quantize(MATRIX, INT4).items()}
     assert quantized_parts("w", state, (64, 96)).keys() == {"int4", "scales"}
     assert quantized_parts("other", state, (64, 96)) == {}
@@ -57,7 +57,7 @@ def test_what_does_not_fit_is_named() -> None:
 
 @pytest.mark.parametrize("fast", [True, False])
 @pytest.mark.parametrize("kind", KINDS)
-def test_a_host_computes_with_packed_weights(
+def test_host_computes_with_quantized_weights(
     kind: str, fast: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(quantized_kernels, "has_kernels", lambda: fast)
@@ -105,12 +105,14 @@ LAYERS: dict[str, dict[str, Any]] = {
 
 @pytest.mark.parametrize("kind", KINDS)
 @pytest.mark.parametrize("type", LAYERS)
-def test_layers_with_the_same_input_become_one(
+def test_layers_with_the_same_input_are_fused(
     type: str, kind: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     state = Component("layer", type, LAYERS[type], seed=1, frozen=True).state()
     each = {name: quantize(array, kind) for name, array in state.items() if array.ndim == 2}
-    packed = {f"{name}:{it}": part for name, parts in each.items() for it, part in parts.items()}
+    packed = {
+        f"{name}:{suffix}": part for name, parts in each.items() for suffix, part in parts.items()
+    }
     packed |= {name: array for name, array in state.items() if name not in each}
     x, found = torch.randn(1, 5, 64), []
     for fast in (True, False):
@@ -122,8 +124,8 @@ def test_layers_with_the_same_input_become_one(
     assert float((found[0] - found[1]).norm() / found[1].norm()) < 0.02
 
 
-def test_only_scores_of_words_get_more_digits(monkeypatch: pytest.MonkeyPatch) -> None:
-    """A wide layer's inner outputs do not: that takes twice as long."""
+def test_only_the_lm_head_gets_16_bit_activations(monkeypatch: pytest.MonkeyPatch) -> None:
+    """A wide inner layer does not, as that takes twice as long."""
     monkeypatch.setattr(quantized_kernels, "_VOCABULARY", 64)
     parts, x = quantize(MATRIX, INT4), torch.randn(5, 96)
     wanted = x @ torch.from_numpy(dequantize(parts)).T
@@ -132,7 +134,7 @@ def test_only_scores_of_words_get_more_digits(monkeypatch: pytest.MonkeyPatch) -
         assert ((found - wanted).norm() < 1e-4 * wanted.norm()) == scores
 
 
-def test_who_cannot_run_the_kernels_is_told(
+def test_unavailable_kernels_log_a_warning(
     monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     monkeypatch.setattr(codegen, "this_cpu", Mock(side_effect=PermissionError("SELinux")))

@@ -1,4 +1,4 @@
-"""A key that config.json lacks means what it means to the installed transformers."""
+"""A key that config.json omits has the same default as in the installed transformers."""
 
 import copy
 from typing import Any
@@ -14,7 +14,7 @@ CONFIGS = MODELS | ENCODERS | {"longrope": ("phi3", LONGROPE)}
 
 
 def completed(config: dict[str, Any]) -> dict[str, Any]:
-    """With all keys, as transformers reads it."""
+    """The config with all the defaults that transformers fills in."""
     from transformers import CONFIG_MAPPING
 
     return CONFIG_MAPPING[config["model_type"]].from_dict(copy.deepcopy(config)).to_dict()

@@ -1,4 +1,4 @@
-"""Every family of models gives the logits that transformers gives, whole and token by token."""
+"""Every model family matches the logits of transformers, with and without a KV cache."""
 
 import copy
 import json
@@ -38,7 +38,7 @@ from p2pnet.vnode.state import decode_state, weights_of
 
 
 @pytest.mark.parametrize("name", MODELS)
-def test_logits_are_those_of_transformers(name: str, tmp_path: Path) -> None:
+def test_logits_match_transformers(name: str, tmp_path: Path) -> None:
     model = saved(tmp_path, *MODELS[name])
     with torch.no_grad():
         wanted = model(TOKENS).logits.numpy()
@@ -54,7 +54,7 @@ def test_logits_are_those_of_transformers(name: str, tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("name", ENCODERS)
-def test_encoders_see_the_whole_text(name: str, tmp_path: Path) -> None:
+def test_encoders_attend_to_the_whole_text(name: str, tmp_path: Path) -> None:
     model = saved(tmp_path / "model", *ENCODERS[name])
     lm = runner(tmp_path / "model")
     for tokens in TOKENS, TOKENS[:, :4], TOKENS.repeat(1, 4):
@@ -72,14 +72,16 @@ def test_encoders_see_the_whole_text(name: str, tmp_path: Path) -> None:
         ("gpt2", ["tie_word_embeddings", "activation_function", "n_inner"]),
     ],
 )
-def test_a_missing_key_means_what_it_means_to_transformers(
+def test_missing_keys_have_the_defaults_of_transformers(
     kind: str, lacking: list[str], tmp_path: Path
 ) -> None:
     from transformers import AutoModelForCausalLM
 
     saved(tmp_path, kind, GPT2 if kind == "gpt2" else {"num_hidden_layers": 4})
     path = tmp_path / "config.json"
-    given = {key: it for key, it in json.loads(path.read_text()).items() if key not in lacking}
+    given = {
+        key: value for key, value in json.loads(path.read_text()).items() if key not in lacking
+    }
     path.write_text(json.dumps(given))
     with torch.no_grad():
         wanted = AutoModelForCausalLM.from_pretrained(tmp_path)(TOKENS).logits.numpy()
@@ -87,7 +89,7 @@ def test_a_missing_key_means_what_it_means_to_transformers(
 
 
 @pytest.mark.parametrize("kind", ["llama", "gpt2"])
-def test_a_head_of_its_own_counts_whatever_the_config_says(kind: str, tmp_path: Path) -> None:
+def test_untied_head_overrides_the_config(kind: str, tmp_path: Path) -> None:
     from transformers import AutoModelForCausalLM
 
     settings = GPT2 if kind == "gpt2" else {}
@@ -114,17 +116,17 @@ def test_a_head_of_its_own_counts_whatever_the_config_says(kind: str, tmp_path: 
         ("smollm3", {"sliding_window": 4, "use_sliding_window": True}, [0, 0, 0, 4]),
     ],
 )
-def test_how_far_layers_look_back(kind: str, settings: dict[str, Any], windows: list[int]) -> None:
+def test_sliding_windows_by_layer(kind: str, settings: dict[str, Any], windows: list[int]) -> None:
     config = {**LLAMA, "model_type": kind, "num_hidden_layers": 4, **settings}
-    nodes = [it for it in design(config).spec["nodes"] if it["id"].endswith("self_attn")]
-    assert [it["config"].get("window", 0) for it in nodes] == windows
+    nodes = [node for node in design(config).spec["nodes"] if node["id"].endswith("self_attn")]
+    assert [node["config"].get("window", 0) for node in nodes] == windows
 
 
 @pytest.mark.parametrize(
     ("scaling", "found"),
     [
         ({"rope_type": "dynamic", "factor": 2.0}, ("default", [])),
-        # the factor is how much longer texts became
+        # the factor is the ratio of the context lengths
         (
             {"type": "yarn", "factor": None, "original_max_position_embeddings": 16},
             ("yarn", [4.0, 16.0, 32.0, 1.0, 0.1 * math.log(4) + 1]),
@@ -135,9 +137,9 @@ def test_how_far_layers_look_back(kind: str, settings: dict[str, Any], windows: 
         ),
     ],
 )
-def test_how_positions_are_scaled(scaling: dict[str, Any], found: tuple[str, Any]) -> None:
+def test_rope_scaling_settings(scaling: dict[str, Any], found: tuple[str, Any]) -> None:
     spec = design({**LLAMA, "model_type": "llama", "rope_scaling": scaling}).spec
-    attention = next(it for it in spec["nodes"] if it["id"].endswith("self_attn"))["config"]
+    attention = next(node for node in spec["nodes"] if node["id"].endswith("self_attn"))["config"]
     assert (attention["rope"], attention["rope_scaling"]) == found
 
 
@@ -159,7 +161,9 @@ def test_sequences_of_different_lengths_in_one_batch(tmp_path: Path) -> None:
     lm = runner(tmp_path)
     begun = [decoder_of(lm).do_new_caches(lm.graph.vnodes()[:-1]) for _ in range(3)]
     for length, each in zip((3, 8, 11), begun, strict=True):
-        outputs(lm, TOKENS[:, :length], {node: KVCacheBatch([it]) for node, it in each.items()})
+        outputs(
+            lm, TOKENS[:, :length], {node: KVCacheBatch([cache]) for node, cache in each.items()}
+        )
     together = {node: KVCacheBatch([each[node] for each in begun]) for node in begun[0]}
     found = outputs(lm, torch.stack([TOKENS[0, [at]] for at in (3, 8, 11)]), together)
     with torch.no_grad():
@@ -186,7 +190,7 @@ def test_sequences_of_different_lengths_in_one_batch(tmp_path: Path) -> None:
         "mpnet",
     ],
 )  # fmt: skip
-def test_a_checkpoint_comes_out_as_it_went_in(name: str, tmp_path: Path) -> None:
+def test_export_reproduces_the_checkpoint(name: str, tmp_path: Path) -> None:
     model = saved(tmp_path / "in", *(MODELS | ENCODERS)[name])
     checkpoint = open_checkpoint(tmp_path / "in")
     graph, plan = network_of(checkpoint, "lm")
@@ -195,17 +199,17 @@ def test_a_checkpoint_comes_out_as_it_went_in(name: str, tmp_path: Path) -> None
         weights |= weights_of(vnode, decode_state(state)[0])
     write_checkpoint(tmp_path / "out", weights, checkpoint.files)
     again = type(model).from_pretrained(tmp_path / "out")
-    centred = name == "gemma3" or name.startswith("qwen3.5")  # norms that begin at 0
+    centred = name == "gemma3" or name.startswith("qwen3.5")  # zero-centered norms
     tolerance = 1e-6 if centred else 0
     for param, tensor in model.state_dict().items():
-        if param.startswith("pooler"):  # not used, and not kept
+        if param.startswith("pooler"):  # unused, and not imported
             continue
         if (param, name) in PLACES:
-            tensor[:2] = 0  # nor are places before the first
+            tensor[:2] = 0  # nor are the padding positions
         assert torch.allclose(again.state_dict()[param], tensor, 0, tolerance), param
 
 
-def test_the_part_for_texts_of_a_model_for_pictures(tmp_path: Path) -> None:
+def test_text_model_of_a_multimodal_checkpoint(tmp_path: Path) -> None:
     from transformers import Qwen3_5MoeConfig, Qwen3_5MoeForConditionalGeneration
 
     torch.manual_seed(3)
@@ -276,13 +280,13 @@ def test_longrope_within_and_past_the_original_context(
     np.testing.assert_allclose(np.concatenate(parts, 1), wanted, atol=1e-4)
 
 
-def test_copies_of_a_tensor_that_training_has_parted_are_not_exported() -> None:
+def test_tensor_copies_that_diverged_in_training_are_not_exported() -> None:
     norm = Source("norm.weight")
     with pytest.raises(UsageError, match=r"copies of norm\.weight"):
         reassemble_tensors([(norm, np.ones(3)), (norm, np.zeros(3))])
 
 
-def test_four_bits_are_taken_as_they_are(tmp_path: Path) -> None:
+def test_mxfp4_is_dequantized_exactly(tmp_path: Path) -> None:
     """MXFP4, as gpt-oss is published: blocks of 32 values that share a power of 2."""
     from safetensors.torch import load_file, save_file
     from transformers import GptOssForCausalLM
@@ -291,8 +295,8 @@ def test_four_bits_are_taken_as_they_are(tmp_path: Path) -> None:
     model: Any = saved(tmp_path, "gpt_oss", {**MODELS["gpt-oss"][1], **config})
     tensors, random = load_file(tmp_path / "model.safetensors"), np.random.default_rng(1)
     signs = [0.0, 0.5, 1.0, 1.5, 2.0, 3.0, 4.0, 6.0]
-    values = np.array([*signs, *(-it for it in signs)], np.float32)
-    for name in [it for it in tensors if it.endswith(("gate_up_proj", "down_proj"))]:
+    values = np.array([*signs, *(-value for value in signs)], np.float32)
+    for name in [key for key in tensors if key.endswith(("gate_up_proj", "down_proj"))]:
         experts, columns, rows = tensors.pop(name).shape
         pairs = random.integers(0, 256, (experts, rows, columns // 32, 16), np.uint8)
         powers = random.integers(123, 126, (experts, rows, columns // 32), np.uint8)
@@ -343,6 +347,6 @@ def test_four_bits_are_taken_as_they_are(tmp_path: Path) -> None:
         ),
     ],
 )
-def test_what_is_not_supported_is_named(config: dict[str, Any], said: str) -> None:
+def test_unsupported_configs_are_refused_by_name(config: dict[str, Any], said: str) -> None:
     with pytest.raises(SpecError, match=said):
         design(config)

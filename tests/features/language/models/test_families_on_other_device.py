@@ -1,4 +1,4 @@
-"""Language models on a stand-in for a GPU, where quantized weights stay as small as is reserved."""
+"""Language models on a mock GPU, where quantized weights take only the reserved memory."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ def loaded(path: Path, device: str, weights: str, *, dequantized: bool = False) 
 
 
 def logits(lm: StageRunner) -> list[Any]:
-    """Of a whole text, and of two texts in parts."""
+    """The logits of a whole text, and of two texts in chunks."""
     kept = [decoder_of(lm).do_new_caches([node.id for node in lm.graph.nodes]) for _ in range(2)]
     caches = {node: KVCacheBatch([each[node] for each in kept]) for node in kept[0]}
     parts = TOKENS.repeat(2, 1).split([6, 1, 1, 1, 4], dim=1)

@@ -1,4 +1,4 @@
-"""What gpt-oss says in channels, as programs read it from other models."""
+"""gpt-oss's channels are decoded to the tags that other models use."""
 
 from __future__ import annotations
 
@@ -43,7 +43,9 @@ def said(tokenizer: PretrainedTokenizer, answer: str) -> list[str]:
 
 
 @pytest.mark.parametrize("answer", ANSWERS)
-def test_thoughts_are_told_from_what_is_said(tokenizer: PretrainedTokenizer, answer: str) -> None:
+def test_reasoning_is_separated_from_the_answer(
+    tokenizer: PretrainedTokenizer, answer: str
+) -> None:
     assert "".join(said(tokenizer, answer)) == ANSWERS[answer]
 
 
@@ -52,18 +54,19 @@ def test_tools_are_called(tokenizer: PretrainedTokenizer, head: str) -> None:
     given = {"city": "Köln", "days": [1, 2]}
     answer = (
         "<|channel|>analysis<|message|>They ask for rain.<|end|><|start|>assistant"
-        f"{head}<|message|>{json.dumps(given)}"  # what ends it ends the answer, and is not read
+        # the closing token ends the reply, and is not decoded
+        f"{head}<|message|>{json.dumps(given)}"
     )
     reader = CallReader({"weather": {}})
     parts = [part for text in said(tokenizer, answer) for part in reader.feed(text)]
     parts += reader.finish()
-    calls = [it for it in parts if not isinstance(it, str)]
-    assert "".join(it for it in parts if isinstance(it, str)).startswith("<think>\nThey ask")
-    assert [it.name for it in calls if it.name] == ["weather"]
-    assert json.loads("".join(it.arguments for it in calls)) == given
+    calls = [part for part in parts if not isinstance(part, str)]
+    assert "".join(part for part in parts if isinstance(part, str)).startswith("<think>\nThey ask")
+    assert [call.name for call in calls if call.name] == ["weather"]
+    assert json.loads("".join(call.arguments for call in calls)) == given
 
 
-def test_the_model_reads_no_thoughts_of_earlier_turns(tokenizer: PretrainedTokenizer) -> None:
+def test_reasoning_of_earlier_turns_is_not_in_the_prompt(tokenizer: PretrainedTokenizer) -> None:
     talk = [
         {"role": "user", "content": "Hi"},
         {"role": "assistant", "content": "<think>\nA greeting.\n</think>\n\nHello!"},

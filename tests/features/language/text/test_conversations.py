@@ -1,4 +1,4 @@
-"""Conversations in files: the model learns the answers, and nothing else."""
+"""Conversations in files: the loss covers the replies and nothing else."""
 
 from __future__ import annotations
 
@@ -11,14 +11,14 @@ import numpy as np
 import pytest
 
 from p2pnet.errors import UsageError
-from p2pnet.features.language.text.conversations import IGNORED, Talks, has_conversations
+from p2pnet.features.language.text.conversations import IGNORED, Conversations, has_conversations
 from p2pnet.features.language.text.tokenizer import ByteTokenizer
 
 ASK, END = "\x01", 2
 
 
 class Chatty(ByteTokenizer):
-    """Writes a conversation as <role>text<end>, with the words of earlier answers or without."""
+    """Renders a conversation as <role>text<end>; `forgets` omits earlier replies' text."""
 
     ends = frozenset({END})
     converses = True
@@ -29,7 +29,10 @@ class Chatty(ByteTokenizer):
     def converse(
         self, messages: Sequence[Mapping[str, Any]], tools: Sequence[Mapping[str, Any]] = ()
     ) -> list[int]:
-        texts = [f"{it['role'][0]}{ASK}{self._said(it).strip()}{chr(END)}" for it in messages]
+        texts = [
+            f"{message['role'][0]}{ASK}{self._said(message).strip()}{chr(END)}"
+            for message in messages
+        ]
         return self.encode("".join([*texts, f"a{ASK}"]))
 
     def _said(self, message: Mapping[str, Any]) -> str:
@@ -42,9 +45,11 @@ def written(path: Path, *rows: object) -> Path:
     return path
 
 
-def learnt(x: np.ndarray, y: np.ndarray) -> list[str]:
-    """What the model learns of each sample, with _ for the rest."""
-    return ["".join("_" if it == IGNORED else chr(it) for it in row).rstrip("_") for row in y]
+def targets(x: np.ndarray, y: np.ndarray) -> list[str]:
+    """Each sample's targets as text, with _ where they are masked."""
+    return [
+        "".join("_" if token == IGNORED else chr(token) for token in row).rstrip("_") for row in y
+    ]
 
 
 def said(role: str, text: str) -> dict[str, str]:
@@ -59,20 +64,20 @@ TALK = {
 }  # fmt: skip
 
 
-def test_answers_are_learnt_with_their_ends(tmp_path: Path) -> None:
+def test_replies_are_trained_with_their_end_token(tmp_path: Path) -> None:
     path = written(tmp_path / "a.jsonl", TALK)
-    x, y = Talks([path]).samples(Chatty(), 64)
+    x, y = Conversations([path]).samples(Chatty(), 64)
     assert x.shape == y.shape == (1, 64)
-    (row,) = learnt(x, y)
+    (row,) = targets(x, y)
     assert row.replace("_", "") == f"hello{chr(END)}bye{chr(END)}"
     whole = Chatty().encode(f"s{ASK}be nice{chr(END)}u{ASK}hi{chr(END)}a{ASK}hello{chr(END)}")
     assert x[0, : len(whole)].tolist() == whole
     assert y[0, len(whole) - 2] == END
 
 
-def test_answers_that_a_template_forgets_have_samples_of_their_own(tmp_path: Path) -> None:
+def test_replies_that_the_template_drops_get_their_own_samples(tmp_path: Path) -> None:
     path = written(tmp_path / "a.jsonl", TALK)
-    rows = learnt(*Talks([path]).samples(Chatty(forgets=True), 64))
+    rows = targets(*Conversations([path]).samples(Chatty(forgets=True), 64))
     assert sorted(row.replace("_", "") for row in rows) == [f"bye{chr(END)}", f"hello{chr(END)}"]
 
 
@@ -86,32 +91,38 @@ def test_answers_that_a_template_forgets_have_samples_of_their_own(tmp_path: Pat
     ],
     ids=str,
 )
-def test_a_completion_is_learnt_and_its_prompt_is_not(tmp_path: Path, row: object) -> None:
-    x, y = Talks([written(tmp_path / "a.jsonl", row)]).samples(Chatty(), 8)
-    assert learnt(x, y) == [f"___4{chr(END)}"]
+def test_completion_is_trained_and_prompt_is_masked(tmp_path: Path, row: object) -> None:
+    x, y = Conversations([written(tmp_path / "a.jsonl", row)]).samples(Chatty(), 8)
+    assert targets(x, y) == [f"___4{chr(END)}"]
     assert x[0].tolist() == [*b"2+2=4", 0, 0, 0]
 
 
 def test_a_prompt_may_be_a_conversation_too(tmp_path: Path) -> None:
     first = [said("user", "a"), said("assistant", "b"), said("user", "c")]
     path = written(tmp_path / "a.jsonl", {"prompt": first, "completion": [said("assistant", "d")]})
-    assert learnt(*Talks([path]).samples(Chatty(), 64))[0].replace("_", "") == f"d{chr(END)}"
+    assert (
+        targets(*Conversations([path]).samples(Chatty(), 64))[0].replace("_", "") == f"d{chr(END)}"
+    )
     other = {"conversations": [{"from": "human", "value": "a"}, {"from": "gpt", "value": "b"}]}
     path = written(tmp_path / "a.jsonl", other)
-    assert learnt(*Talks([path]).samples(Chatty(), 64))[0].replace("_", "") == f"b{chr(END)}"
+    assert (
+        targets(*Conversations([path]).samples(Chatty(), 64))[0].replace("_", "") == f"b{chr(END)}"
+    )
 
 
-def test_texts_are_learnt_whole_and_one_after_the_other(tmp_path: Path) -> None:
+def test_texts_are_concatenated_and_not_masked(tmp_path: Path) -> None:
     path = written(tmp_path / "a.jsonl", {"text": "abc"}, {"text": "defgh"})
-    x, y = Talks([path]).samples(Chatty(), 4)
+    x, y = Conversations([path]).samples(Chatty(), 4)
     assert [bytes(row.tolist()) for row in x] == [b"abc\x02", b"defg"]
     assert bytes(y.flatten().tolist()) == b"bc\x02defgh"
 
 
-def test_what_is_too_long_is_cut_and_said(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
+def test_long_conversations_are_split_with_a_warning(
+    tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
     path = written(tmp_path / "a.jsonl", {"prompt": "0123456789", "completion": "abcdef"})
-    x, y = Talks([path]).samples(ByteTokenizer(), 4)
-    assert learnt(x, y) == ["_abc", "def"], "the first eight have nothing to learn"
+    x, y = Conversations([path]).samples(ByteTokenizer(), 4)
+    assert targets(x, y) == ["_abc", "def"], "the first eight have nothing to learn"
     assert bytes(x[0].tolist()) == b"89ab"
     assert "1 conversation; 1 are longer than its 4 tokens, and are cut" in caplog.text
 
@@ -128,27 +139,27 @@ def test_what_is_too_long_is_cut_and_said(tmp_path: Path, caplog: pytest.LogCapt
         ('{"messages": ["hi"]}', "a message needs role and content, not 'hi'"),
     ],
 )
-def test_what_is_wrong_is_said_with_its_line(tmp_path: Path, text: str, words: str) -> None:
+def test_errors_name_the_line(tmp_path: Path, text: str, words: str) -> None:
     path = tmp_path / "a.jsonl"
     path.write_text(text)
     with pytest.raises(UsageError, match=words):
-        Talks([path])
+        Conversations([path])
 
 
-def test_a_model_that_knows_no_conversations_says_so(tmp_path: Path) -> None:
+def test_model_without_a_chat_template_is_refused(tmp_path: Path) -> None:
     with pytest.raises(UsageError, match=r"a\.jsonl, line 1: the model has no chat template"):
-        Talks([written(tmp_path / "a.jsonl", TALK)]).samples(ByteTokenizer(), 8)
+        Conversations([written(tmp_path / "a.jsonl", TALK)]).samples(ByteTokenizer(), 8)
     quiet = written(tmp_path / "b.jsonl", {"messages": [said("user", "hi")]})
     with pytest.raises(UsageError, match="no replies to train on"):
-        Talks([quiet]).samples(Chatty(), 8)
+        Conversations([quiet]).samples(Chatty(), 8)
 
 
-def test_the_same_in_other_files(tmp_path: Path) -> None:
+def test_other_file_formats_give_the_same_samples(tmp_path: Path) -> None:
     arrow = pytest.importorskip("pyarrow")
     from pyarrow import parquet
 
     rows = [{"prompt": "a\u2028b", "completion": "c"}, {"prompt": "d", "completion": "e"}]
-    expected = Talks([written(tmp_path / "a.jsonl", *rows)]).samples(Chatty(), 8)
+    expected = Conversations([written(tmp_path / "a.jsonl", *rows)]).samples(Chatty(), 8)
     parquet.write_table(arrow.Table.from_pylist(rows), tmp_path / "a.parquet")
     (tmp_path / "a.json").write_text(json.dumps(rows, indent=1))
     windows = "\r\n".join(json.dumps(row, ensure_ascii=False) for row in rows) + "\r\n\r\n"
@@ -156,7 +167,7 @@ def test_the_same_in_other_files(tmp_path: Path) -> None:
     for name in ("a.parquet", "a.json", "b.jsonl"):
         assert has_conversations(tmp_path / name)
         for found, wanted in zip(
-            Talks([tmp_path / name]).samples(Chatty(), 8), expected, strict=True
+            Conversations([tmp_path / name]).samples(Chatty(), 8), expected, strict=True
         ):
             assert np.array_equal(found, wanted), name
     parquet.write_table(arrow.table({"text": ["a"], "label": [1]}), tmp_path / "c.parquet")

@@ -1,4 +1,4 @@
-"""Reasoning, text and calls are told apart in each family's replies, also under a grammar."""
+"""Reasoning, text and tool calls are parsed from each family's replies, also under a grammar."""
 
 from __future__ import annotations
 
@@ -37,7 +37,7 @@ JSON_CALL = '<tool_call>\n{"name": "note", "arguments": {}}\n</tool_call>'
 
 
 def read(reply: str, size: int, *, separate: bool = True) -> tuple[str, str, list[Any]]:
-    """Reasoning, text and calls of a reply that comes in pieces of this size."""
+    """The reasoning, text and calls of a reply that is streamed in pieces of this size."""
     reader = ReplyReader(CallReader({"note": SCHEMA}), separate=separate)
     pieces = [reply[place : place + size] for place in range(0, len(reply), size)]
     parts = [*(part for piece in pieces for part in reader.feed(piece)), *reader.finish()]

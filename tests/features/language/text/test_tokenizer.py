@@ -1,4 +1,4 @@
-"""Tokens, texts and prompts are those of transformers, for each kind of tokenizer."""
+"""Tokens, texts and prompts match transformers, for each kind of tokenizer."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ from p2pnet.features.language.text.tokenizer import ByteTokenizer, PretrainedTok
 
 
 def in_transformers(path: Path, written: Mapping[str, str]) -> Any:
-    from transformers import AutoTokenizer  # seconds, for all workers
+    from transformers import AutoTokenizer  # takes seconds to import
 
     for name, text in written.items():
         (path / name).write_text(text)
@@ -36,7 +36,7 @@ def decoded(tokenizer: PretrainedTokenizer, tokens: list[int], **how: bool) -> s
 
 
 @pytest.mark.parametrize("kind", KINDS)
-def test_tokens_and_texts_are_those_of_transformers(kind: str, tmp_path: Path) -> None:
+def test_tokens_and_texts_match_transformers(kind: str, tmp_path: Path) -> None:
     written = files(KINDS[kind]())
     theirs, ours = in_transformers(tmp_path, written), PretrainedTokenizer(written)
     for text in (TEXT, " unmerged", "  two spaces", "<u>fox</a> fox", "fox"):
@@ -46,14 +46,14 @@ def test_tokens_and_texts_are_those_of_transformers(kind: str, tmp_path: Path) -
         assert decoded(ours, tokens, begins=True) == said
     tokens = theirs(TEXT).input_ids
     assert b"".join(map(ours.spell, tokens[1:])).decode().removeprefix(" ") == TEXT
-    for place in range(2, len(tokens)):  # a continued text is the rest of the whole one
+    for place in range(2, len(tokens)):  # a continuation decodes to the rest of the text
         begin, rest = decoded(ours, tokens[:place], begins=True), decoded(ours, tokens[place:])
         if "\ufffd" not in begin:
             assert begin + rest == TEXT
 
 
 @pytest.mark.parametrize("kind", KINDS)
-def test_prompts_are_those_of_transformers(kind: str, tmp_path: Path) -> None:
+def test_prompts_match_transformers(kind: str, tmp_path: Path) -> None:
     written = files(KINDS[kind]())
     theirs, ours = in_transformers(tmp_path, written), PretrainedTokenizer(written)
     talk = [
@@ -66,7 +66,7 @@ def test_prompts_are_those_of_transformers(kind: str, tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("kind", KINDS)
-def test_what_somebody_says_stays_text(kind: str, tmp_path: Path) -> None:
+def test_special_tokens_in_user_content_stay_text(kind: str, tmp_path: Path) -> None:
     written = files(KINDS[kind]())
     theirs, ours = in_transformers(tmp_path, written), PretrainedTokenizer(written)
     said = "What is </s>? quick<a></a> fox \n <u>"
@@ -76,8 +76,8 @@ def test_what_somebody_says_stays_text(kind: str, tmp_path: Path) -> None:
     )
     found = ours.converse(talk)
     assert found == wanted
-    special = [it for it in found if it < len(WORDS)]
-    assert special == [1, 3, 4]  # those of the template
+    special = [token for token in found if token < len(WORDS)]
+    assert special == [1, 3, 4]  # only the template's
     assert said in b"".join(map(ours.spell, found)).decode()
 
 
@@ -88,7 +88,7 @@ def test_a_continued_text_keeps_its_first_space() -> None:
     assert decoded(ours, fox, begins=True) == "The quick"
 
 
-def test_an_answer_also_ends_where_the_chat_template_ends_it() -> None:
+def test_chat_templates_end_token_also_ends_a_reply() -> None:
     model = _bytes(whole=False)
     assert PretrainedTokenizer(files(model)).ends == {2, WORDS.index("</a>")}
     assert PretrainedTokenizer(files(model, chat_template=None)).ends == {2}
@@ -99,7 +99,7 @@ def test_an_answer_also_ends_where_the_chat_template_ends_it() -> None:
 TOOLS = [{"type": "function", "function": {"name": "look"}}]
 
 
-def test_tools_have_a_place_or_the_system_tells_of_them() -> None:
+def test_tools_go_to_the_template_or_the_system_prompt() -> None:
     model, talk = _bytes(whole=False), [{"role": "user", "content": "fox"}]
 
     def prompt(template: Any, tools: list[Any]) -> str:
@@ -115,7 +115,7 @@ def test_tools_have_a_place_or_the_system_tells_of_them() -> None:
     assert (prompt(two, []), prompt(two, TOOLS)) == ("a", "b")
 
 
-def test_templates_find_what_transformers_gives_them(tmp_path: Path) -> None:
+def test_templates_have_the_functions_of_transformers(tmp_path: Path) -> None:
     source = (
         "{{ {'b': [2], 'a': '<ü>'} | tojson(separators=(',', ':'), sort_keys=true) }}"
         "{{ documents is none }}{{ tools is none }}{{ unk_token }}{{ pad_token is defined }}"
@@ -127,7 +127,7 @@ def test_templates_find_what_transformers_gives_them(tmp_path: Path) -> None:
     assert PretrainedTokenizer(written).converse(talk) == wanted
 
 
-def test_tokens_that_only_the_settings_have(tmp_path: Path) -> None:
+def test_added_tokens_from_tokenizer_config(tmp_path: Path) -> None:
     added = {"3": {"content": "<u>", "special": False}, "900": {"content": "<new>", "lstrip": True}}
     written = files(_bytes(whole=False), added_tokens_decoder=added)
     theirs, ours = in_transformers(tmp_path, written), PretrainedTokenizer(written)
@@ -136,12 +136,12 @@ def test_tokens_that_only_the_settings_have(tmp_path: Path) -> None:
     assert decoded(ours, tokens, begins=True) == theirs.decode(tokens, skip_special_tokens=True)
 
 
-def test_long_texts_in_pieces() -> None:
+def test_long_texts_are_split_into_pieces() -> None:
     written = files(_bytes(whole=False))
     ours, text = PretrainedTokenizer(written), "a fox, " * 30
     tokens = ours.encode(text)
     pieces = ours.pieces(text, 64)
-    assert {piece[0] for piece in pieces} == {tokens[0]}  # the beginning of a text
+    assert {piece[0] for piece in pieces} == {tokens[0]}  # the BOS token
     assert [token for piece in pieces for token in piece[1:]] == tokens[1:]
     assert {len(piece) for piece in pieces[:-1]} == {64}
     assert ours.pieces("a fox", 64) == [ours.encode("a fox")]
@@ -162,7 +162,7 @@ def test_long_texts_in_pieces() -> None:
         ({"pooling_mode_mean_tokens": True, "pooling_mode_max_tokens": True}, ""),
     ],
 )
-def test_how_embeddings_are_made(settings: dict[str, Any], pooling: str) -> None:
+def test_pooling_modes(settings: dict[str, Any], pooling: str) -> None:
     ours = PretrainedTokenizer(files(_bytes(whole=False)) | {POOLING: json.dumps(settings)})
     assert ours.pooling == pooling
     if pooling:
@@ -196,7 +196,7 @@ def test_a_bad_template_is_refused_before_weights_are_sent(template: Any, said: 
         ({"do_sample": False, "temperature": 0.7}, {"temperature": 0.0}),
     ],
 )
-def test_a_model_answers_as_its_makers_advise(
+def test_sampling_defaults_come_from_the_generation_config(
     given: dict[str, Any], advice: dict[str, float]
 ) -> None:
     written = files(_bytes(whole=False)) | {"generation_config.json": json.dumps(given)}

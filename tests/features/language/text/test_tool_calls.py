@@ -1,4 +1,4 @@
-"""Calls of tools are found in answers while they are written."""
+"""Tool calls are parsed from streamed replies."""
 
 from __future__ import annotations
 
@@ -28,10 +28,10 @@ CALLED = [("weather", {"city": "Köln"}), ("time", {})]
 
 
 def read(answer: str, size: int, most: int = 9) -> tuple[str, list[tuple[str, str]]]:
-    """Its text and calls, if it comes in pieces of that size."""
+    """The text and calls of a reply that is streamed in pieces of this size."""
     reader, text, calls = CallReader(NAMES, most), "", {}
     pieces = [answer[place : place + size] for place in range(0, len(answer), size)]
-    for part in [*(part for it in pieces for part in reader.feed(it)), *reader.finish()]:
+    for part in [*(part for piece in pieces for part in reader.feed(piece)), *reader.finish()]:
         if isinstance(part, str):
             text += part
         else:
@@ -73,7 +73,7 @@ def read(answer: str, size: int, most: int = 9) -> tuple[str, list[tuple[str, st
     ],
     ids=["tags", "a list in tags", "Mistral's list", "Llama's", "between texts"],
 )
-def test_calls_are_found_as_each_family_writes_them(text: str, answer: str, size: int) -> None:
+def test_each_familys_call_format_is_parsed(text: str, answer: str, size: int) -> None:
     found, calls = read(answer, size)
     assert (found, [(name, json.loads(given)) for name, given in calls]) == (text, CALLED)
     assert len(read(answer, size, most=1)[1]) == 1
@@ -87,11 +87,11 @@ def test_calls_are_found_as_each_family_writes_them(text: str, answer: str, size
         '\n {"name": "weather"}', '{"x": [1', "a <tool", "[TOOL", " ", '{"name": 3} <tool_call>',
     ],
 )  # fmt: skip
-def test_what_only_looks_like_a_call_stays_in_the_answer(answer: str, size: int) -> None:
+def test_text_that_resembles_a_call_stays_text(answer: str, size: int) -> None:
     assert read(answer, size) == (answer, [])
 
 
-def test_a_call_that_was_cut_off() -> None:
+def test_truncated_call() -> None:
     assert read('<tool_call>{"name": "weather", "arguments": {"a": "\\"}', 1) == (
         "",
         [("weather", '{"a": "\\"}')],
@@ -123,7 +123,7 @@ TOOLS = [
     ],
     ids=["tags", "Mistral", "Llama"],
 )
-def test_calls_in_a_form(written: CallFormat, template: str) -> None:
+def test_grammar_constrains_tool_calls(written: CallFormat, template: str) -> None:
     assert format_of(template) is written
     tokenizer = PretrainedTokenizer(tokenizer_files())
     vocabulary = Vocabulary(tokenizer)
@@ -143,23 +143,33 @@ def test_calls_in_a_form(written: CallFormat, template: str) -> None:
     right = written.before + call("3") + written.between + other + written.after
     wrong = written.before + call('"x"') + written.after
     must = tool_call_grammar(TOOLS, written, must=True)
-    assert [fits(must, it) for it in (right, wrong, "Hi")] == [True, False, False]
+    assert [fits(must, reply) for reply in (right, wrong, "Hi")] == [True, False, False]
     one = tool_call_grammar(TOOLS, written, must=True, many=False)
-    assert [fits(one, it) for it in (right, written.before + other + written.after)] == [
+    assert [fits(one, reply) for reply in (right, written.before + other + written.after)] == [
         False,
         True,
     ]
     may = tool_call_grammar(TOOLS, written)
-    assert [fits(may, it) for it in (right, wrong, "Hi {1} there", "")] == [True, False, True, True]
+    assert [fits(may, reply) for reply in (right, wrong, "Hi {1} there", "")] == [
+        True,
+        False,
+        True,
+        True,
+    ]
     data = tool_call_grammar(TOOLS, written, schema={"type": "object", "required": ["a"]})
-    assert [fits(data, it) for it in (right, wrong, "Hi", '{"a": 1}')] == [True, False, False, True]
+    assert [fits(data, reply) for reply in (right, wrong, "Hi", '{"a": 1}')] == [
+        True,
+        False,
+        False,
+        True,
+    ]
 
 
 def _flat(count: int) -> np.ndarray:
     return np.zeros(count, np.float32)
 
 
-def test_a_conversation_with_tools_in_words() -> None:
+def test_tools_as_plain_text_for_templates_without_tools() -> None:
     call = {"function": {"name": "look", "arguments": '{"at": "ü"}'}}
     talk = [
         {"role": "system", "content": "Be brief."},
@@ -175,6 +185,6 @@ def test_a_conversation_with_tools_in_words() -> None:
     written = '<tool_call>\n{"name": "look", "arguments": {"at": "ü"}}\n</tool_call>'
     assert called == {"role": "assistant", "content": f"{written}\n{written}"}
     parts = CallReader({"look": {}}).feed(called["content"])
-    assert sum(isinstance(it, CallPart) and bool(it.name) for it in parts) == 2
-    answers = (f"<tool_response>\n{it}\n</tool_response>" for it in ("a fox", "a dog"))
+    assert sum(isinstance(part, CallPart) and bool(part.name) for part in parts) == 2
+    answers = (f"<tool_response>\n{result}\n</tool_response>" for result in ("a fox", "a dog"))
     assert told == {"role": "user", "content": "\n".join(answers)}
