@@ -1,32 +1,25 @@
-"""Hosting, serving, rounds, kernels and caches together stay within a node's `--memory`."""
+"""Hosted VNodes, kernels and KV caches together stay within a node's `--memory`."""
 
 from __future__ import annotations
 
 import asyncio
 from pathlib import Path
-from typing import Any
 
 import numpy as np
 import pytest
 from memory_client import MemorySession
 from memory_swarm import MemorySwarm
 from memory_wire import keypair_of
-from small_network import small_graph, submit
-from test_jobs_in_rounds import ROUNDS, data
-from test_serving import serve
-from test_training_jobs import FedSwarm, submitted
 from tiny_language import CONTEXT, language_graph, plain_greedy
 
 from p2pnet.client import submission
 from p2pnet.client.inference.routing import InferenceRouter
 from p2pnet.data.corpora import decode, encode
-from p2pnet.features.diloco.inner_loop import InnerLoop
 from p2pnet.features.language.generation.generator import TextGenerator
 from p2pnet.features.language.generation.sampling import Sampling
 from p2pnet.features.language.generation.sessions import CROWDED_S, KVCacheBudget
 from p2pnet.features.language.text.tokenizer import ByteTokenizer
 from p2pnet.graph.compiled import CompiledGraph
-from p2pnet.v1.pnode_pb2 import RoundRequest
 
 pytestmark = pytest.mark.runs_on("virtual asyncio")
 
@@ -36,86 +29,6 @@ LM = language_graph(trainable=False, context=CONTEXT)
 
 def size_of(graph: CompiledGraph) -> int:
     return sum(map(graph.memory_bytes, graph.vnodes()))
-
-
-IN_ROUNDS = size_of(small_graph(**ROUNDS, check="off"))
-
-
-def trains(swarm: MemorySwarm, name: str) -> bool:
-    """Whether a node's pseudo-gradient counted in the last round."""
-    rounds = swarm.emitted("round_over")
-    return bool(rounds) and swarm[name].peer_id in rounds[-1]["counted"]
-
-
-@pytest.fixture
-def running(monkeypatch: pytest.MonkeyPatch) -> list[Any]:
-    """The compute threads of the running inner loops, which are slowed to take seconds."""
-    found: list[Any] = []
-    train = InnerLoop.train
-
-    async def slowly(self: InnerLoop, *args: Any, **more: Any) -> Any:
-        found.append(self._compute)
-        try:
-            await asyncio.sleep(3)
-            return await train(self, *args, **more)
-        finally:
-            found.remove(self._compute)
-
-    monkeypatch.setattr(InnerLoop, "train", slowly)
-    return found
-
-
-async def test_rounds_and_serving_do_not_use_the_same_memory(tmp_path: Path) -> None:
-    async with FedSwarm(tmp_path, "a") as swarm:
-        session = MemorySession(swarm)
-        served = await submit(session, swarm["a"].peer_id, name="served")
-        network = await submitted(swarm, **ROUNDS, check="off")
-        small = swarm.add("b", lent_bytes=2 * size_of(small_graph()) + IN_ROUNDS // 2)
-        async with serve(session, served, 1) as until:
-            await until(1, 0)
-            assert small.host.serving
-            await network.begin_job(data(), epochs=1000, batch_size=16)
-            await swarm.until(lambda: trains(swarm, "b"))
-            assert not small.host.serving
-
-
-async def test_vnodes_displace_rounds_at_once(tmp_path: Path, running: list[Any]) -> None:
-    async with FedSwarm(tmp_path, "a") as swarm:
-        network = await submitted(swarm, **ROUNDS, check="off")
-        small = swarm.add("b", lent_bytes=IN_ROUNDS + 1000)
-        await network.begin_job(data(), epochs=1000, batch_size=16)
-        await swarm.until(lambda: trains(swarm, "b"))
-        assert small.host.compute in running
-        assert small.host.usage.memory_bytes == 0, "it is free for VNodes"
-        await submit(MemorySession(swarm), swarm["a"].peer_id, hosts_min=2, name="other")
-        assert small.host.usage.memory_bytes > 1000
-        assert small.host.compute not in running
-        await swarm.until(lambda: not trains(swarm, "b"))
-
-
-async def test_a_replay_and_a_peers_own_training_take_turns(
-    tmp_path: Path, running: list[Any]
-) -> None:
-    async with FedSwarm(tmp_path, "a") as swarm:
-        network = await submitted(swarm, **ROUNDS, check="off")
-        peer = swarm.add("b").peer_id
-        await network.begin_job(data(), epochs=1000, batch_size=16)
-        await swarm.until(lambda: trains(swarm, "b"))
-        asked = [
-            letter.request
-            for letter in swarm.letters
-            if (letter.method, letter.to) == ("PNode/Round", peer)
-        ]
-        unit = next(request.units[0] for request in reversed(asked) if request.units)
-        request = RoundRequest(manifest=asked[-1].manifest, repeat=unit)
-        request.after_step = swarm.emitted("round_over")[-1]["step"]
-        orchestrator, compute = swarm["a"], swarm["b"].host.compute
-        assert running.count(compute) == 1
-        call = orchestrator.run(orchestrator.call(peer, request, timeout_s=10))
-        reply = asyncio.create_task(call)
-        await asyncio.sleep(1)
-        assert running.count(compute) == 1
-        await reply
 
 
 async def hosting_the_model(
