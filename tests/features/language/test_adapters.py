@@ -148,7 +148,7 @@ def test_invalid_adapters_are_refused(tmp_path: Path) -> None:
     tuned = Tuned(tmp_path / "gpt2", Adaptation(2))
     tuned.train(0)
     tuned.write(tmp_path / "adapter")
-    with pytest.raises(SpecError, match="which lm-adapter does not have: is it one of another"):
+    with pytest.raises(SpecError, match="which lm-adapter does not have: is it for another"):
         Tuned.from_file(tmp_path / "llama", tmp_path / "adapter")
     settings = tmp_path / "adapter/adapter_config.json"
     settings.write_text(settings.read_text().replace('"none"', '"all"'))

@@ -12,9 +12,9 @@ import torch
 from model_families import MODELS, saved
 from talkative import config, tokenizer_files
 
-from p2pnet.client.training import data_sources
 from p2pnet.client.training.data_sources import TrainingData
 from p2pnet.errors import SpecError, UsageError
+from p2pnet.features.language import training_data
 from p2pnet.features.language.checkpoints.checkpoint import open_checkpoint
 from p2pnet.features.language.import_export import States, network_of
 from p2pnet.features.language.models.families import design, with_trainable_nodes
@@ -102,8 +102,8 @@ def test_training_text_uses_the_models_tokenizer(
     async def tokenizer_of(session: Any, graph: CompiledGraph) -> PretrainedTokenizer:
         return PretrainedTokenizer(tokenizer_files())
 
-    monkeypatch.setattr(data_sources, "tokenizer_of", tokenizer_of)
-    monkeypatch.setattr(data_sources, "_PART", 100)  # characters tokenized at a time
+    monkeypatch.setattr(training_data, "tokenizer_of", tokenizer_of)
+    monkeypatch.setattr(training_data, "_CHUNK_CHARS", 100)  # characters tokenized at a time
     nobody: Any = None
     path = tmp_path / "text"
     path.write_text("größer " * 60)

@@ -33,6 +33,7 @@ from p2pnet.features.language.text.roles import leading_system_messages
 from p2pnet.features.language.text.tokenizer import FIRST, LAST, Tokenizer
 from p2pnet.features.language.text.tool_calls import before_partial
 from p2pnet.graph.compiled import CompiledGraph
+from p2pnet.graph.compiler import at_length
 from p2pnet.graph.incremental_decoding import first_noncausal_node
 from p2pnet.hops.tensors import Array
 from p2pnet.vnode.inference.sessions import SESSION_BYTES_MAX
@@ -369,7 +370,7 @@ def context_of(graph: CompiledGraph) -> int:
             "others come from `p2pnet import`"
         )
     try:
-        graph.at_length(1)
+        at_length(graph, 1)
     except SpecError as error:
         raise UsageError(f"{graph.name} cannot be fed token by token: {error}") from None
     if not graph.tokenizer and (node := first_noncausal_node(graph)):  # imported encoders are fine

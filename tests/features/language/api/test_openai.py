@@ -624,8 +624,8 @@ def test_foreign_origins_hosts_and_keys_are_refused() -> None:
     ("address", "error"),
     [
         ("0.0.0.0:0", "--token"),
-        ("nonsense", "no such address|no address"),
-        ("127.0.0.1:99999", "no address"),
+        ("nonsense", "not an address"),
+        ("127.0.0.1:99999", "not an address"),
     ],
 )
 def test_invalid_listen_addresses_are_refused(address: str, error: str) -> None:

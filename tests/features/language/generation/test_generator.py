@@ -45,7 +45,9 @@ PROMPT = "Ab ovo"
 @pytest.fixture(autouse=True)
 def two_at_a_time(monkeypatch: pytest.MonkeyPatch) -> None:
     """Makes the number of tokens that a host samples per round trip independent of timing."""
-    monkeypatch.setattr(speculative_decoding.Host, "size", lambda self, alone_s: (1, math.inf))
+    monkeypatch.setattr(
+        speculative_decoding.HostSampling, "size", lambda self, alone_s: (1, math.inf)
+    )
     monkeypatch.setattr(inference_shell, "GENERATION_S", math.inf)
 
 

@@ -7,12 +7,12 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+from background_serving import serve
+from job_swarm import FedSwarm, submitted
 from memory_client import MemorySession
 from memory_swarm import MemorySwarm
+from round_jobs import ROUNDS, data
 from small_network import small_graph, submit
-from test_jobs_in_rounds import ROUNDS, data
-from test_serving import serve
-from test_training_jobs import FedSwarm, submitted
 
 from p2pnet.features.diloco.inner_loop import InnerLoop
 from p2pnet.graph.compiled import CompiledGraph
