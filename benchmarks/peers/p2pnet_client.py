@@ -24,7 +24,7 @@ from p2pnet.client.inference.routing import STANDBY
 from p2pnet.client.inference.serving import Serving
 from p2pnet.features.language.generation.generator import TextGenerator
 from p2pnet.features.language.generation.sampling import Sampling
-from p2pnet.features.language.generation.speculative_decoding import Guess, Speculator
+from p2pnet.features.language.generation.speculative_decoding import Draft, Speculator
 from p2pnet.graph.colocation import regrouped
 from p2pnet.graph.spec import load_spec
 from p2pnet.v1 import control_pb2
@@ -33,13 +33,13 @@ _WRITE_S = 200.0
 _WAIT_S = 60.0  # only reached if something hangs
 
 
-_guess = Speculator.guess
+_draft = Speculator.draft
 
 
-def _no_guess(
+def _no_draft(
     self: Speculator, text: Any, room: int, *, small: bool = False, host: bool = False
-) -> Guess:
-    return _guess(self, text, 0, host=host)
+) -> Draft:
+    return _draft(self, text, 0, host=host)
 
 
 class _Peer:
@@ -120,7 +120,7 @@ class _Peer:
         The prompt is `text`, or `prompt` random tokens. `guess` enables speculative decoding.
         """
         begin = self._rng.integers(100, 10_000, (texts, prompt)).tolist()
-        Speculator.guess = _guess if guess else _no_guess  # type: ignore[method-assign]
+        Speculator.draft = _draft if guess else _no_draft  # type: ignore[method-assign]
         sampling = Sampling(tokens=tokens, temperature=temperature, seed=1)
 
         async def one(writer: TextGenerator, text: Any) -> int:
