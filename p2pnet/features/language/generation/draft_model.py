@@ -18,8 +18,8 @@ from p2pnet.client.inference.routing import STANDBY, InferenceRouter
 from p2pnet.client.inference.serving import ask_to_serve
 from p2pnet.client.session import NetworkInfo, Session
 from p2pnet.errors import P2PNetError, UsageError
+from p2pnet.features.language.generation.prefill_decode import TOKEN_GIVE_UP_S, TextSession, Writing
 from p2pnet.features.language.generation.sampling import Sampler, Sampling
-from p2pnet.features.language.generation.sessions import TOKEN_GIVE_UP_S, TextSession, Writing
 from p2pnet.features.language.generation.speculative_decoding import DRAFT_TOKENS_MAX
 from p2pnet.features.language.import_export import tokenizer_of
 from p2pnet.features.language.text.tokenizer import Tokenizer

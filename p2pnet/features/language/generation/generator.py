@@ -20,13 +20,13 @@ from p2pnet.client.inference.routing import InferenceRouter
 from p2pnet.data import corpora
 from p2pnet.data.fitting import reads_tokens
 from p2pnet.errors import SpecError, TooLongError, UsageError
-from p2pnet.features.language.generation.sampling import Sampler, Sampling
-from p2pnet.features.language.generation.sessions import (
+from p2pnet.features.language.generation.prefill_decode import (
     TEXTS_MAX,
     KVCacheBudget,
     TextSession,
     Writing,
 )
+from p2pnet.features.language.generation.sampling import Sampler, Sampling
 from p2pnet.features.language.text.detokenizer import Decoder
 from p2pnet.features.language.text.encoding import too_long
 from p2pnet.features.language.text.roles import leading_system_messages

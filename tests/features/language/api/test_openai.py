@@ -24,7 +24,7 @@ from p2pnet.features.language.api.openai import ChatRequest
 from p2pnet.features.language.api.responses import ResponsesRequest
 from p2pnet.features.language.api.server import listen, serve, url_of
 from p2pnet.features.language.generation.generator import TextGenerator
-from p2pnet.features.language.generation.sessions import TEXTS_MAX
+from p2pnet.features.language.generation.prefill_decode import TEXTS_MAX
 from p2pnet.features.language.models.config_json import POOLING
 from p2pnet.features.language.text.tokenizer import PretrainedTokenizer
 

@@ -16,8 +16,8 @@ from p2pnet.client import submission
 from p2pnet.client.inference.routing import InferenceRouter
 from p2pnet.data.corpora import decode, encode
 from p2pnet.features.language.generation.generator import TextGenerator
+from p2pnet.features.language.generation.prefill_decode import CROWDED_S, KVCacheBudget
 from p2pnet.features.language.generation.sampling import Sampling
-from p2pnet.features.language.generation.sessions import CROWDED_S, KVCacheBudget
 from p2pnet.features.language.text.tokenizer import ByteTokenizer
 from p2pnet.graph.compiled import CompiledGraph
 
