@@ -9,7 +9,7 @@ from dataclasses import dataclass
 from typing import TypeVar
 
 import trio
-from dht.dht_samples import WALL_MS
+from dht_samples import WALL_MS
 
 from p2pnet.base.keys import KeyPair
 from p2pnet.dht.dht_shell import Dht

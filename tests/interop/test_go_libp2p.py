@@ -9,8 +9,8 @@ from functools import partial
 
 import pytest
 import trio
-from dht.dht_samples import VNODE_KEY, allocation_record
 from dht_peers import DEADLINE_S, LOOPBACK, Peer, peers, until
+from dht_samples import VNODE_KEY, allocation_record
 from p2pd import KAD, Daemon, GoError
 
 from p2pnet.base.keys import KeyPair
