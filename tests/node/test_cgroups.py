@@ -1,5 +1,7 @@
-"""What a container may use, as the kernel's files say it: versions 1 and 2, with and without
-a name space of its own. `/proc` and `/sys` are directories of the test."""
+"""Container limits from cgroups v1 and v2, with and without a cgroup namespace.
+
+`/proc` and `/sys` are replaced by the test's own directories.
+"""
 
 from __future__ import annotations
 
@@ -45,7 +47,7 @@ def test_version_2_in_a_container(tmp_path: Path) -> None:
     assert limits == Limits(1.5, 2 * GIB, 3 * GIB // 2)
 
 
-def test_version_2_has_the_tightest_of_all_groups(tmp_path: Path) -> None:
+def test_version_2_uses_the_tightest_limit_of_all_ancestors(tmp_path: Path) -> None:
     files = {
         "user.slice/cpu.max": "max 100000",
         "user.slice/memory.max": str(GIB),
@@ -57,12 +59,12 @@ def test_version_2_has_the_tightest_of_all_groups(tmp_path: Path) -> None:
     assert found(tmp_path, cgroup, V2.format(root="/"), files) == Limits(0.5, GIB, GIB)
 
 
-def test_a_group_lends_no_more_than_what_slows_it_down(tmp_path: Path) -> None:
+def test_memory_high_counts_as_a_limit(tmp_path: Path) -> None:
     files = {"memory.max": str(4 * GIB), "memory.high": str(2 * GIB), "memory.current": str(GIB)}
     assert found(tmp_path, "0::/\n", V2.format(root="/"), files) == Limits(None, 2 * GIB, GIB)
 
 
-def test_in_version_1_the_caches_of_the_groups_below_count_as_free(tmp_path: Path) -> None:
+def test_version_1_counts_the_page_cache_of_child_groups_as_free(tmp_path: Path) -> None:
     files = {
         "memory/lab.slice/memory.limit_in_bytes": str(8 * GIB),
         "memory/lab.slice/memory.usage_in_bytes": str(6 * GIB),
@@ -74,7 +76,7 @@ def test_in_version_1_the_caches_of_the_groups_below_count_as_free(tmp_path: Pat
 
 
 @pytest.mark.parametrize("root", ["/", "/docker/1f"])
-def test_version_1_in_a_container_that_is_named_by_the_host(tmp_path: Path, root: str) -> None:
+def test_version_1_in_a_container_with_the_hosts_path(tmp_path: Path, root: str) -> None:
     files = {
         "cpu,cpuacct/cpu.cfs_quota_us": "200000",
         "cpu,cpuacct/cpu.cfs_period_us": "100000",
@@ -85,7 +87,7 @@ def test_version_1_in_a_container_that_is_named_by_the_host(tmp_path: Path, root
     assert found(tmp_path, cgroup, V1.format(root=root), files) == Limits(2.0, GIB, 3 * GIB // 4)
 
 
-def test_without_limits_there_are_none(tmp_path: Path) -> None:
+def test_unlimited_groups_give_no_limits(tmp_path: Path) -> None:
     assert own_limits(tmp_path / "no Linux", tmp_path) == Limits()
     files = {
         "cpu,cpuacct/cpu.cfs_quota_us": "-1",
@@ -96,7 +98,7 @@ def test_without_limits_there_are_none(tmp_path: Path) -> None:
     assert found(tmp_path, cgroup, V1.format(root="/"), files) == Limits()
 
 
-def test_a_node_lends_what_its_container_has(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_capabilities_respect_the_containers_limits(monkeypatch: pytest.MonkeyPatch) -> None:
     total = psutil.virtual_memory().total
     assert usable_memory(Device(), 1 << 50) == (total, "this machine has no more")
     monkeypatch.setattr(hardware, "own_limits", lambda: Limits(0.5, 64 << 20, 32 << 20))

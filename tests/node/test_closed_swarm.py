@@ -1,4 +1,4 @@
-"""Who may connect to a closed swarm: listed peers, and whom an authority vouches for."""
+"""Admission to a closed swarm, by allowlist or by an authority's credential."""
 
 from __future__ import annotations
 
@@ -41,11 +41,11 @@ def swarm(**changes: object) -> ClosedSwarm:
         ([credential(ALICE, valid_ms=0)], "has expired: ask for a new one"),
     ],
 )
-def test_a_credential_lets_its_peer_in_and_nobody_else(shown: list[bytes], why: str) -> None:
+def test_a_credential_admits_only_its_own_peer(shown: list[bytes], why: str) -> None:
     closed = swarm()
-    said = closed.refusal(ALICE.peer_id, shown)
-    assert why in said
-    assert (said == "") == (why == "") == closed.admits(ALICE.peer_id)
+    messages = closed.refusal(ALICE.peer_id, shown)
+    assert why in messages
+    assert (messages == "") == (why == "") == closed.admits(ALICE.peer_id)
     assert closed.admits(ME.peer_id)
 
 
@@ -57,7 +57,7 @@ def test_a_credential_lets_its_peer_in_and_nobody_else(shown: list[bytes], why: 
         ([credential(ME, valid_ms=0)], "its credential for this closed swarm has expired"),
     ],
 )
-def test_a_node_that_others_will_refuse_hears_so_at_once(
+def test_a_node_that_others_will_refuse_is_warned_at_startup(
     caplog: pytest.LogCaptureFixture, shown: list[bytes], why: str
 ) -> None:
     closed = swarm()
@@ -68,7 +68,7 @@ def test_a_node_that_others_will_refuse_hears_so_at_once(
     assert closed.admits(ME.peer_id)
 
 
-def test_files_and_authorities_count_together(tmp_path: Path) -> None:
+def test_allowlists_and_authorities_can_be_combined(tmp_path: Path) -> None:
     for peer in (ALICE, BOB):
         (tmp_path / peer.peer_id).write_text(peer.peer_id)
     lists = [Allowlist(tmp_path / peer.peer_id) for peer in (ALICE, BOB)]
@@ -79,7 +79,7 @@ def test_files_and_authorities_count_together(tmp_path: Path) -> None:
     assert closed.refusal(CAROL.peer_id, [credential(CAROL, OTHER)]) == ""
 
 
-def test_what_is_revoked_counts_at_once(caplog: pytest.LogCaptureFixture) -> None:
+def test_a_revocation_applies_immediately(caplog: pytest.LogCaptureFixture) -> None:
     gone: set[str] = set()
     closed = swarm(revoked=lambda authority: frozenset(gone))
     closed.remember(ALICE.peer_id, [credential(ALICE)])
@@ -89,11 +89,13 @@ def test_what_is_revoked_counts_at_once(caplog: pytest.LogCaptureFixture) -> Non
     with caplog.at_level(logging.WARNING):
         for _ in range(2):
             assert "was revoked" in closed.refusal(ALICE.peer_id, [credential(ALICE)])
-    assert len(caplog.records) == 1  # who tries again and again is named once
+    assert len(caplog.records) == 1  # repeated attempts are logged once
 
 
 @pytest.mark.runs_on("trio")
-async def test_both_sides_hear_at_the_handshake_why(caplog: pytest.LogCaptureFixture) -> None:
+async def test_both_sides_log_the_reason_for_a_refused_handshake(
+    caplog: pytest.LogCaptureFixture,
+) -> None:
     closed = swarm()
     with trio.fail_after(60), caplog.at_level(logging.WARNING):
         async with (
@@ -103,10 +105,19 @@ async def test_both_sides_hear_at_the_handshake_why(caplog: pytest.LogCaptureFix
         ):
             await alice.connect(me.peer_id, me.addrs(), timeout_s=20)
             assert me.connected() == (ALICE.peer_id,)
-            for one, other in ((bob, me), (me, bob)):  # whoever dials
+            for one, other in ((bob, me), (me, bob)):  # in both directions
                 with pytest.raises(UnreachableError, match="is not for this peer"):
                     await one.connect(other.peer_id, other.addrs(), timeout_s=20)
             assert me.connected() == (ALICE.peer_id,)
-    said = [record.getMessage() for record in caplog.records]
-    assert sum("refuses this node: its credential is not for this peer" in it for it in said) == 1
-    assert sum("was refused: its credential is not for this peer" in it for it in said) == 1
+    messages = [record.getMessage() for record in caplog.records]
+    assert (
+        sum(
+            "refuses this node: its credential is not for this peer" in message
+            for message in messages
+        )
+        == 1
+    )
+    assert (
+        sum("was refused: its credential is not for this peer" in message for message in messages)
+        == 1
+    )

@@ -1,4 +1,4 @@
-"""When a machine lends: its owner comes first, and a busy or unplugged machine lends nothing."""
+"""When a node pauses: on request, on battery, when metered or busy, and by its hours."""
 
 from __future__ import annotations
 
@@ -38,7 +38,7 @@ from p2pnet.node.system_load import NICENESS, NICENESS_MAX, MachineMonitor
 NOON = 12 * 60
 
 
-def looked(
+def observed(
     *,
     on_battery: bool = False,
     busy: float = 0.0,
@@ -50,13 +50,13 @@ def looked(
 
 
 @pytest.fixture(autouse=True)
-def nobody_to_ask(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
-    """This machine's own NetworkManager is left alone."""
+def hide_networkmanager(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
+    """Keeps the tests from querying this machine's real NetworkManager."""
     monkeypatch.setenv("DBUS_SYSTEM_BUS_ADDRESS", f"unix:path={tmp_path / 'none'}")
 
 
 def play(core: Contribution, *events: tuple[float, Event]) -> list[Pause | Resume]:
-    """All effects of events at their times."""
+    """Feeds events at the given times, and returns all effects."""
     effects: list[Pause | Resume] = []
     for now, event in events:
         effects += core.handle(event, now)
@@ -64,35 +64,35 @@ def play(core: Contribution, *events: tuple[float, Event]) -> list[Pause | Resum
     return effects
 
 
-def test_its_owner_pauses_and_resumes() -> None:
+def test_the_owner_pauses_and_resumes() -> None:
     core = Contribution()
-    assert play(core, (0, PauseRequested()), (1, looked())) == [Pause(BY_OWNER, at_once=True)]
+    assert play(core, (0, PauseRequested()), (1, observed())) == [Pause(BY_OWNER, at_once=True)]
     assert core.deadline() is None
     assert play(core, (1e8, Tick())) == []
     assert play(core, (1e9, ResumeRequested())) == [Resume()]
 
 
-def test_a_pause_with_an_end_ends() -> None:
+def test_a_timed_pause_ends() -> None:
     core = Contribution()
     play(core, (10, PauseRequested(for_s=60)))
     assert core.deadline() == 70
-    assert play(core, (69, looked())) == []
+    assert play(core, (69, observed())) == []
     assert play(core, (70, Tick())) == [Resume()]
     assert core.deadline() is None
 
 
-def test_it_pauses_on_battery() -> None:
+def test_pauses_on_battery() -> None:
     core = Contribution()
-    assert play(core, (0, looked(on_battery=True))) == [Pause(ON_BATTERY, at_once=False)]
-    assert play(core, (5, looked())) == [Resume()]
+    assert play(core, (0, observed(on_battery=True))) == [Pause(ON_BATTERY, at_once=False)]
+    assert play(core, (5, observed())) == [Resume()]
 
 
-def test_it_pauses_by_a_metered_connection() -> None:
+def test_pauses_on_a_metered_connection() -> None:
     core = Contribution()
-    metered = looked(metered=True)
+    metered = observed(metered=True)
     assert play(core, (0, metered), (5, metered)) == [Pause(METERED, at_once=False)]
-    both = looked(on_battery=True, metered=True)
-    assert play(core, (10, both), (15, looked())) == [Pause(ON_BATTERY, at_once=False), Resume()]
+    both = observed(on_battery=True, metered=True)
+    assert play(core, (10, both), (15, observed())) == [Pause(ON_BATTERY, at_once=False), Resume()]
     assert play(Contribution(dedicated=True), (0, metered)) == []
 
 
@@ -101,7 +101,7 @@ def test_it_pauses_by_a_metered_connection() -> None:
     ("answer", "metered"),
     [
         ("echo u 1", True),
-        ("echo u 3", True),  # it looks like a phone's
+        ("echo u 3", True),  # "guessed yes", as for a phone's hotspot
         ("echo u 0", False),
         ("echo u 4", False),
         ("echo nonsense", False),
@@ -109,7 +109,7 @@ def test_it_pauses_by_a_metered_connection() -> None:
         (None, False),  # and no busctl
     ],
 )
-def test_networkmanager_says_whether_the_connection_is_metered(
+def test_networkmanager_reports_a_metered_connection(
     monkeypatch: pytest.MonkeyPatch, tmp_path: Path, answer: str | None, metered: bool
 ) -> None:
     if answer is not None:
@@ -121,7 +121,7 @@ def test_networkmanager_says_whether_the_connection_is_metered(
 
 
 @pytest.mark.skipif(sys.platform != "linux", reason="only there NetworkManager is asked")
-def test_a_metered_connection_stays_so_while_networkmanager_starts_again(
+def test_a_connection_stays_metered_while_networkmanager_restarts(
     monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:
     monkeypatch.setenv("PATH", str(tmp_path))
@@ -155,7 +155,7 @@ SNAPDRAGON = {
         ({**LAPTOP, "BAT0/status": "Discharging", "BAT0/scope": "System"}, True),
         ({**LAPTOP, "BAT0/status": "Charging"}, False),
         ({**LAPTOP, "BAT0/status": "Full"}, False),
-        ({**LAPTOP, "BAT0/status": "Not charging"}, False),  # it is kept at 80 %
+        ({**LAPTOP, "BAT0/status": "Not charging"}, False),  # charging is limited to 80 %
         ({**LAPTOP, "BAT0/status": "Unknown"}, False),
         ({**LAPTOP, "BAT0/status": "Discharging", "AC/type": "Mains", "AC/online": "0"}, True),
         ({**LAPTOP, "BAT0/status": "Discharging", "AC/type": "Mains", "AC/online": "1"}, False),
@@ -170,7 +170,7 @@ SNAPDRAGON = {
         ({"ups/type": "UPS", "ups/status": "Discharging"}, True),
     ],
 )
-def test_batteries_as_linux_shows_them(
+def test_battery_state_is_read_from_sysfs(
     monkeypatch: pytest.MonkeyPatch, tmp_path: Path, files: dict[str, str], on_battery: bool
 ) -> None:
     for name, text in files.items():
@@ -181,9 +181,10 @@ def test_batteries_as_linux_shows_them(
 
 
 @pytest.mark.skipif(sys.platform != "linux", reason="only there guests are counted twice")
-def test_virtual_machines_are_programs_like_others(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_guest_time_is_counted_once(monkeypatch: pytest.MonkeyPatch) -> None:
     real = psutil.cpu_times()
-    idle = real._make([0.0] * len(real))  # sums with this machine's would be rounded
+    # adding to this machine's real values would cause rounding
+    idle = real._make([0.0] * len(real))
     busy = idle._replace(user=idle.user + 40.0, guest=40.0)  # 4 CPUs, for 10 s
     times = iter([idle, busy, busy._replace(idle=busy.idle + 40.0)])
     monkeypatch.setattr(psutil, "cpu_times", lambda: next(times))
@@ -191,22 +192,22 @@ def test_virtual_machines_are_programs_like_others(monkeypatch: pytest.MonkeyPat
     assert (watch().busy, watch().busy) == (1.0, 0.0)
 
 
-def test_its_owner_overrules_a_reason_until_it_has_ended() -> None:
+def test_resume_overrides_a_reason_until_it_ends() -> None:
     core = Contribution()
-    on, off = looked(on_battery=True), looked()
+    on, off = observed(on_battery=True), observed()
     assert play(core, (0, on), (1, ResumeRequested()), (2, on))[1:] == [Resume()]
     assert play(core, (3, off), (4, on)) == [Pause(ON_BATTERY, at_once=False)]
 
 
-def test_an_owner_who_asks_does_not_wait_for_good_order() -> None:
+def test_the_owners_pause_is_immediate() -> None:
     core = Contribution()
-    play(core, (0, looked(on_battery=True)))
+    play(core, (0, observed(on_battery=True)))
     assert play(core, (1, PauseRequested())) == [Pause(BY_OWNER, at_once=True)]
 
 
-def test_only_a_machine_that_stays_busy_pauses() -> None:
+def test_only_sustained_load_causes_a_pause() -> None:
     core = Contribution()
-    busy, calm = looked(busy=0.9), looked(busy=0.1)
+    busy, calm = observed(busy=0.9), observed(busy=0.1)
     assert play(core, (0, busy), (BUSY_S - 1, busy), (BUSY_S, calm), (BUSY_S + 1, busy)) == []
     began = BUSY_S + 1
     assert play(core, (began + BUSY_S, busy)) == [Pause(BUSY, at_once=False)]
@@ -214,19 +215,19 @@ def test_only_a_machine_that_stays_busy_pauses() -> None:
     assert play(core, (102 + CALM_S, calm)) == [Resume()]
 
 
-def test_nothing_stands_still_for_want_of_another_machine() -> None:
+def test_no_automatic_pause_without_another_host() -> None:
     core = Contribution()
-    alone = looked(on_battery=True, busy=1.0, others=False)
+    alone = observed(on_battery=True, busy=1.0, others=False)
     assert play(core, (0, alone), (BUSY_S, alone), (2 * BUSY_S, alone)) == []
-    away = looked(on_battery=True, busy=1.0)
+    away = observed(on_battery=True, busy=1.0)
     assert play(core, (50, away), (55, alone)) == [Pause(ON_BATTERY, at_once=False)]
 
 
-def test_a_dedicated_machine_keeps_only_its_hours() -> None:
+def test_a_dedicated_machine_pauses_only_for_its_hours() -> None:
     core = Contribution(parse_hours("22:00-07:00"), dedicated=True)
-    night = looked(on_battery=True, busy=1.0, minute=3 * 60)
+    night = observed(on_battery=True, busy=1.0, minute=3 * 60)
     assert play(core, (0, night), (BUSY_S, night)) == []
-    (pause,) = play(core, (100, looked(minute=NOON)))
+    (pause,) = play(core, (100, observed(minute=NOON)))
     assert pause == Pause("it contributes only at 22:00-07:00", at_once=False)
 
 
@@ -246,7 +247,7 @@ def test_hours(text: str, inside: list[int], outside: list[int]) -> None:
 
 
 @pytest.mark.parametrize("text", ["", "22-7", "22:00", "25:00-07:00", "1:60-2:00", "8:00-8:00"])
-def test_what_are_no_hours_is_told_how_to_write_them(text: str) -> None:
+def test_invalid_hours_are_rejected_with_an_example(text: str) -> None:
     with pytest.raises(UsageError, match="22:00-07:00"):
         parse_hours(text)
 
@@ -255,7 +256,7 @@ def test_hours_until_midnight_are_printed_as_such() -> None:
     assert str(Hours(60, 0)) == "01:00-00:00"
 
 
-def test_this_machine_can_be_looked_at() -> None:
+def test_the_monitor_samples_this_machine() -> None:
     def member(*addrs: str) -> Member:
         key, hosting = KeyPair.from_seed(bytes(32)), Capabilities(hosting=True)
         record = build_member_record(
@@ -290,7 +291,7 @@ compute.close()
 
 
 @pytest.mark.skipif(sys.platform != "linux", reason="only there threads have priorities")
-def test_other_programs_go_first() -> None:
+def test_the_node_runs_at_low_priority() -> None:
     command = [sys.executable, "-c", _PRIORITIES]
     done = subprocess.run(command, capture_output=True, text=True, check=True, timeout=60)
     process, compute, disk = map(int, done.stdout.split())
@@ -303,6 +304,6 @@ def test_broken_node_pauses_until_its_owner_resumes_it() -> None:
     core = Contribution(dedicated=True)
     for _ in range(2):
         assert core.handle(Broken("no torch"), 0.0) == [Pause("no torch", at_once=True)]
-        assert core.handle(Broken("no torch"), 1.0) == core.handle(looked(), 2.0) == []
+        assert core.handle(Broken("no torch"), 1.0) == core.handle(observed(), 2.0) == []
         core.check()
         assert core.handle(ResumeRequested(), 3.0) == [Resume()]

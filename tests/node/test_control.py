@@ -1,4 +1,4 @@
-"""What the control socket answers."""
+"""The control socket's methods."""
 
 from __future__ import annotations
 
@@ -22,8 +22,8 @@ KEY = KeyPair.from_seed(b"k" * 32)
 pytestmark = pytest.mark.runs_on("virtual trio")
 
 
-async def test_a_lookup_that_the_end_interrupts_is_no_bug() -> None:
-    """A nursery would make a group of the error, which the server logs with its traceback."""
+async def test_a_lookup_interrupted_by_shutdown_is_not_an_internal_error() -> None:
+    """If it escaped, the nursery would wrap it in an exception group, which the server logs."""
 
     async def leaving(key: bytes) -> None:
         raise CancelledByUs("the DHT is not running")
@@ -34,8 +34,8 @@ async def test_a_lookup_that_the_end_interrupts_is_no_bug() -> None:
     assert list(map(type, failed)) == [CancelledByUs] * 2
 
 
-async def test_whoever_is_told_of_a_member_can_place_on_it_at_once() -> None:
-    """The snapshot that placement uses may be a tenth of a second old until then."""
+async def test_listing_members_refreshes_the_placement_snapshot() -> None:
+    """Otherwise the snapshot that placement uses could be a tenth of a second old."""
     member_record = build_member_record(
         KEY, incarnation=1, sequence=1, capabilities=Capabilities(hosting=True)
     )

@@ -1,4 +1,4 @@
-"""What a machine has done today: over restarts, and from midnight on anew."""
+"""Daily totals survive restarts and reset at midnight."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from p2pnet.node import daily_totals
 from p2pnet.node.daily_totals import Tally
 
 
-def test_a_restart_goes_on_and_midnight_begins_anew() -> None:
+def test_totals_survive_a_restart_and_reset_at_midnight() -> None:
     tally = Tally()
     tally.count({"steps": 3}, "2026-12-24")
     tally.count({"steps": 10}, "2026-12-24")
@@ -25,39 +25,39 @@ def test_a_restart_goes_on_and_midnight_begins_anew() -> None:
 
 
 @pytest.mark.parametrize("saved", [b"", b"{", b"[]", b'{"day": 1, "done": {"steps": "many"}}'])
-def test_a_damaged_file_counts_as_nothing(saved: bytes) -> None:
+def test_a_damaged_file_counts_as_zero(saved: bytes) -> None:
     tally = Tally(saved)
     tally.count({"steps": 3}, "2026-12-24")
     assert tally.done == {"steps": 3}
 
 
 @pytest.mark.runs_on("trio")
-async def test_only_time_in_which_others_may_ask_is_lent(
+async def test_only_time_spent_accepting_vnodes_is_counted(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(daily_totals, "SAMPLE_EVERY_S", 0.01)
-    looks = 0
+    samples = 0
     enough = trio.Event()
 
-    def look() -> dict[str, float]:
-        nonlocal looks
-        looks += 1
-        if looks > 2 * daily_totals.SAMPLES_PER_SAVE + 3:  # it was written down twice
+    def counters() -> dict[str, float]:
+        nonlocal samples
+        samples += 1
+        if samples > 2 * daily_totals.SAMPLES_PER_SAVE + 3:  # saved twice by now
             enough.set()
         return {"steps": 7}
 
     for lends in (True, False):
         here = daily_totals.DailyTotals(
-            tmp_path / "today", look, lambda lends=lends: lends, lambda: 512
+            tmp_path / "today", counters, lambda lends=lends: lends, lambda: 512
         )
         async with trio.open_nursery() as nursery:
             nursery.start_soon(here.run)
             await enough.wait()
             nursery.cancel_scope.cancel()
-        looks, enough = 0, trio.Event()
+        samples, enough = 0, trio.Event()
         found = dict(here.figures())
         lent_s = found.pop("lent_s")
         assert found == {"steps": 7 if lends else 14, "kept_bytes": 512}
         saved = json.loads((tmp_path / "today").read_bytes())["done"]
         assert 0 < saved["lent_s"] <= lent_s
-    assert lent_s == saved["lent_s"]  # no more than the first has lent
+    assert lent_s == saved["lent_s"]  # the second run added nothing

@@ -1,4 +1,4 @@
-"""Events are stamped, kept, told to whoever follows, and survive a restart and a full disk."""
+"""Events are timestamped, buffered and streamed, and survive restarts and a full disk."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ NOW_MS = 1_764_000_000_000
 
 
 def of(line: str) -> dict[str, Any]:
-    """An event without what it was stamped with."""
+    """Parses an event and drops its timestamps."""
     event: dict[str, Any] = json.loads(line)
     parse_timestamp(event.pop("at"))
     assert event.pop("wall_ms") > 0
@@ -34,7 +34,7 @@ def of(line: str) -> dict[str, Any]:
 
 
 async def followed(bus: EventBus, count: int, since: str | None = None) -> list[dict[str, Any]]:
-    """The next events, of which there have to be so many; `following` is not counted."""
+    """Waits for the next `count` events, not counting `following`."""
     found: list[dict[str, Any]] = []
     async with asyncio.timeout(5), aclosing(bus.follow(since)) as lines:  # type: ignore[type-var]
         async for line in lines:
@@ -49,7 +49,7 @@ async def followed(bus: EventBus, count: int, since: str | None = None) -> list[
 
 
 async def settled() -> None:
-    """What was begun has come to its first wait."""
+    """Lets started tasks run until they first block."""
     for _ in range(5):
         await asyncio.sleep(0)
 
@@ -83,7 +83,7 @@ async def test_another_thread_may_emit() -> None:
     thread.join()
 
 
-def test_a_follower_gets_what_was_before_only_if_it_asks() -> None:
+def test_a_follower_gets_past_events_only_on_request() -> None:
     async def main() -> EventBus:
         bus = EventBus()
         bus.emit("before anybody named a loop")
@@ -106,7 +106,7 @@ def test_a_follower_gets_what_was_before_only_if_it_asks() -> None:
     assert names(bus)[-1] == "after the loop is closed"
 
 
-async def test_what_happens_while_a_follower_catches_up_comes_once() -> None:
+async def test_events_during_catch_up_arrive_once() -> None:
     bus = EventBus()
     bus.bind(asyncio.get_running_loop())
     bus.emit("number", n=0)
@@ -118,12 +118,12 @@ async def test_what_happens_while_a_follower_catches_up_comes_once() -> None:
     assert [of(await anext(lines))["n"] for _ in range(2)] == [1, 2]
 
 
-async def test_what_is_on_its_way_to_others_comes_once_to_a_new_follower() -> None:
+async def test_events_in_flight_reach_a_new_follower_once() -> None:
     bus = EventBus()
     bus.bind(asyncio.get_running_loop())
     early, late = bus.follow(), bus.follow(since="")
     assert of(await anext(early)) == {"event": "following"}
-    bus.emit("number", n=1)  # the loop has not yet run since
+    bus.emit("number", n=1)  # the loop has not run since
     assert of(await anext(late)) == {"event": "number", "n": 1}
     assert of(await anext(late)) == {"event": "following"}
     bus.emit("number", n=2)
@@ -131,7 +131,7 @@ async def test_what_is_on_its_way_to_others_comes_once_to_a_new_follower() -> No
         assert [of(await anext(follower))["n"] for _ in expected] == expected
 
 
-async def test_who_is_far_behind_misses_events_and_holds_nobody_up(
+async def test_a_slow_follower_misses_events_and_blocks_nobody(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(event_bus, "_WAITING_MAX", 3)
@@ -154,7 +154,7 @@ async def test_who_is_far_behind_misses_events_and_holds_nobody_up(
     assert of(await anext(slow))["n"] == 99
 
 
-async def test_followers_are_limited_and_make_room_when_they_go(
+async def test_followers_are_limited_and_release_their_slots(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(event_bus, "FOLLOWERS_MAX", 2)
@@ -173,7 +173,7 @@ async def test_followers_are_limited_and_make_room_when_they_go(
 
 
 def test_events_are_kept_in_the_order_of_their_timestamps() -> None:
-    bus = EventBus(causality=Causality(lambda: NOW_MS))  # a clock that stands still
+    bus = EventBus(causality=Causality(lambda: NOW_MS))  # a frozen clock
     for number in range(20):
         bus.emit("decided" if number % 2 else "placed", n=number)
     kept = bus.kept()
@@ -195,7 +195,9 @@ def test_a_network_is_found_by_its_name_or_id() -> None:
     assert len(names(bus)) == 3
 
 
-def test_the_many_do_not_push_out_the_rare(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
+def test_frequent_events_do_not_evict_rare_ones(
+    monkeypatch: pytest.MonkeyPatch, tmp_path: Path
+) -> None:
     bus = EventBus(tmp_path / "events.jsonl")
     bus.emit("claimed", epoch=1)
     for step in range(event_bus.KEPT_MAX + 1):
@@ -210,7 +212,7 @@ def test_the_many_do_not_push_out_the_rare(monkeypatch: pytest.MonkeyPatch, tmp_
     assert on_disk == ["claimed", "committed"]
 
 
-def test_what_is_long_is_counted_instead() -> None:
+def test_oversized_fields_are_replaced_by_their_lengths() -> None:
     bus = EventBus()
     placement = {f"vnode{n}": "12D3KooW" for n in range(2000)}
     bus.emit("placed", network="big", placement=placement, reason="x" * EVENT_BYTES_MAX)
@@ -228,7 +230,7 @@ def test_events_and_the_clock_survive_a_restart(tmp_path: Path) -> None:
     before.emit("committed", step=20)
     before.close()
     with path.open("a") as file:
-        file.write('{"event": "half a li')  # as a power cut leaves it
+        file.write('{"event": "half a li')  # as after a power cut
     an_hour_back = Causality(lambda: NOW_MS - 3_600_000)
     after = EventBus(path, an_hour_back)
     assert names(after) == ["placed", "committed"]
@@ -241,7 +243,7 @@ def test_events_and_the_clock_survive_a_restart(tmp_path: Path) -> None:
     assert names(again, network="digits") == ["placed"]
 
 
-def test_a_past_that_was_in_the_far_future_does_not_hold_the_clock(tmp_path: Path) -> None:
+def test_a_stored_timestamp_in_the_far_future_does_not_advance_the_clock(tmp_path: Path) -> None:
     path = tmp_path / "events.jsonl"
     wrong = EventBus(path, Causality(lambda: NOW_MS + AHEAD_MS_MAX + 1000))
     wrong.emit("once upon a time")
@@ -256,7 +258,7 @@ def test_a_past_that_was_in_the_far_future_does_not_hold_the_clock(tmp_path: Pat
 @pytest.mark.parametrize(
     "line", ["", "[]", "7", "{}", '{"at": 7}', '{"at": "x"}', "[" * 100_000, "\x00\xff"]
 )
-def test_what_is_no_event_in_the_file_is_passed_over(tmp_path: Path, line: str) -> None:
+def test_invalid_lines_in_the_file_are_skipped(tmp_path: Path, line: str) -> None:
     path = tmp_path / "events.jsonl"
     path.write_text(line + "\n")
     bus = EventBus(path)
@@ -279,7 +281,7 @@ def test_the_file_is_bounded_and_keeps_the_latest(tmp_path: Path) -> None:
     assert len(numbers) > 13  # of 13 bytes and 50
 
 
-def test_a_line_longer_than_the_file_ends_nothing(tmp_path: Path) -> None:
+def test_a_line_larger_than_the_file_does_not_stop_the_writer(tmp_path: Path) -> None:
     path = tmp_path / "events.jsonl"
     file = EventFile(path, bytes_max=100)
     file.append("x" * 200)
@@ -288,7 +290,7 @@ def test_a_line_longer_than_the_file_ends_nothing(tmp_path: Path) -> None:
     assert '{"n": 1}' in read_lines(path)
 
 
-def test_a_full_disk_costs_only_the_file_and_is_said_once(
+def test_a_full_disk_loses_only_the_file_and_is_logged_once(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     full = [True]
@@ -315,7 +317,7 @@ def test_a_full_disk_costs_only_the_file_and_is_said_once(
     assert [of(line)["event"] for line in read_lines(path)] == ["room again"]
 
 
-def test_a_data_dir_that_is_gone_is_survived(tmp_path: Path) -> None:
+def test_a_deleted_data_dir_is_tolerated(tmp_path: Path) -> None:
     bus = EventBus(tmp_path / "nowhere" / "events.jsonl")
     bus.emit("here")
     bus.close()
@@ -323,26 +325,26 @@ def test_a_data_dir_that_is_gone_is_survived(tmp_path: Path) -> None:
     assert names(bus) == ["here", "after it was closed"]
 
 
-def test_every_event_stands_in_the_docs() -> None:
+def test_every_event_is_documented() -> None:
     root = Path(event_bus.__file__).parents[2]
     code = "".join(
         file.read_text()
         for file in sorted((root / "p2pnet").rglob("*.py"))
         if "v1" not in file.parts
     )
-    said = dict.fromkeys(re.findall(r'(?:[._]emit|\.note)\(\s*"(\w+)"', code))
-    assert len(said) > 15
+    emitted = dict.fromkeys(re.findall(r'(?:[._]emit|\.note)\(\s*"(\w+)"', code))
+    assert len(emitted) > 15
     docs = (root / "docs" / "events.md").read_text()
-    assert [name for name in said if f"`{name}`" not in docs] == []
+    assert [name for name in emitted if f"`{name}`" not in docs] == []
 
 
-def test_figures_count_events_and_keep_the_last_step_of_what_is_orchestrated_here() -> None:
+def test_figures_have_event_counts_and_each_networks_last_step() -> None:
     bus = EventBus()
     for network_id in ("a", "b", "a"):
         bus.emit("decided", network_id=network_id, step=bus.figures()[0].get("decided", 0))
     counts, decided = bus.figures()
     assert counts == {"decided": 3}
-    assert [(json.loads(it)["network_id"], json.loads(it)["step"]) for it in decided] == [
+    assert [(json.loads(line)["network_id"], json.loads(line)["step"]) for line in decided] == [
         ("b", 1), ("a", 2),
     ]  # fmt: skip
     bus.emit("over", network_id="a")

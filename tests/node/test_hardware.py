@@ -1,4 +1,4 @@
-"""What a machine says that it lends: overrides, devices, and a speed measured once."""
+"""Detection of a machine's resources: overrides, devices, and the cached speed measurement."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ from p2pnet.v1 import gossip_pb2
 pytestmark = pytest.mark.runs_on("trio")
 
 
-def test_what_is_found_and_what_is_told_instead() -> None:
+def test_detected_resources_and_overrides() -> None:
     found = local_capabilities()
     assert found.cpus == len(os.sched_getaffinity(0))
     assert found.memory_bytes > 1 << 20
@@ -31,7 +31,7 @@ def test_what_is_found_and_what_is_told_instead() -> None:
     assert (told.cpus, told.memory_bytes) == (1.5, 77)
 
 
-def test_an_advert_says_what_there_is_and_what_is_used() -> None:
+def test_the_member_record_has_total_and_used_resources() -> None:
     lent = Capabilities(
         cpus=2.0,
         devices=("cpu", "cuda:0 NVIDIA A"),
@@ -58,7 +58,7 @@ def test_nvidia_devices_are_named_by_the_driver(tmp_path: Path) -> None:
     assert find_devices(tmp_path) == ("cpu", "cuda:0 NVIDIA A", "cuda:1 NVIDIA B")
 
 
-def test_nvidia_devices_are_named_by_the_tool_where_the_driver_does_not(
+def test_nvidia_smi_is_the_fallback_for_device_names(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     tool = tmp_path / "nvidia-smi"
@@ -70,7 +70,7 @@ def test_nvidia_devices_are_named_by_the_tool_where_the_driver_does_not(
     assert find_devices(tmp_path / "absent") == ("cpu",)
 
 
-async def test_the_speed_is_measured_once_and_kept_for_this_cpu(
+async def test_the_speed_is_measured_once_and_cached_per_cpu_model(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     gflops = await measure_matmul_gflops(tmp_path)
@@ -110,7 +110,7 @@ async def test_a_failed_measurement_is_0_and_logged(
     assert not (tmp_path / CACHE_NAME).exists()
 
 
-async def test_a_measurement_that_hangs_is_given_up(
+async def test_a_hanging_measurement_times_out(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     fake = tmp_path / "python"

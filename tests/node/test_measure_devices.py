@@ -1,4 +1,4 @@
-"""What a node computes on: how it is asked for, what torch says of it, and what is told."""
+"""Choosing the compute device: parsing --device, probing it with torch, and reporting errors."""
 
 from __future__ import annotations
 
@@ -28,17 +28,17 @@ SAYS = {"title": "cuda:0 NVIDIA A", "memory_bytes": 1 << 30, "gflops": 5000.0}
 
 
 @pytest.mark.parametrize("text", ["auto", "cpu", "cuda", "cuda:0", "cuda:12"])
-def test_a_device_is_written_as_torch_does(text: str) -> None:
+def test_device_names_follow_torch(text: str) -> None:
     assert parse_device(text) == text
 
 
 @pytest.mark.parametrize("text", ["", "gpu", "cuda:", "cuda:-1", "cuda:1 ", "cuda:123", "CPU"])
-def test_what_is_no_device(text: str) -> None:
+def test_invalid_device_names_are_rejected(text: str) -> None:
     with pytest.raises(UsageError, match="use auto, cpu, cuda or for example cuda:1"):
         parse_device(text)
 
 
-def test_what_is_on_a_gpu_has_to_fit_into_its_memory() -> None:
+def test_memory_is_capped_at_the_gpus_free_memory() -> None:
     assert Device().lends(77) == 77
     gpu = Device("cuda:0", "cuda:0 NVIDIA A", memory_bytes=50)
     assert [gpu.lends(40), gpu.lends(77)] == [40, 50]
@@ -46,7 +46,7 @@ def test_what_is_on_a_gpu_has_to_fit_into_its_memory() -> None:
 
 @pytest.fixture
 def program(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
-    """What stands in for the program that asks torch; it notes what it was asked for."""
+    """A stand-in for the subprocess that probes torch. It records its arguments."""
     fake = tmp_path / "python"
     monkeypatch.setattr(sys, "executable", str(fake))
     return fake
@@ -68,7 +68,7 @@ def asked_for(program: Path) -> list[str]:
     ("wanted", "found"),
     [("cpu", ("cpu", "cuda:0 NVIDIA A")), ("auto", ("cpu",)), ("cpu", ())],
 )
-async def test_where_no_gpu_comes_into_question_torch_is_not_asked(
+async def test_torch_is_not_probed_without_a_candidate_gpu(
     program: Path, wanted: str, found: tuple[str, ...]
 ) -> None:
     stand_in(program, "exit 1")
@@ -80,7 +80,7 @@ async def test_where_no_gpu_comes_into_question_torch_is_not_asked(
 @pytest.mark.parametrize(
     ("wanted", "name"), [("auto", "cuda:0"), ("cuda", "cuda:0"), ("cuda:1", "cuda:1")]
 )
-async def test_a_gpu_that_torch_can_use(program: Path, wanted: str, name: str) -> None:
+async def test_a_usable_gpu_is_chosen(program: Path, wanted: str, name: str) -> None:
     stand_in(program, f"echo '{json.dumps(SAYS)}'")
     device = await choose_device(wanted, ("cpu", "cuda:0 NVIDIA A"))
     assert device == Device(name, "cuda:0 NVIDIA A", 1 << 30, 5000.0)
@@ -98,7 +98,7 @@ FAILURES = {
 
 @pytest.mark.runs_on("trio")
 @pytest.mark.parametrize("failure", FAILURES)
-async def test_a_gpu_that_cannot_be_used_ends_a_start_only_where_it_was_asked_for(
+async def test_an_unusable_gpu_is_an_error_only_if_requested(
     program: Path, failure: str, caplog: pytest.LogCaptureFixture
 ) -> None:
     body, why = FAILURES[failure]
@@ -114,8 +114,8 @@ async def test_a_gpu_that_cannot_be_used_ends_a_start_only_where_it_was_asked_fo
     assert [why in message for message in caplog.messages] == [True]
 
 
-class MadeUpTorch:
-    """As much of torch as the program uses, with so many GPUs."""
+class FakeTorch:
+    """The part of torch that the probe uses, with a given number of GPUs."""
 
     __version__ = "9.9"
 
@@ -148,8 +148,8 @@ class MadeUpTorch:
     def synchronize(self, name: str) -> None: ...
 
 
-def test_what_torch_says_of_a_gpu() -> None:
-    said = measure_gpu(MadeUpTorch(2), "cuda:1", seconds=0.0)
+def test_the_probe_reports_a_gpus_name_memory_and_speed() -> None:
+    said = measure_gpu(FakeTorch(2), "cuda:1", seconds=0.0)
     assert said.pop("gflops") > 0
     assert said == {"title": "cuda:1 NVIDIA 1", "memory_bytes": 11}
 
@@ -157,21 +157,21 @@ def test_what_torch_says_of_a_gpu() -> None:
 @pytest.mark.parametrize(
     ("torch", "name", "error"),
     [
-        (MadeUpTorch(0, built=False), "cuda:0", "this torch (9.9) is built without CUDA"),
-        (MadeUpTorch(0), "cuda:0", "torch finds no GPU with a working driver"),
-        (MadeUpTorch(1), "cuda:1", "this machine has no cuda:1, only cuda:0"),
-        (MadeUpTorch(3), "cuda:3", "this machine has no cuda:3, only cuda:0 to cuda:2"),
-        (MadeUpTorch(1, broken="out of memory\nmore"), "cuda:0", "cannot be used: out of memory"),
+        (FakeTorch(0, built=False), "cuda:0", "this torch (9.9) is built without CUDA"),
+        (FakeTorch(0), "cuda:0", "torch finds no GPU with a working driver"),
+        (FakeTorch(1), "cuda:1", "this machine has no cuda:1, only cuda:0"),
+        (FakeTorch(3), "cuda:3", "this machine has no cuda:3, only cuda:0 to cuda:2"),
+        (FakeTorch(1, broken="out of memory\nmore"), "cuda:0", "cannot be used: out of memory"),
     ],
     ids=["no CUDA", "no GPU", "one GPU", "three GPUs", "a full GPU"],
 )
-def test_why_torch_cannot_use_a_gpu(torch: Any, name: str, error: str) -> None:
+def test_the_probe_reports_why_a_gpu_is_unusable(torch: Any, name: str, error: str) -> None:
     said = measure_gpu(torch, name)
     assert list(said) == ["error"]
     assert said["error"].endswith(error)
 
 
-async def test_the_device_that_was_chosen_is_where_components_are_made(
+async def test_components_are_created_on_the_chosen_device(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     real, made = stage_runner.make_component, []

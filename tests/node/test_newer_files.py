@@ -1,4 +1,4 @@
-"""After a downgrade: whatever a newer p2pnet wrote is named, and left as it is."""
+"""After a downgrade, files that a newer p2pnet wrote are reported and left untouched."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ from p2pnet.vnode.state import decode_state
 
 KEY = KeyPair.from_seed(bytes([7]) * 32)
 NETWORK = "ab" * 16
-NEW_FIELD = b"\xa2\x1f\x03new"  # number 500, which no message has
+NEW_FIELD = b"\xa2\x1f\x03new"  # field number 500, which no message has
 
 
 def signed(domain: bytes, payload: bytes) -> common_pb2.Signed:
@@ -42,7 +42,7 @@ def signed(domain: bytes, payload: bytes) -> common_pb2.Signed:
 
 
 def entry() -> common_pb2.Signed:
-    """Of a log."""
+    """Returns a log entry with an unknown field."""
     told = log_pb2.LogEntry(network_id=NETWORK, slot=1, claim=log_pb2.Claim(epoch=1))
     return signed(keys.LOG_ENTRY, told.SerializeToString(deterministic=True))
 
@@ -96,7 +96,7 @@ READERS: dict[str, Callable[[Path], object]] = {
 
 
 @pytest.mark.parametrize("read", READERS.values(), ids=READERS)
-def test_each_reader_says_that_a_newer_version_wrote_it(
+def test_each_reader_reports_that_a_newer_version_wrote_the_file(
     tmp_path: Path, read: Callable[[Path], object]
 ) -> None:
     file = tmp_path / "file"
@@ -107,7 +107,7 @@ def test_each_reader_says_that_a_newer_version_wrote_it(
     assert file.exists()
 
 
-def test_what_is_only_a_help_is_ignored_but_not_overwritten(
+def test_newer_hint_files_are_ignored_but_not_overwritten(
     tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
     file = tmp_path / "hosts"
@@ -133,7 +133,7 @@ def test_what_is_only_a_help_is_ignored_but_not_overwritten(
     ],
     ids=["same", "upgrade", "downgrade", "was-plain", "is-plain", "empty", "cut"],
 )
-def test_only_later_formats_are_kept_from_being_replaced(
+def test_only_newer_formats_are_protected_from_overwriting(
     tmp_path: Path, old: bytes, new: bytes, written: bool
 ) -> None:
     file = tmp_path / "file"
@@ -144,10 +144,10 @@ def test_only_later_formats_are_kept_from_being_replaced(
         with pytest.raises(ResourceError):
             write_whole(file, new)
     assert read_whole(file, 1 << 20) == (new if written else old)
-    assert [it.name for it in tmp_path.iterdir()] == ["file"]
+    assert [path.name for path in tmp_path.iterdir()] == ["file"]
 
 
-def test_messages_of_newer_peers_are_not_called_forged() -> None:
+def test_messages_of_newer_peers_are_not_reported_as_forged() -> None:
     kind = records_pb2.Record(key=b"k", ttl_s=60, issued_at_ms=1)
     kind.ParseFromString(kind.SerializeToString() + b"\x10\x63")  # kind 99
     record = KEY.sign(keys.RECORD, kind.SerializeToString(deterministic=True))

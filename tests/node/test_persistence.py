@@ -1,4 +1,4 @@
-"""What a node remembers in its data dir: written whole, read with care, and never its undoing."""
+"""A node's saved state: written atomically, validated on reading, and never fatal."""
 
 from __future__ import annotations
 
@@ -40,7 +40,7 @@ OTHERS_MEMBER_RECORD = build_member_record(
 
 
 def record(vnode: str) -> tuple[bytes, common_pb2.Signed]:
-    """A good one, and its key."""
+    """Returns a valid record and its key."""
     manifest = records_pb2.Manifest(
         owner=OTHER.public_key, name="n", spec_digest=bytes(32), any_orchestrator=True
     )
@@ -58,8 +58,8 @@ def record(vnode: str) -> tuple[bytes, common_pb2.Signed]:
     return key, signed
 
 
-class Life:
-    """One run of a node, as far as it remembers. Its clocks are ours."""
+class NodeRun:
+    """The persistent parts of one run of a node, with clocks that the test controls."""
 
     def __init__(self, directory: Path, at_s: float = 0.0) -> None:
         self.at_s = at_s
@@ -81,13 +81,13 @@ class Life:
         return WALL_MS + round(self.at_s * 1000)
 
     async def begin(self) -> list[Known]:
-        """Takes back what there is."""
+        """Restores the saved state."""
         members = await self.remembered.read_members()
         await self.remembered.restore_records()
         return members
 
     async def put(self, *vnodes: str) -> None:
-        """Stores records, and that the other peer provides their keys."""
+        """Stores records, with the other peer as the provider of their keys."""
         async with trio.open_nursery() as nursery:
             await nursery.start(self.dht.run)
             for vnode in vnodes:
@@ -95,7 +95,7 @@ class Life:
             nursery.cancel_scope.cancel()
 
     async def age_s(self, vnode: str) -> float | None:
-        """Of a record that it holds."""
+        """The age of a stored record."""
         async with trio.open_nursery() as nursery:
             await nursery.start(self.dht.run)
             found = await self.dht.get(record(vnode)[0])
@@ -103,27 +103,27 @@ class Life:
         return found[0].age_s if found else None
 
 
-async def test_what_was_held_is_held_after_a_restart_and_older(tmp_path: Path) -> None:
-    first = Life(tmp_path)
+async def test_records_survive_a_restart_and_keep_ageing(tmp_path: Path) -> None:
+    first = NodeRun(tmp_path)
     assert await first.begin() == []
     await first.put("a", "b")
     first.at_s = 10.0
     await first.remembered.save()
-    second = Life(tmp_path, at_s=500.0)
+    second = NodeRun(tmp_path, at_s=500.0)
     assert await second.begin() == []
     assert await second.age_s("a") == pytest.approx(500.0)
     assert second.dht.stats()["records"] == 2
 
 
-async def test_members_are_remembered_and_not_forgotten_by_one_who_meets_nobody(
+async def test_saved_members_survive_a_run_that_meets_nobody(
     tmp_path: Path,
 ) -> None:
     (tmp_path / "peers").write_bytes(serialise([Known(OTHERS_MEMBER_RECORD, WALL_MS)]))
     for at_s in (100.0, 200.0):
-        life = Life(tmp_path, at_s)
-        (member,) = await life.begin()
+        node_run = NodeRun(tmp_path, at_s)
+        (member,) = await node_run.begin()
         assert member == Known(OTHERS_MEMBER_RECORD, WALL_MS)
-        await life.remembered.save()
+        await node_run.remembered.save()
 
 
 @pytest.mark.parametrize("file", ["peers", "records"])
@@ -136,44 +136,44 @@ async def test_members_are_remembered_and_not_forgotten_by_one_who_meets_nobody(
         (snapshot.serialise(snapshot.Held(), 0)[:-1] + b"\1\1", "damaged|another kind"),
     ],
 )
-async def test_a_damaged_file_is_one_sentence_and_the_node_begins_with_nothing(
+async def test_a_damaged_file_gives_one_warning_and_an_empty_state(
     tmp_path: Path, caplog: pytest.LogCaptureFixture, file: str, content: bytes, why: str
 ) -> None:
     (tmp_path / file).write_bytes(content)
-    life = Life(tmp_path)
-    assert await life.begin() == []
-    assert life.dht.stats()["records"] == 0
+    node_run = NodeRun(tmp_path)
+    assert await node_run.begin() == []
+    assert node_run.dht.stats()["records"] == 0
     (told,) = caplog.records
     assert told.levelno == logging.WARNING
     assert str(tmp_path / file) in told.message
     assert "\n" not in told.message
-    await life.put("a")  # and the next save makes it good
-    await life.remembered.save()
+    await node_run.put("a")  # the next save repairs the file
+    await node_run.remembered.save()
     caplog.clear()
-    again = Life(tmp_path)
+    again = NodeRun(tmp_path)
     await again.begin()
     if file == "records":
         assert again.dht.stats()["records"] == 1
         assert not caplog.records
 
 
-async def test_a_file_that_is_too_long_or_cannot_be_read_is_passed_over(
+async def test_an_oversized_or_unreadable_file_is_skipped(
     tmp_path: Path, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     (tmp_path / "records").write_bytes(bytes(100))
     (tmp_path / "peers").mkdir()
     monkeypatch.setattr(snapshot, "FILE_BYTES_MAX", 99)
-    assert await Life(tmp_path).begin() == []
+    assert await NodeRun(tmp_path).begin() == []
     assert [record.levelno for record in caplog.records] == [logging.WARNING] * 2
 
 
-async def test_a_full_disk_is_said_once_and_the_node_goes_on(
+async def test_a_full_disk_is_logged_once_and_the_node_continues(
     tmp_path: Path, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    life = Life(tmp_path)
-    await life.begin()
-    await life.put("a")
-    await life.remembered.save()
+    node_run = NodeRun(tmp_path)
+    await node_run.begin()
+    await node_run.put("a")
+    await node_run.remembered.save()
     before = (tmp_path / "records").read_bytes()
     fsync = os.fsync
 
@@ -182,42 +182,42 @@ async def test_a_full_disk_is_said_once_and_the_node_goes_on(
 
     monkeypatch.setattr(os, "fsync", full)
     for vnode in ("b", "c", "d"):
-        await life.put(vnode)
-        await life.remembered.save()
+        await node_run.put(vnode)
+        await node_run.remembered.save()
     (told,) = caplog.records
     assert "No space left" in told.message
     assert "the node continues" in told.message
     assert (tmp_path / "records").read_bytes() == before
     assert os.listdir(tmp_path) == ["records"], "no half of a file stays"
     monkeypatch.setattr(os, "fsync", fsync)
-    await life.remembered.save()  # there is room again
-    again = Life(tmp_path)
+    await node_run.remembered.save()  # the disk has space again
+    again = NodeRun(tmp_path)
     await again.begin()
     assert again.dht.stats()["records"] == 4
 
 
-async def test_nothing_is_written_where_nothing_has_changed(tmp_path: Path) -> None:
-    life = Life(tmp_path)
-    await life.begin()
-    await life.remembered.save()
+async def test_nothing_is_written_without_changes(tmp_path: Path) -> None:
+    node_run = NodeRun(tmp_path)
+    await node_run.begin()
+    await node_run.remembered.save()
     assert os.listdir(tmp_path) == []
-    await life.put("a")
-    await life.remembered.save()
+    await node_run.put("a")
+    await node_run.remembered.save()
     (tmp_path / "records").unlink()
-    await life.remembered.save()
+    await node_run.remembered.save()
     assert os.listdir(tmp_path) == []
 
 
-async def test_what_is_not_all_read_back_is_not_overwritten(
+async def test_records_are_not_overwritten_before_they_are_fully_restored(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    first = Life(tmp_path)
+    first = NodeRun(tmp_path)
     await first.begin()
     await first.put("a", "b", "c")
     await first.remembered.save()
     before = (tmp_path / "records").read_bytes()
     monkeypatch.setattr(persistence, "RESTORED_AT_ONCE", 1)
-    second = Life(tmp_path)
+    second = NodeRun(tmp_path)
     async with trio.open_nursery() as nursery:
         await nursery.start(second.remembered.restore_records)
         some = second.dht.stats()["records"]
@@ -229,20 +229,20 @@ async def test_what_is_not_all_read_back_is_not_overwritten(
     assert (tmp_path / "records").read_bytes() != before
 
 
-async def test_hints_of_providers_are_kept_too(tmp_path: Path) -> None:
-    first = Life(tmp_path)
+async def test_provider_hints_are_saved_too(tmp_path: Path) -> None:
+    first = NodeRun(tmp_path)
     await first.begin()
     hint = snapshot.Hint(b"a key", PeerInfo(OTHER.peer_id, ("/ip4/192.0.2.7/tcp/1",)), 5.0, "")
     first.dht.restore(snapshot.Held(hints=[hint]))
     await first.remembered.save()
-    second = Life(tmp_path, at_s=100.0)
+    second = NodeRun(tmp_path, at_s=100.0)
     await second.begin()
     (back,) = second.dht.held().hints
     assert (back.provider, back.age_s) == (hint.provider, pytest.approx(105.0))
 
 
 def when_written(changes: list[float], until_s: float, *, size_bytes: int = 1000) -> list[float]:
-    """When a file is written that changes at these times."""
+    """Returns the times at which a file with these changes is written."""
     pace, written = persistence._WriteSchedule(0.0), []
     for step in range(round(until_s)):
         now = float(step)
@@ -253,7 +253,7 @@ def when_written(changes: list[float], until_s: float, *, size_bytes: int = 1000
     return written
 
 
-def test_it_is_written_soon_at_first_and_then_ever_more_rarely() -> None:
+def test_writes_are_frequent_at_first_and_then_back_off() -> None:
     assert when_written([], 1000) == []
     assert when_written([0.5], 1000) == [2.0]
     assert when_written([100.5], 1000) == [102.0]
@@ -263,7 +263,7 @@ def test_it_is_written_soon_at_first_and_then_ever_more_rarely() -> None:
     assert 25 <= len(often) <= 40
 
 
-def test_what_never_rests_is_written_too_and_what_is_large_rarely() -> None:
+def test_constant_changes_are_still_written_and_large_files_rarely() -> None:
     restless = [n / 2 for n in range(2000)]
     assert when_written(restless, 1000)[:4] == [2.0, 7.0, 16.0, 33.0]
     assert len(when_written(restless, 1000)) <= 40
@@ -271,24 +271,24 @@ def test_what_never_rests_is_written_too_and_what_is_large_rarely() -> None:
     assert len(when_written([float(n) for n in range(0, 1000, 5)], 1000, size_bytes=64 << 20)) <= 3
 
 
-def test_what_could_not_be_written_is_tried_again() -> None:
+def test_a_failed_write_is_retried() -> None:
     pace = persistence._WriteSchedule(0.0)
-    assert pace.due(1, 10.0) is False  # it has only just changed
+    assert pace.due(1, 10.0) is False  # the change is too recent
     assert pace.due(1, 12.0)
     pace.written(1, 12.0, 0, done=False)
     assert not pace.due(1, 13.0)
     assert pace.due(1, 30.0)
 
 
-async def test_what_a_node_keeps_in_the_dht_before_that_runs_is_put_when_it_does(
+async def test_records_published_before_the_dht_runs_are_put_once_it_does(
     tmp_path: Path,
 ) -> None:
-    """Peers that remember its address call it as soon as it listens."""
-    life = Life(tmp_path)
+    """Peers that remember a node's address call it as soon as it listens."""
+    node_run = NodeRun(tmp_path)
     key, signed = record("a")
     with pytest.raises(CancelledByUs):
-        await life.dht.publish(key, lambda: signed)
-    assert await life.age_s("a") == pytest.approx(0.0)
+        await node_run.dht.publish(key, lambda: signed)
+    assert await node_run.age_s("a") == pytest.approx(0.0)
 
 
 ANY = "/ip4/127.0.0.1/tcp/0"
@@ -296,12 +296,12 @@ ANY_6 = "/ip6/::1/tcp/0"
 
 
 async def listen(addr: str) -> trio.SocketListener:
-    """As a node does."""
+    """Listens the way a node does."""
     (listener,) = await trio.open_tcp_listeners(int(addr.rpartition("/")[2]), host="127.0.0.1")
     return listener
 
 
-async def test_a_node_takes_its_ports_again_if_they_are_free(
+async def test_ports_are_reused_if_they_are_free(
     tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
     ports = Ports(tmp_path / "ports")
@@ -310,17 +310,17 @@ async def test_a_node_takes_its_ports_again_if_they_are_free(
     port = first.socket.getsockname()[1]
     await ports.save({ANY: port, "grpc": port, ANY_6: port})
     again = Ports(tmp_path / "ports")
-    assert await again.reuse(ANY, ANY) == ANY  # somebody listens there
+    assert await again.reuse(ANY, ANY) == ANY  # the port is in use
     assert str(port) in caplog.records[0].message
     await first.aclose()
     assert await again.reuse(ANY, "/ip4/127.0.0.1/tcp/4001") == "/ip4/127.0.0.1/tcp/4001"
     assert await again.reuse(ANY, ANY) == f"/ip4/127.0.0.1/tcp/{port}"
-    assert await again.reuse("grpc", ANY) == ANY  # not one port for both
+    assert await again.reuse("grpc", ANY) == ANY  # one port cannot serve both
     assert await again.reuse(ANY_6, ANY_6) == f"/ip6/::1/tcp/{port}"
     await (await listen(f"/ip4/127.0.0.1/tcp/{port}")).aclose()
 
 
 @pytest.mark.parametrize("content", ["", "[1]", "{", '{"grpc": 7}', '{"grpc": "-1"}'])
-async def test_damaged_ports_are_other_ports(tmp_path: Path, content: str) -> None:
+async def test_a_damaged_ports_file_means_new_ports(tmp_path: Path, content: str) -> None:
     (tmp_path / "ports").write_text(content)
     assert await Ports(tmp_path / "ports").reuse("grpc", ANY) == ANY

@@ -1,4 +1,4 @@
-"""`tools/find-python.sh`: the Python to install with, or one sentence about what is missing."""
+"""`tools/find-python.sh` prints a suitable Python, or one sentence about what is missing."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ def found(**environment: str) -> subprocess.CompletedProcess[str]:
     )
 
 
-def test_this_python_will_do() -> None:
+def test_the_running_python_is_accepted() -> None:
     assert found(PYTHON=sys.executable).stdout == f"{sys.executable}\n"
 
 
@@ -30,16 +30,20 @@ def test_this_python_will_do() -> None:
         ({"PYTHON": "{bare}"}, "lacks its venv (package python3.11-venv)"),
     ],
 )
-def test_what_is_missing_is_named(environment: dict[str, str], said: str, tmp_path: Path) -> None:
+def test_a_missing_or_unsuitable_python_is_reported(
+    environment: dict[str, str], said: str, tmp_path: Path
+) -> None:
     old = tmp_path / "python"
     old.write_text('#!/bin/sh\n[ "$1" = --version ] && echo Python 3.9.2\n')
     old.chmod(0o700)
-    bare = tmp_path / "bare"  # as Debian's, before python3-venv is installed
+    bare = tmp_path / "bare"  # like Debian's before python3-venv is installed
     bare.write_text(
         "#!/bin/sh\ncase $2 in *ensurepip*) exit 1;; *print*) echo python3.11-venv;; esac\n"
     )
     bare.chmod(0o700)
-    result = found(**{name: it.format(old=old, bare=bare) for name, it in environment.items()})
+    result = found(
+        **{name: value.format(old=old, bare=bare) for name, value in environment.items()}
+    )
     assert result.returncode == 1
     assert said in result.stderr
     assert not result.stdout

@@ -1,4 +1,4 @@
-"""Nobody needs a compiler: all that is installed here came as a wheel that others built."""
+"""Installation needs no compiler: every native package here came as a prebuilt wheel."""
 
 from __future__ import annotations
 
@@ -6,13 +6,13 @@ from importlib.metadata import distributions
 
 
 def test_nothing_was_compiled_on_this_machine() -> None:
-    """Package indexes take no wheel with the tag `linux_...`: such a one was built here."""
+    """Package indexes reject wheels tagged `linux_...`, so such a wheel was built locally."""
     compiled = [
-        f"{it.name} {it.version}"
-        for it in distributions()
+        f"{package.name} {package.version}"
+        for package in distributions()
         if any(
             line.startswith("Tag: ") and "-linux_" in line
-            for line in (it.read_text("WHEEL") or "").splitlines()
+            for line in (package.read_text("WHEEL") or "").splitlines()
         )
     ]
     assert not compiled, "`make setup` installs wheels alone"

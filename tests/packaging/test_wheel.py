@@ -1,7 +1,7 @@
-"""The wheel by itself: built, put into an empty environment, and run from somewhere else.
+"""Builds the wheel, installs it into an empty environment, and runs it outside the checkout.
 
-Only p2pnet comes from the wheel. What it depends on is borrowed from the
-environment of the tests, so that nothing has to be downloaded again.
+Only p2pnet comes from the wheel. Its dependencies are borrowed from the tests' environment, so that
+nothing is downloaded.
 """
 
 from __future__ import annotations
@@ -31,11 +31,11 @@ SOURCES = (
     "proto", "p2pnet",
 )  # fmt: skip
 LIGHT_BYTES_MAX = 150_000_000
-RUN_S = 120.0  # a deadline that only a bug meets
+RUN_S = 120.0  # only a bug reaches this deadline
 
 
 def environment(home: Path) -> dict[str, str]:
-    """Nothing of the checkout is on the path, and nothing of the user's p2pnet is seen."""
+    """An environment without the checkout on the path, and without the user's p2pnet settings."""
     kept = {
         key: value
         for key, value in os.environ.items()
@@ -45,7 +45,7 @@ def environment(home: Path) -> dict[str, str]:
 
 
 def run(home: Path, *command: str | Path) -> str:
-    """What a command, run from `home`, writes on stdout; fails with all that it said."""
+    """Runs a command in `home` and returns its stdout. Fails with its whole output."""
     done = subprocess.run(
         command, env=environment(home), cwd=home, capture_output=True, text=True, timeout=RUN_S
     )
@@ -55,13 +55,13 @@ def run(home: Path, *command: str | Path) -> str:
 
 @pytest.fixture(scope="module")
 def home(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    """Somewhere else than the checkout."""
+    """A directory outside the checkout."""
     return tmp_path_factory.mktemp("wheel")
 
 
 @pytest.fixture(scope="module")
 def wheel(home: Path) -> Path:
-    """Built from a copy as a fresh clone is: without what is generated."""
+    """The wheel, built from a copy without generated files, as in a fresh clone."""
     source = home / "source"
     source.mkdir()
     generated = shutil.ignore_patterns("__pycache__", "*_pb2*.py*")
@@ -78,7 +78,7 @@ def wheel(home: Path) -> Path:
 
 @pytest.fixture(scope="module")
 def installed(home: Path, wheel: Path) -> Path:
-    """The directory of the commands of an environment that has p2pnet from the wheel alone."""
+    """The bin directory of an environment that has p2pnet only from the wheel."""
     place = home / "venv"
     venv.create(place, with_pip=False)
     binaries = place / "bin"
@@ -92,7 +92,7 @@ def installed(home: Path, wheel: Path) -> Path:
     return binaries
 
 
-def test_the_wheel_holds_all_that_runs_and_nothing_else(wheel: Path) -> None:
+def test_the_wheel_contains_the_runtime_files_and_nothing_else(wheel: Path) -> None:
     names = zipfile.ZipFile(wheel).namelist()
     for needed in (
         "p2pnet/v1/vnode_pb2.py",
@@ -126,7 +126,7 @@ def test_join_and_members_from_the_wheel(home: Path, installed: Path) -> None:
             assert ready["data_dir"] == str(home / ".p2pnet")
             members = json.loads(run(home, command, "members", "--json"))
             assert [row["peer_id"] for row in members] == [ready["peer_id"]]
-            left, _ = node.communicate(timeout=RUN_S)  # its stdin ends
+            left, _ = node.communicate(timeout=RUN_S)  # closes its stdin
             assert json.loads(left) == {"event": "left"}
             assert node.returncode == 0
         finally:

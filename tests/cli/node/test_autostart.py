@@ -1,4 +1,4 @@
-"""Service files that systemd and launchd can read, whatever the directories are called."""
+"""Service files are valid for systemd and launchd, whatever the directories are called."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ def printed(kind: str, *options: str) -> str:
 
 
 def joins_with(command: list[str], data_dir: Path) -> bool:
-    """Whether that is a command which runs a node there."""
+    """Whether `command` runs a node in this data dir."""
     program, verb, *flags = command
     version = subprocess.run([program, "--version"], capture_output=True, text=True, check=True)
     assert version.stdout.startswith("p2pnet")
@@ -40,7 +40,7 @@ def test_launchd(tmp_path: Path, name: str) -> None:
 
 @pytest.mark.skipif(not shutil.which("systemd-analyze"), reason="needs systemd")
 @pytest.mark.parametrize("name", ["node", *ODD])
-def test_systemd_has_nothing_to_say_against_it(tmp_path: Path, name: str) -> None:
+def test_systemd_accepts_the_unit(tmp_path: Path, name: str) -> None:
     unit = tmp_path / "p2pnet.service"
     unit.write_text(printed("systemd", "--data-dir", str(tmp_path / name)))
     command = ["systemd-analyze", "verify", "--man=no", "--recursive-errors=no", str(unit)]
@@ -56,7 +56,7 @@ def test_systemd(tmp_path: Path) -> None:
     assert f'"{tmp_path}/100%% $$HOME"' in odd
 
 
-def test_a_wrong_configuration_is_reported_now(tmp_path: Path) -> None:
+def test_an_invalid_configuration_is_reported_immediately(tmp_path: Path) -> None:
     (tmp_path / "config.toml").write_text("memroy = 1")
     result = CliRunner().invoke(cli, ["service-file", "systemd", "--data-dir", str(tmp_path)])
     assert isinstance(result.exception, UsageError)

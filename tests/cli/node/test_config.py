@@ -1,4 +1,4 @@
-"""The configuration file: flags go before it, it goes before defaults, and mistakes are named."""
+"""The configuration file: its precedence, and its error messages."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ def no_variables(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def shown(*flags: str) -> dict[str, tuple[Any, str]]:
-    """What `config show` says: value and source by key."""
+    """Returns the value and source of each key, from `config show`."""
     result = CliRunner().invoke(cli, ["config", "show", "--json", *flags])
     assert result.exit_code == 0, result.output
     return {row["key"]: (row["value"], row["from"]) for row in json.loads(result.output)}
@@ -44,7 +44,7 @@ def parsed(*flags: str) -> click.Context:
     return join.make_context("join", list(flags))
 
 
-def test_flags_go_before_the_file_and_the_file_before_defaults(tmp_path: Path) -> None:
+def test_flags_override_the_file_and_the_file_overrides_defaults(tmp_path: Path) -> None:
     file = tmp_path / "config.toml"
     file.write_text(FILE)
     context = parsed("--data-dir", str(tmp_path), "--threads", "1")
@@ -64,7 +64,9 @@ def test_flags_go_before_the_file_and_the_file_before_defaults(tmp_path: Path) -
     assert said["device"] == ("auto", "default")
 
 
-def test_a_variable_goes_before_the_file(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_an_environment_variable_overrides_the_file(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     (tmp_path / "config.toml").write_text('bootstrap = "peers.txt"\ndedicated = true\n')
     monkeypatch.setenv("P2PNET_DATA_DIR", str(tmp_path))
     monkeypatch.setenv("P2PNET_BOOTSTRAP", "others.txt")
@@ -86,7 +88,7 @@ def test_a_file_elsewhere_may_name_the_data_dir(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("encoding", ["utf-8-sig", "utf-16"])
-def test_a_file_as_people_save_it(tmp_path: Path, encoding: str) -> None:
+def test_the_file_may_have_any_common_encoding(tmp_path: Path, encoding: str) -> None:
     file = tmp_path / "node.toml"
     file.write_bytes(FILE.replace("\n", "\r\n").encode(encoding))
     assert read_config(file, join)["memory"] == "4GiB"
@@ -109,7 +111,7 @@ def test_a_file_as_people_save_it(tmp_path: Path, encoding: str) -> None:
         ("name = 'K\xf6ln'", "line 1 is not UTF-8"),
     ],
 )
-def test_mistakes_are_named(tmp_path: Path, text: str, said: str) -> None:
+def test_mistakes_in_the_file_are_reported(tmp_path: Path, text: str, said: str) -> None:
     file = tmp_path / "node.toml"
     file.write_bytes(text.encode("latin-1"))
     with pytest.raises(UsageError) as error:
@@ -119,10 +121,10 @@ def test_mistakes_are_named(tmp_path: Path, text: str, said: str) -> None:
     assert "\n" not in str(error.value)
 
 
-def test_a_file_that_is_missing(tmp_path: Path) -> None:
+def test_a_missing_file_is_an_error_only_if_named(tmp_path: Path) -> None:
     with pytest.raises(UsageError, match="does not exist"):
         parsed("--config", str(tmp_path / "none.toml"))
-    parsed("--data-dir", str(tmp_path))  # there, none is needed
+    parsed("--data-dir", str(tmp_path))  # the default file is optional
 
 
 def test_help_needs_no_valid_file(tmp_path: Path) -> None:

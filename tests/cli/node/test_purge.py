@@ -1,4 +1,4 @@
-"""`p2pnet purge` deletes what p2pnet has written, and nothing of its user's."""
+"""`p2pnet purge` deletes p2pnet's files, and none of the user's."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ OURS = [
     *("governor", "charter", f"runs/{ID}", f"promised/{ID}", f"services/{ID}.1"),
     *("join.json", "blob_owners"),
 ]
-OF_A_KILLED_NODE = ["control.path", "control.sock", "way7.sock"]  # the next one removes them
+OF_A_KILLED_NODE = ["control.path", "control.sock", "way7.sock"]  # the next node removes them
 THEIRS = ["thesis.txt", "datasets/photos.zip", "blobs/README", "keeper/of/bees", "events.json"]
 
 
@@ -60,7 +60,7 @@ def test_nothing_is_left(tmp_path: Path) -> None:
     assert "nothing of p2pnet" in purge(node, "--yes").output
 
 
-def test_what_is_its_users_stays(tmp_path: Path) -> None:
+def test_the_users_files_are_kept(tmp_path: Path) -> None:
     fill(tmp_path, [*OURS, *THEIRS])
     (tmp_path / "config.toml").write_text('title = "My blog"')
     (tmp_path / "blobs" / ("cd" * 32)).symlink_to(tmp_path / "thesis.txt")
@@ -77,7 +77,7 @@ def test_a_directory_without_a_key_of_p2pnet_is_not_touched(tmp_path: Path) -> N
 
 
 @pytest.mark.parametrize("answer", ["n\n", "", "\n"])
-def test_it_asks_first(tmp_path: Path, answer: str) -> None:
+def test_purge_asks_for_confirmation(tmp_path: Path, answer: str) -> None:
     fill(tmp_path, OURS)
     result = purge(tmp_path, answer=answer)
     assert isinstance(result.exception, UsageError)
@@ -87,7 +87,7 @@ def test_it_asks_first(tmp_path: Path, answer: str) -> None:
     assert not tmp_path.exists()
 
 
-def test_a_running_nodes_files_stay(tmp_path: Path) -> None:
+def test_a_running_nodes_files_are_kept(tmp_path: Path) -> None:
     fill(tmp_path, OURS)
     node = DataDir(tmp_path)
     node.open()
@@ -100,7 +100,7 @@ def test_a_running_nodes_files_stay(tmp_path: Path) -> None:
     assert files(tmp_path) == sorted(OURS)
 
 
-def test_the_socket_of_a_killed_node_goes(tmp_path: Path) -> None:
+def test_the_socket_of_a_killed_node_is_removed(tmp_path: Path) -> None:
     node = DataDir(tmp_path / ("n" * 100))
     node.open()
     socket = node.new_socket()
@@ -108,17 +108,17 @@ def test_the_socket_of_a_killed_node_goes(tmp_path: Path) -> None:
     os.mknod(socket, 0o140600)
     assert socket.parent != node.path
     assert node._lock is not None
-    os.close(node._lock)  # as the kernel does
+    os.close(node._lock)  # as the kernel does when a process dies
     assert purge(node.path, "--yes").exit_code == 0
     assert not socket.parent.exists()
     assert not node.path.exists()
 
 
 @pytest.mark.parametrize("verb", [["purge", "--yes"], ["networks"]])
-def test_who_may_not_read_a_directory_is_told_whose_it_is(
+def test_an_unreadable_directory_is_reported_with_its_owner(
     verb: list[str], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """As after `sudo p2pnet join`; click would only say that it is not readable."""
+    """As after `sudo p2pnet join`. click would only report that the directory is unreadable."""
     fill(tmp_path, ["identity"])
     user = os.geteuid() + 1
     monkeypatch.setattr(os, "geteuid", lambda: user)

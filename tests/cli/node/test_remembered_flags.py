@@ -1,4 +1,4 @@
-"""A plain `join` runs a node with the flags of its last run, and says so."""
+"""A plain `join` reuses the flags of the last run, and reports that."""
 
 from __future__ import annotations
 
@@ -53,7 +53,7 @@ def invoke(*args: str) -> Result:
 
 @pytest.fixture
 def join(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Join:
-    """Runs `join` up to where a node behind NAT is ready; tests/cluster has real nodes."""
+    """Runs `join` with a fake node behind NAT, until it is ready. tests/cluster has real nodes."""
     configs: list[NodeConfig] = []
 
     async def run(config: NodeConfig, output: JoinOutput, *_: bool) -> None:
@@ -95,18 +95,18 @@ def test_every_flag_is_either_remembered_or_for_one_run() -> None:
 
 
 def test_a_plain_join_has_the_restrictions_of_the_last_run(join: Join, tmp_path: Path) -> None:
-    first, said = join(*LIMITS, "--dedicated")
-    assert "Remembered" not in said
+    first, printed = join(*LIMITS, "--dedicated")
+    assert "Remembered" not in printed
     for _ in range(2):
-        again, said = join()
+        again, printed = join()
         differ = {
             field
             for field in NodeConfig.__slots__
             if getattr(first, field) != getattr(again, field)
         }
         assert differ == {"dedicated", "tickets"}  # the latter is a function
-    assert f"Remembered from the last run: --bootstrap {PEER} --name attic" in said
-    assert f"--service {SERVICE}" in said
+    assert f"Remembered from the last run: --bootstrap {PEER} --name attic" in printed
+    assert f"--service {SERVICE}" in printed
     assert shown()["memory"] == ("1GiB", "remembered")
     (tmp_path / "identity").write_bytes(bytes(32))
     assert tmp_path / saved_flags.NAME in find_owned_files(tmp_path), "`purge` deletes it"
@@ -124,7 +124,7 @@ def test_flags_replace_remembered_ones_and_forget_drops_them(join: Join) -> None
     assert [key for key, (_, source) in shown().items() if source == "remembered"] == ["cpus"]
 
 
-def test_the_file_goes_before_the_last_run_which_is_said(
+def test_the_file_overrides_the_last_run_with_a_warning(
     join: Join, tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
     file = tmp_path / "config.toml"
@@ -137,7 +137,7 @@ def test_the_file_goes_before_the_last_run_which_is_said(
     assert saved_flags.read(tmp_path) == {}
 
 
-def test_paths_and_variables_hold_in_another_shell(
+def test_remembered_paths_and_variables_work_in_another_shell(
     join: Join, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     (tmp_path / "peers.txt").write_text(PEER)
@@ -158,7 +158,7 @@ def test_paths_and_variables_hold_in_another_shell(
             join()
 
 
-def test_the_peers_of_a_pipe_are_remembered_in_its_place(join: Join) -> None:
+def test_peers_read_from_a_pipe_are_remembered_instead_of_the_pipe(join: Join) -> None:
     out, into = os.pipe()
     with open(out), open(into, "w") as writer:
         writer.write(PEER)
@@ -168,7 +168,7 @@ def test_the_peers_of_a_pipe_are_remembered_in_its_place(join: Join) -> None:
 
 
 @pytest.mark.parametrize("content", ["", "[]", '{"memory": 1}', '{"later": "1"}'])
-def test_a_node_does_not_start_without_restrictions_that_it_cannot_read(
+def test_a_node_does_not_start_if_its_saved_restrictions_are_unreadable(
     join: Join, tmp_path: Path, content: str
 ) -> None:
     (tmp_path / saved_flags.NAME).write_text(content)
@@ -191,20 +191,22 @@ def test_a_restriction_in_a_pasted_command_is_not_dropped(join: Join) -> None:
     assert join("--bootstrap", pasted, "--service", SERVICE)[0].bootstrap == (PEER,)
 
 
-def test_a_clones_list_is_named(
+def test_the_clones_bootstrap_list_is_reported(
     join: Join, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     (tmp_path / "p2pnet").mkdir()
     for name in ("setup.py", "p2pnet/__init__.py", "bootstrap_peers.txt"):
         (tmp_path / name).write_text(PEER)
     monkeypatch.chdir(tmp_path)
-    config, said = join()
+    config, printed = join()
     assert config.bootstrap == (PEER,)
-    assert f"Read 1 bootstrap peer from this clone's {tmp_path}/bootstrap_peers.txt." in said
+    assert f"Read 1 bootstrap peer from this clone's {tmp_path}/bootstrap_peers.txt." in printed
 
 
-def test_an_invitation_says_from_where_it_works(join: Join) -> None:
-    _, said = join("--kad-protocol", "/ours")
-    assert "local network, others can join with:\n    p2pnet join --bootstrap /ip4/192.168." in said
+def test_an_invitation_states_where_it_works(join: Join) -> None:
+    _, printed = join("--kad-protocol", "/ours")
+    assert (
+        "local network, others can join with:\n    p2pnet join --bootstrap /ip4/192.168." in printed
+    )
     command = f"p2pnet join --bootstrap {PEER} --kad-protocol /ours"
-    assert f"From anywhere, others can join with:\n    {command}\n" in said
+    assert f"From anywhere, others can join with:\n    {command}\n" in printed

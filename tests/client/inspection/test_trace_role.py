@@ -1,4 +1,4 @@
-"""Every member's events of a network put together: pages, silent peers, and peers that lie."""
+"""Collecting a network's events from all members: paging, silent peers and faulty peers."""
 
 from __future__ import annotations
 
@@ -29,10 +29,10 @@ ID, OTHER = "ab" * 16, "cd" * 16
 
 
 class World:
-    """Nodes by name; the first gathers. `dead` ones are members that have failed."""
+    """Nodes by name, of which the first collects. `dead` names the members that have failed."""
 
     def __init__(self, names: str, dead: str = "") -> None:
-        ticks = itertools.count(clock.wall_ms())  # what comes later has a later timestamp
+        ticks = itertools.count(clock.wall_ms())  # strictly increasing timestamps
         self.buses = {name: EventBus(causality=Causality(ticks.__next__)) for name in names}
         self.dead = dead
         self.asked: list[tuple[str, str]] = []
@@ -85,7 +85,7 @@ def peer(name: str) -> str:
     return keypair_of(name).peer_id
 
 
-def told(reply: control_pb2.TraceReply) -> list[tuple[str, str]]:
+def events_of(reply: control_pb2.TraceReply) -> list[tuple[str, str]]:
     timeline = timeline_of(parse_event(line) for line in reply.json)
     names = {peer(name): name for name in "abcdefgh"}
     return [(names[event.node], event.event) for event in timeline.events]
@@ -95,21 +95,21 @@ def silent(reply: control_pb2.TraceReply) -> list[str]:
     return sorted(name for name in "abcdefgh" if peer(name) in reply.silent)
 
 
-async def test_what_each_member_says_of_the_network_comes_together() -> None:
+async def test_all_members_events_are_merged() -> None:
     world = World("abc")
     world.emit("b", "claimed", epoch=1)
     world.emit("c", "allocated", epoch=1)
     world.emit("a", "decided", step=1)
     world.emit("c", "allocated", network_id=OTHER, epoch=1)
     reply = await world.gather()
-    assert sorted(told(reply)) == [("a", "decided"), ("b", "claimed"), ("c", "allocated")]
+    assert sorted(events_of(reply)) == [("a", "decided"), ("b", "claimed"), ("c", "allocated")]
     assert list(reply.silent) == []
     timeline = timeline_of(parse_event(line) for line in reply.json)
     assert sorted(timeline.ahead_ms) == sorted([peer("b"), peer("c")])
     assert all(abs(ahead) < 1000 for ahead in timeline.ahead_ms.values())
 
 
-async def test_a_long_story_comes_in_pages(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_many_events_arrive_in_pages(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(trace_role, "PAGE_BYTES_MAX", 5000)
     world = World("ab")
     for step in range(200):
@@ -125,7 +125,7 @@ async def test_a_long_story_comes_in_pages(monkeypatch: pytest.MonkeyPatch) -> N
     assert world.asked == sorted(world.asked)
 
 
-async def test_at_most_so_many_events_a_page() -> None:
+async def test_the_page_size_is_limited() -> None:
     world = World("ab")
     for step in range(PAGE_EVENTS_MAX + 1):
         world.emit("b", "decided", step=step)
@@ -135,14 +135,14 @@ async def test_at_most_so_many_events_a_page() -> None:
         return pnode_pb2.NetworkEventsReply.FromString(await world.serve("b", request))
 
     page = await ask(10**6)
-    assert (len(page.json), page.more) == (PAGE_EVENTS_MAX + 1, True)  # and the clock
+    assert (len(page.json), page.more) == (PAGE_EVENTS_MAX + 1, True)  # plus the clock reading
     page = await ask(3)
     assert (len(page.json), page.more) == (4, True)
     assert json.loads(page.json[-1])["event"] == "clock_read"
 
 
 @pytest.mark.parametrize("since", ["yesterday", "x" * 5000])
-async def test_a_bad_question_is_refused(since: str) -> None:
+async def test_an_invalid_request_is_refused(since: str) -> None:
     world = World("a")
     request = pnode_pb2.NetworkEventsRequest(network_id=ID, since=since)
     with pytest.raises(MalformedError):
@@ -159,7 +159,7 @@ def line(wall_ms: int, event: str = "placed", **fields: Any) -> str:
 CLOCK = line(9, "clock_read")
 
 
-def says(*lines: str, more: bool = False) -> Callable[[Any], pnode_pb2.NetworkEventsReply]:
+def replying(*lines: str, more: bool = False) -> Callable[[Any], pnode_pb2.NetworkEventsReply]:
     return lambda request: pnode_pb2.NetworkEventsReply(json=lines, more=more)
 
 
@@ -169,36 +169,36 @@ def raises(request: Any) -> Any:
 
 WRONG = {
     "no answer": raises,
-    "no event": says("[]", CLOCK),
-    "no clock": says(line(1)),
-    "nothing": says(),
-    "out of order": says(line(2), line(1), CLOCK),
-    "the same twice": says(line(1), line(1), CLOCK),
-    "for ever": says(line(1), CLOCK, more=True),
-    "too much": says(*(line(n, text="x" * 30_000) for n in range(1, 1200)), CLOCK),
+    "no event": replying("[]", CLOCK),
+    "no clock": replying(line(1)),
+    "nothing": replying(),
+    "out of order": replying(line(2), line(1), CLOCK),
+    "the same twice": replying(line(1), line(1), CLOCK),
+    "for ever": replying(line(1), CLOCK, more=True),
+    "too much": replying(*(line(n, text="x" * 30_000) for n in range(1, 1200)), CLOCK),
 }
 
 
 @pytest.mark.parametrize("wrong", WRONG)
-async def test_who_answers_wrong_or_not_at_all_is_named_and_spoils_nothing(wrong: str) -> None:
+async def test_a_faulty_or_silent_peer_is_reported_and_affects_no_other(wrong: str) -> None:
     world = World("abc")
     world.emit("a", "claimed", epoch=1)
     world.emit("c", "allocated", epoch=1)
     world.answers["b"] = WRONG[wrong]
     reply = await world.gather()
     assert silent(reply) == ["b"]
-    honest = [each for each in told(reply) if each[0] != "b"]
+    honest = [each for each in events_of(reply) if each[0] != "b"]
     assert sorted(honest) == [("a", "claimed"), ("c", "allocated")]
     assert sum(name == "b" for name, _ in world.asked) <= 2
 
 
-async def test_an_event_is_whose_who_tells_it() -> None:
+async def test_an_event_is_attributed_to_its_sender() -> None:
     world = World("abc")
-    world.answers["b"] = says(line(1, node=peer("c")), CLOCK)
-    assert told(await world.gather()) == [("b", "placed")]
+    world.answers["b"] = replying(line(1, node=peer("c")), CLOCK)
+    assert events_of(await world.gather()) == [("b", "placed")]
 
 
-async def test_of_the_dead_those_that_took_part_are_named_with_when_they_went() -> None:
+async def test_dead_members_that_took_part_are_reported_with_their_failure() -> None:
     world = World("abcd", dead="cd")
     world.buses["a"].emit("member_came", peer=peer("c"))
     world.emit("b", "placed", placement={"fc1": peer("c"), "fc2": peer("b")})
@@ -206,17 +206,17 @@ async def test_of_the_dead_those_that_took_part_are_named_with_when_they_went() 
     world.buses["a"].emit("member_failed", peer=peer("d"))
     reply = await world.gather()
     assert silent(reply) == ["c"]
-    assert told(reply) == [("b", "placed"), ("a", "member_failed")]
+    assert events_of(reply) == [("b", "placed"), ("a", "member_failed")]
 
 
-async def test_nobody_knows_the_network() -> None:
+async def test_an_unknown_network_has_no_events() -> None:
     world = World("ab")
     world.buses["a"].emit("member_came", peer=peer("b"))
     reply = await world.gather()
     assert (list(reply.json), list(reply.silent)) == ([], [])
 
 
-async def test_a_crowd_is_asked_a_few_at_a_time(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_concurrent_requests_are_limited(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(trace_role, "ASKED_AT_ONCE", 2)
     world = World("abcdefgh")
     under_way = [0, 0]
@@ -234,5 +234,5 @@ async def test_a_crowd_is_asked_a_few_at_a_time(monkeypatch: pytest.MonkeyPatch)
     world.tracing["a"]._swarm.call = counted  # type: ignore[method-assign]
     for name in "abcdefgh":
         world.emit(name, "allocated")
-    assert len(told(await world.gather())) == 8
+    assert len(events_of(await world.gather())) == 8
     assert under_way[1] == 2

@@ -1,4 +1,4 @@
-"""A picture of a swarm, as `p2pnet.features.dashboard.watcher` paints it."""
+"""A sample view model, as `p2pnet.features.dashboard.watcher` produces it."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ A, B, GONE = ("12D3KooW" + letter * 44 for letter in "ABG")
 
 
 def member(peer_id: str, **more: Any) -> dict[str, Any]:
-    """A member that does nothing special."""
+    """Returns an ordinary idle member."""
     return {
         "id": peer_id, "name": "…" + peer_id[-8:], "machine": "", "me": False, "state": "alive",
         "reach": "directly", "round_trip_ms": None, "paused": False, "vnodes": 0, "cpus": 2.0,
@@ -18,7 +18,7 @@ def member(peer_id: str, **more: Any) -> dict[str, Any]:
 
 
 def event(at: int, text: str, **more: Any) -> dict[str, Any]:
-    """An event in words."""
+    """Returns an event row."""
     told = {"at": str(at), "ms": at, "event": "placed", "text": text, "routine": False}
     return {**told, **more}
 

@@ -1,4 +1,4 @@
-"""Who gets live rows, and who lines."""
+"""Which outputs get live status rows, and which get plain lines."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from p2pnet.features.dashboard.terminal import live
 
 
 class Terminal(io.StringIO):
-    """One at which somebody looks."""
+    """A stream that claims to be a terminal."""
 
     def isatty(self) -> bool:
         """See `io`."""
@@ -27,7 +27,7 @@ class Terminal(io.StringIO):
         ({"TERM": "xterm", "CI": "true"}, False),
     ],
 )
-def test_only_a_person_at_a_terminal_gets_live_rows(
+def test_only_an_interactive_foreground_terminal_gets_live_rows(
     variables: dict[str, str], seen: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     for name in ("TERM", "CI"):

@@ -1,4 +1,4 @@
-"""The metrics: valid for Prometheus, and named by its conventions."""
+"""The metrics are valid for Prometheus, and follow its naming conventions."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ UNITS = ("_bytes", "_seconds", "_ratio", "_total", "_info")
 
 
 def member(peer_id: str, **more: Any) -> dict[str, Any]:
-    """As `p2pnet members --json` prints it, as far as metrics need it."""
+    """The part of a `p2pnet members --json` row that the metrics need."""
     lent = {
         "device": "cpu", "cpus": 2.0, "memory_bytes": 4096, "memory_used_bytes": 1024,
         "matmul_gflops": 30.0, "reach": "direct",
@@ -50,18 +50,18 @@ SEEN = Seen(
 
 
 def families(seen: Seen) -> dict[str, Metric]:
-    """What Prometheus reads, by name."""
+    """Returns the parsed metric families, by name."""
     text, kind = write(seen, "")
     assert kind.startswith("text/plain; version=0.0.4")
     return {family.name: family for family in text_string_to_metric_families(text.decode())}
 
 
 def values(family: Metric) -> dict[tuple[str, ...], float]:
-    """The values of a family, by their labels'."""
+    """Returns a family's values, keyed by their label values."""
     return {tuple(sample.labels.values()): sample.value for sample in family.samples}
 
 
-def test_the_numbers_are_those_of_the_node() -> None:
+def test_metrics_have_the_nodes_values() -> None:
     found = families(SEEN)
     assert values(found["p2pnet_ready"]) == {(): 1}
     assert values(found["p2pnet_members"]) == {
@@ -76,12 +76,12 @@ def test_the_numbers_are_those_of_the_node() -> None:
 
 
 @pytest.mark.parametrize(("wanted", "ready"), [(1, False), (0, True)])
-def test_alone_a_node_is_ready_only_if_it_began_the_swarm(wanted: int, ready: bool) -> None:
+def test_a_lone_node_is_ready_only_if_it_started_the_swarm(wanted: int, ready: bool) -> None:
     assert Seen("me", wanted, [member("me")], {}, {}, []).ready is ready
 
 
 def names() -> dict[str, Metric]:
-    """All metrics as queries name them: counters end in _total."""
+    """Returns all metrics under their query names, in which counters end in _total."""
     return {family.samples[0].name: family for family in families(SEEN).values()}
 
 
@@ -94,12 +94,12 @@ def test_names_follow_the_conventions() -> None:
             assert name.endswith(UNITS), name
 
 
-def test_the_grafana_dashboard_asks_only_for_metrics_that_exist() -> None:
+def test_the_grafana_dashboard_uses_only_existing_metrics() -> None:
     board = json.loads((DOCS / "grafana.json").read_text())
     queries = [target["expr"] for panel in board["panels"] for target in panel["targets"]]
     asked = {name for query in queries for name in re.findall(r"p2pnet_\w+", query)}
     assert len(asked) > 10
     assert asked <= set(names())
-    # Any other window is empty for those who scrape less often.
+    # A fixed window would be empty with a longer scrape interval.
     windows = {window for query in queries for window in re.findall(r"rate\(.*?\[(.*?)\]", query)}
     assert windows == {"$__rate_interval"}

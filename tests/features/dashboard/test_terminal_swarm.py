@@ -1,4 +1,4 @@
-"""What `p2pnet top` shows of a swarm, as text and as JSON."""
+"""The text and JSON of `p2pnet top`."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from pictures import GONE, NET, PICTURE, A, B, member
 from p2pnet.features.dashboard.terminal import swarm
 
 
-def test_a_network_is_its_curves_its_remarks_and_its_vnodes() -> None:
+def test_a_network_shows_curves_remarks_and_vnodes() -> None:
     (network,) = swarm.networks(PICTURE)
     assert network.line == "digits  training, step 1,204  loss 0.5 █▆▅  accuracy 0.75 ▃▅▇"
     assert network.remarks == [
@@ -40,12 +40,12 @@ def test_networks_in_training_come_first_with_their_scores() -> None:
         "Validation after step 18: loss 0.625; best after step 9",
         "Its best weights: p2pnet export it",
     ]
-    told = {it["network_id"]: it for it in swarm.snapshot(picture)["networks"]}
-    assert (told[NET]["best"], told["other"]["best"]) == (9, None)
-    assert told[NET]["scores"][0] == {"step": 9, "loss": 0.5, "accuracy": 0.75}
+    result = {network["network_id"]: network for network in swarm.snapshot(picture)["networks"]}
+    assert (result[NET]["best"], result["other"]["best"]) == (9, None)
+    assert result[NET]["scores"][0] == {"step": 9, "loss": 0.5, "accuracy": 0.75}
 
 
-def test_what_is_not_known_yet_is_not_shown() -> None:
+def test_parts_that_have_not_arrived_are_omitted() -> None:
     early = {name: part for name, part in PICTURE.items() if name != f"graph/{NET}"}
     assert swarm.networks(early) == []
     assert swarm.networks({}) == swarm.members({}) == swarm.events({}) == []
@@ -53,7 +53,7 @@ def test_what_is_not_known_yet_is_not_shown() -> None:
     assert "does not answer" in swarm.headline({**PICTURE, "trouble": "it is gone"})
 
 
-def test_a_curve_has_few_characters_and_ends_with_the_last_value() -> None:
+def test_a_sparkline_is_short_and_ends_with_the_last_value() -> None:
     steps = [(step, 1000.0 - step, None) for step in range(1000)]
     (network,) = swarm.networks({**PICTURE, f"steps/{NET}": steps})
     assert network.line.endswith("  loss 1 " + "█▇▆▅▅▄▃▂▁▁")
@@ -75,7 +75,7 @@ def test_members_and_events_are_lines() -> None:
     assert [line[10:] for line in swarm.events(PICTURE)] == ["the last", "the first"]
 
 
-def test_a_history_says_what_and_by_whom() -> None:
+def test_a_history_shows_each_entry_and_its_orchestrator() -> None:
     row = {"epoch": 2, "what": "On …x: submitted", "by": "…y", "commits": 2, "last_commit": 1000}
     ended = {"epoch": None, "what": "The network was ended", "by": "…z", "commits": 0}
     assert swarm.history({"rows": [ended, row]}) == [
@@ -86,24 +86,24 @@ def test_a_history_says_what_and_by_whom() -> None:
     ]
 
 
-def test_programs_get_the_keys_of_other_verbs() -> None:
-    told = swarm.snapshot(PICTURE)
-    assert told["members"][1] == {
+def test_json_uses_the_same_keys_as_other_commands() -> None:
+    result = swarm.snapshot(PICTURE)
+    assert result["members"][1] == {
         "name": "",
         "peer_id": B, "state": "alive", "reach": "relayed", "round_trip_s": 0.012, "vnodes": 0,
         "paused": True,
     }  # fmt: skip
-    (network,) = told["networks"]
+    (network,) = result["networks"]
     assert network["vnodes"][1] == {
         "vnode": "act1", "type": "ReLU", "peer_id": B, "standbys": [A],
     }  # fmt: skip
     assert network["steps"][0] == {"step": 1, "loss": 1.0, "accuracy": 0.25}
     assert network["traffic"][0] == {"from": "fc1", "to": "act1", "bytes_per_s": 2048.0}
-    assert told["events"][0]["text"] == "the first"
-    assert told["today"] == {"steps": 3}
+    assert result["events"][0]["text"] == "the first"
+    assert result["today"] == {"steps": 3}
 
 
-def test_a_picture_is_whole_once_each_network_has_told_or_cannot() -> None:
+def test_the_view_is_complete_once_each_network_has_answered_or_failed() -> None:
     assert swarm.is_whole(PICTURE)
     silent: dict[str, Any] = {
         name: part for name, part in PICTURE.items() if name != f"steps/{NET}"

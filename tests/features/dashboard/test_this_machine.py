@@ -1,4 +1,4 @@
-"""What `p2pnet join` shows of this machine."""
+"""The status rows of `p2pnet join`."""
 
 from __future__ import annotations
 
@@ -51,7 +51,7 @@ def test_a_busy_machine() -> None:
     assert [text for _, text in rows[4:]] == ["b", "c", "d"]
 
 
-def test_a_machine_that_has_just_begun() -> None:
+def test_a_machine_that_has_just_started() -> None:
     assert rows_of({}) == []
     assert rows_of({"members": [ME]}) == [
         ("This machine", "…me, contributes 2 CPUs and 4.0 GiB"),
@@ -61,7 +61,7 @@ def test_a_machine_that_has_just_begun() -> None:
     ]
 
 
-def test_what_a_machine_does_not_lend_is_said() -> None:
+def test_a_paused_or_memoryless_machine_says_so() -> None:
     paused, small = ({**ME, "paused": True}, {**ME, "memory_bytes": 0})
     assert rows_of({"members": [paused]})[0][1] == "…me, paused: it computes nothing for others"
     assert rows_of({"members": [small]})[0][1] == "…me, contributes no memory, and so hosts nothing"
@@ -74,7 +74,7 @@ def test_a_large_swarm_takes_one_line() -> None:
     assert text.endswith(f" and {5000 - NAMED_MAX:,} more")
 
 
-def test_text_is_broken_into_lines_and_the_last_rows_go_first() -> None:
+def test_text_is_wrapped_and_the_last_rows_are_cut_first() -> None:
     rows = [("Hosts", "one two three four"), ("Today", "much")]
     assert fit(rows, 80, 9) == rows
     assert fit(rows, 24, 9) == [

@@ -1,4 +1,4 @@
-"""`p2pnet top` with textual's own pilot: what is chosen stays chosen, and text stays text."""
+"""`p2pnet top` under textual's test pilot: the selection is stable, and peers' text is inert."""
 
 from __future__ import annotations
 
@@ -19,8 +19,8 @@ pytestmark = pytest.mark.runs_on("asyncio", limit_s=60)
 EVIL = "[bold red]it[/] \x1b[31mhas\x07 a name\n"
 
 
-class Told:
-    """Pictures as a test tells them, and histories of what is asked."""
+class Source:
+    """Supplies the app with view models and histories."""
 
     def __init__(self) -> None:
         self._pictures: asyncio.Queue[Mapping[str, Any]] = asyncio.Queue()
@@ -39,8 +39,8 @@ class Told:
             raise UnreachableError(self.problem)
         return {"rows": [{"epoch": 1, "what": EVIL, "by": "…y", "commits": 0}]}
 
-    async def tell(self, pilot: Pilot[None], picture: Mapping[str, Any], shown: str) -> None:
-        """Shows a picture, and waits until that text is there."""
+    async def show(self, pilot: Pilot[None], picture: Mapping[str, Any], shown: str) -> None:
+        """Shows a view model, and waits until the given text appears."""
         self._pictures.put_nowait(picture)
         while shown not in text_of(pilot):
             await pilot.pause(0.02)
@@ -56,74 +56,74 @@ def text_of(pilot: Pilot[None]) -> str:
     return "\n".join(lines)
 
 
-async def test_arrows_choose_and_enter_opens_a_history() -> None:
-    told = Told()
-    async with Top(told.pictures, told.explain).run_test(size=(80, 24)) as pilot:
-        await told.tell(pilot, PICTURE, "digits")
+async def test_arrows_select_and_enter_opens_a_history() -> None:
+    source = Source()
+    async with Top(source.pictures, source.explain).run_test(size=(80, 24)) as pilot:
+        await source.show(pilot, PICTURE, "digits")
         tree = pilot.app.query_one(Networks)
         await pilot.press(*["down"] * 5)
         assert tree.cursor_node is not None
         assert tree.cursor_node.data == (NET, "fc1")
 
         moved = {**PICTURE[f"network/{NET}"], "hosts": {"fc1": [B]}, "step": 1205, "detail": ""}
-        await told.tell(pilot, {**PICTURE, f"network/{NET}": moved}, "step 1,205")
+        await source.show(pilot, {**PICTURE, f"network/{NET}": moved}, "step 1,205")
         assert "fc1   …BBBBBBBB" in str(tree.cursor_node.label)
         await pilot.press("enter")
         while "claim 1, by …y" not in text_of(pilot):
             await pilot.pause(0.02)
-        assert told.asked == [f"{NET}/fc1"]
+        assert source.asked == [f"{NET}/fc1"]
         assert pilot.app.screen.query_one(Part).border_title == "digits/fc1"
 
-        told.problem = "no keeper answers"
+        source.problem = "no keeper answers"
         await pilot.press("escape", "enter")
         while "The log cannot be read: no keeper answers" not in text_of(pilot):
             await pilot.pause(0.02)
-        await pilot.press("escape", "up", "up", "up", "up", "enter")  # the network: it is folded
+        await pilot.press("escape", "up", "up", "up", "up", "enter")  # collapses the network
         assert not tree.root.children[0].is_expanded
-        assert len(told.asked) == 2
+        assert len(source.asked) == 2
         await pilot.press("q")
     assert not pilot.app.is_running
 
 
-async def test_a_network_in_training_moves_up_and_stays_chosen() -> None:
-    told = Told()
+async def test_a_network_in_training_moves_up_and_stays_selected() -> None:
+    source = Source()
     rest = {"graph": [{"id": "fc", "type": "Linear"}], "steps": []}
-    parts = {f"{part}/other": it for part, it in rest.items()}
+    parts = {f"{part}/other": value for part, value in rest.items()}
     other = {**PICTURE[f"network/{NET}"], "id": "other", "name": "other", "hosts": {}}
     ready = {**PICTURE, **parts, "network/other": {**other, "state": "ready"}}
     ready["networks"] = [NET, "other"]
-    async with Top(told.pictures, told.explain).run_test(size=(80, 24)) as pilot:
-        await told.tell(pilot, ready, "other  ready")
+    async with Top(source.pictures, source.explain).run_test(size=(80, 24)) as pilot:
+        await source.show(pilot, ready, "other  ready")
         tree = pilot.app.query_one(Networks)
         await pilot.press(*["down"] * 5)
         assert tree.cursor_node is not None
         assert tree.cursor_node.data == (NET, "fc1")
         stopped = {**PICTURE[f"network/{NET}"], "state": "ready"}
-        await told.tell(
+        await source.show(
             pilot, {**ready, "network/other": other, f"network/{NET}": stopped}, "other  training"
         )
-        assert [it.data for it in tree.root.children] == [("other", ""), (NET, "")]
+        assert [child.data for child in tree.root.children] == [("other", ""), (NET, "")]
         while tree.cursor_node is None or tree.cursor_node.data != (NET, "fc1"):
             await pilot.pause(0.02)
 
 
 async def test_networks_come_and_go() -> None:
-    told = Told()
-    async with Top(told.pictures, told.explain).run_test(size=(40, 10)) as pilot:
-        await told.tell(pilot, PICTURE, "digits")
-        await told.tell(pilot, {**PICTURE, "networks": [], "trouble": "gone"}, "does not answer")
+    source = Source()
+    async with Top(source.pictures, source.explain).run_test(size=(40, 10)) as pilot:
+        await source.show(pilot, PICTURE, "digits")
+        await source.show(pilot, {**PICTURE, "networks": [], "trouble": "gone"}, "does not answer")
         assert "digits" not in text_of(pilot)
-        await told.tell(pilot, PICTURE, "digits")
+        await source.show(pilot, PICTURE, "digits")
         await pilot.press("ctrl+c")
     assert not pilot.app.is_running
 
 
 async def test_text_from_peers_is_neither_markup_nor_controls_the_terminal() -> None:
-    told = Told()
+    source = Source()
     network = {**PICTURE[f"network/{NET}"], "detail": EVIL, "state": EVIL}
     picture = {**PICTURE, "events": [event(1, EVIL)], f"network/{NET}": network}
-    async with Top(told.pictures, told.explain).run_test(size=(120, 40)) as pilot:
-        await told.tell(pilot, picture, "[bold red]it[/]  [31mhas  a name")
+    async with Top(source.pictures, source.explain).run_test(size=(120, 40)) as pilot:
+        await source.show(pilot, picture, "[bold red]it[/]  [31mhas  a name")
         shown = text_of(pilot)
         assert shown.count("[bold red]it[/]") == 3
         assert not {"\x1b", "\x07"} & set(shown)
@@ -131,9 +131,9 @@ async def test_text_from_peers_is_neither_markup_nor_controls_the_terminal() -> 
         assert drawn.count("[bold&#160;red]it[/]&#160;&#160;[31mhas") == 3
 
 
-async def test_who_is_gone_is_said_in_words() -> None:
-    told = Told()
-    members = [{**it, "state": "failed"} if it["id"] == A else it for it in PICTURE["members"]]
-    async with Top(told.pictures, told.explain).run_test(size=(80, 24)) as pilot:
-        await told.tell(pilot, PICTURE, "Orchestrated by …AAAAAAAA; committed")
-        await told.tell(pilot, {**PICTURE, "members": members}, "…AAAAAAAA, which is gone")
+async def test_a_failed_orchestrator_is_marked_in_text() -> None:
+    source = Source()
+    members = [{**row, "state": "failed"} if row["id"] == A else row for row in PICTURE["members"]]
+    async with Top(source.pictures, source.explain).run_test(size=(80, 24)) as pilot:
+        await source.show(pilot, PICTURE, "Orchestrated by …AAAAAAAA; committed")
+        await source.show(pilot, {**PICTURE, "members": members}, "…AAAAAAAA, which is gone")

@@ -1,4 +1,4 @@
-"""What the dashboard's page gets to draw."""
+"""The dashboard's view model."""
 
 from __future__ import annotations
 
@@ -32,14 +32,14 @@ SPEC: dict[str, Any] = {
 def test_a_graph_has_columns_from_the_input_to_the_loss() -> None:
     rows = {row["id"]: (row["column"], row["from"]) for row in graph_of(load_spec(SPEC))}
     assert rows == {
-        "emb": (0, ["sum"]),  # it has the head, too
+        "emb": (0, ["sum"]),  # it also holds the tied output head
         "a": (1, ["emb"]),
         "sum": (2, ["a", "emb"]),
         "loss": (3, ["emb"]),
     }
 
 
-def test_traffic_is_that_of_the_edges_that_are_drawn() -> None:
+def test_traffic_covers_only_the_drawn_edges() -> None:
     told = [
         ("a", "sum", 1000.0), ("sum", "a", 234.0), ("emb", "loss", 5e6),
         ("a", "nothing", 1e9), ("emb", "emb", 1e9), ("emb", "a", float("nan")), ("a", "emb", -1.0),
@@ -48,11 +48,11 @@ def test_traffic_is_that_of_the_edges_that_are_drawn() -> None:
     edges = [EdgeTraffic(source=a, vnode=b, bytes_per_s=rate) for a, b, rate in told]
     assert traffic_of(edges, graph_of(load_spec(SPEC))) == [
         ("emb", "loss", 5e6),
-        ("a", "sum", 1200.0),  # both ways
+        ("a", "sum", 1200.0),  # both directions
     ]
 
 
-def test_a_long_curve_has_means_that_stay() -> None:
+def test_a_long_curve_is_averaged_into_stable_points() -> None:
     steps = [(step, float(step % 2), None) for step in range(1, 1000)]
     shown = curve(steps)
     assert len(shown) <= POINTS_MAX + 1
@@ -63,7 +63,7 @@ def test_a_long_curve_has_means_that_stay() -> None:
     assert curve([]) == []
 
 
-def test_one_bad_point_does_not_flatten_a_curve() -> None:
+def test_one_outlier_does_not_flatten_a_curve() -> None:
     assert highest([3.0, 2.0, 900.0, 1.0, 0.5]) == 3.0
     assert highest([3.0, 2.9, 2.8]) == 3.0
     assert highest([1.0, 5.0, 5.0, 1.0]) == 5.0
@@ -71,7 +71,7 @@ def test_one_bad_point_does_not_flatten_a_curve() -> None:
     assert highest([1.0, 900.0]) == 1.0
 
 
-def test_a_history_says_the_newest_first_and_what_does_not_count() -> None:
+def test_a_history_is_newest_first_and_marks_void_entries() -> None:
     claim = {
         "kind": "claim", "orchestrator": "o", "counts": True, "void": "", "reason": "submitted",
         "epoch": 1, "host": "a", "from": None, "commits": [5, 10],

@@ -1,4 +1,4 @@
-"""The picture of the swarm: sent in parts that have changed, and painted only for somebody."""
+"""The view model is sent as changed parts, and is polled only while it has viewers."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ async def following(parts: AsyncGenerator[str, None], count: int) -> list[tuple[
     return [(part["name"], part["value"]) for part in told]
 
 
-async def test_a_page_gets_every_part_and_then_what_changes() -> None:
+async def test_a_page_gets_every_part_and_then_only_changes() -> None:
     board = Board()
     board.put("members", [1])
     board.put("steps/a", [])
@@ -38,7 +38,7 @@ async def test_a_page_gets_every_part_and_then_what_changes() -> None:
     board.put("members", [1])  # nothing new
     await asyncio.sleep(1)
     assert not late.done()
-    for step in range(1000):  # a slow page gets the last of them
+    for step in range(1000):  # a slow page gets only the last value
         board.put("steps/a", [step])
     board.put("members", None)
     assert json.loads(await late) == {"name": "steps/a", "value": [999]}
@@ -46,7 +46,7 @@ async def test_a_page_gets_every_part_and_then_what_changes() -> None:
     await page.aclose()
 
 
-async def test_pages_connect_again_when_nobody_paints_any_more() -> None:
+async def test_streams_end_when_polling_stops() -> None:
     board = Board()
     late = asyncio.ensure_future(anext(board.changes()))
     await asyncio.sleep(1)
@@ -56,7 +56,7 @@ async def test_pages_connect_again_when_nobody_paints_any_more() -> None:
 
 
 class Node:
-    """Counts what it is asked, and never answers."""
+    """A session that counts requests and never answers."""
 
     asked = 0
 
@@ -74,7 +74,7 @@ class Node:
         raise UsageError("the local node does not answer")
 
 
-async def test_the_node_is_asked_only_while_somebody_looks() -> None:
+async def test_the_node_is_polled_only_while_there_is_a_viewer() -> None:
     node: Any = Node()
     watch = Watch(node)
     await asyncio.sleep(60)
@@ -83,7 +83,7 @@ async def test_the_node_is_asked_only_while_somebody_looks() -> None:
     page = watch.look()
     assert await following(page, 1) == [("trouble", "the local node does not answer")]
     await asyncio.sleep(RETRY_S * 10)
-    assert node.asked >= 20  # it tries again and again
+    assert node.asked >= 20  # it keeps retrying
     await page.aclose()
     await asyncio.sleep(LINGER_S + 1)
     asked = node.asked
@@ -95,7 +95,7 @@ MEMBERS, VNODES = 200, 500
 
 
 class LargeSwarm:
-    """A session with a node that sees many members, and a network that all of them train."""
+    """A session whose node sees many members, all of which train one network."""
 
     def __init__(self) -> None:
         nodes = [
@@ -123,13 +123,15 @@ class LargeSwarm:
             locations=locations, traffic=traffic, graph=self.graph.to_json(),
         )  # fmt: skip
         lent = gossip_pb2.Capabilities(cpus=2, memory_bytes=1 << 30, vnodes=3)
-        member_records = [gossip_pb2.Advert(peer_id=it, capabilities=lent) for it in self.hosts]
+        member_records = [
+            gossip_pb2.Advert(peer_id=peer_id, capabilities=lent) for peer_id in self.hosts
+        ]
         self.members = control_pb2.MembersReply(
             members=[
                 control_pb2.MemberRow(
-                    state="alive", advert=common_pb2.Signed(payload=it.SerializeToString())
+                    state="alive", advert=common_pb2.Signed(payload=record.SerializeToString())
                 )
-                for it in member_records
+                for record in member_records
             ]
         )
 
@@ -171,7 +173,7 @@ async def test_a_large_swarm_is_drawn_within_a_tenth_of_a_second(
     wanted = {"members", "networks"}
     wanted |= {f"{part}/{'ab' * 16}" for part in ("graph", "network", "traffic")}
     took_s = []
-    for _ in range(3):  # the first one loads what it needs
+    for _ in range(3):  # the first run includes imports
         watch = Watch(large)
         page, missing, began = watch.look(), set(wanted), time.process_time()
         while missing:

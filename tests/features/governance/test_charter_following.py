@@ -1,4 +1,4 @@
-"""Who pins a charter follows it to other governors, knows its history, and has it after a night."""
+"""A node that pins a charter follows changes of governors, and keeps its history across outages."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ ID = open_list_or_proposal(CHARTER).service_id
 
 @pytest.fixture(autouse=True)
 def files_at_once(monkeypatch: pytest.MonkeyPatch) -> None:
-    """A clock that jumps over waits does not wait for threads."""
+    """Runs file I/O inline, because the virtual clock does not wait for threads."""
 
     async def run_sync(sync_fn: Callable[..., Any], *args: Any) -> Any:
         return sync_fn(*args)
@@ -41,29 +41,29 @@ def files_at_once(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(trio.to_thread, "run_sync", run_sync)
 
 
-def scope_of(dht: NodeDht, pin: Pin | None = None) -> ServicePolicy:
-    """An open node's, or one that pins something."""
+def policy_of(dht: NodeDht, pin: Pin | None = None) -> ServicePolicy:
+    """Returns the policy of an unrestricted node, or of one with a pin."""
     return ServicePolicy(pin, dht, EventBus(), rng=random.Random(0))
 
 
 async def decide(night: Night, dht: NodeDht, changes: Changes, *names: str) -> None:
-    """The first proposes, the others sign, each through the DHT."""
+    """The first governor proposes and the others sign, all through the DHT."""
     for number, name in enumerate(names):
-        if not name:  # somebody has proposed it elsewhere
+        if not name:  # already proposed elsewhere
             continue
         seen, key = Governed(dht.lists.known, ID), keypair_of(name)
         if number:
             signed = seen.sign(seen.proposals[0].signed, key, night.wall_ms())
         else:
             signed = seen.propose(key, changes, night.wall_ms())
-        await scope_of(dht).publish(signed)
+        await policy_of(dht).publish(signed)
 
 
-async def test_a_follower_goes_on_with_new_governors(tmp_path: Path) -> None:
+async def test_a_follower_continues_with_new_governors(tmp_path: Path) -> None:
     night = Night(tmp_path)
     async with night.on(0, 1, 2) as dhts:
-        await scope_of(dhts[0]).publish(CHARTER)
-        follower = scope_of(dhts[2], Pin(ID))
+        await policy_of(dhts[0]).publish(CHARTER)
+        follower = policy_of(dhts[2], Pin(ID))
         async with trio.open_nursery() as nursery:
             nursery.start_soon(follower.run)
             await trio.sleep(2 * shell.REFRESH_S)
@@ -79,8 +79,8 @@ async def test_a_follower_goes_on_with_new_governors(tmp_path: Path) -> None:
             assert described["id"] == ID, "as it was pinned"
             nursery.cancel_scope.cancel()
     async with night.on(2, 3) as (known, new):
-        assert scope_of(known, Pin(ID)).hosts(TWO, b"") == "", "at once, from its disk"
-        late = scope_of(new, Pin(ID))
+        assert policy_of(known, Pin(ID)).hosts(TWO, b"") == "", "at once, from its disk"
+        late = policy_of(new, Pin(ID))
         async with trio.open_nursery() as nursery:
             nursery.start_soon(late.run)
             await trio.sleep(3 * list_store_shell.CHECK_S)
@@ -91,14 +91,15 @@ async def test_a_follower_goes_on_with_new_governors(tmp_path: Path) -> None:
             nursery.cancel_scope.cancel()
 
 
-async def test_a_node_goes_on_when_what_it_had_proposed_is_decided(
+async def test_a_node_keeps_running_after_its_proposal_is_decided(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(list_store_shell, "COPIES_MIN", 0)  # as where others keep what is left
+    # as if other nodes held the remaining copies
+    monkeypatch.setattr(list_store_shell, "COPIES_MIN", 0)
     monkeypatch.setattr(list_store_shell, "PUBLISHED_TTL_S", 600)
     night = Night(tmp_path)
     async with night.on(0, 1) as dhts:
-        await scope_of(dhts[0]).publish(CHARTER)
+        await policy_of(dhts[0]).publish(CHARTER)
         await decide(night, dhts[0], Changes(threshold=1), "ann")
         await trio.sleep(1)
         await decide(night, dhts[0], Changes(networks=(TWO,)), "ann")
@@ -112,20 +113,20 @@ async def test_a_node_goes_on_when_what_it_had_proposed_is_decided(
         assert len(seen.proposals) == 1
 
 
-async def test_a_proposal_waits_for_who_sleeps_until_it_lapses(tmp_path: Path) -> None:
+async def test_a_proposal_waits_for_offline_governors_until_it_expires(tmp_path: Path) -> None:
     night = Night(tmp_path)
     async with night.on(0, 1) as dhts:
-        await scope_of(dhts[0]).publish(CHARTER)
+        await policy_of(dhts[0]).publish(CHARTER)
         await decide(night, dhts[0], Changes(networks=(TWO,)), "ann")
-        follower = scope_of(dhts[1], Pin(ID))
+        follower = policy_of(dhts[1], Pin(ID))
         async with trio.open_nursery() as nursery:
             nursery.start_soon(follower.run)
             await trio.sleep(2 * shell.REFRESH_S)
             nursery.cancel_scope.cancel()
-    async with night.on(1) as (follower_alone,):  # who proposed it is away
+    async with night.on(1) as (follower_alone,):  # the proposer is offline
         seen = Governed(follower_alone.lists.known, ID)
         signed = seen.sign(seen.proposals[0].signed, keypair_of("bob"), night.wall_ms())
-        decided = await scope_of(follower_alone).publish(signed)
+        decided = await policy_of(follower_alone).publish(signed)
         assert decided.networks == (ONE, TWO)
         await decide(night, follower_alone, Changes(networks=("3" * 32,)), "ann")
     night.away_s += 30 * 86_400

@@ -1,4 +1,4 @@
-"""Lists that governors signed outlive the records that carry them: days, restarts, lost lists."""
+"""Signed lists outlive the DHT records that carry them, across outages and restarts."""
 
 from __future__ import annotations
 
@@ -52,19 +52,19 @@ def ids(*hosts: KeyPair) -> frozenset[str]:
 
 
 class Night:
-    """Nodes that are switched off, all at once, and on again when days have passed."""
+    """Nodes that are all switched off together, and switched on again days later."""
 
     def __init__(self, directory: Path) -> None:
         self.directory = directory
         self.away_s = 0.0
 
     def wall_ms(self) -> int:
-        """The right time."""
+        """The current virtual time."""
         return START_MS + round((trio.current_time() + self.away_s) * 1000)
 
     @asynccontextmanager
     async def on(self, *numbers: int) -> AsyncIterator[list[NodeDht]]:
-        """These nodes run; afterwards they are off for three days."""
+        """Runs these nodes; afterwards all are off for three days."""
         fabric = MemoryFabric()
         dhts = []
         async with trio.open_nursery() as nursery:
@@ -86,13 +86,13 @@ class Night:
 
 
 async def revoked(dht: NodeDht) -> frozenset[str]:
-    """What an orchestrator on this node believes."""
+    """The peers that an orchestrator on this node considers revoked."""
     return credentials.revoked(AUTHORITY.peer_id, await dht.get(KEY))
 
 
 @pytest.fixture
 def files_at_once(monkeypatch: pytest.MonkeyPatch) -> None:
-    """A clock that jumps over waits does not wait for threads."""
+    """Runs file I/O inline, because the virtual clock does not wait for threads."""
 
     async def run_sync(sync_fn: Callable[..., Any], *args: Any) -> Any:
         return sync_fn(*args)
@@ -105,14 +105,14 @@ def files_at_once(monkeypatch: pytest.MonkeyPatch) -> None:
 
 @virtual
 @pytest.mark.usefixtures("files_at_once")
-async def test_who_was_revoked_stays_so_while_nodes_run_and_after_nights(tmp_path: Path) -> None:
+async def test_a_revocation_survives_record_expiry_and_outages(tmp_path: Path) -> None:
     night = Night(tmp_path)
     async with night.on(0, 1, 2) as dhts:
         scope = ServicePolicy(None, dhts[0], EventBus(), rng=random.Random(0))
         await scope.publish(revocation(1, A))
-        await trio.sleep(1000)  # without anybody who asks
+        await trio.sleep(1000)  # without any lookups
         assert await revoked(dhts[2]) == ids(A)
-    async with night.on(1, 2, 3) as dhts:  # the first one stays away, and 3 is new
+    async with night.on(1, 2, 3) as dhts:  # node 0 stays off, and node 3 is new
         assert await revoked(dhts[0]) == ids(A), "at once"
         await trio.sleep(200)
         assert await revoked(dhts[2]) == ids(A)
@@ -122,14 +122,14 @@ async def test_who_was_revoked_stays_so_while_nodes_run_and_after_nights(tmp_pat
 
 @virtual
 @pytest.mark.usefixtures("files_at_once")
-async def test_an_authority_that_begins_an_empty_list_pardons_nobody(tmp_path: Path) -> None:
+async def test_starting_a_new_list_does_not_undo_earlier_revocations(tmp_path: Path) -> None:
     night = Night(tmp_path)
     async with night.on(0, 1) as dhts:
         await ServicePolicy(None, dhts[0], EventBus(), rng=random.Random(0)).publish(
             revocation(5, A, B)
         )
         await trio.sleep(200)
-    async with night.on(2) as (other,):  # nobody whom it asks has seen the list
+    async with night.on(2) as (other,):  # none of its peers has seen the list
         await ServicePolicy(None, other, EventBus(), rng=random.Random(0)).publish(revocation(1, C))
     async with night.on(0, 1, 2, 3) as dhts:
         await trio.sleep(300)
@@ -141,7 +141,7 @@ async def test_an_authority_that_begins_an_empty_list_pardons_nobody(tmp_path: P
         assert await revoked(alone) == ids(A, B, C)
 
 
-def test_a_list_in_a_record_that_expired_long_ago_is_found_again() -> None:
+def test_a_list_is_recovered_from_a_long_expired_record() -> None:
     body = revocation(1, A).SerializeToString(deterministic=True)
     signed = make_record(
         NODES[0], KEY, SERVICE, term=1, sequence=1, ttl_s=86400, issued_at_ms=START_MS, body=body
@@ -176,12 +176,12 @@ def test_which_lists_of_an_authority_count(
     lists = ListStore()
     for each in given:
         lists.add(each)
-    assert [it.version for it in lists.of(ID)] == kept
+    assert [known.version for known in lists.of(ID)] == kept
     named = {owner for each in given for owner in service.open_service(each).owners}
     assert len(lists.owners(ID)) == len(named)
 
 
-def test_of_a_service_only_the_newest_list_counts() -> None:
+def test_only_a_services_newest_list_counts() -> None:
     def club(version: int, network: str) -> records_pb2.SignedService:
         payload = service.make_payload(
             "club", 1, [AUTHORITY.public_key], version=version, networks=[network * 32]
@@ -194,13 +194,13 @@ def test_of_a_service_only_the_newest_list_counts() -> None:
         True, False, False,
     ]  # fmt: skip
     (only,) = (lists.of(service_id) for service_id in lists.services())
-    assert [it.networks for it in only] == [("a" * 32,)]
+    assert [known.networks for known in only] == [("a" * 32,)]
 
 
-def test_strangers_push_out_only_what_this_node_never_asked_for() -> None:
+def test_unsolicited_lists_evict_only_other_unsolicited_lists() -> None:
     lists = ListStore()
     lists.add(revocation(1, A), "elsewhere")
-    lists.add(revocation(1, A))  # this node asks for it
+    lists.add(revocation(1, A))  # this node has requested it
     for n in range(OTHERS_MAX + 5):
         key = KeyPair.from_seed(n.to_bytes(32))
         lists.add(revocation(1, B, by=key), "flood")

@@ -1,4 +1,4 @@
-"""The service that a node serves: found in the DHT, kept there and on disk; and its file."""
+"""A node's service: its manifest in the DHT and on disk, and the service file."""
 
 from __future__ import annotations
 
@@ -39,7 +39,7 @@ GOVERNORS = sorted(
 )
 NODES = [KeyPair.from_seed(bytes([n]) * 32) for n in range(1, 4)]
 STRANGER = KeyPair.from_seed(bytes([9]) * 32)
-OWNER = STRANGER.public_key  # of networks that no list names by their owner
+OWNER = STRANGER.public_key  # owns networks that no manifest lists by owner
 KEYS = [governor.public_key for governor in GOVERNORS]
 ID = core.service_id_of("club", 2, KEYS)
 ONE, TWO = "1" * 32, "2" * 32
@@ -49,7 +49,7 @@ PIN = Pin(ID)
 def signed(
     version: int, networks: Sequence[str], by: Sequence[KeyPair] = GOVERNORS[:2]
 ) -> records_pb2.SignedService:
-    """A list, by two of three governors."""
+    """Returns a manifest signed by two of three governors."""
     payload = core.make_payload("club", 2, KEYS, version=version, networks=networks)
     return records_pb2.SignedService(
         payload=payload, signatures=[core.sign(payload, governor) for governor in by]
@@ -57,7 +57,7 @@ def signed(
 
 
 class World:
-    """Three nodes of one DHT, in a virtual time that jumps over waits."""
+    """Three nodes of one DHT, on a virtual clock."""
 
     def __init__(self, directory: Path, nursery: trio.Nursery) -> None:
         self.directory = directory
@@ -65,7 +65,7 @@ class World:
         self.dhts: list[NodeDht] = []
 
     async def start(self) -> None:
-        """They meet through the first."""
+        """Connects all nodes through the first."""
         fabric = MemoryFabric()
         for n, node in enumerate(NODES):
             network = fabric.network(node, f"/ip4/127.0.0.1/tcp/{4000 + n}")
@@ -82,23 +82,23 @@ class World:
             self.dhts.append(dht)
 
     def wall_ms(self) -> int:
-        """The same second for all."""
+        """The same fixed time for all nodes."""
         return WALL_MS
 
-    def scope(self, n: int, pin: Pin | None = PIN) -> ServicePolicy:
-        """Node n's, as its data dir and the pin say."""
+    def policy(self, n: int, pin: Pin | None = PIN) -> ServicePolicy:
+        """Returns node n's policy, from its data dir and the pin."""
         return ServicePolicy(pin, self.dhts[n], EventBus(), rng=random.Random(n))
 
     async def run(self, n: int, pin: Pin | None = PIN) -> ServicePolicy:
-        """The same, looking for newer manifests from now on."""
-        scope = self.scope(n, pin)
-        self.nursery.start_soon(scope.run)
-        return scope
+        """Like `policy`, but also starts polling for newer manifests."""
+        policy = self.policy(n, pin)
+        self.nursery.start_soon(policy.run)
+        return policy
 
 
 @asynccontextmanager
 async def a_world(directory: Path) -> AsyncIterator[World]:
-    """Three nodes that run."""
+    """Yields three running nodes."""
     async with trio.open_nursery() as nursery:
         world = World(directory, nursery)
         await world.start()
@@ -106,15 +106,15 @@ async def a_world(directory: Path) -> AsyncIterator[World]:
         nursery.cancel_scope.cancel()
 
 
-async def has_come_to_serve(scope: ServicePolicy, network_id: str) -> bool:
-    """After the next refresh at the latest."""
+async def eventually_hosts(policy: ServicePolicy, network_id: str) -> bool:
+    """Whether the policy accepts the network after its next refresh."""
     await trio.sleep(2 * shell.REFRESH_S)
-    return not scope.hosts(network_id, OWNER)
+    return not policy.hosts(network_id, OWNER)
 
 
 @pytest.fixture(autouse=True)
-def files_at_once(monkeypatch: pytest.MonkeyPatch) -> None:
-    """A clock that jumps over waits does not wait for threads."""
+def inline_file_io(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Runs file I/O inline, because the virtual clock does not wait for threads."""
 
     async def run_sync(sync_fn: Callable[..., Any], *args: Any) -> Any:
         return sync_fn(*args)
@@ -122,48 +122,48 @@ def files_at_once(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(trio.to_thread, "run_sync", run_sync)
 
 
-async def test_an_open_node_serves_anything(tmp_path: Path) -> None:
+async def test_an_unrestricted_node_hosts_any_network(tmp_path: Path) -> None:
     async with a_world(tmp_path) as world:
-        scope = world.scope(0, None)
-        await scope.run()  # has nothing to do
-        assert scope.hosts(ONE, OWNER) == ""
-        assert scope.describe() is None
+        policy = world.policy(0, None)
+        await policy.run()  # has nothing to do
+        assert policy.hosts(ONE, OWNER) == ""
+        assert policy.describe() is None
 
 
-async def test_until_a_manifest_is_found_nothing_is_served(tmp_path: Path) -> None:
+async def test_nothing_is_hosted_until_a_manifest_is_found(tmp_path: Path) -> None:
     async with a_world(tmp_path) as world:
         pinned = await world.run(0)
         await trio.sleep(5)
         assert "not found" in pinned.hosts(ONE, OWNER)
         assert pinned.describe() == {"id": ID, "version": 0}
-        await world.scope(1, None).publish(signed(1, [ONE]))  # through an open node
-        assert await has_come_to_serve(pinned, ONE)
+        await world.policy(1, None).publish(signed(1, [ONE]))  # through an open node
+        assert await eventually_hosts(pinned, ONE)
         assert "does not list" in pinned.hosts(TWO, OWNER)
 
 
-async def test_a_file_with_enough_signatures_is_enough_to_begin(tmp_path: Path) -> None:
+async def test_a_sufficiently_signed_file_applies_immediately(tmp_path: Path) -> None:
     async with a_world(tmp_path) as world:
-        scope = world.scope(0, Pin(ID, signed(1, [ONE])))
-        assert scope.hosts(ONE, OWNER) == ""
+        policy = world.policy(0, Pin(ID, signed(1, [ONE])))
+        assert policy.hosts(ONE, OWNER) == ""
 
 
 async def test_a_newer_version_replaces_the_list(tmp_path: Path) -> None:
     async with a_world(tmp_path) as world:
         first, second = await world.run(0), await world.run(1)
         await first.publish(signed(1, [ONE]))
-        assert first.hosts(ONE, OWNER) == ""  # who publishes does not wait for the DHT
-        assert await has_come_to_serve(second, ONE)
+        assert first.hosts(ONE, OWNER) == ""  # the publisher does not wait for the DHT
+        assert await eventually_hosts(second, ONE)
         await first.publish(signed(2, [TWO]))
-        assert await has_come_to_serve(second, TWO)
+        assert await eventually_hosts(second, TWO)
         assert second.hosts(ONE, OWNER) != ""
 
 
-async def test_an_old_list_is_refused_after_a_restart_too(tmp_path: Path) -> None:
+async def test_an_old_manifest_is_refused_even_after_a_restart(tmp_path: Path) -> None:
     async with a_world(tmp_path) as world:
-        scope = world.scope(0)
-        await scope.publish(signed(1, [ONE]))
-        await scope.publish(signed(2, [TWO]))
-        again = world.scope(0, Pin(ID, signed(1, [ONE])))  # and its user's file is the old one
+        policy = world.policy(0)
+        await policy.publish(signed(1, [ONE]))
+        await policy.publish(signed(2, [TWO]))
+        again = world.policy(0, Pin(ID, signed(1, [ONE])))  # the user's file is still the old one
         assert again.hosts(TWO, OWNER) == ""
         assert again.hosts(ONE, OWNER) != ""
         old = make_record(
@@ -176,19 +176,19 @@ async def test_an_old_list_is_refused_after_a_restart_too(tmp_path: Path) -> Non
         assert again.hosts(ONE, OWNER) != ""
 
 
-async def test_who_pins_a_service_keeps_its_manifest_alive(
+async def test_a_node_republishes_its_services_manifest(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(list_store_shell, "PUBLISHED_TTL_S", 600)
     monkeypatch.setattr(list_store_shell, "KEPT_TTL_S", 300)
 
     async with a_world(tmp_path) as world:
-        await world.scope(2, None).publish(signed(1, [ONE]))
+        await world.policy(2, None).publish(signed(1, [ONE]))
         pinned = await world.run(0)
-        assert await has_come_to_serve(pinned, ONE)
-        await trio.sleep(1500)  # what was published has long run out
+        assert await eventually_hosts(pinned, ONE)
+        await trio.sleep(1500)  # the original record expired long ago
         late = await world.run(1)
-        assert await has_come_to_serve(late, ONE)
+        assert await eventually_hosts(late, ONE)
 
 
 @pytest.mark.parametrize(
@@ -200,24 +200,25 @@ async def test_who_pins_a_service_keeps_its_manifest_alive(
     ],
     ids=["too-few", "older", "same-version-other-list"],
 )
-async def test_what_cannot_be_published(
+async def test_invalid_and_outdated_manifests_cannot_be_published(
     tmp_path: Path, offered: records_pb2.SignedService, said: str
 ) -> None:
     async with a_world(tmp_path) as world:
-        publisher = world.scope(0, None)
+        publisher = world.policy(0, None)
         await publisher.publish(signed(2, [TWO]))
         with pytest.raises(UsageError, match=said):
-            await world.scope(1, None).publish(offered)
-        await publisher.publish(signed(2, [TWO], GOVERNORS[1:]))  # the same, said again
+            await world.policy(1, None).publish(offered)
+        # publishing the same manifest again is allowed
+        await publisher.publish(signed(2, [TWO], GOVERNORS[1:]))
 
 
-async def test_two_lists_of_one_version_are_said_once(
+async def test_conflicting_manifests_are_reported_once(
     tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
     with caplog.at_level(logging.WARNING, "p2pnet.features.governance.service_policy"):
         async with a_world(tmp_path) as world:
-            scope = world.scope(0, Pin(ID, signed(1, [ONE])))
-            world.nursery.start_soon(scope.run)
+            policy = world.policy(0, Pin(ID, signed(1, [ONE])))
+            world.nursery.start_soon(policy.run)
             await trio.sleep(1)
             twin = make_record(
                 STRANGER, service_key(ID), SERVICE, term=1, sequence=1, ttl_s=3600,
@@ -225,7 +226,7 @@ async def test_two_lists_of_one_version_are_said_once(
             )  # fmt: skip
             await world.dhts[1].put(twin)
             await trio.sleep(5 * shell.REFRESH_S)
-            assert scope.hosts(ONE, OWNER) == ""
+            assert policy.hosts(ONE, OWNER) == ""
     (said,) = caplog.messages
     assert "two different lists as version 1" in said
 
@@ -238,17 +239,17 @@ async def test_two_lists_of_one_version_are_said_once(
     ],
     ids=["damaged", "newer"],
 )
-async def test_a_file_that_cannot_be_read_is_named_and_left_alone(
+async def test_an_unreadable_saved_manifest_is_reported_and_kept(
     tmp_path: Path, change: Callable[[bytes], bytes], said: str
 ) -> None:
     file = tmp_path / "n0" / ID
     async with a_world(tmp_path) as world:
-        await world.scope(0).publish(signed(1, [ONE]))
+        await world.policy(0).publish(signed(1, [ONE]))
     file.write_bytes(changed := change(file.read_bytes()))
     async with a_world(tmp_path) as world:
         with pytest.raises(LocalError, match=said.format(file=file)):
-            world.scope(0)
-        await world.scope(1).publish(signed(2, [TWO]))
+            world.policy(0)
+        await world.policy(1).publish(signed(2, [TWO]))
         await trio.sleep(600)
     assert file.read_bytes() == changed
 
@@ -257,7 +258,7 @@ async def test_a_file_that_cannot_be_read_is_named_and_left_alone(
 
 
 def draft() -> dict[str, Any]:
-    """What a volunteer is given to pin."""
+    """The unsigned file that a volunteer gets for pinning."""
     return {"name": "club", "threshold": 2, "governors": [g.peer_id for g in GOVERNORS]}
 
 
@@ -271,7 +272,7 @@ def test_a_file_of_governors_is_enough_to_pin(tmp_path: Path) -> None:
     assert service_file.read_pin(ID) == PIN
 
 
-def test_a_file_is_signed_by_one_after_the_other(tmp_path: Path) -> None:
+def test_governors_sign_a_file_one_after_another(tmp_path: Path) -> None:
     file = tmp_path / "club.json"
     whole = signed(3, [ONE], by=())
     service_file.write(file, whole)
@@ -285,7 +286,7 @@ def test_a_file_is_signed_by_one_after_the_other(tmp_path: Path) -> None:
         service_file.with_signature(pin.signed, STRANGER)
 
 
-def test_a_list_that_was_changed_after_it_was_signed(tmp_path: Path) -> None:
+def test_a_file_changed_after_signing_is_rejected(tmp_path: Path) -> None:
     file = tmp_path / "club.json"
     service_file.write(file, signed(1, [ONE]))
     file.write_text(file.read_text().replace(ONE, TWO))
@@ -317,7 +318,7 @@ BAD: dict[str, tuple[Any, str]] = {
 
 
 @pytest.mark.parametrize(("content", "said"), BAD.values(), ids=BAD.keys())
-def test_what_is_wrong_with_a_file_is_said(tmp_path: Path, content: Any, said: str) -> None:
+def test_mistakes_in_a_file_are_reported(tmp_path: Path, content: Any, said: str) -> None:
     file = tmp_path / "club.json"
     file.write_text(content if isinstance(content, str) else json.dumps(content))
     with pytest.raises(UsageError, match=said) as error:
@@ -336,7 +337,7 @@ def test_neither_an_id_nor_a_file(tmp_path: Path) -> None:
         service_file.read(big)
 
 
-async def test_only_its_user_reads_what_a_node_keeps(tmp_path: Path) -> None:
+async def test_saved_manifests_are_private_to_the_user(tmp_path: Path) -> None:
     async with a_world(tmp_path) as world:
-        await world.scope(0).publish(signed(1, [ONE]))
+        await world.policy(0).publish(signed(1, [ONE]))
         assert stat.S_IMODE((tmp_path / "n0").stat().st_mode) == 0o700

@@ -1,4 +1,4 @@
-"""Programs of a node's user reach a peer that nobody can dial through a port of their machine."""
+"""The user's programs reach a peer behind NAT through a loopback port that their node forwards."""
 
 from __future__ import annotations
 
@@ -23,17 +23,17 @@ LOOPBACK = ("/ip4/127.0.0.1/tcp/0",)
 HOME = KeyPair.from_seed(b"h" * 32)
 
 
-async def port_of(nursery: trio.Nursery, says: bytes) -> int:
-    """Somebody who says that and hangs up."""
+async def port_of(nursery: trio.Nursery, greeting: bytes) -> int:
+    """Starts a server that sends these bytes and disconnects."""
 
     async def serve(stream: trio.SocketStream) -> None:
-        await stream.send_all(says)
+        await stream.send_all(greeting)
 
     listeners = await nursery.start(trio.serve_tcp, serve, 0)
     return int(listeners[0].socket.getsockname()[1])
 
 
-async def heard(target: str) -> bytes:
+async def receive_all(target: str) -> bytes:
     host, _, port = target.rpartition(":")
     async with await trio.open_tcp_stream(host, int(port)) as stream:
         return b"".join([part async for part in stream])
@@ -41,7 +41,7 @@ async def heard(target: str) -> bytes:
 
 async def is_open(target: str) -> bool:
     try:
-        await heard(target)
+        await receive_all(target)
     except (OSError, trio.BrokenResourceError):
         return False
     return True
@@ -51,7 +51,7 @@ async def is_open(target: str) -> bool:
 async def a_node() -> AsyncIterator[
     tuple[PortForwarder, Libp2pNetwork, trio.Nursery, dict[str, Any]]
 ]:
-    """A node's doors, the network of the peer at home, and the adverts that the node knows."""
+    """Yields a port forwarder, the network of a peer behind NAT, and the known member records."""
     async with (
         open_network(KeyPair.from_seed(b"n" * 32), listen=LOOPBACK) as network,
         open_network(HOME, listen=LOOPBACK) as home,
@@ -66,22 +66,22 @@ async def a_node() -> AsyncIterator[
         nursery.cancel_scope.cancel()
 
 
-async def test_a_door_leads_to_a_peer_that_comes_to_meet_us() -> None:
+async def test_forwarding_uses_a_reversed_connection() -> None:
     async with a_node() as (opened, home, nursery, _):
         here = ("127.0.0.1", await port_of(nursery, b"by itself"))
         HolePuncher(home, nursery, [here, here], direct=lambda: False, mirrors=tuple)
         target = await opened.target_for(home.peer_id)
-        assert await heard(target) == b"by itself"
+        assert await receive_all(target) == b"by itself"
         assert await opened.target_for(home.peer_id) == target, "it stays"
 
 
-async def test_a_door_leads_to_the_relay_of_a_peer_of_an_earlier_version() -> None:
+async def test_forwarding_falls_back_to_the_relay_of_an_older_peer() -> None:
     async with a_node() as (opened, home, _, _):
         target = await opened.target_for(home.peer_id)
-        assert await heard(target) == b"by a relay"
+        assert await receive_all(target) == b"by a relay"
 
 
-async def test_only_peers_that_nobody_can_dial_have_a_door(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_only_peers_behind_nat_get_a_forwarded_port(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(port_forwarding, "FORWARDS_MAX", 1)
     async with a_node() as (opened, home, _, member_records):
         first = await opened.target_for(home.peer_id)

@@ -1,4 +1,4 @@
-"""How a node finds out how it is reached: whom it asks, and what it makes of the answers."""
+"""Reachability tests: which members a node asks, and how it acts on their answers."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ pytestmark = pytest.mark.runs_on("trio")
 
 PORTS = [("127.0.0.1", 4001), ("127.0.0.1", 4002)]
 MAPPED = Mapped("11.0.9.9", (5001, 5002))
-# Where this node sees its members.
+# The addresses at which this node sees its members.
 SEEN = {
     "far": "/ip4/11.0.1.2/tcp/4001",
     "farther": "/ip4/11.0.2.2/tcp/4001",
@@ -36,13 +36,13 @@ SEEN = {
 
 
 class Members:
-    """A `Network` and its membership: others reach `open_ports` of this node, unless beside it."""
+    """A fake `Network` and membership. Remote members reach only `open_ports`."""
 
     def __init__(self, *open_ports: int) -> None:
         self.open_ports = open_ports
         self.firewalls: tuple[str, ...] = ()
         self.tunnels = False
-        self.relayed: dict[str, str] = {}  # members that we reach at this address of a relay
+        self.relayed: dict[str, str] = {}  # members that this node reaches at a relay's address
         self.asked: set[tuple[str, str]] = set()
         self.gone: set[str] = set()
 
@@ -103,7 +103,7 @@ class Members:
 
 
 class Router:
-    """One that maps ports, or does not."""
+    """A fake router that maps ports, or refuses to."""
 
     def __init__(self, mapped: Mapped | None) -> None:
         self.mapped, self.closed = mapped, False
@@ -121,7 +121,7 @@ class Router:
 
 
 async def settled(members: Members, router: Router, how: str, relays: int) -> Reachability:
-    """What a node finds out."""
+    """Runs a node until it has determined its reachability."""
     async with trio.open_nursery() as nursery:
         told = trio.Event()
 
@@ -149,7 +149,7 @@ def at_home(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(dial_back, "in_our_networks", lambda host: host.startswith("192.168.1."))
 
 
-async def test_only_members_outside_judge_and_relay() -> None:
+async def test_only_members_outside_the_local_network_test_and_relay() -> None:
     members = Members()
     found = await settled(members, Router(None), THROUGH, 2)
     assert {peer for what, peer in members.asked if what == REACH} == {"far", "farther"}
@@ -158,7 +158,7 @@ async def test_only_members_outside_judge_and_relay() -> None:
     assert set(found.addrs()) == {"/ip4/11.0.1.2/tcp/6001", "/ip4/11.0.2.2/tcp/6001"}
 
 
-async def test_a_router_that_lets_others_in_takes_the_place_of_relays() -> None:
+async def test_a_working_port_mapping_replaces_relays() -> None:
     found = await settled(Members(*MAPPED.ports), Router(MAPPED), DIRECT, 0)
     assert found.targets() == ("11.0.9.9:5002",)
     assert not found.can_relay, "others cannot dial further ports"
@@ -168,7 +168,7 @@ async def test_a_router_that_lets_others_in_takes_the_place_of_relays() -> None:
 @pytest.mark.parametrize(
     ("lease_s", "again_s"), [(120, 60), (3600, 1200), (1 << 31, 1200), (0, 10)]
 )
-async def test_a_router_is_asked_again_before_its_lease_ends(lease_s: int, again_s: int) -> None:
+async def test_a_port_mapping_is_renewed_before_its_lease_ends(lease_s: int, again_s: int) -> None:
     router = Router(replace(MAPPED, lease_s=lease_s))
     members = Members(*MAPPED.ports)
     async with trio.open_nursery() as nursery:
@@ -185,7 +185,7 @@ async def test_a_router_is_asked_again_before_its_lease_ends(lease_s: int, again
     assert waits[:3] == [again_s] * 3
 
 
-async def test_a_router_that_says_so_but_lets_nobody_in_is_not_believed() -> None:
+async def test_a_port_mapping_that_does_not_work_is_not_used() -> None:
     router = Router(MAPPED)
     found = await settled(Members(), router, THROUGH, 2)
     assert router.closed
@@ -200,7 +200,7 @@ async def test_relays_behind_a_firewall_are_not_used() -> None:
 
 
 async def test_members_that_are_reached_through_a_relay_do_not_dial_back() -> None:
-    """They see this node at their own loopback address."""
+    """They would see this node at their own loopback address."""
     members = Members()
     members.relayed = {"farther": SEEN["farther"]}
     await settled(members, Router(None), THROUGH, 1)
@@ -253,7 +253,7 @@ async def test_the_user_is_told_once_that_nobody_relays() -> None:
     assert "no member relays for it yet" in text
 
 
-async def test_a_relay_that_goes_is_replaced_at_once(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_a_lost_relay_is_replaced_immediately(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setitem(SEEN, "third", "/ip4/11.0.3.2/tcp/4001")
     members = Members()
     send, told = trio.open_memory_channel[set[str]](9)
