@@ -27,7 +27,7 @@ _NETWORK = ("network", "network_id")
 
 
 @dataclass(frozen=True, slots=True)
-class Seen:
+class Sample:
     """One sample of a node's state. `members` has the rows of `p2pnet members --json`."""
 
     peer_id: str
@@ -51,12 +51,12 @@ class Seen:
         return bool(self.others) or not self.bootstrap_peers
 
 
-async def look(session: Session) -> Seen:
+async def look(session: Session) -> Sample:
     """Queries the local node; raises UsageError if it does not answer."""
     info = await session.ask_node(pb.InfoRequest())
     members = await session.ask_node(pb.MembersRequest())
     figures = await session.ask_node(pb.FiguresRequest())
-    return Seen(
+    return Sample(
         info.peer_id,
         info.peers_wanted,
         [member_json(row) for row in members.members],
@@ -67,7 +67,7 @@ async def look(session: Session) -> Seen:
     )
 
 
-def write(sample: Seen, accept: str, *, in_node: bool = True) -> tuple[bytes, str]:
+def write(sample: Sample, accept: str, *, in_node: bool = True) -> tuple[bytes, str]:
     """Returns all metrics and their content type, in the newest format that the scraper accepts.
 
     Args:
@@ -82,7 +82,7 @@ def write(sample: Seen, accept: str, *, in_node: bool = True) -> tuple[bytes, st
 
 
 class _Families(Collector):
-    def __init__(self, sample: Seen) -> None:
+    def __init__(self, sample: Sample) -> None:
         self._sample = sample
 
     def collect(self) -> Iterator[Metric]:
@@ -94,7 +94,7 @@ class _Families(Collector):
         yield from _dht_metrics(self._sample)
 
 
-def _swarm_metrics(sample: Seen) -> Iterator[Metric]:
+def _swarm_metrics(sample: Sample) -> Iterator[Metric]:
     yield GaugeMetricFamily("p2pnet_ready", "1 once the node has joined.", sample.ready)
     members = GaugeMetricFamily(
         "p2pnet_members", "Members of the swarm, as this node sees them.", labels=["state"]
@@ -118,7 +118,7 @@ def _swarm_metrics(sample: Seen) -> Iterator[Metric]:
     yield events
 
 
-def _machine_metrics(sample: Seen) -> Iterator[Metric]:
+def _machine_metrics(sample: Sample) -> Iterator[Metric]:
     me = next((member for member in sample.members if member["peer_id"] == sample.peer_id), None)
     if me is None:
         return
@@ -147,7 +147,7 @@ def _machine_metrics(sample: Seen) -> Iterator[Metric]:
         )
 
 
-def _network_metrics(sample: Seen) -> Iterator[Metric]:
+def _network_metrics(sample: Sample) -> Iterator[Metric]:
     """Only networks that this node orchestrates, so that a swarm never reports a network twice."""
     for name, what, key in (
         ("p2pnet_network_step", "The last decided step.", "step"),
@@ -161,7 +161,7 @@ def _network_metrics(sample: Seen) -> Iterator[Metric]:
         yield family
 
 
-def _hop_metrics(sample: Seen) -> Iterator[Metric]:
+def _hop_metrics(sample: Sample) -> Iterator[Metric]:
     sent = CounterMetricFamily(
         "p2pnet_hop_sent_bytes",
         "Bytes of tensors sent from VNodes here to other hosts.",
@@ -172,7 +172,7 @@ def _hop_metrics(sample: Seen) -> Iterator[Metric]:
     yield sent
 
 
-def _dht_metrics(sample: Seen) -> Iterator[Metric]:
+def _dht_metrics(sample: Sample) -> Iterator[Metric]:
     gauge, counter = GaugeMetricFamily, CounterMetricFamily
     for family, name, what, key in (
         (gauge, "peers", "Peers in the routing table.", "peers"),

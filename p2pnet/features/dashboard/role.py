@@ -7,7 +7,7 @@ import socket
 from contextlib import suppress
 
 from p2pnet.client.http_role import HttpRole
-from p2pnet.features.dashboard.server import NOTE, listen_here, serve
+from p2pnet.features.dashboard.server import URL_FILE, listen_on_loopback, serve
 from p2pnet.node.context import NodeContext
 from p2pnet.node.roles import Roles
 
@@ -16,9 +16,9 @@ class DashboardRole(HttpRole):
     """Serves the dashboard, and leaves its URL in the data dir for `p2pnet dashboard`."""
 
     def __init__(self, node: NodeContext, roles: Roles) -> None:
-        super().__init__(node, "dashboard", listen_here(node.config.dashboard))
+        super().__init__(node, "dashboard", listen_on_loopback(node.config.dashboard))
         self._data_dir = node.directory
-        node.cleanup.callback((node.directory / NOTE).unlink, missing_ok=True)
+        node.cleanup.callback((node.directory / URL_FILE).unlink, missing_ok=True)
 
     async def serve(self, listener: socket.socket) -> None:
         """See `HttpRole`."""
@@ -28,4 +28,4 @@ class DashboardRole(HttpRole):
         """See `Role`."""
         super().start()
         with suppress(OSError):  # the disk is full
-            (self._data_dir / NOTE).write_text(self.url)
+            (self._data_dir / URL_FILE).write_text(self.url)

@@ -23,14 +23,14 @@ from p2pnet.client.inspection.explain import explain
 from p2pnet.client.session import Session
 from p2pnet.errors import LocalError, NotFoundError, P2PNetError, UsageError
 from p2pnet.features.dashboard import metrics, view_model
-from p2pnet.features.dashboard.watcher import Watch
+from p2pnet.features.dashboard.watcher import Watcher
 from p2pnet.features.governance import charters
 from p2pnet.features.governance import credits as credited
 from p2pnet.net import identity
 from p2pnet.net.multiaddr import is_loopback
 from p2pnet.v1 import control_pb2
 
-NOTE = "dashboard.url"  # in the data dir
+URL_FILE = "dashboard.url"  # in the data dir
 PAGES_MAX = 16  # concurrent event streams
 HEALTH_S = 2.0
 HEALTH_BYTES_MAX = 4096
@@ -61,7 +61,7 @@ class Dashboard:
         self._data_dir = data_dir
         self._in_node = in_node
         self._session = session
-        self._watch = Watch(session)
+        self._watch = Watcher(session)
         self._pages = 0
 
     def app(self) -> web.Application:
@@ -186,7 +186,7 @@ async def _file(request: web.Request) -> web.Response:
     return web.Response(text=text, content_type=kind)
 
 
-def listen_here(address: str) -> socket.socket:
+def listen_on_loopback(address: str) -> socket.socket:
     """Returns a listening socket for a loopback HOST:PORT; raises UsageError."""
     host, _ = parse_address(address)
     if not is_loopback(host):
@@ -217,7 +217,7 @@ async def serve(
 def found(data_dir: Path) -> str:
     """Returns the URL of the dashboard that the node in `data_dir` serves, or ""."""
     try:
-        url = (data_dir.expanduser() / NOTE).read_text()
+        url = (data_dir.expanduser() / URL_FILE).read_text()
         peer_id = identity.load(data_dir.expanduser() / "identity").peer_id
         where = urlsplit(url)
         with closing(

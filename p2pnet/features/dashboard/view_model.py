@@ -61,7 +61,7 @@ def _ms(seconds: float | None) -> float | None:
     return None if seconds is None else float(f"{seconds * 1000:.2g}")
 
 
-def mine_of(reply: control_pb2.FiguresReply) -> dict[str, Any]:
+def local_usage_of(reply: control_pb2.FiguresReply) -> dict[str, Any]:
     """Returns what this node currently hosts, and its totals since midnight."""
     return {
         "hosted": [

@@ -92,7 +92,7 @@ class Board:
             await changed.wait()
 
 
-class Watch:
+class Watcher:
     """Polls the swarm into a `Board` for as long as it has viewers. Runs on an asyncio loop.
 
     Args:
@@ -134,13 +134,13 @@ class Watch:
 
     async def pictures(self) -> AsyncGenerator[Mapping[str, Any], None]:
         """Yields all parts by name after each change. The same mapping is updated in place."""
-        picture: dict[str, Any] = {}
+        view: dict[str, Any] = {}
         while True:
             async with aclosing(self.look()) as changes:
                 async for change in changes:
                     part = json.loads(change)
-                    picture[part["name"]] = part["value"]
-                    yield picture
+                    view[part["name"]] = part["value"]
+                    yield view
             await asyncio.sleep(RETRY_S)
 
     def close(self) -> None:
@@ -237,7 +237,9 @@ class _Poller:
         return rows
 
     async def _mine(self) -> dict[str, Any]:
-        return view_model.mine_of(await self._session.ask_node(control_pb2.FiguresRequest(), ASK_S))
+        return view_model.local_usage_of(
+            await self._session.ask_node(control_pb2.FiguresRequest(), ASK_S)
+        )
 
     async def _follow_events(self) -> None:
         since = since_of(EVENTS_SINCE, wall_ms())

@@ -23,7 +23,7 @@ def event(at: int, text: str, **more: Any) -> dict[str, Any]:
     return {**told, **more}
 
 
-PICTURE: dict[str, Any] = {
+VIEW: dict[str, Any] = {
     "members": [
         member(A, me=True, vnodes=1, memory_used_bytes=2 << 20),
         member(B, reach="through relays", round_trip_ms=12.0, paused=True),

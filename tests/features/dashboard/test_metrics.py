@@ -11,7 +11,7 @@ import pytest
 from prometheus_client.metrics_core import Metric
 from prometheus_client.parser import text_string_to_metric_families
 
-from p2pnet.features.dashboard.metrics import Seen, write
+from p2pnet.features.dashboard.metrics import Sample, write
 
 DOCS = Path(__file__).parents[3] / "docs"
 UNITS = ("_bytes", "_seconds", "_ratio", "_total", "_info")
@@ -27,7 +27,7 @@ def member(peer_id: str, **more: Any) -> dict[str, Any]:
     return {**row, "capabilities": lent, **more}
 
 
-SEEN = Seen(
+SEEN = Sample(
     "me",
     1,
     [
@@ -49,7 +49,7 @@ SEEN = Seen(
 )  # fmt: skip
 
 
-def families(seen: Seen) -> dict[str, Metric]:
+def families(seen: Sample) -> dict[str, Metric]:
     """Returns the parsed metric families, by name."""
     text, kind = write(seen, "")
     assert kind.startswith("text/plain; version=0.0.4")
@@ -77,7 +77,7 @@ def test_metrics_have_the_nodes_values() -> None:
 
 @pytest.mark.parametrize(("wanted", "ready"), [(1, False), (0, True)])
 def test_a_lone_node_is_ready_only_if_it_started_the_swarm(wanted: int, ready: bool) -> None:
-    assert Seen("me", wanted, [member("me")], {}, {}, []).ready is ready
+    assert Sample("me", wanted, [member("me")], {}, {}, []).ready is ready
 
 
 def names() -> dict[str, Metric]:

@@ -4,13 +4,13 @@ from __future__ import annotations
 
 from typing import Any
 
-from pictures import GONE, NET, PICTURE, A, B, member
+from pictures import GONE, NET, VIEW, A, B, member
 
 from p2pnet.features.dashboard.terminal import swarm
 
 
 def test_a_network_shows_curves_remarks_and_vnodes() -> None:
-    (network,) = swarm.networks(PICTURE)
+    (network,) = swarm.networks(VIEW)
     assert network.line == "digits  training, step 1,204  loss 0.5 █▆▅  accuracy 0.75 ▃▅▇"
     assert network.remarks == [
         f"Orchestrated by {swarm.short(A)}; committed up to step 1,200; 3.0 KiB/s between hosts",
@@ -30,10 +30,10 @@ def test_networks_in_training_come_first_with_their_scores() -> None:
         "best": 9,
         "export": "p2pnet export it",
     }
-    other = {f"{part}/other": PICTURE[f"{part}/{NET}"] for part in ("graph", "steps")}
-    ready = {**PICTURE[f"network/{NET}"], "state": "ready"}
-    picture = {**PICTURE, **other, "network/other": ready, "networks": ["other", NET]}
-    picture[f"network/{NET}"] = {**PICTURE[f"network/{NET}"], "training": scores}
+    other = {f"{part}/other": VIEW[f"{part}/{NET}"] for part in ("graph", "steps")}
+    ready = {**VIEW[f"network/{NET}"], "state": "ready"}
+    picture = {**VIEW, **other, "network/other": ready, "networks": ["other", NET]}
+    picture[f"network/{NET}"] = {**VIEW[f"network/{NET}"], "training": scores}
     first, last = swarm.networks(picture)
     assert (first.network_id, last.network_id) == (NET, "other")
     assert first.remarks[1:3] == [
@@ -46,33 +46,33 @@ def test_networks_in_training_come_first_with_their_scores() -> None:
 
 
 def test_parts_that_have_not_arrived_are_omitted() -> None:
-    early = {name: part for name, part in PICTURE.items() if name != f"graph/{NET}"}
+    early = {name: part for name, part in VIEW.items() if name != f"graph/{NET}"}
     assert swarm.networks(early) == []
     assert swarm.networks({}) == swarm.members({}) == swarm.events({}) == []
     assert swarm.headline({}) == "Connecting to the node…"
-    assert "does not answer" in swarm.headline({**PICTURE, "trouble": "it is gone"})
+    assert "does not answer" in swarm.headline({**VIEW, "trouble": "it is gone"})
 
 
 def test_a_sparkline_is_short_and_ends_with_the_last_value() -> None:
     steps = [(step, 1000.0 - step, None) for step in range(1000)]
-    (network,) = swarm.networks({**PICTURE, f"steps/{NET}": steps})
+    (network,) = swarm.networks({**VIEW, f"steps/{NET}": steps})
     assert network.line.endswith("  loss 1 " + "█▇▆▅▅▄▃▂▁▁")
     steps = [(1, 3.0, None), (2, 2.0, None), (3, 900.0, None), (4, 1.0, None)]
-    (network,) = swarm.networks({**PICTURE, f"steps/{NET}": steps})
+    (network,) = swarm.networks({**VIEW, f"steps/{NET}": steps})
     assert network.line.endswith("  loss 1 " + "█▆█▃"), "one bad point flattens nothing"
-    (network,) = swarm.networks({**PICTURE, f"steps/{NET}": [(1, 0.0, None), (2, None, None)]})
+    (network,) = swarm.networks({**VIEW, f"steps/{NET}": [(1, 0.0, None), (2, None, None)]})
     assert network.line.endswith("  loss 0 ▁")
 
 
 def test_members_and_events_are_lines() -> None:
-    assert swarm.members(PICTURE) == [
+    assert swarm.members(VIEW) == [
         f"{swarm.short(A)} (you)  alive    directly                 1 VNode, 2.0 MiB",
         f"{swarm.short(B)}        paused   through relays    12 ms",
         f"{swarm.short(GONE)}        failed",
     ]
     crowd = [member(A)] * (swarm.MEMBERS_SHOWN + 1000)
     assert swarm.members({"members": crowd})[-1] == "and 1,000 more"
-    assert [line[10:] for line in swarm.events(PICTURE)] == ["the last", "the first"]
+    assert [line[10:] for line in swarm.events(VIEW)] == ["the last", "the first"]
 
 
 def test_a_history_shows_each_entry_and_its_orchestrator() -> None:
@@ -87,7 +87,7 @@ def test_a_history_shows_each_entry_and_its_orchestrator() -> None:
 
 
 def test_json_uses_the_same_keys_as_other_commands() -> None:
-    result = swarm.snapshot(PICTURE)
+    result = swarm.snapshot(VIEW)
     assert result["members"][1] == {
         "name": "",
         "peer_id": B, "state": "alive", "reach": "relayed", "round_trip_s": 0.012, "vnodes": 0,
@@ -104,11 +104,9 @@ def test_json_uses_the_same_keys_as_other_commands() -> None:
 
 
 def test_the_view_is_complete_once_each_network_has_answered_or_failed() -> None:
-    assert swarm.is_whole(PICTURE)
-    silent: dict[str, Any] = {
-        name: part for name, part in PICTURE.items() if name != f"steps/{NET}"
-    }
-    assert not swarm.is_whole(silent)
+    assert swarm.is_complete(VIEW)
+    silent: dict[str, Any] = {name: part for name, part in VIEW.items() if name != f"steps/{NET}"}
+    assert not swarm.is_complete(silent)
     silent[f"network/{NET}"] = {**silent[f"network/{NET}"], "state": "no orchestrator"}
-    assert swarm.is_whole(silent)
-    assert not swarm.is_whole({"members": [member(A)]})
+    assert swarm.is_complete(silent)
+    assert not swarm.is_complete({"members": [member(A)]})

@@ -7,7 +7,7 @@ from collections.abc import AsyncGenerator, Mapping
 from typing import Any
 
 import pytest
-from pictures import NET, PICTURE, A, B, event
+from pictures import NET, VIEW, A, B, event
 from textual.pilot import Pilot
 from textual.widgets import Static
 
@@ -23,14 +23,14 @@ class Source:
     """Supplies the app with view models and histories."""
 
     def __init__(self) -> None:
-        self._pictures: asyncio.Queue[Mapping[str, Any]] = asyncio.Queue()
+        self._views: asyncio.Queue[Mapping[str, Any]] = asyncio.Queue()
         self.asked: list[str] = []
         self.problem = ""
 
     async def pictures(self) -> AsyncGenerator[Mapping[str, Any], None]:
         """See `Watch`."""
         while True:
-            yield await self._pictures.get()
+            yield await self._views.get()
 
     async def explain(self, of: str) -> Mapping[str, Any]:
         """See `history_of`."""
@@ -41,7 +41,7 @@ class Source:
 
     async def show(self, pilot: Pilot[None], picture: Mapping[str, Any], shown: str) -> None:
         """Shows a view model, and waits until the given text appears."""
-        self._pictures.put_nowait(picture)
+        self._views.put_nowait(picture)
         while shown not in text_of(pilot):
             await pilot.pause(0.02)
 
@@ -59,14 +59,14 @@ def text_of(pilot: Pilot[None]) -> str:
 async def test_arrows_select_and_enter_opens_a_history() -> None:
     source = Source()
     async with Top(source.pictures, source.explain).run_test(size=(80, 24)) as pilot:
-        await source.show(pilot, PICTURE, "digits")
+        await source.show(pilot, VIEW, "digits")
         tree = pilot.app.query_one(Networks)
         await pilot.press(*["down"] * 5)
         assert tree.cursor_node is not None
         assert tree.cursor_node.data == (NET, "fc1")
 
-        moved = {**PICTURE[f"network/{NET}"], "hosts": {"fc1": [B]}, "step": 1205, "detail": ""}
-        await source.show(pilot, {**PICTURE, f"network/{NET}": moved}, "step 1,205")
+        moved = {**VIEW[f"network/{NET}"], "hosts": {"fc1": [B]}, "step": 1205, "detail": ""}
+        await source.show(pilot, {**VIEW, f"network/{NET}": moved}, "step 1,205")
         assert "fc1   …BBBBBBBB" in str(tree.cursor_node.label)
         await pilot.press("enter")
         while "claim 1, by …y" not in text_of(pilot):
@@ -89,8 +89,8 @@ async def test_a_network_in_training_moves_up_and_stays_selected() -> None:
     source = Source()
     rest = {"graph": [{"id": "fc", "type": "Linear"}], "steps": []}
     parts = {f"{part}/other": value for part, value in rest.items()}
-    other = {**PICTURE[f"network/{NET}"], "id": "other", "name": "other", "hosts": {}}
-    ready = {**PICTURE, **parts, "network/other": {**other, "state": "ready"}}
+    other = {**VIEW[f"network/{NET}"], "id": "other", "name": "other", "hosts": {}}
+    ready = {**VIEW, **parts, "network/other": {**other, "state": "ready"}}
     ready["networks"] = [NET, "other"]
     async with Top(source.pictures, source.explain).run_test(size=(80, 24)) as pilot:
         await source.show(pilot, ready, "other  ready")
@@ -98,7 +98,7 @@ async def test_a_network_in_training_moves_up_and_stays_selected() -> None:
         await pilot.press(*["down"] * 5)
         assert tree.cursor_node is not None
         assert tree.cursor_node.data == (NET, "fc1")
-        stopped = {**PICTURE[f"network/{NET}"], "state": "ready"}
+        stopped = {**VIEW[f"network/{NET}"], "state": "ready"}
         await source.show(
             pilot, {**ready, "network/other": other, f"network/{NET}": stopped}, "other  training"
         )
@@ -110,18 +110,18 @@ async def test_a_network_in_training_moves_up_and_stays_selected() -> None:
 async def test_networks_come_and_go() -> None:
     source = Source()
     async with Top(source.pictures, source.explain).run_test(size=(40, 10)) as pilot:
-        await source.show(pilot, PICTURE, "digits")
-        await source.show(pilot, {**PICTURE, "networks": [], "trouble": "gone"}, "does not answer")
+        await source.show(pilot, VIEW, "digits")
+        await source.show(pilot, {**VIEW, "networks": [], "trouble": "gone"}, "does not answer")
         assert "digits" not in text_of(pilot)
-        await source.show(pilot, PICTURE, "digits")
+        await source.show(pilot, VIEW, "digits")
         await pilot.press("ctrl+c")
     assert not pilot.app.is_running
 
 
 async def test_text_from_peers_is_neither_markup_nor_controls_the_terminal() -> None:
     source = Source()
-    network = {**PICTURE[f"network/{NET}"], "detail": EVIL, "state": EVIL}
-    picture = {**PICTURE, "events": [event(1, EVIL)], f"network/{NET}": network}
+    network = {**VIEW[f"network/{NET}"], "detail": EVIL, "state": EVIL}
+    picture = {**VIEW, "events": [event(1, EVIL)], f"network/{NET}": network}
     async with Top(source.pictures, source.explain).run_test(size=(120, 40)) as pilot:
         await source.show(pilot, picture, "[bold red]it[/]  [31mhas  a name")
         shown = text_of(pilot)
@@ -133,7 +133,7 @@ async def test_text_from_peers_is_neither_markup_nor_controls_the_terminal() -> 
 
 async def test_a_failed_orchestrator_is_marked_in_text() -> None:
     source = Source()
-    members = [{**row, "state": "failed"} if row["id"] == A else row for row in PICTURE["members"]]
+    members = [{**row, "state": "failed"} if row["id"] == A else row for row in VIEW["members"]]
     async with Top(source.pictures, source.explain).run_test(size=(80, 24)) as pilot:
-        await source.show(pilot, PICTURE, "Orchestrated by …AAAAAAAA; committed")
-        await source.show(pilot, {**PICTURE, "members": members}, "…AAAAAAAA, which is gone")
+        await source.show(pilot, VIEW, "Orchestrated by …AAAAAAAA; committed")
+        await source.show(pilot, {**VIEW, "members": members}, "…AAAAAAAA, which is gone")

@@ -13,7 +13,7 @@ import pytest
 from memory_wire import keypair_of
 
 from p2pnet.errors import UsageError
-from p2pnet.features.dashboard.watcher import LINGER_S, RETRY_S, Board, Watch
+from p2pnet.features.dashboard.watcher import LINGER_S, RETRY_S, Board, Watcher
 from p2pnet.graph.spec import load_spec
 from p2pnet.v1 import common_pb2, control_pb2, gossip_pb2, orchestrator_pb2, pnode_pb2
 
@@ -76,7 +76,7 @@ class Node:
 
 async def test_the_node_is_polled_only_while_there_is_a_viewer() -> None:
     node: Any = Node()
-    watch = Watch(node)
+    watch = Watcher(node)
     await asyncio.sleep(60)
     assert node.asked == 0
 
@@ -174,7 +174,7 @@ async def test_a_large_swarm_is_drawn_within_a_tenth_of_a_second(
     wanted |= {f"{part}/{'ab' * 16}" for part in ("graph", "network", "traffic")}
     took_s = []
     for _ in range(3):  # the first run includes imports
-        watch = Watch(large)
+        watch = Watcher(large)
         page, missing, began = watch.look(), set(wanted), time.process_time()
         while missing:
             missing.discard(json.loads(await anext(page))["name"])

@@ -30,7 +30,7 @@ def dashboard(address: str, no_browser: bool, data_dir: Path, as_json: bool) -> 
 
     from p2pnet.base.datadir import DataDir
     from p2pnet.client.http_server import url_of
-    from p2pnet.features.dashboard.server import found, listen_here, serve
+    from p2pnet.features.dashboard.server import found, listen_on_loopback, serve
 
     DataDir(data_dir).socket()  # raises if no node runs there
 
@@ -44,7 +44,7 @@ def dashboard(address: str, no_browser: bool, data_dir: Path, as_json: bool) -> 
 
     async def run() -> None:
         stop = stop_event(as_json)
-        with listen_here(address) as listener:
+        with listen_on_loopback(address) as listener:
             show(url_of(listener))
             if not as_json:
                 click.echo("Press Ctrl-C to stop.")

@@ -76,18 +76,18 @@ def top(data_dir: Path, as_json: bool) -> None:
 async def _snapshot(session: Session) -> Mapping[str, Any]:
     import asyncio
 
-    from p2pnet.features.dashboard.terminal.swarm import is_whole, snapshot
-    from p2pnet.features.dashboard.watcher import Watch
+    from p2pnet.features.dashboard.terminal.swarm import is_complete, snapshot
+    from p2pnet.features.dashboard.watcher import Watcher
 
-    picture: Mapping[str, Any] = {}
+    view: Mapping[str, Any] = {}
     try:
         async with asyncio.timeout(WHOLE_S):
-            async for picture in Watch(session).pictures():
-                if is_whole(picture):
+            async for view in Watcher(session).pictures():
+                if is_complete(view):
                     break
     except TimeoutError:
         click.echo("p2pnet: not all networks have answered: some may be missing", err=True)
-    return snapshot(picture)
+    return snapshot(view)
 
 
 async def _show(session: Session) -> None:
@@ -96,12 +96,12 @@ async def _show(session: Session) -> None:
     from p2pnet.client.inspection.explain import explain
     from p2pnet.features.dashboard.terminal.top import Top
     from p2pnet.features.dashboard.view_model import history_of
-    from p2pnet.features.dashboard.watcher import Watch
+    from p2pnet.features.dashboard.watcher import Watcher
 
     async def history(of: str) -> Mapping[str, Any]:
         return history_of(await explain(session, of))
 
-    shown = Top(Watch(session).pictures, history)
+    shown = Top(Watcher(session).pictures, history)
     asyncio.get_running_loop().add_signal_handler(signal.SIGTERM, shown.exit)
     if sys.stderr.isatty():
         logging.disable()  # messages would be written over what is shown

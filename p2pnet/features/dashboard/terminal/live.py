@@ -26,7 +26,7 @@ from typing import Any, TextIO
 from p2pnet.cli.node.join_output import LiveView
 from p2pnet.client.session import Session
 from p2pnet.features.dashboard.terminal.this_machine import INDENT, Row, fit, rows_of
-from p2pnet.features.dashboard.watcher import Watch
+from p2pnet.features.dashboard.watcher import Watcher
 from p2pnet.net.bridge import AsyncioThread
 
 REDRAW_EVERY_S = 0.5  # how often to check the window size
@@ -39,7 +39,7 @@ _CLEAR_LINE = "\x1b[K"
 _CUT, _WRAP = "\x1b[?7l", "\x1b[?7h"  # turn line wrapping off and on
 
 
-def is_seen(out: TextIO) -> bool:
+def is_interactive(out: TextIO) -> bool:
     """Whether this output is an interactive foreground terminal that can show live rows."""
     if os.environ.get("TERM", "dumb") == "dumb" or os.environ.get("CI"):
         return False
@@ -152,7 +152,7 @@ class _Above(io.TextIOBase):
         return len(text)
 
 
-class LivePart(LiveView):
+class LiveStatus(LiveView):
     """Shows this machine's status from `begin` to `end`, and redirects standard output above it.
 
     Close it when the node has left.
@@ -191,25 +191,25 @@ class LivePart(LiveView):
         self._thread.stop()
 
 
-def live_view(out: TextIO) -> LivePart | None:
+def live_view(out: TextIO) -> LiveStatus | None:
     """Returns the live view for `p2pnet join`, or None if `out` cannot show one."""
-    return LivePart(out) if is_seen(out) else None
+    return LiveStatus(out) if is_interactive(out) else None
 
 
 async def _watch(socket: Path, rows: LiveRows) -> None:
     session = Session(socket)
-    picture: Mapping[str, Any] = {}
+    view: Mapping[str, Any] = {}
 
     async def follow() -> None:
-        nonlocal picture
-        async for latest in Watch(session, networks=False, every_s=POLL_EVERY_S).pictures():
-            picture = latest
+        nonlocal view
+        async for latest in Watcher(session, networks=False, every_s=POLL_EVERY_S).pictures():
+            view = latest
 
     try:
         async with asyncio.TaskGroup() as group:
             group.create_task(follow())
             while True:
-                rows.show(rows_of(picture))
+                rows.show(rows_of(view))
                 await asyncio.sleep(REDRAW_EVERY_S)
     finally:
         await session.close()

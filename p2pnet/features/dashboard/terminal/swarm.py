@@ -28,54 +28,54 @@ class Network:
     vnodes: Mapping[str, str]
 
 
-def is_whole(picture: Mapping[str, Any]) -> bool:
+def is_complete(view: Mapping[str, Any]) -> bool:
     """Whether every part of the view model has arrived at least once."""
-    if not {"members", "mine", "events", "networks"} <= picture.keys():
+    if not {"members", "mine", "events", "networks"} <= view.keys():
         return False
     return all(
-        f"steps/{network_id}" in picture or _is_lost(picture, network_id)
-        for network_id in picture["networks"]
+        f"steps/{network_id}" in view or _is_lost(view, network_id)
+        for network_id in view["networks"]
     )
 
 
-def _is_lost(picture: Mapping[str, Any], network_id: str) -> bool:
-    known = picture.get(f"network/{network_id}")
+def _is_lost(view: Mapping[str, Any], network_id: str) -> bool:
+    known = view.get(f"network/{network_id}")
     return known is not None and known["state"] == "no orchestrator"
 
 
 # Text
 
 
-def headline(picture: Mapping[str, Any]) -> str:
+def headline(view: Mapping[str, Any]) -> str:
     """Returns this node's name and the swarm's size, or a notice that the data is stale."""
-    members = picture.get("members", ())
+    members = view.get("members", ())
     me = next((member["name"] for member in members if member["me"]), "")
-    if picture.get("trouble"):
+    if view.get("trouble"):
         return "The node does not answer: showing its last known state"
     if not me:
         return "Connecting to the node…"
-    return f"This node is {me}, in a swarm of {len(_here(picture))}"
+    return f"This node is {me}, in a swarm of {len(_here(view))}"
 
 
-def _here(picture: Mapping[str, Any]) -> dict[str, str]:
+def _here(view: Mapping[str, Any]) -> dict[str, str]:
     """The labels of the live members, by peer id."""
     return {
         member["id"]: member["name"]
-        for member in picture.get("members", ())
+        for member in view.get("members", ())
         if member["state"] in _HERE
     }
 
 
-def networks(picture: Mapping[str, Any]) -> list[Network]:
+def networks(view: Mapping[str, Any]) -> list[Network]:
     """Returns the networks known so far, with those in training first."""
-    known = [key for key in picture.get("networks") or () if picture.get(f"network/{key}")]
-    known.sort(key=lambda key: picture[f"network/{key}"]["state"] != "training")
-    return [_network(picture, key) for key in known if picture.get(f"graph/{key}")]
+    known = [key for key in view.get("networks") or () if view.get(f"network/{key}")]
+    known.sort(key=lambda key: view[f"network/{key}"]["state"] != "training")
+    return [_network(view, key) for key in known if view.get(f"graph/{key}")]
 
 
-def _network(picture: Mapping[str, Any], network_id: str) -> Network:
-    network, graph = picture[f"network/{network_id}"], picture[f"graph/{network_id}"]
-    steps, here = picture.get(f"steps/{network_id}") or [], _here(picture)
+def _network(view: Mapping[str, Any], network_id: str) -> Network:
+    network, graph = view[f"network/{network_id}"], view[f"graph/{network_id}"]
+    steps, here = view.get(f"steps/{network_id}") or [], _here(view)
     heading = [f"{network['name']}  {network['state']}, step {network['step']:,}"]
     heading += [_curve("loss", [loss for _, loss, _ in steps])]
     heading += [_curve("accuracy", [right for _, _, right in steps], 1.0)]
@@ -83,12 +83,12 @@ def _network(picture: Mapping[str, Any], network_id: str) -> Network:
     if network["orchestrator"] not in here:
         summary += ", which is gone"
     summary += f"; committed up to step {network['committed_step']:,}"
-    if bytes_per_s := sum(rate for _, _, rate in picture.get(f"traffic/{network_id}") or ()):
+    if bytes_per_s := sum(rate for _, _, rate in view.get(f"traffic/{network_id}") or ()):
         summary += f"; {format_size(bytes_per_s)}/s between hosts"
     faulty = [
         f"{short(entry['peer_id'])} returned a wrong result in step {entry['step']}, and is in "
         f"quarantine until step {entry['until_step']}"
-        for entry in picture.get(f"quarantine/{network_id}") or ()
+        for entry in view.get(f"quarantine/{network_id}") or ()
     ]
     wide = max(len(vnode["id"]) for vnode in graph)
     return Network(
@@ -139,9 +139,9 @@ def _curve(what: str, values: Sequence[float | None], highest: float = 0.0) -> s
     return f"{what} {known[-1]:.3g} " + "".join(_BARS[max(0, bar)] for bar in bars)
 
 
-def members(picture: Mapping[str, Any]) -> list[str]:
+def members(view: Mapping[str, Any]) -> list[str]:
     """Returns a line for each member: name, state, reachability, round-trip time and usage."""
-    rows = picture.get("members", ())
+    rows = view.get("members", ())
     more = len(rows) - MEMBERS_SHOWN
     width = max(16, *(len(row["name"]) + 6 * row["me"] for row in rows[:MEMBERS_SHOWN]), 0)
     lines = [_member(row, width) for row in rows[:MEMBERS_SHOWN]]
@@ -159,9 +159,9 @@ def _member(member: Mapping[str, Any], width: int) -> str:
     return f"{name:{width}} {state:8} {member['reach']:14} {trip:>8}  {hosts}".rstrip()
 
 
-def events(picture: Mapping[str, Any]) -> list[str]:
+def events(view: Mapping[str, Any]) -> list[str]:
     """Returns the events that are not routine, newest first."""
-    notable = [event for event in picture.get("events", ()) if not event["routine"]]
+    notable = [event for event in view.get("events", ()) if not event["routine"]]
     return [f"{clock_time(event['ms'])}  {event['text']}" for event in reversed(notable)]
 
 
@@ -182,10 +182,10 @@ def history(entries: Mapping[str, Any]) -> list[str]:
 # JSON
 
 
-def snapshot(picture: Mapping[str, Any]) -> dict[str, Any]:
+def snapshot(view: Mapping[str, Any]) -> dict[str, Any]:
     """Returns the output of `p2pnet top --json`, which uses the same keys as other commands."""
-    mine = picture.get("mine") or {"hosted": [], "today": {}}
-    shown = [key for key in picture.get("networks") or () if picture.get(f"network/{key}")]
+    mine = view.get("mine") or {"hosted": [], "today": {}}
+    shown = [key for key in view.get("networks") or () if view.get(f"network/{key}")]
     return {
         "members": [
             {
@@ -199,9 +199,9 @@ def snapshot(picture: Mapping[str, Any]) -> dict[str, Any]:
                 "vnodes": member["vnodes"],
                 "paused": member["paused"],
             }
-            for member in picture.get("members", ())
+            for member in view.get("members", ())
         ],
-        "networks": [_network_json(picture, key) for key in shown],
+        "networks": [_network_json(view, key) for key in shown],
         "events": [
             {
                 "event": event["event"],
@@ -209,7 +209,7 @@ def snapshot(picture: Mapping[str, Any]) -> dict[str, Any]:
                 "wall_ms": event["ms"],
                 "text": event["text"],
             }
-            for event in picture.get("events", ())
+            for event in view.get("events", ())
         ],
         "hosted": mine["hosted"],
         "today": mine["today"],
@@ -219,9 +219,9 @@ def snapshot(picture: Mapping[str, Any]) -> dict[str, Any]:
 _REACH = {words: reach for reach, words in REACH.items()}
 
 
-def _network_json(picture: Mapping[str, Any], network_id: str) -> dict[str, Any]:
-    network = picture[f"network/{network_id}"]
-    types = {vnode["id"]: vnode["type"] for vnode in picture.get(f"graph/{network_id}") or ()}
+def _network_json(view: Mapping[str, Any], network_id: str) -> dict[str, Any]:
+    network = view[f"network/{network_id}"]
+    types = {vnode["id"]: vnode["type"] for vnode in view.get(f"graph/{network_id}") or ()}
     return {
         "network_id": network_id,
         **{name: network[name] for name in ("name", "state", "detail", "step", "committed_step")},
@@ -232,13 +232,13 @@ def _network_json(picture: Mapping[str, Any], network_id: str) -> dict[str, Any]
         ],
         "steps": [
             {"step": step, "loss": loss, "accuracy": accuracy}
-            for step, loss, accuracy in picture.get(f"steps/{network_id}") or ()
+            for step, loss, accuracy in view.get(f"steps/{network_id}") or ()
         ],
         "traffic": [
             {"from": source, "to": vnode, "bytes_per_s": rate}
-            for source, vnode, rate in picture.get(f"traffic/{network_id}") or ()
+            for source, vnode, rate in view.get(f"traffic/{network_id}") or ()
         ],
-        "quarantine": picture.get(f"quarantine/{network_id}") or [],
+        "quarantine": view.get(f"quarantine/{network_id}") or [],
         "scores": [
             {"step": step, "loss": loss, "accuracy": accuracy}
             for step, loss, accuracy in (network.get("training") or {}).get("scores", ())

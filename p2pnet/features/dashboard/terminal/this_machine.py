@@ -27,9 +27,9 @@ def fit(rows: Sequence[Row], width: int, height: int) -> list[Row]:
     return fitted[: max(1, height)]
 
 
-def rows_of(picture: Mapping[str, Any]) -> list[Row]:
+def rows_of(view: Mapping[str, Any]) -> list[Row]:
     """Returns rows for this machine, its swarm, its VNodes, today's totals and recent events."""
-    members, mine = picture.get("members", ()), picture.get("mine", {})
+    members, mine = view.get("members", ()), view.get("mine", {})
     me = next((member for member in members if member["me"]), None)
     if me is None:
         return []
@@ -41,7 +41,7 @@ def rows_of(picture: Mapping[str, Any]) -> list[Row]:
         ("Swarm", _swarm(others)),
         ("Hosts", _hosted(mine.get("hosted", ()))),
         ("Today", _done(mine.get("today", {}))),
-        *_events(picture.get("events", ())),
+        *_events(view.get("events", ())),
     ]
 
 

@@ -18,7 +18,7 @@ from p2pnet.base.text import printable
 from p2pnet.errors import P2PNetError
 from p2pnet.features.dashboard.terminal import swarm
 
-Pictures = Callable[[], AsyncGenerator[Mapping[str, Any], None]]
+Views = Callable[[], AsyncGenerator[Mapping[str, Any], None]]
 Explain = Callable[[str], Awaitable[Mapping[str, Any]]]
 
 EVERY_S = 0.2  # the minimum time between redraws
@@ -159,12 +159,12 @@ class Top(App[None]):
     ]
     ENABLE_COMMAND_PALETTE = False
 
-    def __init__(self, pictures: Pictures, explain: Explain) -> None:
+    def __init__(self, pictures: Views, explain: Explain) -> None:
         super().__init__(ansi_color=True)
         self.theme = "ansi-dark"  # the terminal's own colours; none with NO_COLOR
-        self._pictures = pictures
+        self._views = pictures
         self._explain = explain
-        self._picture: Mapping[str, Any] = {}
+        self._view: Mapping[str, Any] = {}
         self._changed = False
 
     def compose(self) -> ComposeResult:
@@ -181,22 +181,22 @@ class Top(App[None]):
         self.set_interval(EVERY_S, self._draw)
 
     async def _follow(self) -> None:
-        async for picture in self._pictures():
-            self._picture, self._changed = picture, True
+        async for view in self._views():
+            self._view, self._changed = view, True
 
     def _draw(self) -> None:
         if not self._changed:
             return
-        self._changed, picture = False, self._picture
-        self.query_one("#about", Label).update(swarm.headline(picture))
-        self.query_one(Networks).draw(swarm.networks(picture))
-        self.query_one("#members", Part).draw(swarm.members(picture))
-        self.query_one("#events", Part).draw(swarm.events(picture))
+        self._changed, view = False, self._view
+        self.query_one("#about", Label).update(swarm.headline(view))
+        self.query_one(Networks).draw(swarm.networks(view))
+        self.query_one("#members", Part).draw(swarm.members(view))
+        self.query_one("#events", Part).draw(swarm.events(view))
 
     def on_tree_node_selected(self, event: Tree.NodeSelected[Place]) -> None:
         """Enter on a VNode opens its history."""
         network_id, vnode = event.node.data or ("", "")
         if vnode:
-            name = self._picture[f"network/{network_id}"]["name"]
+            name = self._view[f"network/{network_id}"]["name"]
             ask = partial(self._explain, f"{network_id}/{vnode}")
             self.push_screen(History(f"{name}/{vnode}", ask))
