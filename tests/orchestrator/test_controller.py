@@ -1,6 +1,6 @@
-"""A network in an orchestrator's hands: trained, with anything killed anywhere, to the same bits.
+"""Orchestration end to end: training gives the same bits wherever a host is killed.
 
-Whole nodes in one process and in virtual time; see `memory_swarm`.
+Whole nodes run in one process, in virtual time; see `memory_swarm`.
 """
 
 from __future__ import annotations
@@ -33,12 +33,12 @@ pytestmark = pytest.mark.runs_on("virtual asyncio")
 
 STEPS = 8
 GRAPH = small_graph()
-# Of each of three hosts that can just hold the network, where two cannot.
+# Memory per host such that three hosts just fit the network, and two do not.
 LENT_BYTES = sum(GRAPH.memory_bytes(vnode) for vnode in GRAPH.vnodes()) * 2 // 5
 
 
 @pytest.mark.parametrize("nodes", ["abc", "abcd", "abcde"])
-async def test_a_network_trains_as_in_one_torch_process(tmp_path: Path, nodes: str) -> None:
+async def test_training_matches_a_single_torch_process(tmp_path: Path, nodes: str) -> None:
     async with MemorySwarm(tmp_path, nodes) as swarm:
         session = MemorySession(swarm)
         network = await submit(session, swarm["a"].peer_id)
@@ -56,7 +56,7 @@ async def test_a_network_trains_as_in_one_torch_process(tmp_path: Path, nodes: s
 
 
 async def check_trained(swarm: MemorySwarm, network: NetworkInfo, trained: Trained) -> None:
-    """As plain torch, every step once, and every cut committed once."""
+    """Checks the weights against torch, and that each step and commit happened once."""
     assert trained.digest == plain(STEPS)[0]
     assert [result.step for result in trained.results] == list(range(1, STEPS + 1))
     assert [r.loss for r in trained.results] == pytest.approx(plain(STEPS)[1], rel=1e-6)
@@ -65,8 +65,8 @@ async def check_trained(swarm: MemorySwarm, network: NetworkInfo, trained: Train
     assert commits == sorted(set(commits)), "a step is committed once"
 
 
-# Where a host dies: which call it is at (its own, or one that it is asked), and whether
-# the call has been carried out by then.
+# Where a host dies: at which call (outgoing or incoming), and whether before or after it is
+# handled.
 
 Where = Callable[[Letter], bool]
 
@@ -105,7 +105,7 @@ DEATHS: dict[str, tuple[Where, str]] = {
 
 
 def kill_once(swarm: MemorySwarm, hooks: list[Hook], where: Where, who: str) -> list[str]:
-    """Kills the first host but "a", the orchestrator, that is met there; the list says whom."""
+    """Kills the first matching host other than "a", the orchestrator; the list gets its name."""
     killed: list[str] = []
 
     def hook(letter: Letter) -> None:
@@ -120,7 +120,9 @@ def kill_once(swarm: MemorySwarm, hooks: list[Hook], where: Where, who: str) -> 
 
 
 @pytest.mark.parametrize(("death", "when"), cases(DEATHS, ["before", "after"]))
-async def test_a_host_that_dies_changes_no_bit(tmp_path: Path, death: str, when: str) -> None:
+async def test_host_failure_does_not_change_the_result(
+    tmp_path: Path, death: str, when: str
+) -> None:
     async with MemorySwarm(tmp_path, "abcde") as swarm:
         killed = kill_once(swarm, getattr(swarm, when), *DEATHS[death])
         session = MemorySession(swarm)
@@ -133,16 +135,26 @@ async def test_a_host_that_dies_changes_no_bit(tmp_path: Path, death: str, when:
 
 
 @pytest.mark.parametrize("death", ["report", "save", "accept", "learn"])
-async def test_a_host_that_dies_at_the_very_end_changes_no_bit(tmp_path: Path, death: str) -> None:
-    """The feeder has said by then that nothing more comes."""
+async def test_host_failure_in_the_last_step_does_not_change_the_result(
+    tmp_path: Path, death: str
+) -> None:
+    """The feeder has already announced the end of its data."""
     places: dict[str, tuple[Where, str]] = {
         "report": (
-            lambda it: it.method == "Orchestrator/Report" and it.request.id.step == STEPS,
+            lambda letter: (
+                letter.method == "Orchestrator/Report" and letter.request.id.step == STEPS
+            ),
             "source",
         ),
-        "save": (lambda it: it.method == "VNode/Save" and it.request.step == STEPS, "to"),
+        "save": (
+            lambda letter: letter.method == "VNode/Save" and letter.request.step == STEPS,
+            "to",
+        ),
         "accept": (at_commit_of(STEPS), "to"),
-        "learn": (lambda it: it.method == "Keeper/Learn" and commit_in(it) == STEPS, "to"),
+        "learn": (
+            lambda letter: letter.method == "Keeper/Learn" and commit_in(letter) == STEPS,
+            "to",
+        ),
     }
 
     async with MemorySwarm(tmp_path, "abcde") as swarm:
@@ -156,9 +168,11 @@ async def test_a_host_that_dies_at_the_very_end_changes_no_bit(tmp_path: Path, d
 
 
 def commit_in(letter: Letter) -> int:
-    """The step of the commit that goes to a keeper, or 0."""
+    """The step of the commit that is sent to a log replica, or 0."""
     entries = [letter.request.entry] if letter.method == "Keeper/Accept" else letter.request.entries
-    return max((log_pb2.LogEntry.FromString(it.payload).commit.step for it in entries), default=0)
+    return max(
+        (log_pb2.LogEntry.FromString(entry.payload).commit.step for entry in entries), default=0
+    )
 
 
 def at_commit_of(step: int) -> Where:
@@ -166,12 +180,14 @@ def at_commit_of(step: int) -> Where:
 
 
 @pytest.mark.parametrize("seed", first(range(4)))
-async def test_doubled_and_delayed_messages_are_harmless(tmp_path: Path, seed: int) -> None:
+async def test_duplicated_and_delayed_messages_are_harmless(tmp_path: Path, seed: int) -> None:
     async with MemorySwarm(tmp_path, "abcd") as swarm:
         rng = random.Random(seed)
         hot = ("VNode/Train", "Orchestrator/Report")
-        swarm.latency_s = lambda it: rng.choice((0.0, 0.001, 0.02, 0.4)) if it.method in hot else 0
-        swarm.copies = lambda it: rng.choice((1, 2, 3)) if it.method in hot else 1
+        swarm.latency_s = lambda letter: (
+            rng.choice((0.0, 0.001, 0.02, 0.4)) if letter.method in hot else 0
+        )
+        swarm.copies = lambda letter: rng.choice((1, 2, 3)) if letter.method in hot else 1
         session = MemorySession(swarm)
         network = await submit(session, swarm["a"].peer_id)
         trained = await train(session, network, STEPS)
@@ -181,7 +197,7 @@ async def test_doubled_and_delayed_messages_are_harmless(tmp_path: Path, seed: i
 
 
 @pytest.mark.parametrize("seed", first(range(4)))
-async def test_lost_messages_cost_time_and_no_bit(tmp_path: Path, seed: int) -> None:
+async def test_lost_messages_do_not_change_the_result(tmp_path: Path, seed: int) -> None:
     async with MemorySwarm(tmp_path, "abcd") as swarm:
         rng = random.Random(seed)
         lost: list[Letter] = []
@@ -201,7 +217,7 @@ async def test_lost_messages_cost_time_and_no_bit(tmp_path: Path, seed: int) -> 
         await check_trained(swarm, network, trained)
 
 
-async def test_a_lost_report_is_noticed_and_the_step_done_again(tmp_path: Path) -> None:
+async def test_lost_report_is_detected_and_the_step_repeated(tmp_path: Path) -> None:
     async with MemorySwarm(tmp_path, "abcd") as swarm:
         lost: list[Letter] = []
 
@@ -224,7 +240,7 @@ async def test_a_lost_report_is_noticed_and_the_step_done_again(tmp_path: Path) 
 # Feeders
 
 
-async def test_a_second_feeder_is_refused_and_may_come_later(tmp_path: Path) -> None:
+async def test_second_feeder_is_refused_until_the_first_is_done(tmp_path: Path) -> None:
     async with MemorySwarm(tmp_path, "abc") as swarm:
         session = MemorySession(swarm)
         network = await submit(session, swarm["a"].peer_id)
@@ -246,7 +262,7 @@ def fed(step: int) -> tuple[dict[str, Any], Any]:
 
 
 @pytest.mark.parametrize("direction", ["FORWARD", "BACKWARD"])
-async def test_half_a_step_of_a_feeder_that_vanished_has_no_effect(
+async def test_partial_step_of_a_vanished_feeder_has_no_effect(
     tmp_path: Path, direction: str
 ) -> None:
     here = training(getattr(vnode_pb2, f"DIRECTION_{direction}"))
@@ -268,7 +284,7 @@ async def test_half_a_step_of_a_feeder_that_vanished_has_no_effect(
         assert commits_of(history) == [3, 4, 6, 8]
 
 
-async def test_a_batch_that_can_never_be_right_ends_the_run_and_nothing_else(
+async def test_invalid_batch_ends_only_the_run(
     tmp_path: Path,
 ) -> None:
     async with MemorySwarm(tmp_path, "abc") as swarm:
@@ -284,10 +300,10 @@ async def test_a_batch_that_can_never_be_right_ends_the_run_and_nothing_else(
         assert trained.digest == plain(4)[0]
 
 
-# Swarms that are too small, and logs that nobody keeps
+# Too little memory, and logs without a quorum
 
 
-async def test_a_swarm_that_is_too_small_is_said_at_once(tmp_path: Path) -> None:
+async def test_submission_to_a_too_small_swarm_fails_immediately(tmp_path: Path) -> None:
     async with MemorySwarm(tmp_path, "") as swarm:
         for name in "ab":
             swarm.add(name, lent_bytes=LENT_BYTES)
@@ -295,9 +311,9 @@ async def test_a_swarm_that_is_too_small_is_said_at_once(tmp_path: Path) -> None
         with pytest.raises(UsageError, match="the swarm is too small") as error:
             await submit(session, swarm["a"].peer_id)
         assert "\n" not in str(error.value)
-        assert not [it for it in swarm.letters if it.method == "Keeper/Prepare"]
+        assert not [letter for letter in swarm.letters if letter.method == "Keeper/Prepare"]
         swarm.add("c", lent_bytes=LENT_BYTES)
-        network = await submit(session, swarm["a"].peer_id)  # it is not half there
+        network = await submit(session, swarm["a"].peer_id)  # the failure left nothing behind
         assert (await train(session, network, 3)).digest == plain(3)[0]
 
 
@@ -312,7 +328,7 @@ async def test_a_network_that_no_longer_fits_waits_for_a_peer(tmp_path: Path) ->
             await run.step(*fed(step))
         swarm.kill(swarm["c"].peer_id)
         step5 = asyncio.ensure_future(run.step(*fed(5)))
-        status = await said(session, network, "waiting")
+        status = await status_showing(session, network, "waiting")
         assert "the swarm is too small" in status.detail
         await asyncio.sleep(30)
         assert not step5.done()
@@ -328,10 +344,10 @@ async def test_a_network_that_no_longer_fits_waits_for_a_peer(tmp_path: Path) ->
         assert again.digest == plain(STEPS + 1)[0]
 
 
-async def said(
+async def status_showing(
     session: MemorySession, network: NetworkInfo, state: str, *, term: int = 0
 ) -> orchestrator_pb2.StatusReply:
-    """The status, once it says so."""
+    """Waits for a status that matches, and returns it."""
     async with asyncio.timeout(120):
         while True:
             status = await session.status(network)
@@ -341,10 +357,10 @@ async def said(
 
 
 @pytest.mark.parametrize("lost", ["requests", "answers"])
-async def test_without_a_majority_of_keepers_steps_go_on_and_count_later(
+async def test_without_a_quorum_steps_continue_and_are_committed_later(
     tmp_path: Path, lost: str
 ) -> None:
-    """Where only answers are lost a commit is decided: the one after it has to meet it."""
+    """If only replies are lost, a commit is decided unnoticed, and the next must follow it."""
 
     async with MemorySwarm(tmp_path, "abcd") as swarm:
         session = MemorySession(swarm)
@@ -357,12 +373,12 @@ async def test_without_a_majority_of_keepers_steps_go_on_and_count_later(
 
         hooks.append(lose)
         running = asyncio.ensure_future(train(session, network, STEPS))
-        status = await said(session, network, "uncommitted")
+        status = await status_showing(session, network, "uncommitted")
         assert "steps after 0 are not committed" in status.detail
         assert "2 of 3 replicas" in status.detail
-        await swarm.until(lambda: decided_by(swarm) == STEPS)  # nobody waits for the log
+        await swarm.until(lambda: decided_by(swarm) == STEPS)  # steps do not wait for the log
         assert (await session.status(network)).committed_step == 0
-        assert not running.done()  # but the end does
+        assert not running.done()  # but the end of the run does
         hooks.remove(lose)
         trained = await running
         await check_trained(swarm, network, trained)
@@ -375,11 +391,11 @@ def decided_by(swarm: MemorySwarm) -> int:
     return max((fields["step"] for fields in swarm.emitted("decided")), default=0)
 
 
-async def test_what_is_uncommitted_is_rolled_back_with_a_host(tmp_path: Path) -> None:
+async def test_host_failure_rolls_back_uncommitted_steps(tmp_path: Path) -> None:
     async with MemorySwarm(tmp_path, "abcde") as swarm:
         session = MemorySession(swarm)
         network = await submit(session, swarm["a"].peer_id)
-        hosts = {it.host for it in (await session.status(network)).locations}
+        hosts = {location.host for location in (await session.status(network)).locations}
 
         def lose(letter: Letter) -> None:
             if letter.method in ("Keeper/Accept", "Keeper/Prepare"):
@@ -392,9 +408,9 @@ async def test_what_is_uncommitted_is_rolled_back_with_a_host(tmp_path: Path) ->
         swarm.before.append(lose)
         for step in range(5, 8):
             await run.step(*fed(step))
-        await said(session, network, "uncommitted")
+        await status_showing(session, network, "uncommitted")
         swarm.kill(max(hosts - {swarm["a"].peer_id}))
-        status = await said(session, network, "waiting")
+        status = await status_showing(session, network, "waiting")
         assert status.committed_step == 3
         swarm.before.remove(lose)
         step8 = await run.step(*fed(8))
@@ -404,7 +420,7 @@ async def test_what_is_uncommitted_is_rolled_back_with_a_host(tmp_path: Path) ->
         assert done.step == STEPS
 
 
-async def test_without_a_majority_of_keepers_nothing_is_submitted(tmp_path: Path) -> None:
+async def test_submission_fails_without_a_quorum(tmp_path: Path) -> None:
     async with MemorySwarm(tmp_path, "abc") as swarm:
 
         def lose(letter: Letter) -> None:
@@ -420,23 +436,23 @@ async def test_without_a_majority_of_keepers_nothing_is_submitted(tmp_path: Path
         assert (await train(session, network, 3)).digest == plain(3)[0]
 
 
-# Hosts that say no, and hosts that go
+# Hosts that refuse or leave
 
 
-async def test_a_host_that_has_no_memory_after_all_is_not_insisted_on(tmp_path: Path) -> None:
+async def test_host_that_refuses_for_lack_of_memory_is_replaced(tmp_path: Path) -> None:
     async with MemorySwarm(tmp_path, "abc") as swarm:
         boaster = swarm.add("d", lent_bytes=1, says_bytes=1 << 34).peer_id
         session = MemorySession(swarm)
         network = await submit(session, swarm["a"].peer_id)
-        asked = [it for it in swarm.letters if it.method == "PNode/Allocate"]
-        assert boaster in [it.to for it in asked]
+        asked = [letter for letter in swarm.letters if letter.method == "PNode/Allocate"]
+        assert boaster in [call.to for call in asked]
         status = await session.status(network)
         assert boaster not in [location.host for location in status.locations]
         assert (await train(session, network, 3)).digest == plain(3)[0]
 
 
 @pytest.mark.parametrize("feeding", [True, False])
-async def test_a_host_that_leaves_hands_its_vnodes_over(tmp_path: Path, feeding: bool) -> None:
+async def test_leaving_host_hands_over_its_vnodes(tmp_path: Path, feeding: bool) -> None:
     async with MemorySwarm(tmp_path, "abcd") as swarm:
         session = MemorySession(swarm)
         network = await submit(session, swarm["a"].peer_id)
@@ -448,13 +464,13 @@ async def test_a_host_that_leaves_hands_its_vnodes_over(tmp_path: Path, feeding:
         status = await session.status(network)
         going = status.locations[0].host
         if going == swarm["a"].peer_id:
-            going = next(it.host for it in status.locations if it.host != going)
-        moved = [it.vnode for it in status.locations if it.host == going]
+            going = next(location.host for location in status.locations if location.host != going)
+        moved = [location.vnode for location in status.locations if location.host == going]
         await swarm.leave(going)
         status = await session.status(network)
         assert going not in [location.host for location in status.locations]
-        assert sorted(it.vnode for it in status.relocations) == sorted(moved)
-        assert {it.from_host for it in status.relocations} == {going}
+        assert sorted(location.vnode for location in status.relocations) == sorted(moved)
+        assert {location.from_host for location in status.relocations} == {going}
         assert "is leaving" in status.relocations[0].reason
         swarm.kill(going)
         if feeding:
@@ -470,18 +486,20 @@ async def test_a_host_that_leaves_hands_its_vnodes_over(tmp_path: Path, feeding:
             assert trained.recoveries == []
 
 
-async def test_a_relocation_is_on_record_and_the_former_host_told(tmp_path: Path) -> None:
+async def test_relocation_is_recorded_and_the_former_host_released(tmp_path: Path) -> None:
     async with MemorySwarm(tmp_path, "abcd") as swarm:
         session = MemorySession(swarm)
         network = await submit(session, swarm["a"].peer_id)
-        before = {it.vnode: it.host for it in (await session.status(network)).locations}
+        before = {
+            location.vnode: location.host for location in (await session.status(network)).locations
+        }
         slow = next(host for host in before.values() if host != swarm["a"].peer_id)
         await train(session, network, 4)
         swarm.freeze(slow, noticed=True)
-        status = await said(session, network, "ready", term=2)
-        moved = {it.vnode: it for it in status.relocations}
+        status = await status_showing(session, network, "ready", term=2)
+        moved = {location.vnode: location for location in status.relocations}
         assert sorted(moved) == sorted(v for v, host in before.items() if host == slow)
-        after = {it.vnode: it.host for it in status.locations}
+        after = {location.vnode: location.host for location in status.locations}
         for vnode, relocation in moved.items():
             assert relocation.from_host == slow
             assert relocation.to_host == after[vnode] != slow
@@ -495,17 +513,17 @@ async def test_a_relocation_is_on_record_and_the_former_host_told(tmp_path: Path
         assert trained.digest == plain(STEPS)[0]
 
 
-# What others may not do
+# Invalid calls
 
 
-async def test_a_report_by_who_does_not_host_the_vnode_is_refused(tmp_path: Path) -> None:
+async def test_report_from_a_peer_that_does_not_host_the_vnode_is_refused(tmp_path: Path) -> None:
     async with MemorySwarm(tmp_path, "abc") as swarm:
         session = MemorySession(swarm)
         network = await submit(session, swarm["a"].peer_id)
         run = TrainingRun(session, network)
         await run.start()
         status = await session.status(network)
-        hosts = {it.vnode: it.host for it in status.locations}
+        hosts = {location.vnode: location.host for location in status.locations}
         for vnode in hosts:
             for node in swarm.nodes.values():
                 if node.peer_id == hosts[vnode]:
@@ -513,7 +531,7 @@ async def test_a_report_by_who_does_not_host_the_vnode_is_refused(tmp_path: Path
                 reply = await swarm.ask("a", held(network, vnode, term=1, step=1), by=node.name)
                 assert reply.refusal.code == common_pb2.REFUSAL_CODE_STALE_EPOCH
                 assert reply.refusal.epoch == 1
-        for vnode, host in hosts.items():  # and what hosts say of other epochs changes nothing
+        for vnode, host in hosts.items():  # hosts' reports for other terms are ignored
             for term in (0, 2):
                 await swarm.ask(
                     "a", held(network, vnode, term=term, step=1), by=swarm.nodes[host].name
@@ -535,7 +553,7 @@ def held(network: NetworkInfo, vnode: str, *, term: int, step: int) -> Any:
     )
 
 
-async def test_what_is_asked_of_a_network_that_is_not_there(tmp_path: Path) -> None:
+async def test_calls_for_an_unknown_network_are_refused(tmp_path: Path) -> None:
     async with MemorySwarm(tmp_path, "abc") as swarm:
         pb = orchestrator_pb2
         calls: tuple[tuple[str, Any, Any], ...] = (
@@ -553,7 +571,7 @@ async def test_what_is_asked_of_a_network_that_is_not_there(tmp_path: Path) -> N
 
 
 @pytest.mark.parametrize("wrong", ["graph", "grant", "signature"])
-async def test_a_submission_that_does_not_hold_is_refused(tmp_path: Path, wrong: str) -> None:
+async def test_invalid_submission_is_refused(tmp_path: Path, wrong: str) -> None:
     graph, owner = small_graph(), keypair_of("owner")
     body = records_pb2.Manifest(
         owner=owner.public_key,
@@ -573,28 +591,34 @@ async def test_a_submission_that_does_not_hold_is_refused(tmp_path: Path, wrong:
         expected = {"graph": "BAD_REQUEST", "grant": "NOT_GRANTED", "signature": "FAILED"}
         code = common_pb2.RefusalCode.Value(f"REFUSAL_CODE_{expected[wrong]}")
         assert reply.refusal.code == code
-        assert not [it for it in swarm.letters if it.method == "PNode/Allocate"]
+        assert not [letter for letter in swarm.letters if letter.method == "PNode/Allocate"]
 
 
-async def test_a_network_submitted_twice_is_one(tmp_path: Path) -> None:
+async def test_submission_is_idempotent(tmp_path: Path) -> None:
     async with MemorySwarm(tmp_path, "abc") as swarm:
         session = MemorySession(swarm)
         await submit(session, swarm["a"].peer_id)
-        request = next(it.request for it in swarm.letters if it.method == "Orchestrator/Submit")
-        asked = len([it for it in swarm.letters if it.method == "PNode/Allocate"])
+        request = next(
+            letter.request for letter in swarm.letters if letter.method == "Orchestrator/Submit"
+        )
+        asked = len([letter for letter in swarm.letters if letter.method == "PNode/Allocate"])
         reply = await swarm.ask("a", request)
         assert reply.epoch == 1
         assert len(reply.locations) == 6
-        assert len([it for it in swarm.letters if it.method == "PNode/Allocate"]) == asked
+        assert (
+            len([letter for letter in swarm.letters if letter.method == "PNode/Allocate"]) == asked
+        )
         with pytest.raises(UsageError, match="exists already"):
             await submit(session, swarm["a"].peer_id)
 
 
-async def test_a_second_orchestrator_is_told_whose_the_network_is(tmp_path: Path) -> None:
+async def test_second_orchestrator_learns_who_has_the_network(tmp_path: Path) -> None:
     async with MemorySwarm(tmp_path, "abc") as swarm:
         session = MemorySession(swarm)
         network = await submit(session, swarm["a"].peer_id)
-        request = next(it.request for it in swarm.letters if it.method == "Orchestrator/Submit")
+        request = next(
+            letter.request for letter in swarm.letters if letter.method == "Orchestrator/Submit"
+        )
         reply = await swarm.ask("b", request)
         assert "has taken the network" in reply.refusal.detail
         trained = await train(session, network, STEPS)
@@ -602,7 +626,7 @@ async def test_a_second_orchestrator_is_told_whose_the_network_is(tmp_path: Path
         assert trained.recoveries == []
 
 
-async def test_an_orchestrator_that_has_lost_its_claim_commits_nothing_more(tmp_path: Path) -> None:
+async def test_superseded_orchestrator_commits_nothing(tmp_path: Path) -> None:
     async with MemorySwarm(tmp_path, "abc") as swarm:
         session = MemorySession(swarm)
         network = await submit(session, swarm["a"].peer_id)
@@ -620,24 +644,24 @@ async def test_an_orchestrator_that_has_lost_its_claim_commits_nothing_more(tmp_
             reason="I want it",
         )
         assert await log.append(history, claim) == claim
-        await log.close()  # and does nothing more with it
+        await log.close()  # and abandons it
         for step in range(2, STEPS + 1):
             await run.step(*fed(step))
         await run.finish()
         reasons = [fields["reason"] for fields in swarm.emitted("over")]
         assert any("has taken the network" in reason for reason in reasons)
         history = await swarm.log_of(network.network_id)
-        assert claims_of(history) == [1, 2, 3]  # b's, who does not stand by it; then an heir's
-        commits = [parse_entry(it).commit for it in history.entries]
-        assert {it.epoch for it in commits if it.states} == {3}
+        assert claims_of(history) == [1, 2, 3]  # b abandons term 2; a successor claims 3
+        commits = [parse_entry(entry).commit for entry in history.entries]
+        assert {commit.epoch for commit in commits if commit.states} == {3}
         trained = await train(session, network, STEPS + 1, first=STEPS + 1)
         assert trained.digest == plain(STEPS + 1)[0]
 
 
-# Cuts
+# Snapshots
 
 
-async def test_a_cut_is_made_when_somebody_wants_the_weights(tmp_path: Path) -> None:
+async def test_requesting_the_weights_takes_a_snapshot(tmp_path: Path) -> None:
     async with MemorySwarm(tmp_path, "abc") as swarm:
         session = MemorySession(swarm)
         network = await submit(session, swarm["a"].peer_id)
@@ -648,13 +672,13 @@ async def test_a_cut_is_made_when_somebody_wants_the_weights(tmp_path: Path) -> 
         run = TrainingRun(session, network)
         for step in range(1, 3):
             await run.step(*fed(step))
-        await run.close()  # without finish: what was decided is committed all the same
-        await said(session, network, "ready")
+        await run.close()  # decided steps are committed even without `finish`
+        await status_showing(session, network, "ready")
         assert dict(await session.snapshot(network)) != dict(states)
         assert commits_of(await swarm.log_of(network.network_id)) == [0, 2]
 
 
-async def test_with_a_state_directory_log_and_states_are_there_and_nowhere_else(
+async def test_state_directory_holds_the_log_and_states_instead_of_peers(
     tmp_path: Path,
 ) -> None:
     shared = tmp_path / "shared"
@@ -663,13 +687,13 @@ async def test_with_a_state_directory_log_and_states_are_there_and_nowhere_else(
         killed = kill_once(swarm, swarm.before, save, "to")
         session = MemorySession(swarm)
         network = await submit(session, swarm["a"].peer_id)
-        network = await session.find(network.network_id)  # it says where the states are
+        network = await session.find(network.network_id)  # the record names the state store
         trained = await train(session, network, STEPS)
         assert len(killed) == 1
         assert trained.digest == plain(STEPS)[0]
-        asked = "Keeper/ListLogs"  # which is for networks that the DHT does not know
-        sent = [it.method for it in swarm.letters if it.method != asked]
-        assert not [it for it in sent if it.startswith(("Keeper/", "Blob/Put"))]
+        asked = "Keeper/ListLogs"  # used for networks that are not in the DHT
+        sent = [letter.method for letter in swarm.letters if letter.method != asked]
+        assert not [method for method in sent if method.startswith(("Keeper/", "Blob/Put"))]
         history = History(network.network_id)
         for entry in open_store(f"file://{shared}").read(network.network_id):
             assert history.add(entry) == ""
@@ -679,26 +703,28 @@ async def test_with_a_state_directory_log_and_states_are_there_and_nowhere_else(
         assert all((shared / ref.digest.hex()).exists() for ref in trained.done.states.values())
 
 
-async def test_what_reaches_the_orchestrator_does_not_grow_with_the_batch(tmp_path: Path) -> None:
-    async def bytes_a_step(directory: Path, samples: int) -> tuple[float, int]:
+async def test_orchestrator_traffic_does_not_grow_with_the_batch(tmp_path: Path) -> None:
+    async def bytes_per_step(directory: Path, samples: int) -> tuple[float, int]:
         async with MemorySwarm(directory, "abc") as swarm:
             session = MemorySession(swarm)
             network = await submit(session, swarm["a"].peer_id)
             await train(session, network, 6, samples=samples)
             status = await session.status(network)
             sent = [
-                len(it.request.SerializeToString())
-                for it in swarm.letters
-                if it.method == "Orchestrator/Report"
+                len(letter.request.SerializeToString())
+                for letter in swarm.letters
+                if letter.method == "Orchestrator/Report"
             ]
             assert status.steps_decided == 6
             assert status.step_bytes == sum(sent)
             return status.step_bytes / status.steps_decided, sum(
-                len(it.payload or b"") for it in swarm.letters if it.method == "VNode/Train"
+                len(letter.payload or b"")
+                for letter in swarm.letters
+                if letter.method == "VNode/Train"
             )
 
-    small, small_hops = await bytes_a_step(tmp_path / "small", 4)
-    large, large_hops = await bytes_a_step(tmp_path / "large", 256)
+    small, small_hops = await bytes_per_step(tmp_path / "small", 4)
+    large, large_hops = await bytes_per_step(tmp_path / "large", 256)
     assert large_hops > 10 * small_hops
-    assert large <= small + 8  # a number of samples takes a byte more
+    assert large <= small + 8  # a larger sample count takes one more byte
     assert small < 6 * 200

@@ -1,4 +1,4 @@
-"""The conductor alone: what it makes of events that no whole swarm would bring about so soon."""
+"""The controller's core alone, with event sequences that a whole swarm rarely produces."""
 
 from __future__ import annotations
 
@@ -50,7 +50,7 @@ def member(peer_id: str) -> MemberView:
 
 
 class One:
-    """A conductor on "a" whose log takes everything and whose hosts agree, unless told."""
+    """A controller on "a" whose log and hosts accept everything by default."""
 
     def __init__(self, hosts: Sequence[str] = (A, B), **fields: Any) -> None:
         self.manifest = manifest(**fields)
@@ -63,7 +63,7 @@ class One:
         self.done: list[m.Effect] = []
 
     def feed(self, *events: m.Event) -> None:
-        """Hands in events, and the answers to what comes of them."""
+        """Feeds events, and then the replies to their effects."""
         waiting = list(events)
         while waiting:
             effects = self.core.handle(waiting.pop(0), self.now)
@@ -105,7 +105,9 @@ class One:
                 return m.HostReplied(asked, pnode_pb2.AllocateReply(acceptances=acceptances))
             case pnode_pb2.HeartbeatRequest():
                 placed = self.core.network.placement
-                rows = [pnode_pb2.HostedVNode(vnode=it) for it in placed if placed[it] == host]
+                rows = [
+                    pnode_pb2.HostedVNode(vnode=vnode) for vnode in placed if placed[vnode] == host
+                ]
                 return m.HostReplied(asked, pnode_pb2.HeartbeatReply(vnodes=rows))
             case vnode_pb2.SaveRequest(step=step, vnodes=vnodes):
                 states = {
@@ -133,8 +135,8 @@ class One:
         return [effect for effect in self.done if isinstance(effect, kind)]
 
     def asked(self, kind: type) -> list[Any]:
-        """What hosts were asked with a kind of request."""
-        return [it for it in self.said(m.CallHost) if isinstance(it.request, kind)]
+        """The calls to hosts with this type of request."""
+        return [call for call in self.said(m.CallHost) if isinstance(call.request, kind)]
 
 
 def ready(**fields: Any) -> One:
@@ -144,7 +146,7 @@ def ready(**fields: Any) -> One:
     return one
 
 
-def test_the_first_claim_says_all_that_a_successor_needs() -> None:
+def test_first_claim_has_all_that_a_successor_needs() -> None:
     one = ready()
     [entry] = one.entries()
     assert entry.claim.genesis.graph == GRAPH.to_json()
@@ -153,12 +155,12 @@ def test_the_first_claim_says_all_that_a_successor_needs() -> None:
     ]
 
 
-def test_a_dead_keeper_is_replaced_though_a_plan_still_counts_it_among_the_living() -> None:
+def test_dead_log_replica_is_replaced_although_a_plan_lists_it_as_alive() -> None:
     one = ready(hosts=(B, D))
     [entry] = one.entries()
     assert B in entry.keepers
     one.hosts.remove(B)
-    one.feed(m.MemberGone(B, "has failed"))  # one.alive, which plans are made of, lags behind
+    one.feed(m.MemberGone(B, "has failed"))  # `one.alive`, which plans use, lags behind
     assert one.core.network.phase is Phase.READY
     assert B not in one.entries()[-1].keepers
     one.feed(m.MemberJoined(B))
@@ -167,13 +169,13 @@ def test_a_dead_keeper_is_replaced_though_a_plan_still_counts_it_among_the_livin
     assert D not in one.entries()[-1].keepers
 
 
-def test_what_the_owner_allows_is_kept_to_and_said() -> None:
+def test_owner_limits_are_enforced_and_reported() -> None:
     one = ready(limits=records_pb2.Limits(claims_max=1))
     one.hosts = [A, C]
     one.feed(m.HostLeaving(7, B))
     [answer] = one.said(m.Answer)
     assert "no more claims" in answer.refusal.detail
-    assert one.core.network.phase is Phase.READY  # and it goes on where it is
+    assert one.core.network.phase is Phase.READY  # and the network stays where it is
     one.feed(m.MemberGone(B, "has failed"))
     assert one.core.network.phase is Phase.WAITING
     assert "allows 1 claims" in one.core.network.detail
@@ -195,19 +197,19 @@ def test_without_a_grant_nothing_is_claimed() -> None:
 
 
 @pytest.mark.parametrize("code", ["BUSY", "NO_MEMORY"])
-def test_a_host_that_says_no_is_tried_again_less_and_less_often(code: str) -> None:
+def test_refusing_host_is_retried_with_backoff(code: str) -> None:
     one = One(hosts=(B,))
     one.refuses[B] = common_pb2.RefusalCode.Value(f"REFUSAL_CODE_{code}")
     one.feed(m.Begin("submitted"))
     one.run(3600.0)
-    assert len(one.entries()) < 80  # each try is an entry of the log
+    assert len(one.entries()) < 80  # each attempt adds a log entry
     one.refuses.clear()
     one.run(3600.0 + 1000.0)
     assert one.core.network.phase is Phase.READY
 
 
-def test_a_host_that_is_busy_again_is_done_without() -> None:
-    """One that is too old to read the network's log says so each time."""
+def test_host_that_is_busy_twice_is_excluded() -> None:
+    """A host that is too old to read the network's log always answers BUSY."""
     one = One(hosts=(B, C))
     one.refuses[B] = common_pb2.REFUSAL_CODE_BUSY
     one.feed(m.Begin("submitted"))
@@ -216,7 +218,7 @@ def test_a_host_that_is_busy_again_is_done_without() -> None:
     assert one.core.network.current_hosts == (C,)
 
 
-def test_who_agreed_in_vain_is_asked_what_room_it_has() -> None:
+def test_hosts_of_a_failed_allocation_are_probed_for_memory() -> None:
     one = One(hosts=(B, C))
     one.refuses[C] = common_pb2.REFUSAL_CODE_NO_MEMORY
     one.feed(m.Begin("submitted"))
@@ -224,7 +226,7 @@ def test_who_agreed_in_vain_is_asked_what_room_it_has() -> None:
     assert [plan.probe for plan in one.said(m.MakePlan)][:2] == [(), (B,)]
 
 
-def test_a_log_that_takes_nothing_ends_the_lease_and_nothing_else() -> None:
+def test_unwritable_log_only_ends_the_lease() -> None:
     one = ready()
     assert one.core.holds(one.now)
     one.log_answers = False
@@ -238,7 +240,7 @@ def test_a_log_that_takes_nothing_ends_the_lease_and_nothing_else() -> None:
     assert one.core.network.phase is Phase.READY
 
 
-def test_a_keepers_majority_that_is_gone_is_waited_for() -> None:
+def test_controller_waits_for_a_lost_quorum() -> None:
     one = ready(hosts=(A, D))
     one.log_answers = False
     log_replicas = one.core.network.history.log_replicas
@@ -247,7 +249,7 @@ def test_a_keepers_majority_that_is_gone_is_waited_for() -> None:
         one.alive.remove(peer)
         one.feed(m.MemberGone(peer, "has failed"))
     one.run(300.0)
-    assert one.core.network.phase is Phase.READY  # it hosts and serves meanwhile
+    assert one.core.network.phase is Phase.READY  # hosts keep serving meanwhile
     assert len(one.asked(HeartbeatRequest)) > 200
     one.log_answers = True
     one.alive.append(gone[0])
@@ -257,7 +259,7 @@ def test_a_keepers_majority_that_is_gone_is_waited_for() -> None:
     assert not {*gone[1:]} & {*one.entries()[-1].keepers}
 
 
-def test_the_log_of_an_idle_network_gets_more_keepers_once_there_are_peers() -> None:
+def test_idle_network_adds_log_replicas_when_peers_join() -> None:
     one = One()
     one.alive = [A, B, C]
     one.feed(m.Begin("submitted"))
@@ -265,23 +267,23 @@ def test_the_log_of_an_idle_network_gets_more_keepers_once_there_are_peers() -> 
         one.alive.append(peer)
         one.feed(m.MemberJoined(peer, member(peer)))
     one.run(one.now + MORE_LOG_REPLICAS_S - 1)
-    assert [len(it.keepers) for it in one.entries()] == [3]  # they may leave again
+    assert [len(entry.keepers) for entry in one.entries()] == [3]  # the new peers may leave again
     one.run(one.now + 10 * MORE_LOG_REPLICAS_S)
-    assert [len(it.keepers) for it in one.entries()] == [3, LOG_REPLICAS]
+    assert [len(entry.keepers) for entry in one.entries()] == [3, LOG_REPLICAS]
     assert one.core.network.phase is Phase.READY
 
 
-def test_each_host_has_others_keep_copies_of_its_states() -> None:
+def test_each_host_copies_its_states_to_other_peers() -> None:
     one = ready(hosts=(A, B, C))
     one.feed(m.HostLeaving(1, D), m.SnapshotRequested(2))
-    copies = {it.host: tuple(it.request.copy_to) for it in one.asked(vnode_pb2.SaveRequest)}
+    copies = {call.host: tuple(call.request.copy_to) for call in one.asked(vnode_pb2.SaveRequest)}
     assert sorted(copies) == sorted((A, B, C))
     assert len({*copies.values()}) > 1
     for host, peers in copies.items():
         assert len({*peers} - {host, D}) == copies_of(0)
 
 
-def test_an_idle_network_costs_few_heartbeats() -> None:
+def test_idle_network_sends_few_heartbeats() -> None:
     one = ready(hosts=(A, D))
     one.run(one.now + IDLE_AFTER_S)
     before = len(one.asked(HeartbeatRequest))
@@ -295,7 +297,7 @@ def test_an_idle_network_costs_few_heartbeats() -> None:
     assert len(one.asked(HeartbeatRequest)) - before >= 2 * 9, "somebody trains it"
 
 
-def test_every_ask_is_answered_when_it_is_over() -> None:
+def test_every_request_is_answered_when_the_controller_stops() -> None:
     one = ready()
     one.log_answers = False
     one.feed(m.SnapshotRequested(1), m.Resign(2))
@@ -303,7 +305,7 @@ def test_every_ask_is_answered_when_it_is_over() -> None:
     other.extend(one.core.network.history.entries)
     claim = new_claim_of(other, D, one.manifest, one.core.network.placement)
     one.feed(m.LogRead((claim,)))
-    if one.core.network.phase is not Phase.OVER:  # an append was under way, and tells
+    if one.core.network.phase is not Phase.OVER:  # a pending append will reveal it
         one.feed(m.Appended(claim))
     assert one.core.network.phase is Phase.OVER
     assert {answer.ask for answer in one.said(m.Answer)} == {1, 2}

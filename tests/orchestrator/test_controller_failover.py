@@ -1,7 +1,7 @@
-"""Hosts that die while VNodes have copies: whole nodes in one process and in virtual time.
+"""Failover between replicas, with whole nodes in one process and in virtual time.
 
-Another copy goes on in the same step; where there is none, all go back to the cut. Either way no
-bit changes.
+Another replica continues in the same step; without one, the network returns to the last commit. The
+result has the same bits either way.
 """
 
 from __future__ import annotations
@@ -24,15 +24,17 @@ STEPS = 8
 
 
 def fed_again(swarm: MemorySwarm) -> list[int]:
-    """Steps of which a feeder has sent something more than once."""
-    letters = [it.request for it in swarm.letters if it.method == "VNode/Train"]
-    fed = [it.id.step for it in letters if it.id.attempt and it.source in ("x", "y")]
-    assert not [it for it in letters if it.id.epoch > 1]
+    """The steps for which the feeder sent data more than once."""
+    letters = [letter.request for letter in swarm.letters if letter.method == "VNode/Train"]
+    fed = [
+        letter.id.step for letter in letters if letter.id.attempt and letter.source in ("x", "y")
+    ]
+    assert not [letter for letter in letters if letter.id.epoch > 1]
     return sorted(dict.fromkeys(fed))
 
 
 @pytest.mark.parametrize(("death", "when"), cases(DEATHS, ["after", "before"]))
-async def test_a_host_that_dies_changes_no_bit(tmp_path: Path, death: str, when: str) -> None:
+async def test_failover_does_not_change_the_result(tmp_path: Path, death: str, when: str) -> None:
     async with MemorySwarm(tmp_path, "abcde") as swarm:
         killed = kill_once(swarm, getattr(swarm, when), *DEATHS[death])
         session = MemorySession(swarm)
@@ -48,8 +50,8 @@ FOLLOWED = ["in forward", "fed", "in backward", "given a gradient", "between hel
 
 
 @pytest.mark.parametrize("death", FOLLOWED)
-async def test_no_decided_step_is_done_again(tmp_path: Path, death: str) -> None:
-    """Step 5 is under way, the cut is of step 3, and 4 is decided."""
+async def test_failover_repeats_no_decided_step(tmp_path: Path, death: str) -> None:
+    """Step 5 is in progress, step 4 is decided, and step 3 is committed."""
 
     async with MemorySwarm(tmp_path, "abcde") as swarm:
         killed = kill_once(swarm, swarm.before, *DEATHS[death])
@@ -62,7 +64,7 @@ async def test_no_decided_step_is_done_again(tmp_path: Path, death: str) -> None
         assert [step for step in fed_again(swarm) if step <= 4] == []
 
 
-async def test_whoever_follows_dies_without_anybody_waiting(tmp_path: Path) -> None:
+async def test_failure_of_a_secondary_replica_delays_nothing(tmp_path: Path) -> None:
     async with MemorySwarm(tmp_path, "abcdefg") as swarm:
         session = MemorySession(swarm)
         network = await submit(session, swarm["a"].peer_id, replicas=2, cut_every=3)
@@ -85,8 +87,8 @@ async def test_whoever_follows_dies_without_anybody_waiting(tmp_path: Path) -> N
 
 
 @pytest.mark.parametrize("seed", range(3))
-async def test_hosts_die_one_after_the_other(tmp_path: Path, seed: int) -> None:
-    """Between any two deaths there may or may not have been time for new standbys."""
+async def test_hosts_fail_one_after_another(tmp_path: Path, seed: int) -> None:
+    """There may or may not be time to add new replicas between two failures."""
 
     rng = random.Random(seed)
     deaths = {rng.randrange(2, STEPS): None for _ in range(2)}

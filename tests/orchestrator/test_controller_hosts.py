@@ -1,4 +1,4 @@
-"""Whom a network may be placed on: who is well, who has agreed, who is still to be told."""
+"""Which hosts are eligible for placement: health, acceptances and releases."""
 
 from __future__ import annotations
 
@@ -27,76 +27,76 @@ pytestmark = pytest.mark.runs_on("virtual asyncio")
 NETWORK = "0" * 32
 
 
-def test_who_failed_us_is_left_alone_for_a_while() -> None:
-    book = HostHealth()
-    book.exclude_temporarily("a", 10.0)
-    assert not book.may_host("a", 10.0 + EXCLUSION_S - 0.1)
-    assert book.may_host("a", 10.0 + EXCLUSION_S)
-    book.exclude_temporarily("a", 50.0)
-    book.exclude_temporarily("b", 50.0)
-    book.leaves("c")
-    assert book.excluded(51.0) == ("a", "b", "c")
-    assert book.is_leaving("c")
-    book.joined("a")
-    book.joined("c")
-    assert book.excluded(51.0) == ("b",)
+def test_failed_host_is_excluded_for_a_while() -> None:
+    health = HostHealth()
+    health.exclude_temporarily("a", 10.0)
+    assert not health.may_host("a", 10.0 + EXCLUSION_S - 0.1)
+    assert health.may_host("a", 10.0 + EXCLUSION_S)
+    health.exclude_temporarily("a", 50.0)
+    health.exclude_temporarily("b", 50.0)
+    health.leaves("c")
+    assert health.excluded(51.0) == ("a", "b", "c")
+    assert health.is_leaving("c")
+    health.joined("a")
+    health.joined("c")
+    assert health.excluded(51.0) == ("b",)
 
 
-def test_one_heartbeat_may_be_lost_and_not_two() -> None:
-    book = HostHealth()
-    assert not book.missed("a")
-    book.answered("a")
-    assert not book.missed("a")
-    assert not book.missed("b")
-    assert book.missed("a")
-    assert not book.missed("a")  # it was told of, and counts anew
+def test_host_may_miss_one_heartbeat_but_not_two() -> None:
+    health = HostHealth()
+    assert not health.missed("a")
+    health.answered("a")
+    assert not health.missed("a")
+    assert not health.missed("b")
+    assert health.missed("a")
+    assert not health.missed("a")  # the count restarts after a report
 
 
-def test_former_hosts_are_told_until_they_have_heard() -> None:
-    book = HostHealth("a")
-    book.joined("b")
-    book.lost(["a", "b", "d"], ["b"])
-    assert book.to_release() == ["a"]  # b is placed on still, d is not there
-    assert book.to_release() == []  # it is being told
-    book.released("a", confirmed=False)
-    book.joined("d")
-    assert book.to_release() == ["a", "d"]
-    book.released("a", confirmed=True)
-    book.lost([], ["d"])
-    book.released("d", confirmed=False)
-    assert book.to_release() == []
+def test_former_hosts_are_released_until_they_confirm() -> None:
+    health = HostHealth("a")
+    health.joined("b")
+    health.lost(["a", "b", "d"], ["b"])
+    assert health.to_release() == ["a"]  # b is still a host, and d is not alive
+    assert health.to_release() == []  # the release is in progress
+    health.released("a", confirmed=False)
+    health.joined("d")
+    assert health.to_release() == ["a", "d"]
+    health.released("a", confirmed=True)
+    health.lost([], ["d"])
+    health.released("d", confirmed=False)
+    assert health.to_release() == []
 
 
-def test_two_that_cannot_reach_each_other_are_no_neighbours_for_long() -> None:
-    book = HostHealth()
-    book.blame("a", "b", 0.0)
-    assert book.excluded(0.0) == ()  # it may have been a moment's trouble
-    book.blame("a", "b", 1.0)
-    assert book.excluded(1.0) == ("a",)
-    book.blame("a", "b", 2.0)  # and the fault is on the other side
-    assert book.excluded(2.0) == ("a", "b")
-    book.forget_blames()
+def test_hosts_that_cannot_reach_each_other_are_separated() -> None:
+    health = HostHealth()
+    health.blame("a", "b", 0.0)
+    assert health.excluded(0.0) == ()  # one report may be transient
+    health.blame("a", "b", 1.0)
+    assert health.excluded(1.0) == ("a",)
+    health.blame("a", "b", 2.0)  # the reporter is at fault
+    assert health.excluded(2.0) == ("a", "b")
+    health.forget_blames()
     later = 2.0 + EXCLUSION_S
-    book.blame("a", "b", later)
-    assert book.excluded(later) == ()
+    health.blame("a", "b", later)
+    assert health.excluded(later) == ()
 
 
-def test_who_fails_again_and_again_is_left_alone_for_longer() -> None:
-    book = HostHealth()
+def test_exclusion_grows_with_repeated_failures() -> None:
+    health = HostHealth()
     now = 0.0
     for times in range(12):
-        book.exclude_temporarily("a", now)
-        book.exclude_temporarily("a", now)  # seen from two sides, it is one failure
+        health.exclude_temporarily("a", now)
+        health.exclude_temporarily("a", now)  # two reports of one failure
         length_s = min(EXCLUSION_S * 2**times, EXCLUSION_MAX_S)
-        assert not book.may_host("a", now + length_s - 0.1)
+        assert not health.may_host("a", now + length_s - 0.1)
         now += length_s
-        assert book.may_host("a", now)
-    book.answered("a")
-    book.exclude_temporarily("a", now)
-    assert book.may_host("a", now + EXCLUSION_S)
+        assert health.may_host("a", now)
+    health.answered("a")
+    health.exclude_temporarily("a", now)
+    assert health.may_host("a", now + EXCLUSION_S)
 
 
-def test_the_vnodes_of_each_host() -> None:
+def test_vnodes_are_grouped_by_host() -> None:
     hosts = by_host({"b": ("2",), "a": ("1",), "c": ("1",)})
     assert hosts == {"1": ("a", "c"), "2": ("b",)}
     assert list(hosts) == ["1", "2"]
@@ -130,7 +130,7 @@ LIES: dict[str, Callable[[str], list[common_pb2.Signed]]] = {
 
 
 @pytest.mark.parametrize("lie", LIES)
-def test_a_host_that_signs_something_else_is_not_taken_at_its_word(lie: str) -> None:
+def test_acceptance_of_a_different_allocation_is_rejected(lie: str) -> None:
     b = keypair_of("b").peer_id
     check_accepted(NETWORK, 1, b, signed_by("b")(b), {"fc1": (b,)})
     with pytest.raises(RemoteError):
@@ -138,7 +138,7 @@ def test_a_host_that_signs_something_else_is_not_taken_at_its_word(lie: str) -> 
 
 
 @pytest.mark.parametrize("lie", LIES)
-async def test_a_network_goes_around_a_host_that_lies(tmp_path: Path, lie: str) -> None:
+async def test_placement_avoids_a_host_with_a_forged_acceptance(tmp_path: Path, lie: str) -> None:
     async with MemorySwarm(tmp_path, "abcd") as swarm:
         real = swarm["b"].methods["PNode/Allocate"]
 
@@ -151,7 +151,7 @@ async def test_a_network_goes_around_a_host_that_lies(tmp_path: Path, lie: str) 
         network = await submit(session, swarm["a"].peer_id)
         assert (await train(session, network, 3)).digest == plain(3)[0]
         locations = (await session.status(network)).locations
-        assert swarm["b"].peer_id not in [it.host for it in locations]
+        assert swarm["b"].peer_id not in [location.host for location in locations]
 
 
 async def plan(
@@ -167,7 +167,7 @@ async def plan(
     return await planner.plan(MakePlan(Purpose.PLACE, {}, exclude, probe))
 
 
-async def test_who_hosts_nothing_is_gone_or_does_not_answer_is_not_placed_on(
+async def test_non_hosting_dead_and_silent_peers_get_no_vnodes(
     tmp_path: Path,
 ) -> None:
     async with MemorySwarm(tmp_path, "abc") as swarm:
@@ -176,7 +176,7 @@ async def test_who_hosts_nothing_is_gone_or_does_not_answer_is_not_placed_on(
         planned = await plan(swarm)
         assert planned.copies is not None
         assert {*planned.copies.values()} == {(swarm["a"].peer_id,), (b,), (c,)}
-        assert client in [it.peer_id for it in planned.members]  # it may keep the log
+        assert client in [member.peer_id for member in planned.members]  # it may be a log replica
         swarm.freeze(b)
         planned = await plan(swarm, probe=(b, c))
         assert planned.absent == (b,)
@@ -188,10 +188,10 @@ async def test_who_hosts_nothing_is_gone_or_does_not_answer_is_not_placed_on(
         swarm.kill(c)
         await asyncio.sleep(10)
         planned = await plan(swarm)
-        assert c not in [it.peer_id for it in planned.members]
+        assert c not in [member.peer_id for member in planned.members]
 
 
-async def test_a_swarm_without_room_is_said_and_not_raised(tmp_path: Path) -> None:
+async def test_lack_of_memory_is_reported_instead_of_raised(tmp_path: Path) -> None:
     async with MemorySwarm(tmp_path, "") as swarm:
         swarm.add("a", lent_bytes=1)
         planned = await plan(swarm)
@@ -199,8 +199,8 @@ async def test_a_swarm_without_room_is_said_and_not_raised(tmp_path: Path) -> No
         assert "the swarm is too small" in planned.reason
 
 
-async def test_what_hosts_say_when_asked_counts_more_than_their_adverts(tmp_path: Path) -> None:
-    """These may be from before a host got VNodes, or gave them up."""
+async def test_probed_memory_overrides_member_records(tmp_path: Path) -> None:
+    """Member records may predate a host's latest allocation or release."""
     async with MemorySwarm(tmp_path, "ab") as swarm:
         full = swarm.add("c", lent_bytes=1, says_bytes=1 << 34).peer_id
         empty = swarm.add("d").peer_id

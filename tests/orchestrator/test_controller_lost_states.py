@@ -1,4 +1,4 @@
-"""States of a commit that nobody has any more: whole nodes in one process and in virtual time."""
+"""Lost states of a commit, with whole nodes in one process and in virtual time."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ pytestmark = pytest.mark.runs_on("virtual asyncio")
 
 
 def lose(swarm: MemorySwarm, digests: list[bytes]) -> int:
-    """Deletes blobs wherever they are; how many there were."""
+    """Deletes blobs from all nodes; returns how many there were."""
     gone = 0
     for node in swarm.nodes.values():
         for digest in digests:
@@ -29,7 +29,7 @@ def lose(swarm: MemorySwarm, digests: list[bytes]) -> int:
 
 
 @pytest.mark.parametrize("which", ["one VNode's", "all"])
-async def test_a_network_goes_back_by_one_commit_and_gets_to_the_same_bits(
+async def test_network_rolls_back_one_commit_and_reaches_the_same_bits(
     tmp_path: Path, which: str
 ) -> None:
     async with MemorySwarm(tmp_path, "abcde") as swarm:
@@ -55,7 +55,7 @@ async def test_a_network_goes_back_by_one_commit_and_gets_to_the_same_bits(
             status = await session.status(network)
             if status.committed_step == 3 or status.state == "lost":
                 break
-            with contextlib.suppress(P2PNetError):  # a state is looked for when it is needed
+            with contextlib.suppress(P2PNetError):  # states are fetched only when needed
                 await train(session, network, 7, first=7)
         assert status.committed_step == 3
         trained = await train(session, network, 8, first=4)

@@ -1,4 +1,4 @@
-"""Copies of VNodes: where they are, and what a host's death costs; and states that are lost."""
+"""Replicas of VNodes: their placement, failover, full disks, and `local` networks."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ from p2pnet.v1.pnode_pb2 import AllocateRequest, HeartbeatRequest
 from p2pnet.v1.vnode_pb2 import SaveReply, SaveRequest
 
 GRAPH = small_graph(replicas=2, clip_norm=1.0, cut_every=10)
-ALONE = small_graph(clip_norm=1.0, cut_every=10)  # without copies
+ALONE = small_graph(clip_norm=1.0, cut_every=10)  # no replicas
 VNODES = GRAPH.vnodes()
 FEEDER = 1
 GIB = 1 << 30
@@ -45,10 +45,10 @@ def host(name: str, memory: int = GIB, group: str = "") -> HostView:
     return HostView(name, 2.0, memory, 20.0, ip_group=group)
 
 
-# Who follows
+# Placing replicas
 
 
-def test_a_standby_is_on_another_host_and_in_another_neighbourhood_where_there_is_room() -> None:
+def test_replica_gets_another_host_and_ip_group_if_it_fits() -> None:
     hosts = [host("a", group="x"), host("b", group="x"), host("c", group="y")]
     placed = dict.fromkeys(VNODES, "a")
     chosen = add_replicas(GRAPH, hosts, placed, current={})
@@ -57,18 +57,18 @@ def test_a_standby_is_on_another_host_and_in_another_neighbourhood_where_there_i
     assert add_replicas(GRAPH, hosts[:1], placed, current={}) == dict.fromkeys(VNODES, ("a",))
 
 
-def test_what_there_is_no_room_for_is_left_out() -> None:
+def test_replicas_that_do_not_fit_are_omitted() -> None:
     need = GRAPH.memory_bytes("fc1")
     hosts = [host("a"), host("b", memory=need)]
     chosen = add_replicas(GRAPH, hosts, dict.fromkeys(VNODES, "a"), current={})
     assert replica_count(chosen) == len(VNODES) + 1
-    # What follows there already is counted in what the host says is used.
+    # A host's used memory already includes its current replicas.
     full = [host("a"), host("b", memory=0)]
     again = add_replicas(GRAPH, full, dict.fromkeys(VNODES, "a"), current=chosen)
     assert again == chosen
 
 
-def test_the_owners_limit_of_hosts_counts_standbys() -> None:
+def test_owner_host_limit_includes_replicas() -> None:
     hosts = [host(name) for name in "abc"]
     placed = {vnode: "ab"[at % 2] for at, vnode in enumerate(VNODES)}
     chosen = add_replicas(GRAPH, hosts, placed, current={}, hosts_max=2)
@@ -76,7 +76,7 @@ def test_the_owners_limit_of_hosts_counts_standbys() -> None:
     assert all(chosen[vnode][1:] == ("ba"["ab".index(placed[vnode])],) for vnode in VNODES)
 
 
-def test_what_needs_a_gateway_has_copies_only_where_there_is_one() -> None:
+def test_remote_layer_is_replicated_only_on_hosts_with_a_gateway() -> None:
     far = {"id": "act", "type": "HivemindExpert", "config": {"uid": "ffn.0"}}
     graph = small_graph(replicas=2, nodes=[_nodes()[0], far, *_nodes()[2:]])
     hosts = [
@@ -87,20 +87,20 @@ def test_what_needs_a_gateway_has_copies_only_where_there_is_one() -> None:
     assert chosen["act"] == ("a", "c")
 
 
-def test_each_row_of_copies_has_hosts_of_its_own() -> None:
+def test_each_full_replica_has_its_own_hosts() -> None:
     graph = small_graph(replicas=3, lanes=3)
     hosts = [host(name) for name in "abcd"]
     copies = place_replicas(graph, hosts, current={})
     used = [{peers[row] for peers in copies.values()} for row in range(3)]
     assert [len(row) for row in used] == [1, 1, 1]
     assert len(set().union(*used)) == 3
-    # Where everybody is still there, nothing moves.
+    # Nothing moves while all hosts are alive.
     assert place_replicas(graph, hosts, current=copies) == copies
     assert {len(peers) for peers in place_replicas(graph, hosts[:2], current={}).values()} == {2}
 
 
 def heavy(**settings: Any) -> CompiledGraph:
-    """Much to compute and few weights, in one VNode that cannot be cut into a pipeline."""
+    """Much computation and few weights, in one VNode that cannot be pipelined."""
     conv = {"in_channels": 16, "out_channels": 16, "kernel_size": 5, "padding": 2}
     return load_spec(
         {
@@ -116,7 +116,7 @@ def heavy(**settings: Any) -> CompiledGraph:
     )
 
 
-def test_more_copies_shorten_a_step_until_its_lanes_or_the_wire_end_that() -> None:
+def test_more_replicas_are_faster_until_shards_or_bandwidth_run_out() -> None:
     hosts = [host(f"h{number}") for number in range(8)]
     steps = [predict_with_replicas(heavy(), hosts, count, batch_size=64) for count in (1, 2, 4, 8)]
     assert [step.count for step in steps] == [1, 2, 4, 8]
@@ -131,27 +131,27 @@ def test_more_copies_shorten_a_step_until_its_lanes_or_the_wire_end_that() -> No
     assert away.exchange_s > steps[0].step_s
 
 
-def test_idle_hosts_get_copies_and_those_that_others_need_give_them_back() -> None:
+def test_idle_hosts_get_replicas_and_busy_ones_give_them_up() -> None:
     graph = heavy(replicas="auto")
     hosts = [host(f"h{number}") for number in range(5)]
     planning = PlacementPlanner(graph)
     ask = m.MakePlan(m.Purpose.PLACE, {}, ())
-    first = planning.plan(ask, [*hosts[:3], *(replace(it, vnodes=9) for it in hosts[3:])], 0.0)
+    first = planning.plan(ask, [*hosts[:3], *(replace(view, vnodes=9) for view in hosts[3:])], 0.0)
     assert first.copies is not None
     used = {*first.copies["conv"]}
     assert used == {"h0", "h1", "h2"}
     there = m.MakePlan(m.Purpose.IMPROVE, first.copies, ())
-    mine = [replace(it, vnodes=2 if it.peer_id in used else 9) for it in hosts]
+    mine = [replace(view, vnodes=2 if view.peer_id in used else 9) for view in hosts]
     assert planning.plan(there, mine, 0.0).copies is None  # nothing better
     gone = first.copies["conv"][1]
-    shared = [replace(it, vnodes=5) if it.peer_id == gone else it for it in mine]
+    shared = [replace(view, vnodes=5) if view.peer_id == gone else view for view in mine]
     less = planning.plan(there, shared, 0.0)
     assert less.copies is not None
     assert gone not in less.copies["conv"]
     assert less.copies["conv"][0] == first.copies["conv"][0]
 
 
-def test_who_check_each_other_are_two_though_a_step_gets_no_faster() -> None:
+def test_verified_network_gets_two_replicas_even_without_speedup() -> None:
     graph = small_graph(replicas="auto", lanes=4, check="auto")
     busy = [replace(host(name), vnodes=9) for name in "abc"]
     planned = PlacementPlanner(graph).plan(m.MakePlan(m.Purpose.PLACE, {}, ()), busy, 0.0)
@@ -163,11 +163,11 @@ def _nodes() -> list[dict[str, Any]]:
     return [dict(node) for node in SMALL["nodes"]]
 
 
-# The conductor
+# The controller
 
 
 class Swarm(One):
-    """`One` with the shipped planning, hosts that follow, and a feeder."""
+    """`One` with the real planner, replicas and a feeder."""
 
     def __init__(
         self, hosts: Sequence[str] = (A, B, C), graph: CompiledGraph = GRAPH, **fields: Any
@@ -179,13 +179,11 @@ class Swarm(One):
         self.planning = PlacementPlanner(graph, limits=records_pb2.Limits(hosts_min=2))
         self.vnodes = graph.vnodes()
         self.follows_not: dict[str, None] = {}
-        self.lost_step = -1  # of which nobody finds the states
-        self.holders: tuple[str, ...] = ()  # of all states
+        self.lost_step = -1  # the step whose states no host finds
+        self.holders: tuple[str, ...] = ()  # for all states
         self.stores, self.full = True, False
-        self.decided_instead: common_pb2.Signed | None = (
-            None  # what the next slot turns out to have
-        )
-        self.busy: dict[str, int] = {}  # with so many VNodes of others
+        self.decided_instead: common_pb2.Signed | None = None  # a rival entry for the next slot
+        self.busy: dict[str, int] = {}  # by host: VNodes of other networks
 
     def _manifest(self, graph: CompiledGraph) -> common_pb2.Signed:
         body = records_pb2.Manifest.FromString(self.manifest.payload)
@@ -205,7 +203,7 @@ class Swarm(One):
                 return replace(planned, members=tuple(map(member, self.alive)), absent=absent)
             case m.Append() if self.decided_instead is not None:
                 entry, self.decided_instead = self.decided_instead, None
-                return m.Appended(_said_otherwise(entry))
+                return m.Appended(_variant_of(entry))
         return super().answer(effect)
 
     def host_answer(self, asked: m.CallHost) -> m.Event | None:
@@ -260,7 +258,7 @@ class Swarm(One):
         self.feed(m.FeederConnected(FEEDER, D))
 
     def report(self, step: int, *, but: str = "", attempt: int | None = None) -> None:
-        """Every host reports the step, or all but one."""
+        """Has every host report the step, except `but`."""
         network = self.core.network
         by: dict[str, list[str]] = {peer: [] for peer in network.required_hosts}
         for vnode, peer in network.placement.items():
@@ -286,7 +284,9 @@ class Swarm(One):
     def last_allocated(self) -> dict[str, pnode_pb2.AllocateRequest]:
         term = self.core.network.term
         return {
-            it.host: it.request for it in self.asked(AllocateRequest) if it.request.epoch == term
+            call.host: call.request
+            for call in self.asked(AllocateRequest)
+            if call.request.epoch == term
         }
 
     def told(self, what: str) -> list[Any]:
@@ -297,8 +297,8 @@ class Swarm(One):
         ]
 
 
-def _said_otherwise(signed: common_pb2.Signed) -> common_pb2.Signed:
-    """A claim of the same epoch by the same orchestrator, which is not the same entry."""
+def _variant_of(signed: common_pb2.Signed) -> common_pb2.Signed:
+    """A different claim entry with the same term and orchestrator."""
     entry = log_pb2.LogEntry.FromString(signed.payload)
     entry.claim.reason = "another time"
     return KEYS[A].sign(LOG_ENTRY, entry.SerializeToString(deterministic=True))
@@ -312,11 +312,11 @@ def trained(steps: int = 5, **fields: Any) -> Swarm:
 
 
 def primary(swarm: Swarm, *, but: str = A) -> str:
-    """A host with VNodes other than the orchestrator's."""
+    """A host of VNodes other than the orchestrator."""
     return next(peer for peer in swarm.core.network.placement.values() if peer != but)
 
 
-def test_the_claim_says_who_follows_and_each_host_is_asked_for_it() -> None:
+def test_claim_and_allocations_name_all_replicas() -> None:
     swarm = Swarm()
     swarm.begin()
     standbys = swarm.core.network.history.standbys
@@ -329,7 +329,7 @@ def test_the_claim_says_who_follows_and_each_host_is_asked_for_it() -> None:
         assert [row.vnode for row in request.locations if row.standby] == sorted(VNODES)
 
 
-def test_others_go_on_without_a_dead_host_in_the_same_step() -> None:
+def test_replicas_take_over_in_the_same_step() -> None:
     swarm = trained(4)
     network, gone = swarm.core.network, primary(swarm)
     before = network.assignment.copies
@@ -342,9 +342,9 @@ def test_others_go_on_without_a_dead_host_in_the_same_step() -> None:
         assert gone not in network.assignment.left[vnode]
     [moved] = swarm.told("moved")
     assert (moved.number, moved.from_step, list(moved.gone)) == (1, 5, [gone])
-    told = [it.host for it in swarm.asked(HeartbeatRequest) if it.request.moved.number == 1]
+    told = [call.host for call in swarm.asked(HeartbeatRequest) if call.request.moved.number == 1]
     assert sorted(told) == sorted(peer for peer in (A, B, C) if peer != gone)
-    # What they had reported of the step was without what the dead host had computed.
+    # Their earlier reports of the step lacked the dead host's share.
     assert [decided.step for decided in swarm.told("decided")] == [1, 2, 3, 4]
     swarm.report(5, attempt=0)
     assert len(swarm.told("decided")) == 4
@@ -352,7 +352,7 @@ def test_others_go_on_without_a_dead_host_in_the_same_step() -> None:
     assert swarm.told("decided")[-1].step == 5
 
 
-def test_a_second_death_sends_all_back_to_a_cut_that_was_made_after_the_first() -> None:
+def test_second_failure_rolls_back_to_the_snapshot_after_the_first() -> None:
     swarm = trained(4)
     swarm.dies(primary(swarm))
     swarm.report(5)
@@ -362,7 +362,7 @@ def test_a_second_death_sends_all_back_to_a_cut_that_was_made_after_the_first() 
     assert swarm.told("ready")[-1].step >= 4
 
 
-def test_a_copy_that_leaves_is_done_without_and_another_is_found_when_there_is_time() -> None:
+def test_leaving_replica_is_dropped_and_replaced_later() -> None:
     swarm = trained(3, hosts=(A, B, C))
     network = swarm.core.network
     only = [peer for peer in (B, C) if peer not in network.placement.values()]
@@ -375,11 +375,11 @@ def test_a_copy_that_leaves_is_done_without_and_another_is_found_when_there_is_t
     swarm.feed(m.MemberJoined(D))
     swarm.run(swarm.now + IMPROVE_S + 5.0)
     assert network.term == 2
-    assert network.committed_step == 4  # in good order: nothing is done again
+    assert network.committed_step == 4  # graceful: no step is repeated
     assert {len(hosts) for hosts in network.assignment.left.values()} == {2}
 
 
-def test_a_copy_whose_host_does_not_agree_is_done_without() -> None:
+def test_replica_whose_host_refuses_is_dropped() -> None:
     swarm = Swarm((A, B, C))
     swarm.busy[C] = 1000
     swarm.follows_not[C] = None
@@ -392,7 +392,7 @@ def test_a_copy_whose_host_does_not_agree_is_done_without() -> None:
     assert swarm.told("decided")[-1].step == 2
 
 
-def test_another_orchestrator_goes_on_from_the_cut() -> None:
+def test_successor_continues_from_the_last_commit() -> None:
     swarm = trained(5)
     other = Controller(KEYS[B], swarm.core.network.history.copy(), swarm.manifest, GRAPH)
     gone = A
@@ -405,18 +405,18 @@ def test_another_orchestrator_goes_on_from_the_cut() -> None:
 # Disks
 
 
-def test_full_disks_cost_no_step_and_are_said_aloud() -> None:
+def test_full_disks_lose_no_step_and_are_reported() -> None:
     swarm = trained(9)
     swarm.full = True
     swarm.steps(10, 25)
-    assert swarm.core.network.term == 1  # nothing begins anew for that
-    assert [it.step for it in swarm.told("decided")][-1] == 25
+    assert swarm.core.network.term == 1  # no recovery was started
+    assert [event.step for event in swarm.told("decided")][-1] == 25
     assert swarm.core.network.state == "uncommitted"
     assert "no room on its disk" in swarm.core.network.detail
     assert len(swarm.told("uncommitted")) == 1
     tried = len(swarm.asked(SaveRequest))
     swarm.run(swarm.now + 1.5 * SNAPSHOT_RETRY_S)
-    assert len(swarm.asked(SaveRequest)) > tried  # now and then
+    assert len(swarm.asked(SaveRequest)) > tried  # retried periodically
     swarm.full = False
     swarm.run(swarm.now + 1.5 * SNAPSHOT_RETRY_S)
     assert swarm.core.network.committed_step == 25
@@ -433,7 +433,7 @@ def local() -> Swarm:
     return swarm
 
 
-def test_a_local_network_goes_back_to_its_last_cut_when_its_feeder_is_gone() -> None:
+def test_local_network_rolls_back_when_its_feeder_leaves() -> None:
     swarm = local()
     swarm.steps(1, 6)
     assert swarm.core.network.committed_step == 4
@@ -447,7 +447,7 @@ def test_a_local_network_goes_back_to_its_last_cut_when_its_feeder_is_gone() -> 
     assert swarm.core.network.committed_step == 8
 
 
-def test_a_local_cut_that_is_on_its_way_is_waited_for() -> None:
+def test_local_network_finishes_its_snapshot_before_rolling_back() -> None:
     swarm = local()
     swarm.stores = False
     swarm.steps(1, 5)
@@ -462,7 +462,7 @@ def test_a_local_cut_that_is_on_its_way_is_waited_for() -> None:
     assert swarm.told("ready")[-1].step == 4
 
 
-def test_a_local_network_moves_at_its_next_cut_and_not_before() -> None:
+def test_local_network_migrates_only_at_its_next_snapshot() -> None:
     swarm = local()
     swarm.steps(1, 5)
     leaver = primary(swarm)

@@ -1,4 +1,4 @@
-"""Who takes a network over, and when: by rank, once the lease is over, and not sooner."""
+"""Leader takeover: candidates act by rank, and only after the lease has lapsed."""
 
 from __future__ import annotations
 
@@ -69,7 +69,7 @@ def known(
 
 
 class One:
-    """The core of one peer, ticked as it wants to be."""
+    """One peer's core, ticked at its own deadlines."""
 
     def __init__(self, me: str, candidates: Sequence[str] = tuple(sorted(PEERS))) -> None:
         self.core = LeaderTakeover(me)
@@ -85,7 +85,7 @@ class One:
         return effects
 
     def run(self, until: float, answer: Answer = holds) -> None:
-        """Lets time pass; questions are answered at once."""
+        """Advances time; lease requests are answered immediately."""
         while (due := self.core.deadline()) is not None and due <= until:
             self.now = max(self.now, due)
             for effect in self.feed(Tick()):
@@ -97,7 +97,7 @@ class One:
         return [at for at, effect in self.done if isinstance(effect, TakeOver)]
 
 
-def test_a_living_orchestrator_that_answers_is_left_alone() -> None:
+def test_responsive_orchestrator_is_not_replaced() -> None:
     for me in HEIRS:
         one = One(me)
         one.run(3600.0)
@@ -107,7 +107,7 @@ def test_a_living_orchestrator_that_answers_is_left_alone() -> None:
 
 
 @pytest.mark.parametrize("rank", range(len(HEIRS)))
-def test_the_heirs_act_in_the_order_of_their_distance(rank: int) -> None:
+def test_candidates_act_in_order_of_distance(rank: int) -> None:
     one = One(HEIRS[rank])
     one.run(10.0)
     one.feed(Alive(tuple(HEIRS)))
@@ -118,20 +118,20 @@ def test_the_heirs_act_in_the_order_of_their_distance(rank: int) -> None:
     assert "is gone" in taken.reason
 
 
-def test_dead_heirs_are_not_waited_for() -> None:
+def test_dead_candidates_are_not_waited_for() -> None:
     one = One(HEIRS[3])
     one.feed(Alive((HEIRS[3], HEIRS[5])))
     assert one.taken_at() == [0.0]
 
 
 @pytest.mark.parametrize(("answer", "times"), [(is_silent, SILENT_MAX), (denies, DENIED_MAX)])
-def test_who_lives_and_does_not_hold_the_lease_is_succeeded(answer: Answer, times: int) -> None:
+def test_live_orchestrator_without_the_lease_is_replaced(answer: Answer, times: int) -> None:
     one = One(HEIRS[0])
     one.run(60.0, answer)
     assert one.taken_at()[0] == pytest.approx(ASK_EVERY_S * times)
 
 
-def test_one_answer_makes_up_for_silence() -> None:
+def test_one_reply_resets_the_timeouts() -> None:
     one = One(HEIRS[0])
     for turn in range(50):
         answer = holds if turn % SILENT_MAX == SILENT_MAX - 1 else is_silent
@@ -139,7 +139,7 @@ def test_one_answer_makes_up_for_silence() -> None:
     assert one.taken_at() == []
 
 
-def test_a_newer_claim_ends_the_wait() -> None:
+def test_newer_claim_cancels_the_takeover() -> None:
     one = One(HEIRS[2])
     one.feed(Alive(tuple(HEIRS)))
     one.feed(known(4, HEIRS[0], tuple(sorted(HEIRS))))
@@ -150,7 +150,7 @@ def test_a_newer_claim_ends_the_wait() -> None:
     assert one.taken_at() == []
 
 
-def test_an_orchestrator_that_comes_back_in_time_keeps_its_network() -> None:
+def test_orchestrator_that_returns_in_time_keeps_its_network() -> None:
     one = One(HEIRS[2])
     one.feed(Alive(tuple(HEIRS)))
     one.run(TURN_S)
@@ -159,19 +159,19 @@ def test_an_orchestrator_that_comes_back_in_time_keeps_its_network() -> None:
     assert one.taken_at() == []
 
 
-def test_whom_this_process_has_not_met_is_given_time() -> None:
+def test_unseen_orchestrator_gets_a_grace_period() -> None:
     core = LeaderTakeover(HEIRS[0])
     core.handle(known(3, OLD, tuple(PEERS)), 0.0)
     assert core.deadline() == UNSEEN_GRACE_S
     assert core.handle(Tick(), UNSEEN_GRACE_S - 0.1) == []
     core.handle(Alive(tuple(PEERS)), UNSEEN_GRACE_S - 0.1)
-    assert not any(isinstance(it, TakeOver) for it in core.handle(Tick(), UNSEEN_GRACE_S))
+    assert not any(isinstance(effect, TakeOver) for effect in core.handle(Tick(), UNSEEN_GRACE_S))
     alone = LeaderTakeover(HEIRS[0])
     alone.handle(known(3, OLD, tuple(PEERS)), 0.0)
-    assert any(isinstance(it, TakeOver) for it in alone.handle(Tick(), UNSEEN_GRACE_S))
+    assert any(isinstance(effect, TakeOver) for effect in alone.handle(Tick(), UNSEEN_GRACE_S))
 
 
-def test_a_try_that_came_to_nothing_is_repeated_later() -> None:
+def test_failed_takeover_is_retried() -> None:
     one = One(HEIRS[0])
     one.feed(Alive(tuple(HEIRS)))
     one.feed(Failed(NETWORK))
@@ -181,7 +181,7 @@ def test_a_try_that_came_to_nothing_is_repeated_later() -> None:
     assert len(one.taken_at()) == 4
 
 
-def test_a_closed_network_is_nobodys() -> None:
+def test_closed_network_is_not_taken_over() -> None:
     for news in (Forget(NETWORK), known(3, OLD, PEERS, closed=True)):
         one = One(HEIRS[0])
         one.feed(news)
@@ -190,19 +190,19 @@ def test_a_closed_network_is_nobodys() -> None:
         assert one.taken_at() == []
 
 
-def test_ourselves_after_a_restart() -> None:
+def test_restarted_orchestrator_takes_its_own_network_over() -> None:
     one = One(OLD)
     one.run(60.0, denies)
-    assert one.taken_at()  # the process looks after nothing, and the log says that we do
+    assert one.taken_at()  # the log names this node, but it orchestrates nothing
 
 
-def test_who_may_succeed() -> None:
+def test_only_granted_peers_are_candidates() -> None:
     assert known(1, "", ["c", "a"], ["b", "a"]).candidates == ("a", "b", "c")
     assert known(1, "", ["c", "a"], ["b"], orchestrators=["b", "x"]).candidates == ("b",)
 
 
 @pytest.mark.parametrize("seed", range(20))
-def test_with_equal_views_one_acts_and_its_claim_stops_the_others(seed: int) -> None:
+def test_with_equal_views_one_candidate_acts_and_stops_the_others(seed: int) -> None:
     rng = random.Random(seed)
     alive = tuple(sorted(rng.sample(HEIRS, rng.randint(1, len(HEIRS)))))
     cores = {peer: One(peer) for peer in alive}

@@ -1,8 +1,8 @@
-"""Orchestrators die at any instruction, freeze, race and leave; the bits stay the same.
+"""Orchestrators die at any point, freeze, race and leave; the result keeps the same bits.
 
-Whole nodes in one process and in virtual time; see `memory_swarm`. Each run ends with
-the digest of the same training in plain torch, every step told once, in order, and a
-log in which every commit counts.
+Whole nodes run in one process, in virtual time; see `memory_swarm`. Each test checks the digest
+against plain torch, that every step is reported once and in order, and that every commit in the log
+is valid.
 """
 
 from __future__ import annotations
@@ -35,7 +35,7 @@ Where = Callable[[Letter], bool]
 
 
 def of(method: str, step: int = 0) -> Where:
-    def here(letter: Letter) -> bool:
+    def matches(letter: Letter) -> bool:
         if letter.method != method:
             return False
         request = letter.request
@@ -47,10 +47,10 @@ def of(method: str, step: int = 0) -> Where:
             return bool(parse_entry(request.entry).commit.step == step)
         return True
 
-    return here
+    return matches
 
 
-# What the orchestrator does or is told when it dies; by its own hand unless "to".
+# The call at which the orchestrator dies: outgoing, or incoming with "to".
 DEATHS: dict[str, tuple[Where, str]] = {
     "a step is reported": (of("Orchestrator/Report", 5), "to"),
     "it saves": (of("VNode/Save", 6), "source"),
@@ -71,7 +71,7 @@ async def check(swarm: MemorySwarm, network: NetworkInfo, trained: Trained) -> N
     assert trained.digest == plain(STEPS)[0]
     assert [result.step for result in trained.results] == list(range(1, STEPS + 1))
     assert [r.loss for r in trained.results] == pytest.approx(plain(STEPS)[1], rel=1e-6)
-    history = await swarm.log_of(network.network_id)  # every entry counts
+    history = await swarm.log_of(network.network_id)  # validates every entry
     commits = commits_of(history)
     assert commits == sorted(set(commits))
     assert commits[-1] == STEPS
@@ -79,9 +79,7 @@ async def check(swarm: MemorySwarm, network: NetworkInfo, trained: Trained) -> N
 
 
 @pytest.mark.parametrize(("death", "moment"), cases(DEATHS, ["before", "after"]))
-async def test_an_orchestrator_that_dies_is_succeeded(
-    tmp_path: Path, death: str, moment: str
-) -> None:
+async def test_dead_orchestrator_is_replaced(tmp_path: Path, death: str, moment: str) -> None:
     where, who = DEATHS[death]
 
     async with MemorySwarm(tmp_path, "abcdef") as swarm:
@@ -105,9 +103,7 @@ async def test_an_orchestrator_that_dies_is_succeeded(
 
 
 @pytest.mark.parametrize("point", ["PNode/Allocate", "Keeper/Prepare", "Keeper/Accept"])
-async def test_a_successor_that_dies_while_it_takes_over_is_succeeded(
-    tmp_path: Path, point: str
-) -> None:
+async def test_successor_that_dies_during_takeover_is_replaced(tmp_path: Path, point: str) -> None:
     async with MemorySwarm(tmp_path, "abcdefg") as swarm:
         session = MemorySession(swarm)
         a = swarm["a"].peer_id
@@ -131,7 +127,7 @@ async def test_a_successor_that_dies_while_it_takes_over_is_succeeded(
         assert last.digest == plain(STEPS + 1)[0]
 
 
-async def test_a_frozen_orchestrator_wakes_and_lets_go(tmp_path: Path) -> None:
+async def test_frozen_orchestrator_steps_down_when_it_wakes(tmp_path: Path) -> None:
     async with MemorySwarm(tmp_path, "abcdef") as swarm:
         session = MemorySession(swarm)
         a = swarm["a"].peer_id
@@ -149,7 +145,7 @@ async def test_a_frozen_orchestrator_wakes_and_lets_go(tmp_path: Path) -> None:
         assert a not in [c.orchestrator for _, c in history.claims[1:]]
 
 
-async def test_an_orchestrator_whose_role_is_gone_is_succeeded_though_its_process_lives(
+async def test_unresponsive_orchestrator_is_replaced_although_its_node_lives(
     tmp_path: Path,
 ) -> None:
     async with MemorySwarm(tmp_path, "abcd") as swarm:
@@ -168,8 +164,8 @@ async def test_an_orchestrator_whose_role_is_gone_is_succeeded_though_its_proces
         assert (await session.find(network.network_id)).orchestrator != a
 
 
-async def test_all_that_know_a_network_but_one_may_die_at_once(tmp_path: Path) -> None:
-    """Where no keeper's majority is left nothing can be claimed; it goes on when one is back."""
+async def test_network_survives_losing_all_but_one_of_its_peers(tmp_path: Path) -> None:
+    """No claim is possible without a quorum; training resumes when one is back."""
 
     async with MemorySwarm(tmp_path, "abcdef") as swarm:
         session = MemorySession(swarm)
@@ -197,7 +193,7 @@ async def test_all_that_know_a_network_but_one_may_die_at_once(tmp_path: Path) -
         assert last.digest == plain(STEPS + 1)[0]
 
 
-async def test_an_orchestrator_that_leaves_hands_its_networks_over(tmp_path: Path) -> None:
+async def test_leaving_orchestrator_hands_over_its_networks(tmp_path: Path) -> None:
     async with MemorySwarm(tmp_path, "abcd") as swarm:
         session = MemorySession(swarm)
         a = swarm["a"]
@@ -209,7 +205,7 @@ async def test_an_orchestrator_that_leaves_hands_its_networks_over(tmp_path: Pat
         assert swarm.loop.time() - began < 5.0
         assert a.orchestrator.names() == []
         history = await swarm.log_of(network.network_id)
-        assert commits_of(history) == [3, 4]  # nothing that was decided is done again
+        assert commits_of(history) == [3, 4]  # no decided step is repeated
         assert claims_of(history) == [1, 2]
         results += [await run.step(*fed(step)) for step in range(5, STEPS + 1)]
         await run.finish()
@@ -218,7 +214,7 @@ async def test_an_orchestrator_that_leaves_hands_its_networks_over(tmp_path: Pat
         assert last.digest == plain(STEPS + 1)[0]
 
 
-async def test_of_those_whom_the_owner_allows_one_succeeds_and_nobody_else(tmp_path: Path) -> None:
+async def test_only_a_granted_peer_takes_over(tmp_path: Path) -> None:
     async with MemorySwarm(tmp_path, "abcdefghij") as swarm:
         session = MemorySession(swarm)
         a = swarm["a"].peer_id
@@ -234,8 +230,8 @@ async def test_of_those_whom_the_owner_allows_one_succeeds_and_nobody_else(tmp_p
         assert {claim.orchestrator for _, claim in history.claims} < {*allowed}
 
 
-async def test_keepers_of_an_idle_network_are_replaced_as_they_go(tmp_path: Path) -> None:
-    """Nobody writes an entry, and still the log outlives all who kept it at first."""
+async def test_idle_network_replaces_lost_log_replicas(tmp_path: Path) -> None:
+    """Even without new entries, the log outlives all of its initial replicas."""
 
     async with MemorySwarm(tmp_path, "abcdefghijklmnopq") as swarm:
         session = MemorySession(swarm)
@@ -243,7 +239,7 @@ async def test_keepers_of_an_idle_network_are_replaced_as_they_go(tmp_path: Path
         network = await submit(session, a)
         await train(session, network, 3)
         first = (await swarm.log_of(network.network_id)).log_replicas
-        hosts = {it.host for it in (await session.status(network)).locations}
+        hosts = {location.host for location in (await session.status(network)).locations}
         for log_replica in [peer for peer in first if peer not in hosts and peer != a]:
             swarm.kill(log_replica)
             await asyncio.sleep(120)
@@ -256,9 +252,7 @@ async def test_keepers_of_an_idle_network_are_replaced_as_they_go(tmp_path: Path
 
 
 @pytest.mark.parametrize("feeding", [True, False])
-async def test_a_keeper_that_leaves_is_replaced_before_it_goes(
-    tmp_path: Path, feeding: bool
-) -> None:
+async def test_leaving_log_replica_is_replaced_first(tmp_path: Path, feeding: bool) -> None:
     async with MemorySwarm(tmp_path, "abcdefghij") as swarm:
         session = MemorySession(swarm)
         network = await submit(session, swarm["a"].peer_id)
@@ -268,7 +262,7 @@ async def test_a_keeper_that_leaves_is_replaced_before_it_goes(
         if not feeding:
             await run.finish()
         history = await swarm.log_of(network.network_id)
-        hosts = {it.host for it in (await session.status(network)).locations}
+        hosts = {location.host for location in (await session.status(network)).locations}
         going = next(peer for peer in history.log_replicas if peer not in hosts)
         leaving = swarm.leave(going)
         if feeding:
@@ -281,7 +275,7 @@ async def test_a_keeper_that_leaves_is_replaced_before_it_goes(
         assert len(claims_of(history)) == (1 if feeding else 2)
 
 
-async def test_a_submission_said_twice_at_once_is_one(tmp_path: Path) -> None:
+async def test_concurrent_duplicate_submissions_create_one_network(tmp_path: Path) -> None:
     async with MemorySwarm(tmp_path, "abc") as swarm:
         session = MemorySession(swarm)
         twice: list[asyncio.Task[object]] = []
@@ -299,7 +293,7 @@ async def test_a_submission_said_twice_at_once_is_one(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("by", ["owner", "stranger"])
-async def test_only_the_owner_ends_a_network_and_then_it_is_over(tmp_path: Path, by: str) -> None:
+async def test_only_the_owner_can_close_a_network(tmp_path: Path, by: str) -> None:
     async with MemorySwarm(tmp_path, "abcd") as swarm:
         session = MemorySession(swarm)
         network = await submit(session, swarm["a"].peer_id)

@@ -1,4 +1,4 @@
-"""States of a commit that hosts do not find: lost, or only with somebody who is away."""
+"""States of a commit that hosts cannot find: lost, or stored only on offline peers."""
 
 from __future__ import annotations
 
@@ -15,36 +15,39 @@ from p2pnet.orchestrator.lost_states import APART_S, LostStates
 from p2pnet.records.access import Access
 
 
-def cut_at(swarm: Swarm, steps: int, committed: int) -> None:
+def train_until(swarm: Swarm, steps: int, committed: int) -> None:
     swarm.steps(swarm.core.network.committed_step + 1, steps)
     assert swarm.core.network.committed_step == committed
 
 
-def test_lost_states_cost_one_commit_and_that_is_said_aloud() -> None:
+def test_lost_states_roll_back_one_commit_and_are_reported() -> None:
     swarm = Swarm(graph=ALONE)
     swarm.begin()
-    cut_at(swarm, 10, 10)
-    cut_at(swarm, 20, 20)
+    train_until(swarm, 10, 10)
+    train_until(swarm, 20, 20)
     swarm.lost_step = 20
     swarm.dies(primary(swarm))
     swarm.run(swarm.now + APART_S / 2)
-    assert swarm.core.network.committed_step == 20  # they may be back in a moment
+    assert swarm.core.network.committed_step == 20  # the states may reappear soon
     swarm.run(swarm.now + APART_S)
     rolled = [note for note in swarm.said(m.EmitEvent) if note.event == "rolled_back"]
     assert [note.fields["step"] for note in rolled] == [10]
     assert "fc1 is nowhere to be had" in str(rolled[0].fields["reason"])
-    assert [it.step for it in swarm.told("committed")] == [10, 20]  # that was no commit
+    assert [event.step for event in swarm.told("committed")] == [
+        10,
+        20,
+    ]  # a rollback is not a commit
     assert swarm.core.network.committed_step == 10
     assert swarm.entries()[-1].claim.from_step == 10
     swarm.lost_step = -1
     assert swarm.core.network.phase is Phase.READY
     assert "back to step 10" in swarm.core.network.detail
     assert swarm.told("ready")[-1].step == 10
-    cut_at(swarm, 20, 20)  # done again
+    train_until(swarm, 20, 20)  # repeated
     assert "back to" not in swarm.core.network.detail
 
 
-def test_with_nothing_to_go_back_to_the_network_says_so_and_waits_for_a_holder() -> None:
+def test_without_an_earlier_commit_the_network_waits_for_a_holder() -> None:
     swarm = Swarm(graph=ALONE)
     swarm.begin()
     swarm.lost_step = 0
@@ -53,16 +56,16 @@ def test_with_nothing_to_go_back_to_the_network_says_so_and_waits_for_a_holder()
     assert swarm.core.network.state == "lost"
     assert "fc1" in swarm.core.network.detail
     assert swarm.told("refused")
-    assert len(swarm.entries()) < 6  # and it does not go on claiming
+    assert len(swarm.entries()) < 6  # and it makes no further claims
     swarm.feed(m.FeederConnected(2, D))
     assert len(swarm.told("refused")) == 2
 
 
-def test_states_that_are_back_in_time_cost_nothing() -> None:
+def test_states_that_reappear_in_time_cause_no_rollback() -> None:
     swarm = Swarm(graph=ALONE)
     swarm.begin()
-    cut_at(swarm, 10, 10)
-    cut_at(swarm, 20, 20)
+    train_until(swarm, 10, 10)
+    train_until(swarm, 20, 20)
     swarm.lost_step = 20
     swarm.dies(primary(swarm))
     swarm.run(swarm.now + APART_S / 2)
@@ -73,13 +76,13 @@ def test_states_that_are_back_in_time_cost_nothing() -> None:
     assert not any(entry.claim.from_step for entry in swarm.entries())
 
 
-def a_morning(holders: Sequence[str]) -> Swarm:
-    """Hosts miss states of the last commit, and whoever has them is still off."""
+def with_offline_holders(holders: Sequence[str]) -> Swarm:
+    """Hosts cannot find states of the last commit, whose holders are still offline."""
     swarm = Swarm((A, B, C), graph=ALONE)
     swarm.holders = tuple(holders)
     swarm.begin()
-    cut_at(swarm, 10, 10)
-    cut_at(swarm, 20, 20)
+    train_until(swarm, 10, 10)
+    train_until(swarm, 20, 20)
     swarm.lost_step = 20
     for peer in holders:
         swarm.alive.remove(peer)
@@ -94,14 +97,14 @@ def comes_back(swarm: Swarm, peer: str) -> None:
     swarm.run(swarm.now + 1.0)
 
 
-def test_holders_that_are_away_are_waited_for_however_long_that_takes() -> None:
-    swarm = a_morning([D])
+def test_offline_holders_are_awaited_indefinitely() -> None:
+    swarm = with_offline_holders([D])
     network, entries = swarm.core.network, len(swarm.entries())
     swarm.run(swarm.now + 12 * 3600.0)
     assert (network.state, network.committed_step) == ("waiting", 20)
     assert list(swarm.core.status().waits_for) == [D]
     assert "p2pnet revert" in network.detail
-    assert len(swarm.entries()) <= entries + 1  # it does not go on claiming
+    assert len(swarm.entries()) <= entries + 1  # it makes no further claims
     swarm.lost_step = -1
     comes_back(swarm, D)
     assert network.phase is Phase.READY
@@ -109,8 +112,8 @@ def test_holders_that_are_away_are_waited_for_however_long_that_takes() -> None:
     assert not swarm.core.status().waits_for
 
 
-def test_a_holder_that_returns_without_the_states_ends_the_waiting() -> None:
-    swarm = a_morning([D])
+def test_holder_that_returns_without_the_states_ends_the_wait() -> None:
+    swarm = with_offline_holders([D])
     swarm.run(swarm.now + 3600.0)
     comes_back(swarm, D)
     swarm.run(swarm.now + 3 * APART_S)
@@ -118,8 +121,8 @@ def test_a_holder_that_returns_without_the_states_ends_the_waiting() -> None:
     assert swarm.core.network.committed_step == 10
 
 
-def test_the_owner_may_return_to_an_earlier_commit_before_they_are_back() -> None:
-    swarm = a_morning([D])
+def test_owner_may_revert_before_the_holders_return() -> None:
+    swarm = with_offline_holders([D])
     swarm.run(swarm.now + 3600.0)
     owner, network = keypair_of("owner"), swarm.core.network
     terms = new_access(owner, network.network_id, Access(), 1, revert_to=10)
@@ -129,16 +132,16 @@ def test_the_owner_may_return_to_an_earlier_commit_before_they_are_back() -> Non
     assert [answer.refusal for answer in swarm.said(m.Answer)] == [None]
 
 
-def test_states_are_given_up_after_two_tries_some_time_apart() -> None:
+def test_states_count_as_lost_after_two_attempts_some_time_apart() -> None:
     lost = LostStates()
     lost.reported(20, 3, "fc1", 100.0)
     assert lost.wait_s(20, 100.0) == APART_S
-    assert not lost.certain(20, 100.0 + APART_S)  # one try, however long ago
+    assert not lost.certain(20, 100.0 + APART_S)  # one attempt is never enough
     lost.reported(20, 4, "fc1", 101.0)
     assert not lost.certain(20, 101.0)
     assert lost.certain(20, 100.0 + APART_S)
     assert not lost.certain(30, 100.0 + APART_S)
     assert lost.wait_s(20, 100.0 + APART_S) == 0.0
-    lost.reported(30, 5, "fc1", 200.0)  # of another commit: all begins anew
+    lost.reported(30, 5, "fc1", 200.0)  # another commit resets the count
     assert not lost.certain(20, 300.0)
     assert not lost.certain(30, 300.0)

@@ -1,4 +1,4 @@
-"""How much faster so many homes would train in rounds."""
+"""The predicted speedup of DiLoCo on home connections."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ def times(hosts: list[HostView], graph: CompiledGraph = GRAPH) -> float:
     return float(found["times"])
 
 
-def test_more_homes_are_faster_as_far_as_their_lines_go() -> None:
+def test_more_peers_are_faster_until_bandwidth_runs_out() -> None:
     homes = [home(number) for number in range(8)]
     assert times(homes[:1]) == 1.0
     assert 3.8 < times(homes[:4]) < 4
@@ -41,7 +41,7 @@ def test_more_homes_are_faster_as_far_as_their_lines_go() -> None:
     assert times(slow, replace(GRAPH, rounds=3000)) > 6
 
 
-def test_who_has_no_room_does_not_count() -> None:
+def test_peer_without_enough_memory_does_not_count() -> None:
     full = replace(home(1), memory_free_bytes=1 << 20)
     assert times([home(0), full]) == 1.0
     assert forecast(GRAPH, [full], batch_size=BATCH, step_s=0, me="p0") is None

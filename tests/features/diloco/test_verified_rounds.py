@@ -1,4 +1,4 @@
-"""Rounds of networks that are checked: who has trained something else is found, and named."""
+"""Verified DiLoCo: workers with wrong pseudo-gradients are found and quarantined."""
 
 from __future__ import annotations
 
@@ -25,34 +25,34 @@ pytestmark = pytest.mark.runs_on("virtual asyncio")
 LIE = ("state", 1)
 
 
-def condemned(swarm: FedSwarm) -> list[str]:
-    return swarm.names([it["peer"] for it in swarm.emitted("condemned")])
+def quarantined(swarm: FedSwarm) -> list[str]:
+    return swarm.names([event["peer"] for event in swarm.emitted("condemned")])
 
 
 def counted(swarm: FedSwarm) -> list[list[str]]:
-    """Whose updates have made each commit."""
-    return [sorted(swarm.names(it["counted"])) for it in swarm.emitted("round_over")]
+    """For each commit, the peers whose updates it includes."""
+    return [sorted(swarm.names(event["counted"])) for event in swarm.emitted("round_over")]
 
 
-async def test_no_commit_has_the_lies_of_a_newcomer(tmp_path: Path) -> None:
+async def test_wrong_update_of_a_newcomer_is_never_committed(tmp_path: Path) -> None:
     async with FedSwarm(tmp_path) as swarm:
         swarm["d"].host.faults.make_runner = faulty_runner(lambda: LIE)
         await done(swarm, await begun(swarm, check="auto"))
-        assert condemned(swarm) == ["d"]
+        assert quarantined(swarm) == ["d"]
         assert not any("d" in names for names in counted(swarm))
 
 
-async def test_lies_in_the_last_round_are_found_after_it(tmp_path: Path) -> None:
+async def test_wrong_update_in_the_last_round_is_found_afterwards(tmp_path: Path) -> None:
     async with FedSwarm(tmp_path) as swarm:
         for node in swarm.nodes.values():
-            node.orchestrator._draw = lambda: 0.0  # everything is repeated, in its time
+            node.orchestrator._draw = lambda: 0.0  # every update is verified eventually
         swarm["d"].host.faults.make_runner = faulty_runner(lambda: ("state", STEPS - 2))
         network = await begun(swarm, check="auto")
         await ended(network)
-        await swarm.until(lambda: condemned(swarm) == ["d"])
+        await swarm.until(lambda: quarantined(swarm) == ["d"])
 
 
-async def test_who_accuses_others_falsely_is_condemned(tmp_path: Path) -> None:
+async def test_false_accuser_is_quarantined(tmp_path: Path) -> None:
     async with FedSwarm(tmp_path) as swarm:
         liar, honest = swarm["d"], StageRunner
 
@@ -64,28 +64,28 @@ async def test_who_accuses_others_falsely_is_condemned(tmp_path: Path) -> None:
 
         liar.host.faults.make_runner = make
         await done(swarm, await begun(swarm, check="all"))
-        assert condemned(swarm) == ["d"]
+        assert quarantined(swarm) == ["d"]
 
 
 async def test_machines_that_round_differently_are_not_accused(tmp_path: Path) -> None:
     async with FedSwarm(tmp_path) as swarm:
         await unlike(swarm, c="exact", d="bfloat16")
         await done(swarm, await begun(swarm, check="auto"))
-        assert condemned(swarm) == []
+        assert quarantined(swarm) == []
         assert {name for names in counted(swarm) for name in names} == set("abcd")
-        assert not any(it["reason"] for it in swarm.emitted("repeated"))
+        assert not any(event["reason"] for event in swarm.emitted("repeated"))
 
 
-async def test_who_rounds_like_nobody_else_is_checked_too(tmp_path: Path) -> None:
+async def test_peer_with_a_unique_fingerprint_is_verified_too(tmp_path: Path) -> None:
     async with FedSwarm(tmp_path) as swarm:
         await unlike(swarm, d="exact")
         swarm["d"].host.faults.make_runner = faulty_runner(lambda: LIE)
         await done(swarm, await begun(swarm, check="auto"))
-        assert condemned(swarm) == ["d"]
+        assert quarantined(swarm) == ["d"]
         assert not any("d" in names for names in counted(swarm))
 
 
-async def test_an_audit_names_the_first_wrong_update(
+async def test_audit_names_the_first_wrong_update(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("p2pnet.features.verification.audit.ComputeThread", InlineCompute)
@@ -137,7 +137,7 @@ async def test_two_fast_peers_cannot_commit_weights_of_their_choice(
         assert await network.digest() != before
 
 
-async def test_the_first_two_to_get_ready_do_not_only_verify_each_other(
+async def test_first_two_ready_peers_do_not_only_verify_each_other(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async with FedSwarm(tmp_path) as swarm:
@@ -162,4 +162,4 @@ async def test_the_first_two_to_get_ready_do_not_only_verify_each_other(
         assert set(swarm.emitted("round_begun")[0]["hosts"]) == first
         assert pools[0] == list("abcd")
         assert counted(swarm)[0]
-        assert condemned(swarm) == []
+        assert quarantined(swarm) == []

@@ -1,4 +1,4 @@
-"""Who repeats what others have trained in a round, and who of them has lied."""
+"""Choosing verifiers for DiLoCo updates, and settling their disputes."""
 
 from __future__ import annotations
 
@@ -34,13 +34,14 @@ def checks() -> RoundVerification:
 
 
 def verifiers(author: str, peers: dict[str, str], busy: int = 0) -> Counter[str]:
-    """Who is drawn for an update in 1,000 rounds, after `busy` updates of honest peers."""
+    """Counts an update's verifiers over 1,000 rounds, each after `busy` honest updates."""
     core = RoundVerification(Arbiter(ALL, Reputation(), random.Random(0).random, me=ME))
     drawn = Counter[str]()
     for after in range(1000):
         for peer in [*list(peers)[:busy], author]:
             core.made(SignedUpdate(peer, b"1", peers[peer], common_pb2.Signed()), after, 10, peers)
-            if peer != author and core.cases[-1].by == "friend":  # who agrees at once
+            # the accomplice agrees immediately
+            if peer != author and core.cases[-1].by == "friend":
                 core.cases.pop()
         drawn[core.cases[-1].by] += 1
         core.cases.clear()
@@ -60,7 +61,7 @@ def test_a_minority_that_cannot_compare_does_not_verify_the_majority() -> None:
     assert set(verifiers("a", PEERS)) == {"b", ME}
 
 
-def test_an_update_that_cannot_be_compared_counts_only_if_it_is_reproduced() -> None:
+def test_incomparable_update_is_accepted_only_if_reproduced() -> None:
     records = Reputation()
     core = RoundVerification(Arbiter(SOME, records, lambda: 0.0, me=ME))
     for after, result, why, rate in ((0, b"1", "", 2**-0.5), (1, b"2", NOT_REPRODUCED, 1.0)):
@@ -78,7 +79,7 @@ def test_a_verifier_that_claims_to_round_differently_cannot_discard_an_update() 
     assert core.repeated(case, made(ME, b"1"), PEERS) == Finding("a", 0)
 
 
-def test_the_orchestrator_does_not_judge_what_it_cannot_compare() -> None:
+def test_orchestrator_does_not_judge_what_it_cannot_compare() -> None:
     core = checks()
     core.made(made("z", b"1"), 0, 10, {"z": FOREIGN, "y": FOREIGN})
     other = SignedUpdate("y", b"2", FOREIGN, common_pb2.Signed())
@@ -87,7 +88,7 @@ def test_the_orchestrator_does_not_judge_what_it_cannot_compare() -> None:
 
 
 @pytest.mark.parametrize(("mine", "liar"), [(b"1", "b"), (b"3", "a")])
-def test_this_node_finds_out_who_lies_however_it_rounds(mine: bytes, liar: str) -> None:
+def test_orchestrator_finds_the_faulty_peer_however_it_rounds(mine: bytes, liar: str) -> None:
     core = checks()
     core.made(made("a", b"1"), 0, 10, {"a": USUAL, "b": OTHER})
     (case,) = core.cases
@@ -97,7 +98,7 @@ def test_this_node_finds_out_who_lies_however_it_rounds(mine: bytes, liar: str) 
     assert (list(found.liars), bool(found.why)) == ([liar], liar == "a")
 
 
-def test_nobody_is_kept_busy_with_what_cannot_be_repeated_any_more() -> None:
+def test_cases_whose_states_are_gone_are_closed() -> None:
     core = checks()
     core.made(made("a", b"1"), 30, 10, PEERS)
     assert core.asked("b", 0.0) is not None

@@ -1,4 +1,4 @@
-"""Which differences machines that round differently accept."""
+"""The tolerances for comparing results of machines that round differently."""
 
 from __future__ import annotations
 
@@ -35,23 +35,23 @@ ROW = np.random.default_rng(1).standard_normal(1000).astype(np.float32)
         (np.inf, FINE, False),
     ],
 )
-def test_a_result_may_be_off_by_its_rounding(factor: float, fingerprint: str, near: bool) -> None:
+def test_result_may_differ_by_rounding(factor: float, fingerprint: str, near: bool) -> None:
     assert is_near([ROW], [ROW * np.float32(factor)], fingerprint) == near
 
 
 @pytest.mark.parametrize("theirs", [ROW[1:], ROW.astype(np.float64), ROW.reshape(10, 100)])
-def test_a_result_has_the_right_form(theirs: Array) -> None:
+def test_result_must_have_the_same_shape_and_type(theirs: Array) -> None:
     assert not is_near([ROW], [theirs], FINE)
 
 
-def test_what_is_zero_but_for_rounding_counts_with_the_rest() -> None:
+def test_near_zero_gradient_is_compared_together_with_the_others() -> None:
     noise = ROW * np.float32(1e-8)
     assert not is_near([noise], [-noise], FINE)
     assert is_near([ROW, noise], [ROW, -noise], FINE)
 
 
-def test_the_gradient_of_a_sure_network_is_noise() -> None:
-    """Softmax minus one, of which float32 has hardly a digit."""
+def test_loss_gradient_of_a_confident_network_is_noise() -> None:
+    """It is softmax minus one, of which float32 has hardly a significant digit."""
     runner = StageRunner(small_graph(), ("loss",))
     runner.do_make("loss", None)
     _, y = batch(1)
@@ -67,7 +67,7 @@ def test_the_gradient_of_a_sure_network_is_noise() -> None:
     assert is_near([mine], [exact], FINE, noise_of(runner.graph, task, name, mine))
 
 
-def test_a_loss_may_be_off_by_its_rounding() -> None:
+def test_loss_may_differ_by_rounding() -> None:
     mine = Metrics(0.5, 30, 64)
     assert is_near_result(mine, pack_result(0.500001, 30, 64), FINE)
     assert is_near_result(mine, pack_result(0.5, 31, 64), FINE)

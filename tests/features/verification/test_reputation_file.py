@@ -1,4 +1,4 @@
-"""What an orchestrator has seen of its hosts outlives it."""
+"""Hosts' reputations survive a restart of the orchestrator."""
 
 from __future__ import annotations
 
@@ -22,11 +22,11 @@ pytestmark = pytest.mark.runs_on("virtual asyncio")
 GOOD, LIAR, QUARRELSOME, NEW = (keypair_of(name).peer_id for name in ("g", "l", "q", "n"))
 
 
-async def test_a_restarted_orchestrator_goes_on_with_the_records(tmp_path: Path) -> None:
+async def test_restarted_orchestrator_keeps_reputations(tmp_path: Path) -> None:
     async with MemorySwarm(tmp_path) as swarm:
         session, node = MemorySession(swarm), swarm["a"]
         network = await submit(session, node.peer_id, check="all")
-        hosts = {it.host for it in (await session.status(network)).locations}
+        hosts = {location.host for location in (await session.status(network)).locations}
         await train(session, network, 6)
         verifier = node.orchestrator._verifier
         assert isinstance(verifier, NodeVerifier)
@@ -37,7 +37,7 @@ async def test_a_restarted_orchestrator_goes_on_with_the_records(tmp_path: Path)
         assert {host: again.rate(host) for host in hosts} == rates
 
 
-async def test_every_kind_of_record_is_kept(tmp_path: Path) -> None:
+async def test_every_kind_of_record_is_saved(tmp_path: Path) -> None:
     first = PersistentReputation(tmp_path / "hosts")
     for _ in range(4):
         first.valid(GOOD)
@@ -53,7 +53,7 @@ async def test_every_kind_of_record_is_kept(tmp_path: Path) -> None:
     assert again.contradicts(QUARRELSOME, others[-1]) == tuple(others)
 
 
-async def test_it_is_written_now_and_then_and_within_limits(
+async def test_file_is_saved_periodically_and_bounded(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(reputation_file, "HOSTS_MAX", 2)
@@ -64,12 +64,12 @@ async def test_it_is_written_now_and_then_and_within_limits(
     writing = asyncio.ensure_future(first.run())
     await asyncio.sleep(SAVE_EVERY_S + 1)
     writing.cancel()
-    again = PersistentReputation(tmp_path / "hosts")  # the liar, and the last of the others
+    again = PersistentReputation(tmp_path / "hosts")  # has the faulty host, and the newest others
     assert [again.rate(host) < 1 for host in (GOOD, NEW)] == [False, True]
     assert again.rate(LIAR, registered=True) == 1.0
 
 
-async def test_a_damaged_file_is_said_and_ignored(
+async def test_damaged_file_is_ignored_with_a_warning(
     tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
     file = tmp_path / "hosts"

@@ -1,4 +1,4 @@
-"""Networks whose hosts round differently: they check each other within a tolerance."""
+"""Hosts that round differently verify each other within a tolerance."""
 
 from __future__ import annotations
 
@@ -28,22 +28,22 @@ pytestmark = pytest.mark.runs_on("virtual asyncio")
 
 STEPS = 15
 LIES_FROM = 4
-BOTH = {"lanes": 2, "micro_batches": 2, "replicas": 2}  # both hosts compute, and check each other
+BOTH = {"lanes": 2, "micro_batches": 2, "replicas": 2}  # both hosts compute and verify
 
 
-async def are_right(session: Session, network: NetworkInfo, trained: Trained) -> None:
-    """The weights are those of plain torch, up to rounding."""
+async def check_weights(session: Session, network: NetworkInfo, trained: Trained) -> None:
+    """Checks that the weights match plain torch up to rounding."""
     weights = await fetch_weights(session, network, trained.done.states)
     for name, right in plain_weights(len(trained.results)).items():
         np.testing.assert_allclose(weights[name], right, atol=1e-4, err_msg=name)
 
 
-def condemned(swarm: MemorySwarm) -> list[str]:
-    return sorted(set(swarm.names([it["peer"] for it in swarm.emitted("condemned")])))
+def quarantined(swarm: MemorySwarm) -> list[str]:
+    return sorted(set(swarm.names([event["peer"] for event in swarm.emitted("condemned")])))
 
 
 @pytest.mark.parametrize("check", ["auto", "all"])
-async def test_two_machines_that_round_differently_check_each_other(
+async def test_machines_that_round_differently_verify_each_other(
     tmp_path: Path, check: str
 ) -> None:
     async with MemorySwarm(tmp_path, "ab") as swarm:
@@ -53,13 +53,13 @@ async def test_two_machines_that_round_differently_check_each_other(
         trained = await train(session, network, STEPS)
         assert not swarm.emitted("disputed")
         assert not trained.recoveries
-        repeated = {it["step"] for it in swarm.emitted("repeated")}
+        repeated = {event["step"] for event in swarm.emitted("repeated")}
         assert {(step - 1) // 3 for step in repeated} == set(range(STEPS // 3))
-        await are_right(session, network, trained)
+        await check_weights(session, network, trained)
 
 
 @pytest.mark.parametrize("lie", first(CORRUPTIONS, 3))
-async def test_a_liar_is_found_by_a_machine_that_rounds_differently(
+async def test_faulty_host_is_found_by_a_machine_that_rounds_differently(
     tmp_path: Path, lie: str
 ) -> None:
     async with MemorySwarm(tmp_path, "ad") as swarm:
@@ -68,8 +68,8 @@ async def test_a_liar_is_found_by_a_machine_that_rounds_differently(
         swarm["d"].host.faults.make_runner = faulty_runner(lambda: (lie, LIES_FROM))
         network = await submit(session, swarm["a"].peer_id, check="auto", **BOTH)
         trained = await train(session, network, STEPS)
-        assert condemned(swarm) == ([] if lie == "nan" else ["d"])
-        await are_right(session, network, trained)
+        assert quarantined(swarm) == ([] if lie == "nan" else ["d"])
+        await check_weights(session, network, trained)
 
 
 @pytest.mark.parametrize(
@@ -91,31 +91,33 @@ async def test_honest_hosts_never_disagree(tmp_path: Path, settings: dict[str, A
         trained = await train(session, network, STEPS)
         assert not swarm.emitted("disputed")
         assert not trained.recoveries
-        compared = {it["step"] for it in swarm.emitted("repeated") if "within_rounding" in it}
+        compared = {
+            event["step"] for event in swarm.emitted("repeated") if "within_rounding" in event
+        }
         assert compared == set(range(1, STEPS + 1))
 
 
 class Poisoner(StageRunner):
-    """Trains the network with other labels, and says that it got those."""
+    """Trains with wrong labels, and states that it received those."""
 
     def do_forward(
         self, stage: int, step: int, micro_batch: int, inputs: Sequence[Array], batch_samples: int
     ) -> tuple[tuple[Array, ...], Metrics | None]:
-        wrong = [np.zeros_like(it) if it.dtype.kind == "i" else it for it in inputs]
+        wrong = [np.zeros_like(array) if array.dtype.kind == "i" else array for array in inputs]
         return super().do_forward(stage, step, micro_batch, wrong, batch_samples)
 
 
-async def test_who_trains_with_other_labels_is_left_out(tmp_path: Path) -> None:
+async def test_host_that_trains_with_other_labels_is_excluded(tmp_path: Path) -> None:
     async with MemorySwarm(tmp_path, "ad") as swarm:
         await unlike(swarm, d="exact")
         session = MemorySession(swarm)
         swarm["d"].host.compute.make_runner = Poisoner
         network = await submit(session, swarm["a"].peer_id, check="auto")
-        await are_right(session, network, await train(session, network, STEPS))
+        await check_weights(session, network, await train(session, network, STEPS))
         assert swarm.names(swarm.emitted("disputed")[0]["hosts"]) == ["d"]
 
 
-async def test_who_shows_nothing_is_replaced(tmp_path: Path) -> None:
+async def test_host_that_withholds_its_tensors_is_replaced(tmp_path: Path) -> None:
     async with MemorySwarm(tmp_path, "acd") as swarm:
         await unlike(swarm, c="exact", d="twice")
         session = MemorySession(swarm)
@@ -129,21 +131,21 @@ async def test_who_shows_nothing_is_replaced(tmp_path: Path) -> None:
 
         swarm["c"].answer_hop = answer
         network = await submit(session, swarm["a"].peer_id, hosts_min=0, check="all", **BOTH)
-        await are_right(session, network, await train(session, network, STEPS))
-        hosts = {it.host for it in (await session.status(network)).locations}
+        await check_weights(session, network, await train(session, network, STEPS))
+        hosts = {location.host for location in (await session.status(network)).locations}
         assert sorted(swarm.names(list(hosts))) == ["a", "d"]
 
 
-async def test_two_that_disagree_meet_the_orchestrator(tmp_path: Path) -> None:
+async def test_orchestrator_settles_a_dispute_between_two_hosts(tmp_path: Path) -> None:
     async with MemorySwarm(tmp_path, "acd") as swarm:
         await unlike(swarm, c="exact", d="twice")
         session = MemorySession(swarm)
         swarm["d"].host.faults.make_runner = faulty_runner(lambda: ("random", LIES_FROM))
-        await submit(session, swarm["a"].peer_id, hosts_min=0, name="other")  # keeps a busy
+        await submit(session, swarm["a"].peer_id, hosts_min=0, name="other")  # keeps node "a" busy
         network = await submit(session, swarm["a"].peer_id, hosts_min=0, check="auto")
         trained = await train(session, network, 60, pause_s=3.0)
         assert swarm.names(swarm.emitted("disputed")[0]["hosts"]) == ["c", "d"]
-        hosts = {it.host for it in (await session.status(network)).locations}
+        hosts = {location.host for location in (await session.status(network)).locations}
         assert sorted(swarm.names(list(hosts))) == ["a", "c"]
-        assert "c" not in condemned(swarm)
-        await are_right(session, network, trained)
+        assert "c" not in quarantined(swarm)
+        await check_weights(session, network, trained)

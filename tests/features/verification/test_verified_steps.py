@@ -1,4 +1,4 @@
-"""Networks that are checked: hosts that lie are found, and none of their lies is committed."""
+"""Verified networks: faulty hosts are found, and none of their results is committed."""
 
 from __future__ import annotations
 
@@ -20,15 +20,15 @@ from p2pnet.features.demo.faulty_hosts import CORRUPTIONS, faulty_runner
 pytestmark = pytest.mark.runs_on("virtual asyncio")
 
 STEPS = 9
-LIES_FROM = 4  # the first cut is after step 3
+LIES_FROM = 4  # the first snapshot is after step 3
 
 
-def condemned(swarm: MemorySwarm) -> list[str]:
-    return sorted(set(swarm.names([it["peer"] for it in swarm.emitted("condemned")])))
+def quarantined(swarm: MemorySwarm) -> list[str]:
+    return sorted(set(swarm.names([event["peer"] for event in swarm.emitted("condemned")])))
 
 
 @pytest.mark.parametrize(("lie", "check"), first(cases(CORRUPTIONS, ["auto", "all"]), 4))
-async def test_a_host_that_lies_is_found_before_a_commit_has_its_lies(
+async def test_faulty_host_is_found_before_its_results_are_committed(
     tmp_path: Path, lie: str, check: str
 ) -> None:
     async with MemorySwarm(tmp_path) as swarm:
@@ -36,19 +36,21 @@ async def test_a_host_that_lies_is_found_before_a_commit_has_its_lies(
         swarm["d"].host.faults.make_runner = faulty_runner(lambda: (lie, LIES_FROM))
         network = await submit(session, swarm["a"].peer_id, check=check)
         assert (await train(session, network, STEPS)).digest == plain(STEPS)[0]
-        # Only who gets it knows who has sent NaN, so those two are just kept apart.
-        assert condemned(swarm) == ([] if lie == "nan" else ["d"])
+        # Only the receiver knows who sent NaN, so the two hosts are just separated.
+        assert quarantined(swarm) == ([] if lie == "nan" else ["d"])
 
 
 @pytest.mark.parametrize(("lie", "since"), first(cases(reversed(CORRUPTIONS), [5, 6]), 5))
-async def test_a_commit_that_has_lies_is_left_again(tmp_path: Path, lie: str, since: int) -> None:
-    """They begin between two cuts, perhaps after the one step there that was checked."""
+async def test_commit_with_wrong_results_is_rolled_back(
+    tmp_path: Path, lie: str, since: int
+) -> None:
+    """The faults start between two snapshots, perhaps after the one verified step."""
     async with MemorySwarm(tmp_path) as swarm:
         session = MemorySession(swarm)
         swarm["d"].host.faults.make_runner = faulty_runner(lambda: (lie, since))
         network = await submit(session, swarm["a"].peer_id, check="auto")
         assert (await train(session, network, STEPS)).digest == plain(STEPS)[0]
-        assert condemned(swarm) == ([] if lie == "nan" else ["d"])
+        assert quarantined(swarm) == ([] if lie == "nan" else ["d"])
 
 
 @pytest.mark.parametrize(
@@ -62,7 +64,9 @@ async def test_a_commit_that_has_lies_is_left_again(tmp_path: Path, lie: str, si
     ],
     ids=lambda settings: " ".join(f"{key}: {value}" for key, value in settings.items()),
 )
-async def test_checks_change_no_bit(tmp_path: Path, settings: dict[str, Any]) -> None:
+async def test_verification_does_not_change_the_result(
+    tmp_path: Path, settings: dict[str, Any]
+) -> None:
     async def digest(nodes: str, **settings: Any) -> str:
         async with MemorySwarm(tmp_path / nodes, nodes) as swarm:
             session = MemorySession(swarm)
@@ -70,14 +74,14 @@ async def test_checks_change_no_bit(tmp_path: Path, settings: dict[str, Any]) ->
             trained = await train(session, network, STEPS)
             assert not trained.recoveries
             assert not swarm.emitted("disputed")
-            repeated = {it["step"] for it in swarm.emitted("repeated")}
+            repeated = {event["step"] for event in swarm.emitted("repeated")}
             if settings.get("check") == "all":
                 assert repeated == set(range(1, STEPS + 1))
-            elif "check" in settings:  # at least one between two cuts
+            elif "check" in settings:  # at least one step between two snapshots
                 assert {(step - 1) // 3 for step in repeated} == set(range(STEPS // 3))
             return trained.digest
 
-    alone = {key: it for key, it in settings.items() if key not in ("check", "replicas")}
+    alone = {key: value for key, value in settings.items() if key not in ("check", "replicas")}
     assert await digest("abcdef", **settings) == await digest("a", **alone)
 
 
@@ -87,14 +91,14 @@ async def test_three_hosts_are_enough_to_settle_a_dispute(tmp_path: Path) -> Non
         swarm["c"].host.faults.make_runner = faulty_runner(lambda: ("larger", LIES_FROM))
         network = await submit(session, swarm["a"].peer_id, check="all")
         assert (await train(session, network, STEPS)).digest == plain(STEPS)[0]
-        assert condemned(swarm) == ["c"]
+        assert quarantined(swarm) == ["c"]
 
 
 @pytest.mark.parametrize(("lie", "since", "seed"), [("gradients", 4, 132), ("held", 6, 112)])
-async def test_one_host_alone_settles_a_dispute_and_no_honest_one_is_condemned(
+async def test_single_host_settles_a_dispute_without_blaming_an_honest_one(
     tmp_path: Path, lie: str, since: int, seed: int
 ) -> None:
-    """The third is left alone meanwhile: only its sums of gradients tell who was right."""
+    """The third host is excluded meanwhile, so only gradient sums show who was right."""
     async with MemorySwarm(tmp_path, "abc") as swarm:
         jitter = random.Random(seed)
         swarm.latency_s = lambda letter: jitter.uniform(0.0005, 0.05)
@@ -102,10 +106,10 @@ async def test_one_host_alone_settles_a_dispute_and_no_honest_one_is_condemned(
         swarm["c"].host.faults.make_runner = faulty_runner(lambda: (lie, since))
         network = await submit(session, swarm["a"].peer_id, check="auto")
         assert (await train(session, network, 18)).digest == plain(18)[0]
-        assert condemned(swarm) == ["c"]
+        assert quarantined(swarm) == ["c"]
 
 
-async def test_a_batch_with_infinity_ends_the_run_once_two_say_so(tmp_path: Path) -> None:
+async def test_batch_with_infinity_ends_the_run_once_two_hosts_report_it(tmp_path: Path) -> None:
     async with MemorySwarm(tmp_path) as swarm:
         session = MemorySession(swarm)
         network = await submit(session, swarm["a"].peer_id, check="auto")
@@ -115,10 +119,10 @@ async def test_a_batch_with_infinity_ends_the_run_once_two_say_so(tmp_path: Path
         with pytest.raises(BatchError, match="NaN or infinity"):
             await run.step({"x": x * np.float32(np.inf)}, y)
         await run.close()
-        assert condemned(swarm) == []
+        assert quarantined(swarm) == []
 
 
-async def test_who_wants_all_checked_needs_two_hosts(tmp_path: Path) -> None:
+async def test_check_all_needs_two_hosts(tmp_path: Path) -> None:
     async with MemorySwarm(tmp_path, "a") as swarm:
         session = MemorySession(swarm)
         with pytest.raises(
@@ -130,7 +134,7 @@ async def test_who_wants_all_checked_needs_two_hosts(tmp_path: Path) -> None:
         assert "no second host can verify" in (await session.status(network)).detail
 
 
-async def test_machines_whose_copies_would_differ_are_not_together(tmp_path: Path) -> None:
+async def test_machines_whose_replicas_would_diverge_are_not_combined(tmp_path: Path) -> None:
     async with MemorySwarm(tmp_path) as swarm:
         session = MemorySession(swarm)
         for name in "cd":  # where the network would be placed
@@ -139,5 +143,5 @@ async def test_machines_whose_copies_would_differ_are_not_together(tmp_path: Pat
         assert (await train(session, network, STEPS)).digest == plain(STEPS)[0]
         assert not swarm.emitted("disputed")
         assert swarm.emitted("repeated")
-        hosts = {it.host for it in (await session.status(network)).locations}
+        hosts = {location.host for location in (await session.status(network)).locations}
         assert len({swarm.nodes[host].host.fingerprint for host in hosts}) == 1

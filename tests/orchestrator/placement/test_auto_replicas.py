@@ -1,4 +1,4 @@
-"""`replicas: auto`: copies only where they make steps shorter, by the lines or as measured."""
+"""`replicas: auto` adds replicas only where predictions or measurements show a speedup."""
 
 from __future__ import annotations
 
@@ -63,7 +63,7 @@ def chosen(graph: CompiledGraph, there: list[HostView]) -> ReplicatedStep:
         ("raw", (0, 0), 0.05, 1),  # not measured yet
     ],
 )
-def test_copies_are_where_the_lines_carry_their_gradients(
+def test_replicas_are_added_only_if_links_can_carry_the_gradients(
     exchange: str, line: tuple[int, int], apart_s: float, copies: int
 ) -> None:
     found = chosen(wide(exchange), hosts(line, apart_s=apart_s))
@@ -72,7 +72,7 @@ def test_copies_are_where_the_lines_carry_their_gradients(
     assert found.step_s <= alone.step_s
 
 
-def test_a_copy_is_where_it_exchanges_gradients_soon_not_where_the_fastest_host_is() -> None:
+def test_replica_placement_prefers_a_fast_all_reduce_to_a_fast_host() -> None:
     near, home = hosts(LAN, apart_s=0.0), replace(hosts(HOME, 3)[2], gflops=5.0)
     there = [replace(near[0], gflops=5.2), near[1], home]
     assert {*place_replicas(wide(), there, current={}, count=2).values()} == {("p0", "p1")}
@@ -90,12 +90,12 @@ def copies_in(found: Planned) -> int:
     return full_replicas(found.copies)
 
 
-def test_a_copy_that_makes_steps_longer_is_given_up_and_not_tried_again_soon() -> None:
+def test_replica_that_slows_steps_is_dropped_and_not_retried_soon() -> None:
     planning = PlacementPlanner(wide())
     two = planning.plan(MakePlan(Purpose.PLACE, {}, ()), hosts(LAN), 0.0)
     assert copies_in(two) == 2
     assert planned(planning, two, (11.5, 1024), 60.0).copies is None, "as forecast"
-    # Somebody watches films: steps take five times as long. One host would take 21 s.
+    # Other traffic makes steps five times slower. A single host would take 21 s.
     slow = PlacementPlanner(wide())
     one = slow.plan(MakePlan(Purpose.PLACE, {}, ()), hosts(LAN)[:1], 0.0)
     assert copies_in(planned(slow, one, (21.5, 1024), 30.0)) == 2
@@ -107,7 +107,7 @@ def test_a_copy_that_makes_steps_longer_is_given_up_and_not_tried_again_soon() -
     assert copies_in(again) == 2, "after an hour it is tried again"
 
 
-def test_small_batches_need_no_copies() -> None:
+def test_small_batches_get_no_replicas() -> None:
     planning = PlacementPlanner(wide())
     one = planning.plan(MakePlan(Purpose.PLACE, {}, ()), hosts(LAN)[:1], 0.0)
     assert planned(planning, one, (0.3, 8), 30.0).copies is None

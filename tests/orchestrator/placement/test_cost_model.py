@@ -1,4 +1,4 @@
-"""The forecast of a step: work, edges, lines and who is busy."""
+"""Predicting step times from work, edges, links and load."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ from p2pnet.orchestrator.placement.cost_model import (
 
 VNODE_S, OTHERS_S = VNODE_NS / 1e9, OTHERS_NS / 1e9
 NEAR = 1 << 30
-# To another host that is near, one sample of 4 KiB and its gradient.
+# Sending one sample of 4 KiB to a nearby host, and its gradient back.
 EDGE_S = EDGE_NS / 1e9 + 2 * 4096 / NEAR
 RATES = [("slow", 500_000), ("unknown", 0), ("fast", 1 << 40)]  # of relays
 
@@ -41,7 +41,7 @@ def host(name: str, **what: object) -> HostView:
 
 
 def diamond(**settings: int | str) -> CompiledGraph:
-    """in -> left, right -> both -> loss; activations of 4 KiB a sample."""
+    """in -> left, right -> both -> loss; activations have 4 KiB per sample."""
     wide = {"in_features": 1024, "out_features": 1024}
     return compile_graph(
         name="diamond",
@@ -63,7 +63,7 @@ GRAPH = diamond()
 ALL_ON_A = dict.fromkeys(GRAPH.vnodes(), "a")
 
 
-def test_one_host_does_one_thing_after_the_other() -> None:
+def test_one_host_computes_sequentially() -> None:
     step = predict(GRAPH, [host("a")], ALL_ON_A, batch_size=1)
     assert step.step_s == pytest.approx(5 * VNODE_S, rel=1e-3)
     assert step.path == ("in", "left", "right", "both", "loss")
@@ -71,18 +71,18 @@ def test_one_host_does_one_thing_after_the_other() -> None:
     assert step.busiest_s == pytest.approx(step.step_s)
 
 
-def test_branches_on_two_hosts_go_on_at_once() -> None:
+def test_branches_on_two_hosts_run_concurrently() -> None:
     where = {**ALL_ON_A, "right": "b"}
     step = predict(GRAPH, [host("a"), host("b")], where, batch_size=1)
     assert step.step_s == pytest.approx(4 * VNODE_S + 2 * EDGE_S, rel=1e-3)
 
 
-def test_a_line_takes_its_round_trip_and_each_way_its_own_rate() -> None:
+def test_link_costs_its_round_trip_and_each_direction_its_rate() -> None:
     a = host("a", coordinate=at(0.0), up_bytes_per_s=2_000_000, down_bytes_per_s=8_000_000)
     b = host("b", coordinate=at(0.08, 0.005), up_bytes_per_s=1_000_000, down_bytes_per_s=9_000_000)
     step = predict(GRAPH, [a, b], {**ALL_ON_A, "right": "b"}, batch_size=32)
     sent = 32 * 4096
-    edge_s = EDGE_NS / 1e9 + 0.08 + sent / 2e6 + sent / 1e6  # there, and the gradient back
+    edge_s = EDGE_NS / 1e9 + 0.08 + sent / 2e6 + sent / 1e6  # the activation, then the gradient
     assert step.path == ("in", "right", "both", "loss")
     assert step.step_s == pytest.approx(4 * VNODE_S + 2 * edge_s, rel=0.01)
     assert step.slowest_edge is not None
@@ -90,18 +90,18 @@ def test_a_line_takes_its_round_trip_and_each_way_its_own_rate() -> None:
     assert step.slowest_edge[2] == pytest.approx(edge_s, rel=0.01)
 
 
-def test_tensors_share_a_line_and_each_goes_once_to_a_host() -> None:
+def test_tensors_share_a_link_and_go_once_to_each_host() -> None:
     hosts = [host("a", coordinate=at(0.0)), host("b", coordinate=at(0.08))]
     both_s = 2 * 256 * 4096 / UNMEASURED_BYTES_PER_S
     one = predict(GRAPH, hosts, {v: "a" if v == "in" else "b" for v in ALL_ON_A}, batch_size=256)
     two = predict(
         GRAPH, hosts, {v: "b" if v in ("both", "loss") else "a" for v in ALL_ON_A}, batch_size=256
     )
-    assert one.step_s == pytest.approx(both_s + 0.08, rel=0.05)  # left and right take the same
+    assert one.step_s == pytest.approx(both_s + 0.08, rel=0.05)  # both branches take the same input
     assert two.step_s == pytest.approx(2 * both_s + 0.08, rel=0.05)
 
 
-def test_a_slow_and_a_busy_host_are_named() -> None:
+def test_slowest_and_busiest_hosts_are_identified() -> None:
     where = {**ALL_ON_A, "right": "b"}
     slow = predict(GRAPH, [host("a"), host("b", gflops=1.0)], where, batch_size=32)
     assert slow.slowest_host == "b"
@@ -110,7 +110,7 @@ def test_a_slow_and_a_busy_host_are_named() -> None:
     busy = predict(GRAPH, [host("a"), host("b", vnodes=9)], where, batch_size=1)
     assert (busy.slowest_host, busy.busiest_host) == ("b", "b")
     assert busy.step_s == pytest.approx(4 * VNODE_S + 9 * OTHERS_S + 2 * EDGE_S, rel=1e-2)
-    # What it hosts of this very network already is not somebody else's.
+    # This network's own VNodes do not count as other load.
     ours = predict(
         GRAPH, [host("a"), host("b", vnodes=9)], where, batch_size=1,
         current=dict.fromkeys(["in", "left", "right"], "b"),
@@ -118,7 +118,7 @@ def test_a_slow_and_a_busy_host_are_named() -> None:
     assert ours.step_s == pytest.approx(4 * VNODE_S + 6 * OTHERS_S + 2 * EDGE_S, rel=1e-2)
 
 
-def test_micro_batches_follow_each_other_as_the_slowest_host_or_line_lets_them() -> None:
+def test_micro_batches_follow_at_the_pace_of_the_slowest_host_or_link() -> None:
     where = {v: "b" if v in ("both", "loss") else "a" for v in ALL_ON_A}
     slow = [host("a", gflops=1.0), host("b")]
     four = predict(GRAPH, slow, where, batch_size=64, micro_batches=4)
@@ -130,7 +130,7 @@ def test_micro_batches_follow_each_other_as_the_slowest_host_or_line_lets_them()
     assert predict(GRAPH, far, where, batch_size=64, micro_batches=4).step_s < 1.5 * sent_s
 
 
-def test_what_is_near_is_the_same_place() -> None:
+def test_nearby_hosts_count_as_one_site() -> None:
     lines = {"up_bytes_per_s": 7, "down_bytes_per_s": 7, "near_bytes_per_s": 100_000_000}
     near = at(NEAR_NS / 1e9 * 0.9)
     distances = Distances([host("a", coordinate=at(0.0), **lines), host("b", coordinate=near)])
@@ -142,7 +142,9 @@ def test_what_is_near_is_the_same_place() -> None:
     ("apart_s", "up", "expected"),
     [(0.025, 0, NEAR), (0.025, 2_000_000, 2_000_000), (0.05, 0, UNMEASURED_BYTES_PER_S)],
 )
-def test_a_late_answer_makes_no_slow_line(apart_s: float, up: int, expected: int) -> None:
+def test_high_latency_alone_does_not_imply_a_slow_link(
+    apart_s: float, up: int, expected: int
+) -> None:
     hosts = [
         host(f"{x}", coordinate=at(x), up_bytes_per_s=up, down_bytes_per_s=up)
         for x in (0.0, apart_s)
@@ -150,7 +152,7 @@ def test_a_late_answer_makes_no_slow_line(apart_s: float, up: int, expected: int
     assert Distances(hosts).bytes_per_s(0, 1) == expected
 
 
-def test_a_relay_between_two_hosts_costs_and_one_that_can_be_dialled_needs_none() -> None:
+def test_relay_adds_latency_only_between_unreachable_hosts() -> None:
     dialled, meets, relayed = (host(f"h{n}", coordinate=Coordinate(hidden=n)) for n in range(3))
     distances = Distances([dialled, meets, relayed, relayed])
     ways = [[distances.between_ns(one, other) for other in range(4)] for one in range(3)]
@@ -159,7 +161,7 @@ def test_a_relay_between_two_hosts_costs_and_one_that_can_be_dialled_needs_none(
     assert ways[2] == [0, RELAY_NS, 0, RELAY_NS]
 
 
-def test_what_a_relay_carries_counts_at_the_rate_that_it_lends() -> None:
+def test_relayed_traffic_uses_the_relay_rate() -> None:
     line = {"up_bytes_per_s": 1 << 35, "down_bytes_per_s": 1 << 35}
     hosts = [host(n, coordinate=Coordinate(hidden=2, relayed=rate), **line) for n, rate in RATES]
     distances = Distances([*hosts, host("dialled", coordinate=Coordinate())])
@@ -170,7 +172,7 @@ def test_what_a_relay_carries_counts_at_the_rate_that_it_lends() -> None:
     assert distances.bytes_per_s(fast, slow) == distances.bytes_per_s(slow, fast) == 500_000
 
 
-def test_distances_are_the_same_both_ways_and_whole() -> None:
+def test_distances_are_symmetric_integers() -> None:
     hosts = [host(f"p{n}", coordinate=at(n * 0.0237, 0.003) if n % 3 else None) for n in range(12)]
     distances = Distances(hosts)
     for one in range(12):
@@ -178,10 +180,11 @@ def test_distances_are_the_same_both_ways_and_whole() -> None:
         for other in range(12):
             assert distances.between_ns(one, other) == distances.between_ns(other, one)
             assert distances.between_ns(one, other) % NEAR_NS == 0
-    assert distances.between_ns(0, 1) == distances.between_ns(3, 7) > 0  # 0 and 3 do not say
+    # 0 and 3 have no coordinate
+    assert distances.between_ns(0, 1) == distances.between_ns(3, 7) > 0
 
 
-def test_copies_exchange_what_the_slower_line_lets_through() -> None:
+def test_all_reduce_is_limited_by_the_slower_link() -> None:
     homes = [
         host("a", coordinate=at(0.0), up_bytes_per_s=2_400_000, down_bytes_per_s=12_000_000),
         host("b", coordinate=at(0.05), up_bytes_per_s=1_200_000, down_bytes_per_s=12_000_000),

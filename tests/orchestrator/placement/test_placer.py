@@ -1,6 +1,6 @@
-"""Placement: a network goes where its steps are shortest, within the memory that there is.
+"""Placement minimizes the step time within the available memory.
 
-So a slow line never makes it slower; and the same members give the same plan.
+So a slow link never makes a network slower, and the same members give the same plan.
 """
 
 from __future__ import annotations
@@ -39,7 +39,7 @@ from p2pnet.orchestrator.placement.planner import PlacementPlanner
 from p2pnet.v1.records_pb2 import Limits
 
 GIB = 1 << 30
-BATCH_MAX = 32  # what memory is lent for
+BATCH_MAX = 32  # the batch size that memory is reserved for
 DIGITS = replace(
     load_spec(Path(p2pnet.__file__).parent / "data" / "digits.yaml"), batch_max=BATCH_MAX
 )
@@ -50,12 +50,12 @@ def host(name: str, memory: int = GIB, gflops: float = 20.0, vnodes: int = 0) ->
 
 
 def at(*axes_s: float) -> Coordinate:
-    """Somewhere: coordinates in seconds of round trip."""
+    """A coordinate, in seconds of round-trip time."""
     return Coordinate((*axes_s, 0.0, 0.0, 0.0)[:4], 0.001, 0.1)
 
 
 def chain(widths: list[int]) -> CompiledGraph:
-    """Linears of these widths, one after the other."""
+    """A chain of Linear layers with these widths."""
     drafts = [
         Draft(
             f"fc{number}",
@@ -83,7 +83,7 @@ def used(graph: CompiledGraph, placement: Mapping[str, str]) -> dict[str, int]:
     return taken
 
 
-def test_one_of_several_machines_gets_all_that_it_has_room_for() -> None:
+def test_network_that_fits_goes_on_one_host() -> None:
     hosts = [host(f"p{number}") for number in range(5)]
     placement = place(DIGITS, hosts, batch_size=32)
     assert tuple(placement) == DIGITS.vnodes()
@@ -93,7 +93,7 @@ def test_one_of_several_machines_gets_all_that_it_has_room_for() -> None:
 
 @pytest.mark.parametrize("hosts_min", [2, 3, 5, 6, 9])
 @pytest.mark.parametrize("apart_s", [0.0, 0.05])
-def test_it_is_spread_over_so_many_as_its_owner_wants(hosts_min: int, apart_s: float) -> None:
+def test_network_is_spread_over_hosts_min_hosts(hosts_min: int, apart_s: float) -> None:
     hosts = [
         replace(host(f"p{number}", gflops=5.0 + 11 * number), coordinate=at(number * apart_s))
         for number in range(8)
@@ -103,7 +103,7 @@ def test_it_is_spread_over_so_many_as_its_owner_wants(hosts_min: int, apart_s: f
 
 
 @pytest.mark.parametrize("seed", range(20))
-def test_it_is_spread_over_slow_and_busy_hosts_too(seed: int) -> None:
+def test_hosts_min_also_uses_slow_and_busy_hosts(seed: int) -> None:
     chosen = random.Random(seed)
     hosts = [
         host(f"p{number}", gflops=chosen.choice([1, 5, 85]), vnodes=chosen.choice([0, 1, 12, 40]))
@@ -113,7 +113,7 @@ def test_it_is_spread_over_slow_and_busy_hosts_too(seed: int) -> None:
     assert len({*placement.values()}) == len(hosts)
 
 
-def test_if_one_of_them_is_lost_another_takes_its_part() -> None:
+def test_lost_host_is_replaced_to_keep_hosts_min() -> None:
     hosts = [host(f"p{number}") for number in range(5)]
     before = place(DIGITS, hosts, batch_size=32, hosts_min=4)
     for lost in {*before.values()}:
@@ -124,7 +124,7 @@ def test_if_one_of_them_is_lost_another_takes_its_part() -> None:
         assert len({*last.values()}) == 2  # better than none
 
 
-def test_a_host_with_little_memory_gets_less() -> None:
+def test_host_with_little_memory_gets_less() -> None:
     hosts = [host(f"p{number}") for number in range(3)]
     equal = collections.Counter(place(DIGITS, hosts, batch_size=32, hosts_min=3).values())
     assert sorted(equal.values()) == [2, 2, 2]
@@ -136,7 +136,7 @@ def test_a_host_with_little_memory_gets_less() -> None:
     assert why["fc1", "p2"] == "needs 580.3 KiB, has 300.0 KiB free"
 
 
-def test_a_slow_or_busy_host_gets_less() -> None:
+def test_slow_or_busy_host_gets_less() -> None:
     wide = chain([1024] * 13)
     hosts = [host("fast", gflops=40.0), host("slow", gflops=2.0)]
     count = collections.Counter(place(wide, hosts, batch_size=256, hosts_min=2).values())
@@ -146,7 +146,7 @@ def test_a_slow_or_busy_host_gets_less() -> None:
     assert count == {"idle": 6}
 
 
-def test_hosts_of_different_ip_groups_come_first() -> None:
+def test_hosts_in_different_ip_groups_are_preferred() -> None:
     hosts = [HostView(f"p{n}", 2.0, GIB, 20.0, 0, "same" if n < 5 else "other") for n in range(6)]
     two = chain([8, 8])
     for name in ("a", "b", "c", "d"):
@@ -162,7 +162,7 @@ def test_hosts_of_different_ip_groups_come_first() -> None:
         assert "p5" in chosen.values()
 
 
-def test_after_a_loss_only_what_it_hosted_moves() -> None:
+def test_only_the_vnodes_of_a_lost_host_move() -> None:
     hosts = [host(f"p{number}") for number in range(5)]
     before = place(DIGITS, hosts, batch_size=32, hosts_min=5)
     counts = collections.Counter(before.values())
@@ -185,7 +185,7 @@ def test_after_a_loss_only_what_it_hosted_moves() -> None:
         assert lost not in after.values()
 
 
-def test_what_fits_only_when_the_large_goes_first_is_placed() -> None:
+def test_best_fit_decreasing_places_what_contiguous_runs_cannot() -> None:
     graph = chain([32, 32, 512, 512])
     sizes = [graph.memory_bytes(vnode) for vnode in graph.vnodes()]
     hosts = [host("a", max(sizes), gflops=1000.0), host("b", sum(sizes) - max(sizes))]
@@ -195,7 +195,7 @@ def test_what_fits_only_when_the_large_goes_first_is_placed() -> None:
                                          "b": hosts[1].memory_free_bytes}  # fmt: skip
 
 
-def test_a_swarm_that_is_too_small_is_told_by_how_much() -> None:
+def test_too_small_swarm_error_gives_the_shortfall() -> None:
     hosts = [host(f"p{number}", memory=400 << 10) for number in range(3)]
     with pytest.raises(SwarmTooSmallError) as error:
         place(DIGITS, hosts, batch_size=32)
@@ -214,7 +214,7 @@ def test_a_swarm_that_is_too_small_is_told_by_how_much() -> None:
     assert place(DIGITS, more, batch_size=32)
 
 
-def test_a_swarm_that_is_too_small_is_told_for_which_batches_it_is_not() -> None:
+def test_too_small_swarm_error_suggests_a_batch_size() -> None:
     pixels = {"in_features": 3072, "out_features": 16}
     graph = load_spec(
         {
@@ -270,7 +270,7 @@ def outcome(graph: CompiledGraph, hosts: list[HostView], batch_size: int) -> dic
     batch_size=st.integers(1, 64),
     seed=st.integers(0, 9),
 )
-def test_memory_holds_and_order_does_not_matter(
+def test_memory_limits_hold_and_host_order_does_not_matter(
     hosts: list[HostView], widths: list[int], batch_size: int, seed: int
 ) -> None:
     graph = chain(widths)
@@ -291,8 +291,8 @@ def test_memory_holds_and_order_does_not_matter(
     assert all(taken[peer] <= free[peer] + held[peer] for peer in taken)
 
 
-def test_a_large_network_on_a_large_swarm() -> None:
-    """Its time is `make bench`'s to tell; here only that it is not the product of both."""
+def test_large_network_on_large_swarm_is_placed_quickly() -> None:
+    """Only checks that the time is not the product of both sizes; `make bench` measures it."""
     rng = random.Random(1)
     graph = chain([64] * 3_000)
     hosts = [
@@ -314,7 +314,7 @@ def test_a_large_network_on_a_large_swarm() -> None:
 
 
 def far_apart(count: int, distance_s: float) -> list[HostView]:
-    """Half of them here, half there."""
+    """Hosts at two sites, half at each."""
     return [
         replace(host(f"p{n}"), coordinate=at(distance_s * (n % 2)), ip_group=f"g{n}")
         for n in range(count)
@@ -322,7 +322,7 @@ def far_apart(count: int, distance_s: float) -> list[HostView]:
 
 
 def hops(graph: CompiledGraph, placement: Mapping[str, str], hosts: list[HostView]) -> int:
-    """Edges between the two halves."""
+    """Counts the edges between the two sites."""
     side = {view.peer_id: view.coordinate for view in hosts}
     return sum(
         side[placement[ref]] != side[placement[vnode]]
@@ -341,7 +341,7 @@ def home(name: str, number: int, **fields: Any) -> HostView:
 
 
 def residual(blocks: int, width: int = 256, **settings: Any) -> CompiledGraph:
-    """Blocks of a wide hidden layer, with a way around each."""
+    """Residual blocks with a wide hidden layer."""
     drafts, at = list[Draft](), "x"
     for n in range(blocks):
         up = {"in_features": width, "out_features": 4 * width}
@@ -362,17 +362,17 @@ def residual(blocks: int, width: int = 256, **settings: Any) -> CompiledGraph:
 
 
 @pytest.mark.parametrize("homes", [2, 3, 9])
-def test_homes_leave_a_network_to_the_one_that_has_room_for_all(homes: int) -> None:
+def test_on_home_links_one_host_with_enough_memory_gets_everything(homes: int) -> None:
     hosts = [home(f"p{n}", n % 4) for n in range(homes)]
     placed = place(residual(8), hosts, batch_size=1024)
     assert len({*placed.values()}) == 1
 
 
-def test_it_is_where_it_is_fed_unless_another_host_is_much_faster() -> None:
+def test_network_stays_near_its_feeder_unless_another_host_is_much_faster() -> None:
     graph = residual(8)
     hosts = [home(f"p{n}", n) for n in range(4)]
     for me in ("p1", "p3"):
-        ways = {it.peer_id: 0 if it.peer_id == me else 50_000_000 for it in hosts}
+        ways = {view.peer_id: 0 if view.peer_id == me else 50_000_000 for view in hosts}
         placed = place(graph, hosts, batch_size=1024, adds_ns=ways)
         assert {*placed.values()} == {me}
         for gflops, expected in ((130.0, me), (900.0, "p0")):
@@ -382,7 +382,7 @@ def test_it_is_where_it_is_fed_unless_another_host_is_much_faster() -> None:
 
 
 @pytest.mark.parametrize("trainable", [False, True])
-def test_in_a_swarm_that_has_just_begun_all_is_on_the_node_that_asks(trainable: bool) -> None:
+def test_in_a_new_swarm_everything_goes_on_the_submitting_node(trainable: bool) -> None:
     graph = replace(residual(8), trainable=trainable)
     hosts = [host(f"p{n}", 8 * GIB, gflops=90.0 + 4 * n) for n in range(4)]  # nothing else is known
     for me in ("p0", "p1", "p3"):
@@ -390,7 +390,7 @@ def test_in_a_swarm_that_has_just_begun_all_is_on_the_node_that_asks(trainable: 
         assert planned.copies == dict.fromkeys(graph.vnodes(), (me,))
 
 
-def test_more_hosts_than_can_take_a_part_are_refused_at_first_and_later_no_more() -> None:
+def test_unreachable_hosts_min_is_refused_only_for_the_first_placement() -> None:
     hosts = [host(f"p{n}") for n in range(3)]
     planning = PlacementPlanner(DIGITS, limits=Limits(hosts_min=4))
     with pytest.raises(UsageError) as raised:
@@ -406,7 +406,7 @@ def test_more_hosts_than_can_take_a_part_are_refused_at_first_and_later_no_more(
 
 
 @pytest.mark.parametrize("share", [0.55, 0.65, 0.75, 0.9])
-def test_where_it_has_to_be_cut_little_crosses(share: float) -> None:
+def test_partition_boundaries_minimize_traffic(share: float) -> None:
     graph = residual(8)
     room = int(share * sum(map(graph.memory_bytes, graph.vnodes())))
     hosts = [home(f"p{n}", n, memory_free_bytes=room) for n in range(3)]
@@ -420,32 +420,32 @@ def before(graph: CompiledGraph, vnode: str) -> str:
     return graph.vnodes()[graph.vnodes().index(vnode) - 1]
 
 
-def test_more_hosts_help_where_micro_batches_follow_each_other() -> None:
+def test_more_hosts_help_with_micro_batches() -> None:
     near = [host(f"p{n}", gflops=5.0) for n in range(4)]
-    near = [replace(it, near_bytes_per_s=300_000_000) for it in near]
+    near = [replace(view, near_bytes_per_s=300_000_000) for view in near]
     parted = residual(8, 1024, micro_batches=8)
     placed = place(parted, near, batch_size=1024)
     assert len({*placed.values()}) == 4
     alone = dict.fromkeys(placed, "p0")
-    steps = [predict(parted, near, it, batch_size=1024).step_s for it in (placed, alone)]
+    steps = [predict(parted, near, vnode, batch_size=1024).step_s for vnode in (placed, alone)]
     assert steps[0] < 0.5 * steps[1]
 
 
-def test_answers_never_go_through_several_machines_without_need() -> None:
+def test_inference_uses_several_machines_only_if_needed() -> None:
     frozen = replace(chain([64] * 9), trainable=False)
     hosts = [host(f"p{n}") for n in range(5)]
     assert len({*place(frozen, hosts, batch_size=1).values()}) == 1
 
 
-def test_near_peers_are_preferred_where_the_way_is_long() -> None:
+def test_nearby_peers_are_preferred_when_latency_is_high() -> None:
     graph = chain([64] * 9)
     hosts = far_apart(8, 0.2)
     assert hops(graph, place(graph, hosts, batch_size=32, hosts_min=4), hosts) == 0
 
 
-def test_only_small_activations_go_over_a_slow_relay() -> None:
+def test_only_small_activations_cross_a_slow_relay() -> None:
     graph = chain([1024] * 7)
-    room = sum(map(graph.memory_bytes, graph.vnodes())) * 7 // 10  # so that it takes two hosts
+    room = sum(map(graph.memory_bytes, graph.vnodes())) * 7 // 10  # so that two hosts are needed
     fast = {"up_bytes_per_s": 12_500_000, "down_bytes_per_s": 12_500_000}
     relayed = replace(at(0.0), hidden=2, relayed=1_250_000)
     far = replace(host("far", room), coordinate=at(0.3), ip_group="far", **fast)
@@ -459,13 +459,13 @@ def test_only_small_activations_go_over_a_slow_relay() -> None:
         assert len(found) == 2
 
 
-def test_after_a_loss_its_vnodes_go_near_to_their_neighbours() -> None:
+def test_vnodes_of_a_lost_host_move_near_their_neighbours() -> None:
     graph = chain([64] * 9)
     hosts = far_apart(12, 0.2)
     before = place(graph, hosts, batch_size=32, hosts_min=5)
     lost = before["fc3"]
     counts = collections.Counter(before.values())
-    left = [replace(it, vnodes=counts[it.peer_id]) for it in hosts if it.peer_id != lost]
+    left = [replace(view, vnodes=counts[view.peer_id]) for view in hosts if view.peer_id != lost]
     after = place(graph, left, batch_size=32, current=before)
     assert hops(graph, after, hosts) == 0
     assert [vnode for vnode in before if before[vnode] != after[vnode]] == [
@@ -473,20 +473,20 @@ def test_after_a_loss_its_vnodes_go_near_to_their_neighbours() -> None:
     ]
 
 
-def test_a_host_that_does_not_say_where_it_is_counts_as_far() -> None:
+def test_host_without_a_coordinate_counts_as_far() -> None:
     graph = chain([64] * 5)
     hosts = [replace(host(f"p{n}"), coordinate=at(0.0)) for n in range(3)]
     hosts += [replace(host(f"q{n}"), coordinate=at(0.2)) for n in range(3)]
     silent = replace(host("silent"))
     placement = place(graph, [*hosts, silent], batch_size=32, hosts_min=3)
     assert "silent" not in placement.values()
-    # Where nobody does, none is far.
+    # If no host has a coordinate, none is far.
     alone = [replace(view, coordinate=None) for view in hosts] + [silent]
     assert len(set(place(graph, alone, batch_size=32, hosts_min=5).values())) == 5
 
 
 def grouped(groups: dict[str, str], nodes: int = 6) -> CompiledGraph:
-    """A chain of Linears of which some are in groups."""
+    """A chain of Linear layers, some of which are in groups."""
     drafts = [
         Draft(
             f"fc{n}",
@@ -507,7 +507,7 @@ def grouped(groups: dict[str, str], nodes: int = 6) -> CompiledGraph:
     )
 
 
-def test_a_group_goes_to_one_host_or_nowhere() -> None:
+def test_group_is_placed_on_one_host_or_not_at_all() -> None:
     graph = grouped({"fc0": "ends", "loss": "ends", "fc3": "middle", "fc4": "middle"})
     ends = graph.memory_bytes("fc0") + graph.memory_bytes("loss")
     hosts = [host(f"p{n}", memory=ends) for n in range(5)]
@@ -523,7 +523,7 @@ def test_a_group_goes_to_one_host_or_nowhere() -> None:
     assert after["fc3"] == after["fc4"] != placed["fc3"]
 
 
-def test_ip_groups_share_among_hosts_that_are_alike() -> None:
+def test_similar_hosts_are_chosen_across_ip_groups() -> None:
     # Eight of ten hosts are in one group, slightly faster than the two others.
     hosts = [
         HostView(f"p{n}", 2.0, GIB, 20.5 if n < 8 else 20.0, 0, "same" if n < 8 else f"g{n}")
@@ -564,7 +564,7 @@ print(place(graph, hosts, batch_size=32, hosts_max=9))
 """
 
 
-def test_every_process_computes_the_same() -> None:
+def test_placement_is_the_same_in_every_process() -> None:
     graph = chain([64] * 30).to_json()
     said = {
         subprocess.run(
@@ -580,11 +580,11 @@ def test_every_process_computes_the_same() -> None:
     assert b"loss" in said.pop()
 
 
-# Quality, by what a placement is to make small
+# Quality, compared with an exhaustive search
 
 
 def best_s(graph: CompiledGraph, hosts: list[HostView]) -> float:
-    """The shortest step of all placements there are."""
+    """The shortest step time of all possible placements."""
     vnodes = graph.vnodes()
     need = [graph.memory_bytes(vnode) for vnode in vnodes]
     found = []
@@ -614,7 +614,7 @@ def small_case(seed: int, tight: bool) -> tuple[CompiledGraph, list[HostView]]:
 
 
 @pytest.mark.parametrize("tight", [False, True], ids=["ample", "tight"])
-def test_it_is_near_to_the_best_of_all_placements(tight: bool) -> None:
+def test_placement_is_close_to_optimal(tight: bool) -> None:
     ratios = []
     for seed in range(60):
         graph, hosts = small_case(seed, tight)
@@ -623,13 +623,13 @@ def test_it_is_near_to_the_best_of_all_placements(tight: bool) -> None:
         except SwarmTooSmallError:
             continue
         step_s = predict(graph, hosts, placed, batch_size=32).step_s
-        ratios.append(step_s / (best_s(graph, hosts) + 0.001))  # less decides nothing
+        ratios.append(step_s / (best_s(graph, hosts) + 0.001))  # smaller differences are ties
     assert len(ratios) > 50
     assert sum(ratio > 1.0 for ratio in ratios) <= (1 if tight else 0)
 
 
 @pytest.mark.parametrize("hosts_max", [1, 2, 3])
-def test_on_so_many_hosts_as_the_owner_allows(hosts_max: int) -> None:
+def test_hosts_max_is_respected(hosts_max: int) -> None:
     graph = chain([64] * 9)
     swarm = [host(name) for name in "abcdef"]
     placed = place(graph, swarm, batch_size=32, hosts_max=hosts_max)
@@ -639,17 +639,17 @@ def test_on_so_many_hosts_as_the_owner_allows(hosts_max: int) -> None:
     assert {*again.values()} == {*current.values()}
 
 
-# What another network computes
+# Remote layers
 
 
 def reaching(*names: str, of: str = "abcdef", **fields: int) -> list[HostView]:
-    """Hosts, of which those named have a gateway to hivemind beside them."""
+    """Hosts, of which the named ones have a gateway to hivemind."""
     hosts = [host(name, **fields) for name in of]
     return [replace(h, neighbours=("hivemind",)) if h.peer_id in names else h for h in hosts]
 
 
 def mixed(experts: int = 1, group: str = "") -> CompiledGraph:
-    """Linears and experts of hivemind's in turn."""
+    """Alternating Linear layers and hivemind experts."""
     linear = {"in_features": 8, "out_features": 8}
     drafts: list[Draft] = []
     for number in range(experts):
@@ -669,7 +669,7 @@ def mixed(experts: int = 1, group: str = "") -> CompiledGraph:
 
 
 @pytest.mark.parametrize("far_apart", [False, True])
-def test_what_another_network_computes_goes_where_there_is_a_gateway(far_apart: bool) -> None:
+def test_remote_layer_goes_to_a_host_with_a_gateway(far_apart: bool) -> None:
     graph = mixed(experts=3)
     hosts = reaching("b", "e")
     if far_apart:
@@ -681,13 +681,13 @@ def test_what_another_network_computes_goes_where_there_is_a_gateway(far_apart: 
     assert again == placed
 
 
-def test_a_group_goes_along_with_what_needs_a_gateway() -> None:
+def test_group_follows_its_remote_layer() -> None:
     graph = mixed(experts=2, group="g")
     placed = place(graph, reaching("d"), batch_size=BATCH_MAX)
     assert {placed[v] for v in placed if v != "loss"} == {"d"}
 
 
-def test_it_moves_where_its_hosts_gateway_is_gone_and_else_it_stays() -> None:
+def test_remote_layer_moves_only_when_its_gateway_is_gone() -> None:
     graph = mixed()
     current = {"fc0": "a", "far0": "b", "loss": "c"}
     stays = place(graph, reaching("b", "d"), batch_size=BATCH_MAX, current=current)
@@ -696,7 +696,7 @@ def test_it_moves_where_its_hosts_gateway_is_gone_and_else_it_stays() -> None:
     assert moves == current | {"far0": "d"}
 
 
-def test_it_gets_its_memory_before_what_any_host_can_have() -> None:
+def test_remote_layer_gets_its_memory_first() -> None:
     graph = mixed()
     need = graph.memory_bytes("far0")
     hosts = [
@@ -706,14 +706,14 @@ def test_it_gets_its_memory_before_what_any_host_can_have() -> None:
     assert place(graph, hosts, batch_size=BATCH_MAX)["far0"] == "a"
 
 
-def test_the_owners_few_hosts_have_a_gateway_among_them() -> None:
+def test_hosts_max_still_includes_a_host_with_a_gateway() -> None:
     hosts = [replace(h, gflops=1.0) if h.neighbours else h for h in reaching("f")]
     placed = place(mixed(experts=4), hosts, batch_size=BATCH_MAX, hosts_max=2)
     assert len({*placed.values()}) <= 2
     assert placed["far0"] == "f"
 
 
-def test_where_no_gateway_is_it_says_what_to_start() -> None:
+def test_missing_gateway_error_says_what_to_start() -> None:
     with pytest.raises(SwarmTooSmallError) as raised:
         place(mixed(), reaching(), batch_size=BATCH_MAX)
     assert str(raised.value) == (
@@ -723,7 +723,7 @@ def test_where_no_gateway_is_it_says_what_to_start() -> None:
     assert raised.value.peers_missing == 1
 
 
-def test_hosts_of_a_language_model_keep_room_for_kernels_if_they_can() -> None:
+def test_language_model_hosts_keep_memory_for_kernels_if_possible() -> None:
     graph = language_graph(trainable=False, context=CONTEXT)
     needed, headroom = sum(map(graph.memory_bytes, graph.vnodes())), headroom_bytes(graph)
     tight = host("tight", needed, gflops=100.0)

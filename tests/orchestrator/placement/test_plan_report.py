@@ -1,4 +1,4 @@
-"""What `p2pnet plan` shows: a placement with reasons, and who slows the whole down."""
+"""The report of `p2pnet plan`: a placement, its reasons, and bottlenecks."""
 
 from __future__ import annotations
 
@@ -36,7 +36,7 @@ def planned(members: list[MemberView]) -> dict[str, Any]:
     return json.loads(json.dumps(found, allow_nan=False))  # type: ignore[no-any-return]
 
 
-def test_it_is_the_placement_that_an_orchestrator_makes() -> None:
+def test_report_has_the_placement_that_an_orchestrator_makes() -> None:
     members = [member(f"p{n}") for n in range(5)]
     found = planned(members)
     placed = place(DIGITS, [host_view(one) for one in members], batch_size=DIGITS.batch_max)
@@ -51,7 +51,7 @@ def test_it_is_the_placement_that_an_orchestrator_makes() -> None:
     )
 
 
-def test_who_is_not_taken_and_why() -> None:
+def test_rejected_hosts_are_listed_with_reasons() -> None:
     found = planned(
         [
             member("p0"), member("client", hosting=False), member("dead", alive=False),
@@ -65,7 +65,7 @@ def test_who_is_not_taken_and_why() -> None:
     assert not any(peer == "dead" for _, peer in why)
 
 
-def test_a_swarm_that_is_too_small_is_told_what_is_missing() -> None:
+def test_too_small_swarm_report_says_what_is_missing() -> None:
     found = planned([member("p0", memory_bytes=4 << 20), member("p1", memory_bytes=1 << 20)])
     assert "the swarm is too small" in found["error"]
     total = sum(DIGITS.memory_bytes(vnode) for vnode in DIGITS.vnodes())
@@ -79,8 +79,8 @@ def test_a_swarm_that_is_too_small_is_told_what_is_missing() -> None:
     assert "no peer here hosts VNodes" in planned([])["error"]
 
 
-def test_a_peer_that_slows_the_whole_down_is_named() -> None:
-    """Its memory is needed; the others are quick and small."""
+def test_slow_peer_is_named() -> None:
+    """Its memory is needed, because the others are fast but small."""
     quick = [member(f"p{n}", memory_bytes=1 << 20) for n in range(3)]
     slow = member("slow", gflops=0.1)
     (warning,) = planned([*quick, slow])["warnings"]
@@ -90,7 +90,7 @@ def test_a_peer_that_slows_the_whole_down_is_named() -> None:
     assert "with a peer like the others in its place" in warning["text"]
 
 
-def test_a_peer_far_from_the_others_is_named_with_the_way_to_it() -> None:
+def test_distant_peer_is_named_with_its_slow_edge() -> None:
     here, there = (Coordinate((x, 0.0, 0.0, 0.0), 0.001, 0.1) for x in (0.0, 0.3))
     near = [member(f"p{n}", memory_bytes=9 << 18, coordinate=here) for n in range(4)]
     found = planned([*near, member("far", memory_bytes=5 << 19, coordinate=there)])
@@ -114,7 +114,7 @@ def wide(last: str = "Linear", loss: str = "MSELoss", **config: Any) -> Compiled
     )
 
 
-def test_it_says_what_micro_batches_would_save_where_a_network_is_cut() -> None:
+def test_micro_batches_are_suggested_for_a_pipelined_network() -> None:
     graph = wide()
     room = sum(map(graph.memory_bytes, graph.vnodes()))
     near = {"near_bytes_per_s": 1 << 30, "gflops": 5.0}
@@ -129,22 +129,22 @@ def test_it_says_what_micro_batches_would_save_where_a_network_is_cut() -> None:
     cut = found(2, room * 2 // 3)
     assert cut["pipelined"]["micro_batches"] == 4
     assert cut["pipelined"]["step_ms"] < 0.8 * cut["step_ms"]
-    assert found(1, room)["pipelined"] is None  # one host does one thing after the other
-    spread = found(2, room)["pipelined"]  # one would do, but two are faster
+    assert found(1, room)["pipelined"] is None  # one host cannot overlap them
+    spread = found(2, room)["pipelined"]  # one host would fit, but two are faster
     assert spread["step_ms"] < 0.8 * found(1, room)["step_ms"]
     assert found(2, room * 2 // 3, batch_size=1)["pipelined"] is None
-    # Each part of a batch would be taken by itself.
+    # Here each micro-batch would be normalized or weighted separately.
     classes = wide(loss="CrossEntropyLoss", ignore_index=3)
     for other in (wide("BatchNorm1d"), classes):
         assert found(2, room * 2 // 3, graph=other)["pipelined"] is None
     assert found(2, room * 2 // 3, graph=wide(loss="CrossEntropyLoss"))["pipelined"]
-    small = replace(graph, micro_batches=64)  # there is room for these parts, not for larger ones
+    small = replace(graph, micro_batches=64)  # only these small micro-batches fit
     half = 2 * small.memory_bytes("fc0") + small.memory_bytes("loss")
     assert half < 2 * replace(graph, micro_batches=4).memory_bytes("fc0")
     assert found(2, half, graph=small)["pipelined"] is None
 
 
-def test_each_copy_of_a_network_with_lanes_has_its_own_hosts() -> None:
+def test_each_data_parallel_replica_has_its_own_hosts() -> None:
     from small_network import small_graph
 
     graph = small_graph(replicas=3, lanes=3)
@@ -156,16 +156,16 @@ def test_each_copy_of_a_network_with_lanes_has_its_own_hosts() -> None:
     assert [row["copies"] for row in found["copies"]] == [1, 2]
 
 
-def test_hosts_of_an_earlier_version_get_no_copies() -> None:
-    """Such a host has most of the memory, so the others could not hold the network."""
+def test_hosts_of_an_older_version_get_no_replicas() -> None:
+    """The old host has most of the memory, so the others cannot hold the network."""
     members = [member("old", copies=False), member("new", memory_bytes=1 << 20, copies=True)]
     found = planned(members)
     assert found["copies"] == []
     assert {tuple(row["copies"]) for row in found["placements"]} == {()}
 
 
-def test_hosts_on_one_machine_are_no_faster_than_its_cpus() -> None:
-    """Each computes with one thread: on two CPUs two are faster than one, and than eight."""
+def test_hosts_on_one_machine_are_limited_by_its_cpus() -> None:
+    """Each host uses one thread, so on two CPUs two replicas beat both one and eight."""
     graph = replace(wide(), lanes=8, replicas=8, micro_batches=8)
 
     def copies(hosts: int, *, apart: bool) -> float:
@@ -181,7 +181,7 @@ def test_hosts_on_one_machine_are_no_faster_than_its_cpus() -> None:
     assert copies(8, apart=False) > copies(2, apart=False)
 
 
-def test_it_warns_of_hosts_without_memory_for_kernels() -> None:
+def test_report_warns_of_hosts_without_memory_for_kernels() -> None:
     graph = language_graph(trainable=False, context=CONTEXT)
     needed = sum(map(graph.memory_bytes, graph.vnodes()))
 

@@ -1,4 +1,4 @@
-"""On which machines a checked network is placed: on such as can check each other."""
+"""A verified network is placed on machines that can verify each other."""
 
 from __future__ import annotations
 
@@ -33,27 +33,27 @@ THREE = host("three", f"{STEPS_ALIKE}bbbbbbbb")
 OLD = host("old", f"{OTHER_STEPS}aaaaaaaa")
 
 
-def test_machines_that_round_alike_are_preferred() -> None:
+def test_machines_with_identical_rounding_are_preferred() -> None:
     assert used(plan("auto", ONE, TWO, THREE, OLD)) == {"two", "three"}
 
 
 @pytest.mark.parametrize("invented", [f"{STEPS_ALIKE}ffffffff", "f" * 16])
-def test_two_hosts_do_not_get_all_copies_by_inventing_a_fingerprint(invented: str) -> None:
+def test_two_hosts_cannot_win_all_replicas_by_inventing_a_fingerprint(invented: str) -> None:
     honest = [host(name, STEPS_ALIKE + name * 8) for name in "abc"]
     assert used(plan("all", *honest, host("x", invented), host("y", invented))) != {"x", "y"}
 
 
-def test_others_will_do_if_their_copies_stay_equal() -> None:
+def test_other_machines_are_used_if_their_replicas_stay_identical() -> None:
     assert used(plan("all", ONE, TWO, OLD)) == {"one", "two"}
 
 
-def test_machines_whose_copies_would_differ_never_check_each_other() -> None:
+def test_machines_whose_replicas_would_diverge_never_verify_each_other() -> None:
     assert len(used(plan("auto", ONE, OLD))) == 1
     with pytest.raises(UsageError, match="can verify each other"):
         plan("all", ONE, OLD)
 
 
-def test_machines_that_round_alike_take_over_once_they_come() -> None:
+def test_network_migrates_to_identical_machines_when_they_join() -> None:
     now = plan("auto", ONE, TWO)
     assert now.copies is not None
     ask = MakePlan(Purpose.IMPROVE, now.copies, ())
@@ -64,7 +64,7 @@ def test_machines_that_round_alike_take_over_once_they_come() -> None:
     assert "identical rounding" in better.reason
 
 
-def test_the_orchestrator_computes_a_copy_while_there_is_a_dispute() -> None:
+def test_orchestrator_hosts_a_replica_during_a_dispute() -> None:
     settling = plan("auto", ONE, TWO, THREE, me="one", disputed=True)
     assert "one" in used(settling)
     assert len(used(settling)) == 2

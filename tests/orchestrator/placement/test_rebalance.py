@@ -1,4 +1,4 @@
-"""Rebalancing: moves what gains much, is never less safe for it, and does not thrash."""
+"""Rebalancing makes only safe moves with large gains, and does not thrash."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ from p2pnet.orchestrator.placement.rebalance import HOUR_S, Hysteresis, Rebalanc
 GIB = 1 << 30
 BATCH = 32
 ASK_S = 30.0
-# As if every gain were worth it.
+# No hysteresis: every gain is worth a move.
 NONE = Hysteresis(1.0, 1e-6, 0.0, 1e9, 0.0, 0.0, 1_000_000)
 
 
@@ -48,7 +48,7 @@ def chain(count: int, width: int = 64) -> CompiledGraph:
 
 
 GRAPH = chain(9)
-WIDE = chain(3, 2048)  # computing is what takes long
+WIDE = chain(3, 2048)  # compute-bound
 
 
 def host(name: str, gflops: float = 20.0, vnodes: int = 0, group: str = "") -> HostView:
@@ -56,7 +56,7 @@ def host(name: str, gflops: float = 20.0, vnodes: int = 0, group: str = "") -> H
 
 
 def with_ours(hosts: Sequence[HostView], current: Mapping[str, str]) -> list[HostView]:
-    """As the hosts say it once they host this network too."""
+    """The hosts as they advertise themselves once they host this network."""
     ours = Counter(current.values())
     need: Counter[str] = Counter()
     for vnode, peer in current.items():
@@ -72,7 +72,7 @@ def with_ours(hosts: Sequence[HostView], current: Mapping[str, str]) -> list[Hos
 
 
 def settled(graph: CompiledGraph, hosts: Sequence[HostView]) -> dict[str, str]:
-    """Where it is on several hosts, so that some of it can move."""
+    """A placement on several hosts, so that part of it can move."""
     return place(graph, hosts, batch_size=BATCH, hosts_min=min(len(hosts), 4))
 
 
@@ -80,10 +80,10 @@ def overloaded(current: Mapping[str, str]) -> str:
     return current["fc4"]
 
 
-# One look
+# A single evaluation
 
 
-def test_a_much_better_peer_takes_over() -> None:
+def test_much_faster_peer_takes_over() -> None:
     slow = [host(f"p{n}", gflops=0.5) for n in range(3)]
     current = settled(WIDE, slow)
     now = with_ours(slow, current)
@@ -95,7 +95,7 @@ def test_a_much_better_peer_takes_over() -> None:
     assert "ms instead of" in move.reason
 
 
-def test_what_an_overloaded_host_has_goes_elsewhere_and_the_rest_stays() -> None:
+def test_only_the_vnodes_of_an_overloaded_host_move() -> None:
     hosts = [host(f"p{n}") for n in range(6)]
     current = settled(GRAPH, hosts)
     loaded = overloaded(current)
@@ -109,7 +109,7 @@ def test_what_an_overloaded_host_has_goes_elsewhere_and_the_rest_stays() -> None
     assert loaded not in move.placement.values()
 
 
-def test_a_small_gain_is_none() -> None:
+def test_small_gain_causes_no_move() -> None:
     hosts = [host(f"p{n}") for n in range(6)]
     current = settled(GRAPH, hosts)
     now = [
@@ -125,7 +125,7 @@ def test_a_small_gain_is_none() -> None:
     [(WIDE, 10, {"factor": 1.0}), (chain(1), 4, {"gain_s": 0.001})],
     ids=["a large one of a long step", "a factor of a short step"],
 )
-def test_it_takes_a_factor_and_a_time(
+def test_gain_must_exceed_both_a_factor_and_an_absolute_time(
     graph: CompiledGraph, others: int, rule: dict[str, float]
 ) -> None:
     hosts = [host(f"p{n}") for n in range(6)]
@@ -140,7 +140,7 @@ def test_it_takes_a_factor_and_a_time(
 
 
 def crowded() -> tuple[dict[str, str], list[HostView]]:
-    """Placed in good order; then one host is given much else to do."""
+    """A good placement, one of whose hosts then gets much other load."""
     hosts = [host(f"p{n}", group=f"g{n}") for n in range(4)]
     current = settled(GRAPH, hosts)
     return current, [
@@ -149,7 +149,7 @@ def crowded() -> tuple[dict[str, str], list[HostView]]:
     ]
 
 
-def test_not_while_a_host_is_suspected_or_missing() -> None:
+def test_no_move_while_a_host_is_suspected_or_missing() -> None:
     current, now = crowded()
     for view in now:
         doubted = [replace(v, suspect=v.peer_id == view.peer_id) for v in now]
@@ -162,7 +162,7 @@ def test_not_while_a_host_is_suspected_or_missing() -> None:
     assert "new" not in move.placement.values()
 
 
-def test_not_where_there_is_no_room_before_the_others_have_gone() -> None:
+def test_no_move_to_a_host_without_memory_for_the_transition() -> None:
     current, now = crowded()
     full = [
         v if v.peer_id == overloaded(current) else replace(v, memory_free_bytes=1000) for v in now
@@ -170,7 +170,7 @@ def test_not_where_there_is_no_room_before_the_others_have_gone() -> None:
     assert improve(GRAPH, full, current, batch_size=BATCH) is None
 
 
-def test_two_do_not_change_places_where_both_do_not_fit_meanwhile() -> None:
+def test_no_swap_if_both_vnodes_do_not_fit_during_the_transition() -> None:
     graph = chain(1, 2048)
     large, small = (graph.memory_bytes(vnode) for vnode in ("fc0", "loss"))
     current = {"fc0": "slow", "loss": "fast"}
@@ -184,20 +184,20 @@ def test_two_do_not_change_places_where_both_do_not_fit_meanwhile() -> None:
     assert move(large - small) is None
 
 
-def test_not_where_moving_costs_more_than_it_saves_in_five_minutes() -> None:
+def test_no_move_that_does_not_pay_back_in_five_minutes() -> None:
     current, now = crowded()
     assert improve(GRAPH, now, current, batch_size=BATCH) is not None
     hasty = Hysteresis(payback_s=3.0)
     assert improve(GRAPH, now, current, batch_size=BATCH, hysteresis=hasty) is None
 
 
-# Again and again
+# Repeated evaluations
 
 
 def asked(
     rebalancer: Rebalancer, hosts: Sequence[HostView], current: dict[str, str], now: float
 ) -> bool:
-    """Asks, and makes the move that is proposed."""
+    """Evaluates once, and applies the proposed move."""
     move = rebalancer.improve(with_ours(hosts, current), current, now)
     if move is None:
         return False
@@ -209,7 +209,7 @@ def at_times(loads: Mapping[str, int], hosts: Sequence[HostView]) -> list[HostVi
     return [replace(view, vnodes=loads.get(view.peer_id, 0)) for view in hosts]
 
 
-def test_a_gain_counts_when_it_has_been_there_for_a_while() -> None:
+def test_gain_must_persist() -> None:
     hosts = [host(f"p{n}") for n in range(4)]
     current = settled(GRAPH, hosts)
     loads = {overloaded(current): 80}
@@ -223,12 +223,10 @@ def test_a_gain_counts_when_it_has_been_there_for_a_while() -> None:
 @pytest.mark.parametrize(
     ("period_s", "moves_max"), [(60, 0), (150, 0), (480, 4), (1500, 4), (2400, 4)]
 )
-def test_a_load_that_comes_and_goes_does_not_make_it_move_back_and_forth(
-    period_s: int, moves_max: int
-) -> None:
-    """Two hosts are overloaded in turns, for an hour and a half.
+def test_oscillating_load_does_not_cause_thrashing(period_s: int, moves_max: int) -> None:
+    """Two hosts are overloaded alternately for 90 minutes.
 
-    What each of them had moves once, and after half an hour's pause again.
+    The VNodes of each move once, and again only after the 30-minute cooldown.
     """
 
     def moves(rules: Hysteresis) -> int:
@@ -246,12 +244,12 @@ def test_a_load_that_comes_and_goes_does_not_make_it_move_back_and_forth(
     assert moves(NONE) > min(moves_max, 2)
 
 
-def test_after_any_relocation_there_is_a_pause() -> None:
+def test_any_relocation_starts_a_cooldown() -> None:
     hosts = [host(f"p{n}") for n in range(4)]
     current = settled(GRAPH, hosts)
     rebalancer = Rebalancer(GRAPH, batch_size=BATCH)
     assert not asked(rebalancer, hosts, current, 0.0)
-    # Somebody else has moved a VNode, and its new host is overloaded from then on.
+    # A recovery has moved a VNode, and its new host is overloaded from then on.
     current["fc4"] = next(v.peer_id for v in hosts if v.peer_id != current["fc4"])
     loads = {current["fc4"]: 80}
     moved_at = [
@@ -259,10 +257,10 @@ def test_after_any_relocation_there_is_a_pause() -> None:
         for now in range(30, 2400, 30)
         if asked(rebalancer, at_times(loads, hosts), current, float(now))
     ]
-    assert moved_at == [1830]  # half an hour for that VNode
+    assert moved_at == [1830]  # that VNode's 30-minute cooldown
 
 
-def test_the_pause_is_the_whole_networks() -> None:
+def test_cooldown_applies_to_the_whole_network() -> None:
     hosts = [host(f"p{n}") for n in range(6)]
     current = settled(GRAPH, hosts)
     rebalancer = Rebalancer(GRAPH, batch_size=BATCH)
@@ -278,9 +276,9 @@ def test_the_pause_is_the_whole_networks() -> None:
     assert moved_at == [630]
 
 
-def test_there_are_only_so_many_moves_an_hour() -> None:
-    def moves(an_hour: int) -> int:
-        rules = Hysteresis(held_s=0, pause_s=0, vnode_pause_s=0, moves_per_hour=an_hour)
+def test_moves_per_hour_are_limited() -> None:
+    def moves(per_hour: int) -> int:
+        rules = Hysteresis(held_s=0, pause_s=0, vnode_pause_s=0, moves_per_hour=per_hour)
         hosts = [host(f"p{n}") for n in range(4)]
         current = settled(GRAPH, hosts)
         rebalancer = Rebalancer(GRAPH, batch_size=BATCH, hysteresis=rules)
@@ -299,10 +297,10 @@ def test_there_are_only_so_many_moves_an_hour() -> None:
 def relocations(
     rules: Hysteresis, seed: int, *, hours: float, nodes: int
 ) -> tuple[float, float, float]:
-    """Moves, VNodes moved by them, and VNodes lost with their host; each an hour.
+    """Per hour: moves, VNodes moved by them, and VNodes lost with their host.
 
-    Every fifth node is there for ten minutes and away for ten. Of all, every third is busy
-    with something else half of the time, for a minute and a half to half an hour each.
+    Every fifth node is up for ten minutes and down for ten. Every third node has other load half of
+    the time, in periods of 90 seconds to 30 minutes.
     """
     rng = Random(seed)
     views, busy_s, phase_s = [], [], []
@@ -339,7 +337,7 @@ def relocations(
 
 
 @pytest.mark.more
-def test_under_churn_it_seldom_moves(capsys: pytest.CaptureFixture[str], scale: Scale) -> None:
+def test_moves_are_rare_under_churn(capsys: pytest.CaptureFixture[str], scale: Scale) -> None:
     nodes = 200 if scale.as_written else 60
     found = [relocations(Hysteresis(), seed, hours=1.0, nodes=nodes) for seed in (1, 2, 3)]
     with capsys.disabled():

@@ -1,4 +1,4 @@
-"""Copies that are late compute fewer lanes."""
+"""Slow replicas get fewer data-parallel shards."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from p2pnet.orchestrator.training.shard_balancing import STEPS, Pace, ShardBalan
 def after(
     steps: int, speeds: Mapping[str, float], lies: Mapping[str, float] | None = None
 ) -> ReplicaAssignment:
-    """The lineup of 8 lanes; `speeds` are seconds a lane takes, `lies` what hosts add."""
+    """The final assignment of 8 shards; `speeds` are seconds per shard, `lies` false extra."""
     assignment = ReplicaAssignment(8, {"fc1": tuple(speeds)})
     balance, now = ShardBalance(assignment), 0.0
     for _ in range(steps):
@@ -40,18 +40,18 @@ def after(
         ((0.1, 0.1, 0.4), [3, 4, 1]),
     ],
 )
-def test_lanes_go_to_who_is_done_first(speeds: tuple[float, ...], shares: list[int]) -> None:
+def test_shards_move_to_the_faster_replica(speeds: tuple[float, ...], shares: list[int]) -> None:
     assignment = after(10 * STEPS, {f"h{at}": speed for at, speed in enumerate(speeds)})
     assert [assignment.rows.count(row) for row in range(len(speeds))] == shares
 
 
-def test_whoever_says_that_others_are_late_gets_more_to_do_and_little_changes() -> None:
+def test_host_that_claims_others_are_late_only_gets_more_work() -> None:
     assignment = after(10_000, {"liar": 0.1, "honest": 0.1}, {"liar": 100.0})
     assert assignment.rows.count(0) >= 6
     assert assignment.number < 80
 
 
-def test_what_is_no_number_or_no_copy_counts_for_nothing() -> None:
+def test_reports_with_nan_or_unknown_hosts_are_ignored() -> None:
     balance = ShardBalance(ReplicaAssignment(4, {"fc1": ("a", "b")}))
     for step in range(3 * STEPS):
         balance.late_reported("a", {"b": float("nan"), "c": 5.0})
@@ -59,7 +59,7 @@ def test_what_is_no_number_or_no_copy_counts_for_nothing() -> None:
         assert balance.decided(0.1 * step) is None
 
 
-def test_the_pace_leaves_out_a_pause_of_whoever_trains() -> None:
+def test_pace_ignores_one_pause_of_the_feeder() -> None:
     pace, now = Pace(), 0.0
     for step in range(9):
         assert (pace.measured == (0.0, 0)) == (step < 5)

@@ -1,4 +1,4 @@
-"""The step ledger: decisions, cuts, and what is late, doubled or lost."""
+"""The step ledger: decisions, snapshots, and late, duplicate or lost reports."""
 
 from __future__ import annotations
 
@@ -53,7 +53,7 @@ def test_a_step_is_decided_when_the_last_vnode_reports() -> None:
     assert feed(core, reports[2]) == [Decide(5, 0.5, 0, 8)]
 
 
-def test_a_cut_is_due_after_cut_every_steps_and_holds_back_the_next_decision() -> None:
+def test_periodic_snapshot_holds_back_the_next_decision() -> None:
     core = ledger(cut_every=2)
     feed(core, *held(5))
     assert feed(core, *held(6)) == [Decide(6, 0.5, 0, 8), Snapshot(Decide(6, 0.5, 0, 8))]
@@ -62,7 +62,7 @@ def test_a_cut_is_due_after_cut_every_steps_and_holds_back_the_next_decision() -
     assert core.saved == 6
 
 
-def test_steps_go_on_during_a_cut_until_a_host_might_drop_its_states() -> None:
+def test_steps_continue_during_a_snapshot_until_a_host_might_drop_it() -> None:
     core = ledger(cut_every=3)
 
     def kept(step: int) -> Event:
@@ -74,10 +74,10 @@ def test_steps_go_on_during_a_cut_until_a_host_might_drop_its_states() -> None:
     assert feed(core, kept(9)) == []
     assert [effect.step for effect in feed(core, Saved(6))] == [9, 9]
     assert feed(core, Saved(9), kept(10), SnapshotWanted())[1:] == [Snapshot(Decide(10, 0.5, 0, 8))]
-    assert feed(core, kept(11)) == []  # nobody keeps the states after 10
+    assert feed(core, kept(11)) == []  # hosts do not keep the states after step 10
 
 
-def test_late_doubled_and_foreign_reports_change_nothing() -> None:
+def test_late_duplicate_and_foreign_reports_are_ignored() -> None:
     core = ledger()
     first = held(5)[0]
     stale = [Reported(("fc1",), 2, 5), Reported(("fc1",), 3, 4), Reported(("fc1",), 3, 7)]
@@ -86,7 +86,7 @@ def test_late_doubled_and_foreign_reports_change_nothing() -> None:
     assert feed(core, *held(5)[1:]) == [Decide(5, 0.5, 0, 8)]
 
 
-def test_the_end_of_data_saves_what_is_decided_once() -> None:
+def test_end_of_data_snapshots_the_decided_steps_once() -> None:
     core = ledger(cut_every=100)
     feed(core, *held(5))
     assert feed(core, EndOfData(5)) == [Snapshot(Decide(5, 0.5, 0, 8))]
@@ -94,7 +94,7 @@ def test_the_end_of_data_saves_what_is_decided_once() -> None:
     assert feed(core, EndOfData(5), Saved(5)) == []
 
 
-def test_the_end_of_data_waits_for_steps_that_are_still_to_be_done_again() -> None:
+def test_end_of_data_waits_for_steps_that_must_be_repeated() -> None:
     core = ledger(cut_every=100)
     assert feed(core, EndOfData(6)) == []
     assert feed(core, *held(5)) == [Decide(5, 0.5, 0, 8)]
@@ -102,11 +102,11 @@ def test_the_end_of_data_waits_for_steps_that_are_still_to_be_done_again() -> No
     assert feed(core, Saved(6)) == [Finished(6)]
 
 
-def test_the_end_of_data_at_a_cut_is_finished_at_once() -> None:
+def test_end_of_data_at_a_snapshot_finishes_immediately() -> None:
     assert feed(ledger(), EndOfData(4)) == [Finished(4)]
 
 
-def test_a_stall_names_who_is_missing_and_is_not_cried_twice() -> None:
+def test_stall_names_the_missing_vnodes_and_is_reported_once() -> None:
     core = ledger()
     feed(core, held(5)[0], now=1.0)
     assert core.deadline() == 1.0 + STALL_S
@@ -115,22 +115,22 @@ def test_a_stall_names_who_is_missing_and_is_not_cried_twice() -> None:
     assert feed(core, Tick(), now=2.0 + STALL_S) == []
 
 
-def test_a_cut_that_is_wanted_is_made_as_soon_as_there_is_something_to_store() -> None:
+def test_requested_snapshot_is_taken_once_there_is_something_to_store() -> None:
     core = ledger(cut_every=100)
     assert feed(core, SnapshotWanted()) == []
     assert feed(core, *held(5)) == [Decide(5, 0.5, 0, 8), Snapshot(Decide(5, 0.5, 0, 8))]
     feed(core, Saved(5))
-    assert feed(core, *held(6)) == [Decide(6, 0.5, 0, 8)]  # wanted once, made once
+    assert feed(core, *held(6)) == [Decide(6, 0.5, 0, 8)]  # one request, one snapshot
     assert feed(core, SnapshotWanted()) == [Snapshot(Decide(6, 0.5, 0, 8))]
 
 
-def test_nothing_is_decided_after_the_last_cut() -> None:
+def test_nothing_is_decided_after_the_last_snapshot() -> None:
     core = ledger(cut_every=100)
     feed(core, *held(5))
     assert feed(core, SnapshotWanted(last=True)) == [Snapshot(Decide(5, 0.5, 0, 8))]
     assert feed(core, *held(6), Saved(5)) == []
     assert core.decided == 5
-    assert feed(core, Tick(), now=10 * STALL_S) == []  # and nobody is to blame
+    assert feed(core, Tick(), now=10 * STALL_S) == []  # and no stall is reported
 
 
 @pytest.mark.parametrize("seed", range(20))
@@ -153,15 +153,15 @@ def test_any_order_with_duplicates_decides_each_step_once_in_order(seed: int) ->
     assert decided == list(range(1, 13))
 
 
-# Several steps at a time, and whole hosts
+# Several steps in flight, and reports for whole hosts
 
 
 def whole(step: int, squares: tuple[float, ...] = ()) -> Reported:
-    """One host has all."""
+    """A report from one host that has all VNodes."""
     return Reported(VNODES, 3, step, loss=0.5, samples=8, squares=squares)
 
 
-def test_a_hosts_report_counts_for_all_of_its_vnodes_or_for_none() -> None:
+def test_host_report_counts_for_all_of_its_vnodes_or_none() -> None:
     core = ledger()
     assert feed(core, Reported(("fc1", "out"), 3, 5)) == []
     assert feed(core, Reported(("out", "loss"), 3, 5)) == []  # one of them is reported already
@@ -176,7 +176,7 @@ def test_steps_are_decided_in_order_however_they_are_reported() -> None:
     assert feed(core, whole(6), whole(8)) == [Decide(8, 0.5, 0, 8)]
 
 
-def test_the_norm_is_of_all_gradients_and_does_not_depend_on_the_order_of_reports() -> None:
+def test_total_norm_does_not_depend_on_the_order_of_reports() -> None:
     squares = {"fc1": (1e16, 1.0), "out": (1.0,), "loss": (1.0, 1.0)}
     found = []
     for order in (VNODES, VNODES[::-1]):
@@ -188,24 +188,24 @@ def test_the_norm_is_of_all_gradients_and_does_not_depend_on_the_order_of_report
     assert found == [(1e16 + 4) ** 0.5] * 2
     assert core.norms == (found[0],)
     feed(core, whole(6, (4.0,)), whole(7, (9.0,)))
-    assert core.norms == (2.0, 3.0)  # the newest last, and no more than are of use
+    assert core.norms == (2.0, 3.0)  # newest last, and only as many as needed
 
 
 @pytest.mark.parametrize("square", ["inf", "nan", "-1", "1e308"])
-def test_gradients_without_a_finite_norm_never_count(square: str) -> None:
+def test_step_without_a_finite_norm_is_never_decided(square: str) -> None:
     core = StepLedger(VNODES, 3, 4, 100, window=3, clips=True)
     assert feed(core, whole(6, (1.0,)), whole(5, (float(square),) * 3)) == [NotFinite(5)]
     assert core.decided == 4
     assert core.norms == ()
-    assert feed(core, whole(5, (1.0,)), whole(6, (1.0,))) == []  # nor does what comes after
+    assert feed(core, whole(5, (1.0,)), whole(6, (1.0,))) == []  # nor is any later step
 
 
-def test_the_end_of_data_is_not_reached_by_a_cut_that_fails() -> None:
+def test_failed_snapshot_does_not_finish_the_run() -> None:
     core = ledger(cut_every=2)
     feed(core, *held(5), *held(6))
     assert feed(core, Unsaved(6)) == []
     decided = [e.step for e in feed(core, *held(7), *held(8)) if isinstance(e, Decide)]
-    assert decided == [7, 8]  # steps go on, without a cut till one is asked for
+    assert decided == [7, 8]  # steps continue, with no snapshot until one is requested
     assert feed(core, EndOfData(8)) == []
     assert feed(core, SnapshotWanted()) == [Snapshot(Decide(8, 0.5, 0, 8))]
     assert feed(core, Saved(8)) == [Finished(8)]
@@ -239,7 +239,7 @@ def test_no_local_vnode_drops_the_state_that_is_being_stored(cut_every: int, lag
     reported = 0
     snapshots = []
     for now in range(600):
-        vnode.run(core.decided)  # the fastest, which knows of every decision at once
+        vnode.run(core.decided)  # the fastest VNode learns each decision immediately
         effects: list[Effect] = []
         if reported < min(vnode.step, core.decided + window):
             reported += 1
@@ -257,17 +257,17 @@ def test_no_local_vnode_drops_the_state_that_is_being_stored(cut_every: int, lag
     assert core.decided > 8
 
 
-def test_a_local_cut_that_is_wanted_waits_for_a_step_that_is_kept() -> None:
+def test_requested_local_snapshot_waits_for_a_periodic_step() -> None:
     core = StepLedger(VNODES, 3, 0, 3, window=3, local=True)
     feed(core, whole(1))
     assert feed(core, SnapshotWanted(last=True)) == []
     decided = feed(core, whole(2), whole(3), whole(4))
     assert [effect.step for effect in decided] == [2, 3, 3]
     assert isinstance(decided[-1], Snapshot)
-    assert feed(core, Saved(3)) == []  # step 4 is not decided any more
+    assert feed(core, Saved(3)) == []  # step 4 is no longer decided
 
 
-def test_a_local_networks_last_step_is_kept_wherever_it_is() -> None:
+def test_last_step_of_a_local_network_is_always_stored() -> None:
     core = StepLedger(VNODES, 3, 0, 3, window=3, local=True)
     feed(core, *(whole(step) for step in (1, 2, 3)), Saved(3), whole(4))
     assert feed(core, EndOfData(4)) == [Snapshot(Decide(4, 0.5, 0, 8))]

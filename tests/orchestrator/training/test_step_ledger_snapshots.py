@@ -1,4 +1,4 @@
-"""Cuts: what is stored where before the log names it, and what may go afterwards."""
+"""Snapshots: where states are stored before a commit, and when they may be deleted."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ def stored(host: str, *vnodes: str, step: int = 20, term: int = 1) -> tuple[str,
     return host, term, step, {vnode: ref(f"{vnode}{step}", host) for vnode in vnodes}
 
 
-def test_a_cut_is_there_when_every_host_has_stored_its_part() -> None:
+def test_snapshot_is_complete_when_every_host_has_stored_its_states() -> None:
     snapshots = Snapshots()
     assert snapshots.begin(PLACEMENT, 1, 20, RESULT) == {"h1": ("a", "b"), "h2": ("c",)}
     assert snapshots.busy
@@ -48,7 +48,7 @@ def test_a_cut_is_there_when_every_host_has_stored_its_part() -> None:
     assert not snapshots.busy
 
 
-def test_other_vnodes_than_asked_for_are_not_taken() -> None:
+def test_states_of_unrequested_vnodes_are_rejected() -> None:
     snapshots = Snapshots()
     snapshots.begin(PLACEMENT, 1, 20, None)
     with pytest.raises(ValueError, match="other VNodes"):
@@ -56,7 +56,7 @@ def test_other_vnodes_than_asked_for_are_not_taken() -> None:
     assert snapshots.is_for(1, 20)
 
 
-def test_the_newest_stored_cut_waits_for_the_log() -> None:
+def test_newest_stored_snapshot_waits_for_the_log() -> None:
     snapshots = Snapshots()
     for step in (20, 40):
         snapshots.begin({"a": "h1"}, 1, step, None)
@@ -65,7 +65,7 @@ def test_the_newest_stored_cut_waits_for_the_log() -> None:
     assert snapshots.stored.step == 40
 
 
-def test_what_waits_is_not_let_go() -> None:
+def test_waiting_snapshot_is_retained() -> None:
     snapshots = Snapshots()
     snapshots.begin({"a": "h1"}, 1, 60, None)
     snapshots.host_stored(*stored("h1", "a", step=60))
@@ -73,26 +73,29 @@ def test_what_waits_is_not_let_go() -> None:
     assert told == ("h0", "h1", "h2")
     assert [digest.strip() for digest in digests] == [b"a20", b"a40", b"a60"]
     told, _, _ = snapshots.to_retain({"a": ref("a40", "h1")}, {"a": ref("a60", "h1")})
-    assert told == ("h0", "h1", "h2")  # whoever held what nobody names any more
+    assert told == ("h0", "h1", "h2")  # includes holders of states that are no longer needed
 
 
-async def test_a_cut_is_held_by_several_that_are_well(tmp_path: Path) -> None:
+async def test_snapshot_is_stored_on_several_healthy_peers(tmp_path: Path) -> None:
     async with MemorySwarm(tmp_path, "abcdefgh") as swarm:
         swarm.add("client", hosting=False)
         session = MemorySession(swarm)
         network = await submit(session, swarm["a"].peer_id)
         states = (await train(session, network, 3)).done.states
-        hosts = {it.vnode: it.host for it in (await session.status(network)).locations}
+        hosts = {
+            location.vnode: location.host for location in (await session.status(network)).locations
+        }
         assert sorted(states) == sorted(hosts)
         for vnode, state in states.items():
             assert state.holders[0] == hosts[vnode]
-            assert len(set(state.holders)) == 1 + 2 * BLOB_COPIES  # they are small
+            # small states get twice the copies
+            assert len(set(state.holders)) == 1 + 2 * BLOB_COPIES
             assert swarm["client"].peer_id not in state.holders
             for holder in state.holders:
                 assert swarm.nodes[holder].store.has(state.digest.hex())
 
 
-async def test_a_host_that_failed_us_gets_no_copies(tmp_path: Path) -> None:
+async def test_failed_host_gets_no_copies(tmp_path: Path) -> None:
     async with MemorySwarm(tmp_path, "abcdef") as swarm:
         session = MemorySession(swarm)
         network = await submit(session, swarm["a"].peer_id)
@@ -101,20 +104,20 @@ async def test_a_host_that_failed_us_gets_no_copies(tmp_path: Path) -> None:
             x, y = batch(step)
             await run.step({"x": x}, y)
         frozen = next(
-            it.host
-            for it in (await session.status(network)).locations
-            if it.host != swarm["a"].peer_id
+            location.host
+            for location in (await session.status(network)).locations
+            if location.host != swarm["a"].peer_id
         )
-        swarm.freeze(frozen)  # and the membership still counts it among the living
+        swarm.freeze(frozen)  # the membership still lists it as alive
         for step in range(4, 9):
             x, y = batch(step)
             await run.step({"x": x}, y)
         done = await run.finish()
-        assert frozen not in [it for state in done.states.values() for it in state.holders]
+        assert frozen not in [peer for state in done.states.values() for peer in state.holders]
         assert (await train(session, network, 9, first=9)).digest == plain(9)[0]
 
 
-async def test_the_last_two_cuts_are_kept_and_older_ones_let_go(tmp_path: Path) -> None:
+async def test_last_two_snapshots_are_retained_and_older_ones_deleted(tmp_path: Path) -> None:
     async with MemorySwarm(tmp_path, "abc") as swarm:
         session = MemorySession(swarm)
         network = await submit(session, swarm["a"].peer_id)
@@ -123,7 +126,7 @@ async def test_the_last_two_cuts_are_kept_and_older_ones_let_go(tmp_path: Path) 
         for step in range(1, 13):
             x, y = batch(step)
             await run.step({"x": x}, y)
-            await asyncio.sleep(40)  # a blob that no commit names is kept for a minute
+            await asyncio.sleep(40)  # an unreferenced blob is kept for a minute
             if step % 3 == 0:
                 states = (await session.status(network)).states
                 snapshots.append({state.digest.hex() for state in states.values()})
@@ -137,7 +140,7 @@ async def test_the_last_two_cuts_are_kept_and_older_ones_let_go(tmp_path: Path) 
             }
             for snapshot in snapshots
         ]
-        # what never changes (an activation has no parameters) may be in several cuts
+        # An unchanged state, such as an activation's, may be in several snapshots.
         lasting = snapshots[2] | snapshots[3]
         assert held[3] == snapshots[3]
         assert held[2] == snapshots[2]
@@ -146,7 +149,7 @@ async def test_the_last_two_cuts_are_kept_and_older_ones_let_go(tmp_path: Path) 
         assert not snapshots[0] <= lasting
 
 
-async def test_steps_do_not_wait_for_copies_that_go_over_a_slow_line(tmp_path: Path) -> None:
+async def test_steps_do_not_wait_for_copies_on_a_slow_link(tmp_path: Path) -> None:
     async with MemorySwarm(tmp_path, "ab") as swarm:
 
         async def crawl(letter: Letter) -> None:
@@ -165,7 +168,7 @@ async def test_steps_do_not_wait_for_copies_that_go_over_a_slow_line(tmp_path: P
         assert commits_of(await swarm.log_of(network.network_id)) == [5, 9]
 
 
-async def test_a_lost_retain_is_only_a_hint_lost(tmp_path: Path) -> None:
+async def test_lost_retain_request_is_harmless(tmp_path: Path) -> None:
     async with MemorySwarm(tmp_path, "abc") as swarm:
 
         def lose(letter: Letter) -> None:
@@ -181,10 +184,10 @@ async def test_a_lost_retain_is_only_a_hint_lost(tmp_path: Path) -> None:
         assert commits_of(await swarm.log_of(network.network_id)) == [3, 6]
 
 
-async def test_who_has_states_is_told_that_they_are_needed_though_nobody_trains(
+async def test_holders_of_an_idle_network_are_told_to_retain_its_states(
     tmp_path: Path,
 ) -> None:
-    """After its restart, and after that of the orchestrator: a holder deletes what nobody needs."""
+    """After a holder's restart, and the orchestrator's; else holders would delete them."""
     async with MemorySwarm(tmp_path, "abcd") as swarm:
         told: dict[str, int] = {}
 
@@ -204,7 +207,7 @@ async def test_who_has_states_is_told_that_they_are_needed_though_nobody_trains(
         assert {*told.values()} == {len(digests)}
         told.clear()
         leads = (await session.find(network.network_id)).orchestrator
-        back = next(it for it in sorted(left) if it != leads)
+        back = next(peer for peer in sorted(left) if peer != leads)
         swarm.freeze(back, noticed=True)
         await asyncio.sleep(5)
         swarm.thaw(back)
@@ -212,7 +215,7 @@ async def test_who_has_states_is_told_that_they_are_needed_though_nobody_trains(
         await swarm.until(lambda: back in told)
 
 
-async def test_a_cut_is_found_again_when_all_its_hosts_but_one_copy_are_gone(
+async def test_snapshot_survives_on_a_single_copy(
     tmp_path: Path,
 ) -> None:
     async with MemorySwarm(tmp_path, "abcdefghi") as swarm:

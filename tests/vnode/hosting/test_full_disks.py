@@ -1,4 +1,4 @@
-"""Full disks: the cut fails and is said to, steps go on, and count once there is room."""
+"""With full disks, snapshots fail visibly, steps continue, and commits resume later."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ def set_room(swarm: MemorySwarm, names: str, size_bytes: int) -> None:
         swarm[name].store.bytes_max = size_bytes
 
 
-async def test_steps_go_on_while_every_disk_is_full(tmp_path: Path) -> None:
+async def test_steps_continue_while_every_disk_is_full(tmp_path: Path) -> None:
     async with MemorySwarm(tmp_path, "abc") as swarm:
         session = MemorySession(swarm)
         network = await submit(session, swarm["a"].peer_id)
@@ -48,7 +48,7 @@ async def test_steps_go_on_while_every_disk_is_full(tmp_path: Path) -> None:
         assert trained.digest == plain(STEPS)[0]
 
 
-async def test_a_full_disk_is_no_trouble_while_two_others_have_room(
+async def test_one_full_disk_is_harmless_while_two_others_have_space(
     tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
     async with MemorySwarm(tmp_path, "abc") as swarm:

@@ -1,4 +1,4 @@
-"""What a host agrees to, and what it refuses to whom."""
+"""A host's gRPC services: what it accepts and refuses, and from whom."""
 
 from __future__ import annotations
 
@@ -55,18 +55,18 @@ def code(name: str) -> int:
 # Allocating
 
 
-async def test_what_is_agreed_to_comes_back_signed_by_the_host(tmp_path: Path) -> None:
+async def test_host_signs_its_acceptances(tmp_path: Path) -> None:
     async with MemorySwarm(tmp_path, "a") as swarm:
         reply = await allocate(swarm, "a", GRAPH, ["fc1", "out"], term=3)
-        said = [records_pb2.Allocation.FromString(it.payload) for it in reply.acceptances]
-        assert [it.vnode for it in said] == ["fc1", "out"]
-        for signed, it in zip(reply.acceptances, said, strict=True):
-            assert verify(ACCEPTANCE, signed) == it.host == swarm["a"].peer_id
-            assert (it.network_id, it.epoch, it.lease_s) == (NETWORK, 3, 60)
-            assert it.claimant == keypair_of(BOSS).peer_id
-            assert it.manifest == manifest_of(GRAPH)
+        said = [records_pb2.Allocation.FromString(signed.payload) for signed in reply.acceptances]
+        assert [allocation.vnode for allocation in said] == ["fc1", "out"]
+        for signed, allocation in zip(reply.acceptances, said, strict=True):
+            assert verify(ACCEPTANCE, signed) == allocation.host == swarm["a"].peer_id
+            assert (allocation.network_id, allocation.epoch, allocation.lease_s) == (NETWORK, 3, 60)
+            assert allocation.claimant == keypair_of(BOSS).peer_id
+            assert allocation.manifest == manifest_of(GRAPH)
         again = await allocate(swarm, "a", GRAPH, ["fc1", "out"], term=3)
-        assert again == reply  # an answer may be lost
+        assert again == reply  # idempotent, since a reply may be lost
         host = swarm["a"].host
         assert host.usage.vnodes == 2
         wanted = sum(GRAPH.memory_bytes(vnode) for vnode in ("fc1", "out"))
@@ -95,7 +95,7 @@ REFUSED: dict[str, tuple[dict[str, Any], str]] = {
 
 
 @pytest.mark.parametrize("what", REFUSED)
-async def test_an_allocation_that_does_not_hold_is_refused(tmp_path: Path, what: str) -> None:
+async def test_invalid_allocation_is_refused(tmp_path: Path, what: str) -> None:
     changes, expected = REFUSED[what]
 
     async with MemorySwarm(tmp_path, "a") as swarm:
@@ -106,7 +106,7 @@ async def test_an_allocation_that_does_not_hold_is_refused(tmp_path: Path, what:
         assert swarm["a"].host.usage.vnodes == 0
 
 
-async def test_a_host_takes_no_more_than_it_lends(tmp_path: Path) -> None:
+async def test_host_stays_within_its_memory_limit(tmp_path: Path) -> None:
     lent = sum(GRAPH.memory_bytes(vnode) for vnode in ("fc1", "act"))
 
     async with MemorySwarm(tmp_path, "") as swarm:
@@ -117,7 +117,7 @@ async def test_a_host_takes_no_more_than_it_lends(tmp_path: Path) -> None:
         assert str(lent) in reply.refusal.detail
         reply = await allocate(swarm, "a", GRAPH, ["fc1"], term=2)
         assert not reply.HasField("refusal")
-        # what the network has here already is free for it
+        # The network may reuse the memory that it already has here.
         reply = await allocate(swarm, "a", GRAPH, ["fc1", "act"], term=3)
         assert not reply.HasField("refusal")
         reply = await allocate(swarm, "a", small_graph(name="other"), ["fc1"])
@@ -126,7 +126,7 @@ async def test_a_host_takes_no_more_than_it_lends(tmp_path: Path) -> None:
         assert reply.refusal.code == code("NOT_GRANTED")
 
 
-async def test_networks_that_are_gone_make_room_for_others(
+async def test_dropped_networks_free_their_memory(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(claims, "NETWORKS_MAX", 2)
@@ -144,10 +144,10 @@ async def test_networks_that_are_gone_make_room_for_others(
             assert not (await allocate(swarm, "a", graph)).HasField("refusal")
 
 
-# Epochs and claimants
+# Terms and claimants
 
 
-async def test_only_a_newer_epoch_moves_a_host_on(tmp_path: Path) -> None:
+async def test_only_a_newer_term_replaces_an_allocation(tmp_path: Path) -> None:
     async with MemorySwarm(tmp_path, "a") as swarm:
         assert not (await allocate(swarm, "a", GRAPH, term=2)).HasField("refusal")
         for by, term in ((BOSS, 1), (RIVAL, 1), (RIVAL, 2)):
@@ -158,12 +158,12 @@ async def test_only_a_newer_epoch_moves_a_host_on(tmp_path: Path) -> None:
         reply = await allocate(swarm, "a", GRAPH, ["out"], term=3, by=RIVAL)
         assert not reply.HasField("refusal")
         assert swarm["a"].host.claimants() == [keypair_of(RIVAL).peer_id]
-        assert swarm["a"].host.usage.vnodes == 1  # and no other of that network
+        assert swarm["a"].host.usage.vnodes == 1  # and no other VNode of that network
 
 
 @pytest.mark.parametrize("newer_first", [False, True])
 @pytest.mark.parametrize("claimant", [BOSS, RIVAL])
-async def test_of_two_allocations_at_once_the_newer_one_holds(
+async def test_newer_of_two_concurrent_allocations_wins(
     tmp_path: Path, claimant: str, newer_first: bool
 ) -> None:
     async with MemorySwarm(tmp_path, "a") as swarm:
@@ -178,12 +178,16 @@ async def test_of_two_allocations_at_once_the_newer_one_holds(
         answers = dict(zip(order, await asyncio.gather(*(calls[at] for at in order)), strict=True))
         refused = answers[0].refusal
         assert (refused.code, refused.epoch) == (code("STALE_EPOCH"), 3)
-        said = [records_pb2.Allocation.FromString(it.payload) for it in answers[1].acceptances]
-        assert {(it.epoch, it.claimant) for it in said} == {(3, keypair_of(claimant).peer_id)}
+        said = [
+            records_pb2.Allocation.FromString(signed.payload) for signed in answers[1].acceptances
+        ]
+        assert {(allocation.epoch, allocation.claimant) for allocation in said} == {
+            (3, keypair_of(claimant).peer_id)
+        }
         assert swarm["a"].host.usage.vnodes == 6
 
 
-async def test_other_threads_read_what_is_never_changed(
+async def test_other_threads_read_only_immutable_data(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     class Changing(dict[Any, Any]):
@@ -204,7 +208,9 @@ async def test_other_threads_read_what_is_never_changed(
 
 @pytest.mark.parametrize("by", [RIVAL, "stranger"])
 @pytest.mark.parametrize("method", ["Heartbeat", "Save", "Load", "Drop"])
-async def test_what_is_the_claimants_is_nobody_elses(tmp_path: Path, method: str, by: str) -> None:
+async def test_only_the_claimant_may_make_orchestrator_calls(
+    tmp_path: Path, method: str, by: str
+) -> None:
     calls: dict[str, Any] = {
         "Heartbeat": pnode_pb2.HeartbeatRequest(network_id=NETWORK, epoch=2, lease_s=60),
         "Save": vnode_pb2.SaveRequest(network_id=NETWORK, epoch=2, vnodes=["fc1"]),
@@ -223,7 +229,7 @@ async def test_what_is_the_claimants_is_nobody_elses(tmp_path: Path, method: str
 
 
 @pytest.mark.parametrize(("term", "expected"), [(1, "STALE_EPOCH"), (3, "UNKNOWN_EPOCH")])
-async def test_messages_of_another_epoch_are_refused_with_ours(
+async def test_message_of_another_term_is_refused_with_the_current_term(
     tmp_path: Path, term: int, expected: str
 ) -> None:
     async with MemorySwarm(tmp_path, "a") as swarm:
@@ -245,7 +251,7 @@ async def test_messages_of_another_epoch_are_refused_with_ours(
         assert (beaten.refusal.code, beaten.refusal.epoch) == (code(expected), 2)
 
 
-async def test_without_renewal_a_lease_ends_and_with_it_all_work(tmp_path: Path) -> None:
+async def test_expired_lease_stops_all_work(tmp_path: Path) -> None:
     async with MemorySwarm(tmp_path, "a") as swarm:
         await allocate(swarm, "a", GRAPH, lease_s=10)
         x, _ = batch(1)
@@ -264,12 +270,12 @@ async def test_without_renewal_a_lease_ends_and_with_it_all_work(tmp_path: Path)
         refused = await refusal_now()
         assert refused.code == code("LEASE_EXPIRED")
         assert "small" in refused.detail
-        # late, but the same claimant under the same epoch: nobody else has it
+        # A late renewal works, because no other orchestrator has claimed the network.
         await swarm.ask("a", beat, by=BOSS)
         assert (await refusal_now()).code == 0
 
 
-async def test_what_nobody_renews_is_let_go_in_the_end(tmp_path: Path) -> None:
+async def test_orphaned_vnodes_are_dropped_eventually(tmp_path: Path) -> None:
     async with MemorySwarm(tmp_path, "a") as swarm:
         await allocate(swarm, "a", GRAPH, lease_s=10)
         await asyncio.sleep(300)
@@ -278,14 +284,14 @@ async def test_what_nobody_renews_is_let_go_in_the_end(tmp_path: Path) -> None:
         assert swarm["a"].host.usage == Usage(0, 0)
 
 
-# Where a VNode has gone
+# Redirects
 
 
 @pytest.mark.parametrize("is_kept", [True, False])
-async def test_a_call_for_a_vnode_that_lives_elsewhere_is_told_where(
+async def test_call_for_a_moved_vnode_is_redirected(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, is_kept: bool
 ) -> None:
-    if not is_kept:  # a claim too large to be
+    if not is_kept:  # a claim too large to store
         monkeypatch.setattr(claims, "NEWEST_BYTES_MAX", 0)
 
     async with MemorySwarm(tmp_path, "ab") as swarm:
@@ -303,14 +309,14 @@ async def test_a_call_for_a_vnode_that_lives_elsewhere_is_told_where(
             (vnode_pb2.ForwardRequest(**ids),),
             (vnode_pb2.CollectRequest(**ids),),
         )
-        for call in calls:  # the claim says so
+        for call in calls:  # known from the claim
             assert (await refused_by("a", *call)).host == swarm["b"].peer_id
         swarm["a"].machine.restart()
         for call in calls:
             assert (await refused_by("a", *call)).host == (swarm["b"].peer_id if is_kept else "")
         reply = await allocate(swarm, "b", GRAPH, ["out"], hosts=hosts)
         await publish(swarm, reply.acceptances[0], term=1)
-        for call in calls:  # the DHT knows
+        for call in calls:  # known from the DHT
             refused = await refused_by("a", *call)
             assert (refused.host, refused.epoch) == (swarm["b"].peer_id, 1)
         swarm.dht_answers = False
@@ -318,7 +324,7 @@ async def test_a_call_for_a_vnode_that_lives_elsewhere_is_told_where(
 
 
 async def publish(swarm: MemorySwarm, accepted: common_pb2.Signed, *, term: int) -> None:
-    """As an orchestrator does: the host's word under the orchestrator's record."""
+    """Publishes a host's acceptance in the DHT, as an orchestrator does."""
     vnode = records_pb2.Allocation.FromString(accepted.payload).vnode
     key = vnode_key(NETWORK, vnode)
     boss = keypair_of(BOSS)
@@ -335,7 +341,7 @@ async def publish(swarm: MemorySwarm, accepted: common_pb2.Signed, *, term: int)
     await swarm.keep(boss.peer_id, key, record)
 
 
-# Tensors that cannot be
+# Invalid tensors
 
 X, Y = batch(1)
 BAD: dict[str, dict[str, Any]] = {
@@ -366,9 +372,7 @@ BAD: dict[str, dict[str, Any]] = {
 
 
 @pytest.mark.parametrize("what", BAD)
-async def test_a_tensor_that_cannot_be_is_refused_and_leaves_no_trace(
-    tmp_path: Path, what: str
-) -> None:
+async def test_invalid_tensor_is_refused_without_side_effects(tmp_path: Path, what: str) -> None:
     async with MemorySwarm(tmp_path, "a") as swarm:
         await place(swarm, GRAPH, EVERYWHERE_A)
         changes = {"vnode": "fc1", "source": "x", "array": X} | BAD[what]
@@ -389,7 +393,7 @@ async def test_a_tensor_that_cannot_be_is_refused_and_leaves_no_trace(
 
 
 async def trained_alone(swarm: MemorySwarm, steps: int) -> str:
-    """Trains the network, which is all on node "a", without an orchestrator; the digest."""
+    """Trains the network on node "a" without an orchestrator; returns the digest."""
     for step in range(1, steps + 1):
         await feed(swarm, GRAPH, EVERYWHERE_A, batch(step), step=step)
         said = await saved(swarm, step)
@@ -402,7 +406,7 @@ async def trained_alone(swarm: MemorySwarm, steps: int) -> str:
 async def saved(swarm: MemorySwarm, step: int) -> vnode_pb2.SaveReply:
     request = vnode_pb2.SaveRequest(network_id=NETWORK, epoch=1, step=step, vnodes=ORDER)
     async with asyncio.timeout(30):
-        while True:  # a step that is not done yet is "not reported"
+        while True:  # an unfinished step is refused as "not reported"
             reply = await swarm.ask("a", request, by=BOSS)
             if "has not reported" not in reply.refusal.detail:
                 break
@@ -414,7 +418,7 @@ async def saved(swarm: MemorySwarm, step: int) -> vnode_pb2.SaveReply:
 # Saving, loading, dropping
 
 
-async def test_a_state_that_is_past_or_to_come_is_not_saved(tmp_path: Path) -> None:
+async def test_past_and_future_states_are_not_saved(tmp_path: Path) -> None:
     async with MemorySwarm(tmp_path, "a") as swarm:
         await place(swarm, GRAPH, EVERYWHERE_A)
         assert await trained_alone(swarm, 2) == plain(2)[0]
@@ -428,7 +432,7 @@ async def test_a_state_that_is_past_or_to_come_is_not_saved(tmp_path: Path) -> N
         assert reply.refusal.code == code("BAD_REQUEST")
 
 
-async def test_a_host_goes_on_from_the_states_that_it_is_given(tmp_path: Path) -> None:
+async def test_host_continues_from_the_given_states(tmp_path: Path) -> None:
     async with MemorySwarm(tmp_path, "ab") as swarm:
         await place(swarm, GRAPH, EVERYWHERE_A)
         await trained_alone(swarm, 2)
@@ -443,7 +447,7 @@ async def test_a_host_goes_on_from_the_states_that_it_is_given(tmp_path: Path) -
         for vnode in ORDER:
             assert again.states[vnode].digest == states[vnode].digest
 
-        # the state of another step is not taken for that of this one
+        # A state from another step is rejected.
         reply = await allocate(swarm, "b", GRAPH, ["fc1"], term=3, step=5, states=states)
         load.epoch, load.step = 3, 5
         for vnode in ORDER[1:]:
@@ -452,11 +456,11 @@ async def test_a_host_goes_on_from_the_states_that_it_is_given(tmp_path: Path) -
         assert loaded.refusal.code == code("FAILED")
         assert "after step 2, not 5" in loaded.refusal.detail
         described = await swarm.ask("b", pnode_pb2.DescribeRequest())
-        assert [(it.vnode, it.epoch) for it in described.vnodes] == [("fc1", 3)]
+        assert [(row.vnode, row.epoch) for row in described.vnodes] == [("fc1", 3)]
         assert "after step 2, not 5" in described.vnodes[0].error
 
 
-async def test_dropping_is_of_the_epoch_that_is_named_and_older_ones(tmp_path: Path) -> None:
+async def test_drop_applies_to_its_term_and_older_ones(tmp_path: Path) -> None:
     async with MemorySwarm(tmp_path, "a") as swarm:
         await allocate(swarm, "a", GRAPH, term=5)
 
@@ -466,7 +470,7 @@ async def test_dropping_is_of_the_epoch_that_is_named_and_older_ones(tmp_path: P
             assert not reply.HasField("refusal")
             return swarm["a"].host.usage.vnodes
 
-        assert await drop(4) == 6  # a message that was long on its way
+        assert await drop(4) == 6  # a long-delayed message
         assert await drop(5, "fc1") == 5
         assert await drop(5) == 0
         assert await drop(5) == 0
@@ -476,18 +480,18 @@ async def test_health_and_first_contact(tmp_path: Path) -> None:
     async with MemorySwarm(tmp_path, "ab") as swarm:
         await allocate(swarm, "a", GRAPH, ["fc1", "out"])
         health = await swarm.ask("a", vnode_pb2.HealthRequest(network_id=NETWORK))
-        assert [(it.vnode, it.epoch, it.step, it.instantiated) for it in health.vnodes] == [
+        assert [(row.vnode, row.epoch, row.step, row.instantiated) for row in health.vnodes] == [
             ("fc1", 1, 0, False),
             ("out", 1, 0, False),
         ]
         request = pnode_pb2.RegisterRequest(advert=swarm["b"].member_record())
         reply = await swarm.ask("a", request, by="b")
         assert reply.advert == swarm["a"].member_record()
-        with pytest.raises(RefusedError):  # somebody else's
+        with pytest.raises(RefusedError):  # another peer's record
             await swarm.ask("a", request, by="c")
 
 
-async def test_a_host_that_cannot_begin_says_so_and_goes_on(
+async def test_host_that_fails_to_start_vnodes_refuses_and_recovers(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     async with MemorySwarm(tmp_path, "a") as swarm:
@@ -504,9 +508,7 @@ async def test_a_host_that_cannot_begin_says_so_and_goes_on(
         assert not (await allocate(swarm, "a", GRAPH, term=2)).HasField("refusal")
 
 
-async def test_those_who_wait_for_an_answer_are_counted(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+async def test_pending_calls_are_limited(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(tenancy_shell, "ASKS_MAX", 1)
 
     async with MemorySwarm(tmp_path, "ab") as swarm:
@@ -520,18 +522,18 @@ async def test_those_who_wait_for_an_answer_are_counted(
 # After a restart, and before a claim
 
 
-async def test_a_host_that_was_restarted_falls_for_no_older_claim(tmp_path: Path) -> None:
+async def test_restarted_host_refuses_older_claims(tmp_path: Path) -> None:
     async with MemorySwarm(tmp_path, "ab") as swarm:
         await claim_for(swarm, GRAPH, 1, RIVAL, dict.fromkeys(ORDER, "b"))
         assert not (await allocate(swarm, "b", GRAPH, term=2)).HasField("refusal")
         swarm["b"].machine.restart()
         assert swarm["b"].host.usage.vnodes == 0
-        swarm.kill(swarm["a"].peer_id)  # the keeper: nobody can be asked
+        swarm.kill(swarm["a"].peer_id)  # the only log replica, so the log is unreadable
         reply = await allocate(swarm, "b", GRAPH, term=1, by=RIVAL)
         assert (reply.refusal.code, reply.refusal.epoch) == (code("STALE_EPOCH"), 2)
 
 
-async def test_a_log_that_cannot_be_read_is_asked_again(tmp_path: Path) -> None:
+async def test_unreadable_log_is_retried(tmp_path: Path) -> None:
     async with MemorySwarm(tmp_path, "ab") as swarm:
         claim = await claim_for(swarm, GRAPH, 1, BOSS, dict.fromkeys(ORDER, "b"))
         swarm.freeze(swarm["a"].peer_id)
@@ -543,8 +545,8 @@ async def test_a_log_that_cannot_be_read_is_asked_again(tmp_path: Path) -> None:
         assert not reply.HasField("refusal"), reply.refusal
 
 
-async def test_a_claim_that_its_keepers_hear_of_later(tmp_path: Path) -> None:
-    """The claimant tells hosts and keepers at the same time."""
+async def test_host_waits_for_a_claim_that_log_replicas_learn_late(tmp_path: Path) -> None:
+    """The claimant notifies hosts and log replicas concurrently."""
 
     async with MemorySwarm(tmp_path, "ab") as swarm:
         await claim_for(swarm, GRAPH, 1, BOSS, dict.fromkeys(ORDER, "a"))
@@ -558,7 +560,7 @@ async def test_a_claim_that_its_keepers_hear_of_later(tmp_path: Path) -> None:
         assert not (await asking).HasField("refusal")
 
 
-async def test_a_host_gets_ready_before_it_is_given_anything(tmp_path: Path) -> None:
+async def test_host_prefetches_before_its_allocation(tmp_path: Path) -> None:
     async with MemorySwarm(tmp_path, "ab") as swarm:
         await place(swarm, GRAPH, EVERYWHERE_A)
         await trained_alone(swarm, 1)
@@ -585,7 +587,7 @@ async def test_a_host_gets_ready_before_it_is_given_anything(tmp_path: Path) -> 
         load = vnode_pb2.LoadRequest(network_id=NETWORK, epoch=2, step=1, states=states)
         loaded = await swarm.ask("b", load, by=BOSS)
         assert not loaded.HasField("refusal"), loaded.refusal
-        # and under the next claim, which leaves it where it is, nothing is fetched either
+        # The next claim, which leaves the VNodes in place, fetches nothing either.
         reply = await allocate(swarm, "b", GRAPH, term=3, step=1, states=states)
         assert not reply.HasField("refusal")
         load.epoch = 3
@@ -597,11 +599,11 @@ async def test_a_host_gets_ready_before_it_is_given_anything(tmp_path: Path) -> 
         assert (await ready()).code == code("DRAINING")
 
 
-async def test_what_was_fetched_for_a_network_that_never_comes_goes_again(tmp_path: Path) -> None:
+async def test_prefetched_states_are_deleted_if_no_allocation_follows(tmp_path: Path) -> None:
     async with MemorySwarm(tmp_path, "ab") as swarm:
-        await place(swarm, GRAPH, EVERYWHERE_A)  # and nobody looks after any network
+        await place(swarm, GRAPH, EVERYWHERE_A)  # no network has an orchestrator
         held = [await swarm["a"].blobs.store(data, NETWORK, [], "") for data in (b"1", b"2")]
-        await swarm["b"].blobs.store(b"2", "1" * 32, [], "")  # another network's as well
+        await swarm["b"].blobs.store(b"2", "1" * 32, [], "")  # also used by another network
         request = pnode_pb2.ReadyRequest(
             network_id=NETWORK,
             manifest=manifest_of(GRAPH),
@@ -620,7 +622,7 @@ async def test_what_was_fetched_for_a_network_that_never_comes_goes_again(tmp_pa
         assert there() == [False, True]
 
 
-async def test_a_state_that_nobody_has_is_said_when_a_host_gets_ready(tmp_path: Path) -> None:
+async def test_prefetch_reports_a_lost_state(tmp_path: Path) -> None:
     async with MemorySwarm(tmp_path, "a") as swarm:
         ref = common_pb2.BlobRef(digest=sha256(b"lost"), size_bytes=4)
         request = pnode_pb2.ReadyRequest(
@@ -630,13 +632,13 @@ async def test_a_state_that_nobody_has_is_said_when_a_host_gets_ready(tmp_path: 
             vnodes=["fc1"],
             states={"fc1": ref},
         )
-        for _ in range(2 * READYING_MAX):  # each makes room for the next
+        for _ in range(2 * READYING_MAX):  # each failure frees its slot
             reply = await swarm.ask("a", request, by=BOSS)
             assert reply.refusal.code == code("STATE_LOST")
             assert "could not prefetch states" in reply.refusal.detail
 
 
-async def test_states_are_let_go_on_the_word_of_the_networks_orchestrator_alone(
+async def test_only_the_orchestrator_can_release_states(
     tmp_path: Path,
 ) -> None:
     async with MemorySwarm(tmp_path, "ab") as swarm:
@@ -659,7 +661,7 @@ async def test_states_are_let_go_on_the_word_of_the_networks_orchestrator_alone(
         assert not swarm["b"].store.has(sha256(b"a state").hex())
 
 
-async def test_a_host_says_where_it_keeps_states_and_whom_it_serves(tmp_path: Path) -> None:
+async def test_host_describes_its_state_store_and_service(tmp_path: Path) -> None:
     url = f"file://{tmp_path}/shared"
 
     async with MemorySwarm(tmp_path, "a", state_url=url) as swarm:
@@ -667,8 +669,8 @@ async def test_a_host_says_where_it_keeps_states_and_whom_it_serves(tmp_path: Pa
         assert (said.state_url, said.service) == (url, "")
 
 
-async def test_where_a_state_goes_is_the_owners_to_say(tmp_path: Path) -> None:
-    """Not the orchestrator's: a directory that it names is not written."""
+async def test_only_the_owner_chooses_the_state_store(tmp_path: Path) -> None:
+    """A directory that only the orchestrator names is not written to."""
 
     async with MemorySwarm(tmp_path, "a") as swarm:
         await place(swarm, GRAPH, EVERYWHERE_A, state_url=f"file://{tmp_path}/elsewhere")

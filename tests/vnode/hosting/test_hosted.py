@@ -1,4 +1,4 @@
-"""VNodes of a network in torch on one host: what is held, given on, saved and refused."""
+"""A network's VNodes in torch on one host: gradients, outputs, states and invalid input."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ def hold(hosted: StageRunner, step: int) -> None:
     hosted.do_backward(0, step, 0, [])
 
 
-def test_steps_go_in_order_and_are_applied_once() -> None:
+def test_steps_are_applied_once_and_in_order() -> None:
     hosted = made()
     with pytest.raises(LocalError, match="holds no gradients for step 1"):
         hosted.do_apply(1, 0.0)
@@ -49,7 +49,7 @@ def test_steps_go_in_order_and_are_applied_once() -> None:
         hosted.do_save(2)
 
 
-def test_a_forward_and_a_backward_change_no_state() -> None:
+def test_forward_and_backward_passes_change_no_state() -> None:
     hosted = made()
     before = hosted.do_save(0)
     hold(hosted, 1)
@@ -58,7 +58,7 @@ def test_a_forward_and_a_backward_change_no_state() -> None:
     assert hosted.do_save(1) != before
 
 
-def test_a_step_that_was_applied_in_part_is_never_stored(
+def test_partially_applied_step_is_never_stored(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     hosted = made()
@@ -78,7 +78,7 @@ def test_a_step_that_was_applied_in_part_is_never_stored(
         hosted.do_save(0)
 
 
-def test_read_only_inputs_are_taken_and_not_written_to() -> None:
+def test_read_only_inputs_are_accepted_and_not_modified() -> None:
     hosted = made()
     given = [
         np.frombuffer(array.tobytes(), array.dtype).reshape(array.shape)
@@ -101,20 +101,20 @@ def test_read_only_inputs_are_taken_and_not_written_to() -> None:
         ),
     ],
 )
-def test_inputs_that_cannot_be(change: Any, why: str) -> None:
+def test_invalid_inputs_are_refused(change: Any, why: str) -> None:
     hosted = made()
     given = inputs(hosted, 1)
     with pytest.raises(MalformedError, match=why):
         hosted.do_forward(0, 1, 0, [change(given[0]), *given[1:]], len(given[0]))
 
 
-def test_a_part_is_not_larger_than_the_whole() -> None:
+def test_micro_batch_cannot_exceed_its_batch() -> None:
     hosted = made()
     with pytest.raises(MalformedError, match="more than its batch of 3"):
         hosted.do_forward(0, 1, 0, inputs(hosted, 1), 3)
 
 
-def test_what_a_codec_cannot_carry_is_put_down_to_the_batch() -> None:
+def test_value_that_a_codec_cannot_encode_is_blamed_on_the_batch() -> None:
     hosted = made(small_graph(codec="fp16"))
     given = inputs(hosted, 1)
     given[0] = given[0] * np.float32(1e37)

@@ -1,4 +1,4 @@
-"""The VNodes of a network on a host: what goes wrong there or around it, and what they tell."""
+"""A network's VNodes on a host: failures there or around them, and their reports."""
 
 from __future__ import annotations
 
@@ -28,24 +28,25 @@ pytestmark = pytest.mark.runs_on("virtual asyncio")
 GRAPH = small_graph()
 NETWORK = network_of(GRAPH)
 HERE = dict.fromkeys(ORDER, "a")
-APART = HERE | {"act": "c", "out": "c"}  # stages fc1; act, fc2, skip; out, loss of a and c in turn
+# stages alternate between a and c: fc1; act, fc2, skip; out, loss
+APART = HERE | {"act": "c", "out": "c"}
 
 
 def reports(swarm: MemorySwarm) -> list[Any]:
-    return [it.request for it in swarm.letters if it.method == "Orchestrator/Report"]
+    return [letter.request for letter in swarm.letters if letter.method == "Orchestrator/Report"]
 
 
 @pytest.mark.runs_on("virtual asyncio", limit_s=100)
-async def test_each_host_reports_once_and_the_loss_says_how_it_went(tmp_path: Path) -> None:
+async def test_each_host_reports_once_and_the_loss_host_adds_metrics(tmp_path: Path) -> None:
     async with MemorySwarm(tmp_path, "abc") as swarm:
         await place(swarm, GRAPH, APART, by="b")
         await feed(swarm, GRAPH, APART, batch(1))
         await swarm.until(lambda: len(reports(swarm)) >= 2)
         await asyncio.sleep(5)
-        told = {tuple(it.vnodes): it.held for it in reports(swarm)}
+        told = {tuple(report.vnodes): report.held for report in reports(swarm)}
         assert sorted(told) == [("act", "out"), ("fc1", "fc2", "skip", "loss")]
         assert len(reports(swarm)) == 2
-        assert all(it.id.step == 1 and it.HasField("held") for it in reports(swarm))
+        assert all(report.id.step == 1 and report.HasField("held") for report in reports(swarm))
         loss = told["fc1", "fc2", "skip", "loss"]
         assert loss.loss == pytest.approx(plain(1)[1][0])
         assert loss.samples == 4
@@ -53,7 +54,7 @@ async def test_each_host_reports_once_and_the_loss_says_how_it_went(tmp_path: Pa
 
 
 @pytest.mark.runs_on("virtual asyncio", limit_s=100)
-async def test_a_component_that_fails_by_itself_says_so_and_waits_for_a_state(
+async def test_failing_component_is_reported_and_waits_for_a_new_term(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def broken(self: StageRunner, *args: Any) -> Any:
@@ -75,20 +76,20 @@ async def test_a_component_that_fails_by_itself_says_so_and_waits_for_a_state(
         assert reply.refusal.code == common_pb2.REFUSAL_CODE_FAILED
         assert "the adder caught fire" in reply.refusal.detail
         described = await swarm.ask("a", pnode_pb2.DescribeRequest())
-        assert {it.vnode: it.error for it in described.vnodes if it.error} == {
+        assert {row.vnode: row.error for row in described.vnodes if row.error} == {
             "fc1": "RuntimeError: the adder caught fire"
         }
-        # a new epoch begins it anew
+        # A new term restarts it.
         monkeypatch.undo()
         await place(swarm, GRAPH, HERE, by="b", term=2)
         await feed(swarm, GRAPH, HERE, batch(1), term=2)
         await swarm.until(lambda: len(reports(swarm)) == 2)
 
 
-async def test_a_host_whose_vnode_fails_is_replaced(
+async def test_host_whose_vnode_fails_is_replaced(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """The whole swarm: the failing host is let alone for a while, and no bit changes."""
+    """In a whole swarm, the failing host is excluded for a while, and no bit changes."""
     real = StageRunner.do_backward
     failed: list[str] = []
 
@@ -103,17 +104,21 @@ async def test_a_host_whose_vnode_fails_is_replaced(
     async with MemorySwarm(tmp_path, "abcd") as swarm:
         session = MemorySession(swarm)
         network = await submit(session, swarm["a"].peer_id)
-        before = {it.vnode: it.host for it in (await session.status(network)).locations}
+        before = {
+            location.vnode: location.host for location in (await session.status(network)).locations
+        }
         trained = await train(session, network, 8)
         assert trained.digest == plain(8)[0]
         [recovery] = trained.recoveries
         assert recovery.endswith(": not enough memory for fc2")
-        after = {it.vnode: it.host for it in (await session.status(network)).locations}
+        after = {
+            location.vnode: location.host for location in (await session.status(network)).locations
+        }
         assert before["fc2"] not in after.values()
 
 
 @pytest.mark.runs_on("virtual asyncio", limit_s=100)
-async def test_who_cannot_be_reached_is_named_to_the_orchestrator(tmp_path: Path) -> None:
+async def test_unreachable_host_is_reported_to_the_orchestrator(tmp_path: Path) -> None:
     hosts = HERE | {"act": "c"}
 
     async with MemorySwarm(tmp_path, "abc") as swarm:
@@ -128,20 +133,20 @@ async def test_who_cannot_be_reached_is_named_to_the_orchestrator(tmp_path: Path
 
 
 @pytest.mark.runs_on("virtual asyncio", limit_s=100)
-async def test_an_orchestrator_that_does_not_hear_is_no_reason_to_stop(tmp_path: Path) -> None:
+async def test_unreachable_orchestrator_does_not_stop_the_host(tmp_path: Path) -> None:
     async with MemorySwarm(tmp_path, "ab") as swarm:
         await place(swarm, GRAPH, HERE, by="b")
         swarm.kill(swarm["b"].peer_id)
         await feed(swarm, GRAPH, HERE, batch(1))
         await asyncio.sleep(10)
-        await feed(swarm, GRAPH, HERE, batch(2), step=2)  # says that step 1 is decided
+        await feed(swarm, GRAPH, HERE, batch(2), step=2)  # implies that step 1 is decided
         await asyncio.sleep(10)
         described = await swarm.ask("a", pnode_pb2.DescribeRequest())
-        assert {it.step for it in described.vnodes} == {1}
-        assert not any(it.error for it in described.vnodes)
+        assert {row.step for row in described.vnodes} == {1}
+        assert not any(row.error for row in described.vnodes)
 
 
-async def test_a_batch_too_far_ahead_is_to_be_sent_again(tmp_path: Path) -> None:
+async def test_batch_too_far_ahead_must_be_resent(tmp_path: Path) -> None:
     async with MemorySwarm(tmp_path, "a") as swarm:
         await allocate(swarm, "a", GRAPH)
         request = training_input(GRAPH, "fc1", "x", batch(9)[0], step=9, decided_step=0)
@@ -158,7 +163,7 @@ async def test_a_batch_too_far_ahead_is_to_be_sent_again(tmp_path: Path) -> None
 
 
 @pytest.mark.runs_on("virtual asyncio", limit_s=100)
-async def test_two_saves_at_once_get_the_same_state(tmp_path: Path) -> None:
+async def test_concurrent_saves_get_the_same_state(tmp_path: Path) -> None:
     async with MemorySwarm(tmp_path, "ab") as swarm:
         await place(swarm, GRAPH, HERE, by="b")
         await feed(swarm, GRAPH, HERE, batch(1))
@@ -170,8 +175,8 @@ async def test_two_saves_at_once_get_the_same_state(tmp_path: Path) -> None:
 
 
 @pytest.mark.runs_on("virtual asyncio", limit_s=100)
-async def test_a_message_of_a_closed_epoch_reaches_nobody(tmp_path: Path) -> None:
-    """What a VNode still computes for an older epoch is neither sent nor reported."""
+async def test_results_of_an_ended_term_are_discarded(tmp_path: Path) -> None:
+    """What a VNode still computes for an older term is neither sent nor reported."""
 
     async with MemorySwarm(tmp_path, "ab") as swarm:
         await place(swarm, GRAPH, HERE, by="b")
@@ -195,7 +200,7 @@ async def test_a_message_of_a_closed_epoch_reaches_nobody(tmp_path: Path) -> Non
         ),
     ],
 )
-async def test_what_is_no_training_message(
+async def test_malformed_training_message_is_refused(
     tmp_path: Path, changes: dict[str, Any], why: str
 ) -> None:
     async with MemorySwarm(tmp_path, "a") as swarm:
@@ -209,32 +214,32 @@ async def test_what_is_no_training_message(
 Message = tuple[vnode_pb2.TrainRequest, Any]
 
 
-def said(**changes: Any) -> Message:
+def with_header(**changes: Any) -> Message:
     return training_input(GRAPH, "fc1", "x", batch(1)[0], **changes)
 
 
-def saying(array: Any, **changes: Any) -> Message:
+def with_tensor(array: Any, **changes: Any) -> Message:
     return training_input(GRAPH, "fc1", "x", array, **changes)
 
 
 REFUSED_BY_HEAD = {
-    "too many samples": saying(np.zeros((BATCH_MAX + 1, 6), np.float32)),
-    "other samples": saying(np.zeros((4, 7), np.float32)),
-    "another dtype": saying(np.zeros((4, 6), np.float64)),
-    "another place": said(slot=1),
-    "another direction": said(direction=vnode_pb2.DIRECTION_BACKWARD),
-    "a micro-batch too many": said(
+    "too many samples": with_tensor(np.zeros((BATCH_MAX + 1, 6), np.float32)),
+    "other samples": with_tensor(np.zeros((4, 7), np.float32)),
+    "another dtype": with_tensor(np.zeros((4, 6), np.float64)),
+    "another place": with_header(slot=1),
+    "another direction": with_header(direction=vnode_pb2.DIRECTION_BACKWARD),
+    "a micro-batch too many": with_header(
         id=vnode_pb2.StepId(network_id=NETWORK, epoch=1, step=1, micro_batch=1)
     ),
-    "a step too far ahead": said(step=9, decided_step=0),
-    "decided too early": said(decided_step=1),
-    "another tensor than before": said(tensor_digest=b"1" * 32),
+    "a step too far ahead": with_header(step=9, decided_step=0),
+    "decided too early": with_header(decided_step=1),
+    "another tensor than before": with_header(tensor_digest=b"1" * 32),
 }
 CODES = {"a step too far ahead": "BUSY", "too many samples": "TOO_LARGE"}
 
 
 @pytest.mark.parametrize("what", REFUSED_BY_HEAD)
-async def test_what_is_wrong_already_by_its_head_is_not_decoded(
+async def test_tensor_with_an_invalid_header_is_not_decoded(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, what: str
 ) -> None:
     def decode(*args: Any, **kwargs: Any) -> Any:
@@ -247,7 +252,7 @@ async def test_what_is_wrong_already_by_its_head_is_not_decoded(
             return (await swarm.ask_hop("a", *message))[0].refusal
 
         if what == "another tensor than before":
-            assert (await give(said())).code == 0
+            assert (await give(with_header())).code == 0
         monkeypatch.setattr(step_events, "decode", decode)
         refused = await give(REFUSED_BY_HEAD[what])
         code = CODES.get(what, "BAD_REQUEST")
@@ -260,7 +265,7 @@ async def test_what_is_wrong_already_by_its_head_is_not_decoded(
 
 
 @pytest.mark.runs_on("virtual asyncio", limit_s=100)
-async def test_what_comes_again_or_late_is_not_decoded_again(
+async def test_duplicate_or_late_tensor_is_not_decoded(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     decoded: list[Any] = []
@@ -285,7 +290,7 @@ async def test_what_comes_again_or_late_is_not_decoded_again(
 
 
 @pytest.mark.runs_on("virtual asyncio", limit_s=100)
-async def test_the_largest_batch_is_taken(tmp_path: Path) -> None:
+async def test_largest_batch_is_accepted(tmp_path: Path) -> None:
     async with MemorySwarm(tmp_path, "ab") as swarm:
         await place(swarm, GRAPH, HERE, by="b")
         await feed(swarm, GRAPH, HERE, batch(1, BATCH_MAX))
@@ -296,7 +301,7 @@ async def test_the_largest_batch_is_taken(tmp_path: Path) -> None:
 
 @pytest.mark.runs_on("virtual asyncio", limit_s=100)
 @pytest.mark.parametrize("how", ["a new epoch", "dropped"])
-async def test_a_save_ends_with_its_epoch(
+async def test_pending_save_fails_when_its_term_ends(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, how: str
 ) -> None:
     async with MemorySwarm(tmp_path, "ab") as swarm:
@@ -329,10 +334,10 @@ async def test_a_save_ends_with_its_epoch(
 
 
 @pytest.mark.runs_on("virtual asyncio", limit_s=100)
-async def test_any_number_of_effects_is_carried_out(
+async def test_any_number_of_effects_is_performed(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """As of a host with thousands of VNodes."""
+    """As on a host with thousands of VNodes."""
 
     async with MemorySwarm(tmp_path, "ab") as swarm:
         await place(swarm, GRAPH, HERE, by="b")
@@ -345,7 +350,7 @@ async def test_any_number_of_effects_is_carried_out(
 
 
 @pytest.mark.runs_on("virtual asyncio", limit_s=100)
-async def test_what_went_wrong_is_told_in_few_words(
+async def test_error_messages_are_truncated(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def broken(self: StageRunner, *args: Any) -> Any:
@@ -358,14 +363,14 @@ async def test_what_went_wrong_is_told_in_few_words(
         await feed(swarm, GRAPH, HERE, batch(1))
         await swarm.until(lambda: reports(swarm))
         described = await swarm.ask("a", pnode_pb2.DescribeRequest())
-        [error] = [it.error for it in described.vnodes if it.error]
+        [error] = [row.error for row in described.vnodes if row.error]
         assert error == reports(swarm)[0].trouble.reason
         assert len(error) == REASON_CHARS_MAX
 
 
 @pytest.mark.runs_on("virtual asyncio", limit_s=100)
-async def test_a_report_that_was_lost_is_not_repeated_by_itself(tmp_path: Path) -> None:
-    """The orchestrator notices; see its own tests."""
+async def test_host_does_not_resend_a_lost_report(tmp_path: Path) -> None:
+    """The orchestrator detects the stall; see its tests."""
 
     async with MemorySwarm(tmp_path, "ab") as swarm:
         seen: list[Letter] = []
@@ -380,4 +385,4 @@ async def test_a_report_that_was_lost_is_not_repeated_by_itself(tmp_path: Path) 
         await feed(swarm, GRAPH, HERE, batch(1))
         await asyncio.sleep(30)
         assert len(seen) == 1
-        assert all(isinstance(it.request, orchestrator_pb2.ReportRequest) for it in seen)
+        assert all(isinstance(letter.request, orchestrator_pb2.ReportRequest) for letter in seen)

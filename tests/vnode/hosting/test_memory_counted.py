@@ -1,4 +1,4 @@
-"""The memory that is counted for VNodes is what a process needs that hosts them: never less."""
+"""The memory estimate for VNodes is never less than what hosting them really needs."""
 
 from __future__ import annotations
 
@@ -14,12 +14,13 @@ from torch import Tensor, nn
 from p2pnet.client.from_torch.models import spec_of
 from p2pnet.graph.spec import load_spec
 
-# Nodes that may be apart count what they send, and torch needs up to a third less on some CPUs.
+# VNodes that may be on different hosts count their outputs, and torch needs up to a third less on
+# some CPUs.
 MARGIN = 3.0
-RUN_S = 300.0  # a deadline that only a bug meets
+RUN_S = 300.0  # only a bug reaches this timeout
 
-# A process of its own, as no other has its memory to itself. It has hosted a small network before,
-# so that what torch loads with its first step does not count. Prints what it needed, in bytes.
+# Runs in its own process, to measure memory in isolation. It hosts a small network first, so that
+# what torch loads in its first step does not count. Prints the bytes that it needed.
 HOST = """
 import sys
 from pathlib import Path
@@ -66,7 +67,7 @@ print(said("VmHWM") - before)
 
 
 class Residual(nn.Module):
-    """Two convolutions with a way around them."""
+    """Two convolutions with a skip connection."""
 
     def __init__(self, width: int) -> None:
         super().__init__()
@@ -77,7 +78,7 @@ class Residual(nn.Module):
         self.bn2 = nn.BatchNorm2d(width)
 
     def forward(self, x: Tensor) -> Tensor:
-        """The next one's input."""
+        """Applies the block."""
         h = self.relu(self.bn1(self.conv1(x)))
         return self.relu(self.bn2(self.conv2(h)) + x)
 
@@ -91,7 +92,7 @@ def large(width: int = 768) -> nn.Module:
 
 
 def mlp(width: int = 1024) -> nn.Module:
-    layers = [it for _ in range(6) for it in (nn.Linear(width, width), nn.ReLU())]
+    layers = [view for _ in range(6) for view in (nn.Linear(width, width), nn.ReLU())]
     return nn.Sequential(nn.Linear(1024, width), *layers)
 
 
@@ -103,7 +104,7 @@ def resnet(width: int = 48) -> nn.Module:
 
 @pytest.mark.skipif(sys.platform != "linux", reason="needs /proc")
 @pytest.mark.more
-@pytest.mark.alone  # where others take the memory, the kernel gives it in other pieces
+@pytest.mark.alone  # memory pressure from other tests changes the page sizes
 @pytest.mark.parametrize(
     ("make", "shape", "settings"),
     [
@@ -114,7 +115,7 @@ def resnet(width: int = 48) -> nn.Module:
     ],
     ids=["transformer", "mlp", "resnet", "inference"],
 )
-def test_as_much_is_counted_as_is_needed(
+def test_estimate_covers_the_real_memory_use(
     make: Callable[..., nn.Module], shape: list[int], settings: dict[str, Any]
 ) -> None:
     options = {"optimizer": {"type": "SGD", "lr": 1e-3}, "loss": "CrossEntropyLoss", **settings}

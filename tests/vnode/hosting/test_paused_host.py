@@ -1,4 +1,4 @@
-"""A host whose owner needs the machine: it stores what is decided, and computes nothing more."""
+"""A paused host stores the decided steps, and computes nothing more."""
 
 from __future__ import annotations
 
@@ -22,11 +22,11 @@ HERE = dict.fromkeys(ORDER, "a")
 
 def reported(swarm: MemorySwarm) -> list[int]:
     """The steps that the host has reported."""
-    letters = (it for it in swarm.letters if it.method == "Orchestrator/Report")
-    return [it.request.id.step for it in letters]
+    letters = (letter for letter in swarm.letters if letter.method == "Orchestrator/Report")
+    return [letter.request.id.step for letter in letters]
 
 
-async def test_it_stores_what_is_decided_and_computes_no_more_steps(tmp_path: Path) -> None:
+async def test_paused_host_stores_decided_steps_and_computes_no_more(tmp_path: Path) -> None:
     async with MemorySwarm(tmp_path, "a") as swarm:
         host = swarm["a"].host
         await place(swarm, GRAPH, HERE)
@@ -46,7 +46,7 @@ async def test_it_stores_what_is_decided_and_computes_no_more_steps(tmp_path: Pa
         assert model_digest(weights) == plain(1)[0]
 
 
-async def test_it_lets_go_and_takes_vnodes_again(tmp_path: Path) -> None:
+async def test_paused_host_drops_its_vnodes_and_accepts_them_again(tmp_path: Path) -> None:
     async with MemorySwarm(tmp_path, "a") as swarm:
         host = swarm["a"].host
         await place(swarm, GRAPH, HERE)

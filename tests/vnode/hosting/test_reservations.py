@@ -39,7 +39,7 @@ def test_kernels_are_never_evicted() -> None:
     assert memory.room_bytes(Use.HOSTED, "a") == 70
 
 
-def test_a_network_trains_in_rounds_in_the_memory_of_its_own_vnodes() -> None:
+def test_diloco_shares_the_memory_of_the_hosted_vnodes() -> None:
     memory = Reservations(100)
     assert memory.reserve(Use.HOSTED, "a", 80)
     assert not memory.reserve(Use.ROUNDS, "b", 80, pytest.fail)
@@ -48,7 +48,7 @@ def test_a_network_trains_in_rounds_in_the_memory_of_its_own_vnodes() -> None:
     assert memory.used_bytes == 100
 
 
-def test_what_is_advertised_as_free_is_granted_to_vnodes() -> None:
+def test_advertised_free_memory_is_granted_to_vnodes() -> None:
     memory, rng = Reservations(1000), random.Random(0)
     for _ in range(3000):
         use, name = rng.choice(list(Use)), rng.choice("abc")

@@ -1,4 +1,4 @@
-"""What a host agrees to, under whose claim, and what it still knows after a restart."""
+"""Which allocations a host accepts, under whose claim, and what survives a restart."""
 
 from __future__ import annotations
 
@@ -77,7 +77,7 @@ def request_for(log: Log, claim: common_pb2.Signed, /, **changes: Any) -> pnode_
 
 
 class Rig:
-    """A tenancy whose log reads are answered from logs in hand, when the test says."""
+    """A `Tenancy` whose log reads are answered from local logs when the test chooses."""
 
     def __init__(self, *logs: Log, **changes: Any) -> None:
         self.limits = limits(**changes)
@@ -126,7 +126,7 @@ class Rig:
         return self.ask(lambda ask: Asked(ask, keypair_of(by).peer_id, request, WALL_MS))
 
     def code(self, ask: int) -> str:
-        """The answer: "" for yes."""
+        """The refusal's code; "" if the call was accepted."""
         self.answer_reads()
         refusal = self.replies[ask]
         if refusal is None:
@@ -140,10 +140,10 @@ class Rig:
         self.core.check()
 
     def hosted(self) -> list[tuple[str, int]]:
-        return [(it.claimant, it.term) for it in self.core.tenants()]
+        return [(tenant.claimant, tenant.term) for tenant in self.core.tenants()]
 
 
-def test_a_decided_claim_is_followed_and_on_disk_before_the_answer() -> None:
+def test_decided_claim_is_persisted_before_the_reply() -> None:
     log = Log(GRAPH)
     rig = Rig(log)
     ask = rig.allocate(log, log.claim("boss", HERE))
@@ -176,7 +176,7 @@ def renumbered(claim: common_pb2.Signed, term: int) -> common_pb2.Signed:
 OTHER = Log(small_graph(name="other"))
 OTHER_CLAIM = OTHER.claim("boss", HERE)
 
-# What is changed of a request that would be agreed to, and the answer.
+# Changes to a valid request, and the expected refusal.
 REFUSED: dict[str, tuple[dict[str, Any], str]] = {
     "another network's id": ({"network_id": "0" * 32}, "BAD_REQUEST"),
     "another graph": ({"graph": small_graph(seed=9).to_json()}, "BAD_REQUEST"),
@@ -197,7 +197,7 @@ REFUSED: dict[str, tuple[dict[str, Any], str]] = {
 
 
 @pytest.mark.parametrize("what", REFUSED)
-def test_an_allocation_that_does_not_fit_together_is_refused_unread(what: str) -> None:
+def test_inconsistent_allocation_is_refused_without_reading_the_log(what: str) -> None:
     log = Log(GRAPH, ["boss", "rival"])
     changes, expected = REFUSED[what]
     rig = Rig(log)
@@ -214,7 +214,7 @@ def unsigned(signed: common_pb2.Signed) -> common_pb2.Signed:
 
 
 @pytest.mark.parametrize("what", ["manifest", "claim"])
-def test_what_is_not_signed_is_refused(what: str) -> None:
+def test_unsigned_allocation_is_refused(what: str) -> None:
     log = Log(GRAPH)
     rig = Rig(log)
     claim = log.claim("boss", HERE)
@@ -222,7 +222,7 @@ def test_what_is_not_signed_is_refused(what: str) -> None:
     assert rig.code(rig.allocate(log, claim, **changes)) == "BAD_REQUEST"
 
 
-def test_a_commit_is_no_claim() -> None:
+def test_commit_is_not_accepted_as_a_claim() -> None:
     log = Log(GRAPH)
     claim = log.claim("boss", HERE)
     rig = Rig(log)
@@ -246,7 +246,7 @@ def test_a_commit_is_no_claim() -> None:
         pytest.param({}, {"limits": records_pb2.Limits(hosts_max=1)}, "", id="one host"),
     ],
 )
-def test_what_a_host_lends_and_to_whom(
+def test_host_limits_and_policy_are_enforced(
     of_host: dict[str, Any], of_manifest: dict[str, Any], expected: str
 ) -> None:
     log = Log(GRAPH, **of_manifest)
@@ -254,14 +254,14 @@ def test_what_a_host_lends_and_to_whom(
     assert rig.code(rig.allocate(log, log.claim("boss", HERE))) == expected
 
 
-def test_more_hosts_than_the_owner_allows() -> None:
+def test_claim_with_more_hosts_than_the_owner_allows_is_refused() -> None:
     log = Log(GRAPH, limits=records_pb2.Limits(hosts_max=1))
     rig = Rig(log)
     claim = log.proposal("boss", HERE | {"out": "other"})
     assert rig.code(rig.allocate(log, claim)) == "NOT_GRANTED"
 
 
-def test_a_host_that_leaves_takes_nothing_new() -> None:
+def test_draining_host_accepts_nothing_new() -> None:
     log = Log(GRAPH)
     rig = Rig(log)
     first = log.claim("boss", HERE)
@@ -279,7 +279,7 @@ def test_a_host_that_leaves_takes_nothing_new() -> None:
     assert rig.code(asked) == "DRAINING"
 
 
-def test_getting_ready_asks_for_room_and_a_grant_only() -> None:
+def test_ready_request_needs_only_capacity_and_a_grant() -> None:
     log = Log(GRAPH, ["boss"])
     rig = Rig(log)
 
@@ -304,15 +304,15 @@ def test_getting_ready_asks_for_room_and_a_grant_only() -> None:
 # The log
 
 
-def test_a_claim_that_the_log_does_not_have() -> None:
+def test_claim_that_is_not_in_the_log_is_refused() -> None:
     log = Log(GRAPH)
     rig = Rig(log)
-    claim = log.proposal("boss", HERE)  # and never decided
+    claim = log.proposal("boss", HERE)  # never decided
     assert rig.code(rig.allocate(log, claim)) == "UNKNOWN_EPOCH"
     assert not rig.disk
     log.add(claim)
     assert rig.code(rig.allocate(log, claim)) == ""
-    # an epoch that jumps, in the slot that is next, in one that is taken, far away
+    # A skipped term: in the next slot, in a taken slot, and far ahead.
     jump = renumbered(log.proposal("boss", HERE), 7)
     assert rig.code(rig.allocate(log, jump)) == "UNKNOWN_EPOCH"
     assert rig.code(rig.allocate(log, renumbered(claim, 7))) == "UNKNOWN_EPOCH"
@@ -320,7 +320,7 @@ def test_a_claim_that_the_log_does_not_have() -> None:
     assert called(rig, log, 7)[0] == "UNKNOWN_EPOCH"
 
 
-def test_the_loser_of_a_race_for_an_epoch() -> None:
+def test_loser_of_a_race_for_a_term_is_refused() -> None:
     log = Log(GRAPH)
     lost = log.proposal("rival", HERE)
     rig = Rig(log)
@@ -333,7 +333,7 @@ def test_the_loser_of_a_race_for_an_epoch() -> None:
 
 
 @pytest.mark.parametrize("restarts", [False, True])
-def test_a_replayed_claim(restarts: bool) -> None:
+def test_replayed_claim_is_refused(restarts: bool) -> None:
     log = Log(GRAPH)
     first = log.claim("rival", HERE)
     log.commit("rival", 5)
@@ -342,7 +342,7 @@ def test_a_replayed_claim(restarts: bool) -> None:
     assert rig.code(rig.allocate(log, second)) == ""
     if restarts:
         rig.restart()
-        rig.logs.clear()  # nobody is asked
+        rig.logs.clear()  # the log is not needed
     ask = rig.allocate(log, first, "rival")
     assert rig.code(ask) == "STALE_EPOCH"
     refusal = rig.replies[ask]
@@ -356,13 +356,13 @@ def test_vnodes_are_not_restored_by_a_restart() -> None:
     rig = Rig(log)
     assert rig.code(rig.allocate(log, claim)) == ""
     rig.restart()
-    # A copy of the request that comes late would begin from the wrong step.
+    # A late duplicate of the request would start from the wrong step.
     assert rig.code(rig.allocate(log, claim)) == "FAILED"
     assert rig.code(rig.allocate(log, log.claim("boss", HERE))) == ""
     assert rig.hosted() == [(keypair_of("boss").peer_id, 2)]
 
 
-def test_who_was_a_host_knows_the_network_after_a_restart() -> None:
+def test_former_host_remembers_the_network_after_a_restart() -> None:
     log = Log(GRAPH)
     claim = log.claim("boss", HERE)
     rig = Rig(log)
@@ -373,7 +373,7 @@ def test_who_was_a_host_knows_the_network_after_a_restart() -> None:
     assert rig.core.claims() == [(claim, False)]
     assert called(rig, log, 0) == ("STALE_EPOCH", 1, keypair_of(ME).peer_id)
     assert rig.core.dump() == rig.disk
-    # and until a newer claim puts all of it elsewhere
+    # It does so until a newer claim moves all VNodes elsewhere.
     newer = log.claim("rival", AWAY)
     shown = rig.ask(
         lambda ask: Asked(ask, keypair_of("rival").peer_id, ClaimPresented(log.network_id, newer))
@@ -385,7 +385,7 @@ def test_who_was_a_host_knows_the_network_after_a_restart() -> None:
     assert called(rig, log, 1) == ("STALE_EPOCH", 2, keypair_of("other").peer_id)
 
 
-def test_a_very_large_claim_is_not_kept(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_very_large_claim_is_not_stored(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(standing, "NEWEST_BYTES_MAX", 100)
     log = Log(GRAPH)
     rig = Rig(log)
@@ -395,7 +395,7 @@ def test_a_very_large_claim_is_not_kept(monkeypatch: pytest.MonkeyPatch) -> None
     assert rig.code(rig.allocate(log, log.entries[0])) == "FAILED", "but it is known"
 
 
-def test_a_kept_claim_that_is_another_is_damage() -> None:
+def test_stored_claim_with_another_digest_counts_as_damage() -> None:
     log = Log(GRAPH)
     claim, other = log.claim("boss", HERE), log.claim("boss", HERE)
     rig = Rig(log)
@@ -408,7 +408,7 @@ def test_a_kept_claim_that_is_another_is_damage() -> None:
             unseal_position(log.network_id, known.seal(wrong))
 
 
-def test_only_what_is_new_of_a_log_is_read() -> None:
+def test_only_new_log_entries_are_read() -> None:
     log = Log(GRAPH)
     rig = Rig(log)
     assert rig.code(rig.allocate(log, log.claim("boss", HERE))) == ""
@@ -425,7 +425,7 @@ def test_only_what_is_new_of_a_log_is_read() -> None:
         assert rig.code(ask) == ""
 
 
-def test_what_is_damaged_on_disk_is_no_knowledge() -> None:
+def test_damaged_record_is_ignored() -> None:
     log = Log(GRAPH)
     first = log.claim("rival", HERE)
     second = log.claim("boss", HERE)
@@ -439,7 +439,7 @@ def test_what_is_damaged_on_disk_is_no_knowledge() -> None:
     assert rig.code(rig.allocate(log, first, "rival")) == "STALE_EPOCH", "the log tells"
 
 
-def test_a_log_that_is_silent_or_lies() -> None:
+def test_unreadable_or_invalid_log_makes_the_host_busy() -> None:
     log = Log(GRAPH)
     rig = Rig(log)
     claim = log.claim("boss", HERE)
@@ -454,11 +454,11 @@ def test_a_log_that_is_silent_or_lies() -> None:
         rig.do(event)
         assert rig.code(ask) == "BUSY"
     assert rig.code(rig.allocate(log, claim)) == ""
-    rig.do(LogRead(log.network_id, ()))  # nobody asked
+    rig.do(LogRead(log.network_id, ()))  # unsolicited
     rig.do(LogRead("0" * 32, ()))
 
 
-def test_a_network_that_its_owner_has_ended() -> None:
+def test_closed_network_is_refused() -> None:
     log = Log(GRAPH)
     rig = Rig(log)
     claim = log.claim("boss", HERE)
@@ -477,7 +477,7 @@ def test_a_network_that_its_owner_has_ended() -> None:
 
 
 def partly(rig: Rig, log: Log, entries: int) -> None:
-    """The next of them come in, and there are more."""
+    """Delivers the next chunk of the log, with more to follow."""
     read = rig.reads[0]
     known = rig.core.position(log.network_id)
     assert known is not None
@@ -494,12 +494,12 @@ def grown(claims: int = 3, commits: int = 4) -> tuple[Log, list[common_pb2.Signe
     return log, said
 
 
-def test_a_log_that_comes_in_parts_is_known_when_all_is_there() -> None:
+def test_chunked_log_is_trusted_only_when_complete() -> None:
     log, (old, _, newest) = grown()
     rig = Rig(log)
     ask = rig.allocate(log, newest)
     partly(rig, log, 3)
-    # What was newest in a part of it is not believed.
+    # The newest claim of an incomplete log is not trusted.
     replayed = rig.allocate(log, old)
     shown = rig.ask(
         lambda ask: Asked(ask, keypair_of("boss").peer_id, ClaimPresented(log.network_id, old))
@@ -514,7 +514,7 @@ def test_a_log_that_comes_in_parts_is_known_when_all_is_there() -> None:
     assert rig.hosted() == [(keypair_of("boss").peer_id, 3)]
 
 
-def test_a_replay_while_a_part_is_known_and_the_read_breaks_off() -> None:
+def test_replay_is_refused_when_a_chunked_read_fails() -> None:
     log, (old, _, newest) = grown()
     rig = Rig(log)
     ask = rig.allocate(log, newest)
@@ -527,7 +527,7 @@ def test_a_replay_while_a_part_is_known_and_the_read_breaks_off() -> None:
     assert rig.code(ask) == "STALE_EPOCH"
 
 
-def test_who_asks_is_not_kept_waiting_for_a_long_log_and_the_read_goes_on() -> None:
+def test_callers_time_out_while_a_long_log_is_still_read() -> None:
     log, (_, _, newest) = grown()
     rig = Rig(log)
     first = rig.allocate(log, newest)
@@ -546,13 +546,13 @@ def test_who_asks_is_not_kept_waiting_for_a_long_log_and_the_read_goes_on() -> N
     assert rig.replies[second].code == common_pb2.REFUSAL_CODE_BUSY  # type: ignore[union-attr]
     assert rig.core.deadline() is None
     assert len(rig.reads) == 1
-    rig.answer_reads()  # and nobody waits
+    rig.answer_reads()  # no caller is waiting any more
     ask = rig.allocate(log, newest)
     assert [read.from_slot for read in rig.reads] == [len(log.entries) + 1]
     assert rig.code(ask) == ""
 
 
-def test_what_was_heard_of_networks_that_never_lived_here_is_bounded() -> None:
+def test_records_of_unhosted_networks_are_bounded() -> None:
     logs = [Log(small_graph(seed=seed)) for seed in range(UNHOSTED_MAX + 1)]
     rig = Rig(*logs)
     for log in logs:
@@ -573,7 +573,7 @@ def ready_for(log: Log) -> pnode_pb2.ReadyRequest:
 
 
 @pytest.mark.parametrize("how", ["read", "silent", "long", "twice"])
-def test_getting_ready_waits_for_the_log_but_does_not_depend_on_it(how: str) -> None:
+def test_ready_request_waits_for_the_log_but_succeeds_without_it(how: str) -> None:
     log, (_, _, newest) = grown()
     rig = Rig(log)
     boss = keypair_of("boss").peer_id
@@ -598,10 +598,10 @@ def test_getting_ready_waits_for_the_log_but_does_not_depend_on_it(how: str) -> 
     assert len(rig.effects) == before + 1, "what lives here need not be read"
 
 
-# Several at once
+# Concurrent calls
 
 
-def test_rivals_at_once_while_the_log_is_read() -> None:
+def test_rival_claims_during_one_log_read() -> None:
     log = Log(GRAPH)
     first, second = log.claim("boss", HERE), log.claim("rival", HERE)
     for order in ([(first, "boss"), (second, "rival")], [(second, "rival"), (first, "boss")]):
@@ -614,7 +614,7 @@ def test_rivals_at_once_while_the_log_is_read() -> None:
         assert rig.hosted() == [(keypair_of("rival").peer_id, 2)]
 
 
-def test_a_claim_decided_after_the_read_began_has_another() -> None:
+def test_claim_decided_during_a_read_gets_another_read() -> None:
     log = Log(GRAPH)
     rig = Rig(log)
     ask_first = rig.allocate(log, log.claim("boss", HERE))
@@ -628,7 +628,7 @@ def test_a_claim_decided_after_the_read_began_has_another() -> None:
     assert rig.hosted() == [(keypair_of("rival").peer_id, 2)]
 
 
-def test_those_who_wait_for_reads_are_counted() -> None:
+def test_calls_waiting_for_reads_are_limited() -> None:
     logs = [Log(small_graph(seed=seed)) for seed in range(READS_MAX + 1)]
     rig = Rig(*logs)
     claims = [log.claim("boss", HERE) for log in logs]
@@ -641,7 +641,7 @@ def test_those_who_wait_for_reads_are_counted() -> None:
     assert len(rig.core.tenants()) == 2, "as many as fit"
 
 
-# Leases, and letting go
+# Leases and drops
 
 
 def beat(
@@ -653,7 +653,7 @@ def beat(
     return rig.code(rig.ask(lambda ask: Asked(ask, keypair_of(by).peer_id, request)))
 
 
-def test_what_the_service_no_longer_lists_is_let_go_at_the_next_heartbeat() -> None:
+def test_network_removed_from_the_service_is_dropped_at_the_next_heartbeat() -> None:
     listed = True
     log = Log(GRAPH)
     rig = Rig(log, serves=lambda network_id, owner: "" if listed else "not ours")
@@ -683,7 +683,7 @@ def called(rig: Rig, log: Log, term: int, vnode: str = "fc1") -> tuple[str, int,
     return "", 0, ""
 
 
-def test_leases_and_orphans() -> None:
+def test_lease_expires_and_orphans_are_dropped() -> None:
     log = Log(GRAPH)
     rig = Rig(log)
     assert beat(rig, log, 1) == "UNKNOWN_NETWORK"
@@ -709,7 +709,7 @@ def test_leases_and_orphans() -> None:
     assert rig.code(rig.allocate(log, claim)) == "FAILED"
 
 
-def test_a_host_of_an_idle_network_expects_fewer_heartbeats() -> None:
+def test_host_of_an_idle_network_expects_fewer_heartbeats() -> None:
     log = Log(GRAPH)
     rig = Rig(log)
     assert rig.code(rig.allocate(log, log.claim("boss", HERE))) == ""
@@ -720,7 +720,7 @@ def test_a_host_of_an_idle_network_expects_fewer_heartbeats() -> None:
     assert len(rig.do(Tick())) == 1, "it reads the log"
 
 
-def test_a_host_that_hears_nothing_asks_the_log_whether_it_is_replaced() -> None:
+def test_host_without_heartbeats_checks_the_log_for_a_newer_claim() -> None:
     log = Log(GRAPH)
     rig = Rig(log)
     assert rig.code(rig.allocate(log, log.claim("boss", HERE))) == ""
@@ -753,7 +753,7 @@ def test_a_host_that_hears_nothing_asks_the_log_whether_it_is_replaced() -> None
     assert rig.core.deadline() is None
 
 
-def test_dropping() -> None:
+def test_drop_requests() -> None:
     log = Log(GRAPH)
     rig = Rig(log)
     assert drop(rig, log, 1) == ""
@@ -773,7 +773,7 @@ def test_dropping() -> None:
     assert rig.code(rig.allocate(log, claim)) == "FAILED", "a copy that was long on its way"
 
 
-def test_who_has_moved_a_vnode_tells_its_old_host_and_callers_are_sent_on() -> None:
+def test_new_claimant_releases_the_old_host_which_redirects_callers() -> None:
     log = Log(GRAPH)
     rig = Rig(log)
     assert rig.code(rig.allocate(log, log.claim("boss", HERE))) == ""
@@ -790,7 +790,7 @@ def test_who_has_moved_a_vnode_tells_its_old_host_and_callers_are_sent_on() -> N
     assert kept.term == 2, "and it remembers"
 
 
-def test_who_says_that_he_orchestrates() -> None:
+def test_presented_claim_is_checked_against_the_log() -> None:
     log = Log(GRAPH, ["boss", "rival"])
     rig = Rig(log)
     old, new = log.claim("boss", AWAY), log.claim("rival", AWAY)
@@ -808,13 +808,13 @@ def test_who_says_that_he_orchestrates() -> None:
     assert not rig.disk
 
 
-def test_a_disk_that_is_full() -> None:
+def test_full_disk_refuses_the_allocation() -> None:
     log = Log(GRAPH)
     rig = Rig(log)
     ask = rig.allocate(log, log.claim("boss", HERE))
     read = rig.reads.pop()
     rig.core.handle(LogRead(read.network_id, log.entries), rig.now)
-    # The shell, which could not write, carried out nothing after that, and refused.
+    # The shell failed to write, skipped the remaining effects, and refused the call.
     assert rig.core.handle(NotPersisted(log.network_id), rig.now) == [End(log.network_id, VNODES)]
     rig.core.check()
     assert not rig.core.tenants()
@@ -823,19 +823,19 @@ def test_a_disk_that_is_full() -> None:
     assert rig.code(rig.allocate(log, log.claim("boss", HERE))) == ""
 
 
-# All of it, at random
+# Randomized schedules
 
 
 def schedule(seed: int) -> Sequence[str]:
-    """One history of rival claimants, restarts and replays; raises where the fence has a hole."""
+    """Runs one history of rival claims, restarts and replays; raises if fencing fails."""
     rng = random.Random(seed)
     log = Log(GRAPH)
     rig = Rig(log)
     people = ("boss", "rival", "third")
-    claims: list[tuple[common_pb2.Signed, str]] = []  # decided, and proposed in vain
+    claims: list[tuple[common_pb2.Signed, str]] = []  # both decided and losing proposals
     seen: list[str] = []
-    accepted: dict[int, str] = {}  # epoch -> who was told yes
-    newest = 0  # epoch that was agreed to
+    accepted: dict[int, str] = {}  # term -> the accepted claimant
+    newest = 0  # the newest accepted term
 
     def note() -> None:
         nonlocal newest
@@ -875,7 +875,7 @@ def schedule(seed: int) -> Sequence[str]:
         elif what == "read":
             if rig.reads:
                 read = rig.reads.pop(0)
-                known = rng.randint(read.from_slot - 1, len(log.entries))  # perhaps an old answer
+                known = rng.randint(read.from_slot - 1, len(log.entries))  # perhaps a stale reply
                 parts = list(log.entries[read.from_slot - 1 : known])
                 if len(parts) > 1 and rng.random() < 0.5:
                     rig.do(LogRead(read.network_id, tuple(parts[:1]), more=True))
@@ -904,5 +904,5 @@ def schedule(seed: int) -> Sequence[str]:
 @pytest.mark.parametrize(
     "seed", range(150 if SCALE.as_written else 75), ids=lambda seed: f"seed{seed}"
 )
-def test_whatever_comes_no_two_are_followed_in_one_epoch_and_none_twice(seed: int) -> None:
+def test_each_term_is_accepted_once_and_from_one_claimant(seed: int) -> None:
     schedule(seed)

@@ -1,4 +1,4 @@
-"""A log of thousands of entries, and a host that has yet to read it."""
+"""A host that has yet to read a log with thousands of entries."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ PIECES = -(-ENTRIES // BATCH_ENTRIES)
 
 
 @pytest.fixture(scope="module")
-def taught() -> tuple[Log, list[log_pb2.Proof]]:
+def long_log() -> tuple[Log, list[log_pb2.Proof]]:
     log = Log(GRAPH, GRANTED, log_replicas=[LOG_REPLICA])
     log.claim(BOSS, dict.fromkeys(ORDER, LOG_REPLICA))
     for step in range(1, ENTRIES - 1):
@@ -36,8 +36,8 @@ def taught() -> tuple[Log, list[log_pb2.Proof]]:
     return log, log.proofs
 
 
-class Parts:
-    """Sees what comes of a log into the core, and that others have a turn in between."""
+class Chunks:
+    """Records the chunks that reach the core, and that other tasks run in between."""
 
     def __init__(self, monkeypatch: pytest.MonkeyPatch) -> None:
         self.sizes: list[int] = []
@@ -58,8 +58,10 @@ class Parts:
         self._had_a_turn = True
 
 
-async def begun(swarm: MemorySwarm, log: Log, proofs: list[log_pb2.Proof], page_s: float) -> None:
-    """The keeper knows the log, and tells it slowly."""
+async def start_slow_replica(
+    swarm: MemorySwarm, log: Log, proofs: list[log_pb2.Proof], page_s: float
+) -> None:
+    """Gives the log replica the log, which it then serves slowly."""
     for node in swarm.nodes.values():
         await node.run(node.orchestrator.close())
     for at in range(0, ENTRIES, BATCH_ENTRIES):
@@ -77,15 +79,15 @@ def pages(swarm: MemorySwarm) -> int:
     return sum(letter.method == "Keeper/ReadLog" for letter in swarm.letters)
 
 
-async def test_a_host_that_reads_for_long_is_busy_and_reads_everything_once(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, taught: tuple[Log, list[log_pb2.Proof]]
+async def test_host_is_busy_during_a_long_read_and_reads_each_entry_once(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, long_log: tuple[Log, list[log_pb2.Proof]]
 ) -> None:
-    log, proofs = taught
-    parts = Parts(monkeypatch)
+    log, proofs = long_log
+    parts = Chunks(monkeypatch)
     request = allocation(GRAPH, ORDER, log.entries[-1], term=2)
 
     async with MemorySwarm(tmp_path, "ab") as swarm:
-        await begun(swarm, log, proofs, page_s=0.2)
+        await start_slow_replica(swarm, log, proofs, page_s=0.2)
         answers = []
 
         async def ask() -> pnode_pb2.AllocateReply:
@@ -97,7 +99,7 @@ async def test_a_host_that_reads_for_long_is_busy_and_reads_everything_once(
 
         await ask()
         assert 5 < pages(swarm) < PIECES / 2, "nowhere near the end"
-        swarm.freeze(swarm[LOG_REPLICA].peer_id)  # the read breaks off, and begins again
+        swarm.freeze(swarm[LOG_REPLICA].peer_id)  # the read fails, and resumes later
         for _ in range(5):
             await ask()
         swarm.thaw(swarm[LOG_REPLICA].peer_id)
@@ -110,21 +112,21 @@ async def test_a_host_that_reads_for_long_is_busy_and_reads_everything_once(
         assert sum(parts.sizes) == ENTRIES
         assert max(parts.sizes) <= PART_ENTRIES
 
-        # and after that no more than what is new
+        # Afterwards it reads only new entries.
         swarm.letters.clear()
         assert (await ask()).acceptances == reply.acceptances
-        await asyncio.sleep(5)  # no heartbeat comes: it asks the log
+        await asyncio.sleep(5)  # without heartbeats, it checks the log
         assert 1 <= pages(swarm) <= 3
         assert sum(parts.sizes) == ENTRIES
 
 
-async def test_a_host_that_gets_ready_has_read_the_log_when_the_claim_comes(
-    tmp_path: Path, taught: tuple[Log, list[log_pb2.Proof]]
+async def test_ready_request_reads_the_log_before_the_claim_arrives(
+    tmp_path: Path, long_log: tuple[Log, list[log_pb2.Proof]]
 ) -> None:
-    log, proofs = taught
+    log, proofs = long_log
 
     async with MemorySwarm(tmp_path, "ab") as swarm:
-        await begun(swarm, log, proofs, page_s=0.05)
+        await start_slow_replica(swarm, log, proofs, page_s=0.05)
         ready = pnode_pb2.ReadyRequest(
             network_id=log.network_id,
             manifest=manifest_of(GRAPH),

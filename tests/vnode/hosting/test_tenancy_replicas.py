@@ -1,4 +1,4 @@
-"""A host with further copies of VNodes."""
+"""A host with secondary replicas of VNodes."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ PROMOTED = dict.fromkeys(VNODES, ME)
 def claim(
     log: Log, placement: Mapping[str, str], followers: Mapping[str, str]
 ) -> common_pb2.Signed:
-    """Decided, with one standby for each of those."""
+    """A decided claim with one secondary replica for each of these VNodes."""
     entry = new_claim(
         log.history,
         keypair_of("boss"),
@@ -59,7 +59,7 @@ def ends(rig: Rig) -> list[End]:
     return [effect for effect in rig.effects if isinstance(effect, End)]
 
 
-def test_a_further_copy_takes_memory_and_calls_like_the_first() -> None:
+def test_secondary_replica_takes_memory_and_calls_like_the_first() -> None:
     rig, log = started(memory_bytes=sum(SIZES.values()))
     [tenant] = rig.core.tenants()
     assert tenant.sizes == {vnode: SIZES[vnode] for vnode in VNODES[:3]}
@@ -72,7 +72,7 @@ def test_a_further_copy_takes_memory_and_calls_like_the_first() -> None:
         rig.core.check_call(log.network_id, 1, vnode, rig.now)
 
 
-def test_a_host_without_room_for_what_it_is_to_follow_refuses() -> None:
+def test_host_without_memory_for_its_replicas_refuses() -> None:
     log = Log(GRAPH)
     rig = Rig(log, memory_bytes=sum(SIZES.values()) - 1)
     assert ask(rig, log, claim(log, HERE, FOLLOWED), VNODES[3:]) == "NO_MEMORY"
@@ -81,13 +81,13 @@ def test_a_host_without_room_for_what_it_is_to_follow_refuses() -> None:
 @pytest.mark.parametrize(
     "standbys", [(), VNODES[4:], (*VNODES[3:], "fc1"), (*VNODES[3:], VNODES[3]), ("fc9",)]
 )
-def test_it_follows_what_the_claim_says_and_nothing_else(standbys: Sequence[str]) -> None:
+def test_replicas_must_match_the_claim(standbys: Sequence[str]) -> None:
     log = Log(GRAPH)
     rig = Rig(log)
     assert ask(rig, log, claim(log, HERE, FOLLOWED), standbys) == "BAD_REQUEST"
 
 
-def test_a_host_may_follow_only() -> None:
+def test_host_may_have_only_secondary_replicas() -> None:
     log = Log(GRAPH)
     rig = Rig(log)
     signed = claim(log, dict.fromkeys(VNODES, "other"), dict.fromkeys(VNODES, ME))
@@ -95,8 +95,8 @@ def test_a_host_may_follow_only() -> None:
     assert not rig.core.tenants()[0].sizes
 
 
-def test_nothing_goes_on_from_a_step_in_memory() -> None:
-    """Earlier versions ask for that, and then go on from the cut."""
+def test_resuming_from_a_step_in_memory_is_refused() -> None:
+    """Older versions request that, and then fall back to the last commit."""
     rig, log = started()
     newer = claim(log, PROMOTED, {})
     assert ask(rig, log, newer, live_step=5) == "FAILED"
