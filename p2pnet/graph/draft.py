@@ -8,6 +8,7 @@ import math
 import re
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
+from graphlib import CycleError, TopologicalSorter
 
 from p2pnet.errors import SpecError
 from p2pnet.graph.catalogue.components import LOCAL_HEAD, Shape, show
@@ -311,47 +312,29 @@ _RANGES = (
 def in_order(inputs: Mapping[str, TensorSpec], nodes: Sequence[Draft]) -> list[Draft]:
     """Sorts nodes topologically, keeping the spec's order where possible."""
     place = {draft.id: position for position, draft in enumerate(nodes)}
-    after: dict[str, list[int]] = {}
-    waiting = [0] * len(nodes)
-    for position, draft in enumerate(nodes):
+    for draft in nodes:
         for ref in draft.inputs:
-            if ref in place:
-                after.setdefault(ref, []).append(position)
-                waiting[position] += 1
-            elif ref not in inputs and not (ref == TARGET and draft.type == LOCAL_HEAD):
+            if not (ref in place or ref in inputs or (ref == TARGET and draft.type == LOCAL_HEAD)):
                 near = difflib.get_close_matches(ref[:64], [*place, *inputs], n=1)
                 hint = f": did you mean {near[0]}?" if near else ""
                 raise SpecError(
                     f"{draft.id} takes {ref!r}, which is neither a node nor an input{hint}"
                 )
-    ready = [position for position, count in enumerate(waiting) if not count]
+    sorter = TopologicalSorter({d.id: [ref for ref in d.inputs if ref in place] for d in nodes})
+    try:
+        sorter.prepare()
+    except CycleError as error:
+        cycle = error.args[1]
+        shown = cycle if len(cycle) <= 10 else [*cycle[:5], "...", *cycle[-4:]]
+        raise SpecError(f"the nodes form a cycle: {' -> '.join(shown)}") from None
+    ready: list[int] = []
     order: list[Draft] = []
-    while ready:
-        draft = nodes[heapq.heappop(ready)]
-        order.append(draft)
-        for position in after.get(draft.id, ()):
-            waiting[position] -= 1
-            if not waiting[position]:
-                heapq.heappush(ready, position)
-    if len(order) < len(nodes):
-        raise SpecError(f"the nodes form a cycle: {_cycle(nodes, place, waiting)}")
+    while sorter.is_active():
+        for node_id in sorter.get_ready():
+            heapq.heappush(ready, place[node_id])
+        order.append(nodes[heapq.heappop(ready)])
+        sorter.done(order[-1].id)
     return order
-
-
-def _cycle(nodes: Sequence[Draft], place: Mapping[str, int], waiting: Sequence[int]) -> str:
-    """A cycle for display: "a -> b -> a" if a feeds b."""
-    # Every waiting node has a waiting input, so going back from one ends in a cycle.
-    position = next(position for position, count in enumerate(waiting) if count)
-    path: dict[str, None] = {}
-    while nodes[position].id not in path:
-        path[nodes[position].id] = None
-        position = next(
-            place[ref] for ref in nodes[position].inputs if ref in place and waiting[place[ref]]
-        )
-    ids = list(path)
-    cycle = ids[ids.index(nodes[position].id) :][::-1]
-    cycle = [*cycle, cycle[0]]
-    return " -> ".join(cycle if len(cycle) <= 10 else [*cycle[:5], "...", *cycle[-4:]])
 
 
 def check_names(

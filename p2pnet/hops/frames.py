@@ -13,6 +13,7 @@ from google.protobuf.message import Message
 
 from p2pnet.base.keys import parse_message
 from p2pnet.errors import MalformedError
+from p2pnet.net.varint import encode_varint
 from p2pnet.v1 import vnode_pb2
 
 DATA_BYTES_MAX = 1 << 20  # per frame
@@ -72,14 +73,14 @@ def request_of(frame: vnode_pb2.HopFrame) -> Request | None:
 def first_frame(head: vnode_pb2.HopFrame, data: memoryview) -> bytes:
     """The encoded first frame of a request or reply."""
     raw = head.SerializeToString()
-    return b"".join((raw, _DATA, _varint(len(data)), data)) if data else raw
+    return b"".join((raw, _DATA, encode_varint(len(data)), data)) if data else raw
 
 
 def later_frame(id: int, data: memoryview) -> bytes:
     """An encoded frame that continues the payload of `id`; without data it cancels `id`."""
     if not data:
-        return b"".join((_ID, _varint(id)))
-    return b"".join((_ID, _varint(id), _DATA, _varint(len(data)), data))
+        return b"".join((_ID, encode_varint(id)))
+    return b"".join((_ID, encode_varint(id), _DATA, encode_varint(len(data)), data))
 
 
 def read_frame(raw: bytes) -> tuple[vnode_pb2.HopFrame, memoryview]:
@@ -132,15 +133,6 @@ def _read_varint(raw: bytes, at: int) -> tuple[int, int]:
         if byte < 0x80:
             return value, at + shift // 7
     raise MalformedError("bytes that are not a hop frame")
-
-
-def _varint(value: int) -> bytes:
-    out = bytearray()
-    while value > 0x7F:
-        out.append(value & 0x7F | 0x80)
-        value >>= 7
-    out.append(value)
-    return bytes(out)
 
 
 class Outbox:

@@ -224,7 +224,7 @@ class Responder:
         entry = self._open.get(id)
         if entry is None or entry.assembly is None:
             raise MalformedError(f"received {len(data)} bytes for hop {id}, which expects none")
-        return self._add(id, entry, entry.assembly, data, len(raw), now)
+        return self._add(id, entry, data, len(raw), now)
 
     def answer(
         self, id: int, reply: vnode_pb2.HopReply, payload: memoryview | None, hlc: str
@@ -292,17 +292,13 @@ class Responder:
         until = now + min(timeout_s, ARRIVE_S_MAX)
         self.until = min(self.until, until)
         entry = self._open[id] = _Open(request, timeout_s, frame.hlc, until, room, assembly)
-        return self._add(id, entry, assembly, data, raw_bytes, now)
+        return self._add(id, entry, data, raw_bytes, now)
 
     def _add(
-        self,
-        id: int,
-        entry: _Open,
-        assembly: Assembly,
-        data: memoryview,
-        raw_bytes: int,
-        now: float,
+        self, id: int, entry: _Open, data: memoryview, raw_bytes: int, now: float
     ) -> Requested | None:
+        assembly = entry.assembly
+        assert assembly is not None
         if not entry.room.take(0, raw_bytes):
             self._refuse(id, assembly.left_bytes, BUSY, NO_ROOM)
             self._leave(id)

@@ -37,23 +37,12 @@ class Meaning(Enum):
 
 
 _MEANINGS: dict[int, Meaning] = {
-    common_pb2.REFUSAL_CODE_UNSPECIFIED: Meaning.FAILED,
-    STALE_TERM: Meaning.ELSEWHERE,
-    UNKNOWN_TERM: Meaning.ELSEWHERE,
-    NOT_HOSTED: Meaning.ELSEWHERE,
-    LEASE_EXPIRED: Meaning.ELSEWHERE,
-    NO_MEMORY: Meaning.FAILED,
-    BAD_REQUEST: Meaning.NEVER,
-    NOT_GRANTED: Meaning.NEVER,
     BUSY: Meaning.AGAIN,
-    FAILED: Meaning.FAILED,
-    UNKNOWN_NETWORK: Meaning.ELSEWHERE,
-    NOT_IN_SERVICE: Meaning.ELSEWHERE,
-    CLOSED: Meaning.NEVER,
-    DRAINING: Meaning.ELSEWHERE,
-    STATE_LOST: Meaning.FAILED,
-    TOO_LARGE: Meaning.NEVER,
-    NO_ACCESS: Meaning.NEVER,
+    **dict.fromkeys((STALE_TERM, UNKNOWN_TERM, NOT_HOSTED, LEASE_EXPIRED), Meaning.ELSEWHERE),
+    **dict.fromkeys((UNKNOWN_NETWORK, NOT_IN_SERVICE, DRAINING), Meaning.ELSEWHERE),
+    **dict.fromkeys((BAD_REQUEST, NOT_GRANTED, CLOSED, TOO_LARGE, NO_ACCESS), Meaning.NEVER),
+    **dict.fromkeys((FAILED, NO_MEMORY, STATE_LOST), Meaning.FAILED),
+    common_pb2.REFUSAL_CODE_UNSPECIFIED: Meaning.FAILED,
 }
 
 

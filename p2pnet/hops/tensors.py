@@ -118,8 +118,7 @@ def pack(values: Array, codec: pb.Codec) -> Buffer:
     if codec == RAW:
         return values.view(np.uint8).data if values.size else b""
     if codec == ZSTD:
-        packed: bytes = zstandard.ZstdCompressor(level=_LEVEL).compress(values.view(np.uint8).data)
-        return packed
+        return zstandard.ZstdCompressor(level=_LEVEL).compress(values.view(np.uint8).data)
     if codec == FP16:
         return _to_half(values)
     if codec == INT8:
@@ -394,7 +393,7 @@ def raw_size(tensor: pb.Tensor, bytes_max: int = BYTES_MAX) -> int:
 
 def probe(values: Array) -> tuple[int, float]:
     """Compresses the middle of a flat array; returns the bytes tried and compressed/raw."""
-    raw = values.view(np.uint8).data if values.size else memoryview(b"")
+    raw = _bytes_of(values)
     if len(raw) < _PROBE_BYTES_MIN:
         return len(raw), 1.0
     middle = max(0, len(raw) // 2 - _PROBE_BYTES // 2)

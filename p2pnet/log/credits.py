@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
-from collections import Counter
 from collections.abc import Iterable
 from copy import deepcopy
 
 from p2pnet.graph.compiled import CompiledGraph
+from p2pnet.graph.data_parallel import copies_of
 from p2pnet.log.entries import HOSTS_MAX, placement_of, standbys_of
 from p2pnet.v1 import log_pb2
 
@@ -17,61 +17,42 @@ def credits(entries: Iterable[log_pb2.LogEntry], graph: CompiledGraph) -> list[l
     The replicas of a VNode get equal shares of its work. A step with a wrong result is committed
     only after two other hosts have agreed on it, so wrong results earn nothing.
     """
-    work = _Work(graph)
+    totals: dict[str, log_pb2.Credit] = {}
+    claim = log_pb2.Claim()  # the last one
+    step = steps = commits = 0  # the last commit's step; steps and commits under that claim
     for entry in entries:
-        work.add(entry)
-    return work.done()
-
-
-class _Work:
-    def __init__(self, graph: CompiledGraph) -> None:
-        self._graph = graph
-        self._totals: dict[str, log_pb2.Credit] = {}
-        self._claim = log_pb2.Claim()  # the last claim
-        self._step = 0  # of the last commit
-        self._steps = self._commits = 0  # under the last claim
-
-    def add(self, entry: log_pb2.LogEntry) -> None:
         match entry.WhichOneof("what"):
             case "claim":
-                self._settle()
-                self._claim = entry.claim
-                self._step = min(self._step, entry.claim.from_step or self._step)
+                _credit(totals, graph, claim, steps, commits)
+                claim, steps, commits = entry.claim, 0, 0
+                step = min(step, claim.from_step or step)
             case "commit":
-                self._steps += entry.commit.step - self._step
-                self._commits += 1
-                self._step = entry.commit.step
+                steps, commits = steps + entry.commit.step - step, commits + 1
+                step = entry.commit.step
             case "checkpoint":  # has the totals so far, including compacted entries
-                self._steps = self._commits = 0
-                self._totals = {
-                    credit.peer_id: deepcopy(credit) for credit in entry.checkpoint.credits
-                }
+                steps = commits = 0
+                totals = {credit.peer_id: deepcopy(credit) for credit in entry.checkpoint.credits}
+    _credit(totals, graph, claim, steps, commits)
+    largest = sorted(totals.values(), key=lambda credit: (-credit.flops_per_sample, credit.peer_id))
+    return sorted(largest[:HOSTS_MAX], key=lambda credit: credit.peer_id)
 
-    def done(self) -> list[log_pb2.Credit]:
-        self._settle()
-        largest = sorted(
-            self._totals.values(), key=lambda credit: (-credit.flops_per_sample, credit.peer_id)
-        )
-        return sorted(largest[:HOSTS_MAX], key=lambda credit: credit.peer_id)
 
-    def _settle(self) -> None:
-        """Credits the work done under the last claim to its hosts."""
-        steps, commits = self._steps, self._commits
-        self._steps = self._commits = 0
-        if not commits:
-            return
-        flops: Counter[str] = Counter()
-        states: Counter[str] = Counter()
-        standbys = standbys_of(self._claim)
-        for vnode, host in placement_of(self._claim).items():
-            peers = (host, *standbys.get(vnode, ()))
-            nodes = [self._graph.node(node) for node in self._graph.entries(vnode)]
-            per_sample = sum(node.flops_forward + node.flops_backward for node in nodes)
-            for peer in peers:
-                flops[peer] += steps * per_sample // len(peers)
-                states[peer] += commits * self._graph.node(vnode).state_bytes
-        for peer in flops:
-            total = self._totals.setdefault(peer, log_pb2.Credit(peer_id=peer))
-            total.steps += steps
-            total.flops_per_sample += flops[peer]
-            total.stored_bytes += states[peer]
+def _credit(
+    totals: dict[str, log_pb2.Credit],
+    graph: CompiledGraph,
+    claim: log_pb2.Claim,
+    steps: int,
+    commits: int,
+) -> None:
+    """Adds the work done under one claim to its hosts' totals."""
+    if not commits:
+        return
+    copies = copies_of(placement_of(claim), standbys_of(claim))
+    for peer in dict.fromkeys(peer for peers in copies.values() for peer in peers):
+        totals.setdefault(peer, log_pb2.Credit(peer_id=peer)).steps += steps
+    for vnode, peers in copies.items():
+        nodes = map(graph.node, graph.entries(vnode))
+        per_sample = sum(node.flops_forward + node.flops_backward for node in nodes)
+        for peer in peers:
+            totals[peer].flops_per_sample += steps * per_sample // len(peers)
+            totals[peer].stored_bytes += commits * graph.node(vnode).state_bytes

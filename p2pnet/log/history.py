@@ -297,9 +297,10 @@ class History:
         return self._made[1]
 
     def _checkpoint(self) -> log_pb2.Checkpoint | None:
+        first = self.next_slot - len(self.entries)
         valid = [
             (signed, log_pb2.LogEntry.FromString(signed.payload))
-            for slot, signed in (*self._kept.items(), *enumerate(self.entries, self._first))
+            for slot, signed in (*self._kept.items(), *enumerate(self.entries, first))
             if slot not in self._void
         ]
         entries = [entry for _, entry in valid]
@@ -355,11 +356,6 @@ class History:
             raise ForgedError("a checkpoint names different replicas")
         past._last, past.previous = entry.slot - 1, entry.previous
         return past
-
-    @property
-    def _first(self) -> int:
-        """The slot of the first of `entries`."""
-        return self.next_slot - len(self.entries)
 
     @property
     def _state(self) -> tuple[object, ...]:

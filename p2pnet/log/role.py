@@ -40,10 +40,7 @@ class LogRole(Role):
                 "expire some time after its last orchestrator is gone"
             )
         log = open_log(self._swarm, network_id, record.manifest, log_replicas=record.keepers)
-        try:
-            reply = LogReply(entries=await log.read())
-        finally:
-            await log.close()
+        reply = LogReply(entries=await log.read())
         if reply.ByteSize() > LOG_BYTES_MAX:
             raise ResourceError(f"the log is too large to show: {format_size(reply.ByteSize())}")
         return reply

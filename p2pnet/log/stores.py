@@ -43,24 +43,18 @@ class LogInStore(Log):
 
     async def append(self, history: History, entry: common_pb2.Signed) -> common_pb2.Signed:
         slot = int(check_new_entry(entry, history).slot)
-        decided = await asyncio.to_thread(self._append, entry, slot)
+        try:
+            decided = await asyncio.to_thread(self._store.append, entry, slot)
+        except LocalError as error:  # the store does not answer, or the slot's entry is damaged
+            raise UnreachableError(str(error)) from error
         first = parse_entry(history.entries[0]) if history.entries else None
         if parse_entry(decided).HasField("checkpoint") and first and first.slot > 1:
             # Two checkpoints are retained, so that a slow reader does not run into a gap.
-            await asyncio.to_thread(self._forget, history.network_id, first.slot)
+            try:
+                await asyncio.to_thread(self._store.forget, history.network_id, first.slot)
+            except LocalError as error:
+                logger.warning("cannot delete compacted log entries: %s", error)
         return decided
-
-    def _forget(self, network_id: str, before_slot: int) -> None:
-        try:
-            self._store.forget(network_id, before_slot)
-        except LocalError as error:
-            logger.warning("cannot delete compacted log entries: %s", error)
-
-    def _append(self, entry: common_pb2.Signed, slot: int) -> common_pb2.Signed:
-        try:
-            return self._store.append(entry, slot)
-        except LocalError as error:  # the store does not answer, or the slot's entry is damaged
-            raise UnreachableError(str(error)) from error
 
     async def _sync(self, *, at_least: int = 0) -> None:
         known = self._known

@@ -169,14 +169,14 @@ WRONG: list[tuple[str, Any, str]] = [
     (
         "cycle",
         digits(nodes=[A | {"inputs": ["b"]}, B | {"inputs": ["a"]}]),
-        "the nodes form a cycle: b -> a -> b",
+        "the nodes form a cycle: a -> b -> a",
     ),
     ("self", digits(nodes=[A | {"inputs": ["a"]}]), "the nodes form a cycle: a -> a"),
     (
         "cycle behind",
         digits(nodes=[{"id": "c", "type": "Tanh", "inputs": ["b"]}, A | {"inputs": ["b"]},
                       B | {"inputs": ["a"]}]),
-        "a -> b -> a",
+        "b -> a -> b",
     ),
     ("reference", nodes((3, {"inputs": ["fc22", "x"]})), "skip takes 'fc22', which is neither a node nor an "
      "input: did you mean fc2?"),

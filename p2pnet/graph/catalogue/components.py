@@ -7,6 +7,8 @@ those of elementwise layers are rough, as they only guide placement.
 
 from __future__ import annotations
 
+from dataclasses import replace
+
 from p2pnet.errors import SpecError
 from p2pnet.graph.catalogue import (
     convolutions,
@@ -65,6 +67,9 @@ _ATTENTION = (
 )
 _SOFTMAX = Component(
     keys=(kinds.dim("dim", -1),), shape=shapes.any_axis, flops=shapes.per_element(5)
+)
+_ELEMENTWISE = Component(
+    inputs_min=2, inputs_max=INPUTS_MAX, shape=shapes.all_alike, flops=shapes.one_by_one
 )
 _KV = (
     whole("embed_dim"),
@@ -149,20 +154,8 @@ COMPONENTS: dict[str, Component] = {
     "Dropout": Component(keys=(kinds.probability("p", 0.5),), within=shapes.as_its_input),
     "StochasticDepth": Component(keys=(kinds.probability("p", 0.5),), within=shapes.as_its_input),
     "Identity": Component(flops=shapes.per_element(0)),
-    "Add": Component(
-        inputs_min=2,
-        inputs_max=INPUTS_MAX,
-        shape=shapes.all_alike,
-        flops=shapes.one_by_one,
-        backward=0,
-    ),
-    "Mul": Component(
-        inputs_min=2,
-        inputs_max=INPUTS_MAX,
-        shape=shapes.all_alike,
-        flops=shapes.one_by_one,
-        backward=2,
-    ),
+    "Add": replace(_ELEMENTWISE, backward=0),
+    "Mul": replace(_ELEMENTWISE, backward=2),
     "Concat": Component(
         keys=(kinds.dim("dim", 1),),
         inputs_min=2,

@@ -10,10 +10,12 @@ import math
 import re
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
+from typing import TypeVar
 
 from p2pnet.errors import SpecError
 
 Value = bool | int | float | str | tuple[int, ...] | tuple[float, ...]
+T = TypeVar("T", bound=Value)
 Config = Mapping[str, Value]
 
 LENGTH_MAX = 2**31 - 1  # of one dimension
@@ -64,6 +66,19 @@ def fill(where: str, keys: tuple[Key, ...], given: Mapping[str, object]) -> dict
     return config
 
 
+def _accepting(
+    kind: type[T], test: Callable[[T], object] = lambda _: True
+) -> Callable[[object], T]:
+    """A parser that passes on values of exactly this type that satisfy `test`."""
+
+    def parse(value: object) -> T:
+        if type(value) is not kind or not test(value):
+            raise ValueError
+        return value
+
+    return parse
+
+
 def whole(
     name: str,
     low: int = 1,
@@ -73,12 +88,7 @@ def whole(
     as_key: str = "",
 ) -> Key:
     """An integer in low..high, except `but`."""
-
-    def parse(value: object) -> int:
-        if type(value) is not int or not low <= value <= high or value == but:
-            raise ValueError
-        return value
-
+    parse = _accepting(int, lambda value: low <= value <= high and value != but)
     except_for = "" if but is None else f", but not {but}"
     return Key(name, f"a whole number from {low} to {high}{except_for}", parse, default, as_key)
 
@@ -98,24 +108,14 @@ def number(name: str, default: float, *, high: float = math.inf, above_zero: boo
 
 def flag(name: str, default: bool) -> Key:
     """True or false."""
-
-    def parse(value: object) -> bool:
-        if type(value) is not bool:
-            raise ValueError
-        return value
-
-    return Key(name, "true or false", parse, default)
+    return Key(name, "true or false", _accepting(bool), default)
 
 
 def choice(name: str, *choices: str) -> Key:
     """One of `choices`; the first is the default."""
-
-    def parse(value: object) -> str:
-        if not isinstance(value, str) or value not in choices:
-            raise ValueError
-        return value
-
-    return Key(name, " or ".join(map(repr, choices)), parse, choices[0])
+    return Key(
+        name, " or ".join(map(repr, choices)), _accepting(str, choices.__contains__), choices[0]
+    )
 
 
 def pair(
@@ -156,12 +156,7 @@ def factor(name: str, default: float | None = None) -> Key:
 
 def uid(name: str) -> Key:
     """The uid of a hivemind server's expert: a name without dots, then coordinates."""
-
-    def parse(value: object) -> str:
-        if not isinstance(value, str) or len(value) > UID_CHARS_MAX or not _UID.fullmatch(value):
-            raise ValueError
-        return value
-
+    parse = _accepting(str, lambda value: len(value) <= UID_CHARS_MAX and _UID.fullmatch(value))
     expected = f"a hivemind uid of at most {UID_CHARS_MAX} characters, such as 'ffn.0'"
     return Key(name, expected, parse)
 
@@ -207,12 +202,7 @@ def numbers(name: str, most: int, *, any_sign: bool = False) -> Key:
 
 def text(name: str, most: int) -> Key:
     """Up to `most` ASCII characters."""
-
-    def parse(value: object) -> str:
-        if not isinstance(value, str) or len(value) > most or not value.isascii():
-            raise ValueError
-        return value
-
+    parse = _accepting(str, lambda value: len(value) <= most and value.isascii())
     return Key(name, f"a text of up to {most} characters", parse)
 
 

@@ -37,15 +37,7 @@ def conv_shape(config: Config, inputs: Shapes) -> Shape:
         *(as_shape(config[key]) for key in ("kernel_size", "stride", "padding", "dilation")),
         strict=True,
     )
-    return (as_int(config["out_channels"]), *(_slid(*side) for side in sides))
-
-
-def _slid(length: int, kernel: int, stride: int, padding: int, dilation: int) -> int:
-    """The output length of a sliding window (torch.nn.Conv2d's formula)."""
-    room = length + 2 * padding - dilation * (kernel - 1) - 1
-    if room < 0:
-        raise ShapeError(f"at least the kernel's size (but {length} + 2 x {padding} is less)")
-    return room // stride + 1
+    return (as_int(config["out_channels"]), *(_windows(*side) for side in sides))
 
 
 def conv_params(config: Config) -> dict[str, Shape]:
@@ -105,15 +97,17 @@ def pool_shape(config: Config, inputs: Shapes) -> Shape:
         as_shape(config.get("dilation", (1,) * len(kernels))),
         strict=True,
     )
-    return (given[0], *(_pooled(*side, up=bool(config["ceil_mode"])) for side in sides))
+    return (given[0], *(_windows(*side, up=bool(config["ceil_mode"])) for side in sides))
 
 
-def _pooled(length: int, kernel: int, stride: int, padding: int, dilation: int, up: bool) -> int:
-    if not up:
-        return _slid(length, kernel, stride, padding, dilation)
-    count = -(-(length + 2 * padding - dilation * (kernel - 1) - 1) // stride) + 1
+def _windows(
+    length: int, kernel: int, stride: int, padding: int, dilation: int, up: bool = False
+) -> int:
+    """The output length of a sliding window; `up` is torch's `ceil_mode`."""
+    reach = length + 2 * padding - dilation * (kernel - 1) - 1
+    count = (-(-reach // stride) if up else reach // stride) + 1
     # The last window must begin inside the input or its left padding (torch.nn.MaxPool2d).
-    count -= (count - 1) * stride >= length + padding
+    count -= up and (count - 1) * stride >= length + padding
     if count < 1:
         raise ShapeError(f"at least the kernel's size (but {length} + 2 x {padding} is less)")
     return count

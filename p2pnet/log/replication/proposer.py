@@ -125,7 +125,7 @@ class Proposer:
         self._majority = majority(self._replicas)
         self._proofs = dict(proofs)
         self._rng = rng
-        self._rounds_left = rounds_max
+        self._rounds_max = rounds_max
         self._rounds = 0
         self._ballot: BallotKey = (0, me)
         # the highest round that each acceptor has reported
@@ -167,15 +167,14 @@ class Proposer:
         """Raises AssertionError if an invariant does not hold."""
         assert all(replica in self._replicas for replica in (*self._yes, *self._no))
         assert not any(replica in self._no for replica in self._yes)
-        assert self._rounds_left >= 0
+        assert self._rounds <= self._rounds_max
 
     # --- rounds ---
 
     def _start_round(self, now: float) -> list[Effect]:
-        if self._rounds_left == 0:
+        if self._rounds == self._rounds_max:
             return self._fail()
         self._rounds += 1
-        self._rounds_left -= 1
         self._ballot = (max(self._ballot[0], self._round_of_a_majority()) + 1, self._me)
         self._value = None
         self._yes, self._no, self._caught_up = {}, {}, {}
@@ -187,7 +186,7 @@ class Proposer:
         for replica in self._replicas:
             if replica not in self._yes:
                 self._no.setdefault(replica, why)
-        if self._rounds_left == 0:
+        if self._rounds == self._rounds_max:
             return self._fail()
         # Randomized exponential backoff lets one of several duelling proposers through.
         mean_s = min(BACKOFF_S * 2 ** (self._rounds - 1), BACKOFF_MAX_S)
