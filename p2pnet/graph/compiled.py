@@ -352,18 +352,6 @@ class CompiledGraph(Settings):
         """The context length: the longest sequence, whether in chunks or at once."""
         return self.context or self.part_tokens
 
-    def at_length(self, length: int) -> CompiledGraph:
-        """The same network, with the same weights, for sequences of `length` tokens.
-
-        Every input's first dimension (after the batch's) becomes `length`.
-
-        Raises:
-            SpecError: it does not take sequences, or not of this length.
-        """
-        from p2pnet.graph.compiler import at_length
-
-        return at_length(self, length)
-
     def to_json(self) -> bytes:
         """The canonical form: sorted keys, no spaces, ASCII."""
         return self._json
@@ -372,13 +360,6 @@ class CompiledGraph(Settings):
     def digest(self) -> bytes:
         """SHA-256 of the canonical form: a manifest's `spec_digest`."""
         return sha256(self._json)
-
-    @staticmethod
-    def from_json(data: bytes) -> CompiledGraph:
-        """See `p2pnet.graph.compiler.from_json`."""
-        from p2pnet.graph.compiler import from_json
-
-        return from_json(data)
 
     @cached_property
     def _by_id(self) -> dict[str, Node]:
