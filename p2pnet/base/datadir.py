@@ -128,10 +128,8 @@ class DataDir:
         if self._socket is not None:
             self._socket.unlink(missing_ok=True)
             if self._socket.parent != self.path:
-                try:
+                with contextlib.suppress(OSError):  # not empty
                     self._socket.parent.rmdir()
-                except OSError:  # not empty
-                    pass
             self._socket = None
 
     def new_socket(self) -> Path:
@@ -178,7 +176,7 @@ def why_inaccessible(directory: Path) -> str:
 
     This happens after `sudo p2pnet join`, which leaves root's files in the user's home directory.
     """
-    try:
+    with contextlib.suppress(OSError):  # the entry cannot be inspected, or no longer exists
         found = [directory, *sorted(directory.glob("*")), *sorted(directory.glob("tls/*"))]
         for path in found:
             # files are replaced, not modified
@@ -191,8 +189,6 @@ def why_inaccessible(directory: Path) -> str:
                     f"over with `sudo chown -R {_user(os.geteuid())} {here}`, or choose another "
                     "data dir with --data-dir"
                 )
-    except OSError:  # the entry cannot be inspected, or no longer exists
-        pass
     return ""
 
 

@@ -114,21 +114,22 @@ class Rendezvous:
 
     async def _find_members(self) -> None:
         async with self._looking:
-            await self._find_members_once()
-
-    async def _find_members_once(self) -> None:
-        try:
-            found = await self._dht.providers(MEMBERS_KEY, RENDEZVOUS_TIMEOUT_S)
-        except (RemoteError, CancelledByUs) as error:
-            logger.debug("the lookup of members failed: %s", error)
-            found = []
-        # Peers near us in the DHT may also be members.
-        near = [PeerInfo(peer_id, ()) for peer_id in self._network.connected()]
-        await self._try_unknown([*found, *near])
-        live_others = self._others()
-        enough = sum(peer.peer_id in live_others for peer in found) >= ENOUGH_PROVIDERS
-        if self._provides and not self._providing and not enough and near:
-            await self._provide()
+            try:
+                found = await self._dht.providers(MEMBERS_KEY, RENDEZVOUS_TIMEOUT_S)
+            except (RemoteError, CancelledByUs) as error:
+                logger.debug("the lookup of members failed: %s", error)
+                found = []
+            # Peers near us in the DHT may also be members.
+            near = [PeerInfo(peer_id, ()) for peer_id in self._network.connected()]
+            await self._try_unknown([*found, *near])
+            live_others = self._others()
+            enough = sum(peer.peer_id in live_others for peer in found) >= ENOUGH_PROVIDERS
+            if self._provides and not self._providing and not enough and near:
+                self._providing = True  # the DHT retries if it fails now
+                try:
+                    await self._dht.provide(MEMBERS_KEY, RENDEZVOUS_TIMEOUT_S)
+                except (RemoteError, CancelledByUs) as error:
+                    logger.debug("could not provide the key of members yet: %s", error)
 
     async def _try_unknown(self, peers: Iterable[PeerInfo]) -> None:
         """Tries a random sample of the peers that are not known to be members."""
@@ -147,13 +148,6 @@ class Rendezvous:
                 await self._gossip.sync_with(peer.peer_id)
         except (RemoteError, CancelledByUs) as error:
             logger.debug("could not join through peer %s: %s", short(peer.peer_id), error)
-
-    async def _provide(self) -> None:
-        try:
-            self._providing = True  # the DHT retries if it fails now
-            await self._dht.provide(MEMBERS_KEY, RENDEZVOUS_TIMEOUT_S)
-        except (RemoteError, CancelledByUs) as error:
-            logger.debug("could not provide the key of members yet: %s", error)
 
     def _others(self) -> tuple[str, ...]:
         ours = self._network.peer_id

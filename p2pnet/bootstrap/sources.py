@@ -6,6 +6,7 @@ import os
 import re
 import shlex
 from collections.abc import Iterable, Sequence
+from contextlib import suppress
 from dataclasses import dataclass, replace
 from importlib import resources, util
 from pathlib import Path
@@ -262,15 +263,13 @@ def _read_remote(source: str) -> Bootstrap:
 
 def clone_list() -> Path | None:
     """The bootstrap list of the git clone that contains the working directory, or this code."""
-    try:
+    with suppress(OSError):  # the working directory was deleted or is not accessible
         here = Path.cwd()
         for root in (here, *here.parents, Path(__file__).parents[2]):
             if all(
                 (root / file).is_file() for file in (LIST_NAME, "p2pnet/__init__.py", "setup.py")
             ):
                 return root / LIST_NAME
-    except OSError:  # the working directory was deleted or is not accessible
-        pass
     return None
 
 

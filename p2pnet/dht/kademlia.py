@@ -23,7 +23,7 @@ from p2pnet.dht.snapshot import Held
 from p2pnet.dht.wire import Kind, Message
 from p2pnet.dht.writes import ProviderWrite, RecordWrite
 from p2pnet.errors import MalformedError
-from p2pnet.net.multiaddr import GroupOf, ip_group
+from p2pnet.net.multiaddr import ip_group
 from p2pnet.net.network import PeerInfo
 from p2pnet.records.keyspace import peer_position
 from p2pnet.records.record import OpenRecord, Validator
@@ -47,19 +47,12 @@ class Kademlia:
     Args:
         validate: verifies the records that peers send.
         server: whether this peer answers requests and stores records for others.
-        group_of: returns the IP group for a peer id and a multiaddr.
     """
 
     def __init__(
-        self,
-        peer_id: str,
-        rng: random.Random,
-        validate: Validator,
-        *,
-        server: bool = True,
-        group_of: GroupOf = ip_group,
+        self, peer_id: str, rng: random.Random, validate: Validator, *, server: bool = True
     ) -> None:
-        self.local = LocalState(peer_id, validate, server=server, group_of=group_of)
+        self.local = LocalState(peer_id, validate, server=server)
         self._upkeep = MaintenanceSchedule(rng)
         self._handover = Handover(self.local)
         self.requests = Requests(self.local)
@@ -388,7 +381,7 @@ class Kademlia:
         # The IP group comes from the observed address, never from claimed ones.
         known = self.local.table.get(peer_id)
         unknown = known.group if known is not None else UNKNOWN_GROUP
-        group = self.local.group_of(peer_id, addr) if addr else unknown
+        group = ip_group(peer_id, addr) if addr else unknown
         return Contact(peer_id, addrs, holder, now, group)
 
     def _seen(self, contact: Contact, now: float) -> None:

@@ -19,7 +19,7 @@ from __future__ import annotations
 import bisect
 import enum
 from collections.abc import Callable, Iterator, Sequence
-from dataclasses import dataclass, field
+from dataclasses import KW_ONLY, dataclass, field
 
 from p2pnet.dht.routing_table import UNKNOWN_GROUP, group_limit
 from p2pnet.dht.wire import ADDRS_MAX
@@ -72,39 +72,31 @@ class _Path:
     flying: int = 0
 
 
+@dataclass(eq=False)
 class Lookup:
     """One iterative lookup that converges on `key`: decides whom to query and when to stop.
 
     Args:
         width: the lookup ends when this many of the closest peers have replied.
-        holders: if positive, it also ends when this many of the closest record holders, from
+        holders_wanted: if positive, it also ends when this many of the closest record holders, from
             different IP groups, have replied. That suffices to read or write records.
         narrow: if positive, use one path and require only this many holders, until `widen`.
         alpha: the number of parallel requests.
         avoid: selects the peers that are queried only if no others are left.
     """
 
-    def __init__(
-        self,
-        own_peer_id: str,
-        key: bytes,
-        *,
-        width: int,
-        group_of: GroupOf,
-        holders: int = 0,
-        narrow: int = 0,
-        alpha: int = ALPHA,
-        avoid: Callable[[str], bool] = lambda peer_id: False,
-    ) -> None:
-        self.key = key
-        self.target = position(key)
-        self._own_peer_id = own_peer_id
-        self._width = width
-        self._holders = holders
-        self._narrow = narrow
-        self._alpha = alpha
-        self._group_of = group_of
-        self._avoid = avoid
+    own_peer_id: str
+    key: bytes
+    _: KW_ONLY
+    width: int
+    group_of: GroupOf
+    holders_wanted: int = 0
+    narrow: int = 0
+    alpha: int = ALPHA
+    avoid: Callable[[str], bool] = lambda peer_id: False
+
+    def __post_init__(self) -> None:
+        self.target = position(self.key)
         self._requests_left = REQUESTS_MAX
         self._candidates: dict[str, _Candidate] = {}
         self._groups: dict[str, None] = {}
@@ -139,7 +131,7 @@ class Lookup:
                 referrer.named_answered += 1
         self._set_state(candidate, _State.ANSWERED)
         candidate.holder = holder
-        candidate.group = self._group_of(peer_id, addr) if addr else UNKNOWN_GROUP
+        candidate.group = self.group_of(peer_id, addr) if addr else UNKNOWN_GROUP
         self._groups[candidate.group] = None
 
     def failed(self, peer_id: str) -> None:
@@ -164,7 +156,7 @@ class Lookup:
 
     def widen(self) -> None:
         """Leaves narrow mode, so that all holders that should have the key are queried."""
-        self._narrow = 0
+        self.narrow = 0
 
     # Output
 
@@ -176,7 +168,7 @@ class Lookup:
         ask: list[PeerInfo] = []
         flying = self.flying
         nobody_else = flying == 0
-        while flying < (self._narrow or self._alpha) and self._requests_left > 0:
+        while flying < (self.narrow or self.alpha) and self._requests_left > 0:
             candidate = self._pick(include_avoided=False)
             if candidate is not None:
                 nobody_else = False
@@ -208,7 +200,7 @@ class Lookup:
         for candidate in self._nearest():
             answered += candidate.state is _State.ANSWERED
             waiting += candidate.state is _State.OVERDUE
-            if answered >= self._width:
+            if answered >= self.width:
                 break
         return waiting == 0 or answered >= QUORUM
 
@@ -292,7 +284,7 @@ class Lookup:
         A peer that failed is retried once at new addresses. Otherwise the first referrer could hide
         it behind false ones.
         """
-        if peer.peer_id == self._own_peer_id:
+        if peer.peer_id == self.own_peer_id:
             return
         candidate = self._candidates.get(peer.peer_id)
         if candidate is None:
@@ -300,7 +292,7 @@ class Lookup:
                 peer_id=peer.peer_id,
                 distance=peer_position(peer.peer_id) ^ self.target,
                 addrs=peer.addrs if by is None else peer.addrs[:_REFERRAL_ADDRS_MAX],
-                group=self._group_of(peer.peer_id, (peer.addrs or ("",))[0]),
+                group=self.group_of(peer.peer_id, (peer.addrs or ("",))[0]),
                 path=path,
                 hops=by.hops + 1 if by else 0,
             )
@@ -326,7 +318,7 @@ class Lookup:
 
     def _pick(self, *, include_avoided: bool) -> _Candidate | None:
         """The next candidate to query. Avoided peers are eligible only if `include_avoided`."""
-        for turn in range(0 if self._narrow else PATHS):
+        for turn in range(0 if self.narrow else PATHS):
             number = (self._turn + turn) % PATHS
             path = self._paths[number]
             candidate = None if path.flying else self._step(path, include_avoided)
@@ -335,14 +327,14 @@ class Lookup:
                 self._turn = (number + 1) % PATHS
                 return candidate
         # Otherwise the closest to the key, until enough have replied or still may.
-        filled, wanted = 0, self._narrow or self._holders or self._width
-        for candidate in self._diverse(wanted) if self._holders else self._nearest():
+        filled, wanted = 0, self.narrow or self.holders_wanted or self.width
+        for candidate in self._diverse(wanted) if self.holders_wanted else self._nearest():
             if candidate.state is _State.NEW and (
-                include_avoided or not self._avoid(candidate.peer_id)
+                include_avoided or not self.avoid(candidate.peer_id)
             ):
                 return candidate
             if candidate.state is _State.ANSWERED:
-                filled += candidate.holder or not self._holders
+                filled += candidate.holder or not self.holders_wanted
             else:
                 filled += candidate.state is _State.ASKED and not candidate.hedged
             if filled >= wanted:
@@ -359,13 +351,13 @@ class Lookup:
                 return None
             if not self._credible(candidate):
                 continue
-            if include_avoided or not self._avoid(peer_id):
+            if include_avoided or not self.avoid(peer_id):
                 return candidate
         return None
 
     def _nearest(self) -> Iterator[_Candidate]:
         """The eligible candidates, closest first: credible, not failed, and few per IP group."""
-        limit = group_limit(self._width, max(1, len(self._groups)), GROUP_NEAREST_MAX)
+        limit = group_limit(self.width, max(1, len(self._groups)), GROUP_NEAREST_MAX)
         groups: dict[str, int] = {}
         for _, peer_id in self._order:
             candidate = self._candidates[peer_id]
@@ -391,14 +383,14 @@ class Lookup:
 
     def _have_holders(self) -> bool:
         """Whether the required number of closest holders, from different IP groups, has replied."""
-        wanted = self._narrow or self._holders
+        wanted = self.narrow or self.holders_wanted
         if not wanted:
             return False
         holders = 0
         for candidate in self._diverse(wanted):
             if candidate.state is _State.ASKED:
                 return False
-            if candidate.state is _State.NEW and not self._avoid(candidate.peer_id):
+            if candidate.state is _State.NEW and not self.avoid(candidate.peer_id):
                 return False
             holders += candidate.state is _State.ANSWERED and candidate.holder
             if holders >= wanted:

@@ -14,16 +14,17 @@ from abc import ABC, abstractmethod
 from collections import Counter
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
-from itertools import zip_longest
+from itertools import chain, zip_longest
 
 from p2pnet.base.keys import peer_id_bytes
 from p2pnet.dht.dht_events import Failed, Nodes, Providers, Records, ReplyArrived, Result
 from p2pnet.dht.lookup import ALPHA, QUORUM, Lookup
-from p2pnet.dht.request_handler import REPLICAS, LocalState
+from p2pnet.dht.request_handler import REPLICAS, LocalState, with_addrs_of
 from p2pnet.dht.routing_table import HEDGE_S_MAX, K
 from p2pnet.dht.store import PROVIDERS_MAX
-from p2pnet.dht.wire import ADDRS_MAX, Kind, Message
+from p2pnet.dht.wire import Kind, Message
 from p2pnet.errors import MalformedError
+from p2pnet.net.multiaddr import ip_group
 from p2pnet.net.network import PeerInfo
 from p2pnet.records.keyspace import peer_position, position
 from p2pnet.records.record import OpenRecord, merge, serialise_set
@@ -68,8 +69,8 @@ class Search(ABC):
             local.peer_id,
             key,
             width=K,
-            group_of=local.group_of,
-            holders=holders,
+            group_of=ip_group,
+            holders_wanted=holders,
             narrow=narrow,
             alpha=alpha,
             avoid=local.is_stalled,
@@ -274,13 +275,8 @@ class ProviderSearch(Search):
         """The providers, most often reported first; ties are taken round-robin from the replies."""
         votes = Counter(peer.peer_id for named in self._named for peer in named)
         found: dict[str, PeerInfo] = {}
-        for turn in zip_longest(*self._named):
-            for peer in turn:
-                if peer is not None:
-                    known = found.get(peer.peer_id)
-                    addrs = known.addrs if known else ()
-                    addrs += tuple(addr for addr in peer.addrs if addr not in addrs)
-                    found[peer.peer_id] = PeerInfo(peer.peer_id, addrs[:ADDRS_MAX])
+        for peer in filter(None, chain.from_iterable(zip_longest(*self._named))):
+            found[peer.peer_id] = with_addrs_of(found.get(peer.peer_id, peer), peer)
         in_order = sorted(found.values(), key=lambda peer: -votes[peer.peer_id])
         return tuple(in_order[:PROVIDERS_MAX])
 

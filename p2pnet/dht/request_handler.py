@@ -11,7 +11,7 @@ from p2pnet.dht.routing_table import UNKNOWN_GROUP, K, RoundTrips, RoutingTable
 from p2pnet.dht.store import ProviderStore, RecordStore
 from p2pnet.dht.wire import ADDRS_MAX, PEERS_MAX, Kind, Message
 from p2pnet.errors import MalformedError
-from p2pnet.net.multiaddr import GroupOf, ip_group
+from p2pnet.net.multiaddr import ip_group
 from p2pnet.net.network import PeerInfo
 from p2pnet.records.keyspace import POSITION_BITS, peer_position, position
 from p2pnet.records.record import OpenRecord, Validator, open_set, serialise_set
@@ -75,15 +75,18 @@ _SILENT_S = 30.0  # referrals to a peer that did not reply are ignored for this 
 _SILENT_MAX = 1024
 
 
+def with_addrs_of(known: PeerInfo, other: PeerInfo) -> PeerInfo:
+    """A peer with its known addresses first, followed by new ones from `other`."""
+    new = (addr for addr in other.addrs if addr not in known.addrs)
+    return PeerInfo(known.peer_id, (*known.addrs, *new)[:ADDRS_MAX])
+
+
 class LocalState:
     """The state that all operations share: routing table, stores, RTTs and unresponsive peers."""
 
-    def __init__(
-        self, peer_id: str, validate: Validator, *, server: bool, group_of: GroupOf = ip_group
-    ) -> None:
+    def __init__(self, peer_id: str, validate: Validator, *, server: bool) -> None:
         self.peer_id = peer_id
         self.server = server
-        self.group_of = group_of
         self.table = RoutingTable(peer_id)
         self.store = RecordStore(peer_position(peer_id))
         self.providers = ProviderStore()
@@ -117,9 +120,7 @@ class LocalState:
             if known is None or known.addrs == peer.addrs:
                 out.append(peer)
                 continue
-            addrs = known.addrs
-            addrs += tuple(addr for addr in peer.addrs if addr not in addrs)
-            out.append(PeerInfo(peer.peer_id, addrs[:ADDRS_MAX]))
+            out.append(with_addrs_of(known.info, peer))
         return out
 
     def silent(self, peer: PeerInfo, now: float) -> None:
@@ -180,7 +181,7 @@ class LocalState:
             return Message(kind)
         if not key:
             raise MalformedError("a DHT request has no key")
-        source = self.group_of(peer_id, addr) if addr else UNKNOWN_GROUP
+        source = ip_group(peer_id, addr) if addr else UNKNOWN_GROUP
         if kind is Kind.PUT_VALUE:
             cost = 1 + len(message.value or b"") // PUT_BYTES_PER_TOKEN
             if not self.rates.spend(source, cost, now):

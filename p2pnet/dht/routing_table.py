@@ -313,16 +313,15 @@ class _Estimate:
     smoothed_s: float
     variation_s: float
 
-    @staticmethod
-    def first(sample_s: float) -> _Estimate:
-        return _Estimate(sample_s, sample_s / 2)
-
-    def add(self, sample_s: float) -> None:
-        self.variation_s += (abs(self.smoothed_s - sample_s) - self.variation_s) / 4
-        self.smoothed_s += (sample_s - self.smoothed_s) / 8
-
     def limit_s(self) -> float:
         return self.smoothed_s + 4 * self.variation_s
+
+
+def _updated(old: _Estimate | None, sample_s: float) -> _Estimate:
+    if old is None:
+        return _Estimate(sample_s, sample_s / 2)
+    variation_s = old.variation_s + (abs(old.smoothed_s - sample_s) - old.variation_s) / 4
+    return _Estimate(old.smoothed_s + (sample_s - old.smoothed_s) / 8, variation_s)
 
 
 class RoundTrips:
@@ -340,17 +339,10 @@ class RoundTrips:
 
     def sample(self, peer_id: str, round_trip_s: float) -> None:
         """Adds the duration of an answered request."""
-        estimate = self._peers.get(peer_id)
-        if estimate is None:
-            estimate = _Estimate.first(round_trip_s)
-        else:
-            estimate.add(round_trip_s)
+        estimate = _updated(self._peers.get(peer_id), round_trip_s)
         keep_latest(self._peers, peer_id, estimate, _PEERS_MAX)
+        self._swarm = _updated(self._swarm, round_trip_s)
         self._samples += 1
-        if self._swarm is None:
-            self._swarm = _Estimate.first(round_trip_s)
-        else:
-            self._swarm.add(round_trip_s)
 
     def hedge_s(self, peer_id: str) -> float:
         """Seconds after which a request to this peer is hedged."""

@@ -154,34 +154,29 @@ def _parts(
 
 
 def _mark(kept: pb.KeptMark, down_s: float) -> Tombstone | None:
-    try:
-        _check(kept.key, kept.author)
-        source = _source(kept.source)
-    except MalformedError:
-        return None
-    if max(kept.epoch, kept.sequence) > COUNTER_MAX:
+    if not _is_valid(kept, kept.author) or max(kept.epoch, kept.sequence) > COUNTER_MAX:
         return None
     age_s = kept.age_ms / 1000 + down_s
     subject = kept.subject[:_SOURCE_CHARS_MAX] if kept.HasField("subject") else None
-    return Tombstone(kept.key, kept.author, kept.epoch, kept.sequence, age_s, source, subject)
+    return Tombstone(kept.key, kept.author, kept.epoch, kept.sequence, age_s, kept.source, subject)
 
 
 def _hint(kept: pb.KeptHint, down_s: float) -> Hint | None:
     age_s = kept.age_ms / 1000 + down_s
+    too_long = any(len(addr) > ADDR_CHARS_MAX for addr in kept.addrs)
+    if not _is_valid(kept, kept.provider) or age_s >= PROVIDER_LIFE_S or too_long:
+        return None
+    provider = PeerInfo(kept.provider, tuple(kept.addrs[:ADDRS_MAX]))
+    return Hint(kept.key, provider, age_s, kept.source)
+
+
+def _is_valid(kept: pb.KeptMark | pb.KeptHint, peer_id: str) -> bool:
     try:
-        _check(kept.key, kept.provider)
-        source = _source(kept.source)
+        peer_id_bytes(peer_id)
+        _source(kept.source)
     except MalformedError:
-        return None
-    if age_s >= PROVIDER_LIFE_S or any(len(addr) > ADDR_CHARS_MAX for addr in kept.addrs):
-        return None
-    return Hint(kept.key, PeerInfo(kept.provider, tuple(kept.addrs[:ADDRS_MAX])), age_s, source)
-
-
-def _check(key: bytes, peer_id: str) -> None:
-    peer_id_bytes(peer_id)
-    if not 0 < len(key) <= KEY_BYTES_MAX:
-        raise MalformedError("a DHT key is empty or too long")
+        return False
+    return 0 < len(kept.key) <= KEY_BYTES_MAX
 
 
 def _source(text: str) -> str:

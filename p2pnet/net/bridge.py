@@ -11,7 +11,7 @@ import concurrent.futures
 import logging
 import threading
 from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, suppress
 from typing import Any, Generic, Self, TypeVar, TypeVarTuple, Unpack
 
 import trio
@@ -198,10 +198,8 @@ class Bridge:
             async with asyncio.timeout(timeout_s):
                 return await call_state.future
         except (TimeoutError, asyncio.CancelledError):
-            try:
+            with suppress(trio.RunFinishedError):  # the task ended with trio's loop
                 self._token.run_sync_soon(call_state.scope.cancel)
-            except trio.RunFinishedError:
-                pass  # the task ended with trio's loop
             raise
 
     async def to_asyncio(
@@ -221,10 +219,8 @@ class Bridge:
         done = trio.Event()
 
         def wake(_: concurrent.futures.Future[T]) -> None:
-            try:
+            with suppress(trio.RunFinishedError):  # nobody is waiting any more
                 self._token.run_sync_soon(done.set)
-            except trio.RunFinishedError:
-                pass  # nobody is waiting any more
 
         future = self.thread.submit(coro_fn, *args)
         try:

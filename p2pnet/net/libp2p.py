@@ -314,8 +314,8 @@ class Libp2pNetwork(Swarm):
             try:
                 stream = await connection.muxed.open_stream()
                 try:
-                    reader = await propose(stream, _PUSH)
-                    await reader.stream.write(self._identity_for(connection))
+                    await propose(stream, _PUSH)
+                    await stream.write(self._identity_for(connection))
                     await stream.close()
                 except BaseException:
                     await stream.reset()

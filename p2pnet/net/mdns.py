@@ -10,7 +10,7 @@ import ipaddress
 import logging
 import secrets
 from collections.abc import AsyncIterator, Callable, Iterable, Sequence
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, suppress
 
 import trio
 from zeroconf import Error, ServiceBrowser, ServiceInfo, ServiceListener, Zeroconf
@@ -152,11 +152,9 @@ async def open_lan(
     logging.getLogger("zeroconf").setLevel(logging.CRITICAL)  # it logs other hosts' errors
 
     def report(peer: PeerInfo) -> None:
-        try:
+        with suppress(trio.RunFinishedError):
             if peer.peer_id != peer_id or not set(peer.addrs) <= set(addrs):
                 token.run_sync_soon(found, peer)
-        except trio.RunFinishedError:
-            pass
 
     def start() -> Zeroconf:
         hosts = [parse(addr).host for addr in addrs]

@@ -36,7 +36,7 @@ def lookup(*, holders: int = 0, narrow: int = 0, shy: frozenset[str] = frozenset
         KEY,
         width=20,
         group_of=group_of,
-        holders=holders,
+        holders_wanted=holders,
         narrow=narrow,
         avoid=lambda peer_id: peer_id in shy,
     )

@@ -10,6 +10,7 @@ from __future__ import annotations
 
 from collections import OrderedDict
 from collections.abc import Sequence
+from dataclasses import KW_ONLY, dataclass
 
 from p2pnet.base.keys import SESSION, KeyPair, parse_message, verify
 from p2pnet.errors import ForgedError, MalformedError, RefusedError, VersionError
@@ -93,37 +94,28 @@ def make_proof(
     )
 
 
+@dataclass(eq=False)
 class SessionTable:
     """The server's side: open challenges and sessions.
 
     Both are bounded: the oldest challenge and the least recently used session are
     evicted. A caller that lost its session opens another.
+
+    Attributes:
+        admits: decides, on every call, whether one of the caller's peer ids may call.
+        refuses: returns why a caller that is not yet admitted is refused, by its credentials.
     """
 
-    def __init__(
-        self,
-        certificate_digest: bytes,
-        versions: tuple[int, int] = PROTOCOL_VERSIONS,
-        *,
-        nonces_max: int = NONCES_MAX,
-        sessions_max: int = SESSIONS_MAX,
-        sessions_per_peer_max: int = SESSIONS_PER_PEER_MAX,
-        admits: Admits = admit_all,
-        refuses: Refuses | None = None,
-    ) -> None:
-        """Creates an empty table.
+    certificate_digest: bytes
+    versions: tuple[int, int] = PROTOCOL_VERSIONS
+    _: KW_ONLY
+    nonces_max: int = NONCES_MAX
+    sessions_max: int = SESSIONS_MAX
+    sessions_per_peer_max: int = SESSIONS_PER_PEER_MAX
+    admits: Admits = admit_all
+    refuses: Refuses | None = None
 
-        Args:
-            admits: decides, on every call, whether one of the caller's peer ids may call.
-            refuses: returns why a caller that is not yet admitted is refused, by its credentials.
-        """
-        self._admits = admits
-        self._refuses = refuses
-        self._certificate_digest = certificate_digest
-        self._versions = versions
-        self._nonces_max = nonces_max
-        self._sessions_max = sessions_max
-        self._sessions_per_peer_max = sessions_per_peer_max
+    def __post_init__(self) -> None:
         self._nonces: OrderedDict[bytes, float] = OrderedDict()  # nonce -> expiry
         # token -> (the caller's peer ids, expiry), in LRU order
         self._sessions: OrderedDict[bytes, tuple[tuple[str, ...], float]] = OrderedDict()
@@ -140,11 +132,11 @@ class SessionTable:
             MalformedError: the caller's versions are not a range.
             VersionError: no common version; checked before the caller signs anything.
         """
-        choose_version(self._versions, request.versions)
-        while len(self._nonces) >= self._nonces_max:
+        choose_version(self.versions, request.versions)
+        while len(self._nonces) >= self.nonces_max:
             self._nonces.popitem(last=False)
         self._nonces[nonce] = now + NONCE_LIFE_S
-        return session_pb2.ChallengeReply(nonce=nonce, versions=version_range(self._versions))
+        return session_pb2.ChallengeReply(nonce=nonce, versions=version_range(self.versions))
 
     def open(
         self, request: session_pb2.OpenRequest, now: float, token: bytes
@@ -166,15 +158,15 @@ class SessionTable:
         if any(other.payload != request.proof.payload for other in signed):
             raise ForgedError("a caller proved a key with another proof than its own")
         peer_ids = tuple(verify(SESSION, one) for one in signed)
-        if proof.certificate_digest != self._certificate_digest:
+        if proof.certificate_digest != self.certificate_digest:
             raise ForgedError(f"{peer_ids[0]} sent a proof made for another server")
-        version = choose_version(self._versions, proof.versions)
+        version = choose_version(self.versions, proof.versions)
         shown = request.credentials[:CREDENTIALS_MAX]
-        if not self.admits(peer_ids):
-            if self._refuses is None:
+        if not self.is_admitted(peer_ids):
+            if self.refuses is None:
                 names = ", ".join(peer_ids)
                 raise RefusedError(f"none of {names} is a member of this closed swarm")
-            if why := self._refuses(peer_ids[0], shown):
+            if why := self.refuses(peer_ids[0], shown):
                 raise RefusedError(why)
         self._remember(token, peer_ids, now)
         tickets = tuple(
@@ -187,16 +179,16 @@ class SessionTable:
     def caller(self, token: bytes, now: float) -> tuple[str, ...]:
         """The peer ids that a session has proven, the caller's own first; empty if invalid."""
         peer_ids, until = self._sessions.get(token, ((), now))
-        if until > now and any(map(self._admits, peer_ids)):
+        if until > now and any(map(self.admits, peer_ids)):
             self._sessions.move_to_end(token)
             return peer_ids
         if peer_ids:
             self._drop(token)
         return ()
 
-    def admits(self, peer_ids: Sequence[str]) -> bool:
+    def is_admitted(self, peer_ids: Sequence[str]) -> bool:
         """Whether one of a caller's peer ids may still call."""
-        return any(map(self._admits, peer_ids))
+        return any(map(self.admits, peer_ids))
 
     def tickets(self, token: bytes) -> tuple[bytes, ...]:
         """The unverified tickets that a session's caller has presented."""
@@ -204,21 +196,21 @@ class SessionTable:
 
     def check(self) -> None:
         """Raises AssertionError if an invariant does not hold."""
-        assert len(self._nonces) <= self._nonces_max
-        assert len(self._sessions) <= self._sessions_max
+        assert len(self._nonces) <= self.nonces_max
+        assert len(self._sessions) <= self.sessions_max
         assert all(token in self._sessions for token in self._tickets)
         held = [(token, peer_id) for peer_id, tokens in self._tokens.items() for token in tokens]
         assert sorted(held) == sorted((t, p[0]) for t, (p, _) in self._sessions.items())
         for tokens in self._tokens.values():
-            assert 0 < len(tokens) <= self._sessions_per_peer_max
+            assert 0 < len(tokens) <= self.sessions_per_peer_max
 
     def _remember(self, token: bytes, peer_ids: tuple[str, ...], now: float) -> None:
         # A peer that opens many sessions evicts only its own.
         peer_id = peer_ids[0]
         own_tokens = self._tokens.get(peer_id, [])
-        if len(own_tokens) >= self._sessions_per_peer_max:
+        if len(own_tokens) >= self.sessions_per_peer_max:
             self._drop(own_tokens[0])
-        elif len(self._sessions) >= self._sessions_max:
+        elif len(self._sessions) >= self.sessions_max:
             self._drop(next(iter(self._sessions)))
         self._sessions[token] = (peer_ids, now + SESSION_LIFE_S)
         self._tokens.setdefault(peer_id, []).append(token)

@@ -410,7 +410,7 @@ class _Dispatcher(grpc.GenericRpcHandler):
 
     def _check_admitted(self, peer_ids: tuple[str, ...]) -> None:
         """Raises RefusedError, which ends the stream, if the caller is no longer admitted."""
-        if self.sessions is not None and not self.sessions.admits(peer_ids):
+        if self.sessions is not None and not self.sessions.is_admitted(peer_ids):
             raise RefusedError("the caller is no longer a member of this closed swarm")
 
     async def _answer(
