@@ -32,7 +32,7 @@ from p2pnet.errors import CancelledByUs, RemoteError, UnreachableError
 from p2pnet.gossip.gossip_events import MemberChanged
 from p2pnet.gossip.gossip_shell import PROTOCOL as GOSSIP
 from p2pnet.gossip.gossip_shell import Gossip
-from p2pnet.gossip.snapshot import KNOWN_MAX, Known, recalled
+from p2pnet.gossip.snapshot import KNOWN_MAX, KnownMember, recalled
 from p2pnet.gossip.statements import MemberRecord
 from p2pnet.net.multiaddr import parse
 from p2pnet.net.network import ConnectionChange, Network, PeerInfo
@@ -211,7 +211,7 @@ class Joining:
         self.gossip.watch(self._member_changed)
         self.network.watch(self._connection_changed)
 
-    def recall(self, known: Sequence[Known]) -> None:
+    def recall(self, known: Sequence[KnownMember]) -> None:
         """Adds the members from the last run to the member list, as peers to try."""
         ours = self.network.peer_id
         records = (k.member_record for k in known)

@@ -22,7 +22,7 @@ from p2pnet.dht import wire
 from p2pnet.dht.admission_shell import Admission
 from p2pnet.dht.kademlia import Kademlia
 from p2pnet.dht.lookup import QUORUM
-from p2pnet.dht.snapshot import Held
+from p2pnet.dht.snapshot import StoreSnapshot
 from p2pnet.dht.transport_shell import RequestSender
 from p2pnet.dht.wire import KAD_PROTOCOL, RECORD_PROTOCOL, Kind, Message
 from p2pnet.errors import (
@@ -268,11 +268,11 @@ class Dht:
         """A counter that increases whenever the data stored for other peers changes."""
         return self._core.local.store.changes + self._core.local.providers.changes
 
-    def held(self) -> Held:
+    def held(self) -> StoreSnapshot:
         """A copy of the data stored for other peers, for `snapshot.serialise` on any thread."""
         return self._core.held(self._now())
 
-    def restore(self, held: Held) -> None:
+    def restore(self, held: StoreSnapshot) -> None:
         """Restores the output of `snapshot.parse`; call it before `run`."""
         self._core.restore(held, self._now())
         self._alarm.set()

@@ -19,7 +19,7 @@ from p2pnet.dht.operations import Ask, NodeSearch, ProviderSearch, RecordSearch,
 from p2pnet.dht.request_handler import REPLICAS, LocalState
 from p2pnet.dht.requests import Request, Requests
 from p2pnet.dht.routing_table import TIMEOUT_S_MIN, UNKNOWN_GROUP, Contact
-from p2pnet.dht.snapshot import Held
+from p2pnet.dht.snapshot import StoreSnapshot
 from p2pnet.dht.wire import Kind, Message
 from p2pnet.dht.writes import ProviderWrite, RecordWrite
 from p2pnet.errors import MalformedError
@@ -419,12 +419,14 @@ class Kademlia:
 
     # Persistence
 
-    def held(self, now: float) -> Held:
+    def held(self, now: float) -> StoreSnapshot:
         """A copy of the data stored for other peers, to be written to disk."""
         local = self.local
-        return Held(local.store.held(now), local.store.marks(now), local.providers.held(now))
+        return StoreSnapshot(
+            local.store.held(now), local.store.marks(now), local.providers.held(now)
+        )
 
-    def restore(self, held: Held, now: float) -> None:
+    def restore(self, held: StoreSnapshot, now: float) -> None:
         """Restores the data that an earlier run stored, and schedules its republication."""
         local = self.local
         for mark in held.marks:

@@ -39,7 +39,7 @@ _SOURCE_CHARS_MAX = 64
 
 
 @dataclass(frozen=True, slots=True)
-class Held:
+class StoreSnapshot:
     """A snapshot of the stores: records, tombstones (`marks`) and provider hints.
 
     Each record comes with the source that it is charged to; those closest to us come first. `stale`
@@ -53,7 +53,9 @@ class Held:
     dropped: Counter[str] = field(default_factory=Counter)  # what was not restored, by reason
 
 
-def serialise(held: Held, wall_ms: int, *, records_bytes_max: int = TOTAL_BYTES_MAX) -> bytes:
+def serialise(
+    held: StoreSnapshot, wall_ms: int, *, records_bytes_max: int = TOTAL_BYTES_MAX
+) -> bytes:
     """Serialises a snapshot for a file, omitting data beyond the size limits."""
     out = pb.KeptStore(saved_at_ms=wall_ms)
     room_bytes = records_bytes_max
@@ -95,7 +97,7 @@ def parse(
     validate: Validator,
     *,
     records_at_once: int = RECORDS_MAX,
-) -> Iterator[Held]:
+) -> Iterator[StoreSnapshot]:
     """Yields the still valid content of a file in batches, as verifying a record takes about 1 ms.
 
     The first batch has all tombstones and hints. Each batch's `dropped` counts its rejected entries
@@ -110,7 +112,7 @@ def parse(
 
 def _parts(
     kept: pb.KeptStore, wall_ms: Callable[[], int], validate: Validator, at_once: int
-) -> Iterator[Held]:
+) -> Iterator[StoreSnapshot]:
     down_s = max(0, wall_ms() - kept.saved_at_ms) / 1000
     marks = [mark for mark in (_mark(m, down_s) for m in kept.marks[:MARKS_MAX]) if mark]
     hints = [hint for hint in (_hint(h, down_s) for h in kept.hints[:HINTS_MAX]) if hint]
@@ -149,7 +151,7 @@ def _parts(
                     Tombstone(record.key, record.author, record.term, record.sequence, record.age_s,
                          source, record.subject)
                 )  # fmt: skip
-        yield Held(records, marks, hints[::-1], tuple(stale), +dropped)
+        yield StoreSnapshot(records, marks, hints[::-1], tuple(stale), +dropped)
         marks, hints, dropped = [], [], Counter()
 
 

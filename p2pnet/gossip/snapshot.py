@@ -25,7 +25,7 @@ FILE_BYTES_MAX = KNOWN_MAX * (MEMBER_RECORD_BYTES_MAX + 256)
 
 
 @dataclass(frozen=True, slots=True)
-class Known:
+class KnownMember:
     """A remembered member. `heard_at_ms` is the wall-clock time when it was last alive."""
 
     member_record: MemberRecord
@@ -33,8 +33,12 @@ class Known:
 
 
 def choose(
-    members: Iterable[Member], me: str, now: float, wall_ms: int, earlier: Iterable[Known] = ()
-) -> list[Known]:
+    members: Iterable[Member],
+    me: str,
+    now: float,
+    wall_ms: int,
+    earlier: Iterable[KnownMember] = (),
+) -> list[KnownMember]:
     """Chooses up to 256 members to remember for a restart, best first.
 
     Live members come first, then those that failed or left, since a server that was shut down
@@ -48,9 +52,9 @@ def choose(
     """
     others = {m.peer_id: m for m in members if m.peer_id != me and m.member_record.addrs}
     live = sorted((m for m in others.values() if m.state.live), key=lambda m: (m.since, m.peer_id))
-    here = [Known(m.member_record, wall_ms) for m in live]
+    here = [KnownMember(m.member_record, wall_ms) for m in live]
     gone = [
-        Known(m.member_record, wall_ms - round((now - m.since) * 1000))
+        KnownMember(m.member_record, wall_ms - round((now - m.since) * 1000))
         for m in others.values()
         if not m.state.live
     ]
@@ -60,13 +64,13 @@ def choose(
     return [*_diverse(here), *_diverse(gone)][:KNOWN_MAX]
 
 
-def recalled(known: Known, now: float, wall_ms: int) -> Member:
+def recalled(known: KnownMember, now: float, wall_ms: int) -> Member:
     """Converts a remembered member to one that has been failed since it was last alive."""
     since = now - max(0, wall_ms - known.heard_at_ms) / 1000
     return Member(known.member_record.peer_id, State.FAILED, known.member_record, since)
 
 
-def serialise(peers: Sequence[Known]) -> bytes:
+def serialise(peers: Sequence[KnownMember]) -> bytes:
     """Serialises up to 256 members for a file."""
     out = pb.KeptPeers()
     for peer in peers[:KNOWN_MAX]:
@@ -74,25 +78,25 @@ def serialise(peers: Sequence[Known]) -> bytes:
     return seal(KIND, VERSION, out.SerializeToString())
 
 
-def parse(data: bytes) -> tuple[list[Known], int]:
+def parse(data: bytes) -> tuple[list[KnownMember], int]:
     """Parses a file; returns its members with valid records, and the number of invalid ones.
 
     Raises:
         LocalError: the file is of another kind or damaged.
     """
     kept = unseal_message(pb.KeptPeers, KIND, VERSION, data, FILE_BYTES_MAX)
-    found: dict[str, Known] = {}
+    found: dict[str, KnownMember] = {}
     for peer in kept.peers[:KNOWN_MAX]:
         try:
             record = open_member_record(peer.advert)
         except RemoteError:
             continue
-        found.setdefault(record.peer_id, Known(record, peer.heard_at_ms))
+        found.setdefault(record.peer_id, KnownMember(record, peer.heard_at_ms))
     return list(found.values()), len(kept.peers) - len(found)
 
 
-def _diverse(peers: Iterable[Known]) -> list[Known]:
-    groups: dict[str, list[Known]] = {}
+def _diverse(peers: Iterable[KnownMember]) -> list[KnownMember]:
+    groups: dict[str, list[KnownMember]] = {}
     for peer in peers:
         record = peer.member_record
         groups.setdefault(ip_group(record.peer_id, record.addrs[0]), []).append(peer)

@@ -35,7 +35,7 @@ _INTERNAL = re.compile(
 )
 
 
-def everywhere() -> tuple[str, ...]:
+def wildcard_addrs() -> tuple[str, ...]:
     """The multiaddrs for listening on all of this machine's addresses, on a free port."""
     try:
         socket.socket(socket.AF_INET6).close()

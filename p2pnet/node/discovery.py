@@ -20,7 +20,7 @@ from p2pnet.bootstrap.sources import HivemindSource, read_all
 from p2pnet.dht.wire import KAD_PROTOCOL
 from p2pnet.errors import RemoteError, UnreachableError
 from p2pnet.gossip.gossip_shell import Gossip
-from p2pnet.gossip.snapshot import Known
+from p2pnet.gossip.snapshot import KnownMember
 from p2pnet.net.interfaces import reachable_addrs
 from p2pnet.net.libp2p import Libp2pNetwork
 from p2pnet.net.mdns import MdnsDiscovery
@@ -80,7 +80,7 @@ class Discovery:
             joined_near=joined.send_nowait,
         )
         self.saved = SavedState(directory, network.peer_id, gossip, dht, rng=rng)
-        self._known: Sequence[Known] = ()
+        self._known: Sequence[KnownMember] = ()
         self._lan: MdnsDiscovery | None = None
 
     async def restore(self, nursery: trio.Nursery) -> None:

@@ -16,7 +16,7 @@ from p2pnet.base.keys import KeyPair
 from p2pnet.base.versioned_files import HEAD_BYTES, seal, unseal, unusable
 from p2pnet.dht.dht_shell import TIMEOUT_S, Dht
 from p2pnet.dht.lookup import QUORUM
-from p2pnet.dht.snapshot import Held
+from p2pnet.dht.snapshot import StoreSnapshot
 from p2pnet.dht.wire import KAD_PROTOCOL
 from p2pnet.errors import LocalError, P2PNetError, RemoteError, ResourceError, UnreachableError
 from p2pnet.net.network import Network
@@ -85,7 +85,7 @@ class NodeDht(Dht):
         self.lists.known.add_found(found)
         return found + self.lists.lacking(key, found)
 
-    def restore(self, held: Held) -> None:
+    def restore(self, held: StoreSnapshot) -> None:
         """Like `Dht.restore`, but also recovers the lists in records, including expired ones."""
         super().restore(held)
         self.lists.known.add_found([record for record, _ in held.records], "restored")
@@ -180,7 +180,7 @@ class ListStoreShell:
         self.known.add(signed)
         known = self.known.copy_of(proposals.open_list_or_proposal(signed))
         await self.save()
-        for place in proposals.places(known):
+        for place in proposals.ranks_by_id(known):
             self._kept[place] = known.payload
             key = service_key(place)
             make = partial(self.sign, key, known, PUBLISHED_TTL_S)

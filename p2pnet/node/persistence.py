@@ -25,7 +25,7 @@ from p2pnet.errors import LocalError, MalformedError, ResourceError
 from p2pnet.gossip import snapshot as known
 from p2pnet.gossip.gossip_events import MemberChanged
 from p2pnet.gossip.gossip_shell import Gossip
-from p2pnet.gossip.snapshot import Known
+from p2pnet.gossip.snapshot import KnownMember
 from p2pnet.gossip.statements import MemberRecord
 from p2pnet.net.multiaddr import parse
 
@@ -161,7 +161,7 @@ class SavedState:
         self._records = _WriteSchedule(now())
         self._peers = _WriteSchedule(now())
         self._member_records: list[MemberRecord] = []  # as last written
-        self._known: list[Known] = []  # as last read or chosen
+        self._known: list[KnownMember] = []  # as last read or chosen
         self._member_records_at = now() - PEERS_EVERY_S
         self._member_changes = 0
         gossip.watch(self._member_changed)
@@ -169,7 +169,7 @@ class SavedState:
 
     # At the start
 
-    async def read_members(self) -> list[Known]:
+    async def read_members(self) -> list[KnownMember]:
         """The members of the last run, best first."""
         try:
             data = await trio.to_thread.run_sync(read_whole, self._peers_file, known.FILE_BYTES_MAX)
@@ -214,7 +214,7 @@ class SavedState:
         self._restored.set()
         task_status.started()
 
-    def _parts(self) -> Iterator[snapshot.Held]:
+    def _parts(self) -> Iterator[snapshot.StoreSnapshot]:
         data = read_whole(self._records_file, snapshot.FILE_BYTES_MAX)
         if data is None:
             return iter(())

@@ -47,7 +47,7 @@ from p2pnet.orchestrator.leader_takeover_shell import LeaderTakeoverShell
 from p2pnet.orchestrator.network_calls import NetworkCalls
 from p2pnet.orchestrator.training.verifier import Verifier
 from p2pnet.records.manifest import grants, network_id_of, open_manifest
-from p2pnet.records.service import Serves, anything
+from p2pnet.records.service import Serves, serves_all
 from p2pnet.storage.referenced_states import clean
 from p2pnet.v1 import common_pb2, records_pb2
 from p2pnet.v1 import orchestrator_pb2 as pb
@@ -84,7 +84,7 @@ class Orchestrator:
         state_url: str = "",
         *,
         sightings: Sightings = tuple,
-        serves: Serves = anything,
+        serves: Serves = serves_all,
         draw: Callable[[], float] = secret_random,
         records: Path | None = None,
     ) -> None:

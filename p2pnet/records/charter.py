@@ -39,7 +39,7 @@ _DIGEST_CHARS = 64
 def check(manifest: ServiceManifest) -> None:
     """Raises MalformedError if a charter-specific field of the manifest is invalid."""
     charter = manifest.charter
-    is_first = begins(manifest)
+    is_first = is_first_list(manifest)
     if manifest.ByteSize() > PAYLOAD_BYTES_MAX:
         raise MalformedError(f"a charter has at most {PAYLOAD_BYTES_MAX >> 10} KiB")
     if manifest.version != manifest.issued_at_ms or manifest.version >= VERSION_MAX:
@@ -62,7 +62,7 @@ def check(manifest: ServiceManifest) -> None:
     _check_origin(charter.origin, is_first=is_first)
 
 
-def begins(manifest: ServiceManifest) -> bool:
+def is_first_list(manifest: ServiceManifest) -> bool:
     """Whether the manifest is the first list of a charter."""
     charter = manifest.charter
     return bool(charter.begun_at_ms == manifest.version and not charter.HasField("before"))
@@ -147,7 +147,7 @@ class Changes:
 NOTHING = Changes()
 
 
-def following(
+def next_manifest(
     payload: bytes,
     changes: Changes,
     *,

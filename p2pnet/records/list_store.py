@@ -29,7 +29,7 @@ from p2pnet.records.service import (
     Service,
     ServiceTracker,
     id_in,
-    missing,
+    missing_signatures,
     parse_signed,
 )
 from p2pnet.v1 import common_pb2, records_pb2
@@ -42,10 +42,10 @@ CLASHES_MAX = 2  # lists of a charter that conflict with its newest
 
 def merge(list_id: str, lists: Iterable[Service]) -> tuple[Service, ...]:
     """Selects the lists to keep under one id, newest first. Among equal ranks, input order wins."""
-    ranked = sorted(lists, key=lambda known: -proposals.places(known).get(list_id, 0))
+    ranked = sorted(lists, key=lambda known: -proposals.ranks_by_id(known).get(list_id, 0))
     newest, *older = ranked
-    if missing(newest):
-        return tuple(proposals.latest(ranked))
+    if missing_signatures(newest):
+        return tuple(proposals.newest_per_governor(ranked))
     if newest.charter is not None:
         at_least = newest.version
         clashing = [
@@ -102,7 +102,7 @@ class ListStore:
     def copy_of(self, known: Service) -> Service:
         """The stored copy of a list or proposal, which has all known signatures."""
         for list_id in (
-            *proposals.places(known),
+            *proposals.ranks_by_id(known),
             proposals.version_id(known.payload),
         ):
             for stored in self.of(list_id):
@@ -150,18 +150,18 @@ class ListStore:
         manifest = parse_canonical(records_pb2.ServiceManifest, signed.payload, PAYLOAD_BYTES_MAX)
         copies = (stored for stored in self.of(id_in(manifest)) if stored.payload == signed.payload)
         known = next(copies, None) or proposals.open_list_or_proposal(signed)
-        if missing(known):
+        if missing_signatures(known):
             known = self._joined(known)
-        if known.charter is not None and not missing(known):
+        if known.charter is not None and not missing_signatures(known):
             self._keep(proposals.board_of(known), lambda stored: stored.payload != signed.payload)
-        new = [self.add_at(list_id, known, source) for list_id in proposals.places(known)]
+        new = [self.add_at(list_id, known, source) for list_id in proposals.ranks_by_id(known)]
         return any(new)
 
     def add_at(self, list_id: str, known: Service, source: str = "") -> bool:
         """Like `add`, for a verified list and one of its ids."""
         before = merged = self.of(list_id)
         others = [stored for stored in before if stored.payload != known.payload]
-        if len(others) == len(before) or (missing(known) and known not in before):
+        if len(others) == len(before) or (missing_signatures(known) and known not in before):
             merged = merge(list_id, [*others, known])
         if list_id in self._ours or (not source and len(self._ours) < OURS_MAX):
             self._others.pop(list_id)
@@ -183,7 +183,7 @@ class ListStore:
         for stored in self.of(proposals.board_of(proposal)):
             if stored.payload == proposal.payload:
                 proposal = proposals.open_list_or_proposal(
-                    proposals.joined(stored.signed, proposal.signed)
+                    proposals.merge_signatures(stored.signed, proposal.signed)
                 )
         return proposal
 

@@ -14,7 +14,7 @@ from p2pnet.base import keys
 from p2pnet.errors import ForgedError
 from p2pnet.records.charter import VERSION_MAX
 from p2pnet.records.keyspace import service_key
-from p2pnet.records.service import Service, missing, open_draft, open_service
+from p2pnet.records.service import Service, missing_signatures, open_draft, open_service
 from p2pnet.v1 import records_pb2
 
 OPEN_MAX = 2  # open proposals per governor; the newest are kept
@@ -47,14 +47,14 @@ def open_list_or_proposal(signed: records_pb2.SignedService) -> Service:
         ForgedError, MalformedError: see `open_service`.
     """
     draft = open_draft(signed)
-    if draft.charter is None or not missing(draft):
+    if draft.charter is None or not missing_signatures(draft):
         return open_service(signed)
     if draft.charter.proposer not in draft.signers:
         raise ForgedError("a proposal is not signed by its proposer")
     return draft
 
 
-def places(service: Service) -> Mapping[str, int]:
+def ranks_by_id(service: Service) -> Mapping[str, int]:
     """The ids under which a list or proposal is stored, each with its rank under that id.
 
     A list that replaces governors has the highest rank under their id, so nothing that they sign
@@ -64,18 +64,18 @@ def places(service: Service) -> Mapping[str, int]:
     version = service.version
     if service.charter is None:
         return {service.service_id: version}
-    if missing(service):
+    if missing_signatures(service):
         return {board_of(service): version}
     found = {version_id(service.payload): version, service.service_id: version}
     return {**found, service.before_id: VERSION_MAX} if service.before_id else found
 
 
 def ranks_by_key(service: Service) -> Mapping[bytes, int]:
-    """Like `places`, but by DHT key."""
-    return {service_key(place): rank for place, rank in places(service).items()}
+    """Like `ranks_by_id`, but by DHT key."""
+    return {service_key(place): rank for place, rank in ranks_by_id(service).items()}
 
 
-def joined(
+def merge_signatures(
     one: records_pb2.SignedService, other: records_pb2.SignedService
 ) -> records_pb2.SignedService:
     """Merges the signatures and objections of two copies of a proposal. Commutative."""
@@ -88,12 +88,12 @@ def joined(
     merged = records_pb2.SignedService(
         payload=one.payload, signatures=[signatures[key] for key in sorted(signatures)]
     )
-    if missing(open_draft(merged)):
+    if missing_signatures(open_draft(merged)):
         merged.objections.extend(objections[key] for key in sorted(objections))
     return merged
 
 
-def latest(proposals: Iterable[Service]) -> list[Service]:
+def newest_per_governor(proposals: Iterable[Service]) -> list[Service]:
     """The proposals that a board keeps: each governor's newest OPEN_MAX, newest first."""
     count: dict[bytes, int] = {}
     kept = []
@@ -108,4 +108,4 @@ def latest(proposals: Iterable[Service]) -> list[Service]:
 def has_lapsed(service: Service, now_ms: int) -> bool:
     """Whether the list is a proposal that expired before it was decided."""
     lapses_at_ms = service.charter.lapses_at_ms if service.charter else 0
-    return 0 < lapses_at_ms <= now_ms and bool(missing(service))
+    return 0 < lapses_at_ms <= now_ms and bool(missing_signatures(service))

@@ -42,7 +42,7 @@ Serves = Callable[[str, bytes], str]
 """Maps (network id, owner's public key) to "" or the reason for refusing (NOT_IN_SERVICE)."""
 
 
-def anything(network_id: str, owner: bytes) -> str:
+def serves_all(network_id: str, owner: bytes) -> str:
     """The `Serves` of a peer that pins no service: accepts every network."""
     return ""
 
@@ -263,7 +263,7 @@ def open_service(signed: records_pb2.SignedService) -> Service:
         MalformedError: see `open_draft`.
     """
     service = open_draft(signed)
-    if why := missing(service):
+    if why := missing_signatures(service):
         raise ForgedError(why)
     if service.objections:
         raise MalformedError("a fully signed list must not have objections")
@@ -275,7 +275,7 @@ def parse_signed(data: bytes) -> records_pb2.SignedService:
     return parse_canonical(records_pb2.SignedService, data, SIGNED_BYTES_MAX)
 
 
-def missing(service: Service) -> str:
+def missing_signatures(service: Service) -> str:
     """A sentence on which signatures a list lacks, or "" if it has enough."""
     for who, threshold, governors in service.quorums:
         signed = sum(key in governors for key in service.signers)

@@ -27,7 +27,7 @@ from p2pnet.net.rpc.server import Caller, Method, served
 from p2pnet.records.datasets import OpenDataset, open_dataset, open_drop
 from p2pnet.records.keyspace import by_distance, dataset_key
 from p2pnet.records.record import DATASET, OwnRecords
-from p2pnet.records.service import Serves, anything
+from p2pnet.records.service import Serves, serves_all
 from p2pnet.storage.background_fetch import BackgroundFetcher
 from p2pnet.storage.blob_service import BlobService
 from p2pnet.v1 import common_pb2, data_pb2
@@ -63,7 +63,7 @@ class DatasetService:
         directory: Path,
         *,
         lends: bool = True,
-        serves: Serves = anything,
+        serves: Serves = serves_all,
     ) -> None:
         """Loads the stored datasets; raises LocalError if a file is damaged."""
         self._swarm = swarm

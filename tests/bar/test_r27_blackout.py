@@ -55,7 +55,7 @@ def test_r27_mutant_that_changes_ports() -> None:
 
 
 def test_r27_mutant_that_forgets_its_peers(monkeypatch: pytest.MonkeyPatch) -> None:
-    def nobody(*_: object) -> Sequence[snapshot.Known]:
+    def nobody(*_: object) -> Sequence[snapshot.KnownMember]:
         return []
 
     monkeypatch.setattr(swarm_builder, "choose", nobody)

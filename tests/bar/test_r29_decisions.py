@@ -23,7 +23,7 @@ from p2pnet.errors import P2PNetError, UsageError
 from p2pnet.features.governance.charter_actions import Governed
 from p2pnet.records import list_store
 from p2pnet.records.charter import Changes
-from p2pnet.records.proposals import joined
+from p2pnet.records.proposals import merge_signatures
 from p2pnet.records.service import Service, sign
 from p2pnet.v1.records_pb2 import SignedService
 
@@ -111,7 +111,7 @@ class Year:
         signed = honest.sees.propose(self.people[LIAR].key, changes, self.now_ms + 1)
         for key in map(keypair_of, thieves):
             mine = SignedService(payload=signed.payload, signatures=[sign(signed.payload, key)])
-            signed = joined(signed, mine)
+            signed = merge_signatures(signed, mine)
         honest.lists.add(signed)
         if honest.holds != before:
             yield "one stolen key has replaced the governors"

@@ -46,7 +46,7 @@ def test_linux_only_sources_are_not_read_elsewhere() -> None:
     assert pcp.find_router() == ""
     assert system.usable_cpus() == os.cpu_count()
     assert hardware.find_devices(timeout_s=0.1)[0] == "cpu"
-    assert interfaces.everywhere()
+    assert interfaces.wildcard_addrs()
     interfaces.machine_ips()
     system.lower_io_priority()
     system.lower_thread_priority(19)

@@ -19,12 +19,12 @@ from p2pnet.bootstrap.introduction import OpenIntroduction
 from p2pnet.bootstrap.joining import Joining, LookUp, Rendezvous
 from p2pnet.dht.dht_shell import Dht
 from p2pnet.dht.request_handler import REPLICAS
-from p2pnet.dht.snapshot import Held
+from p2pnet.dht.snapshot import StoreSnapshot
 from p2pnet.errors import UnreachableError
 from p2pnet.gossip import snapshot
 from p2pnet.gossip.gossip_events import GossipConfig, State
 from p2pnet.gossip.gossip_shell import Gossip
-from p2pnet.gossip.snapshot import Known
+from p2pnet.gossip.snapshot import KnownMember
 from p2pnet.gossip.statements import Capabilities, build_member_record
 from p2pnet.net.network import PeerInfo
 from p2pnet.records.keyspace import record_key, vnode_key
@@ -128,7 +128,7 @@ class World:
         self.nodes: dict[int, Node] = {}
 
     async def start(
-        self, n: int, bootstrap: Sequence[int], remembered: Sequence[Known] = (),
+        self, n: int, bootstrap: Sequence[int], remembered: Sequence[KnownMember] = (),
         config: GossipConfig | None = None, ways_in: Mapping[str, LookUp] | None = None,
     ) -> Node:  # fmt: skip
         """Starts node n with these bootstrap peers."""
@@ -271,7 +271,7 @@ def wall_ms() -> int:
     return WALL_MS + round(trio.current_time() * 1000)
 
 
-def saved(node: Node) -> list[Known]:
+def saved(node: Node) -> list[KnownMember]:
     """The state that the node would read from its disk."""
     now = trio.current_time()
     chosen = snapshot.choose(node.gossip.members(), node.network.peer_id, now, wall_ms())
@@ -304,7 +304,7 @@ async def test_each_dead_former_member_costs_one_bounded_attempt() -> None:
             await world.start(n, [0])
         await world.settle([0, 1, 2], 60)
         ghosts = [
-            Known(
+            KnownMember(
                 build_member_record(
                     keypair(n), incarnation=5, sequence=0, addrs=(addr(n).split("/p2p")[0],)
                 ),
@@ -332,7 +332,7 @@ async def test_restored_records_are_soon_republished() -> None:
         signed = record("v")
         opened = open_record(signed, key_of(signed), WALL_MS)
         now = trio.current_time()
-        world.nodes[7].dht.restore(Held([(dataclasses.replace(opened, age_s=3500.0), "")]))
+        world.nodes[7].dht.restore(StoreSnapshot([(dataclasses.replace(opened, age_s=3500.0), "")]))
         await trio.sleep(95)
         holders = [n for n, node in world.nodes.items() if node.dht.stats()["records"]]
         assert len(holders) >= REPLICAS
@@ -387,7 +387,7 @@ async def test_peer_that_is_still_starting_causes_no_warning(
             keypair(0), incarnation=5, sequence=0, addrs=(addr(0).split("/p2p")[0],)
         )
         with caplog.at_level(logging.INFO):
-            node = await world.start(1, [], [Known(member_record, wall_ms())])
+            node = await world.start(1, [], [KnownMember(member_record, wall_ms())])
             await node.joining.tried.wait()
         assert "does not serve gossip" in caplog.text
         assert "misbehaves" not in caplog.text

@@ -12,7 +12,7 @@ from memory_network import MemoryFabric
 
 from p2pnet.base.keys import KeyPair, sha256
 from p2pnet.dht.dht_shell import Dht
-from p2pnet.dht.snapshot import Held
+from p2pnet.dht.snapshot import StoreSnapshot
 from p2pnet.errors import UnreachableError
 from p2pnet.records.datasets import sign_dataset
 from p2pnet.records.keyspace import dataset_key
@@ -69,7 +69,7 @@ class World:
         self.fabric = MemoryFabric()
         self.others: list[Dht] = []
 
-    async def start(self, n: int, ahead_ms: int = 0, held: Held | None = None) -> Dht:
+    async def start(self, n: int, ahead_ms: int = 0, held: StoreSnapshot | None = None) -> Dht:
         """Starts node n with a clock that is ahead, and the store from its last run."""
         where = f"/ip4/127.0.0.1/tcp/{4000 + n}"
         network = self.fabric.network(NODES[n], where)

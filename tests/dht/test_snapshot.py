@@ -17,7 +17,7 @@ from p2pnet.base import keys
 from p2pnet.base.versioned_files import HEAD_BYTES, seal, unseal
 from p2pnet.dht import snapshot
 from p2pnet.dht.kademlia import Kademlia
-from p2pnet.dht.snapshot import Held, parse, serialise
+from p2pnet.dht.snapshot import StoreSnapshot, parse, serialise
 from p2pnet.dht.store import PROVIDER_LIFE_S, Hint, RecordStore, Tombstone
 from p2pnet.dht.wire import KEY_BYTES_MAX
 from p2pnet.errors import LocalError
@@ -43,10 +43,10 @@ def rec(vnode: str, *, term: int = 1, ttl_s: int = 60, age_s: float = 0.0) -> Op
 RECORDS = [rec(f"v{n}", age_s=float(n)) for n in range(6)]
 HINT = Hint(b"a key", PeerInfo(PEER, ("/ip4/192.0.2.1/tcp/4001",)), 5.0, "house")
 MARK = Tombstone(b"a key", PEER, 3, 7, 5.0, "house")
-HELD = Held([(record, "house") for record in RECORDS], [MARK], [HINT])
+HELD = StoreSnapshot([(record, "house") for record in RECORDS], [MARK], [HINT])
 
 
-def read(data: bytes, wall_ms: int = WALL_MS, **limits: int) -> list[Held]:
+def read(data: bytes, wall_ms: int = WALL_MS, **limits: int) -> list[StoreSnapshot]:
     """All batches of a file."""
     return list(parse(data, lambda: wall_ms, open_record, **limits))
 
@@ -61,7 +61,7 @@ def changed(change: Callable[[pb.KeptStore], object]) -> bytes:
 def test_stored_data_is_restored() -> None:
     (held,) = read(serialise(HELD, WALL_MS))
     assert held == HELD
-    assert read(serialise(Held(), WALL_MS)) == [Held([], [], [])]
+    assert read(serialise(StoreSnapshot(), WALL_MS)) == [StoreSnapshot([], [], [])]
 
 
 @pytest.mark.parametrize("down_s", [0.0, 0.001, 12.5, 50.0, 57.0, 60.0, 3600.0])
@@ -93,7 +93,7 @@ def test_a_clock_that_jumped_far_leaves_nothing() -> None:
 
 
 def test_ages_never_shrink_however_often_a_node_restarts() -> None:
-    held = Held([(rec("v", age_s=1.0001), "")])
+    held = StoreSnapshot([(rec("v", age_s=1.0001), "")])
     for _ in range(1000):
         (held,) = read(serialise(held, WALL_MS), WALL_MS - 5000)
     assert held.records[0][0].age_s >= 1.0001
@@ -223,7 +223,7 @@ def test_store_is_unchanged_by_a_restart(seed: int) -> None:
         store.put(rec(f"v{n}", term=rng.randrange(4), ttl_s=20), now, f"source {n}")
         if rng.random() < 0.1:
             store.expire(now)
-    held = Held(store.held(now), store.marks(now))
+    held = StoreSnapshot(store.held(now), store.marks(now))
     (back,) = read(serialise(held, WALL_MS), WALL_MS + 3000)
     again = RecordStore(OWN)
     for mark in back.marks:
@@ -243,7 +243,7 @@ def test_store_is_unchanged_by_a_restart(seed: int) -> None:
 
 def test_restored_records_are_soon_republished() -> None:
     core = Kademlia(keypair(0).peer_id, random.Random(0), open_record)
-    core.restore(Held([(rec("v", age_s=20.0), "house")], [MARK], [HINT]), 100.0)
+    core.restore(StoreSnapshot([(rec("v", age_s=20.0), "house")], [MARK], [HINT]), 100.0)
     core.check()
     assert [r.age_s for r in core.local.store.get(RECORDS[0].key, 100.0)] == []
     key = vnode_key(NETWORK_ID, "v")
@@ -253,5 +253,5 @@ def test_restored_records_are_soon_republished() -> None:
     assert deadline is not None
     assert deadline <= 100.0 + 30.0
     held = core.held(100.0)
-    assert held == Held([(rec("v", age_s=20.0), "house")], [MARK], [HINT])
+    assert held == StoreSnapshot([(rec("v", age_s=20.0), "house")], [MARK], [HINT])
     assert CLAIMANT.peer_id == held.records[0][0].author

@@ -688,9 +688,11 @@ def start_session(rng: Random) -> Read:
 
 # Local files, after arbitrary corruption
 
-KNOWN = known.serialise([known.Known(member_record, WALL_MS) for member_record in MEMBER_RECORDS])
+KNOWN = known.serialise(
+    [known.KnownMember(member_record, WALL_MS) for member_record in MEMBER_RECORDS]
+)
 HELD = snapshot.serialise(
-    snapshot.Held(
+    snapshot.StoreSnapshot(
         [(RECORD, "192.0.2.0/24")],
         [Tombstone(VNODE_KEY, CLAIMANT.peer_id, 1, 2, 3.0, "192.0.2.0/24")],
         [Hint(VNODE_KEY, PEERS[0], 5.0, "192.0.2.0/24")],

@@ -9,7 +9,7 @@ from p2pnet.base.versioned_files import seal, unseal
 from p2pnet.errors import LocalError
 from p2pnet.gossip import snapshot
 from p2pnet.gossip.gossip_events import Member, State
-from p2pnet.gossip.snapshot import KNOWN_MAX, Known, choose, parse, recalled, serialise
+from p2pnet.gossip.snapshot import KNOWN_MAX, KnownMember, choose, parse, recalled, serialise
 from p2pnet.gossip.statements import Capabilities, MemberRecord, build_member_record
 from p2pnet.v1 import kept_pb2 as pb
 
@@ -37,9 +37,9 @@ def numbers(members: list[Member]) -> list[int]:
     return [by_id[k.member_record.peer_id] for k in choose(members, ME, 100.0, 10**6)]
 
 
-def kept(*ns: int) -> list[Known]:
+def kept(*ns: int) -> list[KnownMember]:
     """These peers as remembered members."""
-    return [Known(member_record(n), 1000 + n) for n in ns]
+    return [KnownMember(member_record(n), 1000 + n) for n in ns]
 
 
 def test_live_members_come_before_those_that_failed_or_left() -> None:
@@ -56,13 +56,13 @@ def test_live_members_come_before_those_that_failed_or_left() -> None:
 
 def test_members_that_the_membership_has_forgotten_are_kept_for_a_month() -> None:
     earlier = [
-        Known(member_record(1, left=True), 1001),
-        Known(member_record(2), 1000),
-        Known(member_record(3), 1001),
+        KnownMember(member_record(1, left=True), 1001),
+        KnownMember(member_record(2), 1000),
+        KnownMember(member_record(3), 1001),
     ]
     wall_ms = 1000 + snapshot.GONE_MS
     chosen = choose([member(3)], ME, 100.0, wall_ms, earlier)
-    assert chosen == [Known(member_record(3), wall_ms), earlier[0]]
+    assert chosen == [KnownMember(member_record(3), wall_ms), earlier[0]]
     assert parse(serialise(chosen)) == (chosen, 0)
 
 

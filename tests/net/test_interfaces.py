@@ -11,10 +11,10 @@ import pytest
 from p2pnet.net import interfaces
 from p2pnet.net.interfaces import (
     default_interface,
-    everywhere,
     is_our_host,
     reachable_addrs,
     transient_ip6,
+    wildcard_addrs,
 )
 
 LAST = "ffffffff"
@@ -93,10 +93,10 @@ def test_default_route_is_read_from_proc() -> None:
 
 
 def test_a_kernel_without_ipv6(monkeypatch: pytest.MonkeyPatch) -> None:
-    assert len(everywhere()) == 2
+    assert len(wildcard_addrs()) == 2
 
     def refuse(family: int) -> None:
         raise OSError("Address family not supported by protocol")
 
     monkeypatch.setattr("socket.socket", refuse)
-    assert everywhere() == ("/ip4/0.0.0.0/tcp/0",)
+    assert wildcard_addrs() == ("/ip4/0.0.0.0/tcp/0",)

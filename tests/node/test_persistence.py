@@ -19,7 +19,7 @@ from p2pnet.dht import snapshot
 from p2pnet.dht.dht_shell import Dht
 from p2pnet.errors import CancelledByUs
 from p2pnet.gossip.gossip_shell import Gossip
-from p2pnet.gossip.snapshot import Known, serialise
+from p2pnet.gossip.snapshot import KnownMember, serialise
 from p2pnet.gossip.statements import Capabilities, build_member_record
 from p2pnet.net.network import PeerInfo
 from p2pnet.node import persistence
@@ -80,7 +80,7 @@ class NodeRun:
         """The wall clock."""
         return WALL_MS + round(self.at_s * 1000)
 
-    async def begin(self) -> list[Known]:
+    async def begin(self) -> list[KnownMember]:
         """Restores the saved state."""
         members = await self.remembered.read_members()
         await self.remembered.restore_records()
@@ -118,11 +118,11 @@ async def test_records_survive_a_restart_and_keep_ageing(tmp_path: Path) -> None
 async def test_saved_members_survive_a_run_that_meets_nobody(
     tmp_path: Path,
 ) -> None:
-    (tmp_path / "peers").write_bytes(serialise([Known(OTHERS_MEMBER_RECORD, WALL_MS)]))
+    (tmp_path / "peers").write_bytes(serialise([KnownMember(OTHERS_MEMBER_RECORD, WALL_MS)]))
     for at_s in (100.0, 200.0):
         node_run = NodeRun(tmp_path, at_s)
         (member,) = await node_run.begin()
-        assert member == Known(OTHERS_MEMBER_RECORD, WALL_MS)
+        assert member == KnownMember(OTHERS_MEMBER_RECORD, WALL_MS)
         await node_run.remembered.save()
 
 
@@ -133,7 +133,7 @@ async def test_saved_members_survive_a_run_that_meets_nobody(
         (b"", "another kind of file"),
         (b'["/ip4/1.2.3.4/tcp/1"]', "another kind of file"),
         (serialise([]) + b"\0", "damaged|another kind"),
-        (snapshot.serialise(snapshot.Held(), 0)[:-1] + b"\1\1", "damaged|another kind"),
+        (snapshot.serialise(snapshot.StoreSnapshot(), 0)[:-1] + b"\1\1", "damaged|another kind"),
     ],
 )
 async def test_a_damaged_file_gives_one_warning_and_an_empty_state(
@@ -233,7 +233,7 @@ async def test_provider_hints_are_saved_too(tmp_path: Path) -> None:
     first = NodeRun(tmp_path)
     await first.begin()
     hint = snapshot.Hint(b"a key", PeerInfo(OTHER.peer_id, ("/ip4/192.0.2.7/tcp/1",)), 5.0, "")
-    first.dht.restore(snapshot.Held(hints=[hint]))
+    first.dht.restore(snapshot.StoreSnapshot(hints=[hint]))
     await first.remembered.save()
     second = NodeRun(tmp_path, at_s=100.0)
     await second.begin()

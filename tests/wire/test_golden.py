@@ -100,14 +100,14 @@ def files() -> dict[str, bytes]:
     )
     key = vnode_key(network_id_of(manifest()), "fc1")
     record = open_record(allocation(), key, WALL_MS)
-    held = snapshot.Held(
+    held = snapshot.StoreSnapshot(
         records=[(record, "10.0.0.0/24")],
         marks=[Tombstone(key, OWNER.peer_id, 6, 5, 2.0, "10.0.0.0/24", HOST.peer_id)],
         hints=[Hint(key, PeerInfo(HOST.peer_id, ("/ip4/127.0.0.1/tcp/4001",)), 3.0, "10.0.1.0/24")],
     )
     standing, newest = follow(LogPosition(log.network_id), log.manifest, log.entries)
     return {
-        "file peers": known.serialise([known.Known(member_record, WALL_MS)]),
+        "file peers": known.serialise([known.KnownMember(member_record, WALL_MS)]),
         "file records": snapshot.serialise(held, WALL_MS),
         "file hosting": standing.seal(newest),
         "file keeper 1": decided_record(log.entries[0], log.proofs[0]),
@@ -139,7 +139,7 @@ def examples() -> dict[str, bytes | str]:
         ),
         "train": train,
         "report": orchestrator_pb2.ReportRequest(
-            id=step_id(), vnode="loss", held=orchestrator_pb2.Held(loss=0.5, correct=3, samples=8)
+            id=step_id(), vnode="loss", held=orchestrator_pb2.StoreSnapshot(loss=0.5, correct=3, samples=8)
         ),
     }  # fmt: skip
     out: dict[str, bytes | str] = {

@@ -245,7 +245,7 @@ def join(
     from p2pnet.client import tickets
     from p2pnet.dht.wire import KAD_PROTOCOL
     from p2pnet.hops.otlp import begin_tracing
-    from p2pnet.net.interfaces import everywhere
+    from p2pnet.net.interfaces import wildcard_addrs
     from p2pnet.node.node_config import NodeConfig
     from p2pnet.node.system_load import lower_priority
     from p2pnet.records.credentials import read_credential
@@ -265,7 +265,7 @@ def join(
     config = NodeConfig(
         data_dir=data_dir,
         name=name,
-        listen=listen or everywhere(),
+        listen=listen or wildcard_addrs(),
         announce=announce,
         grpc_port=grpc_port,
         bootstrap=peers.addrs,

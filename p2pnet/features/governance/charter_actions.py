@@ -16,8 +16,14 @@ from p2pnet.records import charter as charters
 from p2pnet.records import service as services
 from p2pnet.records.charter import NOTHING, Changes
 from p2pnet.records.list_store import ListStore
-from p2pnet.records.proposals import board_id, has_lapsed, joined, open_list_or_proposal, version_id
-from p2pnet.records.service import Service, check_manifest, missing, objection_terms
+from p2pnet.records.proposals import (
+    board_id,
+    has_lapsed,
+    merge_signatures,
+    open_list_or_proposal,
+    version_id,
+)
+from p2pnet.records.service import Service, check_manifest, missing_signatures, objection_terms
 from p2pnet.v1.records_pb2 import Charter, Objection, Origin, ServiceManifest, SignedService
 
 AHEAD_MS_MAX = 3600 * 1000  # tolerated clock skew between governors
@@ -63,7 +69,7 @@ class Governed:
     def stage_of(self, proposal: Service, now_ms: int) -> Stage:
         """The state of a proposal at the given time."""
         assert proposal.charter is not None
-        if not missing(proposal):
+        if not missing_signatures(proposal):
             return Stage.DECIDED
         digests = [keys.sha256(current.payload) for current in self.standing]
         if digests and proposal.charter.previous not in digests:
@@ -110,7 +116,7 @@ class Governed:
         """
         self.check_governor(governor)
         last = self.standing[0]
-        manifest = charters.following(
+        manifest = charters.next_manifest(
             last.payload, changes, proposer=governor.public_key, now_ms=now_ms, why=why,
             lapse_ms=lapse_ms,
         )  # fmt: skip
@@ -141,7 +147,7 @@ class Governed:
                     "nobody could say which of the two holds; have this one proposed again"
                 )
         mine = services.sign(signed.payload, governor)
-        return joined(signed, SignedService(payload=signed.payload, signatures=[mine]))
+        return merge_signatures(signed, SignedService(payload=signed.payload, signatures=[mine]))
 
 
 def begin(
@@ -184,7 +190,7 @@ def oppose(signed: SignedService, governor: KeyPair, why: str) -> SignedService:
     """
     proposal = open_list_or_proposal(signed)
     _check_governor(proposal.name, [who for _, _, who in proposal.quorums], governor)
-    if governor.public_key in proposal.signers or not missing(proposal):
+    if governor.public_key in proposal.signers or not missing_signatures(proposal):
         raise UsageError(
             "you have signed it, or enough others have, and signatures cannot be taken back: "
             "propose something else instead"

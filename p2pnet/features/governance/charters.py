@@ -24,7 +24,7 @@ from p2pnet.records.charter import Changes
 from p2pnet.records.list_store import ListStore
 from p2pnet.records.manifest import is_network_id
 from p2pnet.records.proposals import open_list_or_proposal, version_id
-from p2pnet.records.service import Service, missing
+from p2pnet.records.service import Service, missing_signatures
 from p2pnet.v1 import log_pb2, records_pb2
 
 WORDS = {  # labels for JSON keys, in text output
@@ -139,7 +139,7 @@ def proposal_json(state: Governed, proposal: Service) -> dict[str, Any]:
         **_decision_json(proposal),
         "stage": str(state.stage_of(proposal, wall_ms())),
         "lapses_at_ms": charter.lapses_at_ms,
-        "missing": missing(proposal),
+        "missing": missing_signatures(proposal),
         "objections": {peer_id_of(key): why for key, why in proposal.objections.items()},
         "changes": changes_json(was, proposal),
     }

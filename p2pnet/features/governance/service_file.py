@@ -27,7 +27,7 @@ from p2pnet.base.datadir import read_whole, write_whole
 from p2pnet.base.text import decode_text
 from p2pnet.errors import RemoteError, ResourceError, UsageError
 from p2pnet.records import service as core
-from p2pnet.records.proposals import joined
+from p2pnet.records.proposals import merge_signatures
 from p2pnet.records.service import parse_public_key, to_json
 from p2pnet.v1 import records_pb2
 
@@ -128,7 +128,9 @@ def with_signature(
             f"{service.name}"
         )
     mine = core.sign(signed.payload, keypair)
-    return joined(signed, records_pb2.SignedService(payload=signed.payload, signatures=[mine]))
+    return merge_signatures(
+        signed, records_pb2.SignedService(payload=signed.payload, signatures=[mine])
+    )
 
 
 def _from_json(file: Any) -> records_pb2.SignedService:

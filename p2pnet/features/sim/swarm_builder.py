@@ -11,7 +11,7 @@ from p2pnet.base.backoff import RetrySchedule
 from p2pnet.dht.routing_table import Contact, K
 from p2pnet.gossip.gossip_events import GossipConfig, MemberChanged
 from p2pnet.gossip.member_ring import Roster
-from p2pnet.gossip.snapshot import Known, choose
+from p2pnet.gossip.snapshot import KnownMember, choose
 from p2pnet.gossip.statements import MemberRecord
 from p2pnet.net.multiaddr import ip_group
 from p2pnet.records.keyspace import POSITION_BITS, peer_position
@@ -75,7 +75,7 @@ class Peer:
 
     def join(self) -> None:
         """Dials the bootstrap peers and the members saved by its last run, like a real node."""
-        known: Sequence[Known] = self.machine.disk.get(_FILE, ())
+        known: Sequence[KnownMember] = self.machine.disk.get(_FILE, ())
         first = {other.peer_id: other.addrs for other in self.bootstrap}
         before = {peer.member_record.peer_id: peer.member_record.addrs for peer in known}
         self._try(self._tries("first", first), first, self._reached)

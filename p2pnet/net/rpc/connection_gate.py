@@ -22,8 +22,8 @@ from p2pnet.base import clock, system
 from p2pnet.net.connection_limits import group_of, surplus
 from p2pnet.net.multiaddr import of_socket
 
-STRANGERS_MAX = 256  # unauthenticated connections older than BEGIN_S
-STRANGERS_AT_ONCE = 1024  # unauthenticated connections of any age
+UNAUTHENTICATED_MAX = 256  # unauthenticated connections older than BEGIN_S
+UNAUTHENTICATED_BURST_MAX = 1024  # unauthenticated connections of any age
 CALLERS_MAX = 3072  # all connections; below gRPC's own limit
 PROVE_S = 20.0  # the time for a handshake and a session, on a slow link
 BEGIN_S = 0.5
@@ -56,7 +56,7 @@ class ConnectionGate:
         while system.IS_LINUX:
             if (now := clock.now()) >= scanned_at + CALM_S or len(
                 os.listdir(_FILES)
-            ) > STRANGERS_MAX:
+            ) > UNAUTHENTICATED_MAX:
                 scanned_at = now
                 await self.close_excess(now)
             await asyncio.sleep(ROUND_S)
@@ -75,8 +75,8 @@ class ConnectionGate:
         ]
         ended = {inode for inode, entry in unauthenticated if now - entry.since > PROVE_S}
         for many, room in (
-            (established, STRANGERS_MAX),
-            (unauthenticated, STRANGERS_AT_ONCE),
+            (established, UNAUTHENTICATED_MAX),
+            (unauthenticated, UNAUTHENTICATED_BURST_MAX),
             (ours, CALLERS_MAX),
         ):
             ended |= {many[index][0] for index in surplus([entry.group for _, entry in many], room)}

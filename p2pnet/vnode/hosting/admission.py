@@ -21,7 +21,7 @@ from p2pnet.log.entries import parse_entry, placement_of, standbys_of
 from p2pnet.log.history import History, manifest_grants
 from p2pnet.log.jobs import NO_TERMS, TrainingTerms, open_terms
 from p2pnet.records.manifest import grants, network_id_of, open_manifest
-from p2pnet.records.service import Serves, anything
+from p2pnet.records.service import Serves, serves_all
 from p2pnet.v1 import common_pb2, log_pb2, pnode_pb2, records_pb2
 from p2pnet.vnode.hosting.hosted_network import HostedNetwork
 from p2pnet.vnode.hosting.reservations import Reservations, Use
@@ -42,7 +42,7 @@ class Limits:
     memory_bytes: int
     hosts: bool = True
     state_url: str = ""
-    serves: Serves = anything
+    serves: Serves = serves_all
     neighbours: Callable[[], tuple[str, ...]] = tuple
 
 

@@ -27,7 +27,7 @@ from p2pnet.log.entries import HOLDERS_MAX
 from p2pnet.net.rpc.server import Caller, Method, served
 from p2pnet.records.keyspace import vnode_key
 from p2pnet.records.manifest import open_manifest
-from p2pnet.records.service import Serves, anything
+from p2pnet.records.service import Serves, serves_all
 from p2pnet.storage.blob_service import BLOB_BYTES_MAX, BlobService
 from p2pnet.v1 import common_pb2, control_pb2, pnode_pb2, records_pb2, vnode_pb2
 from p2pnet.vnode.executor import ComputeThread
@@ -74,7 +74,7 @@ class Host:
         hosting: bool,
         state_url: str,
         directory: Path | TenancyFiles,
-        serves: Serves = anything,
+        serves: Serves = serves_all,
         service: Callable[[], str] = str,
         neighbours: Gateways | None = None,
     ) -> None:

@@ -104,7 +104,7 @@ def test_replaced_governors_cannot_decide(people: list[Person]) -> None:
     stolen = thief.proposes(LATER_MS + 10 * DAY_MS, add=key_of("thief"), remove=key_of("ann"))
     signed = thief.sees.find(stolen).signed
     signed = Governed(ListStore(), "").sign(signed, keypair_of("bob"), LATER_MS + 10 * DAY_MS)
-    assert not service.missing(open_list_or_proposal(signed))
+    assert not service.missing_signatures(open_list_or_proposal(signed))
     meet(ann, bob, dora)
     for person in (ann, dora):
         before = person.holds
@@ -226,8 +226,8 @@ def test_copies_merge_identically_in_any_order(people: list[Person], order: int)
     bob.signs(found, LATER_MS)
     copies += [person.sees.find(found).signed for person in (bob, cleo)]
     one, two, three = list(itertools.permutations(copies))[order]
-    whole = proposals.joined(proposals.joined(one, two), three)
-    assert whole == proposals.joined(three, proposals.joined(two, one))
+    whole = proposals.merge_signatures(proposals.merge_signatures(one, two), three)
+    assert whole == proposals.merge_signatures(three, proposals.merge_signatures(two, one))
     assert len(open_list_or_proposal(whole).signers) == 2
     assert len(whole.objections) == 1
 
@@ -273,7 +273,7 @@ def test_fork_names_its_origin(people: list[Person]) -> None:
 
 def changed(change: Callable[[ServiceManifest], object]) -> ServiceManifest:
     """A list with one invalid field."""
-    manifest = charters.following(
+    manifest = charters.next_manifest(
         begun(ABC, 2).payload, Changes(add=key_of("dora")), proposer=key_of("ann")[0],
         now_ms=LATER_MS,
     )  # fmt: skip
@@ -360,7 +360,7 @@ def test_the_largest_charter_fits_into_a_record() -> None:
     )
     for name in (*names, *others):
         signed = person.sees.sign(signed, keypair_of(name), LATER_MS)
-    assert not service.missing(open_list_or_proposal(signed))
+    assert not service.missing_signatures(open_list_or_proposal(signed))
     assert signed.ByteSize() < service.SIGNED_BYTES_MAX
 
 

@@ -146,7 +146,7 @@ def test_a_list_is_recovered_from_a_long_expired_record() -> None:
     signed = make_record(
         NODES[0], KEY, SERVICE, term=1, sequence=1, ttl_s=86400, issued_at_ms=START_MS, body=body
     )
-    held = snapshot.Held([(open_record(signed, KEY, START_MS), "house")])
+    held = snapshot.StoreSnapshot([(open_record(signed, KEY, START_MS), "house")])
     data = snapshot.serialise(held, START_MS)
     for days in (0.5, 1.05, 400):
         (part,) = snapshot.parse(

@@ -144,12 +144,12 @@ def publish(file: Path, common: CommonOptions) -> None:
     """
     from p2pnet.client import signed_lists
     from p2pnet.features.governance import service_file
-    from p2pnet.records.service import missing, open_draft
+    from p2pnet.records.service import missing_signatures, open_draft
 
     signed = service_file.read(file)
     draft = open_draft(signed)
     if len(draft.signers) < draft.threshold:
-        raise UsageError(f"{file} cannot be published yet: {missing(draft)}")
+        raise UsageError(f"{file} cannot be published yet: {missing_signatures(draft)}")
     with common.connect() as client:
         published = client.run(signed_lists.publish(client.session, signed))
     common.print(published, _text(published))
