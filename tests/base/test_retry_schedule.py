@@ -44,7 +44,7 @@ def test_all_peers_are_tried_promptly_with_bounded_concurrency() -> None:
     first = them.due(0.0, never)
     assert len(first) == AT_ONCE
     assert them.due(100.0, never) == []
-    assert them.deadline() is None, "somebody has to come back first"
+    assert them.deadline() is None, "a running attempt must end first"
     assert not them.all_tried
     for name in first:
         them.ended(name, 0.0, reached=False, alone=True)

@@ -1,4 +1,4 @@
-"""Introductions: what is made is believed, and of what strangers write nothing else is."""
+"""Introductions: valid ones are accepted, and anything else in a foreign DHT is rejected."""
 
 from __future__ import annotations
 
@@ -30,7 +30,6 @@ PUBLIC = "/ip4/198.51.99.7/tcp/4001"
 
 
 def keypair(n: int) -> KeyPair:
-    """Node n's."""
     return KeyPair.from_seed(keys.sha256(b"introduction %d" % n))
 
 
@@ -43,7 +42,7 @@ def made(
     kad: str = KAD,
     wall_ms: int = NOW_MS,
 ) -> bytes:
-    """Node n's introduction, as it is stored."""
+    """Node n's serialised introduction."""
     signed = make_introduction(
         keypair(n), name=name, addrs=[addr], kad_protocol=kad, valid_s=valid_s, wall_ms=wall_ms
     )
@@ -51,7 +50,7 @@ def made(
 
 
 def signed_by(n: int, **fields: object) -> bytes:
-    """What node n signed, with these fields instead of good ones."""
+    """An introduction signed by node n, with these fields replacing valid ones."""
     peer_id = keypair(n).peer_id
     good: dict[str, object] = {
         "peer_id": peer_id,
@@ -65,7 +64,7 @@ def signed_by(n: int, **fields: object) -> bytes:
     return keypair(n).sign(keys.INTRODUCTION, payload).SerializeToString()
 
 
-def test_what_is_made_opens_until_it_runs_out() -> None:
+def test_introduction_is_valid_until_it_expires() -> None:
     raw = made(valid_s=120)
     found = open_introduction(raw, "main", NOW_MS)
     assert found.peer_id == keypair(1).peer_id
@@ -78,19 +77,19 @@ def test_what_is_made_opens_until_it_runs_out() -> None:
 
 
 @pytest.mark.parametrize("valid_s", [0, -1, VALID_S_MAX + 1])
-def test_none_is_good_for_more_than_an_hour(valid_s: int) -> None:
+def test_validity_is_at_most_an_hour(valid_s: int) -> None:
     made(valid_s=VALID_S_MAX)
     with pytest.raises(MalformedError, match=f"1 to {VALID_S_MAX} s"):
         made(valid_s=valid_s)
 
 
-def test_a_node_that_nobody_can_reach_has_none() -> None:
+def test_unreachable_node_cannot_introduce_itself() -> None:
     with pytest.raises(UsageError, match="no address"):
         made(addr="/ip4/0.0.0.0/tcp/4001")
 
 
 @pytest.mark.parametrize("name", ["", "a.b", "a b", "ä", "x" * 65, "a#b", "main\n"])
-def test_a_name_is_a_plain_word(name: str) -> None:
+def test_swarm_name_is_validated(name: str) -> None:
     with pytest.raises(MalformedError, match="not a valid swarm name"):
         made(name=name)
     with pytest.raises(MalformedError, match="not a valid swarm name"):
@@ -112,7 +111,7 @@ def test_a_name_is_a_plain_word(name: str) -> None:
         ([], []),
     ],
 )  # fmt: skip
-def test_only_addresses_that_mean_something_elsewhere_are_told(
+def test_only_addresses_usable_by_other_machines_are_included(
     addrs: list[str], expected: list[str]
 ) -> None:
     assert usable(addrs) == tuple(expected)
@@ -151,19 +150,19 @@ MALFORMED: dict[str, Callable[[], bytes]] = {
 
 
 @pytest.mark.parametrize("what", FORGED)
-def test_a_forged_one_is_not_believed(what: str) -> None:
+def test_forged_introduction_is_refused(what: str) -> None:
     with pytest.raises(ForgedError):
         open_introduction(FORGED[what](), "main", NOW_MS)
 
 
 @pytest.mark.parametrize("what", MALFORMED)
-def test_what_no_node_would_write_is_refused(what: str) -> None:
+def test_malformed_introduction_is_refused(what: str) -> None:
     with pytest.raises(MalformedError):
         open_introduction(MALFORMED[what](), "main", NOW_MS)
 
 
 @given(raw=st.binary(max_size=400), at=st.integers(0, 250), flipped=st.integers(1, 255))
-def test_whatever_comes_ends_in_one_kind_of_error(raw: bytes, at: int, flipped: int) -> None:
+def test_arbitrary_bytes_raise_only_remote_errors(raw: bytes, at: int, flipped: int) -> None:
     good = bytearray(made())
     good[at % len(good)] ^= flipped
     for each in (raw, bytes(good)):
@@ -171,7 +170,7 @@ def test_whatever_comes_ends_in_one_kind_of_error(raw: bytes, at: int, flipped: 
             open_introduction(each, "main", NOW_MS)
 
 
-def test_of_a_peer_the_newest_counts_and_garbage_is_counted() -> None:
+def test_newest_per_peer_wins_and_garbage_is_counted() -> None:
     raws = [made(1, valid_s=60), made(1, valid_s=90), made(1, valid_s=30), made(2)]
     junk = [b"x", b"y" * 10, made(3, kad="/other/kad"), made(4, name="other")]
     chosen = choose([*junk, *raws], "main", KAD, NOW_MS, random.Random(0))
@@ -181,7 +180,7 @@ def test_of_a_peer_the_newest_counts_and_garbage_is_counted() -> None:
     assert chosen.left_out["its swarm needs --kad-protocol /other/kad"] == 1
 
 
-def test_of_many_few_are_drawn_and_others_the_next_time() -> None:
+def test_random_few_are_chosen_from_many() -> None:
     raws = [made(n, valid_s=60 + n) for n in range(40)]
     drawn: set[str] = set()
     for seed in range(20):
@@ -190,4 +189,6 @@ def test_of_many_few_are_drawn_and_others_the_next_time() -> None:
         drawn |= {one.peer_id for one in chosen}
     assert len(drawn) > 35
     first = choose(raws, "main", KAD, NOW_MS, random.Random(3))
-    assert first == choose(raws[::-1], "main", KAD, NOW_MS, random.Random(3)), "order is nothing"
+    assert first == choose(raws[::-1], "main", KAD, NOW_MS, random.Random(3)), (
+        "the input order does not matter"
+    )

@@ -242,7 +242,7 @@ async def test_lan_members_are_joined_and_other_programs_are_not() -> None:
                 PeerInfo(keypair(n).peer_id, (addr(n).partition("/p2p/")[0],))
             )
         await world.settle(range(4), 60)
-        assert late.joined in ([keypair(1).peer_id], [keypair(2).peer_id]), "it says so once"
+        assert late.joined in ([keypair(1).peer_id], [keypair(2).peer_id]), "reported once"
         assert other.peer_id not in {m.peer_id for m in late.gossip.members()}
 
 
@@ -321,7 +321,7 @@ async def test_each_dead_former_member_costs_one_bounded_attempt() -> None:
         await node.until(lambda: node.alive() == [0, 1, 2, 39], 20)
         assert len(node.gossip.members()) == 40
         await trio.sleep(60)
-        assert len(world.nodes[1].gossip.members()) == 4, "nobody else is told of ghosts"
+        assert len(world.nodes[1].gossip.members()) == 4, "remembered members are not gossiped"
 
 
 async def test_restored_records_are_soon_republished() -> None:
@@ -426,10 +426,10 @@ async def test_node_joins_through_introductions(
         assert node.joining.progress.wanted == 1
         await trio.sleep(300)
         assert node.alive() == [5]
-        assert 6 <= len(swarm.looks) <= 15, "it goes on trying, at least every half minute"
+        assert 6 <= len(swarm.looks) <= 15, "it retries at least every 30 s"
         said = [r.getMessage() for r in caplog.records if r.levelno == logging.WARNING]
         assert said[0] == "no peer of the hivemind swarm can be reached; this node keeps trying"
-        assert sum(line == said[0] for line in said) == 1, "and says so once"
+        assert sum(line == said[0] for line in said) == 1, "and warns once"
         swarm.listed = [20]
         await trio.sleep(60)
         assert (
@@ -451,11 +451,11 @@ async def test_introductions_are_looked_up_only_when_needed() -> None:
         await world.settle([0, 1, 2, 5], 60)
         assert len(swarm.looks) == 1
         await trio.sleep(900)
-        assert len(swarm.looks) == 1, "who was introduced is here"
+        assert len(swarm.looks) == 1, "the introduced peer is a member"
         world.kill(0)
         await world.settle([1, 2, 5], 120)
         await trio.sleep(900)
-        assert 2 <= len(swarm.looks) <= 12, "now and then it is looked for somebody else"
+        assert 2 <= len(swarm.looks) <= 12, "the lookup is repeated occasionally"
         for n in (6, 7):
             await world.start(n, [1], config=CALM)
         await world.settle([1, 2, 5, 6, 7], 120)

@@ -105,7 +105,7 @@ async def test_members_meet_through_a_non_member() -> None:
         await until_they_see(*nodes)
         late = await world.node(4)
         await late.rendezvous.join_through(world.stock_addr, 5)
-        assert nodes[0].network.peer_id in late.living(), "it need not wait for a next look"
+        assert nodes[0].network.peer_id in late.living(), "without waiting for the next lookup"
 
 
 async def test_a_client_finds_members_and_is_not_found() -> None:

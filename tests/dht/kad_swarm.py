@@ -124,7 +124,7 @@ class Swarm:
         """Runs until a condition holds; raises AssertionError after `limit_s` of virtual time."""
         end = self.now + limit_s
         while not until():
-            assert self._queue, "nothing more will happen"
+            assert self._queue, "the event queue is empty"
             at, _, what = heapq.heappop(self._queue)
             assert at <= end, f"not within {limit_s} s of virtual time"
             self.now = max(self.now, at)

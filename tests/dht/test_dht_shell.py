@@ -132,7 +132,7 @@ async def test_providers_are_found_with_their_addresses() -> None:
             assert await dht.providers(key) == [PeerInfo(world.ids[5], (addr(5),))]
         world.fabric.kill(world.ids[5])
         await trio.sleep(60)
-        assert await world.dhts[0].providers(key) != [], "a hint has its time"
+        assert await world.dhts[0].providers(key) != [], "a hint lasts until it expires"
 
 
 async def test_reads_succeed_after_a_kill_and_dead_peers_are_removed() -> None:
@@ -173,7 +173,7 @@ async def test_record_lives_as_long_as_it_is_renewed() -> None:
 
         world.dhts[3].keep(VNODE_KEY, make)
         await trio.sleep(205)
-        assert 9 <= len(made) <= 11, "once in a third of a minute"
+        assert 9 <= len(made) <= 11, "once every 20 s"
         for dht in world.dhts:
             (record,) = await dht.get(VNODE_KEY)
             assert record.sequence == made[-1]

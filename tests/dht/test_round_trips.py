@@ -57,4 +57,4 @@ def test_only_the_most_recent_peers_are_remembered() -> None:
     for n in range(1024):
         trips.sample(f"peer {n}", 0.001)
     assert trips.patience_s("peer 5") == PATIENCE_S_MIN
-    assert trips.patience_s("first") < 0.2, "forgotten: judged as a stranger"
+    assert trips.patience_s("first") < 0.2, "evicted, so treated as unknown"

@@ -59,7 +59,7 @@ def test_full_bucket_keeps_its_contacts_and_returns_the_least_recently_seen() ->
         table.check()
     assert {c.peer_id for c in table} == {first, third, fourth}
     table.remove(first)
-    assert table.get(rest[:20][-1]) is not None, "the latest spare comes in"
+    assert table.get(rest[:20][-1]) is not None, "the newest replacement is added"
 
 
 def test_relayed_peers_are_evicted_for_dialable_ones() -> None:
@@ -69,7 +69,7 @@ def test_relayed_peers_are_evicted_for_dialable_ones() -> None:
         table.hide(peer_id, True)
     for peer_id in (first, second, third):
         table.seen(contact(peer_id))
-    assert not table.has_room(fifth), "it is behind one, too"
+    assert not table.has_room(fifth), "it is relayed too"
     assert table.has_room(fourth)
     assert table.seen(contact(fourth)) is None
     assert {c.peer_id for c in table} == {first, second, fourth}

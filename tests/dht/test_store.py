@@ -74,7 +74,7 @@ def test_only_a_newer_signature_resets_the_ttl() -> None:
     store = RecordStore(OWN)
     assert store.put(rec(1, 1, age_s=20.0), 100.0)
     assert store.get(VNODE_KEY, 110.0)[0].age_s == 30.0
-    assert store.put(rec(1, 1, age_s=0.0), 110.0), "it is held"
+    assert store.put(rec(1, 1, age_s=0.0), 110.0), "it is stored"
     assert store.get(VNODE_KEY, 110.0)[0].age_s == 30.0, "a younger copy revives nothing"
     assert store.put(rec(1, 1, age_s=59.0), 110.0)
     assert store.get(VNODE_KEY, 110.0)[0].age_s == 30.0, "an older copy kills nothing"
@@ -114,7 +114,7 @@ def test_authors_under_a_key_are_bounded_and_newcomers_displace_nobody() -> None
     assert not store.put(rec(1, 99, author="newcomer"), 0.0)
     assert store.put(rec(1, 2, author="author 3"), 0.0)
     store.check()
-    assert store.put(rec(2, author="newcomer"), 0.0), "by its epoch all of theirs are over"
+    assert store.put(rec(2, author="newcomer"), 0.0), "its term fences all of theirs"
     store.check()
     assert [r.author for r in store.get(VNODE_KEY, 0.0)] == ["newcomer"]
 
@@ -230,10 +230,10 @@ def test_superseded_term_is_fenced() -> None:
         assert store.sift([old, new], 0.0) == [new]
     store.expire(20.0)
     assert ranks(store, 20.0) == []
-    assert not store.put(old, 20.0), "its successor's has run out"
-    assert not store.put(rec(5, 8, author="a"), 20.0), "it is signed anew, under the old claim"
+    assert not store.put(old, 20.0), "its successor's has expired"
+    assert not store.put(rec(5, 8, author="a"), 20.0), "signed again, with the old term"
     assert store.sift([rec(5, 8, author="a")], 20.0) == []
-    assert store.put(rec(6, 1, author="c"), 20.0), "who raced is not older"
+    assert store.put(rec(6, 1, author="c"), 20.0), "a rival in the same term is not fenced"
     # after a restart
     again = RecordStore(OWN)
     for mark in store.marks(20.0):
@@ -327,7 +327,7 @@ def test_providers_live_for_their_time_and_are_bounded() -> None:
     store.add(b"b", info(1), 155.0)
     store.add(b"c", info(1), 155.0)
     store.check()
-    assert len(store.get(b"a", 155.0)) == PROVIDERS_MAX - 1, "the oldest of all gave way"
+    assert len(store.get(b"a", 155.0)) == PROVIDERS_MAX - 1, "the oldest was evicted"
     store.remove(b"c", info(1).peer_id)
     store.remove(b"nobody", "x")
     assert len(store) == 2

@@ -21,7 +21,7 @@ def test_key_is_created_once_and_kept(tmp_path: Path) -> None:
     assert path.read_bytes() == made.seed
     assert stat.S_IMODE(path.stat().st_mode) == 0o600
     assert load_or_create(path) == made
-    assert os.listdir(path.parent) == ["identity.key"], "no draft is left behind"
+    assert os.listdir(path.parent) == ["identity.key"], "no temporary file is left"
 
 
 def test_two_keys_differ(tmp_path: Path) -> None:

@@ -215,7 +215,7 @@ async def test_refused_one_way_message_is_an_error() -> None:
         for _ in range(10):
             with pytest.raises(UnreachableError, match="reset"):
                 await b.request(a.peer_id, "/refuses", b"", timeout_s=5, wants_reply=False)
-        assert a.offences(b.peer_id) == 0, "a refusal is none"
+        assert a.offences(b.peer_id) == 0, "a refusal is no offence"
 
 
 async def test_small_requests_pass_beside_bulk_data() -> None:
@@ -251,7 +251,7 @@ async def test_a_cancelled_request_harms_no_other() -> None:
                     await trio.lowlevel.checkpoint()
                 nursery.cancel_scope.cancel()
             assert await ask(b, a) == b"hello"
-        assert seen.seen == [], "the one connection has lived through it"
+        assert seen.seen == [], "the connection survived"
 
 
 async def test_unsupported_protocol_is_reported() -> None:
@@ -843,4 +843,4 @@ async def test_partial_identify_push_keeps_the_other_fields() -> None:
         assert protocols_of(b, a.peer_id) == before
         await push(b, a.peer_id)  # b has not run identify yet
         assert ECHO not in await a.protocols(b.peer_id, timeout_s=5)
-        assert protocols_of(a, b.peer_id), "it asks all the same"
+        assert protocols_of(a, b.peer_id), "it still runs identify"

@@ -140,7 +140,7 @@ async def test_failing_handler_ends_only_its_request(caplog: pytest.LogCaptureFi
         for protocol in ("/refuses", "/broken", "/forged"):
             with pytest.raises(UnreachableError):
                 await a.request(B, protocol, b"", timeout_s=1, addrs=[B_ADDR])
-        assert b.offences(A) == 2, "a refusal is none"
+        assert b.offences(A) == 2, "a refusal is no offence"
         assert await ask(a) == b"hello"
     assert "a handler failed" in caplog.text
 

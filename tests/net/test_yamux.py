@@ -133,7 +133,7 @@ def test_reset_ends_both_sides_and_received_data_stays_readable() -> None:
     assert theirs.is_reset
     assert pair.b.read(theirs, 99) == b"last words"
     pair.b.reset(theirs)
-    assert pair.b.outgoing_bytes == 0, "it is over: nothing to say"
+    assert pair.b.outgoing_bytes == 0, "a finished stream sends no frame"
     pair.a.receive(frame(DATA, 0, 1, 3, b"abc") + frame(CREDIT, FIN, 1, 0))  # was in flight
     assert pair.a.outgoing_bytes == 0
 

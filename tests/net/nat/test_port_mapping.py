@@ -81,7 +81,7 @@ async def test_taken_ports_are_skipped_and_all_mappings_are_released(upnp: Any) 
     router = upnp_alone()
     assert await router.map([4001, 4002]) == Mapped("11.0.9.9", (4002, 4003))
     assert upnp.mapped == {4002: (4001, LEASE_S), 4003: (4002, LEASE_S)}
-    assert await router.map([4001, 4002]) == Mapped("11.0.9.9", (4002, 4003)), "it goes on"
+    assert await router.map([4001, 4002]) == Mapped("11.0.9.9", (4002, 4003)), "it is renewed"
     await router.close()
     assert upnp.mapped == {}
 

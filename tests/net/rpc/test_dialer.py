@@ -230,7 +230,7 @@ async def test_calls_move_from_a_relay_to_a_direct_route_and_back_if_it_breaks()
                 assert stream.surpassed
                 assert await ask(dialer, contact) == ALICE.peer_id
                 await stream.write(pb.Refusal(host="x"))
-                assert await stream.read() == pb.Refusal(host="x"), "what has begun goes on"
+                assert await stream.read() == pb.Refusal(host="x"), "an open stream continues"
         assert await ways.taken.get() == ""
         assert await ask(dialer, contact) == "there"
 
