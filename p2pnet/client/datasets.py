@@ -10,13 +10,13 @@ from typing import Any
 
 from p2pnet.base.clock import wall_ms
 from p2pnet.base.keys import KeyPair, peer_id_of, sha256, short
-from p2pnet.base.tasks import all_of, ask_each
+from p2pnet.base.tasks import ask_each
 from p2pnet.client.connection import raise_refusal
 from p2pnet.client.replicated_logs import ASKED_MAX
 from p2pnet.client.session import Session
 from p2pnet.data.arrays import Samples
 from p2pnet.data.labels import NAMELESS, Names
-from p2pnet.data.shards import AssembledDataset, encode_shards, part_samples
+from p2pnet.data.shards import AssembledDataset, assemble, encode_shards, part_samples
 from p2pnet.errors import MalformedError, NotFoundError, RemoteError, UnreachableError, UsageError
 from p2pnet.hops.tensors import Array
 from p2pnet.records.datasets import (
@@ -37,7 +37,6 @@ logger = logging.getLogger(__name__)
 TRANSFER_TIMEOUT_S = 120.0
 LIST_TIMEOUT_S = 5.0
 NAMELESS_KEPT_MS = 30 * 24 * 3600 * 1000  # enough for a job
-FETCHED_AT_ONCE = 4
 
 
 async def register(
@@ -91,12 +90,12 @@ async def upload(session: Session, dataset: OpenDataset, samples: Samples) -> No
             await _ask_to_hold(session, peer_id, dataset, holders)
             holders.append(peer_id)
         except RemoteError as error:
-            logger.info("peer %s does not keep the data: %s", short(peer_id), error)
+            logger.info("peer %s does not store the data: %s", short(peer_id), error)
             why = error
         if len(holders) == COPIES:
             break
     if not holders:
-        raise UnreachableError(f"no peer can keep the data: {why or 'none is here that hosts'}")
+        raise UnreachableError(f"no peer can store the data: {why or 'no hosting peer is online'}")
 
 
 def _describe(samples: Samples) -> dict[str, Any]:
@@ -217,7 +216,7 @@ async def fetch_near(session: Session, name: str, here: str) -> AssembledDataset
         await _ask_to_hold(session, here, dataset, holders)
         holders = [here]
     except RemoteError as error:  # it has no space, or stores nothing for others
-        logger.info("peer %s does not keep the data: %s", short(here), error)
+        logger.info("peer %s does not store the data: %s", short(here), error)
     return await download(session, dataset, holders)
 
 
@@ -238,40 +237,21 @@ async def fetch_rows(session: Session, name: str, rows: slice) -> tuple[Assemble
 
 
 async def download(
-    session: Session,
-    dataset: OpenDataset,
-    holders: Sequence[str],
-    parts_wanted: range | None = None,
+    session: Session, dataset: OpenDataset, holders: Sequence[str], shards: range | None = None
 ) -> AssembledDataset:
     """Downloads some shards of a dataset, by default all, from its holders. Raises as `fetch`."""
-    about = dataset.about
-    columns = [(column.dtype, tuple(map(int, column.shape))) for column in about.columns]
-    wanted = parts_wanted or range(len(about.parts))
-    before = wanted.start * about.part_samples
-    size = min(wanted.stop * about.part_samples, about.samples) - before
-    data = await asyncio.to_thread(AssembledDataset, int(size), columns)
-    slots = asyncio.Semaphore(FETCHED_AT_ONCE)
 
-    async def part(number: int, digest: bytes) -> None:
-        start = number * about.part_samples
-        samples = min(about.part_samples, about.samples - start)
-        async with slots:
-            turned = number % len(holders)
-            found = await _fetch_shard(session, digest, [*holders[turned:], *holders[:turned]])
-            await asyncio.to_thread(data.put, start - before, samples, found)
+    async def fetch_shard(number: int) -> bytes:
+        digest, first = dataset.about.parts[number], number % len(holders)
+        why: RemoteError | None = None
+        for holder in (*holders[first:], *holders[:first]):
+            try:
+                return await session.get_blob(holder, digest, timeout_s=TRANSFER_TIMEOUT_S)
+            except RemoteError as error:
+                why = error
+        raise UnreachableError(f"none of {len(holders)} peers sends a shard of the dataset: {why}")
 
-    await all_of(part(number, about.parts[number]) for number in wanted)
-    return data
-
-
-async def _fetch_shard(session: Session, digest: bytes, holders: Sequence[str]) -> bytes:
-    why: RemoteError | None = None
-    for holder in holders:
-        try:
-            return await session.get_blob(holder, digest, timeout_s=TRANSFER_TIMEOUT_S)
-        except RemoteError as error:
-            why = error
-    raise UnreachableError(f"none of {len(holders)} peers sends a part of the dataset: {why}")
+    return await assemble(dataset.about, shards or range(len(dataset.about.parts)), fetch_shard)
 
 
 async def kept(session: Session) -> dict[str, tuple[OpenDataset, list[str]]]:
@@ -313,7 +293,7 @@ async def drop(session: Session, owner: KeyPair, name: str) -> OpenDataset:
         except RemoteError as error:
             logger.info("peer %s did not drop the dataset: %s", short(peer_id), error)
     if not dropped:
-        raise UnreachableError(f"none of the peers that keep {name} can be reached")
+        raise UnreachableError(f"none of the peers that store {name} can be reached")
     return dataset
 
 

@@ -2,20 +2,24 @@
 
 from __future__ import annotations
 
+import asyncio
 import json
 import tempfile
-from collections.abc import Iterator, Sequence
+from collections.abc import Awaitable, Callable, Iterator, Sequence
 from pathlib import Path
 from typing import Any
 
 import numpy as np
 
+from p2pnet.base.tasks import all_of
 from p2pnet.data.labels import NAMELESS, Names
 from p2pnet.errors import ForgedError, ResourceError, UsageError
+from p2pnet.v1 import records_pb2
 
 Array = np.ndarray[Any, np.dtype[Any]]
 
 NAMES_BYTES_MAX = 1 << 20
+FETCHED_AT_ONCE = 4
 PART_BYTES = 4 << 20  # cheap to resend; larger only if there would be too many shards
 
 
@@ -25,7 +29,7 @@ def part_samples(x: Array, y: Array, parts_max: int, part_bytes_max: int) -> int
     samples = max(PART_BYTES // sample_bytes, -(-len(x) // parts_max), 1)
     if samples * sample_bytes > part_bytes_max:
         limit = parts_max * part_bytes_max >> 30
-        raise UsageError(f"peers keep datasets of up to {limit} GiB: register it in pieces")
+        raise UsageError(f"peers store datasets of up to {limit} GiB: register it in pieces")
     return min(samples, len(x))
 
 
@@ -59,7 +63,7 @@ def _narrow(array: Array) -> Array:
 
 
 class AssembledDataset:
-    """Samples and targets in memory-mapped temporary files, so that their size is not bound by RAM.
+    """Samples `x` and targets `y` in memory-mapped temporary files, so that they may exceed RAM.
 
     `names` has the class and column names as soon as one shard was added.
 
@@ -70,27 +74,14 @@ class AssembledDataset:
     def __init__(self, samples: int, columns: Sequence[tuple[str, tuple[int, ...]]]) -> None:
         """Raises ResourceError if there is not enough space."""
         self.names = Names()
-        self._arrays = []
         try:
             with tempfile.TemporaryDirectory(prefix="p2pnet-data-") as folder:
-                # the mappings outlive the deleted files
-                for number, (dtype, shape) in enumerate(columns):
-                    path = Path(folder, str(number))
-                    self._arrays.append(
-                        np.memmap(path, np.dtype(dtype), "w+", shape=(samples, *shape))
-                    )
+                self.x, self.y = (  # the mappings outlive the deleted files
+                    np.memmap(Path(folder, name), np.dtype(dtype), "w+", shape=(samples, *shape))
+                    for name, (dtype, shape) in zip("xy", columns, strict=True)
+                )
         except (OSError, ValueError) as error:
             raise ResourceError(f"there is no space for the training data: {error}") from None
-
-    @property
-    def x(self) -> Array:
-        """The samples."""
-        return self._arrays[0]
-
-    @property
-    def y(self) -> Array:
-        """The targets."""
-        return self._arrays[1]
 
     def put(self, start: int, samples: int, part: bytes) -> None:
         """Adds the shard that starts at sample `start`. Raises ForgedError if it is invalid."""
@@ -99,7 +90,7 @@ class AssembledDataset:
 
         try:
             found = load(part)
-            for name, array in zip(("x", "y"), self._arrays, strict=True):
+            for name, array in (("x", self.x), ("y", self.y)):
                 if found[name].shape != (samples, *array.shape[1:]):
                     raise ValueError(f"{name} has the shape {found[name].shape}")
                 array[start : start + samples] = found[name]
@@ -108,6 +99,31 @@ class AssembledDataset:
             raise ForgedError(
                 f"a shard does not match its dataset's description: {error}"
             ) from None
+
+
+async def assemble(
+    about: records_pb2.Dataset, shards: range, fetch: Callable[[int], Awaitable[bytes]]
+) -> AssembledDataset:
+    """Assembles consecutive shards of a dataset, which `fetch` returns by number.
+
+    Raises:
+        ForgedError: a shard does not match the dataset's description.
+        ResourceError: there is not enough space on this disk.
+    """
+    columns = [(column.dtype, tuple(map(int, column.shape))) for column in about.columns]
+    in_shard = int(about.part_samples)
+    first, end = shards.start * in_shard, min(shards.stop * in_shard, int(about.samples))
+    data = await asyncio.to_thread(AssembledDataset, end - first, columns)
+    slots = asyncio.Semaphore(FETCHED_AT_ONCE)
+
+    async def add(number: int) -> None:
+        start = number * in_shard
+        async with slots:
+            shard = await fetch(number)
+            await asyncio.to_thread(data.put, start - first, min(in_shard, end - start), shard)
+
+    await all_of(map(add, shards))
+    return data
 
 
 def _names_in(part: bytes) -> Names:

@@ -51,15 +51,14 @@ class StagePlanner:
         sums = [] if graph.checked != OFF else sums_of(graph, stage)
         # With a lossy codec, a sum at the sender would differ from the sum at the receiver.
         exact = (group for group in sums if not self._lossy(stage.gradients_out[group[0]].source))
-        return StagePlan(stage, self._operations(stage), tuple(exact))
+        return self._plan(stage, tuple(exact))
 
     def of_part(self, part: GraphPart) -> StagePlan:
         """Plans a subgraph that is trained alone."""
-        stage = part_stage(self._graph, part)
-        return StagePlan(stage, self._operations(stage))
+        return self._plan(part_stage(self._graph, part))
 
-    def _operations(self, stage: Stage) -> tuple[Operation, ...]:
-        return tuple(self._operation(node, stage) for node in stage.nodes)
+    def _plan(self, stage: Stage, sums: tuple[tuple[int, ...], ...] = ()) -> StagePlan:
+        return StagePlan(stage, tuple(self._operation(node, stage) for node in stage.nodes), sums)
 
     def _operation(self, node_id: str, stage: Stage) -> Operation:
         graph = self._graph

@@ -18,6 +18,7 @@ from __future__ import annotations
 import hashlib
 import json
 from collections.abc import Collection, Iterable, Mapping, Sequence
+from contextlib import suppress
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any, TypeVar
 
@@ -149,20 +150,15 @@ def _step_of(data: bytes) -> int:
     length = int.from_bytes(data[:8], "little")
     if len(data) < 8 or length > min(len(data) - 8, _HEADER_BYTES_MAX):
         raise MalformedError("a state is not valid safetensors: its header is too long")
-    try:
+    with suppress(ValueError, KeyError, TypeError, AttributeError, RecursionError):
         header: Any = json.loads(data[8 : 8 + length])
         about = header["__metadata__"]
         if isinstance(about, dict) and about.keys() - {"step"}:  # later formats add a key here
             raise NewerError("a state")
         text = about["step"]
-    except (ValueError, KeyError, TypeError, RecursionError):
-        raise MalformedError("a state has no valid step in its metadata") from None
-    if not (isinstance(text, str) and text.isascii() and text.isdigit() and len(text) < 20):
-        raise MalformedError("a state has no valid step in its metadata")
-    step = int(text)
-    if step > _STEP_MAX:
-        raise MalformedError("a state has no valid step in its metadata")
-    return step
+        if text.isascii() and text.isdigit() and len(text) < 20 and int(text) <= _STEP_MAX:
+            return int(text)
+    raise MalformedError("a state has no valid step in its metadata")
 
 
 # Gradient accumulation, in the compute thread

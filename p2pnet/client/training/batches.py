@@ -137,13 +137,10 @@ def named(graph: CompiledGraph, x: Any) -> dict[str, Array]:
     return given
 
 
-def checked(graph: CompiledGraph, inputs: dict[str, Array], target: Array) -> StepBatch:
-    """Validates a batch against the graph. Raises UsageError with the expected form."""
-    inputs = {name: fitted(graph, name, array) for name, array in inputs.items()}
-    target = fitted(graph, TARGET, target)
-    missing = [name for name in graph.inputs if name not in inputs]
-    if missing:
-        raise UsageError(f"network {graph.name} also needs the input {missing[0]!r}")
+def checked(graph: CompiledGraph, x: Any, y: Any) -> StepBatch:
+    """Converts and validates a batch; `x` is as for `named`. Raises UsageError."""
+    inputs = {name: fitted(graph, name, array) for name, array in named(graph, x).items()}
+    target = fitted(graph, TARGET, as_array(y))
     sizes = sorted({len(target), *(len(array) for array in inputs.values())})
     if len(sizes) != 1 or not sizes[0]:
         raise UsageError(f"a batch needs equally many inputs and targets, at least 1, not {sizes}")

@@ -83,30 +83,28 @@ class TrainingData:
         self.unread: ColumnsError | None = None
         self.files: tuple[str, ...] = ()
         self._given, self._needs_labels = ref, needs_labels
-        self._raw = None
-        if samples is None and not is_text(self.ref):
-            self._raw = _raw(ref, needs_labels=needs_labels)
-        if isinstance(self._raw, ImageFolder):
-            self.names = Names(self._raw.classes)
-            self.files = tuple(map(str, self._raw.files[self._rows or slice(None)]))
-        if self._raw is not None:
-            return
-        if samples is None and is_text(self.ref):
+        self._raw: SampleMaker | ImageFolder | None = None
+        if samples is not None:
+            self._use(samples)
+        elif is_text(self.ref):
             self.arrays = text_samples(self.ref)
-        elif samples is None and is_local(ref):
+        elif raw := _raw(ref, needs_labels=needs_labels):
+            self._raw = raw
+            if isinstance(raw, ImageFolder):
+                self.names = Names(raw.classes)
+                self.files = tuple(map(str, raw.files[self._rows or slice(None)]))
+        elif is_local(ref):
+            self._rows = None  # `open_samples` selects them
             try:
-                samples = open_samples(ref, needs_labels=needs_labels)
+                self._use(open_samples(ref, needs_labels=needs_labels))
             except ColumnsError as error:
                 self.unread = error
-            self._rows = None  # already applied
-        elif samples is None and parse_reference(ref).choice != ALL:
-            place = parse_reference(ref).place
+        elif (parsed := parse_reference(ref)).choice != ALL:
             raise UsageError(
-                f"{place} is not a file, so its columns are already chosen: leave out --label and "
-                "--columns, and select another file's columns after its name: 'new.csv#label=price'"
+                f"{parsed.place} is not a file, so its columns are already chosen: leave out "
+                "--label and --columns, and select another file's columns after its name: "
+                "'new.csv#label=price'"
             )
-        if samples is not None:
-            self.arrays, self.names = (samples.x, samples.y), samples.names
 
     def with_columns(self, columns: Sequence[str]) -> TrainingData:
         """Reopens an unread table with these columns. Raises `unread` if there are none."""
@@ -308,8 +306,7 @@ async def opened(data: Data) -> TrainingData:
             as_numbers("the data", key, array) if array.dtype.kind == "f" else array
             for key, array in (("x", x), ("y", y))
         )
-        names = Names(classes, columns)
-        return TrainingData("", Samples(x, y, names))
+        return TrainingData("", Samples(x, y, Names(classes, columns)))
     return await asyncio.to_thread(TrainingData, data) if isinstance(data, str) else data
 
 

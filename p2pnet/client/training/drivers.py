@@ -49,6 +49,8 @@ class RunProgress:
 class StepDriver(ABC):
     """Trains a network's steps on behalf of `TrainingLoop`."""
 
+    last_commit: TrainDone
+
     @abstractmethod
     async def train(self, progress: RunProgress) -> bool:
         """Trains `progress.steps_to_go` steps, or a few more, and updates `progress.done`.
@@ -56,9 +58,9 @@ class StepDriver(ABC):
         Returns False if there was nothing to train, or if the data ended first.
         """
 
-    @abstractmethod
     async def commit(self) -> TrainDone:
-        """Commits the trained steps, unless `train` has done so, and returns the commit."""
+        """Commits the trained steps. By default `train` has done so, and set `last_commit`."""
+        return self.last_commit
 
 
 class BatchDriver(StepDriver):

@@ -83,12 +83,15 @@ async def _output(passes: InferenceRouter, inputs: dict[str, Array], step: int) 
 
 def score_json(score: log_pb2.JobScore, graph: CompiledGraph) -> dict[str, Any]:
     """A score, as `p2pnet jobs --json` prints it."""
-    classifies = graph.loss.type in CLASSIFICATION_LOSSES
-    return {
-        "step": int(score.step),
-        "loss": score.loss,
-        "accuracy": score.correct / score.answers if classifies and score.answers else None,
-    }
+    accuracy = accuracy_of(graph, score.correct, score.answers)
+    return {"step": int(score.step), "loss": score.loss, "accuracy": accuracy}
+
+
+def accuracy_of(graph: CompiledGraph, correct: int, predictions: int) -> float | None:
+    """Returns the share of correct predictions; None if the network does not classify."""
+    return (
+        correct / predictions if graph.loss.type in CLASSIFICATION_LOSSES and predictions else None
+    )
 
 
 class ErrorMetrics:

@@ -93,7 +93,7 @@ class TrainingRun:
         )
         self._graph: CompiledGraph | None = None
         self._results: dict[int, asyncio.Future[ev.StepResult]] = {}
-        self._asked = 0  # the newest step with a batch
+        self.asked = 0  # the newest step with a batch
         self._fed_ns: dict[int, int] = {}  # when a step's batch was first sent, if steps are traced
         self._turn = asyncio.Lock()  # keeps batches in the order of the calls
         self._room = asyncio.Event()
@@ -120,16 +120,11 @@ class TrainingRun:
         """Whether the run has ended."""
         return self._over.done()
 
-    @property
-    def asked(self) -> int:
-        """The step of the last batch."""
-        return self._asked
-
     async def step(self, inputs: dict[str, Array], target: Array) -> ev.StepResult:
         """Trains one step; returns when it is decided."""
         return await (await self.give(inputs, target))
 
-    async def give(self, inputs: dict[str, Array], target: Array) -> asyncio.Future[ev.StepResult]:
+    async def give(self, inputs: Any, target: Any) -> asyncio.Future[ev.StepResult]:
         """Queues the next step's batch; the future has the result once the step is decided."""
         return await self._queue(checked(await self.start(), inputs, target))
 
@@ -148,8 +143,8 @@ class TrainingRun:
                 self._room.clear()
                 await self._unless_over(self._room.wait())
             self._raise_if_over()
-            self._asked += 1
-            step = self._asked
+            self.asked += 1
+            step = self.asked
             result: asyncio.Future[ev.StepResult] = asyncio.get_running_loop().create_future()
             if not self._results:
                 self._wait.restart()
@@ -290,7 +285,7 @@ class TrainingRun:
 
     def _run_started(self, started: ev.Started) -> None:
         graph = from_json(started.graph)
-        self._graph, self._asked = graph, started.step
+        self._graph, self.asked = graph, started.step
         self._sender = BatchSender(
             self._session, self._network, graph, self._driver.feed, self._end
         )

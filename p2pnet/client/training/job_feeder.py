@@ -13,7 +13,6 @@ import logging
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from functools import partial
-from pathlib import Path
 
 from p2pnet.base.backoff import Backoff
 from p2pnet.base.driver import TaskSet
@@ -36,7 +35,6 @@ from p2pnet.errors import (
     RolledBackError,
 )
 from p2pnet.log.jobs import DONE, FAILED, STOPPED, OpenJob
-from p2pnet.net.bridge import AsyncioThread
 from p2pnet.records.manifest import open_manifest
 from p2pnet.v1 import log_pb2
 from p2pnet.vnode.state import model_digest
@@ -69,34 +67,12 @@ class Feeding:
             if key not in self._running:
                 self._running[key] = self._tasks.spawn(self._feed_one(open_job))
 
-    async def close(self) -> None:
-        """Stops feeding all jobs."""
-        self._running.clear()
-        await self._tasks.close()
-
     async def _feed_one(self, open_job: OpenJob) -> None:
         session = self._connect()
         try:
             await feed_job(session, self._key, open_job)
         finally:
             await session.close()
-
-
-class Feeder:
-    """Feeds a node's jobs on a thread of its own; `socket` is the node's control socket."""
-
-    def __init__(self, socket: Path, key: KeyPair) -> None:
-        self._thread = AsyncioThread("p2pnet-jobs")
-        self._thread.start()
-        self._feeding = Feeding(lambda: Session(socket, [key]), key)
-
-    def feed(self, open_jobs: Sequence[OpenJob]) -> None:
-        """Feeds these jobs from now on, and no others. Thread-safe."""
-        self._thread.submit(self._feeding.feed_only, open_jobs)
-
-    def close(self) -> None:
-        """Stops feeding. The networks' next orchestrators resume the jobs."""
-        self._thread.stop()
 
 
 @dataclass(frozen=True, slots=True)

@@ -6,12 +6,13 @@ from collections.abc import Sequence
 from typing import TYPE_CHECKING
 
 from p2pnet.log.jobs import OpenJob
+from p2pnet.net.bridge import AsyncioThread
 from p2pnet.node.context import NodeContext
 from p2pnet.node.roles import Role, Roles
 from p2pnet.orchestrator.role import OrchestratorRole
 
 if TYPE_CHECKING:
-    from p2pnet.client.training.job_feeder import Feeder
+    from p2pnet.client.training.job_feeder import Feeding
 
 
 class JobFeederRole(Role):
@@ -19,16 +20,20 @@ class JobFeederRole(Role):
 
     def __init__(self, node: NodeContext, roles: Roles) -> None:
         self._node, self._roles = node, roles
-        self._feeder: Feeder | None = None
+        self._thread = AsyncioThread("p2pnet-jobs")
+        self._feeding: Feeding | None = None
 
     def start(self) -> None:
         """See `Role`."""
         self._roles.find(OrchestratorRole).feeds(self._feed)
 
     def _feed(self, jobs: Sequence[OpenJob]) -> None:
-        from p2pnet.client.training.job_feeder import Feeder
+        from p2pnet.client.session import Session
+        from p2pnet.client.training.job_feeder import Feeding
 
-        if self._feeder is None:
-            self._feeder = Feeder(self._node.socket, self._node.keypair)
-            self._node.cleanup.callback(self._feeder.close)
-        self._feeder.feed(jobs)
+        if self._feeding is None:
+            socket, key = self._node.socket, self._node.keypair
+            self._feeding = Feeding(lambda: Session(socket, [key]), key)
+            self._thread.start()
+            self._node.cleanup.callback(self._thread.stop)
+        self._thread.submit(self._feeding.feed_only, jobs)

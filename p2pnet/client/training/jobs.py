@@ -15,7 +15,7 @@ from p2pnet.client.network_handle import NetworkHandle
 from p2pnet.client.networks import CANCEL_TIMEOUT_S, access_of
 from p2pnet.client.session import NetworkInfo, Session
 from p2pnet.client.training.data_sources import Data
-from p2pnet.client.training.evaluation import CLASSIFICATION_LOSSES, score_json
+from p2pnet.client.training.evaluation import accuracy_of, score_json
 from p2pnet.client.training.strategy import strategy_of
 from p2pnet.data.datasets import steps_of
 from p2pnet.errors import P2PNetError, RefusedError, UsageError
@@ -194,6 +194,7 @@ def job_json(status: orchestrator_pb2.StatusReply) -> dict[str, Any] | None:
     is_over = job.HasField("end") and not is_run
     active_state = RUNNING if status.state == "training" else INTERRUPTED if is_run else WAITING
     scores = [score_json(score, graph) for score in job.scores]
+    comparable = [score for score in scores if not math.isnan(score["loss"])]
     return {
         "network": status.name,
         "network_id": status.network_id,
@@ -208,7 +209,7 @@ def job_json(status: orchestrator_pb2.StatusReply) -> dict[str, Any] | None:
         "steps": int(begin.steps) if begin.steps < STEPS_MAX else None,
         "model_digest": job.end.model_digest or None,
         "scores": scores,
-        "best": best_of(scores),
+        "best": min(comparable, key=lambda score: score["loss"], default=None),
         "kept": list(map(int, job.kept)),
     }
 
@@ -221,12 +222,6 @@ def export_of(job: Mapping[str, Any]) -> str | None:
     return f"p2pnet export {job['network']} --step {best['step']} --output FILE"
 
 
-def best_of(scores: Sequence[Mapping[str, Any]]) -> Mapping[str, Any] | None:
-    """Returns the score with the lowest loss, or None."""
-    known = [score for score in scores if not math.isnan(score["loss"])]
-    return min(known, key=lambda score: score["loss"], default=None)
-
-
 def epochs_json(status: orchestrator_pb2.StatusReply) -> list[dict[str, Any]]:
     """Returns the completed epochs, as `p2pnet train --json` prints them.
 
@@ -236,12 +231,11 @@ def epochs_json(status: orchestrator_pb2.StatusReply) -> list[dict[str, Any]]:
     graph = from_json(status.graph)
     in_epoch = begin.steps // max(1, begin.epochs)
     over = (status.step - begin.after_step) // max(1, in_epoch)
-    classifies = graph.loss.type in CLASSIFICATION_LOSSES
     return [
         {
             "epoch": row.epoch,
             "loss": row.loss / row.answers if row.answers else math.nan,
-            "accuracy": row.correct / row.answers if classifies and row.answers else None,
+            "accuracy": accuracy_of(graph, row.correct, row.answers),
             "samples_per_s": row.steps * begin.batch_size / row.seconds if row.seconds else None,
         }
         for row in status.job.epochs

@@ -9,7 +9,7 @@ from typing import Any
 
 from p2pnet.client.connection import STEP_TIMEOUT_S, with_timeout
 from p2pnet.client.network_handle import NetworkHandle
-from p2pnet.client.training.batches import as_array, named
+from p2pnet.client.training.batches import as_array
 from p2pnet.client.training.feeder_events import StepResult
 from p2pnet.client.training.feeder_shell import TrainingRun
 from p2pnet.errors import UsageError
@@ -56,11 +56,7 @@ class StepQueue:
     async def give(self, x: Any, y: Any) -> QueuedBatch:
         """Queues a batch. Waits for space in the queue, but not until the step is decided."""
         target = as_array(y)
-
-        async def give(run: TrainingRun) -> asyncio.Future[StepResult]:
-            return await run.give(named(await run.start(), x), target)
-
-        return await self._queue(len(target), give)
+        return await self._queue(len(target), lambda run: run.give(x, target))
 
     async def give_parts(self, batches: Mapping[str, Sequence[Array]]) -> QueuedBatch:
         """Queues a step that trains single subgraphs; see `TrainingRun.give_parts`."""

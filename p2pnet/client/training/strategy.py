@@ -10,7 +10,7 @@ import numpy as np
 
 from p2pnet.client import datasets
 from p2pnet.client.network_handle import NetworkHandle
-from p2pnet.client.training.batches import async_batches, checked, named
+from p2pnet.client.training.batches import async_batches, checked
 from p2pnet.client.training.drivers import BatchDriver, RunProgress, StepDriver
 from p2pnet.client.training.step_queue import StepQueue
 from p2pnet.data.datasets import batches
@@ -20,7 +20,6 @@ from p2pnet.errors import BatchError, NotFoundError, UnreachableError, UsageErro
 from p2pnet.graph.compiled import CompiledGraph
 from p2pnet.hops.tensors import Array
 from p2pnet.v1 import log_pb2
-from p2pnet.v1.orchestrator_pb2 import TrainDone
 from p2pnet.wiring import Slot
 
 logger = logging.getLogger(__name__)
@@ -61,7 +60,6 @@ class _JobBatchDriver(StepDriver):
     def __init__(self, network: NetworkHandle, data: AssembledDataset) -> None:
         self._queue = StepQueue(network, logger.info, for_job=True)
         self._data = data
-        self._commit = TrainDone()
 
     async def train(self, progress: RunProgress) -> bool:
         queue, terms = self._queue, progress.terms
@@ -70,13 +68,10 @@ class _JobBatchDriver(StepDriver):
             rest = self._batches_after(await queue.network.graph(), terms, progress.done)
             async with aclosing(async_batches(rest)) as remaining:
                 has_trained = await BatchDriver(queue, remaining).train(progress)
-            self._commit = await queue.commit()
+            self.last_commit = await queue.commit()
         finally:
             await queue.abandon()
         return has_trained
-
-    async def commit(self) -> TrainDone:
-        return self._commit
 
     def _batches_after(
         self, graph: CompiledGraph, terms: log_pb2.JobBegin, done: int
@@ -107,7 +102,7 @@ def fit_job_data(
     try:
         x, y = fit(graph, data.x, data.y)
         inputs, target = (np.repeat(array[:1], batch_size, axis=0) for array in (x, y))
-        checked(graph, named(graph, inputs), target)
+        checked(graph, inputs, target)
     except UsageError as error:
         raise BatchError(str(error)) from None
     return x, y

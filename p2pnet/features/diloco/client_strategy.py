@@ -39,19 +39,15 @@ class _RoundsDriver(StepDriver):
 
     def __init__(self, network: NetworkHandle) -> None:
         self._network = network
-        self._commit = pb.TrainDone()
 
     async def train(self, progress: RunProgress) -> bool:
         status, after = await self._network.status(), int(progress.terms.after_step)
         progress.done = before = max(0, int(status.committed_step) - after)
-        self._commit = await self._train_to(
+        self.last_commit = await self._train_to(
             status.orchestrator, after + before + progress.steps_to_go
         )
-        progress.done = int(self._commit.step) - after
+        progress.done = int(self.last_commit.step) - after
         return progress.done > before
-
-    async def commit(self) -> pb.TrainDone:
-        return self._commit
 
     async def _train_to(self, orchestrator: str, step: int) -> pb.TrainDone:
         begin = pb.TrainBegin(network_id=self._network.info.network_id, for_job=True)

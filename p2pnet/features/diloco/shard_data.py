@@ -9,7 +9,7 @@ from collections.abc import Awaitable, Callable, Sequence
 import numpy as np
 
 from p2pnet.data.fitting import fit, holds_text, sequence_length
-from p2pnet.data.shards import AssembledDataset
+from p2pnet.data.shards import assemble
 from p2pnet.errors import RefusedError, UsageError
 from p2pnet.graph.compiled import CompiledGraph
 from p2pnet.hops.refusals import BAD_REQUEST
@@ -41,20 +41,12 @@ async def load_shard(
         RefusedError: the network cannot take them (code BAD_REQUEST).
         ForgedError: a part does not match the dataset's description.
     """
-    columns = [(column.dtype, tuple(map(int, column.shape))) for column in dataset.about.columns]
     in_part = int(dataset.about.part_samples)
     xs, ys = [], []
     try:
         for rows in _row_ranges(graph, dataset, peer):
             parts = range(rows.start // in_part, -(-rows.stop // in_part))
-            first, end = parts.start * in_part, min(parts.stop * in_part, dataset.about.samples)
-            stored = await asyncio.to_thread(AssembledDataset, end - first, columns)
-            for part in parts:
-                start = part * in_part
-                content = await fetch(part)
-                await asyncio.to_thread(
-                    stored.put, start - first, min(in_part, end - start), content
-                )
+            first, stored = parts.start * in_part, await assemble(dataset.about, parts, fetch)
             wanted = slice(rows.start - first, rows.stop - first)
             xs.append(stored.x[wanted])
             ys.append(stored.y[wanted])

@@ -170,8 +170,7 @@ class DilocoWorker(RoundWorker):
         except P2PNetError as error:
             raise RefusedError(clip(str(error)), code=FAILED) from None
         if history.orchestrator != caller:
-            why = "the caller does not orchestrate that network"
-            raise RefusedError(why, code=NOT_GRANTED)
+            raise RefusedError("the caller does not orchestrate that network", code=NOT_GRANTED)
         network.caller = caller
 
     def _advance(
@@ -274,8 +273,7 @@ class DilocoWorker(RoundWorker):
         history = await network.log.history()
         commit, job = history.commit, history.job
         if history.closing is not None:
-            why = "the network's owner has closed it"
-            raise RefusedError(why, code=CLOSED)
+            raise RefusedError("the network's owner has closed it", code=CLOSED)
         if history.orchestrator != network.caller or history.genesis is None:
             raise RefusedError("the caller does not orchestrate that network", code=NOT_GRANTED)
         if commit is None or commit.step != local.after_step or job is None or job.end is not None:

@@ -176,6 +176,7 @@ class Reporter:
         context: HostContext,
         statements: DigestRecorder | None,
     ) -> None:
+        self.state_lost = False  # a VNode's initial state is lost
         self._statements = statements
         self._net = net
         self._vnodes = tuple(vnodes)
@@ -242,18 +243,17 @@ class Reporter:
         step: int,
         vnode: str,
         reason: str,
-        *,
         host: str = "",
-        bad_input: bool = False,
-        state_lost: bool = False,
         repeatable: bool = False,
+        *,
+        bad_input: bool = False,
     ) -> None:
         """Reports what blocks a step; `host` is the peer that was unreachable, if any."""
         trouble = orchestrator_pb2.Trouble(
             host=host,
             reason=clip(reason),
             bad_input=bad_input,
-            state_lost=state_lost,
+            state_lost=self.state_lost,
             repeatable=repeatable,
         )
         await self._send(

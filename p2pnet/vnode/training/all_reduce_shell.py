@@ -43,7 +43,7 @@ class AllReduceShell:
         statements: DigestRecorder | None,
     ) -> None:
         self._me = around.swarm.keypair.peer_id
-        self._core = AllReduce(net.graph, self._me, net.assignment)
+        self.core = AllReduce(net.graph, self._me, net.assignment)
         self._net = net
         self._now = around.swarm.now
         self._router = around.router
@@ -56,15 +56,6 @@ class AllReduceShell:
         self._arrived_at: dict[int, dict[str, float]] = {}
         self._tasks = TaskSet(f"gradients of network {net.graph.name}")
 
-    @property
-    def vnodes(self) -> tuple[str, ...]:
-        """The VNodes whose gradients are all-reduced."""
-        return self._core.vnodes
-
-    def parts(self, vnode: str) -> list[tuple[int, int]]:
-        """See `AllReduce`."""
-        return self._core.parts(vnode)
-
     async def close(self) -> None:
         """Stops sending."""
         await self._tasks.close()
@@ -76,10 +67,10 @@ class AllReduceShell:
         if repeats != self._repeats:
             return
         self._arrived_at.setdefault(step, {})[self._me] = self._now()
-        sends = self._core.computed(step, vnode, sums)
+        sends = self.core.computed(step, vnode, sums)
         # even without other replicas: later ones compare against it
         if self._statements is not None:
-            for part, span, values in self._core.own(step, vnode):
+            for part, span, values in self.core.own(step, vnode):
                 self._statements.made(self._repeats, step, sum_name(vnode, part, span), values)
         self._carry_out(sends)
 
@@ -97,28 +88,28 @@ class AllReduceShell:
         if span != (0, self._net.graph.lanes):
             self._arrived_at.setdefault(request.id.step, {})[caller] = self._now()
         step, vnode, part = request.id.step, request.vnode, request.part
-        begin, end = self._core.range(vnode, part)
+        begin, end = self.core.range(vnode, part)
         values = np.empty(0, NUMBERS)  # the VNode is not trained in this step
         if payload:
-            codec = self._core.codec(vnode, part)
+            codec = self.core.codec(vnode, part)
             values = unpack(payload, codec, NUMBERS, (end - begin) * NUMBERS.itemsize)
         if self._statements is not None:
             name = sum_name(vnode, part, span)
             self._statements.got(self._repeats, step, name, values)
-        self._carry_out(self._core.arrived(step, vnode, part, span, values))
+        self._carry_out(self.core.arrived(step, vnode, part, span, values))
 
     def assignment_changed(self) -> None:
         """Handles a new replica assignment."""
         assignment = self._net.assignment
         if assignment.repeats == self._repeats:
-            self._carry_out(self._core.assignment_changed(assignment))
+            self._carry_out(self.core.assignment_changed(assignment))
             return
         self._repeats = assignment.repeats
-        self._core.repeat(assignment)
+        self.core.repeat(assignment)
 
     def applied(self, step: int) -> None:
         """See `AllReduce`."""
-        self._core.applied(step)
+        self.core.applied(step)
         self._arrived_at = {at: arrivals for at, arrivals in self._arrived_at.items() if at > step}
 
     def _carry_out(self, sends: Iterable[Send]) -> None:
@@ -127,8 +118,8 @@ class AllReduceShell:
         self._report_gathered()
 
     def _report_gathered(self) -> None:
-        for step in self._core.gathered():
-            self._gathered(step, self._net.assignment.number, self._core.totals(step))
+        for step in self.core.gathered():
+            self._gathered(step, self._net.assignment.number, self.core.totals(step))
 
     async def _send(self, send: Send) -> None:
         decided, norms = self._decision()
@@ -156,5 +147,5 @@ class AllReduceShell:
                 why = f"its replica cannot be reached: {error}"
                 await self._trouble(send.step, send.vnode, why, error.host)
             return
-        self._core.delivered(send)
+        self.core.delivered(send)
         self._report_gathered()

@@ -61,13 +61,14 @@ class TrainingVNodes(LoadedVNodes):
         self._all_reduce: AllReduceShell | None = None
         self._statements = DigestRecorder() if net.graph.checked != OFF else None
         self._hosted.statements = self._statements
+        self._reporter = Reporter(net, vnodes, self._hosted, around, self._statements)
         if net.assignment.copied or net.graph.is_rounded or net.graph.checked != OFF:
             self._all_reduce = AllReduceShell(
                 net,
                 around,
                 lambda: self._core.decision(),
                 self._gathered,
-                self._trouble,
+                self._reporter.report_trouble,
                 self._statements,
             )
             self._hosted.on_sums = self._computed
@@ -81,14 +82,13 @@ class TrainingVNodes(LoadedVNodes):
             base_step=net.base_step,
             shards=shards,
         )
-        self._reporter = Reporter(net, vnodes, self._hosted, around, self._statements)
         self._sender = StepSender(
             net,
             self.vnodes,
             around,
             in_shards=self._all_reduce is not None,
             deliver=self._deliver_locally,
-            on_failed=self._trouble,
+            on_failed=self._reporter.report_trouble,
         )
         # Unbounded in type only: the core limits the effects that it emits.
         self._effects: asyncio.Queue[Work] = asyncio.Queue()
@@ -103,7 +103,6 @@ class TrainingVNodes(LoadedVNodes):
         self._saved = StateSnapshots(self.vnodes, kept=bool(pace.snapshot_every) + bool(pace.ahead))
         self._input_gradients = InputGradients(tuple(net.graph.inputs))
         self._input_gradients.set_stages([self._hosted.stages[index] for index in shards[0]])
-        self._lost_state = False  # a VNode's initial state is lost
         self._closed = False
         self._loop = asyncio.get_running_loop()
         self._tasks = TaskSet(f"network {net.graph.name}")
@@ -314,7 +313,7 @@ class TrainingVNodes(LoadedVNodes):
 
         runner = await self.ready()
         comparison = COMPARISONS["tolerant"](
-            request, runner, all_reduce.parts, kept, around.compute, around.swarm
+            request, runner, all_reduce.core.parts, kept, around.compute, around.swarm
         )
         return await comparison.wrong()
 
@@ -329,7 +328,7 @@ class TrainingVNodes(LoadedVNodes):
         assignment, shards = self.net.assignment, range(self.net.graph.lanes)
         return {
             vnode: tuple(shard for shard in shards if assignment.host(vnode, shard) == self._me)
-            for vnode in self._all_reduce.vnodes
+            for vnode in self._all_reduce.core.vnodes
         }
 
     def _computed(self, step: int, vnode: str, sums: Mapping[Span, Array]) -> None:
@@ -353,7 +352,7 @@ class TrainingVNodes(LoadedVNodes):
                 await self._compute(effect)
             except P2PNetError as error:
                 problem = str(error)
-                self._lost_state |= getattr(error, "code", 0) == STATE_LOST
+                self._reporter.state_lost |= getattr(error, "code", 0) == STATE_LOST
                 bad_input = isinstance(error, MalformedError)
                 no_memory = self._made and isinstance(error, ResourceError)
                 self._failed(effect, problem, bad_input=bad_input, repeatable=no_memory)
@@ -378,7 +377,9 @@ class TrainingVNodes(LoadedVNodes):
         step = 0 if isinstance(effect, m.RunRestart) else effect.step
         sender = self._sent_by(effect) if bad_input and self._statements is not None else ""
         self._start_send(
-            self._trouble(step, vnode, reason, sender, repeatable, bad_input=bad_input)
+            self._reporter.report_trouble(
+                step, vnode, reason, sender, repeatable, bad_input=bad_input
+            )
         )
 
     async def _compute(self, effect: Work) -> None:
@@ -389,25 +390,21 @@ class TrainingVNodes(LoadedVNodes):
             await self.ready()
         match effect:
             case m.RunForward(stage, step, micro_batch, inputs, batch_samples, attempt):
-                outputs: tuple[object, ...]
-                metrics: m.Metrics | None = None
+                at, metrics = (stage, step, micro_batch), None
                 if stage in self._elsewhere:
-                    arrays = [m.array_of(payload) for payload in inputs]
-                    outputs = await self.elsewhere.forward(stage, step, micro_batch, arrays)
+                    outputs = await self.elsewhere.forward(*at, [*map(m.array_of, inputs)])
                 else:
-                    outputs, metrics = await run(
-                        hosted.do_forward, stage, step, micro_batch, inputs, batch_samples
-                    )
-                self.feed(m.ForwardDone(stage, step, micro_batch, outputs, metrics, attempt))
+                    outputs, metrics = await run(hosted.do_forward, *at, inputs, batch_samples)
+                self.feed(m.ForwardDone(*at, outputs, metrics, attempt))
             case m.RunBackward(stage, step, micro_batch, gradients, attempt):
+                at = stage, step, micro_batch
                 found: tuple[object, ...]
                 if stage in self._elsewhere:
-                    arrays = [m.array_of(payload) for payload in gradients]
-                    found = await self.elsewhere.backward(stage, step, micro_batch, arrays)
+                    found = await self.elsewhere.backward(*at, [*map(m.array_of, gradients)])
                 else:
-                    found = await run(hosted.do_backward, stage, step, micro_batch, gradients)
+                    found = await run(hosted.do_backward, *at, gradients)
                 await self._reach_backward(hosted.stages[stage].nodes, step)
-                self.feed(m.BackwardDone(stage, step, micro_batch, found, attempt))
+                self.feed(m.BackwardDone(*at, found, attempt))
             case m.RunRestart(shards, from_step):
                 repeats = self.net.assignment.repeats
                 await run(hosted.do_restart, shards, from_step, self._shards_here(), repeats)
@@ -498,23 +495,3 @@ class TrainingVNodes(LoadedVNodes):
             except RefusedError as refused:
                 if refused.code != BUSY or self._closed:
                     raise
-
-    async def _trouble(
-        self,
-        step: int,
-        vnode: str,
-        reason: str,
-        host: str = "",
-        repeatable: bool = False,
-        *,
-        bad_input: bool = False,
-    ) -> None:
-        await self._reporter.report_trouble(
-            step,
-            vnode,
-            reason,
-            host=host,
-            bad_input=bad_input,
-            state_lost=self._lost_state,
-            repeatable=repeatable,
-        )
