@@ -55,7 +55,7 @@ def list_(common: CommonOptions) -> None:
     """List the datasets that the swarm's members store."""
     with common.connect() as client:
         rows = client.datasets()
-    none = "No member keeps a dataset: register one with `p2pnet data register`."
+    none = "No member stores a dataset: register one with `p2pnet data register`."
     common.print(rows, map(_line, rows), none)
 
 
@@ -86,7 +86,7 @@ def drop(name: str, common: CommonOptions) -> None:
     """
     with common.connect() as client:
         client.drop_data(name)
-    common.print({"name": name}, f"{name} is no longer needed: peers delete it.")
+    common.print({"name": name}, f"{name} is dropped: its holders delete it.")
 
 
 def _line(row: dict[str, Any]) -> str:

@@ -78,11 +78,11 @@ def _table(counts: Sequence[Sequence[int]], names: Sequence[str]) -> Iterator[st
 
 def _mistakes(counts: Sequence[Sequence[int]], names: Sequence[str]) -> Iterator[str]:
     pairs = [
-        (count, actual, said)
+        (count, actual, predicted)
         for actual, row in enumerate(counts)
-        for said, count in enumerate(row)
-        if count and actual != said
+        for predicted, count in enumerate(row)
+        if count and actual != predicted
     ]
     yield f"The most frequent mistakes of {len(pairs)} kinds:"
-    for count, actual, said in sorted(pairs, key=lambda pair: -pair[0])[:PAIRS_SHOWN]:
-        yield f"  {count} times {names[actual]} was classified as {names[said]}"
+    for count, actual, predicted in sorted(pairs, key=lambda pair: -pair[0])[:PAIRS_SHOWN]:
+        yield f"  {count} times {names[actual]} was classified as {names[predicted]}"

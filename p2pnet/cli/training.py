@@ -158,7 +158,7 @@ def train(
         if detach:
             steps = network.begin_job(data, epochs=epochs, lr=lr, **options)
             text = (
-                f"The swarm trains {name} for {steps} steps, and needs this machine no longer. "
+                f"The swarm trains {name} for {steps} steps, and no longer needs this machine. "
                 f"`p2pnet attach {name}` shows the progress, `p2pnet stop {name}` ends it."
             )
             common.print({"network": name, "steps": steps}, text)

@@ -122,7 +122,7 @@ class TensorBoardLogger(Callback):
             writer = import_module("tensorboardX").SummaryWriter
         except ImportError:
             raise UsageError(
-                f"{directory} would get events for TensorBoard, which needs the package "
+                f"logging to {directory} for TensorBoard needs the package "
                 "tensorboardX: pip install p2pnet[tensorboard], or log to a .csv file"
             ) from None
         try:
@@ -238,4 +238,4 @@ def epoch_line(row: Mapping[str, Any]) -> str:
 def score_line(score: Mapping[str, Any]) -> str:
     """Formats a validation score as one line."""
     accuracy = "" if score["accuracy"] is None else f", accuracy {score['accuracy']:.4f}"
-    return f"unseen data after step {score['step']}: loss {score['loss']:.4f}{accuracy}"
+    return f"validation after step {score['step']}: loss {score['loss']:.4f}{accuracy}"

@@ -181,7 +181,7 @@ def _read_errors(path: Path) -> Iterator[None]:
         why = str(error)
         # numpy's own message advises unpickling the file.
         if "pickle" in why or isinstance(error, zipfile.BadZipFile):
-            why = "it has other things than numbers, or is damaged: use numpy.savez"
+            why = "it contains non-numeric objects, or is damaged: use numpy.savez"
         raise UsageError(f"{path} cannot be read as {path.suffix}: {why}") from None
 
 
@@ -210,7 +210,7 @@ def fit_targets(y: Array, wanted: tuple[int, ...], dtype: str) -> Array:
         y = y[..., None]
     classes = dtype == "int64"
     if classes and y.ndim == len(wanted) + 2 and _is_one_hot(y):
-        log.warning("labels are one-hot: each is taken as the number of its class")
+        log.warning("labels are one-hot: each is converted to its class index")
         y = y.argmax(-1)
     if classes and y.dtype.kind == "f" and (y == np.round(y)).all():
         y = y.astype(np.int64)

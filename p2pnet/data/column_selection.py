@@ -53,11 +53,11 @@ def chosen_columns(
         taken = [at for at, name in enumerate(names) if not name.startswith(_NAMELESS_FIRST)]
         if len(taken) < len(names):
             log.warning(
-                "%s: the first column has no name: it numbers the rows, and is left out", path
+                "%s: the first column has no name: it is taken for the row index and left out", path
             )
     taken = [at for at in taken if at != label_at]
     if not taken:
-        raise UsageError(f"{path} has nothing beside {names[label_at]} to predict it from")
+        raise UsageError(f"{path} has no feature columns besides {names[label_at]}")
     return taken, label_at
 
 
@@ -68,7 +68,7 @@ def reject_text_columns(
     if texts:
         shown = ", ".join(f"{names[at]} ({what})" for at, what in list(texts.items())[:8])
         others = [names[at] for at in taken if at not in texts]
-        instead = f": {columns_flag(others)} takes the others" if others else ""
+        instead = f": {columns_flag(others)} selects the others" if others else ""
         raise ColumnsError(f"{path} has columns without numbers, {shown}{instead}")
 
 
@@ -99,11 +99,10 @@ def _label_column(
     found = [at for at in found if names[at] not in choice.columns]
     if len(found) > 1:
         several = " and ".join(names[at] for at in found)
-        raise UsageError(f"{path} has the columns {several}: say with --label which is meant")
+        raise UsageError(f"{path} has the columns {several}: choose one with --label")
     if needs_labels and not found:
         raise UsageError(
-            f"{path} has the columns {_shown(names)}: say with --label which of them is to be "
-            "predicted"
+            f"{path} has the columns {_shown(names)}: choose the one to predict with --label"
         )
     return found[0] if found else -1
 

@@ -74,7 +74,7 @@ def open_samples(ref: str, *, needs_labels: bool = True) -> Samples:
         place = f"{glob.escape(place)}/*"
     if is_pattern(place):
         if named.sha256:
-            raise UsageError(f"{ref}: a SHA-256 is that of one file, not of several")
+            raise UsageError(f"{ref}: a SHA-256 can only pin a single file")
         found = _read_files(place, named.choice, needs_labels=needs_labels)
         found = found._replace(x=found.x[rows or slice(None)], y=found.y[rows or slice(None)])
     else:

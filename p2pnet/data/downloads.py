@@ -120,7 +120,7 @@ def _decode(url: str, path: Path, coding: str) -> None:
         with gzip.open(packed) as source, path.open("wb") as file:
             _copy_all(source, file, url)
     except (EOFError, zlib.error, gzip.BadGzipFile):
-        raise ResourceError(f"{url} came damaged: try again") from None
+        raise ResourceError(f"{url} arrived damaged: try again") from None
     packed.unlink()
 
 

@@ -140,7 +140,7 @@ def reorder_columns(x: Array, columns: Sequence[str], known: Sequence[str], whos
     missing = [name for name, at in zip(known, order, strict=True) if at < 0]
     if len(missing) == len(known):
         log.warning(
-            "%s has the columns %s: those of the data, %s, are taken for them in their order",
+            "%s has the columns %s: the data's columns %s are matched to them by position",
             whose, listed(known), listed(columns),
         )  # fmt: skip
         return x
@@ -168,6 +168,6 @@ def numbering(names: Sequence[str]) -> str:
     for name in names:
         letters = re.sub(r"[\W_]", "", unicodedata.normalize("NFKC", name).casefold())
         if letters and letters in known:
-            return f"{shown}; {known[letters]!r} and {name!r} are two of them"
+            return f"{shown}; {known[letters]!r} and {name!r} are counted as separate classes"
         known[letters] = name
     return shown

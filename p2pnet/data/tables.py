@@ -87,7 +87,7 @@ def table_in(
         try:
             return _number(cell, marks[at])
         except ValueError as error:
-            instead = "" if choice.columns else " (--columns takes others)"
+            instead = "" if choice.columns else " (--columns selects others)"
             raise ColumnsError(
                 f"{path}, line {line}, column {names[at]}: {error}{instead}"
             ) from None
@@ -144,7 +144,7 @@ def _sheet(path: Path) -> str:
         raise UsageError(f"{path} cannot be read: {error}") from None
     filled = [name for name, rows in sheets.items() if rows]
     if len(filled) > 1:
-        log.warning("%s: of its sheets %s the first is taken", path, ", ".join(filled))
+        log.warning("%s: using the first of the sheets %s", path, ", ".join(filled))
     text = io.StringIO()
     rows = sheets[filled[0]] if filled else []
     csv.writer(text).writerows([_shown(cell) for cell in row] for row in rows)
@@ -245,8 +245,8 @@ def _warn_of_row_ids(path: Path, columns: Sequence[str], samples: Array) -> None
         is_number = re.split(r"[\W_]+", name.lower())[-1] in _NUMBERING and len(values) > 1
         if is_number and len(np.unique(values)) == len(values):
             log.warning(
-                "%s: the column %s is taken as a number to learn from, but seems to be that of the "
-                "row: %s leaves it out",
+                "%s: the column %s is used as a feature, but looks like a row id: "
+                "%s leaves it out",
                 path, name, columns_flag([column for column in columns if column != name]),
             )  # fmt: skip
 

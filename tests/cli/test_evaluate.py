@@ -68,7 +68,7 @@ def test_evaluate_prints_metrics_and_the_confusion_matrix() -> None:
 def test_jobs_prints_the_best_score_and_its_export_command() -> None:
     assert run("jobs").output.splitlines() == [
         "pets  done  18/18",
-        "  unseen data after step 18: loss 1.0000, accuracy 0.5000",
-        "  best, unseen data after step 9: loss 0.2500, accuracy 0.5000",
+        "  validation after step 18: loss 1.0000, accuracy 0.5000",
+        "  best, validation after step 9: loss 0.2500, accuracy 0.5000",
         "  the best weights: p2pnet export pets --step 9 --output FILE",
     ]

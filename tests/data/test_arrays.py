@@ -177,7 +177,7 @@ def test_names_are_normalized(tmp_path: Path, caplog: pytest.LogCaptureFixture) 
     names = ["Ro\u0308ssli", "Rössli", " Rote\u00a0 Tulpe", "Rote\nTulpe", "rote tulpe"]
     np.savez(tmp_path / "t.npz", x=X[:5], y=names)
     assert open_data(str(tmp_path / "t.npz"))[1].tolist() == [1, 1, 0, 0, 2]
-    assert "'Rote Tulpe' and 'rote tulpe' are two of them" in caplog.messages[0]
+    assert "'Rote Tulpe' and 'rote tulpe' are counted as separate classes" in caplog.messages[0]
 
 
 def test_inference_data_needs_no_labels(tmp_path: Path) -> None:
@@ -271,7 +271,7 @@ def test_tables_of_parquet(tmp_path: Path) -> None:
         ({"a": [1, None], "y": [0, 1]}, "sample 1, column a: the cell is empty"),
         ({"a": ["red", "blue"], "b": [1, 2], "y": [0, 1]}, r"a \(string\): --columns b takes"),
         ({"a": [[1], [1, 2]], "y": [0, 1]}, "column a: it has lists of several lengths"),
-        ({"a": [1, 2], "b": [1, 2]}, "has the columns a, b: say with --label which"),
+        ({"a": [1, 2], "b": [1, 2]}, "has the columns a, b: choose the one to predict"),
     ):
         parquet.write_table(pa.table(columns), path)
         with pytest.raises(UsageError, match=says):
@@ -286,10 +286,10 @@ def test_file_with_objects_is_refused_without_advising_pickle(tmp_path: Path) ->
     np.savez(objects, x=np.array([{}, None], object), y=np.zeros(2))
     noise.write_bytes(b"\xe4noise" * 99)
     for path in (objects, noise):
-        with pytest.raises(UsageError, match=r"other things than numbers, or is damaged") as error:
+        with pytest.raises(UsageError, match=r"non-numeric objects, or is damaged") as error:
             open_data(str(path))
         assert "allow_pickle" not in str(error.value)
-    with pytest.raises(UsageError, match="other things than numbers"):
+    with pytest.raises(UsageError, match="non-numeric objects"):
         open_data(str(tmp_path))
 
 
@@ -314,7 +314,7 @@ def test_data_without_a_networks_columns_is_refused(caplog: pytest.LogCaptureFix
     with pytest.raises(UsageError, match=r"net has the columns 'a', 'b', but .* 'c': 'b' missing"):
         reorder_columns(x, ["a", "c"], ["a", "b"], "net")
     assert reorder_columns(x, ["u", "v"], ["a", "b"], "net") is x
-    assert "'u', 'v', are taken for them" in caplog.text
+    assert "'u', 'v' are matched to them" in caplog.text
 
 
 def test_text_columns_are_reported_with_the_option_to_omit_them(tmp_path: Path) -> None:
@@ -322,7 +322,7 @@ def test_text_columns_are_reported_with_the_option_to_omit_them(tmp_path: Path) 
     path.write_text("Ort;Größe (m);a,b;Tag;y\nKöln;1,5;2;1.2.2024;0\nBonn;2,5;3;;1\n")
     with pytest.raises(UsageError, match=r"Ort \('Köln'\), Tag \('1.2.2024'\)") as error:
         open_data(str(path))
-    assert str(error.value).endswith(""": --columns 'Größe (m),"a,b"' takes the others""")
+    assert str(error.value).endswith(""": --columns 'Größe (m),"a,b"' selects the others""")
 
 
 def test_underscores_are_not_numbers(tmp_path: Path) -> None:
@@ -368,7 +368,7 @@ def test_workbook_gives_its_first_nonempty_sheet_at_full_precision(
     found = open_samples(str(path))
     assert found.x.tolist() == [[np.float32(0.1234567), 1], [2, 0]]
     assert found.names == (("7", "x"), ("a b", "c"))
-    assert "of its sheets May, notes the first is taken" in caplog.text
+    assert "the first of the sheets May, notes" in caplog.text
     path.write_bytes(b"PK no workbook")
     with pytest.raises(UsageError, match="cannot be read"):
         open_data(str(path))

@@ -107,7 +107,7 @@ def test_content_encoding_is_undone(server: Server, rows: str) -> None:
     part = slice(700, 703) if rows else slice(None)
     assert np.array_equal(open_data(server.url + rows)[0], X[part])
     server.data = server.data[:-9]
-    with pytest.raises(ResourceError, match="came damaged"):
+    with pytest.raises(ResourceError, match="arrived damaged"):
         open_data(server.url)
     server.coding = "br"
     with pytest.raises(UsageError, match="unsupported encoding br"):

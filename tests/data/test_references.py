@@ -52,7 +52,7 @@ def test_columns_are_chosen_by_name(tmp_path: Path, caplog: pytest.LogCaptureFix
     every = open_samples(f"{path}#label=PRICE")
     assert every.names.columns == ("House-ID", "Rooms", "area")
     assert every.y.tolist() == [100, 150, 70]
-    assert "the column House-ID is taken as a number to learn from" in caplog.text
+    assert "the column House-ID is used as a feature" in caplog.text
     assert "--columns Rooms,area leaves it out" in caplog.text
     caplog.clear()
     some = open_samples(f"{path}#label=price&columns=area,rooms")
@@ -95,7 +95,7 @@ def test_spreadsheet_extras_are_not_data(tmp_path: Path, row: str, words: str) -
 def test_two_columns_that_may_be_the_label(tmp_path: Path) -> None:
     path = tmp_path / "a.csv"
     path.write_text("a,y,label\n1,0,1\n2,1,0\n")
-    with pytest.raises(UsageError, match="has the columns y and label: say with --label"):
+    with pytest.raises(UsageError, match="has the columns y and label: choose one with --label"):
         open_samples(str(path))
     assert open_samples(f"{path}#label=y&columns=a").y.tolist() == [0, 1]
 

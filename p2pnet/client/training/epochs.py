@@ -176,12 +176,12 @@ def by_epoch(given: Any, epochs: int, size: int, smallest: int, seed: int = 0) -
     is_iterable = isinstance(given, Iterable | AsyncIterable) or hasattr(given, "__getitem__")
     if hasattr(given, "shape") or not is_iterable:
         raise UsageError(
-            f"a {type(given).__name__} alone is nothing to learn from: pass samples and targets, "
+            f"a {type(given).__name__} has no targets: pass samples and targets, "
             "(x, y), or batches of them"
         )
     if epochs > 1 and isinstance(given, Iterator | AsyncIterator):
         raise UsageError(
-            f"a {type(given).__name__} can be read once, but {epochs} epochs need it as often: "
+            f"a {type(given).__name__} can be read only once, but there are {epochs} epochs: "
             "pass a function that returns the batches of an epoch, `lambda epoch: ...`, or a list"
         )
     return lambda epoch: given

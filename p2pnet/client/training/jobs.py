@@ -106,11 +106,11 @@ def terms_of(**options: Unpack[JobOptions]) -> log_pb2.JobBegin:
         terms.keep_best = True
     elif keep:
         raise UsageError(
-            f"training keeps `best`, which needs data to validate with, or last:1 to "
+            f"keep must be `best`, which needs validation data, or last:1 to "
             f"last:{KEPT_MAX}, not {keep!r}"
         )
     if (terms.validate_every or terms.stop_after) and not has_validation:
-        raise UsageError("there is no data to validate with")
+        raise UsageError("validate_every and stop_after need validation data")
     return terms
 
 

@@ -48,7 +48,7 @@ def test_whole_datasets_are_distinguished_from_batches() -> None:
     assert not is_data([(X, Y), (X, Y)])
     assert not is_data([(X, Y)])
     for alone in (X, torch.from_numpy(X), None):
-        with pytest.raises(UsageError, match=r"alone is nothing to learn from: pass samples and"):
+        with pytest.raises(UsageError, match=r"has no targets: pass samples and"):
             by_epoch(alone, 1, 8, 1)
 
 
@@ -100,7 +100,7 @@ async def test_hugging_face_dataset_trains_a_network(tmp_path: Path) -> None:
 
 def test_one_shot_iterator_is_refused_for_several_epochs() -> None:
     once = (batch(step) for step in (1, 2))
-    with pytest.raises(UsageError, match="a generator can be read once, but 2 epochs need it"):
+    with pytest.raises(UsageError, match="a generator can be read only once, but there are 2"):
         by_epoch(once, 2, 8, 1)
     assert len(list(by_epoch(once, 1, 8, 1)(1))) == 2  # type: ignore[arg-type]
     loader = DataLoader(TensorDataset(torch.from_numpy(X), torch.from_numpy(Y)), 8)

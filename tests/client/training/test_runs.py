@@ -135,7 +135,7 @@ async def test_a_run_ends_early(tmp_path: Path) -> None:
         job = await net.job()
         assert job is not None
         assert job["state"] == "stopped"
-        with pytest.raises(UsageError, match="no data to validate with"):
+        with pytest.raises(UsageError, match="need validation data"):
             await net.train((x, y), stop_after=2)
         with pytest.raises(UsageError, match="needs the number of steps"):
             await net.train(lambda epoch: [(x, y)], schedule="cosine")

@@ -29,7 +29,8 @@ if TYPE_CHECKING:
     help="The network's step when the audited run began.",
 )  # fmt: skip
 @click.option(
-    "--commits", type=Parsed("commits", parse_step_range), metavar="A:B", show_default="the last two",
+    "--commits", type=Parsed("commits", parse_step_range),
+    metavar="A:B", show_default="the last two",
     help="The range of steps, such as 0:200. The states of the first must still exist: "
     "`p2pnet revert --list` shows which do. Step 0 follows from the seed.",
 )  # fmt: skip
@@ -94,8 +95,8 @@ def _wrong_text(found: Audit) -> Iterator[str]:
 
 _VERDICTS = {
     "same": "the same result, to the bit",
-    "rounding": "the same result, but for rounding, as between machines of different kinds",
-    "different": "hosts have committed another result than these batches give",
+    "rounding": "the same result, except for rounding, as between machines of different kinds",
+    "different": "the committed result differs from what these batches give",
     "unclear": "the bits differ, but no peer still has the states that would show whether that "
     "is only rounding: choose a shorter range",
 }
