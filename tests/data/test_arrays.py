@@ -269,7 +269,7 @@ def test_tables_of_parquet(tmp_path: Path) -> None:
     assert open_data(str(path))[0].tolist() == [[1, 2], [3, 4]]
     for columns, says in (
         ({"a": [1, None], "y": [0, 1]}, "sample 1, column a: the cell is empty"),
-        ({"a": ["red", "blue"], "b": [1, 2], "y": [0, 1]}, r"a \(string\): --columns b takes"),
+        ({"a": ["red", "blue"], "b": [1, 2], "y": [0, 1]}, r"a \(string\): --columns b selects"),
         ({"a": [[1], [1, 2]], "y": [0, 1]}, "column a: it has lists of several lengths"),
         ({"a": [1, 2], "b": [1, 2]}, "has the columns a, b: choose the one to predict"),
     ):

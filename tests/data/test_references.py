@@ -73,7 +73,7 @@ def test_a_parquet_files_columns_are_chosen_by_name(tmp_path: Path) -> None:
     parquet.write_table(arrow.table(rows | {"price": [100, 150]}), path)
     some = open_samples(f"{path}#label=price&columns=area,rooms")
     assert (some.x.tolist(), some.y.tolist()) == ([[50, 2], [75.5, 3]], [100, 150])
-    with pytest.raises(UsageError, match=r"name \(string\): --columns id,rooms,area takes"):
+    with pytest.raises(UsageError, match=r"name \(string\): --columns id,rooms,area selects"):
         open_samples(f"{path}#label=price")
 
 

@@ -1,4 +1,4 @@
-"""Jobs of networks whose peers train apart, in rounds: whoever comes, goes or is cut off."""
+"""DiLoCo jobs, while peers join, leave or are partitioned."""
 
 from __future__ import annotations
 
@@ -26,26 +26,28 @@ from p2pnet.vnode.training.stage_runner import StageRunner
 pytestmark = pytest.mark.runs_on("virtual asyncio")
 
 
-async def test_all_peers_train_and_their_updates_make_the_commits(tmp_path: Path) -> None:
+async def test_all_peers_contribute_pseudo_gradients_to_each_commit(tmp_path: Path) -> None:
     async with FedSwarm(tmp_path) as swarm:
         network = await begun(swarm)
         await done(swarm, network)
         everybody = sorted(node.peer_id for node in swarm.nodes.values())
-        assert [it["hosts"] for it in swarm.emitted("round_begun")] == [everybody] * 5
-        assert [sorted(it["counted"]) for it in swarm.emitted("round_over")] == [everybody] * 5
+        assert [event["hosts"] for event in swarm.emitted("round_begun")] == [everybody] * 5
+        assert [sorted(event["counted"]) for event in swarm.emitted("round_over")] == [
+            everybody
+        ] * 5
         status = await network.status()
-        assert sum(it.samples for it in status.round.trainers) == BATCH
+        assert sum(trainer.samples for trainer in status.round.trainers) == BATCH
         commit = (await swarm.log_of(network.info.network_id)).commit
         assert commit is not None
         signed = await MemorySession(swarm, "owner").fetch(commit.journal, "")
         units = StepJournal.FromString(signed).units
-        assert sorted(peer_id_of(it.public_key) for it in units) == everybody
+        assert sorted(peer_id_of(unit.public_key) for unit in units) == everybody
         rows = epochs_json(status)
         assert [row["epoch"] for row in rows] == [1, 2, 3, 4]
         assert rows[-1]["loss"] < rows[0]["loss"]
 
 
-async def test_the_same_rounds_give_the_same_bits(tmp_path: Path) -> None:
+async def test_rounds_are_reproducible_bit_for_bit(tmp_path: Path) -> None:
     digests = []
     for name in ("one", "two"):
         async with FedSwarm(tmp_path / name, "a") as swarm:
@@ -53,7 +55,7 @@ async def test_the_same_rounds_give_the_same_bits(tmp_path: Path) -> None:
     assert digests[0] == digests[1]
 
 
-async def test_rounds_begin_before_the_commit_is_there(
+async def test_next_round_starts_before_the_commit(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     fetched, start = [], DilocoWorker._start
@@ -71,15 +73,17 @@ async def test_rounds_begin_before_the_commit_is_there(
 
 @pytest.mark.parametrize("event", ["round_begun", "round_over", "committed"])
 @pytest.mark.parametrize("who", ["orchestrator", "trainer"])
-async def test_a_death_costs_its_own_unit(tmp_path: Path, event: str, who: str) -> None:
+async def test_peer_failure_loses_only_its_own_contribution(
+    tmp_path: Path, event: str, who: str
+) -> None:
     async with FedSwarm(tmp_path) as swarm:
         network = await begun(swarm)
-        await swarm.until(lambda: any(it["step"] >= ROUND for it in swarm.emitted(event)))
+        await swarm.until(lambda: any(emitted["step"] >= ROUND for emitted in swarm.emitted(event)))
         swarm.kill(swarm["a" if who == "orchestrator" else "d"].peer_id)
         await done(swarm, network)
 
 
-async def test_a_stranger_cannot_end_others_work(tmp_path: Path) -> None:
+async def test_non_orchestrator_cannot_cancel_a_round(tmp_path: Path) -> None:
     async with FedSwarm(tmp_path) as swarm:
         network = await begun(swarm)
         await swarm.until(lambda: bool(swarm.emitted("round_begun")))
@@ -95,13 +99,13 @@ async def test_a_stranger_cannot_end_others_work(tmp_path: Path) -> None:
         assert not swarm.emitted("left_out")
 
 
-async def test_one_whose_line_is_gone_takes_part_again(tmp_path: Path) -> None:
+async def test_partitioned_peer_rejoins(tmp_path: Path) -> None:
     async with FedSwarm(tmp_path) as swarm:
         network = await begun(swarm)
         away = swarm["d"].peer_id
         await swarm.until(lambda: bool(swarm.emitted("round_over")))
         swarm.freeze(away)
-        await swarm.until(lambda: any(it["host"] == away for it in swarm.emitted("left_out")))
+        await swarm.until(lambda: any(event["host"] == away for event in swarm.emitted("left_out")))
         swarm.thaw(away)
         await done(swarm, network)
 
@@ -114,19 +118,19 @@ async def test_a_newcomer_takes_part_from_the_next_round_on(tmp_path: Path) -> N
         await swarm.until(lambda: bool(swarm.emitted("round_over")))
         swarm.thaw(late)
         await done(swarm, network)
-        took_part = [late in it["hosts"] for it in swarm.emitted("round_begun")]
+        took_part = [late in event["hosts"] for event in swarm.emitted("round_begun")]
         assert took_part[0] is False
         assert took_part[-1] is True
 
 
-async def test_it_is_judged_between_rounds(tmp_path: Path) -> None:
+async def test_validation_runs_between_rounds(tmp_path: Path) -> None:
     async with FedSwarm(tmp_path, "ab") as swarm:
         network = await begun(swarm, validate=data(), validate_every=10)
         job = await ended(network)
         assert [score["step"] for score in job["scores"]] == [10, 20, STEPS]
 
 
-async def test_nobody_feeds_it_step_by_step(tmp_path: Path) -> None:
+async def test_step_by_step_training_is_refused(tmp_path: Path) -> None:
     async with FedSwarm(tmp_path, "a") as swarm:
         network = await submitted(swarm, **ROUNDS)
         x, y = data()
@@ -134,7 +138,7 @@ async def test_nobody_feeds_it_step_by_step(tmp_path: Path) -> None:
             await network.train_step(x[:4], y[:4])
 
 
-async def test_it_waits_for_peers_and_says_so(tmp_path: Path) -> None:
+async def test_job_waits_for_peers_and_reports_it(tmp_path: Path) -> None:
     async with FedSwarm(tmp_path, "ab") as swarm:
         for node in swarm.nodes.values():
             node.host.compute.paused = True
@@ -147,7 +151,7 @@ async def test_it_waits_for_peers_and_says_so(tmp_path: Path) -> None:
         await done(swarm, network)
 
 
-async def test_a_program_trains_and_hears_of_it(tmp_path: Path) -> None:
+async def test_attached_training_reports_to_callbacks(tmp_path: Path) -> None:
     async with FedSwarm(tmp_path, "ab") as swarm:
         network = await submitted(swarm, **ROUNDS)
         heard: list[int] = []
@@ -162,18 +166,20 @@ async def test_a_program_trains_and_hears_of_it(tmp_path: Path) -> None:
         assert (await ended(network))["state"] == DONE
 
 
-async def test_training_ends_with_who_began_it(tmp_path: Path) -> None:
+async def test_attached_training_stops_with_its_program(tmp_path: Path) -> None:
     async with FedSwarm(tmp_path, "ab") as swarm:
         network = await submitted(swarm, **ROUNDS)
         run = asyncio.create_task(network.train(data(), epochs=100, batch_size=BATCH))
-        await swarm.until(lambda: any(it["step"] >= 2 * ROUND for it in swarm.emitted("committed")))
+        await swarm.until(
+            lambda: any(event["step"] >= 2 * ROUND for event in swarm.emitted("committed"))
+        )
         run.cancel()
         await asyncio.gather(run, return_exceptions=True)
         assert (await ended(network))["state"] == STOPPED
         assert (await network.status()).committed_step >= 2 * ROUND
 
 
-async def test_finished_network_gives_way_before_its_lease_ends(
+async def test_finished_network_is_evicted_before_its_lease_ends(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(worker, "NETWORKS_MAX", 1)
@@ -186,7 +192,7 @@ async def test_finished_network_gives_way_before_its_lease_ends(
 
 
 async def interrupted(swarm: FedSwarm, network: AsyncNetwork, **options: Any) -> None:
-    """Trains until Ctrl-C comes, within the second epoch."""
+    """Trains, and simulates Ctrl-C in the second epoch."""
     run = asyncio.create_task(network.train(data(), resume=True, **options))
     await swarm.until(
         lambda: any(event["step"] >= 2 * ROUND for event in swarm.emitted("committed"))
@@ -236,7 +242,9 @@ async def test_frozen_weights_stay_and_are_not_sent(tmp_path: Path) -> None:
         await network.begin_job(data(), epochs=1, batch_size=BATCH)
         assert (await ended(network))["state"] == DONE
         changed = [
-            name for name, it in (await network.weights()).items() if (it != before[name]).any()
+            name
+            for name, array in (await network.weights()).items()
+            if (array != before[name]).any()
         ]
         assert {name.partition(".")[0] for name in changed} == {"fc2", "out"}
         assert loaded.count("fc2") > loaded.count("fc1") == 1
@@ -251,10 +259,10 @@ async def test_adapters_learn_in_rounds(tmp_path: Path) -> None:
         rows = epochs_json(await adapter.status())
         assert rows[-1]["loss"] < rows[0]["loss"]
         before, after = await network.weights(), await adapter.weights()
-        assert all((after[name] == it).all() for name, it in before.items())
+        assert all((after[name] == array).all() for name, array in before.items())
 
 
-async def test_it_goes_on_after_all_machines_were_away(tmp_path: Path) -> None:
+async def test_job_resumes_after_all_machines_were_offline(tmp_path: Path) -> None:
     async with FedSwarm(tmp_path) as swarm:
         network = await begun(swarm)
         await swarm.until(lambda: bool(swarm.emitted("round_over")))

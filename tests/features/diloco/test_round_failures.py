@@ -57,16 +57,18 @@ async def test_diverged_rounds_end_and_a_lower_rate_trains(tmp_path: Path) -> No
             assert await outcome(network, "rounds", lr=0.1) == DONE
 
 
-async def test_rounds_say_why_no_peer_trains(tmp_path: Path) -> None:
+async def test_rounds_report_why_no_peer_trains(tmp_path: Path) -> None:
     async with FedSwarm(tmp_path, "ab") as swarm:
         network = await submitted(swarm, **ROUNDS)
         for node in swarm.nodes.values():
             node.host.compute.paused = True
-        said: list[str] = []
-        run = asyncio.ensure_future(network.train(data(), batch_size=BATCH, on_notice=said.append))
+        messages: list[str] = []
+        run = asyncio.ensure_future(
+            network.train(data(), batch_size=BATCH, on_notice=messages.append)
+        )
         await asyncio.sleep(4 * REPORT_AFTER_S)
         why = "no peer is training it yet: this peer has paused"
-        assert said == [f"waiting for the training of small: {why}"]
+        assert messages == [f"waiting for the training of small: {why}"]
         for node in swarm.nodes.values():
             node.host.compute.paused = False
         assert await run
