@@ -404,10 +404,8 @@ class CompiledGraph(Settings):
             return begins
         reached = {self.loss.id: None}
         for node in reversed(self.nodes):
-            takers = (taker for taker, _ in self.consumers(node.id))
-            gets_gradient = any(
-                taker in reached and not _stops_gradient(self._by_id[taker]) for taker in takers
-            )
+            takers = (self._by_id[taker] for taker, _ in self.consumers(node.id))
+            gets_gradient = any(n.id in reached and not _stops_gradient(n) for n in takers)
             if node.id in begins and (gets_gradient or self.takes_target(node.id)):
                 reached[node.id] = None
         return reached

@@ -460,9 +460,7 @@ def _sentence(error: ValidationError, content: Mapping[str, Any]) -> str:
     *parents, last = _place(first["loc"], content)
     where = ".".join(parents) or "the spec"
     if first["type"] == "missing":
-        siblings = [
-            str(other["loc"][-1]) for other in others if other["loc"][:-1] == first["loc"][:-1]
-        ]
+        siblings = [str(err["loc"][-1]) for err in others if err["loc"][:-1] == first["loc"][:-1]]
         meant = get_close_matches(last, siblings, 1)
         return f"{where} has no {last}" + "".join(f": write it so, not {key!r}" for key in meant)
     if first["type"] == "extra_forbidden":

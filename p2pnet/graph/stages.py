@@ -83,9 +83,7 @@ def stages_of(graph: CompiledGraph, here: Collection[str]) -> tuple[Stage, ...]:
         sources = dict.fromkeys(ref for ref in node.inputs if ref in inner)
         alone = bool(neighbour_of(node.type))
         may_join = [] if alone or not sources else stages_with.get(next(iter(sources)), [])
-        index = next(
-            (stage for stage in may_join if sources.keys() <= available[stage].keys()), len(members)
-        )
+        index = next((i for i in may_join if sources.keys() <= available[i].keys()), len(members))
         if index == len(members):
             members.append([])
             available.append(sources)

@@ -435,29 +435,27 @@ class _Serving:
         self._send_on()
         return self._core.until
 
-    def _on_request(self, requested: Requested) -> None:
+    def _on_request(self, event: Requested) -> None:
         who = self._caller
         if who.causality is not None:
-            who.causality.incoming(requested.hlc, who.peer_id)
+            who.causality.incoming(event.hlc, who.peer_id)
         try:
-            caller = Caller(who.peer_id, requested.timeout_s, who.causality, who.also, who.tickets)
-            found = self._hop(requested.request, requested.payload, caller)
+            caller = Caller(who.peer_id, event.timeout_s, who.causality, who.also, who.tickets)
+            found = self._hop(event.request, event.payload, caller)
         except Exception as error:
-            self._answer(requested.id, *self._refused(error))
+            self._answer(event.id, *self._refused(error))
             return
         if isinstance(found, tuple):
-            self._answer(requested.id, *found)
+            self._answer(event.id, *found)
             return
         handler = found  # closed below: a task cancelled before its first step does not do it
 
         def ended(task: asyncio.Task[None]) -> None:
             handler.close()
-            self._tasks.pop(requested.id, None)
-            self._core.end(requested.id)
+            self._tasks.pop(event.id, None)
+            self._core.end(event.id)
 
-        task = self._tasks[requested.id] = self._loop.create_task(
-            self._wait_for(requested.id, handler)
-        )
+        task = self._tasks[event.id] = self._loop.create_task(self._wait_for(event.id, handler))
         task.add_done_callback(ended)
 
     async def _wait_for(self, id: int, handler: Coroutine[Any, Any, ServedAnswer]) -> None:

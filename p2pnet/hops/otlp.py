@@ -100,9 +100,7 @@ class _Writer:
             def export(self, spans: Sequence[ReadableSpan]) -> SpanExportResult:
                 result = super().export(spans)
                 if result.name != "SUCCESS" and not self.failing:
-                    logger.warning(
-                        "cannot reach a trace collector at %s: traces are lost", self._endpoint
-                    )
+                    logger.warning("cannot reach a trace collector at %s", self._endpoint)
                 self.failing = result.name != "SUCCESS"
                 return result
 

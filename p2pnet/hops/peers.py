@@ -150,6 +150,4 @@ async def find_allocations(
 ) -> Sequence[records_pb2.Allocation]:
     """Looks up a VNode's location in the DHT: verified, unexpired records, newest first."""
     found = await swarm.find_records(vnode_key(network_id, vnode), timeout_s=timeout_s)
-    return [
-        record.content for record in found if isinstance(record.content, records_pb2.Allocation)
-    ]
+    return [r.content for r in found if isinstance(r.content, records_pb2.Allocation)]

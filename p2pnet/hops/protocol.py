@@ -126,9 +126,7 @@ class Requester:
             self._incoming[id] = frame, Assembly(size_bytes)
             self._incoming_bytes += size_bytes
             if self._incoming_bytes > QUOTA_BYTES:
-                raise MalformedError(
-                    f"{self._incoming_bytes} bytes of replies are arriving at once"
-                )
+                raise MalformedError(f"{self._incoming_bytes} bytes of replies arrive at once")
         elif id not in self._incoming or not data:
             raise MalformedError(f"received a frame of hop {id} before the start of its reply")
         head, assembly = self._incoming[id]

@@ -65,10 +65,8 @@ def _governed(payload: bytes) -> Governed | None:
         return None
     if len(lists) > LISTS_MAX:
         raise MalformedError(f"terms name at most {LISTS_MAX} lists of a charter")
-    newest = ServiceTracker("")
+    newest = ServiceTracker(_opened(lists[0]).service_id)
     for data in lists:
-        if newest.service is None:
-            newest = ServiceTracker(_opened(data).service_id)
         if newest.offer(parse_signed(data)) is not Verdict.NEW:
             raise ForgedError("the lists of a charter do not follow each other")
     service = newest.service

@@ -237,9 +237,7 @@ class History:
         elif what == "access":
             self.access = entry.access.terms
             terms = log_pb2.AccessTerms.FromString(self.access.payload)
-            self.verdicts = tuple(
-                verdict for verdict in self.verdicts if verdict.host not in terms.pardoned
-            )
+            self.verdicts = tuple(v for v in self.verdicts if v.host not in terms.pardoned)
             self.revert_to = terms.revert_to
         elif what == "verdict":
             self.verdicts = (*self.verdicts, entry.verdict)
@@ -402,7 +400,7 @@ class History:
                 self.add(signed)
                 new += 1
             elif known is not None and known.payload != signed.payload:
-                raise ForgedError(f"two different entries are reported as decided for slot {slot}")
+                raise ForgedError(f"two different entries were decided for slot {slot}")
         return new
 
     def copy(self) -> Self:

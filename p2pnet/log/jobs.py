@@ -66,9 +66,7 @@ class Job:
     def back_to(self, step: int) -> Job:
         """A copy without the commits after `step`, which were undone."""
         best = self.best if self.best is None or self.best[1].step <= step else None
-        return replace(
-            self, best=best, last=tuple(commit for commit in self.last if commit.step <= step)
-        )
+        return replace(self, best=best, last=tuple(c for c in self.last if c.step <= step))
 
     def follows_from(self, signed: common_pb2.Signed) -> bool:
         """Whether a statement started or ended this job, or is a score that it still records."""

@@ -170,10 +170,8 @@ class LogOnPeers(Log):
         await self._tasks.close()
 
     async def _sync(self, *, at_least: int = 0) -> None:
-        hints = dict.fromkeys((*self._hints, *self._first)) if not self._known.entries else ()
-        core = reading.LogReader(
-            self._known, first=self._first, hints=tuple(hints), at_least=at_least
-        )
+        hints = () if self._known.entries else (*self._hints, *self._first)
+        core = reading.LogReader(self._known, first=self._first, hints=hints, at_least=at_least)
         asking = TaskSet("a read of a log")
         end: asyncio.Future[None] = asyncio.get_running_loop().create_future()
 

@@ -131,9 +131,7 @@ class StoredLogs:
             if self._backend.create(key, signed.SerializeToString(deterministic=True)):
                 if slot > 1 and self._backend.size(before) is None:
                     self._backend.delete(key)  # the slot was just compacted away
-                    raise LocalError(
-                        f"slot {slot} of the log in {where} was compacted: the log has moved on"
-                    )
+                    raise LocalError(f"slot {slot} of the log in {where} was compacted")
                 return signed
             data = self._backend.get(key, STORED_BYTES_MAX)
             if data is not None:  # may be ours, if a reply was lost and the request retried

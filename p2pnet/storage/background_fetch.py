@@ -11,11 +11,11 @@ import asyncio
 import logging
 from pathlib import Path
 
-from p2pnet.base import versioned_files
 from p2pnet.base.backoff import Backoff
 from p2pnet.base.datadir import finished_files, read_whole, write_private
 from p2pnet.base.driver import TaskSet
 from p2pnet.base.keys import short
+from p2pnet.base.versioned_files import HEAD_BYTES, seal, unseal_message
 from p2pnet.errors import LocalError, P2PNetError, RefusedError, RemoteError, ResourceError
 from p2pnet.hops.peers import Peers
 from p2pnet.hops.refusals import NO_MEMORY
@@ -62,9 +62,7 @@ class BackgroundFetcher:
             try:
                 data = read_whole(path, FILE_BYTES_MAX) or b""
                 message = data_pb2.KeepStatesRequest
-                self._fetch_later(
-                    versioned_files.unseal_message(message, _KIND, _VERSION, data, FILE_BYTES_MAX)
-                )
+                self._fetch_later(unseal_message(message, _KIND, _VERSION, data, FILE_BYTES_MAX))
             except LocalError as error:
                 logger.warning("ignoring the list of states to fetch in %s: %s", path, error)
 
@@ -92,10 +90,7 @@ class BackgroundFetcher:
         if request.network_id not in self._fetching and len(self._fetching) >= NETWORKS_MAX:
             return "this peer fetches states of too many networks: try again later"
         states = request.states
-        too_many = (
-            len(states) > STATES_MAX
-            or request.ByteSize() > FILE_BYTES_MAX - versioned_files.HEAD_BYTES
-        )
+        too_many = len(states) > STATES_MAX or request.ByteSize() > FILE_BYTES_MAX - HEAD_BYTES
         if too_many or any(ref.size_bytes > BLOB_BYTES_MAX for ref in states):
             return "the states are too many or too large"
         if any(len(ref.digest) != 32 or len(ref.holders) > HOLDERS_MAX for ref in states):
@@ -150,5 +145,5 @@ class BackgroundFetcher:
                 return
 
     def _write(self, request: data_pb2.KeepStatesRequest) -> None:
-        data = versioned_files.seal(_KIND, _VERSION, request.SerializeToString(deterministic=True))
+        data = seal(_KIND, _VERSION, request.SerializeToString(deterministic=True))
         write_private(self._directory / request.network_id, data)

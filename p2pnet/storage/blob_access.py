@@ -19,9 +19,9 @@ from contextlib import suppress
 from dataclasses import dataclass, field
 from pathlib import Path
 
-from p2pnet.base import versioned_files
 from p2pnet.base.core import keep_latest
 from p2pnet.base.datadir import finished_files, read_whole, write_private
+from p2pnet.base.versioned_files import seal, unseal_message
 from p2pnet.errors import LocalError, P2PNetError, RefusedError
 from p2pnet.graph.compiler import from_json
 from p2pnet.hops.peers import Peers
@@ -113,7 +113,7 @@ class BlobAccess:
         keep_latest(manifests, network_id_of(manifest), manifest, NETWORKS_MAX)
         if self._directory is not None:
             kept = kept_pb2.KeptGuard(manifests=manifests.values())
-            data = versioned_files.seal(_KIND, _VERSION, kept.SerializeToString(deterministic=True))
+            data = seal(_KIND, _VERSION, kept.SerializeToString(deterministic=True))
             await asyncio.to_thread(write_private, self._directory / digest.hex(), data)
         self._manifests[digest] = manifests
 
@@ -196,9 +196,7 @@ def _load(path: Path) -> dict[str, common_pb2.Signed]:
     """Loads a file written by `BlobAccess.put`. If it is damaged, nobody gets that state."""
     try:
         data = read_whole(path, FILE_BYTES_MAX) or b""
-        kept = versioned_files.unseal_message(
-            kept_pb2.KeptGuard, _KIND, _VERSION, data, FILE_BYTES_MAX
-        )
+        kept = unseal_message(kept_pb2.KeptGuard, _KIND, _VERSION, data, FILE_BYTES_MAX)
     except LocalError as error:
         logger.warning("cannot read the access restrictions of a state from %s: %s", path, error)
         return {}

@@ -134,7 +134,7 @@ class BlobService:
             self._log_not_kept(error)
             full = error
 
-        copied_to: list[str] = []
+        copies: list[str] = []
         now, late = asyncio.get_running_loop().time, asyncio.timeout(None)
         began = now()
 
@@ -152,19 +152,17 @@ class BlobService:
             except RemoteError as error:
                 logger.info("peer %s did not store a copy of a state: %s", short(peer_id), error)
                 return
-            if not copied_to:  # do not hold up a commit for a suspended machine
+            if not copies:  # do not hold up a commit for a suspended machine
                 late.reschedule(now() + LATE_S + LATE_FACTOR * (now() - began))
-            copied_to.append(peer_id)
+            copies.append(peer_id)
 
         with suppress(TimeoutError):
             async with late:
                 # A large state is uploaded only once: the other peers fetch it from the first.
                 first = copy_to[: len(data) > CHUNK_BYTES]
                 await asyncio.gather(*(copy(peer, ()) for peer in first))
-                await asyncio.gather(
-                    *(copy(peer, tuple(copied_to)) for peer in copy_to[len(first) :])
-                )
-        ref.holders.extend(peer for peer in copy_to if peer in copied_to)
+                await asyncio.gather(*(copy(peer, tuple(copies)) for peer in copy_to[len(first) :]))
+        ref.holders.extend(peer for peer in copy_to if peer in copies)
         if not ref.holders:
             raise full or ResourceError("no peer stored the state")
         if copy_to and ref.holders == [self._swarm.keypair.peer_id]:
@@ -315,9 +313,7 @@ class BlobService:
                         holder, digest, network_id=owner, timeout_s=TRANSFER_TIMEOUT_S
                     )
                 except RemoteError as error:
-                    logger.info(
-                        "cannot fetch a dataset shard from peer %s: %s", short(holder), error
-                    )
+                    logger.info("cannot fetch a shard from peer %s: %s", short(holder), error)
                     continue
                 await self._keep(owner, data, digest)
                 break

@@ -73,7 +73,7 @@ class DatasetService:
         self._serves = serves
         self._kept: dict[str, OpenDataset] = {}
         # Datasets from before a restart that may lack shards, and whether that was logged.
-        self._unverified: dict[str, bool] = {}
+        self._suspect: dict[str, bool] = {}
         self._dropped: dict[str, common_pb2.Signed] = {}
         self._busy: dict[str, None] = {}
         self._asked_at: dict[str, float] = {}  # when a peer last asked this node to hold it
@@ -93,7 +93,7 @@ class DatasetService:
             else:
                 found = open_dataset(signed)
                 self._kept[found.dataset_id] = found
-                self._unverified[found.dataset_id] = False
+                self._suspect[found.dataset_id] = False
         except (DecodeError, RemoteError, OSError) as error:
             file = self._directory / name
             otherwise = f"cannot use {file}: {error}; delete the file to drop the dataset"
@@ -124,9 +124,7 @@ class DatasetService:
     async def _list(
         self, request: data_pb2.ListDatasetsRequest, caller: Caller
     ) -> data_pb2.ListDatasetsReply:
-        complete = (
-            dataset.signed for name, dataset in self._kept.items() if name not in self._unverified
-        )
+        complete = (held.signed for name, held in self._kept.items() if name not in self._suspect)
         return data_pb2.ListDatasetsReply(datasets=complete)
 
     async def _keep(self, request: data_pb2.KeepRequest, caller: Caller) -> data_pb2.KeepReply:
@@ -136,7 +134,7 @@ class DatasetService:
             no = refusal(CLOSED, "the owner has deleted this dataset")
             return data_pb2.KeepReply(refusal=no, dropped=self._dropped[name])
         self._asked_at[name] = self._swarm.now()
-        if name in self._kept and name not in self._unverified:
+        if name in self._kept and name not in self._suspect:
             return data_pb2.KeepReply()
         if why := self._why_refused(dataset):
             raise RefusedError(why, code=NO_MEMORY)
@@ -150,7 +148,7 @@ class DatasetService:
             raise RefusedError(str(error), code=NO_MEMORY) from None
         finally:
             self._busy.pop(name, None)
-        self._unverified.pop(name, None)
+        self._suspect.pop(name, None)
         self._kept[name] = dataset
         await self._announce(dataset)
         self._swarm.emit("data_kept", dataset=name, name=dataset.about.name)
@@ -197,7 +195,7 @@ class DatasetService:
         name = dataset.dataset_id
         await asyncio.to_thread(self._unlink, name)
         del self._kept[name]
-        self._unverified.pop(name, None)
+        self._suspect.pop(name, None)
         self._asked_at.pop(name, None)
         await self._blobs.give_up(name)
         for key in dataset.keys:
@@ -213,19 +211,17 @@ class DatasetService:
 
     async def _run(self) -> None:
         while True:
-            for name in list(self._unverified):
+            for name in list(self._suspect):
                 await self._restore(name)
             await asyncio.sleep(UPKEEP_S)
             for dataset in list(self._kept.values()):
                 try:
                     if 0 < dataset.about.expires_at_ms < wall_ms():
                         await self._delete(dataset)
-                    elif dataset.dataset_id not in self._unverified:
+                    elif dataset.dataset_id not in self._suspect:
                         await self._repair(dataset)
                 except P2PNetError as error:
-                    logger.info(
-                        "cannot find another holder for dataset %s: %s", dataset.dataset_id, error
-                    )
+                    logger.info("cannot replicate dataset %s: %s", dataset.dataset_id, error)
 
     async def _restore(self, name: str) -> None:
         """Restores a dataset after a restart, fetching lost shards from its other holders.
@@ -240,8 +236,8 @@ class DatasetService:
             try:
                 await self._blobs.keep_all(name, parts, ())
             except NotFoundError:
-                if self._unverified.get(name) is False:
-                    self._unverified[name] = True
+                if self._suspect.get(name) is False:
+                    self._suspect[name] = True
                     logger.warning("shards of dataset %s are missing: asking its holders", name)
                 key, me = dataset_key(name), self._swarm.keypair.peer_id
                 found = await self._swarm.find_records(key, timeout_s=LOOKUP_TIMEOUT_S)
@@ -250,7 +246,7 @@ class DatasetService:
         except P2PNetError as error:
             logger.info("dataset %s is not complete here yet: %s", name, error)
             return
-        if self._unverified.pop(name, None) is not None:  # it was not deleted in the meantime
+        if self._suspect.pop(name, None) is not None:  # it was not deleted in the meantime
             await self._announce(dataset)
 
     async def _repair(self, dataset: OpenDataset) -> None:
@@ -267,9 +263,7 @@ class DatasetService:
             return
         if len(holders) >= COPIES or holders[0] != me:
             return
-        others = [
-            peer for peer, member in members.items() if member.hosting and peer not in holders
-        ]
+        others = [peer for peer, view in members.items() if view.hosting and peer not in holders]
         for peer_id in nearest(dataset.dataset_id, others)[:COPIES]:
             request = data_pb2.KeepRequest(dataset=dataset.signed, holders=holders)
             reply = await self._swarm.call(peer_id, request, timeout_s=KEEP_TIMEOUT_S)

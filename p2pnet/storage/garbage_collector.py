@@ -16,11 +16,11 @@ import math
 from collections.abc import Awaitable, Callable, Collection, Mapping, Sequence
 from pathlib import Path
 
-from p2pnet.base import versioned_files
 from p2pnet.base.core import keep_latest
 from p2pnet.base.datadir import read_whole, write_whole
 from p2pnet.base.driver import TaskSet
 from p2pnet.base.tasks import ask_each
+from p2pnet.base.versioned_files import seal, unseal_message
 from p2pnet.errors import (
     ForgedError,
     LocalError,
@@ -259,7 +259,7 @@ class GarbageCollector:
                 for name, owner in owners.items()
             ]
         )
-        data = versioned_files.seal(_KIND, _VERSION, kept.SerializeToString(deterministic=True))
+        data = seal(_KIND, _VERSION, kept.SerializeToString(deterministic=True))
         try:
             await asyncio.to_thread(write_whole, self._file, data)
         except LocalError as error:  # a full disk is reported where states are stored
@@ -272,9 +272,7 @@ def _load(file: Path) -> dict[str, Owner]:
         data = read_whole(file, FILE_BYTES_MAX)
         if data is None:
             return {}
-        kept = versioned_files.unseal_message(
-            kept_pb2.KeptBlobOwners, _KIND, _VERSION, data, FILE_BYTES_MAX
-        )
+        kept = unseal_message(kept_pb2.KeptBlobOwners, _KIND, _VERSION, data, FILE_BYTES_MAX)
     except LocalError as error:
         logger.warning("ignoring the owners of stored states in %s: %s", file, error)
         return {}

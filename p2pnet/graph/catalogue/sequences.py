@@ -149,9 +149,7 @@ def rotary_shape(config: Config, inputs: Shapes) -> Shape:
     if config["ahead"] and (config["window"] or config["sinks"]):
         raise ShapeError("neither a window nor sinks with bidirectional attention (ahead)")
     if as_int(config["distances"]) % 4 or (config["distances"] and not config["ahead"]):
-        raise ShapeError(
-            "distances to be a multiple of 4, and only with bidirectional attention (ahead)"
-        )
+        raise ShapeError("distances to be a multiple of 4, and to be used only with ahead")
     return sequence_shape(config, inputs)
 
 

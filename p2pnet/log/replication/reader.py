@@ -212,8 +212,8 @@ class LogReader:
         # This replica may have more entries, and an entry may have named new replicas.
         self._fastest = replica
         self._round_ends = now + ROUND_TIMEOUT_S
-        uncontacted = [other for other in self._replicas() if not self._is_contacted(other)]
-        return [*found, *self._ask(dict.fromkeys((replica, *uncontacted)))]
+        new = [other for other in self._replicas() if not self._is_contacted(other)]
+        return [*found, *self._ask(dict.fromkeys((replica, *new)))]
 
     def _hint_received(self, replica: str, named: Sequence[str]) -> list[Effect]:
         """Follows a former replica's redirect, which is only an unverified hint."""
@@ -223,11 +223,9 @@ class LogReader:
         except RemoteError as error:
             self._no[replica] = str(error)
             return []
-        uncontacted = [other for other in named if not self._is_contacted(other)][
-            : NAMED_MAX - self._named
-        ]
-        self._named += len(uncontacted)
-        return self._ask(dict.fromkeys(uncontacted))
+        new = [peer for peer in named if not self._is_contacted(peer)][: NAMED_MAX - self._named]
+        self._named += len(new)
+        return self._ask(dict.fromkeys(new))
 
     def _ask_later(self, now: float) -> list[Effect]:
         """Asks slower replicas again once the fastest is done, so a long log is sent only once."""
@@ -238,9 +236,7 @@ class LogReader:
         return self._ask(later)
 
     def _is_contacted(self, replica: str) -> bool:
-        return any(
-            replica in group for group in (self._asked, self._complete, self._no, self._later)
-        )
+        return replica in {*self._asked, *self._complete, *self._no, *self._later}
 
     def _check_done(self, now: float) -> list[Effect]:
         replicas = self._replicas()

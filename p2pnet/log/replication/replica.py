@@ -339,9 +339,7 @@ class LogReplica:
                 entry = parse_entry(signed)
                 slot, known = entry.slot, log.history.entry(entry.slot)
                 if known is not None and known.payload != signed.payload:
-                    raise ForgedError(
-                        f"two different entries are reported as decided for slot {slot}"
-                    )
+                    raise ForgedError(f"two different entries were decided for slot {slot}")
                 if slot < log.history.next_slot:
                     continue
                 if slot > log.history.next_slot and not entry.HasField("checkpoint"):

@@ -126,7 +126,7 @@ def evicted_error(gone: Tombstone) -> RefusedError:
     """The refusal for an evicted log."""
     if gone.closed:
         return RefusedError(
-            "the network's owner has closed it, and this peer has evicted its log", code=CLOSED
+            "the network's owner has closed it, and its log was evicted", code=CLOSED
         )
     return RefusedError("this peer does not keep that slot any more", code=NOT_HOSTED)
 
@@ -180,9 +180,7 @@ class EvictionPolicy:
                     raise RefusedError("this peer keeps the maximum number of logs", code=BUSY)
         if entry is None:
             return going
-        held = sum(
-            log.size_bytes for network_id, log in self.logs.items() if network_id not in going
-        )
+        held = sum(log.size_bytes for key, log in self.logs.items() if key not in going)
         # A log may grow until it uses as much as is free (Choudhury and Hahne 1998, "Dynamic queue
         # length thresholds"): a single one gets half, and others always have space.
         room = BYTES_MAX - max(len(entry.payload), wanted.size_bytes)
