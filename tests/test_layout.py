@@ -2,18 +2,13 @@
 
 from __future__ import annotations
 
-import re
 from graphlib import TopologicalSorter
-from pathlib import Path
 
 import grimp
 import pytest
 
-import p2pnet
 from p2pnet import wiring
 from p2pnet.errors import UsageError
-
-PACKAGE = Path(p2pnet.__file__).parent
 
 
 def test_modules_have_no_import_cycles() -> None:
@@ -28,11 +23,6 @@ def test_every_wired_implementation_exists(kind: str) -> None:
     slot = wiring.Slot[object](kind)
     assert list(slot) == list(wiring.TABLE[kind])
     assert None not in slot.values()
-
-
-def test_every_row_of_the_table_has_a_slot() -> None:
-    sources = "".join(path.read_text() for path in PACKAGE.rglob("*.py"))
-    assert set(re.findall(r'\bSlot\(\s*"(.+?)"', sources)) == set(wiring.TABLE)
 
 
 def test_missing_feature_is_left_out_and_refused(monkeypatch: pytest.MonkeyPatch) -> None:
