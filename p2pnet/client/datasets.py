@@ -71,9 +71,10 @@ async def sign(owner: KeyPair, name: str, samples: Samples, source: str) -> Open
     fields, now_ms = await asyncio.to_thread(_describe, samples), wall_ms()
     expires_at_ms = 0 if name else now_ms + NAMELESS_KEPT_MS
     try:
-        return sign_dataset(
-            owner, name=name, source=source, now_ms=now_ms, expires_at_ms=expires_at_ms, **fields
+        about = records_pb2.Dataset(
+            name=name, source=source, created_at_ms=now_ms, expires_at_ms=expires_at_ms, **fields
         )
+        return sign_dataset(owner, about)
     except MalformedError as error:
         raise UsageError(str(error)) from None
 

@@ -7,7 +7,6 @@ dataset's id and under its name.
 
 from __future__ import annotations
 
-from collections.abc import Sequence
 from dataclasses import dataclass
 
 from p2pnet.base import keys
@@ -41,32 +40,9 @@ class OpenDataset:
         return (dataset_key(self.dataset_id), *by_name)
 
 
-def sign_dataset(
-    owner: KeyPair,
-    *,
-    name: str,
-    samples: int,
-    part_samples: int,
-    parts: Sequence[bytes],
-    size_bytes: int,
-    columns: Sequence[records_pb2.Column],
-    source: str,
-    now_ms: int,
-    expires_at_ms: int = 0,
-) -> OpenDataset:
-    """Creates and signs a dataset descriptor; raises MalformedError if a value is out of range."""
-    about = records_pb2.Dataset(
-        owner=owner.public_key,
-        name=name,
-        samples=samples,
-        part_samples=part_samples,
-        parts=parts,
-        size_bytes=size_bytes,
-        columns=columns,
-        source=source[:SOURCE_CHARS_MAX],
-        created_at_ms=now_ms,
-        expires_at_ms=expires_at_ms,
-    )
+def sign_dataset(owner: KeyPair, about: records_pb2.Dataset) -> OpenDataset:
+    """Sets a descriptor's owner and signs it; raises MalformedError if a value is out of range."""
+    about.owner, about.source = owner.public_key, about.source[:SOURCE_CHARS_MAX]
     return open_dataset(owner.sign(keys.DATASET, about.SerializeToString(deterministic=True)))
 
 

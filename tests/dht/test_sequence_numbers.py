@@ -33,11 +33,16 @@ HOUR_MS = 3600_000
 NODES = [KeyPair.from_seed(bytes([n]) * 32) for n in range(1, 5)]
 ME = NODES[0]
 TTL_S = 120
-DATA = sign_dataset(
-    ME, name="mine", samples=4, part_samples=4, parts=[sha256(b"x")], size_bytes=1,
+_ABOUT = records_pb2.Dataset(
+    name="mine",
+    samples=4,
+    part_samples=4,
+    parts=[sha256(b"x")],
+    size_bytes=1,
     columns=[records_pb2.Column(dtype="float32", shape=(2,)), records_pb2.Column(dtype="int64")],
-    source="", now_ms=WALL_MS,
-)  # fmt: skip
+    created_at_ms=WALL_MS,
+)
+DATA = sign_dataset(ME, _ABOUT)
 KEY = dataset_key(DATA.dataset_id)
 
 

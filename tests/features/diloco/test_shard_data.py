@@ -29,18 +29,16 @@ SORTED = np.arange(900, dtype=np.float32).reshape(150, 6), np.arange(150) // IN_
 
 def loaded(graph: CompiledGraph, data: Data, peer: str) -> tuple[OpenDataset, Data]:
     parts = list(encode_shards(*data, IN_PART))
-    dataset = sign_dataset(
-        keypair_of("owner"),
-        name="",
+    about = records_pb2.Dataset(
         samples=len(data[0]),
         part_samples=IN_PART,
         parts=[sha256(part) for part in parts],
         size_bytes=sum(map(len, parts)),
         columns=[records_pb2.Column(dtype=str(a.dtype), shape=a.shape[1:]) for a in data],
-        source="",
-        now_ms=1,
+        created_at_ms=1,
         expires_at_ms=2,
     )
+    dataset = sign_dataset(keypair_of("owner"), about)
 
     async def fetch(number: int) -> bytes:
         return parts[number]

@@ -74,18 +74,16 @@ class _Blackout(TrainingSimulation):
     def _register(self) -> None:
         """Registers a dataset with several holders."""
         node, part = self.swarm.nodes[0], b"two samples"
-        dataset = self.dataset = sign_dataset(
-            OWNER,
+        about = records_pb2.Dataset(
             name="mine",
             samples=2,
             part_samples=2,
             parts=[sha256(part)],
             size_bytes=len(part),
             columns=[records_pb2.Column(dtype="float32"), records_pb2.Column(dtype="int64")],
-            source="",
-            now_ms=node.machine.wall_ms,
-            expires_at_ms=0,
+            created_at_ms=node.machine.wall_ms,
         )
+        dataset = self.dataset = sign_dataset(OWNER, about)
         node.register(dataset, part)
         self.world.run_for(_CALL_TIMEOUT_S)
 
