@@ -75,27 +75,6 @@ class ModelSettings(TypedDict, total=False):
     trainable: bool
 
 
-class SubmitOptions(ModelSettings, total=False):
-    """The keyword arguments of `AsyncClient.submit`."""
-
-    name: str | None
-    loss: str | Mapping[str, Any] | nn.Module
-    optimizer: str | Mapping[str, Any] | Optimizer | None
-    input_shape: Sequence[int] | Mapping[str, Sequence[int]] | None
-    seed: int
-    cut_every: int | None
-    orchestrator: str
-    allow: Sequence[str]
-    hosts_min: int
-    hosts_max: int
-    claims_max: int
-    expires_in_s: float
-    access: Mapping[str, str | Sequence[str]]
-    keep: int
-    exist_ok: bool
-    charter: str
-
-
 class AsyncClient:
     """A client of a swarm. It connects through the local node, or through `bootstrap` peers.
 
@@ -278,8 +257,8 @@ class AsyncClient:
 
         if exist_ok and (known := await with_timeout(self.session.look_up(name))) is not None:
             network = AsyncNetwork(self, known)
-            there = await network.graph()
-            if not is_same(there, compile_with({key: getattr(there, key) for key in OPEN})):
+            existing = await network.graph()
+            if not is_same(existing, compile_with({key: getattr(existing, key) for key in OPEN})):
                 raise UsageError(f"another network is named {name!r}: use another name")
         else:
             graph, _ = await with_timeout(choose(self.session, compile_with), SUBMIT_TIMEOUT_S)

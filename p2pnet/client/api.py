@@ -38,14 +38,14 @@ from typing import (
 )
 
 from p2pnet.base.keys import KeyPair
-from p2pnet.client.aio import AsyncClient, SubmitOptions
+from p2pnet.client.aio import AsyncClient
 from p2pnet.client.callbacks import Callback, FunctionCallback
-from p2pnet.client.connection import CALL_TIMEOUT_S
+from p2pnet.client.connection import CALL_TIMEOUT_S, with_timeout
 from p2pnet.client.network import AsyncNetwork
 from p2pnet.client.session import NetworkInfo, Session
 from p2pnet.client.training.audits import Audit
 from p2pnet.client.training.epochs import EpochBatches, epochs_of
-from p2pnet.errors import CancelledByUs, UnreachableError
+from p2pnet.errors import CancelledByUs
 from p2pnet.graph.compiled import CompiledGraph
 from p2pnet.net.bridge import AsyncioThread
 
@@ -171,6 +171,13 @@ def blocking(
     return call
 
 
+def typed_like(
+    method: Callable[Concatenate[Any, P], object],
+) -> Callable[[Callable[..., T]], Callable[Concatenate[Any, P], T]]:
+    """Makes type checkers apply the parameters of `method` to a method that takes `**options`."""
+    return lambda call: call
+
+
 def signature_of(
     method: Callable[Concatenate[Any, P], object],
 ) -> Callable[[Callable[..., T]], Callable[Concatenate[Any, P], T]]:
@@ -270,9 +277,8 @@ class Client:
     verify_release = blocking(AsyncClient.verify_release)
     fork = blocking(AsyncClient.fork)
 
-    def submit(
-        self, model: str | Path | Mapping[str, Any] | nn.Module, **options: Unpack[SubmitOptions]
-    ) -> Network:
+    @typed_like(AsyncClient.submit)
+    def submit(self, model: str | Path | Mapping[str, Any] | nn.Module, **options: Any) -> Network:
         """Submits a network and waits until it is placed; see `AsyncClient.submit`."""
         return Network(self, self.wait(self._twin.submit(model, **options)))
 
@@ -294,10 +300,7 @@ class Client:
         Raises:
             UnreachableError: it took longer than `timeout_s`, and was cancelled.
         """
-        try:
-            return self.thread.run(coro, timeout_s)
-        except TimeoutError:
-            raise UnreachableError(f"there was no answer within {timeout_s:g} s") from None
+        return self.wait(with_timeout(coro, timeout_s))
 
     def wait(self, coro: Coroutine[Any, Any, T]) -> T:
         """Like `run`, without a timeout, for a coroutine that has its own."""

@@ -15,6 +15,14 @@ OPEN = ("micro_batches", "batch_max")
 TIMEOUT_S = 60.0
 
 
+async def plan(
+    session: Session, graph: CompiledGraph, batch_size: int, step_s: float = 0.0
+) -> dict[str, Any]:
+    """Has the local node plan a network's placement, as `p2pnet plan --json` prints it."""
+    request = control_pb2.PlanRequest(graph=graph.to_json(), batch_size=batch_size, step_s=step_s)
+    return dict(json.loads((await session.ask_node(request, TIMEOUT_S)).json))
+
+
 async def choose(
     session: Session,
     load: Callable[[Mapping[str, int]], CompiledGraph],
@@ -30,10 +38,7 @@ async def choose(
     """
     graph, chosen = load({}), dict[str, int]()
     while True:
-        samples = min(batch_size, graph.batch_max)
-        request = control_pb2.PlanRequest(graph=graph.to_json(), batch_size=samples, step_s=step_s)
-        reply = await session.ask_node(request, TIMEOUT_S)
-        found: dict[str, Any] = json.loads(reply.json)
+        found = await plan(session, graph, min(batch_size, graph.batch_max), step_s)
         better = found.get("predicted", {}).get("pipelined") or found
         more = {key: better[key] for key in OPEN if better.get(key)}
         if not more.items() - chosen.items():

@@ -10,15 +10,9 @@ from typing import Protocol, TypeVar
 from google.protobuf.message import Message
 
 from p2pnet.base.backoff import Backoff
-from p2pnet.errors import (
-    UnreachableError,
-)
+from p2pnet.errors import UnreachableError
 from p2pnet.hops import refusals
-from p2pnet.v1 import (
-    Asks,
-    gossip_pb2,
-    records_pb2,
-)
+from p2pnet.v1 import Asks, gossip_pb2, records_pb2
 
 logger = logging.getLogger(__name__)
 

@@ -20,26 +20,14 @@ from p2pnet.base.tasks import ask_each
 from p2pnet.client.connection import Connection
 from p2pnet.client.replicated_logs import ASKED_MAX, ReplicatedLog, find_logs, read_replicated_log
 from p2pnet.client.signed_lists import released
-from p2pnet.errors import (
-    NotFoundError,
-    P2PNetError,
-    RefusedError,
-    RemoteError,
-    UsageError,
-)
+from p2pnet.errors import NotFoundError, P2PNetError, RefusedError, RemoteError, UsageError
 from p2pnet.graph.compiled import CompiledGraph
 from p2pnet.hops.refusals import CLOSED
 from p2pnet.log.entries import access_in
 from p2pnet.log.history import History
 from p2pnet.records.access import Access
 from p2pnet.records.manifest import grants, open_manifest
-from p2pnet.v1 import (
-    common_pb2,
-    control_pb2,
-    orchestrator_pb2,
-    pnode_pb2,
-    records_pb2,
-)
+from p2pnet.v1 import common_pb2, control_pb2, orchestrator_pb2, pnode_pb2, records_pb2
 
 logger = logging.getLogger(__name__)
 
@@ -174,10 +162,7 @@ async def find_orchestrator(
         records = [network]
     newest = max(records, key=lambda info: info.term)
     asked: dict[str, None] = {}
-    names = [info.orchestrator for info in records] + [
-        *newest.log_replicas,
-        *network.log_replicas,
-    ]
+    names = [*(info.orchestrator for info in records), *newest.log_replicas, *network.log_replicas]
     if not newest.log_replicas:
         names += await _some_hosts(connection, newest)
     leases: list[tuple[int, str]] = []
@@ -186,11 +171,8 @@ async def find_orchestrator(
         peers = [peer for peer in dict.fromkeys(names) if peer not in asked]
         asked |= dict.fromkeys(peers)
         names = []
-        for peer, lease in zip(
-            peers,
-            await asyncio.gather(*(_lease(connection, peer, newest) for peer in peers)),
-            strict=True,
-        ):
+        replies = await asyncio.gather(*(_lease(connection, peer, newest) for peer in peers))
+        for peer, lease in zip(peers, replies, strict=True):
             if lease is None:
                 continue
             if not lease.HasField("refusal"):
@@ -234,12 +216,9 @@ async def _lease(
     connection: Connection, peer_id: str, network: NetworkInfo
 ) -> orchestrator_pb2.LeaseReply | None:
     """Asks a peer whether it orchestrates a network. None if it is silent or not allowed to."""
+    request = orchestrator_pb2.LeaseRequest(network_id=network.network_id)
     try:
-        reply = await connection.call(
-            peer_id,
-            orchestrator_pb2.LeaseRequest(network_id=network.network_id),
-            timeout_s=LEASE_TIMEOUT_S,
-        )
+        reply = await connection.call(peer_id, request, timeout_s=LEASE_TIMEOUT_S)
         may = network.manifest is None or grants(open_manifest(network.manifest), peer_id)
     except RemoteError as error:
         logger.info(
@@ -303,6 +282,4 @@ def _info_of(log: ReplicatedLog, history: History) -> NetworkInfo:
 
 def access_of(status: orchestrator_pb2.StatusReply, graph: CompiledGraph) -> Access:
     """Returns who may use a network, according to its status."""
-    if not status.HasField("access"):
-        return graph.access
-    return access_in(status.access)
+    return access_in(status.access) if status.HasField("access") else graph.access

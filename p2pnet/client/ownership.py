@@ -12,22 +12,14 @@ from p2pnet.base.tasks import ask_each
 from p2pnet.client.networks import CANCEL_TIMEOUT_S, NetworkInfo, access_of, check_owner
 from p2pnet.client.replicated_logs import ASKED_MAX
 from p2pnet.client.session import Session
-from p2pnet.errors import (
-    MalformedError,
-    UsageError,
-)
+from p2pnet.errors import MalformedError, UsageError
 from p2pnet.graph.compiler import from_json
 from p2pnet.hops.refusals import REASON_CHARS_MAX
 from p2pnet.log.governed import governed, why_not_closed
 from p2pnet.log.new_entries import new_access, new_cancellation
 from p2pnet.log.tickets import new_ticket
 from p2pnet.records.access import TICKET_MS_MAX, Access
-from p2pnet.v1 import (
-    common_pb2,
-    log_pb2,
-    orchestrator_pb2,
-    vnode_pb2,
-)
+from p2pnet.v1 import common_pb2, log_pb2, orchestrator_pb2, vnode_pb2
 
 RECLAIM_TIMEOUT_S = 5.0
 

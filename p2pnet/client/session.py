@@ -230,7 +230,7 @@ class Session(Transfers):
             RefusedError: the orchestrator refused.
             UnreachableError: no orchestrator was found in time.
         """
-        patience = RetryBudget(f"the orchestrator of {network.name}", ASK_LIMIT_S)
+        retries = RetryBudget(f"the orchestrator of {network.name}", ASK_LIMIT_S)
         network = self.newest(network)
         while True:
             problem: P2PNetError
@@ -246,7 +246,7 @@ class Session(Transfers):
                 problem = error
             except UnreachableError as error:
                 problem = error
-            await patience.wait(problem)
+            await retries.wait(problem)
             try:
                 network = await self.locate(network)
             except RefusedError as error:
@@ -294,11 +294,8 @@ class Session(Transfers):
 
     async def commit(self, network: NetworkInfo) -> orchestrator_pb2.CommitReply:
         """Commits the current step if necessary. During training, returns the latest commit."""
-        return await self.ask(
-            network,
-            orchestrator_pb2.CommitRequest(network_id=network.network_id),
-            timeout_s=SNAPSHOT_TIMEOUT_S,
-        )
+        request = orchestrator_pb2.CommitRequest(network_id=network.network_id)
+        return await self.ask(network, request, timeout_s=SNAPSHOT_TIMEOUT_S)
 
     async def fetch(self, ref: common_pb2.BlobRef, state_url: str) -> bytes:
         """Downloads a VNode's state from one of its holders, or from the network's store.

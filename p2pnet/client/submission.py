@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import json
 import logging
 import os
 import shlex
@@ -14,18 +13,13 @@ from dataclasses import replace
 from p2pnet.base.clock import wall_ms
 from p2pnet.base.keys import MANIFEST, KeyPair, sha256, short
 from p2pnet.base.tasks import ask_each
+from p2pnet.client import auto_settings
 from p2pnet.client.connection import raise_refusal
 from p2pnet.client.networks import DESCRIBE_TIMEOUT_S, NetworkInfo, describe
 from p2pnet.client.ownership import reclaim
 from p2pnet.client.session import Session
 from p2pnet.client.training.orchestrator_link import is_not_orchestrator
-from p2pnet.errors import (
-    P2PNetError,
-    RefusedError,
-    RemoteError,
-    UnreachableError,
-    UsageError,
-)
+from p2pnet.errors import P2PNetError, RefusedError, RemoteError, UnreachableError, UsageError
 from p2pnet.graph.compiled import CompiledGraph
 from p2pnet.log.replication.quorum import first_log_replicas
 from p2pnet.records.access import ANYONE
@@ -33,20 +27,12 @@ from p2pnet.records.manifest import Terms, network_id_of
 from p2pnet.storage.blob_service import BLOBS_BYTES_MAX
 from p2pnet.storage.blob_store import open_state, store_exists
 from p2pnet.storage.transfers import CHUNK_BYTES, transfer_s
-from p2pnet.v1 import (
-    common_pb2,
-    control_pb2,
-    data_pb2,
-    gossip_pb2,
-    orchestrator_pb2,
-    records_pb2,
-)
+from p2pnet.v1 import common_pb2, data_pb2, gossip_pb2, orchestrator_pb2, records_pb2
 
 logger = logging.getLogger(__name__)
 
 SUBMIT_TIMEOUT_S = 65.0
 ORCHESTRATORS_TRIED = 4
-PLAN_TIMEOUT_S = 60.0
 SHARE_TIMEOUT_S = 10.0
 BLOB_COPIES = 3
 SMALL_BYTES = 4 << 20  # up to this size, the client itself uploads all replicas of the states
@@ -107,8 +93,7 @@ async def submit(
     """
     terms = terms or Terms()
     terms.check()
-    taken = await session.look_up(graph.name)
-    if taken is not None:
+    if (taken := await session.look_up(graph.name)) is not None:
         raise name_taken(taken)
     members = await session.hosting_member_records()
     alive = [member.peer_id for member in members]
@@ -145,9 +130,8 @@ async def submit(
     replicators: list[str] = []
     size_bytes = sum(node.param_bytes for node in graph.nodes)
     if states and size_bytes > SMALL_BYTES and not (state_url or guarded):
-        replicators = await _find_replicators(
-            session, network_id, [record.peer_id for record in members[1:]]
-        )
+        remote = [member.peer_id for member in members[1:]]
+        replicators = await _find_replicators(session, network_id, remote)
     if kept and not state_url:
         await _share(session, network_id, list(kept.values()), alive)
     uploaded = await _store_states(
@@ -170,9 +154,7 @@ async def submit(
     )
     for vnode, ref in uploaded.items():
         request.states[vnode].CopyFrom(ref)
-        request.states[vnode].holders.extend(
-            peer for peer in replicators if peer not in ref.holders
-        )
+        request.states[vnode].holders.extend(p for p in replicators if p not in ref.holders)
     others = [peer for peer in candidates if peer != chosen]
     info = await _submit(session, info, request, [chosen, *others[: ORCHESTRATORS_TRIED - 1]])
     if replicators:
@@ -182,8 +164,7 @@ async def submit(
 
 async def _check_fit(session: Session, graph: CompiledGraph) -> None:
     """Raises UsageError if the members have too little free memory for a network."""
-    request = control_pb2.PlanRequest(graph=graph.to_json(), batch_size=graph.batch_max)
-    plan = json.loads((await session.ask_node(request, PLAN_TIMEOUT_S)).json)
+    plan = await auto_settings.plan(session, graph, graph.batch_max)
     if "error" in plan:
         raise UsageError(f"{graph.name} cannot be placed: {plan['error']}")
     if warning := plan.get("kernel_warning"):
@@ -372,11 +353,8 @@ async def _ask_to_replicate(
     states: Sequence[common_pb2.BlobRef],
     then: Sequence[str],
 ) -> bool:
-    reply = await session.call(
-        peer_id,
-        data_pb2.KeepStatesRequest(network_id=network_id, states=states, next=then),
-        timeout_s=DESCRIBE_TIMEOUT_S,
-    )
+    request = data_pb2.KeepStatesRequest(network_id=network_id, states=states, next=then)
+    reply = await session.call(peer_id, request, timeout_s=DESCRIBE_TIMEOUT_S)
     return not reply.HasField("refusal")
 
 

@@ -173,11 +173,7 @@ class CharterGovernance(Governance):
     async def fork(
         self, name: str, charter: str = "", *, of: str = "", step: int | None = None
     ) -> dict[str, Any]:
-        session, me, original = (
-            self._session,
-            self._me(),
-            await self._find_charter(charter),
-        )
+        session, me, original = (self._session, self._me(), await self._find_charter(charter))
         trained = await self._find(of or charters.governed_network(original))
         credits = await with_timeout(credited.credits(session, self._data_dir, trained))
         work = copy_network(session, me, trained, name, step)

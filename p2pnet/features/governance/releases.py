@@ -9,12 +9,7 @@ from dataclasses import replace
 from p2pnet.base.keys import KeyPair, sha256
 from p2pnet.client import names, submission
 from p2pnet.client.networks import access_of
-from p2pnet.client.release_checks import (
-    check_states,
-    committed,
-    digest_of,
-    frozen_graph,
-)
+from p2pnet.client.release_checks import check_states, committed, digest_of, frozen_graph
 from p2pnet.client.session import NetworkInfo, Session
 from p2pnet.data.labels import NAMELESS
 from p2pnet.errors import ForgedError, NotFoundError, UsageError

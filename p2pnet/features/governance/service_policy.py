@@ -15,7 +15,7 @@ from typing import Any
 import trio
 
 from p2pnet.errors import RemoteError, UsageError
-from p2pnet.features.governance.service_file import Pin, read_pin, to_json
+from p2pnet.features.governance.service_file import Pin, read_pin
 from p2pnet.net.rpc.server import Caller, served
 from p2pnet.node.context import NodeContext
 from p2pnet.node.event_bus import EventBus
@@ -24,7 +24,7 @@ from p2pnet.node.list_store_shell import NodeDht
 from p2pnet.node.roles import Role, Roles, Services
 from p2pnet.records.keyspace import service_key
 from p2pnet.records.proposals import board_id, id_of, open_list_or_proposal
-from p2pnet.records.service import Service, ServiceTracker, Verdict
+from p2pnet.records.service import Service, ServiceTracker, Verdict, to_json
 from p2pnet.v1 import control_pb2, records_pb2
 
 logger = logging.getLogger(__name__)

@@ -152,7 +152,7 @@ def history(charter_id: str, common: CommonOptions) -> None:
 
 
 @click.command()
-@click.option("--release", "step", type=Integer(1), metavar="STEP",
+@click.option("--release", type=Integer(1), metavar="STEP",
               help="Release the weights of this step under the charter's id.")  # fmt: skip
 @click.option("--of", default="", metavar="NETWORK",
               help="The network for --release and --train-on. Default: as last time.")  # fmt: skip
@@ -161,72 +161,49 @@ def history(charter_id: str, common: CommonOptions) -> None:
 @click.option("--allow", multiple=True, metavar="PEER",
               help="With --release: only this peer may orchestrate it; repeatable. Default: as for "
               "NETWORK.")  # fmt: skip
-@click.option("--add-governor", "add", multiple=True, metavar="KEY", help="Repeatable.")
-@click.option("--remove-governor", "remove", multiple=True, metavar="KEY", help="Repeatable.")
+@click.option("--add-governor", "add_governors", multiple=True, metavar="KEY", help="Repeatable.")
+@click.option(
+    "--remove-governor", "remove_governors", multiple=True, metavar="KEY", help="Repeatable."
+)
 @click.option("--threshold", type=Integer(1), help="How many governors must sign from now on.")
-@click.option("--train-on", "datasets", multiple=True, metavar="DATA",
+@click.option("--train-on", multiple=True, metavar="DATA",
               help="Allow training only on this data, replacing the old list; repeatable. A "
               "registered dataset, or as for `train --data`.")  # fmt: skip
 @click.option("--train-on-any", "any_data", is_flag=True, help="Allow training on any data again.")
-@click.option("--host", "networks", multiple=True, metavar="NETWORK",
+@click.option("--host", multiple=True, metavar="NETWORK",
               help="Have volunteers host this network, too; repeatable.")  # fmt: skip
 @click.option("--drop", multiple=True, metavar="NETWORK", help="Stop hosting it; repeatable.")
 @click.option(
-    "--release-key", "key_file", type=AnyPath(dir_okay=False, exists=True, path_type=Path),
+    "--release-key", type=AnyPath(dir_okay=False, exists=True, path_type=Path),
     metavar="FILE", help="The public P-256 key, as PEM, that signs exported releases.",
 )  # fmt: skip
 @access_options
 @why_option
-@click.option("--for", "for_s", type=Parsed("duration", parse_duration), default="14d",
+@click.option("--for", "lapses_in_s", type=Parsed("duration", parse_duration), default="14d",
               show_default=True, metavar="DURATION", help="Time to expiry, up to 90d.")  # fmt: skip
 @charter_option
 @client_options
 def propose(
-    step: int | None,
-    of: str,
-    name: str,
-    allow: tuple[str, ...],
-    add: tuple[str, ...],
-    remove: tuple[str, ...],
-    threshold: int | None,
-    datasets: tuple[str, ...],
+    train_on: tuple[str, ...],
     any_data: bool,
-    networks: tuple[str, ...],
-    drop: tuple[str, ...],
-    key_file: Path | None,
     may_train: tuple[str, ...],
     may_infer: tuple[str, ...],
     may_export: tuple[str, ...],
-    why: str,
-    for_s: float,
     charter_id: str,
     common: CommonOptions,
+    **changes: Any,
 ) -> None:
     """Propose a change to a charter, and sign it.
 
     It takes effect once enough governors have signed it. A change of governors needs a quorum of
     both the old and the new ones. JSON: one item of `proposals`.
     """
-    if datasets and any_data:
+    if train_on and any_data:
         raise UsageError("--train-on-any allows all data: use either it or --train-on")
+    access = access_of(may_train, may_infer, may_export)
+    datasets = train_on if train_on or any_data else None
     with common.connect() as client:
-        row = client.propose(
-            charter_id,
-            release=step,
-            of=of,
-            name=name,
-            allow=allow,
-            add_governors=add,
-            remove_governors=remove,
-            threshold=threshold,
-            access=access_of(may_train, may_infer, may_export),
-            train_on=datasets if datasets or any_data else None,
-            host=networks,
-            drop=drop,
-            release_key=key_file or "",
-            why=why,
-            lapses_in_s=for_s,
-        )
+        row = client.propose(charter_id, access=access, train_on=datasets, **changes)
     common.print(row, _proposal_text(row))
 
 
