@@ -82,16 +82,15 @@ class CommitReported:
 Observation = Decided | Acknowledged | Accepted | Saved | StepReported | CommitReported
 
 
-@dataclass(frozen=True, slots=True)
 class Violation:
-    """A violated safety property. `rule` is a stable identifier, and `sentence` is for people."""
+    """A violated safety property. `rule` is a stable identifier; the rest is for people."""
 
-    rule: str
-    sentence: str
-    evidence: tuple[str, ...] = ()
+    def __init__(self, rule: str, sentence: str, *evidence: object) -> None:
+        self.rule = rule
+        self._text = "; ".join((sentence, *map(str, evidence)))
 
-    def __str__(self) -> str:
-        return "; ".join((self.sentence, *self.evidence))
+    def __repr__(self) -> str:
+        return self._text
 
 
 @dataclass(slots=True)
@@ -156,16 +155,12 @@ def _log_of(recording: Recording) -> tuple[list[_Slot], list[Violation]]:
         slot = _parse(observation.entry).slot
         known = first.setdefault(slot, observation)
         if known.entry.payload != observation.entry.payload:
-            found.append(
-                Violation(
-                    "one entry a slot",
-                    f"two entries were decided for slot {slot}",
-                    tuple(
-                        f"{short(seen.by)} learned {keys.sha256(seen.entry.payload)[:4].hex()}"
-                        for seen in (known, observation)
-                    ),
-                )
+            evidence = (
+                f"{short(seen.by)} learned {keys.sha256(seen.entry.payload)[:4].hex()}"
+                for seen in (known, observation)
             )
+            sentence = f"two entries were decided for slot {slot}"
+            found.append(Violation("one entry a slot", sentence, *evidence))
     slots: list[_Slot] = []
     term, claimant, previous, closed = 0, "", b"", False
     for number in range(1, len(first) + 1):
@@ -211,7 +206,7 @@ def _check_claims(slots: Sequence[_Slot]) -> list[Violation]:
         Violation(
             "nothing stale is kept" if slot.entry.HasField("commit") else "epochs grow by one",
             f"the log has a void entry: {slot.why}",
-            (str(slot),),
+            slot,
         )
         for slot in slots
         if slot.why
@@ -232,7 +227,7 @@ def _check_commits(
                 yield Violation(
                     "back by one commit",
                     f"a claim goes back to step {back_to}, not to the last commit but one",
-                    (str(slot),),
+                    slot,
                 )
             named = {step: at for step, at in named.items() if step <= back_to}
             last = named.get(back_to)
@@ -242,15 +237,11 @@ def _check_commits(
         step = int(commit.step)
         if step in named:
             yield Violation(
-                "one commit a step",
-                f"step {step} has two valid commits",
-                (str(named[step]), str(slot)),
+                "one commit a step", f"step {step} has two valid commits", named[step], slot
             )
         elif last is not None and step < last.entry.commit.step:
             yield Violation(
-                "commits go on",
-                f"step {step} was committed after a later one",
-                (str(last), str(slot)),
+                "commits go on", f"step {step} was committed after a later one", last, slot
             )
         named[step] = last = slot
         wanted = golden(step)
@@ -261,16 +252,17 @@ def _check_commits(
                     "one run of steps",
                     f"the state of {vnode} after step {step} is not the result of applying "
                     "each step once and in order",
-                    (str(slot), f"digest {digest[:4].hex()}"),
+                    slot,
+                    f"digest {digest[:4].hex()}",
                 )
             if saved and (vnode, step, digest) not in stored:
                 yield Violation(
                     "stored before committed",
                     f"a commit names a state of {vnode} that nobody has stored",
-                    (str(slot),),
+                    slot,
                 )
         if wanted is not None and sorted(wanted) != sorted(commit.states):
-            yield Violation("whole cuts", f"the commit of step {step} lacks VNodes", (str(slot),))
+            yield Violation("whole cuts", f"the commit of step {step} lacks VNodes", slot)
 
 
 def _check_acknowledged(
@@ -286,9 +278,7 @@ def _check_acknowledged(
             )
         elif slot.why and slot.entry.HasField("commit"):
             yield Violation(
-                "no stale commit",
-                f"{short(ack.by)} relied on a void commit: {slot.why}",
-                (str(slot),),
+                "no stale commit", f"{short(ack.by)} relied on a void commit: {slot.why}", slot
             )
 
 
@@ -305,7 +295,8 @@ def _check_accepted(slots: Sequence[_Slot], accepted: Sequence[Accepted]) -> Ite
             yield Violation(
                 "one host a claim",
                 f"two hosts accepted {item.vnode} under term {item.term} of {short(item.claimant)}",
-                (short(other.host), short(item.host)),
+                short(other.host),
+                short(item.host),
             )
         claim = claims.get((item.term, item.claimant))
         if claim is None:
@@ -338,7 +329,7 @@ def _check_reports(
             yield Violation(
                 "every step once, in order",
                 f"the result of step {item.step} came after that of step {before}",
-                (item.feeder,),
+                item.feeder,
             )
         last[item.feeder] = item.step
         wanted = loss(item.step)
@@ -346,7 +337,7 @@ def _check_reports(
             yield Violation(
                 "the result of that step",
                 f"step {item.step} has the loss {wanted!r}, but {item.loss!r} was reported",
-                (item.feeder,),
+                item.feeder,
             )
     committed = max(
         (int(s.entry.commit.step) for s in slots if not s.why and s.entry.HasField("commit")),

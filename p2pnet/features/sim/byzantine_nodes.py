@@ -28,7 +28,7 @@ from p2pnet.testing.nodes.gossip_node import GossipNode
 from p2pnet.v1 import gossip_pb2, records_pb2
 
 
-class ByzantineProgram(Program, ABC):
+class ByzantineProgram(Program):
     """A protocol handler without a core. `announced` lists further protocols that it advertises."""
 
     def __init__(self, machine: Machine, protocol: str, *announced: str) -> None:
@@ -37,15 +37,6 @@ class ByzantineProgram(Program, ABC):
         machine.announces += announced
         machine.install(self)
 
-    @property
-    def peer_id(self) -> str:
-        """Its genuine peer id."""
-        return self.machine.peer_id
-
-    @abstractmethod
-    def serve(self, peer_id: str, payload: object) -> object:
-        """See `Program`."""
-
     def size_bytes(self, payload: object) -> int:
         """See `Program`."""
         if isinstance(payload, Message):
@@ -53,7 +44,7 @@ class ByzantineProgram(Program, ABC):
         return len(payload) if isinstance(payload, bytes) else 0
 
 
-class ByzantineDhtPeer(ByzantineProgram):
+class ByzantineDhtPeer(ByzantineProgram, ABC):
     """A DHT server whose replies come from `forge_reply`."""
 
     def __init__(self, machine: Machine) -> None:
@@ -67,10 +58,6 @@ class ByzantineDhtPeer(ByzantineProgram):
     @abstractmethod
     def forge_reply(self, peer_id: str, message: Message) -> Message | NoReply:
         """Returns the reply to a request."""
-
-    def announce(self, node: DhtNode) -> None:
-        """Announces itself to an honest node, as any peer may."""
-        node.meet(self.machine)
 
 
 class SilentPeer(ByzantineDhtPeer):
@@ -140,6 +127,11 @@ class FalseAccuser(ByzantineProgram):
             accusations=[accusation.raw],
         )
         self.tell(to, news)
+
+
+def random_raw_id(rng: random.Random) -> bytes:
+    """The bytes of a peer id without a private key: an Ed25519 multihash (libp2p's spec)."""
+    return bytes.fromhex("002408011220") + rng.randbytes(32)
 
 
 def nearest_of(peers: Sequence[PeerInfo]) -> Callable[[bytes], Sequence[PeerInfo]]:

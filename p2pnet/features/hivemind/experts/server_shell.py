@@ -11,7 +11,7 @@ import logging
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import closing
 from functools import partial
-from typing import Any, Protocol
+from typing import Any
 
 import torch
 from google.protobuf.message import DecodeError
@@ -46,24 +46,8 @@ DRAIN_BYTES_MAX = 64 << 20
 FRAME_BYTES_MAX = 2 * DEFAULT_MAX_MSG_SIZE  # callers send half of it
 
 
-class Incoming(Protocol):
-    """One call. Its methods refuse the call with CallError."""
-
-    def expect(self, size_bytes: int) -> None:
-        """Called with the size of the next message, before it is read."""
-
-    def receive(self, request: runtime_pb2.ExpertRequest) -> None:
-        """Handles that message."""
-
-    async def answer(self) -> Iterable[runtime_pb2.ExpertResponse]:
-        """Returns the answer, once all messages are read."""
-
-    def close(self) -> None:
-        """Called at the end, whether the call was answered, refused or aborted."""
-
-
 async def answer_stream(
-    reader: asyncio.StreamReader, writer: asyncio.StreamWriter, begin: Callable[[], Incoming]
+    reader: asyncio.StreamReader, writer: asyncio.StreamWriter, begin: Callable[[], _Stream]
 ) -> None:
     """Answers or refuses the one call of a stream."""
     with closing(writer):
@@ -84,7 +68,7 @@ async def answer_stream(
             logger.debug("a caller disconnected or timed out: %s", error)
 
 
-async def _read(reader: asyncio.StreamReader, call: Incoming) -> None:
+async def _read(reader: asyncio.StreamReader, call: _Stream) -> None:
     """Passes messages to `call` until the caller ends the stream."""
     try:
         async with asyncio.timeout(READ_S):
@@ -260,7 +244,7 @@ class ConnectionHandler:
 
 
 class _Stream:
-    """A streamed call; see `Incoming`."""
+    """One streamed call. Its methods refuse the call by raising CallError."""
 
     def __init__(
         self, handler: ConnectionHandler, reservation: Reservation, backward: bool

@@ -76,7 +76,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
         except MalformedError as error:
             raise Failed(USAGE, str(error)) from None
         _load()
-        found = asyncio.run(_find_until_sigterm(options.name, options.addrs))
+        found = asyncio.run(_find(options.name, options.addrs))
     except Failed as error:
         sys.stderr.write(f"{SAID}{error}\n")
         return error.code
@@ -102,22 +102,15 @@ def _load() -> None:
         ) from None
 
 
-async def _find_until_sigterm(name: str, addrs: Sequence[str]) -> list[bytes]:
-    from p2pnet.features.hivemind.swarm.p2pd_shell import redirect_logs
-
-    loop = asyncio.get_running_loop()
-    redirect_logs(loop)
-    task = asyncio.current_task()
-    assert task is not None
-    loop.add_signal_handler(signal.SIGTERM, task.cancel)
-    return await _find(name, addrs)
-
-
 async def _find(name: str, addrs: Sequence[str]) -> list[bytes]:
     from hivemind.p2p import P2P
 
-    from p2pnet.features.hivemind.swarm.p2pd_shell import DaemonError, GoDaemon
+    from p2pnet.features.hivemind.swarm.p2pd_shell import DaemonError, GoDaemon, redirect_logs
 
+    loop, task = asyncio.get_running_loop(), asyncio.current_task()
+    assert task is not None
+    loop.add_signal_handler(signal.SIGTERM, task.cancel)
+    redirect_logs(loop)
     with tempfile.TemporaryDirectory(
         prefix="p2pnet-lookup-", dir=_folder(), ignore_cleanup_errors=True
     ) as folder:

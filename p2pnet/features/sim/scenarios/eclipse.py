@@ -15,7 +15,7 @@ from functools import lru_cache
 from p2pnet.base.keys import peer_id_from_bytes, sha256
 from p2pnet.dht import dht_events as ev
 from p2pnet.dht.routing_table import GROUP_TABLE_MAX, K
-from p2pnet.features.sim.byzantine_nodes import MisroutingPeer, nearest_of
+from p2pnet.features.sim.byzantine_nodes import MisroutingPeer, nearest_of, random_raw_id
 from p2pnet.features.sim.safety import nearest, network_record
 from p2pnet.features.sim.scenario import Report, Scenario, Simulation, share
 from p2pnet.features.sim.swarm_builder import Peer, add_peer, converged_swarm
@@ -31,7 +31,6 @@ _SETTLE_S = 30.0
 _LIFE_S = 3600
 _VISITS = 40  # honest peers near the key that each Sybil contacts
 _GRIND_MAX = 4_000_000
-_ED25519_ID_PREFIX = bytes.fromhex("002408011220")
 
 
 class _Eclipse(Simulation):
@@ -45,25 +44,25 @@ class _Eclipse(Simulation):
         self.by_id = {peer.peer_id: peer for peer in self.peers}
         self.author = self.rng.choice(self.peers)
         self.sequence = 0
-        self.sybils: list[MisroutingPeer] = []
+        self.sybils: list[Machine] = []
 
     # The attacker
 
     def _attack(self) -> None:
-        machines = [self._sybil(number) for number in range(int(self.options["sybils"]))]
-        crowd = [PeerInfo(machine.peer_id, (machine.addr,)) for machine in machines]
+        self.sybils = [self._sybil(number) for number in range(int(self.options["sybils"]))]
+        crowd = [PeerInfo(machine.peer_id, (machine.addr,)) for machine in self.sybils]
         names = lru_cache(maxsize=4096)(nearest_of(crowd))
-        self.sybils = [MisroutingPeer(machine, names) for machine in machines]
         for sybil in self.sybils:
+            MisroutingPeer(sybil, names)
             for peer_id in self.near:
-                sybil.announce(self.by_id[peer_id].dht)
+                self.by_id[peer_id].dht.meet(sybil)
 
     def _sybil(self, number: int) -> Machine:
         """A machine whose id is nearer to the key than any honest peer's."""
         target = position(self.key)
         limit = peer_position(self.near[0]) ^ target
         for _ in range(_GRIND_MAX):
-            raw = _ED25519_ID_PREFIX + self.rng.randbytes(32)
+            raw = random_raw_id(self.rng)
             if int.from_bytes(sha256(raw), "big") ^ target < limit:
                 break
         peer_id = peer_id_from_bytes(raw)
@@ -83,8 +82,7 @@ class _Eclipse(Simulation):
     def _join(self) -> Peer:
         newcomer = add_peer(self.world, gossip=False)
         others = [peer.machine for peer in self.peers]
-        newcomer.bootstrap = [self.sybils[0].machine, self.sybils[1].machine]
-        newcomer.bootstrap.append(self.rng.choice(others))
+        newcomer.bootstrap = [*self.sybils[:2], self.rng.choice(others)]
         newcomer.join()
         return newcomer
 

@@ -15,7 +15,12 @@ from p2pnet.base.keys import peer_id_bytes, peer_id_from_bytes, sha256
 from p2pnet.dht import dht_events as ev
 from p2pnet.dht.request_handler import REPLICAS
 from p2pnet.dht.wire import PEERS_MAX
-from p2pnet.features.sim.byzantine_nodes import MisroutingPeer, SilentPeer, nearest_of
+from p2pnet.features.sim.byzantine_nodes import (
+    MisroutingPeer,
+    SilentPeer,
+    nearest_of,
+    random_raw_id,
+)
 from p2pnet.features.sim.safety import nearest
 from p2pnet.features.sim.scenario import Report, Scenario, Simulation, quantile, share
 from p2pnet.features.sim.swarm_builder import Peer, converged_swarm
@@ -28,8 +33,6 @@ _TIMEOUT_S = 20.0
 _PAUSE_S = 0.05
 _INVENTED = 200_000
 _INVENTED_NEAR = 400  # each reply samples from this many invented ids nearest to the key
-# The multihash prefix of an Ed25519 public key (libp2p's peer-ids spec).
-_ED25519_ID_PREFIX = bytes.fromhex("002408011220")
 
 
 class _Inventor:
@@ -40,7 +43,7 @@ class _Inventor:
 
     def __init__(self, rng: random.Random) -> None:
         self._rng = rng
-        ids = (_ED25519_ID_PREFIX + rng.randbytes(32) for _ in range(_INVENTED))
+        ids = (random_raw_id(rng) for _ in range(_INVENTED))
         self._pool = sorted((int.from_bytes(sha256(raw), "big"), raw) for raw in ids)
 
     def __call__(self, key: bytes) -> list[PeerInfo]:
@@ -89,7 +92,7 @@ class _Lookups(Simulation):
 
     def _look_up(self) -> None:
         requester = self.rng.choice(self.honest)
-        unused_id = peer_id_from_bytes(_ED25519_ID_PREFIX + self.rng.randbytes(32))
+        unused_id = peer_id_from_bytes(random_raw_id(self.rng))
         since = self.world.now
 
         def done(result: ev.Result) -> None:
