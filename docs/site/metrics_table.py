@@ -9,7 +9,7 @@ from prometheus_client.parser import text_string_to_metric_families
 from sphinx.application import Sphinx
 from sphinx.util.docutils import SphinxDirective
 
-from p2pnet.features.dashboard.metrics import Seen, write
+from p2pnet.features.dashboard.metrics import Sample, write
 
 CAPABILITIES = ("cpus", "memory_bytes", "memory_used_bytes", "matmul_gflops")
 DHT = ("peers", "records", "record_bytes", "round_trip_s", "records_refused")
@@ -31,7 +31,7 @@ def sample_metrics() -> str:
         for peer_id in ("me", "other")
     ]
     dht = dict.fromkeys((*DHT, *REQUESTS), 1.0)
-    seen = Seen("me", 1, members, dht, {"decided": 1}, [NETWORK], {("n", "i"): 1})
+    seen = Sample("me", 1, members, dht, {"decided": 1}, [NETWORK], {("n", "i"): 1})
     return write(seen, "")[0].decode()
 
 

@@ -4,13 +4,13 @@
 // long as their subject exists, so that updates keep the focus. Peers' text is never parsed as HTML.
 
 const $ = id => document.getElementById(id);
-const picture = {};
+const view = {};
 const hues = new Map();  // by peer id, in order of appearance
 
 // Helpers
 
 const setText = (element, text) => { if (element.textContent !== `${text}`) element.textContent = text; };
-const part = (kind, id) => picture[`${kind}/${id}`];
+const part = (kind, id) => view[`${kind}/${id}`];
 const plural = (count, one) => `${count} ${one}${count == 1 ? "" : "s"}`;
 const figure = value => value == null ? "" : value.toPrecision(3);
 const time = ms => new Date(ms).toLocaleTimeString();
@@ -58,7 +58,7 @@ async function read(path) {
 // Members and events
 
 function drawMembers() {
-  const rows = picture.members ?? [], me = rows.find(member => member.me);
+  const rows = view.members ?? [], me = rows.find(member => member.me);
   here = new Set(rows.filter(member => ["alive", "suspect"].includes(member.state)).map(member => member.id));
   labels = new Map(rows.map(member => [member.id, member.name]));
   if (me) setText($("about"), `This node is ${me.name}, in a swarm of ${here.size}`);
@@ -82,7 +82,7 @@ function drawMembers() {
 }
 
 function drawEvents() {
-  const shown = (picture.events ?? []).filter(event => $("routine").checked || !event.routine).reverse();
+  const shown = (view.events ?? []).filter(event => $("routine").checked || !event.routine).reverse();
   reconcile($("events"), shown, event => event.at, an("li"), (row, event) => {
     if (row.firstChild) return;
     const at = document.createElement("time"), text = document.createElement("span");
@@ -91,7 +91,7 @@ function drawEvents() {
     row.append(at, text);
   });
   // Screen readers announce only events that arrive after the first batch.
-  if (picture.events) requestAnimationFrame(() => $("log").setAttribute("aria-live", "polite"));
+  if (view.events) requestAnimationFrame(() => $("log").setAttribute("aria-live", "polite"));
 }
 
 // Networks
@@ -100,10 +100,10 @@ const HOSTS_NAMED = 16;  // more colours cannot be told apart
 
 function drawNetworks() {
   const rank = id => part("network", id).state == "training" ? 0 : 1;  // a stable order, with networks in training first
-  const ids = (picture.networks ?? []).filter(id => part("network", id) && part("graph", id))
+  const ids = (view.networks ?? []).filter(id => part("network", id) && part("graph", id))
     .sort((a, b) => rank(a) - rank(b));
-  if (picture.networks) {
-    setText($("no-networks"), picture.networks.length ? "" : "There are none yet: submit one with p2pnet submit SPEC.");
+  if (view.networks) {
+    setText($("no-networks"), view.networks.length ? "" : "There are none yet: submit one with p2pnet submit SPEC.");
   }
   reconcile($("networks"), ids, id => id, copyOf("a-network"), drawNetwork);
 }
@@ -402,7 +402,7 @@ function drawSoon() {
 let connected = false;
 
 function drawLive() {
-  const live = connected && !picture.trouble;  // trouble: `p2pnet dashboard` serves the page, but the node is down
+  const live = connected && !view.trouble;  // trouble: `p2pnet dashboard` serves the page, but the node is down
   $("live").className = live ? "on" : "";
   setText($("live"), live ? "Live" : "The node does not answer: showing its last known state");
 }
@@ -410,7 +410,7 @@ function drawLive() {
 const changes = new EventSource("changes");
 changes.onmessage = ({data}) => {
   const {name, value} = JSON.parse(data);
-  picture[name] = value;
+  view[name] = value;
   connected = true;
   drawSoon();
 };

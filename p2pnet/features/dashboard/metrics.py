@@ -51,7 +51,7 @@ class Sample:
         return bool(self.others) or not self.bootstrap_peers
 
 
-async def look(session: Session) -> Sample:
+async def sample_node(session: Session) -> Sample:
     """Queries the local node; raises UsageError if it does not answer."""
     info = await session.ask_node(pb.InfoRequest())
     members = await session.ask_node(pb.MembersRequest())

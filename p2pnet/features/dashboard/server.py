@@ -85,7 +85,7 @@ class Dashboard:
 
     async def metrics(self, request: web.Request) -> web.Response:
         """GET /metrics, for Prometheus."""
-        sample = await metrics.look(self._session)
+        sample = await metrics.sample_node(self._session)
         text, kind = metrics.write(sample, request.headers.get("Accept", ""), in_node=self._in_node)
         return web.Response(body=text, headers={"Content-Type": kind})
 
@@ -97,7 +97,7 @@ class Dashboard:
     async def ready(self, request: web.Request) -> web.Response:
         """GET /ready: 200 while the node is connected to its swarm."""
         async with asyncio.timeout(HEALTH_S):
-            sample = await metrics.look(self._session)
+            sample = await metrics.sample_node(self._session)
         if sample.ready:
             return web.json_response({"status": "ready", "members": len(sample.others) + 1})
         return _error(503, "no other member can be reached yet")
@@ -111,7 +111,7 @@ class Dashboard:
         response.headers.update(_HEADERS)
         try:
             await response.prepare(request)
-            async with aclosing(self._watch.look()) as parts:
+            async with aclosing(self._watch.changes()) as parts:
                 next_part = asyncio.ensure_future(anext(parts))
                 try:
                     while True:
@@ -214,7 +214,7 @@ async def serve(
         await session.close()
 
 
-def found(data_dir: Path) -> str:
+def running_url(data_dir: Path) -> str:
     """Returns the URL of the dashboard that the node in `data_dir` serves, or ""."""
     try:
         url = (data_dir.expanduser() / URL_FILE).read_text()

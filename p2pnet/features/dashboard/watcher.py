@@ -113,7 +113,7 @@ class Watcher:
         self._task: asyncio.Task[None] | None = None
         self._end: asyncio.TimerHandle | None = None
 
-    async def look(self) -> AsyncGenerator[str, None]:
+    async def changes(self) -> AsyncGenerator[str, None]:
         """Yields as `Board.changes`. Polling continues as long as any caller iterates."""
         self._viewers += 1
         if self._end is not None:
@@ -132,11 +132,11 @@ class Watcher:
             if not self._viewers:
                 self._end = asyncio.get_running_loop().call_later(LINGER_S, self.close)
 
-    async def pictures(self) -> AsyncGenerator[Mapping[str, Any], None]:
+    async def views(self) -> AsyncGenerator[Mapping[str, Any], None]:
         """Yields all parts by name after each change. The same mapping is updated in place."""
         view: dict[str, Any] = {}
         while True:
-            async with aclosing(self.look()) as changes:
+            async with aclosing(self.changes()) as changes:
                 async for change in changes:
                     part = json.loads(change)
                     view[part["name"]] = part["value"]

@@ -27,8 +27,8 @@ class Source:
         self.asked: list[str] = []
         self.problem = ""
 
-    async def pictures(self) -> AsyncGenerator[Mapping[str, Any], None]:
-        """See `Watch`."""
+    async def views(self) -> AsyncGenerator[Mapping[str, Any], None]:
+        """See `Watcher`."""
         while True:
             yield await self._views.get()
 
@@ -58,7 +58,7 @@ def text_of(pilot: Pilot[None]) -> str:
 
 async def test_arrows_select_and_enter_opens_a_history() -> None:
     source = Source()
-    async with Top(source.pictures, source.explain).run_test(size=(80, 24)) as pilot:
+    async with Top(source.views, source.explain).run_test(size=(80, 24)) as pilot:
         await source.show(pilot, VIEW, "digits")
         tree = pilot.app.query_one(Networks)
         await pilot.press(*["down"] * 5)
@@ -92,7 +92,7 @@ async def test_a_network_in_training_moves_up_and_stays_selected() -> None:
     other = {**VIEW[f"network/{NET}"], "id": "other", "name": "other", "hosts": {}}
     ready = {**VIEW, **parts, "network/other": {**other, "state": "ready"}}
     ready["networks"] = [NET, "other"]
-    async with Top(source.pictures, source.explain).run_test(size=(80, 24)) as pilot:
+    async with Top(source.views, source.explain).run_test(size=(80, 24)) as pilot:
         await source.show(pilot, ready, "other  ready")
         tree = pilot.app.query_one(Networks)
         await pilot.press(*["down"] * 5)
@@ -109,7 +109,7 @@ async def test_a_network_in_training_moves_up_and_stays_selected() -> None:
 
 async def test_networks_come_and_go() -> None:
     source = Source()
-    async with Top(source.pictures, source.explain).run_test(size=(40, 10)) as pilot:
+    async with Top(source.views, source.explain).run_test(size=(40, 10)) as pilot:
         await source.show(pilot, VIEW, "digits")
         await source.show(pilot, {**VIEW, "networks": [], "trouble": "gone"}, "does not answer")
         assert "digits" not in text_of(pilot)
@@ -122,7 +122,7 @@ async def test_text_from_peers_is_neither_markup_nor_controls_the_terminal() -> 
     source = Source()
     network = {**VIEW[f"network/{NET}"], "detail": EVIL, "state": EVIL}
     picture = {**VIEW, "events": [event(1, EVIL)], f"network/{NET}": network}
-    async with Top(source.pictures, source.explain).run_test(size=(120, 40)) as pilot:
+    async with Top(source.views, source.explain).run_test(size=(120, 40)) as pilot:
         await source.show(pilot, picture, "[bold red]it[/]  [31mhas  a name")
         shown = text_of(pilot)
         assert shown.count("[bold red]it[/]") == 3
@@ -134,6 +134,6 @@ async def test_text_from_peers_is_neither_markup_nor_controls_the_terminal() -> 
 async def test_a_failed_orchestrator_is_marked_in_text() -> None:
     source = Source()
     members = [{**row, "state": "failed"} if row["id"] == A else row for row in VIEW["members"]]
-    async with Top(source.pictures, source.explain).run_test(size=(80, 24)) as pilot:
+    async with Top(source.views, source.explain).run_test(size=(80, 24)) as pilot:
         await source.show(pilot, VIEW, "Orchestrated by …AAAAAAAA; committed")
         await source.show(pilot, {**VIEW, "members": members}, "…AAAAAAAA, which is gone")

@@ -80,7 +80,7 @@ async def test_the_node_is_polled_only_while_there_is_a_viewer() -> None:
     await asyncio.sleep(60)
     assert node.asked == 0
 
-    page = watch.look()
+    page = watch.changes()
     assert await following(page, 1) == [("trouble", "the local node does not answer")]
     await asyncio.sleep(RETRY_S * 10)
     assert node.asked >= 20  # it keeps retrying
@@ -175,7 +175,7 @@ async def test_a_large_swarm_is_drawn_within_a_tenth_of_a_second(
     took_s = []
     for _ in range(3):  # the first run includes imports
         watch = Watcher(large)
-        page, missing, began = watch.look(), set(wanted), time.process_time()
+        page, missing, began = watch.changes(), set(wanted), time.process_time()
         while missing:
             missing.discard(json.loads(await anext(page))["name"])
         took_s.append(time.process_time() - began)

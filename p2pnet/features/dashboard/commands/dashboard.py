@@ -30,7 +30,7 @@ def dashboard(address: str, no_browser: bool, data_dir: Path, as_json: bool) -> 
 
     from p2pnet.base.datadir import DataDir
     from p2pnet.client.http_server import url_of
-    from p2pnet.features.dashboard.server import found, listen_on_loopback, serve
+    from p2pnet.features.dashboard.server import listen_on_loopback, running_url, serve
 
     DataDir(data_dir).socket()  # raises if no node runs there
 
@@ -50,7 +50,7 @@ def dashboard(address: str, no_browser: bool, data_dir: Path, as_json: bool) -> 
                 click.echo("Press Ctrl-C to stop.")
             await serve(data_dir, listener, stop)
 
-    if url := found(data_dir):
+    if url := running_url(data_dir):
         show(url)
     else:
         source_code.pin()

@@ -82,7 +82,7 @@ async def _snapshot(session: Session) -> Mapping[str, Any]:
     view: Mapping[str, Any] = {}
     try:
         async with asyncio.timeout(WHOLE_S):
-            async for view in Watcher(session).pictures():
+            async for view in Watcher(session).views():
                 if is_complete(view):
                     break
     except TimeoutError:
@@ -101,7 +101,7 @@ async def _show(session: Session) -> None:
     async def history(of: str) -> Mapping[str, Any]:
         return history_of(await explain(session, of))
 
-    shown = Top(Watcher(session).pictures, history)
+    shown = Top(Watcher(session).views, history)
     asyncio.get_running_loop().add_signal_handler(signal.SIGTERM, shown.exit)
     if sys.stderr.isatty():
         logging.disable()  # messages would be written over what is shown

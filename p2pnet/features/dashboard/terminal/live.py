@@ -202,7 +202,7 @@ async def _watch(socket: Path, rows: LiveRows) -> None:
 
     async def follow() -> None:
         nonlocal view
-        async for latest in Watcher(session, networks=False, every_s=POLL_EVERY_S).pictures():
+        async for latest in Watcher(session, networks=False, every_s=POLL_EVERY_S).views():
             view = latest
 
     try:

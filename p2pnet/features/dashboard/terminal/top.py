@@ -136,7 +136,7 @@ class Top(App[None]):
     """The `top` application.
 
     Args:
-        pictures: see `Watch.pictures`.
+        views: see `Watcher.views`.
         explain: returns the history of NETWORK/VNODE (see `history_of`); raises P2PNetError.
     """
 
@@ -159,10 +159,10 @@ class Top(App[None]):
     ]
     ENABLE_COMMAND_PALETTE = False
 
-    def __init__(self, pictures: Views, explain: Explain) -> None:
+    def __init__(self, views: Views, explain: Explain) -> None:
         super().__init__(ansi_color=True)
         self.theme = "ansi-dark"  # the terminal's own colours; none with NO_COLOR
-        self._views = pictures
+        self._views = views
         self._explain = explain
         self._view: Mapping[str, Any] = {}
         self._changed = False
