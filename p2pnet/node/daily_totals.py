@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import logging
 from collections.abc import Callable, Mapping
+from dataclasses import dataclass, field
 from datetime import date
 from pathlib import Path
 
@@ -55,6 +56,7 @@ class Tally:
         return json.dumps({"day": self._day, "done": self.done}).encode()
 
 
+@dataclass
 class DailyTotals:
     """Samples a running node's counters into a `Tally`. Runs on trio.
 
@@ -64,32 +66,25 @@ class DailyTotals:
         kept_bytes: returns the disk space used for other peers; may block.
     """
 
-    def __init__(
-        self,
-        file: Path,
-        counters: Callable[[], Mapping[str, float]],
-        is_hosting: Callable[[], bool],
-        kept_bytes: Callable[[], int],
-    ) -> None:
-        self._file = file
-        self._counters = counters
-        self._is_hosting = is_hosting
-        self._measure = kept_bytes
-        self._tally = Tally()
-        self._kept_bytes = 0
-        self._hosting_s = 0.0
+    file: Path
+    counters: Callable[[], Mapping[str, float]]
+    is_hosting: Callable[[], bool]
+    kept_bytes: Callable[[], int]
+    _tally: Tally = field(default_factory=Tally)
+    _stored_bytes: int = 0
+    _hosting_s: float = 0.0
 
     def figures(self) -> Mapping[str, float]:
         """Returns today's `lent_s` (time available for hosting) and counters, and the current
         `kept_bytes`.
         """
         self._count()
-        return {**self._tally.done, "kept_bytes": self._kept_bytes}
+        return {**self._tally.done, "kept_bytes": self._stored_bytes}
 
     async def run(self) -> None:
         """Samples and saves periodically, until cancelled."""
         try:
-            saved = await trio.to_thread.run_sync(read_whole, self._file, _FILE_BYTES_MAX)
+            saved = await trio.to_thread.run_sync(read_whole, self.file, _FILE_BYTES_MAX)
             self._tally = Tally(saved or b"")
         except LocalError as error:
             logger.warning("today's totals start from zero: %s", error)
@@ -98,7 +93,7 @@ class DailyTotals:
             for _ in range(SAMPLES_PER_SAVE):
                 before = clock.now()
                 await trio.sleep(SAMPLE_EVERY_S)
-                if self._is_hosting():  # capped, since time spent asleep does not count
+                if self.is_hosting():  # capped, since time spent asleep does not count
                     self._hosting_s += min(clock.now() - before, 2 * SAMPLE_EVERY_S)
                 self._count()
 
@@ -106,10 +101,10 @@ class DailyTotals:
         """Writes the totals to disk."""
         self._count()
         try:
-            self._kept_bytes = await trio.to_thread.run_sync(self._measure)
-            await trio.to_thread.run_sync(write_whole, self._file, self._tally.to_json())
+            self._stored_bytes = await trio.to_thread.run_sync(self.kept_bytes)
+            await trio.to_thread.run_sync(write_whole, self.file, self._tally.to_json())
         except (OSError, ResourceError) as error:  # a full disk must not stop the node
             logger.info("today's totals could not be saved: %s", error)
 
     def _count(self) -> None:
-        self._tally.count({"lent_s": self._hosting_s, **self._counters()}, date.today().isoformat())
+        self._tally.count({"lent_s": self._hosting_s, **self.counters()}, date.today().isoformat())

@@ -100,7 +100,7 @@ async def run_node(config: NodeConfig, listener: NodeListener, stop: trio.Event)
         node = PNode(context, listener, closed, stack)
         if not config.client:
             await node.listen(ports)
-        await node.serve_user()
+        await bridge.to_asyncio(node.serve_user, timeout_s=START_TIMEOUT_S)
         async with trio.open_nursery() as nursery:
             await node.start(nursery)
             await stop.wait()
@@ -159,8 +159,11 @@ class PNode:
         node.record.grpc_started(grpc)
 
     async def serve_user(self) -> None:
-        """Opens the control socket."""
-        await self._node.bridge.to_asyncio(self._serve_user, timeout_s=START_TIMEOUT_S)
+        """Opens the control socket. Runs on the gRPC thread."""
+        if not self._config.client:
+            await self._health.start()
+        self._node.events.bind(asyncio.get_running_loop())
+        await self._control_server.start_unix(self._node.socket)
 
     async def start(self, nursery: trio.Nursery) -> None:
         """Starts all background tasks, and returns once peers and the user can use the node."""
@@ -217,24 +220,23 @@ class PNode:
                     methods = {name: bandwidth.served(method) for name, method in methods.items()}
                 self._peer_server.add(service, methods)
 
-    async def _serve_user(self) -> None:
-        if not self._config.client:
-            await self._health.start()
-        self._node.events.bind(asyncio.get_running_loop())
-        await self._control_server.start_unix(self._node.socket)
-
     def _start_member_tasks(self, nursery: trio.Nursery) -> None:
         """Starts the tasks that a client does not need."""
         node = self._node
         connectivity = Connectivity(node, nursery, self._listener.reachability_changed)
         self._connectivity = self._control.connectivity = connectivity
-        routes = DirectRoutes(connectivity.meetings, node.bridge, node.events, node.socket.parent)
+        routes = DirectRoutes(connectivity.puncher, node.bridge, node.events, node.socket.parent)
         node.dialer.use_route_finder(routes)
         if node.device.name == CPU and can_compute():  # a GPU has been measured already
             nursery.start_soon(node.record.measure, node.directory)
-        for part in (self._probe, node.discovery.saved, node.policy, self._today):
+        for part in (
+            self._probe,
+            node.discovery.saved,
+            node.policy,
+            self._today,
+            self._revocations,
+        ):
             nursery.start_soon(part.run)
-        nursery.start_soon(self._revocations.run)
         nursery.start_soon(self._maintain)
 
     # Running

@@ -136,7 +136,6 @@ class Roles:
     def __init__(self, node: NodeContext, serve: Callable[[Services], None]) -> None:
         self._node, self._serve = node, serve
         self._roles: dict[str, Role] = {}
-        self._methods: dict[tuple[str, str], Method] = {}
         self._started: list[Role] | None = None  # None until the node has started
         self._loading: asyncio.Task[None] | None = None
         self.has_runtime = False
@@ -189,28 +188,25 @@ class Roles:
     def _activate(self) -> None:
         """Serves the methods of all roles and, if the node has started, starts the new roles."""
         for role in self:
-            self._serve(services := role.services())
-            for service, methods in services.items():
-                self._methods |= {(service, name): method for name, method in methods.items()}
+            self._serve(role.services())
             if self._started is not None and role not in self._started:
                 self._started.append(role)
                 role.start()
 
     def _serve_stubs(self) -> None:
         for protocol in _PROTOCOLS:
-            for service in protocol.DESCRIPTOR.services_by_name.values():
+            for name, service in protocol.DESCRIPTOR.services_by_name.items():
                 for method in service.methods:
                     is_unary = not (method.client_streaming or method.server_streaming)
-                    run = partial(self._run_stub, service.name, method.name)
-                    self._serve(
-                        {service.name: {method.name: Method(run, is_unary, _STUB_TIMEOUT_S)}}
-                    )
+                    run = partial(self._run_stub, name, method.name)
+                    self._serve({name: {method.name: Method(run, is_unary, _STUB_TIMEOUT_S)}})
 
     async def _run_stub(
         self, service: str, name: str, requests: RawRequests, caller: Caller, write: Write
     ) -> bytes | None:
         await self.load_runtime()
-        method = self._methods.get((service, name))
+        served = (role.services().get(service, {}).get(name) for role in self)
+        method = next(filter(None, served), None)
         if method is None:
             raise UsageError(f"this node lacks the feature for {name}: install a complete p2pnet")
         caller = replace(caller, timeout_s=min(caller.timeout_s, method.timeout_s))

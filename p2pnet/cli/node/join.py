@@ -7,12 +7,12 @@ import math
 import os
 from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
 import click
 from click.core import ParameterSource
 
-from p2pnet.base.units import Hours, format_size, parse_device, parse_hours, parse_rate, parse_size
+from p2pnet.base.units import format_size, parse_device, parse_hours, parse_rate, parse_size
 from p2pnet.cli.log import begin_log, log_options
 from p2pnet.cli.node.config_file import ConfigurableCommand, config_option, settings_of
 from p2pnet.cli.options import (
@@ -119,7 +119,7 @@ def _parse_name(text: str) -> str:
     "differ in their last bits.",
 )  # fmt: skip
 @option(
-    "--disk", type=_SIZE, default="64GiB", show_default=True, advanced=True,
+    "--disk", "disk_bytes", type=_SIZE, default="64GiB", show_default=True, advanced=True,
     help="Disk space for other peers' states and training data, such as 10GiB.",
 )  # fmt: skip
 @option(
@@ -168,8 +168,9 @@ def _parse_name(text: str) -> str:
     "node to closed swarms, and networks verify its results less often.",
 )  # fmt: skip
 @option(
-    "--relay", "relay_rate", type=_RATE, default="10Mbit", metavar="RATE", show_default=True,
-    advanced=True, help="Bandwidth for relaying to peers behind NAT; 0 disables relaying.",
+    "--relay", "relay_bytes_per_s", type=_RATE, default="10Mbit", metavar="RATE",
+    show_default=True, advanced=True,
+    help="Bandwidth for relaying to peers behind NAT; 0 disables relaying.",
 )  # fmt: skip
 @option(
     "--no-lan", is_flag=True, advanced=True,
@@ -200,37 +201,28 @@ def _parse_name(text: str) -> str:
 @option("--json", "as_json", is_flag=True, help="Print events as JSON.")
 def join(
     bootstrap: tuple[str, ...],
-    name: str,
     listen: tuple[str, ...],
     announce: tuple[str, ...],
     grpc_port: int,
     data_dir: Path,
     memory: int | None,
-    cpus: float | None,
-    threads: int,
-    disk: int,
     bandwidth_up: float | None,
     bandwidth_down: float | None,
-    hours: Hours | None,
     dedicated: bool,
-    device: str,
     state_url: str,
-    service: str,
     members: tuple[str, ...],
     credentials: tuple[Path, ...],
-    relay_rate: float,
     no_lan: bool,
     no_port_mapping: bool,
     api: str,
     origins: tuple[str, ...],
-    dashboard: str,
     log_level: str | None,
     log_format: str | None,
     traces: str,
     kad_protocol: str | None,
-    faults: bool,
     until_eof: bool,
     as_json: bool,
+    **config_fields: Any,  # the options that are named after fields of `NodeConfig`
 ) -> None:
     """Add this machine to a swarm, until Ctrl-C.
 
@@ -264,7 +256,6 @@ def join(
     authorities = tuple(filter(is_authority, members))
     config = NodeConfig(
         data_dir=data_dir,
-        name=name,
         listen=listen or wildcard_addrs(),
         announce=announce,
         grpc_port=grpc_port,
@@ -272,30 +263,22 @@ def join(
         bootstrap_sources=tuple(flags.durable_sources()),
         bootstrap_unread=bool(peers.remote),
         ways_in=peers.ways_in,
-        cpus=cpus,
-        threads=threads,
-        disk_bytes=disk,
         up_bytes_per_s=_rate_limit("--bandwidth-up", bandwidth_up),
         down_bytes_per_s=_rate_limit("--bandwidth-down", bandwidth_down),
-        hours=hours,
         dedicated=dedicated,
-        device=device,
         memory_bytes=memory,
         kad_protocol=kad_protocol or KAD_PROTOCOL,
         state_url=state_url,
-        service=service,
         members=tuple(_member_list(path) for path in members if path not in authorities),
         authorities=authorities,
         credentials=tuple(map(read_credential, credentials)),
         tickets=lambda: tuple(tickets.kept(data_dir, wall_ms())),
-        relay_bytes_per_s=relay_rate,
         lan=not no_lan,
         maps_ports=not no_port_mapping,
         joins_lan=not flags.sources,
-        faults=faults,
         api=api,
         api_origins=origins,
-        dashboard=dashboard,
+        **config_fields,
     )
     output = JoinOutput(config, flags, as_json, log_event)
     if not dedicated:

@@ -23,7 +23,7 @@ from p2pnet.client.inspection.explain import explain
 from p2pnet.client.session import Session
 from p2pnet.errors import LocalError, NotFoundError, P2PNetError, UsageError
 from p2pnet.features.dashboard import metrics, view_model
-from p2pnet.features.dashboard.watcher import Watcher
+from p2pnet.features.dashboard.watcher import Watcher, node_session
 from p2pnet.features.governance import charters
 from p2pnet.features.governance import credits as credited
 from p2pnet.net import identity
@@ -205,13 +205,9 @@ async def serve(
     Raises:
         UsageError: no node runs there.
     """
-    data = DataDir(data_dir)
-    # A closed swarm answers only its members.
-    session = Session(data.socket(), [identity.load(data.path / "identity")])
-    try:
-        await run_app(Dashboard(session, data.path, in_node=in_node).app(), listener, stop)
-    finally:
-        await session.close()
+    async with node_session(data_dir) as session:
+        dashboard = Dashboard(session, DataDir(data_dir).path, in_node=in_node)
+        await run_app(dashboard.app(), listener, stop)
 
 
 def running_url(data_dir: Path) -> str:

@@ -11,12 +11,14 @@ from __future__ import annotations
 import asyncio
 import json
 import logging
-from collections.abc import AsyncGenerator, Awaitable, Callable, Mapping
-from contextlib import aclosing
+from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Mapping
+from contextlib import aclosing, asynccontextmanager, suppress
+from pathlib import Path
 from typing import Any
 
 from p2pnet.base.clock import wall_ms
 from p2pnet.base.core import keep_latest
+from p2pnet.base.datadir import DataDir
 from p2pnet.base.hlc import Timestamp
 from p2pnet.base.keys import short
 from p2pnet.client.inspection.describe import member_json
@@ -31,6 +33,7 @@ from p2pnet.features.dashboard.view_model import Step
 from p2pnet.features.verification.verdicts import quarantined
 from p2pnet.graph.compiler import from_json
 from p2pnet.graph.draft import OFF
+from p2pnet.net import identity
 from p2pnet.v1 import control_pb2, orchestrator_pb2, pnode_pb2
 
 logger = logging.getLogger(__name__)
@@ -54,6 +57,18 @@ PAGES_MAX = 24  # pages of events per poll; more than a node buffers
 
 _PROGRESS = {"decided": "step", "committed": "committed_step"}
 _ABOUT_HOSTING = ("allocated", "closed", "dropped", "placed")
+
+
+@asynccontextmanager
+async def node_session(data_dir: Path) -> AsyncIterator[Session]:
+    """Opens a session with the node in `data_dir`; raises UsageError if none runs there."""
+    data = DataDir(data_dir)
+    # A closed swarm answers only its members.
+    session = Session(data.socket(), [identity.load(data.path / "identity")])
+    try:
+        yield session
+    finally:
+        await session.close()
 
 
 class Board:
@@ -373,11 +388,9 @@ class _Network:
 
 async def _wait(event: asyncio.Event, seconds: float) -> None:
     """Waits until the event is set, for at most `seconds`."""
-    try:
+    with suppress(TimeoutError):
         async with asyncio.timeout(seconds):
             await event.wait()
-    except TimeoutError:
-        pass
 
 
 async def _forever(poll: Callable[[], Awaitable[None]]) -> None:

@@ -40,97 +40,60 @@ class ServicePolicy(HostPolicy):
     Runs on trio, except for `hosts` and `describe`, which are thread-safe.
     """
 
-    def __init__(self, pin: Pin | None, dht: NodeDht, events: EventBus, rng: random.Random) -> None:
-        """Starts from the manifest on disk. Without `pin`, it accepts any network and only
-        publishes.
+    def __init__(self, pin: Pin, dht: NodeDht, events: EventBus, rng: random.Random) -> None:
+        """Starts from the manifest on disk.
 
         Raises:
             LocalError: the saved manifest is unreadable. It is not deleted.
         """
-        self._dht = dht
-        self._lists = dht.lists
-        self._events = events
-        self._rng = rng
-        self._newest: ServiceTracker | None = None
-        # versions already reported as having two conflicting manifests
-        self._conflicts: set[int] = set()
-        if pin is not None:
-            self._newest = ServiceTracker(pin.service_id)
-            if why := self._lists.unreadable.get(pin.service_id):
-                raise why
-            if pin.signed is not None:
-                self._lists.known.add(pin.signed)
-            self._follow(self._newest)
+        self._dht, self._lists, self._events, self._rng = dht, dht.lists, events, rng
+        self._newest = ServiceTracker(pin.service_id)
+        self._conflicts: set[int] = set()  # versions whose conflict has been reported
+        if error := self._lists.unreadable.get(pin.service_id):
+            raise error
+        if pin.signed is not None:
+            self._lists.known.add(pin.signed)
+        self.reload()
 
     def hosts(self, network_id: str, owner: bytes) -> str:
         """See `HostPolicy`."""
-        return "" if self._newest is None else self._newest.serves(network_id, owner)
+        return self._newest.serves(network_id, owner)
 
-    def describe(self) -> dict[str, Any] | None:
-        """Returns the service as `p2pnet service show --json` prints it; None if unrestricted."""
-        if self._newest is None:
-            return None
+    def describe(self) -> dict[str, Any]:
+        """Returns the service as `p2pnet service show --json` prints it."""
         if self._newest.service is None:
             return {"id": self._newest.service_id, "version": 0}
         return to_json(self._newest.service) | {"id": self._newest.service_id}
 
     async def run(self) -> None:
         """Polls for newer manifests and republishes the newest one, until cancelled."""
-        if self._newest is None:
-            return
         if self._newest.service is None:
             logger.warning(
                 "the manifest of service %s has not been found yet; this node hosts nothing "
                 "until then", self._newest.service_id,
             )  # fmt: skip
         while True:
-            await self._refresh(self._newest)
+            await self._refresh()
             known = self._newest.service is not None
             await trio.sleep(REFRESH_S * self._rng.uniform(1, 1.5) if known else RETRY_S)
 
-    async def publish(self, signed: records_pb2.SignedService) -> Service:
-        """Publishes any service's signed manifest, or a charter proposal, in the DHT.
-
-        Raises:
-            UsageError: it has too few signatures, or the same or a higher version exists.
-            UnreachableError: no DHT node accepted it.
-        """
-        try:
-            service = open_list_or_proposal(signed)
-        except RemoteError as error:
-            raise UsageError(f"the manifest cannot be published: {error}") from None
-        if service.charter is None:  # a charter's lists are chained by hash instead
-            known = ServiceTracker(service.service_id)
-            for record in await self._dht.get(service_key(service.service_id), LIST_TIMEOUT_S):
-                if isinstance(record.content, records_pb2.SignedService):
-                    known.offer(record.content)
-            if known.offer(signed) in (Verdict.OLDER, Verdict.TWIN) and known.service is not None:
-                raise UsageError(
-                    f"version {service.version} of {service.name} cannot be published: version "
-                    f"{known.service.version} already exists; choose a higher one"
-                )
-        await self._lists.publish(signed)
-        if self._newest is not None:
-            self._follow(self._newest)
-        return self._lists.known.copy_of(open_list_or_proposal(signed))
-
-    def _follow(self, newest: ServiceTracker) -> None:
+    def reload(self) -> None:
         """Adopts the newest manifest stored here, following any change of governors."""
-        list_id = ""
+        list_id, newest = "", self._newest
         while list_id != newest.found_by:
             list_id = newest.found_by
             for known in self._lists.known.of(list_id):
                 self._list_found(known.signed)
 
-    async def _refresh(self, newest: ServiceTracker) -> None:
-        list_id = ""
+    async def _refresh(self) -> None:
+        list_id, newest = "", self._newest
         while list_id != newest.found_by:
             list_id = newest.found_by
             for record in await refresh_list(self._dht, list_id):
                 if isinstance(record.content, records_pb2.SignedService):
                     # including manifests that conflict with the newest
                     self._list_found(record.content)
-            self._follow(newest)
+            self.reload()
         if newest.service is not None and newest.service.charter is not None:
             await refresh_list(self._dht, board_id(list_id))
             await self._fetch_history(newest.service)
@@ -145,7 +108,6 @@ class ServicePolicy(HostPolicy):
 
     def _list_found(self, signed: records_pb2.SignedService) -> None:
         newest = self._newest
-        assert newest is not None
         before = newest.service
         try:
             verdict = newest.offer(signed)
@@ -184,6 +146,37 @@ class ServicePolicy(HostPolicy):
         )  # fmt: skip
 
 
+async def publish_list(
+    dht: NodeDht, signed: records_pb2.SignedService, policy: HostPolicy | None = None
+) -> Service:
+    """Publishes any service's signed manifest, or a charter proposal, in the DHT.
+
+    The publishing node's `policy` adopts it immediately, without waiting for its next poll.
+
+    Raises:
+        UsageError: it has too few signatures, or the same or a higher version exists.
+        UnreachableError: no DHT node accepted it.
+    """
+    try:
+        service = open_list_or_proposal(signed)
+    except RemoteError as error:
+        raise UsageError(f"the manifest cannot be published: {error}") from None
+    if service.charter is None:  # a charter's lists are chained by hash instead
+        known = ServiceTracker(service.service_id)
+        for record in await dht.get(service_key(service.service_id), LIST_TIMEOUT_S):
+            if isinstance(record.content, records_pb2.SignedService):
+                known.offer(record.content)
+        if known.offer(signed) in (Verdict.OLDER, Verdict.TWIN) and known.service is not None:
+            raise UsageError(
+                f"version {service.version} of {service.name} cannot be published: version "
+                f"{known.service.version} already exists; choose a higher one"
+            )
+    await dht.lists.publish(signed)
+    if isinstance(policy, ServicePolicy):
+        policy.reload()
+    return dht.lists.known.copy_of(open_list_or_proposal(signed))
+
+
 def restrict_to(service: str) -> MakePolicy:
     """The host policy for `join --service FILE|ID`. Raises UsageError if the value is invalid."""
     return partial(ServicePolicy, read_pin(service))
@@ -194,11 +187,6 @@ class PublisherRole(Role):
 
     def __init__(self, node: NodeContext, roles: Roles) -> None:
         self._node = node
-        self._policy = (
-            node.policy
-            if isinstance(node.policy, ServicePolicy)
-            else ServicePolicy(None, node.dht, node.events, node.rng)
-        )
 
     def services(self) -> Services:
         """See `Role`."""
@@ -208,7 +196,7 @@ class PublisherRole(Role):
         self, request: control_pb2.ServiceRequest, caller: Caller
     ) -> control_pb2.ServiceReply:
         if not request.HasField("publish"):
-            return control_pb2.ServiceReply(json=json.dumps(self._policy.describe()))
-        publish = partial(self._policy.publish, request.publish)
+            return control_pb2.ServiceReply(json=json.dumps(self._node.policy.describe()))
+        publish = partial(publish_list, self._node.dht, request.publish, self._node.policy)
         published = await self._node.on_trio(self._node.discovery.query, publish)
         return control_pb2.ServiceReply(json=json.dumps(to_json(published)))

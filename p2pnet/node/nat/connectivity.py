@@ -45,10 +45,14 @@ class Connectivity:
         host, _, port = node.record.grpc.rpartition(":")
         ports = [_local(*network.listening[0]), _local(host.strip("[]"), int(port))]
         self._ports = ports
-        self.meetings = HolePuncher(
-            network, nursery, ports, direct=lambda: self._direct, mirrors=self._mirrors
+        self.puncher = HolePuncher(
+            network,
+            nursery,
+            ports,
+            direct=lambda: self.reach is None or self.reach.how == DIRECT,
+            mirrors=lambda: () if self.reach is None else self.reach.mirrors(),
         )
-        self.forwarder = PortForwarder(nursery, self.meetings, node.gossip.member_record_of)
+        self.forwarder = PortForwarder(nursery, self.puncher, node.gossip.member_record_of)
         self._relaying = Pace(config.relayed_bytes_per_s)
         Relay(network, nursery, self._relaying, self._why_not_relay)
         if config.announce:  # the user has configured the public address
@@ -65,8 +69,8 @@ class Connectivity:
             rng=node.rng,
             changed=lambda: node.record.reach_changed(reach),
             tell=lambda text, relays: report(text, relays, self._invitation()),
-            can_meet=self.meetings.can_punch,
-            leads_here=self.meetings.leads_here,
+            can_meet=self.puncher.can_punch,
+            leads_here=self.puncher.leads_here,
         )
         nursery.start_soon(reach.run)
 
@@ -90,7 +94,7 @@ class Connectivity:
         )
 
         async def test(route: CheckReachReply.Route, host: str, port: int, behind: str) -> None:
-            route.works = await self.meetings.leads_here(host, port, behind)
+            route.works = await self.puncher.leads_here(host, port, behind)
 
         async with trio.open_nursery() as nursery:
             for way in () if self.reach is None else self.reach.ways:
@@ -150,13 +154,6 @@ class Connectivity:
         """Releases the router's port mappings."""
         if self.reach is not None:
             await self.reach.close()
-
-    @property
-    def _direct(self) -> bool:
-        return self.reach is None or self.reach.how == DIRECT
-
-    def _mirrors(self) -> Sequence[str]:
-        return () if self.reach is None else self.reach.mirrors()
 
     def _why_not_relay(self) -> str:
         can_relay = self.reach is None or self.reach.can_relay

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncGenerator, Sequence
+from dataclasses import dataclass, field
 from pathlib import Path
 
 from p2pnet.errors import UnreachableError
@@ -23,6 +24,7 @@ LOCAL, RELAYED = "local", "relayed"
 AT_ONCE = 4  # concurrent searches
 
 
+@dataclass
 class DirectRoutes:
     """The route finder of a node's gRPC dialer.
 
@@ -30,15 +32,12 @@ class DirectRoutes:
         directory: where to create Unix sockets; must be private to this user.
     """
 
-    def __init__(
-        self, meetings: HolePuncher, bridge: Bridge, events: EventBus, directory: Path
-    ) -> None:
-        self._meetings = meetings
-        self._bridge = bridge
-        self._events = events
-        self._directory = directory
-        self._found = 0
-        self._turns = asyncio.Semaphore(AT_ONCE)
+    puncher: HolePuncher
+    bridge: Bridge
+    events: EventBus
+    directory: Path
+    _found: int = 0
+    _turns: asyncio.Semaphore = field(default_factory=lambda: asyncio.Semaphore(AT_ONCE))
 
     async def find(self, contact: PeerContact) -> AsyncGenerator[tuple[str, str], None]:
         """Yields candidate gRPC targets, best first, each with the kind of route."""
@@ -46,10 +45,10 @@ class DirectRoutes:
             for target in near_targets(contact.targets[contact.relays :]):
                 yield target_uri(target), LOCAL
             self._found += 1
-            path = self._directory / f"way{self._found % 1000}.sock"
+            path = self.directory / f"way{self._found % 1000}.sock"
             try:
-                how = await self._bridge.to_trio(
-                    self._meetings.meet_at_socket, contact.peer_id, GRPC, path, timeout_s=2 * MEET_S
+                how = await self.bridge.to_trio(
+                    self.puncher.meet_at_socket, contact.peer_id, GRPC, path, timeout_s=2 * MEET_S
                 )
             except TimeoutError:
                 raise UnreachableError(
@@ -59,7 +58,7 @@ class DirectRoutes:
 
     def route_changed(self, peer_id: str, how: str) -> None:
         """Emits an event when the route to a peer changes."""
-        self._events.emit("way", peer=peer_id, how=how or RELAYED)
+        self.events.emit("way", peer=peer_id, how=how or RELAYED)
 
 
 def near_targets(targets: Sequence[str]) -> list[str]:

@@ -11,6 +11,7 @@ import logging
 import math
 from collections import OrderedDict
 from collections.abc import Callable, Sequence
+from dataclasses import dataclass, field
 from functools import partial
 
 import trio
@@ -32,6 +33,7 @@ AGAIN_S = 60.0  # before retrying a failed hole punch
 LOOPBACK = "127.0.0.1"
 
 
+@dataclass
 class PortForwarder:
     """Opens one forwarding port per peer on demand, and closes the least recently used ones.
 
@@ -39,24 +41,18 @@ class PortForwarder:
         member_record_of: returns a member's newest record.
     """
 
-    def __init__(
-        self,
-        nursery: trio.Nursery,
-        meetings: HolePuncher,
-        member_record_of: Callable[[str], MemberRecord | None],
-    ) -> None:
-        self._nursery = nursery
-        self._meetings = meetings
-        self._member_record_of = member_record_of
-        self._meet_at: dict[str, float] = {}
-        # By peer, least recently used first.
-        self._open: OrderedDict[str, tuple[str, trio.CancelScope]] = OrderedDict()
+    nursery: trio.Nursery
+    puncher: HolePuncher
+    member_record_of: Callable[[str], MemberRecord | None]
+    _meet_at: dict[str, float] = field(default_factory=dict)
+    # By peer, least recently used first.
+    _open: OrderedDict[str, tuple[str, trio.CancelScope]] = field(default_factory=OrderedDict)
 
     async def target_for(self, peer_id: str) -> str:
         """Returns a local "host:port" that leads to a peer's gRPC server, or "" if it can be
         dialled directly.
         """
-        member_record = self._member_record_of(peer_id)
+        member_record = self.member_record_of(peer_id)
         if member_record is None or not member_record.capabilities.relays:
             return ""
         if peer_id not in self._open:
@@ -64,7 +60,7 @@ class PortForwarder:
             target = f"{LOOPBACK}:{listeners[0].socket.getsockname()[1]}"
             scope = trio.CancelScope()
             self._open[peer_id] = target, scope
-            self._nursery.start_soon(self._serve, peer_id, listeners, scope)
+            self.nursery.start_soon(self._serve, peer_id, listeners, scope)
         self._open.move_to_end(peer_id)
         while len(self._open) > FORWARDS_MAX:
             _, (_, oldest) = self._open.popitem(last=False)
@@ -76,7 +72,7 @@ class PortForwarder:
     ) -> None:
         with scope:  # cancelling it leaves open connections running
             await trio.serve_listeners(
-                partial(self._forward, peer_id), listeners, handler_nursery=self._nursery
+                partial(self._forward, peer_id), listeners, handler_nursery=self.nursery
             )
 
     async def _forward(self, peer_id: str, caller: trio.SocketStream) -> None:
@@ -88,7 +84,7 @@ class PortForwarder:
 
     async def _dial(self, peer_id: str) -> trio.SocketStream:
         """Connects over the best route that currently works."""
-        member_record = self._member_record_of(peer_id)
+        member_record = self.member_record_of(peer_id)
         if member_record is None:
             raise UnreachableError("the peer is no longer a member")
         relays = len(member_record.capabilities.relays)
@@ -98,7 +94,7 @@ class PortForwarder:
         if trio.current_time() >= self._meet_at.get(peer_id, -math.inf):
             with trio.move_on_after(MEET_S):
                 try:
-                    return (await self._meetings.meet(peer_id, GRPC))[0]
+                    return (await self.puncher.meet(peer_id, GRPC))[0]
                 except RemoteError as error:
                     logger.info("%s", error)
             keep_latest(self._meet_at, peer_id, trio.current_time() + AGAIN_S, FORWARDS_MAX)

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections.abc import Callable, Iterable
-from dataclasses import replace
+from dataclasses import dataclass, field, replace
 
 from p2pnet.base.keys import short
 from p2pnet.errors import P2PNetError
@@ -23,6 +23,7 @@ EMPTIED_CHECKS = 20
 DROP_AFTER_S = 6.0  # shorter than an orchestrator's timeout for a stalled step
 
 
+@dataclass(eq=False)
 class Draining(Drainer):
     """Drains this node. Runs on the gRPC thread.
 
@@ -31,20 +32,12 @@ class Draining(Drainer):
         stop_hosting: announces that this node accepts no VNodes. Thread-safe.
     """
 
-    def __init__(
-        self,
-        swarm: Peers,
-        host: Host,
-        orchestrator: LocalOrchestrator,
-        log_orchestrators: Callable[[], Iterable[str]],
-        stop_hosting: Callable[[], None],
-    ) -> None:
-        self._swarm = swarm
-        self._host = host
-        self._orchestrator = orchestrator
-        self._log_orchestrators = log_orchestrators
-        self._stop_hosting = stop_hosting
-        self._one_at_a_time = asyncio.Lock()
+    swarm: Peers
+    host: Host
+    orchestrator: LocalOrchestrator
+    log_orchestrators: Callable[[], Iterable[str]]
+    stop_hosting: Callable[[], None]
+    _one_at_a_time: asyncio.Lock = field(default_factory=asyncio.Lock)
 
     async def drain(self) -> DrainResult:
         """Asks all orchestrators to move this node's VNodes, then hands over its own networks.
@@ -53,21 +46,21 @@ class Draining(Drainer):
         moved stays here, and is listed in the result.
         """
         async with self._one_at_a_time:
-            self._host.drain()
-            self._stop_hosting()
-            me, moved = self._swarm.keypair.peer_id, 0
+            self.host.drain()
+            self.stop_hosting()
+            me, moved = self.swarm.keypair.peer_id, 0
             alone = not any(
-                member.alive and member.peer_id != me for member in self._swarm.members()
+                member.alive and member.peer_id != me for member in self.swarm.members()
             )
             if not alone:
-                orchestrators = sorted({*self._host.claimants(), *self._log_orchestrators()})
+                orchestrators = sorted({*self.host.claimants(), *self.log_orchestrators()})
                 moved = sum(await asyncio.gather(*map(self._ask_to_move_away, orchestrators)))
                 await self._wait_until_empty()
-            names = self._orchestrator.names()
-            left_behind = await self._orchestrator.resign()
+            names = self.orchestrator.names()
+            left_behind = await self.orchestrator.resign()
             return DrainResult(
                 moved=moved,
-                left=self._host.usage.vnodes,
+                left=self.host.usage.vnodes,
                 handed_over=tuple(name for name in names if name not in left_behind),
                 left_behind=tuple(left_behind),
                 alone=alone,
@@ -80,38 +73,38 @@ class Draining(Drainer):
         from the last commit, and feeders replay the steps since. `left` counts those without a new
         host.
         """
-        hosted, loop = self._host.usage.vnodes, asyncio.get_running_loop()
+        hosted, loop = self.host.usage.vnodes, asyncio.get_running_loop()
         timers = [
-            loop.call_later(patience_s, self._host.pause),
-            loop.call_later(patience_s + DROP_AFTER_S, self._host.drop_all),
+            loop.call_later(patience_s, self.host.pause),
+            loop.call_later(patience_s + DROP_AFTER_S, self.host.drop_all),
         ]
         try:
             drained = await self.drain()
         finally:
             for timer in timers:
                 timer.cancel()
-            self._host.pause()
-            self._host.drop_all()
+            self.host.pause()
+            self.host.drop_all()
         return replace(drained, left=max(0, hosted - drained.moved))
 
     async def resume(self) -> None:
         """Accepts VNodes and networks again."""
         async with self._one_at_a_time:
-            self._host.accept_again()
-            self._orchestrator.accept_again()
+            self.host.accept_again()
+            self.orchestrator.accept_again()
 
     async def _wait_until_empty(self) -> None:
         """Waits up to EMPTIED_S until the orchestrators have removed all VNodes from this node."""
         for _ in range(EMPTIED_CHECKS):
-            if not self._host.usage.vnodes:
+            if not self.host.usage.vnodes:
                 return
             await asyncio.sleep(EMPTIED_S / EMPTIED_CHECKS)
 
     async def _ask_to_move_away(self, peer_id: str) -> int:
-        if peer_id == self._swarm.keypair.peer_id:
-            return await self._orchestrator.move_away(peer_id)
+        if peer_id == self.swarm.keypair.peer_id:
+            return await self.orchestrator.move_away(peer_id)
         try:
-            reply = await self._swarm.call(
+            reply = await self.swarm.call(
                 peer_id, orchestrator_pb2.LeavingRequest(), timeout_s=TELL_TIMEOUT_S
             )
         except P2PNetError as error:

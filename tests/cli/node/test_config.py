@@ -56,7 +56,7 @@ def test_flags_override_the_file_and_the_file_overrides_defaults(tmp_path: Path)
     assert context.params["api"] == "127.0.0.1:8000"
     assert context.params["bootstrap"] == ("/ip4/192.0.2.1/tcp/1", "peers.txt")
     assert context.params["listen"] == ("/ip4/127.0.0.1/tcp/0",)
-    assert context.params["relay_rate"] == 1.25e6
+    assert context.params["relay_bytes_per_s"] == 1.25e6
     said = shown("--data-dir", str(tmp_path), "--threads", "1")
     assert said["memory"] == ("4GiB", str(file))
     assert said["threads"] == ("1", "flag")

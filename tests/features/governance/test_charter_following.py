@@ -16,7 +16,7 @@ from test_list_persistence import Night
 from p2pnet.features.governance import service_policy as shell
 from p2pnet.features.governance.charter_actions import Governed
 from p2pnet.features.governance.service_file import Pin
-from p2pnet.features.governance.service_policy import ServicePolicy
+from p2pnet.features.governance.service_policy import ServicePolicy, publish_list
 from p2pnet.node import list_store_shell
 from p2pnet.node.event_bus import EventBus
 from p2pnet.node.list_store_shell import NodeDht
@@ -41,8 +41,8 @@ def files_at_once(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(trio.to_thread, "run_sync", run_sync)
 
 
-def policy_of(dht: NodeDht, pin: Pin | None = None) -> ServicePolicy:
-    """Returns the policy of an unrestricted node, or of one with a pin."""
+def policy_of(dht: NodeDht, pin: Pin) -> ServicePolicy:
+    """Returns the policy of a node with this pin."""
     return ServicePolicy(pin, dht, EventBus(), rng=random.Random(0))
 
 
@@ -56,13 +56,13 @@ async def decide(night: Night, dht: NodeDht, changes: Changes, *names: str) -> N
             signed = seen.sign(seen.proposals[0].signed, key, night.wall_ms())
         else:
             signed = seen.propose(key, changes, night.wall_ms())
-        await policy_of(dht).publish(signed)
+        await publish_list(dht, signed)
 
 
 async def test_a_follower_continues_with_new_governors(tmp_path: Path) -> None:
     night = Night(tmp_path)
     async with night.on(0, 1, 2) as dhts:
-        await policy_of(dhts[0]).publish(CHARTER)
+        await publish_list(dhts[0], CHARTER)
         follower = policy_of(dhts[2], Pin(ID))
         async with trio.open_nursery() as nursery:
             nursery.start_soon(follower.run)
@@ -99,7 +99,7 @@ async def test_a_node_keeps_running_after_its_proposal_is_decided(
     monkeypatch.setattr(list_store_shell, "PUBLISHED_TTL_S", 600)
     night = Night(tmp_path)
     async with night.on(0, 1) as dhts:
-        await policy_of(dhts[0]).publish(CHARTER)
+        await publish_list(dhts[0], CHARTER)
         await decide(night, dhts[0], Changes(threshold=1), "ann")
         await trio.sleep(1)
         await decide(night, dhts[0], Changes(networks=(TWO,)), "ann")
@@ -116,7 +116,7 @@ async def test_a_node_keeps_running_after_its_proposal_is_decided(
 async def test_a_proposal_waits_for_offline_governors_until_it_expires(tmp_path: Path) -> None:
     night = Night(tmp_path)
     async with night.on(0, 1) as dhts:
-        await policy_of(dhts[0]).publish(CHARTER)
+        await publish_list(dhts[0], CHARTER)
         await decide(night, dhts[0], Changes(networks=(TWO,)), "ann")
         follower = policy_of(dhts[1], Pin(ID))
         async with trio.open_nursery() as nursery:
@@ -126,7 +126,7 @@ async def test_a_proposal_waits_for_offline_governors_until_it_expires(tmp_path:
     async with night.on(1) as (follower_alone,):  # the proposer is offline
         seen = Governed(follower_alone.lists.known, ID)
         signed = seen.sign(seen.proposals[0].signed, keypair_of("bob"), night.wall_ms())
-        decided = await policy_of(follower_alone).publish(signed)
+        decided = await publish_list(follower_alone, signed)
         assert decided.networks == (ONE, TWO)
         await decide(night, follower_alone, Changes(networks=("3" * 32,)), "ann")
     night.away_s += 30 * 86_400

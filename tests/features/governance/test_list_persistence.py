@@ -15,10 +15,9 @@ from memory_network import MemoryFabric
 
 from p2pnet.base.keys import KeyPair
 from p2pnet.dht import snapshot
-from p2pnet.features.governance.service_policy import ServicePolicy
+from p2pnet.features.governance.service_policy import publish_list
 from p2pnet.node import list_store_shell
 from p2pnet.node.closed_swarm import Revocations
-from p2pnet.node.event_bus import EventBus
 from p2pnet.node.list_store_shell import NodeDht
 from p2pnet.records import credentials, service
 from p2pnet.records.keyspace import service_key
@@ -108,8 +107,7 @@ def files_at_once(monkeypatch: pytest.MonkeyPatch) -> None:
 async def test_a_revocation_survives_record_expiry_and_outages(tmp_path: Path) -> None:
     night = Night(tmp_path)
     async with night.on(0, 1, 2) as dhts:
-        scope = ServicePolicy(None, dhts[0], EventBus(), rng=random.Random(0))
-        await scope.publish(revocation(1, A))
+        await publish_list(dhts[0], revocation(1, A))
         await trio.sleep(1000)  # without any lookups
         assert await revoked(dhts[2]) == ids(A)
     async with night.on(1, 2, 3) as dhts:  # node 0 stays off, and node 3 is new
@@ -125,12 +123,10 @@ async def test_a_revocation_survives_record_expiry_and_outages(tmp_path: Path) -
 async def test_starting_a_new_list_does_not_undo_earlier_revocations(tmp_path: Path) -> None:
     night = Night(tmp_path)
     async with night.on(0, 1) as dhts:
-        await ServicePolicy(None, dhts[0], EventBus(), rng=random.Random(0)).publish(
-            revocation(5, A, B)
-        )
+        await publish_list(dhts[0], revocation(5, A, B))
         await trio.sleep(200)
     async with night.on(2) as (other,):  # none of its peers has seen the list
-        await ServicePolicy(None, other, EventBus(), rng=random.Random(0)).publish(revocation(1, C))
+        await publish_list(other, revocation(1, C))
     async with night.on(0, 1, 2, 3) as dhts:
         await trio.sleep(300)
         for dht in dhts:

@@ -22,9 +22,10 @@ from p2pnet.errors import ForgedError, LocalError, UsageError
 from p2pnet.features.governance import service_file
 from p2pnet.features.governance import service_policy as shell
 from p2pnet.features.governance.service_file import Pin
-from p2pnet.features.governance.service_policy import ServicePolicy
+from p2pnet.features.governance.service_policy import ServicePolicy, publish_list
 from p2pnet.node import list_store_shell
 from p2pnet.node.event_bus import EventBus
+from p2pnet.node.host_policy import load_policy
 from p2pnet.node.list_store_shell import NodeDht
 from p2pnet.records import service as core
 from p2pnet.records.keyspace import service_key
@@ -85,11 +86,11 @@ class World:
         """The same fixed time for all nodes."""
         return WALL_MS
 
-    def policy(self, n: int, pin: Pin | None = PIN) -> ServicePolicy:
+    def policy(self, n: int, pin: Pin = PIN) -> ServicePolicy:
         """Returns node n's policy, from its data dir and the pin."""
         return ServicePolicy(pin, self.dhts[n], EventBus(), rng=random.Random(n))
 
-    async def run(self, n: int, pin: Pin | None = PIN) -> ServicePolicy:
+    async def run(self, n: int, pin: Pin = PIN) -> ServicePolicy:
         """Like `policy`, but also starts polling for newer manifests."""
         policy = self.policy(n, pin)
         self.nursery.start_soon(policy.run)
@@ -124,7 +125,7 @@ def inline_file_io(monkeypatch: pytest.MonkeyPatch) -> None:
 
 async def test_an_unrestricted_node_hosts_any_network(tmp_path: Path) -> None:
     async with a_world(tmp_path) as world:
-        policy = world.policy(0, None)
+        policy = load_policy("")(world.dhts[0], EventBus(), random.Random(0))
         await policy.run()  # has nothing to do
         assert policy.hosts(ONE, OWNER) == ""
         assert policy.describe() is None
@@ -136,7 +137,7 @@ async def test_nothing_is_hosted_until_a_manifest_is_found(tmp_path: Path) -> No
         await trio.sleep(5)
         assert "not found" in pinned.hosts(ONE, OWNER)
         assert pinned.describe() == {"id": ID, "version": 0}
-        await world.policy(1, None).publish(signed(1, [ONE]))  # through an open node
+        await publish_list(world.dhts[1], signed(1, [ONE]))  # through an open node
         assert await eventually_hosts(pinned, ONE)
         assert "does not list" in pinned.hosts(TWO, OWNER)
 
@@ -150,10 +151,10 @@ async def test_a_sufficiently_signed_file_applies_immediately(tmp_path: Path) ->
 async def test_a_newer_version_replaces_the_list(tmp_path: Path) -> None:
     async with a_world(tmp_path) as world:
         first, second = await world.run(0), await world.run(1)
-        await first.publish(signed(1, [ONE]))
+        await publish_list(world.dhts[0], signed(1, [ONE]), first)
         assert first.hosts(ONE, OWNER) == ""  # the publisher does not wait for the DHT
         assert await eventually_hosts(second, ONE)
-        await first.publish(signed(2, [TWO]))
+        await publish_list(world.dhts[0], signed(2, [TWO]), first)
         assert await eventually_hosts(second, TWO)
         assert second.hosts(ONE, OWNER) != ""
 
@@ -161,8 +162,8 @@ async def test_a_newer_version_replaces_the_list(tmp_path: Path) -> None:
 async def test_an_old_manifest_is_refused_even_after_a_restart(tmp_path: Path) -> None:
     async with a_world(tmp_path) as world:
         policy = world.policy(0)
-        await policy.publish(signed(1, [ONE]))
-        await policy.publish(signed(2, [TWO]))
+        await publish_list(world.dhts[0], signed(1, [ONE]), policy)
+        await publish_list(world.dhts[0], signed(2, [TWO]), policy)
         again = world.policy(0, Pin(ID, signed(1, [ONE])))  # the user's file is still the old one
         assert again.hosts(TWO, OWNER) == ""
         assert again.hosts(ONE, OWNER) != ""
@@ -183,7 +184,7 @@ async def test_a_node_republishes_its_services_manifest(
     monkeypatch.setattr(list_store_shell, "KEPT_TTL_S", 300)
 
     async with a_world(tmp_path) as world:
-        await world.policy(2, None).publish(signed(1, [ONE]))
+        await publish_list(world.dhts[2], signed(1, [ONE]))
         pinned = await world.run(0)
         assert await eventually_hosts(pinned, ONE)
         await trio.sleep(1500)  # the original record expired long ago
@@ -204,12 +205,11 @@ async def test_invalid_and_outdated_manifests_cannot_be_published(
     tmp_path: Path, offered: records_pb2.SignedService, said: str
 ) -> None:
     async with a_world(tmp_path) as world:
-        publisher = world.policy(0, None)
-        await publisher.publish(signed(2, [TWO]))
+        await publish_list(world.dhts[0], signed(2, [TWO]))
         with pytest.raises(UsageError, match=said):
-            await world.policy(1, None).publish(offered)
+            await publish_list(world.dhts[1], offered)
         # publishing the same manifest again is allowed
-        await publisher.publish(signed(2, [TWO], GOVERNORS[1:]))
+        await publish_list(world.dhts[0], signed(2, [TWO], GOVERNORS[1:]))
 
 
 async def test_conflicting_manifests_are_reported_once(
@@ -244,12 +244,12 @@ async def test_an_unreadable_saved_manifest_is_reported_and_kept(
 ) -> None:
     file = tmp_path / "n0" / ID
     async with a_world(tmp_path) as world:
-        await world.policy(0).publish(signed(1, [ONE]))
+        await publish_list(world.dhts[0], signed(1, [ONE]), world.policy(0))
     file.write_bytes(changed := change(file.read_bytes()))
     async with a_world(tmp_path) as world:
         with pytest.raises(LocalError, match=said.format(file=file)):
             world.policy(0)
-        await world.policy(1).publish(signed(2, [TWO]))
+        await publish_list(world.dhts[1], signed(2, [TWO]), world.policy(1))
         await trio.sleep(600)
     assert file.read_bytes() == changed
 
@@ -339,5 +339,5 @@ def test_neither_an_id_nor_a_file(tmp_path: Path) -> None:
 
 async def test_saved_manifests_are_private_to_the_user(tmp_path: Path) -> None:
     async with a_world(tmp_path) as world:
-        await world.policy(0).publish(signed(1, [ONE]))
+        await publish_list(world.dhts[0], signed(1, [ONE]), world.policy(0))
         assert stat.S_IMODE((tmp_path / "n0").stat().st_mode) == 0o700

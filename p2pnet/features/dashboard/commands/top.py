@@ -18,7 +18,7 @@ from p2pnet.errors import UsageError
 if TYPE_CHECKING:
     from p2pnet.client.session import Session
 
-WHOLE_S = 15.0  # for networks whose orchestrator does not answer
+SNAPSHOT_TIMEOUT_S = 15.0  # for networks whose orchestrator does not answer
 
 
 @click.command()
@@ -27,48 +27,41 @@ WHOLE_S = 15.0  # for networks whose orchestrator does not answer
 def top(data_dir: Path, as_json: bool) -> None:
     """Watch training, members and events live in this terminal.
 
-    Arrow keys choose a network or VNode, Enter opens it, q ends.
+    Arrow keys select a network or VNode, Enter opens it, q quits.
 
     \b
     JSON: one snapshot, after at most 15 s:
-    members: {"peer_id", "name", "state", "reach", "round_trip_s", "vnodes", "paused"}, as of
+    members: {"peer_id", "name", "state", "reach", "round_trip_s", "vnodes", "paused"}, as in
         `p2pnet members`; the local node is first
     networks: up to 32 {"network_id", "name", "state", "detail", "step", "committed_step",
         "orchestrator", "vnodes", "steps", "traffic", "quarantine", "scores", "best"}
     In networks: vnodes: {"vnode", "type", "peer_id", "standbys"};
-        steps: {"step", "loss", "accuracy"}, of many steps means; null if unknown;
-        traffic: {"from", "to", "bytes_per_s"}: what goes between hosts, both ways, for VNodes
-        that hear from each other;
-        quarantine: as of `p2pnet quarantine list`, without network;
-        scores, best: as of `p2pnet jobs`, but of the best only the step
-    events: {"event", "at", "wall_ms", "text"}: the last hour's, in words
-    hosted: what the local node computes for: {"network", "vnodes", "step"};
-        without vnodes it answers for the whole network
-    today: what this machine has done for others since midnight: lent_s, computed_s,
-        steps, relayed_bytes; and kept_bytes, what it keeps now
+        steps: {"step", "loss", "accuracy"}, averaged if there are many; null if unknown;
+        traffic: {"from", "to", "bytes_per_s"}, in both directions, for edges between hosts;
+        quarantine: as in `p2pnet quarantine list`, without network;
+        scores, best: as in `p2pnet jobs`, but best is only the step
+    events: {"event", "at", "wall_ms", "text"} of the last hour
+    hosted: {"network", "vnodes", "step"} for each network on the local node;
+        without vnodes, the node serves the whole network
+    today: this machine's totals since midnight: lent_s (time available), computed_s,
+        steps, relayed_bytes; and kept_bytes, what it currently stores
     """
     import asyncio
 
     from p2pnet.base.datadir import DataDir
-    from p2pnet.client.session import Session
-    from p2pnet.net import identity
+    from p2pnet.features.dashboard.watcher import node_session
 
-    data = DataDir(data_dir)
-    socket = data.socket()  # says so if no node runs there
+    DataDir(data_dir).socket()  # raises if no node runs there
     if not as_json and not (sys.stdin.isatty() and sys.stdout.isatty()):
-        raise UsageError("top needs a terminal: use --json to have what it shows in a program")
+        raise UsageError("top needs a terminal: use --json for a snapshot instead")
 
     async def run() -> None:
-        # A closed swarm answers only its members.
-        session = Session(socket, [identity.load(data.path / "identity")])
-        try:
+        async with node_session(data_dir) as session:
             await session.info()
             if as_json:
                 print_json(await _snapshot(session))
             else:
                 await _show(session)
-        finally:
-            await session.close()
 
     asyncio.run(run())
 
@@ -81,7 +74,7 @@ async def _snapshot(session: Session) -> Mapping[str, Any]:
 
     view: Mapping[str, Any] = {}
     try:
-        async with asyncio.timeout(WHOLE_S):
+        async with asyncio.timeout(SNAPSHOT_TIMEOUT_S):
             async for view in Watcher(session).views():
                 if is_complete(view):
                     break
@@ -104,5 +97,5 @@ async def _show(session: Session) -> None:
     shown = Top(Watcher(session).views, history)
     asyncio.get_running_loop().add_signal_handler(signal.SIGTERM, shown.exit)
     if sys.stderr.isatty():
-        logging.disable()  # messages would be written over what is shown
+        logging.disable()  # messages would garble the screen
     await shown.run_async()
