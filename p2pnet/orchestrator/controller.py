@@ -23,6 +23,7 @@ from collections.abc import Mapping
 
 from p2pnet.base.core import Tick
 from p2pnet.base.keys import KeyPair, short
+from p2pnet.errors import RemoteError
 from p2pnet.graph.compiled import CompiledGraph
 from p2pnet.graph.data_parallel import copies_of
 from p2pnet.hops.refusals import BAD_REQUEST, CLOSED, DRAINING, FAILED, STALE_TERM
@@ -53,6 +54,9 @@ class Controller:
 
     Attributes:
         network: the state that the controller's parts share; read-only for other code.
+        traffic: see `Heartbeats.traffic`.
+        holds: whether this orchestrator's lease is valid; it lapses if log writes fail for too
+            long. Other candidates may still reach the log replicas; if not, trying is harmless.
     """
 
     def __init__(
@@ -84,6 +88,7 @@ class Controller:
         self._recovery = Recovery(network, self.training, self._placed, self._stop)
         self._requests = PendingRequests(network)
         self._migrations = Migrations(network, self.training, self._requests, self._recovery)
+        self.holds, self.traffic = self._log.holds, self._heartbeats.traffic
         self._begin: m.Begin | None = None
         self._improve_at = 0.0
         self._holder_returned = False  # a peer that stores committed states has rejoined
@@ -126,21 +131,10 @@ class Controller:
 
     # Queries
 
-    def holds(self, now: float) -> bool:
-        """Whether this orchestrator's lease is valid; it lapses if log writes fail for too long.
-
-        Other candidates may still reach the log replicas and take over; if not, trying is harmless.
-        """
-        return self._log.holds(now)
-
     def needs(self, peer_id: str) -> bool:
         """Whether a peer has a replica of a VNode, is about to get one, or is a log replica."""
         hosts = (*self.network.current_hosts, *self._recovery.pending.hosts)
         return peer_id in hosts or peer_id in self.network.history.log_replicas
-
-    def traffic(self, now: float) -> list[pnode_pb2.EdgeTraffic]:
-        """The traffic between VNodes, from their hosts' recent heartbeats."""
-        return self._heartbeats.traffic(now)
 
     def status(self) -> orchestrator_pb2.StatusReply:
         """The network's full status."""
@@ -180,7 +174,8 @@ class Controller:
             case m.LogReadFailed():
                 self._log_read_failed(event.reason)
             case m.Appended():
-                self._appended(event.entry)
+                if self._log.writing:
+                    self._appended(event.entry)
             case m.NotAppended():
                 self._not_appended(event.reason)
             case m.Planned():
@@ -234,16 +229,12 @@ class Controller:
 
     def _refuse(self, event: m.Event) -> None:
         """Refuses requests that arrive after the controller has stopped."""
-        code = STALE_TERM if self.network.history.closing is None else CLOSED
-        match event:
-            case m.FeederConnected():
-                self.network.out.append(
-                    m.SendToFeeder(event.feeder, refused(code, self.network.detail))
-                )
-            case m.Request():
-                self.network.answer(event.ask, code, self.network.detail)
-            case _:
-                pass
+        network = self.network
+        code = STALE_TERM if network.history.closing is None else CLOSED
+        if isinstance(event, m.FeederConnected):
+            network.out.append(m.SendToFeeder(event.feeder, refused(code, network.detail)))
+        elif isinstance(event, m.Request):
+            network.answer(event.ask, code, network.detail)
 
     def _tick(self) -> None:
         network, now = self.network, self.network.now
@@ -315,43 +306,38 @@ class Controller:
         network.verdicts_changed()
         self._recovery.load_relocations()
         if history.term:
-            network.taken_over = history.term + 1
-            network.emit(
-                "taken_over",
-                epoch=network.taken_over,
-                from_host=history.orchestrator,
-                reason=begin.reason,
-            )
+            term = network.taken_over = history.term + 1
+            previous = history.orchestrator
+            network.emit("taken_over", epoch=term, from_host=previous, reason=begin.reason)
         self._recovery.start(begin.reason)
 
     def _appended(self, winner: common_pb2.Signed) -> None:
         network, history = self.network, self.network.history
+        term, commit, states = history.term, history.commit, dict(network.states)
         terms, access = history.terms, history.access
-        written = self._log.was_appended(winner)
-        if isinstance(written, str):
-            self._not_appended(written)
-        elif written is None:
-            pass
-        elif history.closing is not None:
+        try:
+            ours, void = self._log.was_appended(winner)
+        except RemoteError as error:
+            self._not_appended(str(error))
+            return
+        if history.closing is not None:
             self._closed()
-        elif self._log.taken_after(written.term):
+        elif self._log.taken_after(term):
             self._superseded()
-        elif written.ours and written.void:
-            self._stop(FAILED, f"a log entry of this orchestrator is void: {written.void}")
+        elif ours and void:
+            self._stop(FAILED, f"a log entry of this orchestrator is void: {void}")
         else:
-            if self._log.committed_after(written.commit):
-                # perhaps from an earlier append that seemed to fail
-                self._committed(written.states)
-            if written.what is Entry.CLAIM and written.ours:
+            if self._log.committed_after(commit):
+                self._committed(states)  # perhaps from an earlier append that seemed to fail
+            if ours is Entry.CLAIM:
                 self._recovery.claimed(winner)
                 return
-            if written.what is Entry.STATEMENT and written.ours:
+            if ours is Entry.STATEMENT:
                 self._requests.stated()
-                if history.terms != terms:
-                    network.feeder.dirty = True  # see `_placed`
+                network.feeder.dirty |= history.terms != terms  # see `_placed`
             if history.access != access:
                 self._end_forbidden_training()
-            if written.what is Entry.VERDICT and written.ours:
+            if ours is Entry.VERDICT:
                 del network.verdicts[0]
             network.verdicts_changed()
             if history.revert_to:

@@ -5,9 +5,10 @@ from __future__ import annotations
 import asyncio
 import itertools
 import logging
-from collections.abc import Callable, Coroutine, Sequence
+from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
 from dataclasses import replace
+from functools import partial
 from typing import Any
 
 from p2pnet.base.clock import wall_ms
@@ -73,11 +74,8 @@ class PlannerShell:
 
     async def _describe(self, peer_id: str) -> pnode_pb2.DescribeReply | None:
         try:
-            return await self._swarm.call(
-                peer_id,
-                pnode_pb2.DescribeRequest(network_id=self._network_id),
-                timeout_s=PROBE_TIMEOUT_S,
-            )
+            request = pnode_pb2.DescribeRequest(network_id=self._network_id)
+            return await self._swarm.call(peer_id, request, timeout_s=PROBE_TIMEOUT_S)
         except P2PNetError:
             return None
 
@@ -270,15 +268,13 @@ class ControllerShell:
     def _carry_out(self, effect: m.Effect) -> None:
         match effect:
             case m.ReadLog():
-                self._spawn(self._read(effect), m.LogReadFailed(INTERNAL_ERROR))
+                self._spawn(self._read(effect), m.LogReadFailed)
             case m.Append():
-                self._spawn(self._append(effect), m.NotAppended(INTERNAL_ERROR))
+                self._spawn(self._append(effect), m.NotAppended)
             case m.MakePlan():
-                self._spawn(
-                    self._planner.plan(effect), m.Planned(effect.purpose, None, INTERNAL_ERROR)
-                )
+                self._spawn(self._planner.plan(effect), partial(m.Planned, effect.purpose, None))
             case m.CallHost():
-                self._spawn(call_host(self._swarm, effect), m.HostFailed(effect, INTERNAL_ERROR))
+                self._spawn(call_host(self._swarm, effect), partial(m.HostFailed, effect))
             case m.Publish():
                 self._tasks.spawn(self._publish(effect))
             case m.StoreJournal():
@@ -296,35 +292,30 @@ class ControllerShell:
                 is_closed = self.state.history.closing is not None
                 records = self._publisher
                 self._tasks.spawn(records.retire() if is_closed else records.close())
-                planned = effect.code == DRAINING
-                level = logging.INFO if planned else logging.WARNING
+                level = logging.INFO if effect.code == DRAINING else logging.WARNING
                 logger.log(level, "network %s: %s", self.state.graph.name, effect.reason)
                 self._on_over(self, effect)
 
-    def _spawn(self, job: Coroutine[Any, Any, m.Event], instead: m.Event) -> None:
-        """Runs a job and feeds its result to the core, or `instead` if it raises unexpectedly."""
+    def _spawn(self, job: Awaitable[m.Event], failed: Callable[[str], m.Event]) -> None:
+        """Runs a job and feeds the core its result, or `failed(reason)` if it raises."""
 
         async def run() -> None:
             try:
                 event = await job
+            except P2PNetError as error:
+                event = failed(str(error))
             except Exception:
                 logger.exception("network %s: %s", self.state.graph.name, INTERNAL_ERROR)
-                event = instead
+                event = failed(INTERNAL_ERROR)
             self.feed(event)
 
         self._tasks.spawn(run())
 
     async def _read(self, effect: m.ReadLog) -> m.Event:
-        try:
-            return m.LogRead(tuple(await self._log.read(effect.from_slot)))
-        except P2PNetError as error:
-            return m.LogReadFailed(str(error))
+        return m.LogRead(tuple(await self._log.read(effect.from_slot)))
 
     async def _append(self, effect: m.Append) -> m.Event:
-        try:
-            return m.Appended(await self._log.append(self.state.history, effect.entry))
-        except P2PNetError as error:
-            return m.NotAppended(str(error))
+        return m.Appended(await self._log.append(self.state.history, effect.entry))
 
     async def _publish(self, effect: m.Publish) -> None:
         try:

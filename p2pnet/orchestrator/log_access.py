@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from dataclasses import dataclass
 from enum import Enum, auto
 
 from p2pnet.errors import RemoteError
@@ -26,25 +25,6 @@ class Entry(Enum):
     STATEMENT = auto()
     VERDICT = auto()
     CHECKPOINT = auto()
-
-
-@dataclass(frozen=True, slots=True)
-class Written:
-    """The outcome of an append.
-
-    Attributes:
-        what: the kind of entry that we proposed.
-        ours: the slot has our entry.
-        void: why the slot's entry has no effect; "" if it is valid.
-        term, commit, states: the log's values before this entry.
-    """
-
-    what: Entry
-    ours: bool
-    void: str
-    term: int
-    commit: log_pb2.Commit | None
-    states: dict[str, common_pb2.BlobRef]
 
 
 class LogAccess:
@@ -132,19 +112,17 @@ class LogAccess:
         self._appending = what, entry
         self._network.out.append(m.Append(entry))
 
-    def was_appended(self, winner: common_pb2.Signed) -> Written | str | None:
-        """Applies the slot's entry. Returns a message if it is invalid, None if unexpected."""
-        if self._appending is None:
-            return None
+    def was_appended(self, winner: common_pb2.Signed) -> tuple[Entry | None, str]:
+        """Applies the slot's entry; returns its kind if it is ours, and why it is void, or "".
+
+        Raises:
+            RemoteError: the entry is invalid.
+        """
+        assert self._appending is not None
         what, sent = self._appending
-        history, states = self._network.history, dict(self._network.states)
-        term, commit = history.term, history.commit
-        try:
-            void = history.add(winner)
-        except RemoteError as error:
-            return str(error)
+        void = self._network.history.add(winner)
         self._appending = self._waits_since = None
-        return Written(what, winner.payload == sent.payload, void, term, commit, states)
+        return (what if winner.payload == sent.payload else None), void
 
     def was_not_appended(self) -> Entry | None:
         """Ends a failed append, whose entry may still be in the log; returns its kind."""

@@ -57,14 +57,8 @@ class NetworkCalls:
         return status
 
     async def _resolve(self, request: pb.ResolveRequest, caller: Caller) -> pb.ResolveReply:
-        network = self._find(request.network_id)
-        return pb.ResolveReply(
-            locations=[
-                location
-                for location in network.state.locations()
-                if not request.vnodes or location.vnode in request.vnodes
-            ]
-        )
+        rows, wanted = self._find(request.network_id).state.locations(), request.vnodes
+        return pb.ResolveReply(locations=[row for row in rows if not wanted or row.vnode in wanted])
 
     async def _report(self, request: pb.ReportRequest, caller: Caller) -> pb.ReportReply:
         network = self._find(request.id.network_id)

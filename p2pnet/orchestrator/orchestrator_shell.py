@@ -155,12 +155,8 @@ class Orchestrator:
         """Hands every network over to another orchestrator; returns the names where that failed."""
         self._draining = True
         networks = list(self._networks.values())
-        handed = await asyncio.gather(*(self._hand_over(network) for network in networks))
-        return [
-            network.state.graph.name
-            for network, done in zip(networks, handed, strict=True)
-            if not done
-        ]
+        handed = await asyncio.gather(*map(self._hand_over, networks))
+        return [net.state.graph.name for net, ok in zip(networks, handed, strict=True) if not ok]
 
     def accept_again(self) -> None:
         """Accepts networks again after `resign`."""
@@ -183,11 +179,8 @@ class Orchestrator:
     async def _submit(self, request: pb.SubmitRequest, caller: Caller) -> pb.SubmitReply:
         with _refusing():
             state = await self._start_submitted(request)
-        return pb.SubmitReply(
-            network_id=state.network_id,
-            epoch=state.term,
-            locations=state.locations(),
-        )
+        locations = state.locations()
+        return pb.SubmitReply(network_id=state.network_id, epoch=state.term, locations=locations)
 
     async def _start_submitted(self, request: pb.SubmitRequest) -> ControllerState:
         manifest = open_manifest(request.manifest)
@@ -333,11 +326,7 @@ class Orchestrator:
         try:
             await network.ask(m.Resign, RESIGN_TIMEOUT_S)
         except P2PNetError as error:
-            logger.warning(
-                "network %s is handed over without a final commit: %s",
-                state.graph.name,
-                error,
-            )
+            logger.warning("%s is handed over without a final commit: %s", state.graph.name, error)
             self._networks.pop(state.network_id, None)
             await network.stop()
         if state.history.closing is not None:

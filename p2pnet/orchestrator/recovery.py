@@ -233,11 +233,8 @@ class Recovery:
                 return None
         genesis = None
         if history.next_slot == 1:
-            genesis = log_pb2.Genesis(
-                graph=network.graph.to_json(),
-                states=network.submitted,
-                step=network.submitted_step,
-            )
+            states, step = network.submitted, network.submitted_step
+            genesis = log_pb2.Genesis(graph=network.graph.to_json(), states=states, step=step)
         entry = new_claim(
             history,
             network.key,

@@ -158,6 +158,7 @@ class Distances:
 
     def __init__(self, hosts: Sequence[HostView]) -> None:
         self._hosts = hosts
+        self.index = {host.peer_id: number for number, host in enumerate(hosts)}
         self._places = [None if h.coordinate is None else _micros(h.coordinate) for h in hosts]
         # Peer ids are hashes, so adjacent hosts in this order are random pairs.
         order = sorted(range(len(hosts)), key=lambda index: hosts[index].peer_id)
@@ -204,9 +205,7 @@ class Distances:
         """The time to send an activation to the other host, and its gradient back."""
         if one == other:
             return 0
-        both_ns = self.transfer_ns(one, other, size_bytes) + self.transfer_ns(
-            other, one, size_bytes
-        )
+        both_ns = sum(self.transfer_ns(*ends, size_bytes) for ends in ((one, other), (other, one)))
         return EDGE_NS + self.between_ns(one, other) + both_ns
 
     def exchange_ns(self, one: int, other: int, size_bytes: int, copies: int) -> int:
@@ -319,7 +318,7 @@ class Forecast:
         self.graph, self.hosts = graph, hosts
         self.vnodes = graph.vnodes()
         self.distances = Distances(hosts)
-        self.index = {host.peer_id: number for number, host in enumerate(hosts)}
+        self.index = self.distances.index
         self.counted = Counter((current or {}).values())
         self.parts = max(1, min(micro_batches or graph.micro_batches, batch_size))
         self.sources = {vnode: sources_of(graph, vnode) for vnode in self.vnodes}
@@ -336,7 +335,9 @@ class Forecast:
         for vnode in self.vnodes:
             step.compute(vnode)
         path = step.longest_path()
-        on_path = step.time_on_hosts(path)
+        on_path = Counter[str]()
+        for vnode in path:
+            on_path[assignments[vnode]] += step.spent[vnode]
         slowest = max(sorted(on_path), key=lambda peer_id: on_path[peer_id])
         busy = {p: before + self.parts * step.load[p] for p, before in step.load_before.items()}
         busiest = max(sorted(busy), key=lambda peer_id: busy[peer_id])
@@ -378,7 +379,7 @@ class _Step:
         self._at = {vnode: forecast.index[assignments[vnode]] for vnode in forecast.vnodes}
         self._last_on: dict[int, str] = {}  # by host
         self._after: dict[str, str] = {}  # the last VNode that each VNode waited for
-        self._spent: dict[str, int] = {}  # time on its host, excluding waits for this network
+        self.spent: dict[str, int] = {}  # time on its host, excluding waits for this network
         self._arrived: dict[tuple[str, int], int] = {}  # by VNode and receiving host
         self._link_free_at: Counter[tuple[int, int]] = Counter()
 
@@ -399,7 +400,7 @@ class _Step:
         self.load[host.peer_id] += work
         self.done_at[vnode] = begin + work
         self.took[vnode] = begin + work - free_at
-        self._spent[vnode] = begin + work - ready
+        self.spent[vnode] = begin + work - ready
         self._last_on[at] = vnode
 
     def _inputs_at(self, vnode: str) -> int:
@@ -438,13 +439,6 @@ class _Step:
         while path[-1] in self._after:
             path.append(self._after[path[-1]])
         return tuple(reversed(path))
-
-    def time_on_hosts(self, path: Sequence[str]) -> Mapping[str, int]:
-        """Each host's share of a path's time."""
-        spent: Counter[str] = Counter()
-        for vnode in path:
-            spent[self._hosts[self._at[vnode]].peer_id] += self._spent[vnode]
-        return spent
 
     def slowest_edge(self, path: Sequence[str]) -> tuple[str, str, float] | None:
         """See `Prediction`."""

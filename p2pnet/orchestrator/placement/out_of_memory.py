@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
-from dataclasses import replace
+from dataclasses import dataclass, replace
 
 from p2pnet.base.units import format_size
 from p2pnet.errors import UsageError
@@ -14,8 +14,9 @@ from p2pnet.orchestrator.placement.cost_model import HostView, memory_by_host, r
 from p2pnet.orchestrator.placement.partitioning import Unit, units_of
 
 
-class SwarmTooSmallError(UsageError):
-    """The network does not fit into the free memory.
+@dataclass(frozen=True, slots=True)
+class Shortage:
+    """What the swarm lacks; the field names are keys of `p2pnet plan --json`.
 
     Attributes:
         memory_missing_bytes: the shortfall; 0 if there is enough memory, but fragmented.
@@ -24,20 +25,18 @@ class SwarmTooSmallError(UsageError):
         batch_max: a batch size with which the network probably fits; 0 if there is none.
     """
 
-    def __init__(
-        self,
-        text: str,
-        *,
-        memory_missing_bytes: int,
-        peers_missing: int,
-        peer_bytes: int,
-        batch_max: int = 0,
-    ) -> None:
+    memory_missing_bytes: int
+    peers_missing: int
+    peer_bytes: int
+    batch_max: int = 0
+
+
+class SwarmTooSmallError(UsageError):
+    """The network does not fit into the free memory."""
+
+    def __init__(self, text: str, shortage: Shortage) -> None:
         super().__init__(text)
-        self.memory_missing_bytes = memory_missing_bytes
-        self.peers_missing = peers_missing
-        self.peer_bytes = peer_bytes
-        self.batch_max = batch_max
+        self.shortage = shortage
 
 
 def too_small(
@@ -50,12 +49,8 @@ def too_small(
     for unit in unplaced:
         if unit.needs and not any(reaches(host, unit.needs) for host in hosts):
             node = next(graph.node(v) for v in unit.vnodes if neighbour_of(graph.node(v).type))
-            return SwarmTooSmallError(
-                f"{node.id} {needs_gateway(neighbour_of(node.type))}, and no usable peer has one",
-                memory_missing_bytes=0,
-                peers_missing=1,
-                peer_bytes=unit.memory_bytes,
-            )
+            text = f"{node.id} {needs_gateway(neighbour_of(node.type))}, and no usable peer has one"
+            return SwarmTooSmallError(text, Shortage(0, 1, unit.memory_bytes))
     there = {host.peer_id for host in hosts}
     ours = memory_by_host(graph, (p for p in current.items() if p[1] in there)).total()
     total = sum(map(graph.memory_bytes, graph.vnodes()))
@@ -85,13 +80,7 @@ def too_small(
             f"peer{'s' if peers > 1 else ''} with {format_size(each)} free would do, or a larger "
             f"--memory on existing peers{f', or `batch_max: {smaller}`' if smaller else ''}"
         )
-    return SwarmTooSmallError(
-        text,
-        memory_missing_bytes=missing,
-        peers_missing=peers,
-        peer_bytes=each,
-        batch_max=smaller,
-    )
+    return SwarmTooSmallError(text, Shortage(missing, peers, each, smaller))
 
 
 def _smaller_batch(graph: CompiledGraph, free_bytes: int, largest_bytes: int) -> int:

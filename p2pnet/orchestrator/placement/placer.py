@@ -43,7 +43,7 @@ def place(
     graph: CompiledGraph,
     hosts: Sequence[HostView],
     *,
-    batch_size: int,
+    batch_size: int = 0,
     current: Mapping[str, str] | None = None,
     hosts_min: int = 0,
     hosts_max: int = 0,
@@ -54,6 +54,7 @@ def place(
     If possible, newly used hosts keep `headroom_bytes` free.
 
     Args:
+        batch_size: the samples per step to optimize for; 0 means the graph's maximum.
         current: the current placement; if possible, only VNodes whose host is missing move.
         hosts_min: uses this many hosts, if that many can take a share.
         hosts_max: uses at most this many; 0 means no limit.
@@ -63,7 +64,7 @@ def place(
         SwarmTooSmallError: the network does not fit; the message says what is missing.
     """
     hosts, current = sorted(hosts, key=lambda host: host.peer_id), current or {}
-    many = hosts_min, hosts_max
+    many, batch_size = (hosts_min, hosts_max), batch_size or graph.batch_max
 
     def attempt(hosts: Sequence[HostView], current: Mapping[str, str]) -> _Search:
         # Current hosts have loaded the kernels, and already count their memory as used.
@@ -139,7 +140,7 @@ class _Search:
 
     def place_all(self) -> bool:
         """Places all units that have no host; False if there is not enough memory."""
-        self._by_size([unit for unit in self._unassigned() if unit.needs])
+        self._by_size([u for u in self.units if u.needs and u.vnodes[0] not in self.assigned])
         stretches = [
             list(units)
             for placed, units in groupby(self.units, lambda u: u.vnodes[0] in self.assigned)
@@ -229,14 +230,9 @@ class _Search:
         for unit in sorted(units, key=lambda unit: -unit.memory_bytes):
             used = self._used()
             is_full = 0 < self._hosts_max <= len(used)
-            lacks = len(used) < self._hosts_min
+            lacks, is_remote = len(used) < self._hosts_min, bool(unit.needs)
             able = [
-                (
-                    at in used if lacks else bool(unit.needs) and at not in used,
-                    free,
-                    self._alone[at],
-                    at,
-                )
+                (at in used if lacks else is_remote and at not in used, free, self._alone[at], at)
                 for at, free in enumerate(self._free)
                 if free >= unit.memory_bytes
                 and reaches(self._hosts[at], unit.needs)
@@ -250,9 +246,6 @@ class _Search:
     def _put(self, unit: Unit, at: int) -> None:
         self._free[at] -= unit.memory_bytes
         self.assigned.update(dict.fromkeys(unit.vnodes, self._hosts[at].peer_id))
-
-    def _unassigned(self) -> list[Unit]:
-        return [unit for unit in self.units if unit.vnodes[0] not in self.assigned]
 
     def _used(self) -> dict[int, None]:
         return {self.forecast.index[peer_id]: None for peer_id in self.assigned.values()}

@@ -62,11 +62,7 @@ class PlacementPlanner:
         step_s, samples = request.pace
         if samples:
             self._measured[full_replicas(request.current)] = now, step_s / samples
-        self._measured = {
-            copies: (at, each_s)
-            for copies, (at, each_s) in self._measured.items()
-            if now - at < MEASURED_S
-        }
+        self._measured = {n: at for n, at in self._measured.items() if now - at[0] < MEASURED_S}
         if request.purpose is Purpose.IMPROVE:
             return self._improve(request, hosts, now)
         if self._graph.in_rows:
@@ -75,7 +71,6 @@ class PlacementPlanner:
             placed = place(
                 self._graph,
                 self._freed(request, hosts),
-                batch_size=self._graph.batch_max,
                 current=primaries(request.current),
                 hosts_min=self._limits.hosts_min,
                 hosts_max=self._limits.hosts_max,
@@ -149,19 +144,18 @@ class PlacementPlanner:
                 if (judged := self._with_own_replica(request, group)) is not None:
                     return judged
         alone: Copies | None = None
-        problem: SwarmTooSmallError | None = None
+        problems: list[SwarmTooSmallError] = []
         for group in groups:
             try:
                 found = self._rows_on(request, group)
             except SwarmTooSmallError as error:
-                problem = problem or error
+                problems.append(error)
                 continue
             if full_replicas(found) > 1 or request.disputed:
                 return found
             alone = alone or found
         if alone is None:
-            assert problem is not None
-            raise problem
+            raise problems[0]
         if self._graph.checked == ALL:
             raise UsageError(
                 f"{self._graph.name} has check: all, which needs two replicas on machines that "
@@ -170,20 +164,14 @@ class PlacementPlanner:
         return alone
 
     def _rows_on(self, request: MakePlan, able: Sequence[HostView]) -> Copies:
-        if self._graph.replicas == AUTO:
-            samples = request.pace[1]
-            measured = self._measured.items() if samples else ()
-            return fastest_replication(
-                self._graph,
-                able,
-                current=request.current,
-                limits=self._limits,
-                me=self._me,
-                batch_size=samples,
-                measured_s={copies: each_s * samples for copies, (_, each_s) in measured},
-            ).copies
-        limits, me = self._limits, self._me
-        return place_replicas(self._graph, able, current=request.current, limits=limits, me=me)
+        graph, current, limits, me = self._graph, request.current, self._limits, self._me
+        if graph.replicas != AUTO:
+            return place_replicas(graph, able, current=current, limits=limits, me=me)
+        size = request.pace[1]
+        steps_s = {count: each_s * size for count, (_, each_s) in self._measured.items() if size}
+        return fastest_replication(
+            graph, able, current=current, limits=limits, me=me, batch_size=size, measured_s=steps_s
+        ).copies
 
     def _with_own_replica(self, request: MakePlan, hosts: Sequence[HostView]) -> Copies | None:
         """Places one replica on this node, whose results are trusted, and one on other hosts.
@@ -195,7 +183,7 @@ class PlacementPlanner:
         if not mine or self._limits.hosts_max == 1:
             return None
         try:
-            place(self._graph, mine, batch_size=self._graph.batch_max)
+            place(self._graph, mine)
             first = {vnode: peers[:1] for vnode, peers in request.current.items()}
             limits = Limits(hosts_max=max(0, self._limits.hosts_max - 1))
             found = place_replicas(self._graph, rest, current=first, limits=limits)

@@ -13,6 +13,7 @@ from __future__ import annotations
 from collections import deque
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
+from functools import partial
 
 from p2pnet.errors import UsageError
 from p2pnet.graph.compiled import CompiledGraph
@@ -80,17 +81,11 @@ def improve(
     forecast = Forecast(graph, empty, batch_size=batch_size)
     before = forecast.step(current)
     rest = [host for host in choice if host.peer_id != before.slowest_host]
+    attempt = partial(place, graph, batch_size=batch_size, hosts_min=limits.hosts_min)
     # First try moving only the slowest host's VNodes; then allow all to move.
     for able, stay in ((rest, current), (empty, None)):
         try:
-            placed = place(
-                graph,
-                able,
-                batch_size=batch_size,
-                current=stay,
-                hosts_min=limits.hosts_min,
-                hosts_max=limits.hosts_max,
-            )
+            placed = attempt(able, current=stay, hosts_max=limits.hosts_max)
         except UsageError:
             continue
         after_s = forecast.step(placed).step_s
@@ -104,21 +99,14 @@ def improve(
         # Hosts load arriving VNodes before they drop departing ones.
         arriving = memory_by_host(graph, ((vnode, placed[vnode]) for vnode in moved))
         fits = all(need <= by_id[peer].memory_free_bytes for peer, need in arriving.items())
-        if fits and _pays(before.step_s, after_s, hysteresis, cost_s):
+        gain_s = before.step_s - after_s
+        is_large = gain_s >= hysteresis.gain_s and before.step_s >= hysteresis.factor * after_s
+        if fits and is_large and cost_s * before.step_s <= gain_s * hysteresis.payback_s:
             reason = (
                 f"a step would take {after_s * 1e3:.0f} ms instead of {before.step_s * 1e3:.0f}"
             )
             return Move(placed, moved, before.step_s, after_s, reason)
     return None
-
-
-def _pays(before_s: float, after_s: float, rules: Hysteresis, cost_s: float = 0.0) -> bool:
-    gain_s = before_s - after_s
-    return (
-        gain_s >= rules.gain_s
-        and before_s >= rules.factor * after_s
-        and cost_s * before_s <= gain_s * rules.payback_s
-    )
 
 
 class Rebalancer:
@@ -135,8 +123,7 @@ class Rebalancer:
         hysteresis: Hysteresis = Hysteresis(),
         limits: Limits = NO_LIMITS,
     ) -> None:
-        self._graph, self._limits = graph, limits
-        self._batch = batch_size
+        self._improve = partial(improve, graph, batch_size=batch_size, limits=limits)
         self._hysteresis = hysteresis
         self._seen: Mapping[str, str] = {}
         self._relocated_at: float | None = None
@@ -189,12 +176,5 @@ class Rebalancer:
         view = tuple(sorted(hosts, key=lambda host: host.peer_id)), dict(current)
         if view != self._looked_at:
             self._looked_at = view
-            self._found = improve(
-                self._graph,
-                view[0],
-                current,
-                batch_size=self._batch,
-                hysteresis=self._hysteresis,
-                limits=self._limits,
-            )
+            self._found = self._improve(view[0], current, hysteresis=self._hysteresis)
         return self._found

@@ -8,18 +8,19 @@ when a host dies. All choices are deterministic.
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
+from contextlib import suppress
 from dataclasses import dataclass
+from functools import partial
 
 from p2pnet.graph.compiled import CompiledGraph
 from p2pnet.graph.data_parallel import Copies
 from p2pnet.graph.draft import OFF
 from p2pnet.orchestrator.placement.cost_model import (
-    EDGE_NS,
     Distances,
+    Forecast,
     HostView,
     gradient_bytes,
-    predict,
     reaches,
     slowed,
     without_vnodes,
@@ -83,14 +84,9 @@ def add_replicas(
         for _ in range(graph.replicas - 1):
             near = {groups.get(peer, peer) for peer in taken}
             full = 0 < hosts_max <= len(used)
+            had = current.get(first, ())[1:]  # its current hosts are preferred
             able = [
-                (
-                    peer not in current.get(first, ())[1:],  # prefer its current host
-                    groups[peer] in near,
-                    load[peer],
-                    -free[peer],
-                    peer,
-                )
+                (peer not in had, groups[peer] in near, load[peer], -free[peer], peer)
                 for peer in reaching
                 if peer not in taken and free[peer] >= need and (peer in used or not full)
             ]
@@ -108,14 +104,10 @@ def add_replicas(
 
 def latencies_ns(hosts: Sequence[HostView], me: str) -> dict[str, int]:
     """Each host's latency to `me`, where steps are decided and most networks are fed."""
-    index = {host.peer_id: number for number, host in enumerate(hosts)}
-    if me not in index:
-        return {}
     distances = Distances(hosts)
-    return {
-        peer: 0 if peer == me else EDGE_NS + distances.between_ns(index[me], number)
-        for peer, number in index.items()
-    }
+    if (here := distances.index.get(me)) is None:
+        return {}
+    return {peer: distances.edge_ns(here, at, 0) for peer, at in distances.index.items()}
 
 
 def place_replicas(
@@ -151,11 +143,11 @@ def place_replicas(
             apart = [
                 host for host in left.values() if not host.ip_group or host.ip_group not in used
             ]
+            least = max(0, -(-(limits.hosts_min - used.total()) // (wanted - number)))
+            attempt = partial(place, graph, current=before, hosts_min=least, adds_ns=adds_ns)
             for able in (apart, list(left.values())):
                 try:
-                    least = -(-(limits.hosts_min - sum(used.values())) // (wanted - number))
-                    many = Limits(hosts_min=max(0, least), hosts_max=most)
-                    row = _narrow(graph, able, before, fewest, many, adds_ns)
+                    row = _narrow(partial(attempt, able), max(least, fewest), most)
                     break
                 except SwarmTooSmallError:
                     if number == 0:
@@ -173,39 +165,21 @@ def place_replicas(
     return {vnode: tuple(row[vnode] for row in found) for vnode in graph.vnodes()}
 
 
-def _narrow(
-    graph: CompiledGraph,
-    hosts: Sequence[HostView],
-    current: Mapping[str, str],
-    fewest: int,
-    limits: Limits,
-    adds_ns: Mapping[str, int],
-) -> Mapping[str, str]:
-    """Places a row on as few hosts as possible, starting with `fewest`."""
-    fewest = max(limits.hosts_min, fewest)
-    while True:
-        try:
-            return place(
-                graph,
-                hosts,
-                batch_size=graph.batch_max,
-                current=current,
-                hosts_min=limits.hosts_min,
-                hosts_max=fewest,
-                adds_ns=adds_ns,
-            )
-        except SwarmTooSmallError:
-            if fewest >= limits.hosts_max:
-                raise
-            fewest = min(2 * fewest, limits.hosts_max)
+def _narrow(attempt: Callable[..., dict[str, str]], fewest: int, most: int) -> dict[str, str]:
+    """Calls `attempt` with a doubling `hosts_max`, from `fewest` on, until the row fits."""
+    while fewest < most:
+        with suppress(SwarmTooSmallError):
+            return attempt(hosts_max=fewest)
+        fewest = min(2 * fewest, most)
+    return attempt(hosts_max=fewest)
 
 
 def _exchanges_ns(
     graph: CompiledGraph, hosts: Sequence[HostView], first: str, copies: int
 ) -> dict[str, int]:
     """For each host, the time of an all-reduce with the host `first`."""
-    index = {host.peer_id: number for number, host in enumerate(hosts)}
     distances, size = Distances(hosts), gradient_bytes(graph)
+    index = distances.index
     return {
         peer: 0 if peer == first else distances.exchange_ns(index[first], number, size, copies)
         for peer, number in index.items()
@@ -235,16 +209,9 @@ def predict_replicated(
     shards = -(-graph.lanes // count)  # on the replica that has the most
     all_rows = [{vnode: peers[at] for vnode, peers in copies.items()} for at in range(count)]
     free = without_vnodes(hosts, vnodes_per_host(current or {}).elements())
-    rows_s = [
-        predict(
-            graph,
-            free,
-            row,
-            batch_size=max(1, batch_size * shards // graph.lanes),
-            micro_batches=max(1, graph.micro_batches * shards // graph.lanes),
-        ).step_s
-        for row in all_rows
-    ]
+    size, parts = (max(1, n * shards // graph.lanes) for n in (batch_size, graph.micro_batches))
+    forecast = Forecast(graph, free, batch_size=size, micro_batches=parts)
+    rows_s = [forecast.step(row).step_s for row in all_rows]
     there, first = {host.peer_id: host for host in hosts}, graph.vnodes()[0]
     loads = (
         (there[row[first]], int(step_s * 1e9)) for row, step_s in zip(all_rows, rows_s, strict=True)
@@ -295,17 +262,11 @@ def fastest_replication(
     ours = vnodes_per_host(current)
     idle = [host for host in hosts if host.vnodes <= ours[host.peer_id]]
     found: list[ReplicatedStep] = []
+    size = batch_size or graph.batch_max
+    attempt = partial(predict_with_replicas, batch_size=size, current=current, limits=limits, me=me)
     for count in range(1, graph.replicas_max + 1):
         try:
-            more = predict_with_replicas(
-                graph,
-                hosts if count <= needed else idle,
-                count,
-                batch_size=batch_size or graph.batch_max,
-                current=current,
-                limits=limits,
-                me=me,
-            )
+            more = attempt(graph, hosts if count <= needed else idle, count)
         except SwarmTooSmallError:
             if not found:
                 raise

@@ -6,8 +6,8 @@ network's largest batch. The step time is predicted for the requested batch size
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
-from dataclasses import replace
+from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import asdict, replace
 from itertools import islice
 from statistics import median_low
 from typing import Any
@@ -15,7 +15,6 @@ from typing import Any
 from p2pnet.graph.catalogue.components import GIVEN_GRADIENT, neighbour_of
 from p2pnet.graph.catalogue.losses_and_optimizers import IGNORED
 from p2pnet.graph.compiled import CompiledGraph
-from p2pnet.graph.data_parallel import Copies
 from p2pnet.graph.draft import CHAIN, OFF, REPLICAS_MAX
 from p2pnet.hops.peers import MemberView
 from p2pnet.orchestrator.controller_events import MakePlan, Purpose
@@ -71,58 +70,18 @@ def plan_json(
     try:
         planned = PlacementPlanner(graph, me=me).plan(MakePlan(Purpose.PLACE, {}, ()), hosts, 0.0)
     except SwarmTooSmallError as error:
-        return {
-            "name": graph.name,
-            "error": str(error),
-            "memory_missing_bytes": error.memory_missing_bytes,
-            "peers_missing": error.peers_missing,
-            "peer_bytes": error.peer_bytes,
-            "batch_max": error.batch_max,
-            "rejected": out,
-        }
+        return {"name": graph.name, "error": str(error), **asdict(error.shortage), "rejected": out}
     copies = planned.copies or {}
     placed = primaries(copies)
     step = predict(graph, hosts, placed, batch_size=batch_size)
+    by_id = {host.peer_id: host for host in hosts}
     together = predict_replicated(graph, hosts, copies, batch_size=batch_size)
     step_s = together.step_s if graph.lanes > 1 else step.step_s
     out += [
         {"vnode": vnode, "peer_id": peer_id, "reason": reason}
         for vnode, peer_id, reason in islice(rejected(graph, hosts), REJECTED_MAX)
     ]
-    return {
-        "name": graph.name,
-        "batch_size": batch_size,
-        "placements": _placements(graph, hosts, copies, step, batch_size),
-        "rejected": out,
-        "predicted": _predicted(step, step_s, batch_size)
-        | {"pipelined": _pipelined(graph, hosts, placed, step, batch_size, me)},
-        "copies": _with_copies(graph, hosts, batch_size, me),
-        "rounds": strategy_for(graph).forecast(
-            graph, hosts, batch_size=batch_size, step_s=step_s, me=me
-        ),
-        "checks": checks_json(graph),
-        "warnings": _warnings(graph, hosts, placed, step, batch_size),
-        "kernel_warning": kernel_warning(graph, hosts, placed),
-    }
-
-
-def checks_json(graph: CompiledGraph) -> dict[str, Any] | None:
-    """The share of recomputed steps, and the chance of missing wrong ones; None if unverified."""
-    if graph.check_mode == OFF:
-        return None
-    unseen = {str(lies): round((1 - graph.repeated) ** lies, 4) for lies in (1, 10, 100)}
-    return {"repeated": round(graph.repeated, 4), "unseen": unseen}
-
-
-def _placements(
-    graph: CompiledGraph,
-    hosts: Sequence[HostView],
-    copies: Copies,
-    step: Prediction,
-    batch_size: int,
-) -> list[dict[str, Any]]:
-    by_id = {host.peer_id: host for host in hosts}
-    return [
+    placements = [
         {
             "vnode": vnode,
             "peer_id": peer_id,
@@ -136,30 +95,49 @@ def _placements(
         }
         for vnode, (peer_id, *further) in copies.items()
     ]
+    return {
+        "name": graph.name,
+        "batch_size": batch_size,
+        "placements": placements,
+        "rejected": out,
+        "predicted": _predicted(step, step_s, batch_size)
+        | {"pipelined": _pipelined(graph, hosts, placed, step, batch_size, me)},
+        "copies": list(_with_copies(graph, hosts, batch_size, me)),
+        "rounds": strategy_for(graph).forecast(
+            graph, hosts, batch_size=batch_size, step_s=step_s, me=me
+        ),
+        "checks": checks_json(graph),
+        "warnings": _warnings(graph, hosts, placed, batch_size),
+        "kernel_warning": kernel_warning(graph, hosts, placed),
+    }
+
+
+def checks_json(graph: CompiledGraph) -> dict[str, Any] | None:
+    """The share of recomputed steps, and the chance of missing wrong ones; None if unverified."""
+    if graph.check_mode == OFF:
+        return None
+    unseen = {str(lies): round((1 - graph.repeated) ** lies, 4) for lies in (1, 10, 100)}
+    return {"repeated": round(graph.repeated, 4), "unseen": unseen}
 
 
 def _with_copies(
     graph: CompiledGraph, hosts: Sequence[HostView], batch_size: int, me: str
-) -> list[dict[str, Any]]:
+) -> Iterator[dict[str, Any]]:
     """The step time with 1, 2, 4, ... replicas, up to the number of shards and hosts."""
-    able, rows_of, copies = [host for host in hosts if host.copies], list[dict[str, Any]](), 1
-    while able and copies <= min(graph.lanes, len(able), REPLICAS_MAX):
+    able = [host for host in hosts if host.copies]
+    for power in range(min(graph.lanes, len(able), REPLICAS_MAX).bit_length()):
         try:
-            found = predict_with_replicas(graph, able, copies, batch_size=batch_size, me=me)
+            found = predict_with_replicas(graph, able, 2**power, batch_size=batch_size, me=me)
         except SwarmTooSmallError:  # some hosts are too old to support replicas
-            break
-        if found.count < copies:
-            break
-        rows_of.append(
-            {
-                "copies": copies,
-                "step_ms": _ms(found.step_s),
-                "exchange_ms": _ms(found.exchange_s),
-                "samples_per_s": round(batch_size / found.step_s, 1),
-            }
-        )
-        copies *= 2
-    return rows_of
+            return
+        if found.count < 2**power:
+            return
+        yield {
+            "copies": 2**power,
+            "step_ms": _ms(found.step_s),
+            "exchange_ms": _ms(found.exchange_s),
+            "samples_per_s": round(batch_size / found.step_s, 1),
+        }
 
 
 def _predicted(step: Prediction, step_s: float, batch_size: int) -> dict[str, Any]:
@@ -192,11 +170,11 @@ def _pipelined(
     if graph.lanes == 1:
         parted, adds_ns = replace(graph, micro_batches=parts), latencies_ns(hosts, me)
         try:
-            placed = place(parted, hosts, batch_size=graph.batch_max, adds_ns=adds_ns)
+            placed = place(parted, hosts, adds_ns=adds_ns)
         except SwarmTooSmallError:
             return None
     found = predict(graph, hosts, placed, batch_size=batch_size, micro_batches=parts)
-    if step.step_s < max(SLOWS_FACTOR * found.step_s, found.step_s + _WORTH_S):
+    if not _is_clearly_slower(step.step_s, found.step_s):
         return None
     return {"micro_batches": parts, "step_ms": _ms(found.step_s)}
 
@@ -216,36 +194,32 @@ def _is_splittable(graph: CompiledGraph) -> bool:
 
 
 def _warnings(
-    graph: CompiledGraph,
-    hosts: Sequence[HostView],
-    placed: Mapping[str, str],
-    step: Prediction,
-    batch_size: int,
+    graph: CompiledGraph, hosts: Sequence[HostView], placed: Mapping[str, str], batch_size: int
 ) -> list[dict[str, Any]]:
     """Warns of peers that are needed for their memory but slow the network down, worst first."""
-    found = []
-    for peer_id in list(dict.fromkeys(placed.values()))[:_SUSPECTS_MAX]:
-        others = [host for host in hosts if host.peer_id != peer_id]
-        if not others:
-            continue
-        usual = [_like(host, others) if host.peer_id == peer_id else host for host in hosts]
-        other_s = predict(graph, usual, placed, batch_size=batch_size).step_s
-        if step.step_s >= SLOWS_FACTOR * other_s and step.step_s - other_s >= _WORTH_S:
-            found.append((other_s, peer_id))
-    host_of = {host.peer_id: host for host in hosts}
+    step_s, found = predict(graph, hosts, placed, batch_size=batch_size).step_s, []
+    suspects = list(dict.fromkeys(placed.values()))[:_SUSPECTS_MAX]
+    for host in hosts:
+        if host.peer_id in suspects and (others := [peer for peer in hosts if peer is not host]):
+            usual = [*others, _like(host, others)]
+            other_s = predict(graph, usual, placed, batch_size=batch_size).step_s
+            if _is_clearly_slower(step_s, other_s):
+                found.append((other_s, host.peer_id, _describe(host)))
     return [
         {
             "peer_id": peer_id,
             "step_ms_without": _ms(other_s),
-            "factor": round(step.step_s / other_s, 2),
-            "text": (
-                f"peer {peer_id} ({_describe(host_of[peer_id])}) makes a step "
-                f"{step.step_s / other_s:.1f} times as long: {step.step_s * 1e3:.0f} ms, and "
-                f"{other_s * 1e3:.0f} ms with a peer like the others in its place"
-            ),
+            "factor": round(step_s / other_s, 2),
+            "text": f"peer {peer_id} ({description}) makes a step {step_s / other_s:.1f} times "
+            f"as long: {step_s * 1e3:.0f} ms, and {other_s * 1e3:.0f} ms with a peer like the "
+            "others in its place",
         }
-        for other_s, peer_id in sorted(found)
+        for other_s, peer_id, description in sorted(found)
     ]
+
+
+def _is_clearly_slower(step_s: float, other_s: float) -> bool:
+    return step_s >= max(SLOWS_FACTOR * other_s, other_s + _WORTH_S)
 
 
 def _like(host: HostView, others: Sequence[HostView]) -> HostView:

@@ -199,31 +199,30 @@ class StepLedger:
 
     def handle(self, event: Event, now: float) -> Sequence[Effect]:
         """See `p2pnet.base.core.Core`."""
-        if isinstance(event, Reported):
-            return self._reported(event, now)
-        if isinstance(event, Saved):
-            if event.step == self._storing_step:
-                self.saved, self._storing_step, self._failed = event.step, None, False
-            return self._advance(now)
-        if isinstance(event, Unsaved):
-            if event.step == self._storing_step:
+        match event:
+            case Reported():
+                return self._reported(event, now)
+            case Tick():
+                return self._stalled(now)
+            case Saved(step) if step == self._storing_step:
+                self.saved, self._storing_step, self._failed = step, None, False
+            case Unsaved(step) if step == self._storing_step:
                 self._storing_step, self._failed = None, True
-            return self._advance(now)
-        if isinstance(event, Approved):
-            self._approved = event.step
-            return self._advance(now)
-        if isinstance(event, EndOfData):
-            self._last = event.last_step
-            return self._advance(now)
-        if isinstance(event, SnapshotWanted):
-            self._wanted = True
-            self._halting = self._halting or event.last
-            return self._advance(now)
+            case Approved(step):
+                self._approved = step
+            case EndOfData(step):
+                self._last = step
+            case SnapshotWanted(last):
+                self._wanted, self._halting = True, self._halting or last
+        return self._advance(now)
+
+    def _stalled(self, now: float) -> Sequence[Effect]:
         if self._progress_at is not None and now >= self._progress_at + self.patience_s:
             self._progress_at = now
             is_verifying = self._complete > self.decided  # verification has its own timeout
             if self._held and self._may_decide() and not is_verifying:
-                return [Stalled(self.decided + 1, self._missing())]
+                held = self._held.get(self.decided + 1, {})
+                return [Stalled(self.decided + 1, tuple(v for v in self.vnodes if v not in held))]
         return []
 
     def deadline(self) -> float | None:
@@ -257,10 +256,6 @@ class StepLedger:
     def snapshots_after(self, step: int) -> bool:
         """Whether a snapshot will follow this step, which is the next to be decided."""
         return self._wanted or step == self._last or step % self.cut_every == 0
-
-    def _missing(self) -> tuple[str, ...]:
-        held = self._held.get(self.decided + 1, {})
-        return tuple(vnode for vnode in self.vnodes if vnode not in held)
 
     def _reported(self, report: Reported, now: float) -> Sequence[Effect]:
         in_window = self.decided < report.step <= self.decided + self.window

@@ -303,13 +303,10 @@ class TrainingStrategy(ABC):
                 refused(BUSY, "replaced by a newer connection of the same feeder")
             )
             self._feeder_disconnected()
-        if network.phase is Phase.LOST:
-            network.out.append(m.SendToFeeder(event.feeder, refused(FAILED, network.detail)))
-            return
-        if feeder.connected:
-            network.out.append(
-                m.SendToFeeder(event.feeder, refused(BUSY, why_busy(network.graph.name)))
-            )
+        if network.phase is Phase.LOST or feeder.connected:
+            busy = refused(BUSY, why_busy(network.graph.name))
+            refusal = refused(FAILED, network.detail) if network.phase is Phase.LOST else busy
+            network.out.append(m.SendToFeeder(event.feeder, refusal))
             return
         feeder.connect(event)
         self.commits.report_uncommitted()

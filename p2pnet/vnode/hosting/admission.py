@@ -6,7 +6,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 
 from p2pnet.base import keys
 from p2pnet.base.keys import sha256, short
@@ -56,11 +56,11 @@ class Offer:
     graph: CompiledGraph
     sizes: Mapping[str, int]  # primary VNode -> bytes of memory for the largest batch
     following: Mapping[str, int]  # the same for further replicas
-    slot: int  # the claim's slot in the log; 0 if there is no claim yet
-    term: int
     claimant: str  # peer id
-    claim: bytes  # SHA-256 of the claim's payload
-    copies: Copies  # the hosts of all of the network's VNodes
+    slot: int = 0  # the claim's slot in the log; 0 if there is no claim yet
+    term: int = 0
+    claim: bytes = b""  # SHA-256 of the claim's payload
+    copies: Copies = field(default_factory=dict)  # the hosts of all of the network's VNodes
     terms: TrainingTerms = NO_TERMS
 
     @property
@@ -102,8 +102,9 @@ def validate_allocation(
         raise bad_request(f"the allocation's claim is invalid: {error}") from None
     if entry.WhichOneof("what") != "claim":
         raise bad_request("the allocation's log entry is not a claim")
+    legacy = [request.job] if request.HasField("job") else []  # from older orchestrators
     try:
-        terms = open_terms(request.terms or _legacy_terms(request), request.network_id)
+        terms = open_terms(request.terms or legacy, request.network_id)
     except RemoteError as error:  # perhaps from a newer version; never train with other terms
         raise bad_request(f"the allocation's training terms are invalid: {error}") from None
     _check_claim(request, entry, signer, caller)
@@ -170,11 +171,7 @@ def validate_manifest(
         graph=graph,
         sizes={vnode: graph.memory_bytes(vnode) for vnode in request.vnodes},
         following={vnode: graph.memory_bytes(vnode) for vnode in following},
-        slot=0,
-        term=0,
         claimant=caller,
-        claim=b"",
-        copies={},
     )
 
 
@@ -223,11 +220,6 @@ def claim_in(signed: common_pb2.Signed, network_id: str, caller: str) -> log_pb2
     if not manifest_grants(network_id, entry.claim.manifest, caller):
         raise ForgedError(f"the network's owner does not let {short(caller)} orchestrate it")
     return entry.claim
-
-
-def _legacy_terms(request: pnode_pb2.AllocateRequest) -> list[common_pb2.Signed]:
-    """The training terms from the field that older orchestrators use."""
-    return [request.job] if request.HasField("job") else []
 
 
 def _check_claim(

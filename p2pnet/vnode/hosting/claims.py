@@ -385,15 +385,6 @@ def check_capacity(free_bytes: int, others: Iterable[NetworkRecord], offer: Offe
         )
 
 
-def cannot_resume(live_step: int, offer: Offer) -> RefusedError:
-    """The refusal to resume from a step in memory, as earlier versions did."""
-    return RefusedError(
-        f"this peer resumes {offer.opened.name} only from a commit, not from step {live_step}",
-        code=refusals.FAILED,
-        epoch=offer.term,
-    )
-
-
 def leaving() -> RefusedError:
     """The refusal of a host that is draining."""
     return RefusedError("this peer is leaving and accepts no new VNodes", code=refusals.DRAINING)

@@ -12,19 +12,14 @@ from functools import partial
 from p2pnet.errors import RefusedError
 from p2pnet.graph.compiled import CompiledGraph, GraphPart, allows
 from p2pnet.graph.draft import FORWARD, GRADIENTS, TRAIN
-from p2pnet.hops.peers import Peers
+from p2pnet.hops.frames import Request
 from p2pnet.hops.refusals import NOT_GRANTED, bad_request, raise_refusal
 from p2pnet.hops.tensors import RAW, Buffer, decode_all, encode, encode_all, packed_bytes
-from p2pnet.hops.traffic import Traffic
 from p2pnet.v1 import common_pb2, vnode_pb2
 from p2pnet.vnode.executor import ComputeThread
-from p2pnet.vnode.hosting.breakpoints import Breakpoints
-from p2pnet.vnode.hosting.extensions import Gateways
 from p2pnet.vnode.hosting.hosted_network import FetchState, HostedNetwork
 from p2pnet.vnode.hosting.loading import HostContext, LoadedVNodes
-from p2pnet.vnode.hosting.reservations import Reservations
 from p2pnet.vnode.inference.inference_shell import Inference
-from p2pnet.vnode.router import HopRouter
 from p2pnet.vnode.training.step_events import PartsArrived, bytes_max, misfit, tensor_ref
 from p2pnet.vnode.training.step_shell import TrainingVNodes
 
@@ -127,58 +122,30 @@ def _check_part(
             raise bad_request(f"{part.name} needs as many samples of {ref} as of {refs[0]}")
 
 
+Forward = Callable[[vnode_pb2.ForwardRequest, Buffer | None], Awaitable[common_pb2.Refusal | None]]
 HEADER_BYTES = 64 << 10  # allowance for a safetensors header
 
 
 class Engine:
     """Creates VNodes and runs inference. Runs on the gRPC thread.
 
-    Args:
-        fetch: returns a VNode's initial state.
-        forward: passes an inference request to a VNode on this host.
-        neighbours: the gateways that compute remote layers.
-        traffic: counts the bytes sent to other hosts.
+    `forward` passes an inference request to another VNode on this host.
     """
 
-    def __init__(
-        self,
-        swarm: Peers,
-        compute: ComputeThread,
-        faults: Breakpoints,
-        memory: Reservations,
-        *,
-        fetch: FetchState,
-        forward: Callable[
-            [vnode_pb2.ForwardRequest, Buffer | None], Awaitable[common_pb2.Refusal | None]
-        ],
-        neighbours: Gateways | None,
-        traffic: Traffic,
-    ) -> None:
-        router = HopRouter(swarm, traffic)
-        self.inference = Inference(swarm.keypair.peer_id, compute, router, memory, forward)
-        self._around = HostContext(swarm, compute, router, faults, fetch, memory, neighbours)
+    def __init__(self, context: HostContext, forward: Forward) -> None:
+        me, self._context = context.swarm.keypair.peer_id, context
+        self.inference = Inference(me, context.compute, context.router, context.memory, forward)
 
-    def begin(
-        self,
-        net: HostedNetwork,
-        vnodes: Sequence[str],
-    ) -> TrainingVNodes:
+    def begin(self, net: HostedNetwork, vnodes: Sequence[str]) -> TrainingVNodes:
         """Starts replicas of VNodes in a network's current term."""
-        return TrainingVNodes(net, vnodes, self._around)
+        return TrainingVNodes(net, vnodes, self._context)
 
     def load(self, net: HostedNetwork, fetch: FetchState) -> LoadedVNodes:
         """Loads a whole network for inference only, with the states from `fetch`."""
-        return LoadedVNodes(net, net.graph.vnodes(), replace(self._around, fetch=fetch))
+        return LoadedVNodes(net, net.graph.vnodes(), replace(self._context, fetch=fetch))
 
 
-def payload_bytes_max(
-    graph: CompiledGraph,
-    request: vnode_pb2.TrainRequest
-    | vnode_pb2.ForwardRequest
-    | vnode_pb2.FollowRequest
-    | vnode_pb2.PartRequest
-    | vnode_pb2.PartsRequest,
-) -> int:
+def payload_bytes_max(graph: CompiledGraph, request: Request) -> int:
     """The largest payload of a request; raises KeyError if it names an unknown node or part."""
     if isinstance(request, vnode_pb2.PartRequest):
         taken = graph.parts[request.part].taken(backward=request.backward)
@@ -190,7 +157,7 @@ def payload_bytes_max(
         return graph.node(request.vnode).state_bytes + HEADER_BYTES
     if isinstance(request, vnode_pb2.TrainRequest):
         ref = tensor_ref(request)
-    elif request.source:
+    elif isinstance(request, vnode_pb2.ForwardRequest) and request.source:
         ref = request.source
     else:
         return 0  # a failure report has no tensor

@@ -86,7 +86,6 @@ class Host:
             service: returns the id of the pinned service.
             neighbours: the gateways that compute remote layers.
         """
-        self._state_url = state_url
         self._service = service
         self._swarm = swarm
         self.compute = compute
@@ -94,7 +93,7 @@ class Host:
         self.faults = faults
         self.traffic = Traffic()
         self._engine: Engine | None = None
-        self._neighbours = neighbours
+        self._gateways = neighbours
         kinds = tuple if neighbours is None else neighbours.kinds
         self._limits = limits = Limits(
             swarm.keypair.peer_id, memory_bytes, hosting, state_url, serves, kinds
@@ -204,7 +203,7 @@ class Host:
         return pnode_pb2.DescribeReply(
             advert=self._swarm.member_record(),
             vnodes=self._hosted.rows(""),
-            state_url=self._state_url,
+            state_url=self._limits.state_url,
             service=self._service(),
             room_bytes=self._memory.room_bytes(Use.HOSTED, request.network_id),
         )
@@ -214,7 +213,9 @@ class Host:
     ) -> pnode_pb2.HeartbeatReply:
         await self._hosted.ask(request, caller.peer_id)
         with suppress(RefusedError):  # the VNodes are starting, or were just dropped
-            hosted = self._for_orchestrator(request, caller)
+            hosted = self._hosted.for_orchestrator(
+                request.network_id, caller.peer_id, request.epoch
+            )
             if request.HasField("access"):
                 hosted.net.access_changed(request.access)
             if request.HasField("moved"):
@@ -324,7 +325,7 @@ class Host:
 
     async def _save(self, request: vnode_pb2.SaveRequest, caller: Caller) -> vnode_pb2.SaveReply:
         """Stores the states after a decided step, here and on peers."""
-        hosted = self._for_orchestrator(request, caller)
+        hosted = self._hosted.for_orchestrator(request.network_id, caller.peer_id, request.epoch)
         if any(vnode not in hosted.vnodes for vnode in request.vnodes):
             raise bad_request("this peer does not host all of the VNodes to save")
         net, asked = hosted.net, dict.fromkeys(request.vnodes)
@@ -358,7 +359,7 @@ class Host:
 
     async def _load(self, request: vnode_pb2.LoadRequest, caller: Caller) -> vnode_pb2.LoadReply:
         """Loads the VNodes now instead of at first use, or sets their states after a round."""
-        hosted = self._for_orchestrator(request, caller)
+        hosted = self._hosted.for_orchestrator(request.network_id, caller.peer_id, request.epoch)
         net = hosted.net
         if net.graph.rounds:  # loaded only when inference needs them
             if any(vnode not in request.states for vnode in hosted.vnodes):
@@ -377,7 +378,7 @@ class Host:
         self, request: vnode_pb2.CompareRequest, caller: Caller
     ) -> vnode_pb2.CompareReply:
         """Verifies another replica's results by recomputing them."""
-        hosted = self._for_orchestrator(request, caller)
+        hosted = self._hosted.for_orchestrator(request.network_id, caller.peer_id, request.epoch)
         if any(part.vnode not in hosted.vnodes for part in request.parts):
             raise bad_request("this peer does not host all of the VNodes to compare")
         try:
@@ -386,17 +387,6 @@ class Host:
             raise RefusedError(f"the comparison failed: {error}", code=FAILED) from None
 
     # Helpers
-
-    def _for_orchestrator(
-        self,
-        request: pnode_pb2.HeartbeatRequest
-        | vnode_pb2.SaveRequest
-        | vnode_pb2.LoadRequest
-        | vnode_pb2.CompareRequest,
-        caller: Caller,
-    ) -> TrainingVNodes:
-        """The VNodes for a call that only the orchestrator may make; raises RefusedError."""
-        return self._hosted.for_orchestrator(request.network_id, caller.peer_id, request.epoch)
 
     async def _release(self, network_id: str, fetched: tuple[bytes, ...]) -> None:
         """Deletes prefetched states later if the network was placed elsewhere."""
@@ -452,17 +442,14 @@ class Host:
     def _get_engine(self) -> Engine:
         if self._engine is None:
             from p2pnet.vnode.hosting.engine import Engine
+            from p2pnet.vnode.hosting.loading import HostContext
+            from p2pnet.vnode.router import HopRouter
 
-            self._engine = Engine(
-                self._swarm,
-                self.compute,
-                self.faults,
-                self._memory,
-                fetch=self._fetch,
-                forward=self._deliver,
-                neighbours=self._neighbours,
-                traffic=self.traffic,
+            swarm, router = self._swarm, HopRouter(self._swarm, self.traffic)
+            context = HostContext(
+                swarm, self.compute, router, self.faults, self._fetch, self._memory, self._gateways
             )
+            self._engine = Engine(context, self._deliver)
         return self._engine
 
 

@@ -6,7 +6,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from typing import TYPE_CHECKING
@@ -38,6 +38,7 @@ class Hosting:
 
     Attributes:
         memory: the node's reservation table.
+        ask, claims: see `TenancyShell.ask` and `Tenancy.claims`.
         frozen_states: returns a network's immutable states, according to its log.
         claimants: the peer ids of the networks' orchestrators. Other threads read it, so it is
             replaced, never modified.
@@ -60,6 +61,7 @@ class Hosting:
         self._states: dict[tuple[str, str], common_pb2.BlobRef] = {}
         self._tenancy = TenancyShell(swarm, limits, files, self._carry_out)
         self.memory = self._tenancy.core.memory
+        self.ask, self.claims = self._tenancy.ask, self._tenancy.core.claims
         self.frozen_states = self._tenancy.frozen_states
         self._ended = ended
         self._closing = TaskSet("dropped VNodes")
@@ -85,10 +87,6 @@ class Hosting:
                 epoch=0 if present is None else present.net.term,
             )
         return present.net
-
-    async def ask(self, request: m.Request, caller: str) -> None:
-        """Handles a request to prepare, to renew a lease, or to drop VNodes."""
-        await self._tenancy.ask(request, caller)
 
     async def check_claimant(self, network_id: str, caller: str, claim: common_pb2.Signed) -> None:
         """Refuses a caller that is not a network's orchestrator according to its log."""
@@ -121,10 +119,6 @@ class Hosting:
     def present(self) -> list[TrainingVNodes]:
         """The hosted VNodes, by network."""
         return list(self._present.values())
-
-    def claims(self) -> list[tuple[common_pb2.Signed, bool]]:
-        """The claims that VNodes are hosted under; see `Tenancy.claims`."""
-        return self._tenancy.core.claims()
 
     def graph_of(self, network_id: str) -> HostedNetwork | None:
         """A network with VNodes here, or None."""
@@ -199,12 +193,9 @@ class Hosting:
 
     def rows(self, network_id: str) -> list[pnode_pb2.HostedVNode]:
         """The status of a network's local VNodes, or of all networks' if the id is ""."""
-        me = self._swarm.keypair.peer_id
-        if network_id:
-            present = self._present.get(network_id)
-            return [] if present is None else _rows_of(network_id, present, me)
-        present_here = ((name, self._present[name]) for name in sorted(self._present))
-        return [row for name, present in present_here for row in _rows_of(name, present, me)]
+        me, present = self._swarm.keypair.peer_id, self._present
+        names = [network_id] if network_id else sorted(present)
+        return [row for name in names if name in present for row in _rows_of(present[name], me)]
 
     def forget_locations(self) -> None:
         """Clears the cached locations of VNodes, so that they are looked up in the DHT again."""
@@ -236,14 +227,7 @@ class Hosting:
             if vnode in request.states:
                 self._states[offer.network_id, vnode] = request.states[vnode]
         self._present[offer.network_id] = self._begin_with(net, here)
-        self._swarm.emit(
-            "allocated",
-            network=net.graph.name,
-            network_id=net.network_id,
-            epoch=net.term,
-            vnodes=list(offer.sizes),
-            peer=net.claimant,
-        )
+        self._emit("allocated", net, offer.sizes)
 
     def _end(self, effect: m.End) -> None:
         hosted = self._present.pop(effect.network_id, None)
@@ -255,14 +239,11 @@ class Hosting:
         for vnode in hosted.vnodes:
             self._states.pop((net.network_id, vnode), None)
         self._ended(net)
-        self._swarm.emit(
-            "dropped",
-            network=net.graph.name,
-            network_id=net.network_id,
-            epoch=net.term,
-            vnodes=list(hosted.vnodes),
-            peer=net.claimant,
-        )
+        self._emit("dropped", net, hosted.vnodes)
+
+    def _emit(self, event: str, net: HostedNetwork, vnodes: Iterable[str]) -> None:
+        network = {"network": net.graph.name, "network_id": net.network_id}
+        self._swarm.emit(event, **network, epoch=net.term, vnodes=list(vnodes), peer=net.claimant)
 
     def _update_usage(self) -> None:
         tenants = self._tenancy.core.tenants()
@@ -270,11 +251,11 @@ class Hosting:
         self.claimants = tuple(sorted(dict.fromkeys(tenant.claimant for tenant in tenants)))
 
 
-def _rows_of(network_id: str, hosted: TrainingVNodes, me: str) -> list[pnode_pb2.HostedVNode]:
+def _rows_of(hosted: TrainingVNodes, me: str) -> list[pnode_pb2.HostedVNode]:
     net = hosted.net
     return [
         pnode_pb2.HostedVNode(
-            network_id=network_id,
+            network_id=net.network_id,
             vnode=vnode,
             epoch=net.term,
             step=hosted.step,

@@ -17,7 +17,7 @@ from typing import Self
 
 from p2pnet.base.core import Tick
 from p2pnet.errors import LocalError, RefusedError, RemoteError
-from p2pnet.hops.refusals import BAD_REQUEST, NOT_GRANTED, NOT_IN_SERVICE
+from p2pnet.hops.refusals import BAD_REQUEST, FAILED, NOT_GRANTED, NOT_IN_SERVICE
 from p2pnet.log.entries import parse_entry, placement_of
 from p2pnet.v1 import common_pb2
 from p2pnet.v1.pnode_pb2 import AllocateRequest, DropRequest, HeartbeatRequest, ReadyRequest
@@ -37,7 +37,6 @@ from p2pnet.vnode.hosting.claims import (
     LogPosition,
     NetworkRecord,
     busy,
-    cannot_resume,
     check_call,
     check_caller,
     check_capacity,
@@ -67,13 +66,14 @@ class Tenancy:
 
     Attributes:
         memory: the node's reservation table, in which the hosted VNodes are reserved.
+        draining: this host accepts no new VNodes.
     """
 
     def __init__(self, limits: Limits) -> None:
         self.memory = Reservations(limits.memory_bytes)
         self._limits = limits
         self._networks: dict[str, NetworkRecord] = {}  # least recently changed first
-        self._draining = False
+        self.draining = False
         self._wakes_at: float | None = None  # the next deadline, or earlier
         self._is_postponed = False  # since then, deadlines have only been postponed
 
@@ -93,7 +93,7 @@ class Tenancy:
             case m.NotPersisted():
                 return self._not_persisted(event.network_id)
             case m.Draining(is_so):
-                self._draining = is_so
+                self.draining = is_so
                 return []
             case m.DropAll():
                 return [effect for net in self._networks.values() for effect in self._end(net)]
@@ -167,11 +167,6 @@ class Tenancy:
         return self
 
     # Queries
-
-    @property
-    def draining(self) -> bool:
-        """Whether this host accepts no new VNodes."""
-        return self._draining
 
     def tenants(self) -> list[Offer]:
         """All hosted networks, ordered by network id."""
@@ -263,8 +258,9 @@ class Tenancy:
             net.lease_until = max(net.lease_until, now + request.lease_s)
             net.look_at = now + QUIET_S
             return [m.Reply(ask)]
-        if request.live_step:
-            raise cannot_resume(request.live_step, offer)
+        if request.live_step:  # older versions resumed from memory after a failure
+            why = f"this peer resumes only from a commit, not from step {request.live_step}"
+            raise RefusedError(why, code=FAILED, epoch=offer.term)
         self._set_tenant(net, offer)
         net.lease_until = now + request.lease_s
         net.look_at = now + QUIET_S
@@ -272,7 +268,7 @@ class Tenancy:
         return [*self._persist(net), begin, m.Reply(ask)]
 
     def _check_capacity(self, offer: Offer) -> None:
-        if self._draining and self.tenant(offer.network_id) is None:
+        if self.draining and self.tenant(offer.network_id) is None:
             raise leaving()
         others = [net for key, net in self._networks.items() if key != offer.network_id]
         check_capacity(self.memory.room_bytes(Use.HOSTED, offer.network_id), others, offer)
@@ -284,7 +280,7 @@ class Tenancy:
         net = self._networks.get(offer.network_id)
         if net is not None and net.position.closed:
             raise net.log.closed()
-        if self._draining:
+        if self.draining:
             raise leaving()
         self._check_capacity(offer)
         if final or self.tenant(offer.network_id) is not None:

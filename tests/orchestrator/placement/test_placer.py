@@ -206,11 +206,11 @@ def test_too_small_swarm_error_gives_the_shortfall() -> None:
         "existing peers"
     )
     total = sum(DIGITS.memory_bytes(vnode) for vnode in DIGITS.vnodes())
-    assert error.value.memory_missing_bytes == total - 3 * (400 << 10)
-    assert (error.value.peers_missing, error.value.peer_bytes) == (
+    assert error.value.shortage.memory_missing_bytes == total - 3 * (400 << 10)
+    assert (error.value.shortage.peers_missing, error.value.shortage.peer_bytes) == (
         3, DIGITS.memory_bytes("fc1"),
     )  # fmt: skip
-    more = hosts + [host(f"q{number}", error.value.peer_bytes) for number in range(3)]
+    more = hosts + [host(f"q{number}", error.value.shortage.peer_bytes) for number in range(3)]
     assert place(DIGITS, more, batch_size=32)
 
 
@@ -230,7 +230,7 @@ def test_too_small_swarm_error_suggests_a_batch_size() -> None:
         hosts = [host("p", memory=room)]
         with pytest.raises(SwarmTooSmallError, match=f"or `batch_max: {batch_max}`") as error:
             place(graph, hosts, batch_size=32)
-        assert error.value.batch_max == batch_max
+        assert error.value.shortage.batch_max == batch_max
         assert place(replace(graph, batch_max=batch_max), hosts, batch_size=32)
     many = [host(f"p{number}", memory=400 << 10) for number in range(9)]
     with pytest.raises(SwarmTooSmallError, match=r"9 peers have 3\.5 MiB free, but in pieces"):
@@ -720,7 +720,7 @@ def test_missing_gateway_error_says_what_to_start() -> None:
         "far0 needs a peer with a gateway to hivemind beside it (run `p2pnet gateway hivemind` "
         "there), and no usable peer has one"
     )
-    assert raised.value.peers_missing == 1
+    assert raised.value.shortage.peers_missing == 1
 
 
 def test_language_model_hosts_keep_memory_for_kernels_if_possible() -> None:
