@@ -64,18 +64,6 @@ class Function(nn.Module):
         return self._call(*(x.float() for x in inputs), *self._rest)
 
 
-class Compare(nn.Module):
-    """1 where a comparison with a number holds, and 0 elsewhere."""
-
-    def __init__(self, function: str, value: float) -> None:
-        super().__init__()
-        self._call, self._value = getattr(torch, function), value
-
-    def forward(self, x: Tensor) -> Tensor:
-        found: Tensor = self._call(x, self._value)
-        return found.float()
-
-
 class Parameter(nn.Module):
     """A bare parameter, such as a class token, broadcast over the samples."""
 

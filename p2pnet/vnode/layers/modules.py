@@ -24,7 +24,6 @@ from p2pnet.vnode.layers.attention import (
     ScaledDotProductAttention,
 )
 from p2pnet.vnode.layers.functions import (
-    Compare,
     Constant,
     Function,
     Lookup,
@@ -124,13 +123,6 @@ class ClassLoss(nn.Module):
         )
 
 
-def _class_loss(measure: Callable[..., Tensor]) -> Callable[..., ClassLoss]:
-    def make(reduction: str, **config: Any) -> ClassLoss:
-        return ClassLoss(measure, **config)
-
-    return make
-
-
 class BinaryLoss(nn.Module):
     """torch's BCEWithLogitsLoss; `pos_weight` has one value, or one per output."""
 
@@ -141,14 +133,6 @@ class BinaryLoss(nn.Module):
     def forward(self, prediction: Tensor, target: Tensor) -> Tensor:
         weight = None if self._weight is None else self._weight.to(prediction.device)
         return F.binary_cross_entropy_with_logits(prediction, target, pos_weight=weight)
-
-
-class HivemindExpert(nn.Module):
-    """A placeholder for an expert on a hivemind server, which the hivemind feature calls."""
-
-    def __init__(self, uid: str, output: Sequence[int]) -> None:
-        super().__init__()
-        self.uid, self.output = uid, tuple(output)
 
 
 class LocalHead(nn.Module):
@@ -218,24 +202,26 @@ _STATELESS: dict[str, Callable[..., Tensor]] = {
     "Transpose": torch.transpose,
     "Permute": torch.permute,
     "Reshape": _reshape,
+    "Compare": lambda x, function, value: getattr(torch, function)(x, value).float(),
     "Narrow": torch.narrow,
     "Upsample": _upsample,
     # A surrogate loss for callers that already have the output's gradient.
     "GivenGradient": lambda prediction, gradient: (prediction * gradient).sum(),
 }
 _OWN = (
-    Linear, Add, SoftCap, Function, Compare, Parameter, Weighted, Constant, Lookup, StochasticDepth,
+    Linear, Add, SoftCap, Function, Parameter, Weighted, Constant, Lookup, StochasticDepth,
     Embedding, PositionalEmbedding, TokenEmbedding, MultiheadAttention, MaskedAttention,
-    ScaledDotProductAttention, LSTM, GRU, HivemindExpert,
+    ScaledDotProductAttention, LSTM, GRU,
 )  # fmt: skip
 MODULES: dict[str, Callable[..., nn.Module]] = {
     **{name: getattr(nn, name) for name in _PLAIN},
     **{kind.__name__: kind for kind in _OWN},
     **{name: partial(Stateless, function) for name, function in _STATELESS.items()},
     ADAPTER: Adapter,
+    "HivemindExpert": nn.Identity,  # a placeholder: the hivemind feature calls the real expert
     LOCAL_HEAD: LocalHead,
-    "CrossEntropyLoss": _class_loss(F.cross_entropy),
-    "NLLLoss": _class_loss(F.nll_loss),
+    "CrossEntropyLoss": partial(ClassLoss, F.cross_entropy),
+    "NLLLoss": partial(ClassLoss, F.nll_loss),
     "BCEWithLogitsLoss": BinaryLoss,
 }
 

@@ -230,7 +230,6 @@ class Message(BlockEncoder):
     def __init__(self, model: str) -> None:
         super().__init__()
         self._model, self._id = model, f"msg_{os.urandom(12).hex()}"
-        self._prompt_tokens = 0
 
     def whole(self) -> dict[str, Any]:
         return {
@@ -243,8 +242,7 @@ class Message(BlockEncoder):
             "usage": self._usage(),
         }
 
-    def begun(self, read: int) -> Iterator[Event]:
-        self._prompt_tokens = read
+    def begun(self) -> Iterator[Event]:
         yield {"type": "message_start", "message": self.whole()}
 
     def opened(self, block: Block) -> Iterator[Event]:
@@ -286,8 +284,8 @@ class Message(BlockEncoder):
         return {"stop_reason": reason, "stop_sequence": self.ending.stop or None}
 
     def _usage(self) -> dict[str, int]:
-        written = self.ending.written if self.ending else 0
-        return {"input_tokens": self._prompt_tokens, "output_tokens": written}
+        written = self.ending.tokens if self.ending else 0
+        return {"input_tokens": self.prompt_tokens, "output_tokens": written}
 
 
 def _arguments(text: str) -> Any:

@@ -3,11 +3,14 @@
 from __future__ import annotations
 
 from abc import ABC, abstractmethod
-from collections.abc import Iterator
+from collections.abc import AsyncGenerator, Iterator
+from contextlib import aclosing
 from dataclasses import dataclass
+from itertools import chain
 from typing import Any
 
 from p2pnet.features.language.api.errors import Failure
+from p2pnet.features.language.api.inference import Generation, Reply
 from p2pnet.features.language.api.sse import Event
 from p2pnet.features.language.generation.generator import LENGTH
 from p2pnet.features.language.text.reasoning import Part, Reasoning
@@ -25,25 +28,28 @@ class Block:
     cut_off: bool = False
 
 
-@dataclass(frozen=True, slots=True)
-class Ending:
-    """How a reply ended (see `Piece`), with its prompt, output and reasoning token counts."""
-
-    end: str
-    stop: str
-    read: int
-    written: int
-    reasoned: int
-
-
 class BlockEncoder(ABC):
     """Encodes one reply as stream events, and as a complete response."""
 
     def __init__(self) -> None:
         self.blocks: list[Block] = []
-        self.ending: Ending | None = None  # None until the reply has ended
+        self.prompt_tokens = 0
+        self.ending: Reply | None = None  # None until the reply has ended
 
-    def add(self, part: Part) -> Iterator[Event]:
+    async def events(self, generation: Generation) -> AsyncGenerator[Event | str, None]:
+        """Generates the only reply of a request, and yields its events."""
+        (reply,) = generation.answers
+        self.prompt_tokens = len(reply.prompt)
+        for event in self.begun():
+            yield event
+        async with aclosing(generation.write(reply)) as pieces:
+            async for parts in pieces:
+                for event in chain.from_iterable(map(self._add, parts)):
+                    yield event
+        for event in self._finish(reply):
+            yield event
+
+    def _add(self, part: Part) -> Iterator[Event]:
         """The events for the next part of the reply."""
         call, reasons = part if isinstance(part, CallPart) else None, isinstance(part, Reasoning)
         last = self.blocks[-1] if self.blocks else None
@@ -55,7 +61,7 @@ class BlockEncoder(ABC):
             self.blocks[-1].text += text
             yield from self.extended(self.blocks[-1], text)
 
-    def end(self, ending: Ending) -> Iterator[Event]:
+    def _finish(self, ending: Reply) -> Iterator[Event]:
         """The events for the end of the reply."""
         if self.blocks:
             self.blocks[-1].cut_off = ending.end == LENGTH
@@ -68,8 +74,8 @@ class BlockEncoder(ABC):
             yield from self.closed(self.blocks[-1])
 
     @abstractmethod
-    def begun(self, read: int) -> Iterator[Event]:
-        """The first events; `read` is the number of prompt tokens."""
+    def begun(self) -> Iterator[Event]:
+        """The first events."""
 
     @abstractmethod
     def opened(self, block: Block) -> Iterator[Event]:

@@ -203,15 +203,15 @@ class Response(BlockEncoder):
         }
         if ending:
             found["usage"] = {
-                "input_tokens": ending.read,
+                "input_tokens": self.prompt_tokens,
                 "input_tokens_details": {"cached_tokens": 0, "cache_write_tokens": 0},
-                "output_tokens": ending.written,
-                "output_tokens_details": {"reasoning_tokens": ending.reasoned},
-                "total_tokens": ending.read + ending.written,
+                "output_tokens": ending.tokens,
+                "output_tokens_details": {"reasoning_tokens": ending.reasoning_tokens},
+                "total_tokens": self.prompt_tokens + ending.tokens,
             }
         return found
 
-    def begun(self, read: int) -> Iterator[Event]:
+    def begun(self) -> Iterator[Event]:
         yield self._event("response.created", response=self.whole())
         yield self._event("response.in_progress", response=self.whole())
 

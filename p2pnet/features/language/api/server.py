@@ -11,12 +11,13 @@ import json
 import logging
 import socket
 import time
-from collections.abc import AsyncGenerator, Awaitable, Callable, Iterable
-from contextlib import aclosing, suppress
+from collections.abc import Iterable
+from contextlib import suppress
 from importlib import resources
 from typing import Any, TypeVar, cast
 
 from aiohttp import web
+from aiohttp.typedefs import Handler
 from pydantic import BaseModel
 
 from p2pnet.base.tasks import all_of
@@ -27,7 +28,7 @@ from p2pnet.features.language.api import inference, sse
 from p2pnet.features.language.api.access import Access, is_preflight
 from p2pnet.features.language.api.anthropic import CountTokensRequest, Message, MessagesRequest
 from p2pnet.features.language.api.completions import ChatCompletion, Completion, TextCompletion
-from p2pnet.features.language.api.content_blocks import BlockEncoder, Ending
+from p2pnet.features.language.api.content_blocks import BlockEncoder
 from p2pnet.features.language.api.embeddings import EmbeddingRequest
 from p2pnet.features.language.api.errors import Failure, failure_of
 from p2pnet.features.language.api.inference import Generation
@@ -78,11 +79,7 @@ class Api:
         return app
 
     @web.middleware
-    async def _guard(
-        self,
-        request: web.Request,
-        handler: Callable[[web.Request], Awaitable[web.StreamResponse]],
-    ) -> web.StreamResponse:
+    async def _guard(self, request: web.Request, handler: Handler) -> web.StreamResponse:
         """Checks access, and converts every error to the protocol's format."""
         if refused := self._access.refusal(request):
             status, sentence = refused
@@ -209,27 +206,11 @@ class Api:
         self, request: web.Request, asked: ChatRequest, protocol: BlockEncoder
     ) -> web.StreamResponse:
         """Generates a chat reply, and encodes it for /v1/responses or /v1/messages."""
-        generation = await self._generation(request, asked)
-        (answer,) = generation.answers
-
-        async def events() -> AsyncGenerator[sse.Event | str, None]:
-            read = len(answer.prompt)
-            for event in protocol.begun(read):
-                yield event
-            async with aclosing(generation.write(answer)) as pieces:
-                async for parts in pieces:
-                    for part in parts:
-                        for event in protocol.add(part):
-                            yield event
-            ending = Ending(answer.end, answer.stop, read, answer.tokens, answer.reasoning_tokens)
-            for event in protocol.end(ending):
-                yield event
-
+        events = protocol.events(await self._generation(request, asked))
         if asked.stream:
-            return await sse.stream(request, events(), protocol.failed, protocol.keep_alive)
-        async with aclosing(events()) as all_events:
-            async for _ in all_events:
-                pass
+            return await sse.stream(request, events, protocol.failed, protocol.keep_alive)
+        async for _ in events:
+            pass
         return web.json_response(protocol.whole())
 
     async def _generation(

@@ -1,7 +1,7 @@
 """Text generation on the client: prefill of the prompt, then decoding token by token.
 
-Hosts keep a KV cache for each session (`sessions.py`), which is reused for prompts with a common
-prefix.
+Hosts keep a KV cache for each session (`prefill_decode.py`), which is reused for prompts with a
+common prefix.
 """
 
 from __future__ import annotations
@@ -196,6 +196,7 @@ class TextGenerator:
             choice = ALL_LOGITS
         else:
             choice = TopLogits(likeliest=max(BATCHED_TOP_K, sampling.top_k))
+        needs_logits = sampling.bias or guide or top_logprobs is not None
         while number < sampling.tokens:
             if len(window) > self.context:
                 if not endless:
@@ -208,9 +209,7 @@ class TextGenerator:
             if ahead and self._draft_model is not None and self._draft_model.follow(window):
                 small = partial(self._draft_model.draft, sampler)
             writing = None
-            if not (
-                sampling.bias or guide or top_logprobs is not None
-            ):  # these need the logits here
+            if not needs_logits:
                 writing = Writing(sampler, sampling.tokens - number, self.tokenizer.ends)
             logits = await session.read(window, choice, ahead=ahead, small=small, writing=writing)
             token = sampler.choose(logits)

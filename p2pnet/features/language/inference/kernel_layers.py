@@ -6,6 +6,7 @@ use the modules' weights, and match their results except in the last bits.
 
 from __future__ import annotations
 
+import operator
 from collections.abc import Callable, Sequence
 from functools import lru_cache, partial, reduce
 
@@ -16,7 +17,7 @@ from torch import Tensor, nn
 from p2pnet.features.language.inference.graph_capture import Call, Dispatch, run_eagerly
 from p2pnet.features.language.kernels.attention import KEPT, SIZE_MAX, Attention, Heads
 from p2pnet.features.language.kernels.delta_rule import DeltaRule
-from p2pnet.features.language.kernels.elementwise import Activation, Gate, Norm, Sum
+from p2pnet.features.language.kernels.elementwise import Elementwise, Gate, Norm, activation
 from p2pnet.features.language.kernels.launch import Plan, floats
 from p2pnet.features.language.kernels.matmul import PlainProduct
 from p2pnet.features.language.layers.attention import Rope, RotaryAttention, frequencies
@@ -38,29 +39,29 @@ KernelForward = Callable[[Dispatch, Sequence[Array], KVCacheBatch | None], Array
 def kernel_forward(module: nn.Module) -> KernelForward | None:
     """The kernel forward pass of a frozen module on the CPU; None if there is none."""
     if isinstance(module, Add):
-        return partial(_added, Sum())
+        return partial(_added, Elementwise(operator.add, 2))
     if isinstance(module, RotaryAttention | MultiheadAttention):
         return _attention(module) if module.head_dim <= SIZE_MAX else None
     if isinstance(module, SharedKVAttention):
         return _shared_attention(module) if module.head_dim <= SIZE_MAX else None
     if isinstance(module, GatedDeltaNet) and max(module.sizes) <= SIZE_MAX:
         recur = _DeltaNet(module)
-        return lambda do, inputs, caches: (
-            None if caches is None or len(inputs) > 1 else do(recur, *inputs, caches=caches)
-        )
+        return _with_cache(1, lambda do, caches, x: do(recur, x, caches=caches))
     if isinstance(module, Experts):
         each = partial(_experts, {int(number): _calls(expert) for number, expert in module.items()})
         return lambda do, inputs, caches: do(each, *inputs)
     if isinstance(module, Embedding | KernelEmbedding):
         return partial(_scores, module)
-    calls = _calls(module)
+    if calls := _calls(module):  # a second input is an adapter, which needs torch
+        return lambda do, inputs, caches: None if inputs[1:] else _run_chain(do, calls, inputs[0])
+    return None
 
-    def chain(do: Dispatch, inputs: Sequence[Array], caches: KVCacheBatch | None) -> Array | None:
-        if len(inputs) > 1:  # an adapter
-            return None
-        return _run_chain(do, calls, inputs[0])
 
-    return chain if calls else None
+def _with_cache(count: int, forward: Callable[..., Array]) -> KernelForward:
+    """Calls `forward(do, caches, *inputs)` in a session, if there is no adapter after `count`."""
+    return lambda do, inputs, caches: (
+        None if caches is None or len(inputs) > count else forward(do, caches, *inputs)
+    )
 
 
 def _run_chain(do: Dispatch, calls: Sequence[Call], x: Array) -> Array:
@@ -68,7 +69,7 @@ def _run_chain(do: Dispatch, calls: Sequence[Call], x: Array) -> Array:
 
 
 def _added(
-    add: Sum, do: Dispatch, inputs: Sequence[Array], caches: KVCacheBatch | None
+    add: Elementwise, do: Dispatch, inputs: Sequence[Array], caches: KVCacheBatch | None
 ) -> Array | None:
     if any(array.shape != inputs[0].shape or array.dtype != np.float32 for array in inputs):
         return None
@@ -94,9 +95,8 @@ def _experts(experts: dict[int, list[Call]], x: Array, shares: Array) -> Array:
     found = np.zeros_like(x)
     for number, calls in experts.items():
         if (routed := shares[..., number] != 0).any():
-            found[routed] += (
-                _run_chain(run_eagerly, calls, x[routed]) * shares[routed, number, None]
-            )
+            output = _run_chain(run_eagerly, calls, x[routed])
+            found[routed] += output * shares[routed, number, None]
     return found
 
 
@@ -112,9 +112,9 @@ def _calls(module: nn.Module) -> list[Call]:
         case nn.LayerNorm(normalized_shape=[_], weight=Tensor() as weight, bias=Tensor() as bias):
             return [Norm(module.eps, weight.numpy(), bias.numpy())]
         case nn.Sigmoid():
-            return [Activation("sigmoid")]
+            return [activation("sigmoid")]
         case nn.GELU():
-            return [Activation("gelu_tanh" if module.approximate == "tanh" else "gelu")]
+            return [activation("gelu_tanh" if module.approximate == "tanh" else "gelu")]
         case GatedMLP():
             gate = Gate(module.activation, module.hidden)
             return [_fused(module), gate, _linear(module.down_proj)]
@@ -178,15 +178,7 @@ def _attention(module: RotaryAttention | MultiheadAttention) -> KernelForward:
             Attention(heads, [norm.weight.numpy() for norm in norms], sinks), module.rope
         )
         into, out = _fused(module), _linear(module.o_proj)
-
-    def attention(
-        do: Dispatch, inputs: Sequence[Array], caches: KVCacheBatch | None
-    ) -> Array | None:
-        if caches is None or len(inputs) > 1:
-            return None
-        return do(out, do(attend, do(into, inputs[0]), caches=caches))
-
-    return attention
+    return _with_cache(1, lambda do, caches, x: do(out, do(attend, do(into, x), caches=caches)))
 
 
 def _shared_attention(module: SharedKVAttention) -> KernelForward:
@@ -198,14 +190,10 @@ def _shared_attention(module: SharedKVAttention) -> KernelForward:
     def joined(queries: Array, kv: Array) -> Array:
         return np.concatenate([_by_head(norm, size, queries), kv], axis=-1)
 
-    def attention(
-        do: Dispatch, inputs: Sequence[Array], caches: KVCacheBatch | None
-    ) -> Array | None:
-        if caches is None or len(inputs) > 2:
-            return None
-        return do(out, do(attend, do(joined, do(into, inputs[0]), inputs[1]), caches=caches))
+    def forward(do: Dispatch, caches: KVCacheBatch, x: Array, kv: Array) -> Array:
+        return do(out, do(attend, do(joined, do(into, x), kv), caches=caches))
 
-    return attention
+    return _with_cache(2, forward)
 
 
 class _CachedAttention:
@@ -259,7 +247,7 @@ class _DeltaNet:
         self._module, self._out = module, _linear(module.out_proj)
         self._into = [_linear(layer) for layer in module.into]
         self._taps = np.ascontiguousarray(module.conv1d.weight.numpy()[:, 0].T)
-        self._rule, self._silu = DeltaRule(*module.heads, *module.sizes), Activation("silu")
+        self._rule, self._silu = DeltaRule(*module.heads, *module.sizes), activation("silu")
         (self._norm,) = _calls(module.norm)
 
     def __call__(self, x: Array, caches: KVCacheBatch) -> Array:

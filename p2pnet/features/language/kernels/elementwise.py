@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import math
-import operator
 from collections.abc import Callable, Mapping
 from functools import reduce
 
@@ -91,34 +90,24 @@ def _by_row(kernel: Kernel, *arrays: Array, step: int = 0) -> Plan:
     return Plan(((kernel, (*arrays, size // columns, columns, step or columns)),), _COST * size)
 
 
-class Sum(Operation):
-    """Adds two arrays of the same shape."""
+class Elementwise(Operation):
+    """Applies a formula to `count` arrays of the same shape."""
 
-    def __init__(self) -> None:
-        self._kernel = compiled(_each, operator.add, 2)
+    def __init__(self, formula: Callable[..., Value], count: int = 1) -> None:
+        self._kernel, self._count = compiled(_each, formula, count), count
 
     def shape_for(self, *shapes: tuple[int, ...]) -> tuple[int, ...]:
-        one, other = shapes
-        if one != other:
-            raise ValueError(f"{one} is not {other}")
-        return one
+        if shapes != shapes[:1] * self._count:
+            raise ValueError(f"{shapes} are not {self._count} equal shapes")
+        return shapes[0]
 
     def plan(self, found: Array, *inputs: Array) -> Plan:
         return _by_row(self._kernel, found, *inputs)
 
 
-class Activation(Operation):
-    """Applies one of ACTIVATIONS."""
-
-    def __init__(self, name: str) -> None:
-        self._kernel = compiled(_each, ACTIVATIONS[name], 1)
-
-    def shape_for(self, *shapes: tuple[int, ...]) -> tuple[int, ...]:
-        (shape,) = shapes
-        return shape
-
-    def plan(self, found: Array, *inputs: Array) -> Plan:
-        return _by_row(self._kernel, found, *inputs)
+def activation(name: str) -> Elementwise:
+    """The kernel for one of ACTIVATIONS."""
+    return Elementwise(ACTIVATIONS[name])
 
 
 class Gate(Operation):

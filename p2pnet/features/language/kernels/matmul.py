@@ -160,12 +160,7 @@ def _tiled(layout: _Layout, values: Array, scales: Array, bias: Array | None, gr
             _as_integers(values[some]) if layout.bits == 16 else (values[some], scales[some])
         )
         _lay_out(
-            layout,
-            tiles[first // lanes : some.stop // lanes],
-            weights,
-            factors,
-            bias[some],
-            groups,
+            layout, tiles[first // lanes : some.stop // lanes], weights, factors, bias[some], groups
         )
     return tiles
 

@@ -66,32 +66,28 @@ class Template:
         tools: Sequence[Message] = (),
         settings: Mapping[str, Any] = {},
         *,
-        generation_prompt: bool = True,
+        prompt: bool = True,
     ) -> str:
         """Renders a conversation, first rearranging its roles if the template needs that.
 
         Args:
             settings: additional template variables, such as `enable_thinking`.
-            generation_prompt: end with the header of the assistant's reply.
+            prompt: end with the header of the assistant's reply.
 
         Raises:
             UsageError: the template rejects the conversation.
         """
         if tools and self._needs_complete_tools:
             tools = [_complete_tool(tool) for tool in tools]
-        return self._render(
-            rearranged(messages, self._renders),
-            tools,
-            settings,
-            generation_prompt=generation_prompt,
-        )
+        messages = rearranged(messages, self._renders)
+        return self._render(messages, tools, {**settings, "add_generation_prompt": prompt})
 
     def write_unfinished(
         self, messages: Sequence[Message], tools: Sequence[Message], settings: Mapping[str, Any]
     ) -> str:
         """Like `write`, but ends inside the last message, which the model is to continue."""
         last = {**messages[-1], "content": messages[-1]["content"] + _CUT}
-        text = self.write([*messages[:-1], last], tools, settings, generation_prompt=False)
+        text = self.write([*messages[:-1], last], tools, settings, prompt=False)
         if _CUT not in text:
             raise UsageError("the model's template cannot continue this message: leave it out")
         return text.rpartition(_CUT)[0]
@@ -118,23 +114,16 @@ class Template:
         self, messages: Sequence[Message], tools: Sequence[Message], settings: Mapping[str, Any]
     ) -> str | None:
         try:
-            return self._render(messages, tools, settings, generation_prompt=True)
+            return self._render(messages, tools, {**settings, "add_generation_prompt": True})
         except UsageError:
             return None
 
     def _render(
-        self,
-        messages: Sequence[Message],
-        tools: Sequence[Message],
-        settings: Mapping[str, Any],
-        *,
-        generation_prompt: bool,
+        self, messages: Sequence[Message], tools: Sequence[Message], settings: Mapping[str, Any]
     ) -> str:
+        given = {"messages": messages, "tools": list(tools) or None, "documents": None}
         try:
-            given = {"messages": messages, "tools": list(tools) or None, "documents": None}
-            return self._program.render(
-                {**settings, **self._words, **given, "add_generation_prompt": generation_prompt}
-            )
+            return self._program.render({**settings, **self._words, **given})
         except Exception as error:  # untrusted code can raise anything
             raise UsageError(
                 f"the model's chat template rejects this conversation: {error}"
@@ -145,7 +134,7 @@ class Template:
         """The text that the template puts after a complete reply; "" if unknown."""
         conversation = [*_QUESTION, {"role": "assistant", "content": _ANSWER}]
         try:
-            _, found, rest = self.write(conversation, generation_prompt=False).rpartition(_ANSWER)
+            _, found, rest = self.write(conversation, prompt=False).rpartition(_ANSWER)
         except UsageError:
             return ""
         return rest.lstrip() if found else ""
@@ -220,11 +209,7 @@ def _to_json(
     sort_keys: bool = False,
 ) -> str:
     return json.dumps(
-        value,
-        ensure_ascii=ensure_ascii,
-        indent=indent,
-        separators=separators,
-        sort_keys=sort_keys,
+        value, ensure_ascii=ensure_ascii, indent=indent, separators=separators, sort_keys=sort_keys
     )
 
 

@@ -4,6 +4,7 @@ import ctypes
 import hashlib
 import math
 import mmap
+import operator
 from collections.abc import Iterator
 from typing import Any
 
@@ -14,7 +15,7 @@ from p2pnet.features.language.kernels import codegen, matmul
 from p2pnet.features.language.kernels.attention import Attention, Heads
 from p2pnet.features.language.kernels.codegen import Cpu
 from p2pnet.features.language.kernels.delta_rule import DeltaRule
-from p2pnet.features.language.kernels.elementwise import Activation, Gate, Norm, Sum
+from p2pnet.features.language.kernels.elementwise import Elementwise, Gate, Norm, activation
 from p2pnet.features.language.kernels.matmul import PlainProduct, Product
 from p2pnet.graph.catalogue.sequences import BLOCK
 from p2pnet.vnode.quantization import dequantize, joined, quantize
@@ -148,11 +149,11 @@ def test_norms_and_activations_match_numpy(columns: int) -> None:
     silu, twice = exact / (1 + np.exp(-exact)), np.concatenate([x, x[::-1]], axis=1)
     clamped = low / (1 + np.exp(-1.702 * low)) * (exact[::-1].clip(-7, 7) + 1)
     for found, wanted in (
-        (fenced(Sum(), x, x), 2 * exact),
+        (fenced(Elementwise(operator.add, 2), x, x), 2 * exact),
         (fenced(Norm(0.1, weight), x), normed[0]),
         (fenced(Norm(0.1, weight, bias), x), normed[1] + bias),
-        (fenced(Activation("gelu"), x), exact / 2 * np.vectorize(math.erfc)(-exact / 2**0.5)),
-        (fenced(Activation("gelu_tanh"), x), exact / 2 * (1 + np.tanh(inner))),
+        (fenced(activation("gelu"), x), exact / 2 * np.vectorize(math.erfc)(-exact / 2**0.5)),
+        (fenced(activation("gelu_tanh"), x), exact / 2 * (1 + np.tanh(inner))),
         (fenced(Gate("silu", columns), twice), silu * exact[::-1]),
         (fenced(Gate("clamped", columns), twice), clamped),
     ):
@@ -193,7 +194,7 @@ def test_inputs_that_a_kernel_would_overrun_are_refused() -> None:
         lambda: PlainProduct(x)(x.astype(np.int64)),
         lambda: Norm(0.1, x[0])(x[:0]),
         lambda: Gate("silu", 32)(x),
-        lambda: Sum()(x, x[:1]),
+        lambda: Elementwise(operator.add, 2)(x, x[:1]),
         lambda: Attention(FORMS[0]).shape_for((1, 2, 32)),
         lambda: DeltaRule(1, 1, 8, 16)(x[None], numbers(1, 2, 1, 2), numbers(2, 1, 8, 16)),
     ):
@@ -207,7 +208,7 @@ def of_everything() -> Iterator[Any]:
     for kind in ("bfloat16", "int8", "int4", "Q4_0"):
         yield Product(packed(kind, matrix), matrix[:, 0])(x)
     yield Product(packed("Q4_0", matrix), scores=True)(x)
-    for operation in (Norm(1e-5, *matrix[:2]), Activation("gelu"), Gate("gelu_tanh", 48)):
+    for operation in (Norm(1e-5, *matrix[:2]), activation("gelu"), Gate("gelu_tanh", 48)):
         yield operation(x * 4)
     yield attended(FORMS[2], numbers(70, FORMS[2].inputs), [69, 1])
     yield DeltaRule(2, 1, 16, 32)(x[None], abs(numbers(1, 15, 2, 2)) / 2, numbers(1, 2, 16, 32))
