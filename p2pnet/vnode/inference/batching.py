@@ -33,7 +33,7 @@ class InputArrived:
         together_max: the maximum batch size, in samples.
         session: the session's id, or empty.
         shared: the chunk's length, if it may be batched with others of that length; else 0.
-        crew: identifies the stage's VNodes for `VNodesDropped`.
+        owner: identifies the stage's VNodes for `VNodesDropped`.
     """
 
     stage: Hashable
@@ -47,14 +47,14 @@ class InputArrived:
     together_max: int
     session: bytes = b""
     shared: int = 0
-    crew: Hashable = None
+    owner: Hashable = None
 
 
 @dataclass(frozen=True, slots=True)
 class VNodesDropped:
     """Some VNodes have left this host, so further inputs for them arrive elsewhere."""
 
-    crew: Hashable
+    owner: Hashable
 
 
 @dataclass(frozen=True, slots=True)
@@ -136,9 +136,9 @@ class BatchScheduler:
         match event:
             case InputArrived():
                 effects += self._arrived(event, now)
-            case VNodesDropped(crew):
+            case VNodesDropped(owner):
                 affected = [
-                    key for key, waiting in self._waiting.items() if waiting.first.crew == crew
+                    key for key, waiting in self._waiting.items() if waiting.first.owner == owner
                 ]
                 why = "its VNode has moved: ask again"
                 effects += [self._reject(key, why) for key in affected if key not in self._complete]

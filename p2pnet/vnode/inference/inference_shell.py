@@ -42,6 +42,7 @@ from p2pnet.vnode.inference.batching import (
 from p2pnet.vnode.inference.decoder import HostGeneration, SessionChunk, evicted
 from p2pnet.vnode.inference.outputs import Outputs
 from p2pnet.vnode.inference.request_validation import (
+    BAD_REQUEST,
     computes_output,
     is_whole_network,
     validate_request,
@@ -59,7 +60,7 @@ if TYPE_CHECKING:
 logger = logging.getLogger(__name__)
 
 LOADING_MAX = 16  # batches that wait for VNodes to load
-ASKING_MAX = 16  # batches that wait for a remote expert without blocking others
+REMOTE_CALLS_MAX = 16  # batches that wait for a remote expert without blocking others
 GENERATION_S = 1.0  # the longest that this host generates before it replies
 REPLY_S = 0.5  # reserved from a caller's timeout, to report that the output is late
 
@@ -71,12 +72,12 @@ class _Pass:
     """A request with the stage that runs it here."""
 
     net: HostedNetwork
-    crew: LoadedVNodes
+    loaded: LoadedVNodes
     stage: Stage
     asked: vnode_pb2.ForwardRequest  # the fields common to all stages: see `_ONE_HOP`
     tokens: int  # in this chunk of a session; 0: no session
     choice: TopLogits
-    answer: HostGeneration | None
+    generation: HostGeneration | None
 
 
 # The request fields that apply to a single hop.
@@ -103,13 +104,13 @@ class Inference:
         self._compute = compute
         self._router = router
         self._deliver = deliver
-        self._gathering = BatchScheduler()
-        self._driver = Driver[Event, Effect, None](self._gathering, self._carry_out)
+        self._scheduler = BatchScheduler()
+        self._driver = Driver[Event, Effect, None](self._scheduler, self._carry_out)
         self._sessions = Sessions(memory)
         self._sessions_alarm = Alarm(self._expire_sessions)
         self._outputs = Outputs()
         self._loading = 0
-        self._asking = 0
+        self._remote_calls = 0
         self._replica_stages: dict[tuple[str, int, int, int], tuple[Stage, ...]] = {}
         self._tasks = TaskSet("forward passes")
 
@@ -122,7 +123,7 @@ class Inference:
     async def forward(
         self,
         net: HostedNetwork,
-        crew: LoadedVNodes,
+        loaded: LoadedVNodes,
         request: vnode_pb2.ForwardRequest,
         payload: Buffer | None,
         timeout_s: float,
@@ -132,9 +133,9 @@ class Inference:
         Raises:
             MalformedError: invalid tensor.
         """
-        if failure := self.take(net, crew, request, payload):
+        if failure := self.take(net, loaded, request, payload):
             return answer(failure), None
-        if request.collect and computes_output(net.graph, crew.inference_stages):
+        if request.collect and computes_output(net.graph, loaded.inference_stages):
             return await self.collect(net, request.request_id, timeout_s)
         return answer(), None
 
@@ -158,12 +159,10 @@ class Inference:
             patience_s = max(0.0, timeout_s - REPLY_S)
             output = await self._outputs.wait((net.network_id, request_id), patience_s)
         except MalformedError as error:
-            failure = refusal(common_pb2.REFUSAL_CODE_BAD_REQUEST, str(error))
-            return vnode_pb2.HopReply(refusal=failure), None
+            return vnode_pb2.HopReply(refusal=refusal(BAD_REQUEST, str(error))), None
         except (TimeoutError, ResourceError) as error:
             detail = str(error) or "the output was not ready in time"
-            failure = refusal(common_pb2.REFUSAL_CODE_FAILED, detail)
-            return vnode_pb2.HopReply(refusal=failure), None
+            return vnode_pb2.HopReply(refusal=refusal(common_pb2.REFUSAL_CODE_FAILED, detail)), None
         codec = tensors.AUTO if net.graph.context else tensors.RAW
         head, payload = tensors.encode(output, codec)
         return vnode_pb2.HopReply(tensor=head), payload
@@ -171,7 +170,7 @@ class Inference:
     def take(
         self,
         net: HostedNetwork,
-        crew: LoadedVNodes,
+        loaded: LoadedVNodes,
         request: vnode_pb2.ForwardRequest,
         payload: Buffer | None,
     ) -> common_pb2.Refusal | None:
@@ -186,7 +185,7 @@ class Inference:
                 kind = MalformedError if request.bad_input else ResourceError
                 self._outputs.fail(key, kind(clip(request.failed)))
             return None
-        head = validate_request(net.graph, self._stages(net, crew, request.replica), request)
+        head = validate_request(net.graph, self._stages(net, loaded, request.replica), request)
         if isinstance(head, common_pb2.Refusal):
             return head
         tensor = tensors.decode(request.tensor, payload, bytes_max=head.bytes_max)
@@ -201,10 +200,10 @@ class Inference:
         generated = None
         try:
             if request.session or generates:
-                decoder = crew.decoder  # refuses the session if the feature is missing
+                decoder = loaded.decoder  # refuses the session if the feature is missing
                 generated = decoder.parse_generation(request, head.tokens) if generates else None
         except UsageError as error:
-            return refusal(common_pb2.REFUSAL_CODE_BAD_REQUEST, str(error))
+            return refusal(BAD_REQUEST, str(error))
         for stage, place in head.places:
             self._driver.feed(
                 InputArrived(
@@ -215,22 +214,22 @@ class Inference:
                     samples=len(tensor),
                     size_bytes=tensor.nbytes,
                     tensor=tensor,
-                    where=_Pass(net, crew, stage, asked, head.tokens, choice, generated),
+                    where=_Pass(net, loaded, stage, asked, head.tokens, choice, generated),
                     together_max=SESSIONS_MAX if request.session else net.graph.batch_max,
                     session=request.session,
                     shared=0 if alone or head.tokens > 1 else head.tokens,
-                    crew=(net.network_id, net.term),
+                    owner=(net.network_id, net.term),
                 )
             )
         return None
 
-    def _stages(self, net: HostedNetwork, crew: LoadedVNodes, replica: int) -> Sequence[Stage]:
+    def _stages(self, net: HostedNetwork, loaded: LoadedVNodes, replica: int) -> Sequence[Stage]:
         """The stages of the VNodes for which this host is replica number `replica`."""
         if not net.assignment.copied:
-            return crew.inference_stages
+            return loaded.inference_stages
         key = (net.network_id, net.term, net.assignment.number, replica)
         if key not in self._replica_stages:
-            here = [v for v in crew.vnodes if net.assignment.copy(v, replica) == self._me]
+            here = [v for v in loaded.vnodes if net.assignment.copy(v, replica) == self._me]
             found = inference_stages_of(net.graph, here)
             keep_latest(self._replica_stages, key, found, NETWORKS_MAX)
         return self._replica_stages[key]
@@ -247,17 +246,17 @@ class Inference:
 
     async def _run(self, run: RunBatch) -> None:
         first, began_ns = _pass_of(run.parts[0]), time.time_ns()
+        node = first.stage.nodes[0]
         try:
-            if first.crew.hosted is None:
-                await self._load(first.crew)
+            if first.loaded.hosted is None:
+                await self._load(first.loaded)
             results = await self._compute_all(run, first)
-        except P2PNetError as error:
-            results = [Failure(f"{first.stage.nodes[0]}: {error}")] * len(run.parts)
         except Exception as error:
-            logger.exception("%s of network %s failed", first.stage.nodes[0], first.net.graph.name)
-            results = [Failure(f"{first.stage.nodes[0]}: {error}")] * len(run.parts)
+            if not isinstance(error, P2PNetError):
+                logger.exception("%s of network %s failed", node, first.net.graph.name)
+            results = [Failure(f"{node}: {error}")] * len(run.parts)
         finally:
-            generated = len(first.answer.tokens) if first.answer else 0
+            generated = len(first.generation.tokens) if first.generation else 0
             self._driver.feed(BatchDone(max(1, generated)))
         for part, result in zip(run.parts, results, strict=True):
             if (place := _place(_pass_of(part))) is not None:
@@ -270,7 +269,7 @@ class Inference:
             else:
                 self._send_outputs(_pass_of(part), result)
 
-    async def _load(self, crew: LoadedVNodes) -> None:
+    async def _load(self, loaded: LoadedVNodes) -> None:
         """Loads VNodes without blocking other batches, as fetching a state may take long."""
         if self._loading >= LOADING_MAX:
             raise ResourceError(
@@ -279,17 +278,17 @@ class Inference:
         self._loading += 1
         try:
             self._driver.feed(BatchDone())
-            await crew.ready()
+            await loaded.ready()
         finally:
             self._loading -= 1
 
     async def _compute_all(self, run: RunBatch, first: _Pass) -> list[Result]:
         self._compute.refuse_if_paused()
-        hosted, nodes = first.crew.hosted, wanted(first.net.graph, first.stage)
+        hosted, nodes = first.loaded.hosted, wanted(first.net.graph, first.stage)
         if hosted is None:
             raise ResourceError("the VNodes are no longer in memory")
         if first.stage.elsewhere:
-            return await self._ask(run, first)
+            return await self._call_remote(run, first)
         if not first.asked.session:
             return await self._compute.run(
                 run_batch, hosted.do_infer, first.stage, nodes, run.parts
@@ -311,8 +310,8 @@ class Inference:
                 results[part.request] = evicted(here.stage, position)
             else:
                 session.id, session.owner = part.session, (here.net.network_id, here.net.term)
-                session.reserved_bytes = here.crew.session_bytes
-                chunks.append(SessionChunk(part, session, position, here.choice, here.answer))
+                session.reserved_bytes = here.loaded.session_bytes
+                chunks.append(SessionChunk(part, session, position, here.choice, here.generation))
         first = _pass_of(run.parts[0])
         if chunks:
             last = all(_pass_of(chunk.item).asked.last for chunk in chunks)
@@ -320,11 +319,11 @@ class Inference:
             until = now() + GENERATION_S
 
             def has_time() -> bool:
-                others = self._gathering.is_wanted or self._compute.is_wanted
+                others = self._scheduler.is_wanted or self._compute.is_wanted
                 return not others and now() < until
 
             hidden = first.asked.hidden
-            with first.crew.capturing():
+            with first.loaded.capturing():
                 found = await self._compute.run(
                     hosted.decoder.do_continue, first.stage, nodes, chunks, last, hidden, has_time
                 )
@@ -341,15 +340,15 @@ class Inference:
         deadline = self._sessions.deadline()
         return math.inf if deadline is None else deadline
 
-    async def _ask(self, run: RunBatch, first: _Pass) -> list[Result]:
-        """Calls a remote expert; the first ASKING_MAX such calls do not block other batches."""
-        if self._asking < ASKING_MAX:
+    async def _call_remote(self, run: RunBatch, first: _Pass) -> list[Result]:
+        """Calls a remote expert; up to REMOTE_CALLS_MAX such calls block no other batch."""
+        if self._remote_calls < REMOTE_CALLS_MAX:
             self._driver.feed(BatchDone())
-        self._asking += 1
+        self._remote_calls += 1
         try:
-            return await first.crew.elsewhere.infer(first.stage, run.parts)
+            return await first.loaded.elsewhere.infer(first.stage, run.parts)
         finally:
-            self._asking -= 1
+            self._remote_calls -= 1
 
     # Forwarding
 
@@ -358,9 +357,8 @@ class Inference:
         if net.graph.output in done.stage.nodes:
             key = (net.network_id, done.asked.request_id)
             self._outputs.settle(key, outputs[net.graph.output])
-        hops: dict[
-            tuple[str, str], vnode_pb2.ForwardRequest
-        ] = {}  # by tensor and host, or receiver
+        # By tensor and host; by tensor and receiver if the host is unknown.
+        hops: dict[tuple[str, str], vnode_pb2.ForwardRequest] = {}
         for edge in done.stage.outputs:
             home = net.graph.home(edge.consumer)
             host = net.assignment.copy(home, replica) if replica else net.locations.get(home)
@@ -399,9 +397,9 @@ class Inference:
                 hop.tensor.CopyFrom(head)
             host = await self._router.send(net, hop, payload, lambda: self._deliver(hop, payload))
             if place is not None and host != self._me:
-                way = place.below(hop.vnode, hop.source, hop.slot)
+                span = place.below(hop.vnode, hop.source, hop.slot)
                 size = {"bytes": 0 if payload is None else len(payload)}
-                way.ended(f"hop to {hop.vnode}", began_ns, size, peer=self._me)
+                span.ended(f"hop to {hop.vnode}", began_ns, size, peer=self._me)
         except TermEnded:
             pass
         except (HopFailed, P2PNetError) as error:

@@ -50,7 +50,9 @@ class InferenceRunner:
         self._runs = tuple(map(self._made.of_stage, self.stages))
         self._op_of = {op.node: op for run in self._runs for op in run.ops}
         self._done: dict[tuple[tuple[str, ...], tuple[str, ...]], _Sources] = {}
-        self._compiled = bool(graph.context) and not graph.trainable and "language" in DECODERS
+        # Created here, as both the gRPC and the compute thread would otherwise race to do so.
+        frozen_sequences = graph.context and not graph.trainable and "language" in DECODERS
+        self._fast_decoder = self.decoder if frozen_sequences else None
         self.kernels = True
 
     @cached_property
@@ -64,8 +66,8 @@ class InferenceRunner:
 
     def _add(self, vnode: str, component: Component) -> None:
         self._components[vnode] = component
-        if self._compiled:
-            self.decoder.do_compile(vnode)
+        if self._fast_decoder:
+            self._fast_decoder.do_compile(vnode)
 
     def do_infer(
         self, nodes: Sequence[str], inputs: Mapping[tuple[str, int], Array], outputs: Sequence[str]
@@ -79,8 +81,8 @@ class InferenceRunner:
         """
         import torch
 
-        if self._compiled:
-            return self.decoder.do_infer(nodes, inputs, outputs)
+        if self._fast_decoder:
+            return self._fast_decoder.do_infer(nodes, inputs, outputs)
         writable = {end: np.require(array, requirements="W") for end, array in inputs.items()}
         with torch.no_grad(), np.errstate(all="ignore"):
             return self.evaluate(tuple(nodes), writable, tuple(outputs), self._infer_node)

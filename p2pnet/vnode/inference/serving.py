@@ -267,8 +267,8 @@ class Serving:
             return await self._blobs.fetch(ref, net.network_id, net.state_url, net.guard)
 
         try:
-            crew = self._load(net, fetch)
-            await crew.ready()
-            return crew
+            loaded = self._load(net, fetch)
+            await loaded.ready()
+            return loaded
         finally:  # this host does not store the commit
             await self._blobs.release(fetched, net.network_id)

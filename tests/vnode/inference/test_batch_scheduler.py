@@ -69,9 +69,9 @@ def test_batch_size_is_limited() -> None:
 def test_incomplete_request_is_rejected_when_its_vnode_moves() -> None:
     core = BatchScheduler()
     core.handle(arrived("busy"), 0)
-    core.handle(arrived("half", places=2, crew=1), 0)
-    core.handle(arrived("whole", crew=1), 0)
-    core.handle(arrived("newer", places=2, crew=2), 0)
+    core.handle(arrived("half", places=2, owner=1), 0)
+    core.handle(arrived("whole", owner=1), 0)
+    core.handle(arrived("newer", places=2, owner=2), 0)
     assert [
         effect.request for effect in core.handle(VNodesDropped(1), 1) if isinstance(effect, Reject)
     ] == [b"half"]

@@ -21,7 +21,8 @@ from component_cases import (
 )
 from torch import Tensor, nn
 
-from p2pnet.errors import MalformedError, ResourceError, SpecError
+from p2pnet import wiring
+from p2pnet.errors import MalformedError, ResourceError, SpecError, UsageError
 from p2pnet.graph.catalogue.components import COMPONENTS, LOSSES
 from p2pnet.vnode.layers.components import draw_seed, init_seed
 from p2pnet.vnode.layers.modules import MODULES
@@ -629,3 +630,9 @@ def test_other_layers_have_no_gradient_bound() -> None:
     output, _ = norm.forward(0, [torch.randn(2, 6)])
     norm.backward(0, [torch.ones_like(output)])
     assert norm.bound == float("inf")
+
+
+def test_language_layers_are_refused_without_their_feature(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(wiring, "find_spec", lambda package: None)
+    with pytest.raises(UsageError, match=r"needs the package p2pnet\.features\.language"):
+        a_component("RotaryAttention")

@@ -32,7 +32,7 @@ from p2pnet.features.language.kernels.codegen import (
     this_cpu,
 )
 from p2pnet.features.language.kernels.elementwise import LANES, ROUNDING
-from p2pnet.features.language.kernels.launch import Operation, Plan, aligned, floats
+from p2pnet.features.language.kernels.launch import Operation, Plan, Task, aligned, floats
 from p2pnet.hops.tensors import Array
 from p2pnet.vnode.quantization import BFLOAT16, GROUP, INT4, INT8, SCALES
 
@@ -110,7 +110,7 @@ class Product(Operation):
     def plan(self, found: Array, *inputs: Array) -> Plan:
         (quantize_rows, multiply), layout = self._kernels, self._layout
         rows = found.size // self._outputs
-        tasks = (
+        tasks: tuple[Task, ...] = (
             (quantize_rows, (*inputs, rows, self._groups, self._columns)),
             (multiply, (found, self._tiles, rows, self._groups, self._outputs)),
         )

@@ -71,7 +71,7 @@ async def test_full_host_serves_without_kernels_and_warns(
         )
         assert not swarm.emitted("refused")
         assert swarm["a"].host.usage.memory_bytes == size_of(LM)
-    assert "lend 100.0 MiB more with --memory" in caplog.text
+    assert "raise --memory by 100.0 MiB" in caplog.text
 
 
 async def test_long_prompts_on_a_full_host_do_not_evict_each_other_forever(tmp_path: Path) -> None:
