@@ -42,14 +42,14 @@ class LeaderTakeoverShell:
     def __init__(
         self,
         swarm: Peers,
-        sightings: Callable[[], Iterable[leader_takeover.KnownNetwork]],
+        local_networks: Callable[[], Iterable[leader_takeover.KnownNetwork]],
         *,
         holds: Callable[[str], int],
         take_over: Callable[[leader_takeover.KnownNetwork, str], Awaitable[object]],
         state_url: str = "",
     ) -> None:
         self._swarm = swarm
-        self._sightings = sightings
+        self._local_networks = local_networks
         self._holds = holds
         self._take_over = take_over
         self._state_url = state_url
@@ -97,7 +97,7 @@ class LeaderTakeoverShell:
 
     async def _watch(self) -> None:
         while True:
-            for network in self._sightings():
+            for network in self._local_networks():
                 self._network_seen(network)
             self._forget_old()
             self.members_changed()

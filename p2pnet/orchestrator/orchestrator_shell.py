@@ -72,7 +72,7 @@ SUCCEED_TIMEOUT_S = 6.0
 
 
 # Returns the networks that this node hosts or whose logs it replicates.
-Sightings = Callable[[], Iterable[KnownNetwork]]
+LocalNetworks = Callable[[], Iterable[KnownNetwork]]
 
 
 class Orchestrator:
@@ -83,7 +83,7 @@ class Orchestrator:
         swarm: Peers,
         state_url: str = "",
         *,
-        sightings: Sightings = tuple,
+        local_networks: LocalNetworks = tuple,
         serves: Serves = serves_all,
         draw: Callable[[], float] = secret_random,
         records: Path | None = None,
@@ -102,7 +102,11 @@ class Orchestrator:
         self._calls = NetworkCalls(swarm, self._find)
         self._tasks = TaskSet("the orchestrator role")
         self._takeover = LeaderTakeoverShell(
-            swarm, sightings, holds=self._term_of, take_over=self._take_over, state_url=state_url
+            swarm,
+            local_networks,
+            holds=self._term_of,
+            take_over=self._take_over,
+            state_url=state_url,
         )
 
     def services(self) -> dict[str, Mapping[str, Method]]:

@@ -30,7 +30,9 @@ class OrchestratorRole(Orchestrator, Role, LocalOrchestrator):
         super().__init__(
             roles.find(Peers),
             node.config.state_url,
-            sightings=partial(known_networks, roles.find(LogRole).replica, roles.find(LocalHost)),
+            local_networks=partial(
+                known_networks, roles.find(LogRole).replica, roles.find(LocalHost)
+            ),
             serves=node.computes_for,
             records=None if node.config.client else node.directory / "hosts",
         )

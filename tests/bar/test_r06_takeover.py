@@ -83,7 +83,7 @@ def test_r06_mutant_that_does_not_roll_back(
         end(hosting, effect)
 
     async def makes(loaded: LoadedVNodes, vnode: str) -> None:
-        net, around = loaded.net, loaded._around
+        net, around = loaded.net, loaded._context
         state = left.get((around.swarm.keypair.peer_id, net.network_id, vnode))
         if state is None:
             await make(loaded, vnode)

@@ -69,7 +69,7 @@ class TensorOrder:
         self._micro_batches = graph.micro_batches
         self._in_shard = graph.micro_batches // graph.lanes
 
-    def lied(self, statement: Statement, values: Mapping[str, bytes]) -> bool:
+    def is_at_fault(self, statement: Statement, values: Mapping[str, bytes]) -> bool:
         """Whether a host turned correct inputs into a wrong output, given correct `values`."""
         made, got = (
             self._first_wrong(statement.made, values),

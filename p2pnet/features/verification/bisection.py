@@ -87,7 +87,7 @@ def bisect_by_statements(
         wrong_outputs = {
             name: statement.host
             for statement in attested
-            if order.lied(statement, expected)
+            if order.is_at_fault(statement, expected)
             for name in _differ(statement.made, expected)
         }
         if not wrong_outputs:

@@ -299,7 +299,7 @@ class StepVerification:
             right = states[known.vnode].digest if known.vnode else b""
             if right in known.states.values():  # otherwise the step itself had another result
                 for host, digest in known.states.items():
-                    if digest == right or self._can_condemn(host, copies[known.vnode], copies):
+                    if digest == right or self._can_blame(host, copies[known.vnode], copies):
                         verdicts[host] = digest != right
         return self.arbiter.record(verdicts)
 
@@ -371,11 +371,11 @@ class StepVerification:
             for attempt in known.attempts
             for statement in attempt.statements.values()
         ]
-        faulty = {each.host: each for each in disputed if self._order.lied(each, values)}
+        faulty = {each.host: each for each in disputed if self._order.is_at_fault(each, values)}
         witnesses = [*one.statements.values(), *other.statements.values()]
         against = {host: contradicting(stated, witnesses) for host, stated in faulty.items()}
         copies = other.assignment.copies
-        unsure = [host for host in faulty if not self._can_condemn(host, against[host], copies)]
+        unsure = [host for host in faulty if not self._can_blame(host, against[host], copies)]
         if unsure and must_blame:
             return None
         verdicts = {s.host: s.host in faulty for s in disputed if s.host not in unsure}
@@ -408,7 +408,7 @@ class StepVerification:
             verdicts.pop(host, None)
         verdicts |= self.arbiter.repeat_offenders({pair[0]: pair[1:], pair[1]: pair[:1]})
 
-    def _can_condemn(self, suspect: str, witnesses: Iterable[str], copies: Copies) -> bool:
+    def _can_blame(self, suspect: str, witnesses: Iterable[str], copies: Copies) -> bool:
         is_here = any(self.arbiter.me in hosts for hosts in copies.values())
         return self.arbiter.can_blame(suspect, witnesses, can_recompute=is_here)
 
@@ -420,7 +420,7 @@ class StepVerification:
         values = again.values()
         found: dict[str, None] = {}
         for said in first.statements.values():
-            if not self._order.lied(said, values):
+            if not self._order.is_at_fault(said, values):
                 continue
             found[said.host] = None
             for vnode in self._graph.vnodes():

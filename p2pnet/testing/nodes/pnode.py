@@ -283,7 +283,7 @@ class SimulatedPNode(Process):
         self.orchestrator = _Orchestrator(
             self,
             self._state_url,
-            sightings=lambda: known_networks(self.log_replica, self.host),
+            local_networks=lambda: known_networks(self.log_replica, self.host),
             draw=machine.world.rng_of("checks", machine.number, machine.boots).random,
             records=disk.hosts,
         )

@@ -68,7 +68,7 @@ class LoadedVNodes:
         self.inference_stages = inference_stages_of(net.graph, vnodes)
         self.session_bytes = sum(map(net.graph.session_bytes, vnodes))
         self.net = net
-        self._around = context
+        self._context = context
         make = context.compute.make_runner or context.faults.make_runner or StageRunner
         self._hosted: StageRunner = make(net.graph, vnodes, context.compute.device)
         self._hosted.terms = net.terms
@@ -85,7 +85,7 @@ class LoadedVNodes:
     @cached_property
     def elsewhere(self) -> RemoteLayers:
         """Computes the stages whose layers run in other systems."""
-        context = self._around
+        context = self._context
         assert context.neighbours is not None  # without gateways, such VNodes are not admitted
         remote = REMOTE_LAYERS["hivemind"]
         return remote(self.net.graph, self._hosted.stages, context.compute, context.neighbours)
@@ -97,7 +97,7 @@ class LoadedVNodes:
         async with self._loading:
             if not self._made:
                 if self.net.graph.checked != OFF:
-                    await self._around.compute.ensure_fingerprint()
+                    await self._context.compute.ensure_fingerprint()
                 for vnode in self.vnodes:
                     try:
                         await self._make(vnode)
@@ -120,7 +120,7 @@ class LoadedVNodes:
     @contextmanager
     def capturing(self) -> Iterator[None]:
         """Allows the enclosed computation to capture graphs, within the free memory."""
-        memory, decoder, use = self._around.memory, self.decoder, Use.CAPTURED_GRAPHS
+        memory, decoder, use = self._context.memory, self.decoder, Use.CAPTURED_GRAPHS
         decoder.captured_bytes_max = memory.room_bytes(use, self)
         try:
             yield
@@ -135,12 +135,12 @@ class LoadedVNodes:
     def release(self) -> None:
         """Releases the memory of captured graphs, because these VNodes are being dropped."""
         self._released = True
-        self._around.memory.release(Use.CAPTURED_GRAPHS, self)
+        self._context.memory.release(Use.CAPTURED_GRAPHS, self)
 
     def _reserve_kernels(self) -> bool:
         """Reserves memory for the compiled CPU kernels; returns whether these VNodes use them."""
-        memory, graph = self._around.memory, self.net.graph
-        if self._around.compute.device != CPU or not uses_kernels(graph):
+        memory, graph = self._context.memory, self.net.graph
+        if self._context.compute.device != CPU or not uses_kernels(graph):
             return False
         if memory.size_bytes(Use.KERNELS):
             return True
@@ -159,8 +159,8 @@ class LoadedVNodes:
 
     async def _make(self, vnode: str) -> None:
         expected = 0 if self.net.graph.is_frozen(vnode) else self.net.base_step
-        state = await self._around.fetch(self.net, vnode)
-        step = await self._around.compute.run(self._hosted.do_make, vnode, state)
+        state = await self._context.fetch(self.net, vnode)
+        step = await self._context.compute.run(self._hosted.do_make, vnode, state)
         if step != expected:
             raise ForgedError(f"received the state of {vnode} after step {step}, not {expected}")
 

@@ -202,7 +202,7 @@ class TrainingVNodes(LoadedVNodes):
         Computations are queued; messages are sent immediately.
         """
         refused: RefusedError | None = None
-        for effect in self._core.handle(event, self._around.swarm.now()):
+        for effect in self._core.handle(event, self._context.swarm.now()):
             match effect:
                 case m.Refuse():
                     refused = RefusedError(effect.detail, code=effect.code, epoch=self.net.term)
@@ -304,7 +304,7 @@ class TrainingVNodes(LoadedVNodes):
 
     async def compare(self, request: vnode_pb2.CompareRequest) -> list[str]:
         """See `ResultComparison.wrong`. Raises P2PNetError if this host cannot compare."""
-        statements, all_reduce, around = self._statements, self._all_reduce, self._around
+        statements, all_reduce, around = self._statements, self._all_reduce, self._context
         if all_reduce is None or statements is None or not await self.settled(request.step - 1):
             raise LocalError(f"this host is not at step {request.step}")
 
@@ -383,8 +383,8 @@ class TrainingVNodes(LoadedVNodes):
         )
 
     async def _compute(self, effect: Work) -> None:
-        run, hosted = self._around.compute.run, self._hosted
-        if self._around.compute.paused and not isinstance(effect, m.RunApply | m.RunSave):
+        run, hosted = self._context.compute.run, self._hosted
+        if self._context.compute.paused and not isinstance(effect, m.RunApply | m.RunSave):
             return  # other hosts repeat the step; decided steps are still saved for them
         if not isinstance(effect, m.RunRestart):
             await self.ready()
@@ -419,7 +419,7 @@ class TrainingVNodes(LoadedVNodes):
                 self.feed(m.PartsDone(step))
             case m.RunApply(step, norm):
                 await run(hosted.do_apply, step, norm)
-                self._around.compute.steps += 1
+                self._context.compute.steps += 1
                 if self._all_reduce is not None:
                     self._all_reduce.applied(step)
                 if self._statements is not None:
@@ -431,7 +431,7 @@ class TrainingVNodes(LoadedVNodes):
 
     async def _reach_backward(self, vnodes: Iterable[str], step: int) -> None:
         for vnode in vnodes:
-            await self._around.faults.reach("backward", vnode, step)
+            await self._context.faults.reach("backward", vnode, step)
 
     def _sent_by(self, effect: Work) -> str:
         """Returns the other host that sent NaN or infinity, which correct hosts never do, or ""."""
@@ -459,7 +459,7 @@ class TrainingVNodes(LoadedVNodes):
 
     def _start_send(self, sending: Coroutine[Any, Any, None]) -> None:
         """Starts a send, unless this host is closed or paused."""
-        if self._closed or self._around.compute.paused:
+        if self._closed or self._context.compute.paused:
             sending.close()
         else:
             self._tasks.spawn(sending)

@@ -155,7 +155,7 @@ def test_intermittent_faults_are_detected_quickly(
 def test_r22_mutant_that_trusts_any_two_quarantines_honest_hosts(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr(StepVerification, "_can_condemn", lambda *given: True)
+    monkeypatch.setattr(StepVerification, "_can_blame", lambda *given: True)
     assert honest_ones(played("auto", 2 * SHORT, intermittent, judges=False))
 
 
