@@ -168,9 +168,9 @@ def _fetch(x: Any, network: Network, name: str = "") -> Any:
 
 
 def _classifies(graph: CompiledGraph) -> bool:
-    from p2pnet.client.training.evaluation import CLASSIFICATION_LOSSES
+    from p2pnet.client.training.evaluation import CLASS_LOSSES
 
-    return graph.loss.type in CLASSIFICATION_LOSSES
+    return graph.loss.type in CLASS_LOSSES
 
 
 def _check_table(graph: CompiledGraph, output: Path) -> None:

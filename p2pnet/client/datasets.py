@@ -16,7 +16,7 @@ from p2pnet.client.replicated_logs import ASKED_MAX
 from p2pnet.client.session import Session
 from p2pnet.data.arrays import Samples
 from p2pnet.data.labels import NAMELESS, Names
-from p2pnet.data.shards import AssembledDataset, assemble, encode_shards, part_samples
+from p2pnet.data.shards import DiskDataset, assemble, encode_shards, part_samples
 from p2pnet.errors import MalformedError, NotFoundError, RemoteError, UnreachableError, UsageError
 from p2pnet.hops.tensors import Array
 from p2pnet.records.datasets import (
@@ -195,7 +195,7 @@ async def _records(session: Session, name: str) -> list[tuple[OpenDataset, str]]
     return found
 
 
-async def fetch(session: Session, name: str) -> tuple[OpenDataset, AssembledDataset]:
+async def fetch(session: Session, name: str) -> tuple[OpenDataset, DiskDataset]:
     """Downloads a dataset by name or id.
 
     Raises:
@@ -207,7 +207,7 @@ async def fetch(session: Session, name: str) -> tuple[OpenDataset, AssembledData
     return dataset, await download(session, dataset, holders)
 
 
-async def fetch_near(session: Session, name: str, here: str) -> AssembledDataset:
+async def fetch_near(session: Session, name: str, here: str) -> DiskDataset:
     """Like `fetch`, but first asks the nearby peer `here` to become a holder.
 
     This keeps a job's data on its feeder's machine, also across restarts.
@@ -221,7 +221,7 @@ async def fetch_near(session: Session, name: str, here: str) -> AssembledDataset
     return await download(session, dataset, holders)
 
 
-async def fetch_rows(session: Session, name: str, rows: slice) -> tuple[AssembledDataset, slice]:
+async def fetch_rows(session: Session, name: str, rows: slice) -> tuple[DiskDataset, slice]:
     """Downloads the shards that contain some rows. Returns them, and the rows' slice in them.
 
     Raises:
@@ -239,7 +239,7 @@ async def fetch_rows(session: Session, name: str, rows: slice) -> tuple[Assemble
 
 async def download(
     session: Session, dataset: OpenDataset, holders: Sequence[str], shards: range | None = None
-) -> AssembledDataset:
+) -> DiskDataset:
     """Downloads some shards of a dataset, by default all, from its holders. Raises as `fetch`."""
 
     async def fetch_shard(number: int) -> bytes:

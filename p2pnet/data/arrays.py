@@ -12,7 +12,7 @@ from typing import Any, BinaryIO, NamedTuple
 import numpy as np
 
 from p2pnet.data import tables
-from p2pnet.data.column_selection import ALL, LABELS, ColumnSelection
+from p2pnet.data.column_selection import ALL, LABELS, Selection
 from p2pnet.data.columns import ROW_SUFFIXES, Column, columns_of
 from p2pnet.data.labels import Names, read_labels
 from p2pnet.errors import UsageError
@@ -45,7 +45,7 @@ def read_samples(
     file: BinaryIO | None = None,
     *,
     needs_labels: bool = True,
-    choice: ColumnSelection = ALL,
+    choice: Selection = ALL,
 ) -> Samples:
     """Reads the samples and labels in a file as numbers.
 
@@ -91,7 +91,7 @@ def read_samples(
 
 
 def _columns(
-    path: Path, file: BinaryIO, choice: ColumnSelection, *, needs_labels: bool
+    path: Path, file: BinaryIO, choice: Selection, *, needs_labels: bool
 ) -> dict[str, Column]:
     """Opens the arrays in a file; lazily if its format allows partial reads."""
     if path.suffix.lower() in tables.SUFFIXES:

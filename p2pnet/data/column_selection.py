@@ -20,7 +20,7 @@ log = logging.getLogger(__name__)
 
 
 @dataclass(frozen=True, slots=True)
-class ColumnSelection:
+class Selection:
     """The columns that a user has selected from a table.
 
     `label`: the label column; "" for the one named like `LABELS`. `columns`: the feature columns,
@@ -31,7 +31,7 @@ class ColumnSelection:
     columns: tuple[str, ...] = ()
 
 
-ALL = ColumnSelection()
+ALL = Selection()
 
 
 class ColumnsError(UsageError):
@@ -39,7 +39,7 @@ class ColumnsError(UsageError):
 
 
 def chosen_columns(
-    path: object, names: Sequence[str], choice: ColumnSelection, *, needs_labels: bool
+    path: object, names: Sequence[str], choice: Selection, *, needs_labels: bool
 ) -> tuple[list[int], int]:
     """Returns the indexes of the feature columns, and that of the label column or -1.
 
@@ -91,7 +91,7 @@ def unique_names(names: Sequence[str]) -> list[str]:
 
 
 def _label_column(
-    path: object, names: Sequence[str], choice: ColumnSelection, *, needs_labels: bool
+    path: object, names: Sequence[str], choice: Selection, *, needs_labels: bool
 ) -> int:
     if choice.label and (needs_labels or places(names, [choice.label]) != [-1]):
         return _index_of(path, names, choice.label)

@@ -20,7 +20,7 @@ import numpy as np
 
 from p2pnet.base.text import counted
 from p2pnet.data.arrays import BY_ROWS, SUFFIXES, Samples, read_samples
-from p2pnet.data.column_selection import ColumnSelection
+from p2pnet.data.column_selection import Selection
 from p2pnet.data.downloads import PINNED, URLS, RemoteFile, check_digest, downloaded, name_in
 from p2pnet.data.labels import Names, numbering, places, remap_labels, reorder_columns
 from p2pnet.data.references import files_of, is_pattern, parse_reference
@@ -83,9 +83,7 @@ def open_samples(ref: str, *, needs_labels: bool = True) -> Samples:
     return found._replace(x=found.x.astype(np.float32, copy=False))
 
 
-def _read_file(
-    ref: str, rows: slice | None, choice: ColumnSelection, *, needs_labels: bool
-) -> Samples:
+def _read_file(ref: str, rows: slice | None, choice: Selection, *, needs_labels: bool) -> Samples:
     """Reads one file, whose name may be followed by its SHA-256."""
     if ref.startswith(URLS):
         return _from_url(ref, rows, choice, needs_labels=needs_labels)
@@ -96,7 +94,7 @@ def _read_file(
     return read_samples(path, rows, needs_labels=needs_labels, choice=choice)
 
 
-def _read_files(pattern: str, choice: ColumnSelection, *, needs_labels: bool) -> Samples:
+def _read_files(pattern: str, choice: Selection, *, needs_labels: bool) -> Samples:
     """Concatenates several files, matching their columns and classes by name."""
     files = files_of(pattern, SUFFIXES)
     parts = [_read_file(file, None, choice, needs_labels=needs_labels) for file in files]
@@ -129,9 +127,7 @@ def _check_alike(one: str, first: Samples, other: str, found: Samples) -> None:
         raise UsageError(f"only one of {one} and {other} has labels that are text")
 
 
-def _from_url(
-    url: str, rows: slice | None, choice: ColumnSelection, *, needs_labels: bool
-) -> Samples:
+def _from_url(url: str, rows: slice | None, choice: Selection, *, needs_labels: bool) -> Samples:
     path = name_in(url)
     if rows is not None and PINNED not in url and path.suffix.lower() in BY_ROWS:
         remote = RemoteFile(url)

@@ -17,7 +17,7 @@ from fnmatch import fnmatchcase
 from pathlib import Path
 from urllib.parse import quote, unquote
 
-from p2pnet.data.column_selection import ALL, ColumnSelection
+from p2pnet.data.column_selection import ALL, Selection
 from p2pnet.errors import UsageError
 from p2pnet.net.object_store import open_bucket
 
@@ -34,7 +34,7 @@ class Reference:
     place: str
     rows: slice | None = None
     sha256: str = ""
-    choice: ColumnSelection = ALL
+    choice: Selection = ALL
 
 
 def parse_reference(ref: str) -> Reference:
@@ -45,7 +45,7 @@ def parse_reference(ref: str) -> Reference:
         return Reference(ref, rows)
     wanted = dict(part.split("=", 1) for part in match[2].split("&") if part)
     columns = tuple(unquote(name) for name in wanted.get("columns", "").split(",") if name)
-    choice = ColumnSelection(unquote(wanted.get("label", "")), columns)
+    choice = Selection(unquote(wanted.get("label", "")), columns)
     return Reference(match[1], rows, wanted.get("sha256", ""), choice)
 
 

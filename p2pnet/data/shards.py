@@ -62,7 +62,7 @@ def _narrow(array: Array) -> Array:
     return array.astype(np.uint8) if is_small else array
 
 
-class AssembledDataset:
+class DiskDataset:
     """Samples `x` and targets `y` in memory-mapped temporary files, so that they may exceed RAM.
 
     `names` has the class and column names as soon as one shard was added.
@@ -103,7 +103,7 @@ class AssembledDataset:
 
 async def assemble(
     about: records_pb2.Dataset, shards: range, fetch: Callable[[int], Awaitable[bytes]]
-) -> AssembledDataset:
+) -> DiskDataset:
     """Assembles consecutive shards of a dataset, which `fetch` returns by number.
 
     Raises:
@@ -113,7 +113,7 @@ async def assemble(
     columns = [(column.dtype, tuple(map(int, column.shape))) for column in about.columns]
     in_shard = int(about.part_samples)
     first, end = shards.start * in_shard, min(shards.stop * in_shard, int(about.samples))
-    data = await asyncio.to_thread(AssembledDataset, end - first, columns)
+    data = await asyncio.to_thread(DiskDataset, end - first, columns)
     slots = asyncio.Semaphore(FETCHED_AT_ONCE)
 
     async def add(number: int) -> None:

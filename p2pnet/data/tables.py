@@ -22,8 +22,8 @@ import numpy as np
 from p2pnet.base.text import decode_text
 from p2pnet.data.column_selection import (
     LABELS,
-    ColumnSelection,
     ColumnsError,
+    Selection,
     chosen_columns,
     columns_flag,
     reject_text_columns,
@@ -55,7 +55,7 @@ log = logging.getLogger(__name__)
 
 
 def table_in(
-    path: Path, file: BinaryIO, choice: ColumnSelection, *, needs_labels: bool
+    path: Path, file: BinaryIO, choice: Selection, *, needs_labels: bool
 ) -> dict[str, Column]:
     """Opens a table's numeric features `x`, and its labels `y`, which may be text.
 
@@ -158,7 +158,7 @@ def _shown(cell: Any) -> str:
 
 
 def _cells(
-    path: Path, text: str, choice: ColumnSelection, *, needs_labels: bool
+    path: Path, text: str, choice: Selection, *, needs_labels: bool
 ) -> tuple[list[str], Rows, list[str]]:
     """Returns the column names, the data rows, and each column's decimal mark."""
     found = _find_header(text, choice, needs_labels=needs_labels)
@@ -180,7 +180,7 @@ def _cells(
 
 
 def _find_header(
-    text: str, choice: ColumnSelection, *, needs_labels: bool
+    text: str, choice: Selection, *, needs_labels: bool
 ) -> tuple[list[str], str, int] | None:
     """Finds the header. Returns the column names, the separator, and its last line's number.
 
@@ -328,7 +328,7 @@ def _number(cell: str, decimal: str) -> float:
 
 
 def _parquet(
-    path: Path, file: BinaryIO, choice: ColumnSelection, *, needs_labels: bool
+    path: Path, file: BinaryIO, choice: Selection, *, needs_labels: bool
 ) -> dict[str, Column]:
     """Opens numeric columns, or one column of lists, for reading by row group."""
     try:

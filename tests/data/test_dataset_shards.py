@@ -7,7 +7,7 @@ import pytest
 from safetensors.numpy import save
 
 from p2pnet.data.labels import NAMELESS, Names
-from p2pnet.data.shards import AssembledDataset, encode_shards
+from p2pnet.data.shards import DiskDataset, encode_shards
 from p2pnet.errors import ForgedError, UsageError
 
 X, Y = np.arange(30, dtype=np.float32).reshape(10, 3), np.arange(10) % 2
@@ -17,7 +17,7 @@ X, Y = np.arange(30, dtype=np.float32).reshape(10, 3), np.arange(10) % 2
 def test_shards_are_deterministic_and_reassemble(names: Names) -> None:
     parts = list(encode_shards(X, Y, 4, names))
     assert all(list(encode_shards(X, Y, 4, names)) == parts for _ in range(20))
-    data = AssembledDataset(10, [("float32", (3,)), ("int64", ())])
+    data = DiskDataset(10, [("float32", (3,)), ("int64", ())])
     for number, part in enumerate(parts):
         data.put(4 * number, min(4, 10 - 4 * number), part)
     assert np.array_equal(data.x, X)
@@ -29,7 +29,7 @@ def test_shards_are_deterministic_and_reassemble(names: Names) -> None:
 def test_malformed_names_are_the_peers_fault(about: str) -> None:
     part = save({"x": X, "y": Y}, {"names": about})
     with pytest.raises(ForgedError, match="does not match its dataset"):
-        AssembledDataset(10, [("float32", (3,)), ("int64", ())]).put(0, 10, part)
+        DiskDataset(10, [("float32", (3,)), ("int64", ())]).put(0, 10, part)
 
 
 def test_too_many_class_names_are_refused() -> None:

@@ -9,7 +9,7 @@ import numpy as np
 import pytest
 
 from p2pnet.data import references
-from p2pnet.data.column_selection import ColumnSelection
+from p2pnet.data.column_selection import Selection
 from p2pnet.data.datasets import is_local, open_samples
 from p2pnet.data.references import Reference, files_of, parse_reference, with_choice
 from p2pnet.errors import UsageError
@@ -23,10 +23,10 @@ TABLE = "id,Rooms,area,price\n17,2,50,100\n4,3,75.5,150\n9,1,30,70\n"
         ("a.csv", Reference("a.csv")),
         ("a.csv[2:]", Reference("a.csv", slice(2, None))),
         ("a.csv#sha256=12ab[:5]", Reference("a.csv", slice(None, 5), "12ab")),
-        ("a.csv#label=y", Reference("a.csv", choice=ColumnSelection("y"))),
+        ("a.csv#label=y", Reference("a.csv", choice=Selection("y"))),
         (
             "a.csv#sha256=1&label=a%2Cb&columns=x%20y,z",
-            Reference("a.csv", None, "1", ColumnSelection("a,b", ("x y", "z"))),
+            Reference("a.csv", None, "1", Selection("a,b", ("x y", "z"))),
         ),
         ("a#b.csv", Reference("a#b.csv")),
         ("http://host/a.csv?x=1#part", Reference("http://host/a.csv?x=1#part")),
@@ -38,7 +38,7 @@ def test_reference_is_parsed(ref: str, found: Reference) -> None:
 
 def test_options_become_a_part_of_the_reference() -> None:
     ref = with_choice("a.csv#sha256=12[3:9]", "to pay", ["a,b", "c"])
-    choice = ColumnSelection("to pay", ("a,b", "c"))
+    choice = Selection("to pay", ("a,b", "c"))
     assert parse_reference(ref) == Reference("a.csv", slice(3, 9), "12", choice)
     assert with_choice("a.csv") == "a.csv"
     assert with_choice("a.csv#label=y[1:]", columns=["b"]) == "a.csv#label=y&columns=b[1:]"

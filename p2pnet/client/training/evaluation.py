@@ -20,7 +20,7 @@ from p2pnet.hops.tensors import Array
 from p2pnet.v1 import log_pb2
 from p2pnet.vnode.executor import ComputeThread
 
-CLASSIFICATION_LOSSES = ("CrossEntropyLoss", "NLLLoss")
+CLASS_LOSSES = ("CrossEntropyLoss", "NLLLoss")
 CLASSES_MAX = 1000  # for a confusion matrix
 LIMIT_S = 120.0  # for an answer from the network's hosts
 
@@ -89,9 +89,7 @@ def score_json(score: log_pb2.JobScore, graph: CompiledGraph) -> dict[str, Any]:
 
 def accuracy_of(graph: CompiledGraph, correct: int, predictions: int) -> float | None:
     """Returns the share of correct predictions; None if the network does not classify."""
-    return (
-        correct / predictions if graph.loss.type in CLASSIFICATION_LOSSES and predictions else None
-    )
+    return correct / predictions if graph.loss.type in CLASS_LOSSES and predictions else None
 
 
 class ErrorMetrics:
@@ -102,7 +100,7 @@ class ErrorMetrics:
         self._absolute_error = 0.0
         self._axis: int | None = None
         self._predicts_tokens = False
-        if graph.loss.type in CLASSIFICATION_LOSSES:
+        if graph.loss.type in CLASS_LOSSES:
             self._predicts_tokens = graph.loss.config["class_dim"] == -1
             self._axis = -1 if self._predicts_tokens else 1
             shape = graph.tensor(graph.output).shape

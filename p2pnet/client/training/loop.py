@@ -18,7 +18,7 @@ from p2pnet.client.training import jobs
 from p2pnet.client.training.batches import async_batches
 from p2pnet.client.training.drivers import BatchDriver, RunProgress, StepDriver
 from p2pnet.client.training.epochs import EpochBatches
-from p2pnet.client.training.evaluation import CLASSIFICATION_LOSSES, score_json
+from p2pnet.client.training.evaluation import CLASS_LOSSES, score_json
 from p2pnet.client.training.feeder_events import StepResult
 from p2pnet.client.training.step_queue import StepQueue
 from p2pnet.errors import UsageError
@@ -57,9 +57,7 @@ class EpochMetrics:
         return {
             "epoch": self._number,
             "loss": self._loss / predictions,
-            "accuracy": self._correct / predictions
-            if graph.loss.type in CLASSIFICATION_LOSSES
-            else None,
+            "accuracy": self._correct / predictions if graph.loss.type in CLASS_LOSSES else None,
             "samples_per_s": self._samples / (time.monotonic() - self._began),
         }
 
