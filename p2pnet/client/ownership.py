@@ -54,7 +54,7 @@ async def change_access(
     by = governed(status.access) if status.HasField("access") else None
     if by is not None and given:
         raise UsageError(
-            f"the governors of {by.newest.name} say who may use {network.name}: ask them with "
+            f"the governors of {by.newest.name} control access to {network.name}: ask them with "
             "`p2pnet propose`"
         )
     if revoked:

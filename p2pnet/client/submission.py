@@ -274,7 +274,7 @@ async def _store_states(
     willing = [record.peer_id for record in hosting if record.capabilities.guards or not guarded]
     if not willing:
         raise UsageError(
-            "all members run an earlier version, which gives weights to everybody: update "
+            "all members run an earlier version, which cannot restrict weights: update "
             "them, or submit it without access: export"
         )
     refs: dict[str, common_pb2.BlobRef] = {}

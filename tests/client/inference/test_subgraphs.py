@@ -184,7 +184,7 @@ async def test_experts_setting_limits_the_calls(
             if allowed:
                 assert len(await call) == 1
             else:
-                with pytest.raises(RefusedError, match=f"spec has experts: {experts}"):
+                with pytest.raises(RefusedError, match=f"spec says experts: {experts}"):
                     await call
         with pytest.raises(UsageError, match=f"experts: {experts}"):
             await AsyncNetwork(Connected(session), info).backward(x, some(2, 3))
