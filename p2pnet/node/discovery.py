@@ -95,8 +95,8 @@ class Discovery:
         """
         config = self._config
         ways_in = {
-            way.name: partial(LOOKUPS["hivemind"], way, config.kad_protocol, self._rng)
-            for way in config.ways_in
+            source.name: partial(LOOKUPS["hivemind"], source, config.kad_protocol, self._rng)
+            for source in config.ways_in
         }
         nursery.start_soon(self.joining.run, config.bootstrap, ways_in)
         nursery.start_soon(self._rendezvous.run)

@@ -220,8 +220,8 @@ def running_url(data_dir: Path) -> str:
             HTTPConnection(where.hostname or "", where.port, timeout=HEALTH_S)
         ) as connection:
             connection.request("GET", "/health")
-            told = json.loads(connection.getresponse().read(HEALTH_BYTES_MAX))
+            reply = json.loads(connection.getresponse().read(HEALTH_BYTES_MAX))
     # the node was killed, and left a stale file
     except (OSError, ValueError, HTTPException, LocalError):
         return ""
-    return url if isinstance(told, dict) and told.get("peer_id") == peer_id else ""
+    return url if isinstance(reply, dict) and reply.get("peer_id") == peer_id else ""

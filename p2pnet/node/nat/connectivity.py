@@ -16,7 +16,7 @@ from p2pnet.net.nat.tunnel import LIBP2P
 from p2pnet.node.context import NodeContext
 from p2pnet.node.nat.dial_back import PORTS, DialBack, serve_dial_back
 from p2pnet.node.nat.port_forwarding import PortForwarder
-from p2pnet.node.nat.reachability import DIRECT, THROUGH, Reachability
+from p2pnet.node.nat.reachability import BY_RELAY, DIRECT, Reachability
 from p2pnet.v1.control_pb2 import CheckReachReply
 
 INVITATION_ADDRS = 2
@@ -68,7 +68,7 @@ class Connectivity:
             router,
             rng=node.rng,
             changed=lambda: node.record.reach_changed(reach),
-            tell=lambda text, relays: report(text, relays, self._invitation()),
+            notify=lambda text, relays: report(text, relays, self._invitation()),
             can_meet=self.puncher.can_punch,
             leads_here=self.puncher.leads_here,
         )
@@ -140,7 +140,7 @@ class Connectivity:
         found: list[str] = []
         for peer_id in dict.fromkeys((*relays, *self._dial_back.direct_members())):
             member_record, seen = gossip.member_record_of(peer_id), network.seen_at(peer_id)
-            if member_record is None or member_record.capabilities.reach == THROUGH:
+            if member_record is None or member_record.capabilities.reach == BY_RELAY:
                 continue
             public = [
                 addr

@@ -34,7 +34,7 @@ MAP_EVERY_S = LEASE_S / 3
 MAP_AGAIN_S = 10.0  # the minimum, however short the lease
 CLOSED_S, CLOSED_MAX = 600.0, 1024
 
-DIRECT, THROUGH, UNKNOWN = "direct", "relayed", ""
+DIRECT, BY_RELAY, UNKNOWN = "direct", "relayed", ""
 
 
 class Reachability:
@@ -42,7 +42,7 @@ class Reachability:
 
     Args:
         changed: called when its public addresses have changed.
-        tell: called with a sentence for the user, and the relays, when either changes.
+        notify: called with a sentence for the user, and the relays, when either changes.
         can_meet: returns whether hole punching works with other peers behind NAT.
         leads_here: tests whether a connection to an address arrives at this node.
     """
@@ -56,7 +56,7 @@ class Reachability:
         *,
         rng: random.Random,
         changed: Callable[[], None],
-        tell: Callable[[str, Sequence[str]], None],
+        notify: Callable[[str, Sequence[str]], None],
         can_meet: Callable[[], Awaitable[bool]],
         leads_here: Callable[[str, int, str], Awaitable[bool]],
     ) -> None:
@@ -76,7 +76,7 @@ class Reachability:
         self._map_at = -math.inf
         self._rng = rng
         self._changed = changed
-        self._tell = tell
+        self._notify = notify
         self._reported = UNKNOWN
         self._lacking_since = math.inf
         self._wake = trio.Event()
@@ -136,7 +136,7 @@ class Reachability:
                 self.how = await self._test_ports(self.ports) or self.how
             if self._router_due_in_s <= 0:
                 await self._ask_router()
-            if self.how == THROUGH:
+            if self.how == BY_RELAY:
                 self._mapped = None
                 await self._renew_relays()
                 if self.ways != before:
@@ -153,7 +153,7 @@ class Reachability:
 
     @property
     def _lacks_relays(self) -> bool:
-        return self.how == THROUGH and not self.ways
+        return self.how == BY_RELAY and not self.ways
 
     @property
     def _router_due_in_s(self) -> float:
@@ -196,7 +196,7 @@ class Reachability:
         answers = [set(ports) <= set(reached) for reached in await self._dial_back.reached(ports)]
         if not answers:
             return UNKNOWN
-        return DIRECT if 2 * sum(answers) >= len(answers) else THROUGH
+        return DIRECT if 2 * sum(answers) >= len(answers) else BY_RELAY
 
     async def _renew_relays(self) -> None:
         """Renews the relays in use, and asks further members if there are too few.
@@ -264,4 +264,4 @@ class Reachability:
                 "Others cannot dial this machine, and no member relays for it yet: "
                 "`p2pnet doctor` says what to do."
             )
-        self._tell(text, relays)
+        self._notify(text, relays)

@@ -19,7 +19,7 @@ from p2pnet.net.nat.relay import RELAY, RELAYED, RelayClient
 from p2pnet.net.network import ConnectionChange
 from p2pnet.node.nat import dial_back
 from p2pnet.node.nat.dial_back import REACH
-from p2pnet.node.nat.reachability import DIRECT, THROUGH, Reachability
+from p2pnet.node.nat.reachability import BY_RELAY, DIRECT, Reachability
 from p2pnet.v1 import reach_pb2
 
 pytestmark = pytest.mark.runs_on("trio")
@@ -80,7 +80,7 @@ class Members:
         return SimpleNamespace(addrs=addrs, capabilities=SimpleNamespace(relays=relays))
 
     def watch(self, callback: Callable[[ConnectionChange], None]) -> None:
-        self.tell = callback
+        self.notify = callback
 
     def serve(self, protocol: str, handler: object) -> None:
         assert protocol == RELAYED
@@ -125,14 +125,14 @@ async def settled(members: Members, router: Router, how: str, relays: int) -> Re
     async with trio.open_nursery() as nursery:
         told = trio.Event()
 
-        def tell(text: str, relays_now: Sequence[str]) -> None:
+        def notify(text: str, relays_now: Sequence[str]) -> None:
             if found.how == how and len(relays_now) == relays:
                 told.set()
 
         network: Any = members
         found = Reachability(
             network, network, RelayClient(network, nursery, PORTS), router,  # type: ignore[arg-type]
-            rng=random.Random(1), changed=lambda: None, tell=tell,
+            rng=random.Random(1), changed=lambda: None, notify=notify,
             can_meet=members.can_meet, leads_here=members.leads_here,
         )  # fmt: skip
         nursery.start_soon(found.run)
@@ -151,7 +151,7 @@ def at_home(monkeypatch: pytest.MonkeyPatch) -> None:
 
 async def test_only_members_outside_the_local_network_test_and_relay() -> None:
     members = Members()
-    found = await settled(members, Router(None), THROUGH, 2)
+    found = await settled(members, Router(None), BY_RELAY, 2)
     assert {peer for what, peer in members.asked if what == REACH} == {"far", "farther"}
     assert {way.relay for way in found.ways} == {"far", "farther"}
     assert found.meets
@@ -175,7 +175,7 @@ async def test_a_port_mapping_is_renewed_before_its_lease_ends(lease_s: int, aga
         network: Any = members
         found = Reachability(
             network, network, RelayClient(network, nursery, PORTS), router,  # type: ignore[arg-type]
-            rng=random.Random(1), changed=lambda: None, tell=lambda text, relays: None,
+            rng=random.Random(1), changed=lambda: None, notify=lambda text, relays: None,
             can_meet=members.can_meet, leads_here=members.leads_here,
         )  # fmt: skip
         nursery.start_soon(found.run)
@@ -187,7 +187,7 @@ async def test_a_port_mapping_is_renewed_before_its_lease_ends(lease_s: int, aga
 
 async def test_a_port_mapping_that_does_not_work_is_not_used() -> None:
     router = Router(MAPPED)
-    found = await settled(Members(), router, THROUGH, 2)
+    found = await settled(Members(), router, BY_RELAY, 2)
     assert router.closed
     assert len(found.ways) == 2
 
@@ -195,7 +195,7 @@ async def test_a_port_mapping_that_does_not_work_is_not_used() -> None:
 async def test_relays_behind_a_firewall_are_not_used() -> None:
     members = Members()
     members.firewalls = ("11.0.1.2",)
-    found = await settled(members, Router(None), THROUGH, 1)
+    found = await settled(members, Router(None), BY_RELAY, 1)
     assert [way.relay for way in found.ways] == ["farther"]
 
 
@@ -203,7 +203,7 @@ async def test_members_that_are_reached_through_a_relay_do_not_dial_back() -> No
     """They would see this node at their own loopback address."""
     members = Members()
     members.relayed = {"farther": SEEN["farther"]}
-    await settled(members, Router(None), THROUGH, 1)
+    await settled(members, Router(None), BY_RELAY, 1)
     assert {peer for what, peer in members.asked if what == REACH} == {"far"}
 
 
@@ -217,7 +217,7 @@ async def test_tunnels_pass_firewalls_until_open_ports_are_found(
         network: Any = members
         found = Reachability(
             network, network, RelayClient(network, nursery, PORTS), None,
-            rng=random.Random(1), changed=lambda: None, tell=lambda text, relays: None,
+            rng=random.Random(1), changed=lambda: None, notify=lambda text, relays: None,
             can_meet=members.can_meet, leads_here=members.leads_here,
         )  # fmt: skip
         nursery.start_soon(found.run)
@@ -243,7 +243,7 @@ async def test_the_user_is_told_once_that_nobody_relays() -> None:
         network: Any = members
         found = Reachability(
             network, network, RelayClient(network, nursery, PORTS), None,
-            rng=random.Random(1), changed=lambda: None, tell=lambda text, _: told.append(text),
+            rng=random.Random(1), changed=lambda: None, notify=lambda text, _: told.append(text),
             can_meet=members.can_meet, leads_here=members.leads_here,
         )  # fmt: skip
         nursery.start_soon(found.run)
@@ -262,7 +262,7 @@ async def test_a_lost_relay_is_replaced_immediately(monkeypatch: pytest.MonkeyPa
         found = Reachability(
             network, network, RelayClient(network, nursery, PORTS), None,  # type: ignore[arg-type]
             rng=random.Random(1), changed=lambda: None,
-            tell=lambda text, relays: send.send_nowait(set(relays)),
+            notify=lambda text, relays: send.send_nowait(set(relays)),
             can_meet=members.can_meet, leads_here=members.leads_here,
         )  # fmt: skip
         nursery.start_soon(found.run)
@@ -270,6 +270,6 @@ async def test_a_lost_relay_is_replaced_immediately(monkeypatch: pytest.MonkeyPa
             before = await told.receive()
             first = min(before)
             members.gone.add(first)
-            members.tell(ConnectionChange(first, connected=False, addr=SEEN[first]))
+            members.notify(ConnectionChange(first, connected=False, addr=SEEN[first]))
             assert await told.receive() == {"far", "farther", "third"} - {first}
         nursery.cancel_scope.cancel()
