@@ -30,7 +30,7 @@ class LeaderTakeoverShell:
     """Drives a `LeaderTakeover`. Runs on the gRPC thread.
 
     Args:
-        sightings: returns the networks whose logs or VNodes are on this node.
+        local_networks: returns the networks whose logs or VNodes are on this node.
         holds: returns the term in which this node orchestrates a network, or 0.
         take_over: starts claiming a network; raises P2PNetError.
         state_url: a state store; the networks whose logs are in it are watched too.

@@ -36,7 +36,7 @@ def test_r28_faulty_workers(seeds: range, figure: Callable[[str], None]) -> None
 
 
 def test_r28_mutant_that_verifies_nothing(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(RoundVerification, "made", lambda *unit: False)
+    monkeypatch.setattr(RoundVerification, "sample", lambda *unit: False)
     assert SCENARIO.play(100, 0, LIARS).failures
 
 

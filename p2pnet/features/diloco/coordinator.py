@@ -206,7 +206,7 @@ class DilocoTraining(TrainingStrategy):
             del self._participants.by_peer[peer]
         if self._verification is not None:
             since = min((int(c.step) for c in network.history.commits.commits), default=0)
-            for found in self._verification.without(self._participants.verifiers(), now, since):
+            for found in self._verification.reassign(self._participants.verifiers(), now, since):
                 self._apply_finding(found)
         count = sum(p.ready or p.asked for p in self._participants.by_peer.values())
         for peer in network.hosts.alive:
@@ -329,7 +329,7 @@ class DilocoTraining(TrainingStrategy):
         over = takes_part and bool(self._units)
         case = None
         if self._verification is not None and (part is None or part.update or part.why):
-            case = self._verification.asked(peer, network.now)
+            case = self._verification.next_case(peer, network.now)
         request = pnode_pb2.RoundRequest(
             manifest=network.manifest,
             keepers=network.history.log_replicas,
@@ -378,7 +378,7 @@ class DilocoTraining(TrainingStrategy):
                 host, count, reply.seconds, network.now - self._began
             )
             made = SignedUpdate(host, unit.update.digest, unit.fingerprint, reply.unit)
-            waits = self._verification is not None and self._verification.made(
+            waits = self._verification is not None and self._verification.sample(
                 made, self._after, seconds, self._participants.verifiers()
             )
             self._feed_round(rounds.Finished(host, count, waits))
@@ -421,23 +421,23 @@ class DilocoTraining(TrainingStrategy):
         made = SignedUpdate(peer, unit.update.digest, unit.fingerprint, reply.repeated)
         if peer == host:
             self._apply_finding(
-                self._verification.repeated(case, made, self._participants.verifiers())
+                self._verification.recomputed(case, made, self._participants.verifiers())
             )
 
     def _apply_finding(self, found: Finding) -> None:
         """Acts on a verified pseudo-gradient, from this round or the previous one."""
         network = self._network
         network.emit("repeated", step=found.after, peer=found.peer, reason=found.why)
-        left_out = {found.peer: found.why} | dict.fromkeys(found.liars, "is faulty")
+        left_out = {found.peer: found.why} | dict.fromkeys(found.faulty, "is faulty")
         for peer, why in left_out.items():
-            is_relevant = found.after == self._after or peer in found.liars
+            is_relevant = found.after == self._after or peer in found.faulty
             if is_relevant and self._open and peer in self._open.parts:
                 self._feed_round(rounds.Verified(peer, why))
         if self._open and self._verification is not None:
             for peer, part in self._open.parts.items():
                 if part.unsure and not self._verification.awaits(peer, self._after):
                     self._feed_round(rounds.Verified(peer))
-        for peer, units in found.liars.items():
+        for peer, units in found.faulty.items():
             if peer not in network.hosts.quarantined:
                 network.quarantine(log_pb2.Verdict(host=peer, step=found.after, units=units))
 

@@ -43,8 +43,8 @@ class Case:
     """The verification of one update, from the round after step `after`.
 
     Attributes:
-        by: the verifier; "" if there is none, see `RoundVerification.without`.
-        said: the results of the author and the verifiers.
+        by: the verifier; "" if there is none, see `RoundVerification.reassign`.
+        results: the results of the author and the verifiers.
         doubted: a verifier that cannot refute the update got a different one.
         until: when the verifier is replaced; infinity until it has started.
     """
@@ -79,13 +79,13 @@ class Case:
 class Finding:
     """The current finding on a peer's update.
 
-    `why` is the reason for rejecting it, if any. `liars` maps faulty peers to the evidence.
+    `why` is the reason for rejecting it, if any. `faulty` maps faulty peers to the evidence.
     """
 
     peer: str
     after: int
     why: str = ""
-    liars: Mapping[str, Sequence[common_pb2.Signed]] = field(default_factory=dict)
+    faulty: Mapping[str, Sequence[common_pb2.Signed]] = field(default_factory=dict)
 
 
 class RoundVerification:
@@ -95,7 +95,7 @@ class RoundVerification:
         self.cases: list[Case] = []
         self._arbiter = arbiter
 
-    def made(
+    def sample(
         self, made: SignedUpdate, after: int, takes_s: float, peers: Mapping[str, str]
     ) -> bool:
         """Samples a new update; returns whether it must be verified before it is used.
@@ -120,10 +120,10 @@ class RoundVerification:
         )
 
     def deadline(self) -> float:
-        """When `without` must be called next."""
+        """When `reassign` must be called next."""
         return min((case.until for case in self.cases), default=math.inf)
 
-    def asked(self, by: str, now: float) -> Case | None:
+    def next_case(self, by: str, now: float) -> Case | None:
         """The case that a verifier should work on, if any: disputes first, then the oldest."""
         assigned = (case for case in self.cases if case.by == by)
         case = max(assigned, key=lambda case: case.is_contested, default=None)
@@ -131,8 +131,8 @@ class RoundVerification:
             case.until = min(case.until, now + PATIENCE * case.takes_s + GRACE_S)
         return case
 
-    def repeated(self, case: Case, made: SignedUpdate, peers: Mapping[str, str]) -> Finding:
-        """Handles a verifier's result; `peers` is as for `made`."""
+    def recomputed(self, case: Case, made: SignedUpdate, peers: Mapping[str, str]) -> Finding:
+        """Handles a verifier's result; `peers` is as for `sample`."""
         first, me = case.made, self._arbiter.me
         if made.digest == first.digest or case.can_refute(made.fingerprint):
             case.results[made.peer] = made
@@ -144,7 +144,7 @@ class RoundVerification:
         case.by, case.until = me, math.inf  # this node settles the dispute
         return Finding(first.peer, case.after, OTHER_RESULT)
 
-    def without(self, peers: Mapping[str, str], now: float, since: int = 0) -> list[Finding]:
+    def reassign(self, peers: Mapping[str, str], now: float, since: int = 0) -> list[Finding]:
         """Replaces verifiers that are gone or late; closes the cases that cannot continue.
 
         `since` is the earliest step whose states are retained; older rounds cannot be recomputed.
@@ -205,9 +205,9 @@ class RoundVerification:
             verdicts = self._arbiter.repeat_offenders(against)
         else:
             verdicts = {one: agrees[one] != is_true for one in results}
-        liars = {
+        faulty = {
             one: [results[signer].signed for signer in (one, *against[one])]
             for one, is_faulty in self._arbiter.record(verdicts).items()
             if is_faulty
         }
-        return Finding(peer, case.after, "" if is_true else OTHER_RESULT, liars)
+        return Finding(peer, case.after, "" if is_true else OTHER_RESULT, faulty)

@@ -32,31 +32,31 @@ class Attempt:
     def values(self) -> dict[str, bytes]:
         """All known digests of the step, by tensor name; a producer's overrides a consumer's."""
         found: dict[str, bytes] = {}
-        for said in self.statements.values():
-            found |= {name: value for name, value in said.got.items() if name not in found}
-        for said in self.statements.values():
-            found |= said.made
+        for statement in self.statements.values():
+            found |= {name: value for name, value in statement.got.items() if name not in found}
+        for statement in self.statements.values():
+            found |= statement.made
         return found
 
     @property
     def fingerprints(self) -> dict[str, None]:
         """The fingerprints of all hosts."""
-        return {said.fingerprint: None for said in self.statements.values()}
+        return {statement.fingerprint: None for statement in self.statements.values()}
 
     def contradiction(self) -> tuple[str, ...]:
         """Two hosts that state different digests for one tensor; empty if there are none."""
         made: dict[str, tuple[bytes, str]] = {}
         alike = len(self.fingerprints) == 1
-        for said in self.statements.values():
-            for name, value in said.made.items():
-                known, host = made.setdefault(name, (value, said.host))
+        for statement in self.statements.values():
+            for name, value in statement.made.items():
+                known, host = made.setdefault(name, (value, statement.host))
                 if known != value and (alike or not _is_same_norm(name, known, value)):
-                    return host, said.host
-        for said in self.statements.values():
-            for name, value in said.got.items():
+                    return host, statement.host
+        for statement in self.statements.values():
+            for name, value in statement.got.items():
                 known, host = made.get(name, (value, ""))
                 if known != value:
-                    return host, said.host
+                    return host, statement.host
         return ()
 
 
@@ -120,8 +120,8 @@ def differ(one: Attempt, other: Attempt) -> bool:
     values = other.values()
     return any(
         values.get(name, value) != value
-        for said in one.statements.values()
-        for name, value in said.made.items()
+        for statement in one.statements.values()
+        for name, value in statement.made.items()
     )
 
 

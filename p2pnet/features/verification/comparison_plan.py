@@ -47,9 +47,9 @@ def plan_comparisons(attempt: Attempt, pick: Callable[[Sequence[str]], str]) -> 
 
 def _answers(assignment: ReplicaAssignment, stated: Mapping[str, Mapping[str, bytes]]) -> int:
     total = 0
-    for said in stated.values():
+    for statement in stated.values():
         for shard in range(assignment.shards):
-            if result_name(shard) in said:
+            if result_name(shard) in statement:
                 with suppress(MalformedError):  # comparing the loss exposes that host
-                    total += unpack_result(said[result_name(shard)])[2]
+                    total += unpack_result(statement[result_name(shard)])[2]
     return total

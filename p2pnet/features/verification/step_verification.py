@@ -419,12 +419,12 @@ class StepVerification:
         """
         values = again.values()
         found: dict[str, None] = {}
-        for said in first.statements.values():
-            if not self._order.is_at_fault(said, values):
+        for statement in first.statements.values():
+            if not self._order.is_at_fault(statement, values):
                 continue
-            found[said.host] = None
+            found[statement.host] = None
             for vnode in self._graph.vnodes():
                 for shard in range(self._graph.lanes):
-                    if first.assignment.host(vnode, shard) == said.host:
+                    if first.assignment.host(vnode, shard) == statement.host:
                         found[again.assignment.host(vnode, shard)] = None
         return tuple(found) or tuple({**first.statements, **again.statements})

@@ -62,19 +62,19 @@ class VerifiedSteps(StepVerifier):
         if report.id.attempt != assignment.number:
             return None
         try:
-            said = open_statement(
+            statement = open_statement(
                 report.held.statement, host, network.network_id, network.term, step
             )
             results = [
-                (shard, *unpack_result(said.made[name]))
+                (shard, *unpack_result(statement.made[name]))
                 for shard in range(assignment.shards)
-                if (name := result_name(shard)) in said.made
+                if (name := result_name(shard)) in statement.made
             ]
             squares = [
                 square
                 for vnode in assignment.copies
                 if assignment.living(vnode)[:1] == (host,)  # the first replica reports the norm
-                for square in unpack_norms(said.made.get(norms_name(vnode), b""))
+                for square in unpack_norms(statement.made.get(norms_name(vnode), b""))
             ]
         except RemoteError as error:
             network.hosts.exclude_temporarily(host, network.now)
@@ -82,8 +82,8 @@ class VerifiedSteps(StepVerifier):
                 f"peer {short(host)} sent an invalid report of step {step}: {error}", host
             )
             return None
-        self._verification.stated(said, step, assignment)
-        self._journal.stated(step, said, assignment.repeats)
+        self._verification.stated(statement, step, assignment)
+        self._journal.stated(step, statement, assignment.repeats)
         return Reported(
             vnodes, network.term, step,
             squares=tuple(squares), results=tuple(results), attempt=assignment.number,

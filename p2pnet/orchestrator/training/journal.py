@@ -47,14 +47,14 @@ def open_statement(
     if verify(STEP, signed) != host:
         raise ForgedError("a host's statement is signed by another peer")
     try:
-        said = orchestrator_pb2.StepStatement.FromString(signed.payload)
+        body = orchestrator_pb2.StepStatement.FromString(signed.payload)
     except DecodeError:
         raise MalformedError("a host's statement cannot be read") from None
-    if (said.network_id, said.epoch, said.step) != (network_id, term, step):
+    if (body.network_id, body.epoch, body.step) != (network_id, term, step):
         raise ForgedError("a host's statement is about another step")
-    for name in (*said.got, *said.made):
+    for name in (*body.got, *body.made):
         parse_name(name)
-    return Statement(host, dict(said.got), dict(said.made), said.fingerprint, signed)
+    return Statement(host, dict(body.got), dict(body.made), body.fingerprint, signed)
 
 
 class Journal:
@@ -138,8 +138,8 @@ def open_journal(
             step = int(orchestrator_pb2.StepStatement.FromString(signed.payload).step)
             host = peer_id_of(signed.public_key)
             if host in hosts:
-                said = open_statement(signed, host, network_id, term, step)
-                found.setdefault(step, []).append(said)
+                statement = open_statement(signed, host, network_id, term, step)
+                found.setdefault(step, []).append(statement)
     except DecodeError:
         raise MalformedError("a journal of steps cannot be read") from None
     return found

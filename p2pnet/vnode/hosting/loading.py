@@ -231,11 +231,11 @@ class Reporter:
         results = effect.shards or ([] if effect.metrics is None else [(0, effect.metrics)])
         for shard, found in results:
             made[result_name(shard)] = pack_result(found.loss, found.correct, found.samples)
-        said = orchestrator_pb2.StepStatement(
+        statement = orchestrator_pb2.StepStatement(
             network_id=net.network_id, epoch=net.term, step=step, repeats=repeats,
             got=got, made=made, fingerprint=self._compute.fingerprint,
         )  # fmt: skip
-        payload = said.SerializeToString(deterministic=True)
+        payload = statement.SerializeToString(deterministic=True)
         return self._swarm.keypair.sign(STEP, payload)
 
     async def report_trouble(

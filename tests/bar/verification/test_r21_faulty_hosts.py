@@ -94,7 +94,7 @@ class Trusting(StepVerification):
 class Blaming(TensorOrder):
     """Blames every host with a wrong output, even if its input was already wrong."""
 
-    def lied(self, said: Statement, values: Mapping[str, bytes]) -> bool:
+    def is_at_fault(self, said: Statement, values: Mapping[str, bytes]) -> bool:
         return any(values.get(name, value) != value for name, value in said.made.items())
 
 

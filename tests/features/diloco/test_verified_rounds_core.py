@@ -39,7 +39,9 @@ def verifiers(author: str, peers: dict[str, str], busy: int = 0) -> Counter[str]
     drawn = Counter[str]()
     for after in range(1000):
         for peer in [*list(peers)[:busy], author]:
-            core.made(SignedUpdate(peer, b"1", peers[peer], common_pb2.Signed()), after, 10, peers)
+            core.sample(
+                SignedUpdate(peer, b"1", peers[peer], common_pb2.Signed()), after, 10, peers
+            )
             # the accomplice agrees immediately
             if peer != author and core.cases[-1].by == "friend":
                 core.cases.pop()
@@ -65,64 +67,64 @@ def test_incomparable_update_is_accepted_only_if_reproduced() -> None:
     records = Reputation()
     core = RoundVerification(Arbiter(SOME, records, lambda: 0.0, me=ME))
     for after, result, why, rate in ((0, b"1", "", 2**-0.5), (1, b"2", NOT_REPRODUCED, 1.0)):
-        core.made(made("z", b"1"), after, 10, PEERS)
-        assert core.repeated(core.cases[0], made("a", result), PEERS) == Finding("z", after, why)
+        core.sample(made("z", b"1"), after, 10, PEERS)
+        assert core.recomputed(core.cases[0], made("a", result), PEERS) == Finding("z", after, why)
         assert records.rate("z") == pytest.approx(rate)
 
 
 def test_a_verifier_that_claims_to_round_differently_cannot_discard_an_update() -> None:
     core = checks()
-    core.made(made("a", b"1"), 0, 10, {"a": USUAL, "z": FOREIGN})
+    core.sample(made("a", b"1"), 0, 10, {"a": USUAL, "z": FOREIGN})
     (case,) = core.cases
-    core.repeated(case, made("z", b"2"), PEERS)
+    core.recomputed(case, made("z", b"2"), PEERS)
     assert case.by == ME
-    assert core.repeated(case, made(ME, b"1"), PEERS) == Finding("a", 0)
+    assert core.recomputed(case, made(ME, b"1"), PEERS) == Finding("a", 0)
 
 
 def test_orchestrator_does_not_judge_what_it_cannot_compare() -> None:
     core = checks()
-    core.made(made("z", b"1"), 0, 10, {"z": FOREIGN, "y": FOREIGN})
+    core.sample(made("z", b"1"), 0, 10, {"z": FOREIGN, "y": FOREIGN})
     other = SignedUpdate("y", b"2", FOREIGN, common_pb2.Signed())
     (case,) = core.cases
-    assert core.repeated(case, other, PEERS) == Finding("z", 0, OTHER_RESULT)
+    assert core.recomputed(case, other, PEERS) == Finding("z", 0, OTHER_RESULT)
 
 
 @pytest.mark.parametrize(("mine", "liar"), [(b"1", "b"), (b"3", "a")])
 def test_orchestrator_finds_the_faulty_peer_however_it_rounds(mine: bytes, liar: str) -> None:
     core = checks()
-    core.made(made("a", b"1"), 0, 10, {"a": USUAL, "b": OTHER})
+    core.sample(made("a", b"1"), 0, 10, {"a": USUAL, "b": OTHER})
     (case,) = core.cases
-    assert core.repeated(case, made("b", b"2"), PEERS) == Finding("a", 0, OTHER_RESULT)
+    assert core.recomputed(case, made("b", b"2"), PEERS) == Finding("a", 0, OTHER_RESULT)
     assert case.by == ME
-    found = core.repeated(case, made(ME, mine), PEERS)
-    assert (list(found.liars), bool(found.why)) == ([liar], liar == "a")
+    found = core.recomputed(case, made(ME, mine), PEERS)
+    assert (list(found.faulty), bool(found.why)) == ([liar], liar == "a")
 
 
 def test_cases_whose_states_are_gone_are_closed() -> None:
     core = checks()
-    core.made(made("a", b"1"), 30, 10, PEERS)
-    assert core.asked("b", 0.0) is not None
+    core.sample(made("a", b"1"), 30, 10, PEERS)
+    assert core.next_case("b", 0.0) is not None
     late = core.deadline()
     assert late < math.inf
-    assert core.without(PEERS, late, since=30) == []
+    assert core.reassign(PEERS, late, since=30) == []
     assert [case.by for case in core.cases] == [ME]
-    core.asked(ME, late)
-    assert core.without(PEERS, core.deadline(), since=60) == [Finding("a", 30)]
+    core.next_case(ME, late)
+    assert core.reassign(PEERS, core.deadline(), since=60) == [Finding("a", 30)]
     assert core.cases == []
 
 
 def test_an_author_that_claims_to_be_fast_gets_no_second_draw() -> None:
     peers, core = {"b": USUAL, "friend": USUAL, "a": USUAL, ME: USUAL}, checks()
-    core.made(made("a", b"1"), 0, 0.001, peers)
+    core.sample(made("a", b"1"), 0, 0.001, peers)
     for verifier in ("b", ME, ME):
-        assert core.asked(verifier, 0.0) is not None
-        assert core.without(peers, core.deadline()) == []
+        assert core.next_case(verifier, 0.0) is not None
+        assert core.reassign(peers, core.deadline()) == []
 
 
 def test_disputes_are_settled_before_other_work() -> None:
     core = checks()
-    core.made(made("a", b"1"), 0, 10, {"a": USUAL, ME: OTHER})
-    core.made(made("b", b"1"), 0, 10, {"b": OTHER, "a": USUAL})
+    core.sample(made("a", b"1"), 0, 10, {"a": USUAL, ME: OTHER})
+    core.sample(made("b", b"1"), 0, 10, {"b": OTHER, "a": USUAL})
     _, disputed = core.cases
-    core.repeated(disputed, made("a", b"2"), PEERS)
-    assert core.asked(ME, 0.0) is disputed
+    core.recomputed(disputed, made("a", b"2"), PEERS)
+    assert core.next_case(ME, 0.0) is disputed

@@ -170,20 +170,20 @@ class _Swarm:
         made = SignedUpdate(
             worker.name, b"false" if is_false else b"right", "", common_pb2.Signed()
         )
-        return self.checks.made(made, self.number, took_s, self._here())
+        return self.checks.sample(made, self.number, took_s, self._here())
 
     def _repeat(self) -> None:
         """Assigns pending recomputations to idle workers."""
         if self.checks is None:
             return
         now = self.world.now
-        for found in self.checks.without(self._here(), now):
+        for found in self.checks.reassign(self._here(), now):
             self._found(found)
         for name in self._here():
             worker = self.workers[name]
             if name in self.running or worker.repeats in self.checks.cases:
                 continue
-            worker.repeats = self.checks.asked(name, now)
+            worker.repeats = self.checks.next_case(name, now)
             if worker.repeats is not None:
                 takes_s = (
                     worker.repeats.takes_s
@@ -198,11 +198,11 @@ class _Swarm:
         if worker.life == life and case.by == worker.name and case in self.checks.cases:
             worker.repeats = None
             made = SignedUpdate(worker.name, b"right", "", common_pb2.Signed())
-            self._found(self.checks.repeated(case, made, self._here()))
+            self._found(self.checks.recomputed(case, made, self._here()))
         self._repeat()
 
     def _found(self, found: Finding) -> None:
-        self.quarantined |= dict.fromkeys(found.liars)
+        self.quarantined |= dict.fromkeys(found.faulty)
         if found.after == self.number:
             self._handle(self.number, Verified(found.peer, found.why))
 
