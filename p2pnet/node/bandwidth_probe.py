@@ -94,24 +94,17 @@ class BandwidthProbe:
         """Probes periodically and advertises the results, until cancelled. Runs on trio."""
         node = self._node
         config, gossip, record, rng = node.config, node.gossip, node.record, node.rng
-        estimate, me = (
-            BandwidthEstimate(config.up_bytes_per_s, config.down_bytes_per_s),
-            node.keypair.peer_id,
-        )
+        estimate = BandwidthEstimate(config.up_bytes_per_s, config.down_bytes_per_s)
+        me = node.keypair.peer_id
         targets, pause_s, again_at = ProbeTargets(rng), SOON_S, 0.0
         while True:
             await trio.sleep(rng.uniform(0.5, 1.5) * pause_s)
-            others = [
-                member.peer_id
-                for member in gossip.members()
-                if member.state.live and member.peer_id != me
-            ]
-            if not others or not record.accepts_vnodes:
+            live = (member.peer_id for member in gossip.members() if member.state.live)
+            round_trips_s = {peer: gossip.round_trip_s(me, peer) for peer in live if peer != me}
+            if not round_trips_s or not record.accepts_vnodes:
                 continue
             now = trio.current_time()
-            peer_id = targets.peer(
-                {other: gossip.round_trip_s(me, other) for other in others}, now >= again_at
-            )
+            peer_id = targets.peer(round_trips_s, now >= again_at)
             pause_s = SOON_S if peer_id else POLL_S
             if not peer_id:
                 continue

@@ -87,11 +87,8 @@ class _Families(Collector):
 
     def collect(self) -> Iterator[Metric]:
         """See `Collector`."""
-        yield from _swarm_metrics(self._sample)
-        yield from _machine_metrics(self._sample)
-        yield from _network_metrics(self._sample)
-        yield from _hop_metrics(self._sample)
-        yield from _dht_metrics(self._sample)
+        for part in (_swarm_metrics, _machine_metrics, _network_metrics, _dht_metrics):
+            yield from part(self._sample)
 
 
 def _swarm_metrics(sample: Sample) -> Iterator[Metric]:
@@ -102,14 +99,9 @@ def _swarm_metrics(sample: Sample) -> Iterator[Metric]:
     for state in STATES:
         members.add_metric([state], sum(member["state"] == state for member in sample.members))
     yield members
-    if round_trips := [
-        member["round_trip_s"] for member in sample.others if member["round_trip_s"]
-    ]:
-        yield GaugeMetricFamily(
-            "p2pnet_member_round_trip_seconds",
-            "Median round-trip time to the other live members.",
-            median(round_trips),
-        )
+    if round_trips := [row["round_trip_s"] for row in sample.others if row["round_trip_s"]]:
+        what = "Median round-trip time to the other live members."
+        yield GaugeMetricFamily("p2pnet_member_round_trip_seconds", what, median(round_trips))
     events = CounterMetricFamily(
         "p2pnet_events", "Events of this node since its start; docs/events.md.", labels=["event"]
     )
@@ -125,30 +117,22 @@ def _machine_metrics(sample: Sample) -> Iterator[Metric]:
     capabilities = me["capabilities"]
     about = {"peer_id": sample.peer_id, "version": __version__, "device": capabilities["device"]}
     yield InfoMetricFamily("p2pnet_node", "This node.", about)
-    yield GaugeMetricFamily("p2pnet_vnodes", "VNodes that this node hosts.", me["vnodes"])
-    yield GaugeMetricFamily("p2pnet_lent_cpus", "CPUs contributed.", capabilities["cpus"])
-    yield GaugeMetricFamily(
-        "p2pnet_lent_memory_bytes", "Memory contributed.", capabilities["memory_bytes"]
-    )
-    yield GaugeMetricFamily(
-        "p2pnet_used_memory_bytes", "Memory used by VNodes.", capabilities["memory_used_bytes"]
-    )
-    if capabilities["matmul_gflops"]:
-        yield GaugeMetricFamily(
-            "p2pnet_matmul_flops",
-            "Matrix multiplication speed in floating-point operations per second.",
-            capabilities["matmul_gflops"] * 1e9,
-        )
-    if capabilities["reach"]:
-        yield GaugeMetricFamily(
-            "p2pnet_reached_directly",
-            "1 if peers can dial this node, 0 if it is reached through relays.",
-            capabilities["reach"] == "direct",
-        )
+    flops = capabilities["matmul_gflops"] * 1e9 or None
+    is_direct = capabilities["reach"] == "direct" if capabilities["reach"] else None
+    for name, what, value in (
+        ("vnodes", "VNodes that this node hosts.", me["vnodes"]),
+        ("lent_cpus", "CPUs contributed.", capabilities["cpus"]),
+        ("lent_memory_bytes", "Memory contributed.", capabilities["memory_bytes"]),
+        ("used_memory_bytes", "Memory used by VNodes.", capabilities["memory_used_bytes"]),
+        ("matmul_flops", "Matrix multiplication speed in FLOP/s.", flops),
+        ("reached_directly", "1 if peers can dial this node, 0 if it is relayed.", is_direct),
+    ):
+        if value is not None:  # unknown until measured
+            yield GaugeMetricFamily(f"p2pnet_{name}", what, value)
 
 
 def _network_metrics(sample: Sample) -> Iterator[Metric]:
-    """Only networks that this node orchestrates, so that a swarm never reports a network twice."""
+    """Only a network's orchestrator reports its progress, so that it is never reported twice."""
     for name, what, key in (
         ("p2pnet_network_step", "The last decided step.", "step"),
         ("p2pnet_network_loss", "The mean loss of the last step.", "loss"),
@@ -159,9 +143,6 @@ def _network_metrics(sample: Sample) -> Iterator[Metric]:
             if step.get(key) is not None:
                 family.add_metric([str(step[label]) for label in _NETWORK], step[key])
         yield family
-
-
-def _hop_metrics(sample: Sample) -> Iterator[Metric]:
     sent = CounterMetricFamily(
         "p2pnet_hop_sent_bytes",
         "Bytes of tensors sent from VNodes here to other hosts.",

@@ -11,7 +11,7 @@ from itertools import groupby
 from typing import Any
 
 from p2pnet.base.keys import short
-from p2pnet.client.inspection.describe import status_json
+from p2pnet.client.inspection.describe import fields, status_json
 from p2pnet.client.inspection.event_messages import ROUTINE, sentence
 from p2pnet.client.inspection.timeline import NodeEvent
 from p2pnet.graph.compiled import CompiledGraph
@@ -42,19 +42,19 @@ def members_of(rows: Iterable[Mapping[str, Any]], me: str) -> list[dict[str, Any
             "name": f"{row['name']} {short(row['peer_id'])}".lstrip(),
             "machine": row["name"],
             "me": row["peer_id"] == me,
-            "state": row["state"],
+            **_pick(row, "state vnodes"),
+            **_pick(row["capabilities"], "paused cpus memory_bytes memory_used_bytes"),
             "reach": REACH.get(row["capabilities"]["reach"], ""),
-            "paused": row["capabilities"]["paused"],
             "round_trip_ms": _ms(row["round_trip_s"]),
-            "vnodes": row["vnodes"],
-            "cpus": row["capabilities"]["cpus"],
             "gflops": round(row["capabilities"]["matmul_gflops"]),
-            "memory_bytes": row["capabilities"]["memory_bytes"],
-            "memory_used_bytes": row["capabilities"]["memory_used_bytes"],
         }
         for row in rows
     ]
     return sorted(shown, key=lambda row: (not row["me"], order.get(row["state"], 9), row["id"]))
+
+
+def _pick(source: Mapping[str, Any], keys: str) -> dict[str, Any]:
+    return {key: source[key] for key in keys.split()}
 
 
 def _ms(seconds: float | None) -> float | None:
@@ -64,10 +64,7 @@ def _ms(seconds: float | None) -> float | None:
 def local_usage_of(reply: control_pb2.FiguresReply) -> dict[str, Any]:
     """Returns what this node currently hosts, and its totals since midnight."""
     return {
-        "hosted": [
-            {"network": hosted.name, "vnodes": list(hosted.vnodes), "step": hosted.step}
-            for hosted in reply.hosted
-        ],
+        "hosted": [{"network": row.name, **fields(row, "vnodes step")} for row in reply.hosted],
         "today": {name: round(done) for name, done in sorted(reply.today.items())},
     }
 
@@ -82,20 +79,9 @@ def graph_of(graph: CompiledGraph) -> list[dict[str, Any]]:
         sources = dict.fromkeys(graph.home(ref) for ref in refs if ref not in graph.inputs)
         sources.pop(vnode, None)
         # An entry with tied weights also has inputs from later VNodes.
-        before = (
-            columns
-            if vnode == graph.loss.id
-            else [source for source in sources if source in columns]
-        )
-        columns[vnode] = 1 + max((columns[source] for source in before), default=-1)
-        rows.append(
-            {
-                "id": vnode,
-                "type": entries[0].type,
-                "from": list(sources),
-                "column": columns[vnode],
-            }
-        )
+        before = columns.keys() if vnode == graph.loss.id else columns.keys() & sources
+        column = columns[vnode] = 1 + max((columns[source] for source in before), default=-1)
+        rows.append({"id": vnode, "type": entries[0].type, "from": list(sources), "column": column})
     return rows
 
 
@@ -119,14 +105,7 @@ def network_of(reply: orchestrator_pb2.StatusReply, graph: CompiledGraph) -> dic
     status = status_json(reply, graph)
     return {
         "id": status["network_id"],
-        "name": status["name"],
-        "state": status["state"],
-        "detail": status["detail"],
-        "epoch": status["epoch"],
-        "step": status["step"],
-        "committed_step": status["committed_step"],
-        "orchestrator": status["orchestrator"],
-        "learning": status["learning"],
+        **_pick(status, "name state detail epoch step committed_step orchestrator learning"),
         "hosts": {row["vnode"]: [row["peer_id"], *row["standbys"]] for row in status["vnodes"]},
         "errors": {row["vnode"]: row["error"] for row in status["vnodes"] if row["error"]},
         "training": _training_of(reply),
@@ -142,10 +121,8 @@ def _training_of(reply: orchestrator_pb2.StatusReply) -> dict[str, Any] | None:
         return None
     begin = begun(log_pb2.JobTerms.FromString(reply.job.begin.payload))
     return {
-        "state": job["state"],
+        **_pick(job, "state epochs steps"),
         "after_step": int(begin.after_step),
-        "epochs": job["epochs"],
-        "steps": job["steps"],
         "scores": [
             (score["step"], _number(score["loss"]), score["accuracy"]) for score in job["scores"]
         ],

@@ -193,9 +193,7 @@ def snapshot(view: Mapping[str, Any]) -> dict[str, Any]:
                 "name": member["machine"],
                 "state": member["state"],
                 "reach": _REACH.get(member["reach"], ""),
-                "round_trip_s": None
-                if member["round_trip_ms"] is None
-                else member["round_trip_ms"] / 1000,
+                "round_trip_s": member["round_trip_ms"] and member["round_trip_ms"] / 1000,
                 "vnodes": member["vnodes"],
                 "paused": member["paused"],
             }
@@ -203,13 +201,8 @@ def snapshot(view: Mapping[str, Any]) -> dict[str, Any]:
         ],
         "networks": [_network_json(view, key) for key in shown],
         "events": [
-            {
-                "event": event["event"],
-                "at": event["at"],
-                "wall_ms": event["ms"],
-                "text": event["text"],
-            }
-            for event in view.get("events", ())
+            {"event": row["event"], "at": row["at"], "wall_ms": row["ms"], "text": row["text"]}
+            for row in view.get("events", ())
         ],
         "hosted": mine["hosted"],
         "today": mine["today"],
