@@ -1,1 +1,1 @@
-"""Storage for states of VNodes (blobs, object stores), and training data (datasets, texts)."""
+"""Training data: reads files and URLs, converts them for a network, and shards them."""

@@ -186,12 +186,10 @@ def batches(
     for start in range(skip * batch_size, len(order), batch_size):
         chosen = order[start : start + batch_size]
         if len(chosen) >= smallest:
-            parts = (
-                {name: array[chosen] for name, array in x.items()}
-                if isinstance(x, Mapping)
-                else None
-            )
-            yield parts or x[chosen], y[chosen]
+            if isinstance(x, Mapping):
+                yield {name: array[chosen] for name, array in x.items()}, y[chosen]
+            else:
+                yield x[chosen], y[chosen]
 
 
 def _digits(ref: str) -> tuple[Array, Array]:

@@ -1,1 +1,1 @@
-"""Hosting VNodes: checking claims, computing steps, storing states."""
+"""The host side of VNodes: hosting, layers, training and inference."""

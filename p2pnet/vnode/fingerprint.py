@@ -33,14 +33,10 @@ _COARSE = 2.0**-16
 
 def fingerprint(device: str) -> str:
     """Returns the fingerprint of this machine and torch's current settings: 16 hex digits."""
-    return (
-        _optimizer_digest(device)
-        + f"{_has_reduced_precision(device):d}"
-        + _reduction_digest(device)
-    )
+    return _hash_steps(device) + f"{_is_low_precision(device):d}" + _hash_sums(device)
 
 
-def _optimizer_digest(device: str) -> str:
+def _hash_steps(device: str) -> str:
     digest = hashlib.sha256()
     for kind, config in (("SGD", {"lr": 0.1, "momentum": 0.9}), ("AdamW", {"lr": 0.01})):
         weight = torch.nn.Parameter(_test_matrix(67, 33, device))
@@ -54,7 +50,7 @@ def _optimizer_digest(device: str) -> str:
     return digest.hexdigest()[: STEPS_CHARS - 1]
 
 
-def _has_reduced_precision(device: str) -> bool:
+def _is_low_precision(device: str) -> bool:
     x, weight = _test_matrix(256, 64, device), _test_matrix(64, 64, device)
     exact = x.cpu().double() @ weight.cpu().double().T
     image = F.conv2d(x.T.reshape(1, 64, 16, 16), weight.view(64, 64, 1, 1))
@@ -64,14 +60,14 @@ def _has_reduced_precision(device: str) -> bool:
     )
 
 
-def _reduction_digest(device: str) -> str:
+def _hash_sums(device: str) -> str:
     digest = hashlib.sha256()
     if device != "cpu":
         # How larger reductions are split depends on the GPU model and libraries; some run on the
         # CPU.
         libraries = torch.version.cuda, torch.backends.cudnn.version()  # type: ignore[no-untyped-call]
         digest.update(
-            f"{torch.cuda.get_device_name(device)} {libraries} {_reduction_digest('cpu')}".encode()
+            f"{torch.cuda.get_device_name(device)} {libraries} {_hash_sums('cpu')}".encode()
         )
     for rows, inner, columns in _SIZES:
         x, weight = _test_matrix(rows, inner, device), _test_matrix(columns, inner, device)

@@ -79,20 +79,20 @@ class BatchSender:
         self._unsent_decisions: dict[str, SendDecision] = {}  # the newest, by host
         self._decision_tasks: dict[asyncio.Task[None], None] = {}  # one per host
 
-    def feed(self, feed_step: FeedStep) -> None:
+    def feed(self, fed: FeedStep) -> None:
         """Queues a batch; cancels messages that it makes obsolete."""
-        self._note_decision(feed_step.term, feed_step.decided_step)
-        if feed_step.term != self._term:
+        self._note_decision(fed.term, fed.decided_step)
+        if fed.term != self._term:
             self._stop()
-            self._term, self._steps = feed_step.term, asyncio.Queue()
+            self._term, self._steps = fed.term, asyncio.Queue()
         for hop, step in self._hops.items():
-            if step <= feed_step.decided_step:
+            if step <= fed.decided_step:
                 hop.cancel()
         if self._held is not None:
             decision, _ = self._held
-            if decision.term != feed_step.term or decision.step <= feed_step.decided_step:
+            if decision.term != fed.term or decision.step <= fed.decided_step:
                 self._drop_held_decision()
-        self._steps.put_nowait(feed_step)
+        self._steps.put_nowait(fed)
         if self._worker is None:
             self._worker = self._spawn(self._send_batches(self._steps))
 
@@ -167,27 +167,27 @@ class BatchSender:
         task.add_done_callback(done)
         return task
 
-    def _host(self, feed_step: FeedStep, node: str, shard: int = 0) -> str:
-        return feed_step.assignment.host(self._graph.home(node), shard)
+    def _host(self, fed: FeedStep, node: str, shard: int = 0) -> str:
+        return fed.assignment.host(self._graph.home(node), shard)
 
     # Batches
 
     async def _send_batches(self, steps: asyncio.Queue[FeedStep]) -> None:
         while True:
-            feed_step = await steps.get()
-            content = feed_step.batch.content
+            fed = await steps.get()
+            content = fed.batch.content
             if isinstance(content, PartsBatch):
-                await self._feed_parts(feed_step, content)
+                await self._feed_parts(fed, content)
             else:
                 assert isinstance(content, StepBatch)
-                await self._feed_all(feed_step, content)
+                await self._feed_all(fed, content)
 
-    async def _feed_all(self, feed_step: FeedStep, content: StepBatch) -> None:
+    async def _feed_all(self, fed: FeedStep, content: StepBatch) -> None:
         parts, shards = split(content, self._graph.micro_batches), self._graph.lanes
         in_shard = len(parts) // shards
         # Interleave the shards, so that all hosts can start.
         for place, shard in product(
-            range(in_shard), range(shards) if feed_step.shards is None else feed_step.shards
+            range(in_shard), range(shards) if fed.shards is None else fed.shards
         ):
             index = shard * in_shard + place
             part = parts[index]
@@ -195,52 +195,43 @@ class BatchSender:
                 tensor, payload = await self._encode(name, array)
                 for node, slot in self._graph.consumers(name):
                     request = vnode_pb2.TrainRequest(
-                        id=self._id(feed_step, index, feed_step.assignment.attempts[shard]),
+                        id=self._id(fed, index, fed.assignment.attempts[shard]),
                         vnode=node,
                         direction=vnode_pb2.DIRECTION_FORWARD,
                         source=name,
                         slot=slot,
                         tensor=tensor,
-                        decided_step=feed_step.decided_step,
+                        decided_step=fed.decided_step,
                         batch_samples=len(content.target),
-                        norms=feed_step.norms,
+                        norms=fed.norms,
                     )
-                    await self._send(
-                        feed_step, self._host(feed_step, node, shard), node, request, payload
-                    )
+                    await self._send(fed, self._host(fed, node, shard), node, request, payload)
 
-    async def _feed_parts(self, feed_step: FeedStep, subgraphs: PartsBatch) -> None:
+    async def _feed_parts(self, fed: FeedStep, content: PartsBatch) -> None:
         """Announces a subgraph step to every host, with the batches of that host's subgraphs."""
-        at: dict[str, list[str]] = {
-            self._host(feed_step, vnode): [] for vnode in self._graph.vnodes()
-        }
-        for part in subgraphs.batches:
-            at[self._host(feed_step, self._graph.parts[part].nodes[0])].append(part)
+        at: dict[str, list[str]] = {self._host(fed, vnode): [] for vnode in self._graph.vnodes()}
+        for part in content.batches:
+            at[self._host(fed, self._graph.parts[part].nodes[0])].append(part)
         for host, parts in at.items():
             heads, payload = encode_all(
-                [array for part in parts for array in subgraphs.batches[part]]
+                [array for part in parts for array in content.batches[part]]
             )
             left = iter(heads)
             batches = [
-                vnode_pb2.PartBatch(
-                    part=part, tensors=[next(left) for _ in subgraphs.batches[part]]
-                )
+                vnode_pb2.PartBatch(part=part, tensors=[next(left) for _ in content.batches[part]])
                 for part in parts
             ]
             request = vnode_pb2.PartsRequest(
-                id=self._id(feed_step),
-                parts=batches,
-                decided_step=feed_step.decided_step,
-                norms=feed_step.norms,
+                id=self._id(fed), parts=batches, decided_step=fed.decided_step, norms=fed.norms
             )
             what = ", ".join(parts) or f"the host of {self._graph.name}"
-            await self._send(feed_step, host, what, request, payload)
+            await self._send(fed, host, what, request, payload)
 
-    def _id(self, feed_step: FeedStep, micro_batch: int = 0, attempt: int = 0) -> vnode_pb2.StepId:
+    def _id(self, fed: FeedStep, micro_batch: int = 0, attempt: int = 0) -> vnode_pb2.StepId:
         return vnode_pb2.StepId(
             network_id=self._network.network_id,
-            epoch=feed_step.term,
-            step=feed_step.step,
+            epoch=fed.term,
+            step=fed.step,
             micro_batch=micro_batch,
             attempt=attempt,
         )
@@ -253,7 +244,7 @@ class BatchSender:
         return await asyncio.to_thread(encode, array, codec)
 
     async def _send(
-        self, feed_step: FeedStep, host: str, what: str, request: Request, payload: Buffer
+        self, fed: FeedStep, host: str, what: str, request: Request, payload: Buffer
     ) -> None:
         """Starts to send a request, once fewer than HOPS_MAX are in transit."""
 
@@ -263,14 +254,14 @@ class BatchSender:
 
         await self._room.acquire()
         before = self._newest.get((host, what))
-        task = self._spawn(self._hop(feed_step, host, what, request, payload, before))
+        task = self._spawn(self._hop(fed, host, what, request, payload, before))
         self._newest[host, what] = task
-        self._hops[task] = feed_step.step
+        self._hops[task] = fed.step
         task.add_done_callback(done)
 
     async def _hop(
         self,
-        feed_step: FeedStep,
+        fed: FeedStep,
         host: str,
         what: str,
         request: Request,
@@ -280,13 +271,11 @@ class BatchSender:
         size_bytes, began_ns = memoryview(payload).nbytes, time.time_ns()
         self._bytes += size_bytes
         try:
-            await self._send_with_retries(
-                feed_step, feed_step.step, host, what, request, payload, before
-            )
+            await self._send_with_retries(fed, fed.step, host, what, request, payload, before)
         finally:
             self._bytes -= size_bytes
         if Tracing.spans is not None:
-            step = Tracing.spans.step(self._network.network_id, feed_step.step)
+            step = Tracing.spans.step(self._network.network_id, fed.step)
             if step is not None:
                 hop = step.below(what, request.SerializeToString(deterministic=True).hex())
                 hop.ended(f"hop to {what}", began_ns, {"bytes": size_bytes})
@@ -315,7 +304,7 @@ class BatchSender:
 
     async def _send_with_retries(
         self,
-        feed_step: FeedStep | SendDecision,
+        fed: FeedStep | SendDecision,
         step: int,
         host: str,
         what: str,
@@ -334,7 +323,7 @@ class BatchSender:
         """
 
         def failed(reason: str, newer_term: int = 0) -> None:
-            self._on_failed(FeedFailed(feed_step.term, step, host, reason, newer_term))
+            self._on_failed(FeedFailed(fed.term, step, host, reason, newer_term))
 
         loop = asyncio.get_running_loop()
         began, backoff = loop.time(), Backoff(BUSY_PAUSE_S, BUSY_PAUSE_MAX_S)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from bisect import bisect
 from collections.abc import Mapping
 from contextlib import suppress
 from typing import Any
@@ -150,10 +151,8 @@ def _chosen(name: str, history: History, asked: int | None) -> int:
     here = 0 if history.commit is None else int(history.commit.step)
     if asked >= here:
         raise UsageError(f"the last commit of {name} is of step {here}: choose an earlier one")
-    near = [
-        *[step for step in steps if step < asked][-1:],
-        *[step for step in steps if step > asked][:1],
-    ]
+    after = bisect(steps, asked)
+    near = steps[max(0, after - 1) : after + 1]
     nearest = "nearest is" if len(near) == 1 else "nearest are"
     raise NotFoundError(
         f"no commit of step {asked} of {name} is kept: the {nearest} {' and '.join(map(str, near))}"

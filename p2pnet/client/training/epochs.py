@@ -132,11 +132,7 @@ async def _opened(given: Any) -> Any:
     await asyncio.to_thread(given.to_parquet, table)
     table.seek(0)
     samples = await asyncio.to_thread(read_samples, Path("the dataset.parquet"), None, table)
-    labels = [
-        feature.names
-        for feature in given.features.values()
-        if type(feature).__name__ == "ClassLabel"
-    ]
+    labels = [spec.names for spec in given.features.values() if type(spec).__name__ == "ClassLabel"]
     if len(labels) == 1:  # the table has numbers, and the class names are separate
         samples = samples._replace(names=samples.names._replace(classes=tuple(labels[0])))
     return TrainingData("", samples)

@@ -27,13 +27,7 @@ from p2pnet.client.training.loop import TrainingLoop
 from p2pnet.client.training.strategy import fetch_job_data, fit_job_data, strategy_of
 from p2pnet.client.weights import fetch_weights
 from p2pnet.data.shards import DiskDataset
-from p2pnet.errors import (
-    BatchError,
-    MalformedError,
-    P2PNetError,
-    RefusedError,
-    RolledBackError,
-)
+from p2pnet.errors import BatchError, MalformedError, P2PNetError, RefusedError, RolledBackError
 from p2pnet.log.jobs import DONE, FAILED, STOPPED, OpenJob
 from p2pnet.records.manifest import open_manifest
 from p2pnet.v1 import log_pb2
@@ -60,17 +54,17 @@ class Feeding:
 
     async def feed_only(self, open_jobs: Sequence[OpenJob]) -> None:
         """Feeds these jobs from now on, and no others."""
-        wanted = {open_job.job.signed.payload: open_job for open_job in open_jobs}
+        wanted = {opened.job.signed.payload: opened for opened in open_jobs}
         for key in [key for key in self._running if key not in wanted]:
             self._running.pop(key).cancel()
-        for key, open_job in wanted.items():
+        for key, opened in wanted.items():
             if key not in self._running:
-                self._running[key] = self._tasks.spawn(self._feed_one(open_job))
+                self._running[key] = self._tasks.spawn(self._feed_one(opened))
 
-    async def _feed_one(self, open_job: OpenJob) -> None:
+    async def _feed_one(self, opened: OpenJob) -> None:
         session = self._connect()
         try:
-            await feed_job(session, self._key, open_job)
+            await feed_job(session, self._key, opened)
         finally:
             await session.close()
 
@@ -86,36 +80,36 @@ class _NodeClient:
         return self.key
 
 
-async def feed_job(session: Session, key: KeyPair, open_job: OpenJob) -> None:
+async def feed_job(session: Session, key: KeyPair, opened: OpenJob) -> None:
     """Feeds one job until it is done or has failed permanently, and logs its end."""
-    state_url = open_manifest(open_job.manifest).state_url
+    state_url = open_manifest(opened.manifest).state_url
     me = key.peer_id
     info = NetworkInfo(
-        open_job.network_id,
-        open_job.name,
+        opened.network_id,
+        opened.name,
         me,
-        open_job.vnodes,
-        open_job.epoch,
+        opened.vnodes,
+        opened.epoch,
         state_url,
-        manifest=open_job.manifest,
+        manifest=opened.manifest,
     )
     network = NetworkHandle(_NodeClient(session, key), info)
     backoff = Backoff(RETRY_S, RETRY_MAX_S)
     last_reason, crashes = "", 0
     while True:
         try:
-            end = await _feed(network, open_job)
+            end = await _feed(network, opened)
         except BatchError as error:  # other data or settings would be needed
             end = _failed(str(error))
         except P2PNetError as error:
-            open_job.waits(str(error))
+            opened.waits(str(error))
             if str(error) != last_reason:
                 last_reason = str(error)
-                logger.warning("the job of network %s waits: %s", open_job.name, last_reason)
+                logger.warning("the job of network %s waits: %s", opened.name, last_reason)
             await asyncio.sleep(backoff.failed())
             continue
         except Exception as error:
-            logger.exception("the job of network %s failed here", open_job.name)
+            logger.exception("the job of network %s failed here", opened.name)
             crashes += 1
             if crashes < TRIES:
                 await asyncio.sleep(backoff.failed())

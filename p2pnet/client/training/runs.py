@@ -11,6 +11,7 @@ import hashlib
 import json
 import logging
 from collections.abc import Callable, Mapping, Sequence
+from copy import copy
 from functools import partial
 from typing import Any
 
@@ -143,10 +144,8 @@ class AttachedRun:
         if saved.get("what") != await self._digest() or not 0 <= done <= self._terms.steps:
             return 0
         mine = {"", network.owner().peer_id, (await network.session.info()).peer_id}
-        entries = [
-            each.entry for each in await read_log(network.session, network.info) if not each.void
-        ]
-        commits = [entry.commit for entry in entries if entry.HasField("commit")]
+        log = await read_log(network.session, network.info)
+        commits = [each.entry.commit for each in log if not each.void]  # step 0 for other entries
         if any(commit.feeder not in mine for commit in commits if commit.step > last_step - done):
             return 0  # somebody else has trained the network since
         status = await network.status()
@@ -170,8 +169,7 @@ class AttachedRun:
 
     async def _digest(self) -> str:
         """Identifies the run by its terms and data."""
-        terms = log_pb2.JobBegin()
-        terms.CopyFrom(self._terms)
+        terms = copy(self._terms)
         terms.after_step = 0
         return await asyncio.to_thread(_run_digest, terms, self._epochs.samples, self._validation)
 
@@ -229,8 +227,7 @@ async def begin_or_resume_job(
 
 async def _job_digest(session: Session, terms: log_pb2.JobBegin) -> str:
     """Identifies a job by its terms and data, not by dataset ids, which differ on each upload."""
-    settings = log_pb2.JobBegin()
-    settings.CopyFrom(terms)
+    settings = copy(terms)
     settings.dataset = settings.validation = ""
     digest = hashlib.sha256(settings.SerializeToString(deterministic=True))
     for dataset_id in filter(None, (terms.dataset, terms.validation)):

@@ -121,32 +121,32 @@ class DilocoWorker(RoundWorker):
             raise RefusedError("this peer has paused", code=DRAINING)
         if request.steps > rounds.STEPS_MAX or request.samples > rounds.SAMPLES_MAX:
             raise RefusedError("the round has too many steps or samples", code=BAD_REQUEST)
-        network = self._networks.get(network_id)
-        if network is None:
+        entry = self._networks.get(network_id)
+        if entry is None:
             if len(self._networks) >= NETWORKS_MAX and not self._end_idlest():
                 why = f"this peer trains {NETWORKS_MAX} networks in rounds already"
                 raise RefusedError(why, code=NO_MEMORY)
             log = self._logs.open(network_id, request.manifest, request.keepers)
             inner_loop = InnerLoop(self._compute, self._faults.make_runner)
-            network = self._networks[network_id] = WorkerNetwork(log, inner_loop)
-        elif network.log.is_stuck:
-            network.log = self._logs.open(network_id, request.manifest, request.keepers)
-        if caller != network.caller:
+            entry = self._networks[network_id] = WorkerNetwork(log, inner_loop)
+        elif entry.log.is_stuck:
+            entry.log = self._logs.open(network_id, request.manifest, request.keepers)
+        if caller != entry.caller:
             try:
-                await self._check_caller(network, caller)
+                await self._check_caller(entry, caller)
             except RefusedError:
-                if not network.caller:
+                if not entry.caller:
                     self._networks.pop(network_id, None)
                 raise
-        network.until = loop_time() + LEASE_S
-        self._alarm.by(network.until)
-        self._advance(network_id, network, request)
-        works = (network.local.work, network.local.trains, network.replay)
+        entry.until = loop_time() + LEASE_S
+        self._alarm.by(entry.until)
+        self._advance(network_id, entry, request)
+        works = (entry.local.work, entry.local.trains, entry.replay)
         under_way = [work for work in works if work is not None and not work.done()]
         if under_way:
             await asyncio.wait(under_way, timeout=WAITS_S, return_when=asyncio.FIRST_COMPLETED)
-            self._advance(network_id, network, request)  # starts the next phase, if any
-        local = network.local
+            self._advance(network_id, entry, request)  # starts the next phase, if any
+        local = entry.local
         if local.problem is not None:
             problem, local.problem = local.problem, None
             raise problem
@@ -159,46 +159,44 @@ class DilocoWorker(RoundWorker):
         )
         if request.over and local.result is not None:
             reply.MergeFrom(local.result)
-        if network.repeated is not None and request.repeat.payload == network.repeats:
-            reply.repeated.CopyFrom(network.repeated)
+        if entry.repeated is not None and request.repeat.payload == entry.repeats:
+            reply.repeated.CopyFrom(entry.repeated)
         return reply
 
-    async def _check_caller(self, network: WorkerNetwork, caller: str) -> None:
+    async def _check_caller(self, entry: WorkerNetwork, caller: str) -> None:
         """Refuses callers other than the orchestrator, which could otherwise cancel its rounds."""
         try:
-            history = await network.log.history()
+            history = await entry.log.history()
         except P2PNetError as error:
             raise RefusedError(clip(str(error)), code=FAILED) from None
         if history.orchestrator != caller:
             raise RefusedError("the caller does not orchestrate that network", code=NOT_GRANTED)
-        network.caller = caller
+        entry.caller = caller
 
     def _advance(
-        self, network_id: str, network: WorkerNetwork, request: pnode_pb2.RoundRequest
+        self, network_id: str, entry: WorkerNetwork, request: pnode_pb2.RoundRequest
     ) -> None:
         """Starts the requested work, unless it is done or in progress."""
-        if (
-            self._networks.get(network_id) is not network
-        ):  # paused or evicted while the caller waited
+        if self._networks.get(network_id) is not entry:  # paused or evicted while the caller waited
             raise RefusedError("this peer has stopped training it: ask again", code=BUSY)
-        local = network.local
+        local = entry.local
         if local.problem is not None:
             return
-        if request.HasField("repeat") and request.repeat.payload != network.repeats:
-            if network.replay is not None:
-                network.replay.cancel()
-            network.repeats, network.repeated = request.repeat.payload, None
-            network.replay = self._spawn(None, self._replay(network_id, network, request.repeat))
+        if request.HasField("repeat") and request.repeat.payload != entry.repeats:
+            if entry.replay is not None:
+                entry.replay.cancel()
+            entry.repeats, entry.repeated = request.repeat.payload, None
+            entry.replay = self._spawn(None, self._replay(network_id, entry, request.repeat))
         other = local.base is not None and request.base not in (b"", local.base.digest)
         # A new orchestrator divides the batch again: a smaller unit still counts, a larger one does
         # not.
         too_large = 0 < request.samples < local.samples
         if request.after_step != local.after_step or other or too_large:
-            local = network.switch_to(int(request.after_step))
+            local = entry.switch_to(int(request.after_step))
         busy = local.work is not None and not local.work.done()
         if local.base is None:
             if not busy:
-                local.work = self._spawn(local, self._begin(network_id, network, local))
+                local.work = self._spawn(local, self._begin(network_id, entry, local))
             return
         if request.over:
             asked = tuple(unit.payload for unit in request.units)
@@ -207,16 +205,14 @@ class DilocoWorker(RoundWorker):
                 # changed.
                 for work in filter(None, (local.work, local.trains)):
                     work.cancel()
-                network.drop_ahead()
+                entry.drop_ahead()
                 local.asked, local.result = asked, None
                 busy = False
             if local.result is None and not busy:
-                local.work = self._spawn(
-                    local, self._outer_step(network, local, local.base, request)
-                )
+                local.work = self._spawn(local, self._outer_step(entry, local, local.base, request))
             return
         if request.samples and local.unit is None and (local.trains is None or local.trains.done()):
-            unit = self._train_own(network, local, local.base, request.steps, request.samples)
+            unit = self._train_own(entry, local, local.base, request.steps, request.samples)
             local.trains = self._spawn(local, unit)
         if not busy and len(request.units) > len(local.updates):
             local.work = self._spawn(local, self._fetch(local, local.base, request.units))
@@ -244,11 +240,9 @@ class DilocoWorker(RoundWorker):
 
     def _expire(self) -> float:
         now = loop_time()
-        for network_id in [
-            name for name, network in self._networks.items() if network.until <= now
-        ]:
+        for network_id in [name for name, entry in self._networks.items() if entry.until <= now]:
             self._end(network_id)
-        return min((network.until for network in self._networks.values()), default=math.inf)
+        return min((entry.until for entry in self._networks.values()), default=math.inf)
 
     def _end_idlest(self) -> bool:
         """Evicts the network that has been idle longest. Returns False if none is idle."""
@@ -259,28 +253,28 @@ class DilocoWorker(RoundWorker):
         return is_idle
 
     def _end(self, network_id: str) -> None:
-        network = self._networks.pop(network_id)
+        entry = self._networks.pop(network_id)
         self._logs.evict(self._networks.__contains__)
         self._memory.release(Use.ROUNDS, network_id)
-        network.drop_ahead()
-        network.local.cancel()
-        if network.replay is not None:
-            network.replay.cancel()
+        entry.drop_ahead()
+        entry.local.cancel()
+        if entry.replay is not None:
+            entry.replay.cancel()
 
     # The start of a round
 
-    async def _begin(self, network_id: str, network: WorkerNetwork, local: LocalRound) -> None:
-        history = await network.log.history()
+    async def _begin(self, network_id: str, entry: WorkerNetwork, local: LocalRound) -> None:
+        history = await entry.log.history()
         commit, job = history.commit, history.job
         if history.closing is not None:
             raise RefusedError("the network's owner has closed it", code=CLOSED)
-        if history.orchestrator != network.caller or history.genesis is None:
+        if history.orchestrator != entry.caller or history.genesis is None:
             raise RefusedError("the caller does not orchestrate that network", code=NOT_GRANTED)
         if commit is None or commit.step != local.after_step or job is None or job.end is not None:
             raise RefusedError("this peer knows no such round of the network yet", code=BUSY)
-        net = self._admit(network_id, network, history)
+        net = self._admit(network_id, entry, history)
         net.check_dataset(job.begin.dataset)
-        await self._data(network, net.graph, job.begin.dataset, self._swarm.keypair.peer_id)
+        await self._data(entry, net.graph, job.begin.dataset, self._swarm.keypair.peer_id)
         expected = local.expected
         is_expected = expected is not None and expected.digest == rounds.base_in(history, commit)
         if expected is None or not is_expected or expected.net.guard != net.guard:
@@ -288,17 +282,17 @@ class DilocoWorker(RoundWorker):
                 local.trains.cancel()
             local.trains = local.unit = None
             local.samples = local.steps = 0
-            expected = await self._start(network, net, history, commit)
+            expected = await self._start(entry, net, history, commit)
         local.base = expected
         needed = {ref.digest for ref in commit.states.values()}
-        for old in network.stored[:-1]:  # others may still fetch the last round's blobs
+        for old in entry.stored[:-1]:  # others may still fetch the last round's blobs
             await self._blobs.release(
                 [digest for digest in old if digest not in needed], network_id
             )
-        del network.stored[:-1]
+        del entry.stored[:-1]
 
     async def _start(
-        self, network: WorkerNetwork, net: HostedNetwork, history: History, commit: log_pb2.Commit
+        self, entry: WorkerNetwork, net: HostedNetwork, history: History, commit: log_pb2.Commit
     ) -> RoundBase:
         """Fetches the states of a commit, except for frozen ones that are in memory."""
         fetch_slots = asyncio.Semaphore(FETCHED_AT_ONCE)
@@ -308,7 +302,7 @@ class DilocoWorker(RoundWorker):
                 ref = commit.states[vnode]
                 return await self._blobs.fetch(ref, net.network_id, net.state_url, net.guard)
 
-        here = net.graph.is_frozen if network.inner_loop.has_frozen else lambda vnode: False
+        here = net.graph.is_frozen if entry.inner_loop.has_frozen else lambda vnode: False
         wanted = [vnode for vnode in commit.states if not here(vnode)]
         states = await asyncio.gather(*map(fetch, wanted))
         await self._compute.warm()
@@ -317,30 +311,26 @@ class DilocoWorker(RoundWorker):
         dataset = "" if history.job is None else history.job.begin.dataset
         return RoundBase(net, start, dataset, dict(commit.states), rounds.job_statements(history))
 
-    def _admit(self, network_id: str, network: WorkerNetwork, history: History) -> HostedNetwork:
+    def _admit(self, network_id: str, entry: WorkerNetwork, history: History) -> HostedNetwork:
         offer = validate_history(history, self._limits, wall_ms())
         if not offer.graph.rounds:
             raise RefusedError("that network does not train in rounds")
         evict = partial(self._end, network_id)
         reserve_or_refuse(self._memory, Use.ROUNDS, network_id, offer.size_bytes, evict)
-        net = offer.network(network.local.after_step)
+        net = offer.network(entry.local.after_step)
         if history.access is not None:
             net.access_changed(history.access)
         return net
 
     async def _data(
-        self, network: WorkerNetwork, graph: CompiledGraph, dataset_id: str, peer: str
+        self, entry: WorkerNetwork, graph: CompiledGraph, dataset_id: str, peer: str
     ) -> Data:
         """Returns a peer's shard of a dataset, converted for the network."""
         me = self._swarm.keypair.peer_id
-        known = (
-            network.dataset
-            if network.dataset and network.dataset.dataset_id == dataset_id
-            else None
-        )
+        known = entry.dataset if entry.dataset and entry.dataset.dataset_id == dataset_id else None
         if known is not None and parts_of(known, peer) == parts_of(known, me):
-            assert network.data is not None
-            return network.data
+            assert entry.data is not None
+            return entry.data
         found = await self._swarm.find_records(dataset_key(dataset_id), timeout_s=LOOKUP_TIMEOUT_S)
         holders = [record.author for record in found]
         if not found:
@@ -356,14 +346,14 @@ class DilocoWorker(RoundWorker):
 
         made = await load_shard(graph, dataset, peer, fetch)
         if peer == me:
-            network.dataset, network.data = dataset, made
+            entry.dataset, entry.data = dataset, made
         return made
 
     # Inner loop and outer step
 
     async def _train(
         self,
-        network: WorkerNetwork,
+        entry: WorkerNetwork,
         base: RoundBase,
         peer: str,
         steps: int,
@@ -381,10 +371,10 @@ class DilocoWorker(RoundWorker):
             if local is not None:
                 local.steps, local.seconds = done, loop_time() - began
 
-        data = await self._data(network, base.net.graph, base.dataset, peer)
-        async with network.lock:
+        data = await self._data(entry, base.net.graph, base.dataset, peer)
+        async with entry.lock:
             began = loop_time()
-            update, unit = await network.inner_loop.train(
+            update, unit = await entry.inner_loop.train(
                 base.start, peer, data, steps, samples, on_step
             )
         if local is not None:
@@ -393,7 +383,7 @@ class DilocoWorker(RoundWorker):
         else:
             ref, unit.trainer = common_pb2.BlobRef(digest=keys.sha256(update)), peer
         if stated is not None and unit.fingerprint != stated.fingerprint:
-            theirs = await self._update_of(network.local, base, peer, stated)
+            theirs = await self._update_of(entry.local, base, peer, stated)
             near, start = outer_step.is_near, base.start
             if await asyncio.to_thread(near, start.graph, start.states, update, theirs):
                 ref.digest = stated.update.digest
@@ -402,23 +392,23 @@ class DilocoWorker(RoundWorker):
         return self._swarm.keypair.sign(keys.UNIT, unit.SerializeToString(deterministic=True))
 
     async def _train_own(
-        self, network: WorkerNetwork, local: LocalRound, base: RoundBase, steps: int, samples: int
+        self, entry: WorkerNetwork, local: LocalRound, base: RoundBase, steps: int, samples: int
     ) -> None:
         me, local.samples = self._swarm.keypair.peer_id, samples
-        local.unit = await self._train(network, base, me, steps, samples, local=local)
+        local.unit = await self._train(entry, base, me, steps, samples, local=local)
 
     async def _replay(
-        self, network_id: str, network: WorkerNetwork, signed: common_pb2.Signed
+        self, network_id: str, entry: WorkerNetwork, signed: common_pb2.Signed
     ) -> None:
         """Replays another peer's inner loop, of this round or an earlier one."""
-        history = await network.log.history()
+        history = await entry.log.history()
         commits = {rounds.base_in(history, commit): commit for commit in history.commits.commits}
         peer, unit = rounds.open_unit(signed, network_id, commits)
-        base = network.local.base
+        base = entry.local.base
         if base is None or base.digest != unit.base:
-            net = self._admit(network_id, network, history)
-            base = await self._start(network, net, history, commits[unit.base])
-        network.repeated = await self._train(network, base, peer, unit.steps, unit.samples, unit)
+            net = self._admit(network_id, entry, history)
+            base = await self._start(entry, net, history, commits[unit.base])
+        entry.repeated = await self._train(entry, base, peer, unit.steps, unit.samples, unit)
 
     async def _fetch(
         self, local: LocalRound, base: RoundBase, units: Sequence[common_pb2.Signed]
@@ -458,7 +448,7 @@ class DilocoWorker(RoundWorker):
 
     async def _outer_step(
         self,
-        network: WorkerNetwork,
+        entry: WorkerNetwork,
         local: LocalRound,
         base: RoundBase,
         request: pnode_pb2.RoundRequest,
@@ -483,8 +473,8 @@ class DilocoWorker(RoundWorker):
             # Start the next inner loop now: storing and committing the states takes a second or
             # more.
             next_base = await asyncio.to_thread(base.next_base, step, states)
-            ahead = network.ahead = LocalRound(step, expected=next_base)
-            work = self._train_own(network, ahead, next_base, request.steps, request.next_samples)
+            ahead = entry.ahead = LocalRound(step, expected=next_base)
+            work = self._train_own(entry, ahead, next_base, request.steps, request.next_samples)
             ahead.trains = self._spawn(ahead, work)
         refs = {
             vnode: await self._blobs.store(data, net.network_id, (), net.state_url, net.guard)

@@ -69,26 +69,25 @@ def bisect_by_statements(
         left, attested = (max(step - 1, steps[0]), steps[-1]), journal.get(step, ())
         if not attested:
             return Fault(left, why=f"no peer has the signed results of step {step}")
-        if not fingerprint or any(statement.fingerprint != fingerprint for statement in attested):
+        if not fingerprint or any(each.fingerprint != fingerprint for each in attested):
             return Fault(left, why=OTHER_KIND)
         expected = ours[step]
         if not any(
-            _differ(statement.made, expected) or _differ(statement.got, expected)
-            for statement in attested
+            _differ(each.made, expected) or _differ(each.got, expected) for each in attested
         ):
             continue
         given = {*graph.inputs, TARGET}
         if any(
             parse_name(name).node in given
-            for statement in attested
-            for name in _differ(statement.got, expected)
+            for each in attested
+            for name in _differ(each.got, expected)
         ):
             return Fault((step, step), why=OTHER_BATCHES, is_sure=True)
         wrong_outputs = {
-            name: statement.host
-            for statement in attested
-            if order.is_at_fault(statement, expected)
-            for name in _differ(statement.made, expected)
+            name: each.host
+            for each in attested
+            if order.is_at_fault(each, expected)
+            for name in _differ(each.made, expected)
         }
         if not wrong_outputs:
             return Fault((step, step), why=_contradiction(attested, expected), is_sure=True)
@@ -110,10 +109,8 @@ def _differ(attested: Values, expected: Values) -> list[str]:
 def _contradiction(attested: Sequence[Statement], expected: Values) -> str:
     """Describes a receiver that attests a wrong tensor which its sender attests as correct."""
     name, host = next(
-        (name, statement.host)
-        for statement in attested
-        for name in _differ(statement.got, expected)
+        (name, each.host) for each in attested for name in _differ(each.got, expected)
     )
-    senders = [short(statement.host) for statement in attested if name in statement.made]
+    senders = [short(each.host) for each in attested if name in each.made]
     who = f"peers {' and '.join(senders)} and {short(host)}" if senders else f"peer {short(host)}"
     return f"{who} disagree on what one sent to the other, so one of them is faulty"

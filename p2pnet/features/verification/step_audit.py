@@ -66,7 +66,7 @@ class StepReplayer(Replayer):
         self._attested: dict[int, Mapping[str, bytes]] = {}  # expected since the last commit
         self._correct = first  # the last commit that is known to be correct
         self._matching_term = 0  # in which hosts computed the same bits as this machine
-        self._differences: Mapping[str, float] = {}
+        self._diffs: Mapping[str, float] = {}
         self._rounding: Mapping[str, float] = {}  # the last differences that were only rounding
         self._why = ""
         await self._restart(await self.all_states(first), first.step)
@@ -90,11 +90,11 @@ class StepReplayer(Replayer):
         try:
             theirs = await self.states(commit, unequal)
         except (UnreachableError, RefusedError):
-            self._differences = dict.fromkeys(sorted(unequal), math.inf)
+            self._diffs = dict.fromkeys(sorted(unequal), math.inf)
         else:
-            self._differences = {key: difference(ours[key], theirs[key]) for key in sorted(theirs)}
-            if max(self._differences.values()) <= ROUNDING_MAX:
-                self._correct, self._rounding = commit, self._differences
+            self._diffs = {key: difference(ours[key], theirs[key]) for key in sorted(theirs)}
+            if max(self._diffs.values()) <= ROUNDING_MAX:
+                self._correct, self._rounding = commit, self._diffs
                 await self._restart({**ours, **theirs}, commit.step)
                 return None
             is_near = commit.step - self._correct.step <= 2 * graph.cut_every
@@ -108,23 +108,14 @@ class StepReplayer(Replayer):
             if not is_wrong:
                 return None
             fault = self._fault_by_losses(before, commit, fault, rounds_alike=rounds_alike)
-        return Audit(
-            before.step,
-            commit.step,
-            self._differences,
-            fault.steps,
-            fault.vnode,
-            host=fault.host,
-            why=fault.why,
-        )
+        result = Audit(before.step, commit.step, self._diffs, fault.steps, fault.vnode)
+        return replace(result, host=fault.host, why=fault.why)
 
     def summary(self, first: Commit, last: Commit) -> Audit:
         """See `Replayer`."""
         if self._correct is last:
             return Audit(first.step, last.step, self._rounding)
-        return Audit(
-            self._correct.step, last.step, self._differences, is_clear=False, why=self._why
-        )
+        return Audit(self._correct.step, last.step, self._diffs, is_clear=False, why=self._why)
 
     async def _all_batches(self, epochs: EpochBatches) -> AsyncGenerator[StepBatch, None]:
         for number in range(1, self.run.epochs + 1):
@@ -188,9 +179,7 @@ class StepReplayer(Replayer):
         if steps != (commit.step, commit.step):
             return replace(known, steps=steps)
         # Gradients flow backwards from the loss, so the last differing VNode went wrong first.
-        return Fault(
-            steps, [vnode for vnode in self.graph.vnodes() if vnode in self._differences][-1]
-        )
+        return Fault(steps, [vnode for vnode in self.graph.vnodes() if vnode in self._diffs][-1])
 
 
 async def _commits_of(session: Session, network: NetworkInfo) -> list[Commit]:
@@ -224,8 +213,8 @@ async def _commits_of(session: Session, network: NetworkInfo) -> list[Commit]:
             # the current ones if the claim was compacted
             known = terms_by_term.get(commit.epoch, terms)
             loss = commit.loss if commit.samples else None
-            placement = hosts.get(commit.epoch, {})
+            placed = hosts.get(commit.epoch, {})
             commits.append(
-                Commit(commit.step, commit.states, known, commit.epoch, loss, commit, placement)
+                Commit(commit.step, commit.states, known, commit.epoch, loss, commit, placed)
             )
     return commits

@@ -113,7 +113,7 @@ class AllReduce:
         self._shards = graph.lanes
         self._assignment = assignment
         self._graph = graph
-        self._everyone_adds = graph.checked != OFF
+        self._all_add = graph.checked != OFF
         self._sizes = {vnode: graph.held_values(vnode) for vnode in self.vnodes}
         self._gradients = {vnode: graph.gradient_values(vnode) for vnode in self.vnodes}
         self._bounds = {vnode: self._split(vnode) for vnode in self.vnodes}
@@ -130,7 +130,7 @@ class AllReduce:
         fresh = {span: values for span, values in sums.items() if not covers(own, span)}
         own |= fresh
         sends: list[Send] = []
-        for part in range(len(self._bounds[vnode]) - 1):
+        for part in self._indexes(vnode):
             sends += self._send_sums(step, vnode, part, fresh)
         return sends
 
@@ -140,7 +140,7 @@ class AllReduce:
 
     def own(self, step: int, vnode: str) -> Iterator[tuple[int, Span, Array]]:
         """Yields this host's sums for a step, part by part."""
-        for part in range(len(self._bounds[vnode]) - 1):
+        for part in self._indexes(vnode):
             begin, end = self.range(vnode, part)
             for span, values in self._step(step).own.get(vnode, {}).items():
                 yield part, span, values[begin:end]
@@ -169,8 +169,8 @@ class AllReduce:
             state.taken = False
             for place in [place for place in state.undelivered if place[3] in assignment.gone]:
                 del state.undelivered[place]
-            for vnode in () if self._everyone_adds else self.vnodes:
-                for part in range(len(self._bounds[vnode]) - 1):
+            for vnode in () if self._all_add else self.vnodes:
+                for part in self._indexes(vnode):
                     if self._owner(vnode, part, before) == self._owner(vnode, part):
                         continue
                     if (vnode, part) in state.missing:
@@ -221,12 +221,15 @@ class AllReduce:
     def _split(self, vnode: str) -> tuple[int, ...]:
         """Splits gradients into equally many parts per replica, or one. Statistics are separate."""
         size, replicas = self._gradients[vnode], len(self._assignment.copies[vnode])
-        replicas = 1 if self._everyone_adds else replicas
+        replicas = 1 if self._all_add else replicas
         parts = replicas * -(-size // (replicas * PART_VALUES_MAX))
         if size < replicas * PART_VALUES_MIN:
             parts = 1
         bounds = [size * part // parts // BLOCK * BLOCK for part in range(parts)]
         return tuple(dict.fromkeys((*bounds, size, self._sizes[vnode])))
+
+    def _indexes(self, vnode: str) -> Iterable[int]:
+        return range(len(self._bounds[vnode]) - 1)
 
     def _owner(self, vnode: str, part: int, assignment: ReplicaAssignment | None = None) -> str:
         number = self._first[vnode] + part
@@ -234,11 +237,7 @@ class AllReduce:
 
     def _step(self, step: int) -> _Step:
         if step not in self._steps:
-            missing = (
-                (vnode, part)
-                for vnode in self.vnodes
-                for part in range(len(self._bounds[vnode]) - 1)
-            )
+            missing = ((vnode, part) for vnode in self.vnodes for part in self._indexes(vnode))
             self._steps[step] = _Step(dict.fromkeys(missing))
         return self._steps[step]
 
@@ -247,9 +246,7 @@ class AllReduce:
     ) -> list[Send]:
         """Passes this host's sums of a part to whichever replicas add them."""
         begin, end = self.range(vnode, part)
-        adds = (
-            self._assignment.living(vnode) if self._everyone_adds else (self._owner(vnode, part),)
-        )
+        adds = self._assignment.living(vnode) if self._all_add else (self._owner(vnode, part),)
         sends: list[Send] = []
         for span, values in sums.items():
             for peer in adds:
@@ -257,7 +254,7 @@ class AllReduce:
                     sends += self._add(step, vnode, part, span, values[begin:end])
                     continue
                 sends.append(self._send(peer, step, vnode, part, span, values[begin:end]))
-                if self._everyone_adds:
+                if self._all_add:
                     self._step(step).undelivered[vnode, part, span, peer] = None
         return sends
 
@@ -285,16 +282,14 @@ class AllReduce:
             size = self._sizes[vnode] if len(total) else 0
             state.totals[vnode] = np.empty(size, np.float32)
         state.totals[vnode][begin:end] = total
-        if self._everyone_adds or self._owner(vnode, part) != self._me:
+        if self._all_add or self._owner(vnode, part) != self._me:
             return []
         return self._send_total(step, vnode, part)
 
     def _send_total(self, step: int, vnode: str, part: int) -> list[Send]:
         """Sends a total to the other replicas, or to the part's owner, which forwards it."""
         owner, state = self._owner(vnode, part), self._steps[step]
-        others: Iterable[str] = (
-            peer for peer in self._assignment.living(vnode) if peer != self._me
-        )
+        others = [peer for peer in self._assignment.living(vnode) if peer != self._me]
         if owner != self._me:
             others = [owner]
         begin, end = self.range(vnode, part)

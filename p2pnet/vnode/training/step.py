@@ -170,21 +170,15 @@ class StepCore:
         assert self.applied_step <= self.reported_step
         assert 0 <= self._running <= RUNNING_MAX
         applied = self.applied_step * self._pipeline.in_shard
-        for progress in self._pipeline:
-            assert (
-                applied
-                <= progress.backwarded
-                <= progress.turned
-                <= progress.forwarded
-                <= progress.begun
-            )
-            assert progress.sent <= progress.forwarded
-            assert progress.begun - progress.backwarded <= IN_FLIGHT_MAX
+        for state in self._pipeline:
+            assert applied <= state.backwarded <= state.turned <= state.forwarded <= state.begun
+            assert state.sent <= state.forwarded
+            assert state.begun - state.backwarded <= IN_FLIGHT_MAX
             # the step before the newest begun
-            before = (progress.begun - 1) // self._pipeline.in_shard
+            before = (state.begun - 1) // self._pipeline.in_shard
             allowed = max(self.applied_step, self._began_after) + self._applying + pace.staleness
-            assert progress.begun == applied or before <= allowed
-            for inbox in progress.inboxes:
+            assert state.begun == applied or before <= allowed
+            for inbox in state.inboxes:
                 assert len(inbox.payloads) <= QUEUE_MAX
                 assert len(inbox.digests) <= self._steps_accepted * self._pipeline.in_shard
 
@@ -205,19 +199,19 @@ class StepCore:
     def _check_decision(self, term: int, step: int, norms: Sequence[float]) -> None:
         if term != self.term:
             code = STALE_TERM if term < self.term else UNKNOWN_TERM
-            raise self._refusal(f"is in term {self.term} here, not {term}", code)
+            raise self._error(f"is in term {self.term} here, not {term}", code)
         # A step is decided when *every* VNode has reported it, so it cannot be decided before this
         # host has reported it.
         if step > self.reported_step:
-            raise self._refusal(f"has not reported step {step}, so it cannot be decided")
+            raise self._error(f"has not reported step {step}, so it cannot be decided")
         if any(not 0 <= norm < math.inf for norm in norms):  # nor NaN
-            raise self._refusal("received an invalid norm")
+            raise self._error("received an invalid norm")
         for back, norm in enumerate(reversed(norms)):
             if self._norms.get(step - back, norm) != norm:
-                raise self._refusal(f"received two norms for step {step - back}")
+                raise self._error(f"received two norms for step {step - back}")
         new = range(max(self.decided_step, self.applied_step) + 1, step + 1)
         if self.pace.clips and any(step - each >= len(norms) for each in new):
-            raise self._refusal(f"clips gradients, but did not receive all norms up to step {step}")
+            raise self._error(f"clips gradients, but did not receive all norms up to step {step}")
 
     def _arrived(self, event: m.Arrival) -> None:
         self._check_place(event)
@@ -227,12 +221,10 @@ class StepCore:
     def _check_place(self, event: m.Arrival) -> None:
         """Refuses a tensor that no local stage expects."""
         if not 0 <= event.micro_batch < self.pace.micro_batches:
-            raise self._refusal(f"has no micro-batch {event.micro_batch}")
+            raise self._error(f"has no micro-batch {event.micro_batch}")
         shard = self._pipeline.shard(event.micro_batch)
         if event.attempt > self._pipeline.attempts[shard]:
-            raise self._refusal(
-                f"has shard {shard} on another host, as far as this peer knows", BUSY
-            )
+            raise self._error(f"has shard {shard} on another host, as far as this peer knows", BUSY)
         if self._pipeline.started_again(event):
             return  # late, and ignored
         if self._pipeline.inbox(event) is None:
@@ -240,25 +232,25 @@ class StepCore:
             what = f"input {event.slot} of {receiver} from {sender}"
             if isinstance(event, m.GradientArrived):
                 what = f"{receiver} that feeds input {event.slot} of {sender}"
-            raise self._refusal(f"has no {what}")
+            raise self._error(f"has no {what}")
         if event.batch_samples < 1:
-            raise self._refusal(f"got a batch size of {event.batch_samples} in step {event.step}")
+            raise self._error(f"got a batch size of {event.batch_samples} in step {event.step}")
         self._check_batch(event.step, event.batch_samples)
 
     def _check_batch(self, step: int, samples: int) -> None:
         if step < 1:
-            raise self._refusal(f"has no step {step}: steps count from 1")
+            raise self._error(f"has no step {step}: steps count from 1")
         if samples != self._samples.get(step, samples):
-            raise self._refusal(f"got different batch sizes in step {step}")
+            raise self._error(f"got different batch sizes in step {step}")
 
     def check_step(self, step: int) -> None:
         """Refuses a step's messages if they cannot be accepted now, unless it is applied."""
         if step <= self.applied_step:
             return  # late: it can no longer change anything
         if self.failed:
-            raise self._refusal(f"failed here and waits for the next term: {self.failed}", FAILED)
+            raise self._error(f"failed here and waits for the next term: {self.failed}", FAILED)
         if step > self.applied_step + self._steps_accepted:
-            raise self._refusal(f"is at step {self.applied_step + 1} here: try again later", BUSY)
+            raise self._error(f"is at step {self.applied_step + 1} here: try again later", BUSY)
 
     def _is_late(self, event: m.Arrival) -> bool:
         """Whether a message is too late to change anything."""
@@ -268,11 +260,11 @@ class StepCore:
         if self._is_late(event):
             return
         self.check_step(event.step)
-        progress, _ = self._place(event)
-        begun = progress.begun if isinstance(event, m.ActivationArrived) else progress.turned
+        state, _ = self._place(event)
+        begun = state.begun if isinstance(event, m.ActivationArrived) else state.turned
         # The next ones due are always accepted, so that no sender waits forever.
         if self._pipeline.number(event) >= begun + QUEUE_MAX:
-            raise self._refusal(f"has {QUEUE_MAX} micro-batches waiting for {event.node}", BUSY)
+            raise self._error(f"has {QUEUE_MAX} micro-batches waiting for {event.node}", BUSY)
 
     def _store(self, event: m.Arrival) -> None:
         self._check_time(event)
@@ -280,9 +272,7 @@ class StepCore:
             return
         _, inbox = self._place(event)
         if not inbox.put(self._pipeline.number(event), event.payload, event.digest):
-            raise self._refusal(
-                f"got two different tensors for the same input in step {event.step}"
-            )
+            raise self._error(f"got two different tensors for the same input in step {event.step}")
         self._samples[event.step] = event.batch_samples
 
     def _parts_arrived(self, event: m.PartsArrived) -> None:
@@ -307,7 +297,7 @@ class StepCore:
         if step == self._kept_step:
             return []
         if step < self.applied_step or (step == self.applied_step and self._applying):
-            raise self._refusal(f"no longer has the state after step {step}")
+            raise self._error(f"no longer has the state after step {step}")
         if step == self.applied_step:
             return [m.RunSave(step)]
         self._save_step = step
@@ -316,37 +306,37 @@ class StepCore:
     # Results from the shell
 
     def _forward_done(self, event: m.ForwardDone) -> Sequence[m.Effect]:
-        if (progress := self._progress_of(event)) is None:
+        if (state := self._progress_of(event)) is None:
             return self._advance()
-        self._check_due(event, progress.forwarded, progress.begun)
-        progress.forwarded += 1
+        self._check_due(event, state.forwarded, state.begun)
+        state.forwarded += 1
         if event.metrics is not None:
             of_step = self._metrics.setdefault(event.step, {})
-            of_step.setdefault(progress.shard, []).append(event.metrics)
+            of_step.setdefault(state.shard, []).append(event.metrics)
         effects: list[m.Effect] = []
-        if progress.stage.outputs:
+        if state.stage.outputs:
             effects.append(self._sending(m.SendActivations, event, event.outputs))
         else:
-            progress.sent += 1
-        if not progress.stage.learns:
-            progress.turned += 1
-            progress.backwarded += 1
+            state.sent += 1
+        if not state.stage.learns:
+            state.turned += 1
+            state.backwarded += 1
         return [*effects, *self._reports(), *self._advance()]
 
     def _sent(self, event: m.Sent) -> Sequence[m.Effect]:
         if self._pipeline.started_again(event):
             return []
-        progress = self._pipeline.progress(event)
-        if progress.sent >= progress.forwarded:
+        state = self._pipeline.progress(event)
+        if state.sent >= state.forwarded:
             raise ValueError(f"micro-batch {event.micro_batch} was sent, but not to be sent")
-        progress.sent += 1  # in any order: they are only counted
+        state.sent += 1  # in any order: they are only counted
         return self._advance()
 
     def _backward_done(self, event: m.BackwardDone) -> Sequence[m.Effect]:
-        if (progress := self._progress_of(event)) is None:
+        if (state := self._progress_of(event)) is None:
             return self._advance()
-        self._check_due(event, progress.backwarded, progress.turned)
-        progress.backwarded += 1
+        self._check_due(event, state.backwarded, state.turned)
+        state.backwarded += 1
         effects: list[m.Effect] = []
         if event.gradients:
             effects.append(self._sending(m.SendGradients, event, event.gradients))
@@ -383,9 +373,7 @@ class StepCore:
     def _is_held(self, step: int) -> bool:
         if step not in self._gathered if self.pace.shared else not self._pipeline:
             return False
-        return all(
-            progress.backwarded >= step * self._pipeline.in_shard for progress in self._pipeline
-        )
+        return all(state.backwarded >= step * self._pipeline.in_shard for state in self._pipeline)
 
     def _shards_moved(self, event: m.LanesMoved) -> Sequence[m.Effect]:
         """Restarts shards that this host takes over, or whose results other hosts need again."""
@@ -458,35 +446,33 @@ class StepCore:
         return m.RunParts(step, payload)
 
     def _next_backward(self) -> m.Effect | None:
-        for progress in self._pipeline:
-            number = progress.turned
-            if number < progress.forwarded and all(
-                number in inbox.payloads for inbox in progress.back
-            ):
-                progress.turned += 1
-                gradients = tuple(inbox.payloads.pop(number) for inbox in progress.back)
+        for state in self._pipeline:
+            number = state.turned
+            if number < state.forwarded and all(number in inbox.payloads for inbox in state.back):
+                state.turned += 1
+                gradients = tuple(inbox.payloads.pop(number) for inbox in state.back)
                 where, attempt = (
-                    self._pipeline.where(progress, number),
-                    self._pipeline.attempts[progress.shard],
+                    self._pipeline.where(state, number),
+                    self._pipeline.attempts[state.shard],
                 )
-                return m.RunBackward(progress.index, *where, gradients, attempt)
+                return m.RunBackward(state.index, *where, gradients, attempt)
         return None
 
     def _next_forward(self) -> m.Effect | None:
-        for progress in self._pipeline:
-            number = progress.begun
-            step, micro_batch = self._pipeline.where(progress, number)
-            if not self._may_begin(step) or number - progress.backwarded >= self._in_flight_max:
+        for state in self._pipeline:
+            number = state.begun
+            step, micro_batch = self._pipeline.where(state, number)
+            if not self._may_begin(step) or number - state.backwarded >= self._in_flight_max:
                 continue
             # Consumers acknowledge outputs after a round trip. That costs nothing if gradients
             # are awaited anyway, but would limit the speed with local learning.
-            if progress.forwarded - progress.sent >= max(UNSENT_MAX, self.pace.ahead):
+            if state.forwarded - state.sent >= max(UNSENT_MAX, self.pace.ahead):
                 continue
-            if all(number in inbox.payloads for inbox in progress.into):
-                progress.begun += 1
-                inputs = tuple(inbox.payloads.pop(number) for inbox in progress.into)
-                samples, attempt = self._samples[step], self._pipeline.attempts[progress.shard]
-                return m.RunForward(progress.index, step, micro_batch, inputs, samples, attempt)
+            if all(number in inbox.payloads for inbox in state.into):
+                state.begun += 1
+                inputs = tuple(inbox.payloads.pop(number) for inbox in state.into)
+                samples, attempt = self._samples[step], self._pipeline.attempts[state.shard]
+                return m.RunForward(state.index, step, micro_batch, inputs, samples, attempt)
         return None
 
     @property
@@ -523,5 +509,5 @@ class StepCore:
             raise ValueError("a result without a computation")
         self._running -= 1
 
-    def _refusal(self, what: str, code: int = BAD_REQUEST) -> RefusedError:
+    def _error(self, what: str, code: int = BAD_REQUEST) -> RefusedError:
         return RefusedError(f"{self._name} {what}", code=code, epoch=self.term)

@@ -101,8 +101,8 @@ class TrainingVNodes(LoadedVNodes):
         self._progress = asyncio.Event()  # set and replaced after each computation
         pace = self._core.pace  # a host that runs ahead may be two snapshots further
         self._saved = StateSnapshots(self.vnodes, kept=bool(pace.snapshot_every) + bool(pace.ahead))
-        self._input_gradients = InputGradients(tuple(net.graph.inputs))
-        self._input_gradients.set_stages([self._hosted.stages[index] for index in shards[0]])
+        self._input_grads = InputGradients(tuple(net.graph.inputs))
+        self._input_grads.set_stages([self._hosted.stages[index] for index in shards[0]])
         self._closed = False
         self._loop = asyncio.get_running_loop()
         self._tasks = TaskSet(f"network {net.graph.name}")
@@ -170,7 +170,7 @@ class TrainingVNodes(LoadedVNodes):
         Raises:
             RefusedError: it is no longer kept, or the term has ended.
         """
-        while (found := self._input_gradients.of(step, name, part)) is None:
+        while (found := self._input_grads.of(step, name, part)) is None:
             if not 0 < step - self._core.applied_step <= INPUT_GRADIENTS_KEPT:
                 detail = f"the gradient of {part or name} in step {step} is not kept here"
                 raise RefusedError(detail, code=FAILED)
@@ -207,7 +207,7 @@ class TrainingVNodes(LoadedVNodes):
                 case m.Refuse():
                     refused = RefusedError(effect.detail, code=effect.code, epoch=self.net.term)
                 case m.Send() | m.Report():
-                    self._start_send(self._send(effect))
+                    self._post(self._send(effect))
                 case m.RunForward() | m.RunBackward():
                     self._elsewhere.get(effect.stage, self._effects).put_nowait(effect)
                 case _:
@@ -243,8 +243,7 @@ class TrainingVNodes(LoadedVNodes):
 
     def _over(self) -> RefusedError:
         return RefusedError(
-            f"term {self.net.term} of {self.net.graph.name} has ended on this host",
-            code=STALE_TERM,
+            f"term {self.net.term} of {self.net.graph.name} has ended on this host", code=STALE_TERM
         )
 
     # Data parallelism: see `p2pnet.graph.data_parallel`
@@ -288,9 +287,7 @@ class TrainingVNodes(LoadedVNodes):
             if attempt != before.attempts[shard]
         }
         self.feed(m.LanesMoved(moved.number, moved.from_step, self._hosted.stages, shards))
-        self._input_gradients.set_stages(
-            [self._hosted.stages[index] for index in self._stages_in(0)]
-        )
+        self._input_grads.set_stages([self._hosted.stages[index] for index in self._stages_in(0)])
         self._all_reduce.assignment_changed()
         self._progressed()
 
@@ -376,7 +373,7 @@ class TrainingVNodes(LoadedVNodes):
         self.feed(m.ComputeFailed(reason))
         step = 0 if isinstance(effect, m.RunRestart) else effect.step
         sender = self._sent_by(effect) if bad_input and self._statements is not None else ""
-        self._start_send(
+        self._post(
             self._reporter.report_trouble(
                 step, vnode, reason, sender, repeatable, bad_input=bad_input
             )
@@ -413,7 +410,7 @@ class TrainingVNodes(LoadedVNodes):
                 self.feed(m.AllReduceDone(step, number))
             case m.RunParts(step, payload):
                 parts = m.batches_of(payload)
-                self._input_gradients.put_parts(step, await run(hosted.do_parts, step, parts))
+                self._input_grads.put_parts(step, await run(hosted.do_parts, step, parts))
                 nodes = (node for part, _ in parts for node in part.nodes)
                 await self._reach_backward(dict.fromkeys(map(self.net.graph.home, nodes)), step)
                 self.feed(m.PartsDone(step))
@@ -457,7 +454,7 @@ class TrainingVNodes(LoadedVNodes):
 
     # Sending
 
-    def _start_send(self, sending: Coroutine[Any, Any, None]) -> None:
+    def _post(self, sending: Coroutine[Any, Any, None]) -> None:
         """Starts a send, unless this host is closed or paused."""
         if self._closed or self._context.compute.paused:
             sending.close()
@@ -481,7 +478,7 @@ class TrainingVNodes(LoadedVNodes):
         inputs = self.net.graph.inputs
         for edge, gradient in zip(edges, effect.tensors, strict=True):
             if edge.source in inputs:
-                self._input_gradients.put(effect.step, (edge.node, edge.slot), m.array_of(gradient))
+                self._input_grads.put(effect.step, (edge.node, edge.slot), m.array_of(gradient))
                 self._progressed()
         others = [place for place, edge in enumerate(edges) if edge.source not in inputs]
         effect = replace(effect, tensors=tuple(effect.tensors[place] for place in others))

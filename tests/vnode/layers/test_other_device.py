@@ -139,5 +139,5 @@ def test_gpus_of_other_models_are_not_compared_bit_for_bit(monkeypatch: pytest.M
     for name in ("NVIDIA A", "NVIDIA A", "NVIDIA B"):
         monkeypatch.setattr(torch.cuda, "get_device_name", lambda device, name=name: name)
         with other_device():
-            found.append(fingerprint._reduction_digest(DEVICE))
+            found.append(fingerprint._hash_sums(DEVICE))
     assert found[0] == found[1] != found[2]
