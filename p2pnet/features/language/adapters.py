@@ -281,9 +281,7 @@ class AdapterFile:
             up = up * np.float32(scale * self.rank / self.alpha)
             for place in layers[layer]:
                 made[place.name("lora_A")][: len(down)] = down
-                made[place.name("lora_B")][:, : len(down)] = up[
-                    place.begin : place.begin + place.rows
-                ]
+                made[place.name("lora_B")][:, : len(down)] = up[place.begin :][: place.rows]
         return {
             node.id: encode_state(
                 {PARAM + name: made[f"{node.id}.{name}"] for name in node.param_shapes}, 0

@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
+from pathlib import Path
 from typing import Any
 
 import numpy as np
 import pytest
 import torch
-from frozen_specs import graph_of, spec
+from frozen_specs import check_training, graph_of, spec
 from torch import nn
 
 from p2pnet.client.from_torch.models import states_of
@@ -99,3 +100,8 @@ def test_quantized_frozen_layer_trains_like_its_dequantized_form() -> None:
         results.append(replay.states())
     assert results[0]["a"] == results[1]["a"]
     assert results[1]["b"] == encode_state(parts, 0)
+
+
+@pytest.mark.runs_on("virtual asyncio")
+async def test_verified_training_with_frozen_layers_matches_torch(tmp_path: Path) -> None:
+    await check_training(tmp_path, (0, 4), {"replicas": 2, "check": "all"})

@@ -5,102 +5,27 @@ from __future__ import annotations
 from pathlib import Path
 from typing import Any
 
-import numpy as np
 import pytest
-import torch
-from frozen_specs import graph_of, spec
-from memory_client import MemorySession
-from memory_swarm import MemorySwarm
-from memory_wire import keypair_of
-from small_network import batch, train
-from torch import nn
+from frozen_specs import check_training, graph_of, mlp, spec
 
-from p2pnet.client import submission
-from p2pnet.client.from_torch.models import states_of
-from p2pnet.client.weights import fetch_weights
 from p2pnet.errors import SpecError
 from p2pnet.graph.compiler import from_json
 from p2pnet.graph.spec import load_spec
-from p2pnet.records.manifest import Terms
-from p2pnet.vnode.state import model_digest
 
 pytestmark = pytest.mark.runs_on("virtual asyncio")
-
-STEPS = 7
-
-
-def mlp(*frozen: int) -> nn.Sequential:
-    """Four layers, of which those at `frozen` are not trained."""
-    torch.manual_seed(2)
-    model = nn.Sequential(
-        nn.Linear(6, 8), nn.ReLU(), nn.Linear(8, 8), nn.Tanh(), nn.Linear(8, 8), nn.ReLU(),
-        nn.Linear(8, 3),
-    )  # fmt: skip
-    for place in frozen:
-        model[place].requires_grad_(False)
-    return model
-
-
-def train_in_torch(model: nn.Module, steps: int, micro_batches: int, clip_norm: float) -> None:
-    torch.set_num_threads(1)
-    trained = [param for param in model.parameters() if param.requires_grad]
-    optimizer = torch.optim.Adam(trained, lr=0.01)
-    for step in range(1, steps + 1):
-        x, y = map(torch.from_numpy, batch(step))
-        optimizer.zero_grad()
-        for part, target in zip(
-            x.tensor_split(micro_batches), y.tensor_split(micro_batches), strict=True
-        ):
-            loss = nn.functional.cross_entropy(model(part), target)
-            loss.backward(torch.tensor(len(part) / len(x)))  # type: ignore[no-untyped-call]
-        if clip_norm:
-            nn.utils.clip_grad_norm_(trained, clip_norm)
-        optimizer.step()
-
 
 CASES: dict[str, tuple[tuple[int, ...], dict[str, Any]]] = {
     "the first layers": ((0, 2), {}),
     "one in the middle": ((2,), {}),
     "first and last": ((0, 6), {"micro_batches": 2, "clip_norm": 0.05}),
     "with copies": ((0, 4), {"micro_batches": 2, "lanes": 2, "replicas": 2}),
-    "checked": ((0, 4), {"replicas": 2, "check": "all"}),
 }
 
 
 @pytest.mark.parametrize("name", CASES)
 async def test_the_rest_trains_as_in_torch(name: str, tmp_path: Path) -> None:
     frozen, settings = CASES[name]
-    model = mlp(*frozen)
-    graph = graph_of(model, **settings)
-    async with MemorySwarm(tmp_path, "abcd") as swarm:
-        session = MemorySession(swarm)
-        states, terms = states_of(model, graph), Terms(hosts_min=3)
-        network = await submission.submit(
-            session, graph, keypair_of("owner"), states, swarm["a"].peer_id, terms
-        )
-        trained = await train(session, network, 4)
-        hosts = {location.host for location in (await session.status(network)).locations}
-        swarm.kill(sorted(hosts - {swarm["a"].peer_id})[0])
-        again = await train(session, network, STEPS, first=5)
-        clip_norm = settings.get("clip_norm", 0.0)
-        train_in_torch(model, STEPS, settings.get("micro_batches", 1), clip_norm)
-        wanted = {name: tensor.numpy() for name, tensor in model.state_dict().items()}
-        if clip_norm:  # p2pnet adds the squared norms exactly, torch in float32
-            weights = await fetch_weights(session, network, again.done.states)
-            for name, array in wanted.items():
-                np.testing.assert_allclose(weights[name], array, rtol=0, atol=1e-6, err_msg=name)
-        else:
-            assert again.digest == model_digest(wanted)
-        genesis = (await swarm.log_of(network.network_id)).genesis
-        assert genesis is not None
-        for vnode, ref in genesis.states.items():
-            same = {done.states[vnode].digest == ref.digest for done in (trained.done, again.done)}
-            assert same == {int(vnode) in frozen}, vnode
-            if int(vnode) in frozen:  # the copies lost with a host are replaced
-                alive = [
-                    swarm[node].peer_id for node in "abcd" if swarm[node].peer_id in swarm.nodes
-                ]
-                assert len(set(alive) & set(again.done.states[vnode].holders)) > 1
+    await check_training(tmp_path, frozen, settings)
 
 
 def test_only_trained_layers_cost_memory_and_work() -> None:

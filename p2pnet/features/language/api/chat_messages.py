@@ -28,7 +28,9 @@ class _Call(RequestModel):
     function: _Function
 
 
-class _Part(RequestModel):
+class ContentPart(RequestModel):
+    """A part of a message's content; only text and refusals are supported."""
+
     type: str
     text: str = ""
     refusal: str = ""
@@ -40,7 +42,7 @@ class Message(RequestModel):
     unsupported = {"audio": [], "function_call": []}
 
     role: Literal["system", "developer", "user", "assistant", "tool", "function"]
-    content: str | list[_Part] = ""
+    content: str | list[ContentPart] = ""
     refusal: str = ""
     name: str = ""
     tool_calls: list[_Call] = []

@@ -84,10 +84,8 @@ class Generation:
             prompts, tokens = [self._conversation(asked, form)], asked.longest(context, context)
         else:
             form = asked.form()
-            prompts, tokens = (
-                asked.texts(tokenizer, context),
-                asked.longest(COMPLETION_TOKENS, context),
-            )
+            prompts = asked.texts(tokenizer, context)
+            tokens = asked.longest(COMPLETION_TOKENS, context)
         self.answers = [
             Reply(
                 index,

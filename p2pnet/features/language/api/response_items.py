@@ -7,7 +7,7 @@ from collections.abc import Iterator, Sequence
 from typing import Any
 
 from p2pnet.errors import UsageError
-from p2pnet.features.language.api.chat_messages import tool_output
+from p2pnet.features.language.api.chat_messages import ContentPart, tool_output
 from p2pnet.features.language.api.fields import RequestModel
 
 CUSTOM_INPUT = "input"  # a custom tool is offered as a function with this one parameter
@@ -57,19 +57,13 @@ class Tool(RequestModel):
         return {"type": "function", "function": function}
 
 
-class _Part(RequestModel):
-    type: str
-    text: str = ""
-    refusal: str = ""
-
-
 class Item(RequestModel):
     """An input item of any type."""
 
     type: str = "message"
     role: str | None = None
-    content: str | list[_Part] = ""
-    summary: list[_Part] = []
+    content: str | list[ContentPart] = ""
+    summary: list[ContentPart] = []
     call_id: str = ""
     name: str = ""
     namespace: str = ""
@@ -85,7 +79,7 @@ class Item(RequestModel):
 
 
 class _Output(RequestModel):
-    output: str | list[_Part]
+    output: str | list[ContentPart]
 
 
 def flattened(tools: Sequence[Tool], namespace: str = "") -> Iterator[Tool]:
@@ -134,7 +128,7 @@ def _reasoning(item: Item) -> str:
     return parts if isinstance(parts, str) else "\n".join(part.text for part in parts)
 
 
-def _parts(parts: Sequence[_Part]) -> list[dict[str, Any]]:
+def _parts(parts: Sequence[ContentPart]) -> list[dict[str, Any]]:
     return [part.model_dump() | ({"type": "text"} if part.type in _TEXTS else {}) for part in parts]
 
 

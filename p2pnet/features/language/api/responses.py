@@ -11,7 +11,7 @@ from collections.abc import Iterator
 from functools import cached_property
 from typing import Annotated, Any, Literal
 
-from pydantic import AliasChoices, BeforeValidator, Field
+from pydantic import BeforeValidator, Field
 
 from p2pnet.errors import UsageError
 from p2pnet.features.language.api.chat_messages import parsed_arguments
@@ -88,9 +88,7 @@ class ResponsesRequest(RequestModel):
     tools: list[dict[str, Any]] = []
     tool_choice: str | dict[str, Any] = "auto"
     parallel_tool_calls: bool = True
-    max_tokens: Annotated[int | None, Field(validation_alias=AliasChoices("max_output_tokens"))] = (
-        None
-    )
+    max_tokens: Annotated[int | None, Field(validation_alias="max_output_tokens")] = None
     temperature: float | None = None
     top_p: float | None = None
     truncation: Literal["auto", "disabled"] = "disabled"

@@ -242,10 +242,8 @@ class TextGenerator:
         """
         self._check_generates()
         self.check_length(text)
-        session, found = (
-            TextSession(self._passes, self._together, self._budget),
-            [TokenLogprob(text[0], None)],
-        )
+        session = TextSession(self._passes, self._together, self._budget)
+        found = [TokenLogprob(text[0], None)]
         await self._budget.reserve(session, len(text))
         try:
             async with aclosing(session.score(np.array(text, np.int64), count)) as parts:

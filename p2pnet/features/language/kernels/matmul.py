@@ -252,10 +252,8 @@ def _add_group(
     code: Code, layout: _Layout, sums: Sequence[Variable], weights: Memory, rows: Sequence[Memory]
 ) -> None:
     """Adds the dot product of a weight group with each row's group to that row's sum."""
-    lanes, dot = (
-        layout.lanes,
-        dot_products.of_shorts if layout.row_bits == 16 else dot_products.of_nibbles,
-    )
+    lanes = layout.lanes
+    dot = dot_products.of_shorts if layout.row_bits == 16 else dot_products.of_nibbles
     is_centred = layout.bits < 16 and not layout.lows
     first = [(row + _FIRST).of(I32).load() if is_centred else code.value(0, I32) for row in rows]
     given = [row + _VALUES for row in rows]

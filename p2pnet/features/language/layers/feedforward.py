@@ -31,10 +31,8 @@ class GatedMLP(Fusable):
             gate = F.silu(gate)
         elif self.activation == "clamped":
             gate = gate.clamp(max=GATE_LIMIT)
-            gate, up = (
-                gate * torch.sigmoid(GATE_STEEP * gate),
-                up.clamp(-GATE_LIMIT, GATE_LIMIT) + 1,
-            )
+            gate = gate * torch.sigmoid(GATE_STEEP * gate)
+            up = up.clamp(-GATE_LIMIT, GATE_LIMIT) + 1
         else:
             gate = F.gelu(gate, approximate="tanh" if self.activation == "gelu_tanh" else "none")
         return adapted(self.down_proj, gate * up, for_down)
