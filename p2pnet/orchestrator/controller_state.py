@@ -135,9 +135,7 @@ class ControllerState:
         """A human-readable reason for the current state."""
         if self.ready and self.uncommitted:
             step, why = self.committed_step, self.uncommitted
-            return (
-                f"steps after {step} are not committed, and a host failure would lose them: {why}"
-            )
+            return f"steps after {step} are not committed, and a failure would lose them: {why}"
         if self.phase is Phase.WAITING and (away := self.waits_for):
             who = ", ".join(map(short, away))
             why = f"waiting for {who}, which store states of the last commit"

@@ -33,7 +33,7 @@ class HostHealth:
         self.quarantined: dict[str, None] = {}
         self._me = me
         self._gone: dict[str, None] = {}  # members that left or failed and have not rejoined
-        self._excluded_until: dict[str, float] = {}
+        self._excluded: dict[str, float] = {}  # peer -> until when
         self._failures: dict[str, int] = {}  # consecutive, by host
         self._blamed: dict[str, int] = {}  # reports against a host since the last commit
         self._leaving: dict[str, None] = {}
@@ -90,19 +90,17 @@ class HostHealth:
     def trust(self, peer_id: str) -> None:
         """Makes a peer eligible for VNodes again."""
         self._leaving.pop(peer_id, None)
-        self._excluded_until.pop(peer_id, None)
+        self._excluded.pop(peer_id, None)
         self._failures.pop(peer_id, None)
 
     def exclude_temporarily(self, peer_id: str, now: float) -> None:
         """Keeps VNodes off a peer for a time that doubles with each consecutive failure."""
-        self._excluded_until = {
-            peer: until for peer, until in self._excluded_until.items() if until > now
-        }
-        if peer_id in self._excluded_until:
+        self._excluded = {peer: until for peer, until in self._excluded.items() if until > now}
+        if peer_id in self._excluded:
             return  # another report of the same failure
         failures = self._failures.get(peer_id, 0)
         keep_latest(self._failures, peer_id, failures + 1, FAILURES_KEPT)
-        self._excluded_until[peer_id] = now + min(EXCLUSION_S * 2**failures, EXCLUSION_MAX_S)
+        self._excluded[peer_id] = now + min(EXCLUSION_S * 2**failures, EXCLUSION_MAX_S)
 
     def blame(self, host: str, by: str, now: float) -> None:
         """Records that `by` cannot reach a host, which others may reach without problems.
@@ -127,11 +125,11 @@ class HostHealth:
         """Whether a peer is eligible for VNodes: not excluded, quarantined or leaving."""
         if peer_id in self._leaving or peer_id in self.quarantined:
             return False
-        return self._excluded_until.get(peer_id, 0.0) <= now
+        return self._excluded.get(peer_id, 0.0) <= now
 
     def excluded(self, now: float) -> tuple[str, ...]:
         """The peers that are not eligible for VNodes, sorted."""
-        failed = (peer for peer, until in self._excluded_until.items() if until > now)
+        failed = (peer for peer, until in self._excluded.items() if until > now)
         return tuple(sorted({*failed, *self.quarantined, *self._leaving}))
 
     def answered(self, host: str) -> None:

@@ -103,9 +103,7 @@ class NetworkCalls:
         old = [m.peer_id for m in self._swarm.members() if m.peer_id in needed and not m.guards]
         if not old:
             return ""
-        lacks = (
-            "would give the weights to anyone" if terms.export else "does not support these terms"
-        )
+        lacks = "gives the weights to anyone" if terms.export else "does not support these terms"
         return f"{', '.join(old)} must first be updated: its version {lacks}"
 
     async def _job(self, request: pb.JobRequest, caller: Caller) -> pb.JobReply:

@@ -54,11 +54,11 @@ class DilocoTraining(TrainingStrategy):
     def __init__(self, network: ControllerState, verifier: Verifier | None) -> None:
         super().__init__(network, verifier)
         self._step = network.committed_step
-        self._verification = None
+        self._verifier = None
         if verifier is not None:
             assert isinstance(verifier, NodeVerifier)
-            self._verification = RoundVerification(verifier.arbiter(network.graph))
-        self._participants = Participants(network)
+            self._verifier = RoundVerification(verifier.arbiter(network.graph))
+        self._workers = Participants(network)
         self._round: rounds.Round | None = None
         self._base = b""
         self._after = self._steps = 0  # the step that the round starts after, and its length
@@ -138,7 +138,7 @@ class DilocoTraining(TrainingStrategy):
         if self._open is None:
             if self._abort_reason:
                 return f"the last round had no result: {self._abort_reason}"
-            why = next((p.why for p in self._participants.by_peer.values() if p.why), "")
+            why = next((p.why for p in self._workers.by_peer.values() if p.why), "")
             if self._round is not None and not why:
                 return "the next round is starting"
             return f"no peer is training it yet{why and ': '}{why}"
@@ -159,17 +159,17 @@ class DilocoTraining(TrainingStrategy):
         now, retry_at = self._network.now, self.commits.retry_at
         times = [] if retry_at is None else [retry_at]
         if not self._wanted:
-            times += [self._participants.by_peer[peer].at for peer in self._pending_verifiers()]
+            times += [self._workers.by_peer[peer].at for peer in self._pending_verifiers()]
             return min(times, default=None)
-        times += [peer.at for peer in self._participants.by_peer.values() if not peer.asked]
-        if any(peer not in self._participants.by_peer for peer in self._network.hosts.alive):
+        times += [peer.at for peer in self._workers.by_peer.values() if not peer.asked]
+        if any(peer not in self._workers.by_peer for peer in self._network.hosts.alive):
             times.append(now)
         if self._open:
             times.append(self._open.deadline() or math.inf)
         elif self._gather_until is not None:
             times.append(max(self._gather_until, self._waits_until))
-        if self._verification is not None:
-            times.append(self._verification.deadline())
+        if self._verifier is not None:
+            times.append(self._verifier.deadline())
         return min(times, default=None)
 
     def tick(self) -> None:
@@ -180,15 +180,15 @@ class DilocoTraining(TrainingStrategy):
     def _advance(self) -> None:
         if not self._wanted:
             for peer in self._pending_verifiers():
-                if self._network.now >= self._participants.by_peer[peer].at:
-                    self._ask(peer, self._participants.by_peer[peer])
+                if self._network.now >= self._workers.by_peer[peer].at:
+                    self._ask(peer, self._workers.by_peer[peer])
             return
         network, now = self._network, self._network.now
         assert network.job is not None
         if network.job.signed.payload != self._job:
             self._job, self._round = network.job.signed.payload, None
             self._gather_until, self._abort_reason = None, ""
-            self._participants.job_begins()
+            self._workers.job_begins()
         if self._open and self._after != network.committed_step:
             self._round = None  # the network was rolled back
         if self._open:
@@ -202,15 +202,15 @@ class DilocoTraining(TrainingStrategy):
             return  # the round has ended and is being committed
         if not self._open:
             self._begin()
-        for peer in self._participants.by_peer.keys() - network.hosts.alive:
-            del self._participants.by_peer[peer]
-        if self._verification is not None:
+        for peer in self._workers.by_peer.keys() - network.hosts.alive:
+            del self._workers.by_peer[peer]
+        if self._verifier is not None:
             since = min((int(c.step) for c in network.history.commits.commits), default=0)
-            for found in self._verification.reassign(self._participants.verifiers(), now, since):
+            for found in self._verifier.reassign(self._workers.verifiers(), now, since):
                 self._apply_finding(found)
-        count = sum(p.ready or p.asked for p in self._participants.by_peer.values())
+        count = sum(p.ready or p.asked for p in self._workers.by_peer.values())
         for peer in network.hosts.alive:
-            worker = self._participants.by_peer.setdefault(peer, Participant(heard_at=now))
+            worker = self._workers.by_peer.setdefault(peer, Participant(heard_at=now))
             if worker.asked or now < worker.at:
                 continue
             if network.hosts.may_host(peer, now) and (worker.ready or count < rounds.TRAINERS_MAX):
@@ -232,7 +232,7 @@ class DilocoTraining(TrainingStrategy):
             return
         host, now = event.asked.host, self._network.now
         asked = cast(pnode_pb2.RoundRequest, event.asked.request)
-        worker = self._participants.by_peer.get(host)
+        worker = self._workers.by_peer.get(host)
         if worker is None:
             return
         worker.asked, is_now = False, asked.after_step == self._after and self._open is not None
@@ -241,10 +241,10 @@ class DilocoTraining(TrainingStrategy):
             if may_wait and now < worker.heard_at + SILENT_S:
                 worker.at = now + EVERY_S
             else:
-                self._participants.refused(host, event.code, event.reason, int(asked.after_step))
+                self._workers.refused(host, event.code, event.reason, int(asked.after_step))
                 if is_now:
                     self._feed_round(rounds.Failed(host, event.reason))
-                if error := self._participants.final_error():
+                if error := self._workers.final_error():
                     self._network.send_to_feeder(refused(BAD_REQUEST, error))
             self._advance()
             return
@@ -277,8 +277,8 @@ class DilocoTraining(TrainingStrategy):
             return
         if self._gather_until is None:
             self._gather_until = now + GATHER_S
-        late = [p for p in self._participants.present().values() if not p.ready and not p.why]
-        unknown = len(self._participants.by_peer) < len(network.hosts.alive)
+        late = [p for p in self._workers.present().values() if not p.ready and not p.why]
+        unknown = len(self._workers.by_peer) < len(network.hosts.alive)
         if (late or unknown) and now < self._gather_until:
             return
         job = network.job
@@ -290,15 +290,13 @@ class DilocoTraining(TrainingStrategy):
         self._units = ()
         self._made.clear()
         # Include peers that are still getting ready; otherwise the quickest would be the majority.
-        willing = [
-            peer for peer, trainer in self._participants.present().items() if trainer.invited
-        ]
+        willing = [peer for peer, trainer in self._workers.present().items() if trainer.invited]
         idle = [peer for peer in willing if peer not in shares]
-        verified = self._verification is not None
+        verified = self._verifier is not None
         self._round = rounds.Round(shares, now, network.key.peer_id, idle, verified)
         self._began = now
         for peer in self._round.peers:
-            self._participants.by_peer[peer].states, self._participants.by_peer[peer].at = None, now
+            self._workers.by_peer[peer].states, self._workers.by_peer[peer].at = None, now
         network.emit("round_begun", step=self._after, steps=self._steps, hosts=sorted(shares))
 
     def _shares(self) -> dict[str, int]:
@@ -307,10 +305,10 @@ class DilocoTraining(TrainingStrategy):
         assert network.job is not None
         ready = [
             peer
-            for peer, worker in self._participants.present().items()
+            for peer, worker in self._workers.present().items()
             if worker.ready and not self._is_verifying(peer)
         ]
-        speeds = {peer: self._participants.speeds.get(peer, 0.0) for peer in ready}
+        speeds = {peer: self._workers.speeds.get(peer, 0.0) for peer in ready}
         return rounds.divide_batch(
             network.job.begin.batch_size, speeds, network.graph.micro_batches
         )
@@ -328,8 +326,8 @@ class DilocoTraining(TrainingStrategy):
             part, takes_part = self._open.parts.get(peer), peer in self._open.peers
         over = takes_part and bool(self._units)
         case = None
-        if self._verification is not None and (part is None or part.update or part.why):
-            case = self._verification.next_case(peer, network.now)
+        if self._verifier is not None and (part is None or part.update or part.why):
+            case = self._verifier.next_case(peer, network.now)
         request = pnode_pb2.RoundRequest(
             manifest=network.manifest,
             keepers=network.history.log_replicas,
@@ -374,12 +372,10 @@ class DilocoTraining(TrainingStrategy):
                 self._feed_round(rounds.Failed(host, "sent an update for the wrong share"))
                 return
             self._made[host], count = reply.unit, int(unit.samples * unit.steps)
-            seconds = self._participants.trained(
-                host, count, reply.seconds, network.now - self._began
-            )
+            seconds = self._workers.trained(host, count, reply.seconds, network.now - self._began)
             made = SignedUpdate(host, unit.update.digest, unit.fingerprint, reply.unit)
-            waits = self._verification is not None and self._verification.sample(
-                made, self._after, seconds, self._participants.verifiers()
+            waits = self._verifier is not None and self._verifier.sample(
+                made, self._after, seconds, self._workers.verifiers()
             )
             self._feed_round(rounds.Finished(host, count, waits))
         elif host not in self._made:
@@ -389,24 +385,22 @@ class DilocoTraining(TrainingStrategy):
 
     def _is_verifying(self, peer: str) -> bool:
         """Whether a peer is assigned to recompute another's pseudo-gradient."""
-        return self._verification is not None and any(
-            case.by == peer for case in self._verification.cases
-        )
+        return self._verifier is not None and any(case.by == peer for case in self._verifier.cases)
 
     def _pending_verifiers(self) -> list[str]:
         """The verifiers to keep polling although no more rounds are needed."""
         network = self._network
-        if self._verification is None or not network.ready or self.commits.busy:
+        if self._verifier is None or not network.ready or self.commits.busy:
             return []
-        busy = {case.by for case in self._verification.cases if network.now < case.until}
-        here = busy & self._participants.by_peer.keys() & set(network.hosts.alive)
-        return [peer for peer in sorted(here) if not self._participants.by_peer[peer].asked]
+        busy = {case.by for case in self._verifier.cases if network.now < case.until}
+        here = busy & self._workers.by_peer.keys() & set(network.hosts.alive)
+        return [peer for peer in sorted(here) if not self._workers.by_peer[peer].asked]
 
     def _recomputed(
         self, host: str, asked: pnode_pb2.RoundRequest, reply: pnode_pb2.RoundReply
     ) -> None:
-        assert self._verification is not None
-        case = next((c for c in self._verification.cases if c.made.signed == asked.repeat), None)
+        assert self._verifier is not None
+        case = next((c for c in self._verifier.cases if c.made.signed == asked.repeat), None)
         if case is None or case.by != host:
             return
         first = pnode_pb2.Unit.FromString(asked.repeat.payload)
@@ -420,9 +414,7 @@ class DilocoTraining(TrainingStrategy):
             return
         made = SignedUpdate(peer, unit.update.digest, unit.fingerprint, reply.repeated)
         if peer == host:
-            self._apply_finding(
-                self._verification.recomputed(case, made, self._participants.verifiers())
-            )
+            self._apply_finding(self._verifier.recomputed(case, made, self._workers.verifiers()))
 
     def _apply_finding(self, found: Finding) -> None:
         """Acts on a verified pseudo-gradient, from this round or the previous one."""
@@ -433,9 +425,9 @@ class DilocoTraining(TrainingStrategy):
             is_relevant = found.after == self._after or peer in found.faulty
             if is_relevant and self._open and peer in self._open.parts:
                 self._feed_round(rounds.Verified(peer, why))
-        if self._open and self._verification is not None:
+        if self._open and self._verifier is not None:
             for peer, part in self._open.parts.items():
-                if part.unsure and not self._verification.awaits(peer, self._after):
+                if part.unsure and not self._verifier.awaits(peer, self._after):
                     self._feed_round(rounds.Verified(peer))
         for peer, units in found.faulty.items():
             if peer not in network.hosts.quarantined:
@@ -449,8 +441,8 @@ class DilocoTraining(TrainingStrategy):
                 case rounds.RequestOuterStep(peers):
                     self._units = tuple(self._made[peer] for peer in peers)
                     for peer in self._round.peers:
-                        if peer in self._participants.by_peer:
-                            self._participants.by_peer[peer].at = now
+                        if peer in self._workers.by_peer:
+                            self._workers.by_peer[peer].at = now
                 case rounds.Commit(holders):
                     self._commit(holders)
                 case rounds.GiveUp(why):
@@ -461,7 +453,7 @@ class DilocoTraining(TrainingStrategy):
         network, done = self._network, self._round
         assert done is not None
         self._report_end("")
-        made = self._participants.by_peer[holders[0]].states
+        made = self._workers.by_peer[holders[0]].states
         assert made is not None
         names = holders[:HOLDERS_MAX]
         new = {

@@ -39,9 +39,7 @@ def lies(checked: Sequence[VerifiedEntry], peer_id: str) -> list[dict[str, Any]]
     """All verdicts against a host, with witnesses and tensors. Raises NotFoundError."""
     found = [v for v in _verdicts(checked)[0] if v.host == peer_id]
     if not found:
-        raise NotFoundError(
-            f"the log has no verdict against {peer_id}: see `p2pnet quarantine list`"
-        )
+        raise NotFoundError(f"no verdict against {peer_id}: see `p2pnet quarantine list`")
     return [
         {"step": verdict.step, "witnesses": witnesses, "differs": names}
         for verdict in found

@@ -39,7 +39,7 @@ class VerifiedSteps(StepVerifier):
         self, network: ControllerState, verification: StepVerification, journal: Journal
     ) -> None:
         self._network = network
-        self._verification = verification
+        self._core = verification
         self._journal = journal
         self._invalid: dict[int, dict[str, None]] = {}  # by step: hosts that rejected the batch
         self._to_compare: tuple[int, Compare] | None = None  # waits for the feeder's digests
@@ -47,12 +47,12 @@ class VerifiedSteps(StepVerifier):
     @property
     def disputed(self) -> bool:
         """Whether a dispute is open."""
-        return self._verification.disputed
+        return self._core.disputed
 
     def begin_term(self) -> None:
         """Resets to the last commit."""
         self._to_compare = None
-        self._verification.begin_term(self._network.committed_step)
+        self._core.begin_term(self._network.committed_step)
 
     def reported(
         self, host: str, vnodes: tuple[str, ...], report: orchestrator_pb2.ReportRequest
@@ -78,11 +78,9 @@ class VerifiedSteps(StepVerifier):
             ]
         except RemoteError as error:
             network.hosts.exclude_temporarily(host, network.now)
-            network.recover(
-                f"peer {short(host)} sent an invalid report of step {step}: {error}", host
-            )
+            network.recover(f"peer {short(host)} misreported step {step}: {error}", host)
             return None
-        self._verification.stated(statement, step, assignment)
+        self._core.stated(statement, step, assignment)
         self._journal.stated(step, statement, assignment.repeats)
         return Reported(
             vnodes, network.term, step,
@@ -94,7 +92,7 @@ class VerifiedSteps(StepVerifier):
     ) -> Approved | ReplicaAssignment | None:
         """Approves a step that all hosts have reported, or starts its verification."""
         network = self._network
-        match self._verification.complete(self._point(step), saved, is_last=is_last):
+        match self._core.complete(self._point(step), saved, is_last=is_last):
             case Approve() as found:
                 self._invalid.pop(step, None)
                 self._apply_verdicts(step, found.verdicts, found.proofs)
@@ -164,9 +162,9 @@ class VerifiedSteps(StepVerifier):
             network.recover(why, "")
             return None
         is_wrong = bool(event.reply.wrong)
-        found = self._verification.compared(self._point(step), by, asked.host, is_wrong=is_wrong)
+        found = self._core.compared(self._point(step), by, asked.host, is_wrong=is_wrong)
         if isinstance(found, Disputed):
-            verdicts = self._verification.hosts_disagree(asked.host, by)
+            verdicts = self._core.hosts_disagree(asked.host, by)
             self._dispute(step, verdicts, found.suspects)
             return None
         return None if found is None else Approved(step)
@@ -176,13 +174,11 @@ class VerifiedSteps(StepVerifier):
     def states_agree(self, snapshot: StoredSnapshot) -> None:
         """Records that all replicas stored the same states."""
         point, copies = self._point(snapshot.step), self._network.assignment.copies
-        self._apply_verdicts(
-            snapshot.step, self._verification.states_agree(point, snapshot.states, copies)
-        )
+        self._apply_verdicts(snapshot.step, self._core.states_agree(point, snapshot.states, copies))
 
     def states_differ(self, step: int, states: StatesDiffer) -> None:
         """Handles two replicas that stored different states after a step."""
-        verdicts = self._verification.states_differ(self._point(step), states.vnode, states.digests)
+        verdicts = self._core.states_differ(self._point(step), states.vnode, states.digests)
         self._dispute(step, verdicts, tuple(states.digests))
 
     def doubts(self, host: str, report: orchestrator_pb2.ReportRequest) -> bool:
@@ -197,7 +193,7 @@ class VerifiedSteps(StepVerifier):
                 return False
         else:
             opponents = {host: [sender], sender: [host]}
-            self._apply_verdicts(step, self._verification.arbiter.repeat_offenders(opponents))
+            self._apply_verdicts(step, self._core.arbiter.repeat_offenders(opponents))
         network.dispute(step, tuple(filter(None, dict.fromkeys((host, sender)))))
         return True
 
@@ -232,7 +228,7 @@ class VerifiedSteps(StepVerifier):
             return False
         step = network.committed_step
         for host, is_faulty in verdicts.items():
-            if is_faulty and self._verification.taints(host, step):
+            if is_faulty and self._core.taints(host, step):
                 network.roll_back_commit(
                     f"peer {short(host)} is faulty, and may have been so before step {step}"
                 )

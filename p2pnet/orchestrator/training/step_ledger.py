@@ -180,7 +180,7 @@ class StepLedger:
     norms: tuple[float, ...] = field(init=False, default=())  # of the last decided steps
     decided: int = field(init=False)
     saved: int = field(init=False)
-    _storing_step: int | None = field(init=False, default=None)
+    _storing: int | None = field(init=False, default=None)
     _keeps: bool = field(init=False, default=False)  # true of all hosts; see `Reported`
     # Undecided steps: step -> VNode -> its report.
     _held: dict[int, dict[str, Reported]] = field(init=False, default_factory=dict)
@@ -204,10 +204,10 @@ class StepLedger:
                 return self._reported(event, now)
             case Tick():
                 return self._stalled(now)
-            case Saved(step) if step == self._storing_step:
-                self.saved, self._storing_step, self._failed = step, None, False
-            case Unsaved(step) if step == self._storing_step:
-                self._storing_step, self._failed = None, True
+            case Saved(step) if step == self._storing:
+                self.saved, self._storing, self._failed = step, None, False
+            case Unsaved(step) if step == self._storing:
+                self._storing, self._failed = None, True
             case Approved(step):
                 self._approved = step
             case EndOfData(step):
@@ -232,19 +232,17 @@ class StepLedger:
     def check(self) -> None:
         """See `p2pnet.base.core.Core`."""
         assert self.step <= self.saved <= self.decided
-        if self._storing_step is not None:
-            assert self.saved < self._storing_step <= self.decided
+        if self._storing is not None:
+            assert self.saved < self._storing <= self.decided
             if self.local:  # no VNode may drop the state that is being stored
-                assert self.decided <= self._storing_step + self.cut_every
+                assert self.decided <= self._storing + self.cut_every
                 assert (
-                    self.decided == self._storing_step
-                    or self.decided + self.window < self._storing_step + 2 * self.cut_every
+                    self.decided == self._storing
+                    or self.decided + self.window < self._storing + 2 * self.cut_every
                 )
             else:
-                assert self.decided < self._storing_step + self.cut_every
-                assert (
-                    self.decided == self._storing_step or self._storing_step % self.cut_every == 0
-                )
+                assert self.decided < self._storing + self.cut_every
+                assert self.decided == self._storing or self._storing % self.cut_every == 0
         for step, reports in self._held.items():
             assert self.decided < step <= self.decided + self.window
             assert reports
@@ -272,8 +270,8 @@ class StepLedger:
     def _advance(self, now: float) -> Sequence[Effect]:
         effects: list[Effect] = []
         while True:
-            if self._storing_step is None and self._snapshot_is_due() and self.last is not None:
-                self._storing_step = self.decided
+            if self._storing is None and self._snapshot_is_due() and self.last is not None:
+                self._storing = self.decided
                 self._wanted = False
                 effects.append(Snapshot(self.last))
             if not self._may_decide() or not self._is_held(self.decided + 1):
@@ -315,17 +313,15 @@ class StepLedger:
         """Whether the next step may be decided once all VNodes hold it."""
         if self._diverged or (self._halting and self._has_states):
             return False
-        if self._storing_step is None:
+        if self._storing is None:
             return True
-        following, next_snapshot = self.decided + 1, self._storing_step + self.cut_every
+        following, next_snapshot = self.decided + 1, self._storing + self.cut_every
         if self.local:
             return (
                 following <= next_snapshot
                 and following + self.window < next_snapshot + self.cut_every
             )
-        return (
-            self._keeps and self._storing_step % self.cut_every == 0 and following < next_snapshot
-        )
+        return self._keeps and self._storing % self.cut_every == 0 and following < next_snapshot
 
     def _decide(self, now: float) -> Decide | NotFinite:
         step = self.decided + 1

@@ -299,9 +299,7 @@ class TrainingStrategy(ABC):
         network, feeder = self._network, self._feeder
         if feeder.connected and event.peer_id == feeder.peer_id:
             # It reconnected before we noticed that its old connection was lost.
-            network.send_to_feeder(
-                refused(BUSY, "replaced by a newer connection of the same feeder")
-            )
+            network.send_to_feeder(refused(BUSY, "the feeder has reconnected"))
             self._feeder_disconnected()
         if network.phase is Phase.LOST or feeder.connected:
             busy = refused(BUSY, why_busy(network.graph.name))

@@ -14,7 +14,7 @@ from p2pnet.errors import RefusedError
 from p2pnet.graph.draft import TARGET, TRAIN
 from p2pnet.hops.frames import Request
 from p2pnet.hops.hops_shell import ServedAnswer
-from p2pnet.hops.refusals import BAD_REQUEST, BUSY
+from p2pnet.hops.refusals import BUSY, bad_request
 from p2pnet.log.permissions import FEED
 from p2pnet.net.rpc.server import Caller
 from p2pnet.records import access
@@ -180,9 +180,7 @@ class HopHandlers:
         node, here = request.part, self._hosted.graph_of(request.network_id)
         if here is not None:
             if request.part not in here.graph.parts:
-                raise RefusedError(
-                    f"{here.graph.name} has no part {request.part[:80]!r}", code=BAD_REQUEST
-                )
+                raise bad_request(f"{here.graph.name} has no part {request.part[:80]!r}")
             node = here.graph.parts[request.part].nodes[0]
         async with self._redirecting(request.network_id, node):
             hosted = self._hosted.find(request.network_id, request.epoch, node)

@@ -154,9 +154,7 @@ class Tenancy:
             try:
                 position, newest = unseal_position(network_id, records[network_id])
             except LocalError as error:
-                logger.warning(
-                    "ignoring the stored log position of network %s: %s", network_id, error
-                )
+                logger.warning("ignoring the log position of network %s: %s", network_id, error)
                 continue
             log = LogFollower(position)
             net = NetworkRecord(log, kept=position, spent=position.term)
