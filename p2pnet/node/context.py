@@ -114,8 +114,7 @@ class NodeContext:
     def advertise(self, change: Callable[[*Ts], None], *args: *Ts) -> None:
         """Schedules a change of the member record, unless the node is leaving. Thread-safe."""
         if not self.stop.is_set():
-            self.cleanup = ExitStack()
-        self.trio_token.run_sync_soon(change, *args)
+            self.trio_token.run_sync_soon(change, *args)
 
 
 def _bandwidth(config: NodeConfig) -> Bandwidth | None:
