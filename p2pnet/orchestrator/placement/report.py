@@ -76,7 +76,7 @@ def plan_json(
     step = predict(graph, hosts, placed, batch_size=batch_size)
     by_id = {host.peer_id: host for host in hosts}
     together = predict_replicated(graph, hosts, copies, batch_size=batch_size)
-    step_s = together.step_s if graph.lanes > 1 else step.step_s
+    predicted_s = together.step_s if graph.lanes > 1 else step.step_s
     out += [
         {"vnode": vnode, "peer_id": peer_id, "reason": reason}
         for vnode, peer_id, reason in islice(rejected(graph, hosts), REJECTED_MAX)
@@ -100,11 +100,11 @@ def plan_json(
         "batch_size": batch_size,
         "placements": placements,
         "rejected": out,
-        "predicted": _predicted(step, step_s, batch_size)
+        "predicted": _predicted(step, predicted_s, batch_size)
         | {"pipelined": _pipelined(graph, hosts, placed, step, batch_size, me)},
         "copies": list(_with_copies(graph, hosts, batch_size, me)),
         "rounds": strategy_for(graph).forecast(
-            graph, hosts, batch_size=batch_size, step_s=step_s, me=me
+            graph, hosts, batch_size=batch_size, step_s=step_s or predicted_s, me=me
         ),
         "checks": checks_json(graph),
         "warnings": _warnings(graph, hosts, placed, batch_size),

@@ -58,3 +58,5 @@ def test_plan_reports_how_many_peers_can_train_in_rounds() -> None:
     graph = load_spec({**SMALL, "cut_every": 10, "rounds": {"steps": 10}})
     report = [*_text(plan_json(graph, members, batch_size=32))]
     assert any(line.startswith("Peers that can train it in rounds: 2.") for line in report)
+    measured = plan_json(graph, members, batch_size=32, me="p0", step_s=STEP_S)
+    assert measured["rounds"]["step_ms"] == STEP_S * 1e3
