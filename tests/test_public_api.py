@@ -17,6 +17,7 @@ import pytest
 import p2pnet
 from p2pnet import errors
 from p2pnet.cli import cli
+from p2pnet.client.networks import NetworkInfo
 from p2pnet.data import corpora, datasets
 
 FILE = Path(__file__).parent / "public_api.json"
@@ -100,6 +101,12 @@ def test_every_option_of_a_verb_says_what_it_is(words: str) -> None:
     for parameter in verb.params:
         if isinstance(parameter, click.Option) and not parameter.hidden:
             assert parameter.help, f"{words} {parameter.opts[0]}"
+
+
+def test_renamed_attributes_keep_their_released_names() -> None:
+    info = NetworkInfo("id", "name", "peer", (), term=3, state_url="", log_replicas=("a",))
+    assert (info.epoch, info.keepers) == (3, ("a",))
+    assert corpora.pick is corpora.sample_token
 
 
 if __name__ == "__main__":

@@ -56,6 +56,10 @@ class NetworkInfo:
     charter: str = ""
     release: records_pb2.Release | None = None
 
+    # The released names of two fields.
+    epoch = property(lambda self: self.term)
+    keepers = property(lambda self: self.log_replicas)
+
     def check_has(self, *vnodes: str) -> None:
         """Raises NotFoundError if the network lacks one of these VNodes."""
         for unknown in (vnode for vnode in vnodes if vnode not in self.vnodes):
