@@ -208,14 +208,14 @@ def test_draft_model_runs_in_the_users_node(
     lm: HostedModel, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     node, guesses = lm.swarm.join("--memory", "1GiB"), list[int]()
-    guess = DraftModel.guess
+    guess = DraftModel.draft
 
     async def counted(*given: Any) -> Any:
         found = await guess(*given)
         guesses.append(len(found))
         return found
 
-    monkeypatch.setattr(DraftModel, "guess", counted)
+    monkeypatch.setattr(DraftModel, "draft", counted)
     with p2pnet.Client(data_dir=node.data_dir) as client:
         client.import_model(lm.checkpoint, name="small", context=256)
         guessed = client.import_model(lm.checkpoint, name="guessed", draft_model="small")
