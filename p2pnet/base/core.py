@@ -1,4 +1,4 @@
-"""The interface of sans-I/O cores (`Core`, `Tick`), and `keep_latest` for bounded tables.
+"""The interface of sans-I/O cores (`Core`, `Tick`), and helpers for their tables.
 
 A core is a plain state machine: it uses no `await`, socket, clock, thread or global random state.
 It takes events with the current time and returns effects; a shell executes the effects and feeds
@@ -45,3 +45,10 @@ def keep_latest(table: dict[K, V], key: K, value: V, count_max: int) -> None:
     table[key] = value
     if len(table) > count_max:
         del table[next(iter(table))]
+
+
+def add_count(counts: dict[K, int], key: K, amount: int) -> None:
+    """Adds `amount`, which may be negative, to a count. Removes the key when it reaches zero."""
+    counts[key] = counts.get(key, 0) + amount
+    if counts[key] <= 0:
+        del counts[key]

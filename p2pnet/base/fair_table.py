@@ -39,10 +39,6 @@ class FairTable(Generic[K, V]):
         for key, (value, source) in self._items.items():
             yield key, value, source
 
-    def count(self, source: str) -> int:
-        """How many items are charged to a source."""
-        return len(self._of.get(source, ()))
-
     def put(self, key: K, value: V, source: str) -> K | None:
         """Stores an item as the newest; returns the key of the evicted item, if any.
 

@@ -50,6 +50,7 @@ LOOK_EVERY_S = 600.0  # so that partitions of a swarm merge
 logger = logging.getLogger(__name__)
 
 
+@dataclass(eq=False)
 class Rendezvous:
     """Joins through members or stock libp2p peers. `run()` must be running.
 
@@ -59,25 +60,19 @@ class Rendezvous:
             when the first one is encountered.
     """
 
-    def __init__(
-        self,
-        network: Network,
-        gossip: Gossip,
-        dht: Dht,
-        *,
-        rng: random.Random,
-        provides: bool,
-        shared: bool,
-    ) -> None:
-        self._network = network
-        self._gossip = gossip
-        self._dht = dht
-        self._rng = rng
-        self._provides = provides
+    network: Network
+    gossip: Gossip
+    dht: Dht
+    _: KW_ONLY
+    rng: random.Random
+    provides: bool
+    shared: bool
+
+    def __post_init__(self) -> None:
         self._providing = False
         self._needed = trio.Event()
         self._looking = trio.Lock()  # one lookup at a time
-        if shared:
+        if self.shared:
             self._needed.set()
 
     async def join_through(self, addr: str, timeout_s: float) -> str:
@@ -88,13 +83,13 @@ class Rendezvous:
         Raises:
             RemoteError: the peer cannot be reached, or is a member that sends an invalid reply.
         """
-        peer_id = await self._network.identify(addr, timeout_s=timeout_s)
-        supported = await self._network.protocols(peer_id, timeout_s=timeout_s)
+        peer_id = await self.network.identify(addr, timeout_s=timeout_s)
+        supported = await self.network.protocols(peer_id, timeout_s=timeout_s)
         if not supported or GOSSIP in supported:
-            await self._gossip.sync_with(peer_id)
-            await self._dht.meet(peer_id, (parse(addr).where,))
+            await self.gossip.sync_with(peer_id)
+            await self.dht.meet(peer_id, (parse(addr).where,))
         else:
-            await self._dht.meet(peer_id, (parse(addr).where,))
+            await self.dht.meet(peer_id, (parse(addr).where,))
             logger.info(
                 "peer %s only routes in the DHT and is not a member: looking for members",
                 short(peer_id),
@@ -110,50 +105,48 @@ class Rendezvous:
         while True:
             await self._find_members()
             delay_s = LOOK_EVERY_S if self._others() else alone.failed()
-            await trio.sleep(delay_s * self._rng.uniform(0.5, 1.0))
+            await trio.sleep(delay_s * self.rng.uniform(0.5, 1.0))
 
     async def _find_members(self) -> None:
         async with self._looking:
             try:
-                found = await self._dht.providers(MEMBERS_KEY, RENDEZVOUS_TIMEOUT_S)
+                found = await self.dht.providers(MEMBERS_KEY, RENDEZVOUS_TIMEOUT_S)
             except (RemoteError, CancelledByUs) as error:
                 logger.debug("the lookup of members failed: %s", error)
                 found = []
             # Peers near us in the DHT may also be members.
-            near = [PeerInfo(peer_id, ()) for peer_id in self._network.connected()]
+            near = [PeerInfo(peer_id, ()) for peer_id in self.network.connected()]
             await self._try_unknown([*found, *near])
             live_others = self._others()
             enough = sum(peer.peer_id in live_others for peer in found) >= ENOUGH_PROVIDERS
-            if self._provides and not self._providing and not enough and near:
+            if self.provides and not self._providing and not enough and near:
                 self._providing = True  # the DHT retries if it fails now
                 try:
-                    await self._dht.provide(MEMBERS_KEY, RENDEZVOUS_TIMEOUT_S)
+                    await self.dht.provide(MEMBERS_KEY, RENDEZVOUS_TIMEOUT_S)
                 except (RemoteError, CancelledByUs) as error:
                     logger.debug("could not provide the key of members yet: %s", error)
 
     async def _try_unknown(self, peers: Iterable[PeerInfo]) -> None:
         """Tries a random sample of the peers that are not known to be members."""
-        known = (self._network.peer_id, *self._others())
+        known = (self.network.peer_id, *self._others())
         unknown = {peer.peer_id: peer for peer in peers if peer.peer_id not in known}
-        some = self._rng.sample(sorted(unknown), min(len(unknown), TRIES_AT_ONCE))
+        some = self.rng.sample(sorted(unknown), min(len(unknown), TRIES_AT_ONCE))
         async with trio.open_nursery() as nursery:
             for peer_id in some:
                 nursery.start_soon(self._try, unknown[peer_id])
 
     async def _try(self, peer: PeerInfo) -> None:
         try:
-            if peer.peer_id not in self._network.connected():
-                await self._network.connect(peer.peer_id, peer.addrs, timeout_s=TRY_S)
-            if GOSSIP in await self._network.protocols(peer.peer_id, timeout_s=TRY_S):
-                await self._gossip.sync_with(peer.peer_id)
+            if peer.peer_id not in self.network.connected():
+                await self.network.connect(peer.peer_id, peer.addrs, timeout_s=TRY_S)
+            if GOSSIP in await self.network.protocols(peer.peer_id, timeout_s=TRY_S):
+                await self.gossip.sync_with(peer.peer_id)
         except (RemoteError, CancelledByUs) as error:
             logger.debug("could not join through peer %s: %s", short(peer.peer_id), error)
 
     def _others(self) -> tuple[str, ...]:
-        ours = self._network.peer_id
-        return tuple(
-            m.peer_id for m in self._gossip.members() if m.state.live and m.peer_id != ours
-        )
+        ours = self.network.peer_id
+        return tuple(m.peer_id for m in self.gossip.members() if m.state.live and m.peer_id != ours)
 
 
 DIAL_TIMEOUT_S = 5.0
@@ -379,9 +372,8 @@ class Joining:
     def _introductions_needless(self, name: str) -> bool:
         """Whether the expensive lookup of introductions can be skipped."""
         introduced = self._introduced.get(name, ())
-        return self._has_live_connections(ENOUGH_MET) or any(
-            self._is_live(one.peer_id) for one in introduced
-        )
+        is_reached = any(self._is_live(one.peer_id) for one in introduced)
+        return is_reached or self._has_live_connections(ENOUGH_MET)
 
     def _all_tried(self) -> None:
         if self.tried.is_set():

@@ -19,6 +19,7 @@ from p2pnet.errors import MalformedError, UnreachableError, UsageError
 from p2pnet.net.multiaddr import encode, parse
 
 LIST_NAME = "bootstrap_peers.txt"
+_CLONE_FILES = (LIST_NAME, "p2pnet/__init__.py", "setup.py")  # these identify a clone
 LIST_BYTES_MAX = 1 << 20
 PROBLEMS_MAX = 10  # reported per list
 REMOTE_MAX = 8  # URLs and /dnsaddr/ names that are read
@@ -266,9 +267,7 @@ def clone_list() -> Path | None:
     with suppress(OSError):  # the working directory was deleted or is not accessible
         here = Path.cwd()
         for root in (here, *here.parents, Path(__file__).parents[2]):
-            if all(
-                (root / file).is_file() for file in (LIST_NAME, "p2pnet/__init__.py", "setup.py")
-            ):
+            if all((root / file).is_file() for file in _CLONE_FILES):
                 return root / LIST_NAME
     return None
 

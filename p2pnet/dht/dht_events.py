@@ -6,6 +6,7 @@ from dataclasses import dataclass
 
 from p2pnet.base.core import Tick
 from p2pnet.dht.wire import Message
+from p2pnet.errors import MalformedError
 from p2pnet.net.network import PeerInfo
 from p2pnet.records.record import OpenRecord
 
@@ -113,7 +114,7 @@ class RequestFailed:
 
 @dataclass(frozen=True, slots=True)
 class RequestArrived:
-    """A peer's request. The core immediately emits a SendReply or Refuse with the same id.
+    """A peer's request. The core immediately emits a SendReply with the same id.
 
     `addr` is the peer's observed multiaddr; "" if unknown.
     """
@@ -183,25 +184,10 @@ class SendRequest:
 
 @dataclass(frozen=True, slots=True)
 class SendReply:
-    """Reply to a request. `message` is None if this kind of request has no reply."""
+    """Reply to a request: None if its kind has no reply, or the error if it is invalid."""
 
     request_id: int
-    message: Message | None
-
-
-@dataclass(frozen=True, slots=True)
-class Refuse:
-    """Refuse a request because it is invalid."""
-
-    request_id: int
-    reason: str
-
-
-@dataclass(frozen=True, slots=True)
-class Forget:
-    """A peer did not answer in time: close its connections."""
-
-    peer_id: str
+    message: Message | MalformedError | None
 
 
 @dataclass(frozen=True, slots=True)
@@ -273,4 +259,4 @@ class OperationDone:
     result: Result
 
 
-Effect = SendRequest | SendReply | Refuse | Forget | Renew | Outdated | OperationDone
+Effect = SendRequest | SendReply | Renew | Outdated | OperationDone

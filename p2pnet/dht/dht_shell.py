@@ -5,11 +5,13 @@ It only executes requests, replies and timers; the core makes all decisions.
 
 from __future__ import annotations
 
+import itertools
 import logging
 import math
 import random
 from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import dataclass, field
+from functools import partial
 from typing import TYPE_CHECKING, TypeVar
 
 import trio
@@ -19,11 +21,10 @@ from p2pnet.base.core import Tick
 from p2pnet.base.keys import KeyPair, parse_canonical, peer_id_bytes
 from p2pnet.dht import dht_events as ev
 from p2pnet.dht import wire
-from p2pnet.dht.admission_shell import Admission
 from p2pnet.dht.kademlia import Kademlia
 from p2pnet.dht.lookup import QUORUM
 from p2pnet.dht.snapshot import StoreSnapshot
-from p2pnet.dht.transport_shell import RequestSender
+from p2pnet.dht.transport_shell import Transport
 from p2pnet.dht.wire import KAD_PROTOCOL, RECORD_PROTOCOL, Kind, Message
 from p2pnet.errors import (
     CancelledByUs,
@@ -45,6 +46,7 @@ if TYPE_CHECKING:
     from trio_typing import TaskStatus  # libp2p installs trio-stubs, which hides trio's own
 
 R = TypeVar("R")
+T = TypeVar("T")
 
 TIMEOUT_S = 10.0
 _GRACE_S = 2.0
@@ -87,20 +89,19 @@ class Dht:
         self._protocol = protocol
         self._now = now
         self._wall_ms = wall_ms
-        self._core = Kademlia(network.peer_id, rng, validate, server=server)
+        self._core = core = Kademlia(network.peer_id, rng, validate, server=server)
         self.validate = validate
         self._nursery: trio.Nursery | None = None
         self._early: list[tuple[Callable[..., Awaitable[None]], tuple[object, ...]]] = []
         self._alarm = trio.Event()
         self._alarm_at: float | None = None
-        self._last_id = 0
+        self._ids = itertools.count(1)
         self._waiting: dict[int, _PendingOperation] = {}
         self._replies: dict[int, Message | MalformedError | None] = {}
         self._makers: dict[bytes, Callable[[], common_pb2.Signed]] = {}
         self._numbering = None if keypair is None else SequenceNumbers(keypair)
         self._answered = 0
-        self._sender = RequestSender(network, self._core, protocol, self._feed, self.spawn, wall_ms)
-        self._admission = Admission(network, self._core, protocol, self._feed, self.spawn, now)
+        self._transport = Transport(network, core, protocol, self._feed, self.spawn, now, wall_ms)
 
     async def run(self, *, task_status: TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
         """Runs the DHT until cancelled."""
@@ -130,12 +131,9 @@ class Dht:
             UnreachableError: no other peer answered.
         """
         if peer_id == self._network.peer_id:
-            return self._sender.us()
+            return self._transport.us()
         peer_id_bytes(peer_id)
-        result = await self._operate(
-            lambda op_id: ev.FindNode(op_id, peer_id, timeout_s), ev.Nodes, timeout_s
-        )
-        return result.target
+        return (await self._operate(ev.FindNode, peer_id, timeout_s, ev.Nodes)).target
 
     async def get(
         self, key: bytes, timeout_s: float = TIMEOUT_S, *, quorum: int = QUORUM
@@ -149,9 +147,7 @@ class Dht:
         """
         _check_key(key)
         newer = self._core.local.records_newer
-        result = await self._operate(
-            lambda op_id: ev.Get(op_id, key, timeout_s, quorum), ev.Records, timeout_s
-        )
+        result = await self._operate(partial(ev.Get, quorum=quorum), key, timeout_s, ev.Records)
         if not result.records and self._core.local.records_newer > newer == 0:  # once
             _log.warning("%s", NewerError("a record in the DHT"))
         return list(result.records)
@@ -164,10 +160,7 @@ class Dht:
             UnreachableError: no peer stored it.
         """
         opened = self._with_fresh_sequence(self._open(record))
-        result = await self._operate(
-            lambda op_id: ev.Put(op_id, opened, timeout_s), ev.Stored, timeout_s
-        )
-        return result.holders
+        return (await self._operate(ev.Put, opened, timeout_s, ev.Stored)).holders
 
     def keep(self, key: bytes, make: Callable[[], common_pb2.Signed]) -> None:
         """Publishes the record that `make` creates, and renews it after each third of its TTL.
@@ -191,7 +184,9 @@ class Dht:
             self.keep(key, make)
             raise CancelledByUs("the DHT is not running")
         record = self._register_renewal(key, make)
-        result = await self._operate(lambda op_id: ev.Keep(record, op_id), ev.Stored, timeout_s)
+        result = await self._operate(
+            lambda op_id, record, _: ev.Keep(record, op_id), record, timeout_s, ev.Stored
+        )
         return result.holders
 
     def _register_renewal(self, key: bytes, make: Callable[[], common_pb2.Signed]) -> OpenRecord:
@@ -214,10 +209,7 @@ class Dht:
         UnreachableError if none did.
         """
         _check_key(key)
-        result = await self._operate(
-            lambda op_id: ev.Provide(op_id, key, timeout_s), ev.Stored, timeout_s
-        )
-        return result.holders
+        return (await self._operate(ev.Provide, key, timeout_s, ev.Stored)).holders
 
     async def providers(self, key: bytes, timeout_s: float = TIMEOUT_S) -> list[PeerInfo]:
         """The peers that claim to provide a key: unsigned hints, at most 32.
@@ -226,10 +218,8 @@ class Dht:
             UnreachableError: peers are known, but none answered.
         """
         _check_key(key)
-        result = await self._operate(
-            lambda op_id: ev.FindProviders(op_id, key, timeout_s), ev.Providers, timeout_s
-        )
-        ours = self._sender.us()
+        result = await self._operate(ev.FindProviders, key, timeout_s, ev.Providers)
+        ours = self._transport.us()
         return [ours if peer.peer_id == ours.peer_id else peer for peer in result.peers]
 
     # Notifications from the node
@@ -241,13 +231,13 @@ class Dht:
         peer, which is reachable only through relays, has the lowest priority.
         """
         self._feed(ev.PeerMoved(peer_id, tuple(addrs), hidden))
-        self._admission.consider(peer_id, tuple(addrs))
+        self._transport.consider(peer_id, tuple(addrs))
 
     async def meet(self, peer_id: str, addrs: Sequence[str] = ()) -> None:
         """Like `seen`, but waits until the peer is admitted to the routing table or rejected."""
         self._feed(ev.PeerMoved(peer_id, tuple(addrs)))
-        self._admission.consider(peer_id, tuple(addrs), waited_for=True)
-        await self._admission.decided(peer_id)
+        self._transport.consider(peer_id, tuple(addrs), waited_for=True)
+        await self._transport.decided(peer_id)
 
     def gone(self, peer_id: str) -> None:
         """Notes that a peer has left or failed."""
@@ -256,8 +246,8 @@ class Dht:
     def stats(self) -> dict[str, int | float | None]:
         """Statistics, as shown by `p2pnet dht stats`."""
         return self._core.stats() | {
-            "requests_sent": self._sender.sent,
-            "requests_failed": self._sender.failed,
+            "requests_sent": self._transport.sent,
+            "requests_failed": self._transport.failed,
             "requests_answered": self._answered,
         }
 
@@ -289,8 +279,8 @@ class Dht:
                 else:
                     self._perform(effect)
         for peer_id, together in requests.items():
-            self._sender.send(peer_id, together)
-        self._admission.end_decided()
+            self._transport.send(peer_id, together)
+        self._transport.end_decided()
         deadline = self._core.deadline()
         if deadline is not None and (self._alarm_at is None or deadline < self._alarm_at):
             self._alarm.set()
@@ -299,20 +289,13 @@ class Dht:
         match effect:
             case ev.SendReply(request_id, message):
                 self._replies[request_id] = message
-            case ev.Refuse(request_id, reason):
-                self._replies[request_id] = MalformedError(reason)
-            case ev.OperationDone(op_id, result):
-                waiting = self._waiting.get(op_id)
-                if waiting is not None:
-                    waiting.result = result
-                    waiting.done.set()
+            case ev.OperationDone(op_id, result) if op_id in self._waiting:
+                self._waiting[op_id].result = result
+                self._waiting[op_id].done.set()
             case ev.Renew(key):
                 self.spawn(self._renew, key)
             case ev.Outdated(record) if self._numbering is not None:
                 self._numbering.refused(record, self._wall_ms())
-            case _:
-                # Forget: the core has removed the peer, and the network disconnects silent ones.
-                pass
 
     def spawn(self, task: Callable[..., Awaitable[None]], *arguments: object) -> None:
         """Starts a task that lives as long as `run`; before `run`, the start is deferred."""
@@ -331,15 +314,16 @@ class Dht:
             if self._alarm_at is not None and self._alarm_at <= self._now():
                 self._feed(Tick())
 
-    async def _operate(self, make: Callable[[int], ev.Event], kind: type[R], timeout_s: float) -> R:
-        """Runs the operation that `make` builds from an id; raises UnreachableError on failure."""
+    async def _operate(
+        self, make: Callable[[int, T, float], ev.Event], subject: T, timeout_s: float, kind: type[R]
+    ) -> R:
+        """Runs the operation `make(id, subject, timeout_s)`; raises UnreachableError on failure."""
         if self._nursery is None:
             raise CancelledByUs("the DHT is not running")
-        self._last_id += 1
-        op_id = self._last_id
+        op_id = next(self._ids)
         waiting = self._waiting[op_id] = _PendingOperation()
         try:
-            self._feed(make(op_id))
+            self._feed(make(op_id, subject, timeout_s))
             with trio.move_on_after(timeout_s + _GRACE_S):
                 await waiting.done.wait()
         finally:
@@ -353,8 +337,23 @@ class Dht:
 
     async def _serve(self, peer_id: str, data: bytes) -> bytes | None:
         """Answers a request; None if the protocol has no answer."""
-        reply = self._answer(peer_id, wire.parse(data))
-        return None if reply is None else wire.serialise(reply)
+        message = wire.parse(data)
+        if self._nursery is None:
+            raise CancelledByUs("the DHT is shutting down")
+        request_id = next(self._ids)
+        addr = self._network.seen_at(peer_id)
+        self._feed(ev.RequestArrived(request_id, peer_id, message, self._wall_ms(), addr))
+        reply = self._replies.pop(request_id)
+        if isinstance(reply, MalformedError):
+            if message.kind is Kind.PUT_VALUE:  # possibly a value of another libp2p application
+                raise RefusedError(str(reply))
+            raise reply
+        self._answered += 1
+        addrs = [peer.addrs for peer in message.closer[:1] if peer.peer_id == peer_id]
+        self._transport.consider(peer_id, addrs[0] if addrs else ())
+        if reply is None:
+            return None
+        return wire.serialise(wire.reply_with_us(reply, self._transport.us()))
 
     async def _serve_batch(self, peer_id: str, data: bytes) -> bytes | None:
         """Answers a batch of requests, omitting the replies that do not fit into the message."""
@@ -371,23 +370,6 @@ class Dht:
             replies.append(reply)
             await trio.lowlevel.checkpoint()
         return wire.join_batch(replies)
-
-    def _answer(self, peer_id: str, message: Message) -> Message | None:
-        if self._nursery is None:
-            raise CancelledByUs("the DHT is shutting down")
-        self._last_id += 1
-        request_id = self._last_id
-        addr = self._network.seen_at(peer_id)
-        self._feed(ev.RequestArrived(request_id, peer_id, message, self._wall_ms(), addr))
-        reply = self._replies.pop(request_id)
-        if isinstance(reply, MalformedError):
-            if message.kind is Kind.PUT_VALUE:  # possibly a value of another libp2p application
-                raise RefusedError(str(reply))
-            raise reply
-        self._answered += 1
-        addrs = [peer.addrs for peer in message.closer[:1] if peer.peer_id == peer_id]
-        self._admission.consider(peer_id, addrs[0] if addrs else ())
-        return None if reply is None else wire.reply_with_us(reply, self._sender.us())
 
     async def _renew(self, key: bytes) -> None:
         make = self._makers.get(key)

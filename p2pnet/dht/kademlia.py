@@ -17,7 +17,7 @@ from p2pnet.dht.lookup import QUORUM
 from p2pnet.dht.maintenance import REFRESH_BITS_MAX, REFRESH_S, Handover, MaintenanceSchedule
 from p2pnet.dht.operations import Ask, NodeSearch, ProviderSearch, RecordSearch, Search
 from p2pnet.dht.request_handler import REPLICAS, LocalState
-from p2pnet.dht.requests import Request, Requests
+from p2pnet.dht.requests import Probe, Request, Requests
 from p2pnet.dht.routing_table import TIMEOUT_S_MIN, UNKNOWN_GROUP, Contact
 from p2pnet.dht.snapshot import StoreSnapshot
 from p2pnet.dht.wire import Kind, Message
@@ -93,10 +93,8 @@ class Kademlia:
                 self._start(search, partial(self._on_published, record, op_id), now)
             case ev.Unkeep(key):
                 self._upkeep.stop_renewing(key)
-            case ev.Get():
-                self._get(event, now)
             case _:
-                self._start(self._search(event, now), partial(self._done, event.op_id), now)
+                self._operate(event, now)
         self._start_queued(now)
         if self.local.store or self.local.providers:
             self._upkeep.holding(now)
@@ -106,12 +104,9 @@ class Kademlia:
     def deadline(self) -> float | None:
         """When the next Tick is due, at the latest."""
         times = [request.next_at for request in self.requests.under_way()]
-        times += [search.until for search in self._running]
-        times += [search.until for search in self._queued]
-        for at in (self._upkeep.deadline(), self._handover.next_at):
-            if at is not None:
-                times.append(at)
-        return min(times) if times else None
+        times += [search.until for search in (*self._running, *self._queued)]
+        times += [at for at in (self._upkeep.deadline(), self._handover.next_at) if at is not None]
+        return min(times, default=None)
 
     def check(self, *, full: bool = False) -> None:
         """Raises AssertionError if an invariant does not hold.
@@ -176,33 +171,34 @@ class Kademlia:
 
     # Operations
 
-    def _search(self, event: ev.Operation, now: float) -> Search:
-        local = self.local
+    def _operate(self, event: ev.Operation, now: float) -> None:
+        local, callback = self.local, partial(self._done, event.op_id)
+        search: Search
         match event:
             case ev.FindNode(_, peer_id, timeout_s):
-                return NodeSearch.of_peer(local, peer_id, now, timeout_s)
+                search = NodeSearch(local, peer_id_bytes(peer_id), now, timeout_s, peer_id=peer_id)
             case ev.Get(_, key, timeout_s, quorum):
-                return RecordSearch(local, key, now, timeout_s, quorum=quorum)
+                if self._join_read(self._gets.get((key, quorum)), callback):
+                    return
+                search = RecordSearch(local, key, now, timeout_s, quorum=quorum)
+                self._gets[key, quorum] = search
             case ev.FindProviders(_, key, timeout_s):
-                return ProviderSearch(local, key, now, timeout_s)
+                search = ProviderSearch(local, key, now, timeout_s)
             case ev.Put(_, record, timeout_s):
-                return RecordWrite(local, [record], now, timeout_s)
+                search = RecordWrite(local, [record], now, timeout_s)
             case ev.Provide(_, key, timeout_s):
                 self._upkeep.provide(key, now)
-                return ProviderWrite(local, key, now, timeout_s)
+                search = ProviderWrite(local, key, now, timeout_s)
+        self._start(search, callback, now)
 
-    def _get(self, event: ev.Get, now: float) -> None:
-        """Starts a read. Concurrent reads of a key share one lookup."""
-        callback = partial(self._done, event.op_id)
-        search = self._gets.get((event.key, event.quorum))
+    def _join_read(self, search: RecordSearch | None, callback: _Callback) -> bool:
+        """Shares a concurrent read of the same key, if possible; returns whether it did."""
         for waiting in (self._running, self._queued):
             # Join only before the first reply: later, the result could predate a recent put.
             if search in waiting and search.answers == 0 and search.result is None:
                 waiting[search].append(callback)
-                return
-        search = RecordSearch(self.local, event.key, now, event.timeout_s, quorum=event.quorum)
-        self._gets[event.key, event.quorum] = search
-        self._start(search, callback, now)
+                return True
+        return False
 
     def _start(self, search: Search, callback: _Callback, now: float) -> None:
         """Queues an operation; it starts when fewer than _RUNNING_MAX are running."""
@@ -262,7 +258,7 @@ class Kademlia:
                 return  # no other holders, for instance in a swarm of one
             if search.holders_of(record) >= min(QUORUM, result.answers):
                 self._upkeep.read_back(record.key)
-            elif self._upkeep.misplaced(record.key, now):
+            elif self._upkeep.misplaced(record.key):
                 again = RecordWrite(self.local, [record], now, _UPKEEP_TIMEOUT_S)
                 self._start(again, partial(self._on_published, record, 0), now)
 
@@ -277,8 +273,7 @@ class Kademlia:
         for bits in self.local.table.stale(now - REFRESH_S / 2):
             if bits <= REFRESH_BITS_MAX:
                 key = self._upkeep.key_in_bucket(own, bits)
-                search = NodeSearch(self.local, key, now, _UPKEEP_TIMEOUT_S)
-                self._start(search, _ignore, now)
+                self._start(NodeSearch(self.local, key, now, _UPKEEP_TIMEOUT_S), _ignore, now)
 
     # Outgoing requests
 
@@ -288,11 +283,9 @@ class Kademlia:
         message: Message,
         search: Search | None,
         now: float,
-        *,
-        check: bool = False,
-        last: bool = False,
+        probe: Probe = None,
     ) -> None:
-        request = self.requests.open(peer, message.kind, search, now, check=check, last=last)
+        request = self.requests.open(peer, message.kind, search, now, probe)
         self._effects.append(ev.SendRequest(request.rpc_id, peer, message, request.timeout_s))
 
     def _on_reply(self, event: ev.ReplyArrived, now: float) -> None:
@@ -319,7 +312,7 @@ class Kademlia:
             proved = tuple(addr for addr in request.peer.addrs if addr == event.addr)
             addrs = known.addrs if known and known.addrs else event.addrs or proved
             self._seen(self._contact(peer_id, addrs, event.holder, event.addr, now), now)
-            if request.check and self.local.table.get(peer_id) is None:
+            if request.probe == "admission" and self.local.table.get(peer_id) is None:
                 self._reject(peer_id, now + _REJECTED_S)
         if search is not None and search in self._running:
             self._advance(search, asks, now)
@@ -340,16 +333,15 @@ class Kademlia:
         contact = self.local.table.get(peer_id)
         if contact is not None and contact.seen_at > request.sent_at:
             return  # it has answered another request since
-        if contact is not None and not request.last:
+        if contact is not None and request.probe != "last chance":
             refused = now - request.sent_at < TIMEOUT_S_MIN / 2
             if not refused and contact.seen_at > now - _FRESH_S:
                 if not self.requests.is_last(peer_id):
-                    self._probe(contact.info, now, last=True)
+                    self._probe(contact.info, now, "last chance")
                 return
-        if request.check:
+        if request.probe == "admission":
             self._reject(peer_id, now + _PROBE_RETRY_S)
         self.local.silent(request.peer, now)
-        self._effects.append(ev.Forget(peer_id))
 
     # Admission to the routing table
 
@@ -363,17 +355,15 @@ class Kademlia:
             contact = self._contact(peer_id, event.addrs, event.holder, event.addr, now)
             self._seen(contact, now)
         elif self.wants(peer_id) and self.requests.checks_count < _CHECKS_MAX:
-            self._probe(PeerInfo(peer_id, event.addrs), now, check=True)
+            self._probe(PeerInfo(peer_id, event.addrs), now, "admission")
 
     def _reject(self, peer_id: str, until: float) -> None:
         keep_latest(self._rejected_until, peer_id, until, _REJECTED_MAX)
 
-    def _probe(
-        self, peer: PeerInfo, now: float, *, check: bool = False, last: bool = False
-    ) -> None:
+    def _probe(self, peer: PeerInfo, now: float, probe: Probe = None) -> None:
         # kad-dht has deprecated PING, and a lookup is what the peer must be able to answer.
         message = Message(Kind.FIND_NODE, peer_id_bytes(self.local.peer_id))
-        self._send(peer, message, None, now, check=check, last=last)
+        self._send(peer, message, None, now, probe)
 
     def _contact(
         self, peer_id: str, addrs: tuple[str, ...], holder: bool, addr: str, now: float
@@ -409,7 +399,7 @@ class Kademlia:
         try:
             reply = self.local.answer(peer_id, message, now, event.wall_ms, event.addr)
         except MalformedError as error:
-            self._effects.append(ev.Refuse(event.request_id, str(error)))
+            self._effects.append(ev.SendReply(event.request_id, error))
             return
         self._effects.append(ev.SendReply(event.request_id, reply))
         if message.kind is Kind.PUT_VALUE and reply is not None and reply.value is not None:
@@ -470,8 +460,7 @@ class Kademlia:
         for key in upkeep.renewals_due(now):
             self._effects.append(ev.Renew(key))
         for key in upkeep.announcements_due(now):
-            announce = ProviderWrite(local, key, now, _UPKEEP_TIMEOUT_S)
-            self._start(announce, _ignore, now)
+            self._start(ProviderWrite(local, key, now, _UPKEEP_TIMEOUT_S), _ignore, now)
         for key in upkeep.republish_due(now, self._republishing):
             records = local.store.get(key, now)
             if records:

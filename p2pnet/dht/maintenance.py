@@ -133,7 +133,7 @@ class MaintenanceSchedule:
         if kept is not None:
             kept.misplaced = 0
 
-    def misplaced(self, key: bytes, now: float) -> bool:
+    def misplaced(self, key: bytes) -> bool:
         """Notes that a read-back missed the record; returns whether to put it again now."""
         kept = self._kept.get(key)
         if kept is None or kept.misplaced >= _READ_BACKS_MAX:
@@ -238,12 +238,8 @@ class Handover:
                 continue
             examined += 1
             key = keys.popleft()
-            records = (
-                self._local.store.get(key, now) if self._should_hand_over(key, newcomer) else []
-            )
-            if records:
-                message = Message(Kind.PUT_VALUE, key, serialise_set(records))
-                out.append((newcomer.info, message))
+            if self._is_our_turn(key, newcomer) and (records := self._local.store.get(key, now)):
+                out.append((newcomer.info, Message(Kind.PUT_VALUE, key, serialise_set(records))))
         self.next_at = now + _PAUSE_S if self._queue else None
         return out
 
@@ -252,7 +248,8 @@ class Handover:
         assert (self.next_at is None) == (not self._queue)
         assert len(self._queue) <= _NEWCOMERS_MAX
 
-    def _should_hand_over(self, key: bytes, newcomer: Contact) -> bool:
+    def _is_our_turn(self, key: bytes, newcomer: Contact) -> bool:
+        """Whether the new peer should hold a key, and we are among those that hand it over."""
         target = position(key)
         own = self._local.table.position ^ target
         distance = newcomer.position ^ target

@@ -16,7 +16,6 @@ from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from itertools import chain, zip_longest
 
-from p2pnet.base.keys import peer_id_bytes
 from p2pnet.dht.dht_events import Failed, Nodes, Providers, Records, ReplyArrived, Result
 from p2pnet.dht.lookup import ALPHA, QUORUM, Lookup
 from p2pnet.dht.request_handler import REPLICAS, LocalState, with_addrs_of
@@ -46,20 +45,12 @@ class Search(ABC):
     read keeps accepting pending replies after it has a result, for read repair.
     """
 
+    kind = Kind.FIND_NODE  # of the lookup's requests
+    holders = 0  # see `Lookup.holders_wanted`
+    alpha = ALPHA
     hedge_s_max = HEDGE_S_MAX
 
-    def __init__(
-        self,
-        local: LocalState,
-        key: bytes,
-        kind: Kind,
-        now: float,
-        timeout_s: float,
-        *,
-        holders: int = 0,
-        narrow: int = 0,
-        alpha: int = ALPHA,
-    ) -> None:
+    def __init__(self, local: LocalState, key: bytes, now: float, timeout_s: float) -> None:
         self.local = local
         self.key = key
         self.until = now + timeout_s
@@ -70,13 +61,12 @@ class Search(ABC):
             key,
             width=K,
             group_of=ip_group,
-            holders_wanted=holders,
-            narrow=narrow,
-            alpha=alpha,
-            avoid=local.is_stalled,
+            holders_wanted=self.holders,
+            alpha=self.alpha,
+            avoid=lambda peer_id: peer_id in local.stalled,
         )
         self.answers = 0
-        self._question = Message(kind, key)
+        self._question = Message(self.kind, key)
 
     def start(self, now: float) -> list[Ask]:
         """Starts the lookup; returns the first requests."""
@@ -144,25 +134,22 @@ class Search(ABC):
         self.result = self.result or result
         self.over = True
 
-    def _nobody_answered(self) -> bool:
+    def _end_read(self, result: Result) -> bool:
+        """Ends a read with `result`, or with a failure if no peer answered; True on success."""
         # A server may be the first of its swarm; a client must know a peer.
-        alone = self.lookup.asked_nobody and self.local.server
-        return self.answers == 0 and not alone
+        succeeded = self.answers > 0 or (self.lookup.asked_nobody and self.local.server)
+        self._end(result if succeeded else Failed("no peer answered"))
+        return succeeded
 
 
 class NodeSearch(Search):
-    """Finds the peers closest to a key, or one particular peer."""
+    """Finds the peers closest to a key. With `peer_id`, ends as soon as that peer replies."""
 
     def __init__(
         self, local: LocalState, key: bytes, now: float, timeout_s: float, *, peer_id: str = ""
     ) -> None:
-        super().__init__(local, key, Kind.FIND_NODE, now, timeout_s)
+        super().__init__(local, key, now, timeout_s)
         self._target_id = peer_id
-
-    @staticmethod
-    def of_peer(local: LocalState, peer_id: str, now: float, timeout_s: float) -> NodeSearch:
-        """A search for a peer, which ends as soon as that peer replies."""
-        return NodeSearch(local, peer_id_bytes(peer_id), now, timeout_s, peer_id=peer_id)
 
     def answered(self, peer_id: str, event: ReplyArrived, now: float) -> list[Ask]:
         asks = super().answered(peer_id, event, now)
@@ -171,12 +158,9 @@ class NodeSearch(Search):
         return asks
 
     def _converged(self, now: float) -> list[Ask]:
-        if self._nobody_answered():
-            self._end(Failed("no peer answered"))
-        else:
-            target = self.lookup.reachable(self._target_id)
-            closest = tuple(self.lookup.nearest()[:K])
-            self._end(Nodes(closest, target, self.lookup.hops, self.lookup.requests))
+        target = self.lookup.reachable(self._target_id)
+        closest = tuple(self.lookup.nearest()[:K])
+        self._end_read(Nodes(closest, target, self.lookup.hops, self.lookup.requests))
         return []
 
 
@@ -189,17 +173,17 @@ class RecordSearch(Search):
     lacked.
     """
 
+    kind = Kind.GET_VALUE
+    holders = REPLICAS
     hedge_s_max = 0.1  # a caller is waiting, and few peers are queried
 
     def __init__(
         self, local: LocalState, key: bytes, now: float, timeout_s: float, *, quorum: int = QUORUM
     ) -> None:
+        super().__init__(local, key, now, timeout_s)
         # The closest contacts are usually the holders, so query only as many as must reply. Records
         # are signed, so a malicious holder can only withhold them.
-        narrow = min(quorum, REPLICAS)
-        super().__init__(
-            local, key, Kind.GET_VALUE, now, timeout_s, holders=REPLICAS, narrow=narrow
-        )
+        self.lookup.narrow = min(quorum, REPLICAS)
         self.quorum = quorum
         self._records: list[OpenRecord] = []
         self._copies: dict[str, dict[str, tuple[int, int, bytes]]] = {}
@@ -236,11 +220,9 @@ class RecordSearch(Search):
         return [] if self.lookup.awaited else self._converged(now)
 
     def _converged(self, now: float) -> list[Ask]:
-        if self._nobody_answered():
-            self._end(Failed("no peer answered"))
-            return []
         live = self._live(now)
-        self._end(Records(tuple(live), len(self._copies)))
+        if not self._end_read(Records(tuple(live), len(self._copies))):
+            return []
         near = self.lookup.holders()[:REPLICAS]
         names = [peer.peer_id for peer in near]
         if self.local.server and is_among(self.local.peer_id, names, REPLICAS, self.key):
@@ -263,28 +245,24 @@ class RecordSearch(Search):
 class ProviderSearch(Search):
     """Finds the peers that provide a key."""
 
+    kind = Kind.GET_PROVIDERS
+
     def __init__(self, local: LocalState, key: bytes, now: float, timeout_s: float) -> None:
-        super().__init__(local, key, Kind.GET_PROVIDERS, now, timeout_s)
+        super().__init__(local, key, now, timeout_s)
         # Grouped by the reporting peer, so that one peer cannot displace what others report.
         self._named: list[tuple[PeerInfo, ...]] = [tuple(local.providers.get(key, now))]
 
     def _collect(self, peer_id: str, message: Message, event: ReplyArrived, now: float) -> None:
         self._named.append(message.providers[:PROVIDERS_MAX])
 
-    def _providers(self) -> tuple[PeerInfo, ...]:
-        """The providers, most often reported first; ties are taken round-robin from the replies."""
+    def _converged(self, now: float) -> list[Ask]:
+        # The most often reported providers come first; ties are taken round-robin from the replies.
         votes = Counter(peer.peer_id for named in self._named for peer in named)
         found: dict[str, PeerInfo] = {}
         for peer in filter(None, chain.from_iterable(zip_longest(*self._named))):
             found[peer.peer_id] = with_addrs_of(found.get(peer.peer_id, peer), peer)
         in_order = sorted(found.values(), key=lambda peer: -votes[peer.peer_id])
-        return tuple(in_order[:PROVIDERS_MAX])
-
-    def _converged(self, now: float) -> list[Ask]:
-        if self._nobody_answered():
-            self._end(Failed("no peer answered"))
-        else:
-            self._end(Providers(self._providers()))
+        self._end_read(Providers(tuple(in_order[:PROVIDERS_MAX])))
         return []
 
 

@@ -98,15 +98,14 @@ class LocalState:
         self.records_refused = 0
         self.records_newer = 0  # those refused because a newer p2pnet wrote them
         self._silent: dict[str, tuple[float, tuple[str, ...]]] = {}
-        self._stalled: Counter[str] = Counter()
+        self.stalled: Counter[str] = Counter()  # overdue requests by peer; these are queried last
 
     def seeds(self, key: bytes) -> list[PeerInfo]:
         """The contacts with which a lookup of `key` begins."""
         return [contact.info for contact in self.table.closest(position(key), K)]
 
     def hints(self, peers: Iterable[PeerInfo], now: float) -> list[PeerInfo]:
-        """Filters a reply's referrals: drops recently unresponsive peers, puts known addresses
-        first.
+        """Drops a reply's referrals to recently unresponsive peers, and puts known addresses first.
 
         An unresponsive peer is retried at other addresses. Otherwise an attacker could hide a peer
         by reporting false addresses for it.
@@ -127,16 +126,6 @@ class LocalState:
         """Notes that a peer did not reply in time at these addresses, and removes its contact."""
         self.table.remove(peer.peer_id)
         keep_latest(self._silent, peer.peer_id, (now + _SILENT_S, peer.addrs), _SILENT_MAX)
-
-    def stalled(self, peer_id: str, requests: int) -> None:
-        """Adds `requests`, which may be negative, to a peer's count of overdue requests."""
-        self._stalled[peer_id] += requests
-        if self._stalled[peer_id] <= 0:
-            del self._stalled[peer_id]
-
-    def is_stalled(self, peer_id: str) -> bool:
-        """Whether a peer has overdue requests. Such peers are queried last."""
-        return peer_id in self._stalled
 
     def neighbourhood(self) -> int:
         """Estimates how far a key's holders are from the key, from our own neighbours' distance."""

@@ -4,7 +4,9 @@ from __future__ import annotations
 
 from collections import Counter
 from dataclasses import dataclass
+from typing import Literal
 
+from p2pnet.base.core import add_count
 from p2pnet.dht.operations import Search
 from p2pnet.dht.request_handler import LocalState
 from p2pnet.dht.routing_table import TIMEOUT_S_MAX
@@ -16,22 +18,20 @@ _GRACE_S = 1.0  # how late the shell may report a failure
 _REQUESTS_PER_TIMEOUT = 8
 
 
+# A valid reply to an "admission" probe admits the peer to the routing table. A contact that misses
+# its "last chance" is removed.
+Probe = Literal["admission", "last chance", None]
+
+
 @dataclass(slots=True)
 class Request:
-    """A pending request.
-
-    Attributes:
-        operation: None if the request only maintains the routing table.
-        check: a valid reply admits the peer to the routing table.
-        last: this is the contact's last chance before it is removed.
-    """
+    """A pending request. `operation` is None if it only maintains the routing table."""
 
     rpc_id: int
     peer: PeerInfo
     kind: Kind
     operation: Search | None
-    check: bool
-    last: bool
+    probe: Probe
     sent_at: float
     timeout_s: float
     slow_at: float | None  # None once that time has passed
@@ -60,14 +60,7 @@ class Requests:
         return len(self._requests)
 
     def open(
-        self,
-        peer: PeerInfo,
-        kind: Kind,
-        operation: Search | None,
-        now: float,
-        *,
-        check: bool = False,
-        last: bool = False,
+        self, peer: PeerInfo, kind: Kind, operation: Search | None, now: float, probe: Probe
     ) -> Request:
         """Registers a request. Its timeouts grow with the peer's pending requests."""
         trips = self._local.round_trips
@@ -76,14 +69,14 @@ class Requests:
         hedge_s = trips.hedge_s(peer.peer_id)
         if operation is not None:
             hedge_s = min(hedge_s, operation.hedge_s_max)
+        last = probe == "last chance"
         self._last_id += 1
         request = self._requests[self._last_id] = Request(
             rpc_id=self._last_id,
             peer=peer,
             kind=kind,
             operation=operation,
-            check=check,
-            last=last,
+            probe=probe,
             sent_at=now,
             timeout_s=timeout_s,
             slow_at=None if last else now + busy * hedge_s,
@@ -92,8 +85,8 @@ class Requests:
         )
         self._pending_by_peer[peer.peer_id] += 1
         if last:
-            self._local.stalled(peer.peer_id, +1)
-        if check:
+            self._local.stalled[peer.peer_id] += 1
+        if probe == "admission":
             self._checking[peer.peer_id] = None
         return request
 
@@ -105,18 +98,16 @@ class Requests:
         """Removes a request that has ended."""
         peer_id = request.peer.peer_id
         del self._requests[request.rpc_id]
-        self._pending_by_peer[peer_id] -= 1
-        if not self._pending_by_peer[peer_id]:
-            del self._pending_by_peer[peer_id]
+        add_count(self._pending_by_peer, peer_id, -1)
         if request.overdue_at is None:
-            self._local.stalled(peer_id, -1)
-        if request.check:
+            add_count(self._local.stalled, peer_id, -1)
+        if request.probe == "admission":
             del self._checking[peer_id]
 
     def overdue(self, request: Request) -> None:
         """Marks a request as overdue."""
         request.overdue_at = None
-        self._local.stalled(request.peer.peer_id, +1)
+        self._local.stalled[request.peer.peer_id] += 1
 
     def under_way(self) -> list[Request]:
         """All pending requests, oldest first."""
@@ -128,7 +119,7 @@ class Requests:
 
     def is_last(self, peer_id: str) -> bool:
         """Whether a last-chance request to a peer is pending."""
-        return any(r.last and r.peer.peer_id == peer_id for r in self._requests.values())
+        return any(r.probe == "last chance" and r.peer.peer_id == peer_id for r in self.under_way())
 
     @property
     def checks_count(self) -> int:
@@ -143,7 +134,7 @@ class Requests:
         for request in self._requests.values():
             peer_id = request.peer.peer_id
             of_peers[peer_id] = of_peers.get(peer_id, 0) + 1
-            if request.check:
+            if request.probe == "admission":
                 checked.append(peer_id)
             assert request.sent_at <= request.next_at <= request.given_up_at
         assert of_peers == dict(self._pending_by_peer)

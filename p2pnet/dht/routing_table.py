@@ -25,7 +25,7 @@ from collections import Counter
 from collections.abc import Iterable, Iterator
 from dataclasses import dataclass, field, replace
 
-from p2pnet.base.core import keep_latest
+from p2pnet.base.core import add_count, keep_latest
 from p2pnet.net.network import PeerInfo
 from p2pnet.records.keyspace import POSITION_BITS, common_prefix_bits, peer_position
 
@@ -279,9 +279,7 @@ class RoutingTable:
     def _drop(self, bucket: _Bucket, peer_id: str) -> None:
         contact = bucket.contacts.pop(peer_id)
         del self._contacts[peer_id]
-        self._groups[contact.group] -= 1
-        if not self._groups[contact.group]:
-            del self._groups[contact.group]
+        add_count(self._groups, contact.group, -1)
 
     def _bucket_index(self, peer_id: str) -> int:
         return common_prefix_bits(self.position, peer_position(peer_id))

@@ -13,6 +13,7 @@ from collections import Counter
 from collections.abc import Iterable
 from dataclasses import KW_ONLY, dataclass, replace
 
+from p2pnet.base.core import add_count
 from p2pnet.base.fair_table import FairTable
 from p2pnet.net.network import PeerInfo
 from p2pnet.records.keyspace import position
@@ -52,9 +53,8 @@ class ProviderStore:
     life_s: float = PROVIDER_LIFE_S
 
     def __post_init__(self) -> None:
-        self._hints: FairTable[tuple[bytes, str], tuple[PeerInfo, float]] = FairTable(
-            self.hints_max
-        )
+        # (key, peer id) -> (the provider, its expiry)
+        self._hints = FairTable[tuple[bytes, str], tuple[PeerInfo, float]](self.hints_max)
         self._by_key: dict[bytes, dict[str, str]] = {}  # peer -> source, latest last
         self._by_peer: dict[str, dict[bytes, None]] = {}
         self.changes = 0  # a counter of modifications
@@ -250,10 +250,7 @@ class RecordStore:
         """
         good: list[OpenRecord] = []
         for record in records:
-            held = self._entries.get(record.key, {}).get(record.author)
-            past = (
-                held.past if held else self._tombstones.get((record.key, record.author)) or _NEVER
-            )
+            past = self._newest_known(record.key, record.author)
             if (record.term, record.sequence) == past.rank:
                 record = replace(record, age_s=max(record.age_s, now - past.born))
             if (record.term, record.sequence) >= past.rank and 0 <= record.age_s < record.ttl_s:
@@ -295,8 +292,11 @@ class RecordStore:
 
     def rank_of(self, key: bytes, author: str) -> tuple[int, int]:
         """The highest known (term, sequence) of an author's records under a key."""
+        return self._newest_known(key, author).rank
+
+    def _newest_known(self, key: bytes, author: str) -> _Version:
         held = self._entries.get(key, {}).get(author)
-        return (held.past if held else self._tombstones.get((key, author)) or _NEVER).rank
+        return held.past if held else self._tombstones.get((key, author)) or _NEVER
 
     def expire(self, now: float) -> None:
         """Drops expired records."""
@@ -417,13 +417,8 @@ class RecordStore:
         size_bytes = sign * entry.record.size_bytes
         self.size_bytes += size_bytes
         self._size += sign
-        for counts, name in (
-            (self._author_bytes, entry.record.author),
-            (self._source_bytes, entry.source),
-        ):
-            counts[name] += size_bytes
-            if not counts[name]:
-                del counts[name]
+        add_count(self._author_bytes, entry.record.author, size_bytes)
+        add_count(self._source_bytes, entry.source, size_bytes)
 
 
 def _aged(entry: _Entry, now: float) -> OpenRecord:

@@ -11,7 +11,7 @@ from collections.abc import Iterable
 from dataclasses import replace
 
 from p2pnet.dht.dht_events import Failed, ReplyArrived, Stored
-from p2pnet.dht.lookup import ALPHA, QUORUM
+from p2pnet.dht.lookup import QUORUM
 from p2pnet.dht.operations import Ask, Search, is_among
 from p2pnet.dht.request_handler import REPLICAS, LocalState
 from p2pnet.dht.routing_table import K
@@ -30,22 +30,12 @@ class Write(Search):
     A peer that does not accept the value is replaced by the next closest.
     """
 
-    def __init__(
-        self,
-        local: LocalState,
-        key: bytes,
-        now: float,
-        timeout_s: float,
-        *,
-        copies: int,
-        holders: int,
-    ) -> None:
-        # One parallel request per copy, since the first peers queried usually accept it.
-        alpha = max(ALPHA, holders)
-        super().__init__(local, key, Kind.FIND_NODE, now, timeout_s, holders=holders, alpha=alpha)
+    copies: int
+
+    def __init__(self, local: LocalState, key: bytes, now: float, timeout_s: float) -> None:
+        super().__init__(local, key, now, timeout_s)
         self._deadline = self.until
         self.until = now + _LOOKUP_SHARE * timeout_s
-        self._copies = copies
         self._spare: list[PeerInfo] | None = None  # None while the lookup is running
         self._waiting: dict[str, bool] = {}  # peers asked to store the value; True if overdue
         self._stored_on: dict[str, None] = {}
@@ -58,11 +48,9 @@ class Write(Search):
                 return []  # a late answer to the finished lookup
             return super().answered(peer_id, event, now)
         overdue = self._waiting.pop(peer_id)
-        if self._is_confirmed(event.message):
-            self._stored_on[peer_id] = None
-            return self._store([], now)
-        self._refused += 1
-        return self._store([] if overdue else self._next_spare(), now)
+        stored = self._is_confirmed(event.message)
+        self._count(peer_id, stored=stored)
+        return self._store([] if stored or overdue else self._next_spare(), now)
 
     def failed(self, peer_id: str, now: float) -> list[Ask]:
         if peer_id not in self._waiting:
@@ -91,13 +79,9 @@ class Write(Search):
         self.until = self._deadline
         places = self._candidates()
         names = [peer.peer_id for peer in places]
-        near = is_among(self.local.peer_id, names, self._copies, self.key)
-        if self.local.server and near:
-            if self._store_here(now):
-                self._stored_on[self.local.peer_id] = None
-            else:
-                self._refused += 1
-        copies = self._copies - (self.local.peer_id in self._stored_on)
+        if self.local.server and is_among(self.local.peer_id, names, self.copies, self.key):
+            self._count(self.local.peer_id, stored=self._store_here(now))
+        copies = self.copies - (self.local.peer_id in self._stored_on)
         chosen = [peer for peer in places[:copies] if peer.peer_id not in self._stored_on]
         self._spare = [peer for peer in places[copies:] if peer.peer_id not in self._stored_on]
         return self._store(chosen, now)
@@ -111,6 +95,12 @@ class Write(Search):
         if not self._waiting or (in_time == 0 and len(self._stored_on) >= QUORUM):
             self._finish()
         return asks
+
+    def _count(self, peer_id: str, *, stored: bool) -> None:
+        if stored:
+            self._stored_on[peer_id] = None
+        else:
+            self._refused += 1
 
     def _finish(self) -> None:
         if self._stored_on:
@@ -146,14 +136,16 @@ class RecordWrite(Write):
     converged.
     """
 
+    # One parallel request per copy, since the first peers queried usually accept it.
+    copies = holders = alpha = REPLICAS
+
     def __init__(
         self, local: LocalState, records: Iterable[OpenRecord], now: float, timeout_s: float
     ) -> None:
         self._records = tuple(records)
         self._started_at = now
         self._radius = local.neighbourhood()
-        key = self._records[0].key
-        super().__init__(local, key, now, timeout_s, copies=REPLICAS, holders=REPLICAS)
+        super().__init__(local, self._records[0].key, now, timeout_s)
         self._initial_put = self._message(now)
 
     def _ask(self, peer: PeerInfo) -> Message:
@@ -169,24 +161,17 @@ class RecordWrite(Write):
         return self._piggybacked.get(peer_id, self._question)
 
     def _collect(self, peer_id: str, message: Message, event: ReplyArrived, now: float) -> None:
-        if peer_id not in self._piggybacked:
-            return
-        if self._is_confirmed(message):
-            self._stored_on[peer_id] = None
-        else:
-            self._refused += 1
+        if peer_id in self._piggybacked:
+            self._count(peer_id, stored=self._is_confirmed(message))
 
     def _candidates(self) -> list[PeerInfo]:
         places = self.lookup.holders()
-        known = {peer.peer_id for peer in places}
-        if len(places) < self._copies:
+        if len(places) < self.copies:
             # In a shared DHT, peers near the key may not store records.
-            for contact in self.local.table.closest(self.lookup.target, len(self.local.table)):
-                if contact.holder and contact.peer_id not in self.lookup:
-                    places.append(contact.info)
             target = self.lookup.target
-            if len(places) > len(known):
-                places.sort(key=lambda peer: peer_position(peer.peer_id) ^ target)
+            known = self.local.table.closest(target, len(self.local.table))
+            if more := [c.info for c in known if c.holder and c.peer_id not in self.lookup]:
+                places = sorted(places + more, key=lambda p: peer_position(p.peer_id) ^ target)
         # Skip peers that got the record during the lookup and did not store it.
         return [
             p for p in places if p.peer_id in self._stored_on or p.peer_id not in self._piggybacked
@@ -214,8 +199,7 @@ class RecordWrite(Write):
 class ProviderWrite(Write):
     """Announces to the peers closest to a key that this node provides it."""
 
-    def __init__(self, local: LocalState, key: bytes, now: float, timeout_s: float) -> None:
-        super().__init__(local, key, now, timeout_s, copies=K, holders=0)
+    copies = K
 
     def _candidates(self) -> list[PeerInfo]:
         return self.lookup.nearest()

@@ -139,11 +139,9 @@ class Observers:
         if self._window_start is None:
             return True
         at, to = position(peer_id), position(self._me)
-        return (
-            self._window_start <= at <= to
-            if self._window_start <= to
-            else at >= self._window_start or at <= to
-        )
+        if self._window_start <= to:
+            return self._window_start <= at <= to
+        return at >= self._window_start or at <= to  # the window wraps around the ring
 
     def _is_live(self, peer_id: str) -> bool:
         entry = self._roster.get(peer_id)
@@ -216,12 +214,9 @@ class Judge:
 
     def _seen_gone(self, peer_id: str, now: float) -> bool:
         broken_at = self._broken.get(peer_id)
-        recently = (
-            broken_at is not None
-            and now - broken_at <= self._config.broken_s
-            and self._roster.live <= self._config.broken_members_max
-        )
-        return recently or self._found_failed(peer_id)
+        recently = broken_at is not None and now - broken_at <= self._config.broken_s
+        is_evidence = recently and self._roster.live <= self._config.broken_members_max
+        return is_evidence or self._found_failed(peer_id)
 
 
 # Muting: a refuted accuser is ignored for a time that doubles with each refutation. It is ignored

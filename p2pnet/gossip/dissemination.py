@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import heapq
+import itertools
 import math
 import random
 from dataclasses import dataclass
@@ -11,6 +12,7 @@ from enum import Enum, auto
 from p2pnet.base.core import keep_latest
 from p2pnet.base.keys import KeyPair
 from p2pnet.gossip import gossip_events as ev
+from p2pnet.gossip.failure_detector import FailureDetector
 from p2pnet.gossip.member_ring import depth_for
 from p2pnet.gossip.member_states import MemberStates
 from p2pnet.gossip.messages import Kinds, Message, MessageBuilder, Summary
@@ -47,7 +49,7 @@ class Pending:
         self._config = config
         self._table = table
         self._asked: dict[int, PendingRequest] = {}
-        self._next_rpc_id = 1
+        self._rpc_ids = itertools.count(1)
 
     def __contains__(self, rpc_id: int) -> bool:
         return rpc_id in self._asked
@@ -70,8 +72,7 @@ class Pending:
         summary: Summary | None = None,
     ) -> ev.Send:
         """Registers a request and returns its effect."""
-        rpc_id = self._next_rpc_id
-        self._next_rpc_id += 1
+        rpc_id = next(self._rpc_ids)
         self._asked[rpc_id] = PendingRequest(purpose, peer_id, now, summary)
         probe = purpose in (Purpose.PROBE, Purpose.INQUIRY)
         timeout_s = self._config.probe_timeout_s if probe else self._config.request_timeout_s
@@ -100,9 +101,12 @@ _BUCKETS_MAX = 4096
 class Shared:
     """The state that all senders of gossip messages share."""
 
+    keypair: KeyPair
     config: ev.GossipConfig
     table: MemberStates
-    packer: MessageBuilder
+    detector: FailureDetector
+    coordinates: Coordinates
+    builder: MessageBuilder
     pending: Pending
     rng: random.Random
 
@@ -111,16 +115,19 @@ class Sender:
     """The base of the classes that send one kind of message."""
 
     def __init__(self, shared: Shared) -> None:
-        self._config, self._table = shared.config, shared.table
-        self._packer, self._pending, self._rng = shared.packer, shared.pending, shared.rng
+        self._keypair, self._config, self._table = shared.keypair, shared.config, shared.table
+        self._detector, self._coordinates = shared.detector, shared.coordinates
+        self._builder, self._pending, self._rng = shared.builder, shared.pending, shared.rng
 
 
 class News(Sender):
-    """Pushes new statements to random members (rumour mongering). A client spreads nothing."""
+    """Pushes new statements, including our own accusations, to other members (rumour mongering).
 
-    def __init__(self, shared: Shared, *, client: bool) -> None:
+    A client spreads nothing.
+    """
+
+    def __init__(self, shared: Shared) -> None:
         super().__init__(shared)
-        self._client = client
         self._pushed_at = -math.inf
         # A token bucket per member, (tokens, updated at), that limits how often its record is
         # spread.
@@ -129,9 +136,9 @@ class News(Sender):
 
     def spread(self, statement: MemberRecord | OpenAccusation, now: float) -> None:
         """Spreads a new statement."""
-        if self._client or not self._may_spread(statement, now):
+        if self._builder.client or not self._may_spread(statement, now):
             return
-        self._packer.spread(statement)
+        self._builder.spread(statement)
         if self.push_at is None:
             self.push_at = max(now, self._pushed_at + self._config.push_interval_s)
 
@@ -153,10 +160,32 @@ class News(Sender):
         sends: list[ev.Send] = []
         for peer_id in self._table.sample(self._rng, self._config.fanout, ev.State.ALIVE):
             if not self._pending.full:
-                data = self._packer.news(Kinds.KIND_NEWS)
+                data = self._builder.news(Kinds.KIND_NEWS)
                 if data is not None:
                     sends.append(self._pending.send(Purpose.NEWS, peer_id, data, now))
         return sends
+
+    def accuse(self, peer_id: str, failed: bool, now: float) -> list[ev.Effect]:
+        """Accuses a member of having failed or, if not `failed`, of being unresponsive."""
+        member = self._table.roster.member(peer_id)
+        if member is None:
+            return []
+        accusation = build_accusation(
+            self._keypair, peer_id, incarnation=member.member_record.incarnation, failed=failed
+        )
+        changes = self._table.add_accusation(accusation, now)
+        if changes is None:
+            return []
+        effects: list[ev.Effect] = [ev.Accused(peer_id, failed), *changes]
+        if failed:
+            self.spread(accusation, now)
+            return effects
+        # A suspicion only concerns the other observers. The suspect learns of it when probed.
+        data = self._builder.accusation(accusation)
+        for observer in self._table.watchers.observers(peer_id):
+            if observer != self._table.me and not self._pending.full:
+                effects.append(self._pending.send(Purpose.NEWS, observer, data, now))
+        return effects
 
 
 # Anti-entropy: periodically compare digests with a random member, to repair what rumours missed
@@ -174,7 +203,7 @@ class AntiEntropy(Sender):
         self._rounds = 0
         self._pause_s = self._config.sync_interval_s
         self._cursor = 0  # the first bucket of the next sync
-        self._peer_member_count = 0  # the number of live members that the last peer reported
+        self._peer_members = 0  # the number of live members that the last peer reported
         self.at = now + self._pause_s * self._rng.uniform(0.5, 1.5)  # when a round is due
 
     def soon(self, now: float) -> None:
@@ -197,11 +226,9 @@ class AntiEntropy(Sender):
 
     def sync(self, peer_id: str, now: float) -> ev.Send:
         """Starts a sync with one peer."""
-        depth = depth_for(
-            max(self._table.roster.live, min(self._peer_member_count, self._config.members_max))
-        )
-        summary = self._packer.summary(self._cursor, depth)
-        data = self._packer.sync(peer_id, summary)
+        members = max(self._table.roster.live, min(self._peer_members, self._config.members_max))
+        summary = self._builder.summary(self._cursor, depth_for(members))
+        data = self._builder.sync(peer_id, summary)
         return self._pending.send(Purpose.SYNC, peer_id, data, now, summary)
 
     def synced(
@@ -218,53 +245,17 @@ class AntiEntropy(Sender):
             for index in dict.fromkeys(result.told)
             if index < buckets and (index - summary.first) % buckets < span
         ]
-        rest = self._packer.missing_statements(
-            summary.depth,
-            told,
-            {raw_of(s) for s in (*message.member_records, *message.accusations)},
-        )
+        theirs = {raw_of(s) for s in (*message.member_records, *message.accusations)}
+        rest = self._builder.missing_statements(summary.depth, told, theirs)
         if rest is not None:
             effects.append(self._pending.send(Purpose.REST, request.peer_id, rest, now))
-        self._peer_member_count = result.members
+        self._peer_members = result.members
         self._cursor = summary.first + span
         if result.more:
             self._cursor = told[-1] + 1 if told else summary.first
         if grown:  # there may be more; if that is certain, sync again immediately
             self._pause_s = self._config.sync_again_s
             self.soon(now if result.more else now + self._pause_s)
-        return effects
-
-
-# Accusations
-
-
-class Accuser(Sender):
-    """Signs and sends the accusations that the failure detector decides on."""
-
-    def __init__(self, shared: Shared, keypair: KeyPair, news: News) -> None:
-        super().__init__(shared)
-        self._keypair, self._news = keypair, news
-
-    def accuse(self, peer_id: str, failed: bool, now: float) -> list[ev.Effect]:
-        """Accuses a member of having failed or, if not `failed`, of being unresponsive."""
-        member = self._table.roster.member(peer_id)
-        if member is None:
-            return []
-        accusation = build_accusation(
-            self._keypair, peer_id, incarnation=member.member_record.incarnation, failed=failed
-        )
-        changes = self._table.add_accusation(accusation, now)
-        if changes is None:
-            return []
-        effects: list[ev.Effect] = [ev.Accused(peer_id, failed), *changes]
-        if failed:
-            self._news.spread(accusation, now)
-            return effects
-        # A suspicion only concerns the other observers. The suspect learns of it when probed.
-        data = self._packer.accusation(accusation)
-        for observer in self._table.watchers.observers(peer_id):
-            if observer != self._table.me and not self._pending.full:
-                effects.append(self._pending.send(Purpose.NEWS, observer, data, now))
         return effects
 
 
@@ -279,9 +270,8 @@ _SLACK_S = 0.2  # how much longer than its timeout a reply may take
 class Inquiries(Sender):
     """Schedules probes of convicted members."""
 
-    def __init__(self, shared: Shared, coordinates: Coordinates) -> None:
+    def __init__(self, shared: Shared) -> None:
         super().__init__(shared)
-        self._coordinates = coordinates
         self._due: list[tuple[float, str]] = []  # a heap
         self._asked: dict[str, None] = {}  # convicted members that have had a chance to reply
         self._in_flight: dict[str, None] = {}
@@ -303,10 +293,9 @@ class Inquiries(Sender):
         sends: list[ev.Send] = []
         while self._due and self._due[0][0] <= now:
             peer_id = heapq.heappop(self._due)[1]
-            entry = self._table.roster.get(peer_id)
             if peer_id in self._in_flight:
                 continue  # one probe at a time
-            if entry is None or entry.refutes_until is None:
+            if self._table.refutes_until(peer_id) is None:
                 self._asked.pop(peer_id, None)
             elif self._pending.full:
                 self.again(peer_id, now + _FULL_S)
@@ -316,7 +305,7 @@ class Inquiries(Sender):
                     self._asked[peer_id] = None
                     self._table.being_probed(peer_id, now + self._config.probe_timeout_s + _SLACK_S)
                 self._in_flight[peer_id] = None
-                data = self._packer.probe(Kinds.KIND_PROBE, peer_id, self._coordinates.here)
+                data = self._builder.probe(Kinds.KIND_PROBE, peer_id, self._coordinates.here)
                 sends.append(self._pending.send(Purpose.INQUIRY, peer_id, data, now))
         return sends
 
@@ -331,13 +320,9 @@ class Inquiries(Sender):
         self._table.answered(peer_id, now)
         self.again(peer_id, now + self._table.judge.window_s() / 2)
 
-    def unanswered(
-        self, request: PendingRequest, now: float, *, cut_off: bool
-    ) -> list[ev.MemberChanged]:
-        """Handles a failed probe. A refused connection means failure; a timeout, another probe.
-
-        `cut_off` means that this node reaches nobody, so the refusal may come from our own machine.
-        """
+    def unanswered(self, request: PendingRequest, now: float) -> list[ev.MemberChanged]:
+        """Handles a failed probe. A refused connection means failure; a timeout, another probe."""
+        cut_off = self._detector.cut_off  # then the refusal may come from our own machine
         if now - request.sent_at < self._config.fast_failure_s and not cut_off:
             self._asked.pop(request.peer_id, None)
             self._in_flight.pop(request.peer_id, None)

@@ -58,14 +58,13 @@ class Gossip:
     ) -> None:
         self._network = network
         self._now = now
-        self._grpc_targets = tuple(grpc_targets)
-        self._certificate_der = certificate_der
+        self._description = ev.Description((), tuple(grpc_targets), certificate_der)
         self._core = Membership(
             keypair,
             incarnation=incarnation,
             now=now(),
             rng=rng,
-            description=self._description(capabilities),
+            description=self._describe(capabilities),
             client=client,
             config=config,
         )
@@ -163,11 +162,11 @@ class Gossip:
 
     def update_capabilities(self, capabilities: Capabilities) -> None:
         """Gossips new capabilities and our current addresses, if anything has changed."""
-        self._feed(ev.Describe(self._description(capabilities)))
+        self._feed(ev.Describe(self._describe(capabilities)))
 
     def update_grpc_targets(self, targets: Sequence[str]) -> None:
         """Sets our gRPC targets, which are gossiped with the next `update_capabilities`."""
-        self._grpc_targets = tuple(targets)
+        self._description = replace(self._description, grpc_targets=tuple(targets))
 
     def watch(self, callback: Callable[[ev.MemberChanged], None]) -> None:
         """Registers a non-blocking callback on trio for every change, including our own."""
@@ -183,13 +182,8 @@ class Gossip:
             return None
         return member
 
-    def _description(self, capabilities: Capabilities) -> ev.Description:
-        return ev.Description(
-            addrs=tuple(self._network.addrs()),
-            grpc_targets=self._grpc_targets,
-            grpc_certificate=self._certificate_der,
-            capabilities=capabilities,
-        )
+    def _describe(self, capabilities: Capabilities) -> ev.Description:
+        return replace(self._description, addrs=self._network.addrs(), capabilities=capabilities)
 
     async def _sleep_until(self, due: float | None) -> None:
         self._wake = trio.Event()
@@ -232,9 +226,8 @@ class Gossip:
                 case ev.Misbehaved(peer_id, detail):
                     self._warn_once(peer_id, f"peer {short(peer_id)} misbehaves: {detail}")
                 case ev.DuplicateIdentity(addrs):
-                    self._warn_once(
-                        self._network.peer_id, duplicate_identity_warning(", ".join(addrs))
-                    )
+                    warning = duplicate_identity_warning(", ".join(addrs))
+                    self._warn_once(self._network.peer_id, warning)
                 case ev.Synced():
                     self.synced.set()
                 case ev.Departed():

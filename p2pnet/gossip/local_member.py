@@ -4,16 +4,13 @@ from __future__ import annotations
 
 import math
 
-from p2pnet.base.keys import KeyPair
 from p2pnet.gossip.dissemination import News, Purpose, Sender, Shared
-from p2pnet.gossip.failure_detector import FailureDetector
 from p2pnet.gossip.gossip_events import Departed, Description, DuplicateIdentity, Effect, State
 from p2pnet.gossip.messages import Kinds
 from p2pnet.gossip.statements import (
     INCARNATION_MAX,
     MemberRecord,
     OpenAccusation,
-    Versions,
     build_member_record,
 )
 from p2pnet.gossip.vivaldi import Coordinate
@@ -31,20 +28,10 @@ class LocalMember(Sender):
     """Maintains our own member record, and spreads it whenever it changes. A client has none."""
 
     def __init__(
-        self,
-        shared: Shared,
-        detector: FailureDetector,
-        news: News,
-        keypair: KeyPair,
-        description: Description,
-        versions: Versions,
-        *,
-        incarnation: int,
-        client: bool,
+        self, shared: Shared, news: News, description: Description, incarnation: int
     ) -> None:
         super().__init__(shared)
-        self._detector, self._news, self._client = detector, news, client
-        self._keypair, self._description, self._versions = keypair, description, versions
+        self._news, self._description, self._client = news, description, shared.builder.client
         self._incarnation, self._sequence = incarnation, 0
         self._superseded = 0
         self._answer_at = -math.inf
@@ -54,6 +41,11 @@ class LocalMember(Sender):
         self._coordinate_at: float | None = None  # when our record may next get a new coordinate
         self.left = False  # whether we have announced that we are leaving
         self.refute_at: float | None = None  # when `refute` must be called next
+
+    @property
+    def active(self) -> bool:
+        """Whether this node is a member: it is not a client, and has not left."""
+        return not (self._client or self.left)
 
     def member_record(self) -> MemberRecord:
         """Signs our current member record."""
@@ -66,7 +58,7 @@ class LocalMember(Sender):
             grpc_targets=self._description.grpc_targets,
             grpc_certificate=self._description.grpc_certificate,
             capabilities=self._description.capabilities,
-            versions=self._versions,
+            versions=self._builder.versions,
             coordinate=self._coordinate,
         )
 
@@ -85,18 +77,11 @@ class LocalMember(Sender):
         member at once.
         """
         # The whole swarm gossips about one such change per second, regardless of its size.
-        pause_s = max(
-            self._config.coordinate_s, self._config.coordinate_member_s * self._table.roster.live
-        )
-        pause_s *= self._rng.uniform(0.5, 1.5)
+        pause_s = self._config.coordinate_member_s * self._table.roster.live
+        pause_s = max(pause_s, self._config.coordinate_s) * self._rng.uniform(0.5, 1.5)
         if self._coordinate_at is None:
             self._coordinate_at = now + pause_s
-        if (
-            self._client
-            or self.left
-            or here.error > _COORDINATE_ERROR_MAX
-            or now < self._coordinate_at
-        ):
+        if not self.active or here.error > _COORDINATE_ERROR_MAX or now < self._coordinate_at:
             return []
         old = self._coordinate
         if old is not None:
@@ -114,7 +99,7 @@ class LocalMember(Sender):
         A copy does the same as we do, so the pauses grow exponentially.
         """
         ours = (self._incarnation, self.left, self._sequence)
-        if self._client or self.left or now < self._answer_at:
+        if not self.active or now < self._answer_at:
             return []
         if record.order <= ours or record.incarnation >= INCARNATION_MAX:
             return []
@@ -134,7 +119,7 @@ class LocalMember(Sender):
         Even those are refuted, because views may differ, but an attacker must not make us flood the
         swarm.
         """
-        if self._client or self.left or accusation.incarnation != self._incarnation:
+        if not self.active or accusation.incarnation != self._incarnation:
             return []
         pause_s = self._config.refute_interval_s
         counts = self._table.counts(accusation, now)
@@ -173,7 +158,7 @@ class LocalMember(Sender):
         self._sequence += 1
         effects = self._spread(now)
         for peer_id in dict.fromkeys(notified):
-            data = self._packer.news(Kinds.KIND_NEWS, (me,))
+            data = self._builder.news(Kinds.KIND_NEWS, (me,))
             if data is not None:
                 effects.append(self._pending.send(Purpose.FAREWELL, peer_id, data, now))
         return [*effects, *self.departed()]

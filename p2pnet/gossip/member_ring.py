@@ -250,10 +250,7 @@ class Roster:
 
     def members(self) -> Iterator[Member]:
         """All members, in ring order."""
-        for peer_id in self.ring.all():
-            member = self.member(peer_id)
-            assert member is not None
-            yield member
+        return filter(None, map(self.member, self.ring.all()))
 
     def put(self, peer_id: str, entry: Entry) -> None:
         """Adds or replaces a member's entry."""
@@ -304,14 +301,10 @@ class Roster:
                     break
         return picked
 
-    def live_within(self, depth: int, index: int) -> list[tuple[str, Entry]]:
+    def live_within(self, depth: int, index: int) -> list[Entry]:
         """The live members of one of 2**depth buckets of the ring, in order."""
-        found = []
-        for peer_id in self.ring.within(depth, index):
-            entry = self.get(peer_id)
-            if entry is not None and entry.state.live:
-                found.append((peer_id, entry))
-        return found
+        entries = map(self.get, self.ring.within(depth, index))
+        return [entry for entry in entries if entry is not None and entry.state.live]
 
     def check(self) -> None:
         """Raises AssertionError if the roster is inconsistent; checks all of it."""
@@ -345,7 +338,7 @@ class Roster:
 
     def _content(self, depth: int, index: int) -> bytes:
         return b"".join(
-            repr((peer_id, entry.record.incarnation, entry.record.sequence)).encode()
+            repr((entry.record.peer_id, entry.record.incarnation, entry.record.sequence)).encode()
             + b"".join(sorted(a.accuser.encode() for a in entry.accusations if a.failed))
-            for peer_id, entry in self.live_within(depth, index)
+            for entry in self.live_within(depth, index)
         )

@@ -43,6 +43,11 @@ class MemberStates:
         entry = self.roster.get(peer_id)
         return entry.accusations if entry is not None else ()
 
+    def refutes_until(self, peer_id: str) -> float | None:
+        """A convicted member's deadline for refuting; None for any other peer."""
+        entry = self.roster.get(peer_id)
+        return entry.refutes_until if entry is not None else None
+
     def sample(self, rng: random.Random, count: int, *states: State) -> list[str]:
         """Up to `count` different members of these states, at random; never this node."""
         return self.roster.sample(rng, count, self.me, *states)
@@ -59,15 +64,15 @@ class MemberStates:
         self.judge.clear_broken(peer_id)
         self.watchers.seen(peer_id, addr)
 
-    def disconnected(self, peer_id: str, now: float, *, telling: bool) -> list[MemberChanged]:
-        """Notes that the last connection to a peer closed; `telling` if that suggests a failure.
+    def disconnected(self, peer_id: str, now: float, *, suspicious: bool) -> list[MemberChanged]:
+        """Notes that the last connection to a peer closed; `suspicious` if that suggests a failure.
 
         A member's observed address is kept as long as the member.
         """
         if self.roster.get(peer_id) is None:
             self.watchers.unseen(peer_id)
             return []
-        if telling:
+        if suspicious:
             self.judge.broken(peer_id, now)
         else:
             self.judge.clear_broken(peer_id)
@@ -80,7 +85,7 @@ class MemberStates:
             if not self._make_room():
                 return None
             state = State.LEFT if record.left else State.ALIVE
-            change = self._put(record.peer_id, Entry(record, state, now), None)
+            change = self._put(Entry(record, state, now), None)
         elif record.order <= old.record.order:
             return None
         else:
@@ -98,7 +103,7 @@ class MemberStates:
                 () if refuted else old.accusations,
                 None if refuted or not state.live else old.refutes_until,
             )
-            change = self._put(record.peer_id, entry, old)
+            change = self._put(entry, old)
         return [change, *self._settle(self._affected(change), now)]
 
     def add_accusation(self, accusation: OpenAccusation, now: float) -> list[MemberChanged] | None:
@@ -123,7 +128,7 @@ class MemberStates:
         if any(a.failed or not accusation.failed for a in same):
             return None
         kept = tuple(a for a in entry.accusations if a not in same)
-        self._put(subject, replace(entry, accusations=(*kept, accusation)), entry)
+        self._put(replace(entry, accusations=(*kept, accusation)), entry)
         own = [subject, *self.watchers.before(subject)] if accusation.accuser == self.me else []
         return self._settle(own or [subject], now)
 
@@ -139,22 +144,19 @@ class MemberStates:
 
     def being_probed(self, peer_id: str, until: float) -> None:
         """Delays the verdict on a convicted member until it could have answered our probe."""
-        entry = self.roster.get(peer_id)
-        if entry is not None and entry.refutes_until is not None and entry.refutes_until < until:
-            self._convict(peer_id, entry, until)
+        if (deadline := self.refutes_until(peer_id)) is not None and deadline < until:
+            self._convict(peer_id, until)
 
     def answered(self, peer_id: str, now: float) -> None:
         """Extends the deadline of a convicted member that replied, so its refutation can arrive."""
-        entry = self.roster.get(peer_id)
-        if entry is not None and entry.refutes_until is not None:
-            self._convict(peer_id, entry, now + self.judge.window_s())
+        if self.refutes_until(peer_id) is not None:
+            self._convict(peer_id, now + self.judge.window_s())
 
     def refused(self, peer_id: str, now: float) -> list[MemberChanged]:
         """Declares a convicted member failed, because its machine refused our connection."""
-        entry = self.roster.get(peer_id)
-        if entry is None or entry.refutes_until is None:
+        if self.refutes_until(peer_id) is None:
             return []
-        self._convict(peer_id, entry, now)
+        self._convict(peer_id, now)
         return self._settle([peer_id], now)
 
     def expire(self, now: float) -> list[MemberChanged]:
@@ -168,8 +170,7 @@ class MemberStates:
         """When `expire` must be called next."""
         while self._due:
             until, peer_id = self._due[0]
-            entry = self.roster.get(peer_id)
-            if entry is not None and entry.refutes_until == until:
+            if self.refutes_until(peer_id) == until:
                 return until
             heapq.heappop(self._due)  # it refuted or left, or got more time
         return None
@@ -178,9 +179,8 @@ class MemberStates:
         """Extends all deadlines after a stall of this node: refutations may be waiting unread."""
         self.judge.stalled()
         for peer_id in tuple(self._accused):
-            entry = self.roster.get(peer_id)
-            if entry is not None and entry.refutes_until is not None:
-                self._convict(peer_id, entry, entry.refutes_until + lateness_s)
+            if (until := self.refutes_until(peer_id)) is not None:
+                self._convict(peer_id, until + lateness_s)
 
     def forget(self, before: float) -> None:
         """Drops members that left or failed before a certain time."""
@@ -227,19 +227,19 @@ class MemberStates:
             state, until = self.judge.verdict(peer_id, entry, now)
             if state is entry.state:
                 if until != entry.refutes_until:
-                    self._convict(peer_id, entry, until)
+                    self._convict(peer_id, until)
                 continue
-            change = self._put(
-                peer_id, replace(entry, state=state, since=now, refutes_until=None), entry
-            )
+            change = self._put(replace(entry, state=state, since=now, refutes_until=None), entry)
             if until is not None:
-                self._convict(peer_id, self._entry_of(peer_id), until)
+                self._convict(peer_id, until)
             changes.append(change)
             queue.extend(self._affected(change))
         return changes
 
-    def _convict(self, peer_id: str, entry: Entry, until: float | None) -> None:
-        self._put(peer_id, replace(entry, refutes_until=until), entry)
+    def _convict(self, peer_id: str, until: float | None) -> None:
+        entry = self.roster.get(peer_id)
+        assert entry is not None
+        self._put(replace(entry, refutes_until=until), entry)
         if until is not None:
             heapq.heappush(self._due, (until, peer_id))
             if entry.refutes_until is None:
@@ -247,12 +247,8 @@ class MemberStates:
 
     # Changes
 
-    def _entry_of(self, peer_id: str) -> Entry:
-        entry = self.roster.get(peer_id)
-        assert entry is not None
-        return entry
-
-    def _put(self, peer_id: str, entry: Entry, old: Entry | None) -> MemberChanged:
+    def _put(self, entry: Entry, old: Entry | None) -> MemberChanged:
+        peer_id = entry.record.peer_id
         self._touched.append(peer_id)
         self.roster.put(peer_id, entry)
         if entry.state.live and entry.accusations:

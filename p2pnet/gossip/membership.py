@@ -16,12 +16,10 @@ import math
 import random
 from collections.abc import Sequence
 
-from p2pnet.base.core import Tick
 from p2pnet.base.keys import KeyPair
 from p2pnet.errors import MalformedError, RemoteError
 from p2pnet.gossip import gossip_events as ev
 from p2pnet.gossip.dissemination import (
-    Accuser,
     AntiEntropy,
     Inquiries,
     News,
@@ -35,7 +33,7 @@ from p2pnet.gossip.member_ring import Roster
 from p2pnet.gossip.member_states import MemberStates
 from p2pnet.gossip.messages import Kinds, MessageBuilder, read_message
 from p2pnet.gossip.receiving import Receiver
-from p2pnet.gossip.statements import OpenAccusation, Versions
+from p2pnet.gossip.statements import Versions
 from p2pnet.gossip.vivaldi import Coordinate, Coordinates
 from p2pnet.net.multiaddr import GroupOf, ip_group
 
@@ -73,22 +71,16 @@ class Membership:
         self._coordinates = coordinates = Coordinates(rng)
         self._builder = builder = MessageBuilder(config, table, rng, versions, client=client)
         self._pending = pending = Pending(config, table)
-        shared = Shared(config, table, builder, pending, rng)
-        news = News(shared, client=client)
-        described = description or ev.Description()
-        self._news = news
-        self._presence = presence = LocalMember(
-            shared, detector, news, keypair, described, versions,
-            incarnation=incarnation, client=client,
-        )  # fmt: skip
-        self._intake = Receiver(shared, versions, detector, coordinates, news, presence)
-        self._accuser = Accuser(shared, keypair, news)
-        self._inquiries = Inquiries(shared, coordinates)
+        shared = Shared(keypair, config, table, detector, coordinates, builder, pending, rng)
+        self._news = News(shared)
+        self._local = LocalMember(shared, self._news, description or ev.Description(), incarnation)
+        self._receiver = Receiver(shared, self._news, self._local)
+        self._inquiries = Inquiries(shared)
         self._syncing = AntiEntropy(shared, now)
         self._sweep_at = now + config.sweep_s
         self._awake_at = -math.inf  # when this node last resumed after a stall
         if not client:
-            table.add_member_record(presence.member_record(), now)
+            table.add_member_record(self._local.member_record(), now)
         self._watch(now)
         self._due = self._next(now)
 
@@ -101,10 +93,6 @@ class Membership:
     def members(self) -> list[ev.Member]:
         """All members, this node included unless it is a client, sorted by peer id."""
         return sorted(self._table.roster.members(), key=lambda member: member.peer_id)
-
-    def accusations(self, peer_id: str) -> tuple[OpenAccusation, ...]:
-        """The accusations against a member's current incarnation, at most one per IP group."""
-        return self._table.accusations(peer_id)
 
     def round_trip_s(self, a: str, b: str) -> float | None:
         """The approximate round-trip time between two members, in seconds.
@@ -157,7 +145,7 @@ class Membership:
         Checks what the last event changed, or everything.
         """
         self._table.check(full=full)
-        left = self._presence.left
+        left = self._local.left
         own = self._table.roster.get(self._me)
         assert (own is None) == self._client
         assert own is None or own.state is (ev.State.LEFT if left else ev.State.ALIVE)
@@ -170,7 +158,7 @@ class Membership:
     def _dispatch(self, event: ev.Event, now: float) -> list[ev.Effect]:
         match event:
             case ev.Request(peer_id, message):
-                return self._intake.asked(peer_id, message, now)
+                return self._receiver.asked(peer_id, message, now)
             case ev.Answered(rpc_id, message):
                 return self._answered(rpc_id, message, now)
             case ev.Unanswered(rpc_id):
@@ -180,17 +168,14 @@ class Membership:
             case ev.PeerDisconnected(peer_id):
                 self._detector.broken(peer_id, now)
                 # After a stall of this node, peers have closed connections because of the stall.
-                telling = now - self._awake_at > self._config.stalled_s
-                return list(self._table.disconnected(peer_id, now, telling=telling))
+                suspicious = now - self._awake_at > self._config.stalled_s
+                return list(self._table.disconnected(peer_id, now, suspicious=suspicious))
             case ev.SyncWith(peer_id):
                 return [self._syncing.sync(peer_id, now)]
             case ev.Describe(description):
-                return self._presence.describe(description, now)
+                return self._local.describe(description, now)
             case ev.Leave():
-                gone = self._client or self._presence.left
-                return [ev.Departed()] if gone else self._presence.leave(now)
-            case Tick():
-                pass
+                return self._local.leave(now) if self._local.active else [ev.Departed()]
         return []
 
     def _answered(self, rpc_id: int, data: bytes, now: float) -> list[ev.Effect]:
@@ -199,7 +184,7 @@ class Membership:
             return []
         peer_id = asked.peer_id
         self._detector.answered(peer_id, rpc_id, asked.sent_at, now)
-        effects = self._presence.departed()
+        effects = self._local.departed()
         sync = asked.purpose is Purpose.SYNC
         try:
             message = read_message(data)
@@ -208,14 +193,14 @@ class Membership:
             wanted = Kinds.KIND_SYNC_REPLY if sync else Kinds.KIND_PROBE_ACK
             if message.kind != wanted or not message.versions.overlaps(self._versions):
                 raise MalformedError("a gossip answer is of the wrong kind for its request")
-            member_records, accusations = self._intake.verified(message)
+            member_records, accusations = self._receiver.verified(message)
         except RemoteError as error:
             return [*effects, ev.Misbehaved(peer_id, str(error))]
         known = len(self._table.roster)
         if asked.purpose is Purpose.PROBE and not asked.void:
             self._coordinates.measure(peer_id, now - asked.sent_at, message.coordinate)
-            effects += self._presence.moved(self._coordinates.here, now)
-        effects += self._intake.apply(member_records, accusations, now, news=False)[1]
+            effects += self._local.moved(self._coordinates.here, now)
+        effects += self._receiver.apply(member_records, accusations, now, news=False)[1]
         if asked.purpose is Purpose.INQUIRY:
             self._inquiries.answered(peer_id, now)
         if sync:
@@ -228,17 +213,17 @@ class Membership:
         if asked is None:
             return []
         peer_id = asked.peer_id
-        effects = self._presence.departed()
+        effects = self._local.departed()
         if asked.void:
             self._detector.void(peer_id, rpc_id, now)
             if asked.purpose is Purpose.INQUIRY:
                 self._inquiries.again(peer_id, now)
         elif asked.purpose is Purpose.INQUIRY:
-            effects += self._inquiries.unanswered(asked, now, cut_off=self._detector.cut_off)
+            effects += self._inquiries.unanswered(asked, now)
         else:
             failed = self._detector.unanswered(peer_id, rpc_id, asked.sent_at, now)
             if failed is not None:
-                effects += self._accuser.accuse(peer_id, failed, now)
+                effects += self._news.accuse(peer_id, failed, now)
         return effects
 
     def _check_own_lateness(self, now: float) -> None:
@@ -255,7 +240,7 @@ class Membership:
     # Timers
 
     def _watch(self, now: float) -> None:
-        self._detector.watch([] if self._presence.left else self._table.watchers.subjects(), now)
+        self._detector.watch([] if self._local.left else self._table.watchers.subjects(), now)
 
     def _next(self, now: float) -> float:
         due = (
@@ -263,20 +248,20 @@ class Membership:
             self._sweep_at,
             self._inquiries.deadline(),
             self._news.push_at,
-            self._presence.refute_at,
+            self._local.refute_at,
             self._table.deadline(),
             self._detector.deadline(now),
         )
         return min([at for at in due if at is not None])
 
     def _run_timers(self, now: float) -> list[ev.Effect]:
-        effects = self._presence.refute(now)
+        effects = self._local.refute(now)
         effects += self._table.expire(now)
         effects += self._inquiries.probe(now)
         self._watch(now)
         expired_suspicions = self._detector.expired_suspicions(now)
         for peer_id in expired_suspicions:
-            effects += self._accuser.accuse(peer_id, True, now)
+            effects += self._news.accuse(peer_id, True, now)
         if expired_suspicions:
             self._watch(now)
         for peer_id in self._detector.to_probe(now):
@@ -285,7 +270,7 @@ class Membership:
             self._detector.probing(peer_id, send.rpc_id)
             effects.append(send)
         if self._syncing.at <= now:
-            effects += self._syncing.round(now, left=self._presence.left)
+            effects += self._syncing.round(now, left=self._local.left)
         if self._sweep_at <= now:
             self._sweep_at = now + self._config.sweep_s
             self._table.forget(now - self._config.forget_s)

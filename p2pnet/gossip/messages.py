@@ -153,6 +153,9 @@ class StatementBatch:
         self.accusations: list[bytes] = []
         self._seen: set[bytes] = set()
 
+    def __len__(self) -> int:
+        return len(self._seen)
+
     def member_record(self, raw: bytes) -> bool:
         """Adds a member record; returns False if it does not fit."""
         return self._pack(self.member_records, raw)
@@ -281,27 +284,24 @@ class MessageBuilder:
 
         `newer` lists the members whose records the receiver has in outdated versions.
         """
-        parcel = StatementBatch(self.config.statements_bytes_max)
-        self._add_member(parcel, peer_id)
+        batch = self._batch()
+        self._add_member(batch, peer_id)
         for outdated in newer:
-            self._add_member(parcel, outdated, member_record=True)
-        self._add_news(parcel, self.config.piggyback_bytes_max)
-        return self._serialise(kind, parcel, coordinate=here)
+            self._add_member(batch, outdated, record=True)
+        self._add_news(batch, self.config.piggyback_bytes_max)
+        return self._serialise(kind, batch, coordinate=here)
 
     def news(self, kind: Kind, first: Iterable[str] = ()) -> bytes | None:
         """A message with the members `first` and as much news as fits; None if it is empty."""
-        parcel = StatementBatch(self.config.statements_bytes_max)
-        for peer_id in first:
-            self._add_member(parcel, peer_id, member_record=True)
-        self._add_news(parcel, parcel.left_bytes)
-        has_content = parcel.member_records or parcel.accusations
-        return self._serialise(kind, parcel) if has_content else None
+        batch = self._batch(*first)
+        self._add_news(batch, batch.left_bytes)
+        return self._serialise(kind, batch) if batch else None
 
     def accusation(self, accusation: OpenAccusation) -> bytes:
         """A message with one accusation."""
-        parcel = StatementBatch(self.config.statements_bytes_max)
-        parcel.accusation(accusation.raw)
-        return self._serialise(Kinds.KIND_NEWS, parcel)
+        batch = self._batch()
+        batch.accusation(accusation.raw)
+        return self._serialise(Kinds.KIND_NEWS, batch)
 
     def summary(self, first: int, depth: int) -> Summary:
         """Digests of the buckets from `first` on, as many as fit into a message."""
@@ -313,18 +313,15 @@ class MessageBuilder:
 
     def sync(self, peer_id: str, summary: Summary) -> bytes:
         """An anti-entropy request, with our own record and what we know about the receiver."""
-        parcel = StatementBatch(self.config.statements_bytes_max)
-        for first in (self.table.me, peer_id):
-            self._add_member(parcel, first, member_record=True)
-        return self._serialise(Kinds.KIND_SYNC, parcel, summary=summary)
+        return self._serialise(
+            Kinds.KIND_SYNC, self._batch(self.table.me, peer_id), summary=summary
+        )
 
     def sync_reply(self, peer_id: str, theirs: Summary, older: Iterable[str]) -> bytes:
         """An anti-entropy reply, with our members in the buckets whose digests differ."""
-        parcel = StatementBatch(self.config.statements_bytes_max)
-        for first in (self.table.me, peer_id, *older):
-            self._add_member(parcel, first, member_record=True)
-        result = self._add_differences(parcel, theirs)
-        return self._serialise(Kinds.KIND_SYNC_REPLY, parcel, result=result)
+        batch = self._batch(self.table.me, peer_id, *older)
+        result = self._add_differences(batch, theirs)
+        return self._serialise(Kinds.KIND_SYNC_REPLY, batch, result=result)
 
     def missing_statements(
         self, depth: int, told: Iterable[int], theirs: set[bytes]
@@ -333,18 +330,24 @@ class MessageBuilder:
 
         `theirs` are all the statements that the peer has sent for these buckets.
         """
-        parcel = StatementBatch(self.config.statements_bytes_max)
+        batch = self._batch()
         for index in told:
-            for _, entry in self.table.roster.live_within(depth, index):
+            for entry in self.table.roster.live_within(depth, index):
                 if entry.record.raw not in theirs:
-                    parcel.member_record(entry.record.raw)
+                    batch.member_record(entry.record.raw)
                 for accusation in entry.accusations:
                     if accusation.failed and accusation.raw not in theirs:
-                        parcel.accusation(accusation.raw)
-        has_content = (parcel.member_records or parcel.accusations) and not self.client
-        return self._serialise(Kinds.KIND_SYNC_REST, parcel) if has_content else None
+                        batch.accusation(accusation.raw)
+        return self._serialise(Kinds.KIND_SYNC_REST, batch) if batch and not self.client else None
 
-    def _add_differences(self, parcel: StatementBatch, theirs: Summary) -> SyncResult:
+    def _batch(self, *members: str) -> StatementBatch:
+        """A new batch that starts with the records of these members and their accusations."""
+        batch = StatementBatch(self.config.statements_bytes_max)
+        for peer_id in members:
+            self._add_member(batch, peer_id, record=True)
+        return batch
+
+    def _add_differences(self, batch: StatementBatch, theirs: Summary) -> SyncResult:
         live = self.table.roster.live
         if self.client:
             return SyncResult(members=live)
@@ -352,58 +355,52 @@ class MessageBuilder:
         depth = max(theirs.depth, depth_for(live))
         finer = 1 << (depth - theirs.depth)
         told: list[int] = []
-        for index, digest in zip(_indexes(theirs), theirs.digests, strict=True):
-            if self._digest_matches(theirs.depth, index, digest, finer):
+        for step, digest in enumerate(theirs.digests):
+            index = (theirs.first + step) % (1 << theirs.depth)
+            # The digest of a large part of a large ring is expensive, and unlikely to match.
+            if finer <= _COARSE and self.table.roster.digests.get(theirs.depth, index) == digest:
                 continue
             for part in range(index * finer, (index + 1) * finer):
-                if not self._add_bucket(parcel, depth, part):
+                if not self._add_bucket(batch, depth, part):
                     return SyncResult(told=told, more=True, members=live)
             told.append(index)
         return SyncResult(told=told, members=live)
 
-    def _digest_matches(self, depth: int, index: int, digest: bytes, finer: int) -> bool:
-        # The digest of a large part of a large ring is expensive, and unlikely to match.
-        if finer > _COARSE:
-            return False
-        return self.table.roster.digests.get(depth, index) == digest
-
-    def _add_bucket(self, parcel: StatementBatch, depth: int, index: int) -> bool:
+    def _add_bucket(self, batch: StatementBatch, depth: int, index: int) -> bool:
         """Adds a bucket's members. If they exceed a message, adds the newest and random ones."""
-        entries = [entry for _, entry in self.table.roster.live_within(depth, index)]
+        entries = self.table.roster.live_within(depth, index)
         statements = [s for entry in entries for s in _statements(entry)]
-        fits = parcel.room(statements)
-        if not fits and parcel.left_bytes > self.config.statements_bytes_max // 2:
+        fits = batch.room(statements)
+        if not fits and batch.left_bytes > self.config.statements_bytes_max // 2:
             newest = sorted(entries, key=lambda entry: -entry.since)[: len(entries) // 4]
             entries = newest + self.rng.sample(entries, len(entries))
         elif not fits:
             return False
         for entry in entries:
-            parcel.member_record(entry.record.raw)
+            batch.member_record(entry.record.raw)
             for raw in _statements(entry)[1:]:
-                parcel.accusation(raw)
+                batch.accusation(raw)
         return fits
 
-    def _add_news(self, parcel: StatementBatch, budget_bytes: int) -> None:
-        budget_bytes = min(budget_bytes, parcel.left_bytes)
+    def _add_news(self, batch: StatementBatch, budget_bytes: int) -> None:
+        budget_bytes = min(budget_bytes, batch.left_bytes)
         for (_, accuser), raw in self._rumours.next_statements(budget_bytes):
-            (parcel.accusation if accuser else parcel.member_record)(raw)
+            (batch.accusation if accuser else batch.member_record)(raw)
 
-    def _add_member(
-        self, parcel: StatementBatch, peer_id: str, *, member_record: bool = False
-    ) -> None:
+    def _add_member(self, batch: StatementBatch, peer_id: str, *, record: bool = False) -> None:
         # Adds a member's accusations, and its record if requested or if it has left.
         entry = self.table.roster.get(peer_id)
         if entry is None:
             return
-        if member_record or entry.state is State.LEFT:
-            parcel.member_record(entry.record.raw)
+        if record or entry.state is State.LEFT:
+            batch.member_record(entry.record.raw)
         for accusation in entry.accusations:
-            parcel.accusation(accusation.raw)
+            batch.accusation(accusation.raw)
 
     def _serialise(
         self,
         kind: Kind,
-        parcel: StatementBatch,
+        batch: StatementBatch,
         *,
         summary: Summary | None = None,
         result: SyncResult | None = None,
@@ -413,17 +410,13 @@ class MessageBuilder:
         return write_message(
             kind,
             self.versions,
-            member_records=() if silent else parcel.member_records,
-            accusations=() if silent else parcel.accusations,
+            member_records=() if silent else batch.member_records,
+            accusations=() if silent else batch.accusations,
             client=self.client,
             summary=summary,
             result=result,
             coordinate=coordinate,
         )
-
-
-def _indexes(summary: Summary) -> list[int]:
-    return [(summary.first + step) % (1 << summary.depth) for step in range(len(summary.digests))]
 
 
 def _statements(entry: Entry) -> list[bytes]:

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from p2pnet.base.keys import peer_id_of
 from p2pnet.gossip.dissemination import News, Sender, Shared
-from p2pnet.gossip.failure_detector import FailureDetector
 from p2pnet.gossip.gossip_events import Effect, PeerRefused, Reply
 from p2pnet.gossip.local_member import LocalMember
 from p2pnet.gossip.messages import Kinds, Message, read_request, write_message
@@ -16,7 +15,6 @@ from p2pnet.gossip.statements import (
     open_member_record,
     raw_of,
 )
-from p2pnet.gossip.vivaldi import Coordinates
 
 
 class Receiver(Sender):
@@ -25,18 +23,10 @@ class Receiver(Sender):
     A request is answered with the statements that its sender lacks.
     """
 
-    def __init__(
-        self,
-        shared: Shared,
-        versions: Versions,
-        detector: FailureDetector,
-        coordinates: Coordinates,
-        news: News,
-        presence: LocalMember,
-    ) -> None:
+    def __init__(self, shared: Shared, news: News, local: LocalMember) -> None:
         super().__init__(shared)
-        self._versions, self._detector, self._coordinates = versions, detector, coordinates
-        self._news, self._presence = news, presence
+        self._versions = shared.builder.versions
+        self._news, self._local = news, local
 
     def verified(self, message: Message) -> tuple[list[MemberRecord], list[OpenAccusation]]:
         """Verifies a message's statements, skipping member records that are already known.
@@ -55,51 +45,47 @@ class Receiver(Sender):
 
     def apply(
         self,
-        member_records: list[MemberRecord],
+        records: list[MemberRecord],
         accusations: list[OpenAccusation],
         now: float,
         *,
         news: bool,
     ) -> tuple[list[str], list[Effect]]:
-        """Applies statements; returns the members whose records the sender has outdated, and
-        effects.
+        """Applies statements; returns the members that the sender is outdated on, and effects.
 
         News is forwarded. From a sync, only changes to known members are forwarded, because members
         that are new to this node are not new to others.
         """
         effects: list[Effect] = []
         older: list[str] = []
-        for record in member_records:
+        for record in records:
             known = self._table.roster.get(record.peer_id)
             if record.peer_id == self._table.me:
-                effects += self._presence.met(record, now)
+                effects += self._local.met(record, now)
             elif known is not None and known.record.order > record.order:
                 older.append(record.peer_id)
             elif known is not None and known.record.order == record.order:
                 if not known.state.live:  # the sender does not know that this member is gone
                     older.append(record.peer_id)
             else:
-                effects += self._apply_member_record(record, now, spread=news or known is not None)
+                effects += self._apply_record(record, now, news=news)
         for accusation in accusations:
             if accusation.subject == self._table.me:
-                effects += self._presence.accused(accusation, now)
+                effects += self._local.accused(accusation, now)
             else:
                 effects += self._apply_accusation(accusation, now)
         return older, effects
 
-    def _apply_member_record(
-        self, record: MemberRecord, now: float, *, spread: bool
-    ) -> list[Effect]:
+    def _apply_record(self, record: MemberRecord, now: float, *, news: bool) -> list[Effect]:
         known = self._table.roster.get(record.peer_id)
-        accusations = self._table.accusations(record.peer_id)
         changes = self._table.add_member_record(record, now)
         if changes is None:
             return []
         if known is not None and record.incarnation > known.record.incarnation:
-            self._packer.refuted(accusations)
-            if any(a.accuser == self._table.me for a in accusations):
+            self._builder.refuted(known.accusations)
+            if any(a.accuser == self._table.me for a in known.accusations):
                 self._detector.refuted(record.peer_id, now)
-        if spread:
+        if news or known is not None:
             self._news.spread(record, now)
         return list(changes)
 
@@ -128,20 +114,15 @@ class Receiver(Sender):
         rest = message.kind == Kinds.KIND_SYNC_REST
         older, effects = self.apply(member_records, accusations, now, news=not rest)
         if message.kind == Kinds.KIND_SYNC:
-            reply = self._packer.sync_reply(peer_id, message.summary, older)
+            reply = self._builder.sync_reply(peer_id, message.summary, older)
         else:
             here = self._coordinates.here if message.kind == Kinds.KIND_PROBE else None
-            reply = self._packer.probe(Kinds.KIND_PROBE_ACK, peer_id, here, older)
+            reply = self._builder.probe(Kinds.KIND_PROBE_ACK, peer_id, here, older)
         return [*effects, Reply(reply)]
 
     def _refuse(self, peer_id: str, theirs: Versions) -> list[Effect]:
-        detail = (
-            f"this peer speaks gossip version {self._versions}, you speak {theirs}: "
-            "upgrade the older of the two"
-        )
-        ours = (
-            f"it speaks gossip version {theirs}, we speak {self._versions}: "
-            "upgrade the older of the two"
-        )
+        advice = "upgrade the older of the two"
+        detail = f"this peer speaks gossip version {self._versions}, you speak {theirs}: {advice}"
+        ours = f"it speaks gossip version {theirs}, we speak {self._versions}: {advice}"
         reply = write_message(Kinds.KIND_REFUSED, self._versions, detail=detail)
         return [PeerRefused(peer_id, ours), Reply(reply)]

@@ -9,10 +9,8 @@ from __future__ import annotations
 
 import math
 import re
-from collections.abc import MutableSequence
 from dataclasses import dataclass, field, fields
 from functools import lru_cache
-from typing import Any
 
 from p2pnet.base import keys
 from p2pnet.base.keys import MessageT, parse_message
@@ -32,6 +30,7 @@ NEIGHBOUR_CHARS_MAX = 32
 SERVING_MAX = 16
 CREDENTIALS_MAX = 4
 RELAYS_MAX = 4
+# The limits of all repeated fields.
 _COUNTS_MAX = {
     "devices": DEVICES_MAX, "neighbours": NEIGHBOURS_MAX, "serving": SERVING_MAX,
     "credentials": CREDENTIALS_MAX, "relays": RELAYS_MAX,
@@ -128,11 +127,9 @@ def read_capabilities(message: pb.Capabilities, machine_name: str = "") -> Capab
         check_text("neighbour", neighbour, NEIGHBOUR_CHARS_MAX)
     for device in (message.device, *message.devices):
         check_text("device", device, DEVICE_CHARS_MAX)
-    found: dict[str, Any] = {name: getattr(message, name) for name in _CAPABILITY_FIELDS}
-    for name, value in found.items():
-        if isinstance(value, MutableSequence):
-            found[name] = tuple(value)
-    return Capabilities(**found, name=machine_name)
+    values = {name: getattr(message, name) for name in _CAPABILITY_FIELDS}
+    lists = {name: tuple(values[name]) for name in _COUNTS_MAX}
+    return Capabilities(**(values | lists), name=machine_name)
 
 
 def name_in(agent: str) -> str:

@@ -99,9 +99,7 @@ class Coordinates:
         """Updates our coordinate from an RTT sample. `there` is the peer's coordinate, if known."""
         if not 0.0 < round_trip_s <= ROUND_TRIP_S_MAX:
             return
-        recent = self._measured.get(peer_id)
-        if recent is None:
-            recent = deque(maxlen=_RECENT)
+        recent = self._measured.get(peer_id) or deque(maxlen=_RECENT)
         recent.append(round_trip_s)
         keep_latest(self._measured, peer_id, recent, _PEERS_MAX)
         if there is not None:

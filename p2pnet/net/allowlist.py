@@ -6,7 +6,7 @@ import logging
 from collections.abc import Callable, Sequence
 from pathlib import Path
 
-from p2pnet.base.keys import public_key_of
+from p2pnet.base.keys import is_peer_id
 from p2pnet.base.text import decode_text
 from p2pnet.errors import MalformedError, UsageError
 
@@ -68,13 +68,11 @@ class Allowlist:
         for number, line in enumerate(text.splitlines(), start=1):
             entry = line.partition("#")[0].strip(_STRIPPED)
             if peer_id := entry.rpartition("/p2p/")[2]:
-                try:
-                    public_key_of(peer_id)
-                except MalformedError:
+                if not is_peer_id(peer_id):
                     raise UsageError(
                         f"{self._path}, line {number}: {peer_id[:80]!r} is not a peer id, as "
                         "`p2pnet join` prints it"
-                    ) from None
+                    )
                 peers.add(peer_id)
         if not peers:  # for example after a failed export
             raise UsageError(f"{self._path} lists no peer, so nobody could connect")

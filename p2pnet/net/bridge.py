@@ -11,8 +11,9 @@ import concurrent.futures
 import logging
 import threading
 from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine
+from concurrent.futures import Future
 from contextlib import asynccontextmanager, suppress
-from typing import Any, Generic, Self, TypeVar, TypeVarTuple, Unpack
+from typing import Any, Self, TypeVar, TypeVarTuple, Unpack
 
 import trio
 
@@ -39,7 +40,7 @@ class AsyncioThread:
     def __init__(self, name: str = "p2pnet-grpc") -> None:
         self._thread = threading.Thread(target=self._main, name=name, daemon=True)
         self._lock = threading.Lock()  # orders `submit` before or after `stop`
-        self._ready: concurrent.futures.Future[None] = concurrent.futures.Future()
+        self._ready: Future[None] = Future()
         self._loop: asyncio.AbstractEventLoop | None = None
         self._stop = asyncio.Event()
 
@@ -67,7 +68,7 @@ class AsyncioThread:
 
     def submit(
         self, coro_fn: Callable[[Unpack[Ts]], Coroutine[Any, Any, T]], *args: *Ts
-    ) -> concurrent.futures.Future[T]:
+    ) -> Future[T]:
         """Starts `coro_fn(*args)` on the loop. Thread-safe.
 
         Cancelling the future cancels the task.
@@ -105,7 +106,7 @@ class AsyncioThread:
     def __exit__(self, *error: object) -> None:
         self.stop()
 
-    def _spawn(self, coro: Coroutine[Any, Any, T]) -> concurrent.futures.Future[T]:
+    def _spawn(self, coro: Coroutine[Any, Any, T]) -> Future[T]:
         with self._lock:
             if self._loop is not None:
                 return asyncio.run_coroutine_threadsafe(coro, self._loop)
@@ -123,44 +124,13 @@ class AsyncioThread:
         await self._stop.wait()
 
 
-def _log_failure(future: concurrent.futures.Future[object]) -> None:
+def _log_failure(future: Future[object]) -> None:
     if not future.cancelled() and (error := future.exception()) is not None:
         logger.error("a background task failed", exc_info=error)
 
 
 def _log(loop: asyncio.AbstractEventLoop, context: dict[str, Any]) -> None:
     logger.error("in gRPC's thread: %s", context["message"], exc_info=context.get("exception"))
-
-
-class _TrioCall(Generic[T]):
-    """One call from asyncio into trio: delivers its result, and can cancel it."""
-
-    def __init__(self, call: Callable[[], Awaitable[T]]) -> None:
-        self.call = call
-        self.scope = trio.CancelScope()
-        self.loop = asyncio.get_running_loop()
-        self.future: asyncio.Future[T] = self.loop.create_future()
-        self._delivered = False
-
-    def succeed(self, result: T) -> None:
-        self._deliver(self.future.set_result, result)
-
-    def fail(self, error: Exception) -> None:
-        self._deliver(self.future.set_exception, error)
-
-    def _deliver(self, setter: Callable[[Any], None], value: object) -> None:
-        if self._delivered:
-            return
-        self._delivered = True
-
-        def set_unless_cancelled() -> None:
-            if not self.future.done():
-                setter(value)
-
-        try:
-            self.loop.call_soon_threadsafe(set_unless_cancelled)
-        except RuntimeError:
-            logger.debug("a result arrived after the asyncio loop was closed")
 
 
 class Bridge:
@@ -189,17 +159,18 @@ class Bridge:
             ResourceError: too many such calls at once.
             CancelledByUs: the bridge is closed, or closes meanwhile.
         """
-        call_state = _TrioCall(lambda: async_fn(*args))
+        future = Future[T]()
+        scope = trio.CancelScope()
         try:
-            self._token.run_sync_soon(self._start, call_state)
+            self._token.run_sync_soon(self._start, lambda: async_fn(*args), future, scope)
         except trio.RunFinishedError:
             raise CancelledByUs(_STOPPING) from None
         try:
             async with asyncio.timeout(timeout_s):
-                return await call_state.future
+                return await asyncio.wrap_future(future)
         except (TimeoutError, asyncio.CancelledError):
             with suppress(trio.RunFinishedError):  # the task ended with trio's loop
-                self._token.run_sync_soon(call_state.scope.cancel)
+                self._token.run_sync_soon(scope.cancel)
             raise
 
     async def to_asyncio(
@@ -218,7 +189,7 @@ class Bridge:
         """
         done = trio.Event()
 
-        def wake(_: concurrent.futures.Future[T]) -> None:
+        def wake(_: Future[T]) -> None:
             with suppress(trio.RunFinishedError):  # nobody is waiting any more
                 self._token.run_sync_soon(done.set)
 
@@ -235,25 +206,34 @@ class Bridge:
         finally:
             future.cancel()  # no effect if it is done
 
-    def _start(self, call_state: _TrioCall[Any]) -> None:
+    def _start(
+        self, call: Callable[[], Awaitable[T]], future: Future[T], scope: trio.CancelScope
+    ) -> None:
         # Runs in trio's main loop, where an exception would end the whole program.
+        if not future.set_running_or_notify_cancel():
+            return  # the caller has given up
         if self._closed:
-            call_state.fail(CancelledByUs(_STOPPING))
+            future.set_exception(CancelledByUs(_STOPPING))
         elif self._calls >= self._crossings_max:
-            call_state.fail(ResourceError(f"busy: {self._calls} calls are already in progress"))
+            future.set_exception(
+                ResourceError(f"busy: {self._calls} calls are already in progress")
+            )
         else:
             self._calls += 1
-            self._nursery.start_soon(self._run, call_state)
+            self._nursery.start_soon(self._run, call, future, scope)
 
-    async def _run(self, call_state: _TrioCall[T]) -> None:
+    async def _run(
+        self, call: Callable[[], Awaitable[T]], future: Future[T], scope: trio.CancelScope
+    ) -> None:
         try:
-            with call_state.scope:
-                call_state.succeed(await call_state.call())
+            with scope:
+                future.set_result(await call())
         except Exception as error:
-            call_state.fail(error)
+            future.set_exception(error)
         finally:
             self._calls -= 1
-            call_state.fail(CancelledByUs(_STOPPING))  # no effect if it has a result
+            if not future.done():
+                future.set_exception(CancelledByUs(_STOPPING))
 
     def _close(self) -> None:
         self._closed = True

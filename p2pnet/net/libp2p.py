@@ -14,6 +14,7 @@ import logging
 import sys
 from collections.abc import AsyncIterator, Iterator, Sequence
 from contextlib import asynccontextmanager, contextmanager
+from dataclasses import dataclass, field
 from typing import Any
 
 import trio
@@ -26,7 +27,7 @@ from p2pnet.net import multiaddr
 from p2pnet.net.allowlist import Admits, Refuses, admit_all
 from p2pnet.net.connections import Connection, Identity
 from p2pnet.net.muxed_connection import MuxedConnection, SecureChannel
-from p2pnet.net.network import Handler, duplicate_identity_warning
+from p2pnet.net.network import duplicate_identity_warning
 from p2pnet.net.streams import Pipe, StreamReader, agreed, proposal, propose, refusal, settle
 from p2pnet.net.swarm import Swarm
 from p2pnet.net.varint import frame
@@ -155,25 +156,22 @@ class _Noise(PatternXX):
             return ()
 
 
+@dataclass(eq=False)
 class _Upgrader:
     """A `swarm.Upgrade` with Noise and yamux only; the library's default allows plaintext."""
 
-    def __init__(
-        self,
-        keypair: KeyPair,
-        admits: Admits,
-        refuses: Refuses | None,
-        credentials: Sequence[bytes],
-    ) -> None:
-        self._admits = admits
-        self._refuses = refuses
-        self._keys = create_new_key_pair(keypair.seed)
+    keypair: KeyPair = field(repr=False)
+    admits: Admits
+    refuses: Refuses | None
+    credentials: Sequence[bytes]
+
+    def __post_init__(self) -> None:
+        self._keys = create_new_key_pair(self.keypair.seed)
         static = create_x25519()
         self._static = static.private_key
         self._own_static = static.public_key.to_bytes()
-        self._credentials_data = Credentials(credentials=credentials).SerializeToString()
+        self._credentials_data = Credentials(credentials=self.credentials).SerializeToString()
         self._logged: dict[str, str] = {}
-        self._me = keypair.peer_id
 
     async def __call__(self, tcp: trio.SocketStream, peer_id: str | None) -> MuxedConnection:
         initiator = peer_id is not None
@@ -187,16 +185,16 @@ class _Upgrader:
             stream.ahead = (await _accept_protocol(stream, NOISE)).unparsed()
             secure = await noise.handshake_inbound(raw)
         remote = secure.get_remote_peer().to_base58()
-        if remote == self._me:
+        if remote == self.keypair.peer_id:
             raise UnreachableError(self._explain_own_identity(tcp, noise.peer_static))
         # From here on only the keys of the library's session are used; see `muxed_connection`.
         channel = SecureChannel(tcp, stream.ahead, secure.conn.noise_state)
-        if self._refuses is not None and (why := self._refuses(remote, noise.credentials())):
+        if self.refuses is not None and (why := self.refuses(remote, noise.credentials())):
             with trio.move_on_after(_REFUSAL_S):
                 await channel.write(refusal(why))
                 await tcp.receive_some()  # closing with unread data could discard our reply
             raise RefusedError(f"peer {short(remote)} was refused: {why}")
-        if not self._admits(remote):
+        if not self.admits(remote):
             raise RefusedError(f"peer {short(remote)} is not a member of this closed swarm")
         try:
             reader = await (propose if initiator else _accept_protocol)(channel, _YAMUX)
@@ -279,24 +277,8 @@ class Libp2pNetwork(Swarm):
         self._handlers[_PUSH] = self._identity_pushed
         self._handlers[_PING] = _echo
 
-    def serve(self, protocol: str, handler: Handler) -> None:
-        """See `Network.serve`. Connected peers are notified by identify/push."""
-        super().serve(protocol, handler)
-        self._schedule_push()
-
-    def refresh_addrs(self) -> bool:
-        """See `Swarm.refresh_addrs`. Connected peers are notified by identify/push."""
-        changed = super().refresh_addrs()
-        if changed:
-            self._schedule_push()
-        return changed
-
-    def announce_relays(self, relays: Sequence[str]) -> None:
-        """See `Swarm.announce_relays`. Connected peers are notified by identify/push."""
-        super().announce_relays(relays)
-        self._schedule_push()
-
-    def _schedule_push(self) -> None:
+    def _identity_changed(self) -> None:
+        """Schedules an identify/push to all connected peers."""
         if not self._push_scheduled and self.connected():
             self._push_scheduled = True
             self._nursery.start_soon(self._push_to_all)
@@ -430,13 +412,9 @@ async def open_network(
     logging.getLogger("libp2p").setLevel(logging.CRITICAL)
     failure: Exception | None = None
     async with trio.open_nursery() as nursery:
+        upgrade = _Upgrader(keypair, admits, refuses, credentials)
         network = Libp2pNetwork(
-            keypair.peer_id,
-            _Upgrader(keypair, admits, refuses, credentials),
-            nursery,
-            connections_max=connections_max,
-            inbound_connections_max=inbound_connections_max,
-            silence_s=silence_s,
+            keypair.peer_id, upgrade, nursery, connections_max, inbound_connections_max, silence_s
         )
         network.serve_libp2p()
         try:

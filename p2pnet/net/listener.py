@@ -12,7 +12,6 @@ import os
 import socket
 from collections.abc import Awaitable, Callable, Iterator, Sequence
 from contextlib import contextmanager
-from dataclasses import dataclass
 
 import trio
 
@@ -26,14 +25,6 @@ _NO_FILES_S = 0.1  # the pause after running out of file descriptors
 _log = logging.getLogger(__name__)
 
 
-@dataclass(slots=True, eq=False)
-class _Handshake:
-    """An inbound connection that is not yet authenticated."""
-
-    group: str
-    scope: trio.CancelScope
-
-
 class InboundHandshakes:
     """The inbound connections that are not yet authenticated. Accepted ones go to `serve`."""
 
@@ -42,19 +33,18 @@ class InboundHandshakes:
     ) -> None:
         self._nursery = nursery
         self._serve = serve
-        self._handshakes: list[_Handshake] = []  # oldest first
+        self._handshakes: dict[trio.CancelScope, str] = {}  # their IP groups, oldest first
 
     @contextmanager
     def handshake(self, group: str) -> Iterator[None]:
         """Tracks a handshake: the block is cancelled if it times out or its slot is needed."""
         scope = trio.CancelScope(deadline=trio.current_time() + _HANDSHAKE_S)
-        handshake = _Handshake(group, scope)
-        self._handshakes.append(handshake)
+        self._handshakes[scope] = group
         try:
             with scope:
                 yield
         finally:
-            self._handshakes.remove(handshake)
+            del self._handshakes[scope]
 
     async def accept(self, listener: trio.SocketListener) -> None:
         """Accepts connections until cancelled."""
@@ -83,11 +73,11 @@ class InboundHandshakes:
         ended: set[int] = set()
         if len(handshakes) + len(accepted) > _HANDSHAKES_MAX:
             # Evict in bulk, so that a flood of thousands costs little per connection.
-            groups = [pending.group for pending in handshakes] + [group for _, group in accepted]
+            groups = [*handshakes.values(), *(group for _, group in accepted)]
             ended = set(surplus(groups, _HANDSHAKES_MAX * 3 // 4))
-        for index, handshake in enumerate(handshakes):
+        for index, scope in enumerate(handshakes):
             if index in ended:
-                handshake.scope.cancel()
+                scope.cancel()
         left: list[socket.socket] = []
         for index, (caller, _) in enumerate(accepted, start=len(handshakes)):
             if index in ended:

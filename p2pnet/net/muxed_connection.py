@@ -48,17 +48,13 @@ class SecureChannel:
     async def read(self) -> bytes:
         """Returns all data that has arrived, at least one byte; b"" at EOF."""
         plain = b""
-        while not plain:
+        while True:
             while (message := self._message()) is not None:
                 plain += self._cipher.decrypt(message)
-            if plain:
-                break
-            data = await self._tcp.receive_some(_READ_BYTES)
-            if not data:
-                break
+            if plain or not (data := await self._tcp.receive_some(_READ_BYTES)):
+                return plain
             self.heard_at = trio.current_time()
             self._ahead += data
-        return plain
 
     async def write(self, data: bytes) -> None:
         """Writes all of `data`. Must not be cancelled, unless the connection ends."""
@@ -93,7 +89,7 @@ class SecureChannel:
 
     def _message(self) -> bytes | None:
         size = _LENGTH_BYTES + int.from_bytes(self._ahead[:_LENGTH_BYTES], "big")
-        if len(self._ahead) < max(size, _LENGTH_BYTES):
+        if len(self._ahead) < size:
             return None
         message = bytes(self._ahead[_LENGTH_BYTES:size])
         del self._ahead[:size]

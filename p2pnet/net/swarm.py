@@ -12,7 +12,6 @@ import math
 import socket
 from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import dataclass, field
-from typing import Protocol
 from weakref import WeakValueDictionary
 
 import trio
@@ -48,17 +47,9 @@ _CONNECTION_STREAMS_MAX = 32  # served concurrently, per connection
 _LINGER_S = 5.0  # for the peer to close its side of a stream too
 
 
-class Upgrade(Protocol):
-    """The security and muxer handshake of a new connection."""
-
-    async def __call__(self, tcp: trio.SocketStream, peer_id: str | None) -> MuxedConnection:
-        """Authenticates the peer and returns the muxed connection.
-
-        Raises any Exception on failure; the caller closes the socket.
-
-        Args:
-            peer_id: whom we dialled; None for an inbound connection.
-        """
+# The security and muxer handshake of a new connection, given the peer that we dialled, or None for
+# an inbound connection. It raises any Exception on failure; the caller closes the socket.
+Upgrade = Callable[[trio.SocketStream, str | None], Awaitable[MuxedConnection]]
 
 
 @dataclass(slots=True, eq=False)
@@ -83,6 +74,7 @@ class _Dial:
         return self.why or f"no answer within {trio.current_time() - self.started_at:.1f} s"
 
 
+@dataclass(eq=False)
 class Swarm:
     """Implements `Network`, except for the parts that need libp2p.
 
@@ -90,25 +82,18 @@ class Swarm:
     new dial closes the one that has been idle longest.
     """
 
-    def __init__(
-        self,
-        peer_id: str,
-        upgrade: Upgrade,
-        nursery: trio.Nursery,
-        *,
-        connections_max: int,
-        inbound_connections_max: int,
-        silence_s: float,
-    ) -> None:
-        self.peer_id = peer_id
-        self._upgrade = upgrade
-        self._nursery = nursery
-        self._inbound_connections_max = inbound_connections_max
-        self._silence_s = silence_s
-        self._connections = Connections(connections_max)
+    peer_id: str
+    _upgrade: Upgrade
+    _nursery: trio.Nursery
+    connections_max: int
+    inbound_connections_max: int
+    silence_s: float
+
+    def __post_init__(self) -> None:
+        self._connections = Connections(self.connections_max)
         self._handlers: dict[str, StreamHandler] = {}
         self._dials: dict[_Dial, None] = {}  # oldest first
-        self._handshakes = InboundHandshakes(nursery, self._accept)
+        self._handshakes = InboundHandshakes(self._nursery, self._accept)
         self._group_locks: WeakValueDictionary[str, trio.Lock] = WeakValueDictionary()
         self._answering = 0
         self._addrs: tuple[str, ...] = ()
@@ -129,6 +114,7 @@ class Swarm:
     def announce_relays(self, relays: Sequence[str]) -> None:
         """Announces relays' addresses, ahead of this machine's own."""
         self._relay_addrs = tuple(relays)
+        self._identity_changed()
 
     def refresh_addrs(self) -> bool:
         """Reads this machine's addresses again; returns whether `addrs` has changed.
@@ -140,7 +126,11 @@ class Swarm:
         if not found or found == self._addrs or is_offline(found) > is_offline(self._addrs):
             return False
         self._addrs = found
+        self._identity_changed()
         return True
+
+    def _identity_changed(self) -> None:
+        """Called when this node's addresses or protocols have changed; for subclasses."""
 
     def serve(self, protocol: str, handler: Handler) -> None:
         """Answers `protocol` with `handler` from now on."""
@@ -154,6 +144,7 @@ class Swarm:
             return await handler(peer_id, message)
 
         self._handlers[protocol] = answering(fairly_queued)
+        self._identity_changed()
 
     def serve_plain(
         self, first_byte: bytes, handler: Callable[[trio.SocketStream], Awaitable[None]]
@@ -254,7 +245,7 @@ class Swarm:
         there, and add handshakes to a busy swarm. A silent peer is disconnected (which
         frees a stuck write) and forgotten.
         """
-        if trio.current_time() - connection.muxed.heard_at >= self._silence_s:
+        if trio.current_time() - connection.muxed.heard_at >= self.silence_s:
             self._connections.forget(connection.peer_id)
 
     # Dialling
@@ -373,9 +364,8 @@ class Swarm:
             bound = [listener.socket.getsockname()[:2] for listener in listeners]
             self._bound = [] if announce else bound
             self.listening = tuple(bound)
-            self._addrs = tuple(_parse_user_addr(a).where for a in announce) or reachable_addrs(
-                bound
-            )
+            announced = tuple(_parse_user_addr(addr).where for addr in announce)
+            self._addrs = announced or reachable_addrs(bound)
         except BaseException:
             for listener in listeners:
                 listener.socket.close()
@@ -415,7 +405,7 @@ class Swarm:
 
     def _has_room(self, group: str, *, make: bool = False) -> bool:
         """Whether an inbound connection fits. If `make`, closes the one that it replaces."""
-        if len(self._connections) < self._inbound_connections_max:
+        if len(self._connections) < self.inbound_connections_max:
             return True
         replaced = self._connections.replaceable(group)
         if replaced is not None and make:

@@ -11,7 +11,7 @@ from dataclasses import dataclass, replace
 from typing import Any
 
 from p2pnet.base import keys
-from p2pnet.errors import MalformedError, SpecError
+from p2pnet.errors import SpecError
 
 TRAIN, INFER, EXPORT = USES = ("train", "infer", "export")
 ANYONE, OWNER = "anyone", "owner"
@@ -47,10 +47,8 @@ class Access:
             if len(peers) > PEERS_MAX:
                 raise SpecError(f"access: {use} names {len(peers)} peers, more than {PEERS_MAX}")
             for peer_id in peers:
-                try:
-                    keys.public_key_of(peer_id)
-                except MalformedError:
-                    raise _unknown(use, peer_id) from None
+                if not keys.is_peer_id(peer_id):
+                    raise _unknown(use, peer_id)
         if len(self.revoked) > REVOKED_MAX:
             raise SpecError(f"the tickets of at most {REVOKED_MAX} peers can be revoked in a year")
 
@@ -83,11 +81,9 @@ class Access:
     def allows(self, peer_id: str, use: str, owner: bytes) -> bool:
         """Whether a peer needs no ticket for one of `USES`; `owner` is the owner's public key."""
         who: str = getattr(self, use)
-        return who == ANYONE or peer_id in (
-            keys.peer_id_of(owner),
-            *self.governors,
-            *who.split(" "),
-        )
+        if who == ANYONE:
+            return True
+        return peer_id in (keys.peer_id_of(owner), *self.governors, *who.split(" "))
 
     def why_dataset_denied(self, name: str, dataset_id: str = "") -> str:
         """Why network `name` may not be trained on a dataset; "" if it may.
@@ -109,12 +105,10 @@ def check_authorities(trusted: str) -> None:
     if len(names) > AUTHORITIES_MAX or names != sorted(dict.fromkeys(names)):
         raise SpecError(f"trust names at most {AUTHORITIES_MAX} authorities, each once")
     for name in names:
-        try:
-            keys.public_key_of(name)
-        except MalformedError:
+        if not keys.is_peer_id(name):
             raise SpecError(
                 f"trust takes authorities as `p2pnet trust keygen` prints them, not {name[:80]!r}"
-            ) from None
+            )
 
 
 def _who(use: str, given: object) -> str:

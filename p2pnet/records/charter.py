@@ -20,7 +20,7 @@ from typing import Any
 from p2pnet.base import keys
 from p2pnet.base.keys import peer_id_of
 from p2pnet.errors import MalformedError, SpecError
-from p2pnet.records.access import ANYONE, EXPORT, INFER, TRAIN, Access
+from p2pnet.records.access import ANYONE, Access
 from p2pnet.records.manifest import check_name, check_network_id
 from p2pnet.v1.records_pb2 import Charter, Governors, Origin, Release, ServiceManifest
 
@@ -215,11 +215,10 @@ def _replace(field: Any, values: Iterable[Any]) -> None:
 def shown(manifest: ServiceManifest) -> dict[str, Any]:
     """The charter's content as a dict, without the fields that only serve its signatures."""
     charter = manifest.charter
-    access = access_of(charter).shown()
     return {
         "governors": [peer_id_of(key) for key in manifest.governors],
         "threshold": manifest.threshold,
-        **{use: access[use] for use in (TRAIN, INFER, EXPORT)},
+        **access_of(charter).shown(),
         "datasets": list(charter.datasets),
         "release": release_shown(charter.release) if charter.HasField("release") else None,
         "networks": list(manifest.networks),

@@ -101,10 +101,7 @@ class ListStore:
 
     def copy_of(self, known: Service) -> Service:
         """The stored copy of a list or proposal, which has all known signatures."""
-        for list_id in (
-            *proposals.ranks_by_id(known),
-            proposals.version_id(known.payload),
-        ):
+        for list_id in (*proposals.ranks_by_id(known), proposals.version_id(known.payload)):
             for stored in self.of(list_id):
                 if stored.payload == known.payload:
                     return stored
@@ -182,9 +179,8 @@ class ListStore:
         """Merges a proposal with the stored copy's signatures, which may complete it."""
         for stored in self.of(proposals.board_of(proposal)):
             if stored.payload == proposal.payload:
-                proposal = proposals.open_list_or_proposal(
-                    proposals.merge_signatures(stored.signed, proposal.signed)
-                )
+                merged = proposals.merge_signatures(stored.signed, proposal.signed)
+                proposal = proposals.open_list_or_proposal(merged)
         return proposal
 
     def forget_lapsed(self, now_ms: int) -> None:

@@ -17,6 +17,7 @@ from p2pnet.dht import wire as kad_wire
 from p2pnet.dht.kademlia import Kademlia
 from p2pnet.dht.routing_table import Contact
 from p2pnet.dht.wire import Message
+from p2pnet.errors import MalformedError
 from p2pnet.records.keyspace import peer_position, position
 from p2pnet.records.validators import open_record
 
@@ -50,7 +51,7 @@ class Swarm:
         self.results: dict[int, ev.Result] = {}
         self.done_at: dict[int, float] = {}
         self.renewals: list[bytes] = []
-        self.forgotten: list[tuple[str, str]] = []
+        self.forgotten: set[tuple[str, str]] = set()  # (who, the peer that it found silent)
         self._queue: list[tuple[float, int, Callable[[], None]]] = []
         self._order = 0
         self._ticks: dict[str, float] = {}
@@ -115,6 +116,7 @@ class Swarm:
         for effect in core.handle(event, self.now):
             self._carry_out(peer_id, effect)
         core.check(full=True)
+        self.forgotten.update((peer_id, other) for other in core.local._silent)
         deadline = core.deadline()
         if deadline is not None and deadline < self._ticks.get(peer_id, 1e18):
             self._ticks[peer_id] = deadline
@@ -164,8 +166,6 @@ class Swarm:
                 self.done_at[op_id] = self.now
             case ev.Renew(key):
                 self.renewals.append(key)
-            case ev.Forget(other):
-                self.forgotten.append((peer_id, other))
 
     def _request(self, asker: str, core: Kademlia, request: ev.SendRequest, delay: float) -> None:
         peer_id = request.peer.peer_id
@@ -175,7 +175,7 @@ class Swarm:
         replies: list[ev.Effect] = []
         served = self.cores[peer_id]
         for effect in served.handle(ev.RequestArrived(0, asker, message, self.wall_ms()), self.now):
-            if isinstance(effect, ev.SendReply | ev.Refuse):
+            if isinstance(effect, ev.SendReply):
                 replies.append(effect)
             else:
                 self._carry_out(peer_id, effect)
@@ -202,7 +202,7 @@ class Swarm:
         if self.cores.get(asker) is not core or asker in self.silent:
             return
         event: ev.Event
-        if isinstance(reply, ev.SendReply):
+        if isinstance(reply, ev.SendReply) and not isinstance(reply.message, MalformedError):
             message: Message | None = reply.message
             if message is not None:
                 message = self._pass(message)

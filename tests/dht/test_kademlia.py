@@ -16,6 +16,7 @@ from p2pnet.dht.kademlia import Kademlia
 from p2pnet.dht.request_handler import REPLICAS
 from p2pnet.dht.store import PROVIDER_LIFE_S
 from p2pnet.dht.wire import Kind, Message
+from p2pnet.errors import MalformedError
 from p2pnet.net.network import PeerInfo
 from p2pnet.records.keyspace import record_key
 from p2pnet.records.record import OpenRecord, serialise_set
@@ -305,10 +306,11 @@ def lone_core(*, server: bool = True) -> Kademlia:
     return Kademlia(keypair(0).peer_id, random.Random(0), open_record, server=server)
 
 
-def answer(core: Kademlia, asker: str, message: Message) -> ev.Effect:
+def answer(core: Kademlia, asker: str, message: Message) -> ev.SendReply:
     """A core's reply to one request."""
     (effect,) = core.handle(ev.RequestArrived(7, asker, message, WALL_MS), 0.0)
     core.check()
+    assert isinstance(effect, ev.SendReply)
     return effect
 
 
@@ -348,12 +350,12 @@ def test_put_is_acknowledged_only_if_stored() -> None:
     ids=["no key", "no key to get", "no record set"],
 )
 def test_invalid_request_is_refused(message: Message) -> None:
-    assert isinstance(answer(lone_core(), keypair(1).peer_id, message), ev.Refuse)
+    assert isinstance(answer(lone_core(), keypair(1).peer_id, message).message, MalformedError)
 
 
 def test_client_refuses_requests() -> None:
     effect = answer(lone_core(server=False), keypair(1).peer_id, Message(Kind.FIND_NODE, b"k"))
-    assert isinstance(effect, ev.Refuse)
+    assert isinstance(effect.message, MalformedError)
 
 
 def acquaint(core: Kademlia, *peer_ids: str) -> None:
@@ -391,7 +393,7 @@ def test_an_answer_of_the_wrong_kind_is_a_failure() -> None:
     assert isinstance(request, ev.SendRequest)
     reply = ev.ReplyArrived(request.rpc_id, Message(Kind.FIND_NODE), True, WALL_MS)
     effects = core.handle(reply, 0.1)
-    assert ev.Forget(peer_id) in effects
+    assert peer_id in core.local._silent
     assert isinstance(effects[-1], ev.OperationDone)
     assert isinstance(effects[-1].result, ev.Failed)
     assert core.stats()["peers"] == 0
@@ -496,6 +498,7 @@ def test_a_busy_peer_is_not_taken_for_a_silent_one() -> None:
     (request,) = [e for e in core.handle(get(2), 7.0) if isinstance(e, ev.SendRequest)]
     effects = core.handle(ev.RequestFailed(request.rpc_id), 11.0)
     (again,) = [effect for effect in effects if isinstance(effect, ev.SendRequest)]
-    assert ev.Forget(peer_id) in core.handle(ev.RequestFailed(again.rpc_id), 13.0)
+    core.handle(ev.RequestFailed(again.rpc_id), 13.0)
+    assert peer_id in core.local._silent
     assert core.stats()["peers"] == 0
     core.check(full=True)

@@ -178,9 +178,9 @@ class DhtPeer:
         asker = self.rng.choice(PEERS).peer_id
         answers = 0
         for effect in self.feed(ev.RequestArrived(self.last_id, asker, message, WALL_MS)):
-            if isinstance(effect, ev.SendReply | ev.Refuse):
+            if isinstance(effect, ev.SendReply):
                 answers += 1
-                if isinstance(effect, ev.SendReply) and effect.message is not None:
+                if isinstance(effect.message, wire.Message):
                     wire.serialise(effect.message)
         assert answers == 1
 

@@ -285,7 +285,7 @@ def test_accusers_of_one_ip_group_do_not_displace_others() -> None:
         node.handle(PeerConnected(keypair(number).peer_id, "same"), NOW)
     convict(node, 5, *near[:6])
     assert state(node, 5) is State.SUSPECT
-    assert len(node.accusations(keypair(5).peer_id)) == 1
+    assert len(node._table.accusations(keypair(5).peer_id)) == 1
     node.handle(Request(keypair(2).peer_id, message(accusation(near[6], 5))), LATER)
     node.handle(Tick(), LATER + 2)
     assert state(node, 5) is State.FAILED

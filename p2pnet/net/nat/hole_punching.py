@@ -26,6 +26,7 @@ from typing import TYPE_CHECKING
 
 import trio
 
+from p2pnet.base.core import add_count
 from p2pnet.base.keys import parse_message, short
 from p2pnet.errors import MalformedError, UnreachableError
 from p2pnet.net.multiaddr import Endpoint, of_socket, parse
@@ -54,14 +55,6 @@ MIRROR_S = 2.0
 _ID_BYTES = 16
 _REFLECT_ID = bytes(_ID_BYTES)
 _LINE_BYTES_MAX = 128
-
-
-@dataclass(frozen=True, slots=True)
-class _Mapping:
-    """A NAT mapping: a local port, and its external multiaddr."""
-
-    port: int
-    outside: str
 
 
 @dataclass(eq=False)
@@ -190,10 +183,10 @@ class HolePuncher:
     async def _punch(
         self, peer_id: str, request: reach_pb2.MeetRequest
     ) -> tuple[trio.SocketStream, str]:
-        async with self._open_mapping() as mapping:
-            request.outside = mapping.outside
+        async with self._open_mapping() as (port, outside):
+            request.outside = outside
             reply = await self._ask(peer_id, request)
-            stream = await _punch(mapping.port, _outside(reply.outside))
+            stream = await _punch(port, _outside(reply.outside))
         try:
             if await _read_id(stream) != request.id:
                 raise UnreachableError("a different host answered")
@@ -207,8 +200,8 @@ class HolePuncher:
         return [end for end in map(parse, self.mirrors()) if end.kind == "ip4"]
 
     @asynccontextmanager
-    async def _open_mapping(self) -> AsyncIterator[_Mapping]:
-        """Opens a NAT mapping, and keeps it alive while the block runs.
+    async def _open_mapping(self) -> AsyncIterator[tuple[int, str]]:
+        """Keeps a NAT mapping alive while the block runs; yields its port and external multiaddr.
 
         Raises:
             UnreachableError: no member reflects our address, or the NAT is symmetric.
@@ -233,7 +226,7 @@ class HolePuncher:
                     if seen
                     else "no member can report this machine's external address"
                 )
-            yield _Mapping(port, next(iter(seen)))
+            yield port, next(iter(seen))
         finally:
             for stream in streams:
                 stream.socket.close()
@@ -287,10 +280,10 @@ class HolePuncher:
                     stream = await _dial_any(ends)
                 else:
                     where = _outside(request.outside)
-                    async with self._open_mapping() as mapping:
-                        task_status.started(mapping.outside)
+                    async with self._open_mapping() as (port, outside):
+                        task_status.started(outside)
                         timeout.deadline = trio.current_time() + MEET_S
-                        stream = await _punch(mapping.port, where)
+                        stream = await _punch(port, where)
                 async with stream:
                     await stream.send_all(PLAIN + request.id)
                     async with await trio.open_tcp_stream(*self.ports[request.number]) as here:
@@ -299,8 +292,7 @@ class HolePuncher:
         except (OSError, trio.BrokenResourceError) as error:
             _log.debug("no direct connection to peer %s: %r", short(peer_id), error)
         finally:
-            self._served[peer_id] -= 1
-            self._served += Counter()  # drops zeros
+            add_count(self._served, peer_id, -1)
 
 
 async def _splice_first_client(

@@ -94,13 +94,11 @@ async def read_up_to(stream: trio.SocketStream, size: int) -> bytes:
 
 @dataclass(slots=True)
 class _Reservation:
-    """The ports reserved for one relayed peer."""
+    """The ports reserved for one relayed peer. The deadline of `scope` is its expiry."""
 
-    renewed_at: float
+    scope: trio.CancelScope = field(default_factory=trio.CancelScope)
     ports: list[int] = field(default_factory=list)
-    scopes: list[trio.CancelScope] = field(default_factory=list)  # one per port
     calls: int = 0
-    over: bool = False
 
 
 @dataclass(eq=False)
@@ -138,17 +136,14 @@ class Relay:
 
     async def _reserve(self, peer_id: str, ports: int) -> reach_pb2.RelayReply:
         reservation = self._reservations.get(peer_id)
-        now = trio.current_time()
         if reservation is None:
             if reason := refusal(ports, self.peers, self.pace.bytes_per_s) or self.willing():
                 return reach_pb2.RelayReply(refusal=reason)
-            reservation = self._reservations[peer_id] = _Reservation(now)
-            for number in range(ports):
-                serve = partial(self._call, peer_id, reservation, number)
-                reservation.scopes.append(trio.CancelScope())
-                reservation.ports.append(await self._listen(serve, reservation.scopes[-1]))
-            self.nursery.start_soon(self._expire, peer_id, reservation)
-        reservation.renewed_at = now
+            reservation = self._reservations[peer_id] = _Reservation()
+            listeners = [await self._listen() for _ in range(ports)]
+            reservation.ports = [each[0].socket.getsockname()[1] for each in listeners]
+            self.nursery.start_soon(self._serve_ports, peer_id, reservation, listeners)
+        reservation.scope.deadline = trio.current_time() + KEPT_S
         rate = int(min(self.pace.bytes_per_s, _RATE_MAX))
         port = self._own_port(peer_id)
         return reach_pb2.RelayReply(
@@ -161,9 +156,7 @@ class Relay:
         seen = self.network.seen_at(peer_id)
         return next((end for end in own if seen.startswith(f"/{end.kind}/")), own[0]).port
 
-    async def _listen(
-        self, serve: Callable[[trio.SocketStream], Awaitable[None]], scope: trio.CancelScope
-    ) -> int:
+    async def _listen(self) -> list[trio.SocketListener]:
         """Opens one port on all of this machine's reachable addresses."""
         hosts = dict.fromkeys(parse(addr).host for addr in self.network.addrs())
         listeners: list[trio.SocketListener] = []
@@ -174,36 +167,24 @@ class Relay:
             except OSError:  # an announced address that belongs to a router, not to this machine
                 continue
             port = listeners[0].socket.getsockname()[1]
-        if not listeners:
-            listeners += await trio.open_tcp_listeners(0)
-            port = listeners[0].socket.getsockname()[1]
+        return listeners or list(await trio.open_tcp_listeners(0))
 
-        async def run() -> None:
-            with scope:
-                await trio.serve_listeners(serve, listeners)
-
-        self.nursery.start_soon(run)
-        return port
-
-    async def _expire(self, peer_id: str, reservation: _Reservation) -> None:
-        """Ends a reservation once it is no longer renewed."""
-        while (left_s := reservation.renewed_at + KEPT_S - trio.current_time()) > 0:
-            if reservation.over:
-                break
-            await trio.sleep(min(left_s, 5.0))
-        self._end(peer_id, reservation)
-
-    def _end(self, peer_id: str, reservation: _Reservation) -> None:
-        reservation.over = True
-        for scope in reservation.scopes:
-            scope.cancel()
+    async def _serve_ports(
+        self, peer_id: str, reservation: _Reservation, listeners: list[list[trio.SocketListener]]
+    ) -> None:
+        """Accepts callers until the reservation expires or is cancelled."""
+        with reservation.scope:
+            async with trio.open_nursery() as nursery:
+                for number, of_port in enumerate(listeners):
+                    call = partial(self._call, peer_id, reservation, number)
+                    nursery.start_soon(trio.serve_listeners, call, of_port)
         if self._reservations.get(peer_id) is reservation:
             del self._reservations[peer_id]
 
     def _connection_changed(self, change: ConnectionChange) -> None:
-        reservation = self._reservations.get(change.peer_id)
-        if reservation is not None and not change.connected:
-            self._end(change.peer_id, reservation)  # it can no longer be notified of callers
+        if not change.connected and change.peer_id in self._reservations:
+            # The peer can no longer be notified of callers.
+            self._reservations.pop(change.peer_id).scope.cancel()
 
     async def _connect(self, caller: trio.SocketStream) -> None:
         """Serves a request for a tunnel."""

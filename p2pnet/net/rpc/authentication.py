@@ -12,6 +12,7 @@ from collections import OrderedDict
 from collections.abc import Sequence
 from dataclasses import KW_ONLY, dataclass
 
+from p2pnet.base.core import keep_latest
 from p2pnet.base.keys import SESSION, KeyPair, parse_message, verify
 from p2pnet.errors import ForgedError, MalformedError, RefusedError, VersionError
 from p2pnet.net.allowlist import Admits, Refuses, admit_all
@@ -133,9 +134,7 @@ class SessionTable:
             VersionError: no common version; checked before the caller signs anything.
         """
         choose_version(self.versions, request.versions)
-        while len(self._nonces) >= self.nonces_max:
-            self._nonces.popitem(last=False)
-        self._nonces[nonce] = now + NONCE_LIFE_S
+        keep_latest(self._nonces, nonce, now + NONCE_LIFE_S, self.nonces_max)
         return session_pb2.ChallengeReply(nonce=nonce, versions=version_range(self.versions))
 
     def open(
@@ -169,17 +168,14 @@ class SessionTable:
             if why := self.refuses(peer_ids[0], shown):
                 raise RefusedError(why)
         self._remember(token, peer_ids, now)
-        tickets = tuple(
-            ticket for ticket in request.tickets[:TICKETS_MAX] if len(ticket) <= TICKET_BYTES_MAX
-        )
-        if tickets:
-            self._tickets[token] = tickets
+        tickets = request.tickets[:TICKETS_MAX]
+        self._tickets[token] = tuple(one for one in tickets if len(one) <= TICKET_BYTES_MAX)
         return session_pb2.OpenReply(token=token, version=version, lifetime_s=int(SESSION_LIFE_S))
 
     def caller(self, token: bytes, now: float) -> tuple[str, ...]:
         """The peer ids that a session has proven, the caller's own first; empty if invalid."""
         peer_ids, until = self._sessions.get(token, ((), now))
-        if until > now and any(map(self.admits, peer_ids)):
+        if until > now and self.is_admitted(peer_ids):
             self._sessions.move_to_end(token)
             return peer_ids
         if peer_ids:

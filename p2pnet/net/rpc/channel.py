@@ -123,9 +123,8 @@ class Stream(Generic[M]):
             async with asyncio.timeout(timeout_s):
                 reply = await self._channel.guard(self._next())
                 if not isinstance(reply, bytes):  # EOF
-                    self._channel.advance_clock(
-                        await self._channel.guard(self._call.trailing_metadata())
-                    )
+                    trailing = await self._channel.guard(self._call.trailing_metadata())
+                    self._channel.advance_clock(trailing)
                     return None
         except TimeoutError:
             self._channel.lost = True
@@ -144,11 +143,13 @@ class Stream(Generic[M]):
 
     def stamp(self) -> str:
         """The next timestamp, for a message that carries its own; "" without a clock."""
-        return self._channel.stamp()
+        causality = self._channel.causality
+        return "" if causality is None else causality.outgoing()
 
     def advance_clock(self, hlc: str) -> None:
         """Advances the clock past a message's timestamp."""
-        self._channel.follow(hlc)
+        if self._channel.causality is not None:
+            self._channel.causality.incoming(hlc, self._channel.peer_id)
 
     def cancel(self) -> None:
         """Ends the stream on both sides; no effect if it has ended."""
@@ -321,15 +322,6 @@ class Channel:
         """Advances the clock past an answer's timestamp, if it has one."""
         if self.causality is not None and metadata is not None:
             self.causality.incoming(metadata.get(HLC_METADATA), self.peer_id)
-
-    def stamp(self) -> str:
-        """The next timestamp; "" without a clock."""
-        return "" if self.causality is None else self.causality.outgoing()
-
-    def follow(self, hlc: str) -> None:
-        """Advances the clock past a peer's timestamp, if it is valid."""
-        if self.causality is not None:
-            self.causality.incoming(hlc, self.peer_id)
 
     def _stamped(self, metadata: Metadata) -> Metadata:
         if self.causality is None:

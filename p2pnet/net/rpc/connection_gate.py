@@ -54,9 +54,8 @@ class ConnectionGate:
         """Watches until it is cancelled."""
         scanned_at = -CALM_S
         while system.IS_LINUX:
-            if (now := clock.now()) >= scanned_at + CALM_S or len(
-                os.listdir(_FILES)
-            ) > UNAUTHENTICATED_MAX:
+            now = clock.now()
+            if now >= scanned_at + CALM_S or len(os.listdir(_FILES)) > UNAUTHENTICATED_MAX:
                 scanned_at = now
                 await self.close_excess(now)
             await asyncio.sleep(ROUND_S)
@@ -68,18 +67,16 @@ class ConnectionGate:
     async def close_excess(self, now: float) -> None:
         """Closes connections that stay unauthenticated, and the excess of the largest IP groups."""
         files = await self._update(now)
-        ours = list(self._connections.items())
-        unauthenticated = [(inode, entry) for inode, entry in ours if entry.who not in self._proven]
-        established = [
-            (inode, entry) for inode, entry in unauthenticated if now - entry.since > BEGIN_S
-        ]
-        ended = {inode for inode, entry in unauthenticated if now - entry.since > PROVE_S}
-        for many, room in (
+        ours = self._connections
+        unauthenticated = [inode for inode in ours if ours[inode].who not in self._proven]
+        established = [inode for inode in unauthenticated if now - ours[inode].since > BEGIN_S]
+        ended = {inode for inode in unauthenticated if now - ours[inode].since > PROVE_S}
+        for inodes, room in (
             (established, UNAUTHENTICATED_MAX),
             (unauthenticated, UNAUTHENTICATED_BURST_MAX),
-            (ours, CALLERS_MAX),
+            (list(ours), CALLERS_MAX),
         ):
-            ended |= {many[index][0] for index in surplus([entry.group for _, entry in many], room)}
+            ended |= {inodes[at] for at in surplus([ours[inode].group for inode in inodes], room)}
         async for inode in _cooperatively(ended):
             if (found := self._duplicate(inode, files[inode])) is not None:
                 with found[0] as connection, suppress(OSError):

@@ -40,7 +40,7 @@ from p2pnet.net.rpc.channel import (
     Stream,
     target_uri,
 )
-from p2pnet.v1 import session_pb2
+from p2pnet.v1.session_pb2 import ChallengeReply, ChallengeRequest, OpenReply
 
 if TYPE_CHECKING:
     from p2pnet.net.rpc.bandwidth_limit import Bandwidth
@@ -53,8 +53,8 @@ T = TypeVar("T")
 TARGETS_MAX = 8  # tried per peer
 TARGET_S = 3.0  # for each target, from the connection to the open session
 LINKS_MAX = 256  # channels kept
-RISE_FIRST_S = 5.0  # the first backoff between searches for a direct route
-RISE_LONGEST_S = 600.0  # the longest backoff
+UPGRADE_FIRST_S = 5.0  # the first backoff between searches for a direct route
+UPGRADE_LONGEST_S = 600.0  # the longest backoff
 
 
 @dataclass(frozen=True, slots=True)
@@ -67,9 +67,7 @@ class PeerContact:
     relays: int = 0  # how many of the leading targets are relays
 
     def has_moved(self, now: PeerContact) -> bool:
-        """Whether the peer has none of these addresses any more, so that connections to it are
-        dead.
-        """
+        """Whether the peer has left all of these addresses, so connections to them are dead."""
         return bool(now.targets) and not any(target in now.targets for target in self.targets)
 
 
@@ -193,11 +191,6 @@ class TcpDialer:
             finally:
                 stream.cancel()
 
-    @property
-    def links(self) -> int:
-        """The number of channels, including those being dialled."""
-        return len(self._links)
-
     async def forget(self, peer_id: str) -> None:
         """See `Dialer`. Calls in progress on the old channels may still finish."""
         for link in [link for (peer, _), link in self._links.items() if peer == peer_id]:
@@ -240,12 +233,7 @@ class TcpDialer:
         elif link.retired:
             if not link.users:
                 self._dispose(link)
-        elif (
-            self._route_finder
-            and link.contact.relays
-            and link.dialled.done()
-            and not link.upgrade_task
-        ):
+        elif self._route_finder and link.is_upgradable and not link.upgrade_task:
             link.upgrade_task = self._start(self._upgrade_route(link, self._route_finder))
 
     def _retire(self, link: _Link) -> None:
@@ -261,7 +249,7 @@ class TcpDialer:
     def _dispose(self, link: _Link) -> None:
         if not link.disposed:
             link.disposed = True
-            self._start(link.close())
+            self._start(_end(link.dialled))
 
     def _start(self, work: Coroutine[Any, Any, None]) -> asyncio.Task[None]:
         background_task = asyncio.create_task(work)
@@ -271,7 +259,7 @@ class TcpDialer:
 
     async def _upgrade_route(self, relayed: _Link, route_finder: RouteFinder) -> None:
         """Looks for a direct route, and uses it for later calls as long as it lasts."""
-        backoff = Backoff(RISE_FIRST_S, RISE_LONGEST_S)
+        backoff = Backoff(UPGRADE_FIRST_S, UPGRADE_LONGEST_S)
         found = await self._dial_direct(relayed.contact, route_finder)
         while found is None:
             await asyncio.sleep(backoff.failed())
@@ -365,26 +353,22 @@ class TcpDialer:
 
     async def _open_session(self, contact: PeerContact, channel: Channel) -> _Session:
         until = clock.now() + self.target_s
+        hello = ChallengeRequest(versions=version_range(self.versions))
         challenge = await channel.call(
-            "Session/Challenge",
-            session_pb2.ChallengeRequest(versions=version_range(self.versions)),
-            session_pb2.ChallengeReply,
-            timeout_s=self.target_s,
+            "Session/Challenge", hello, ChallengeReply, timeout_s=self.target_s
         )
-        reply = await channel.call(
-            "Session/Open",
-            make_proof(
-                self.keypair,
-                challenge,
-                sha256(contact.certificate_der),
-                self.versions,
-                self.also,
-                self.tickets,
-                self.credentials,
-            ),
-            session_pb2.OpenReply,
-            timeout_s=max(until - clock.now(), 0.0),
+        digest = sha256(contact.certificate_der)
+        proof = make_proof(
+            self.keypair,
+            challenge,
+            digest,
+            self.versions,
+            self.also,
+            self.tickets,
+            self.credentials,
         )
+        left_s = max(until - clock.now(), 0.0)
+        reply = await channel.call("Session/Open", proof, OpenReply, timeout_s=left_s)
         # Renewed at half its lifetime, so that it does not expire during a call.
         return _Session(((SESSION_METADATA, reply.token),), clock.now() + reply.lifetime_s / 2)
 
@@ -464,6 +448,11 @@ class _Link:
             session = await self._in_time(self._renewed(channel, session), until)
             return await ask(channel, session.metadata, max(until - clock.now(), 0.0))
 
+    @property
+    def is_upgradable(self) -> bool:
+        """Whether dialling has finished, and the peer announces relays."""
+        return bool(self.contact.relays) and self.dialled.done()
+
     def is_lost(self) -> bool:
         """Whether dialling failed, or a later call could not reach the peer."""
         if not self.dialled.done():
@@ -471,10 +460,6 @@ class _Link:
         if self.dialled.cancelled() or self.dialled.exception() is not None:
             return True
         return self.dialled.result()[0].lost
-
-    async def close(self) -> None:
-        """Cancels dialling, or closes the channel."""
-        await _end(self.dialled)
 
     async def _in_time(self, awaitable: Awaitable[T], until: float) -> T:
         try:

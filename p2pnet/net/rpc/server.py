@@ -19,7 +19,7 @@ from contextlib import aclosing, contextmanager
 from dataclasses import dataclass
 from functools import lru_cache
 from pathlib import Path
-from typing import Any, TypeVar, get_args, get_type_hints
+from typing import Any, NamedTuple, TypeVar, get_args, get_type_hints
 
 import grpc
 import grpc.aio
@@ -27,6 +27,7 @@ from google.protobuf.message import Message
 
 from p2pnet.base import clock
 from p2pnet.base.clock import Causality
+from p2pnet.base.core import add_count
 from p2pnet.base.keys import parse_message
 from p2pnet.errors import (
     CancelledByUs,
@@ -152,12 +153,8 @@ def method_for(handler: Handler, *, timeout_s: float = UNARY_S_MAX) -> Method:
 
 def served(*handlers: Handler, timeout_s: float = UNARY_S_MAX) -> dict[str, Method]:
     """Builds methods named after their handlers: `_where_is` serves WhereIs."""
-    return {
-        "".join(map(str.capitalize, handler.__name__.split("_"))): method_for(
-            handler, timeout_s=timeout_s
-        )
-        for handler in handlers
-    }
+    by_name = {"".join(map(str.capitalize, h.__name__.split("_"))): h for h in handlers}
+    return {name: method_for(handler, timeout_s=timeout_s) for name, handler in by_name.items()}
 
 
 _types_of = lru_cache(maxsize=256)(get_type_hints)  # simulations create thousands of servers
@@ -259,7 +256,6 @@ class RpcServer:
         certificate: ServerCertificate | None = None,
         *,
         versions: tuple[int, int] = PROTOCOL_VERSIONS,
-        calls_max: int = CALLS_MAX,
         calls_per_peer_max: int = CALLS_PER_PEER_MAX,
         causality: Causality | None = None,
         admits: Admits = admit_all,
@@ -273,7 +269,6 @@ class RpcServer:
                 certificate.digest, versions, admits=admits, refuses=refuses
             )
             self.add("Session", _session_service(self._dispatcher.sessions))
-        self._calls_max = calls_max
         self._server: grpc.aio.Server | None = None
         self._watching: asyncio.Task[None] | None = None
 
@@ -344,9 +339,16 @@ class RpcServer:
         if self._server is not None:
             raise RuntimeError("a server listens once")
         self._server = grpc.aio.server(
-            handlers=(self._dispatcher,), options=_OPTIONS, maximum_concurrent_rpcs=self._calls_max
+            handlers=(self._dispatcher,), options=_OPTIONS, maximum_concurrent_rpcs=CALLS_MAX
         )
         return self._server
+
+
+class _Proven(NamedTuple):
+    """The peer ids that a caller's session has proven, and the tickets that it presented."""
+
+    peer_ids: tuple[str, ...]
+    tickets: tuple[bytes, ...]
 
 
 class _Dispatcher(grpc.GenericRpcHandler):
@@ -383,47 +385,37 @@ class _Dispatcher(grpc.GenericRpcHandler):
             # All kinds of call look alike on the wire; this handler reads nothing.
             return grpc.stream_stream_rpc_method_handler(_refuse_unauthenticated)
         method = self.methods.get(path)
-        return None if method is None else self._handler(method, peer_ids, tickets)
+        return None if method is None else self._handler(method, _Proven(peer_ids, tickets))
 
-    def _handler(
-        self, method: Method, peer_ids: tuple[str, ...], tickets: tuple[bytes, ...]
-    ) -> grpc.RpcMethodHandler[Any, Any]:
-        who = peer_ids, tickets
-
+    def _handler(self, method: Method, who: _Proven) -> grpc.RpcMethodHandler[Any, Any]:
         async def answer_one(request: bytes, context: Context) -> bytes | None:
             return await self._answer(method, who, _single(request), context)
 
         async def answer_stream(requests: RawRequests, context: Context) -> None:
             await context.send_initial_metadata(((OPEN_METADATA, "1"), *self._stamp()))
-            await self._answer(method, who, self._while_admitted(peer_ids, requests), context)
+            await self._answer(method, who, self._while_admitted(who, requests), context)
 
         if method.is_unary:
             return grpc.unary_unary_rpc_method_handler(answer_one)
         return grpc.stream_stream_rpc_method_handler(answer_stream)
 
-    async def _while_admitted(
-        self, peer_ids: tuple[str, ...], requests: RawRequests
-    ) -> AsyncIterator[bytes]:
+    async def _while_admitted(self, who: _Proven, requests: RawRequests) -> AsyncIterator[bytes]:
         async for request in requests:
-            self._check_admitted(peer_ids)
+            self._check_admitted(who)
             yield request
 
-    def _check_admitted(self, peer_ids: tuple[str, ...]) -> None:
+    def _check_admitted(self, who: _Proven) -> None:
         """Raises RefusedError, which ends the stream, if the caller is no longer admitted."""
-        if self.sessions is not None and not self.sessions.is_admitted(peer_ids):
+        if self.sessions is not None and not self.sessions.is_admitted(who.peer_ids):
             raise RefusedError("the caller is no longer a member of this closed swarm")
 
     async def _answer(
-        self,
-        method: Method,
-        who: tuple[tuple[str, ...], tuple[bytes, ...]],
-        requests: RawRequests,
-        context: Context,
+        self, method: Method, who: _Proven, requests: RawRequests, context: Context
     ) -> bytes | None:
         (peer_id, *also), tickets = who
 
         async def write(reply: bytes) -> None:
-            self._check_admitted(who[0])
+            self._check_admitted(who)
             await context.write(reply)
 
         left_s = context.time_remaining()
@@ -467,9 +459,7 @@ class _Dispatcher(grpc.GenericRpcHandler):
         try:
             yield
         finally:
-            self._calls[peer_id] -= 1
-            if not self._calls[peer_id]:
-                del self._calls[peer_id]
+            add_count(self._calls, peer_id, -1)
 
 
 _OPEN_TO_ALL = ("/p2pnet.v1.Session/Challenge", "/p2pnet.v1.Session/Open")

@@ -162,14 +162,12 @@ class DhtNode(Driver[ev.Event, ev.Effect]):
                 self._ask(effect)
             case ev.SendReply(_, message):
                 self._reply = message
-            case ev.Refuse(_, reason):
-                self._reply = MalformedError(reason)
             case ev.OperationDone(op_id, result) if op_id in self._then:
                 self._then.pop(op_id)(result)
             case ev.Renew(key):
                 self._renew(key)
             case _:
-                pass  # the simulated wire detects dead connections itself
+                pass
 
     def _ask(self, request: ev.SendRequest) -> None:
         rpc_id, wants_reply = request.rpc_id, request.message.kind is not Kind.ADD_PROVIDER

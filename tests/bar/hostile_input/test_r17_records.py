@@ -112,7 +112,7 @@ class Core:
         message = Message(kind, key, value)
         request = ev.RequestArrived(self._last_id, sender, message, WALL_MS, addr)
         for effect in self.handle(request):
-            if isinstance(effect, ev.SendReply):
+            if isinstance(effect, ev.SendReply) and isinstance(effect.message, Message):
                 return effect.message
         return None
 

@@ -198,7 +198,7 @@ async def test_concurrent_callers_share_one_dial() -> None:
     async with a_dialer() as dialer, serving() as contact:
         answers = await asyncio.gather(*(ask(dialer, contact) for _ in range(50)))
         assert answers == [ALICE.peer_id] * 50
-        assert dialer.links == 1
+        assert len(dialer._links) == 1
 
 
 async def from_there(request: pb.Refusal, caller: Caller) -> pb.Refusal:
@@ -241,7 +241,7 @@ async def test_a_peer_with_another_address_is_dialled_there() -> None:
         assert await ask(dialer, here) == ALICE.peer_id
         assert await ask(dialer, both) == ALICE.peer_id, "it has the first address, too"
         assert await ask(dialer, there) == "there"
-        assert dialer.links == 1
+        assert len(dialer._links) == 1
 
 
 async def test_cancelled_caller_does_not_cancel_anothers_dial() -> None:
@@ -261,7 +261,7 @@ async def test_the_number_of_channels_is_bounded() -> None:
             peer_id = KeyPair.from_seed(bytes([i]) * 32).peer_id
             other = PeerContact(peer_id, contact.targets, contact.certificate_der)
             await ask(dialer, other)
-            assert dialer.links <= 2
+            assert len(dialer._links) <= 2
 
 
 async def test_a_restarted_server_is_called_again_with_a_new_session() -> None:
@@ -295,7 +295,7 @@ async def test_a_session_that_the_server_forgot_is_opened_again() -> None:
         async with dialer.stream(contact, "Test/Echo", pb.Refusal, timeout_s=LONG_S) as stream:
             await stream.write(pb.Refusal(epoch=3))
             assert await stream.read() == pb.Refusal(epoch=3)
-        assert dialer.links == 1
+        assert len(dialer._links) == 1
 
 
 async def test_closing_ends_calls_in_progress_and_refuses_later_ones() -> None:
@@ -405,6 +405,6 @@ async def test_a_stopped_server_costs_its_callers_their_deadline_and_its_channel
                 with pytest.raises(UnreachableError, match="did not answer in time"):
                     await ask(dialer, contact, timeout_s=0.2)
                 assert time.monotonic() - began < FAST_S
-                assert dialer.links == dials_left
+                assert len(dialer._links) == dials_left
             os.kill(pid, signal.SIGCONT)
             assert await ask(dialer, contact) == ALICE.peer_id
