@@ -33,7 +33,7 @@ marked = $(sort $(shell grep -rlE --include='test_*.py' '$(1)' tests))
 
 # Tests that compute with torch or compare with it, except those on real processes.
 NUMERIC = $(filter-out tests/cluster/% tests/features/hivemind/% tests/packaging/%, \
-  $(call marked,torch|plain_|three_models|by_hand|talkative))
+  $(call marked,torch|plain_|three_models|in_process_network|scripted_model))
 
 .PHONY: demo test more core other-cpus s3 pythons lint bar bench programs gpu dist docs clean setup
 

@@ -20,7 +20,7 @@ from benchmarks.outcomes import Outcomes
 from benchmarks.rounds import Size
 from benchmarks.runtime import plot
 from benchmarks.runtime import run as runtime
-from benchmarks.runtime.lines import Run
+from benchmarks.runtime.results import Run
 from benchmarks.systems import ALL, HIVEMIND, P2PNET, why_no_hivemind
 
 _RUNTIME = "runtime"

@@ -9,7 +9,7 @@ from typing import Any
 
 from rich.console import Console
 
-from benchmarks import placing, shipped, simulated, table
+from benchmarks import complete_nodes, placing, simulated, table
 from benchmarks.figures import Row, verdict
 from benchmarks.outcomes import Outcomes
 from benchmarks.rounds import Round, Size, measure
@@ -30,7 +30,7 @@ def run(
     long: bool,
 ) -> dict[str, Any]:
     """Runs and prints the benchmarks; returns their JSON."""
-    nodes: dict[str, shipped.Shipped] = {}
+    nodes: dict[str, complete_nodes.Shipped] = {}
     plays: simulated.Played = {}
     placed: list[placing.Placed] = []
     measured = _rounds(wanted, size, rounds, directory, outcomes)
@@ -75,9 +75,12 @@ def _rounds(
 
 def _shipped(
     wanted: Sequence[System], count: int, temporary: Path, outcomes: Outcomes
-) -> dict[str, shipped.Shipped]:
-    nodes: dict[str, shipped.Shipped] = {}
-    for system, start in ((P2PNET, shipped.p2pnet_nodes), (HIVEMIND, shipped.hivemind_nodes)):
+) -> dict[str, complete_nodes.Shipped]:
+    nodes: dict[str, complete_nodes.Shipped] = {}
+    for system, start in (
+        (P2PNET, complete_nodes.p2pnet_nodes),
+        (HIVEMIND, complete_nodes.hivemind_nodes),
+    ):
         if system not in wanted:
             continue
         directory = temporary / system.name[0]

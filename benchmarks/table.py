@@ -8,10 +8,10 @@ from collections.abc import Mapping, Sequence
 from rich.console import Console
 from rich.table import Table
 
+from benchmarks.complete_nodes import Shipped
 from benchmarks.figures import MIB, ROWS, Figure, Goal, Row, over_rounds, verdict
 from benchmarks.placing import Placed
 from benchmarks.rounds import Round
-from benchmarks.shipped import Shipped
 from benchmarks.systems import ALL, HIVEMIND, P2PNET
 
 Figures = Mapping[str, Figure | None]  # by system

@@ -41,13 +41,13 @@ def runtime(monkeypatch: pytest.MonkeyPatch) -> Any:
 def test_verdicts(
     runtime: Any, goal: dict[str, float], ours: float | None, rivals: float | None, verdict: str
 ) -> None:
-    from benchmarks.runtime.lines import Goal
+    from benchmarks.runtime.results import Goal
 
     assert Goal(**goal).verdict(ours, rivals) == verdict
 
 
 def test_ratio_is_of_medians(runtime: Any) -> None:
-    from benchmarks.runtime.lines import Goal, Line, over
+    from benchmarks.runtime.results import Goal, Line, over
 
     figures = {"p2pnet": over([1.0, 9.0, 2.0]), "hivemind": over([8.0, 4.0])}
     line = Line("a line", "ms", figures, goal=Goal(ratio_max=1 / 3))
@@ -114,7 +114,7 @@ def test_a_failed_row_shows_its_error_and_fails_the_command(
 ) -> None:
     from benchmarks import __main__ as command
     from benchmarks.processes import Processes, Skipped
-    from benchmarks.runtime.lines import Found
+    from benchmarks.runtime.results import Found
 
     def crashes(directory: Path, run: Any) -> None:
         program = "raise ExceptionGroup('nursery', [AttributeError('no put_many')])"

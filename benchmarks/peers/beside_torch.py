@@ -18,10 +18,10 @@ import torch
 from torch import Tensor, nn
 
 import p2pnet
-from benchmarks.peers import talk
+from benchmarks.peers import control
 from benchmarks.peers.language import CONTEXT, VOCABULARY, Language
 from p2pnet.features.language.text.tokenizer import PretrainedTokenizer
-from tests.support.talkative import config, tokenizer_files
+from tests.support.scripted_model import config, tokenizer_files
 
 RATE, WARMUP, STEPS = 1e-2, 2, 6  # learning rate; warm-up steps; timed steps
 MODEL = {"hidden_size": 512, "intermediate_size": 1408, "num_hidden_layers": 8}
@@ -193,10 +193,10 @@ def main(data_dir: str, device: str) -> None:
     torch.set_num_threads(1)  # like the hosts
     with p2pnet.Client(data_dir=data_dir) as client:
         peer = _Peer(client, device)
-        talk.say(ready=True)
-        while command := talk.listen():
+        control.say(ready=True)
+        while command := control.listen():
             do = getattr(peer, command.pop("do"))
-            talk.say(**do(**command))
+            control.say(**do(**command))
 
 
 if __name__ == "__main__":

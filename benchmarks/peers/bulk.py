@@ -7,7 +7,7 @@ import os
 import time
 from collections.abc import Awaitable, Callable
 
-from benchmarks.peers import talk
+from benchmarks.peers import control
 
 SIZE_BYTES = 16 << 20
 CHUNK_BYTES = 512 << 10  # the chunk size of p2pnet's hops
@@ -20,10 +20,10 @@ def payload() -> bytes:
 
 async def serve_commands(once: Callable[[], Awaitable[None]]) -> None:
     """For each command, repeats `once` for the requested time and reports the durations."""
-    while command := await asyncio.to_thread(talk.listen):
+    while command := await asyncio.to_thread(control.listen):
         took_ms: list[float] = []
         until = time.perf_counter() + command["limit_s"]
         while (began := time.perf_counter()) < until:
             await once()
             took_ms.append((time.perf_counter() - began) * 1000)
-        talk.say(took_ms=took_ms)
+        control.say(took_ms=took_ms)

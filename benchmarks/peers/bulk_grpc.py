@@ -15,7 +15,7 @@ from typing import Any
 import grpc
 import grpc.aio
 
-from benchmarks.peers import bulk, talk
+from benchmarks.peers import bulk, control
 from p2pnet.net.identity import SERVER_NAME, make_certificate
 
 _PATH = "/bench.Bulk/Send"
@@ -33,8 +33,8 @@ async def serve(take: Callable[[AsyncIterator[bytes], Any], Awaitable[None]]) ->
     pair = certificate.key_pem, certificate.cert_pem
     port = server.add_secure_port("127.0.0.1:0", grpc.ssl_server_credentials([pair]))
     await server.start()
-    talk.say(arguments=[f"127.0.0.1:{port}", certificate.cert_pem.hex()])
-    await asyncio.to_thread(talk.listen)
+    control.say(arguments=[f"127.0.0.1:{port}", certificate.cert_pem.hex()])
+    await asyncio.to_thread(control.listen)
     await server.stop(0)
 
 

@@ -10,7 +10,7 @@ import asyncio
 import secrets
 import sys
 
-from benchmarks.peers import bulk, talk
+from benchmarks.peers import bulk, control
 from p2pnet.base.keys import KeyPair
 from p2pnet.hops.frames import Request
 from p2pnet.hops.hops_shell import Hops, HopsServer
@@ -38,8 +38,8 @@ async def serve() -> None:
     hops = HopsServer(hop, lambda request: bulk.SIZE_BYTES)
     server.add("VNode", {"Hops": hops.method})
     target = await server.start("127.0.0.1:0")
-    talk.say(arguments=[keypair.peer_id, target, certificate.cert_der.hex()])
-    await asyncio.to_thread(talk.listen)
+    control.say(arguments=[keypair.peer_id, target, certificate.cert_der.hex()])
+    await asyncio.to_thread(control.listen)
     await hops.close()
     await server.stop(0.0)
 

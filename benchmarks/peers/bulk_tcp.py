@@ -10,14 +10,14 @@ import asyncio
 import socket
 import sys
 
-from benchmarks.peers import bulk, talk
+from benchmarks.peers import bulk, control
 
 
 def serve() -> None:
     """Receives payloads on one connection."""
     buffer = bytearray(bulk.SIZE_BYTES)
     with socket.create_server(("127.0.0.1", 0)) as listener:
-        talk.say(arguments=[str(listener.getsockname()[1])])
+        control.say(arguments=[str(listener.getsockname()[1])])
         connection, _ = listener.accept()
         with connection:
             while connection.recv_into(buffer, bulk.SIZE_BYTES, socket.MSG_WAITALL):

@@ -10,7 +10,7 @@ import sys
 import time
 from typing import Any
 
-import talk
+import control
 import timing
 import torch
 from hivemind.dht import DHT
@@ -76,9 +76,9 @@ def main(width: str, addr: str, *uids: str) -> None:
         calls = [getattr(caller(uid, samples), call)] * callers
         return {"a_second": timing.at_once(calls, limit_s)}
 
-    talk.say(ready=True)
-    while command := talk.listen():
-        talk.say(**(at_once if command["do"] == "at_once" else each)(**command))
+    control.say(ready=True)
+    while command := control.listen():
+        control.say(**(at_once if command["do"] == "at_once" else each)(**command))
     dht.shutdown()
 
 

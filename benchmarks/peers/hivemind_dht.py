@@ -10,7 +10,7 @@ import asyncio
 import sys
 from collections.abc import Sequence
 
-import talk
+import control
 from hivemind.dht import DHTNode
 from hivemind.dht.routing import DHTID
 from hivemind.utils import get_dht_time
@@ -18,7 +18,7 @@ from hivemind.utils import get_dht_time
 LIFE_S = 3600
 
 
-class Peer(talk.Peer):
+class Peer(control.Peer):
     def __init__(self, listen: str) -> None:
         self._listen = listen
         self._node: DHTNode
@@ -28,7 +28,7 @@ class Peer(talk.Peer):
         self._node = await DHTNode.create(
             initial_peers=list(addrs) or None,
             host_maddrs=[self._listen],
-            num_replicas=talk.REPLICAS,
+            num_replicas=control.REPLICAS,
             cache_locally=False,
             cache_on_store=False,
             cache_nearest=0,
@@ -46,22 +46,22 @@ class Peer(talk.Peer):
 
     async def put(self, number: int) -> bool:
         return bool(
-            await self._node.store(_key(number), talk.value(number), get_dht_time() + LIFE_S)
+            await self._node.store(_key(number), control.value(number), get_dht_time() + LIFE_S)
         )
 
     async def get(self, number: int) -> bool:
         # Reads the newest of all replicas, like a quorum read; `get_any` takes the first.
         found = await self._node.get(_key(number), latest=True)
-        return found is not None and found.value == talk.value(number)
+        return found is not None and found.value == control.value(number)
 
     async def get_any(self, number: int) -> bool:
         found = await self._node.get(_key(number))
-        return found is not None and found.value == talk.value(number)
+        return found is not None and found.value == control.value(number)
 
     async def put_all(self, numbers: Sequence[int]) -> int:
         stored = await self._node.store_many(
             [_key(n) for n in numbers],
-            [talk.value(n) for n in numbers],
+            [control.value(n) for n in numbers],
             get_dht_time() + LIFE_S,
         )
         return sum(map(bool, stored.values()))
@@ -71,7 +71,7 @@ class Peer(talk.Peer):
             [_key(n) for n in numbers], sufficient_expiration_time=float("inf")
         )
         return sum(
-            found[_key(n)] is not None and found[_key(n)].value == talk.value(n) for n in numbers
+            found[_key(n)] is not None and found[_key(n)].value == control.value(n) for n in numbers
         )
 
     async def stop(self) -> None:
@@ -86,11 +86,11 @@ def _key(number: int) -> str:
 async def main(listen: str, *addrs: str) -> None:
     """Runs a peer on the address `listen` until stdin closes."""
     peer = Peer(listen)
-    talk.say(addrs=await peer.start(addrs))
+    control.say(addrs=await peer.start(addrs))
     loop = asyncio.get_running_loop()
     try:
-        while command := await loop.run_in_executor(None, talk.listen):
-            talk.say(**await peer.obey(command))
+        while command := await loop.run_in_executor(None, control.listen):
+            control.say(**await peer.obey(command))
     finally:
         await peer.stop()
 

@@ -17,7 +17,7 @@ import hivemind
 import torch
 from torch import nn
 
-from benchmarks.peers import talk
+from benchmarks.peers import control
 from benchmarks.peers.torch_alone import batch_of, modules_of
 
 MATCHMAKING_S = 0.5
@@ -72,10 +72,10 @@ def main(peers: str, *others: str) -> None:
         start=True,
     )
     try:
-        talk.say(addrs=[str(addr) for addr in dht.get_visible_maddrs()])
-        while command := talk.listen():
+        control.say(addrs=[str(addr) for addr in dht.get_visible_maddrs()])
+        while command := control.listen():
             assert command.pop("do") == "train"
-            talk.say(**train(dht, int(peers), **command))
+            control.say(**train(dht, int(peers), **command))
     finally:
         dht.shutdown()
 

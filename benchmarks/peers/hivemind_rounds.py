@@ -18,7 +18,7 @@ import torch
 from hivemind.compression import Float16Compression
 from torch.nn import functional as F
 
-from benchmarks.peers import talk
+from benchmarks.peers import control
 from benchmarks.peers.language import CONTEXT, VOCABULARY, Language
 
 # Matchmaking takes this long in every round; hivemind recommends at least three seconds.
@@ -72,10 +72,10 @@ def main(address: str, *others: str) -> None:
         start=True,
     )
     try:
-        talk.say(meeting=str(dht.get_visible_maddrs()[0]))
-        while command := talk.listen():
+        control.say(meeting=str(dht.get_visible_maddrs()[0]))
+        while command := control.listen():
             assert command.pop("do") == "train"
-            talk.say(**train(dht, **command))
+            control.say(**train(dht, **command))
     finally:
         dht.shutdown()
 

@@ -10,7 +10,7 @@ from __future__ import annotations
 import sys
 from functools import partial
 
-import talk
+import control
 import torch
 from hivemind.moe.server import Server
 from hivemind.moe.server.layers import register_expert_class
@@ -41,9 +41,9 @@ def main(name: str, width: str, handlers: str, optimizer: str, lr: str, *uids: s
         use_relay=False,
     )
     try:
-        talk.say(addrs=[str(addr) for addr in server.dht.get_visible_maddrs()])
-        while talk.listen():
-            talk.say()
+        control.say(addrs=[str(addr) for addr in server.dht.get_visible_maddrs()])
+        while control.listen():
+            control.say()
     finally:
         server.shutdown()
 

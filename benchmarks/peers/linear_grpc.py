@@ -14,7 +14,7 @@ from collections.abc import AsyncIterator
 from concurrent.futures import ThreadPoolExecutor
 from typing import Any
 
-from benchmarks.peers import bulk_grpc, talk, timing
+from benchmarks.peers import bulk_grpc, control, timing
 
 
 async def serve(width: int) -> None:
@@ -47,13 +47,13 @@ async def send(target: str, certificate: str) -> None:
             await call.write(samples)
             assert len(await call.read()) == len(samples)
 
-        while command := await asyncio.to_thread(talk.listen):
+        while command := await asyncio.to_thread(control.listen):
             samples = bytes(4 * command["width"] * command["samples"])
 
             def once(samples: bytes = samples) -> None:
                 asyncio.run_coroutine_threadsafe(ask(samples), loop).result()
 
-            talk.say(took_ms=await asyncio.to_thread(timing.each, once, command["limit_s"]))
+            control.say(took_ms=await asyncio.to_thread(timing.each, once, command["limit_s"]))
 
 
 if __name__ == "__main__":

@@ -22,7 +22,7 @@ import gguf
 import numpy as np
 from gguf import GGMLQuantizationType as Type
 
-from benchmarks.peers import talk
+from benchmarks.peers import control
 from p2pnet.features.language.checkpoints.checkpoint import open_checkpoint
 
 SERVER = "llama-server"
@@ -108,10 +108,10 @@ def main(model: str, path: str) -> None:
                 write([1], 1)
                 break
             time.sleep(0.2)
-        talk.say(ready=True)
-        while command := talk.listen():
+        control.say(ready=True)
+        while command := control.listen():
             command.pop("do")
-            talk.say(**write(**command))
+            control.say(**write(**command))
     finally:
         server.kill()
 

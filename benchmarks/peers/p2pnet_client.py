@@ -18,7 +18,7 @@ from typing import Any
 import numpy as np
 
 import p2pnet
-from benchmarks.peers import talk, timing
+from benchmarks.peers import control, timing
 from p2pnet.client import Network
 from p2pnet.client.inference.routing import STANDBY
 from p2pnet.client.inference.serving import Serving
@@ -230,10 +230,10 @@ def main(data_dir: str) -> None:
     """Executes commands until stdin closes."""
     with p2pnet.Client(data_dir=data_dir) as client:
         peer = _Peer(client)
-        talk.say(ready=True)
-        while command := talk.listen():
+        control.say(ready=True)
+        while command := control.listen():
             do = getattr(peer, command.pop("do"))
-            talk.say(**do(**command))
+            control.say(**do(**command))
 
 
 if __name__ == "__main__":

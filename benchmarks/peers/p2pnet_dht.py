@@ -9,7 +9,7 @@ from functools import lru_cache
 
 import trio
 
-from benchmarks.peers import talk
+from benchmarks.peers import control
 from p2pnet.base import clock, keys
 from p2pnet.base.keys import KeyPair
 from p2pnet.dht.dht_shell import Dht
@@ -24,7 +24,7 @@ TIMEOUT_S = 30.0
 _AUTHOR = KeyPair.from_seed(keys.sha256(b"benchmark"))
 
 
-class Peer(talk.Peer):
+class Peer(control.Peer):
     def __init__(self, dht: Dht) -> None:
         self._dht = dht
         self._records: dict[int, common_pb2.Signed] = {}
@@ -126,10 +126,10 @@ async def main(listen: str) -> None:
     async with open_network(keypair, listen=[listen]) as network, trio.open_nursery() as nursery:
         dht = Dht(network, open_record, rng=random.Random(keypair.peer_id))
         await nursery.start(dht.run)
-        talk.say(addrs=[f"{addr}/p2p/{network.peer_id}" for addr in network.addrs()])
+        control.say(addrs=[f"{addr}/p2p/{network.peer_id}" for addr in network.addrs()])
         peer = Peer(dht)
-        while command := await trio.to_thread.run_sync(talk.listen, abandon_on_cancel=True):
-            talk.say(**await peer.obey(command))
+        while command := await trio.to_thread.run_sync(control.listen, abandon_on_cancel=True):
+            control.say(**await peer.obey(command))
         nursery.cancel_scope.cancel()
 
 

@@ -15,13 +15,13 @@ from libp2p.peer.peerinfo import info_from_p2p_addr
 from libp2p.tools.anyio_service import background_trio_service
 from multiaddr import Multiaddr
 
-from benchmarks.peers import talk
+from benchmarks.peers import control
 
 # It has no bulk call, and its peers reset requests beyond twelve concurrent ones.
 AT_ONCE = 4
 
 
-class Peer(talk.Peer):
+class Peer(control.Peer):
     """Its `put` writes to the 20 nearest peers, without confirmation."""
 
     def __init__(self, dht: KadDHT) -> None:
@@ -41,12 +41,12 @@ class Peer(talk.Peer):
         return self._dht.value_store.has(_key(number).encode())
 
     async def put(self, number: int) -> bool:
-        await self._dht.put_value(_key(number), talk.value(number))
+        await self._dht.put_value(_key(number), control.value(number))
         return True
 
     async def get(self, number: int) -> bool:
-        found = await self._dht.get_value(_key(number), quorum=talk.QUORUM)
-        return found == talk.value(number)
+        found = await self._dht.get_value(_key(number), quorum=control.QUORUM)
+        return found == control.value(number)
 
     async def put_all(self, numbers: Sequence[int]) -> int:
         return await _several_at_once(self.put, numbers)
@@ -86,10 +86,10 @@ async def main(listen: str) -> None:
     async with host.run(listen_addrs=[Multiaddr(listen)]):
         dht = KadDHT(host, DHTMode.SERVER)
         async with background_trio_service(dht):
-            talk.say(addrs=[str(addr) for addr in host.get_addrs()])
+            control.say(addrs=[str(addr) for addr in host.get_addrs()])
             peer = Peer(dht)
-            while command := await trio.to_thread.run_sync(talk.listen, abandon_on_cancel=True):
-                talk.say(**await peer.obey(command))
+            while command := await trio.to_thread.run_sync(control.listen, abandon_on_cancel=True):
+                control.say(**await peer.obey(command))
         sys.exit()
 
 

@@ -11,7 +11,7 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
-from benchmarks.peers import talk, timing
+from benchmarks.peers import control, timing
 
 
 def forward(width: int, samples: int, limit_s: float) -> dict[str, Any]:
@@ -70,9 +70,9 @@ def main(threads: str = "1") -> None:
     """Executes commands until stdin closes."""
     torch.set_num_threads(int(threads))
     handlers = {"forward": forward, "train": train}
-    while command := talk.listen():
+    while command := control.listen():
         do = handlers[command.pop("do")]
-        talk.say(**do(**command))
+        control.say(**do(**command))
 
 
 if __name__ == "__main__":

@@ -15,7 +15,7 @@ import torch
 from torch import distributed, nn
 from torch.nn.parallel import DistributedDataParallel
 
-from benchmarks.peers import talk
+from benchmarks.peers import control
 from benchmarks.peers.language import CONTEXT, VOCABULARY, Language
 from benchmarks.peers.torch_alone import batch_of, modules_of
 
@@ -58,9 +58,9 @@ def main(rank: str, processes: str, file: str) -> None:
     distributed.init_process_group(
         "gloo", init_method=f"file://{file}", rank=int(rank), world_size=int(processes)
     )
-    while command := talk.listen():
+    while command := control.listen():
         assert command.pop("do") == "train"
-        talk.say(**train(**command))
+        control.say(**train(**command))
 
 
 if __name__ == "__main__":

@@ -20,7 +20,7 @@ from torchft import Manager, ProcessGroupGloo
 from torchft.coordination import LighthouseServer
 from torchft.local_sgd import DiLoCo
 
-from benchmarks.peers import talk
+from benchmarks.peers import control
 from benchmarks.peers.language import CONTEXT, VOCABULARY, Language
 
 PORT = 29510
@@ -69,11 +69,11 @@ def main(address: str, lighthouse: str = "") -> None:
         replica_id=name,
         hostname=address,
     )
-    talk.say(meeting=lighthouse)
+    control.say(meeting=lighthouse)
     try:
-        while command := talk.listen():
+        while command := control.listen():
             assert command.pop("do") == "train"
-            talk.say(**train(manager, model, **command))
+            control.say(**train(manager, model, **command))
     finally:
         manager.shutdown(wait=False)
         if meeting is not None:

@@ -12,7 +12,7 @@ from typing import Any
 import torch
 from transformers import AutoModelForCausalLM
 
-from benchmarks.peers import talk
+from benchmarks.peers import control
 
 
 def main(name: str, dtype: str) -> None:
@@ -33,10 +33,10 @@ def main(name: str, dtype: str) -> None:
         took_s = time.perf_counter() - began
         return {"took_s": took_s, "tokens": found[0, len(prompt) :].tolist()}
 
-    talk.say(ready=True)
-    while command := talk.listen():
+    control.say(ready=True)
+    while command := control.listen():
         command.pop("do")
-        talk.say(**write(**command))
+        control.say(**write(**command))
 
 
 if __name__ == "__main__":

@@ -9,7 +9,7 @@ from pathlib import Path
 
 from benchmarks.peers.bulk import SIZE_BYTES
 from benchmarks.processes import Process, Processes
-from benchmarks.runtime.lines import P2PNET, Found, Goal, Line, Run, over
+from benchmarks.runtime.results import P2PNET, Found, Goal, Line, Run, over
 from benchmarks.systems import ROOT
 
 _GRPC, _TCP = "bare gRPC, TLS", "plain TCP"

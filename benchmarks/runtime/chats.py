@@ -14,10 +14,10 @@ from pathlib import Path
 
 from benchmarks.figures import Figure
 from benchmarks.processes import Failed, Process, Processes, Skipped
-from benchmarks.runtime.copies import Rates
-from benchmarks.runtime.lines import P2PNET, Found, Goal, Line, Run, over
+from benchmarks.runtime.data_parallel import Rates
 from benchmarks.runtime.models import SMOL, checkpoint
 from benchmarks.runtime.nodes import Swarm
+from benchmarks.runtime.results import P2PNET, Found, Goal, Line, Run, over
 from benchmarks.systems import ROOT
 
 TOKENS, PROMPT, CHATS = 100, 500, 8

@@ -15,8 +15,8 @@ from pathlib import Path
 from typing import Any
 
 from benchmarks.processes import Process, Processes
-from benchmarks.runtime.lines import Found, Line, Run, over
 from benchmarks.runtime.nodes import SGD, Swarm, chain_of
+from benchmarks.runtime.results import Found, Line, Run, over
 from benchmarks.runtime.steps import mean_s
 from benchmarks.systems import ROOT
 

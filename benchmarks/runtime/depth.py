@@ -10,8 +10,8 @@ from itertools import pairwise
 from pathlib import Path
 
 from benchmarks.processes import Processes
-from benchmarks.runtime.lines import P2PNET, Found, Line, Run, over
 from benchmarks.runtime.nodes import SGD, Swarm, chain_of
+from benchmarks.runtime.results import P2PNET, Found, Line, Run, over
 from benchmarks.runtime.steps import mean_s
 
 VNODES = (4, 16, 64, 256)

@@ -12,9 +12,9 @@ from typing import Any
 
 from benchmarks.figures import MIB
 from benchmarks.processes import Processes
-from benchmarks.runtime.copies import SHARED
-from benchmarks.runtime.lines import Found, Goal, Line, Run, over
+from benchmarks.runtime.data_parallel import SHARED
 from benchmarks.runtime.nodes import Swarm
+from benchmarks.runtime.results import Found, Goal, Line, Run, over
 from benchmarks.systems import ROOT
 from p2pnet.base.units import CPU
 from p2pnet.features.verification.comparison import TOLERANCE

@@ -14,8 +14,8 @@ from pathlib import Path
 
 from benchmarks.figures import MIB, Figure
 from benchmarks.processes import Process, Processes
-from benchmarks.runtime.lines import HIVEMIND, P2PNET, Found, Goal, Line, Run, over
 from benchmarks.runtime.nodes import ADAM, SAMPLES, Experts, Swarm, chain_of
+from benchmarks.runtime.results import HIVEMIND, P2PNET, Found, Goal, Line, Run, over
 
 EXPERTS = 8
 UIDS = [f"linear.{number}" for number in range(EXPERTS)]

@@ -24,7 +24,6 @@ from typing import Any
 from benchmarks.figures import Figure
 from benchmarks.processes import Process, Processes, cpu_s_of
 from benchmarks.runtime import experts
-from benchmarks.runtime.lines import HIVEMIND, P2PNET, Found, Goal, Line, Run, over
 from benchmarks.runtime.nodes import (
     ADAM,
     SAMPLES,
@@ -35,6 +34,7 @@ from benchmarks.runtime.nodes import (
     Swarm,
     ask_experts,
 )
+from benchmarks.runtime.results import HIVEMIND, P2PNET, Found, Goal, Line, Run, over
 from benchmarks.systems import LOOPBACK, ROOT
 
 CALLERS = 16

@@ -12,11 +12,11 @@ from pathlib import Path
 from typing import Any
 
 from benchmarks.processes import Process, Processes
-from benchmarks.runtime.copies import TEXTS, Rates
-from benchmarks.runtime.home_lines import AtHome, HomeLines, Speed
-from benchmarks.runtime.lines import Found, Goal, Line, Run, over
+from benchmarks.runtime.data_parallel import TEXTS, Rates
+from benchmarks.runtime.home_links import AtHome, HomeLines, Speed
 from benchmarks.runtime.models import DISTILGPT2, GPT2, SMOL, checkpoint
 from benchmarks.runtime.nodes import SNAPSHOT_EVERY
+from benchmarks.runtime.results import Found, Goal, Line, Run, over
 from benchmarks.runtime.steps import mean_s
 
 ONE, TWO, THREE = "one home", "2 homes", "3 homes"

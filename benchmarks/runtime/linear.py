@@ -19,8 +19,8 @@ from typing import Any
 
 from benchmarks.figures import Figure
 from benchmarks.processes import Process, Processes, cpu_s_of
-from benchmarks.runtime.lines import HIVEMIND, P2PNET, Found, Goal, Line, Run, over
 from benchmarks.runtime.nodes import SAMPLES, SGD, WIDTH, Experts, Swarm, chain_of
+from benchmarks.runtime.results import HIVEMIND, P2PNET, Found, Goal, Line, Run, over
 from benchmarks.systems import ROOT
 
 CALLERS = 16

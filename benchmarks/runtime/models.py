@@ -10,7 +10,7 @@ from typing import Any
 from tokenizers import Tokenizer, decoders, models, pre_tokenizers
 
 from benchmarks.processes import Skipped
-from benchmarks.runtime.lines import Run
+from benchmarks.runtime.results import Run
 from p2pnet.errors import UsageError
 from p2pnet.features.language.checkpoints.hub import download
 

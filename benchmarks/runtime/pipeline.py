@@ -14,8 +14,8 @@ from collections import defaultdict
 from pathlib import Path
 
 from benchmarks.processes import Process, Processes
-from benchmarks.runtime.lines import P2PNET, Found, Goal, Line, Run, over
 from benchmarks.runtime.nodes import SGD, WIDTH, Swarm, chain_of
+from benchmarks.runtime.results import P2PNET, Found, Goal, Line, Run, over
 from benchmarks.runtime.steps import mean_s
 from benchmarks.systems import ROOT
 

@@ -20,10 +20,10 @@ from typing import Any, NamedTuple
 import numpy as np
 
 from benchmarks.processes import Process, Processes
-from benchmarks.runtime.copies import TEXTS
-from benchmarks.runtime.home_lines import AtHome, HomeLines, Speed
-from benchmarks.runtime.lines import HIVEMIND, Found, Goal, Line, Run, over
+from benchmarks.runtime.data_parallel import TEXTS
+from benchmarks.runtime.home_links import AtHome, HomeLines, Speed
 from benchmarks.runtime.nodes import on_core
+from benchmarks.runtime.results import HIVEMIND, Found, Goal, Line, Run, over
 from benchmarks.runtime.steps import mean_s
 from benchmarks.systems import ROOT
 

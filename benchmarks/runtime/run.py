@@ -14,8 +14,7 @@ from benchmarks.outcomes import Outcomes
 from benchmarks.runtime import (
     bulk,
     chats,
-    checks,
-    copies,
+    data_parallel,
     delays,
     depth,
     device,
@@ -26,11 +25,12 @@ from benchmarks.runtime import (
     pipeline,
     rounds_at_home,
     serving,
-    stored,
+    storage,
     table,
+    verification,
 )
-from benchmarks.runtime.lines import Found, Run
 from benchmarks.runtime.models import SMOL_LARGE
+from benchmarks.runtime.results import Found, Run
 
 # A row starts processes in its own directory, measures, and stops them.
 Measure = Callable[[Path, Run], Found]
@@ -41,10 +41,10 @@ ROWS: dict[str, tuple[str, Measure]] = {
     "experts": ("Eight experts on one host", experts.measure),
     "gateway": ("hivemind's client, a gateway and hivemind's server", gateway.measure),
     "pipeline": ("A pipeline of four nodes", pipeline.measure),
-    "copies": ("Data parallelism on two nodes", copies.measure),
-    "checks": ("The cost of verification", checks.measure),
+    "copies": ("Data parallelism on two nodes", data_parallel.measure),
+    "checks": ("The cost of verification", verification.measure),
     "serving": ("Inference with two nodes", serving.measure),
-    "stored": ("Remote data, and storing states", stored.measure),
+    "stored": ("Remote data, and storing states", storage.measure),
     "chats": ("A language model", chats.measure),
     "gguf": ("A language model with 4-bit weights", chats.measure_gguf),
     "gguf-large": ("A larger one", partial(chats.measure_gguf, model=SMOL_LARGE)),

@@ -9,8 +9,8 @@ from collections import defaultdict
 from pathlib import Path
 
 from benchmarks.processes import Processes
-from benchmarks.runtime.copies import ONE, TEXTS, Pinned, Rates
-from benchmarks.runtime.lines import P2PNET, Found, Goal, Line, Run, over
+from benchmarks.runtime.data_parallel import ONE, TEXTS, Pinned, Rates
+from benchmarks.runtime.results import P2PNET, Found, Goal, Line, Run, over
 
 CALLERS = 16  # enough for each node to batch requests
 MEASURED_S = 10.0  # shorter than a serving lease

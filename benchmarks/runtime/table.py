@@ -8,7 +8,7 @@ from rich.console import Console
 from rich.table import Table
 
 from benchmarks import table
-from benchmarks.runtime.lines import Found, Line
+from benchmarks.runtime.results import Found, Line
 
 
 def show(console: Console, title: str, found: Found) -> None:

@@ -15,7 +15,7 @@ from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 
 from digits import DIGITS, SEED
-from quiet import Quiet, live_quietly
+from reference_run import Quiet, live_quietly
 from swarm import START_S, Node, Swarm
 
 import p2pnet

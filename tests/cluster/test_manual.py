@@ -15,8 +15,8 @@ from pathlib import Path
 import numpy as np
 import pytest
 from manual import ROOT, Command, blocks, commands
+from scripted_model import published
 from swarm import Result, Swarm, loaded, run
-from talkative import published
 
 from p2pnet.data.datasets import open_data
 

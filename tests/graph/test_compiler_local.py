@@ -8,7 +8,7 @@ from typing import Any
 import numpy as np
 import pytest
 import torch
-from by_hand import ByHand
+from in_process_network import ByHand
 from models_zoo import EXAMPLES
 from torch import nn
 

@@ -17,7 +17,7 @@ from typing import Any
 import multiaddr as stock_multiaddr
 import pytest
 import trio
-from dead_ends import nowhere
+from blackhole import nowhere
 from libp2p import new_host
 from libp2p.identity.identify.pb.identify_pb2 import Identify
 from libp2p.peer.peerinfo import PeerInfo as StockPeerInfo

@@ -67,7 +67,7 @@ def play(main: Coroutine[Any, Any, T], *, limit_s: float) -> T:
 class InlineCompute(ComputeThread):
     """Computes inline, one loop iteration later.
 
-    `within` changes this machine's rounding; see `unlike_machines`.
+    `within` changes this machine's rounding; see `rounding_emulation`.
     """
 
     within: Callable[[], AbstractContextManager[None]] = nullcontext

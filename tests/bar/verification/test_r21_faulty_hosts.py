@@ -18,7 +18,7 @@ from statistics import median, quantiles
 from typing import TYPE_CHECKING
 
 import pytest
-from checked_hosts import SNAPSHOT_EVERY, Behaviour, CheckedNetwork, Outcome
+from verified_network import SNAPSHOT_EVERY, Behaviour, CheckedNetwork, Outcome
 
 from p2pnet.features.verification import step_verification
 from p2pnet.features.verification.arbiter import Arbiter

@@ -20,9 +20,9 @@ from typing import TYPE_CHECKING
 
 import numpy as np
 import pytest
-import unlike_steps
-from unlike_machines import MACHINES
-from unlike_steps import Computed, computed, differing
+import recorded_steps
+from recorded_steps import Computed, computed, differing
+from rounding_emulation import MACHINES
 from virtual_time import InlineCompute
 
 from p2pnet.features.verification import comparison
@@ -69,7 +69,7 @@ async def test_honest_results_verify_on_all_machines(
     # Keep idle threads from spinning.
     usual = {**os.environ, "OMP_WAIT_POLICY": "PASSIVE", "PYTHONPATH": os.pathsep.join(sys.path)}
     for processor in PROCESSORS if scale.as_written else PROCESSORS[:1]:
-        program = (sys.executable, unlike_steps.__file__, str(file))
+        program = (sys.executable, recorded_steps.__file__, str(file))
         ran = await asyncio.create_subprocess_exec(*program, env=usual | processor, stdout=PIPE)
         compared, wrong = json.loads((await ran.communicate())[0])
         assert wrong == []

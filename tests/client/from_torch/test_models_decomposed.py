@@ -14,7 +14,7 @@ import numpy as np
 import pytest
 import torch
 import torch.nn.functional as F
-from by_hand import ByHand
+from in_process_network import ByHand
 from models_zoo import EXAMPLES, Example
 from scale import Scale
 from torch import Tensor, nn

@@ -9,7 +9,7 @@ import numpy as np
 import pytest
 import torch
 import torch.nn.functional as F
-from by_hand import ByHand
+from in_process_network import ByHand
 from torch import Tensor, nn
 
 from p2pnet.client.from_torch.models import spec_of, states_of, torch_names

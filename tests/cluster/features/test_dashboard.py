@@ -16,7 +16,7 @@ from urllib.parse import urlsplit
 
 import pytest
 from digits import DIGITS, digits_batches, memory_for
-from later import later
+from lazy_imports import later
 from prometheus_client.parser import text_string_to_metric_families
 from swarm import START_S, Figure, Node, Swarm, until
 

@@ -15,8 +15,8 @@ from typing import Any
 import pytest
 from digits import BATCH, DIGITS, SEED, plainly_trained
 from scale import SCALE, cases
+from scripted_model import published
 from swarm import Figure, Swarm, until
-from talkative import published
 
 from p2pnet.base.keys import KeyPair
 from p2pnet.data.datasets import open_data, steps_of

@@ -7,8 +7,8 @@ from typing import Any
 
 import pytest
 import torch
+from scripted_model import config, tokenizer_files
 from swarm import Swarm
-from talkative import config, tokenizer_files
 
 from p2pnet.features.language.checkpoints.checkpoint import open_checkpoint
 from p2pnet.features.language.import_export import network_of

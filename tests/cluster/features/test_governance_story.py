@@ -16,8 +16,8 @@ from urllib.request import urlopen
 
 import pytest
 from manual import ROOT, blocks
+from scripted_model import published
 from swarm import Swarm
-from talkative import published
 
 pytestmark = pytest.mark.more
 

@@ -10,9 +10,9 @@ from typing import Any
 
 import pytest
 import torch
-from later import later
+from lazy_imports import later
+from scripted_model import as_published, published, tokenizer_files
 from swarm import Node, Swarm, until
-from talkative import as_published, published, tokenizer_files
 from terminal import Terminal
 
 import p2pnet

@@ -16,7 +16,7 @@ from typing import Any
 
 import pytest
 from digits import memory_for
-from quiet import live_quietly
+from reference_run import live_quietly
 from swarm import Events, Figure, Node, Swarm, until
 from three_models import MODELS, batches, graph_of, made, options, plainly_trained, worst_error
 

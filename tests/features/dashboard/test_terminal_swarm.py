@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Any
 
-from pictures import GONE, NET, VIEW, A, B, member
+from sample_view_model import GONE, NET, VIEW, A, B, member
 
 from p2pnet.features.dashboard.terminal import swarm
 

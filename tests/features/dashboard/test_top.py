@@ -7,7 +7,7 @@ from collections.abc import AsyncGenerator, Mapping
 from typing import Any
 
 import pytest
-from pictures import NET, VIEW, A, B, event
+from sample_view_model import NET, VIEW, A, B, event
 from textual.pilot import Pilot
 from textual.widgets import Static
 

@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 from job_swarm import FedSwarm, ended
 from round_jobs import ROUND, STEPS, begun, data, done
-from unlike_machines import unlike
+from rounding_emulation import unlike
 from virtual_time import InlineCompute
 
 from p2pnet.features.demo.faulty_hosts import faulty_runner

@@ -10,7 +10,7 @@ import numpy as np
 import pytest
 import torch
 from model_families import MODELS, saved
-from talkative import config, tokenizer_files
+from scripted_model import config, tokenizer_files
 
 from p2pnet.client.training.data_sources import TrainingData
 from p2pnet.errors import SpecError, UsageError

@@ -10,9 +10,9 @@ import numpy as np
 import pytest
 from memory_client import MemorySession
 from memory_swarm import MemorySwarm
+from rounding_emulation import unlike
 from scale import first
 from small_network import Trained, plain_weights, submit, train
-from unlike_machines import unlike
 
 from p2pnet.client.session import NetworkInfo, Session
 from p2pnet.client.weights import fetch_weights

@@ -14,7 +14,7 @@ from contextlib import asynccontextmanager, closing, contextmanager, suppress
 from pathlib import Path
 
 import pytest
-from dead_ends import nowhere
+from blackhole import nowhere
 
 from p2pnet.base.keys import KeyPair
 from p2pnet.errors import CancelledByUs, MalformedError, UnreachableError, VersionError

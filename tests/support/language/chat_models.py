@@ -9,7 +9,7 @@ from functools import cache
 from typing import Any
 
 import numpy as np
-from talkative import config, tokenizer_files
+from scripted_model import config, tokenizer_files
 from tokenizers import Tokenizer as Model
 
 from p2pnet.errors import UnreachableError

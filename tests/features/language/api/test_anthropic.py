@@ -7,7 +7,7 @@ from contextlib import asynccontextmanager
 from typing import Any
 
 import pytest
-from later import later
+from lazy_imports import later
 from test_openai import ANSWERS, CALL, Swarm, run, said, server
 
 anthropic = later("anthropic")

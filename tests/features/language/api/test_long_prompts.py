@@ -11,7 +11,7 @@ from typing import Any
 import aiohttp
 import pytest
 from chat_models import ALTERNATING, CONTEXT, tokenizer_with
-from talkative import TEMPLATE
+from scripted_model import TEMPLATE
 from test_agents import reciting, request_for
 from test_openai import run, said, server
 

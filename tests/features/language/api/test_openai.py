@@ -13,9 +13,9 @@ from typing import Any
 import aiohttp
 import numpy as np
 import pytest
-from later import later
+from lazy_imports import later
 from pydantic import BaseModel
-from talkative import Script, tokenizer_files
+from scripted_model import Script, tokenizer_files
 
 from p2pnet.errors import NotFoundError, UsageError
 from p2pnet.features.language.api.access import Access

@@ -9,7 +9,7 @@ from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 
 import pytest
-from later import later
+from lazy_imports import later
 from test_openai import ANSWERS, ENDLESS, Swarm, run, server
 
 from p2pnet.features.language.api import sse

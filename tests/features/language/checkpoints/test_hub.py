@@ -15,7 +15,7 @@ import huggingface_hub
 import pytest
 from huggingface_hub.utils import filter_repo_objects
 from model_families import MODELS, saved
-from talkative import config, tokenizer_files
+from scripted_model import config, tokenizer_files
 from test_gguf import trained, written
 
 from p2pnet.errors import SpecError, UsageError

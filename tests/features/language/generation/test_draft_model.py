@@ -8,7 +8,7 @@ from types import SimpleNamespace
 from typing import Any
 
 import pytest
-from talkative import Script, tokenizer_files
+from scripted_model import Script, tokenizer_files
 
 from p2pnet.errors import ResourceError, UnreachableError, UsageError
 from p2pnet.features.language.generation import draft_model

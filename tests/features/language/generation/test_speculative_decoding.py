@@ -8,7 +8,7 @@ from typing import Any
 
 import numpy as np
 import pytest
-from talkative import Script
+from scripted_model import Script
 
 from p2pnet.features.language.generation.generator import TextGenerator
 from p2pnet.features.language.generation.sampling import Sampling

@@ -5,7 +5,7 @@ from __future__ import annotations
 import json
 
 import pytest
-from talkative import tokenizer_files
+from scripted_model import tokenizer_files
 from tokenizers import Tokenizer as Model
 
 from p2pnet.features.language.text.channels import MARKS

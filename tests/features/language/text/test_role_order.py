@@ -8,7 +8,7 @@ from typing import Any
 import chat_models
 import pytest
 from chat_models import text_of, tokenizer_with
-from talkative import TEMPLATE
+from scripted_model import TEMPLATE
 
 from p2pnet.errors import UsageError
 from p2pnet.features.language.text.roles import CALL, PROBE_TOOL, TWO_CALLS, probe, rearranged

@@ -7,7 +7,7 @@ import re
 
 import numpy as np
 import pytest
-from talkative import tokenizer_files
+from scripted_model import tokenizer_files
 
 from p2pnet.features.language.generation.constrained_decoding import GrammarMatcher, Vocabulary
 from p2pnet.features.language.text.tokenizer import PretrainedTokenizer

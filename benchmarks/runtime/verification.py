@@ -9,9 +9,9 @@ from collections import defaultdict
 from pathlib import Path
 
 from benchmarks.processes import Processes
-from benchmarks.runtime.copies import Pinned, Rates
-from benchmarks.runtime.lines import P2PNET, Found, Goal, Line, Run, over
+from benchmarks.runtime.data_parallel import Pinned, Rates
 from benchmarks.runtime.nodes import SGD, chain_of
+from benchmarks.runtime.results import P2PNET, Found, Goal, Line, Run, over
 from benchmarks.runtime.steps import mean_s
 
 BATCH, TEXTS = 256, 4

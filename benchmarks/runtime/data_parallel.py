@@ -13,8 +13,8 @@ from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 from benchmarks.processes import Process, Processes
-from benchmarks.runtime.lines import HIVEMIND, P2PNET, Found, Goal, Line, Run, over
 from benchmarks.runtime.nodes import SGD, SNAPSHOT_EVERY, WIDTH, Swarm, chain_of, on_core
+from benchmarks.runtime.results import HIVEMIND, P2PNET, Found, Goal, Line, Run, over
 from benchmarks.runtime.steps import mean_s
 from benchmarks.systems import ROOT
 

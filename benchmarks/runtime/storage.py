@@ -25,9 +25,9 @@ from moto.server import ThreadedMotoServer
 
 import p2pnet
 from benchmarks.processes import Processes
-from benchmarks.runtime.copies import Pinned, Rates
-from benchmarks.runtime.lines import P2PNET, Found, Goal, Line, Run, over
+from benchmarks.runtime.data_parallel import Pinned, Rates
 from benchmarks.runtime.nodes import SGD, SNAPSHOT_EVERY, WIDTH, chain_of
+from benchmarks.runtime.results import P2PNET, Found, Goal, Line, Run, over
 from benchmarks.runtime.steps import mean_s
 from p2pnet.data.datasets import batches
 from p2pnet.net.object_store import open_bucket
