@@ -19,7 +19,7 @@ _ANNOUNCES = "--initial_peers "
 
 
 @dataclass(frozen=True)
-class Shipped:
+class NodeFootprint:
     """Figures per node in a swarm of `nodes`."""
 
     nodes: int
@@ -27,7 +27,7 @@ class Shipped:
     ready_s: float  # from the last node's spawn until it reports that it is ready
 
 
-def p2pnet_nodes(count: int, directory: Path) -> Shipped:
+def p2pnet_nodes(count: int, directory: Path) -> NodeFootprint:
     """Starts `count` nodes with `p2pnet join`. Raises `processes.Failed`."""
     bootstrap = directory / "bootstrap.txt"
     with Processes(directory) as processes:
@@ -51,7 +51,7 @@ def p2pnet_nodes(count: int, directory: Path) -> Shipped:
         return _measure_memory(nodes, ready_s)
 
 
-def hivemind_nodes(count: int, directory: Path) -> Shipped:
+def hivemind_nodes(count: int, directory: Path) -> NodeFootprint:
     """Starts `count` nodes with `hivemind-dht`. Raises `processes.Failed`."""
     with Processes(directory) as processes:
         nodes: list[Process] = []
@@ -81,7 +81,7 @@ def _announced(node: Process) -> str:
     raise Failed(f"hivemind-dht did not come up within {START_S:g} s")
 
 
-def _measure_memory(nodes: list[Process], ready_s: float) -> Shipped:
+def _measure_memory(nodes: list[Process], ready_s: float) -> NodeFootprint:
     time.sleep(_SETTLE_S)
     pss_bytes = statistics.mean(node.pss_bytes() for node in nodes)
-    return Shipped(len(nodes), pss_bytes, ready_s)
+    return NodeFootprint(len(nodes), pss_bytes, ready_s)

@@ -30,15 +30,15 @@ def run(
     long: bool,
 ) -> dict[str, Any]:
     """Runs and prints the benchmarks; returns their JSON."""
-    nodes: dict[str, complete_nodes.Shipped] = {}
+    nodes: dict[str, complete_nodes.NodeFootprint] = {}
     plays: simulated.Played = {}
     placed: list[placing.Placed] = []
     measured = _rounds(wanted, size, rounds, directory, outcomes)
     rows = table.figures(measured)
     table.show_swarms(console, rows, size.peers)
     if size is not QUICK:
-        nodes = _shipped(wanted, size.peers, directory, outcomes)
-        table.show_shipped(console, nodes)
+        nodes = _complete_nodes(wanted, size.peers, directory, outcomes)
+        table.show_complete_nodes(console, nodes)
     if P2PNET in wanted:
         with outcomes.measuring("the simulator"):
             sizes = simulated.NODES[:1] if size in (QUICK, SMOKE) else simulated.NODES
@@ -73,10 +73,10 @@ def _rounds(
     return rounds
 
 
-def _shipped(
+def _complete_nodes(
     wanted: Sequence[System], count: int, temporary: Path, outcomes: Outcomes
-) -> dict[str, complete_nodes.Shipped]:
-    nodes: dict[str, complete_nodes.Shipped] = {}
+) -> dict[str, complete_nodes.NodeFootprint]:
+    nodes: dict[str, complete_nodes.NodeFootprint] = {}
     for system, start in (
         (P2PNET, complete_nodes.p2pnet_nodes),
         (HIVEMIND, complete_nodes.hivemind_nodes),

@@ -65,7 +65,7 @@ class Process:
         line, _, self._read = self._read.partition(b"\n")
         return line.decode()
 
-    def say(self, **command: object) -> None:
+    def send(self, **command: object) -> None:
         """Sends a command."""
         assert self._popen.stdin is not None
         try:
@@ -76,11 +76,11 @@ class Process:
 
     def ask(self, do: str, timeout_s: float = START_S, **arguments: object) -> dict[str, Any]:
         """Sends the command `do`, and waits for its result."""
-        return self.tell(timeout_s, do=do, **arguments)
+        return self.request(timeout_s, do=do, **arguments)
 
-    def tell(self, timeout_s: float = START_S, **command: object) -> dict[str, Any]:
+    def request(self, timeout_s: float = START_S, **command: object) -> dict[str, Any]:
         """Like `ask`, for a command given as plain fields."""
-        self.say(**command)
+        self.send(**command)
         answer: dict[str, Any] = json.loads(self.line(timeout_s))
         return answer
 

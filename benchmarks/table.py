@@ -8,7 +8,7 @@ from collections.abc import Mapping, Sequence
 from rich.console import Console
 from rich.table import Table
 
-from benchmarks.complete_nodes import Shipped
+from benchmarks.complete_nodes import NodeFootprint
 from benchmarks.figures import MIB, ROWS, Figure, Goal, Row, over_rounds, verdict
 from benchmarks.placing import Placed
 from benchmarks.rounds import Round
@@ -38,7 +38,7 @@ def show_swarms(console: Console, rows: Sequence[tuple[Row, Figures]], peers: in
     console.print(table)
 
 
-def show_shipped(console: Console, nodes: Mapping[str, Shipped]) -> None:
+def show_complete_nodes(console: Console, nodes: Mapping[str, NodeFootprint]) -> None:
     """Prints the figures of complete nodes."""
     table = Table(title="The shipped commands: p2pnet join, hivemind-dht")
     for name in ("", "p2pnet : hivemind", "goal", P2PNET.name, HIVEMIND.name):

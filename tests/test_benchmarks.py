@@ -114,7 +114,7 @@ def test_a_failed_row_shows_its_error_and_fails_the_command(
 ) -> None:
     from benchmarks import __main__ as command
     from benchmarks.processes import Processes, Skipped
-    from benchmarks.runtime.results import Found
+    from benchmarks.runtime.results import Results
 
     def crashes(directory: Path, run: Any) -> None:
         program = "raise ExceptionGroup('nursery', [AttributeError('no put_many')])"
@@ -125,7 +125,7 @@ def test_a_failed_row_shows_its_error_and_fails_the_command(
         raise Skipped("no rival is installed")
 
     rows = {"crashes": crashes, "raises": lambda *_: 1 / 0, "lacks": lacks}
-    rows["works"] = lambda *_: Found([], ["still measured"])
+    rows["works"] = lambda *_: Results([], ["still measured"])
     monkeypatch.setattr(runtime, "ROWS", {name: (name, row) for name, row in rows.items()})
     monkeypatch.setattr(sys, "argv", ["bench", "--smoke", "--only", "runtime"])
     monkeypatch.setattr(command.signal, "signal", lambda *_: None)

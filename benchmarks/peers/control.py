@@ -61,7 +61,7 @@ class Peer:
     async def prepare(self, number: int) -> None:
         """Untimed preparation of an operation on this key."""
 
-    async def obey(self, command: dict[str, Any]) -> dict[str, Any]:
+    async def execute(self, command: dict[str, Any]) -> dict[str, Any]:
         """Executes a command and returns its result."""
         numbers = command.get("numbers", [])
         match command["do"]:

@@ -90,7 +90,7 @@ async def main(listen: str, *addrs: str) -> None:
     loop = asyncio.get_running_loop()
     try:
         while command := await loop.run_in_executor(None, control.listen):
-            control.say(**await peer.obey(command))
+            control.say(**await peer.execute(command))
     finally:
         await peer.stop()
 

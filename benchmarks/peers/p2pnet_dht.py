@@ -129,7 +129,7 @@ async def main(listen: str) -> None:
         control.say(addrs=[f"{addr}/p2p/{network.peer_id}" for addr in network.addrs()])
         peer = Peer(dht)
         while command := await trio.to_thread.run_sync(control.listen, abandon_on_cancel=True):
-            control.say(**await peer.obey(command))
+            control.say(**await peer.execute(command))
         nursery.cancel_scope.cancel()
 
 

@@ -89,7 +89,7 @@ async def main(listen: str) -> None:
             control.say(addrs=[str(addr) for addr in host.get_addrs()])
             peer = Peer(dht)
             while command := await trio.to_thread.run_sync(control.listen, abandon_on_cancel=True):
-                control.say(**await peer.obey(command))
+                control.say(**await peer.execute(command))
         sys.exit()
 
 

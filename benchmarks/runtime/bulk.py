@@ -9,7 +9,7 @@ from pathlib import Path
 
 from benchmarks.peers.bulk import SIZE_BYTES
 from benchmarks.processes import Process, Processes
-from benchmarks.runtime.results import P2PNET, Found, Goal, Line, Run, over
+from benchmarks.runtime.results import P2PNET, Goal, Line, Results, Run, over
 from benchmarks.systems import ROOT
 
 _GRPC, _TCP = "bare gRPC, TLS", "plain TCP"
@@ -17,7 +17,7 @@ _PEERS = {P2PNET: "bulk_hops", _GRPC: "bulk_grpc", _TCP: "bulk_tcp"}
 _LIMIT_S = 0.8
 
 
-def measure(directory: Path, run: Run) -> Found:
+def measure(directory: Path, run: Run) -> Results:
     """Measures the variants in alternating rounds. Raises `processes.Failed`."""
     rates: dict[str, list[float]] = {who: [] for who in _PEERS}
     with Processes(directory) as processes:
@@ -30,7 +30,7 @@ def measure(directory: Path, run: Run) -> Found:
     figures = {who: over(values) for who, values in rates.items()}
     goal = Goal(ratio_min=0.8, value_min=400.0)
     line = Line("16 MiB one way", "MB/s", figures, rival=_GRPC, goal=goal)
-    return Found([line], samples=rates)
+    return Results([line], samples=rates)
 
 
 def _start(processes: Processes, module: str) -> Process:

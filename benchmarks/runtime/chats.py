@@ -17,7 +17,7 @@ from benchmarks.processes import Failed, Process, Processes, Skipped
 from benchmarks.runtime.data_parallel import Rates
 from benchmarks.runtime.models import SMOL, checkpoint
 from benchmarks.runtime.nodes import Swarm
-from benchmarks.runtime.results import P2PNET, Found, Goal, Line, Run, over
+from benchmarks.runtime.results import P2PNET, Goal, Line, Results, Run, over
 from benchmarks.systems import ROOT
 
 TOKENS, PROMPT, CHATS = 100, 500, 8
@@ -35,7 +35,7 @@ class Sharing(Swarm):
         return [*super().options(number), "--memory", "366MiB"]
 
 
-def measure(directory: Path, run: Run) -> Found:
+def measure(directory: Path, run: Run) -> Results:
     """Measures the variants in alternating rounds. Raises `processes.Failed`."""
     model = checkpoint(SMOL, directory, run)
     tokens, prompt = run.size((TOKENS, PROMPT), _SMALLEST)
@@ -66,7 +66,7 @@ def measure(directory: Path, run: Run) -> Found:
             first[RIVAL].append(min(times))
             first[EXACT].append(times[0])
     speeds = {who: over(found) for who, found in rates.items()}
-    return Found(
+    return Results(
         [
             _line("SmolLM2-135M, one chat", speeds, ONE, RIVAL, 1.2),
             _line(f"  over {NODES} nodes", speeds, THREE, ONE, 0.8),
@@ -78,7 +78,7 @@ def measure(directory: Path, run: Run) -> Found:
     )
 
 
-def measure_gguf(directory: Path, run: Run, model: str = SMOL) -> Found:
+def measure_gguf(directory: Path, run: Run, model: str = SMOL) -> Results:
     """Generation with 4-bit weights, against llama.cpp with the same file."""
     if not shutil.which("llama-server"):
         raise Skipped("llama.cpp's `llama-server` is not in PATH")
@@ -103,7 +103,7 @@ def measure_gguf(directory: Path, run: Run, model: str = SMOL) -> Found:
             first[LLAMA].append(1000 * _took_s(rival, prompt, 1))
     speeds = {who: over(found) for who, found in rates.items()}
     name = model.rpartition("/")[2].removesuffix("-Instruct")
-    return Found(
+    return Results(
         [_line(f"{name} in Q4_0, one chat", speeds, P2PNET, LLAMA, 1.2), _first(first, LLAMA)],
         samples={"tokens_per_s": dict(rates), "first_token_ms": dict(first)},
     )

@@ -14,7 +14,7 @@ from pathlib import Path
 
 from benchmarks.processes import Process, Processes
 from benchmarks.runtime.nodes import SGD, SNAPSHOT_EVERY, WIDTH, Swarm, chain_of, on_core
-from benchmarks.runtime.results import HIVEMIND, P2PNET, Found, Goal, Line, Run, over
+from benchmarks.runtime.results import HIVEMIND, P2PNET, Goal, Line, Results, Run, over
 from benchmarks.runtime.steps import mean_s
 from benchmarks.systems import ROOT
 
@@ -34,7 +34,7 @@ class Pinned(Swarm):
         return [*on_core(number), *super().command(number)]
 
 
-def measure(directory: Path, run: Run) -> Found:
+def measure(directory: Path, run: Run) -> Results:
     """Measures the variants in alternating rounds. Raises `processes.Failed`."""
     chain: Rates = defaultdict(list)
     text: Rates = defaultdict(list)
@@ -65,7 +65,7 @@ def measure(directory: Path, run: Run) -> Found:
         for number in range(run.rounds if peers else 0):
             rate = _samples_per_s(peers, BATCH, hivemind_steps, CHAIN, run=f"round{number}")
             chain[HIVEMIND].append(rate)
-    return Found(
+    return Results(
         [
             *_lines(f"MLP 8 x 1024, batch {BATCH}, 2 replicas: training", chain),
             *_lines(f"transformer, 10.7 million parameters, {TEXTS} texts: training", text),

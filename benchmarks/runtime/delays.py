@@ -16,7 +16,7 @@ from typing import Any
 
 from benchmarks.processes import Process, Processes
 from benchmarks.runtime.nodes import SGD, Swarm, chain_of
-from benchmarks.runtime.results import Found, Line, Run, over
+from benchmarks.runtime.results import Line, Results, Run, over
 from benchmarks.runtime.steps import mean_s
 from benchmarks.systems import ROOT
 
@@ -30,7 +30,7 @@ _STEPS = {"chain": 8, "local": 64}
 _WARM = {"chain": 4, "local": 48}
 
 
-def measure(directory: Path, run: Run) -> Found:
+def measure(directory: Path, run: Run) -> Results:
     """Measures both rules at each delay, in one swarm. Raises `processes.Failed`."""
     took_ms: dict[str, list[float]] = {rule: [] for rule in RULES}
     with Processes(directory) as processes:
@@ -50,7 +50,7 @@ def measure(directory: Path, run: Run) -> Found:
             )
             swarm.submit(spec, _NODES)
         for delay_ms in DELAYS_MS:
-            proxies.tell(delay_s=delay_ms / 1000)
+            proxies.request(delay_s=delay_ms / 1000)
             for rule in RULES:
                 steps, warm = run.size((_STEPS[rule], _WARM[rule]), (1, 1))
                 seconds = mean_s(swarm.client, rule, _BATCH, steps, warm)
@@ -65,7 +65,7 @@ def measure(directory: Path, run: Run) -> Found:
         )
         for delay_ms, chain, local in zip(DELAYS_MS, *took_ms.values(), strict=True)
     ]
-    return Found(lines, [crossover(took_ms)], {"delay": DELAYS_MS, **took_ms})
+    return Results(lines, [crossover(took_ms)], {"delay": DELAYS_MS, **took_ms})
 
 
 def crossover(took_ms: Mapping[str, Sequence[float]]) -> str:
@@ -94,4 +94,4 @@ class _Delayed(Swarm):
 
     def started(self, number: int, ready: dict[str, Any]) -> None:
         port = int(ready["grpc"].rpartition(":")[2])
-        self._proxies.tell(to={str(number): port})
+        self._proxies.request(to={str(number): port})

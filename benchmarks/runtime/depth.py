@@ -11,7 +11,7 @@ from pathlib import Path
 
 from benchmarks.processes import Processes
 from benchmarks.runtime.nodes import SGD, Swarm, chain_of
-from benchmarks.runtime.results import P2PNET, Found, Line, Run, over
+from benchmarks.runtime.results import P2PNET, Line, Results, Run, over
 from benchmarks.runtime.steps import mean_s
 
 VNODES = (4, 16, 64, 256)
@@ -21,7 +21,7 @@ _BATCH = 32
 _STEPS = 10
 
 
-def measure(directory: Path, run: Run) -> Found:
+def measure(directory: Path, run: Run) -> Results:
     """Measures one network at a time. Raises `processes.Failed`."""
     sizes = run.size(VNODES, VNODES[:2])
     lines = []
@@ -45,4 +45,4 @@ def measure(directory: Path, run: Run) -> Found:
             f"{most / least:.1f} times the hops, {most_ms / least_ms:.1f} times the time; "
             f"{sizes[-1] / sizes[0]:g} times the VNodes"
         )
-    return Found(lines, remarks)
+    return Results(lines, remarks)

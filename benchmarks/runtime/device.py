@@ -14,14 +14,14 @@ from benchmarks.figures import MIB
 from benchmarks.processes import Processes
 from benchmarks.runtime.data_parallel import SHARED
 from benchmarks.runtime.nodes import Swarm
-from benchmarks.runtime.results import Found, Goal, Line, Run, over
+from benchmarks.runtime.results import Goal, Line, Results, Run, over
 from benchmarks.systems import ROOT
 from p2pnet.base.units import CPU
 from p2pnet.features.verification.comparison import TOLERANCE
 from p2pnet.node.hardware import find_devices
 
 _RUN_S = 500.0  # only reached if something hangs
-_TEXTS, _PICTURES = 8, 64
+_TEXTS, _IMAGES = 8, 64
 
 
 class Mixed(Swarm):
@@ -41,7 +41,7 @@ class Mixed(Swarm):
         return options
 
 
-def measure(directory: Path, run: Run) -> Found:
+def measure(directory: Path, run: Run) -> Results:
     """Runs each comparison once, since results are deterministic. Raises `processes.Failed`."""
     found = [name for name in find_devices() if name != CPU]
     device = found[0].split()[0] if found else CPU
@@ -50,7 +50,7 @@ def measure(directory: Path, run: Run) -> Found:
     transformer: dict[str, Any] = {"kind": "text", "samples": _TEXTS, "settings": SHARED}
     with Processes(directory) as processes:
         same = Mixed(processes, directory / "same", (device, device))
-        digits = _ask(same, "train", kind="digits", samples=_PICTURES, settings=SHARED)
+        digits = _ask(same, "train", kind="digits", samples=_IMAGES, settings=SHARED)
         made = {
             "the demo's network, 2 replicas": digits,
             "a transformer, 2 replicas": _ask(same, "train", **transformer),
@@ -64,7 +64,7 @@ def measure(directory: Path, run: Run) -> Found:
             del first["used_bytes"]
     lines = [line for what, result in made.items() for line in _lines(what, result, near)]
     where = f"computed on {found[0]}" if found else "no GPU is here: all of it ran on the CPU"
-    return Found(lines, remarks=[where], samples=made)
+    return Results(lines, remarks=[where], samples=made)
 
 
 def _ask(swarm: Mixed, do: str, **arguments: object) -> dict[str, Any]:

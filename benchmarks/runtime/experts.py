@@ -15,7 +15,7 @@ from pathlib import Path
 from benchmarks.figures import MIB, Figure
 from benchmarks.processes import Process, Processes
 from benchmarks.runtime.nodes import ADAM, SAMPLES, Experts, Swarm, chain_of
-from benchmarks.runtime.results import HIVEMIND, P2PNET, Found, Goal, Line, Run, over
+from benchmarks.runtime.results import HIVEMIND, P2PNET, Goal, Line, Results, Run, over
 
 EXPERTS = 8
 UIDS = [f"linear.{number}" for number in range(EXPERTS)]
@@ -26,12 +26,12 @@ _SETTLE_S = 2.0
 Start = Callable[[Processes, Path], Sequence[Process]]
 
 
-def measure(directory: Path, run: Run) -> Found:
+def measure(directory: Path, run: Run) -> Results:
     """Measures each system once, since memory hardly varies. Raises `processes.Failed`."""
     counts, memory = weigh(
         directory, {P2PNET: _nodes, **({HIVEMIND: servers} if run.hivemind else {})}
     )
-    return Found(
+    return Results(
         [
             Line("8 Linear experts with Adam: processes", "", counts, goal=Goal(value_max=1)),
             Line("  memory of the host (PSS)", "MiB", memory, goal=Goal(ratio_max=1.0)),

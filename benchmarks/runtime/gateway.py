@@ -34,7 +34,7 @@ from benchmarks.runtime.nodes import (
     Swarm,
     ask_experts,
 )
-from benchmarks.runtime.results import HIVEMIND, P2PNET, Found, Goal, Line, Run, over
+from benchmarks.runtime.results import HIVEMIND, P2PNET, Goal, Line, Results, Run, over
 from benchmarks.systems import LOOPBACK, ROOT
 
 CALLERS = 16
@@ -45,7 +45,7 @@ _CALLS = {"forward": "forward", "train": "forward and backward"}
 _KINDS = {"linear": f"Linear {WIDTH}", "ffn": f"hivemind's FFN {WIDTH}"}  # expert classes
 
 
-def measure(directory: Path, run: Run) -> Found:
+def measure(directory: Path, run: Run) -> Results:
     """Measures the systems in alternating rounds. Raises `processes.Failed`."""
     sides: list[_Side] = []
     with Processes(directory) as processes:
@@ -69,7 +69,7 @@ def measure(directory: Path, run: Run) -> Found:
         Line("  memory of the serving processes (PSS)", "MiB", memory, goal=Goal(ratio_max=1.0)),
     ]
     samples = {f"{side.who}, {side.kind}": dict(side.values) for side in sides}
-    return Found(lines, samples=samples)
+    return Results(lines, samples=samples)
 
 
 def _round(sides: Sequence[_Side]) -> None:

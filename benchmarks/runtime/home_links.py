@@ -49,7 +49,7 @@ def _has_netem() -> bool:
     return not subprocess.run(["unshare", "--net", *_NETEM], capture_output=True).returncode
 
 
-class HomeLines(Internet):
+class HomeLinks(Internet):
     """A virtual internet whose hosts have slow links. Its processes end with `processes`.
 
     Args:
@@ -122,7 +122,7 @@ class HomeLines(Internet):
         self._processes.start(self.command("core", *command), ROOT)
 
 
-class AtHome(Swarm):
+class HomeSwarm(Swarm):
     """Nodes behind home links, and a client on the first one, which has its own core.
 
     Args:
@@ -136,7 +136,7 @@ class AtHome(Swarm):
         self,
         processes: Processes,
         directory: Path,
-        internet: HomeLines,
+        internet: HomeLinks,
         speeds: Sequence[Speed],
         *,
         memory: str = "6GiB",

@@ -13,10 +13,10 @@ from typing import Any
 
 from benchmarks.processes import Process, Processes
 from benchmarks.runtime.data_parallel import TEXTS, Rates
-from benchmarks.runtime.home_links import AtHome, HomeLines, Speed
+from benchmarks.runtime.home_links import HomeLinks, HomeSwarm, Speed
 from benchmarks.runtime.models import DISTILGPT2, GPT2, SMOL, checkpoint
 from benchmarks.runtime.nodes import SNAPSHOT_EVERY
-from benchmarks.runtime.results import Found, Goal, Line, Run, over
+from benchmarks.runtime.results import Goal, Line, Results, Run, over
 from benchmarks.runtime.steps import mean_s
 
 ONE, TWO, THREE = "one home", "2 homes", "3 homes"
@@ -37,7 +37,7 @@ TOKENS, PROMPT = 60, 300
 _IMPORT_S = 600.0
 
 
-def measure_training(directory: Path, run: Run) -> Found:
+def measure_training(directory: Path, run: Run) -> Results:
     """Measures the variants in alternating rounds. Raises `processes.Failed`."""
     alone, others = (defaultdict[str, list[float]](list) for _ in range(2))
     forecast = defaultdict[str, list[float]](list)
@@ -45,11 +45,11 @@ def measure_training(directory: Path, run: Run) -> Found:
     texts = run.size(TEXTS, 8)
     with (
         Processes(directory) as processes,
-        HomeLines(processes, directory, fast=run.smoke) as internet,
+        HomeLinks(processes, directory, fast=run.smoke) as internet,
     ):
-        one = AtHome(processes, directory / "one", internet, [Speed()])
-        wide = AtHome(processes, directory / "wide", internet, [Speed()] * 2)
-        narrow = AtHome(processes, directory / "narrow", internet, [Speed()] * 2, memory=_NARROW)
+        one = HomeSwarm(processes, directory / "one", internet, [Speed()])
+        wide = HomeSwarm(processes, directory / "wide", internet, [Speed()] * 2)
+        narrow = HomeSwarm(processes, directory / "narrow", internet, [Speed()] * 2, memory=_NARROW)
         for turn in range(run.rounds):
             by_shards = {
                 shards: _train(one, f"text{turn}-{shards}", {"lanes": shards}, texts)[0]
@@ -75,14 +75,14 @@ def measure_training(directory: Path, run: Run) -> Found:
         for name, _, _, least in _TRAININGS
     ]
     used = ", ".join(f"{placed[name]}" for name, *_ in _TRAININGS)
-    return Found(
+    return Results(
         lines,
         [f"hosts that were used: {used}"],
         {ONE: dict(alone), TWO: dict(others), FORECAST: dict(forecast)},
     )
 
 
-def measure_chats(directory: Path, run: Run) -> Found:
+def measure_chats(directory: Path, run: Run) -> Results:
     """Chat with a model that fits on each node. Raises `processes.Failed`."""
     tokens = run.size(TOKENS, 4)
     rates: Rates = defaultdict(list)
@@ -90,14 +90,14 @@ def measure_chats(directory: Path, run: Run) -> Found:
     path = checkpoint(SMOL, directory, run)  # the namespaces have no internet access
     with (
         Processes(directory) as processes,
-        HomeLines(processes, directory, fast=run.smoke) as internet,
+        HomeLinks(processes, directory, fast=run.smoke) as internet,
     ):
         clients: dict[str, Process] = {}
         took_s: dict[str, float] = {}
         for who, speeds, own in (
             (ONE, [Speed()], ""), (THREE, [Speed()] * 3, ""), (AWAY, [_FAST] * 2, "1MiB"),
         ):  # fmt: skip
-            swarm = AtHome(
+            swarm = HomeSwarm(
                 processes, directory / f"{len(speeds)}", internet, speeds, first_memory=own
             )
             clients[who], began = swarm.client, time.perf_counter()
@@ -112,7 +112,7 @@ def measure_chats(directory: Path, run: Run) -> Found:
     written = {who: over(found) for who, found in rates.items()}
     waited = {who: over(found) for who, found in first.items()}
     imported = {who: over([seconds]) for who, seconds in took_s.items()}
-    return Found(
+    return Results(
         [
             _line("SmolLM2-135M, one chat", "tokens/s", written, Goal(ratio_min=0.9)),
             Line(
@@ -129,13 +129,13 @@ def measure_chats(directory: Path, run: Run) -> Found:
     )
 
 
-def measure_guesses(directory: Path, run: Run) -> Found:
+def measure_speculative_decoding(directory: Path, run: Run) -> Results:
     """Chat with a model split over three nodes, with and without speculative decoding."""
     tokens = run.size(TOKENS, 4)
     rates: Rates = defaultdict(list)
     with (
         Processes(directory) as processes,
-        HomeLines(processes, directory, fast=run.smoke) as internet,
+        HomeLinks(processes, directory, fast=run.smoke) as internet,
     ):
         clients: dict[str, Process] = {}
         for model in dict.fromkeys(row[0] for row in _WRITTEN):
@@ -144,7 +144,7 @@ def measure_guesses(directory: Path, run: Run) -> Found:
             room = (
                 {"memory": "316MiB", "first_memory": "676MiB"} if guesser else {"memory": "366MiB"}
             )
-            swarm = AtHome(processes, directory / model, internet, [_FAST] * 3, **room)
+            swarm = HomeSwarm(processes, directory / model, internet, [_FAST] * 3, **room)
             clients[model] = swarm.client
             for name in filter(None, (guesser, model)):
                 path, how = _MODELS[name]
@@ -157,7 +157,7 @@ def measure_guesses(directory: Path, run: Run) -> Found:
                 for guess in (True, False):  # both runs find the prompt in the KV cache
                     done = clients[model].ask("write", 240.0, tokens=tokens, guess=guess, **write)
                     rates[f"{model}, {kind}, {guess}"].append(done["a_second"])
-    return Found(
+    return Results(
         [
             Line(
                 f"{model} over 3 homes, {kind}",
@@ -208,7 +208,7 @@ def _line(name: str, unit: str, figures: Any, goal: Goal) -> Line:
 
 
 def _train(
-    swarm: AtHome, name: str, settings: dict[str, Any], texts: int
+    swarm: HomeSwarm, name: str, settings: dict[str, Any], texts: int
 ) -> tuple[float, float, int]:
     """Returns measured and forecast samples per second, and the number of hosts."""
     settings = {"batch_max": TEXTS, "cut_every": SNAPSHOT_EVERY, **settings}

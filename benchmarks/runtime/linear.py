@@ -20,7 +20,7 @@ from typing import Any
 from benchmarks.figures import Figure
 from benchmarks.processes import Process, Processes, cpu_s_of
 from benchmarks.runtime.nodes import SAMPLES, SGD, WIDTH, Experts, Swarm, chain_of
-from benchmarks.runtime.results import HIVEMIND, P2PNET, Found, Goal, Line, Run, over
+from benchmarks.runtime.results import HIVEMIND, P2PNET, Goal, Line, Results, Run, over
 from benchmarks.systems import ROOT
 
 CALLERS = 16
@@ -33,7 +33,7 @@ _UID = "linear.0"
 Values = dict[str, list[float]]  # by measurement, one value per round
 
 
-def measure(directory: Path, run: Run) -> Found:
+def measure(directory: Path, run: Run) -> Results:
     """Measures the systems in alternating rounds. Raises `processes.Failed`."""
     with Processes(directory) as processes:
         swarm = Swarm(processes, directory, 1)
@@ -52,7 +52,7 @@ def measure(directory: Path, run: Run) -> Found:
                     side.one_by_one("train")
                 if who in (P2PNET, HIVEMIND):
                     side.at_once()
-    return Found(_lines(sides), samples={who: dict(side.values) for who, side in sides.items()})
+    return Results(_lines(sides), samples={who: dict(side.values) for who, side in sides.items()})
 
 
 class _Side:

@@ -15,7 +15,7 @@ from pathlib import Path
 
 from benchmarks.processes import Process, Processes
 from benchmarks.runtime.nodes import SGD, WIDTH, Swarm, chain_of
-from benchmarks.runtime.results import P2PNET, Found, Goal, Line, Run, over
+from benchmarks.runtime.results import P2PNET, Goal, Line, Results, Run, over
 from benchmarks.runtime.steps import mean_s
 from benchmarks.systems import ROOT
 
@@ -30,7 +30,7 @@ _LIMIT_S = 1.5
 Rates = dict[str, list[float]]  # samples per second by variant, one value per round
 
 
-def measure(directory: Path, run: Run) -> Found:
+def measure(directory: Path, run: Run) -> Results:
     """Measures the variants in alternating rounds. Raises `processes.Failed`."""
     parts: Rates = defaultdict(list)  # over micro-batches
     whole: Rates = defaultdict(list)  # on the full batch
@@ -53,7 +53,7 @@ def measure(directory: Path, run: Run) -> Found:
                 whole[who].append(_samples_per_s(peer, 1))
     whole[P2PNET] = parts[P2PNET]
     what = f"MLP 8 x 1024, batch {BATCH}, {MICRO_BATCHES} micro-batches: training"
-    return Found(
+    return Results(
         [
             _line(what, parts, Goal(ratio_min=0.7)),
             _line("  torch on the full batch", whole, None),

@@ -94,7 +94,7 @@ class Line:
 
 
 @dataclass(frozen=True)
-class Found:
+class Results:
     """The results of one benchmark row.
 
     Attributes:

@@ -21,9 +21,9 @@ import numpy as np
 
 from benchmarks.processes import Process, Processes
 from benchmarks.runtime.data_parallel import TEXTS
-from benchmarks.runtime.home_links import AtHome, HomeLines, Speed
+from benchmarks.runtime.home_links import HomeLinks, HomeSwarm, Speed
 from benchmarks.runtime.nodes import on_core
-from benchmarks.runtime.results import HIVEMIND, Found, Goal, Line, Run, over
+from benchmarks.runtime.results import HIVEMIND, Goal, Line, Results, Run, over
 from benchmarks.runtime.steps import mean_s
 from benchmarks.systems import ROOT
 
@@ -45,7 +45,7 @@ class _Size(NamedTuple):
     steps_alone: int
 
 
-class _OnCore(AtHome):
+class _OnCore(HomeSwarm):
     """One node, pinned to its own core."""
 
     core = 0
@@ -58,19 +58,19 @@ class _OnOtherCore(_OnCore):
     core = 1
 
 
-def measure(directory: Path, run: Run) -> Found:
+def measure(directory: Path, run: Run) -> Results:
     """Measures each variant once, as that takes minutes. Raises `processes.Failed`."""
     size = run.size(_Size(TEXTS, ROUND, _STEPS), _Size(8, 3, 1))
     with (
         Processes(directory) as processes,
-        HomeLines(processes, directory, fast=run.smoke) as internet,
+        HomeLinks(processes, directory, fast=run.smoke) as internet,
     ):
         alone = [
             kind(processes, directory / kind.__name__, internet, [Speed()])
             for kind in (_OnCore, _OnOtherCore)
         ]
         before = _side_by_side(alone, "before", size)
-        connected = AtHome(processes, directory / "rounds", internet, [_FAST] * 2)
+        connected = HomeSwarm(processes, directory / "rounds", internet, [_FAST] * 2)
         sent = dict[str, float]()  # bytes per home, parameter and step
         rate, sent[IN_ROUNDS] = _in_rounds(connected, internet, size)
         connected.end()
@@ -95,13 +95,13 @@ def measure(directory: Path, run: Run) -> Found:
         {who: over([each]) for who, each in sent.items()},
         ours=IN_ROUNDS, goal=Goal(value_max=0.08),
     )  # fmt: skip
-    return Found([*lines, sent_line], samples={"rates": rates, "bytes": sent})
+    return Results([*lines, sent_line], samples={"rates": rates, "bytes": sent})
 
 
-def _side_by_side(swarms: Sequence[AtHome], name: str, size: _Size) -> float:
+def _side_by_side(swarms: Sequence[HomeSwarm], name: str, size: _Size) -> float:
     """The total samples per second of unconnected nodes."""
 
-    def alone(swarm: AtHome) -> float:
+    def alone(swarm: HomeSwarm) -> float:
         swarm.client.ask("submit_language", 120.0, name=name, settings=_SETTINGS)
         rate = size.texts / mean_s(swarm.client, name, size.texts, size.steps_alone, _WARM)
         swarm.client.ask("cancel", name=name)
@@ -111,18 +111,18 @@ def _side_by_side(swarms: Sequence[AtHome], name: str, size: _Size) -> float:
         return sum(both.map(alone, swarms))
 
 
-def _in_rounds(swarm: AtHome, internet: HomeLines, size: _Size) -> tuple[float, float]:
+def _in_rounds(swarm: HomeSwarm, internet: HomeLinks, size: _Size) -> tuple[float, float]:
     """Returns samples per second, and the bytes sent per home, parameter and step."""
     settings = {**_SETTINGS, "rounds": {"steps": size.steps}}
     swarm.client.ask("submit_language", 120.0, name="rounds", settings=settings)
     train = {"do": "train_in_rounds", "name": "rounds", "samples": size.texts}
-    swarm.client.tell(_TRAIN_S, **train, steps=1)  # distributes the weights
+    swarm.client.request(_TRAIN_S, **train, steps=1)  # distributes the weights
     for home in swarm.homes:
         internet.change(home, Speed())
     steps = size.steps * ROUNDS
     sent: dict[float, int] = {}
     with ThreadPoolExecutor(1) as pool:
-        ask = pool.submit(swarm.client.tell, _TRAIN_S, **train, steps=steps)
+        ask = pool.submit(swarm.client.request, _TRAIN_S, **train, steps=steps)
         while not ask.done():
             wait([ask], timeout=_LOOK_S)
             sent[time.perf_counter()] = internet.sent_bytes(swarm.homes)
@@ -135,7 +135,7 @@ def _in_rounds(swarm: AtHome, internet: HomeLines, size: _Size) -> tuple[float, 
 
 
 def _rival(
-    processes: Processes, internet: HomeLines, python: str, script: str, size: _Size
+    processes: Processes, internet: HomeLinks, python: str, script: str, size: _Size
 ) -> tuple[float, float]:
     """Like `_in_rounds`, for two processes of another system."""
     homes = [internet.at_line(Speed()) for _ in range(2)]

@@ -30,10 +30,10 @@ from benchmarks.runtime import (
     verification,
 )
 from benchmarks.runtime.models import SMOL_LARGE
-from benchmarks.runtime.results import Found, Run
+from benchmarks.runtime.results import Results, Run
 
 # A row starts processes in its own directory, measures, and stops them.
-Measure = Callable[[Path, Run], Found]
+Measure = Callable[[Path, Run], Results]
 
 ROWS: dict[str, tuple[str, Measure]] = {
     "linear": ("One Linear on one remote host", linear.measure),
@@ -51,7 +51,7 @@ ROWS: dict[str, tuple[str, Measure]] = {
     "homes-training": ("Training between homes", homes.measure_training),
     "homes-rounds": ("DiLoCo rounds between homes", rounds_at_home.measure),
     "homes-chats": ("A chat between homes", homes.measure_chats),
-    "homes-guesses": ("Speculative decoding between homes", homes.measure_guesses),
+    "homes-guesses": ("Speculative decoding between homes", homes.measure_speculative_decoding),
     "delays": ("Delays between four nodes", delays.measure),
     "depth": ("Step time by the number of VNodes", depth.measure),
     "device": ("A GPU, or else the CPU, against plain torch", device.measure),
@@ -76,7 +76,7 @@ def run(
     return out
 
 
-def _as_json(found: Found) -> dict[str, Any]:
+def _as_json(found: Results) -> dict[str, Any]:
     lines = [
         {
             "name": line.name.strip(),

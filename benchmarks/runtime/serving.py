@@ -10,13 +10,13 @@ from pathlib import Path
 
 from benchmarks.processes import Processes
 from benchmarks.runtime.data_parallel import ONE, TEXTS, Pinned, Rates
-from benchmarks.runtime.results import P2PNET, Found, Goal, Line, Run, over
+from benchmarks.runtime.results import P2PNET, Goal, Line, Results, Run, over
 
 CALLERS = 16  # enough for each node to batch requests
 MEASURED_S = 10.0  # shorter than a serving lease
 
 
-def measure(directory: Path, run: Run) -> Found:
+def measure(directory: Path, run: Run) -> Results:
     """Measures the variants in alternating rounds. Raises `processes.Failed`."""
     rates: Rates = defaultdict(list)
     limit_s = run.size(MEASURED_S, 0.5)
@@ -34,7 +34,7 @@ def measure(directory: Path, run: Run) -> Found:
                 rates[who].append(done["a_second"])
     figures = {who: over(found) for who, found in rates.items()}
     what = "transformer, 10.7 million parameters, 2 nodes answer: inference"
-    return Found(
+    return Results(
         [Line(what, "texts/s", figures, rival=ONE, goal=Goal(ratio_min=1.8))],
         samples={"serving": dict(rates)},
     )

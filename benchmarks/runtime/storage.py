@@ -27,7 +27,7 @@ import p2pnet
 from benchmarks.processes import Processes
 from benchmarks.runtime.data_parallel import Pinned, Rates
 from benchmarks.runtime.nodes import SGD, SNAPSHOT_EVERY, WIDTH, chain_of
-from benchmarks.runtime.results import P2PNET, Found, Goal, Line, Run, over
+from benchmarks.runtime.results import P2PNET, Goal, Line, Results, Run, over
 from benchmarks.runtime.steps import mean_s
 from p2pnet.data.datasets import batches
 from p2pnet.net.object_store import open_bucket
@@ -39,7 +39,7 @@ MEMORY, PLAIN, SELDOM = "memory", "plain", "no commits"
 COMMITTED = 20  # steps between two commits, the default
 
 
-def measure(directory: Path, run: Run) -> Found:
+def measure(directory: Path, run: Run) -> Results:
     """Measures the variants in alternating rounds. Raises `processes.Failed`."""
     read: Rates = defaultdict(list)
     written: dict[str, Rates] = {"directory": defaultdict(list), "bucket": defaultdict(list)}
@@ -72,8 +72,8 @@ def measure(directory: Path, run: Run) -> Found:
             for who, every in ((P2PNET, COMMITTED), (SELDOM, SNAPSHOT_EVERY)):
                 seconds = mean_s(swarm.client, f"mlp-{every}", BATCH, run.size(3 * COMMITTED, 1))
                 commits[who].append(BATCH / seconds)
-            _states(written["directory"], f"file://{directory}/states", _write_plainly)
-            _states(written["bucket"], f"{bucket}/states", _put_plainly)
+            _states(written["directory"], f"file://{directory}/states", _write_directly)
+            _states(written["bucket"], f"{bucket}/states", _put_directly)
     lines = [
         Line(
             f"training from {where}",
@@ -90,7 +90,7 @@ def measure(directory: Path, run: Run) -> Found:
         Line(f"states into a {where}", "MB/s", _figures(rates), PLAIN, Goal(ratio_min=0.8))
         for where, rates in written.items()
     ]
-    return Found(lines, samples={"read": dict(read), "commits": dict(commits), **written})
+    return Results(lines, samples={"read": dict(read), "commits": dict(commits), **written})
 
 
 def _figures(rates: Rates) -> dict[str, Any]:
@@ -119,28 +119,28 @@ def _states(rates: Rates, url: str, plainly: Callable[[str, str, bytes], None]) 
             store.drop(digest)
 
 
-def _write_plainly(url: str, name: str, data: bytes) -> None:
+def _write_directly(url: str, name: str, data: bytes) -> None:
     with Path(url.removeprefix("file://"), name).open("wb") as file:
         file.write(data)
         file.flush()
         os.fsync(file.fileno())
 
 
-def _put_plainly(url: str, name: str, data: bytes) -> None:
+def _put_directly(url: str, name: str, data: bytes) -> None:
     obstore.put(open_bucket(url)._store, name, data)
 
 
 @contextmanager
 def _served(directory: Path) -> Iterator[str]:
     """Serves a directory over HTTP; yields its URL."""
-    handler = functools.partial(_Quiet, directory=str(directory))
+    handler = functools.partial(_SilentHandler, directory=str(directory))
     with ThreadingHTTPServer(("127.0.0.1", 0), handler) as server:
         threading.Thread(target=server.serve_forever, daemon=True).start()
         yield f"http://127.0.0.1:{server.server_port}"
         server.shutdown()
 
 
-class _Quiet(SimpleHTTPRequestHandler):
+class _SilentHandler(SimpleHTTPRequestHandler):
     def log_message(self, format: str, *args: Any) -> None:
         pass
 

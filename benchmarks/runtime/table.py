@@ -8,10 +8,10 @@ from rich.console import Console
 from rich.table import Table
 
 from benchmarks import table
-from benchmarks.runtime.results import Found, Line
+from benchmarks.runtime.results import Line, Results
 
 
-def show(console: Console, title: str, found: Found) -> None:
+def show(console: Console, title: str, found: Results) -> None:
     """Prints one benchmark row as its own table, since columns differ between rows."""
     shown = Table(title=title)
     shown.add_column("")

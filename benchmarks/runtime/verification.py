@@ -11,7 +11,7 @@ from pathlib import Path
 from benchmarks.processes import Processes
 from benchmarks.runtime.data_parallel import Pinned, Rates
 from benchmarks.runtime.nodes import SGD, chain_of
-from benchmarks.runtime.results import P2PNET, Found, Goal, Line, Run, over
+from benchmarks.runtime.results import P2PNET, Goal, Line, Results, Run, over
 from benchmarks.runtime.steps import mean_s
 
 BATCH, TEXTS = 256, 4
@@ -21,7 +21,7 @@ UNCHECKED = "unchecked"
 COPIES = {"replicas": 2, "cut_every": SNAPSHOT_EVERY}
 
 
-def measure(directory: Path, run: Run) -> Found:
+def measure(directory: Path, run: Run) -> Results:
     """Measures the variants in alternating rounds. Raises `processes.Failed`."""
     chain: Rates = defaultdict(list)
     text: Rates = defaultdict(list)
@@ -39,7 +39,7 @@ def measure(directory: Path, run: Run) -> Found:
             for who in (P2PNET, UNCHECKED):
                 chain[who].append(BATCH / mean_s(swarm.client, f"mlp-{who}", BATCH, steps))
                 text[who].append(TEXTS / mean_s(swarm.client, f"text-{who}", TEXTS, steps))
-    return Found(
+    return Results(
         [
             _line(f"MLP 8 x 1024, batch {BATCH}, verified by a second node: training", chain),
             _line(f"transformer, 10.7 million parameters, {TEXTS} texts: training", text),

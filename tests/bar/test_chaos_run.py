@@ -10,7 +10,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 import pytest
-from chaos import EVERY_S, judge, live_through
+from chaos import EVERY_S, judge, run_chaos
 from swarm import Swarm
 
 if TYPE_CHECKING:
@@ -26,6 +26,6 @@ def test_killed_every_five_seconds(
     if not scale.as_written:
         pytest.skip("its short form is tests/cluster/training/test_chaos.py")
     with Swarm(tmp_path, cold=True) as swarm:
-        story = live_through(swarm, seed, for_s=FOR_S)
-    figure("\n".join(story.figures()))
-    judge(story, kills=round(FOR_S / EVERY_S))
+        chaos_run = run_chaos(swarm, seed, for_s=FOR_S)
+    figure("\n".join(chaos_run.figures()))
+    judge(chaos_run, kills=round(FOR_S / EVERY_S))

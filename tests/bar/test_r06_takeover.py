@@ -75,8 +75,8 @@ def test_r06_mutant_that_does_not_roll_back(
     end, make = Hosting._end, LoadedVNodes._make
 
     def keeps(hosting: Hosting, effect: End) -> None:
-        crew = hosting._present.get(effect.network_id)
-        runner: Any = None if crew is None else crew.hosted
+        hosted_vnodes = hosting._present.get(effect.network_id)
+        runner: Any = None if hosted_vnodes is None else hosted_vnodes.hosted
         if runner is not None and not runner._held:
             for vnode, state in runner.states.items():
                 left[hosting._swarm.keypair.peer_id, effect.network_id, vnode] = state

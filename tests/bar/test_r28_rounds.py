@@ -18,7 +18,7 @@ from p2pnet.features.diloco import rounds
 from p2pnet.features.diloco.verified_rounds import RoundVerification
 from p2pnet.features.sim.scenarios.diloco import SCENARIO
 
-LIARS = {"liars": 0.1}
+FAULTY_HOSTS = {"liars": 0.1}
 
 
 @pytest.mark.parametrize("seeds", parts(10, as_written=50), ids=str)
@@ -30,14 +30,14 @@ def test_r28(seeds: range, figure: Callable[[str], None]) -> None:
 
 @pytest.mark.parametrize("seeds", parts(10, as_written=50), ids=str)
 def test_r28_faulty_workers(seeds: range, figure: Callable[[str], None]) -> None:
-    reports = [SCENARIO.play(100, seed, LIARS) for seed in seeds]
+    reports = [SCENARIO.play(100, seed, FAULTY_HOSTS) for seed in seeds]
     assert [failure for report in reports for failure in report.failures] == []
     figure(reports[0].text())
 
 
 def test_r28_mutant_that_verifies_nothing(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(RoundVerification, "sample", lambda *unit: False)
-    assert SCENARIO.play(100, 0, LIARS).failures
+    assert SCENARIO.play(100, 0, FAULTY_HOSTS).failures
 
 
 def test_r28_mutant_that_divides_a_batch_equally(monkeypatch: pytest.MonkeyPatch) -> None:

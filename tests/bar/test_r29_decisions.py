@@ -31,11 +31,11 @@ if TYPE_CHECKING:
     from scale import Scale
 
 NAMES = "ann", "bob", "cleo", "dora", "eve"
-SLEEPER, LIAR, FOLLOWER = "dora", "eve", "gus"
+SLEEPER, FAULTY, FOLLOWER = "dora", "eve", "gus"
 VOTES = 6
 
 
-class Year:
+class VotingHistory:
     """A year of votes, generated from a seed."""
 
     def __init__(self, seed: int, threshold: int) -> None:
@@ -50,7 +50,7 @@ class Year:
         early = self.people[FOLLOWER].says()
         for number in range(VOTES):
             self.now_ms += 20 * DAY_MS
-            others = [person for name, person in self.people.items() if name != LIAR]
+            others = [person for name, person in self.people.items() if name != FAULTY]
             self.rng.shuffle(others)
             cut = self.rng.choice([0, self.rng.randrange(len(others))])
             for side in (others[:cut], others[cut:]):
@@ -58,8 +58,8 @@ class Year:
             meet(*self.people.values())
             yield from self.unnoticed()
         newcomer, honest = Person("hal", self.charter), self.people[FOLLOWER]
-        newcomer.hears(early)
-        newcomer.hears(honest.says())
+        newcomer.receives(early)
+        newcomer.receives(honest.says())
         if newcomer.holds != honest.holds and newcomer.sees.newest.clash is None:
             yield "a newcomer stays with an old charter"
         yield from self.stolen(honest)
@@ -76,7 +76,7 @@ class Year:
         ])  # fmt: skip
         if not governors:
             return
-        first, liar = governors[0], self.people[LIAR].key
+        first, liar = governors[0], self.people[FAULTY].key
         try:
             signed = first.sees.propose(first.key, change, self.now_ms, why=f"vote {number}")
         except UsageError:  # the change is already in effect
@@ -108,7 +108,7 @@ class Year:
         """Uses one stolen governor key to appoint further signers, which must have no effect."""
         before, thieves = honest.holds, ("ivy", "joe", "kim", "lou")
         changes = Changes(add=key_of(*thieves), remove=key_of("ann", "bob", "cleo", "dora"))
-        signed = honest.sees.propose(self.people[LIAR].key, changes, self.now_ms + 1)
+        signed = honest.sees.propose(self.people[FAULTY].key, changes, self.now_ms + 1)
         for key in map(keypair_of, thieves):
             mine = SignedService(payload=signed.payload, signatures=[sign(signed.payload, key)])
             signed = merge_signatures(signed, mine)
@@ -121,7 +121,7 @@ def played(seeds: range, threshold: int) -> tuple[list[str], int]:
     """Returns the failures, and the number of conflicting decisions."""
     wrong, clashes = [], 0
     for seed in seeds:
-        year = Year(seed, threshold)
+        year = VotingHistory(seed, threshold)
         try:
             wrong += [f"seed {seed}: {failure}" for failure in year.play()]
         except P2PNetError as error:

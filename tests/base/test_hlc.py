@@ -94,7 +94,7 @@ def test_happened_before_implies_order_with_clocks_an_hour_wrong(seed: int) -> N
     # An event's causes: how many events of each node it can know of (a vector clock).
     known = [[0] * count for _ in range(count)]
     events: list[tuple[Timestamp, int, list[int]]] = []
-    on_the_way: list[tuple[Timestamp, list[int], int]] = []
+    in_flight: list[tuple[Timestamp, list[int], int]] = []
     true_ms = NOW_MS
     for _ in range(400):
         true_ms += rng.choice((0, 0, 1, 50, 5000))
@@ -102,17 +102,17 @@ def test_happened_before_implies_order_with_clocks_an_hour_wrong(seed: int) -> N
         if rng.random() < 0.02:
             wrong[node] = rng.randint(-HOUR_MS, HOUR_MS)
         wall = true_ms + wrong[node]
-        due = [letter for letter in on_the_way if letter[2] == node]
+        due = [letter for letter in in_flight if letter[2] == node]
         if due and rng.random() < 0.6:
             letter = rng.choice(due)
-            on_the_way.remove(letter)
+            in_flight.remove(letter)
             assert clocks[node].merge(letter[0], wall), "honest clocks are never too far ahead"
             known[node] = [max(a, b) for a, b in zip(known[node], letter[1], strict=True)]
         at = clocks[node].tick(wall)
         known[node][node] += 1
         events.append((at, node, list(known[node])))
         if rng.random() < 0.7:
-            on_the_way.append((at, list(known[node]), rng.randrange(count)))
+            in_flight.append((at, list(known[node]), rng.randrange(count)))
     for at, node, mine in events:
         for other_at, _, theirs in events:
             if theirs[node] >= mine[node] and theirs != mine:  # ours happened before theirs

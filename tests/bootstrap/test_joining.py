@@ -37,9 +37,9 @@ pytestmark = pytest.mark.runs_on("virtual trio", limit_s=7200)
 
 WALL_MS = 1_800_000_000_000
 # Fewer probes, so that hours of virtual time pass quickly.
-CALM = GossipConfig(probe_interval_s=20.0, sync_interval_s=60.0, coordinate_s=600.0)
+SLOW_GOSSIP = GossipConfig(probe_interval_s=20.0, sync_interval_s=60.0, coordinate_s=600.0)
 # Otherwise gossip itself retries failed members.
-FORGETFUL = dataclasses.replace(CALM, forget_s=60.0, sweep_s=10.0)
+FORGETFUL = dataclasses.replace(SLOW_GOSSIP, forget_s=60.0, sweep_s=10.0)
 
 
 def keypair(n: int) -> KeyPair:
@@ -191,7 +191,7 @@ async def test_two_partitioned_swarms_merge() -> None:
     async with a_world() as world:
         world.split(LEFT, RIGHT)
         for n in (*LEFT, *RIGHT):
-            await world.start(n, [0, 1], config=CALM)
+            await world.start(n, [0, 1], config=SLOW_GOSSIP)
         await world.settle(LEFT, 60)
         await world.settle(RIGHT, 60)
         stored = [record(f"v{n}") for n in range(6)]
@@ -233,10 +233,10 @@ async def test_swarms_merge_after_they_have_forgotten_each_other() -> None:
 async def test_lan_members_are_joined_and_other_programs_are_not() -> None:
     async with a_world() as world:
         for n in range(3):
-            await world.start(n, [0], config=CALM)
+            await world.start(n, [0], config=SLOW_GOSSIP)
         await world.settle(range(3), 60)
         other = world.fabric.network(keypair(30), addr(30))  # speaks libp2p, but not our gossip
-        late = await world.start(3, [], config=CALM)
+        late = await world.start(3, [], config=SLOW_GOSSIP)
         for n in (30, 1, 2):
             late.joining.neighbour_found(
                 PeerInfo(keypair(n).peer_id, (addr(n).partition("/p2p/")[0],))
@@ -249,7 +249,7 @@ async def test_lan_members_are_joined_and_other_programs_are_not() -> None:
 async def test_missing_bootstrap_peer_is_retried_rarely() -> None:
     async with a_world() as world:
         for n in range(3):
-            await world.start(n, [0, 20], config=CALM)
+            await world.start(n, [0, 20], config=SLOW_GOSSIP)
         await world.settle(range(3), 60)
         tries = 0
         connect = world.nodes[1].network.connect
@@ -327,7 +327,7 @@ async def test_each_dead_former_member_costs_one_bounded_attempt() -> None:
 async def test_restored_records_are_soon_republished() -> None:
     async with a_world() as world:
         for n in range(10):
-            await world.start(n, [0], config=CALM)
+            await world.start(n, [0], config=SLOW_GOSSIP)
         await world.settle(range(10), 60)
         signed = record("v")
         opened = open_record(signed, key_of(signed), WALL_MS)
@@ -417,10 +417,10 @@ async def test_node_joins_through_introductions(
     caplog.set_level(logging.WARNING)
     async with a_world() as world:
         for n in range(3):
-            await world.start(n, [0], config=CALM)
+            await world.start(n, [0], config=SLOW_GOSSIP)
         await world.settle(range(3), 60)
         swarm = Elsewhere(None)
-        node = await world.start(5, [], ways_in={"main": swarm.look_up}, config=CALM)
+        node = await world.start(5, [], ways_in={"main": swarm.look_up}, config=SLOW_GOSSIP)
         with trio.fail_after(10):
             await node.joining.tried.wait()
         assert node.joining.progress.wanted == 1
@@ -446,8 +446,8 @@ async def test_introductions_are_looked_up_only_when_needed() -> None:
     async with a_world() as world:
         swarm = Elsewhere([0])
         for n in range(3):
-            await world.start(n, [0], config=CALM)
-        await world.start(5, [1], ways_in={"main": swarm.look_up}, config=CALM)
+            await world.start(n, [0], config=SLOW_GOSSIP)
+        await world.start(5, [1], ways_in={"main": swarm.look_up}, config=SLOW_GOSSIP)
         await world.settle([0, 1, 2, 5], 60)
         assert len(swarm.looks) == 1
         await trio.sleep(900)
@@ -457,7 +457,7 @@ async def test_introductions_are_looked_up_only_when_needed() -> None:
         await trio.sleep(900)
         assert 2 <= len(swarm.looks) <= 12, "the lookup is repeated occasionally"
         for n in (6, 7):
-            await world.start(n, [1], config=CALM)
+            await world.start(n, [1], config=SLOW_GOSSIP)
         await world.settle([1, 2, 5, 6, 7], 120)
         await trio.sleep(300)
         looks = len(swarm.looks)

@@ -12,7 +12,7 @@ import pytest
 
 from p2pnet.cli.terminal import stop_requested, stop_signals
 
-SAY = """
+PRINT_PROGRAM = """
 from p2pnet.cli.terminal import accept_any_locale, print_last
 accept_any_locale()
 print_last("Leaving… “ü” → 2 × 3 ≤ 7 ☃ Ω")
@@ -29,7 +29,9 @@ print_last("Leaving… “ü” → 2 × 3 ≤ 7 ☃ Ω")
 )
 def test_missing_characters_get_ascii_substitutes(encoding: str, said: str) -> None:
     env = os.environ | {"PYTHONIOENCODING": encoding}
-    done = subprocess.run([sys.executable, "-c", SAY], env=env, capture_output=True, check=True)
+    done = subprocess.run(
+        [sys.executable, "-c", PRINT_PROGRAM], env=env, capture_output=True, check=True
+    )
     assert done.stdout.decode(encoding) == f"{said}\n"
 
 

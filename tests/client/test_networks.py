@@ -11,7 +11,7 @@ from typing import Any
 import pytest
 from memory_client import MemorySession
 from memory_swarm import MemorySwarm, Records
-from memory_wire import Letter, keypair_of
+from memory_wire import PendingCall, keypair_of
 from small_network import batch, plain, plain_output, small_graph, submit, train
 
 from p2pnet.client import ownership, submission
@@ -36,8 +36,8 @@ pytestmark = pytest.mark.runs_on("virtual asyncio")
 OWNER = keypair_of("owner")
 
 
-def submissions(swarm: MemorySwarm) -> list[Letter]:
-    return [letter for letter in swarm.letters if letter.method == "Orchestrator/Submit"]
+def submissions(swarm: MemorySwarm) -> list[PendingCall]:
+    return [letter for letter in swarm.sent_calls if letter.method == "Orchestrator/Submit"]
 
 
 async def test_every_call_works_after_the_orchestrator_dies(
@@ -70,11 +70,13 @@ async def test_every_call_works_after_the_orchestrator_dies(
         trained = await train(session, network, 6, first=5)
         assert trained.digest == plain(6)[0]
         # The new orchestrator is looked up once, not on every call.
-        asked = len([letter for letter in swarm.letters if letter.method == "Orchestrator/Lease"])
+        asked = len(
+            [letter for letter in swarm.sent_calls if letter.method == "Orchestrator/Lease"]
+        )
         await session.status(network)
         leases = [
             letter
-            for letter in swarm.letters[asked:]
+            for letter in swarm.sent_calls[asked:]
             if letter.method == "Orchestrator/Lease"
             and letter.source == keypair_of("client").peer_id
         ]
@@ -212,7 +214,7 @@ async def test_orchestrator_failure_during_submission_leaves_one_network(
     async with MemorySwarm(tmp_path, "abcdef") as swarm:
         killed: list[str] = []
 
-        def hook(letter: Letter) -> None:
+        def hook(letter: PendingCall) -> None:
             if letter.method == method and not killed:
                 killed.append(swarm["a"].peer_id)
                 swarm.kill(swarm["a"].peer_id)

@@ -8,7 +8,7 @@ from pathlib import Path
 import numpy as np
 import pytest
 import torch
-from in_process_network import ByHand
+from in_process_network import InProcessNetwork
 from models_zoo import EXAMPLES
 from torch import Tensor, nn
 
@@ -52,9 +52,9 @@ def test_onnx_runtime_gives_the_same_outputs(name: str, tmp_path: Path) -> None:
     make, shape = CASES[name]
     model = make()
     graph = graph_of(model, tuple(shape))  # type: ignore[arg-type]
-    by_hand = ByHand(graph, states_of(model, graph))
+    in_process = InProcessNetwork(graph, states_of(model, graph))
     path = tmp_path / "model.onnx"
-    write_onnx(path, graph, by_hand.weights(), Names(("é", "b")))
+    write_onnx(path, graph, in_process.weights(), Names(("é", "b")))
     session = runtime.InferenceSession(str(path))
     assert [node.name for node in session.get_inputs()] == list(graph.inputs)
     assert session.get_modelmeta().custom_metadata_map["classes"] == '["é", "b"]'
@@ -64,7 +64,7 @@ def test_onnx_runtime_gives_the_same_outputs(name: str, tmp_path: Path) -> None:
         if graph.inputs["x"].dtype == "int64":
             x = rng.integers(0, 17, x.shape)
         (found,) = session.run(None, {"x": x})
-        np.testing.assert_allclose(found, by_hand.infer(x).numpy(), atol=1e-5, rtol=1e-5)
+        np.testing.assert_allclose(found, in_process.infer(x).numpy(), atol=1e-5, rtol=1e-5)
 
 
 def test_missing_packages_are_reported(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:

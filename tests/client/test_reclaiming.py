@@ -11,7 +11,7 @@ import numpy as np
 import pytest
 from memory_client import MemorySession
 from memory_swarm import NOTICE_S, MemorySwarm, Node
-from memory_wire import Letter, keypair_of
+from memory_wire import PendingCall, keypair_of
 from small_network import SNAPSHOT_EVERY, submit, train
 
 from p2pnet.base.keys import sha256
@@ -156,7 +156,7 @@ async def test_nothing_is_deleted_while_an_open_log_cannot_be_read(tmp_path: Pat
         derived = await derive(session, swarm, base)
         await ownership.cancel(session, base, OWNER)
 
-        def disconnect(letter: Letter) -> None:
+        def disconnect(letter: PendingCall) -> None:
             if letter.method == "Keeper/ReadLog" and derived.network_id in str(letter.request):
                 raise UnreachableError("the connection broke")
 
@@ -180,10 +180,10 @@ async def test_hint_about_an_open_network_deletes_nothing(tmp_path: Path) -> Non
 
 async def test_nothing_is_uploaded_to_a_swarm_that_is_too_small(tmp_path: Path) -> None:
     async with MemorySwarm(tmp_path, "") as swarm:
-        swarm.add("a", lent_bytes=1 << 19)
+        swarm.add("a", memory_limit_bytes=1 << 19)
         with pytest.raises(UsageError, match="base cannot be placed: the swarm is too small"):
             await submit_base(MemorySession(swarm), swarm)
-        assert not [letter for letter in swarm.letters if letter.method == "Blob/Put"]
+        assert not [letter for letter in swarm.sent_calls if letter.method == "Blob/Put"]
 
 
 async def test_upload_is_deleted_when_the_orchestrator_refuses_the_network(tmp_path: Path) -> None:
@@ -192,7 +192,7 @@ async def test_upload_is_deleted_when_the_orchestrator_refuses_the_network(tmp_p
             await submission.submit(
                 MemorySession(swarm), GRAPH, OWNER, STATES, terms=Terms(hosts_min=3)
             )
-        assert [letter for letter in swarm.letters if letter.method == "Blob/Put"]
+        assert [letter for letter in swarm.sent_calls if letter.method == "Blob/Put"]
         assert not stored_anywhere(swarm)
 
 

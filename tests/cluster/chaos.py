@@ -15,7 +15,7 @@ from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 
 from digits import DIGITS, SEED
-from reference_run import Quiet, live_quietly
+from reference_run import ReferenceRun, train_reference
 from swarm import START_S, Node, Swarm
 
 import p2pnet
@@ -32,7 +32,7 @@ NODES = 5
 BOOTSTRAPS = 2  # of the nodes
 EVERY_S = 5.0
 DOWN_S = (1.5, 6.0)  # range of downtimes: with EVERY_S, at most two are down at once
-QUIET_STEPS = 5  # before the first kill
+FAULT_FREE_STEPS = 5  # before the first kill
 BATCH = 32
 SNAPSHOT_EVERY = 10
 LOG_TIMEOUT_S = 10.0
@@ -163,7 +163,7 @@ def _ports(node: Node) -> tuple[str, ...]:
 
 
 @dataclass
-class Story:
+class ChaosRun:
     """Everything observed in a run with kills."""
 
     seed: int
@@ -172,9 +172,9 @@ class Story:
     committed: int
     kills: list[Kill]
     recoveries: list[str]
-    heard_at: list[float]  # when each step was reported, in order
+    step_times: list[float]  # when each step was reported, in order
     recording: Recording
-    quiet: Quiet
+    quiet: ReferenceRun
     losses_after: dict[int, float]  # by step, of another network in the same swarm
 
     def violations(self) -> list[Violation]:
@@ -187,7 +187,7 @@ class Story:
         A wait that spans several kills counts for the first.
         """
         pauses = [0.0] * len(self.kills)
-        for before, after in itertools.pairwise(self.heard_at):
+        for before, after in itertools.pairwise(self.step_times):
             died = [n for n, kill in enumerate(self.kills) if kill.at_s < after]
             during = [n for n in died if self.kills[n].at_s > before]
             if died:
@@ -237,7 +237,7 @@ def _moved(before: log_pb2.Claim, after: log_pb2.Claim) -> int:
     return sum(was.get(vnode) != host for vnode, host in placement_of(after).items())
 
 
-def live_through(swarm: Swarm, seed: int, *, for_s: float, orchestrators: bool = True) -> Story:
+def run_chaos(swarm: Swarm, seed: int, *, for_s: float, orchestrators: bool = True) -> ChaosRun:
     """Starts a swarm, trains while nodes are killed, and repeats the training undisturbed.
 
     Args:
@@ -262,29 +262,29 @@ def live_through(swarm: Swarm, seed: int, *, for_s: float, orchestrators: bool =
             swarm, seed, for_s=for_s, orchestrator=orchestrator, spare_it=not orchestrators
         )
         recording = Recording(network.info.network_id)
-        heard_at: list[float] = []
+        step_times: list[float] = []
 
         def on_step(step: int, loss: float) -> None:
-            heard_at.append(time.monotonic())
+            step_times.append(time.monotonic())
             recording.note(StepReported("the feeder", step, loss))
-            if step == QUIET_STEPS:
+            if step == FAULT_FREE_STEPS:
                 chaos.start()
 
         try:
-            network.train(until_over(chaos), on_step=on_step)
+            network.train(batches_until_end(chaos), on_step=on_step)
         finally:
             chaos.end()
-        steps = len(heard_at)
-        story = Story(
+        steps = len(step_times)
+        chaos_run = ChaosRun(
             seed=seed,
             steps=steps,
             digest=network.digest(),
             committed=network.status().committed_step,
             kills=chaos.kills,
             recoveries=network.recoveries,
-            heard_at=heard_at,
+            step_times=step_times,
             recording=recording,
-            quiet=Quiet("", {}, {}),
+            quiet=ReferenceRun("", {}, {}),
             losses_after={},
         )
         for node in swarm.nodes:
@@ -292,12 +292,13 @@ def live_through(swarm: Swarm, seed: int, *, for_s: float, orchestrators: bool =
                 recording.note(Decided(node.peer_id, entry))
         again = client.submit({**DIGITS, "name": "again"})
         again.train(
-            itertools.islice(endless(), QUIET_STEPS), on_step=story.losses_after.__setitem__
+            itertools.islice(endless(), FAULT_FREE_STEPS),
+            on_step=chaos_run.losses_after.__setitem__,
         )
     graph = load_spec({**DIGITS, "name": "quiet", "cut_every": SNAPSHOT_EVERY})
-    fed = itertools.islice(endless(), story.steps)
-    story.quiet = live_quietly(swarm.directory / "quiet", graph, fed)
-    return story
+    fed = itertools.islice(endless(), chaos_run.steps)
+    chaos_run.quiet = train_reference(swarm.directory / "quiet", graph, fed)
+    return chaos_run
 
 
 def grow(swarm: Swarm) -> None:
@@ -307,7 +308,7 @@ def grow(swarm: Swarm) -> None:
     swarm.grow(NODES - BOOTSTRAPS)
 
 
-def until_over(chaos: Chaos) -> Iterator[tuple[Array, Array]]:
+def batches_until_end(chaos: Chaos) -> Iterator[tuple[Array, Array]]:
     """Yields batches while processes are being killed, and for two more snapshots."""
     last = 0
     for given, batch in enumerate(endless(), 1):
@@ -337,15 +338,15 @@ def entries_at(client: p2pnet.Client, node: Node, network_id: str) -> list[commo
         entries += found
 
 
-def judge(story: Story, *, kills: int) -> None:
+def judge(chaos_run: ChaosRun, *, kills: int) -> None:
     """Asserts the invariants of every chaos run."""
-    assert len(story.kills) == kills
-    assert any(kill.orchestrated for kill in story.kills)
-    assert len({claim.orchestrator for claim in story.claims()}) > 1  # a takeover happened
-    heard = [seen.step for seen in story.recording.seen if isinstance(seen, StepReported)]
-    assert heard == list(range(1, story.steps + 1))
-    assert story.committed == story.steps
-    assert story.violations() == []
-    assert story.digest == story.quiet.digest
-    first = range(1, QUIET_STEPS + 1)
-    assert story.losses_after == {step: story.quiet.losses[step] for step in first}
+    assert len(chaos_run.kills) == kills
+    assert any(kill.orchestrated for kill in chaos_run.kills)
+    assert len({claim.orchestrator for claim in chaos_run.claims()}) > 1  # a takeover happened
+    heard = [seen.step for seen in chaos_run.recording.seen if isinstance(seen, StepReported)]
+    assert heard == list(range(1, chaos_run.steps + 1))
+    assert chaos_run.committed == chaos_run.steps
+    assert chaos_run.violations() == []
+    assert chaos_run.digest == chaos_run.quiet.digest
+    first = range(1, FAULT_FREE_STEPS + 1)
+    assert chaos_run.losses_after == {step: chaos_run.quiet.losses[step] for step in first}

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Generator, Iterator
 
 import pytest
-from digits import DIGITS, digits_batches, plainly_trained
+from digits import DIGITS, digits_batches, torch_reference
 from swarm import Swarm
 
 import p2pnet
@@ -13,7 +13,7 @@ from p2pnet.vnode.state import model_digest
 
 
 @pytest.fixture(scope="session")
-def calm(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Swarm]:
+def shared_swarm(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Swarm]:
     """Five nodes that no test kills. A test that adds nodes removes them again."""
     with Swarm(tmp_path_factory.mktemp("calm")) as swarm:
         swarm.grow(5, "--faults")
@@ -21,9 +21,9 @@ def calm(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Swarm]:
 
 
 @pytest.fixture(scope="session")
-def quiet(calm: Swarm) -> p2pnet.Network:
+def trained_network(shared_swarm: Swarm) -> p2pnet.Network:
     """The digits network, fully trained without faults; orchestrated by node 1."""
-    network = calm.nodes[1].client.submit({**DIGITS, "name": "quiet"}, hosts_min=5)
+    network = shared_swarm.nodes[1].client.submit({**DIGITS, "name": "quiet"}, hosts_min=5)
     for x, y in digits_batches():
         network.train_step(x, y)
     network.finish()
@@ -31,9 +31,9 @@ def quiet(calm: Swarm) -> p2pnet.Network:
 
 
 @pytest.fixture(scope="session")
-def quiet_digest() -> str:
+def reference_digest() -> str:
     """Plain torch's digest, which every run on the same batches must reach despite faults."""
-    return model_digest(plainly_trained())
+    return model_digest(torch_reference())
 
 
 @pytest.hookimpl(wrapper=True)

@@ -85,7 +85,7 @@ class Plain(nn.Module):
         return output
 
 
-def plainly_trained(
+def torch_reference(
     steps: int = STEPS, batch_size: int = BATCH, lr: float = DIGITS["optimizer"]["lr"]
 ) -> dict[str, Array]:
     """The weights after `steps` steps of single-threaded torch."""

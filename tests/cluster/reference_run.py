@@ -24,7 +24,7 @@ _LIMIT_S = 36_000.0  # of virtual time
 
 
 @dataclass(frozen=True)
-class Quiet:
+class ReferenceRun:
     """Its result. `states` has the digests by snapshot step and VNode."""
 
     digest: str
@@ -32,15 +32,15 @@ class Quiet:
     states: Mapping[int, Mapping[str, bytes]]
 
 
-def live_quietly(
+def train_reference(
     directory: Path,
     graph: CompiledGraph,
     batches: Iterable[tuple[Array, Array]],
     states: Mapping[str, bytes] | None = None,
-) -> Quiet:
+) -> ReferenceRun:
     """Trains a single-input network in memory, starting from `states`."""
 
-    async def live() -> Quiet:
+    async def live() -> ReferenceRun:
         async with MemorySwarm(directory) as swarm:
             session = MemorySession(swarm)
             owner, orchestrator = keypair_of("owner"), swarm["a"].peer_id
@@ -52,7 +52,7 @@ def live_quietly(
             await run.close()
             log = await swarm.log_of(network.network_id)
             commits = [parse_entry(signed).commit for signed in log.entries]
-            return Quiet(
+            return ReferenceRun(
                 digest=model_digest(await fetch_weights(session, network, done.states)),
                 losses=dict(enumerate(losses, start=1)),
                 states={

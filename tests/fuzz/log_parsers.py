@@ -241,13 +241,13 @@ def start_log_replica(rng: Random) -> Read:
 # Replies to a reader or a proposer
 
 
-TOLD = log_pb2.ReadLogReply(entries=ENTRIES, proofs=[PROOFS[slot] for slot in sorted(PROOFS)])
+READ_REPLY = log_pb2.ReadLogReply(entries=ENTRIES, proofs=[PROOFS[slot] for slot in sorted(PROOFS)])
 
 
 def read_reply_frame(rng: Random) -> bytes:
     """A ReadLogReply."""
     reply = log_pb2.ReadLogReply()
-    reply.CopyFrom(TOLD)
+    reply.CopyFrom(READ_REPLY)
     roll = rng.random()
     if roll < 0.3:
         return mutated(rng, (written(reply),))

@@ -34,7 +34,7 @@ GOOD: dict[str, tuple[bytes, ...]] = {
     "log entry": tuple(map(parsers.written, log_parsers.ENTRIES)),
     "proof of an entry": log_parsers.DECIDED,
     "keeper": log_parsers.CALLS,
-    "answer to a reader": (parsers.written(log_parsers.TOLD),),
+    "answer to a reader": (parsers.written(log_parsers.READ_REPLY),),
     "claim that is shown": (parsers.written(log_parsers.ENTRIES[0]),),
     "allocation": (parsers.written(log_parsers.ALLOCATE),),
     "compiled graph": (log_parsers.GRAPH.to_json(),),

@@ -8,7 +8,7 @@ from typing import Any
 import numpy as np
 import pytest
 import torch
-from in_process_network import ByHand
+from in_process_network import InProcessNetwork
 from models_zoo import EXAMPLES
 from torch import nn
 
@@ -109,12 +109,12 @@ def test_every_block_learns_and_no_gradient_crosses_blocks(name: str) -> None:
     )  # fmt: skip
     graph = load_spec(spec)
     torch.manual_seed(1)
-    by_hand = ByHand(graph, states_of(model, graph))
-    before = by_hand.weights()
-    losses = [by_hand.train(x, y) for x, y in example.batches(1, 12) * 15]
+    in_process = InProcessNetwork(graph, states_of(model, graph))
+    before = in_process.weights()
+    losses = [in_process.train(x, y) for x, y in example.batches(1, 12) * 15]
     assert losses[-1] < 0.8 * losses[0]
-    assert by_hand.crossed == 0
-    after = by_hand.weights()
+    assert in_process.crossed == 0
+    after = in_process.weights()
     assert not [key for key in before if np.array_equal(before[key], after[key])]
     assert sorted(torch_names(graph, after)) == sorted(model.state_dict())
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from pathlib import Path
 
-from memory_wire import Letter, Wire
+from memory_wire import PendingCall, Wire
 
 from p2pnet.errors import UnreachableError
 from p2pnet.testing.nodes.pnode import Folder, LogNode
@@ -38,7 +38,7 @@ class ReplicaSwarm(Wire):
     def lose(self, method: str, source: str = "") -> Callable[[], None]:
         """Drops all replies to a method; returns a function that stops dropping them."""
 
-        def hook(letter: Letter) -> None:
+        def hook(letter: PendingCall) -> None:
             if letter.method == method and source in ("", letter.source):
                 raise UnreachableError("lost")
 

@@ -17,7 +17,7 @@ from typing import Any
 import multiaddr as stock_multiaddr
 import pytest
 import trio
-from blackhole import nowhere
+from blackhole import blackhole_port
 from libp2p import new_host
 from libp2p.identity.identify.pb.identify_pb2 import Identify
 from libp2p.peer.peerinfo import PeerInfo as StockPeerInfo
@@ -167,12 +167,12 @@ async def test_one_request_per_peer_starts_in_each_loop_iteration() -> None:
     with trio.fail_after(DEADLINE_S):
         async with server(A_KEY) as a, open_network(B_KEY, listen=[]) as b:
             a.serve("/note", note)
-            ask_it = partial(b.request, a.peer_id, "/note", b"", timeout_s=5, addrs=a.addrs())
+            send_request = partial(b.request, a.peer_id, "/note", b"", timeout_s=5, addrs=a.addrs())
             trio.lowlevel.add_instrument(turns)
             for _ in range(20):
                 async with trio.open_nursery() as nursery:
                     for _ in range(8):
-                        nursery.start_soon(ask_it)
+                        nursery.start_soon(send_request)
             trio.lowlevel.remove_instrument(turns)
     assert len(set(begun)) == len(begun) == 160
 
@@ -478,7 +478,7 @@ async def test_listener_that_never_completes_the_handshake_does_not_block_us() -
 async def test_black_holed_addresses_do_not_block_us() -> None:
     async with two_peers() as (a, b):
         with ExitStack() as stack:
-            ports = [stack.enter_context(nowhere()) for _ in range(5)]
+            ports = [stack.enter_context(blackhole_port()) for _ in range(5)]
             await b.drop(a.peer_id)
             began = trio.current_time()
             addrs = [f"/ip4/127.0.0.1/tcp/{port}" for port in ports]

@@ -24,7 +24,7 @@ from p2pnet.vnode.training import stage_runner
 
 pytestmark = pytest.mark.runs_on("virtual asyncio")
 
-SAYS = {"title": "cuda:0 NVIDIA A", "memory_bytes": 1 << 30, "gflops": 5000.0}
+GPU_FIELDS = {"title": "cuda:0 NVIDIA A", "memory_bytes": 1 << 30, "gflops": 5000.0}
 
 
 @pytest.mark.parametrize("text", ["auto", "cpu", "cuda", "cuda:0", "cuda:12"])
@@ -81,7 +81,7 @@ async def test_torch_is_not_probed_without_a_candidate_gpu(
     ("wanted", "name"), [("auto", "cuda:0"), ("cuda", "cuda:0"), ("cuda:1", "cuda:1")]
 )
 async def test_a_usable_gpu_is_chosen(program: Path, wanted: str, name: str) -> None:
-    stand_in(program, f"echo '{json.dumps(SAYS)}'")
+    stand_in(program, f"echo '{json.dumps(GPU_FIELDS)}'")
     device = await choose_device(wanted, ("cpu", "cuda:0 NVIDIA A"))
     assert device == Device(name, "cuda:0 NVIDIA A", 1 << 30, 5000.0)
     assert asked_for(program) == [f"PCI_BUS_ID {name}"]

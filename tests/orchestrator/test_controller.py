@@ -14,7 +14,7 @@ from typing import Any
 import pytest
 from memory_client import MemorySession
 from memory_swarm import MemorySwarm, claims_of, commits_of
-from memory_wire import Hook, Letter, keypair_of
+from memory_wire import Hook, PendingCall, keypair_of
 from scale import cases, first
 from small_network import Trained, batch, plain, small_graph, submit, train
 
@@ -35,7 +35,7 @@ pytestmark = pytest.mark.runs_on("virtual asyncio")
 STEPS = 8
 GRAPH = small_graph()
 # Memory per host such that three hosts just fit the network, and two do not.
-LENT_BYTES = sum(GRAPH.memory_bytes(vnode) for vnode in GRAPH.vnodes()) * 2 // 5
+MEMORY_LIMIT_BYTES = sum(GRAPH.memory_bytes(vnode) for vnode in GRAPH.vnodes()) * 2 // 5
 
 
 @pytest.mark.parametrize("nodes", ["abc", "abcd", "abcde"])
@@ -69,7 +69,7 @@ async def check_trained(swarm: MemorySwarm, network: NetworkInfo, trained: Train
 # Where a host dies: at which call (outgoing or incoming), and whether before or after it is
 # handled.
 
-Where = Callable[[Letter], bool]
+Where = Callable[[PendingCall], bool]
 
 
 def training(direction: vnode_pb2.Direction) -> Where:
@@ -80,11 +80,11 @@ def training(direction: vnode_pb2.Direction) -> Where:
     )
 
 
-def report(letter: Letter) -> bool:
+def report(letter: PendingCall) -> bool:
     return letter.method == "Orchestrator/Report" and letter.request.id.step == 5
 
 
-def save(letter: Letter) -> bool:
+def save(letter: PendingCall) -> bool:
     return letter.method == "VNode/Save" and letter.request.step == 6
 
 
@@ -109,7 +109,7 @@ def kill_once(swarm: MemorySwarm, hooks: list[Hook], where: Where, who: str) -> 
     """Kills the first matching host other than "a", the orchestrator; the list gets its name."""
     killed: list[str] = []
 
-    def hook(letter: Letter) -> None:
+    def hook(letter: PendingCall) -> None:
         peer_id = getattr(letter, who)
         others = peer_id in swarm.nodes and peer_id != swarm["a"].peer_id
         if others and not killed and where(letter):
@@ -168,7 +168,7 @@ async def test_host_failure_in_the_last_step_does_not_change_the_result(
         await check_trained(swarm, network, trained)
 
 
-def commit_in(letter: Letter) -> int:
+def commit_in(letter: PendingCall) -> int:
     """The step of the commit that is sent to a log replica, or 0."""
     entries = [letter.request.entry] if letter.method == "Keeper/Accept" else letter.request.entries
     return max(
@@ -201,9 +201,9 @@ async def test_duplicated_and_delayed_messages_are_harmless(tmp_path: Path, seed
 async def test_lost_messages_do_not_change_the_result(tmp_path: Path, seed: int) -> None:
     async with MemorySwarm(tmp_path, "abcd") as swarm:
         rng = random.Random(seed)
-        lost: list[Letter] = []
+        lost: list[PendingCall] = []
 
-        def lose(letter: Letter) -> None:
+        def lose(letter: PendingCall) -> None:
             if letter.method != "Orchestrator/Submit" and rng.random() < 0.01:
                 lost.append(letter)
                 raise UnreachableError("lost")
@@ -220,9 +220,9 @@ async def test_lost_messages_do_not_change_the_result(tmp_path: Path, seed: int)
 
 async def test_lost_report_is_detected_and_the_step_repeated(tmp_path: Path) -> None:
     async with MemorySwarm(tmp_path, "abcd") as swarm:
-        lost: list[Letter] = []
+        lost: list[PendingCall] = []
 
-        def lose(letter: Letter) -> None:
+        def lose(letter: PendingCall) -> None:
             if report(letter) and not lost:
                 lost.append(letter)
                 raise UnreachableError("lost")
@@ -275,7 +275,7 @@ async def test_partial_step_of_a_vanished_feeder_has_no_effect(
         for step in range(1, 5):
             await run.step(*fed(step))
         step5 = asyncio.ensure_future(run.step(*fed(99)))  # a batch that must leave no trace
-        await swarm.until(lambda: any(map(here, swarm.letters)))
+        await swarm.until(lambda: any(map(here, swarm.sent_calls)))
         await run.close()
         await asyncio.gather(step5, return_exceptions=True)
         trained = await train(session, network, STEPS, first=5)
@@ -307,13 +307,13 @@ async def test_invalid_batch_ends_only_the_run(
 async def test_submission_to_a_too_small_swarm_fails_immediately(tmp_path: Path) -> None:
     async with MemorySwarm(tmp_path, "") as swarm:
         for name in "ab":
-            swarm.add(name, lent_bytes=LENT_BYTES)
+            swarm.add(name, memory_limit_bytes=MEMORY_LIMIT_BYTES)
         session = MemorySession(swarm)
         with pytest.raises(UsageError, match="the swarm is too small") as error:
             await submit(session, swarm["a"].peer_id)
         assert "\n" not in str(error.value)
-        assert not [letter for letter in swarm.letters if letter.method == "Keeper/Prepare"]
-        swarm.add("c", lent_bytes=LENT_BYTES)
+        assert not [letter for letter in swarm.sent_calls if letter.method == "Keeper/Prepare"]
+        swarm.add("c", memory_limit_bytes=MEMORY_LIMIT_BYTES)
         network = await submit(session, swarm["a"].peer_id)  # the failure left nothing behind
         assert (await train(session, network, 3)).digest == plain(3)[0]
 
@@ -321,7 +321,7 @@ async def test_submission_to_a_too_small_swarm_fails_immediately(tmp_path: Path)
 async def test_a_network_that_no_longer_fits_waits_for_a_peer(tmp_path: Path) -> None:
     async with MemorySwarm(tmp_path, "") as swarm:
         for name in "abc":
-            swarm.add(name, lent_bytes=LENT_BYTES)
+            swarm.add(name, memory_limit_bytes=MEMORY_LIMIT_BYTES)
         session = MemorySession(swarm)
         network = await submit(session, swarm["a"].peer_id)
         run = TrainingRun(session, network)
@@ -333,7 +333,7 @@ async def test_a_network_that_no_longer_fits_waits_for_a_peer(tmp_path: Path) ->
         assert "the swarm is too small" in status.detail
         await asyncio.sleep(30)
         assert not step5.done()
-        swarm.add("d", lent_bytes=LENT_BYTES)
+        swarm.add("d", memory_limit_bytes=MEMORY_LIMIT_BYTES)
         assert (await step5).step == 5
         for step in range(6, STEPS + 1):
             await run.step(*fed(step))
@@ -368,7 +368,7 @@ async def test_without_a_quorum_steps_continue_and_are_committed_later(
         network = await submit(session, swarm["a"].peer_id)
         hooks = swarm.before if lost == "requests" else swarm.after
 
-        def lose(letter: Letter) -> None:
+        def lose(letter: PendingCall) -> None:
             if letter.method == "Keeper/Accept" and letter.to != swarm["a"].peer_id:
                 raise UnreachableError("lost")
 
@@ -398,7 +398,7 @@ async def test_host_failure_rolls_back_uncommitted_steps(tmp_path: Path) -> None
         network = await submit(session, swarm["a"].peer_id)
         hosts = {location.host for location in (await session.status(network)).locations}
 
-        def lose(letter: Letter) -> None:
+        def lose(letter: PendingCall) -> None:
             if letter.method in ("Keeper/Accept", "Keeper/Prepare"):
                 raise UnreachableError("lost")
 
@@ -424,7 +424,7 @@ async def test_host_failure_rolls_back_uncommitted_steps(tmp_path: Path) -> None
 async def test_submission_fails_without_a_quorum(tmp_path: Path) -> None:
     async with MemorySwarm(tmp_path, "abc") as swarm:
 
-        def lose(letter: Letter) -> None:
+        def lose(letter: PendingCall) -> None:
             if letter.method.startswith("Keeper/") and letter.to != swarm["a"].peer_id:
                 raise UnreachableError("lost")
 
@@ -442,10 +442,10 @@ async def test_submission_fails_without_a_quorum(tmp_path: Path) -> None:
 
 async def test_host_that_refuses_for_lack_of_memory_is_replaced(tmp_path: Path) -> None:
     async with MemorySwarm(tmp_path, "abc") as swarm:
-        boaster = swarm.add("d", lent_bytes=1, says_bytes=1 << 34).peer_id
+        boaster = swarm.add("d", memory_limit_bytes=1, advertised_bytes=1 << 34).peer_id
         session = MemorySession(swarm)
         network = await submit(session, swarm["a"].peer_id)
-        asked = [letter for letter in swarm.letters if letter.method == "PNode/Allocate"]
+        asked = [letter for letter in swarm.sent_calls if letter.method == "PNode/Allocate"]
         assert boaster in [call.to for call in asked]
         status = await session.status(network)
         assert boaster not in [location.host for location in status.locations]
@@ -592,7 +592,7 @@ async def test_invalid_submission_is_refused(tmp_path: Path, wrong: str) -> None
         expected = {"graph": "BAD_REQUEST", "grant": "NOT_GRANTED", "signature": "FAILED"}
         code = common_pb2.RefusalCode.Value(f"REFUSAL_CODE_{expected[wrong]}")
         assert reply.refusal.code == code
-        assert not [letter for letter in swarm.letters if letter.method == "PNode/Allocate"]
+        assert not [letter for letter in swarm.sent_calls if letter.method == "PNode/Allocate"]
 
 
 @pytest.mark.parametrize(
@@ -617,14 +617,15 @@ async def test_submission_is_idempotent(tmp_path: Path) -> None:
         session = MemorySession(swarm)
         await submit(session, swarm["a"].peer_id)
         request = next(
-            letter.request for letter in swarm.letters if letter.method == "Orchestrator/Submit"
+            letter.request for letter in swarm.sent_calls if letter.method == "Orchestrator/Submit"
         )
-        asked = len([letter for letter in swarm.letters if letter.method == "PNode/Allocate"])
+        asked = len([letter for letter in swarm.sent_calls if letter.method == "PNode/Allocate"])
         reply = await swarm.ask("a", request)
         assert reply.epoch == 1
         assert len(reply.locations) == 6
         assert (
-            len([letter for letter in swarm.letters if letter.method == "PNode/Allocate"]) == asked
+            len([letter for letter in swarm.sent_calls if letter.method == "PNode/Allocate"])
+            == asked
         )
         with pytest.raises(UsageError, match="exists already"):
             await submit(session, swarm["a"].peer_id)
@@ -635,7 +636,7 @@ async def test_second_orchestrator_learns_who_has_the_network(tmp_path: Path) ->
         session = MemorySession(swarm)
         network = await submit(session, swarm["a"].peer_id)
         request = next(
-            letter.request for letter in swarm.letters if letter.method == "Orchestrator/Submit"
+            letter.request for letter in swarm.sent_calls if letter.method == "Orchestrator/Submit"
         )
         reply = await swarm.ask("b", request)
         assert "has taken the network" in reply.refusal.detail
@@ -710,7 +711,7 @@ async def test_state_directory_holds_the_log_and_states_instead_of_peers(
         assert len(killed) == 1
         assert trained.digest == plain(STEPS)[0]
         asked = "Keeper/ListLogs"  # used for networks that are not in the DHT
-        sent = [letter.method for letter in swarm.letters if letter.method != asked]
+        sent = [letter.method for letter in swarm.sent_calls if letter.method != asked]
         assert not [method for method in sent if method.startswith(("Keeper/", "Blob/Put"))]
         history = History(network.network_id)
         for entry in open_store(f"file://{shared}").read(network.network_id):
@@ -730,14 +731,14 @@ async def test_orchestrator_traffic_does_not_grow_with_the_batch(tmp_path: Path)
             status = await session.status(network)
             sent = [
                 len(letter.request.SerializeToString())
-                for letter in swarm.letters
+                for letter in swarm.sent_calls
                 if letter.method == "Orchestrator/Report"
             ]
             assert status.steps_decided == 6
             assert status.step_bytes == sum(sent)
             return status.step_bytes / status.steps_decided, sum(
                 len(letter.payload or b"")
-                for letter in swarm.letters
+                for letter in swarm.sent_calls
                 if letter.method == "VNode/Train"
             )
 

@@ -49,7 +49,7 @@ def member(peer_id: str) -> MemberView:
     return MemberView(peer_id, True, True, (), 1.0, 1 << 30, 0, 1.0, 0)
 
 
-class One:
+class SingleController:
     """A controller on "a" whose log and hosts accept everything by default."""
 
     def __init__(self, hosts: Sequence[str] = (A, B), **fields: Any) -> None:
@@ -139,8 +139,8 @@ class One:
         return [call for call in self.said(m.CallHost) if isinstance(call.request, kind)]
 
 
-def ready(**fields: Any) -> One:
-    one = One(**fields)
+def ready(**fields: Any) -> SingleController:
+    one = SingleController(**fields)
     one.feed(m.Begin("submitted"))
     assert one.core.network.phase is Phase.READY
     return one
@@ -187,7 +187,7 @@ def test_without_a_grant_nothing_is_claimed() -> None:
     body = records_pb2.Manifest.FromString(manifest().payload)
     body.any_orchestrator = False
     body.orchestrators.append(B)
-    one = One()
+    one = SingleController()
     one.manifest = owner.sign(MANIFEST, body.SerializeToString(deterministic=True))
     one.core = Controller(KEYS[A], History(network_id_of(one.manifest)), one.manifest, GRAPH)
     one.feed(m.Begin("submitted"))
@@ -198,7 +198,7 @@ def test_without_a_grant_nothing_is_claimed() -> None:
 
 @pytest.mark.parametrize("code", ["BUSY", "NO_MEMORY"])
 def test_refusing_host_is_retried_with_backoff(code: str) -> None:
-    one = One(hosts=(B,))
+    one = SingleController(hosts=(B,))
     one.refuses[B] = common_pb2.RefusalCode.Value(f"REFUSAL_CODE_{code}")
     one.feed(m.Begin("submitted"))
     one.run(3600.0)
@@ -210,7 +210,7 @@ def test_refusing_host_is_retried_with_backoff(code: str) -> None:
 
 def test_host_that_is_busy_twice_is_excluded() -> None:
     """A host that is too old to read the network's log always answers BUSY."""
-    one = One(hosts=(B, C))
+    one = SingleController(hosts=(B, C))
     one.refuses[B] = common_pb2.REFUSAL_CODE_BUSY
     one.feed(m.Begin("submitted"))
     one.run(60.0)
@@ -219,7 +219,7 @@ def test_host_that_is_busy_twice_is_excluded() -> None:
 
 
 def test_hosts_of_a_failed_allocation_are_probed_for_memory() -> None:
-    one = One(hosts=(B, C))
+    one = SingleController(hosts=(B, C))
     one.refuses[C] = common_pb2.REFUSAL_CODE_NO_MEMORY
     one.feed(m.Begin("submitted"))
     one.run(100.0)
@@ -260,7 +260,7 @@ def test_controller_waits_for_a_lost_quorum() -> None:
 
 
 def test_idle_network_adds_log_replicas_when_peers_join() -> None:
-    one = One()
+    one = SingleController()
     one.alive = [A, B, C]
     one.feed(m.Begin("submitted"))
     for peer in list(NAMES.values())[3:]:

@@ -13,7 +13,7 @@ from pathlib import Path
 import pytest
 from memory_client import MemorySession
 from memory_swarm import MemorySwarm
-from memory_wire import Letter
+from memory_wire import PendingCall
 from scale import cases
 from small_network import plain, submit, train
 from test_controller import DEATHS, kill_once
@@ -25,11 +25,11 @@ STEPS = 8
 
 def fed_again(swarm: MemorySwarm) -> list[int]:
     """The steps for which the feeder sent data more than once."""
-    letters = [letter.request for letter in swarm.letters if letter.method == "VNode/Train"]
+    sent_calls = [letter.request for letter in swarm.sent_calls if letter.method == "VNode/Train"]
     fed = [
-        letter.id.step for letter in letters if letter.id.attempt and letter.source in ("x", "y")
+        letter.id.step for letter in sent_calls if letter.id.attempt and letter.source in ("x", "y")
     ]
-    assert not [letter for letter in letters if letter.id.epoch > 1]
+    assert not [letter for letter in sent_calls if letter.id.epoch > 1]
     return sorted(dict.fromkeys(fed))
 
 
@@ -73,7 +73,7 @@ async def test_failure_of_a_secondary_replica_delays_nothing(tmp_path: Path) -> 
         only = [row.host for row in status.locations if row.standby and row.host not in hosts]
         killed: list[str] = []
 
-        def kill(letter: Letter) -> None:
+        def kill(letter: PendingCall) -> None:
             follows = letter.method == "VNode/Follow" and letter.request.id.step == 2
             if follows and letter.to in only and not killed:
                 killed.append(letter.to)
@@ -94,13 +94,13 @@ async def test_hosts_fail_one_after_another(tmp_path: Path, seed: int) -> None:
     deaths = {rng.randrange(2, STEPS): None for _ in range(2)}
     killed: list[str] = []
     async with MemorySwarm(tmp_path, "abcdef") as swarm:
-        where: Callable[[Letter], bool] = lambda letter: (  # noqa: E731
+        where: Callable[[PendingCall], bool] = lambda letter: (  # noqa: E731
             letter.method in ("VNode/Train", "VNode/Follow", "Orchestrator/Report")
             and letter.request.id.step in deaths
             and rng.random() < 0.3
         )
 
-        def kill(letter: Letter) -> None:
+        def kill(letter: PendingCall) -> None:
             peer = letter.to if rng.random() < 0.5 else letter.source
             if peer in swarm.nodes and peer != swarm["a"].peer_id and where(letter):
                 del deaths[letter.request.id.step]

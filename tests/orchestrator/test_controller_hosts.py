@@ -116,7 +116,7 @@ def signed_by(name: str, **changes: Any) -> Callable[[str], list[common_pb2.Sign
     return make
 
 
-LIES: dict[str, Callable[[str], list[common_pb2.Signed]]] = {
+FORGERIES: dict[str, Callable[[str], list[common_pb2.Signed]]] = {
     "nothing": lambda host: [],
     "by somebody else": signed_by("c"),
     "unsigned": lambda host: [common_pb2.Signed(payload=b"", public_key=bytes(32))],
@@ -129,21 +129,21 @@ LIES: dict[str, Callable[[str], list[common_pb2.Signed]]] = {
 }
 
 
-@pytest.mark.parametrize("lie", LIES)
+@pytest.mark.parametrize("lie", FORGERIES)
 def test_acceptance_of_a_different_allocation_is_rejected(lie: str) -> None:
     b = keypair_of("b").peer_id
     check_accepted(NETWORK, 1, b, signed_by("b")(b), {"fc1": (b,)})
     with pytest.raises(RemoteError):
-        check_accepted(NETWORK, 1, b, LIES[lie](b), {"fc1": (b,)})
+        check_accepted(NETWORK, 1, b, FORGERIES[lie](b), {"fc1": (b,)})
 
 
-@pytest.mark.parametrize("lie", LIES)
+@pytest.mark.parametrize("lie", FORGERIES)
 async def test_placement_avoids_a_host_with_a_forged_acceptance(tmp_path: Path, lie: str) -> None:
     async with MemorySwarm(tmp_path, "abcd") as swarm:
         real = swarm["b"].methods["PNode/Allocate"]
 
         async def run(requests: Any, caller: Any, write: Any) -> bytes:
-            acceptances = LIES[lie](swarm["b"].peer_id)
+            acceptances = FORGERIES[lie](swarm["b"].peer_id)
             return pnode_pb2.AllocateReply(acceptances=acceptances).SerializeToString()
 
         swarm["b"].methods["PNode/Allocate"] = type(real)(run, True, real.timeout_s)
@@ -193,7 +193,7 @@ async def test_non_hosting_dead_and_silent_peers_get_no_vnodes(
 
 async def test_lack_of_memory_is_reported_instead_of_raised(tmp_path: Path) -> None:
     async with MemorySwarm(tmp_path, "") as swarm:
-        swarm.add("a", lent_bytes=1)
+        swarm.add("a", memory_limit_bytes=1)
         planned = await plan(swarm)
         assert planned.copies is None
         assert "the swarm is too small" in planned.reason
@@ -202,9 +202,9 @@ async def test_lack_of_memory_is_reported_instead_of_raised(tmp_path: Path) -> N
 async def test_probed_memory_overrides_member_records(tmp_path: Path) -> None:
     """Member records may predate a host's latest allocation or release."""
     async with MemorySwarm(tmp_path, "ab") as swarm:
-        full = swarm.add("c", lent_bytes=1, says_bytes=1 << 34).peer_id
+        full = swarm.add("c", memory_limit_bytes=1, advertised_bytes=1 << 34).peer_id
         empty = swarm.add("d").peer_id
-        swarm["d"].says_used_bytes = 1 << 34
+        swarm["d"].advertised_used_bytes = 1 << 34
         planned = await plan(swarm)
         assert planned.copies is not None
         assert (full,) in planned.copies.values()

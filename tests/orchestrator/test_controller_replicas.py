@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 from memory_wire import keypair_of
 from small_network import SMALL, small_graph
-from test_controller_core import KEYS, A, B, C, D, One, member
+from test_controller_core import KEYS, A, B, C, D, SingleController, member
 
 from p2pnet.base.keys import ACCEPTANCE, LOG_ENTRY, MANIFEST
 from p2pnet.gossip.vivaldi import Coordinate
@@ -166,8 +166,8 @@ def _nodes() -> list[dict[str, Any]]:
 # The controller
 
 
-class Swarm(One):
-    """`One` with the real planner, replicas and a feeder."""
+class Swarm(SingleController):
+    """`SingleController` with the real planner, replicas and a feeder."""
 
     def __init__(
         self, hosts: Sequence[str] = (A, B, C), graph: CompiledGraph = GRAPH, **fields: Any

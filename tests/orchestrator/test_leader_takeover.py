@@ -68,7 +68,7 @@ def known(
     return KnownNetwork(NETWORK, Signed(), manifest, *where, closed)
 
 
-class One:
+class TakeoverDriver:
     """One peer's core, ticked at its own deadlines."""
 
     def __init__(self, me: str, candidates: Sequence[str] = tuple(sorted(PEERS))) -> None:
@@ -99,7 +99,7 @@ class One:
 
 def test_responsive_orchestrator_is_not_replaced() -> None:
     for me in HEIRS:
-        one = One(me)
+        one = TakeoverDriver(me)
         one.run(3600.0)
         assert one.taken_at() == []
         asks = sum(isinstance(effect, CallHost) for _, effect in one.done)
@@ -108,7 +108,7 @@ def test_responsive_orchestrator_is_not_replaced() -> None:
 
 @pytest.mark.parametrize("rank", range(len(HEIRS)))
 def test_candidates_act_in_order_of_distance(rank: int) -> None:
-    one = One(HEIRS[rank])
+    one = TakeoverDriver(HEIRS[rank])
     one.run(10.0)
     one.feed(Alive(tuple(HEIRS)))
     one.run(10.0 + TURN_S * len(HEIRS))
@@ -119,20 +119,20 @@ def test_candidates_act_in_order_of_distance(rank: int) -> None:
 
 
 def test_dead_candidates_are_not_waited_for() -> None:
-    one = One(HEIRS[3])
+    one = TakeoverDriver(HEIRS[3])
     one.feed(Alive((HEIRS[3], HEIRS[5])))
     assert one.taken_at() == [0.0]
 
 
 @pytest.mark.parametrize(("answer", "times"), [(is_silent, SILENT_MAX), (denies, DENIED_MAX)])
 def test_live_orchestrator_without_the_lease_is_replaced(answer: Answer, times: int) -> None:
-    one = One(HEIRS[0])
+    one = TakeoverDriver(HEIRS[0])
     one.run(60.0, answer)
     assert one.taken_at()[0] == pytest.approx(ASK_EVERY_S * times)
 
 
 def test_one_reply_resets_the_timeouts() -> None:
-    one = One(HEIRS[0])
+    one = TakeoverDriver(HEIRS[0])
     for turn in range(50):
         answer = holds if turn % SILENT_MAX == SILENT_MAX - 1 else is_silent
         one.run(ASK_EVERY_S * (turn + 1), answer)
@@ -140,7 +140,7 @@ def test_one_reply_resets_the_timeouts() -> None:
 
 
 def test_newer_claim_cancels_the_takeover() -> None:
-    one = One(HEIRS[2])
+    one = TakeoverDriver(HEIRS[2])
     one.feed(Alive(tuple(HEIRS)))
     one.feed(known(4, HEIRS[0], tuple(sorted(HEIRS))))
     one.run(600.0)
@@ -151,7 +151,7 @@ def test_newer_claim_cancels_the_takeover() -> None:
 
 
 def test_orchestrator_that_returns_in_time_keeps_its_network() -> None:
-    one = One(HEIRS[2])
+    one = TakeoverDriver(HEIRS[2])
     one.feed(Alive(tuple(HEIRS)))
     one.run(TURN_S)
     one.feed(Alive(tuple(PEERS)))
@@ -172,7 +172,7 @@ def test_unseen_orchestrator_gets_a_grace_period() -> None:
 
 
 def test_failed_takeover_is_retried() -> None:
-    one = One(HEIRS[0])
+    one = TakeoverDriver(HEIRS[0])
     one.feed(Alive(tuple(HEIRS)))
     one.feed(Failed(NETWORK))
     one.run(5.0)
@@ -183,7 +183,7 @@ def test_failed_takeover_is_retried() -> None:
 
 def test_closed_network_is_not_taken_over() -> None:
     for news in (Forget(NETWORK), known(3, OLD, PEERS, closed=True)):
-        one = One(HEIRS[0])
+        one = TakeoverDriver(HEIRS[0])
         one.feed(news)
         one.feed(Alive(tuple(HEIRS)))
         one.run(600.0)
@@ -191,7 +191,7 @@ def test_closed_network_is_not_taken_over() -> None:
 
 
 def test_restarted_orchestrator_takes_its_own_network_over() -> None:
-    one = One(OLD)
+    one = TakeoverDriver(OLD)
     one.run(60.0, denies)
     assert one.taken_at()  # the log names this node, but it orchestrates nothing
 
@@ -205,7 +205,7 @@ def test_only_granted_peers_are_candidates() -> None:
 def test_with_equal_views_one_candidate_acts_and_stops_the_others(seed: int) -> None:
     rng = random.Random(seed)
     alive = tuple(sorted(rng.sample(HEIRS, rng.randint(1, len(HEIRS)))))
-    cores = {peer: One(peer) for peer in alive}
+    cores = {peer: TakeoverDriver(peer) for peer in alive}
     took: dict[str, None] = {}
     for one in cores.values():
         one.feed(Alive(alive))

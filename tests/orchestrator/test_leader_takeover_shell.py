@@ -14,7 +14,7 @@ from pathlib import Path
 import pytest
 from memory_client import MemorySession
 from memory_swarm import MemorySwarm, claims_of, commits_of
-from memory_wire import Letter, keypair_of
+from memory_wire import PendingCall, keypair_of
 from scale import cases
 from small_network import Trained, batch, plain, small_graph, submit, train
 
@@ -31,11 +31,11 @@ pytestmark = pytest.mark.runs_on("virtual asyncio")
 
 STEPS = 8
 
-Where = Callable[[Letter], bool]
+Where = Callable[[PendingCall], bool]
 
 
 def of(method: str, step: int = 0) -> Where:
-    def matches(letter: Letter) -> bool:
+    def matches(letter: PendingCall) -> bool:
         if letter.method != method:
             return False
         request = letter.request
@@ -88,7 +88,7 @@ async def test_dead_orchestrator_is_replaced(tmp_path: Path, death: str, moment:
         network = await submit(session, a)
         killed: list[float] = []
 
-        def kill(letter: Letter) -> None:
+        def kill(letter: PendingCall) -> None:
             if not killed and getattr(letter, who) == a and where(letter):
                 killed.append(swarm.loop.time())
                 swarm.kill(a)
@@ -110,7 +110,7 @@ async def test_successor_that_dies_during_takeover_is_replaced(tmp_path: Path, p
         network = await submit(session, a)
         second: list[str] = []
 
-        def kill(letter: Letter) -> None:
+        def kill(letter: PendingCall) -> None:
             if letter.method == point and letter.source != a and not second:
                 second.append(letter.source)
                 swarm.kill(letter.source)
@@ -153,7 +153,7 @@ async def test_unresponsive_orchestrator_is_replaced_although_its_node_lives(
         a = swarm["a"].peer_id
         network = await submit(session, a)
 
-        def mute(letter: Letter) -> None:
+        def mute(letter: PendingCall) -> None:
             if letter.to == a and letter.method.startswith("Orchestrator/"):
                 raise UnreachableError("lost")
 
@@ -280,7 +280,7 @@ async def test_concurrent_duplicate_submissions_create_one_network(tmp_path: Pat
         session = MemorySession(swarm)
         twice: list[asyncio.Task[object]] = []
 
-        def again(letter: Letter) -> None:
+        def again(letter: PendingCall) -> None:
             if letter.method == "Orchestrator/Submit" and not twice:
                 ask = swarm.ask("a", letter.request)
                 twice.append(asyncio.ensure_future(ask))

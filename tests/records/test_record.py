@@ -58,7 +58,7 @@ def record(
                        issued_at_ms=WALL_MS, body=body)  # fmt: skip
 
 
-def by_hand(**fields: object) -> common_pb2.Signed:
+def raw_record(**fields: object) -> common_pb2.Signed:
     """A record that `make_record` would refuse to make."""
     payload = records_pb2.Record.FromString(allocation_record().payload)
     for name, value in fields.items():
@@ -133,8 +133,8 @@ FORGED: dict[str, Callable[[], common_pb2.Signed]] = {
     "another epoch": lambda: record(accepted(allocation(GRANT, term=2))),
     "another VNode's key": lambda: record(accepted(allocation(GRANT, vnode="fc2"))),
     "wrong key": lambda: record(accepted(allocation(GRANT)), key=record_key("elsewhere")),
-    "from long ago": lambda: by_hand(issued_at_ms=WALL_MS - 60_000 - REPLAY_MS - 1),
-    "from the future": lambda: by_hand(issued_at_ms=WALL_MS + REPLAY_MS + 1),
+    "from long ago": lambda: raw_record(issued_at_ms=WALL_MS - 60_000 - REPLAY_MS - 1),
+    "from the future": lambda: raw_record(issued_at_ms=WALL_MS + REPLAY_MS + 1),
 }
 
 
@@ -167,11 +167,11 @@ MALFORMED: dict[str, Callable[[], common_pb2.Signed]] = {
     "a short signature": lambda: common_pb2.Signed(
         payload=allocation_record().payload, public_key=CLAIMANT.public_key, signature=b"short"
     ),
-    "no life": lambda: by_hand(ttl_s=0),
-    "too long a life": lambda: by_hand(ttl_s=24 * 3600 + 1),
-    "too long a body": lambda: by_hand(body=bytes(BODY_BYTES_MAX + 1)),
+    "no life": lambda: raw_record(ttl_s=0),
+    "too long a life": lambda: raw_record(ttl_s=24 * 3600 + 1),
+    "too long a body": lambda: raw_record(body=bytes(BODY_BYTES_MAX + 1)),
     "an unknown kind": lambda: record(accepted(allocation(GRANT)), kind=0),
-    "a sequence beyond 63 bits": lambda: by_hand(sequence=1 << 63),
+    "a sequence beyond 63 bits": lambda: raw_record(sequence=1 << 63),
     "no body": lambda: record(b""),
     "a body of noise": lambda: record(b"\xff" * 40),
     "a VNode without a name": lambda: record(

@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 from memory_client import MemorySession
 from memory_swarm import MemorySwarm
-from memory_wire import Letter, keypair_of
+from memory_wire import PendingCall, keypair_of
 from small_network import small_graph
 
 from p2pnet.client import submission
@@ -54,8 +54,8 @@ async def until_kept(swarm: MemorySwarm, refs: Sequence[common_pb2.BlobRef]) -> 
     pytest.fail("somebody lacks a state after a minute")
 
 
-def sent(swarm: MemorySwarm, method: str) -> list[Letter]:
-    return [letter for letter in swarm.letters if letter.method == method]
+def sent(swarm: MemorySwarm, method: str) -> list[PendingCall]:
+    return [letter for letter in swarm.sent_calls if letter.method == method]
 
 
 async def test_one_peer_gets_the_weights_and_the_others_fetch_them(tmp_path: Path) -> None:
@@ -73,7 +73,7 @@ async def test_pending_fetch_survives_a_restart_and_offline_holders(tmp_path: Pa
     async with MemorySwarm(tmp_path, "abcd") as swarm:
         cut_off: list[str] = []
 
-        def refuse(letter: Letter) -> None:
+        def refuse(letter: PendingCall) -> None:
             if letter.method == "Blob/Get" and letter.source in cut_off:
                 raise UnreachableError("the line is down")
 
@@ -97,7 +97,7 @@ async def test_pending_fetch_survives_a_restart_and_offline_holders(tmp_path: Pa
 async def test_peers_of_an_earlier_version_get_the_weights_directly(tmp_path: Path) -> None:
     async with MemorySwarm(tmp_path, "abcd") as swarm:
 
-        def refuse(letter: Letter) -> None:
+        def refuse(letter: PendingCall) -> None:
             if letter.method == "Data/KeepStates":
                 raise UnreachableError("there is no such method")
 

@@ -14,7 +14,7 @@ from typing import Any
 
 import pytest
 from memory_swarm import NOTICE_S, MemorySwarm
-from memory_wire import Letter
+from memory_wire import PendingCall
 from s3_server import S3Server, serving
 
 from p2pnet.base.keys import sha256
@@ -58,14 +58,14 @@ async def test_state_is_stored_locally_and_on_its_copies(tmp_path: Path) -> None
     async with MemorySwarm(tmp_path, "abcd") as swarm:
         ref = await swarm["a"].blobs.store(DATA, NET, ids(swarm, "bc"), "")
         assert ref == ref_to(swarm, "abc")
-        fetched = [letter for letter in swarm.letters if letter.method == "Blob/Get"]
+        fetched = [letter for letter in swarm.sent_calls if letter.method == "Blob/Get"]
         assert [(letter.source, letter.to) for letter in fetched] == [(*ids(swarm, "cb"),)]
         assert [has(swarm, name) for name in "abcd"] == [True, True, True, False]
         assert await swarm["d"].blobs.fetch(ref, NET, "") == DATA
         assert has(swarm, "d")  # and is cached there
-        before = len(swarm.letters)
+        before = len(swarm.sent_calls)
         assert await swarm["d"].blobs.fetch(ref, NET, "") == DATA
-        assert len(swarm.letters) == before
+        assert len(swarm.sent_calls) == before
 
 
 @pytest.mark.parametrize("data", [DATA, b"small"])
@@ -80,7 +80,7 @@ async def test_store_does_not_wait_long_for_a_suspended_peer(tmp_path: Path, dat
 
 
 async def test_peer_that_cannot_reach_the_first_copy_gets_an_upload(tmp_path: Path) -> None:
-    def cut(letter: Letter) -> None:
+    def cut(letter: PendingCall) -> None:
         if letter.method == "Blob/Get":
             raise UnreachableError("both are behind routers")
 
@@ -299,8 +299,8 @@ def test_compressible_state_is_sent_compressed() -> None:
     tokens, noise = bytes(range(9)) * 9000, os.urandom(9000)
     small = transfers.packed(vnode_pb2.BlobChunk(data=tokens))
     assert small.unpacked_bytes == len(tokens) > 10 * len(small.data)
-    as_it_is = transfers.packed(vnode_pb2.BlobChunk(data=noise))
-    assert as_it_is == vnode_pb2.BlobChunk(data=noise)
+    uncompressed = transfers.packed(vnode_pb2.BlobChunk(data=noise))
+    assert uncompressed == vnode_pb2.BlobChunk(data=noise)
 
 
 def test_only_the_first_chunk_has_the_header() -> None:
@@ -321,7 +321,7 @@ async def test_with_a_state_url_a_state_is_stored_only_there(tmp_path: Path) -> 
         assert not has(swarm, "a")
         assert not has(swarm, "b")
         assert await swarm["b"].blobs.fetch(ref, NET, url) == DATA
-        assert swarm.letters == []
+        assert swarm.sent_calls == []
 
 
 @contextmanager
@@ -383,7 +383,7 @@ async def test_state_in_a_bucket_is_verified_by_its_digest(tmp_path: Path, s3: S
         del s3.objects[key]
         with lost(r"is not in s3://states/nets$"):
             await fetch()
-        assert swarm.letters == []
+        assert swarm.sent_calls == []
 
 
 @pytest.mark.parametrize(

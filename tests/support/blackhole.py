@@ -8,7 +8,7 @@ from contextlib import ExitStack, contextmanager
 
 
 @contextmanager
-def nowhere() -> Iterator[int]:
+def blackhole_port() -> Iterator[int]:
     """A port on 127.0.0.1 whose accept queue is full, so that the kernel drops new SYNs."""
     with ExitStack() as stack:
         full = stack.enter_context(socket.create_server(("127.0.0.1", 0), backlog=0))

@@ -83,7 +83,7 @@ class Person:
             {signed.SerializeToString(deterministic=True): signed for signed in known}.values()
         )
 
-    def hears(self, said: Sequence[SignedService]) -> None:
+    def receives(self, said: Sequence[SignedService]) -> None:
         """Receives these versions from the DHT."""
         for signed in said:
             self.lists.add(signed)
@@ -93,4 +93,4 @@ def meet(*people: Person) -> None:
     """Gives each person everything that any of them knows."""
     said = {signed.SerializeToString(): signed for person in people for signed in person.says()}
     for person in people:
-        person.hears(list(said.values()))
+        person.receives(list(said.values()))

@@ -182,10 +182,10 @@ async def serve(count: int, lines: Callable[[], str], say: Callable[[str], None]
         nursery.cancel_scope.cancel()
 
 
-def _say(line: str) -> None:
+def _print_line(line: str) -> None:
     sys.stdout.write(line + "\n")
     sys.stdout.flush()
 
 
 if __name__ == "__main__":
-    trio.run(serve, int(sys.argv[1]), sys.stdin.readline, _say)
+    trio.run(serve, int(sys.argv[1]), sys.stdin.readline, _print_line)

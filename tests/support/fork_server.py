@@ -109,7 +109,7 @@ class ForkServer:
     def __init__(self, *modules: str) -> None:
         # Let it write bytecode, which other processes then reuse.
         env = {k: v for k, v in os.environ.items() if k != "PYTHONDONTWRITEBYTECODE"}
-        self._talk, theirs = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
+        self._socket, theirs = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
         with theirs:
             self._process = subprocess.Popen(
                 [sys.executable, "-P", __file__, str(theirs.fileno()), *modules],
@@ -133,14 +133,14 @@ class ForkServer:
         our_reports, reports = os.pipe()
         request = json.dumps({"arguments": command[1:], "env": env, "network": network})
         given = [stdin, stdout, stderr, reports]
-        socket.send_fds(self._talk, [request.encode()], given)
+        socket.send_fds(self._socket, [request.encode()], given)
         for each in (stdin, stdout, reports):
             os.close(each)
         return Forked(our_stdin, our_stdout, our_reports)
 
     def close(self) -> None:
         """Stops the server, but not its processes."""
-        self._talk.close()
+        self._socket.close()
         self._process.wait()
 
 

@@ -21,9 +21,9 @@ from p2pnet.log.entries import placement_of
 from p2pnet.records.manifest import network_id_of
 from p2pnet.v1 import common_pb2, log_pb2, pnode_pb2, vnode_pb2
 
-BOSS = "boss"  # an allowed orchestrator
+ORCHESTRATOR = "boss"  # an allowed orchestrator
 RIVAL = "rival"  # another allowed orchestrator
-GRANTED = (BOSS, RIVAL, "b")
+GRANTED = (ORCHESTRATOR, RIVAL, "b")
 LOG_REPLICA = "a"
 ORDER = ("fc1", "act", "fc2", "skip", "out", "loss")  # of the small network
 
@@ -44,8 +44,8 @@ def log_of(swarm: MemorySwarm, graph: CompiledGraph) -> Log:
     return logs.setdefault(network_of(graph), Log(graph, GRANTED, log_replicas=[LOG_REPLICA]))
 
 
-async def teach(
-    swarm: MemorySwarm, log: Log, *, names: Sequence[str] = LOG_REPLICA, by: str = BOSS
+async def replicate_log(
+    swarm: MemorySwarm, log: Log, *, names: Sequence[str] = LOG_REPLICA, by: str = ORCHESTRATOR
 ) -> None:
     """Sends all decided entries to the log's replicas."""
     request = log_pb2.LearnRequest(
@@ -68,7 +68,7 @@ async def claim_for(
             await node.run(node.orchestrator.close())
     if term > log.history.term and by in GRANTED:
         log.claim_until(term, by, hosts)
-        await teach(swarm, log)
+        await replicate_log(swarm, log)
     peers = {vnode: keypair_of(name).peer_id for vnode, name in hosts.items()}
     for signed in log.entries:
         entry = log_pb2.LogEntry.FromString(signed.payload)
@@ -114,7 +114,7 @@ async def allocate(
     vnodes: Sequence[str] = ORDER,
     /,
     *,
-    by: str = BOSS,
+    by: str = ORCHESTRATOR,
     term: int = 1,
     hosts: Mapping[str, str] | None = None,
     **changes: Any,

@@ -7,7 +7,7 @@ import sys
 from typing import Any
 
 
-def later(name: str) -> Any:
+def lazy_import(name: str) -> Any:
     """Returns a module that is imported at its first attribute access."""
     if name in sys.modules:
         return sys.modules[name]

@@ -37,7 +37,7 @@ class MemoryFabric:
         self.sent: Counter[tuple[str, str, str]] = Counter()
         self._peers: dict[str, MemoryNetwork] = {}
         self._links: dict[frozenset[str], None] = {}
-        self._cuts: dict[frozenset[str], None] = {}
+        self._partitions: dict[frozenset[str], None] = {}
         self._frozen: dict[str, None] = {}
 
     def network(self, who: KeyPair | str, *listen: str) -> MemoryNetwork:
@@ -53,11 +53,11 @@ class MemoryFabric:
 
     def cut(self, a: str, b: str) -> None:
         """Silently partitions two peers."""
-        self._cuts[frozenset((a, b))] = None
+        self._partitions[frozenset((a, b))] = None
 
     def heal(self, a: str, b: str) -> None:
         """Undoes `cut`."""
-        self._cuts.pop(frozenset((a, b)), None)
+        self._partitions.pop(frozenset((a, b)), None)
 
     def freeze(self, peer_id: str) -> None:
         """Suspends a peer, like SIGSTOP: its connections stay open."""
@@ -89,17 +89,17 @@ class MemoryFabric:
 
     def _link(self, a: MemoryNetwork, b: MemoryNetwork, addr: str) -> None:
         self._links[frozenset((a.peer_id, b.peer_id))] = None
-        a._tell(ConnectionChange(b.peer_id, True, addr))
-        b._tell(ConnectionChange(a.peer_id, True, (a.addrs() or ("",))[0]))
+        a._notify(ConnectionChange(b.peer_id, True, addr))
+        b._notify(ConnectionChange(a.peer_id, True, (a.addrs() or ("",))[0]))
 
     def _unlink(self, a: str, b: str) -> None:
         if self._links.pop(frozenset((a, b)), "absent") is None:
             for one, other in ((a, b), (b, a)):
                 if one in self._peers:
-                    self._peers[one]._tell(ConnectionChange(other, False, ""))
+                    self._peers[one]._notify(ConnectionChange(other, False, ""))
 
     def _is_silent(self, a: str, b: str) -> bool:
-        return frozenset((a, b)) in self._cuts or a in self._frozen or b in self._frozen
+        return frozenset((a, b)) in self._partitions or a in self._frozen or b in self._frozen
 
     def _at(self, addr: str) -> MemoryNetwork | None:
         return next((peer for peer in self._peers.values() if addr in peer.addrs()), None)
@@ -272,6 +272,6 @@ class MemoryNetwork:
         self._known_addrs.pop(peer_id, None)
         self._fabric._unlink(self._peer_id, peer_id)
 
-    def _tell(self, change: ConnectionChange) -> None:
+    def _notify(self, change: ConnectionChange) -> None:
         for callback in self._watchers:
             callback(change)

@@ -45,11 +45,17 @@ SEED = 1
 
 class Node(SimulatedPNode):
     def __init__(
-        self, swarm: MemorySwarm, name: str, *, lent_bytes: int, says_bytes: int, hosting: bool
+        self,
+        swarm: MemorySwarm,
+        name: str,
+        *,
+        memory_limit_bytes: int,
+        advertised_bytes: int,
+        hosting: bool,
     ) -> None:
         self.name = name
-        self.says_bytes = says_bytes
-        self.says_used_bytes: int | None = None  # to fake a stale member record
+        self.advertised_bytes = advertised_bytes
+        self.advertised_used_bytes: int | None = None  # to fake a stale member record
         self.authorities: tuple[str, ...] = ()
         self.directory = swarm.directory / name
         self._swarm = swarm
@@ -62,7 +68,7 @@ class Node(SimulatedPNode):
             swarm.nodes,  # type: ignore[arg-type]
             compute=lambda: InlineCompute(),
             disk=Folder(self.directory),
-            memory_bytes=lent_bytes,
+            memory_bytes=memory_limit_bytes,
             hosting=hosting,
             state_url=swarm.state_url,
         )
@@ -124,12 +130,14 @@ class Node(SimulatedPNode):
     def view(self, *, alive: bool) -> MemberView:
         """This node as other members see it."""
         used = (
-            self.host.usage.memory_bytes if self.says_used_bytes is None else self.says_used_bytes
+            self.host.usage.memory_bytes
+            if self.advertised_used_bytes is None
+            else self.advertised_used_bytes
         )
         return replace(
             self._member(self.host.usage),
             alive=alive,
-            memory_bytes=self.says_bytes,
+            memory_bytes=self.advertised_bytes,
             memory_used_bytes=used,
             neighbours=() if self.neighbours is None else self.neighbours.kinds(),
             fingerprint=self.host.fingerprint,
@@ -141,7 +149,7 @@ class Node(SimulatedPNode):
 
     def emit(self, event: str, **fields: Any) -> None:
         self._swarm.events.append((self.name, event, fields))
-        self._swarm.something_happened()
+        self._swarm.notify_waiters()
 
 
 class Records:
@@ -198,13 +206,19 @@ class MemorySwarm(Wire):
         self,
         name: str,
         *,
-        lent_bytes: int = MEMORY_BYTES,
-        says_bytes: int | None = None,
+        memory_limit_bytes: int = MEMORY_BYTES,
+        advertised_bytes: int | None = None,
         hosting: bool = True,
     ) -> Node:
-        """Adds a node. `says_bytes` overrides the memory that it advertises."""
-        says = lent_bytes if says_bytes is None else says_bytes
-        node = Node(self, name, lent_bytes=lent_bytes, says_bytes=says, hosting=hosting)
+        """Adds a node. `advertised_bytes` overrides the memory that it advertises."""
+        says = memory_limit_bytes if advertised_bytes is None else advertised_bytes
+        node = Node(
+            self,
+            name,
+            memory_limit_bytes=memory_limit_bytes,
+            advertised_bytes=says,
+            hosting=hosting,
+        )
         self._see(node.peer_id, True)
         return node
 
@@ -236,7 +250,7 @@ class MemorySwarm(Wire):
             for other in self.nodes.values():
                 if other.peer_id != peer_id:
                     other.seen.set(peer_id, alive)
-            self.something_happened()
+            self.notify_waiters()
 
     def is_seen(self, peer_id: str) -> bool:
         """Whether the membership considers a node alive."""

@@ -33,7 +33,7 @@ LATENCY_S = 0.001  # a message's minimum latency
 
 
 @dataclass(frozen=True)
-class Letter:
+class PendingCall:
     """A call in flight. `source` and `to` are peer ids; a stream's `request` is None.
 
     A hop's method is "VNode/" plus Train, Forward, Collect, Follow or Decided, although gRPC
@@ -47,7 +47,7 @@ class Letter:
     payload: bytes | None = None
 
 
-Hook = Callable[[Letter], Awaitable[None] | None]
+Hook = Callable[[PendingCall], Awaitable[None] | None]
 
 
 def keypair_of(name: str) -> KeyPair:
@@ -72,11 +72,11 @@ class Wire:
     def __init__(self) -> None:
         self.loop = running()
         self.world = self.loop.machine.world
-        self.letters: list[Letter] = []
+        self.sent_calls: list[PendingCall] = []
         self.before: list[Hook] = []
         self.after: list[Hook] = []
-        self.latency_s: Callable[[Letter], float] = lambda letter: 0.0
-        self.copies: Callable[[Letter], int] = lambda letter: 1
+        self.latency_s: Callable[[PendingCall], float] = lambda letter: 0.0
+        self.copies: Callable[[PendingCall], int] = lambda letter: 1
         self.also: dict[str, tuple[str, ...]] = {}
         self.tickets: dict[str, tuple[bytes, ...]] = {}
         self.streams: dict[str, dict[MessageStream[Any], None]] = {}  # open ones, by peer
@@ -121,7 +121,7 @@ class Wire:
                 self._pulse.clear()
                 await self._pulse.wait()
 
-    def something_happened(self) -> None:
+    def notify_waiters(self) -> None:
         self._pulse.set()
 
     def hang_up(self, peer_id: str) -> None:
@@ -129,7 +129,9 @@ class Wire:
         for stream in self.streams.pop(peer_id, {}):
             stream.reset()
 
-    async def carry(self, letter: Letter, send: Callable[[], Awaitable[T]], timeout_s: float) -> T:
+    async def carry(
+        self, letter: PendingCall, send: Callable[[], Awaitable[T]], timeout_s: float
+    ) -> T:
         """Delivers a call, or several copies of it, through the hooks."""
 
         async def once() -> T:
@@ -155,17 +157,17 @@ class Wire:
             task.add_done_callback(self._strays.pop)
         return await once()
 
-    async def sent(self, letter: Letter) -> None:
-        self.letters.append(letter)
+    async def sent(self, letter: PendingCall) -> None:
+        self.sent_calls.append(letter)
         await asyncio.sleep(self.latency_s(letter))
         await self.past(self.before, letter)
 
-    async def past(self, hooks: Sequence[Hook], letter: Letter) -> None:
+    async def past(self, hooks: Sequence[Hook], letter: PendingCall) -> None:
         for hook in list(hooks):
             done = hook(letter)
             if inspect.isawaitable(done):
                 await done
-        self.something_happened()
+        self.notify_waiters()
         source, to = self.nodes.get(letter.source), self.nodes.get(letter.to)
         if source is not None and not source.machine.alive:
             await asyncio.get_running_loop().create_future()  # never delivered
@@ -190,7 +192,7 @@ class _Dialer(Dialer):
         *,
         timeout_s: float,
     ) -> M:
-        letter = Letter(self._me, contact.peer_id, method, request)
+        letter = PendingCall(self._me, contact.peer_id, method, request)
         send = partial(super().call, contact, method, request, reply_type, timeout_s=timeout_s)
         return await self._wire.carry(letter, send, timeout_s)
 
@@ -199,7 +201,7 @@ class _Dialer(Dialer):
     ) -> Answer:
         method = f"VNode/{type(request).__name__.removesuffix('Request')}"
         data = None if payload is None else bytes(payload)
-        letter = Letter(self._me, contact.peer_id, method, request, data)
+        letter = PendingCall(self._me, contact.peer_id, method, request, data)
         send = partial(super().hop, contact, request, payload, timeout_s=timeout_s)
         return await self._wire.carry(letter, send, timeout_s)
 
@@ -207,7 +209,7 @@ class _Dialer(Dialer):
     async def stream(
         self, contact: PeerContact, method: str, reply_type: type[M], *, timeout_s: float
     ) -> AsyncIterator[MessageStream[M]]:
-        letter = Letter(self._me, contact.peer_id, method, None)
+        letter = PendingCall(self._me, contact.peer_id, method, None)
         try:
             async with asyncio.timeout(timeout_s):
                 await self._wire.sent(letter)

@@ -65,20 +65,20 @@ def plain(steps: int, age: int = 0) -> tuple[str, tuple[float, ...]]:
 
     Gradients are computed with weights that are `age` steps stale.
     """
-    weights, losses = _plainly_trained(steps, age)
+    weights, losses = _torch_reference(steps, age)
     return model_digest(weights), losses
 
 
 def plain_weights(steps: int) -> dict[str, Array]:
     """The weights after the same training."""
-    return _plainly_trained(steps)[0]
+    return _torch_reference(steps)[0]
 
 
 def plain_output(steps: int, x: Array) -> Array:
     """The reference network's output after `steps` steps."""
     import torch
 
-    model = _modules(_plainly_trained(steps)[0])
+    model = _modules(_torch_reference(steps)[0])
     with torch.no_grad():
         output: Array = _forward(model, torch.from_numpy(x)).numpy()
     return output
@@ -134,7 +134,7 @@ def trained_by_torch(batches: Sequence[tuple[Array, Array]], rates: Sequence[flo
     return model_digest(_trained(batches, rates)[0])
 
 
-def _plainly_trained(steps: int, age: int = 0) -> tuple[dict[str, Array], tuple[float, ...]]:
+def _torch_reference(steps: int, age: int = 0) -> tuple[dict[str, Array], tuple[float, ...]]:
     return _trained([batch(step) for step in range(1, steps + 1)], [1.0] * steps, age)
 
 

@@ -172,7 +172,7 @@ async def test_a_node_answers_while_it_computes(
     async with MemorySwarm(tmp_path, "a") as swarm:
         await hosting.place(swarm, graph, dict.fromkeys(hosting.ORDER, "a"))
         monkeypatch.setattr(swarm["a"].host.compute, "run", for_ever)
-        renewed = await swarm.ask("a", beat, by=hosting.BOSS)
+        renewed = await swarm.ask("a", beat, by=hosting.ORCHESTRATOR)
         assert not renewed.HasField("refusal"), renewed.refusal
         seen = await swarm.ask("a", health)
         assert len(seen.vnodes) == len(hosting.ORDER)

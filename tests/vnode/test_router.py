@@ -9,10 +9,10 @@ from typing import Any
 
 import numpy as np
 import pytest
-from hosting import BOSS, ORDER, allocate, manifest_of, network_of, place, training_input
+from hosting import ORCHESTRATOR, ORDER, allocate, manifest_of, network_of, place, training_input
 from memory_client import MemorySession
 from memory_swarm import MemorySwarm
-from memory_wire import Letter, keypair_of
+from memory_wire import PendingCall, keypair_of
 from small_network import batch, plain, small_graph, submit, train
 
 from p2pnet.errors import ForgedError, MalformedError, P2PNetError, ResourceError, UnreachableError
@@ -39,7 +39,7 @@ def net_at(term: int, swarm: MemorySwarm, **locations: str) -> HostedNetwork:
         graph=GRAPH,
         manifest=manifest_of(GRAPH),
         term=term,
-        claimant=keypair_of(BOSS).peer_id,
+        claimant=keypair_of(ORCHESTRATOR).peer_id,
         base_step=0,
         state_url="",
         assignment=ReplicaAssignment(1, {}),
@@ -55,19 +55,19 @@ def message(vnode: str = "out", term: int = 1) -> vnode_pb2.TrainRequest:
     return training_input(GRAPH, vnode, source, batch(1)[0], term=term)[0]
 
 
-async def nowhere() -> common_pb2.Refusal | None:
+async def blackhole_port() -> common_pb2.Refusal | None:
     raise AssertionError("it does not live here")
 
 
 def hops(swarm: MemorySwarm) -> list[str]:
-    return swarm.names([entry.to for entry in swarm.letters if entry.method == "VNode/Train"])
+    return swarm.names([entry.to for entry in swarm.sent_calls if entry.method == "VNode/Train"])
 
 
 async def test_cached_location_is_tried_first(tmp_path: Path) -> None:
     async with MemorySwarm(tmp_path, "ab") as swarm:
         await allocate(swarm, "b", GRAPH)
         net = net_at(1, swarm, fc1="b")
-        await HopRouter(swarm["a"]).send(net, message("fc1"), PAYLOAD, nowhere)
+        await HopRouter(swarm["a"]).send(net, message("fc1"), PAYLOAD, blackhole_port)
         assert hops(swarm) == ["b"]
         assert not swarm.emitted("located")
 
@@ -78,8 +78,8 @@ async def test_traffic_is_counted_by_edge(tmp_path: Path) -> None:
         net = net_at(1, swarm, out="b", fc1="b")
         traffic = Traffic()
         router = HopRouter(swarm["a"], traffic)
-        await router.send(net, message(), PAYLOAD, nowhere)
-        await router.send(net, message("fc1"), PAYLOAD, nowhere)
+        await router.send(net, message(), PAYLOAD, blackhole_port)
+        await router.send(net, message("fc1"), PAYLOAD, blackhole_port)
         now = swarm.loop.time()
         edges = [(source, vnode) for source, vnode, _ in traffic.rates(net.network_id, now)]
         assert edges == [("skip", "out"), ("fc1", "fc1")]  # the latter comes from no VNode
@@ -105,7 +105,7 @@ async def test_redirect_from_a_former_host_is_followed(tmp_path: Path) -> None:
         hosts = dict.fromkeys(ORDER, "b") | {"skip": "a", "out": "c"}  # as claimed
         await place(swarm, GRAPH, hosts)
         net = net_at(1, swarm, out="b")
-        await HopRouter(swarm["a"]).send(net, message(), PAYLOAD, nowhere)
+        await HopRouter(swarm["a"]).send(net, message(), PAYLOAD, blackhole_port)
         assert hops(swarm)[:2] == ["b", "c"]
         assert net.locations == {"out": swarm["c"].peer_id}
 
@@ -115,7 +115,7 @@ async def test_an_empty_cache_is_filled_from_the_dht(tmp_path: Path) -> None:
 
     async with MemorySwarm(tmp_path, "abcd") as swarm:
 
-        def forget(letter: Letter) -> None:
+        def forget(letter: PendingCall) -> None:
             if letter.method == "VNode/Train":
                 for node in swarm.nodes.values():
                     node.host.forget_locations()
@@ -132,7 +132,7 @@ async def test_an_empty_cache_is_filled_from_the_dht(tmp_path: Path) -> None:
         assert all(hosts[entry["vnode"]] == entry["host"] for entry in located)
 
 
-Refusing = Callable[[Letter], common_pb2.Refusal | None]
+Refusing = Callable[[PendingCall], common_pb2.Refusal | None]
 
 
 def answering(swarm: MemorySwarm, answer: Refusing) -> None:
@@ -145,7 +145,7 @@ def answering(swarm: MemorySwarm, answer: Refusing) -> None:
             caller: Caller,
             peer_id: str = node.peer_id,
         ) -> tuple[vnode_pb2.HopReply, Buffer | None]:
-            said = answer(Letter(caller.peer_id, peer_id, "VNode/Train", request))
+            said = answer(PendingCall(caller.peer_id, peer_id, "VNode/Train", request))
             return vnode_pb2.HopReply(refusal=said), None
 
         node.answer_hop = hop
@@ -157,12 +157,12 @@ async def test_busy_vnode_is_retried(tmp_path: Path) -> None:
         answering(swarm, lambda entry: busy.pop() if busy else None)
         net = net_at(1, swarm, out="b")
         began = swarm.loop.time()
-        await HopRouter(swarm["a"]).send(net, message(), PAYLOAD, nowhere)
+        await HopRouter(swarm["a"]).send(net, message(), PAYLOAD, blackhole_port)
         assert hops(swarm) == ["b"] * 4
         assert swarm.loop.time() > began + 0.1  # with backoff
         answering(swarm, lambda entry: refusal("REFUSAL_CODE_BUSY", "later"))
         with pytest.raises(HopFailed):
-            await HopRouter(swarm["a"]).send(net, message(), PAYLOAD, nowhere)
+            await HopRouter(swarm["a"]).send(net, message(), PAYLOAD, blackhole_port)
 
 
 @pytest.mark.parametrize("code", ["STALE_EPOCH", "UNKNOWN_EPOCH", "LEASE_EXPIRED"])
@@ -171,7 +171,7 @@ async def test_newer_term_ends_the_send(tmp_path: Path, code: str) -> None:
         answering(swarm, lambda entry: refusal(f"REFUSAL_CODE_{code}", "no", term=2))
         net = net_at(1, swarm, out="b")
         with pytest.raises(TermEnded):
-            await HopRouter(swarm["a"]).send(net, message(), PAYLOAD, nowhere)
+            await HopRouter(swarm["a"]).send(net, message(), PAYLOAD, blackhole_port)
         assert hops(swarm) == ["b"]
 
 
@@ -187,7 +187,7 @@ async def test_a_host_that_is_behind_is_waited_for(tmp_path: Path) -> None:
             if entry.host != swarm["a"].peer_id
         )
 
-        async def late(letter: Letter) -> None:
+        async def late(letter: PendingCall) -> None:
             if letter.method == "PNode/Allocate" and letter.to == slow:
                 await asyncio.sleep(0.2)
 
@@ -206,7 +206,7 @@ async def test_permanent_refusal_is_not_retried(tmp_path: Path, code: str, detai
         answering(swarm, lambda entry: refusal(f"REFUSAL_CODE_{code}", detail))
         net = net_at(1, swarm, out="b")
         with pytest.raises(HopFailed, match=detail) as failed:
-            await HopRouter(swarm["a"]).send(net, message(), PAYLOAD, nowhere)
+            await HopRouter(swarm["a"]).send(net, message(), PAYLOAD, blackhole_port)
         assert failed.value.host == swarm["b"].peer_id
         assert hops(swarm) == ["b"]
 
@@ -216,7 +216,7 @@ async def test_unreachable_host_is_named_in_the_error(tmp_path: Path) -> None:
         swarm.kill(swarm["b"].peer_id)
         net = net_at(1, swarm, out="b")
         with pytest.raises(HopFailed) as failed:
-            await HopRouter(swarm["a"]).send(net, message(), PAYLOAD, nowhere)
+            await HopRouter(swarm["a"]).send(net, message(), PAYLOAD, blackhole_port)
         assert failed.value.host == swarm["b"].peer_id
 
 
@@ -229,7 +229,7 @@ async def test_redirect_loop_is_bounded(tmp_path: Path) -> None:
         )
         net = net_at(1, swarm, out="b")
         with pytest.raises(HopFailed, match="the host of out was not found"):
-            await HopRouter(swarm["a"]).send(net, message(), PAYLOAD, nowhere)
+            await HopRouter(swarm["a"]).send(net, message(), PAYLOAD, blackhole_port)
         assert len(hops(swarm)) < 10
 
 
@@ -250,7 +250,7 @@ async def test_dht_records_of_other_terms(tmp_path: Path) -> None:
         net.term = 0  # we are behind
         assert await router.locate(net, "fc1", 0) == (host, 1)
         with pytest.raises(TermEnded):
-            await router.send(net, message("out", 0), PAYLOAD, nowhere)
+            await router.send(net, message("out", 0), PAYLOAD, blackhole_port)
         net.term = 2  # the DHT is behind
         with pytest.raises(HopFailed, match="no record of the host of fc1"):
             await router.locate(net, "fc1", 2)
@@ -268,20 +268,20 @@ async def test_a_silent_host_costs_a_bounded_time(tmp_path: Path) -> None:
         net = net_at(1, swarm, out="b")
         began = swarm.loop.time()
         with pytest.raises(HopFailed, match="in time"):
-            await HopRouter(swarm["a"]).send(net, message(), PAYLOAD, nowhere)
+            await HopRouter(swarm["a"]).send(net, message(), PAYLOAD, blackhole_port)
         assert swarm.loop.time() < began + 6
 
 
 async def test_a_lost_message_is_a_failed_hop(tmp_path: Path) -> None:
     async with MemorySwarm(tmp_path, "ab") as swarm:
 
-        def lose(letter: Letter) -> None:
+        def lose(letter: PendingCall) -> None:
             raise UnreachableError("lost")
 
         swarm.before.append(lose)
         net = net_at(1, swarm, out="b")
         with pytest.raises(HopFailed, match="lost"):
-            await HopRouter(swarm["a"]).send(net, message(), PAYLOAD, nowhere)
+            await HopRouter(swarm["a"]).send(net, message(), PAYLOAD, blackhole_port)
 
 
 @pytest.mark.parametrize(
@@ -297,7 +297,7 @@ async def test_every_error_becomes_a_failed_hop(
 ) -> None:
     async with MemorySwarm(tmp_path, "ab") as swarm:
 
-        def fail(letter: Letter) -> None:
+        def fail(letter: PendingCall) -> None:
             raise error
 
         async def here() -> common_pb2.Refusal | None:
@@ -306,7 +306,7 @@ async def test_every_error_becomes_a_failed_hop(
         swarm.before.append(fail)
         net = net_at(1, swarm, out="b")
         with pytest.raises(HopFailed, match=str(error)) as failed:
-            await HopRouter(swarm["a"]).send(net, message(), PAYLOAD, nowhere)
+            await HopRouter(swarm["a"]).send(net, message(), PAYLOAD, blackhole_port)
         assert failed.value.host == (swarm[blamed].peer_id if blamed else "")
         net = net_at(1, swarm, out="a")
         with pytest.raises(HopFailed, match=str(error)):
@@ -323,7 +323,7 @@ async def test_failed_lookup_is_a_failed_hop(
 
         monkeypatch.setattr(swarm["a"], "find_records", busy)
         with pytest.raises(HopFailed, match="busy") as failed:
-            await HopRouter(swarm["a"]).send(net_at(1, swarm), message(), PAYLOAD, nowhere)
+            await HopRouter(swarm["a"]).send(net_at(1, swarm), message(), PAYLOAD, blackhole_port)
         assert failed.value.host == ""
 
 
@@ -342,7 +342,7 @@ async def test_a_forward_pass_stays_on_its_replica(tmp_path: Path) -> None:
     async with MemorySwarm(tmp_path, "abc") as swarm:
         asked: list[str] = []
 
-        def note(entry: Letter) -> common_pb2.Refusal | None:
+        def note(entry: PendingCall) -> common_pb2.Refusal | None:
             asked.extend(swarm.names([entry.to]))
             return None
 
@@ -350,14 +350,14 @@ async def test_a_forward_pass_stays_on_its_replica(tmp_path: Path) -> None:
         net = net_at(1, swarm, out="b")
         net.assignment = ReplicaAssignment(1, {"out": (swarm["b"].peer_id, swarm["c"].peer_id)})
         router = HopRouter(swarm["a"])
-        await router.send(net, forward(0), PAYLOAD, nowhere)
-        await router.send(net, forward(1), PAYLOAD, nowhere)
+        await router.send(net, forward(0), PAYLOAD, blackhole_port)
+        await router.send(net, forward(1), PAYLOAD, blackhole_port)
         assert asked == ["b", "c"]
         with pytest.raises(HopFailed, match="no replica number 2"):
-            await router.send(net, forward(2), PAYLOAD, nowhere)
+            await router.send(net, forward(2), PAYLOAD, blackhole_port)
         answering(swarm, lambda entry: refusal("REFUSAL_CODE_NOT_HOSTED", "not here"))
         with pytest.raises(HopFailed, match="not here") as failed:
-            await router.send(net, forward(1), PAYLOAD, nowhere)
+            await router.send(net, forward(1), PAYLOAD, blackhole_port)
         assert failed.value.host == swarm["c"].peer_id
         assert net.locations  # the cache is not invalidated
 
@@ -367,17 +367,17 @@ async def test_a_slow_consumer_slows_down_its_producer(tmp_path: Path) -> None:
 
     async with MemorySwarm(tmp_path, "ab") as swarm:
         room_at = swarm.loop.time() + 30.0
-        under_way: list[int] = [0, 0]
+        in_flight: list[int] = [0, 0]
 
         async def slow(
             request: Request, payload: memoryview | None, caller: Caller
         ) -> tuple[vnode_pb2.HopReply, Buffer | None]:
-            under_way[0] += 1
-            under_way[1] = max(under_way)
+            in_flight[0] += 1
+            in_flight[1] = max(in_flight)
             try:
                 await asyncio.sleep(1.0)
             finally:
-                under_way[0] -= 1
+                in_flight[0] -= 1
             if swarm.loop.time() >= room_at:
                 return vnode_pb2.HopReply(), None
             return vnode_pb2.HopReply(refusal=refusal("REFUSAL_CODE_BUSY", "full")), None
@@ -386,9 +386,11 @@ async def test_a_slow_consumer_slows_down_its_producer(tmp_path: Path) -> None:
         net = net_at(1, swarm, out="b")
         router = HopRouter(swarm["a"])
         began = swarm.loop.time()
-        await asyncio.gather(*(router.send(net, message(), PAYLOAD, nowhere) for _ in range(40)))
+        await asyncio.gather(
+            *(router.send(net, message(), PAYLOAD, blackhole_port) for _ in range(40))
+        )
         assert swarm.loop.time() - began >= 30.0
-        assert under_way[1] == UNDER_WAY_MAX
+        assert in_flight[1] == UNDER_WAY_MAX
         assert not router._in_transit
 
 
@@ -405,12 +407,12 @@ async def test_auto_codec_adapts_to_the_link(tmp_path: Path) -> None:
             head, payload = await router.encode(net, "out", array, AUTO)
             assert np.array_equal(decode(head, payload), array)
             codecs.append(head.codec)
-            await router.send(net, message(), payload, nowhere)
+            await router.send(net, message(), payload, blackhole_port)
         assert codecs[0] == RAW
         seconds = 0.5
         swarm.latency_s = lambda letter: seconds / 2
         for _ in range(20):  # until the fast samples are forgotten
-            await router.send(net, message(), bytes(array.nbytes), nowhere)
+            await router.send(net, message(), bytes(array.nbytes), blackhole_port)
         head, payload = await router.encode(net, "out", array, AUTO)
         assert head.codec == ZSTD
         assert np.array_equal(decode(head, payload), array)

@@ -134,11 +134,11 @@ def test_model_digest_matches_its_specification() -> None:
         "fc.bias": np.array([3], np.float32),
         "n.count": np.array(4, np.int64),
     }
-    by_hand = (
+    expected_bytes = (
         b"fc.bias\0float32\x001\0" + bytes.fromhex("00004040")
         + b"fc.weight\0float32\x001,2\0" + bytes.fromhex("0000803f00000040")
         + b"n.count\0int64\0\0" + bytes.fromhex("0400000000000000")
     )  # fmt: skip
-    assert model_digest(tensors) == hashlib.sha256(by_hand).hexdigest()
+    assert model_digest(tensors) == hashlib.sha256(expected_bytes).hexdigest()
     assert model_digest(dict(reversed(tensors.items()))) == model_digest(tensors)
     assert model_digest({**tensors, "fc.bias": np.array([4], np.float32)}) != model_digest(tensors)

@@ -31,7 +31,7 @@ _NODE = "import sys; {}\nfrom p2pnet.cli import main; main()"
 _STRANGER = "import sys; sys.path[:0] = {!r}; import stranger; stranger.main()"
 
 
-class Attacked(Swarm):
+class AttackedNode(Swarm):
     """One node that a test's attacker processes connect to.
 
     Args:

@@ -185,34 +185,34 @@ def another_domain(rng: random.Random) -> tuple[str, common_pb2.Signed]:
     )
 
 
-def hosts_word_by_another(rng: random.Random) -> tuple[str, common_pb2.Signed]:
+def acceptance_by_another_host(rng: random.Random) -> tuple[str, common_pb2.Signed]:
     vnode = _vnode(rng)
     return vnode, make(vnode, body=accepted(vnode, by=keypair(rng.randrange(10, 20))))
 
 
-def hosts_word_forged(rng: random.Random) -> tuple[str, common_pb2.Signed]:
+def acceptance_forged(rng: random.Random) -> tuple[str, common_pb2.Signed]:
     vnode = _vnode(rng)
     ok = common_pb2.Signed.FromString(accepted(vnode))
     ok.signature = _flipped(ok.signature, rng)
     return vnode, make(vnode, body=ok.SerializeToString(deterministic=True))
 
 
-def hosts_word_for_another_vnode(rng: random.Random) -> tuple[str, common_pb2.Signed]:
+def acceptance_for_another_vnode(rng: random.Random) -> tuple[str, common_pb2.Signed]:
     vnode = _vnode(rng)
     return vnode, make(vnode, body=accepted(_vnode(rng)))
 
 
-def hosts_word_for_another_epoch(rng: random.Random) -> tuple[str, common_pb2.Signed]:
+def acceptance_for_another_term(rng: random.Random) -> tuple[str, common_pb2.Signed]:
     vnode, term = _vnode(rng), rng.randrange(2, 99)
     return vnode, make(vnode, term=term, body=accepted(vnode, epoch=term - 1))
 
 
-def hosts_word_to_another_claimant(rng: random.Random) -> tuple[str, common_pb2.Signed]:
+def acceptance_to_another_claimant(rng: random.Random) -> tuple[str, common_pb2.Signed]:
     vnode = _vnode(rng)
     return vnode, make(vnode, body=accepted(vnode, claimant=keypair(rng.randrange(10, 20)).peer_id))
 
 
-def hosts_word_of_another_kind(rng: random.Random) -> tuple[str, common_pb2.Signed]:
+def acceptance_of_another_kind(rng: random.Random) -> tuple[str, common_pb2.Signed]:
     vnode = _vnode(rng)
     return vnode, make(vnode, body=accepted(vnode, domain=keys.RECORD))
 
@@ -473,8 +473,8 @@ def crowded_set(rng: random.Random) -> tuple[str, common_pb2.Signed, bytes]:
 _Made = tuple[str, common_pb2.Signed] | tuple[str, common_pb2.Signed, int | bytes]
 KINDS: tuple[Callable[[random.Random], _Made], ...] = (
     bit_of_payload, bit_of_signature, anothers_signature, anothers_name, another_domain,
-    hosts_word_by_another, hosts_word_forged, hosts_word_for_another_vnode,
-    hosts_word_for_another_epoch, hosts_word_to_another_claimant, hosts_word_of_another_kind,
+    acceptance_by_another_host, acceptance_forged, acceptance_for_another_vnode,
+    acceptance_for_another_term, acceptance_to_another_claimant, acceptance_of_another_kind,
     granted_to_another, manifest_by_another, manifest_of_another_network, no_manifest,
     terms_that_cannot_be, more_claims_than_allowed,
     network_not_granted, network_of_another_orchestrator, network_under_another_name,

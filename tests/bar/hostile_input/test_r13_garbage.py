@@ -12,7 +12,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 import pytest
-from attacked import Attacked
+from attacked import AttackedNode
 
 if TYPE_CHECKING:
     from scale import Scale
@@ -26,7 +26,7 @@ GROWS_BYTES_MAX = 50 << 20
 ENDS_S = 600.0
 
 
-def judge(node: Attacked, frames: int, figure: Callable[[str], None]) -> None:
+def judge(node: AttackedNode, frames: int, figure: Callable[[str], None]) -> None:
     """Sends all kinds, one after the other."""
     for _ in range(3):
         node.newcomer_s()
@@ -54,7 +54,7 @@ def judge(node: Attacked, frames: int, figure: Callable[[str], None]) -> None:
 def test_r13_garbage_at_the_ports_of_a_node(
     tmp_path: Path, scale: Scale, figure: Callable[[str], None]
 ) -> None:
-    with Attacked(tmp_path) as node:
+    with AttackedNode(tmp_path) as node:
         judge(node, AS_WRITTEN if scale.as_written else FRAMES, figure)
 
 
@@ -63,7 +63,7 @@ def test_r13_mutant_that_logs_garbage_as_internal_errors(
 ) -> None:
     without = "import p2pnet.base.keys as it; it.DecodeError = ZeroDivisionError"
     with (
-        Attacked(tmp_path, without) as node,
+        AttackedNode(tmp_path, without) as node,
         pytest.raises(AssertionError, match="a handler failed"),
     ):
         judge(node, FRAMES, figure)

@@ -12,7 +12,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 import pytest
-from attacked import Attacked
+from attacked import AttackedNode
 
 if TYPE_CHECKING:
     from scale import Scale
@@ -25,7 +25,7 @@ PEAK_BYTES_MAX = 16 << 20
 ENDS_S = 600.0
 
 
-def judge(node: Attacked, kind: str, times: int, figure: Callable[[str], None]) -> None:
+def judge(node: AttackedNode, kind: str, times: int, figure: Callable[[str], None]) -> None:
     """Sends one kind of oversized input, and checks the node's memory."""
     node.newcomer_s()
     node.forget_peak()
@@ -38,7 +38,7 @@ def judge(node: Attacked, kind: str, times: int, figure: Callable[[str], None]) 
 
 
 def test_r14_oversized_input(tmp_path: Path, scale: Scale, figure: Callable[[str], None]) -> None:
-    with Attacked(tmp_path) as node:
+    with AttackedNode(tmp_path) as node:
         node.host_digits()
         for kind in KINDS:
             judge(node, kind, AS_WRITTEN if scale.as_written else TIMES, figure)
@@ -49,5 +49,5 @@ def test_r14_mutant_without_a_message_size_limit(
 ) -> None:
     without = "import p2pnet.net.streams as it; it.MESSAGE_BYTES_MAX = 1 << 40"
     failed = pytest.raises(AssertionError, match="bytes more")
-    with Attacked(tmp_path, without) as node, failed:
+    with AttackedNode(tmp_path, without) as node, failed:
         judge(node, "one_gib", 1, figure)

@@ -14,7 +14,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 import pytest
-from attacked import Attacked, p99
+from attacked import AttackedNode, p99
 from swarm import until
 
 if TYPE_CHECKING:
@@ -41,7 +41,7 @@ NO_TURNS = "import p2pnet.net.rpc.throttle as it; it.BURST = 1 << 40"
 
 
 def judge_idle(
-    node: Attacked,
+    node: AttackedNode,
     kind: str,
     count: int,
     figure: Callable[[str], None],
@@ -66,7 +66,7 @@ def judge_idle(
     assert p99(meanwhile) < max(SLOWER_MAX * p99(before), NOISE_S)
 
 
-def judge_flood(node: Attacked, calls: int, figure: Callable[[str], None]) -> None:
+def judge_flood(node: AttackedNode, calls: int, figure: Callable[[str], None]) -> None:
     """Checks honest calls during one attacker's flood."""
     before = p99(node.calls_s(calls, AT_ONCE))
     node.stranger("flood_grpc", FLOOD).next_event("flooding")
@@ -83,12 +83,12 @@ def judge_flood(node: Attacked, calls: int, figure: Callable[[str], None]) -> No
 def test_r16_idle_connections(
     tmp_path: Path, kind: str, scale: Scale, figure: Callable[[str], None]
 ) -> None:
-    with Attacked(tmp_path) as node:
+    with AttackedNode(tmp_path) as node:
         judge_idle(node, kind, IDLE_AS_WRITTEN if scale.as_written else IDLE, figure)
 
 
 def test_r16_a_flood_of_calls(tmp_path: Path, scale: Scale, figure: Callable[[str], None]) -> None:
-    with Attacked(tmp_path) as node:
+    with AttackedNode(tmp_path) as node:
         judge_flood(node, CALLS_AS_WRITTEN if scale.as_written else CALLS, figure)
 
 
@@ -96,10 +96,16 @@ def test_r16_a_flood_of_calls(tmp_path: Path, scale: Scale, figure: Callable[[st
 def test_r16_mutant_that_never_evicts_idle_connections(
     tmp_path: Path, kind: str, figure: Callable[[str], None]
 ) -> None:
-    with Attacked(tmp_path, MUTANTS[kind]) as node, pytest.raises(AssertionError, match="let in"):
+    with (
+        AttackedNode(tmp_path, MUTANTS[kind]) as node,
+        pytest.raises(AssertionError, match="let in"),
+    ):
         judge_idle(node, kind, IDLE, figure, settles_s=3.0)
 
 
 def test_r16_mutant_without_fair_queuing(tmp_path: Path, figure: Callable[[str], None]) -> None:
-    with Attacked(tmp_path, NO_TURNS) as node, pytest.raises(AssertionError, match="calls wait"):
+    with (
+        AttackedNode(tmp_path, NO_TURNS) as node,
+        pytest.raises(AssertionError, match="calls wait"),
+    ):
         judge_flood(node, 2 * AT_ONCE, figure)

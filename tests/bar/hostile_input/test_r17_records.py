@@ -312,8 +312,8 @@ def _no_fences(patch: pytest.MonkeyPatch) -> None:
 
 def _no_order(patch: pytest.MonkeyPatch) -> None:
     _no_marks(patch)
-    by_chance = property(lambda self: (0, 0, keys.sha256(self.signed.payload)))
-    patch.setattr(OpenRecord, "rank", by_chance)
+    random_order = property(lambda self: (0, 0, keys.sha256(self.signed.payload)))
+    patch.setattr(OpenRecord, "rank", random_order)
 
 
 def _no_ages(patch: pytest.MonkeyPatch) -> None:

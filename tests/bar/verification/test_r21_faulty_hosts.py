@@ -18,7 +18,7 @@ from statistics import median, quantiles
 from typing import TYPE_CHECKING
 
 import pytest
-from verified_network import SNAPSHOT_EVERY, Behaviour, CheckedNetwork, Outcome
+from verified_network import SNAPSHOT_EVERY, Behaviour, Outcome, VerifiedNetwork
 
 from p2pnet.features.verification import step_verification
 from p2pnet.features.verification.arbiter import Arbiter
@@ -31,15 +31,15 @@ from p2pnet.orchestrator.training.journal import Statement
 if TYPE_CHECKING:
     from scale import Scale
 
-HOSTS, LIARS = 16, 3
+HOSTS, FAULTY_HOSTS = 16, 3
 STEPS, SHORT = 100_000, 3_000
 RUN = 1_000  # steps per network; the next one has new faulty hosts
 KINDS = (("out",), ("back",), ("sum",), ("state",), ("out", "back", "sum"))
 
 
-def swarm(make_liar: Callable[[int], Behaviour], **honest: str) -> dict[str, Behaviour]:
-    liars = {f"liar{number}": make_liar(number) for number in range(LIARS)}
-    return liars | {f"honest{n}": Behaviour(**honest) for n in range(HOSTS - LIARS)}
+def swarm(make_faulty: Callable[[int], Behaviour], **honest: str) -> dict[str, Behaviour]:
+    liars = {f"liar{number}": make_faulty(number) for number in range(FAULTY_HOSTS)}
+    return liars | {f"honest{n}": Behaviour(**honest) for n in range(HOSTS - FAULTY_HOSTS)}
 
 
 def played(
@@ -53,7 +53,7 @@ def played(
     found = []
     for seed in range(steps // RUN):
         hosts = make_hosts(random.Random(seed))
-        found.append(CheckedNetwork(hosts, check, seed, make, judges=judges).run(RUN))
+        found.append(VerifiedNetwork(hosts, check, seed, make, judges=judges).run(RUN))
     return found
 
 
@@ -62,7 +62,7 @@ def extra(runs: list[Outcome]) -> float:
 
 
 def honest_ones(runs: list[Outcome]) -> list[str]:
-    return [host for run in runs for host in run.condemned if host.startswith("honest")]
+    return [host for run in runs for host in run.quarantined if host.startswith("honest")]
 
 
 def always(rng: random.Random) -> dict[str, Behaviour]:
@@ -74,7 +74,7 @@ def judge_all(runs: list[Outcome]) -> None:
     """R21."""
     assert sum(run.wrong for run in runs) == 0
     assert honest_ones(runs) == []
-    lies = [run.lies.get(host, 0) for run in runs for host in run.condemned]
+    lies = [run.lies.get(host, 0) for run in runs for host in run.quarantined]
     assert len(lies) > 2 * len(runs)  # nearly all of them
     assert quantiles(lies, n=100)[98] <= 3
     assert extra(runs) <= 1.2
@@ -130,7 +130,7 @@ def intermittent(rng: random.Random) -> dict[str, Behaviour]:
 
 def judge_some(runs: list[Outcome]) -> None:
     """R22."""
-    lies = [run.lies[host] for run in runs for host in run.condemned if host in run.lies]
+    lies = [run.lies[host] for run in runs for host in run.quarantined if host in run.lies]
     assert honest_ones(runs) == []
     assert len(lies) > len(runs)  # a rarely chosen host may not have had enough faults
     assert median(lies) <= 20
@@ -144,7 +144,7 @@ def test_intermittent_faults_are_detected_quickly(
     """The orchestrator either resolves disputes itself, or lacks the memory to do so."""
     runs = played("auto", STEPS if scale.as_written else 2 * SHORT, intermittent, judges=judges)
     judge_some(runs)
-    lies = [run.lies[host] for run in runs for host in run.condemned]
+    lies = [run.lies[host] for run in runs for host in run.quarantined]
     wrong = sum(run.wrong for run in runs), sum(run.commits for run in runs)
     figure(
         f"{len(lies)} condemned, median {median(lies)} lies, {extra(runs):.0%} more computing; "
@@ -159,7 +159,7 @@ def test_r22_mutant_that_trusts_any_two_quarantines_honest_hosts(
     assert honest_ones(played("auto", 2 * SHORT, intermittent, judges=False))
 
 
-class Foreseeable(Reputation):
+class PredictableSampling(Reputation):
     """Samples nothing but the mandatory step per snapshot interval, which is always the last."""
 
     def rate(self, host: str, *, registered: bool = False) -> float:
@@ -168,7 +168,9 @@ class Foreseeable(Reputation):
 
 def test_r22_mutant_with_predictable_sampling_detects_nothing() -> None:
     def make(graph: CompiledGraph, arbiter: Arbiter) -> StepVerification:
-        return StepVerification(graph, Arbiter(arbiter.mode, Foreseeable(), lambda: 1 - 1e-9))
+        return StepVerification(
+            graph, Arbiter(arbiter.mode, PredictableSampling(), lambda: 1 - 1e-9)
+        )
 
     with pytest.raises(AssertionError):
         judge_some(played("auto", 2 * SHORT, intermittent, make))

@@ -33,8 +33,8 @@ Stated = dict[str, dict[str, bytes]]  # by host and name
 
 LAYERS, SNAPSHOT_EVERY = 4, 20
 ME = "honest0"  # orchestrates the network
-SHUNNED = 50  # steps for which the hosts in a dispute get no work
-CONDEMNED = 10**9
+SUSPENSION_STEPS = 50  # steps for which the hosts in a dispute get no work
+QUARANTINED = 10**9
 
 
 def spec(check: str) -> dict[str, object]:
@@ -88,11 +88,11 @@ class Outcome:
     steps: int = 0
     computed: int = 0  # steps, including recomputed ones
     lies: dict[str, int] = field(default_factory=dict)  # faulty steps before quarantine, by host
-    condemned: dict[str, None] = field(default_factory=dict)
+    quarantined: dict[str, None] = field(default_factory=dict)
     comparisons: int = 0
 
 
-class CheckedNetwork:
+class VerifiedNetwork:
     """One network in training. With `judges`, the orchestrator can recompute steps."""
 
     def __init__(
@@ -198,15 +198,17 @@ class CheckedNetwork:
 
     def _judge(self, verdicts: Mapping[str, bool]) -> None:
         for host, has_lied in verdicts.items():
-            self._barred[host] = CONDEMNED if has_lied else 0
+            self._barred[host] = QUARANTINED if has_lied else 0
             if has_lied:
-                self.out.condemned[host] = None
+                self.out.quarantined[host] = None
 
     def _bar(self, suspects: Sequence[str]) -> None:
         for host in suspects:
             if host == ME:
                 continue
-            self._barred[host] = max(self._barred.get(host, 0), self.out.computed + SHUNNED)
+            self._barred[host] = max(
+                self._barred.get(host, 0), self.out.computed + SUSPENSION_STEPS
+            )
 
     def _honestly(self, step: int, states: dict[str, bytes], rounds: str) -> dict[str, bytes]:
         """The states after a step that only honest hosts have computed."""
@@ -223,7 +225,7 @@ class CheckedNetwork:
         self.out.computed += 1
         for host in dict.fromkeys(h for on in assignment.copies.values() for h in on):
             does = self.hosts[host]
-            if host in made and does.lies(step) and host not in self.out.condemned:
+            if host in made and does.lies(step) and host not in self.out.quarantined:
                 self.out.lies[host] = self.out.lies.get(host, 0) + 1
             signed = common_pb2.Signed(public_key=host.encode())
             said = Statement(host, got.get(host, {}), made.get(host, {}), does.rounds, signed)

@@ -14,7 +14,7 @@ import numpy as np
 import pytest
 import torch
 import torch.nn.functional as F
-from in_process_network import ByHand
+from in_process_network import InProcessNetwork
 from models_zoo import EXAMPLES, Example
 from scale import Scale
 from torch import Tensor, nn
@@ -55,23 +55,23 @@ def same(
     graph = graph_of(model, shape, loss="MSELoss")
     torch.manual_seed(2)
     x = torch.randint(tokens, (4, *shape)) if tokens else torch.randn(4, *shape)
-    by_hand = ByHand(graph, states_of(model, graph))
+    in_process = InProcessNetwork(graph, states_of(model, graph))
     model.eval()
     with torch.no_grad():
-        assert torch.equal(by_hand.infer(x.numpy()), model(x))
+        assert torch.equal(in_process.infer(x.numpy()), model(x))
     model.train()
     target = torch.randn(4, *graph.target.shape)
     F.mse_loss(model(x), target).backward()  # type: ignore[no-untyped-call]
     torch.optim.SGD(model.parameters(), lr=0.1).step()
-    by_hand.train(x.numpy(), target.numpy())
-    same_weights(graph, by_hand, model, within)
+    in_process.train(x.numpy(), target.numpy())
+    same_weights(graph, in_process, model, within)
     return graph
 
 
 def same_weights(
-    graph: CompiledGraph, by_hand: ByHand, model: nn.Module, within: float = 0.0
+    graph: CompiledGraph, in_process: InProcessNetwork, model: nn.Module, within: float = 0.0
 ) -> None:
-    found = torch_names(graph, by_hand.weights())
+    found = torch_names(graph, in_process.weights())
     expected = model.state_dict()
     assert sorted(found) == sorted(expected)
     for name, tensor in expected.items():
@@ -112,17 +112,17 @@ def test_every_step_matches_torch(name: str, parts: int, clip: float, scale: Sca
         model, example.input_shape, loss=example.loss, optimizer=example.optimizer,
         micro_batches=parts, clip_norm=clip,
     )  # fmt: skip
-    by_hand = ByHand(graph, states_of(model, graph))
+    in_process = InProcessNetwork(graph, states_of(model, graph))
     x, _ = example.batches(1)[0]
-    assert torch.equal(by_hand.infer(x), model.eval()(torch.from_numpy(x)))
+    assert torch.equal(in_process.infer(x), model.eval()(torch.from_numpy(x)))
     expected = train_in_torch(example, model.train(), steps, parts, clip)
-    losses = [by_hand.train(x, y) for x, y in example.batches(steps)]
+    losses = [in_process.train(x, y) for x, y in example.batches(steps)]
     assert sum(losses[-8:]) < sum(losses[:8])
     if not clip:  # the global norm is summed in another order than in torch
         assert losses == expected
-        same_weights(graph, by_hand, model)
+        same_weights(graph, in_process, model)
         return
-    found = torch_names(graph, by_hand.weights())
+    found = torch_names(graph, in_process.weights())
     for key, tensor in model.state_dict().items():
         apart = np.linalg.norm(found[key] - tensor.numpy())
         assert apart <= 1e-6 * np.linalg.norm(tensor.numpy()), key
@@ -438,11 +438,11 @@ def same_in_training(model: nn.Module, shape: tuple[int, ...], tokens: int) -> C
     torch.manual_seed(2)
     x = torch.randint(tokens, (4, *shape))
     target = torch.randn(4, *graph.target.shape)
-    by_hand = ByHand(graph, states_of(model, graph))
+    in_process = InProcessNetwork(graph, states_of(model, graph))
     F.mse_loss(model(x), target).backward()  # type: ignore[no-untyped-call]
     torch.optim.SGD(model.parameters(), lr=0.1).step()
-    by_hand.train(x.numpy(), target.numpy())
-    same_weights(graph, by_hand, model)
+    in_process.train(x.numpy(), target.numpy())
+    same_weights(graph, in_process, model)
     return graph
 
 
@@ -465,22 +465,22 @@ def same_in_training_with_floats(model: nn.Module, shape: tuple[int, ...]) -> Co
     graph = graph_of(model, shape, loss="MSELoss")
     torch.manual_seed(2)
     x, target = torch.randn(4, *shape), torch.randn(4, *shape)
-    by_hand = ByHand(graph, states_of(model, graph))
+    in_process = InProcessNetwork(graph, states_of(model, graph))
     F.mse_loss(model(x), target).backward()  # type: ignore[no-untyped-call]
     torch.optim.SGD(model.parameters(), lr=0.1).step()
-    by_hand.train(x.numpy(), target.numpy())
-    same_weights(graph, by_hand, model)
+    in_process.train(x.numpy(), target.numpy())
+    same_weights(graph, in_process, model)
     return graph
 
 
 def test_dropout_applies_only_in_training() -> None:
     model = nn.Sequential(nn.Linear(6, 50), nn.Dropout(0.5), nn.Linear(50, 2))
     graph = graph_of(model, None, loss="MSELoss")
-    by_hand, again = (ByHand(graph, states_of(model, graph)) for _ in range(2))
+    in_process, again = (InProcessNetwork(graph, states_of(model, graph)) for _ in range(2))
     x, y = np.ones((4, 6), np.float32), np.ones((4, 2), np.float32)
-    assert torch.equal(by_hand.infer(x), model.eval()(torch.from_numpy(x)))
-    assert by_hand.train(x, y) == again.train(x, y)  # the seed depends on the step
-    assert by_hand.train(x, y) != by_hand.train(x, y)
+    assert torch.equal(in_process.infer(x), model.eval()(torch.from_numpy(x)))
+    assert in_process.train(x, y) == again.train(x, y)  # the seed depends on the step
+    assert in_process.train(x, y) != in_process.train(x, y)
 
 
 def test_several_inputs_and_arguments_with_defaults() -> None:
@@ -688,18 +688,18 @@ def test_random_model_matches_its_network(seed: int) -> None:
     torch.manual_seed(seed)
     model, x = Random(seed), torch.randn(4, 4, 6)
     graph = graph_of(model, (4, 6), loss="MSELoss")
-    by_hand = ByHand(graph, states_of(model, graph))
+    in_process = InProcessNetwork(graph, states_of(model, graph))
     optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
     for _ in range(3):
         target = torch.randn(4, *graph.target.shape)
         optimizer.zero_grad()
         F.mse_loss(model(x), target).backward()  # type: ignore[no-untyped-call]
         optimizer.step()
-        by_hand.train(x.numpy(), target.numpy())
-    found = torch_names(graph, by_hand.weights())
+        in_process.train(x.numpy(), target.numpy())
+    found = torch_names(graph, in_process.weights())
     for name, tensor in model.state_dict().items():
         assert np.allclose(found[name], tensor.numpy(), rtol=1e-4, atol=1e-6), name
-    assert torch.allclose(by_hand.infer(x.numpy()), model.eval()(x), rtol=1e-4, atol=1e-5)
+    assert torch.allclose(in_process.infer(x.numpy()), model.eval()(x), rtol=1e-4, atol=1e-5)
 
 
 class Changing(nn.Module):

@@ -9,7 +9,7 @@ import numpy as np
 import pytest
 import torch
 import torch.nn.functional as F
-from in_process_network import ByHand
+from in_process_network import InProcessNetwork
 from torch import Tensor, nn
 
 from p2pnet.client.from_torch.models import spec_of, states_of, torch_names
@@ -21,7 +21,7 @@ SMALL = {
     "hidden_size": 32, "num_hidden_layers": 2, "num_attention_heads": 2, "intermediate_size": 48,
     "hidden_dropout_prob": 0.0, "attention_probs_dropout_prob": 0.0,
 }  # fmt: skip
-PICTURE = {"image_size": 16, "patch_size": 8}
+IMAGE = {"image_size": 16, "patch_size": 8}
 
 
 def made(kind: str, config: str, **settings: Any) -> nn.Module:
@@ -44,8 +44,8 @@ MODELS: dict[str, tuple[Callable[[], nn.Module], tuple[int, ...]]] = {
         ),
         (9,),
     ),
-    "ViT": (lambda: made("ViTModel", "ViTConfig", **SMALL, **PICTURE), (3, 16, 16)),
-    "DINOv2": (lambda: made("Dinov2Model", "Dinov2Config", **SMALL, **PICTURE), (3, 16, 16)),
+    "ViT": (lambda: made("ViTModel", "ViTConfig", **SMALL, **IMAGE), (3, 16, 16)),
+    "DINOv2": (lambda: made("Dinov2Model", "Dinov2Config", **SMALL, **IMAGE), (3, 16, 16)),
 }  # fmt: skip
 
 
@@ -61,18 +61,18 @@ def test_published_architecture_converts_unmodified(name: str) -> None:
     model = make()
     options: dict[str, Any] = {"loss": "MSELoss", "optimizer": {"type": "SGD", "lr": 0.1}}
     graph = load_spec(spec_of(model, name="n", input_shape=shape, **options))
-    by_hand = ByHand(graph, states_of(model, graph))
+    in_process = InProcessNetwork(graph, states_of(model, graph))
     x = torch.randint(2, 50, (4, *shape)) if len(shape) == 1 else torch.randn(4, *shape)
     with torch.no_grad():
         expected = predicted(model.eval(), x)
-    assert torch.equal(by_hand.infer(x.numpy()), expected)
+    assert torch.equal(in_process.infer(x.numpy()), expected)
     target = torch.randn(expected.shape)
     F.mse_loss(predicted(model.train(), x), target).backward()  # type: ignore[no-untyped-call]
     for weight in model.parameters():
         if weight.grad is not None:
             weight.data -= 0.1 * weight.grad
-    by_hand.train(x.numpy(), target.numpy())
-    found, weights = torch_names(graph, by_hand.weights()), model.state_dict()
+    in_process.train(x.numpy(), target.numpy())
+    found, weights = torch_names(graph, in_process.weights()), model.state_dict()
     assert len(found) > 15
     for key, array in found.items():
         np.testing.assert_allclose(array, weights[key].numpy(), atol=1e-6, err_msg=key)
@@ -83,10 +83,10 @@ def test_padding_is_an_input() -> None:
     shapes = {"input_ids": (9,), "attention_mask": (9,)}
     options: dict[str, Any] = {"loss": "MSELoss", "optimizer": {"type": "SGD"}}
     graph = load_spec(spec_of(model, name="n", input_shape=shapes, **options))
-    by_hand = ByHand(graph, states_of(model, graph))
+    in_process = InProcessNetwork(graph, states_of(model, graph))
     x, seen = torch.randint(2, 50, (3, 9)), torch.arange(9) < torch.tensor([[9], [4], [1]])
     given = {"input_ids": x.numpy(), "attention_mask": seen.float().numpy()}
-    found = by_hand.infer(*(given[ref] for ref in graph.inputs))
+    found = in_process.infer(*(given[ref] for ref in graph.inputs))
     with torch.no_grad():
         expected = predicted(model, x, attention_mask=seen.long())
     assert torch.allclose(found[seen], expected[seen], atol=1e-6)

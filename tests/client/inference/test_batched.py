@@ -10,7 +10,7 @@ import numpy as np
 import pytest
 from memory_client import MemorySession
 from memory_swarm import MemorySwarm
-from memory_wire import Letter, keypair_of
+from memory_wire import PendingCall, keypair_of
 from small_network import plain_output, small_graph, submit
 from virtual_time import InlineCompute
 
@@ -52,7 +52,7 @@ async def test_chunks_arrive_in_order_with_backpressure(tmp_path: Path) -> None:
                 await asyncio.sleep(5)
                 asked = {
                     letter.request.request_id
-                    for letter in swarm.letters
+                    for letter in swarm.sent_calls
                     if letter.method == "VNode/Forward"
                 }
                 assert len(asked) == client.CHUNKS_AT_ONCE
@@ -120,7 +120,7 @@ async def test_missing_samples_have_a_location_and_a_reason(tmp_path: Path) -> N
         items: list[Chunk | Missing] = []
         lost: list[bytes] = []
 
-        def hook(letter: Letter) -> None:
+        def hook(letter: PendingCall) -> None:
             if letter.method == "VNode/Forward" and len(items) >= 1:
                 lost.append(letter.request.request_id)
                 raise UnreachableError("a tree fell on the line")

@@ -53,10 +53,10 @@ async def test_each_commit_is_loaded_and_requests_are_spread(tmp_path: Path) -> 
             found = await ask_only(swarm, session, network, state.peers)
             np.testing.assert_allclose(found, plain_output(4, X), rtol=1e-5, atol=1e-6)
             passes = InferenceRouter(session, network, GRAPH)
-            del swarm.letters[:]
+            del swarm.sent_calls[:]
             for _ in range(30):
                 await batched.infer_all(passes, {"x": X})
-            asked = {letter.to for letter in swarm.letters if letter.method == "VNode/Forward"}
+            asked = {letter.to for letter in swarm.sent_calls if letter.method == "VNode/Forward"}
             assert set(state.peers) < asked
         await asyncio.sleep(1)
         assert not any(node.host.serving for node in swarm.nodes.values())
@@ -130,11 +130,11 @@ async def test_serving_yields_memory_to_vnodes(tmp_path: Path) -> None:
     async with MemorySwarm(tmp_path, "a") as swarm:
         session = MemorySession(swarm)
         network = await submit(session, swarm["a"].peer_id)
-        swarm.add("b", lent_bytes=2 * size - 1)
+        swarm.add("b", memory_limit_bytes=2 * size - 1)
         async with serve(session, network, 1):
             await asyncio.sleep(5)
             assert not swarm["b"].host.serving
-        swarm.add("c", lent_bytes=2 * size)
+        swarm.add("c", memory_limit_bytes=2 * size)
         async with serve(session, network, 1) as until:
             assert swarm.names((await until(1, 0)).peers) == ["c"]
             swarm["a"].host.drain()

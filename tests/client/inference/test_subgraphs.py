@@ -13,7 +13,7 @@ import pytest
 import torch
 from memory_client import MemorySession
 from memory_swarm import MemorySwarm
-from memory_wire import LATENCY_S, Letter, keypair_of
+from memory_wire import LATENCY_S, PendingCall, keypair_of
 from small_network import small_graph
 from torch import nn
 from virtual_time import InlineCompute
@@ -119,9 +119,9 @@ async def test_group_is_called_with_one_request(tmp_path: Path) -> None:
         x = torch.from_numpy(some(5, 6)).requires_grad_()
         y = model["fc2"](torch.relu(model["fc1"](x)))
         y.backward(torch.ones_like(y))
-        before = len(swarm.letters)
+        before = len(swarm.sent_calls)
         found = await calls.forward("ffn", [x.detach().numpy()])
-        assert sum(letter.method == "VNode/Part" for letter in swarm.letters[before:]) == 1
+        assert sum(letter.method == "VNode/Part" for letter in swarm.sent_calls[before:]) == 1
         np.testing.assert_allclose(found[0], y.detach().numpy(), rtol=1e-6, atol=1e-6)
         back = await calls.backward("ffn", [x.detach().numpy()], [np.ones((5, 6), np.float32)])
         assert x.grad is not None
@@ -195,7 +195,7 @@ async def test_invalid_tensors_are_rejected_before_sending(tmp_path: Path) -> No
         session = MemorySession(swarm)
         graph = small_graph(experts="gradients", batch_max=8)
         calls = SubgraphCalls(session, await submit(session, graph, swarm["a"].peer_id), graph)
-        before = len(swarm.letters)
+        before = len(swarm.sent_calls)
         for inputs, why in (
             ([some(2, 5)], r"x must be float32\[6\] per sample, not float32\[5\]"),
             ([some(2, 6).astype(np.float64)], "not float64"),
@@ -207,7 +207,7 @@ async def test_invalid_tensors_are_rejected_before_sending(tmp_path: Path) -> No
                 await calls.forward("fc1", inputs)
         with pytest.raises(UsageError, match="no part 'fc9'"):
             await calls.forward("fc9", [some(2, 6)])
-        assert not [letter for letter in swarm.letters[before:] if letter.method == "VNode/Part"]
+        assert not [letter for letter in swarm.sent_calls[before:] if letter.method == "VNode/Part"]
 
 
 async def test_host_refuses_malformed_requests(tmp_path: Path) -> None:
@@ -218,7 +218,7 @@ async def test_host_refuses_malformed_requests(tmp_path: Path) -> None:
         calls = SubgraphCalls(session, info, graph)
         await calls.forward("fc1", [some(2, 6)])
         good = next(
-            letter.request for letter in reversed(swarm.letters) if letter.method == "VNode/Part"
+            letter.request for letter in reversed(swarm.sent_calls) if letter.method == "VNode/Part"
         )
         host = swarm["a"].peer_id
 
@@ -263,7 +263,7 @@ async def test_host_refuses_invalid_subgraph_training(tmp_path: Path) -> None:
     async with trained_by_callers(tmp_path) as (swarm, network):
         x, gradient = some(2, 6), some(2, 8)
         await network.backward_parts({"fc1": [x, gradient]})
-        asked = [letter for letter in swarm.letters if letter.method == "VNode/Parts"]
+        asked = [letter for letter in swarm.sent_calls if letter.method == "VNode/Parts"]
         good = asked[0].request
         payload = encode_all([x, gradient])[1]
 
@@ -506,7 +506,7 @@ async def test_lost_gradients_are_reported(tmp_path: Path) -> None:
         x, gradient = some(2, 6), some(2, 3)
         await network.backward(x, gradient)
 
-        def hook(letter: Letter) -> None:
+        def hook(letter: PendingCall) -> None:
             if letter.method == "VNode/Gradient":
                 raise UnreachableError("a tree fell on the line")
 

@@ -141,13 +141,13 @@ def test_faulty_node_distorts_only_its_own_times() -> None:
     honest = a_takeover(STEADY).timeline()
     lie = NodeEvent(Timestamp(NOW_MS + 9 * HOUR_MS, 0), "liar", "placed", 0, {})
     read = read_clock("liar", lie.at, 0, NOW_MS, NOW_MS)
-    with_lie = timeline_of([lie, read, *honest.events, *readings(honest)])
-    told = tuple(event for event in with_lie.events if event.node != "liar")
+    with_forgery = timeline_of([lie, read, *honest.events, *readings(honest)])
+    told = tuple(event for event in with_forgery.events if event.node != "liar")
     assert told == honest.events
     gaps = [b - a for a, b in pairwise(honest.times_ms())]
     own = [
         ms
-        for event, ms in zip(with_lie.events, with_lie.times_ms(), strict=True)
+        for event, ms in zip(with_forgery.events, with_forgery.times_ms(), strict=True)
         if event.node != "liar"
     ]
     assert [b - a for a, b in pairwise(own)] == gaps

@@ -219,20 +219,20 @@ async def test_an_unknown_network_has_no_events() -> None:
 async def test_concurrent_requests_are_limited(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(trace_role, "ASKED_AT_ONCE", 2)
     world = World("abcdefgh")
-    under_way = [0, 0]
+    in_flight = [0, 0]
     call = world._call
 
     async def counted(*args: Any, **kwargs: Any) -> Any:
-        under_way[0] += 1
-        under_way[1] = max(under_way)
+        in_flight[0] += 1
+        in_flight[1] = max(in_flight)
         await asyncio.sleep(0)
         try:
             return await call(*args, **kwargs)
         finally:
-            under_way[0] -= 1
+            in_flight[0] -= 1
 
     world.tracing["a"]._swarm.call = counted  # type: ignore[method-assign]
     for name in "abcdefgh":
         world.emit(name, "allocated")
     assert len(events_of(await world.gather())) == 8
-    assert under_way[1] == 2
+    assert in_flight[1] == 2

@@ -40,7 +40,7 @@ class World:
     def __init__(self, answer: Answer | None = None, **settings: Any) -> None:
         self.sent: list[tuple[str, Any]] = []
         self.payloads: list[bytes] = []
-        self.under_way = 0
+        self.in_flight = 0
         self.most = 0
         self.failed: list[FeedFailed] = []
         self.errors: list[Exception] = []
@@ -53,13 +53,13 @@ class World:
     ) -> tuple[vnode_pb2.HopReply, None]:
         self.sent.append((host, request))
         self.payloads.append(b"" if payload is None else bytes(payload))
-        self.under_way += 1
-        self.most = max(self.most, self.under_way)
+        self.in_flight += 1
+        self.most = max(self.most, self.in_flight)
         try:
             await asyncio.sleep(0.01)
             code = await self._answer(host, request) if self._answer else None
         finally:
-            self.under_way -= 1
+            self.in_flight -= 1
         if code is None:
             return vnode_pb2.HopReply(), None
         name = common_pb2.RefusalCode.Name(code)
@@ -163,7 +163,7 @@ async def test_stalled_host_does_not_exhaust_memory() -> None:
     await asyncio.sleep(60)
     assert world.most == len(world.sent) == HOPS_MAX
     await world.feeding.close()
-    assert world.under_way == 0
+    assert world.in_flight == 0
 
 
 @pytest.mark.parametrize("newer", ["an epoch", "a decision"])
@@ -177,11 +177,11 @@ async def test_obsolete_hops_are_cancelled(newer: str) -> None:
     world = World(answer)
     world.feeding.feed(step(1))
     await asyncio.sleep(1)
-    assert world.under_way == 3
+    assert world.in_flight == 3
     out = step(1, term=2) if newer == "an epoch" else step(2, decided_step=1)
     world.feeding.feed(out)
     await asyncio.sleep(1)
-    assert world.under_way == 3
+    assert world.in_flight == 3
     assert len(world.sent) == 6
     assert world.sent[-1][1].id.epoch == out.term
     assert not world.failed

@@ -824,8 +824,8 @@ class World:
             if stream in self.streams:
                 self.do(self.run.take(StreamEnded(stream, "over")))
 
-    def turn(self, calm: bool) -> None:
-        """Plays one random event; no faults if `calm`."""
+    def turn(self, fault_free: bool) -> None:
+        """Plays one random event; no faults if `fault_free`."""
         rng = self.rng
         welcome = self.started and not self.run.feed.full
         if welcome and self.given < self.steps and rng.random() < 0.3:
@@ -835,7 +835,7 @@ class World:
                 self.do(self.run.take(BatchesEnded()))
         if self.finding and rng.random() < 0.5:
             self.finding = False
-            if not calm and rng.random() < 0.4:
+            if not fault_free and rng.random() < 0.4:
                 old = OrchestratorFound(*self.known)
                 answer: Event = old if rng.random() < 0.5 else NotFound("no")
             else:
@@ -845,10 +845,10 @@ class World:
         self.serve()
         if rng.random() < 0.7:
             self.step()
-        if rng.random() < 0.2 or calm:
+        if rng.random() < 0.2 or fault_free:
             self.commit()
         self.do(self.run.wait(rng.choice([0.0, 0.1, 1.0, 30.0])))
-        if calm:
+        if fault_free:
             return
         if rng.random() < 0.05:
             self.claim(rng.choice([A, B, "peer-c"]))
@@ -866,7 +866,7 @@ def play(seed: int) -> World:
     while not world.is_over():
         turns += 1
         assert turns < 5000, "the run does not come to an end"
-        world.turn(calm=turns > 600)
+        world.turn(fault_free=turns > 600)
     return world
 
 

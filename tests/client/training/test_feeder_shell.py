@@ -11,7 +11,7 @@ import numpy as np
 import pytest
 from memory_client import MemorySession
 from memory_swarm import MemorySwarm, commits_of
-from memory_wire import Letter, keypair_of
+from memory_wire import PendingCall, keypair_of
 from scale import cases
 from small_network import Trained, batch, plain, small_graph, submit, train
 
@@ -67,7 +67,7 @@ async def test_invalid_batch_is_not_sent(tmp_path: Path, what: str) -> None:
         x, y, why = WRONG[what]
         with pytest.raises(UsageError, match=why):
             await run.step(x, y)
-        assert not [letter for letter in swarm.letters if letter.method == "VNode/Train"]
+        assert not [letter for letter in swarm.sent_calls if letter.method == "VNode/Train"]
         assert (await run.step(*fed(1))).step == 1  # the run continues
         await run.close()
 
@@ -101,9 +101,9 @@ async def test_broken_connection_is_reopened(
 
     async with MemorySwarm(tmp_path, "abcd") as swarm:
         session, network = await started(swarm, cut_every=cut_every)
-        seen: list[Letter] = []
+        seen: list[PendingCall] = []
 
-        def hook(letter: Letter) -> None:
+        def hook(letter: PendingCall) -> None:
             if letter.method == "Orchestrator/Report" and letter.request.id.step == 5:
                 seen.append(letter)
                 if len(seen) == report:
@@ -203,7 +203,7 @@ async def test_stall_is_reported_to_the_orchestrator(tmp_path: Path) -> None:
     async with MemorySwarm(tmp_path, "abcd") as swarm:
         session, network = await started(swarm)
 
-        def lose(letter: Letter) -> None:
+        def lose(letter: PendingCall) -> None:
             if letter.method == "Orchestrator/Report" and letter.request.id.epoch == 1:
                 raise UnreachableError("lost")
 
@@ -244,7 +244,7 @@ async def test_refused_tensor_ends_the_run(tmp_path: Path) -> None:
         run = TrainingRun(session, network)
         await run.step(*fed(1))
 
-        def garble(letter: Letter) -> None:
+        def garble(letter: PendingCall) -> None:
             if letter.method == "VNode/Train" and letter.request.source == "x":
                 letter.request.tensor.shape[:] = [2, 12]
 
@@ -406,7 +406,7 @@ async def test_next_batch_is_sent_before_a_step_is_decided(tmp_path: Path) -> No
         run = TrainingRun(session, network)
         most = 0
 
-        def watch(letter: Letter) -> None:
+        def watch(letter: PendingCall) -> None:
             nonlocal most
             if letter.method == "VNode/Train" and letter.request.source == "x":
                 most = max(most, letter.request.id.step - len(swarm.emitted("decided")))
@@ -427,7 +427,7 @@ async def test_hosts_get_a_decision_even_without_a_following_batch(tmp_path: Pat
         where = {
             location.vnode: location.host for location in (await session.status(network)).locations
         }
-        told = [letter for letter in swarm.letters if letter.method == "VNode/Decided"]
+        told = [letter for letter in swarm.sent_calls if letter.method == "VNode/Decided"]
         assert {letter.to for letter in told} == {where[node] for node in ("fc1", "skip", "loss")}
         assert {letter.request.step for letter in told} == {1}
         await run.close()
@@ -461,8 +461,8 @@ async def test_host_failure_keeps_results_bit_identical(
             assert bool(run.recoveries) == kill
             return await digest_of_run(session, network, run)
 
-    calm = await trained(tmp_path / "calm", False)
-    assert await trained(tmp_path / "not calm", True) == calm
+    fault_free = await trained(tmp_path / "calm", False)
+    assert await trained(tmp_path / "not calm", True) == fault_free
 
 
 async def test_decided_steps_are_not_refed_after_a_failure_with_replicas(tmp_path: Path) -> None:
@@ -477,7 +477,7 @@ async def test_decided_steps_are_not_refed_after_a_failure_with_replicas(tmp_pat
         swarm.kill(next(where[node] for node in ("fc1", "skip", "loss") if where[node] != a))
         results = await running
         assert all(result.known for result in results)
-        again = [letter.request.id for letter in swarm.letters if letter.method == "VNode/Train"]
+        again = [letter.request.id for letter in swarm.sent_calls if letter.method == "VNode/Train"]
         assert (
             min(step_id.step for step_id in again if step_id.attempt) > 5 - small_graph().window + 1
         )

@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 from memory_client import MemorySession
 from memory_swarm import MemorySwarm
-from memory_wire import Letter
+from memory_wire import PendingCall
 from scale import Scale, first
 from small_network import plain, submit
 from test_feeder_shell import ahead, digest_of_run
@@ -55,7 +55,7 @@ async def test_replica_failure_within_a_step_needs_no_rollback(
     In the short form, each message is tried with one kind of failure, and each kind with two
     messages.
     """
-    calm = await trained(tmp_path / "calm", "a")
+    fault_free = await trained(tmp_path / "calm", "a")
     way = 2 * (replicas == 3) + (how == "freeze")
     for message in range(1, 9) if scale.as_written else (1 + way, 8 - way):
         async with MemorySwarm(tmp_path / f"{message}", "abcdef") as swarm:
@@ -72,8 +72,8 @@ async def test_replica_failure_within_a_step_needs_no_rollback(
             assert len(swarm.emitted("copy_lost")) == (death.seen >= message)
             assert len(swarm.emitted("claimed")) == 1
             assert not run.recoveries
-            assert [result.loss for result in results] == calm[1]
-            assert await digest_of_run(session, network, run) == calm[0]
+            assert [result.loss for result in results] == fault_free[1]
+            assert await digest_of_run(session, network, run) == fault_free[0]
 
 
 async def test_stale_weights_do_not_depend_on_the_replica_count(
@@ -115,7 +115,7 @@ SETTINGS: dict[str, dict[str, Any]] = {
 async def test_replica_failure_keeps_results_bit_identical(
     tmp_path: Path, settings: dict[str, Any]
 ) -> None:
-    calm = await trained(tmp_path / "calm", "a", **settings)
+    fault_free = await trained(tmp_path / "calm", "a", **settings)
     async with MemorySwarm(tmp_path / "not calm", "abcde") as swarm:
         session = MemorySession(swarm)
         network = await submit(session, swarm["a"].peer_id, **SHARDS | settings | {"replicas": 2})
@@ -126,8 +126,8 @@ async def test_replica_failure_keeps_results_bit_identical(
         Death(swarm, victim, "kill", "VNode/Train", 2)
         results = await ahead(run, STEPS)
         assert not run.recoveries
-        assert [result.loss for result in results] == calm[1]
-        assert await digest_of_run(session, network, run) == calm[0]
+        assert [result.loss for result in results] == fault_free[1]
+        assert await digest_of_run(session, network, run) == fault_free[0]
 
 
 async def test_slow_replica_gets_fewer_shards(tmp_path: Path) -> None:
@@ -162,7 +162,7 @@ class Death:
     def __init__(self, swarm: MemorySwarm, victim: str, how: str, method: str, at: int) -> None:
         self.seen = 0
 
-        def hook(letter: Letter) -> None:
+        def hook(letter: PendingCall) -> None:
             about = letter.method == method and letter.request.id.step == 4
             if about and victim in (letter.source, letter.to):
                 self.seen += 1

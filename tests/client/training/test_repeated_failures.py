@@ -42,10 +42,12 @@ async def test_one_faulty_host_does_not_end_the_run(tmp_path: Path, mode: str, f
 
 async def test_error_on_a_host_that_is_needed_ends_the_run(tmp_path: Path) -> None:
     graph = small_graph()
-    lent_bytes = sum(map(graph.memory_bytes, graph.vnodes())) * 4 // 5
+    memory_limit_bytes = sum(map(graph.memory_bytes, graph.vnodes())) * 4 // 5
     async with FedSwarm(tmp_path, "") as swarm:
         for name in "ab":
-            swarm.add(name, lent_bytes=lent_bytes, says_bytes=lent_bytes)
+            swarm.add(
+                name, memory_limit_bytes=memory_limit_bytes, advertised_bytes=memory_limit_bytes
+            )
         break_hosts(swarm, "b")
         async with asyncio.timeout(60):
             assert "every retry fails" in await outcome(await submitted(swarm), "attached")

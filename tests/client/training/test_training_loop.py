@@ -62,7 +62,7 @@ class Steps(StepQueue):
         super().__init__(Offline(Nobody(), NetworkInfo("", "small", "", (), 0, "")))
         self._results = list(results)
         self._given: list[QueuedBatch] = []
-        self.under_way = 0  # the maximum in flight
+        self.in_flight = 0  # the maximum in flight
         self.ended = ""
 
     def as_network(self) -> AsyncNetwork:
@@ -77,7 +77,7 @@ class Steps(StepQueue):
             raise UsageError("there has to be an x")
         given = QueuedBatch(len(x), 1, Decided(self._decide))
         self._given.append(given)
-        self.under_way = max(self.under_way, sum(not batch.result.done() for batch in self._given))
+        self.in_flight = max(self.in_flight, sum(not batch.result.done() for batch in self._given))
         return given
 
     def _decide(self) -> None:
@@ -92,7 +92,7 @@ class Steps(StepQueue):
         self.ended = "abandoned"
 
 
-class InTests(Client):
+class OfflineClient(Client):
     """A client that is connected to nothing."""
 
     def __init__(self, thread: AsyncioThread) -> None:
@@ -113,7 +113,7 @@ def train(request: pytest.FixtureRequest) -> Iterator[Train]:
         yield lambda steps, *args, **kw: asyncio.run(steps.as_network().train(*args, **kw))
         return
     with AsyncioThread("a-test") as thread:
-        yield lambda steps, *args, **kw: Network(InTests(thread), steps.as_network()).train(
+        yield lambda steps, *args, **kw: Network(OfflineClient(thread), steps.as_network()).train(
             *args, **kw
         )
 
@@ -153,7 +153,7 @@ def test_nothing_to_train_on(train: Train) -> None:
 def test_window_plus_one_batches_are_in_flight(train: Train) -> None:
     network = Steps(*FOUR, *FOUR)
     train(network, lambda epoch: [BATCH] * 4, epochs=2)
-    assert network.under_way == small_graph().window + 1 == 3
+    assert network.in_flight == small_graph().window + 1 == 3
 
 
 @pytest.mark.parametrize("where", ["in a batch", "in making one"])
@@ -197,7 +197,7 @@ def test_blocking_api_runs_batches_and_callbacks_in_the_callers_thread() -> None
         here.append(threading.get_ident())
 
     with AsyncioThread("a-test") as thread:
-        network = Network(InTests(thread), Steps(*FOUR).as_network())
+        network = Network(OfflineClient(thread), Steps(*FOUR).as_network())
         network.train(batches, on_step=told, on_epoch=told)
     assert here == [threading.get_ident()] * 4
 
@@ -209,7 +209,7 @@ def test_ctrl_c_ends_training_cleanly() -> None:
 
     steps = Steps(*FOUR)
     with AsyncioThread("a-test") as thread, pytest.raises(KeyboardInterrupt):
-        Network(InTests(thread), steps.as_network()).train(batches())
+        Network(OfflineClient(thread), steps.as_network()).train(batches())
     assert steps.ended == "abandoned"
 
 

@@ -16,17 +16,17 @@ from urllib.parse import urlsplit
 
 import pytest
 from digits import DIGITS, digits_batches, memory_for
-from lazy_imports import later
+from lazy_imports import lazy_import
 from prometheus_client.parser import text_string_to_metric_families
 from swarm import START_S, Figure, Node, Swarm, until
 
 import p2pnet
 
-axe = later("axe_playwright_python.sync_playwright")
-browsers = later("playwright.sync_api")
+axe = lazy_import("axe_playwright_python.sync_playwright")
+browsers = lazy_import("playwright.sync_api")
 
 STEPS = 5
-QUIET = ("--disable-sync", "--host-resolver-rules=MAP * ~NOTFOUND, EXCLUDE 127.0.0.1")
+OFFLINE_FLAGS = ("--disable-sync", "--host-resolver-rules=MAP * ~NOTFOUND, EXCLUDE 127.0.0.1")
 BROWSERS = ("chromium", "chromium-browser", "google-chrome")
 
 
@@ -116,7 +116,7 @@ def page() -> Iterator[browsers.Page]:
     with browsers.sync_playwright() as playwright:
         is_root = os.geteuid() == 0  # Chromium's sandbox does not start as root
         browser = playwright.chromium.launch(
-            executable_path=path, chromium_sandbox=not is_root, args=QUIET
+            executable_path=path, chromium_sandbox=not is_root, args=OFFLINE_FLAGS
         )
         page = browser.new_page()
         page.set_default_timeout(START_S * 1000)

@@ -13,7 +13,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from digits import BATCH, DIGITS, SEED, plainly_trained
+from digits import BATCH, DIGITS, SEED, torch_reference
 from scale import SCALE, cases
 from scripted_model import published
 from swarm import Figure, Swarm, until
@@ -23,7 +23,7 @@ from p2pnet.data.datasets import open_data, steps_of
 from p2pnet.errors import P2PNetError
 from p2pnet.vnode.state import model_digest
 
-CUT = DIGITS["cut_every"]
+SNAPSHOT_EVERY = DIGITS["cut_every"]
 EPOCHS = 2
 STEPS = EPOCHS * steps_of(len(open_data("digits:train")[0]), BATCH, 1)
 REVOKED = KeyPair.from_seed(bytes(32)).peer_id
@@ -99,7 +99,9 @@ class Home:
         first = self.swarm.nodes[0]  # it orchestrates what is submitted through it
         events = first.events()
         self.ask("train", "job", "--data", "mine", *ORDER, "--epochs", str(EPOCHS), "--detach")
-        while (step := events.next("decided")[1]["step"]) < 2 * CUT or step % CUT:
+        while (
+            step := events.next("decided")[1]["step"]
+        ) < 2 * SNAPSHOT_EVERY or step % SNAPSHOT_EVERY:
             pass
         if how == IN_A_COMMIT:  # while hosts store states, or the log is written
             first.kill()
@@ -142,4 +144,4 @@ def test_everything_is_restored_after_full_shutdown(
         until(there, READY_S, f"all of {things}")
         figure(f"{machines} machines, {how}: all there {time.monotonic() - began:.1f} s after join")
         until(lambda: home.job()["state"] == "done", DONE_S, "the job goes on to its end")
-        assert home.job()["model_digest"] == model_digest(plainly_trained(STEPS))
+        assert home.job()["model_digest"] == model_digest(torch_reference(STEPS))

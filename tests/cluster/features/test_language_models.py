@@ -10,7 +10,7 @@ from typing import Any
 
 import pytest
 import torch
-from lazy_imports import later
+from lazy_imports import lazy_import
 from scripted_model import as_published, published, tokenizer_files
 from swarm import Node, Swarm, until
 from terminal import Terminal
@@ -23,7 +23,7 @@ from p2pnet.features.language.generation.draft_model import DraftModel
 from p2pnet.features.language.import_export import network_of
 from p2pnet.features.language.text.tokenizer import PretrainedTokenizer
 
-openai = later("openai")
+openai = lazy_import("openai")
 
 REAL = "HuggingFaceTB/SmolLM2-135M-Instruct"
 TOKENS = 60

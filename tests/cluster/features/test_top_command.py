@@ -26,33 +26,36 @@ def swarm(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Swarm]:
         yield swarm
 
 
-def test_json_has_the_whole_view(calm: Swarm) -> None:
-    trained = calm.nodes[1].client.submit({**DIGITS, "name": "seen"})
+def test_json_has_the_whole_view(shared_swarm: Swarm) -> None:
+    trained = shared_swarm.nodes[1].client.submit({**DIGITS, "name": "seen"})
     for x, y in digits_batches(STEPS):
         trained.train_step(x, y)
     trained.finish()
 
     def whole() -> Any:
         """None if some member did not answer in time, as can happen under load."""
-        done = calm.cli("top", "--json", node=calm.nodes[0])
+        done = shared_swarm.cli("top", "--json", node=shared_swarm.nodes[0])
         return None if done.err else done.json
 
     told = until(whole, START_S, "all networks answer")
-    assert told["members"][0]["peer_id"] == calm.nodes[0].peer_id
+    assert told["members"][0]["peer_id"] == shared_swarm.nodes[0].peer_id
     (network,) = (row for row in told["networks"] if row["name"] == "seen")
     assert network["committed_step"] == STEPS
     assert [row["step"] for row in network["steps"]] == list(range(1, STEPS + 1))
-    assert {row["peer_id"] for row in network["vnodes"]} <= {n.peer_id for n in calm.nodes}
+    assert {row["peer_id"] for row in network["vnodes"]} <= {n.peer_id for n in shared_swarm.nodes}
     assert any(event["event"] == "placed" for event in told["events"])
-    done = [calm.cli("top", "--json", node=node).json["today"]["steps"] for node in calm.up_nodes]
+    done = [
+        shared_swarm.cli("top", "--json", node=node).json["today"]["steps"]
+        for node in shared_swarm.up_nodes
+    ]
     assert sum(done) >= STEPS
     trained.cancel()
 
 
-def test_top_reports_what_is_missing(calm: Swarm) -> None:
-    nobody = str(calm.directory / "nobody")
-    assert "no node is running" in calm.cli("top", "--data-dir", nobody).sentence()
-    assert "use --json" in calm.cli("top", node=calm.nodes[0]).sentence()
+def test_top_reports_what_is_missing(shared_swarm: Swarm) -> None:
+    nobody = str(shared_swarm.directory / "nobody")
+    assert "no node is running" in shared_swarm.cli("top", "--data-dir", nobody).sentence()
+    assert "use --json" in shared_swarm.cli("top", node=shared_swarm.nodes[0]).sentence()
 
 
 @pytest.mark.more

@@ -6,7 +6,7 @@ from pathlib import Path
 
 import numpy as np
 import pytest
-from digits import DIGITS, digits_batches, plainly_trained
+from digits import DIGITS, digits_batches, torch_reference
 from swarm import Swarm
 
 STEPS = 10
@@ -26,5 +26,5 @@ def test_nodes_with_one_and_two_threads_verify_each_other(tmp_path: Path) -> Non
         assert repeated == set(range(1, STEPS + 1))
         assert not [event for event in told if event["event"] == "disputed"]
         weights = network.weights()
-        for name, right in plainly_trained(STEPS).items():
+        for name, right in torch_reference(STEPS).items():
             np.testing.assert_allclose(weights[name], right, atol=1e-4, err_msg=name)

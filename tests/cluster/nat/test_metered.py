@@ -38,14 +38,14 @@ def test_a_node_pauses_while_its_connection_is_metered(tmp_path: Path) -> None:
                 rows = {row["peer_id"]: row for row in homes.cli(home, "members").json}
                 return me in rows and bool(rows[me]["capabilities"]["paused"])
 
-            def says_that_it_is_metered() -> bool:  # it may first report being busy
+            def reports_metered() -> bool:  # it may first report being busy
                 event = json.loads(told.next_line() or "{}")
                 return bool(event.get("reason") == METERED)
 
             says.write_text("u 1\n")
-            until(says_that_it_is_metered, START_S, "it says why it pauses")
+            until(reports_metered, START_S, "it says why it pauses")
             until(paused, START_S, "others see it")
             says.write_text("u 2\n")
-            assert not says_that_it_is_metered()
+            assert not reports_metered()
         finally:
             homes.end()

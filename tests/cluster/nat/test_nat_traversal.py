@@ -12,7 +12,7 @@ import sys
 from pathlib import Path
 
 import pytest
-from digits import BATCH, DIGITS, SEED, plainly_trained
+from digits import BATCH, DIGITS, SEED, torch_reference
 from homes import Homes
 from swarm import (
     COMMAND,
@@ -32,7 +32,7 @@ EPOCHS = 2
 STEPS = EPOCHS * steps_of(len(open_data("digits:train")[0]), BATCH, 1)
 
 
-def expected_way(one: str, other: str) -> str:
+def expected_route(one: str, other: str) -> str:
     if one.startswith("pub"):
         return "called back"
     return "local" if one.partition("-")[0] == other.partition("-")[0] else "punched"
@@ -71,14 +71,14 @@ def test_nodes_behind_nat_train_by_direct_routes_while_a_relay_dies(tmp_path: Pa
             assert training.next_line() is not None  # the first epoch
             homes.processes[public[2]].signal(signal.SIGKILL)
             lines = [json.loads(training.next_line() or "") for _ in range(EPOCHS)]
-            assert lines[-1]["model_digest"] == model_digest(plainly_trained(STEPS))
+            assert lines[-1]["model_digest"] == model_digest(torch_reference(STEPS))
             # Earlier calls depend on the placement; this one involves every node.
             everywhere = ("--name", "everywhere", "--hosts-min", str(len(expected) - 1))
             assert homes.cli(neighbour, "submit", str(spec), *everywhere).rc == 0
             kinds = {"local", "called back", "punched"}
             until(lambda: {how for _, _, how in homes.ways()} == kinds, START_S, "no relays")
             for one, other, how in homes.ways():
-                assert how == expected_way(one, other)
+                assert how == expected_route(one, other)
                 assert how != "punched" or strange not in (one, other)
         finally:
             homes.end()

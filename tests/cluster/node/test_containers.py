@@ -69,13 +69,13 @@ def test_five_nodes_share_a_bucket(services: dict[str, Any]) -> None:
 
 
 def test_first_node_writes_the_bootstrap_file(
-    services: dict[str, Any], calm: Swarm, tmp_path: Path
+    services: dict[str, Any], shared_swarm: Swarm, tmp_path: Path
 ) -> None:
     (source,) = node(services["others"]["command"]).params["bootstrap"]
     check = services["first"]["healthcheck"]["test"].replace("$$", "$")
     assert source.replace("/first/", "/data/") in check
     path = f"{Path(sys.executable).parent}{os.pathsep}{os.environ['PATH']}"
-    env = environment(tmp_path, P2PNET_DATA_DIR=str(calm.nodes[0].data_dir), PATH=path)
+    env = environment(tmp_path, P2PNET_DATA_DIR=str(shared_swarm.nodes[0].data_dir), PATH=path)
     check = check.replace("/data/", f"{tmp_path}/")
     subprocess.run(["sh", "-c", check], env=env, check=True, timeout=60)
-    assert calm.nodes[0].addr in read_all([str(tmp_path / Path(source).name)]).addrs
+    assert shared_swarm.nodes[0].addr in read_all([str(tmp_path / Path(source).name)]).addrs

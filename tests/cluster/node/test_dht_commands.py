@@ -18,21 +18,21 @@ from p2pnet.records.keyspace import cid_of, network_key, record_key
 
 STRANGER = KeyPair.from_seed(b"x" * 32).peer_id
 NOBODYS_CID = cid_of(record_key("/p2pnet/nothing is here"))
-WAYS = ["through a node", "as a client"]
+MODES = ["through a node", "as a client"]
 
 
-def ask(calm: Swarm, way: str, *args: str) -> Result:
+def ask(shared_swarm: Swarm, way: str, *args: str) -> Result:
     """Runs `p2pnet dht ...` through node 2, or as a client that starts from node 4."""
     if way == "through a node":
-        return calm.cli("dht", *args, node=calm.nodes[2])
-    return calm.cli("dht", *args, "--bootstrap", calm.nodes[4].addr)
+        return shared_swarm.cli("dht", *args, node=shared_swarm.nodes[2])
+    return shared_swarm.cli("dht", *args, "--bootstrap", shared_swarm.nodes[4].addr)
 
 
-def quick(calm: Swarm, *args: str) -> Result:
+def quick(shared_swarm: Swarm, *args: str) -> Result:
     """As `ask` through a node, without a process of its own."""
     out, err = io.StringIO(), io.StringIO()
     before, rc = sys.argv, 0
-    sys.argv = ["p2pnet", "dht", *args, "--data-dir", str(calm.nodes[2].data_dir)]
+    sys.argv = ["p2pnet", "dht", *args, "--data-dir", str(shared_swarm.nodes[2].data_dir)]
     try:
         with redirect_stdout(out), redirect_stderr(err):
             main()
@@ -49,103 +49,107 @@ def where(node: Node) -> dict[str, object]:
     return {"peer_id": node.peer_id, "addrs": addrs}
 
 
-@pytest.mark.parametrize("way", WAYS)
-def test_find_peer(calm: Swarm, way: str) -> None:
-    node = calm.nodes[3]
-    found = ask(calm, way, "find-peer", node.peer_id, "--json")
+@pytest.mark.parametrize("way", MODES)
+def test_find_peer(shared_swarm: Swarm, way: str) -> None:
+    node = shared_swarm.nodes[3]
+    found = ask(shared_swarm, way, "find-peer", node.peer_id, "--json")
     assert (found.rc, found.err) == (0, "")
     assert found.json == where(node)
 
 
-def test_find_peer_finds_the_node_itself_and_prints_what_can_be_copied(calm: Swarm) -> None:
-    node = calm.nodes[2]
-    assert quick(calm, "find-peer", node.peer_id, "--json").json == where(node)
-    said = quick(calm, "find-peer", node.peer_id).out
+def test_find_peer_finds_the_node_itself_and_prints_what_can_be_copied(shared_swarm: Swarm) -> None:
+    node = shared_swarm.nodes[2]
+    assert quick(shared_swarm, "find-peer", node.peer_id, "--json").json == where(node)
+    said = quick(shared_swarm, "find-peer", node.peer_id).out
     assert said.splitlines() == [node.peer_id, *(f"    {addr}" for addr in node.ready["addrs"])]
 
 
-def test_a_peer_that_nobody_knows(calm: Swarm) -> None:
-    sentence = ask(calm, "as a client", "find-peer", STRANGER, "--json").sentence()
+def test_a_peer_that_nobody_knows(shared_swarm: Swarm) -> None:
+    sentence = ask(shared_swarm, "as a client", "find-peer", STRANGER, "--json").sentence()
     assert STRANGER in sentence
 
 
 @pytest.mark.parametrize("text", ["nonsense", "12D3KooW", "0OIl", STRANGER[:-2], "x" * 500])
-def test_a_peer_id_that_is_none(calm: Swarm, text: str) -> None:
-    assert "is not a peer id" in quick(calm, "find-peer", text).sentence()
+def test_a_peer_id_that_is_none(shared_swarm: Swarm, text: str) -> None:
+    assert "is not a peer id" in quick(shared_swarm, "find-peer", text).sentence()
 
 
-def test_get_a_networks_record_by_name_by_id_and_by_cid(calm: Swarm, quiet: p2pnet.Network) -> None:
-    id_of_it = quiet.info.network_id
-    for key in ("quiet", id_of_it, cid_of(network_key(id_of_it))):
-        (row,) = quick(calm, "get", key, "--json").json
+def test_get_a_networks_record_by_name_by_id_and_by_cid(
+    shared_swarm: Swarm, trained_network: p2pnet.Network
+) -> None:
+    network_id = trained_network.info.network_id
+    for key in ("quiet", network_id, cid_of(network_key(network_id))):
+        (row,) = quick(shared_swarm, "get", key, "--json").json
         assert list(row) == [
             "cid", "author", "kind", "epoch", "sequence", "age_s", "expires_in_s", "content",
         ]  # fmt: skip
-        assert (row["kind"], row["author"]) == ("network", calm.nodes[1].peer_id)
+        assert (row["kind"], row["author"]) == ("network", shared_swarm.nodes[1].peer_id)
         assert row["epoch"] >= 1  # more where a busy machine had it placed anew
         assert row["age_s"] >= 0
         assert 0 < row["expires_in_s"] <= 24 * 3600
         content = row["content"]
-        assert content["network_id"] == id_of_it
+        assert content["network_id"] == network_id
         assert content["name"] == "quiet"
-        assert content["orchestrator"] == calm.nodes[1].peer_id
-        assert content["vnodes"] == list(quiet.info.vnodes)
+        assert content["orchestrator"] == shared_swarm.nodes[1].peer_id
+        assert content["vnodes"] == list(trained_network.info.vnodes)
 
 
-@pytest.mark.parametrize("way", WAYS)
+@pytest.mark.parametrize("way", MODES)
 def test_get_a_vnodes_record_says_what_whereis_says(
-    calm: Swarm, quiet: p2pnet.Network, way: str
+    shared_swarm: Swarm, trained_network: p2pnet.Network, way: str
 ) -> None:
-    (place,) = quiet.locate("fc1")
-    (row,) = ask(calm, way, "get", "quiet/fc1", "--json").json
+    (place,) = trained_network.locate("fc1")
+    (row,) = ask(shared_swarm, way, "get", "quiet/fc1", "--json").json
     assert row["kind"] == "allocation"
     assert row["cid"] == place["cid"]
-    assert row["author"] == row["content"]["claimant"] == calm.nodes[1].peer_id
+    assert row["author"] == row["content"]["claimant"] == shared_swarm.nodes[1].peer_id
     assert row["content"]["vnode"] == "fc1"
     assert row["content"]["host"] == place["peer_id"]
     assert row["content"]["addrs"] == place["addrs"]
-    (by_cid,) = quick(calm, "get", place["cid"], "--json").json
+    (by_cid,) = quick(shared_swarm, "get", place["cid"], "--json").json
     assert by_cid["content"] == row["content"]
 
 
-def test_providers_of_a_vnode_are_its_hosts(calm: Swarm, quiet: p2pnet.Network) -> None:
-    (place,) = quiet.locate("fc2")
+def test_providers_of_a_vnode_are_its_hosts(
+    shared_swarm: Swarm, trained_network: p2pnet.Network
+) -> None:
+    (place,) = trained_network.locate("fc2")
     for result in (
-        quick(calm, "providers", "quiet/fc2", "--json"),
-        ask(calm, "as a client", "providers", place["cid"], "--json"),
+        quick(shared_swarm, "providers", "quiet/fc2", "--json"),
+        ask(shared_swarm, "as a client", "providers", place["cid"], "--json"),
     ):
         rows = result.json
-        hosts = {node.peer_id: where(node) for node in calm.nodes}
+        hosts = {node.peer_id: where(node) for node in shared_swarm.nodes}
         assert place["peer_id"] in [row["peer_id"] for row in rows]
         assert all(row == hosts[row["peer_id"]] for row in rows)
 
 
-def test_nobody_provides(calm: Swarm) -> None:
-    assert quick(calm, "providers", NOBODYS_CID, "--json").json == []
-    said = quick(calm, "providers", NOBODYS_CID)
+def test_nobody_provides(shared_swarm: Swarm) -> None:
+    assert quick(shared_swarm, "providers", NOBODYS_CID, "--json").json == []
+    said = quick(shared_swarm, "providers", NOBODYS_CID)
     assert (said.rc, said.out) == (0, f"No peer provides {NOBODYS_CID}.\n")
 
 
-def test_stats(calm: Swarm) -> None:
-    others = len(calm.nodes[0].alive()) - 1  # a node of another test may have left
-    stats = quick(calm, "stats", "--json").json
+def test_stats(shared_swarm: Swarm) -> None:
+    others = len(shared_swarm.nodes[0].alive()) - 1  # a node of another test may have left
+    stats = quick(shared_swarm, "stats", "--json").json
     assert stats["peers"] == others
     assert stats["holders"] == others
     assert stats["requests_answered"] > 0
-    client = ask(calm, "as a client", "stats", "--json").json
+    client = ask(shared_swarm, "as a client", "stats", "--json").json
     assert client["peers"] >= 1
     assert client["records"] == 0, "a client keeps nothing for others"
-    said = quick(calm, "stats").out
+    said = quick(shared_swarm, "stats").out
     assert re.search(rf"^Peers +{others}$", said, re.MULTILINE)
     assert len(said.splitlines()) == len(stats)
 
 
-def test_what_people_read(calm: Swarm, quiet: p2pnet.Network) -> None:
-    (place,) = quiet.locate("fc1")
-    records = quick(calm, "get", "quiet/fc1").out
-    assert records.startswith(f"allocation by {calm.nodes[1].peer_id}, claim ")
+def test_what_people_read(shared_swarm: Swarm, trained_network: p2pnet.Network) -> None:
+    (place,) = trained_network.locate("fc1")
+    records = quick(shared_swarm, "get", "quiet/fc1").out
+    assert records.startswith(f"allocation by {shared_swarm.nodes[1].peer_id}, claim ")
     assert f"    host          {place['peer_id']}\n" in records
-    providers = quick(calm, "providers", "quiet/fc1").out
+    providers = quick(shared_swarm, "providers", "quiet/fc1").out
     assert f"{place['addrs'][0]}/p2p/{place['peer_id']}\n" in providers
 
 
@@ -162,14 +166,14 @@ WRONG = {
 
 
 @pytest.mark.parametrize("name", WRONG)
-def test_what_is_not_there(calm: Swarm, quiet: p2pnet.Network, name: str) -> None:
+def test_what_is_not_there(shared_swarm: Swarm, trained_network: p2pnet.Network, name: str) -> None:
     args, expected = WRONG[name]
-    assert expected in quick(calm, *args, "--json").sentence()
+    assert expected in quick(shared_swarm, *args, "--json").sentence()
 
 
 @pytest.mark.parametrize("args", [["find-peer"], ["frobnicate"], ["get", "a", "b"]])
-def test_wrong_usage(calm: Swarm, args: list[str]) -> None:
-    done = quick(calm, *args)
+def test_wrong_usage(shared_swarm: Swarm, args: list[str]) -> None:
+    done = quick(shared_swarm, *args)
     assert (done.rc, done.out) == (2, "")
     assert "Usage: p2pnet dht" in done.err
 

@@ -79,8 +79,8 @@ def garbage(kind: str) -> bytes:
 
 
 @pytest.mark.parametrize("port", ["libp2p", "grpc"])
-def test_a_node_survives_garbage(calm: Swarm, port: str) -> None:
-    node = calm.nodes[0]
+def test_a_node_survives_garbage(shared_swarm: Swarm, port: str) -> None:
+    node = shared_swarm.nodes[0]
     target = parse(node.addr).where if port == "libp2p" else node.ready["grpc"]
     number = int(target.rpartition("/" if port == "libp2p" else ":")[2])
     kinds = ["nothing", "noise", "http", "tls", "multistream, then noise", "http2, then noise"]
@@ -104,8 +104,8 @@ def test_a_node_survives_garbage(calm: Swarm, port: str) -> None:
 
 
 @pytest.mark.parametrize("secured", [False, True], ids=["plaintext", "unauthenticated"])
-def test_unauthenticated_grpc_client_is_refused(calm: Swarm, secured: bool) -> None:
-    node = calm.nodes[0]
+def test_unauthenticated_grpc_client_is_refused(shared_swarm: Swarm, secured: bool) -> None:
+    node = shared_swarm.nodes[0]
     certificate = ssl.DER_cert_to_PEM_cert(contact(node).certificate_der).encode()
 
     async def call() -> grpc.StatusCode:
@@ -129,14 +129,14 @@ def test_unauthenticated_grpc_client_is_refused(calm: Swarm, secured: bool) -> N
     assert_well(node)
 
 
-def test_grpc_version_mismatch_is_explained(calm: Swarm) -> None:
+def test_grpc_version_mismatch_is_explained(shared_swarm: Swarm) -> None:
     with pytest.raises(VersionError, match=r"no protocol version in common.* 1.* 2 to 3"):
-        asyncio.run(describe(calm.nodes[0], versions=(2, 3)))
-    assert_well(calm.nodes[0])
+        asyncio.run(describe(shared_swarm.nodes[0], versions=(2, 3)))
+    assert_well(shared_swarm.nodes[0])
 
 
-def test_gossip_version_mismatch_is_explained(calm: Swarm) -> None:
-    node = calm.nodes[0]
+def test_gossip_version_mismatch_is_explained(shared_swarm: Swarm) -> None:
+    node = shared_swarm.nodes[0]
 
     async def main() -> bytes:
         with trio.fail_after(LONG_S):

@@ -34,7 +34,7 @@ def alone(tmp_path: Path) -> Iterator[Swarm]:
 
 def test_node_starts_quickly_with_little_memory(tmp_path: Path, figure: Figure) -> None:
     # compiling would add to the memory
-    compileall.compile_dir(Path(p2pnet.__file__).parent, quiet=1)
+    compileall.compile_dir(Path(p2pnet.__file__).parent, trained_network=1)
     with Swarm(tmp_path, cold=True) as swarm:
         node = swarm.join()
         figure(f"ready after {node.ready_after_s:.2f} s, {node.rss_bytes() / MIB:.0f} MiB")
@@ -97,45 +97,47 @@ def test_a_node_logs_its_events(alone: Swarm) -> None:
     assert ("member_left", {"peer": other.peer_id}) in events
 
 
-def test_killed_node_restarts_with_its_identity(calm: Swarm) -> None:
-    before = calm.join()
-    calm.wait_until_all_see_all()
+def test_killed_node_restarts_with_its_identity(shared_swarm: Swarm) -> None:
+    before = shared_swarm.join()
+    shared_swarm.wait_until_all_see_all()
     before.kill()
-    after = calm.join(data_dir=before.data_dir)
+    after = shared_swarm.join(data_dir=before.data_dir)
     assert after.peer_id == before.peer_id
     assert (after.addr, after.ready["grpc"]) == (before.addr, before.ready["grpc"])
-    calm.wait_until_all_see_all()
-    rows = calm.cli("members", "--json", node=calm.nodes[3]).json
+    shared_swarm.wait_until_all_see_all()
+    rows = shared_swarm.cli("members", "--json", node=shared_swarm.nodes[3]).json
     assert [row["addrs"] for row in rows if row["peer_id"] == after.peer_id] == [
         [after.addr.rpartition("/p2p/")[0]]
     ]
     after.leave()
 
 
-def test_restarted_node_needs_no_bootstrap_peer(calm: Swarm) -> None:
-    before = calm.join()
-    calm.wait_until_all_see_all()
+def test_restarted_node_needs_no_bootstrap_peer(shared_swarm: Swarm) -> None:
+    before = shared_swarm.join()
+    shared_swarm.wait_until_all_see_all()
     before.leave()  # saves the known members
-    nobody = calm.directory / "nobody.txt"
+    nobody = shared_swarm.directory / "nobody.txt"
     nobody.write_text("")
-    after = calm.join("--bootstrap", str(nobody), data_dir=before.data_dir)
+    after = shared_swarm.join("--bootstrap", str(nobody), data_dir=before.data_dir)
     assert not after.ready["new_network"]
-    calm.wait_until_all_see_all()
+    shared_swarm.wait_until_all_see_all()
     after.leave()
 
 
-def test_every_node_shows_the_same_members(calm: Swarm) -> None:
-    calm.wait_until_all_see_all()
-    expected = sorted(node.peer_id for node in calm.nodes if node.process.popen.poll() is None)
-    shown = [calm.cli("members", "--json", node=node) for node in calm.nodes[:2]]
-    shown.append(calm.cli("members", "--json", "--bootstrap", str(calm.bootstrap)))
+def test_every_node_shows_the_same_members(shared_swarm: Swarm) -> None:
+    shared_swarm.wait_until_all_see_all()
+    expected = sorted(
+        node.peer_id for node in shared_swarm.nodes if node.process.popen.poll() is None
+    )
+    shown = [shared_swarm.cli("members", "--json", node=node) for node in shared_swarm.nodes[:2]]
+    shown.append(shared_swarm.cli("members", "--json", "--bootstrap", str(shared_swarm.bootstrap)))
     for asked in shown:
         assert (asked.rc, asked.err) == (0, "")
         alive = [row["peer_id"] for row in asked.json if row["state"] == "alive"]
         assert sorted(alive) == expected
         for row in asked.json:
             assert row["capabilities"]["memory_bytes"] > 0
-    people = calm.cli("members", node=calm.nodes[0])
+    people = shared_swarm.cli("members", node=shared_swarm.nodes[0])
     for peer_id in expected:
         assert peer_id in people.out  # unabbreviated, so that it can be copied
 
@@ -192,12 +194,14 @@ def test_help_is_instant_and_loads_nothing_heavy(tmp_path: Path, figure: Figure)
     assert not modules & (heavy | {"asyncio", "cryptography", "google"})
 
 
-def test_members_and_whereis_need_no_torch(calm: Swarm, quiet: p2pnet.Network) -> None:
+def test_members_and_whereis_need_no_torch(
+    shared_swarm: Swarm, trained_network: p2pnet.Network
+) -> None:
     code = (
         "import sys; from p2pnet.cli import cli; "
         "cli.main(sys.argv[1:], standalone_mode=False); assert 'torch' not in sys.modules"
     )
     for verb in (["members"], ["whereis", "quiet"]):
-        data_dir = str(calm.nodes[0].data_dir)
-        done = run([sys.executable, "-c", code, *verb, "--data-dir", data_dir], calm.env)
+        data_dir = str(shared_swarm.nodes[0].data_dir)
+        done = run([sys.executable, "-c", code, *verb, "--data-dir", data_dir], shared_swarm.env)
         assert (done.rc, done.err) == (0, "")

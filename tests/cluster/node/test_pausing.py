@@ -30,7 +30,7 @@ def paused(swarm: Swarm) -> list[str]:
 
 
 def test_pausing_hosts_does_not_change_training(
-    swarm: Swarm, quiet_digest: str, figure: Figure
+    swarm: Swarm, reference_digest: str, figure: Figure
 ) -> None:
     """The second node can pause only because the first has resumed."""
     network = swarm.nodes[0].client.submit(DIGITS)
@@ -64,7 +64,7 @@ def test_pausing_hosts_does_not_change_training(
             network.train_step(x, y)
         assert pausing.result()[0].json["left"] == 0
     network.finish()
-    assert network.digest() == quiet_digest
+    assert network.digest() == reference_digest
     assert first in hosting()
     assert second not in hosting()
     assert swarm.cli("resume", node=second).out == "The node accepts VNodes again.\n"

@@ -19,11 +19,11 @@ def spec(tmp_path: Path) -> Path:
     return file
 
 
-def test_plan_is_the_same_with_and_without_a_node(calm: Swarm, spec: Path) -> None:
-    alive = sorted(calm.nodes[2].alive())
+def test_plan_is_the_same_with_and_without_a_node(shared_swarm: Swarm, spec: Path) -> None:
+    alive = sorted(shared_swarm.nodes[2].alive())
     for asked in (
-        calm.cli("plan", str(spec), "--json", node=calm.nodes[2]),
-        calm.cli("plan", str(spec), "--json", "--bootstrap", calm.nodes[4].addr),
+        shared_swarm.cli("plan", str(spec), "--json", node=shared_swarm.nodes[2]),
+        shared_swarm.cli("plan", str(spec), "--json", "--bootstrap", shared_swarm.nodes[4].addr),
     ):
         assert (asked.rc, asked.err) == (0, "")
         plan = asked.json
@@ -32,12 +32,12 @@ def test_plan_is_the_same_with_and_without_a_node(calm: Swarm, spec: Path) -> No
         ]  # fmt: skip
         assert {row["peer_id"] for row in plan["placements"]} <= set(alive)
         assert plan["predicted"]["step_ms"] > 0
-    shown = calm.cli("plan", str(spec), node=calm.nodes[2])
+    shown = shared_swarm.cli("plan", str(spec), node=shared_swarm.nodes[2])
     assert shown.rc == 0
     assert "A step of 32 samples would take about" in shown.out
 
 
-def test_small_swarm_and_invalid_spec_are_one_sentence(calm: Swarm, tmp_path: Path) -> None:
+def test_small_swarm_and_invalid_spec_are_one_sentence(shared_swarm: Swarm, tmp_path: Path) -> None:
     big = tmp_path / "big.yaml"
     wide = 1 << 28
     nodes = [
@@ -45,7 +45,7 @@ def test_small_swarm_and_invalid_spec_are_one_sentence(calm: Swarm, tmp_path: Pa
         {"id": "fc2", "type": "Linear", "config": {"in_features": wide, "out_features": 10}},
     ]
     big.write_text(yaml.safe_dump({**SPEC, "nodes": nodes}))
-    asked = calm.cli("plan", str(big), "--json", node=calm.nodes[0])
+    asked = shared_swarm.cli("plan", str(big), "--json", node=shared_swarm.nodes[0])
     assert asked.rc == 1
     assert asked.json["memory_missing_bytes"] > 0
     assert asked.json["peers_missing"] > 0
@@ -53,6 +53,6 @@ def test_small_swarm_and_invalid_spec_are_one_sentence(calm: Swarm, tmp_path: Pa
     assert len(asked.err.splitlines()) == 1
     nodes[1]["config"] = {"in_features": 7, "out_features": 10}
     big.write_text(yaml.safe_dump({**SPEC, "nodes": nodes}))
-    asked = calm.cli("plan", str(big), node=calm.nodes[0])
+    asked = shared_swarm.cli("plan", str(big), node=shared_swarm.nodes[0])
     assert (asked.rc, asked.out) == (1, "")
     assert "fc2: Linear expects in_features=7 values per sample" in asked.err

@@ -42,15 +42,15 @@ def closed_port() -> int:
         return port
 
 
-def test_broken_bootstrap_line_is_reported_and_skipped(calm: Swarm) -> None:
-    file = calm.directory / "broken.txt"
-    file.write_text(f"# peers\n/ip4/nonsense\n{calm.nodes[0].addr}\n")
-    asked = calm.cli("members", "--bootstrap", str(file), "--json")
+def test_broken_bootstrap_line_is_reported_and_skipped(shared_swarm: Swarm) -> None:
+    file = shared_swarm.directory / "broken.txt"
+    file.write_text(f"# peers\n/ip4/nonsense\n{shared_swarm.nodes[0].addr}\n")
+    asked = shared_swarm.cli("members", "--bootstrap", str(file), "--json")
     assert asked.rc == 0
     alive = [row["peer_id"] for row in asked.json if row["state"] == "alive"]
-    assert sorted(alive) == sorted(calm.nodes[0].alive())
-    node = calm.join("--bootstrap", str(file))
-    calm.wait_until_all_see_all()
+    assert sorted(alive) == sorted(shared_swarm.nodes[0].alive())
+    node = shared_swarm.join("--bootstrap", str(file))
+    shared_swarm.wait_until_all_see_all()
     node.leave()
     for said in (asked.err, node.process.err):
         assert said.startswith(f"p2pnet: {file}, line 2: "), said
@@ -113,9 +113,9 @@ def test_node_reports_its_device(tmp_path: Path) -> None:
         assert "libtorch" not in node.libraries()
 
 
-def test_a_data_dir_in_use(calm: Swarm) -> None:
-    node = calm.nodes[0]
-    sentence = calm.cli("join", "--listen", LOOPBACK, node=node).sentence()
+def test_a_data_dir_in_use(shared_swarm: Swarm) -> None:
+    node = shared_swarm.nodes[0]
+    sentence = shared_swarm.cli("join", "--listen", LOOPBACK, node=node).sentence()
     assert f"another node is running in {node.data_dir}" in sentence
     assert node.peer_id in node.alive()
 
@@ -137,14 +137,14 @@ def test_data_dir_path_too_long_for_a_socket(alone: Swarm) -> None:
     assert not socket_path.parent.exists()  # no temporary file is left
 
 
-def test_closed_stdout_ends_events_quietly(calm: Swarm) -> None:
+def test_closed_stdout_ends_events_quietly(shared_swarm: Swarm) -> None:
     reads, writes = os.pipe()
     os.close(reads)  # like `| head`
-    node = calm.nodes[0]
+    node = shared_swarm.nodes[0]
     with os.fdopen(writes) as pipe:
         done = subprocess.run(
             [*COMMAND, "events", "--data-dir", str(node.data_dir)],
-            env=environment(calm.directory), stdout=pipe, stderr=subprocess.PIPE, timeout=CLI_S,
+            env=environment(shared_swarm.directory), stdout=pipe, stderr=subprocess.PIPE, timeout=CLI_S,
         )  # fmt: skip
     assert (done.returncode, done.stderr) == (1, b"")
 
@@ -188,68 +188,84 @@ SPECS = {
 
 
 @pytest.mark.parametrize("name", first(SPECS))
-def test_invalid_spec(calm: Swarm, name: str) -> None:
+def test_invalid_spec(shared_swarm: Swarm, name: str) -> None:
     text, expected = SPECS[name]
-    file = calm.directory / "bad.yaml"
+    file = shared_swarm.directory / "bad.yaml"
     file.write_text(text)
-    sentence = calm.cli("submit", str(file), "--json", node=calm.nodes[2]).sentence()
+    sentence = shared_swarm.cli(
+        "submit", str(file), "--json", node=shared_swarm.nodes[2]
+    ).sentence()
     for word in expected:
         assert word in sentence
-    assert calm.cli("whereis", "bad", node=calm.nodes[2]).rc == 1  # nothing was submitted
+    # nothing was submitted
+    assert shared_swarm.cli("whereis", "bad", node=shared_swarm.nodes[2]).rc == 1
 
 
-def test_missing_spec(calm: Swarm) -> None:
-    missing = str(calm.directory / "missing.yaml")
-    assert missing in calm.cli("submit", missing, node=calm.nodes[0]).sentence()
+def test_missing_spec(shared_swarm: Swarm) -> None:
+    missing = str(shared_swarm.directory / "missing.yaml")
+    assert missing in shared_swarm.cli("submit", missing, node=shared_swarm.nodes[0]).sentence()
 
 
 @pytest.mark.parametrize("verb", first(["train", "whereis", "status", "infer", "export", "cancel"]))
-def test_an_unknown_network(calm: Swarm, verb: str) -> None:
-    source, output = calm.directory / "some.npy", str(calm.directory / "none")
+def test_an_unknown_network(shared_swarm: Swarm, verb: str) -> None:
+    source, output = shared_swarm.directory / "some.npy", str(shared_swarm.directory / "none")
     np.save(source, np.zeros((1, 64), np.float32))
     more = {
         "infer": ["--input", str(source), "--output", output],
         "export": ["--output", output],
-        "train": ["--data", a_few_samples(calm.directory)],
+        "train": ["--data", a_few_samples(shared_swarm.directory)],
     }
-    sentence = calm.cli(verb, "nowhere", *more.get(verb, []), node=calm.nodes[3]).sentence()
+    sentence = shared_swarm.cli(
+        verb, "nowhere", *more.get(verb, []), node=shared_swarm.nodes[3]
+    ).sentence()
     assert "there is no network 'nowhere'" in sentence
 
 
-def test_an_unknown_vnode(calm: Swarm, quiet: p2pnet.Network) -> None:
-    sentence = calm.cli("whereis", "quiet/fc9", node=calm.nodes[0]).sentence()
+def test_an_unknown_vnode(shared_swarm: Swarm, trained_network: p2pnet.Network) -> None:
+    sentence = shared_swarm.cli("whereis", "quiet/fc9", node=shared_swarm.nodes[0]).sentence()
     assert "fc9" in sentence
     assert "fc1" in sentence  # it lists the existing ones
 
 
-def test_duplicate_network_name(calm: Swarm, quiet: p2pnet.Network) -> None:
-    file = calm.directory / "again.yaml"
+def test_duplicate_network_name(shared_swarm: Swarm, trained_network: p2pnet.Network) -> None:
+    file = shared_swarm.directory / "again.yaml"
     file.write_text(yaml.safe_dump({**DIGITS, "name": "quiet"}))
-    assert "exists already" in calm.cli("submit", str(file), node=calm.nodes[4]).sentence()
+    assert (
+        "exists already"
+        in shared_swarm.cli("submit", str(file), node=shared_swarm.nodes[4]).sentence()
+    )
 
 
-def test_peers_that_cannot_orchestrate(calm: Swarm) -> None:
-    file = calm.directory / "allowed.yaml"
+def test_peers_that_cannot_orchestrate(shared_swarm: Swarm) -> None:
+    file = shared_swarm.directory / "allowed.yaml"
     file.write_text(yaml.safe_dump({**DIGITS, "name": "allowed"}))
     submit = ("submit", str(file), "--allow")
-    assert "peer id nonsense" in calm.cli(*submit, "nonsense", node=calm.nodes[0]).sentence()
-    sentence = calm.cli(*submit, NOBODY, node=calm.nodes[0]).sentence()
+    assert (
+        "peer id nonsense"
+        in shared_swarm.cli(*submit, "nonsense", node=shared_swarm.nodes[0]).sentence()
+    )
+    sentence = shared_swarm.cli(*submit, NOBODY, node=shared_swarm.nodes[0]).sentence()
     assert "none of the peers that may orchestrate" in sentence
-    other = calm.nodes[1].peer_id
-    sentence = calm.cli(*submit, NOBODY, "--orchestrator", other, node=calm.nodes[0]).sentence()
+    other = shared_swarm.nodes[1].peer_id
+    sentence = shared_swarm.cli(
+        *submit, NOBODY, "--orchestrator", other, node=shared_swarm.nodes[0]
+    ).sentence()
     assert f"the chosen orchestrator {other}" in sentence
 
 
-def test_only_the_owner_cancels_and_cancelling_is_final(calm: Swarm) -> None:
-    owner, stranger = calm.nodes[2], calm.nodes[3]
-    file = calm.directory / "doomed.yaml"
+def test_only_the_owner_cancels_and_cancelling_is_final(shared_swarm: Swarm) -> None:
+    owner, stranger = shared_swarm.nodes[2], shared_swarm.nodes[3]
+    file = shared_swarm.directory / "doomed.yaml"
     file.write_text(yaml.safe_dump({**DIGITS, "name": "doomed"}))
-    submitted = calm.cli("submit", str(file), "--json", node=owner)
+    submitted = shared_swarm.cli("submit", str(file), "--json", node=owner)
     assert submitted.rc == 0, submitted.err
-    assert "only its owner can cancel it" in calm.cli("cancel", "doomed", node=stranger).sentence()
-    assert calm.cli("status", "doomed", "--json", node=stranger).json["state"] == "ready"
+    assert (
+        "only its owner can cancel it"
+        in shared_swarm.cli("cancel", "doomed", node=stranger).sentence()
+    )
+    assert shared_swarm.cli("status", "doomed", "--json", node=stranger).json["state"] == "ready"
     reason = ("--reason", "it has served its turn")
-    cancelled = calm.cli("cancel", "doomed", *reason, "--json", node=owner)
+    cancelled = shared_swarm.cli("cancel", "doomed", *reason, "--json", node=owner)
     assert cancelled.rc == 0, cancelled.err
     assert cancelled.json == {
         "network_id": submitted.json["network_id"],
@@ -259,9 +275,9 @@ def test_only_the_owner_cancels_and_cancelling_is_final(calm: Swarm) -> None:
     for verb in (
         ["cancel"],
         ["status"],
-        ["train", "--data", a_few_samples(calm.directory), "--json"],
+        ["train", "--data", a_few_samples(shared_swarm.directory), "--json"],
     ):
-        sentence = calm.cli(verb[0], "doomed", *verb[1:], node=owner).sentence()
+        sentence = shared_swarm.cli(verb[0], "doomed", *verb[1:], node=owner).sentence()
         assert "its owner has closed doomed: it has served its turn" in sentence, verb
 
 
@@ -273,29 +289,45 @@ ARRAYS: dict[str, tuple[Any, tuple[str, ...]]] = {
 
 
 @pytest.mark.parametrize("name", first(ARRAYS))
-def test_input_with_wrong_shape(calm: Swarm, quiet: p2pnet.Network, name: str) -> None:
+def test_input_with_wrong_shape(
+    shared_swarm: Swarm, trained_network: p2pnet.Network, name: str
+) -> None:
     array, expected = ARRAYS[name]
-    source, output = calm.directory / "bad.npy", calm.directory / "bad-out.npy"
+    source, output = shared_swarm.directory / "bad.npy", shared_swarm.directory / "bad-out.npy"
     np.save(source, array)
-    sentence = calm.cli(
-        "infer", "quiet", "--input", str(source), "--output", str(output), node=calm.nodes[0]
+    sentence = shared_swarm.cli(
+        "infer",
+        "quiet",
+        "--input",
+        str(source),
+        "--output",
+        str(output),
+        node=shared_swarm.nodes[0],
     ).sentence()
     for word in expected:
         assert word in sentence
     assert not output.exists()
 
 
-def test_input_that_is_not_npy(calm: Swarm) -> None:
-    source = calm.directory / "no.npy"
+def test_input_that_is_not_npy(shared_swarm: Swarm) -> None:
+    source = shared_swarm.directory / "no.npy"
     source.write_text("not numbers")
-    sentence = calm.cli(
-        "infer", "quiet", "--input", str(source), "--output", "unwritten", node=calm.nodes[0]
+    sentence = shared_swarm.cli(
+        "infer",
+        "quiet",
+        "--input",
+        str(source),
+        "--output",
+        "unwritten",
+        node=shared_swarm.nodes[0],
     ).sentence()
     assert str(source) in sentence
 
 
-def test_missing_data(calm: Swarm, quiet: p2pnet.Network) -> None:
-    sentence = calm.cli("train", "quiet", "--data", "nonsense", node=calm.nodes[0]).sentence()
+def test_missing_data(shared_swarm: Swarm, trained_network: p2pnet.Network) -> None:
+    sentence = shared_swarm.cli(
+        "train", "quiet", "--data", "nonsense", node=shared_swarm.nodes[0]
+    ).sentence()
     assert "'nonsense' is not training data" in sentence
 
 

@@ -8,7 +8,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 
 import pytest
-from chaos import EVERY_S, Story, judge, live_through
+from chaos import EVERY_S, ChaosRun, judge, run_chaos
 from swarm import Figure, Swarm
 
 SEED = 7
@@ -16,15 +16,15 @@ FOR_S = 15.0
 
 
 @pytest.fixture(scope="module", params=[SEED], ids=lambda seed: f"seed{seed}")
-def story(
+def chaos_run(
     request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory
-) -> Iterator[Story]:
+) -> Iterator[ChaosRun]:
     with Swarm(tmp_path_factory.mktemp("chaos")) as swarm:
-        yield live_through(swarm, request.param, for_s=FOR_S)
+        yield run_chaos(swarm, request.param, for_s=FOR_S)
 
 
 @pytest.mark.more
-def test_chaos_run_matches_undisturbed_run(story: Story, figure: Figure) -> None:
-    for line in story.figures():
+def test_chaos_run_matches_undisturbed_run(chaos_run: ChaosRun, figure: Figure) -> None:
+    for line in chaos_run.figures():
         figure(line)
-    judge(story, kills=round(FOR_S / EVERY_S))
+    judge(chaos_run, kills=round(FOR_S / EVERY_S))

@@ -34,19 +34,21 @@ def table(path: Path, flowers: list[int], *, turned: bool = False) -> str:
     return str(path)
 
 
-def test_class_names_are_the_same_on_every_node(calm: Swarm, tmp_path: Path) -> None:
+def test_class_names_are_the_same_on_every_node(shared_swarm: Swarm, tmp_path: Path) -> None:
     spec, answers = tmp_path / "flowers.yaml", tmp_path / "answers.csv"
     spec.write_text(yaml.safe_dump(SPEC))
-    one, other = calm.nodes[:2]
+    one, other = shared_swarm.nodes[:2]
     for verb in (
         ("submit", str(spec)),
         ("train", "flowers", "--data", table(tmp_path / "all.csv", [0, 1, 2] * 40),
          "--epochs", "10"),
     ):  # fmt: skip
-        done = calm.cli(*verb, node=one)
+        done = shared_swarm.cli(*verb, node=one)
         assert done.rc == 0, done.err
     unseen = table(tmp_path / "some.csv", [2, 1, 2, 1], turned=True)
-    done = calm.cli("infer", "flowers", "--input", unseen, "--output", str(answers), node=other)
+    done = shared_swarm.cli(
+        "infer", "flowers", "--input", unseen, "--output", str(answers), node=other
+    )
     assert done.rc == 0, done.err
     with answers.open(newline="") as file:
         assert [row["label"] for row in csv.DictReader(file)] == ["tulip", "rose"] * 2

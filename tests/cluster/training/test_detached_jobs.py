@@ -7,7 +7,7 @@ from contextlib import suppress
 from itertools import pairwise
 from pathlib import Path
 
-from digits import BATCH, DIGITS, SEED, plainly_trained
+from digits import BATCH, DIGITS, SEED, torch_reference
 from swarm import START_S, Figure, Swarm, until
 
 from p2pnet.data.datasets import open_data, steps_of
@@ -53,6 +53,6 @@ def test_job_survives_its_user_and_its_feeder(tmp_path: Path, figure: Figure) ->
         figure(f"SIGKILL of a job's feeder: {longest:.2f} s without a step")
         assert job()["feeder"] in (second.peer_id, third.peer_id)
         (listed,) = swarm.cli("jobs", "--json", node=third).json
-        assert listed["model_digest"] == model_digest(plainly_trained(STEPS))
+        assert listed["model_digest"] == model_digest(torch_reference(STEPS))
         attached = swarm.cli("attach", "digits", "--json", node=third).lines
         assert attached[-1]["model_digest"] == listed["model_digest"]

@@ -9,7 +9,7 @@ from typing import Any
 
 import numpy as np
 import pytest
-from digits import DIGITS, digits_batches, memory_for, plainly_trained
+from digits import DIGITS, digits_batches, memory_for, torch_reference
 from memory_client import MemorySession
 from memory_swarm import MemorySwarm
 from scale import Scale
@@ -67,7 +67,7 @@ def chain(swarm: Swarm, scale: Scale) -> Trained:
 @pytest.mark.more
 def test_a_chain_over_five_processes_equals_torch(chain: Trained, figure: Figure) -> None:
     assert chain.hosts >= 3
-    plain = plainly_trained(chain.steps, BATCH, LR)
+    plain = torch_reference(chain.steps, BATCH, LR)
     assert sorted(chain.weights) == sorted(plain)
     for name, expected in plain.items():
         error = np.linalg.norm(chain.weights[name] - expected) / np.linalg.norm(expected)
@@ -99,7 +99,7 @@ async def test_in_local_no_gradient_crosses_the_wire(tmp_path: Path, learning: s
         trained = await train(session, network, STEPS)
         assert len(trained.results) == STEPS
         sent = {vnode_pb2.DIRECTION_FORWARD: 0, vnode_pb2.DIRECTION_BACKWARD: 0}
-        for letter in swarm.letters:
+        for letter in swarm.sent_calls:
             if letter.method == "VNode/Train":
                 sent[letter.request.direction] += len(letter.payload or b"")
             else:

@@ -15,7 +15,7 @@ DIES_AFTER = 12  # between two snapshots
 
 
 def test_a_run_with_its_state_in_a_bucket_outlives_orchestrator_and_hosts(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, quiet_digest: str, figure: Figure
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, reference_digest: str, figure: Figure
 ) -> None:
     with serving(monkeypatch, BUCKET) as s3, Swarm(tmp_path) as swarm:
         swarm.grow(4, "--state", URL)
@@ -28,7 +28,7 @@ def test_a_run_with_its_state_in_a_bucket_outlives_orchestrator_and_hosts(
         for x, y in batches[DIES_AFTER:]:
             network.train_step(x, y)
         network.finish()
-        assert network.digest() == quiet_digest
+        assert network.digest() == reference_digest
         assert network.status().committed_step == STEPS
         assert network.status().epoch > 1
         log = [key for key in s3.objects if key.startswith("shared/log/")]
@@ -47,7 +47,7 @@ def test_a_run_with_its_state_in_a_bucket_outlives_orchestrator_and_hosts(
 
 @pytest.mark.more
 def test_network_moves_between_bucket_and_peers_bit_identically(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, quiet_digest: str
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, reference_digest: str
 ) -> None:
     with serving(monkeypatch, BUCKET), Swarm(tmp_path) as swarm:
         swarm.grow(2, "--state", URL)
@@ -65,10 +65,10 @@ def test_network_moves_between_bucket_and_peers_bit_identically(
         kept = client.network("kept")
         for x, y in batches[DIES_AFTER:]:
             kept.train_step(x, y)
-        assert kept.digest() == quiet_digest
+        assert kept.digest() == reference_digest
         assert kept.info.state_url == ""
         back = kept.copy("back", to=URL)
-        assert back.digest() == quiet_digest
+        assert back.digest() == reference_digest
         assert back.info.state_url == URL
 
 

@@ -10,7 +10,7 @@ from pathlib import Path
 
 import numpy as np
 import pytest
-from digits import DIGITS, digits_batches, plainly_trained
+from digits import DIGITS, digits_batches, torch_reference
 from swarm import LOOPBACK, Node, Swarm, loaded, until
 
 import p2pnet
@@ -49,7 +49,7 @@ main()
 
 
 def plain_digest(steps: int) -> str:
-    return model_digest(plainly_trained(steps))
+    return model_digest(torch_reference(steps))
 
 
 @pytest.fixture
@@ -162,8 +162,8 @@ def _files_of(swarm: Swarm, shared: Path, network: p2pnet.Network, vnode: str) -
     return [place / digest for place in places if (place / digest).exists()]
 
 
-def test_nan_input_is_refused_with_the_vnodes_name(calm: Swarm) -> None:
-    network = calm.nodes[0].client.submit({**DIGITS, "name": "numbers"})
+def test_nan_input_is_refused_with_the_vnodes_name(shared_swarm: Swarm) -> None:
+    network = shared_swarm.nodes[0].client.submit({**DIGITS, "name": "numbers"})
     batches = digits_batches(5)
     _train(network, batches[:2])
     x, y = batches[2]

@@ -16,9 +16,9 @@ from typing import Any
 
 import pytest
 from digits import memory_for
-from reference_run import live_quietly
+from reference_run import train_reference
 from swarm import Events, Figure, Node, Swarm, until
-from three_models import MODELS, batches, graph_of, made, options, plainly_trained, worst_error
+from three_models import MODELS, batches, graph_of, made, options, torch_reference, worst_error
 
 import p2pnet
 from p2pnet.client.from_torch.models import states_of
@@ -71,11 +71,11 @@ def submitted(swarm: Swarm, model: str, name: str, **more: Any) -> Iterator[p2pn
     swarm.nodes[0].wait_until_nothing_is_hosted()
 
 
-def quiet_digest(directory: Path, model: str, **more: Any) -> str:
+def reference_digest(directory: Path, model: str, **more: Any) -> str:
     """The digest of an undisturbed run."""
     graph = graph_of(model, OPTIMIZER[model], **settings(model), **more)
     states = states_of(made(model), graph)
-    return live_quietly(directory, graph, batches(model, STEPS), states).digest
+    return train_reference(directory, graph, batches(model, STEPS), states).digest
 
 
 def train_through_a_death(
@@ -142,9 +142,9 @@ def test_result_equals_torch_despite_a_kill(
         steps = train_through_a_death(swarm, network, model)
         assert len(steps) > STEPS, "it did not go back to the cut: was nobody killed?"
         asked = swarm.nodes[-1].client.network(network.name)
-        assert asked.digest() == network.digest() == quiet_digest(tmp_path, model)
+        assert asked.digest() == network.digest() == reference_digest(tmp_path, model)
         ours = {name: tensor.numpy() for name, tensor in network.state_dict().items()}
-    plain, _ = plainly_trained(model, OPTIMIZER[model], STEPS, MICRO_BATCHES, CLIP_NORM)
+    plain, _ = torch_reference(model, OPTIMIZER[model], STEPS, MICRO_BATCHES, CLIP_NORM)
     error, tensor = worst_error(ours, plain)
     figure(f"{model} over {len(hosts)} hosts: largest relative error {error:.1e}, in {tensor}")
     assert error <= EXACT, tensor
@@ -166,4 +166,4 @@ def test_with_replicas_a_kill_repeats_no_step(
         until(lambda: _is_copied(network), COPIED_S, "each VNode is on two hosts")
         steps = train_through_a_death(swarm, network, model, number)
         assert steps == list(range(1, STEPS + 1))  # each was decided once
-        assert network.digest() == quiet_digest(tmp_path, model, lanes=shards)
+        assert network.digest() == reference_digest(tmp_path, model, lanes=shards)

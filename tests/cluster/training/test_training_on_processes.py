@@ -17,39 +17,47 @@ MANY_STEPS = 20  # enough for the heap to stop growing
 
 
 def test_export_matches_trained_weights(
-    calm: Swarm, quiet: p2pnet.Network, quiet_digest: str
+    shared_swarm: Swarm, trained_network: p2pnet.Network, reference_digest: str
 ) -> None:
-    output = calm.directory / "quiet.safetensors"
-    done = calm.cli("export", "quiet", "--output", str(output), "--json", node=calm.nodes[3])
+    output = shared_swarm.directory / "quiet.safetensors"
+    done = shared_swarm.cli(
+        "export", "quiet", "--output", str(output), "--json", node=shared_swarm.nodes[3]
+    )
     assert (done.rc, done.err) == (0, "")
-    assert done.json == {"tensors": 6, "model_digest": quiet_digest, "release_digest": None}
-    assert model_digest(quiet.weights()) == quiet_digest
+    assert done.json == {"tensors": 6, "model_digest": reference_digest, "release_digest": None}
+    assert model_digest(trained_network.weights()) == reference_digest
 
 
-def test_commit_can_be_audited_with_the_data(calm: Swarm, quiet: p2pnet.Network) -> None:
+def test_commit_can_be_audited_with_the_data(
+    shared_swarm: Swarm, trained_network: p2pnet.Network
+) -> None:
     options = ("--data", "digits:train", "--batch-size", str(BATCH), "--epochs", "9", "--json")
-    honest = calm.cli("audit", "quiet", *options, "--seed", str(SEED), node=calm.nodes[3])
+    honest = shared_swarm.cli(
+        "audit", "quiet", *options, "--seed", str(SEED), node=shared_swarm.nodes[3]
+    )
     assert (honest.rc, honest.json["verdict"], honest.json["differences"]) == (0, "same", {})
     from_seed = ("--seed", str(SEED), "--commits", f"0:{honest.json['step']}")
-    whole = calm.cli("audit", "quiet", *options, *from_seed, node=calm.nodes[3])
+    whole = shared_swarm.cli("audit", "quiet", *options, *from_seed, node=shared_swarm.nodes[3])
     assert (whole.rc, whole.json["after_step"], whole.json["verdict"]) == (0, 0, "same")
-    other = calm.cli("audit", "quiet", *options, "--seed", str(SEED + 1), node=calm.nodes[3])
+    other = shared_swarm.cli(
+        "audit", "quiet", *options, "--seed", str(SEED + 1), node=shared_swarm.nodes[3]
+    )
     assert (other.rc, other.json["verdict"]) == (1, "different")
 
 
 @pytest.mark.more
 def test_activations_do_not_pass_through_the_orchestrator(
-    calm: Swarm, quiet: p2pnet.Network, figure: Figure
+    shared_swarm: Swarm, trained_network: p2pnet.Network, figure: Figure
 ) -> None:
     # Use one network, so that the same hosts report in both cases.
-    network = calm.nodes[1].client.submit({**DIGITS, "name": "traffic"}, hosts_min=5)
+    network = shared_swarm.nodes[1].client.submit({**DIGITS, "name": "traffic"}, hosts_min=5)
     bytes_a_step: dict[int, float] = {}
     before = 0
     for number, batch_size in enumerate((8, 256), start=1):
         for x, y in digits_batches(STEPS_TO_MEASURE, batch_size):
             network.train_step(x, y)
         network.finish()
-        status = calm.cli("status", "traffic", "--json", node=calm.nodes[2]).json
+        status = shared_swarm.cli("status", "traffic", "--json", node=shared_swarm.nodes[2]).json
         steps = number * STEPS_TO_MEASURE
         assert status["steps_decided"] == status["committed_step"] == steps
         bytes_a_step[batch_size] = (status["orchestrator_bytes"] - before) / STEPS_TO_MEASURE
@@ -60,7 +68,7 @@ def test_activations_do_not_pass_through_the_orchestrator(
 
 
 @pytest.mark.more
-def test_steps_reuse_memory(calm: Swarm, figure: Figure) -> None:
+def test_steps_reuse_memory(shared_swarm: Swarm, figure: Figure) -> None:
     """The gradients of 8 million weights are 8,192 pages."""
     nodes = [
         {"id": "up", "type": "Linear", "config": {"in_features": 1024, "out_features": 4096}},
@@ -74,13 +82,15 @@ def test_steps_reuse_memory(calm: Swarm, figure: Figure) -> None:
         "optimizer": {"type": "SGD", "lr": 0.01},
         "cut_every": 1000,  # a commit takes memory
     }
-    network = calm.nodes[1].client.submit(spec)
+    network = shared_swarm.nodes[1].client.submit(spec)
     x = np.ones((1, 1024), np.float32)
     for _ in range(MANY_STEPS):
         network.train_step(x, x)
     home = network.locate("up")[0]["peer_id"]
     (host,) = (
-        node for node in calm.nodes if node.peer_id == home and node.process.popen.poll() is None
+        node
+        for node in shared_swarm.nodes
+        if node.peer_id == home and node.process.popen.poll() is None
     )
     before = host.page_faults()
     for _ in range(MANY_STEPS):
@@ -91,16 +101,20 @@ def test_steps_reuse_memory(calm: Swarm, figure: Figure) -> None:
     assert new < 4096
 
 
-def test_training_is_exclusive_and_survives_ctrl_c(calm: Swarm, quiet: p2pnet.Network) -> None:
-    first, second = calm.nodes[1], calm.nodes[2]
+def test_training_is_exclusive_and_survives_ctrl_c(
+    shared_swarm: Swarm, trained_network: p2pnet.Network
+) -> None:
+    first, second = shared_swarm.nodes[1], shared_swarm.nodes[2]
     network = first.client.submit({**DIGITS, "name": "busy"})
     events = first.events()
     train = ("train", "busy", "--json", "--data")
     forever = ("digits:train", "--epochs", "1000", "--data-dir", str(first.data_dir))
-    training = calm.process(*train, *forever)
+    training = shared_swarm.process(*train, *forever)
     events.next("decided")
 
-    refused = calm.cli(*train, a_few_samples(calm.directory), node=second).sentence()
+    refused = shared_swarm.cli(
+        *train, a_few_samples(shared_swarm.directory), node=second
+    ).sentence()
     assert "is being trained by somebody else" in refused
 
     training.signal(signal.SIGINT)
@@ -120,13 +134,15 @@ def _all_is_committed(network: p2pnet.Network) -> bool:
     return status.committed_step == status.step
 
 
-def test_a_trained_network_answers_from_any_node(calm: Swarm, quiet: p2pnet.Network) -> None:
+def test_a_trained_network_answers_from_any_node(
+    shared_swarm: Swarm, trained_network: p2pnet.Network
+) -> None:
     x, y = digits_batches(1, 256)[0]
-    source, output = calm.directory / "x.npy", calm.directory / "out.npy"
+    source, output = shared_swarm.directory / "x.npy", shared_swarm.directory / "out.npy"
     np.save(source, x)
-    done = calm.cli(
+    done = shared_swarm.cli(
         "infer", "quiet", "--input", str(source), "--output", str(output), "--json",
-        node=calm.nodes[4],
+        node=shared_swarm.nodes[4],
     )  # fmt: skip
     assert (done.rc, done.err) == (0, "")
     assert done.json["shape"] == [256, 10]

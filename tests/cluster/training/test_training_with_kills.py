@@ -28,7 +28,7 @@ THAWED_AFTER = 16
 
 
 @dataclass
-class Story:
+class KillRun:
     """A run in which the bootstrap peer dies, and then the host of a Linear."""
 
     swarm: Swarm
@@ -41,7 +41,7 @@ class Story:
 
 
 @pytest.fixture(scope="module")
-def storm(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Story]:
+def kill_run(tmp_path_factory: pytest.TempPathFactory) -> Iterator[KillRun]:
     with Swarm(tmp_path_factory.mktemp("storm")) as swarm:
         swarm.grow(1, *HOST)
         swarm.grow(1, "--faults", "--memory", "0")  # the orchestrator, which hosts nothing
@@ -49,7 +49,7 @@ def storm(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Story]:
         yield _run_with_kills(swarm)
 
 
-def _run_with_kills(swarm: Swarm) -> Story:
+def _run_with_kills(swarm: Swarm) -> KillRun:
     bootstrap, orchestrator = swarm.nodes[:2]
     network = orchestrator.client.submit({**DIGITS, "name": "storm"})
     swarm.grow(2, *HOST)
@@ -71,7 +71,7 @@ def _run_with_kills(swarm: Swarm) -> Story:
         for node in swarm.nodes
         if row["vnode"] in LINEARS and row["peer_id"] == node.peer_id
     )
-    story = Story(swarm, network, orchestrator, victim, vnode)
+    story = KillRun(swarm, network, orchestrator, victim, vnode)
     died_at: list[float] = []
 
     def kill_in_its_backward() -> None:
@@ -98,44 +98,44 @@ def _seconds_to_recover(since: float, events: Events) -> float:
 
 
 def test_run_with_kills_matches_undisturbed_run(
-    storm: Story, quiet_digest: str, figure: Figure
+    kill_run: KillRun, reference_digest: str, figure: Figure
 ) -> None:
-    assert HOST_DIES_AFTER < storm.stopped_at_step < STEPS  # killed during a backward pass
-    assert storm.network.digest() == quiet_digest
-    assert storm.network.status().committed_step == STEPS
-    for what, seconds in storm.recovered_after_s.items():
+    assert HOST_DIES_AFTER < kill_run.stopped_at_step < STEPS  # killed during a backward pass
+    assert kill_run.network.digest() == reference_digest
+    assert kill_run.network.status().committed_step == STEPS
+    for what, seconds in kill_run.recovered_after_s.items():
         figure(f"SIGKILL of the {what} to the first step decided after it: {seconds:.2f} s")
         assert seconds <= RECOVERED_S
 
 
-def test_dht_shows_relocated_vnodes(storm: Story) -> None:
-    alive = storm.orchestrator.alive()
-    rows = storm.network.locate()
-    assert [row["vnode"] for row in rows] == list(storm.network.info.vnodes)
+def test_dht_shows_relocated_vnodes(kill_run: KillRun) -> None:
+    alive = kill_run.orchestrator.alive()
+    rows = kill_run.network.locate()
+    assert [row["vnode"] for row in rows] == list(kill_run.network.info.vnodes)
     for row in rows:
         assert row["peer_id"] in alive, row
-    assert storm.victim.peer_id not in alive
-    moved = {move.vnode: move for move in storm.network.status().relocations}
-    assert moved[storm.vnode].from_host == storm.victim.peer_id
-    assert moved[storm.vnode].to_host in alive
+    assert kill_run.victim.peer_id not in alive
+    moved = {move.vnode: move for move in kill_run.network.status().relocations}
+    assert moved[kill_run.vnode].from_host == kill_run.victim.peer_id
+    assert moved[kill_run.vnode].to_host in alive
 
 
-def test_hosts_find_a_moved_vnode_with_empty_caches(storm: Story) -> None:
-    term = storm.network.status().epoch
-    for node in storm.swarm.nodes:
+def test_hosts_find_a_moved_vnode_with_empty_caches(kill_run: KillRun) -> None:
+    term = kill_run.network.status().epoch
+    for node in kill_run.swarm.nodes:
         if node.process.popen.poll() is None:
             node.stop_at("forget-locations", "")
     x, y = digits_batches(1)[0]
-    storm.network.train_step(x, y)
-    storm.network.finish()
+    kill_run.network.train_step(x, y)
+    kill_run.network.finish()
     # without the DHT, the failed lookup would have started a new term
-    assert storm.network.status().epoch == term
+    assert kill_run.network.status().epoch == term
 
 
 def test_frozen_host_is_replaced_and_harmless_when_resumed(
-    storm: Story, quiet_digest: str, figure: Figure
+    kill_run: KillRun, reference_digest: str, figure: Figure
 ) -> None:
-    swarm, orchestrator = storm.swarm, storm.orchestrator
+    swarm, orchestrator = kill_run.swarm, kill_run.orchestrator
     swarm.grow(2, *HOST)
     network = orchestrator.client.submit({**DIGITS, "name": "frost"})
     hosts = [row["peer_id"] for row in network.locate()]
@@ -154,13 +154,13 @@ def test_frozen_host_is_replaced_and_harmless_when_resumed(
     for x, y in batches[THAWED_AFTER:]:
         network.train_step(x, y)
     network.finish()
-    assert network.digest() == quiet_digest
+    assert network.digest() == reference_digest
     assert host.peer_id not in [row["peer_id"] for row in network.locate()]
     swarm.wait_until_all_see_all()  # it has rejoined
 
 
-def test_fault_injection_must_be_enabled(storm: Story) -> None:
-    node = storm.swarm.join()
+def test_fault_injection_must_be_enabled(kill_run: KillRun) -> None:
+    node = kill_run.swarm.join()
     request = control_pb2.BreakRequest(point="backward", vnode="fc1")
     call = node.client.session.ask_node(request)
     with pytest.raises(p2pnet.errors.UsageError, match="started with --faults"):

@@ -9,7 +9,7 @@ import json
 from pathlib import Path
 
 import pytest
-from digits import BATCH, DIGITS, SEED, plainly_trained
+from digits import BATCH, DIGITS, SEED, torch_reference
 from swarm import Swarm
 
 from p2pnet.data.datasets import open_data, steps_of
@@ -40,4 +40,4 @@ def test_two_nodes_train_digits_and_survive_a_kill(tmp_path: Path) -> None:
         events.next("committed")
         victim.kill()
         assert training.wait(120) == 0, training.describe()
-        assert survivor.client.network("digits").digest() == model_digest(plainly_trained(STEPS))
+        assert survivor.client.network("digits").digest() == model_digest(torch_reference(STEPS))

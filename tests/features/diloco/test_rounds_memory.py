@@ -57,7 +57,7 @@ async def test_rounds_and_serving_do_not_use_the_same_memory(tmp_path: Path) -> 
         session = MemorySession(swarm)
         served = await submit(session, swarm["a"].peer_id, name="served")
         network = await submitted(swarm, **ROUNDS, check="off")
-        small = swarm.add("b", lent_bytes=2 * size_of(small_graph()) + IN_ROUNDS // 2)
+        small = swarm.add("b", memory_limit_bytes=2 * size_of(small_graph()) + IN_ROUNDS // 2)
         async with serve(session, served, 1) as until:
             await until(1, 0)
             assert small.host.serving
@@ -69,7 +69,7 @@ async def test_rounds_and_serving_do_not_use_the_same_memory(tmp_path: Path) -> 
 async def test_vnodes_displace_rounds_at_once(tmp_path: Path, running: list[Any]) -> None:
     async with FedSwarm(tmp_path, "a") as swarm:
         network = await submitted(swarm, **ROUNDS, check="off")
-        small = swarm.add("b", lent_bytes=IN_ROUNDS + 1000)
+        small = swarm.add("b", memory_limit_bytes=IN_ROUNDS + 1000)
         await network.begin_job(data(), epochs=1000, batch_size=16)
         await swarm.until(lambda: trains(swarm, "b"))
         assert small.host.compute in running
@@ -90,7 +90,7 @@ async def test_a_replay_and_a_peers_own_training_take_turns(
         await swarm.until(lambda: trains(swarm, "b"))
         asked = [
             letter.request
-            for letter in swarm.letters
+            for letter in swarm.sent_calls
             if (letter.method, letter.to) == ("PNode/Round", peer)
         ]
         unit = next(request.units[0] for request in reversed(asked) if request.units)

@@ -22,7 +22,7 @@ from p2pnet.vnode.training.stage_runner import StageRunner
 
 pytestmark = pytest.mark.runs_on("virtual asyncio")
 
-LIE = ("state", 1)
+CORRUPTION = ("state", 1)
 
 
 def quarantined(swarm: FedSwarm) -> list[str]:
@@ -36,7 +36,7 @@ def counted(swarm: FedSwarm) -> list[list[str]]:
 
 async def test_wrong_update_of_a_newcomer_is_never_committed(tmp_path: Path) -> None:
     async with FedSwarm(tmp_path) as swarm:
-        swarm["d"].host.faults.make_runner = faulty_runner(lambda: LIE)
+        swarm["d"].host.faults.make_runner = faulty_runner(lambda: CORRUPTION)
         await done(swarm, await begun(swarm, check="auto"))
         assert quarantined(swarm) == ["d"]
         assert not any("d" in names for names in counted(swarm))
@@ -58,7 +58,7 @@ async def test_false_accuser_is_quarantined(tmp_path: Path) -> None:
 
         def make(graph: CompiledGraph, vnodes: Any, device: str) -> StageRunner:
             own = {outer_step.alone(graph, liar.peer_id, step).seed for step in range(STEPS)}
-            return (honest if graph.seed in own else faulty_runner(lambda: LIE))(
+            return (honest if graph.seed in own else faulty_runner(lambda: CORRUPTION))(
                 graph, vnodes, device
             )
 
@@ -79,7 +79,7 @@ async def test_machines_that_round_differently_are_not_accused(tmp_path: Path) -
 async def test_peer_with_a_unique_fingerprint_is_verified_too(tmp_path: Path) -> None:
     async with FedSwarm(tmp_path) as swarm:
         await unlike(swarm, d="exact")
-        swarm["d"].host.faults.make_runner = faulty_runner(lambda: LIE)
+        swarm["d"].host.faults.make_runner = faulty_runner(lambda: CORRUPTION)
         await done(swarm, await begun(swarm, check="auto"))
         assert quarantined(swarm) == ["d"]
         assert not any("d" in names for names in counted(swarm))

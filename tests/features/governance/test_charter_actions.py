@@ -59,8 +59,8 @@ def test_separate_signatures_are_merged_by_a_peer_that_sees_both(people: list[Pe
         person.lists.add(signed)
         person.signs(found, LATER_MS)
     assert bob.holds.threshold == cleo.holds.threshold == 2  # not decided: three must sign
-    stranger.hears(bob.says())
-    stranger.hears(cleo.says())
+    stranger.receives(bob.says())
+    stranger.receives(cleo.says())
     assert stranger.holds.threshold == 3
 
 
@@ -111,9 +111,9 @@ def test_replaced_governors_cannot_decide(people: list[Person]) -> None:
         person.lists.add(signed)
         assert person.holds == before
         assert person.sees.newest.clash is not None  # every peer sees the conflict
-    newcomer.hears(dora.says())  # it sees that keys were stolen, but not whose
+    newcomer.receives(dora.says())  # it sees that keys were stolen, but not whose
     assert newcomer.sees.newest.clash is not None
-    cleo.hears(ann.says())
+    cleo.receives(ann.says())
     with pytest.raises(UsageError, match="is not a governor's"):
         cleo.proposes(LATER_MS + 11 * DAY_MS, threshold=1)
 
@@ -379,7 +379,7 @@ def test_lists_are_followed_in_any_arrival_order(people: list[Person]) -> None:
     for seed in range(20):
         random.Random(seed).shuffle(said)
         person = Person("eve", begun(ABC, 2))
-        person.hears(said)
+        person.receives(said)
         assert person.holds == ann.holds
         assert len(person.lists.history(person.holds)) == 6
     assert ServiceTracker(ann.charter_id).offer(begun(ABC, 2)) is Verdict.NEW

@@ -82,7 +82,7 @@ class Club:
     async def train(self) -> None:
         await self.network.train(data(), batch_size=8)
 
-    async def propose_as_it_is(self, release: Release) -> str:
+    async def propose_unchecked(self, release: Release) -> str:
         """Proposes a release without verifying it, as a modified client could. Returns the id."""
         ann, changes = self.ann, Changes(release=release)
         return str((await charters.propose(ann.session, ann.owner(), self.charter, changes))["id"])
@@ -148,7 +148,7 @@ async def test_governor_does_not_sign_a_misdescribed_release(tmp_path: Path) -> 
             wrong.CopyFrom(right)
             wrong.MergeFrom(Release(**change))
             with pytest.raises(ForgedError, match=why):
-                await club.bob.sign(await club.propose_as_it_is(wrong))
+                await club.bob.sign(await club.propose_unchecked(wrong))
         assert (await club.bob.charter())["release"] is None
 
 
@@ -162,11 +162,11 @@ async def test_release_with_unsigned_weights_cannot_be_used(
         await club.train()
         ann, x = club.ann, batch(1)[0]
         made = await releases.release(ann.session, ann.owner(), club.network.info, STEP, {})
-        await club.propose_as_it_is(made)
+        await club.propose_unchecked(made)
         release = await club.eve.network(club.charter)
         np.testing.assert_allclose(await release(x), await club.network(x), atol=1e-5)
         made.model_digest = "0" * 64
-        await club.propose_as_it_is(made)
+        await club.propose_unchecked(made)
         release = await club.eve.network(club.charter)
         for use in (
             lambda: release(x),

@@ -50,7 +50,7 @@ def ids(*hosts: KeyPair) -> frozenset[str]:
     return frozenset(host.peer_id for host in hosts)
 
 
-class Night:
+class FullShutdown:
     """Nodes that are all switched off together, and switched on again days later."""
 
     def __init__(self, directory: Path) -> None:
@@ -105,7 +105,7 @@ def files_at_once(monkeypatch: pytest.MonkeyPatch) -> None:
 @virtual
 @pytest.mark.usefixtures("files_at_once")
 async def test_a_revocation_survives_record_expiry_and_outages(tmp_path: Path) -> None:
-    night = Night(tmp_path)
+    night = FullShutdown(tmp_path)
     async with night.on(0, 1, 2) as dhts:
         await publish_list(dhts[0], revocation(1, A))
         await trio.sleep(1000)  # without any lookups
@@ -121,7 +121,7 @@ async def test_a_revocation_survives_record_expiry_and_outages(tmp_path: Path) -
 @virtual
 @pytest.mark.usefixtures("files_at_once")
 async def test_starting_a_new_list_does_not_undo_earlier_revocations(tmp_path: Path) -> None:
-    night = Night(tmp_path)
+    night = FullShutdown(tmp_path)
     async with night.on(0, 1) as dhts:
         await publish_list(dhts[0], revocation(5, A, B))
         await trio.sleep(200)

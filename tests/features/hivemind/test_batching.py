@@ -98,7 +98,7 @@ def test_every_call_is_sent_once_refused_or_abandoned(seed: int) -> None:
     rng = random.Random(seed)
     batching = Batching()
     shards = [BatchQueue("a.0", False, 8), BatchQueue("b.0", True, 3, batches_max=1)]
-    under_way: list[Send] = []
+    in_flight: list[Send] = []
     waiting: dict[int, CallArrived] = {}
 
     def take(event: CallArrived | CallAbandoned | BatchEnded) -> None:
@@ -106,19 +106,19 @@ def test_every_call_is_sent_once_refused_or_abandoned(seed: int) -> None:
             assert isinstance(effect, Send)
             samples = [waiting.pop(call).samples for call in effect.calls]
             assert sum(samples) <= effect.queue.samples_max or len(samples) == 1
-            under_way.append(effect)
+            in_flight.append(effect)
         batching.check()
 
     for call in range(300):
         match rng.randrange(3):
             case 0 if waiting:
                 take(CallAbandoned(waiting.pop(rng.choice(list(waiting))).call))
-            case 1 if under_way:
-                take(BatchEnded(under_way.pop(rng.randrange(len(under_way))).queue))
+            case 1 if in_flight:
+                take(BatchEnded(in_flight.pop(rng.randrange(len(in_flight))).queue))
             case _:
                 queue = rng.choice(shards)
                 waiting[call] = asked(call, rng.randint(1, queue.samples_max), queue)
                 take(waiting[call])
-    while under_way:
-        take(BatchEnded(under_way.pop().queue))
+    while in_flight:
+        take(BatchEnded(in_flight.pop().queue))
     assert not waiting

@@ -38,10 +38,10 @@ def inline(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(InlineCompute, "fingerprint", alike, raising=False)
 
 
-async def fed(steps: int, lie_at: int = 0) -> AsyncIterator[tuple[Any, Any]]:
+async def fed(steps: int, corrupt_at: int = 0) -> AsyncIterator[tuple[Any, Any]]:
     for step in range(1, steps + 1):
         x, y = batch(step)
-        yield x if step != lie_at else x * np.float32(1.01), y
+        yield x if step != corrupt_at else x * np.float32(1.01), y
 
 
 async def audited(
@@ -49,13 +49,13 @@ async def audited(
     network: Any,
     steps: int = STEPS,
     *,
-    lie_at: int = 0,
+    corrupt_at: int = 0,
     commits: tuple[int, int] | None = None,
     **changes: Any,
 ) -> Audit:
     handle = NetworkHandle(SimpleNamespace(session=session), network)
     handle._graph = small_graph(**changes)
-    run = AuditedRun(NetworkData(handle), fed(steps, lie_at))
+    run = AuditedRun(NetworkData(handle), fed(steps, corrupt_at))
     return await audit.ReplayAuditor().audit(run, commits)
 
 
@@ -83,7 +83,7 @@ async def test_correct_commit_is_reproduced_from_the_previous_one(
         assert (found.step, found.verdict, found.differences) == (STEPS, "same", {})
         assert 0 < found.after_step < STEPS
         # Other data is detected, and so is too little data.
-        other = await audited(session, network, lie_at=found.after_step + 1, **changes)
+        other = await audited(session, network, corrupt_at=found.after_step + 1, **changes)
         assert other.verdict == "different"
         with pytest.raises(UsageError, match="pass all data of that run"):
             await audited(session, network, STEPS - 1, **changes)
@@ -206,7 +206,7 @@ async def test_other_batches_are_not_blamed_on_a_host(tmp_path: Path) -> None:
         network = await submit(session, swarm["a"].peer_id, check="auto")
         await train(session, network, STEPS)
         at = SNAPSHOT_EVERY + 2
-        found = await audited(session, network, lie_at=at, commits=(0, STEPS), check="auto")
+        found = await audited(session, network, corrupt_at=at, commits=(0, STEPS), check="auto")
         assert (found.verdict, found.wrong_steps, found.host) == ("different", (at, at), "")
         assert found.why == "it was trained on other batches than these"
 

@@ -19,7 +19,7 @@ from p2pnet.features.verification.verifier_shell import NodeVerifier
 
 pytestmark = pytest.mark.runs_on("virtual asyncio")
 
-GOOD, LIAR, QUARRELSOME, NEW = (keypair_of(name).peer_id for name in ("g", "l", "q", "n"))
+GOOD, FAULTY, QUARRELSOME, NEW = (keypair_of(name).peer_id for name in ("g", "l", "q", "n"))
 
 
 async def test_restarted_orchestrator_keeps_reputations(tmp_path: Path) -> None:
@@ -41,15 +41,15 @@ async def test_every_kind_of_record_is_saved(tmp_path: Path) -> None:
     first = PersistentReputation(tmp_path / "hosts")
     for _ in range(4):
         first.valid(GOOD)
-        first.valid(LIAR)
-    first.invalid(LIAR)
+        first.valid(FAULTY)
+    first.invalid(FAULTY)
     others = [keypair_of(str(number)).peer_id for number in range(CONTRADICTED_MAX)]
     for other in others[:-1]:
         first.contradicts(QUARRELSOME, other)
     await first.save()
     again = PersistentReputation(tmp_path / "hosts")
-    assert [again.rate(host) for host in (GOOD, LIAR, NEW)] == [0.25, 1.0, 1.0]
-    assert again.rate(NEW, registered=True) < again.rate(LIAR, registered=True) == 1.0
+    assert [again.rate(host) for host in (GOOD, FAULTY, NEW)] == [0.25, 1.0, 1.0]
+    assert again.rate(NEW, registered=True) < again.rate(FAULTY, registered=True) == 1.0
     assert again.contradicts(QUARRELSOME, others[-1]) == tuple(others)
 
 
@@ -60,13 +60,13 @@ async def test_file_is_saved_periodically_and_bounded(
     first = PersistentReputation(tmp_path / "hosts")
     for host in (GOOD, NEW):
         first.valid(host)
-    first.invalid(LIAR)
+    first.invalid(FAULTY)
     writing = asyncio.ensure_future(first.run())
     await asyncio.sleep(SAVE_EVERY_S + 1)
     writing.cancel()
     again = PersistentReputation(tmp_path / "hosts")  # has the faulty host, and the newest others
     assert [again.rate(host) < 1 for host in (GOOD, NEW)] == [False, True]
-    assert again.rate(LIAR, registered=True) == 1.0
+    assert again.rate(FAULTY, registered=True) == 1.0
 
 
 async def test_damaged_file_is_ignored_with_a_warning(

@@ -27,7 +27,7 @@ from p2pnet.vnode.training.step_events import Metrics
 pytestmark = pytest.mark.runs_on("virtual asyncio")
 
 STEPS = 15
-LIES_FROM = 4
+FAULTY_FROM = 4
 BOTH = {"lanes": 2, "micro_batches": 2, "replicas": 2}  # both hosts compute and verify
 
 
@@ -65,7 +65,7 @@ async def test_faulty_host_is_found_by_a_machine_that_rounds_differently(
     async with MemorySwarm(tmp_path, "ad") as swarm:
         await unlike(swarm, d="exact")
         session = MemorySession(swarm)
-        swarm["d"].host.faults.make_runner = faulty_runner(lambda: (lie, LIES_FROM))
+        swarm["d"].host.faults.make_runner = faulty_runner(lambda: (lie, FAULTY_FROM))
         network = await submit(session, swarm["a"].peer_id, check="auto", **BOTH)
         trained = await train(session, network, STEPS)
         assert quarantined(swarm) == ([] if lie == "nan" else ["d"])
@@ -140,7 +140,7 @@ async def test_orchestrator_settles_a_dispute_between_two_hosts(tmp_path: Path) 
     async with MemorySwarm(tmp_path, "acd") as swarm:
         await unlike(swarm, c="exact", d="twice")
         session = MemorySession(swarm)
-        swarm["d"].host.faults.make_runner = faulty_runner(lambda: ("random", LIES_FROM))
+        swarm["d"].host.faults.make_runner = faulty_runner(lambda: ("random", FAULTY_FROM))
         await submit(session, swarm["a"].peer_id, hosts_min=0, name="other")  # keeps node "a" busy
         network = await submit(session, swarm["a"].peer_id, hosts_min=0, check="auto")
         trained = await train(session, network, 60, pause_s=3.0)

@@ -20,7 +20,7 @@ from p2pnet.features.demo.faulty_hosts import CORRUPTIONS, faulty_runner
 pytestmark = pytest.mark.runs_on("virtual asyncio")
 
 STEPS = 9
-LIES_FROM = 4  # the first snapshot is after step 3
+FAULTY_FROM = 4  # the first snapshot is after step 3
 
 
 def quarantined(swarm: MemorySwarm) -> list[str]:
@@ -33,7 +33,7 @@ async def test_faulty_host_is_found_before_its_results_are_committed(
 ) -> None:
     async with MemorySwarm(tmp_path) as swarm:
         session = MemorySession(swarm)
-        swarm["d"].host.faults.make_runner = faulty_runner(lambda: (lie, LIES_FROM))
+        swarm["d"].host.faults.make_runner = faulty_runner(lambda: (lie, FAULTY_FROM))
         network = await submit(session, swarm["a"].peer_id, check=check)
         assert (await train(session, network, STEPS)).digest == plain(STEPS)[0]
         # Only the receiver knows who sent NaN, so the two hosts are just separated.
@@ -88,7 +88,7 @@ async def test_verification_does_not_change_the_result(
 async def test_three_hosts_are_enough_to_settle_a_dispute(tmp_path: Path) -> None:
     async with MemorySwarm(tmp_path, "abc") as swarm:
         session = MemorySession(swarm)
-        swarm["c"].host.faults.make_runner = faulty_runner(lambda: ("larger", LIES_FROM))
+        swarm["c"].host.faults.make_runner = faulty_runner(lambda: ("larger", FAULTY_FROM))
         network = await submit(session, swarm["a"].peer_id, check="all")
         assert (await train(session, network, STEPS)).digest == plain(STEPS)[0]
         assert quarantined(swarm) == ["c"]

@@ -287,7 +287,7 @@ def test_long_log_is_read_in_pages_and_only_once() -> None:
     """1,600 entries at 1.9 s per page: a read does not time out while it makes progress."""
     told, history = long(1_599), History(NETWORK)
     log_replicas = dict.fromkeys(K[:3], replica_with(K[0], told, 1_600))  # all know the same
-    reader, now, pieces, told_twice = LogReader(history, first=K[:3]), 0.0, 0, 0
+    reader, now, pieces, duplicates = LogReader(history, first=K[:3]), 0.0, 0, 0
     queue: list[object] = list(reader.handle(Begin(), now))
     while queue and queue[0] != Done():
         effect = queue.pop(0)
@@ -300,11 +300,11 @@ def test_long_log_is_read_in_pages_and_only_once() -> None:
             assert reader.deadline() is not None
             new = reader.handle(message, now)
             pieces += history.next_slot > before
-            told_twice += bool(message.reply.entries) and history.next_slot == before
+            duplicates += bool(message.reply.entries) and history.next_slot == before
             queue += new
     assert len(history.entries) == 1_600
     assert pieces == -(-1_600 // log_replica_module.BATCH_ENTRIES)
-    assert told_twice <= 2  # the first answers of the others
+    assert duplicates <= 2  # the first answers of the others
     assert now > 90
 
 

@@ -64,14 +64,14 @@ class Forgetful(LogReplica):
         return super().handle(event, now)
 
 
-class Amnesiac(LogReplica):
+class NonPersistingReplica(LogReplica):
     """A mutant that replies without persisting anything."""
 
     def handle(self, event: Event, now: float) -> list[Effect]:
         return [effect for effect in super().handle(event, now) if isinstance(effect, Reply)]
 
 
-class Secretive(LogReplica):
+class NonReportingReplica(LogReplica):
     """A mutant that does not report what it has accepted."""
 
     def handle(self, event: Event, now: float) -> list[Effect]:
@@ -347,7 +347,7 @@ def test_each_slot_has_one_entry_under_any_reconfiguration(seeds: range) -> None
     assert short > len(seeds)
 
 
-@pytest.mark.parametrize("mutant", [Forgetful, Amnesiac, Secretive])
+@pytest.mark.parametrize("mutant", [Forgetful, NonPersistingReplica, NonReportingReplica])
 def test_the_same_schedules_catch_a_mutant_replica(mutant: type[LogReplica]) -> None:
     assert any(run(seed, kind=mutant).is_torn() for seed in range(100))
 

@@ -31,10 +31,10 @@ class Unparsable(Causality):
 
     def __init__(self, says: str) -> None:
         super().__init__()
-        self._says = says
+        self._header = says
 
     def outgoing(self) -> str:
-        return self._says
+        return self._header
 
 
 @asynccontextmanager

@@ -14,7 +14,7 @@ from contextlib import asynccontextmanager, closing, contextmanager, suppress
 from pathlib import Path
 
 import pytest
-from blackhole import nowhere
+from blackhole import blackhole_port
 
 from p2pnet.base.keys import KeyPair
 from p2pnet.errors import CancelledByUs, MalformedError, UnreachableError, VersionError
@@ -188,7 +188,7 @@ async def test_a_silent_listener_costs_its_deadline_and_no_more() -> None:
 async def test_black_holed_addresses_do_not_delay_a_call() -> None:
     """Like addresses in another network, which neither accept nor refuse connections."""
     async with a_dialer(TcpDialer(ALICE, target_s=LONG_S)) as dialer, serving() as contact:
-        with nowhere() as port:
+        with blackhole_port() as port:
             targets = (*[f"127.0.0.1:{port}"] * 5, *contact.targets)
             all_of_them = PeerContact(contact.peer_id, targets, contact.certificate_der)
             assert await ask(dialer, all_of_them, LONG_S / 2) == ALICE.peer_id

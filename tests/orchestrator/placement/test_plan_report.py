@@ -186,8 +186,8 @@ def test_report_warns_of_hosts_without_memory_for_kernels() -> None:
     needed = sum(map(graph.memory_bytes, graph.vnodes()))
 
     def warning(spare_bytes: int, used_bytes: int = 0) -> str:
-        lent_bytes = needed + used_bytes + spare_bytes
-        host = member("p0", memory_bytes=lent_bytes, memory_used_bytes=used_bytes)
+        memory_limit_bytes = needed + used_bytes + spare_bytes
+        host = member("p0", memory_bytes=memory_limit_bytes, memory_used_bytes=used_bytes)
         return str(plan_json(graph, [host], batch_size=1)["kernel_warning"])
 
     assert "no memory for compiled kernels on p0" in warning(KERNEL_BYTES - 1)

@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 from memory_client import MemorySession
 from memory_swarm import MemorySwarm, commits_of
-from memory_wire import Letter
+from memory_wire import PendingCall
 from small_network import batch, plain, submit, train
 
 from p2pnet.client.training.feeder_shell import TrainingRun
@@ -152,7 +152,7 @@ async def test_last_two_snapshots_are_retained_and_older_ones_deleted(tmp_path: 
 async def test_steps_do_not_wait_for_copies_on_a_slow_link(tmp_path: Path) -> None:
     async with MemorySwarm(tmp_path, "ab") as swarm:
 
-        async def crawl(letter: Letter) -> None:
+        async def crawl(letter: PendingCall) -> None:
             if letter.method == "Blob/Put":
                 await asyncio.sleep(20)
 
@@ -171,7 +171,7 @@ async def test_steps_do_not_wait_for_copies_on_a_slow_link(tmp_path: Path) -> No
 async def test_lost_retain_request_is_harmless(tmp_path: Path) -> None:
     async with MemorySwarm(tmp_path, "abc") as swarm:
 
-        def lose(letter: Letter) -> None:
+        def lose(letter: PendingCall) -> None:
             if letter.method == "Blob/Retain":
                 raise UnreachableError("lost")
 
@@ -191,7 +191,7 @@ async def test_holders_of_an_idle_network_are_told_to_retain_its_states(
     async with MemorySwarm(tmp_path, "abcd") as swarm:
         told: dict[str, int] = {}
 
-        def note(letter: Letter) -> None:
+        def note(letter: PendingCall) -> None:
             if letter.method == "Blob/Retain":
                 told[letter.to] = len({*letter.request.digests} & digests)
 

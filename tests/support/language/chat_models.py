@@ -108,7 +108,7 @@ def _graph() -> CompiledGraph:
     return load_spec({"name": "lm", "tokenizer": "00" * 16, **spec})
 
 
-class Reciter(TextGenerator):
+class ScriptedReplyModel(TextGenerator):
     """A real generator whose network predicts the tokens of `reply` after any prompt.
 
     Attributes:

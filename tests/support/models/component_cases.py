@@ -77,20 +77,20 @@ CONFIGS: dict[str, dict[str, object]] = {
     "LocalHead": {"over": "all", "in_features": 12, "out_features": 3},
 }  # fmt: skip
 SAMPLE: Shape = (2, 6)
-PICTURE: Shape = (2, 6, 4)
+IMAGE: Shape = (2, 6, 4)
 SAMPLES: dict[str, list[Shape]] = {
     "Add": [SAMPLE] * 3,
     "Mul": [SAMPLE] * 3,
     "Concat": [SAMPLE] * 2,
     "ScaledDotProductAttention": [SAMPLE] * 3,
-    "BatchNorm2d": [PICTURE],
-    "Conv2d": [PICTURE],
-    "MaxPool2d": [PICTURE],
-    "AvgPool2d": [PICTURE],
-    "AdaptiveAvgPool2d": [PICTURE],
-    "AdaptiveMaxPool2d": [PICTURE],
-    "ConvTranspose2d": [PICTURE],
-    "Upsample": [PICTURE],
+    "BatchNorm2d": [IMAGE],
+    "Conv2d": [IMAGE],
+    "MaxPool2d": [IMAGE],
+    "AvgPool2d": [IMAGE],
+    "AdaptiveAvgPool2d": [IMAGE],
+    "AdaptiveMaxPool2d": [IMAGE],
+    "ConvTranspose2d": [IMAGE],
+    "Upsample": [IMAGE],
     "MaskedAttention": [SAMPLE, SAMPLE[:1]],
     "Experts": [SAMPLE, (2, 3)],
 }

@@ -17,7 +17,7 @@ from p2pnet.vnode.training.component import Component
 from p2pnet.vnode.training.optimizers import gradient_squares
 
 
-class ByHand:
+class InProcessNetwork:
     """All VNodes of a graph; `states` are their first ones."""
 
     def __init__(self, graph: CompiledGraph, states: Mapping[str, bytes] | None = None) -> None:

@@ -75,7 +75,7 @@ def parts(batch: Batch, micro_batches: int) -> list[Batch]:
     return list(zip(x, y, strict=True))
 
 
-def plainly_trained(
+def torch_reference(
     name: str,
     optimizer: str,
     steps: int,

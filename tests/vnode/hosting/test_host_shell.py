@@ -10,7 +10,7 @@ from typing import Any
 import numpy as np
 import pytest
 from hosting import (
-    BOSS,
+    ORCHESTRATOR,
     ORDER,
     RIVAL,
     allocate,
@@ -21,7 +21,7 @@ from hosting import (
     manifest_of,
     network_of,
     place,
-    teach,
+    replicate_log,
     training_input,
 )
 from memory_swarm import MemorySwarm
@@ -63,7 +63,7 @@ async def test_host_signs_its_acceptances(tmp_path: Path) -> None:
         for signed, allocation in zip(reply.acceptances, said, strict=True):
             assert verify(ACCEPTANCE, signed) == allocation.host == swarm["a"].peer_id
             assert (allocation.network_id, allocation.epoch, allocation.lease_s) == (NETWORK, 3, 60)
-            assert allocation.claimant == keypair_of(BOSS).peer_id
+            assert allocation.claimant == keypair_of(ORCHESTRATOR).peer_id
             assert allocation.manifest == manifest_of(GRAPH)
         again = await allocate(swarm, "a", GRAPH, ["fc1", "out"], term=3)
         assert again == reply  # idempotent, since a reply may be lost
@@ -71,7 +71,7 @@ async def test_host_signs_its_acceptances(tmp_path: Path) -> None:
         assert host.usage.vnodes == 2
         wanted = sum(GRAPH.memory_bytes(vnode) for vnode in ("fc1", "out"))
         assert host.usage.memory_bytes == wanted
-        assert host.claimants() == [keypair_of(BOSS).peer_id]
+        assert host.claimants() == [keypair_of(ORCHESTRATOR).peer_id]
         assert swarm.providers == {
             vnode_key(NETWORK, vnode): [swarm["a"].peer_id] * 2 for vnode in ("fc1", "out")
         }
@@ -110,7 +110,7 @@ async def test_host_stays_within_its_memory_limit(tmp_path: Path) -> None:
     lent = sum(GRAPH.memory_bytes(vnode) for vnode in ("fc1", "act"))
 
     async with MemorySwarm(tmp_path, "") as swarm:
-        swarm.add("a", lent_bytes=lent)
+        swarm.add("a", memory_limit_bytes=lent)
         swarm.add("client", hosting=False)
         reply = await allocate(swarm, "a", GRAPH, ["fc1", "act", "fc2"])
         assert reply.refusal.code == code("NO_MEMORY")
@@ -139,7 +139,7 @@ async def test_dropped_networks_free_their_memory(
         assert reply.refusal.code == code("NO_MEMORY")
         for graph in graphs[:2]:
             drop = pnode_pb2.DropRequest(network_id=network_of(graph), epoch=1)
-            await swarm.ask("a", drop, by=BOSS)
+            await swarm.ask("a", drop, by=ORCHESTRATOR)
         for graph in graphs[2:]:
             assert not (await allocate(swarm, "a", graph)).HasField("refusal")
 
@@ -150,11 +150,11 @@ async def test_dropped_networks_free_their_memory(
 async def test_only_a_newer_term_replaces_an_allocation(tmp_path: Path) -> None:
     async with MemorySwarm(tmp_path, "a") as swarm:
         assert not (await allocate(swarm, "a", GRAPH, term=2)).HasField("refusal")
-        for by, term in ((BOSS, 1), (RIVAL, 1), (RIVAL, 2)):
+        for by, term in ((ORCHESTRATOR, 1), (RIVAL, 1), (RIVAL, 2)):
             reply = await allocate(swarm, "a", GRAPH, term=term, by=by)
             assert reply.refusal.code == code("STALE_EPOCH")
             assert reply.refusal.epoch == 2
-        assert swarm["a"].host.claimants() == [keypair_of(BOSS).peer_id]
+        assert swarm["a"].host.claimants() == [keypair_of(ORCHESTRATOR).peer_id]
         reply = await allocate(swarm, "a", GRAPH, ["out"], term=3, by=RIVAL)
         assert not reply.HasField("refusal")
         assert swarm["a"].host.claimants() == [keypair_of(RIVAL).peer_id]
@@ -162,13 +162,13 @@ async def test_only_a_newer_term_replaces_an_allocation(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("newer_first", [False, True])
-@pytest.mark.parametrize("claimant", [BOSS, RIVAL])
+@pytest.mark.parametrize("claimant", [ORCHESTRATOR, RIVAL])
 async def test_newer_of_two_concurrent_allocations_wins(
     tmp_path: Path, claimant: str, newer_first: bool
 ) -> None:
     async with MemorySwarm(tmp_path, "a") as swarm:
         everywhere = dict.fromkeys(ORDER, "a")
-        await claim_for(swarm, GRAPH, 2, BOSS, everywhere)
+        await claim_for(swarm, GRAPH, 2, ORCHESTRATOR, everywhere)
         await claim_for(swarm, GRAPH, 3, claimant, everywhere)
         calls = [
             allocate(swarm, "a", GRAPH, term=2),
@@ -199,10 +199,10 @@ async def test_other_threads_read_only_immutable_data(
         host = swarm["a"].host
         with monkeypatch.context() as patched:
             patched.setattr(host._hosted, "_present", Changing())
-            assert host.claimants() == [keypair_of(BOSS).peer_id]
+            assert host.claimants() == [keypair_of(ORCHESTRATOR).peer_id]
             assert host.usage.vnodes == 6
         drop = pnode_pb2.DropRequest(network_id=NETWORK, epoch=1)
-        await swarm.ask("a", drop, by=BOSS)
+        await swarm.ask("a", drop, by=ORCHESTRATOR)
         assert host.claimants() == []
 
 
@@ -224,7 +224,7 @@ async def test_only_the_claimant_may_make_orchestrator_calls(
         assert reply.refusal.code == code("STALE_EPOCH")
         assert reply.refusal.epoch == 2
         assert swarm["a"].host.usage.vnodes == 6
-        reply = await swarm.ask("a", calls[method], by=BOSS)
+        reply = await swarm.ask("a", calls[method], by=ORCHESTRATOR)
         assert not reply.HasField("refusal")
 
 
@@ -244,10 +244,10 @@ async def test_message_of_another_term_is_refused_with_the_current_term(
         collected, _ = await swarm.ask_hop("a", collect)
         assert (collected.refusal.code, collected.refusal.epoch) == (code(expected), 2)
         save = vnode_pb2.SaveRequest(network_id=NETWORK, epoch=term, vnodes=["fc1"])
-        saved = await swarm.ask("a", save, by=BOSS)
+        saved = await swarm.ask("a", save, by=ORCHESTRATOR)
         assert (saved.refusal.code, saved.refusal.epoch) == (code(expected), 2)
         beat = pnode_pb2.HeartbeatRequest(network_id=NETWORK, epoch=term, lease_s=60)
-        beaten = await swarm.ask("a", beat, by=BOSS)
+        beaten = await swarm.ask("a", beat, by=ORCHESTRATOR)
         assert (beaten.refusal.code, beaten.refusal.epoch) == (code(expected), 2)
 
 
@@ -265,13 +265,13 @@ async def test_expired_lease_stops_all_work(tmp_path: Path) -> None:
         for _ in range(3):
             await asyncio.sleep(8)
             assert (await refusal_now()).code == 0
-            await swarm.ask("a", beat, by=BOSS)
+            await swarm.ask("a", beat, by=ORCHESTRATOR)
         await asyncio.sleep(11)
         refused = await refusal_now()
         assert refused.code == code("LEASE_EXPIRED")
         assert "small" in refused.detail
         # A late renewal works, because no other orchestrator has claimed the network.
-        await swarm.ask("a", beat, by=BOSS)
+        await swarm.ask("a", beat, by=ORCHESTRATOR)
         assert (await refusal_now()).code == 0
 
 
@@ -327,7 +327,7 @@ async def publish(swarm: MemorySwarm, accepted: common_pb2.Signed, *, term: int)
     """Publishes a host's acceptance in the DHT, as an orchestrator does."""
     vnode = records_pb2.Allocation.FromString(accepted.payload).vnode
     key = vnode_key(NETWORK, vnode)
-    boss = keypair_of(BOSS)
+    boss = keypair_of(ORCHESTRATOR)
     record = make_record(
         boss,
         key,
@@ -407,7 +407,7 @@ async def saved(swarm: MemorySwarm, step: int) -> vnode_pb2.SaveReply:
     request = vnode_pb2.SaveRequest(network_id=NETWORK, epoch=1, step=step, vnodes=ORDER)
     async with asyncio.timeout(30):
         while True:  # an unfinished step is refused as "not reported"
-            reply = await swarm.ask("a", request, by=BOSS)
+            reply = await swarm.ask("a", request, by=ORCHESTRATOR)
             if "has not reported" not in reply.refusal.detail:
                 break
             await asyncio.sleep(0.01)
@@ -424,11 +424,11 @@ async def test_past_and_future_states_are_not_saved(tmp_path: Path) -> None:
         assert await trained_alone(swarm, 2) == plain(2)[0]
         for step, why in ((1, "no longer has the state"), (3, "has not reported step 3")):
             request = vnode_pb2.SaveRequest(network_id=NETWORK, epoch=1, step=step, vnodes=["fc1"])
-            reply = await swarm.ask("a", request, by=BOSS)
+            reply = await swarm.ask("a", request, by=ORCHESTRATOR)
             assert reply.refusal.code == code("BAD_REQUEST")
             assert why in reply.refusal.detail
         request = vnode_pb2.SaveRequest(network_id=NETWORK, epoch=1, step=2, vnodes=["nobody"])
-        reply = await swarm.ask("a", request, by=BOSS)
+        reply = await swarm.ask("a", request, by=ORCHESTRATOR)
         assert reply.refusal.code == code("BAD_REQUEST")
 
 
@@ -440,10 +440,10 @@ async def test_host_continues_from_the_given_states(tmp_path: Path) -> None:
         reply = await allocate(swarm, "b", GRAPH, term=2, step=2, states=states)
         assert not reply.HasField("refusal")
         load = vnode_pb2.LoadRequest(network_id=NETWORK, epoch=2, step=2, states=states)
-        loaded = await swarm.ask("b", load, by=BOSS)
+        loaded = await swarm.ask("b", load, by=ORCHESTRATOR)
         assert not loaded.HasField("refusal"), loaded.refusal
         request = vnode_pb2.SaveRequest(network_id=NETWORK, epoch=2, step=2, vnodes=ORDER)
-        again = await swarm.ask("b", request, by=BOSS)
+        again = await swarm.ask("b", request, by=ORCHESTRATOR)
         for vnode in ORDER:
             assert again.states[vnode].digest == states[vnode].digest
 
@@ -452,7 +452,7 @@ async def test_host_continues_from_the_given_states(tmp_path: Path) -> None:
         load.epoch, load.step = 3, 5
         for vnode in ORDER[1:]:
             del load.states[vnode]
-        loaded = await swarm.ask("b", load, by=BOSS)
+        loaded = await swarm.ask("b", load, by=ORCHESTRATOR)
         assert loaded.refusal.code == code("FAILED")
         assert "after step 2, not 5" in loaded.refusal.detail
         described = await swarm.ask("b", pnode_pb2.DescribeRequest())
@@ -466,7 +466,7 @@ async def test_drop_applies_to_its_term_and_older_ones(tmp_path: Path) -> None:
 
         async def drop(term: int, *vnodes: str) -> int:
             request = pnode_pb2.DropRequest(network_id=NETWORK, epoch=term, vnodes=vnodes)
-            reply = await swarm.ask("a", request, by=BOSS)
+            reply = await swarm.ask("a", request, by=ORCHESTRATOR)
             assert not reply.HasField("refusal")
             return swarm["a"].host.usage.vnodes
 
@@ -503,7 +503,7 @@ async def test_host_that_fails_to_start_vnodes_refuses_and_recovers(
         assert "internal error while hosting" in caplog.text
         assert swarm["a"].host.usage == Usage(0, 0)
         beat = pnode_pb2.HeartbeatRequest(network_id=NETWORK, epoch=1, lease_s=10)
-        said = await swarm.ask("a", beat, by=BOSS)
+        said = await swarm.ask("a", beat, by=ORCHESTRATOR)
         assert said.refusal.code == code("NOT_HOSTED")
         assert not (await allocate(swarm, "a", GRAPH, term=2)).HasField("refusal")
 
@@ -512,9 +512,9 @@ async def test_pending_calls_are_limited(tmp_path: Path, monkeypatch: pytest.Mon
     monkeypatch.setattr(tenancy_shell, "ASKS_MAX", 1)
 
     async with MemorySwarm(tmp_path, "ab") as swarm:
-        claim = await claim_for(swarm, GRAPH, 1, BOSS, dict.fromkeys(ORDER, "b"))
+        claim = await claim_for(swarm, GRAPH, 1, ORCHESTRATOR, dict.fromkeys(ORDER, "b"))
         request = allocation(GRAPH, ORDER, claim)
-        asks = [swarm.ask("b", request, by=BOSS) for _ in range(2)]
+        asks = [swarm.ask("b", request, by=ORCHESTRATOR) for _ in range(2)]
         one, other = await asyncio.gather(*asks)
         assert [one.refusal.code, other.refusal.code] == [0, code("BUSY")]
 
@@ -535,13 +535,13 @@ async def test_restarted_host_refuses_older_claims(tmp_path: Path) -> None:
 
 async def test_unreadable_log_is_retried(tmp_path: Path) -> None:
     async with MemorySwarm(tmp_path, "ab") as swarm:
-        claim = await claim_for(swarm, GRAPH, 1, BOSS, dict.fromkeys(ORDER, "b"))
+        claim = await claim_for(swarm, GRAPH, 1, ORCHESTRATOR, dict.fromkeys(ORDER, "b"))
         swarm.freeze(swarm["a"].peer_id)
         request = allocation(GRAPH, ORDER, claim)
-        reply = await swarm.ask("b", request, by=BOSS)
+        reply = await swarm.ask("b", request, by=ORCHESTRATOR)
         assert reply.refusal.code == code("BUSY")
         swarm.thaw(swarm["a"].peer_id)
-        reply = await swarm.ask("b", request, by=BOSS)
+        reply = await swarm.ask("b", request, by=ORCHESTRATOR)
         assert not reply.HasField("refusal"), reply.refusal
 
 
@@ -549,14 +549,14 @@ async def test_host_waits_for_a_claim_that_log_replicas_learn_late(tmp_path: Pat
     """The claimant notifies hosts and log replicas concurrently."""
 
     async with MemorySwarm(tmp_path, "ab") as swarm:
-        await claim_for(swarm, GRAPH, 1, BOSS, dict.fromkeys(ORDER, "a"))
+        await claim_for(swarm, GRAPH, 1, ORCHESTRATOR, dict.fromkeys(ORDER, "a"))
         log = log_of(swarm, GRAPH)
-        claim = log.claim(BOSS, dict.fromkeys(ORDER, "b"))
+        claim = log.claim(ORCHESTRATOR, dict.fromkeys(ORDER, "b"))
         request = allocation(GRAPH, ORDER, claim, term=2)
-        asking = asyncio.ensure_future(swarm.ask("b", request, by=BOSS))
+        asking = asyncio.ensure_future(swarm.ask("b", request, by=ORCHESTRATOR))
         await asyncio.sleep(0.5)
         assert not asking.done()
-        await teach(swarm, log)
+        await replicate_log(swarm, log)
         assert not (await asking).HasField("refusal")
 
 
@@ -573,27 +573,27 @@ async def test_host_prefetches_before_its_allocation(tmp_path: Path) -> None:
             states=states,
         )
 
-        async def ready(by: str = BOSS) -> common_pb2.Refusal:
+        async def ready(by: str = ORCHESTRATOR) -> common_pb2.Refusal:
             reply = await swarm.ask("b", request, by=by)
             return reply.refusal
 
         assert (await ready("stranger")).code == code("NOT_GRANTED")
         assert (await ready()).code == 0
-        fetched = [letter for letter in swarm.letters if letter.method == "Blob/Get"]
+        fetched = [letter for letter in swarm.sent_calls if letter.method == "Blob/Get"]
         assert len(fetched) == len({ref.digest for ref in states.values()})
-        swarm.letters.clear()
+        swarm.sent_calls.clear()
         reply = await allocate(swarm, "b", GRAPH, term=2, step=1, states=states)
         assert not reply.HasField("refusal")
         load = vnode_pb2.LoadRequest(network_id=NETWORK, epoch=2, step=1, states=states)
-        loaded = await swarm.ask("b", load, by=BOSS)
+        loaded = await swarm.ask("b", load, by=ORCHESTRATOR)
         assert not loaded.HasField("refusal"), loaded.refusal
         # The next claim, which leaves the VNodes in place, fetches nothing either.
         reply = await allocate(swarm, "b", GRAPH, term=3, step=1, states=states)
         assert not reply.HasField("refusal")
         load.epoch = 3
-        loaded = await swarm.ask("b", load, by=BOSS)
+        loaded = await swarm.ask("b", load, by=ORCHESTRATOR)
         assert not loaded.HasField("refusal"), loaded.refusal
-        assert not [letter for letter in swarm.letters if letter.method == "Blob/Get"]
+        assert not [letter for letter in swarm.sent_calls if letter.method == "Blob/Get"]
 
         swarm["b"].host.drain()
         assert (await ready()).code == code("DRAINING")
@@ -611,7 +611,7 @@ async def test_prefetched_states_are_deleted_if_no_allocation_follows(tmp_path: 
             vnodes=["fc1", "out"],
             states=dict(zip(("fc1", "out"), held, strict=True)),
         )
-        reply = await swarm.ask("b", request, by=BOSS)
+        reply = await swarm.ask("b", request, by=ORCHESTRATOR)
         assert not reply.HasField("refusal"), reply.refusal
 
         def there() -> list[bool]:
@@ -633,7 +633,7 @@ async def test_prefetch_reports_a_lost_state(tmp_path: Path) -> None:
             states={"fc1": ref},
         )
         for _ in range(2 * READYING_MAX):  # each failure frees its slot
-            reply = await swarm.ask("a", request, by=BOSS)
+            reply = await swarm.ask("a", request, by=ORCHESTRATOR)
             assert reply.refusal.code == code("STATE_LOST")
             assert "could not prefetch states" in reply.refusal.detail
 
@@ -644,7 +644,7 @@ async def test_only_the_orchestrator_can_release_states(
     async with MemorySwarm(tmp_path, "ab") as swarm:
         everywhere = dict.fromkeys(ORDER, "a")
         older = await claim_for(swarm, GRAPH, 1, RIVAL, everywhere)
-        newer = await claim_for(swarm, GRAPH, 2, BOSS, everywhere)
+        newer = await claim_for(swarm, GRAPH, 2, ORCHESTRATOR, everywhere)
         await swarm["b"].blobs.store(b"a state", NETWORK, [], "")
         await asyncio.sleep(UNNAMED_KEPT_S + 1)
 
@@ -657,7 +657,7 @@ async def test_only_the_orchestrator_can_release_states(
         assert await retain("stranger", newer) == code("NOT_GRANTED")
         assert await retain(RIVAL, older) == code("STALE_EPOCH")
         assert swarm["b"].store.has(sha256(b"a state").hex())
-        assert await retain(BOSS, newer) == 0
+        assert await retain(ORCHESTRATOR, newer) == 0
         assert not swarm["b"].store.has(sha256(b"a state").hex())
 
 

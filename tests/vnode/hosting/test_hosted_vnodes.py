@@ -11,7 +11,7 @@ import pytest
 from hosting import ORDER, allocate, feed, network_of, place, training_input
 from memory_client import MemorySession
 from memory_swarm import MemorySwarm
-from memory_wire import Letter
+from memory_wire import PendingCall
 from small_network import batch, plain, small_graph, submit, train
 
 from p2pnet.errors import ResourceError
@@ -33,7 +33,7 @@ APART = HERE | {"act": "c", "out": "c"}
 
 
 def reports(swarm: MemorySwarm) -> list[Any]:
-    return [letter.request for letter in swarm.letters if letter.method == "Orchestrator/Report"]
+    return [letter.request for letter in swarm.sent_calls if letter.method == "Orchestrator/Report"]
 
 
 @pytest.mark.runs_on("virtual asyncio", limit_s=100)
@@ -341,11 +341,11 @@ async def test_any_number_of_effects_is_performed(
 
     async with MemorySwarm(tmp_path, "ab") as swarm:
         await place(swarm, GRAPH, HERE, by="b")
-        crew = swarm["a"].host._hosted._present[NETWORK]
+        hosted_vnodes = swarm["a"].host._hosted._present[NETWORK]
         many = [Report(1, None)] * 3000
         with monkeypatch.context() as patched:
             patched.setattr(StepCore, "handle", lambda core, event, now: many)
-            crew.feed(Decided(1, 0))
+            hosted_vnodes.feed(Decided(1, 0))
         await swarm.until(lambda: len(reports(swarm)) == len(many))
 
 
@@ -373,9 +373,9 @@ async def test_host_does_not_resend_a_lost_report(tmp_path: Path) -> None:
     """The orchestrator detects the stall; see its tests."""
 
     async with MemorySwarm(tmp_path, "ab") as swarm:
-        seen: list[Letter] = []
+        seen: list[PendingCall] = []
 
-        def lose(letter: Letter) -> None:
+        def lose(letter: PendingCall) -> None:
             if letter.method == "Orchestrator/Report":
                 seen.append(letter)
                 raise ResourceError("lost")

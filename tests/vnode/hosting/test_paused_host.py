@@ -7,7 +7,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from hosting import BOSS, ORDER, allocate, feed, network_of, place
+from hosting import ORCHESTRATOR, ORDER, allocate, feed, network_of, place
 from memory_swarm import MemorySwarm
 from small_network import batch, plain, small_graph
 
@@ -22,8 +22,8 @@ HERE = dict.fromkeys(ORDER, "a")
 
 def reported(swarm: MemorySwarm) -> list[int]:
     """The steps that the host has reported."""
-    letters = (letter for letter in swarm.letters if letter.method == "Orchestrator/Report")
-    return [letter.request.id.step for letter in letters]
+    sent_calls = (letter for letter in swarm.sent_calls if letter.method == "Orchestrator/Report")
+    return [letter.request.id.step for letter in sent_calls]
 
 
 async def test_paused_host_stores_decided_steps_and_computes_no_more(tmp_path: Path) -> None:
@@ -38,7 +38,7 @@ async def test_paused_host_stores_decided_steps_and_computes_no_more(tmp_path: P
         await asyncio.sleep(5)
         assert reported(swarm) == [1]
         request = vnode_pb2.SaveRequest(network_id=network_of(GRAPH), epoch=1, step=1, vnodes=ORDER)
-        saved = await swarm.ask("a", request, by=BOSS)
+        saved = await swarm.ask("a", request, by=ORCHESTRATOR)
         assert not saved.HasField("refusal"), saved.refusal
         weights: dict[str, Any] = {}
         for vnode, ref in saved.states.items():

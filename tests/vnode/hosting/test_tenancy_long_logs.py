@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 from claims import Log
-from hosting import BOSS, GRANTED, LOG_REPLICA, ORDER, allocation, manifest_of
+from hosting import GRANTED, LOG_REPLICA, ORCHESTRATOR, ORDER, allocation, manifest_of
 from memory_swarm import MemorySwarm
 from small_network import small_graph
 
@@ -29,10 +29,10 @@ PIECES = -(-ENTRIES // BATCH_ENTRIES)
 @pytest.fixture(scope="module")
 def long_log() -> tuple[Log, list[log_pb2.Proof]]:
     log = Log(GRAPH, GRANTED, log_replicas=[LOG_REPLICA])
-    log.claim(BOSS, dict.fromkeys(ORDER, LOG_REPLICA))
+    log.claim(ORCHESTRATOR, dict.fromkeys(ORDER, LOG_REPLICA))
     for step in range(1, ENTRIES - 1):
-        log.commit(BOSS, step)
-    log.claim(BOSS, dict.fromkeys(ORDER, "b"))
+        log.commit(ORCHESTRATOR, step)
+    log.claim(ORCHESTRATOR, dict.fromkeys(ORDER, "b"))
     return log, log.proofs
 
 
@@ -70,13 +70,13 @@ async def start_slow_replica(
             entries=log.entries[at : at + BATCH_ENTRIES],
             proofs=proofs[at : at + BATCH_ENTRIES],
         )
-        await swarm.ask(LOG_REPLICA, request, by=BOSS)
+        await swarm.ask(LOG_REPLICA, request, by=ORCHESTRATOR)
     swarm.latency_s = lambda letter: page_s if letter.method == "Keeper/ReadLog" else 0.001
-    swarm.letters.clear()
+    swarm.sent_calls.clear()
 
 
 def pages(swarm: MemorySwarm) -> int:
-    return sum(letter.method == "Keeper/ReadLog" for letter in swarm.letters)
+    return sum(letter.method == "Keeper/ReadLog" for letter in swarm.sent_calls)
 
 
 async def test_host_is_busy_during_a_long_read_and_reads_each_entry_once(
@@ -92,7 +92,7 @@ async def test_host_is_busy_during_a_long_read_and_reads_each_entry_once(
 
         async def ask() -> pnode_pb2.AllocateReply:
             asked_at = swarm.loop.time()
-            reply = await swarm.ask("b", request, by=BOSS)
+            reply = await swarm.ask("b", request, by=ORCHESTRATOR)
             assert swarm.loop.time() - asked_at < WAITS_S + 0.1
             answers.append(reply.refusal.code)
             return reply
@@ -113,7 +113,7 @@ async def test_host_is_busy_during_a_long_read_and_reads_each_entry_once(
         assert max(parts.sizes) <= PART_ENTRIES
 
         # Afterwards it reads only new entries.
-        swarm.letters.clear()
+        swarm.sent_calls.clear()
         assert (await ask()).acceptances == reply.acceptances
         await asyncio.sleep(5)  # without heartbeats, it checks the log
         assert 1 <= pages(swarm) <= 3
@@ -133,11 +133,11 @@ async def test_ready_request_reads_the_log_before_the_claim_arrives(
             graph=GRAPH.to_json(),
             vnodes=ORDER,
         )
-        reply = await swarm.ask("b", ready, by=BOSS)
+        reply = await swarm.ask("b", ready, by=ORCHESTRATOR)
         assert not reply.HasField("refusal"), reply.refusal
         read = pages(swarm)
         assert read >= PIECES
         request = allocation(GRAPH, ORDER, log.entries[-1], term=2)
-        allocated = await swarm.ask("b", request, by=BOSS)
+        allocated = await swarm.ask("b", request, by=ORCHESTRATOR)
         assert allocated.acceptances, allocated.refusal
         assert pages(swarm) <= read + 2

@@ -10,10 +10,10 @@ from typing import Any
 import numpy as np
 import pytest
 from claims import Log
-from hosting import ORDER, allocate, allocation, network_of, place, teach
+from hosting import ORDER, allocate, allocation, network_of, place, replicate_log
 from memory_client import MemorySession
 from memory_swarm import MemorySwarm
-from memory_wire import Letter
+from memory_wire import PendingCall
 from small_network import plain, plain_output, small_graph, submit, train
 
 from p2pnet import wiring
@@ -91,7 +91,7 @@ async def test_invalid_inputs_are_not_sent(
         network = await submit(session, swarm["a"].peer_id)
         with pytest.raises(error, match=why):
             await client.infer_all(InferenceRouter(session, network, GRAPH), inputs)
-        assert not [letter for letter in swarm.letters if letter.method == "VNode/Forward"]
+        assert not [letter for letter in swarm.sent_calls if letter.method == "VNode/Forward"]
 
 
 async def test_request_is_retried_after_a_host_failure(tmp_path: Path) -> None:
@@ -99,7 +99,7 @@ async def test_request_is_retried_after_a_host_failure(tmp_path: Path) -> None:
         session, network = await trained_swarm(swarm, 3)
         killed: list[str] = []
 
-        def hook(letter: Letter) -> None:
+        def hook(letter: PendingCall) -> None:
             stranger = letter.source not in swarm.nodes
             spared = letter.to == swarm["a"].peer_id  # the orchestrator
             if letter.method == "VNode/Forward" and not (stranger or spared or killed):
@@ -373,7 +373,7 @@ async def test_client_with_stale_allocations_is_redirected(tmp_path: Path) -> No
         following = dict(zip("abcd", "bcda", strict=True))
         now = {vnode: following[name] for vnode, name in names.items()}
         claim = log.claim("a", now)
-        await teach(swarm, log, names=log_replicas, by="a")
+        await replicate_log(swarm, log, names=log_replicas, by="a")
         for name in dict.fromkeys(now.values()):
             mine = [vnode for vnode in ORDER if now[vnode] == name]
             request = allocation(

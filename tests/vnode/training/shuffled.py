@@ -40,7 +40,7 @@ from p2pnet.vnode.training.step_events import (
     pace_of,
 )
 
-EPOCH = 3
+TERM = 3
 Run = RunForward | RunBackward | RunParts | RunApply | RunSave
 
 
@@ -74,7 +74,7 @@ class Shuffled:
         self.stages = {host: stages_of(self.graph, vnodes) for host, vnodes in self.hosts.items()}
         self.cores = {
             host: self.core_type(
-                self.graph.name, stages, pace_of(self.graph), term=EPOCH, base_step=self.base_step
+                self.graph.name, stages, pace_of(self.graph), term=TERM, base_step=self.base_step
             )
             for host, stages in self.stages.items()
         }
@@ -152,14 +152,14 @@ class Shuffled:
             case SendActivations():
                 outputs = self.stages[host][effect.stage].outputs
                 for out, payload in zip(outputs, effect.tensors, strict=True):
-                    self._post(arrival_of(EPOCH, out, effect, self.seen(payload)))
+                    self._post(arrival_of(TERM, out, effect, self.seen(payload)))
                 self.mail.append((host, Sent(effect.stage, effect.step, effect.micro_batch)))
             case SendGradients():
                 wanted = self.stages[host][effect.stage].gradients_out
                 for edge, payload in zip(wanted, effect.tensors, strict=True):
                     # summed into another gradient
                     seen = None if payload is None else self.seen(payload)
-                    self._post(arrival_of(EPOCH, edge, effect, seen))
+                    self._post(arrival_of(TERM, edge, effect, seen))
             case Report():
                 self._report(host, effect)
             case _:
@@ -181,7 +181,7 @@ class Shuffled:
             if self.squares is not None:
                 self.norms[self.decided] = math.sqrt(math.fsum(self._found.pop(self.decided)))
             for other in self.cores:
-                self.mail.append((other, Decided(EPOCH, self.decided, self._newest())))
+                self.mail.append((other, Decided(TERM, self.decided, self._newest())))
             self._feed()
 
     def _squares(self, host: str, step: int) -> None:
@@ -201,14 +201,14 @@ class Shuffled:
             self.fed += 1
             if self.fed in self.apart:
                 for host in self.cores:
-                    step = PartsArrived(EPOCH, self.fed, host, self.decided, self._newest())
+                    step = PartsArrived(TERM, self.fed, host, self.decided, self._newest())
                     self.mail.append((host, step))
                 continue
             for name in (*self.graph.inputs, TARGET):
                 for node, slot in self.graph.consumers(name):
                     for micro_batch in range(self.graph.micro_batches):
                         event = ActivationArrived(
-                            EPOCH, self.fed, micro_batch, node, name, slot,
+                            TERM, self.fed, micro_batch, node, name, slot,
                             self.batch(self.fed, micro_batch, name), b"", self.decided,
                             self.samples(self.fed), self._newest(),
                         )  # fmt: skip

@@ -23,7 +23,7 @@ async def trained(directory: Path, nodes: str, codec: str) -> tuple[str, list[in
         session = MemorySession(swarm)
         network = await submit(session, swarm["a"].peer_id, codec=codec)
         result = await train(session, network, STEPS)
-        for letter in swarm.letters:
+        for letter in swarm.sent_calls:
             if letter.method == "VNode/Train" and letter.source in swarm.nodes:
                 tensor = letter.request.tensor
                 seen.extend([tensor.codec] * (tensor.dtype == common_pb2.DTYPE_FLOAT32))

@@ -12,7 +12,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 from scale import examples
-from shuffled import EPOCH, Run, Shuffled
+from shuffled import TERM, Run, Shuffled
 
 from p2pnet.errors import RefusedError
 from p2pnet.graph.compiled import CompiledGraph
@@ -414,7 +414,7 @@ LOSS = Stage(
 
 def activation(step: int = 1, slot: int = 0, **changes: object) -> ActivationArrived:
     fields: dict[str, object] = {
-        "term": EPOCH, "step": step, "micro_batch": 0, "node": "v", "sender": "ax"[slot],
+        "term": TERM, "step": step, "micro_batch": 0, "node": "v", "sender": "ax"[slot],
         "slot": slot, "payload": f"p{step}{slot}", "digest": b"d%d%d" % (step, slot),
         "decided_step": 0, "batch_samples": 8,
     }  # fmt: skip
@@ -423,7 +423,7 @@ def activation(step: int = 1, slot: int = 0, **changes: object) -> ActivationArr
 
 def gradient(step: int = 1, **changes: object) -> GradientArrived:
     fields: dict[str, object] = {
-        "term": EPOCH, "step": step, "micro_batch": 0, "node": "v", "sender": "w", "slot": 1,
+        "term": TERM, "step": step, "micro_batch": 0, "node": "v", "sender": "w", "slot": 1,
         "payload": f"g{step}", "digest": b"g%d" % step, "decided_step": 0, "batch_samples": 8,
     }  # fmt: skip
     return GradientArrived(**(fields | changes))  # type: ignore[arg-type]
@@ -434,7 +434,7 @@ def new_core(
     stage: Stage = STAGE,
     base_step: int = 0,
 ) -> StepCore:
-    return StepCore("net", [stage], pace, term=EPOCH, base_step=base_step)
+    return StepCore("net", [stage], pace, term=TERM, base_step=base_step)
 
 
 def a_core(*args: object, **kwargs: object) -> Callable[[Event], list[object]]:
@@ -489,7 +489,7 @@ def test_external_stages_do_not_block_local_ones() -> None:
     far = replace(STAGE, inputs=(InputEdge("v", 0, "a", True),), elsewhere="hivemind")
     near = Stage(("n",), (InputEdge("n", 0, "x", False),), (OutputEdge("n", "w", 0, True),), True,
                  False)  # fmt: skip
-    core = StepCore("net", [far, near], pace, term=EPOCH, base_step=0)
+    core = StepCore("net", [far, near], pace, term=TERM, base_step=0)
 
     def arrives(part: int, **changes: object) -> list[RunForward]:
         effects = core.handle(activation(1, 0, micro_batch=part, **changes), 0.0)
@@ -595,10 +595,10 @@ def test_queue_is_bounded_but_accepts_the_next_micro_batches() -> None:
 @pytest.mark.parametrize(
     ("event", "code"),
     [
-        (activation(term=EPOCH - 1), pb.REFUSAL_CODE_STALE_EPOCH),
-        (activation(term=EPOCH + 1), pb.REFUSAL_CODE_UNKNOWN_EPOCH),
-        (Decided(EPOCH - 1, 0), pb.REFUSAL_CODE_STALE_EPOCH),
-        (SaveRequested(EPOCH + 1, 0), pb.REFUSAL_CODE_UNKNOWN_EPOCH),
+        (activation(term=TERM - 1), pb.REFUSAL_CODE_STALE_EPOCH),
+        (activation(term=TERM + 1), pb.REFUSAL_CODE_UNKNOWN_EPOCH),
+        (Decided(TERM - 1, 0), pb.REFUSAL_CODE_STALE_EPOCH),
+        (SaveRequested(TERM + 1, 0), pb.REFUSAL_CODE_UNKNOWN_EPOCH),
         (activation(micro_batch=1), pb.REFUSAL_CODE_BAD_REQUEST),
         (activation(step=0), pb.REFUSAL_CODE_BAD_REQUEST),
         (activation(slot=0, sender="x"), pb.REFUSAL_CODE_BAD_REQUEST),
@@ -609,8 +609,8 @@ def test_queue_is_bounded_but_accepts_the_next_micro_batches() -> None:
         (gradient(slot=0), pb.REFUSAL_CODE_BAD_REQUEST),
         (gradient(node="w"), pb.REFUSAL_CODE_BAD_REQUEST),
         (activation(decided_step=1), pb.REFUSAL_CODE_BAD_REQUEST),
-        (Decided(EPOCH, 1), pb.REFUSAL_CODE_BAD_REQUEST),
-        (SaveRequested(EPOCH, 1), pb.REFUSAL_CODE_BAD_REQUEST),
+        (Decided(TERM, 1), pb.REFUSAL_CODE_BAD_REQUEST),
+        (SaveRequested(TERM, 1), pb.REFUSAL_CODE_BAD_REQUEST),
     ],
     ids=str,
 )
@@ -623,7 +623,7 @@ def test_invalid_message_is_refused_and_changes_nothing(event: Event, code: int)
 
 
 def test_step_trains_either_the_network_or_subgraphs() -> None:
-    parts = PartsArrived(EPOCH, 1, "parts", 0)
+    parts = PartsArrived(TERM, 1, "parts", 0)
     handle = a_core()
     handle(activation(1, 0))
     assert refusal(handle(parts)) == pb.REFUSAL_CODE_BAD_REQUEST
@@ -632,10 +632,10 @@ def test_step_trains_either_the_network_or_subgraphs() -> None:
     assert handle(parts) == []
     assert refusal(handle(activation(1, 0))) == pb.REFUSAL_CODE_BAD_REQUEST
     assert refusal(handle(replace(parts, step=0))) == pb.REFUSAL_CODE_BAD_REQUEST
-    assert refusal(handle(replace(parts, term=EPOCH - 1))) == pb.REFUSAL_CODE_STALE_EPOCH
+    assert refusal(handle(replace(parts, term=TERM - 1))) == pb.REFUSAL_CODE_STALE_EPOCH
     assert refusal(handle(replace(parts, step=99))) == pb.REFUSAL_CODE_BUSY
     assert handle(PartsDone(1)) == [Report(1, None)]
-    assert handle(Decided(EPOCH, 1)) == [RunApply(1, 0.0)]
+    assert handle(Decided(TERM, 1)) == [RunApply(1, 0.0)]
     handle(ApplyDone(1))
     assert handle(parts) == []  # late
     held(handle, 2)
@@ -644,9 +644,9 @@ def test_step_trains_either_the_network_or_subgraphs() -> None:
 def test_sent_may_arrive_after_a_subgraph_step() -> None:
     handle = a_core()
     held(handle)
-    handle(Decided(EPOCH, 1))
+    handle(Decided(TERM, 1))
     handle(ApplyDone(1))
-    handle(PartsArrived(EPOCH, 2, "parts", 1))
+    handle(PartsArrived(TERM, 2, "parts", 1))
     handle(PartsDone(2))
     assert handle(Sent(0, 1, 0)) == []
 
@@ -672,17 +672,17 @@ def test_unreported_step_cannot_be_decided() -> None:
     handle(activation(1, 0))
     assert refusal(handle(activation(1, 1, decided_step=1))) == pb.REFUSAL_CODE_BAD_REQUEST
     held(handle)
-    assert handle(Decided(EPOCH, 1)) == [RunApply(1, 0.0)]
-    assert handle(Decided(EPOCH, 1)) == []
+    assert handle(Decided(TERM, 1)) == [RunApply(1, 0.0)]
+    assert handle(Decided(TERM, 1)) == []
 
 
 def test_clipping_needs_the_norm_and_forwards_it() -> None:
     handle = a_core(PipelineConfig(clips=True))
     held(handle)
     for norms in ((), (math.nan,), (math.inf,), (-1.0,)):
-        assert refusal(handle(Decided(EPOCH, 1, norms))) == pb.REFUSAL_CODE_BAD_REQUEST
-    assert handle(Decided(EPOCH, 1, (2.5,))) == [RunApply(1, 2.5)]
-    assert refusal(handle(Decided(EPOCH, 1, (2.6,)))) == pb.REFUSAL_CODE_BAD_REQUEST
+        assert refusal(handle(Decided(TERM, 1, norms))) == pb.REFUSAL_CODE_BAD_REQUEST
+    assert handle(Decided(TERM, 1, (2.5,))) == [RunApply(1, 2.5)]
+    assert refusal(handle(Decided(TERM, 1, (2.6,)))) == pb.REFUSAL_CODE_BAD_REQUEST
     handle(ApplyDone(1))
     handle(activation(2, 0))
     handle(activation(2, 1))
@@ -692,11 +692,11 @@ def test_clipping_needs_the_norm_and_forwards_it() -> None:
 
 def test_a_save_waits_for_its_step_and_comes_before_the_next() -> None:
     handle = a_core()
-    assert handle(SaveRequested(EPOCH, 0)) == [RunSave(0)]
+    assert handle(SaveRequested(TERM, 0)) == [RunSave(0)]
     held(handle)
-    assert handle(SaveRequested(EPOCH, 0)) == [RunSave(0)]  # nothing is applied yet
-    assert handle(SaveRequested(EPOCH, 1)) == [RunApply(1, 0.0)]
-    assert refusal(handle(SaveRequested(EPOCH, 0))) == pb.REFUSAL_CODE_BAD_REQUEST
+    assert handle(SaveRequested(TERM, 0)) == [RunSave(0)]  # nothing is applied yet
+    assert handle(SaveRequested(TERM, 1)) == [RunApply(1, 0.0)]
+    assert refusal(handle(SaveRequested(TERM, 0))) == pb.REFUSAL_CODE_BAD_REQUEST
     handle(activation(2, 0))
     handle(activation(2, 1))
     assert handle(ApplyDone(1)) == [RunSave(1)]  # the forward of step 2 changes no state
@@ -708,7 +708,7 @@ def test_a_failure_stops_the_vnodes() -> None:
     handle(activation(1, 1))
     assert handle(ComputeFailed("a misfit")) == []
     assert refusal(handle(activation(2, 0))) == pb.REFUSAL_CODE_FAILED
-    assert handle(SaveRequested(EPOCH, 0)) == [RunSave(0)]  # the state is intact
+    assert handle(SaveRequested(TERM, 0)) == [RunSave(0)]  # the state is intact
 
 
 @pytest.mark.parametrize(

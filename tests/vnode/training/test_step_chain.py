@@ -225,7 +225,7 @@ class Plain(nn.Module):
         return known["loss"]
 
 
-def plainly_trained(network: Network) -> tuple[dict[str, Array], list[float]]:
+def torch_reference(network: Network) -> tuple[dict[str, Array], list[float]]:
     model = Plain(network)
     optimizer = getattr(torch.optim, network.optimizer)(model.parameters(), **network.options)
     losses = []
@@ -248,7 +248,7 @@ def test_chain_equals_backpropagation(name: str) -> None:
     net = swarm(network, hosts, random.Random(1))
     net.train(STEPS)
     ours = weights(hosts, STEPS)
-    plain, losses = plainly_trained(network)
+    plain, losses = torch_reference(network)
     assert sorted(ours) == sorted(plain)
     for tensor, expected in plain.items():
         error = np.linalg.norm(ours[tensor] - expected) / np.linalg.norm(expected)

@@ -22,7 +22,7 @@ from three_models import (
     one_thread,
     parts,
     placements,
-    plainly_trained,
+    torch_reference,
     worst_error,
 )
 
@@ -147,7 +147,7 @@ def test_chain_equals_torch(
     graph = graph_of(name, optimizer, micro_batches=micro_batches, clip_norm=clip_norm)
     placed = placements(graph.vnodes(), 3, seed=1)
     ours, losses = trained(name, graph, placed, random.Random(1), steps)
-    plain, expected = plainly_trained(name, optimizer, steps, micro_batches, clip_norm, RAGGED_STEP)
+    plain, expected = torch_reference(name, optimizer, steps, micro_batches, clip_norm, RAGGED_STEP)
     error, tensor = worst_error(ours, plain)
     assert error <= EXACT, f"{tensor}: {error:.1e}"
     assert np.allclose(losses, expected, rtol=1e-5)
@@ -185,7 +185,7 @@ def test_shards_equal_torch_with_the_same_summation_order(
     )
     placed = placements(graph.vnodes(), 3, seed=1)
     ours, losses = trained(name, graph, placed, random.Random(1), steps)
-    plain, expected = plainly_trained(
+    plain, expected = torch_reference(
         name, optimizer, steps, micro_batches, clip_norm, RAGGED_STEP, shards
     )
     error, tensor = worst_error(ours, plain)

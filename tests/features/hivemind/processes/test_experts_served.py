@@ -18,7 +18,7 @@ from calling import LINEAR, UID, WIDTH, descend, samples
 from digits import one_thread
 from swarm import START_S, Node
 from torch import nn
-from world import ASK_S, Gateway, Stock, StockError, World, loaded, packed, unpack, until_heard
+from world import ASK_S, Gateway, Stock, StockError, World, loaded, packed, unpack, until_observed
 
 from p2pnet.hops.tensors import Array
 
@@ -200,7 +200,9 @@ def test_a_mixture_trains_the_nodes_of_a_network_that_are_named_as_a_grid(
     network = served.node.client.submit({**ONE, "name": "moe", "nodes": [*linears, *sums]})
     before = network.weights()
     mix(world, served, "moe/ffn")
-    until_heard(lambda: network.status().committed_step, START_S, "what was trained is committed")
+    until_observed(
+        lambda: network.status().committed_step, START_S, "what was trained is committed"
+    )
     assert 1 <= network.status().step <= len(GRID)  # concurrent calls share a step
     after = network.weights()
     assert not [name for name, weight in after.items() if np.array_equal(weight, before[name])]

@@ -129,8 +129,8 @@ def test_a_killed_daemon_restarts_with_its_identity_and_storage(
     client = world.stock(gateway.addrs)
     assert client.ask("store", key="a", value=1, for_s=300)["stored"]
     gateway.kill_daemon()
-    gateway.until_said("hivemind's daemon was killed by signal 9")
-    gateway.until_said(f"running again, with the same peer id …{gateway.peer_id[-8:]}")
+    gateway.until_logged("hivemind's daemon was killed by signal 9")
+    gateway.until_logged(f"running again, with the same peer id …{gateway.peer_id[-8:]}")
     later = world.stock(gateway.addrs)  # at the same address, which has the peer id
     later.until_got("a")  # it has kept the values that it stored for others
     assert "Traceback" not in gateway.process.err
@@ -141,7 +141,7 @@ def test_a_wrong_peer_at_the_address_is_reported(
 ) -> None:
     old = f"{gateway.addrs[0].partition('/p2p/')[0]}/p2p/{NOBODY}"
     second = world.launch_gateway(others[0], *LOOPBACK, "--initial-peers", old)
-    second.until_said("a peer with another id answers there")
+    second.until_logged("a peer with another id answers there")
 
 
 def test_a_killed_gateway_leaves_nothing_behind(gateway: Gateway) -> None:
@@ -211,13 +211,13 @@ def test_a_swarm_that_is_down_is_waited_for_and_found_again(
     joined = world.gateway(two, *LOOPBACK, "--initial-peers", first.addrs[0])
     first.kill()
     joining = world.launch_gateway(three, *LOOPBACK, "--initial-peers", first.addrs[0])
-    joining.until_said("connection refused")
-    joining.until_said("restarting hivemind's daemon (try 2)")
-    joined.until_said("lost the hivemind swarm: no peer of the hivemind swarm can be reached")
+    joining.until_logged("connection refused")
+    joining.until_logged("restarting hivemind's daemon (try 2)")
+    joined.until_logged("lost the hivemind swarm: no peer of the hivemind swarm can be reached")
     again = world.gateway(node, *LOOPBACK)
     assert again.addrs == first.addrs
     joining.wait_ready()
-    joined.until_said("reconnected to the hivemind swarm")
+    joined.until_logged("reconnected to the hivemind swarm")
     client = world.stock(joined.addrs)
     assert client.ask("store", key="a", value=1, for_s=300)["stored"]
     world.stock(joining.addrs).until_got("a")  # reached through the first peer, so it is one swarm
@@ -228,7 +228,7 @@ def test_clock_skew_is_reported(world: World, node: Node) -> None:
     addr = late.next_line()
     assert addr is not None
     gateway = world.launch_gateway(node, *LOOPBACK, "--initial-peers", addr.strip())
-    said = gateway.until_said("this machine's clock is")
+    said = gateway.until_logged("this machine's clock is")
     assert "100 s ahead of the hivemind swarm's" in said
     assert "timedatectl" in said
     sockets = family.sockets()
@@ -254,10 +254,10 @@ def test_a_node_that_comes_back_is_found_again(world: World, node: Node) -> None
     gateway = world.gateway(node, *LOOPBACK)
     node.hang_up()
     node.kill()
-    gateway.until_said("does not answer; waiting for")
+    gateway.until_logged("does not answer; waiting for")
     node.process, _, _ = world.swarm.launch(node.data_dir)
     node.process.next_event("ready")
-    gateway.until_said(f"the node in {node.data_dir} is back")
+    gateway.until_logged(f"the node in {node.data_dir} is back")
     assert gateway.stop() == 0
     assert "Traceback" not in gateway.process.err
 

@@ -12,7 +12,7 @@ import pytest
 from calling import LINEAR, UID, WIDTH, samples
 from swarm import START_S
 from swarm import run as run_command
-from world import Gateway, Stock, StockError, World, loaded, until_heard
+from world import Gateway, Stock, StockError, World, loaded, until_observed
 
 from p2pnet.features.hivemind.swarm.dht_entries import VALID_S
 
@@ -90,7 +90,7 @@ def test_garbage_and_floods_of_strangers(setup: Setup) -> None:
     keys = [f"k{n}" for n in range(40)]
     flood = client.ask("litter", FLOOD_S, keys=keys, for_s=600, size_bytes=3 * MIB)
     assert flood["taken"] == 40  # by hivemind's peer, and not by the gateway
-    until_heard(
+    until_observed(
         lambda: client.experts([UID]) == [gateway.peer_id], START_S, "the record is there again"
     )
 
@@ -98,7 +98,7 @@ def test_garbage_and_floods_of_strangers(setup: Setup) -> None:
         assert client.experts([GOOD]) == [gateway.peer_id]
         return time.monotonic() - began > 1.5 * VALID_S
 
-    until_heard(outlived, START_S, "the record would have run out")
+    until_observed(outlived, START_S, "the record would have run out")
     assert client.experts([UID]) == [gateway.peer_id]
     np.testing.assert_array_equal(client.forward(UID, samples(2))[0], expected)
     assert peak_bytes(gateway) - before_bytes < GROWTH_BYTES_MAX

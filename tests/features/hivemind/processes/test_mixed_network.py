@@ -53,7 +53,7 @@ def batch(step: int) -> tuple[Array, Array]:
     return x, y
 
 
-def plainly_trained(expert: nn.Linear) -> tuple[dict[str, Array], list[float]]:
+def torch_reference(expert: nn.Linear) -> tuple[dict[str, Array], list[float]]:
     """The same training in plain torch, where `expert` has its own learning rate."""
     with one_thread():
         model = nn.ModuleDict()
@@ -130,7 +130,7 @@ def test_a_stock_servers_expert_is_trained_in_the_middle(mixing: Mixing, figure:
     network.finish()
     figure(f"mixed network: a step {1000 * sorted(took_s)[STEPS // 2]:.1f} ms (p50)")
 
-    expected, plain_losses = plainly_trained(expert)
+    expected, plain_losses = torch_reference(expert)
     np.testing.assert_allclose(losses, plain_losses, atol=1e-6)
     weights = network.weights()
     assert sorted(weights) == sorted(expected)

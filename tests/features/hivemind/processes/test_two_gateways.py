@@ -9,7 +9,7 @@ import pytest
 from calling import UID, samples
 from swarm import START_S, Figure
 from test_relocation_while_called import NARROW, RATE, TRAINED
-from world import Stock, World, until_heard
+from world import Stock, World, until_observed
 
 RENEWALS = 2
 
@@ -28,7 +28,7 @@ def until_renewed(client: Stock, holder: str) -> None:
             expires, renewals = time.monotonic() + left_s, renewals + 1
         return renewals == RENEWALS
 
-    until_heard(renewed, START_S, "the expert's record is renewed")
+    until_observed(renewed, START_S, "the expert's record is renewed")
 
 
 @pytest.mark.more
@@ -45,13 +45,13 @@ def test_the_standby_gateway_takes_over_an_expert(world: World, figure: Figure) 
     x, gradient = samples(2, NARROW), samples(3, NARROW)[:2]
     for peer in (client, later):
         peer.backward(UID, [x], [gradient])
-    until_heard(
+    until_observed(
         lambda: network.status().committed_step == 2, START_S, "what was trained is committed"
     )
 
     first.kill()
     began = time.monotonic()
-    until_heard(
+    until_observed(
         lambda: later.experts([UID]) == [second.peer_id], START_S, "the other one has the expert"
     )
     figure(f"gateway killed: another has its expert {time.monotonic() - began:.0f} s later")

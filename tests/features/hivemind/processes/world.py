@@ -59,7 +59,7 @@ def loaded() -> ForkServer:
     )
 
 
-def until_heard(condition: Callable[[], Any], timeout_s: float, what: str) -> Any:
+def until_observed(condition: Callable[[], Any], timeout_s: float, what: str) -> Any:
     """Like `until`, but polls less often, since each query keeps several processes busy."""
     never = threading.Event()
     return until(lambda: never.wait(_ASK_AGAIN_S) or condition(), timeout_s, what)
@@ -126,7 +126,7 @@ class Gateway:
         self.process.signal(number)
         return self.process.wait()
 
-    def until_said(self, words: str, timeout_s: float = START_S) -> str:
+    def until_logged(self, words: str, timeout_s: float = START_S) -> str:
         """Waits until its stderr contains `words`, and returns all of it."""
         until(lambda: words in self.process.err, timeout_s, f"the gateway says {words!r}")
         return self.process.err
@@ -176,7 +176,7 @@ class Stock:
 
     def until_found(self, *uids: str, timeout_s: float = START_S) -> None:
         """Returns when get_experts finds them all."""
-        until_heard(lambda: None not in self.experts(uids), timeout_s, f"the DHT has {uids}")
+        until_observed(lambda: None not in self.experts(uids), timeout_s, f"the DHT has {uids}")
 
     def until_got(
         self, key: str, good: Callable[[Any], Any] = bool, timeout_s: float = START_S
@@ -188,7 +188,7 @@ class Stock:
             seen[0] = self.get(key)
             return bool(good(seen[0]))
 
-        until_heard(got, timeout_s, f"the DHT has a good {key}")
+        until_observed(got, timeout_s, f"the DHT has a good {key}")
         return seen[0]
 
     def forward(self, uid: str, *inputs: Array, timeout_s: float = ASK_S) -> list[Array]:

@@ -9,7 +9,7 @@ from types import SimpleNamespace
 from typing import Any
 
 import pytest
-from chat_models import ALTERNATING, CONTEXT, HARMONY, XML, Reciter
+from chat_models import ALTERNATING, CONTEXT, HARMONY, XML, ScriptedReplyModel
 from pydantic import TypeAdapter
 from test_anthropic import anthropic
 from test_openai import Person, openai, run, said, server
@@ -35,9 +35,9 @@ def request_for(path: str, text: str = "Hi") -> dict[str, Any]:
 @asynccontextmanager
 async def reciting(template: str, reply: str = "Hello") -> AsyncIterator[Any]:
     """A server with a scripted model; yields the model with its `url` and both clients."""
-    model = Reciter(template, reply)
+    model = ScriptedReplyModel(template, reply)
 
-    async def writer() -> Reciter:
+    async def writer() -> ScriptedReplyModel:
         return model
 
     async with (

@@ -7,10 +7,10 @@ from contextlib import asynccontextmanager
 from typing import Any
 
 import pytest
-from lazy_imports import later
+from lazy_imports import lazy_import
 from test_openai import ANSWERS, CALL, Swarm, run, said, server
 
-anthropic = later("anthropic")
+anthropic = lazy_import("anthropic")
 
 TOOL: Any = {"name": "weather", "description": "of a city", "input_schema": {"type": "object"}}
 

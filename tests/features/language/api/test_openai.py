@@ -13,7 +13,7 @@ from typing import Any
 import aiohttp
 import numpy as np
 import pytest
-from lazy_imports import later
+from lazy_imports import lazy_import
 from pydantic import BaseModel
 from scripted_model import Script, tokenizer_files
 
@@ -28,7 +28,7 @@ from p2pnet.features.language.generation.prefill_decode import TEXTS_MAX
 from p2pnet.features.language.models.config_json import POOLING
 from p2pnet.features.language.text.tokenizer import PretrainedTokenizer
 
-openai = later("openai")
+openai = lazy_import("openai")
 
 ENDLESS = "na" * 120
 CALL = {"name": "weather", "arguments": {"city": "Köln"}}
@@ -497,10 +497,10 @@ def test_charter_name_serves_its_latest_release() -> None:
 
                 info = SimpleNamespace(network_id=release)
                 swarm._networks[charter] = SimpleNamespace(writer=the_writer, info=info)
-                said_now = await client.chat.completions.create(
+                completion = await client.chat.completions.create(
                     model=charter, messages=said("Hi"), temperature=0
                 )
-                assert said_now.choices[0].message.content == answer
+                assert completion.choices[0].message.content == answer
 
     run(ask())
 

@@ -9,15 +9,15 @@ from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 
 import pytest
-from lazy_imports import later
+from lazy_imports import lazy_import
 from test_openai import ANSWERS, ENDLESS, Swarm, run, server
 
 from p2pnet.features.language.api import sse
 
-api = later("playwright.async_api")
+api = lazy_import("playwright.async_api")
 
 BROWSERS = ("chromium", "chromium-browser", "google-chrome")
-QUIET = ("--disable-sync", "--host-resolver-rules=MAP * ~NOTFOUND, EXCLUDE 127.0.0.1")
+OFFLINE_FLAGS = ("--disable-sync", "--host-resolver-rules=MAP * ~NOTFOUND, EXCLUDE 127.0.0.1")
 
 
 @asynccontextmanager
@@ -27,7 +27,7 @@ async def opened() -> AsyncIterator[tuple[api.Page, Swarm]]:
         pytest.skip("no Chromium or Chrome is installed")
     async with server() as (swarm, url), api.async_playwright() as play:
         chromium = await play.chromium.launch(
-            executable_path=browser, args=QUIET, chromium_sandbox=os.geteuid() != 0
+            executable_path=browser, args=OFFLINE_FLAGS, chromium_sandbox=os.geteuid() != 0
         )
         swarm.script.doubt = -20.0  # the page does not sample greedily
         page = await chromium.new_page()

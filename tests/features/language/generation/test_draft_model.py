@@ -20,7 +20,7 @@ from p2pnet.hops.tensors import Array
 
 pytestmark = pytest.mark.runs_on("virtual asyncio")
 
-STORY = "It was a cold morning when she came to the village, and nobody was in the street."
+PROMPT_TEXT = "It was a cold morning when she came to the village, and nobody was in the street."
 
 
 class Model(Script):
@@ -59,28 +59,28 @@ def answering(model: Model) -> DraftModel:
 
 async def test_draft_model_saves_round_trips_without_changing_the_text() -> None:
     for how in ({}, {"temperature": 1.0, "seed": 3}, {"temperature": 1.5, "top_k": 3, "seed": 4}):
-        large, small = Model(STORY, 0.2), Model(STORY[:60] + "?", 0.01)
+        large, small = Model(PROMPT_TEXT, 0.2), Model(PROMPT_TEXT[:60] + "?", 0.01)
         alone = await generate(large, None, **how)
         journeys = large.journeys
         assert await generate(large, answering(small), 2, **how) == alone
         assert large.journeys < 0.5 * journeys, how
-    assert alone != STORY, "another seed is another text"
+    assert alone != PROMPT_TEXT, "another seed is another text"
 
 
 async def test_draft_model_that_is_always_wrong_is_rarely_used() -> None:
-    large, small = Model(STORY, 0.2), Model("x" * 99, 0.05)
-    assert await generate(large, answering(small)) == STORY
+    large, small = Model(PROMPT_TEXT, 0.2), Model("x" * 99, 0.05)
+    assert await generate(large, answering(small)) == PROMPT_TEXT
     assert small.journeys < 60
 
 
 async def test_generation_continues_if_the_draft_model_fails(
     caplog: pytest.LogCaptureFixture,
 ) -> None:
-    large, small = Model(STORY, 0.2), Model(STORY, 0.01)
+    large, small = Model(PROMPT_TEXT, 0.2), Model(PROMPT_TEXT, 0.01)
     guesser = answering(small)
-    assert await generate(large, guesser) == STORY
+    assert await generate(large, guesser) == PROMPT_TEXT
     small.broken = True
-    assert await generate(large, guesser, 2) == STORY
+    assert await generate(large, guesser, 2) == PROMPT_TEXT
     assert [record.getMessage() for record in caplog.records] == [
         "generating without the draft model small: its host is gone"
     ]
@@ -89,7 +89,7 @@ async def test_generation_continues_if_the_draft_model_fails(
         raise ResourceError("this peer has no memory to serve it")
 
     caplog.clear()
-    assert await generate(large, DraftModel("small", refused), 2) == STORY
+    assert await generate(large, DraftModel("small", refused), 2) == PROMPT_TEXT
     assert [record.getMessage() for record in caplog.records] == [
         "generating without the draft model small: this peer has no memory to serve it"
     ]

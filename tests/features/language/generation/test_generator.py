@@ -12,7 +12,7 @@ import numpy as np
 import pytest
 from memory_client import MemorySession
 from memory_swarm import MemorySwarm
-from memory_wire import Letter, keypair_of
+from memory_wire import PendingCall, keypair_of
 from small_network import small_graph
 from small_network import submit as submit_small
 from tiny_language import CONTEXT, language_graph, plain_greedy, plain_logits
@@ -80,7 +80,7 @@ def parts(swarm: MemorySwarm) -> list[Any]:
     """The requests that clients sent."""
     return [
         letter.request
-        for letter in swarm.letters
+        for letter in swarm.sent_calls
         if letter.method == "VNode/Forward" and letter.source not in swarm.nodes
     ]
 
@@ -116,11 +116,11 @@ async def test_host_samples_the_same_tokens_as_the_client(tmp_path: Path, togeth
             pieces = writer.text(encode(PROMPT).tolist(), sampling, endless=True)
             return "".join([piece async for piece in pieces]), len(parts(swarm)) - before
 
-        def lose(letter: Letter) -> None:
+        def lose(letter: PendingCall) -> None:
             if letter.method == "VNode/Forward" and letter.request.position == 9:
                 letter.request.session = b"another"
 
-        def older(letter: Letter) -> None:
+        def older(letter: PendingCall) -> None:
             if letter.method == "VNode/Forward":
                 letter.request.ClearField("writing")
 
@@ -180,16 +180,16 @@ async def test_long_prompts_are_prefilled_a_few_at_a_time(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """If all were prefilled at once, each would wait for all others, and many would time out."""
-    under_way, most, once = [0], [0], InferenceRouter._send
+    in_flight, most, once = [0], [0], InferenceRouter._send
 
     async def counted(self: InferenceRouter, inputs: Any, *rest: Any) -> Any:
         long = inputs["tokens"].shape[1] > 1
-        under_way[0] += long
-        most[0] = max(most[0], under_way[0])
+        in_flight[0] += long
+        most[0] = max(most[0], in_flight[0])
         try:
             return await once(self, inputs, *rest)
         finally:
-            under_way[0] -= long
+            in_flight[0] -= long
 
     monkeypatch.setattr(InferenceRouter, "_send", counted)
     async with MemorySwarm(tmp_path, "a") as swarm:
@@ -226,7 +226,7 @@ def kill_at(swarm: MemorySwarm, peer_id: str) -> list[str]:
     """Kills a node in the middle of a reply; the returned list is then non-empty."""
     killed: list[str] = []
 
-    def hook(letter: Letter) -> None:
+    def hook(letter: PendingCall) -> None:
         late = letter.method == "VNode/Forward" and letter.request.position > 8
         if late and not killed:
             killed.append(peer_id)
@@ -260,7 +260,7 @@ async def test_host_failure_does_not_change_the_text(tmp_path: Path) -> None:
         session, network = await submit(swarm, terms=Terms(hosts_min=4))
         killed: list[str] = []
 
-        def hook(letter: Letter) -> None:
+        def hook(letter: PendingCall) -> None:
             spared = letter.to == swarm["a"].peer_id or letter.source not in swarm.nodes
             late = letter.method == "VNode/Forward" and letter.request.position > 8
             if late and not spared and not killed:
@@ -295,7 +295,7 @@ async def test_error_names_the_resource_that_the_swarm_lacks(tmp_path: Path) -> 
     needed = sum(map(GRAPH.memory_bytes, GRAPH.vnodes()))
     async with MemorySwarm(tmp_path, "") as swarm:
         for name in "ab":
-            swarm.add(name, lent_bytes=int(needed * 0.7))
+            swarm.add(name, memory_limit_bytes=int(needed * 0.7))
         session, network = await submit(swarm)
         kill_at(swarm, swarm["b"].peer_id)
         with pytest.raises(UnreachableError, match=r"the swarm is too small: .* more"):

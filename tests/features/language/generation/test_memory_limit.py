@@ -34,7 +34,7 @@ def size_of(graph: CompiledGraph) -> int:
 async def hosting_the_model(
     swarm: MemorySwarm, spare_bytes: int, graph: CompiledGraph = LM
 ) -> TextGenerator:
-    swarm.add("a", lent_bytes=size_of(graph) + spare_bytes)
+    swarm.add("a", memory_limit_bytes=size_of(graph) + spare_bytes)
     session = MemorySession(swarm)
     network = await submission.submit(session, graph, keypair_of("owner"), {}, swarm["a"].peer_id)
     return TextGenerator(InferenceRouter(session, network, graph), ByteTokenizer(), together=True)

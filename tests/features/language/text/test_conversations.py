@@ -17,7 +17,7 @@ from p2pnet.features.language.text.tokenizer import ByteTokenizer
 ASK, END = "\x01", 2
 
 
-class Chatty(ByteTokenizer):
+class ChatTokenizer(ByteTokenizer):
     """Renders a conversation as <role>text<end>; `forgets` omits earlier replies' text."""
 
     ends = frozenset({END})
@@ -30,12 +30,12 @@ class Chatty(ByteTokenizer):
         self, messages: Sequence[Mapping[str, Any]], tools: Sequence[Mapping[str, Any]] = ()
     ) -> list[int]:
         texts = [
-            f"{message['role'][0]}{ASK}{self._said(message).strip()}{chr(END)}"
+            f"{message['role'][0]}{ASK}{self._content(message).strip()}{chr(END)}"
             for message in messages
         ]
         return self.encode("".join([*texts, f"a{ASK}"]))
 
-    def _said(self, message: Mapping[str, Any]) -> str:
+    def _content(self, message: Mapping[str, Any]) -> str:
         forgotten = self._forgets and message["role"] == "assistant"
         return "" if forgotten else str(message["content"])
 
@@ -56,7 +56,7 @@ def said(role: str, text: str) -> dict[str, str]:
     return {"role": role, "content": text}
 
 
-TALK = {
+CONVERSATION = {
     "messages": [
         said("system", "be nice"), said("user", "hi"), said("assistant", " hello "),
         said("user", "and?"), said("assistant", "bye"),
@@ -65,19 +65,21 @@ TALK = {
 
 
 def test_replies_are_trained_with_their_end_token(tmp_path: Path) -> None:
-    path = written(tmp_path / "a.jsonl", TALK)
-    x, y = Conversations([path]).samples(Chatty(), 64)
+    path = written(tmp_path / "a.jsonl", CONVERSATION)
+    x, y = Conversations([path]).samples(ChatTokenizer(), 64)
     assert x.shape == y.shape == (1, 64)
     (row,) = targets(x, y)
     assert row.replace("_", "") == f"hello{chr(END)}bye{chr(END)}"
-    whole = Chatty().encode(f"s{ASK}be nice{chr(END)}u{ASK}hi{chr(END)}a{ASK}hello{chr(END)}")
+    whole = ChatTokenizer().encode(
+        f"s{ASK}be nice{chr(END)}u{ASK}hi{chr(END)}a{ASK}hello{chr(END)}"
+    )
     assert x[0, : len(whole)].tolist() == whole
     assert y[0, len(whole) - 2] == END
 
 
 def test_replies_that_the_template_drops_get_their_own_samples(tmp_path: Path) -> None:
-    path = written(tmp_path / "a.jsonl", TALK)
-    rows = targets(*Conversations([path]).samples(Chatty(forgets=True), 64))
+    path = written(tmp_path / "a.jsonl", CONVERSATION)
+    rows = targets(*Conversations([path]).samples(ChatTokenizer(forgets=True), 64))
     assert sorted(row.replace("_", "") for row in rows) == [f"bye{chr(END)}", f"hello{chr(END)}"]
 
 
@@ -92,7 +94,7 @@ def test_replies_that_the_template_drops_get_their_own_samples(tmp_path: Path) -
     ids=str,
 )
 def test_completion_is_trained_and_prompt_is_masked(tmp_path: Path, row: object) -> None:
-    x, y = Conversations([written(tmp_path / "a.jsonl", row)]).samples(Chatty(), 8)
+    x, y = Conversations([written(tmp_path / "a.jsonl", row)]).samples(ChatTokenizer(), 8)
     assert targets(x, y) == [f"___4{chr(END)}"]
     assert x[0].tolist() == [*b"2+2=4", 0, 0, 0]
 
@@ -101,18 +103,20 @@ def test_a_prompt_may_be_a_conversation_too(tmp_path: Path) -> None:
     first = [said("user", "a"), said("assistant", "b"), said("user", "c")]
     path = written(tmp_path / "a.jsonl", {"prompt": first, "completion": [said("assistant", "d")]})
     assert (
-        targets(*Conversations([path]).samples(Chatty(), 64))[0].replace("_", "") == f"d{chr(END)}"
+        targets(*Conversations([path]).samples(ChatTokenizer(), 64))[0].replace("_", "")
+        == f"d{chr(END)}"
     )
     other = {"conversations": [{"from": "human", "value": "a"}, {"from": "gpt", "value": "b"}]}
     path = written(tmp_path / "a.jsonl", other)
     assert (
-        targets(*Conversations([path]).samples(Chatty(), 64))[0].replace("_", "") == f"b{chr(END)}"
+        targets(*Conversations([path]).samples(ChatTokenizer(), 64))[0].replace("_", "")
+        == f"b{chr(END)}"
     )
 
 
 def test_texts_are_concatenated_and_not_masked(tmp_path: Path) -> None:
     path = written(tmp_path / "a.jsonl", {"text": "abc"}, {"text": "defgh"})
-    x, y = Conversations([path]).samples(Chatty(), 4)
+    x, y = Conversations([path]).samples(ChatTokenizer(), 4)
     assert [bytes(row.tolist()) for row in x] == [b"abc\x02", b"defg"]
     assert bytes(y.flatten().tolist()) == b"bc\x02defgh"
 
@@ -148,10 +152,10 @@ def test_errors_name_the_line(tmp_path: Path, text: str, words: str) -> None:
 
 def test_model_without_a_chat_template_is_refused(tmp_path: Path) -> None:
     with pytest.raises(UsageError, match=r"a\.jsonl, line 1: the model has no chat template"):
-        Conversations([written(tmp_path / "a.jsonl", TALK)]).samples(ByteTokenizer(), 8)
+        Conversations([written(tmp_path / "a.jsonl", CONVERSATION)]).samples(ByteTokenizer(), 8)
     quiet = written(tmp_path / "b.jsonl", {"messages": [said("user", "hi")]})
     with pytest.raises(UsageError, match="no replies to train on"):
-        Conversations([quiet]).samples(Chatty(), 8)
+        Conversations([quiet]).samples(ChatTokenizer(), 8)
 
 
 def test_other_file_formats_give_the_same_samples(tmp_path: Path) -> None:
@@ -159,7 +163,7 @@ def test_other_file_formats_give_the_same_samples(tmp_path: Path) -> None:
     from pyarrow import parquet
 
     rows = [{"prompt": "a\u2028b", "completion": "c"}, {"prompt": "d", "completion": "e"}]
-    expected = Conversations([written(tmp_path / "a.jsonl", *rows)]).samples(Chatty(), 8)
+    expected = Conversations([written(tmp_path / "a.jsonl", *rows)]).samples(ChatTokenizer(), 8)
     parquet.write_table(arrow.Table.from_pylist(rows), tmp_path / "a.parquet")
     (tmp_path / "a.json").write_text(json.dumps(rows, indent=1))
     windows = "\r\n".join(json.dumps(row, ensure_ascii=False) for row in rows) + "\r\n\r\n"
@@ -167,7 +171,7 @@ def test_other_file_formats_give_the_same_samples(tmp_path: Path) -> None:
     for name in ("a.parquet", "a.json", "b.jsonl"):
         assert has_conversations(tmp_path / name)
         for found, wanted in zip(
-            Conversations([tmp_path / name]).samples(Chatty(), 8), expected, strict=True
+            Conversations([tmp_path / name]).samples(ChatTokenizer(), 8), expected, strict=True
         ):
             assert np.array_equal(found, wanted), name
     parquet.write_table(arrow.table({"text": ["a"], "label": [1]}), tmp_path / "c.parquet")
