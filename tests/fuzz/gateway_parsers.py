@@ -85,7 +85,6 @@ def _runtime() -> tuple[Any, Any]:
 Request, Tensor = _runtime()
 EXPERT = Expert(
     uid="mlp.0",
-    network="mlp",
     part="",
     whole=True,
     inputs=(Slot("x", TensorSpec((4,), "float32")), Slot("n", TensorSpec((), "int64"))),

@@ -23,6 +23,7 @@ from p2pnet.errors import UnreachableError
 LOOKUP_TIMEOUT_S = 60.0  # mostly for loading hivemind from a slow disk
 SAID = "p2pnet: "  # begins the process's error message
 _SENTENCE_CHARS_MAX = 800
+_LOOKUP = "p2pnet.features.hivemind.swarm.lookup"
 
 logger = logging.getLogger(__name__)
 
@@ -48,15 +49,7 @@ async def look_up(
 
 
 async def _ask(way: HivemindSource) -> list[bytes]:
-    command = [
-        sys.executable,
-        "-P",
-        "-m",
-        "p2pnet.features.hivemind.swarm.lookup",
-        "--name",
-        way.name,
-        *way.addrs,
-    ]
+    command = [sys.executable, "-P", "-m", _LOOKUP, "--name", way.name, *way.addrs]
     try:
         with trio.fail_after(LOOKUP_TIMEOUT_S):
             done = await trio.run_process(

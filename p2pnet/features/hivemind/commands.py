@@ -97,13 +97,8 @@ def hivemind(
     from p2pnet.features.hivemind.swarm.daemon_shell import DaemonSettings
 
     source_code.pin()
-    options = GatewayOptions(
-        DaemonSettings(data_dir, (listen,), announce, initial_peers, nat),
-        networks,
-        compression.upper(),
-        name,
-        patience,
-    )
+    swarm = DaemonSettings(data_dir, (listen,), announce, initial_peers, nat)
+    options = GatewayOptions(swarm, networks, compression.upper(), name, patience)
 
     def ready(info: GatewayInfo) -> None:
         row = {"gateway": "hivemind", "addrs": list(info.addrs), "peer_id": info.peer_id}

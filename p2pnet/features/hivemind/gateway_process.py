@@ -24,7 +24,6 @@ from p2pnet.features.hivemind.swarm.p2pd_shell import redirect_logs
 
 logger = logging.getLogger(__name__)
 
-NODE_GONE_S = 60.0
 GOODBYE_S = 3.0  # time for the tasks to shut down gracefully
 
 
@@ -41,10 +40,10 @@ class GatewayOptions:
     """
 
     swarm: DaemonSettings
-    networks: tuple[str, ...] = ()
-    compression: str = "NONE"
-    name: str = "main"
-    patience_s: float = NODE_GONE_S
+    networks: tuple[str, ...]
+    compression: str
+    name: str
+    patience_s: float
 
 
 @dataclass(frozen=True, slots=True)
@@ -84,13 +83,9 @@ async def run_gateway(
             await node.check()
             async with Daemon(options.swarm) as daemon, asyncio.TaskGroup() as group:
                 monitors = [group.create_task(daemon.run()), group.create_task(node.watch())]
-                parts = [
-                    group.create_task(_report_ready(node, daemon, on_ready)),
-                    *(
-                        group.create_task(supervise(name, begin, node, daemon))
-                        for name, begin in _parts(options, client.session, daemon)
-                    ),
-                ]
+                parts = [group.create_task(_report_ready(node, daemon, on_ready))]
+                for name, begin in _parts(options, client.session, daemon):
+                    parts.append(group.create_task(supervise(name, begin, node, daemon)))
                 await stop.wait()
                 for task in parts:
                     task.cancel()

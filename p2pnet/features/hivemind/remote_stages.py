@@ -9,7 +9,9 @@ one by one, in the order of micro-batches, since each may change the expert's we
 from __future__ import annotations
 
 import asyncio
+import operator
 from collections.abc import Sequence
+from functools import reduce
 
 import numpy as np
 
@@ -73,12 +75,11 @@ class RemoteStages(RemoteLayers):
         shape = self._stages[stage]
         node, source = self._graph.node(shape.nodes[0]), shape.inputs[0].source
         given = self._inputs.pop((stage, step, micro_batch))
-        bringing = shape.gradients_wanted
-        arrived = sorted(
-            ((-self._position[edge.consumer], edge.slot, place) for place, edge in
-             enumerate(bringing)),
-        )  # fmt: skip
-        in_order = [grad for _, _, place in arrived if (grad := gradients[place]) is not None]
+        # Sum the gradients in the order of a local backward pass: the last consumer first.
+        edges = shape.gradients_wanted
+        keys = [(-self._position[edge.consumer], edge.slot) for edge in edges]
+        order = sorted(range(len(edges)), key=lambda place: keys[place])
+        in_order = [grad for place in order if (grad := gradients[place]) is not None]
         total = await self._compute.run(do_sum, in_order, f"the gradient of {node.id}")
         found = await self._ask(node, (given, total), given.shape, backward=True)
         what = f"the gradient of {node.id} in step {step}"
@@ -162,9 +163,7 @@ def do_round_trip(array: Array, codec: str, what: str) -> Array:
 
 def do_sum(arrays: Sequence[Array], what: str) -> Array:
     """The sum, in this order; raises MalformedError like `do_check`."""
-    total = arrays[0]
-    for array in arrays[1:]:
-        total = total + array
+    total = reduce(operator.add, arrays)
     do_check(total, what)
     return total
 

@@ -150,13 +150,7 @@ async def close_all(closings: Iterable[tuple[str, Awaitable[None]]]) -> None:
             )
         elif not task.cancelled() and (error := task.exception()) is not None:
             logger.warning("network %s was not closed cleanly: %s", name, error)
-    await give_up(late)
-
-
-async def give_up(tasks: Iterable[asyncio.Future[None]]) -> None:
-    """Cancels tasks, and waits only briefly for those that do not react."""
-    tasks = list(tasks)
-    for task in tasks:
+    for task in late:
         task.cancel()
-    if tasks:
-        await asyncio.wait(tasks, timeout=CANCEL_S)
+    if late:  # wait only briefly, since a task may ignore its cancellation
+        await asyncio.wait(late, timeout=CANCEL_S)

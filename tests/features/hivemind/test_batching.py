@@ -9,87 +9,81 @@ import pytest
 from p2pnet.features.hivemind.experts.batching import (
     BYTES_MAX,
     CALLS_MAX,
-    BatchEnded,
     Batching,
     BatchQueue,
-    CallAbandoned,
-    CallArrived,
-    Refuse,
-    Send,
+    Call,
 )
+from p2pnet.features.hivemind.experts.uids import CallError
 
-SHARD = BatchQueue("mlp.0", False, samples_max=10)
+QUEUE = BatchQueue("mlp.0", False, samples_max=10)
 OTHER = BatchQueue("mlp.0", True, samples_max=10, batches_max=1)
 
 
-def asked(
-    call: int, samples: int = 1, queue: BatchQueue = SHARD, size_bytes: int = 4
-) -> CallArrived:
-    return CallArrived(call, queue, samples, size_bytes)
+def asked(call: int, samples: int = 1, queue: BatchQueue = QUEUE, size_bytes: int = 4) -> Call:
+    return Call(call, queue, samples, size_bytes)
 
 
 def test_a_call_is_sent_immediately_below_the_batch_limit() -> None:
     batching = Batching()
-    assert batching.handle(asked(1)) == [Send(SHARD, (1,))]
-    assert batching.handle(asked(2)) == [Send(SHARD, (2,))]
-    assert batching.handle(asked(3)) == []
-    assert batching.handle(asked(4, queue=OTHER)) == [Send(OTHER, (4,))]
-    assert batching.handle(asked(5, queue=OTHER)) == []
+    assert batching.add(asked(1)) == [1]
+    assert batching.add(asked(2)) == [2]
+    assert batching.add(asked(3)) == []
+    assert batching.add(asked(4, queue=OTHER)) == [4]
+    assert batching.add(asked(5, queue=OTHER)) == []
     batching.check()
 
 
 def test_waiting_calls_are_batched_in_arrival_order() -> None:
     batching = Batching()
     for call in range(6):
-        batching.handle(asked(call))
-    assert batching.handle(BatchEnded(SHARD)) == [Send(SHARD, (2, 3, 4, 5))]
-    assert batching.handle(BatchEnded(SHARD)) == []
-    assert batching.handle(BatchEnded(SHARD)) == []
-    assert batching.handle(asked(6)) == [Send(SHARD, (6,))]
+        batching.add(asked(call))
+    assert batching.batch_ended(QUEUE) == [2, 3, 4, 5]
+    assert batching.batch_ended(QUEUE) == []
+    assert batching.batch_ended(QUEUE) == []
+    assert batching.add(asked(6)) == [6]
     batching.check()
 
 
 def test_batches_respect_the_sample_limit_without_reordering() -> None:
     batching = Batching()
     for call, samples in enumerate([1, 1, 6, 4, 1, 9]):
-        batching.handle(asked(call, samples))
-    assert batching.handle(BatchEnded(SHARD)) == [Send(SHARD, (2, 3))]
-    assert batching.handle(BatchEnded(SHARD)) == [Send(SHARD, (4, 5))]
+        batching.add(asked(call, samples))
+    assert batching.batch_ended(QUEUE) == [2, 3]
+    assert batching.batch_ended(QUEUE) == [4, 5]
 
 
 def test_abandoned_calls_are_dropped() -> None:
     batching = Batching()
     for call in range(5):
-        batching.handle(asked(call))
-    assert batching.handle(CallAbandoned(3)) == []
-    assert batching.handle(CallAbandoned(0)) == []  # already sent
-    assert batching.handle(BatchEnded(SHARD)) == [Send(SHARD, (2, 4))]
+        batching.add(asked(call))
+    batching.abandon(3)
+    batching.abandon(0)  # already sent
+    assert batching.batch_ended(QUEUE) == [2, 4]
     batching.check()
 
 
 def test_the_number_of_waiting_calls_is_limited() -> None:
     batching = Batching()
     for call in range(CALLS_MAX + 2):
-        assert not any(isinstance(one, Refuse) for one in batching.handle(asked(call)))
-    (refused,) = batching.handle(asked(-1, queue=BatchQueue("other.0", False, 10, batches_max=0)))
-    assert isinstance(refused, Refuse)
-    assert refused.call == -1
-    assert refused.reason == (
+        batching.add(asked(call))
+    with pytest.raises(CallError) as refusal:
+        batching.add(asked(-1, queue=BatchQueue("other.0", False, 10, batches_max=0)))
+    assert str(refusal.value) == (
         "this gateway is busy: 256 calls of 1.0 KiB are waiting, the limit is 256 of 256.0 MiB. "
         "Try again in a moment"
     )
-    batching.handle(BatchEnded(SHARD))
-    assert batching.handle(asked(-2)) == []
+    batching.batch_ended(QUEUE)
+    assert batching.add(asked(-2)) == []
 
 
 def test_the_size_of_waiting_calls_is_limited() -> None:
     batching = Batching()
     for call in range(3):
-        batching.handle(asked(call, size_bytes=BYTES_MAX))
-    (refused,) = batching.handle(asked(3))
-    assert isinstance(refused, Refuse)
-    assert batching.handle(CallAbandoned(2)) == []
-    assert batching.handle(asked(4)) == []
+        batching.add(asked(call, size_bytes=BYTES_MAX))
+    with pytest.raises(CallError, match="this gateway is busy"):
+        batching.add(asked(3))
+    batching.abandon(2)
+    assert batching.add(asked(4)) == []
     batching.check()
 
 
@@ -97,28 +91,33 @@ def test_the_size_of_waiting_calls_is_limited() -> None:
 def test_every_call_is_sent_once_refused_or_abandoned(seed: int) -> None:
     rng = random.Random(seed)
     batching = Batching()
-    shards = [BatchQueue("a.0", False, 8), BatchQueue("b.0", True, 3, batches_max=1)]
-    in_flight: list[Send] = []
-    waiting: dict[int, CallArrived] = {}
+    queues = [BatchQueue("a.0", False, 8), BatchQueue("b.0", True, 3, batches_max=1)]
+    in_flight: list[BatchQueue] = []
+    waiting: dict[int, Call] = {}
 
-    def take(event: CallArrived | CallAbandoned | BatchEnded) -> None:
-        for effect in batching.handle(event):
-            assert isinstance(effect, Send)
-            samples = [waiting.pop(call).samples for call in effect.calls]
-            assert sum(samples) <= effect.queue.samples_max or len(samples) == 1
-            in_flight.append(effect)
-        batching.check()
+    def send(queue: BatchQueue, batch: list[int]) -> None:
+        calls = [waiting.pop(number) for number in batch]
+        assert all(call.queue == queue for call in calls)
+        assert sum(call.samples for call in calls) <= queue.samples_max
+        if calls:
+            in_flight.append(queue)
 
-    for call in range(300):
+    def end_batch() -> None:
+        queue = in_flight.pop(rng.randrange(len(in_flight)))
+        send(queue, batching.batch_ended(queue))
+
+    for number in range(300):
         match rng.randrange(3):
             case 0 if waiting:
-                take(CallAbandoned(waiting.pop(rng.choice(list(waiting))).call))
+                batching.abandon(waiting.pop(rng.choice(list(waiting))).number)
             case 1 if in_flight:
-                take(BatchEnded(in_flight.pop(rng.randrange(len(in_flight))).queue))
+                end_batch()
             case _:
-                queue = rng.choice(shards)
-                waiting[call] = asked(call, rng.randint(1, queue.samples_max), queue)
-                take(waiting[call])
+                queue = rng.choice(queues)
+                waiting[number] = asked(number, rng.randint(1, queue.samples_max), queue)
+                send(queue, batching.add(waiting[number]))
+        batching.check()
     while in_flight:
-        take(BatchEnded(in_flight.pop().queue))
+        end_batch()
+        batching.check()
     assert not waiting

@@ -4,19 +4,15 @@ from __future__ import annotations
 
 from typing import Any
 
-from p2pnet.base.core import Tick
 from p2pnet.bootstrap.introduction import key_of
 from p2pnet.features.hivemind.swarm.dht_entries import (
     ITEMS_MAX,
     REFRESH_S,
     STORES_AT_ONCE,
     VALID_S,
-    DaemonRestarted,
     Directory,
-    Located,
     Place,
     Stored,
-    Withdrawn,
 )
 
 KEY = "p2pnet.mlp.fc"
@@ -33,9 +29,9 @@ def value(term: int = 1, role: str = "primary") -> dict[str, Any]:
 
 
 def located(directory: Directory, now: float, *places: Place) -> list[Stored]:
-    assert directory.handle(Located("mlp", places), now) == []
+    directory.update("mlp", places, now)
     directory.check()
-    return directory.handle(Tick(), now)
+    return directory.due(now)
 
 
 def test_a_vnode_is_published_immediately_and_renewed() -> None:
@@ -49,8 +45,8 @@ def test_a_vnode_is_published_immediately_and_renewed() -> None:
 def test_nothing_outlives_the_allocation() -> None:
     directory = Directory()
     assert located(directory, 100, place(expires=105)) == [Stored(KEY, "A", value(), 105)]
-    assert directory.handle(Tick(), 104) == [Stored(KEY, "A", value(), 105)]
-    assert directory.handle(Tick(), 105) == []
+    assert directory.due(104) == [Stored(KEY, "A", value(), 105)]
+    assert directory.due(105) == []
     assert directory.deadline() is None
 
 
@@ -116,25 +112,25 @@ def test_standbys_and_their_takeover_are_published() -> None:
 def test_everything_is_republished_after_a_daemon_restart() -> None:
     directory = Directory()
     located(directory, 100, place())
-    assert directory.handle(DaemonRestarted(), 101) == []
-    assert [one.key for one in directory.handle(Tick(), 101)] == [KEY]
+    directory.renew_all(101)
+    assert [one.key for one in directory.due(101)] == [KEY]
 
 
 def test_a_network_that_is_withdrawn_is_left_to_expire() -> None:
     directory = Directory()
     located(directory, 100, place())
-    directory.handle(Withdrawn("mlp"), 101)
+    directory.withdraw("mlp")
     directory.check()
-    assert directory.handle(Tick(), 200) == []
+    assert directory.due(200) == []
     assert directory.deadline() is None
 
 
 def test_publishing_is_rate_limited() -> None:
     directory = Directory()
     many = tuple(place(vnode=f"v{number}") for number in range(6000))
-    directory.handle(Located("mlp", many), 0)
+    directory.update("mlp", many, 0)
     stored: list[Stored] = []
-    while now := directory.handle(Tick(), 0):
+    while now := directory.due(0):
         assert len(now) <= STORES_AT_ONCE
         stored += now
     assert len(stored) == len({one.key for one in stored}) == 6000
@@ -146,7 +142,7 @@ def test_the_number_of_records_is_limited() -> None:
     directory = Directory()
     many = tuple(place(vnode=f"v{number}") for number in range(ITEMS_MAX // 4))
     for number in range(5):
-        directory.handle(Located(f"n{number}", many), 0)
+        directory.update(f"n{number}", many, 0)
     directory.check()
 
 

@@ -8,7 +8,6 @@ from typing import Any
 
 import pytest
 
-from p2pnet.base.core import Tick
 from p2pnet.features.hivemind.swarm.dht_entries import (
     OUTLAST_S_MAX,
     REFRESH_S,
@@ -16,13 +15,7 @@ from p2pnet.features.hivemind.swarm.dht_entries import (
     UIDS_MAX,
     VALID_S,
     Claims,
-    DaemonRestarted,
     Found,
-    Lookup,
-    LookupResult,
-    Offered,
-    StandBy,
-    Store,
     expert_records,
     grid_holder,
     grid_record,
@@ -34,17 +27,16 @@ A, B, C = (f"Qm{letter * 44}" for letter in "ABC")
 
 def offering(*uids: str) -> Claims:
     claims = Claims(B)
-    assert claims.handle(Offered(uids), 100) == []
+    claims.offer(uids, 100)
     return claims
 
 
 def renewed(claims: Claims, now: float, holder: str = "") -> bool:
     """Whether the due claim on UID is stored, given that the DHT names `holder`."""
-    assert claims.handle(Tick(), now) == [Lookup((UID,))]
+    assert claims.due(now) == [UID]
     found = {UID: Found(holder, now + 1, {})} if holder else {}
-    effects = claims.handle(LookupResult((UID,), found), now)
-    stored = [effect for effect in effects if isinstance(effect, Store)]
-    assert stored in ([], [Store(tuple(expert_records(UID, B, now + VALID_S)))])
+    stored, _ = claims.resolve([UID], found, now)
+    assert stored in ([], expert_records(UID, B, now + VALID_S))
     claims.check()
     return bool(stored)
 
@@ -52,7 +44,7 @@ def renewed(claims: Claims, now: float, holder: str = "") -> bool:
 def test_an_unclaimed_expert_is_claimed_and_renewed() -> None:
     claims = offering(UID)
     assert renewed(claims, 100)
-    assert claims.handle(Tick(), 101) == []
+    assert claims.due(101) == []
     assert claims.deadline() == 100 + REFRESH_S
     assert renewed(claims, 103, B)
     assert renewed(claims, 106)  # the record was lost
@@ -78,48 +70,44 @@ def test_the_lower_peer_id_wins_a_simultaneous_claim() -> None:
 def test_standby_is_reported_once_per_holder() -> None:
     claims = offering(UID, "x.0", "y.0")
     found = {UID: Found(A, 105, {}), "x.0": Found(A, 105, {}), "y.0": Found(C, 105, {})}
-    heard = LookupResult((UID, "x.0", "y.0"), found)
-    assert claims.handle(heard, 100) == [StandBy((UID, "x.0"), A), StandBy(("y.0",), C)]
-    assert claims.handle(heard, 103) == []
-    assert claims.handle(LookupResult((UID,), {UID: Found(C, 110, {})}), 106) == [
-        StandBy((UID,), C)
-    ]
+    assert claims.resolve(list(found), found, 100) == ([], {A: [UID, "x.0"], C: ["y.0"]})
+    assert claims.resolve(list(found), found, 103) == ([], {})
+    assert claims.resolve([UID], {UID: Found(C, 110, {})}, 106) == ([], {C: [UID]})
 
 
 @pytest.mark.parametrize("garbage", [None, 7, "x", "é" * 46, ["x.0", A], b"\xff", {"a": 1}])
 def test_garbage_is_no_claim_and_is_overwritten(garbage: object) -> None:
     claims = offering(UID)
-    claims.handle(Tick(), 100)
-    (store,) = claims.handle(LookupResult((UID,), {UID: Found(garbage, 400, {})}), 100)
-    assert isinstance(store, Store)
-    expected = expert_records(UID, B, 100 + VALID_S)
-    assert store.items == (replace(expected[0], expires_unix_s=401), *expected[1:])
+    claims.due(100)
+    stored, lost = claims.resolve([UID], {UID: Found(garbage, 400, {})}, 100)
+    first, *rest = expert_records(UID, B, 100 + VALID_S)
+    assert stored == [replace(first, expires_unix_s=401), *rest]
+    assert not lost
     assert renewed(claims, 103, B)
 
 
 def test_sub_keys_under_a_uid_are_garbage_too() -> None:
     claims = offering(UID)
     found = {UID: Found(None, 400, {"a": Found(A, 300, {})})}
-    (store,) = claims.handle(LookupResult((UID,), found), 100)
-    assert isinstance(store, Store)
-    assert store.items[0].expires_unix_s == 401
+    stored, lost = claims.resolve([UID], found, 100)
+    assert stored[0].expires_unix_s == 401
+    assert not lost
 
 
 @pytest.mark.parametrize("expires", [105.0, 100 + OUTLAST_S_MAX, inf])
 def test_garbage_with_a_near_or_distant_expiry_changes_nothing(expires: float) -> None:
     claims = offering(UID)
-    heard = LookupResult((UID,), {UID: Found("x", expires, {})})
-    assert claims.handle(heard, 100) == [Store(tuple(expert_records(UID, B, 100 + VALID_S)))]
+    found = {UID: Found("x", expires, {})}
+    assert claims.resolve([UID], found, 100) == (expert_records(UID, B, 100 + VALID_S), {})
 
 
 def test_garbage_under_one_uid_does_not_affect_others() -> None:
     claims = offering(UID, "x.0", "y.0")
     found = {"x.0": Found(A, 105, {}), UID: Found("x", 400, {})}
-    standing_by, store = claims.handle(LookupResult((UID, "x.0", "y.0"), found), 100)
-    assert standing_by == StandBy(("x.0",), A)
-    assert isinstance(store, Store)
-    assert [item.key for item in store.items] == [UID, "ffn.0.", "y.0", "y.0."]
-    assert [item.expires_unix_s for item in store.items] == [401, 112, 112, 112]
+    stored, lost = claims.resolve([UID, "x.0", "y.0"], found, 100)
+    assert lost == {A: ["x.0"]}
+    assert [item.key for item in stored] == [UID, "ffn.0.", "y.0", "y.0."]
+    assert [item.expires_unix_s for item in stored] == [401, 112, 112, 112]
 
 
 @pytest.mark.parametrize("uid", ["mlp.0", "ffn.0.3"])
@@ -141,34 +129,32 @@ def test_a_restarted_gateway_resumes_its_claim() -> None:
 
 def test_a_result_for_a_withdrawn_expert_is_ignored() -> None:
     claims = offering(UID)
-    claims.handle(Tick(), 100)
-    claims.handle(Offered(()), 100)
-    assert claims.handle(LookupResult((UID,), {}), 100) == []
+    claims.due(100)
+    claims.offer((), 100)
+    assert claims.resolve([UID], {}, 100) == ([], {})
     assert claims.deadline() is None
 
 
 def test_all_claims_are_rechecked_after_a_daemon_restart() -> None:
     claims = offering(UID)
     assert renewed(claims, 100)
-    assert claims.handle(DaemonRestarted(), 101) == []
+    claims.renew_all(101)
     assert renewed(claims, 101)
 
 
 def test_a_claim_is_kept_when_another_network_comes() -> None:
     claims = offering(UID)
     assert renewed(claims, 100)
-    claims.handle(Offered((UID, "x.0")), 101)
-    assert claims.handle(Tick(), 101) == [Lookup(("x.0",))]
+    claims.offer((UID, "x.0"), 101)
+    assert claims.due(101) == ["x.0"]
 
 
 def test_lookups_are_rate_limited() -> None:
     claims = offering(*(f"x.{number}" for number in range(UIDS_MAX + 1)))
     asked: list[str] = []
-    while effects := claims.handle(Tick(), 100):
-        (ask,) = effects
-        assert isinstance(ask, Lookup)
-        assert len(ask.uids) <= UIDS_AT_ONCE
-        asked += ask.uids
+    while uids := claims.due(100):
+        assert len(uids) <= UIDS_AT_ONCE
+        asked += uids
     assert len(asked) == len({*asked}) == UIDS_MAX
     deadline = claims.deadline()
     assert deadline is not None

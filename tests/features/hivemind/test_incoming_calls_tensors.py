@@ -19,7 +19,6 @@ from p2pnet.graph.spec import load_spec
 
 EXPERT = Expert(
     "mlp.0",
-    "mlp",
     "",
     True,
     (Slot("x", TensorSpec((4,))), Slot("tokens", TensorSpec((2,), "int64"))),

@@ -7,10 +7,11 @@ more calls (like group commit: Gray and Reuter 1992, section 9.4).
 
 from __future__ import annotations
 
-from collections import deque
-from dataclasses import dataclass, field
+from collections import Counter
+from dataclasses import dataclass
 
 from p2pnet.base.units import format_size
+from p2pnet.features.hivemind.experts.uids import CallError
 
 CALLS_MAX = 256  # waiting, over all queues
 BYTES_MAX = 256 << 20
@@ -28,125 +29,67 @@ class BatchQueue:
 
 
 @dataclass(frozen=True, slots=True)
-class CallArrived:
-    """A call has arrived; `call` is its unique number."""
+class Call:
+    """A call to an expert; `number` is unique."""
 
-    call: int
+    number: int
     queue: BatchQueue
     samples: int
     size_bytes: int
 
 
-@dataclass(frozen=True, slots=True)
-class CallAbandoned:
-    """The caller no longer waits for this call."""
-
-    call: int
-
-
-@dataclass(frozen=True, slots=True)
-class BatchEnded:
-    """A batch has been answered or has failed."""
-
-    queue: BatchQueue
-
-
-Event = CallArrived | CallAbandoned | BatchEnded
-
-
-@dataclass(frozen=True, slots=True)
-class Send:
-    """Send these calls as one batch, in this order; `BatchEnded` must follow."""
-
-    queue: BatchQueue
-    calls: tuple[int, ...]
-
-
-@dataclass(frozen=True, slots=True)
-class Refuse:
-    """Refuse a call: the queue is full."""
-
-    call: int
-    reason: str
-
-
-Effect = Send | Refuse
-
-
-@dataclass(slots=True)
-class _State:
-    in_flight: int = 0
-    waiting: deque[CallArrived] = field(default_factory=deque)
-
-
 class Batching:
-    """Decides which calls are sent together, and when."""
+    """Decides which calls are sent together, and when.
+
+    `add` and `batch_ended` return the numbers of the calls to send now as one batch, if any.
+    """
 
     def __init__(self) -> None:
-        self._queues: dict[BatchQueue, _State] = {}  # only queues with calls
-        self._waiting: dict[int, CallArrived] = {}
-        self._waiting_bytes = 0
+        self._in_flight: Counter[BatchQueue] = Counter()
+        self._waiting: dict[int, Call] = {}  # in order of arrival
 
-    def handle(self, event: Event) -> list[Effect]:
-        """Handles one event, and returns the effects."""
-        match event:
-            case CallArrived():
-                return self._enqueue(event)
-            case CallAbandoned():
-                request = self._waiting.get(event.call)
-                if request is not None:
-                    self._queues[request.queue].waiting.remove(request)
-                    self._dequeue(request)
-                return []
-            case BatchEnded():
-                self._queues[event.queue].in_flight -= 1
-                return self._next(event.queue)
+    def add(self, call: Call) -> list[int]:
+        """Queues a call. Raises CallError if too many calls or bytes are waiting."""
+        waiting_bytes = sum(other.size_bytes for other in self._waiting.values())
+        if len(self._waiting) >= CALLS_MAX or waiting_bytes + call.size_bytes > BYTES_MAX:
+            raise CallError(
+                f"this gateway is busy: {len(self._waiting)} calls of {format_size(waiting_bytes)} "
+                f"are waiting, the limit is {CALLS_MAX} of {format_size(BYTES_MAX)}. Try again in "
+                "a moment"
+            )
+        self._waiting[call.number] = call
+        return self._next_batch(call.queue)
+
+    def abandon(self, number: int) -> None:
+        """Drops a call whose caller no longer waits, unless it has been sent."""
+        self._waiting.pop(number, None)
+
+    def batch_ended(self, queue: BatchQueue) -> list[int]:
+        """Records that a batch has been answered or has failed. Call it once for each batch."""
+        self._in_flight[queue] -= 1
+        if not self._in_flight[queue]:
+            del self._in_flight[queue]
+        return self._next_batch(queue)
 
     def check(self) -> None:
         """Raises AssertionError if an invariant does not hold."""
-        waiting = [request for state in self._queues.values() for request in state.waiting]
-        assert sorted(request.call for request in waiting) == sorted(self._waiting)
-        assert sum(request.size_bytes for request in waiting) == self._waiting_bytes <= BYTES_MAX
+        waiting = self._waiting.values()
         assert len(waiting) <= CALLS_MAX
-        for queue, state in self._queues.items():
-            assert 0 < state.in_flight <= queue.batches_max
-            assert not state.waiting or state.in_flight == queue.batches_max
+        assert sum(call.size_bytes for call in waiting) <= BYTES_MAX
+        assert all(self._in_flight[call.queue] == call.queue.batches_max for call in waiting)
+        assert all(0 < count <= queue.batches_max for queue, count in self._in_flight.items())
 
-    def _enqueue(self, request: CallArrived) -> list[Effect]:
-        size_bytes = self._waiting_bytes + request.size_bytes
-        if len(self._waiting) >= CALLS_MAX or size_bytes > BYTES_MAX:
-            waiting = f"{len(self._waiting)} calls of {format_size(self._waiting_bytes)}"
-            return [
-                Refuse(
-                    request.call,
-                    f"this gateway is busy: {waiting} are waiting, the limit is {CALLS_MAX} of "
-                    f"{format_size(BYTES_MAX)}. Try again in a moment",
-                )
-            ]
-        self._waiting[request.call] = request
-        self._waiting_bytes = size_bytes
-        self._queues.setdefault(request.queue, _State()).waiting.append(request)
-        return self._next(request.queue)
-
-    def _next(self, queue: BatchQueue) -> list[Effect]:
-        state = self._queues[queue]
-        sent: list[Effect] = []
-        while state.waiting and state.in_flight < queue.batches_max:
-            samples = 0
-            calls: list[int] = []
-            while state.waiting:
-                samples += state.waiting[0].samples
-                if calls and samples > queue.samples_max:
-                    break
-                request = state.waiting.popleft()
-                self._dequeue(request)
-                calls.append(request.call)
-            state.in_flight += 1
-            sent.append(Send(queue, tuple(calls)))
-        if not state.in_flight:
-            del self._queues[queue]
-        return sent
-
-    def _dequeue(self, request: CallArrived) -> None:
-        del self._waiting[request.call]
-        self._waiting_bytes -= request.size_bytes
+    def _next_batch(self, queue: BatchQueue) -> list[int]:
+        if self._in_flight[queue] >= queue.batches_max:
+            return []
+        batch: list[int] = []
+        samples = 0
+        for call in [call for call in self._waiting.values() if call.queue == queue]:
+            samples += call.samples
+            if batch and samples > queue.samples_max:
+                break
+            batch.append(call.number)
+            del self._waiting[call.number]
+        if batch:
+            self._in_flight[queue] += 1
+        return batch

@@ -11,17 +11,7 @@ import numpy as np
 
 from p2pnet.base.driver import TaskSet
 from p2pnet.errors import RefusedError
-from p2pnet.features.hivemind.experts.batching import (
-    BatchEnded,
-    Batching,
-    BatchQueue,
-    CallAbandoned,
-    CallArrived,
-    Event,
-    Refuse,
-    Send,
-)
-from p2pnet.features.hivemind.experts.uids import CallError
+from p2pnet.features.hivemind.experts.batching import Batching, BatchQueue, Call
 from p2pnet.hops.tensors import Array
 
 Work = Callable[[Sequence[Array]], Awaitable[Sequence[Array]]]
@@ -49,29 +39,24 @@ class Batcher:
         Raises:
             CallError: the queue is full.
         """
-        call = next(self._numbers)
+        number = next(self._numbers)
         answer: asyncio.Future[Sequence[Array]] = asyncio.get_running_loop().create_future()
-        self._calls[call] = _Call(tensors, work, answer)
-        size_bytes = sum(tensor.nbytes for tensor in tensors)
+        self._calls[number] = _Call(tensors, work, answer)
+        call = Call(number, queue, len(tensors[0]), sum(tensor.nbytes for tensor in tensors))
         try:
-            self._feed(CallArrived(call, queue, len(tensors[0]), size_bytes))
+            self._start(queue, self._batching.add(call))
             return await answer
         finally:
-            self._calls.pop(call, None)
-            self._feed(CallAbandoned(call))
+            del self._calls[number]
+            self._batching.abandon(number)
 
     async def close(self) -> None:
         """Cancels calls in progress."""
         await self._tasks.close()
 
-    def _feed(self, event: Event) -> None:
-        for effect in self._batching.handle(event):
-            match effect:
-                case Send():
-                    calls = [self._calls[call] for call in effect.calls]
-                    self._tasks.spawn(self._send(effect.queue, calls))
-                case Refuse():
-                    self._calls[effect.call].answer.set_exception(CallError(effect.reason))
+    def _start(self, queue: BatchQueue, batch: Sequence[int]) -> None:
+        if batch:
+            self._tasks.spawn(self._send(queue, [self._calls[number] for number in batch]))
 
     async def _send(self, queue: BatchQueue, calls: Sequence[_Call]) -> None:
         try:
@@ -79,7 +64,7 @@ class Batcher:
         finally:
             for call in calls:
                 call.answer.cancel()  # no effect if set; otherwise the gateway is shutting down
-            self._feed(BatchEnded(queue))
+            self._start(queue, self._batching.batch_ended(queue))
 
 
 async def _answer_all(calls: Sequence[_Call]) -> None:

@@ -2,13 +2,13 @@
 
 from __future__ import annotations
 
-import asyncio
 import logging
 from collections.abc import Sequence
 
 from p2pnet.base.core import keep_latest
+from p2pnet.base.tasks import ask_each
 from p2pnet.client.session import NetworkInfo, Session
-from p2pnet.errors import P2PNetError, RemoteError
+from p2pnet.errors import P2PNetError
 from p2pnet.v1 import pnode_pb2
 
 logger = logging.getLogger(__name__)
@@ -16,7 +16,6 @@ logger = logging.getLogger(__name__)
 NETWORKS_MAX = 256
 VNODES_MAX = 10_000
 MEMBERS_ASKED = 256
-ASKED_AT_ONCE = 16
 DESCRIBE_TIMEOUT_S = 5.0
 
 
@@ -79,18 +78,9 @@ class NetworkFinder:
             first = self._first % len(members)
             members = (members[first:] + members[:first])[:MEMBERS_ASKED]
             self._first += MEMBERS_ASKED
-        semaphore = asyncio.Semaphore(ASKED_AT_ONCE)
-
-        async def ask(peer_id: str) -> list[str]:
-            async with semaphore:
-                try:
-                    reply = await self._session.call(
-                        peer_id, pnode_pb2.DescribeRequest(), timeout_s=DESCRIBE_TIMEOUT_S
-                    )
-                except RemoteError:
-                    return []
-            return [vnode.network_id for vnode in reply.vnodes]
-
-        answers = await asyncio.gather(*map(ask, members))
-        ids = dict.fromkeys(network_id for answer in answers for network_id in answer)
+        request = pnode_pb2.DescribeRequest()
+        replies = await ask_each(
+            members, lambda peer: self._session.call(peer, request, timeout_s=DESCRIBE_TIMEOUT_S)
+        )
+        ids = {vnode.network_id for reply in replies.values() for vnode in reply.vnodes}
         return sorted(ids)[:NETWORKS_MAX]

@@ -85,9 +85,7 @@ class TensorAssembler:
         part = message.buffer
         self._open_bytes -= len(part)
         if self._open_bytes < 0:
-            raise self._invalid(
-                self._slots[len(self._taken)].of, "has too many bytes for its shape"
-            )
+            raise self._invalid("has too many bytes for its shape")
         self._open.payload.extend(part)
 
     def done(self) -> list[Packed]:
@@ -107,24 +105,21 @@ class TensorAssembler:
         if given != slot.spec.dtype or shape[1:] != slot.spec.shape or not shape:
             wanted = _describe(slot.spec.dtype, slot.spec.shape)
             found = _describe(given, shape[1:]) if shape else f"a single {given}"
-            raise self._invalid(slot.of, f"must be {wanted} per sample, not {found}")
+            raise self._invalid(f"must be {wanted} per sample, not {found}")
         samples, limit = shape[0], self._expert.samples_max
         if not 1 <= samples <= limit:
             most, size = format_size(limit * slot.spec.size_bytes), slot.spec.size_bytes
             raise self._invalid(
-                slot.of,
                 f"must have 1 to {limit} samples per call (at most {most}), not {samples} "
                 f"({format_size(samples * size)})",
             )
         self._samples = self._samples or samples
         if samples != self._samples:
-            raise self._invalid(slot.of, f"has {samples} samples, but the others {self._samples}")
+            raise self._invalid(f"has {samples} samples, but the others {self._samples}")
         if head.compression not in COMPRESSIONS.values():
-            raise self._invalid(
-                slot.of, f"has an unsupported compression: use {', '.join(COMPRESSIONS)}"
-            )
+            raise self._invalid(f"has an unsupported compression: use {', '.join(COMPRESSIONS)}")
         if head.compression != NONE and slot.spec.dtype != DTYPE:
-            raise self._invalid(slot.of, f"is {slot.spec.dtype}, which must not be compressed")
+            raise self._invalid(f"is {slot.spec.dtype}, which must not be compressed")
         self._open_bytes = _payload_bytes(head.compression, slot.spec, samples)
         return Packed(shape, given, head.compression, bytearray())
 
@@ -137,12 +132,13 @@ class TensorAssembler:
             floats = int.from_bytes(packed.payload[:_CODEBOOK_BYTES], "little")
             self._open_bytes -= 4 * (_CODEBOOK_MAX - floats)
         if self._open_bytes:
-            of = self._slots[len(self._taken)].of
-            raise self._invalid(of, "has too few bytes for its shape")
+            raise self._invalid("has too few bytes for its shape")
         self._taken.append(packed)
         self._open = None
 
-    def _invalid(self, of: str, what: str) -> CallError:
+    def _invalid(self, what: str) -> CallError:
+        """The refusal for a defect of the tensor that is being received."""
+        of = self._slots[len(self._taken)].of
         return CallError(f"expert {self._expert.uid} refuses the call: {of} {what}")
 
     def _wrong_count(self, given: str) -> CallError:
@@ -179,80 +175,61 @@ def _payload_bytes_max(spec: TensorSpec, samples: int) -> int:
 CALLS_MAX = 256  # open at a time
 
 
-@dataclass(slots=True)
-class _Usage:
-    calls: int = 0
-    size_bytes: int = 0
-
-
 class AdmissionControl:
     """Admission control for streamed calls. One caller gets at most half of the capacity."""
 
     def __init__(self, bytes_max: int = BYTES_MAX, calls_max: int = CALLS_MAX) -> None:
         self.bytes_max = bytes_max
         self._calls_max = calls_max
-        self.total = _Usage()
-        self.by_caller: dict[str, _Usage] = {}  # by caller, only those with open calls
+        self.open: list[Reservation] = []
 
     def enter(self, caller: str) -> Reservation:
         """Admits one more call of a caller; raises CallError if too many are open."""
-        theirs = self.by_caller.get(caller) or _Usage()
-        if self.total.calls >= self._calls_max or theirs.calls >= self._calls_max // 2:
+        theirs = sum(call.caller == caller for call in self.open)
+        if len(self.open) >= self._calls_max or theirs >= self._calls_max // 2:
             raise CallError(
-                f"this gateway is busy: {self.total.calls} large calls are open ({theirs.calls} of "
-                f"them yours), the limit is {self._calls_max} ({self._calls_max // 2} per caller). "
+                f"this gateway is busy: {len(self.open)} large calls are open ({theirs} of them "
+                f"yours), the limit is {self._calls_max} ({self._calls_max // 2} per caller). "
                 "Try again in a moment"
             )
-        self.by_caller[caller] = theirs
-        theirs.calls += 1
-        self.total.calls += 1
-        return Reservation(self, caller)
+        self.open.append(Reservation(self, caller))
+        return self.open[-1]
 
     def check(self) -> None:
         """Raises AssertionError if an invariant does not hold."""
-        assert self.total.calls == sum(taken.calls for taken in self.by_caller.values())
-        assert self.total.size_bytes == sum(taken.size_bytes for taken in self.by_caller.values())
-        assert 0 <= self.total.size_bytes <= self.bytes_max
-        assert 0 <= self.total.calls <= self._calls_max
-        assert all(taken.calls > 0 for taken in self.by_caller.values())
+        assert 0 <= sum(call.size_bytes for call in self.open) <= self.bytes_max
+        assert len(self.open) <= self._calls_max
 
 
+@dataclass(slots=True, eq=False)
 class Reservation:
     """The memory that is reserved for one call."""
 
-    def __init__(self, control: AdmissionControl, caller: str) -> None:
-        self._control = control
-        self._caller = caller
-        self._size_bytes = 0
+    control: AdmissionControl
+    caller: str
+    size_bytes: int = 0
 
     def hold(self, size_bytes: int) -> None:
         """Changes the reserved bytes. Raises CallError, without a change, if it exceeds a limit."""
-        control, more_bytes = self._control, size_bytes - self._size_bytes
-        theirs = control.by_caller[self._caller]
-        if size_bytes > control.bytes_max:
+        calls, bytes_max = self.control.open, self.control.bytes_max
+        if size_bytes > bytes_max:
             raise CallError(
                 f"this call needs {format_size(size_bytes)} with its answer, the limit is "
-                f"{format_size(control.bytes_max)}: call with fewer samples"
+                f"{format_size(bytes_max)}: call with fewer samples"
             )
-        # A caller's only call may exceed half of the capacity.
-        half_bytes = max(control.bytes_max // 2, size_bytes)
-        full = control.total.size_bytes + more_bytes > control.bytes_max
-        if more_bytes > 0 and (full or theirs.size_bytes + more_bytes > half_bytes):
-            raise CallError(
-                f"this gateway is busy: large calls use {format_size(control.total.size_bytes)} "
-                f"({format_size(theirs.size_bytes)} of them yours), the limit is "
-                f"{format_size(control.bytes_max)} ({format_size(half_bytes)} per caller). "
-                "Try again in a moment"
-            )
-        theirs.size_bytes += more_bytes
-        control.total.size_bytes += more_bytes
-        self._size_bytes = size_bytes
+        if (more_bytes := size_bytes - self.size_bytes) > 0:
+            total = sum(call.size_bytes for call in calls)
+            theirs = sum(call.size_bytes for call in calls if call.caller == self.caller)
+            # A caller's only call may exceed half of the capacity.
+            half_bytes = max(bytes_max // 2, size_bytes)
+            if total + more_bytes > bytes_max or theirs + more_bytes > half_bytes:
+                raise CallError(
+                    f"this gateway is busy: large calls use {format_size(total)} "
+                    f"({format_size(theirs)} of them yours), the limit is {format_size(bytes_max)} "
+                    f"({format_size(half_bytes)} per caller). Try again in a moment"
+                )
+        self.size_bytes = size_bytes
 
     def leave(self) -> None:
         """Releases the reservation. To be called exactly once."""
-        self.hold(0)
-        theirs = self._control.by_caller[self._caller]
-        theirs.calls -= 1
-        self._control.total.calls -= 1
-        if not theirs.calls:
-            del self._control.by_caller[self._caller]
+        self.control.open.remove(self)

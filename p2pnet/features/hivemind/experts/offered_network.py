@@ -23,7 +23,7 @@ from p2pnet.client.session import NetworkInfo, Session
 from p2pnet.client.training.batches import PARTS_MAX
 from p2pnet.errors import BatchError, LocalError, P2PNetError, RefusedError, UnreachableError
 from p2pnet.features.hivemind.experts.batching import BATCHES_MAX, BatchQueue
-from p2pnet.features.hivemind.experts.batching_shell import Batcher
+from p2pnet.features.hivemind.experts.batching_shell import Batcher, Work
 from p2pnet.features.hivemind.experts.uids import CallError, Expert, Slot, experts_of
 from p2pnet.graph.compiled import CompiledGraph
 from p2pnet.graph.draft import FORWARD, TRAIN
@@ -223,9 +223,7 @@ class OfferedNetwork:
             )
 
         queue = BatchQueue(expert.uid, False, expert.samples_max)
-        return await _as_call_error(
-            self._batcher.ask(queue, inputs, whole if expert.whole else part)
-        )
+        return await self._batched(queue, inputs, whole if expert.whole else part)
 
     async def backward(self, expert: Expert, tensors: Sequence[Array]) -> Sequence[Array]:
         """The gradients of the inputs, zeros for integers; also trains if the owner allows it.
@@ -251,7 +249,7 @@ class OfferedNetwork:
             found = await self._gradients(expert, order, joined)
             return [_or_zeros(*pair) for pair in zip(found, joined[: len(order)], strict=True)]
 
-        found = await _as_call_error(self._batcher.ask(queue, ordered, work))
+        found = await self._batched(queue, ordered, work)
         gradients = dict(zip(order, found, strict=True))
         return [gradients[name] for name in names]
 
@@ -273,6 +271,14 @@ class OfferedNetwork:
         """Commits the training."""
         await self._trainer.close()
 
+    async def _batched(
+        self, queue: BatchQueue, tensors: Sequence[Array], work: Work
+    ) -> Sequence[Array]:
+        try:
+            return await self._batcher.ask(queue, tensors, work)
+        except P2PNetError as error:
+            raise CallError(str(error)) from error
+
     async def _with_retries(self, ask: Callable[[], Awaitable[T]]) -> T:
         patience = RetryBudget(f"an answer of network {self.info.name}", RELOCATION_S)
         while True:
@@ -285,13 +291,6 @@ class OfferedNetwork:
 def _or_zeros(gradient: Array | None, tensor: Array) -> Array:
     """hivemind expects gradients of integer inputs, too."""
     return np.zeros_like(tensor) if gradient is None else gradient
-
-
-async def _as_call_error(answer: Awaitable[T]) -> T:
-    try:
-        return await answer
-    except P2PNetError as error:
-        raise CallError(str(error)) from error
 
 
 def _check_numbers(expert: Expert, slots: Sequence[Slot], tensors: Sequence[Array]) -> None:

@@ -9,7 +9,7 @@ import time
 from collections.abc import Sequence
 from contextlib import suppress
 
-from p2pnet.base.core import Tick, keep_latest
+from p2pnet.base.core import keep_latest
 from p2pnet.base.keys import short
 from p2pnet.client.session import NetworkInfo, Session
 from p2pnet.errors import P2PNetError, UnreachableError
@@ -17,22 +17,11 @@ from p2pnet.features.hivemind.experts.batching_shell import Batcher
 from p2pnet.features.hivemind.experts.discovery_shell import NetworkFinder
 from p2pnet.features.hivemind.experts.incoming_calls import COMPRESSIONS
 from p2pnet.features.hivemind.experts.offered_network import OfferedNetwork
-from p2pnet.features.hivemind.experts.server_shell import ConnectionHandler, Experts
+from p2pnet.features.hivemind.experts.server_shell import ConnectionHandler
 from p2pnet.features.hivemind.experts.uids import Expert, external_uids
 from p2pnet.features.hivemind.supervision import CANCEL_S, close_all
-from p2pnet.features.hivemind.swarm import dht_entries
 from p2pnet.features.hivemind.swarm.daemon_shell import Daemon
-from p2pnet.features.hivemind.swarm.dht_entries import (
-    Claims,
-    Directory,
-    Located,
-    Lookup,
-    Offered,
-    Place,
-    StandBy,
-    Store,
-    Withdrawn,
-)
+from p2pnet.features.hivemind.swarm.dht_entries import Claims, Directory, Place
 from p2pnet.graph.compiled import CompiledGraph
 from p2pnet.graph.compiler import from_json
 
@@ -63,8 +52,7 @@ class Offering:
         self._daemon = daemon
         self._finder = NetworkFinder(session, networks)
         self._batcher = Batcher()
-        self._experts = Experts()
-        self._handler = ConnectionHandler(self._experts, COMPRESSIONS[compression])
+        self._handler = ConnectionHandler(COMPRESSIONS[compression])
         self._offered: dict[str, OfferedNetwork] = {}  # by id
         self._seen: dict[str, float] = {}  # when a network was last found, by id
         self._directory = Directory()
@@ -112,7 +100,7 @@ class Offering:
         for network_id in gone:
             network = self._offered.pop(network_id)
             logger.info("network %s is no longer offered", network.info.name)
-            self._feed(Withdrawn(network.info.name))
+            self._directory.withdraw(network.info.name)
             task = asyncio.ensure_future(network.close())
             self._closing[task] = network.info.name
             task.add_done_callback(self._closing.pop)
@@ -120,8 +108,9 @@ class Offering:
             if graph is not None:
                 self._begin(info, graph)
         if gone or new:
-            self._experts.by_uid = self._served()
-            self._feed(Offered(tuple(self._experts.by_uid)))
+            self._handler.experts = self._served()
+            self._claims.offer(list(self._handler.experts), time.time())
+            self._changed.set()
 
     def _served(self) -> dict[str, tuple[OfferedNetwork, Expert]]:
         """The experts of all networks, by uid."""
@@ -173,7 +162,7 @@ class Offering:
             logger.info("cannot look up the hosts of %s: %s", info.name, error)
             return
         now = time.time()
-        places = tuple(
+        places = [
             Place(
                 row.vnode,
                 row.peer_id,
@@ -184,57 +173,43 @@ class Offering:
                 now + row.expires_in_s,
             )
             for row in rows
-        )
+        ]
         if info.network_id in self._offered:
-            self._feed(Located(info.name, places))
+            self._directory.update(info.name, places, now)
+            self._changed.set()
 
     # Records in hivemind's DHT
-
-    def _feed(self, event: dht_entries.DirectoryEvent | Offered) -> None:
-        if isinstance(event, Offered):
-            self._claims.handle(event, time.time())
-        else:
-            self._directory.handle(event, time.time())
-        self._changed.set()
 
     async def _store(self) -> None:
         starts = self._daemon.starts
         while True:
             await self._daemon.up()
+            now = time.time()
             if self._daemon.starts != starts:
                 starts = self._daemon.starts
-                self._directory.handle(dht_entries.DaemonRestarted(), time.time())
-                self._claims.handle(dht_entries.DaemonRestarted(), time.time())
+                self._directory.renew_all(now)
+                self._claims.renew_all(now)
             self._changed.clear()
-            now = time.time()
-            items = self._directory.handle(Tick(), now)
-            effects = self._claims.handle(Tick(), now)
-            if not items and not effects:
+            items, uids = self._directory.due(now), self._claims.due(now)
+            if not items and not uids:
                 await self._until_due()
                 continue
             try:
                 await self._daemon.store(items)
-                for effect in effects:
-                    await self._claim(effect)
+                await self._claim(uids)
             except UnreachableError as error:
                 logger.info("the records in hivemind's DHT were not renewed: %s", error)
 
-    async def _claim(self, effect: dht_entries.Effect) -> None:
-        match effect:
-            case Lookup():
-                found = await self._daemon.get(effect.uids, latest=True)
-                heard = dht_entries.LookupResult(effect.uids, found)
-                for then in self._claims.handle(heard, time.time()):
-                    await self._claim(then)
-            case Store():
-                await self._daemon.store(effect.items)
-            case StandBy():
-                logger.warning(
-                    "peer %s already offers %s%s in hivemind's DHT: this gateway stands by for it",
-                    short(effect.holder),
-                    effect.uids[0],
-                    f" and {len(effect.uids) - 1} more" if len(effect.uids) > 1 else "",
-                )
+    async def _claim(self, uids: Sequence[str]) -> None:
+        found = await self._daemon.get(uids, latest=True)
+        items, lost = self._claims.resolve(uids, found, time.time())
+        for holder, (first, *others) in lost.items():
+            logger.warning(
+                "peer %s already offers %s in hivemind's DHT: this gateway stands by for it",
+                short(holder),
+                f"{first} and {len(others)} more" if others else first,
+            )
+        await self._daemon.store(items)
 
     async def _until_due(self) -> None:
         deadlines = (self._directory.deadline(), self._claims.deadline())

@@ -174,17 +174,14 @@ class _Outbound:
         if peer_id == self._daemon.peer_id:
             raise RefusedError(f"{uid} is offered by this gateway, not by a hivemind server")
         if known is None or known.peer_id != peer_id or latest:
-            schema = await self._schema(uid, peer_id)
+            info = await self._through(uid, lambda p2p: ask_info(p2p, peer_id, uid), INFO_TIMEOUT_S)
+            schema = read_schema(uid, info)
         else:
             schema = known.schema
         remote = _Remote(peer_id, schema, now + FOUND_S)
         keep_latest(self._remotes, uid, remote, EXPERTS_KEPT)
         self._failed.pop(uid, None)
         return remote
-
-    async def _schema(self, uid: str, peer_id: str) -> Schema:
-        info = await self._through(uid, lambda p2p: ask_info(p2p, peer_id, uid), INFO_TIMEOUT_S)
-        return read_schema(uid, info)
 
     async def _through(self, uid: str, work: Callable[[Any], Awaitable[T]], timeout_s: float) -> T:
         """`Daemon.through`, with hivemind's exceptions converted to ours.

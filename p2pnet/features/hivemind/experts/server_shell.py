@@ -119,27 +119,11 @@ _KINDS = (("forward", False), ("backward", True))
 ANSWER_BYTES_MAX = DEFAULT_MAX_MSG_SIZE - (64 << 10)
 
 
-class Experts:
-    """The experts that are offered now, by uid."""
-
-    def __init__(self) -> None:
-        self.by_uid: Mapping[str, tuple[OfferedNetwork, Expert]] = {}
-
-    def find(self, uid: str) -> tuple[OfferedNetwork, Expert]:
-        """An expert and its network; raises CallError if it is not offered."""
-        found = self.by_uid.get(uid)
-        if found is None:
-            some = ", ".join(list(self.by_uid)[:UIDS_LISTED]) or "none"
-            more = ", …" if len(self.by_uid) > UIDS_LISTED else ""
-            raise CallError(f"this gateway has no expert {uid[:200]!r}, only {some}{more}")
-        return found
-
-
 class ConnectionHandler:
     """hivemind's service for calling experts. Its class name is part of the protocol."""
 
-    def __init__(self, experts: Experts, compression: int = NONE) -> None:
-        self._experts = experts
+    def __init__(self, compression: int = NONE) -> None:
+        self.experts: Mapping[str, tuple[OfferedNetwork, Expert]] = {}  # offered now, by uid
         self._compression = compression
         self._admission = AdmissionControl()
 
@@ -163,7 +147,7 @@ class ConnectionHandler:
         self, request: runtime_pb2.ExpertUID, context: P2PContext
     ) -> runtime_pb2.ExpertInfo:
         """Returns an expert's schema."""
-        _, expert = self._experts.find(request.uid)
+        _, expert = self.find(request.uid, backward=False)
         outputs = tuple(self._descriptor(slot) for slot in expert.outputs)
         info = {
             "forward_schema": (tuple(self._descriptor(slot) for slot in expert.inputs), {}),
@@ -199,8 +183,12 @@ class ConnectionHandler:
         await answer_stream(reader, writer, lambda: _Stream(self, admit(), backward))
 
     def find(self, uid: str, backward: bool) -> tuple[OfferedNetwork, Expert]:
-        """The expert for a call; raises CallError if its owner forbids the call."""
-        network, expert = self._experts.find(uid)
+        """The expert for a call; raises CallError if it is unknown or its owner forbids this."""
+        if uid not in self.experts:
+            some = ", ".join(list(self.experts)[:UIDS_LISTED]) or "none"
+            more = ", …" if len(self.experts) > UIDS_LISTED else ""
+            raise CallError(f"this gateway has no expert {uid[:200]!r}, only {some}{more}")
+        network, expert = self.experts[uid]
         if backward and expert.backward == FORWARD:
             raise CallError(expert.refusal)
         return network, expert
@@ -211,12 +199,8 @@ class ConnectionHandler:
         """The expert's answer to a call; raises CallError."""
         try:
             tensors = [await self._unpacked(packed) for packed in assembler.done()]
-            arrays: Sequence[Array]
-            if backward:
-                arrays = await network.backward(expert, tensors)
-            else:
-                arrays = await network.forward(expert, tensors)
-            return [await self._packed(array) for array in arrays]
+            run = network.backward if backward else network.forward
+            return [await self._packed(array) for array in await run(expert, tensors)]
         except CallError:
             raise
         except Exception:

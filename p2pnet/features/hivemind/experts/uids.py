@@ -77,7 +77,6 @@ class Expert:
     """
 
     uid: str
-    network: str
     part: str
     whole: bool
     inputs: tuple[Slot, ...]
@@ -108,32 +107,20 @@ def experts_of(graph: CompiledGraph, taken: Collection[str] = ()) -> list[Expert
     parts = {name: part for name, part in graph.parts.items() if part.outputs}
     uids = uids_of(graph.name, parts, taken)
     whole_parts = [name for name, part in parts.items() if is_whole(graph, part)]
-    experts = [
-        Expert(
-            uids[""],
-            graph.name,
-            whole_parts[0] if whole_parts else "",
-            True,
-            tuple(Slot(ref, spec) for ref, spec in graph.inputs.items()),
-            (Slot(graph.output, graph.tensor(graph.output)),),
-            graph.batch_max,
-            *_backward(graph, trainable=True, part=bool(whole_parts)),
-        )
-    ]
+
+    def expert(
+        uid: str, part: str, inputs: Iterable[str], outputs: Iterable[str], *, whole: bool
+    ) -> Expert:
+        takes = tuple(Slot(ref, graph.tensor(ref)) for ref in inputs)
+        gives = tuple(Slot(ref, graph.tensor(ref)) for ref in outputs)
+        backward = _backward(graph, trainable=whole or learns(graph, parts[part]), part=bool(part))
+        return Expert(uid, part, whole, takes, gives, graph.batch_max, *backward)
+
+    covering = whole_parts[0] if whole_parts else ""
+    experts = [expert(uids[""], covering, graph.inputs, [graph.output], whole=True)]
     for name, part in parts.items():
         whole = name in whole_parts and part.outputs == (graph.output,)
-        experts.append(
-            Expert(
-                uids[name],
-                graph.name,
-                name,
-                whole,
-                tuple(Slot(ref, graph.tensor(ref)) for ref in part.inputs),
-                tuple(Slot(ref, graph.tensor(ref)) for ref in part.outputs),
-                graph.batch_max,
-                *_backward(graph, trainable=whole or learns(graph, part), part=True),
-            )
-        )
+        experts.append(expert(uids[name], name, part.inputs, part.outputs, whole=whole))
     return experts
 
 

@@ -27,7 +27,12 @@ from p2pnet.features.hivemind.datadir import GatewayDir
 from p2pnet.features.hivemind.swarm import daemon_errors, swarm_shell
 from p2pnet.features.hivemind.swarm.dht_entries import Found, Stored
 from p2pnet.features.hivemind.swarm.dht_storage import BoundedStorage
-from p2pnet.features.hivemind.swarm.p2pd_shell import DaemonError, GoDaemon, make_identity
+from p2pnet.features.hivemind.swarm.p2pd_shell import (
+    DaemonError,
+    GoDaemon,
+    address_flags,
+    make_identity,
+)
 from p2pnet.features.hivemind.swarm.swarm_shell import DaemonLink
 
 T = TypeVar("T")
@@ -78,9 +83,10 @@ class Daemon:
         self._held: BoundedStorage | None = None
         self._up = asyncio.Event()
         self._why_down = "hivemind's daemon has not started yet"
-        self._starts = 0
-        self._addrs: tuple[str, ...] = ()
-        self._peer_id = ""
+        self.starts = 0  # a change means that the daemon was restarted
+        # Both are empty until it is up, and stay the same over restarts.
+        self.addrs: tuple[str, ...] = ()  # multiaddrs with /p2p/
+        self.peer_id = ""
 
     async def __aenter__(self) -> Self:
         """Locks the data dir; call `run` next.
@@ -131,21 +137,6 @@ class Daemon:
     def is_up(self) -> bool:
         """Whether the daemon is up."""
         return self._link is not None
-
-    @property
-    def starts(self) -> int:
-        """How often the daemon has started; a change means that it was restarted."""
-        return self._starts
-
-    @property
-    def addrs(self) -> tuple[str, ...]:
-        """Its multiaddrs with /p2p/, the same after a restart. Empty before `up`."""
-        return self._addrs
-
-    @property
-    def peer_id(self) -> str:
-        """Its peer id (base58), permanent for a data dir. Empty before `up`."""
-        return self._peer_id
 
     async def through(self, work: Callable[[Any], Awaitable[T]], timeout_s: float) -> T:
         """Returns `work(p2p)`, with a timeout: hivemind's own calls can hang forever.
@@ -216,17 +207,11 @@ class Daemon:
         if self._backoff.failures:
             logger.warning("restarting hivemind's daemon (try %d)", self._backoff.failures + 1)
         relays = self._settings.initial_peers if self._settings.nat else None
-        daemon = await GoDaemon.start(
-            self._dir.new_run_dir(),
-            self._dir.identity,
-            self._listen,
-            self._settings.announce,
-            relays,
-        )
+        flags = address_flags(self._listen, self._settings.announce, relays)
+        daemon = await GoDaemon.start(self._dir.new_run_dir(), self._dir.identity, flags)
         try:
-            link = DaemonLink(
-                daemon, await swarm_shell.join(daemon, self._settings.initial_peers, self._held)
-            )
+            node = await swarm_shell.join(daemon, self._settings.initial_peers, self._held)
+            link = DaemonLink(daemon, node)
             served: list[Any] = []
             while new := [one for one in self._handlers.values() if one not in served]:
                 await link.serve(new[0])
@@ -236,16 +221,16 @@ class Daemon:
             await daemon.stop()
 
     async def _run_while_up(self, link: DaemonLink) -> None:
-        self._addrs = await link.addrs()
-        self._peer_id = link.daemon.p2p.peer_id.to_base58()
+        self.addrs = await link.addrs()
+        self.peer_id = link.daemon.p2p.peer_id.to_base58()
         self._held = link.node.protocol.storage
         self._link = link
-        self._starts += 1
+        self.starts += 1
         self._why_down = "hivemind's daemon has just died"
-        if self._starts > 1:
+        if self.starts > 1:
             logger.warning(
                 "hivemind's daemon is running again, with the same peer id %s",
-                short(self._peer_id),
+                short(self.peer_id),
             )
         self._up.set()
         try:
@@ -260,7 +245,7 @@ class Daemon:
         warned_at = NEVER
         while not link.daemon.ended.done():
             await asyncio.wait({link.daemon.ended}, timeout=LOOK_S)
-            self._addrs = await link.addrs()
+            self.addrs = await link.addrs()
             problem = await swarm_shell.stay(link, self._settings.initial_peers, self._rng)
             now = time.monotonic()
             if problem is None and warned_at > NEVER:
@@ -272,7 +257,7 @@ class Daemon:
         raise DaemonError(link.daemon.how_it_ended())
 
     def _raise_if_permanent(self, problem: daemon_errors.Problem) -> None:
-        if self._starts:  # it has worked before, so the problem may be temporary
+        if self.starts:  # it has worked before, so the problem may be temporary
             return
         if problem.taken:
             others = self._dir.with_ports(self._settings.listen, others=True)

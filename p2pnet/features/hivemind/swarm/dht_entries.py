@@ -15,7 +15,6 @@ from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, replace
 from typing import Any
 
-from p2pnet.base.core import Tick
 from p2pnet.bootstrap.introduction import key_of
 
 
@@ -71,29 +70,6 @@ class Place:
         }  # fmt: skip
 
 
-@dataclass(frozen=True, slots=True)
-class Located:
-    """The hosts of a network's VNodes; those not found are left out."""
-
-    network: str
-    places: tuple[Place, ...]
-
-
-@dataclass(frozen=True, slots=True)
-class Withdrawn:
-    """A network is no longer offered. Its records expire."""
-
-    network: str
-
-
-@dataclass(frozen=True, slots=True)
-class DaemonRestarted:
-    """The daemon has restarted, so stored records may be lost."""
-
-
-DirectoryEvent = Located | Withdrawn | DaemonRestarted | Tick
-
-
 @dataclass(slots=True)
 class _Item:
     """A value under a key and sub-key."""
@@ -117,19 +93,14 @@ class Directory:
     def __init__(self) -> None:
         self._items: dict[str, dict[_Name, _Item]] = {}  # by network
 
-    def handle(self, event: DirectoryEvent, now: float) -> list[Stored]:
-        """Handles one event; a `Tick` returns the records to store, at most STORES_AT_ONCE."""
-        match event:
-            case Tick():
-                return self._due(now)
-            case Located():
-                self._locate(event.network, event.places, now)
-            case Withdrawn():
-                self._items.pop(event.network, None)
-            case DaemonRestarted():
-                for item in self._all():
-                    item.due = now
-        return []
+    def withdraw(self, network: str) -> None:
+        """Stops renewing a network's records, so that they expire."""
+        self._items.pop(network, None)
+
+    def renew_all(self, now: float) -> None:
+        """Makes all records due, since a restart of the daemon may have lost them."""
+        for item in self._all():
+            item.due = now
 
     def deadline(self) -> float | None:
         """When the next record must be stored."""
@@ -146,7 +117,8 @@ class Directory:
     def _count(self) -> int:
         return sum(len(items) for items in self._items.values())
 
-    def _locate(self, network: str, found: Sequence[Place], now: float) -> None:
+    def update(self, network: str, found: Sequence[Place], now: float) -> None:
+        """Sets the hosts of a network's VNodes. Those that were not found keep their records."""
         items = self._items.setdefault(network, {})
         newest: dict[str, int] = {}
         for item in items.values():
@@ -181,7 +153,8 @@ class Directory:
             item.value, item.due, item.changed = value, now, item.value is not None
         item.until, item.term, item.last = place.expires_unix_s, place.term, False
 
-    def _due(self, now: float) -> list[Stored]:
+    def due(self, now: float) -> list[Stored]:
+        """Returns the records to store now, at most STORES_AT_ONCE, and schedules their renewal."""
         slower = max(1.0, self._count() / (STORES_A_SECOND * REFRESH_S))
         due: list[tuple[float, str, _Name]] = []
         for network, items in list(self._items.items()):
@@ -224,49 +197,6 @@ _PEER_ID = re.compile(r"Qm[1-9A-HJ-NP-Za-km-z]{44}|1[1-9A-HJ-NP-Za-km-z]{20,63}"
 _FLAT = -1  # hivemind's coordinate for experts with one number: dht_handler._declare_experts
 
 
-@dataclass(frozen=True, slots=True)
-class Offered:
-    """The complete list of experts that this gateway offers."""
-
-    uids: tuple[str, ...]
-
-
-@dataclass(frozen=True, slots=True)
-class LookupResult:
-    """The result of a `Lookup`."""
-
-    asked: tuple[str, ...]
-    found: Mapping[str, Found]
-
-
-ClaimsEvent = Offered | LookupResult | DaemonRestarted | Tick
-
-
-@dataclass(frozen=True, slots=True)
-class Lookup:
-    """Look up which peers offer these experts; `LookupResult` follows on success."""
-
-    uids: tuple[str, ...]
-
-
-@dataclass(frozen=True, slots=True)
-class Store:
-    """Store these records now."""
-
-    items: tuple[Stored, ...]
-
-
-@dataclass(frozen=True, slots=True)
-class StandBy:
-    """Log that another gateway now offers these experts."""
-
-    uids: tuple[str, ...]
-    holder: str
-
-
-Effect = Lookup | Store | StandBy
-
-
 @dataclass(slots=True)
 class _Claim:
     due: float
@@ -281,24 +211,22 @@ class Claims:
         self._peer_id = peer_id
         self._claims: dict[str, _Claim] = {}  # by uid
 
-    def handle(self, event: ClaimsEvent, now: float) -> list[Effect]:
-        """Handles one event, and returns the effects."""
-        match event:
-            case Offered():
-                uids = event.uids[:UIDS_MAX]
-                self._claims = {uid: self._claims.get(uid) or _Claim(now) for uid in uids}
-            case DaemonRestarted():
-                for claim in self._claims.values():
-                    claim.due = now
-            case LookupResult():
-                return self._claims_found(event, now)
-            case Tick():
-                due = [uid for uid, claim in self._claims.items() if claim.due <= now]
-                due.sort(key=lambda uid: self._claims[uid].due)  # stable
-                for uid in due[:UIDS_AT_ONCE]:
-                    self._claims[uid].due = now + self._slower() * REFRESH_S
-                return [Lookup(tuple(due[:UIDS_AT_ONCE]))] if due else []
-        return []
+    def offer(self, uids: Sequence[str], now: float) -> None:
+        """Sets the complete list of experts that this gateway offers."""
+        self._claims = {uid: self._claims.get(uid) or _Claim(now) for uid in uids[:UIDS_MAX]}
+
+    def renew_all(self, now: float) -> None:
+        """Makes all claims due, since a restart of the daemon may have lost their records."""
+        for claim in self._claims.values():
+            claim.due = now
+
+    def due(self, now: float) -> list[str]:
+        """Returns the uids to look up now for `resolve`, and schedules their next lookup."""
+        due = [uid for uid, claim in self._claims.items() if claim.due <= now]
+        due.sort(key=lambda uid: self._claims[uid].due)  # stable
+        for uid in due[:UIDS_AT_ONCE]:
+            self._claims[uid].due = now + self._slower() * REFRESH_S
+        return due[:UIDS_AT_ONCE]
 
     def deadline(self) -> float | None:
         """When the next claim must be renewed or checked."""
@@ -308,11 +236,17 @@ class Claims:
         """Raises AssertionError if an invariant does not hold."""
         assert len(self._claims) <= UIDS_MAX
 
-    def _claims_found(self, heard: LookupResult, now: float) -> list[Effect]:
+    def resolve(
+        self, uids: Sequence[str], values: Mapping[str, Found], now: float
+    ) -> tuple[list[Stored], dict[str, list[str]]]:
+        """Decides who offers these experts, given the values that a lookup found.
+
+        Returns the records to store, and the uids that other gateways have newly taken, by peer id.
+        """
         items: list[Stored] = []
-        left: dict[str, list[str]] = {}  # newly lost uids, by their new holder
-        for uid in heard.asked:
-            claim, found = self._claims.get(uid), heard.found.get(uid)
+        lost: dict[str, list[str]] = {}
+        for uid in uids:
+            claim, found = self._claims.get(uid), values.get(uid)
             if claim is None:  # no longer offered
                 continue
             owner = holder(found)
@@ -322,9 +256,8 @@ class Claims:
                 items += self._records(uid, found, now)
             elif claim.holder != owner:
                 claim.holder = owner
-                left.setdefault(owner, []).append(uid)
-        effects: list[Effect] = [StandBy(tuple(uids), owner) for owner, uids in left.items()]
-        return [*effects, Store(tuple(items))] if items else effects
+                lost.setdefault(owner, []).append(uid)
+        return items, lost
 
     def _records(self, uid: str, found: Found | None, now: float) -> list[Stored]:
         first, *rest = expert_records(uid, self._peer_id, now + self._slower() * VALID_S)

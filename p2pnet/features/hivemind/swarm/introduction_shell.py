@@ -7,7 +7,7 @@ import logging
 from typing import TYPE_CHECKING
 
 from p2pnet.base.clock import wall_ms
-from p2pnet.bootstrap.introduction import OpenIntroduction, key_of, open_introduction
+from p2pnet.bootstrap.introduction import key_of, open_introduction
 from p2pnet.client.session import Session
 from p2pnet.features.hivemind.swarm.dht_entries import Stored
 from p2pnet.v1 import control_pb2
@@ -37,12 +37,14 @@ async def run_introducing(session: Session, daemon: Daemon, name: str) -> None:
     due_at = 0.0
     warned = False
     while True:
-        raw = await _ask(session, name)
+        reply = await session.ask_node(control_pb2.IntroduceRequest(name=name, valid_s=VALID_S))
+        raw = reply.introduction.SerializeToString(deterministic=True)
         introduction = open_introduction(raw, name, wall_ms())
         # After a restart of the daemon the introduction may be lost.
         current = (daemon.starts, introduction.addrs, introduction.kad_protocol)
         if current != published or now() >= due_at:
-            if await _publish(daemon, introduction, raw):
+            expires_s = introduction.expires_unix_ms / 1000
+            if await daemon.store([Stored(key_of(name), introduction.peer_id, raw, expires_s)]):
                 published, warned = current, False
                 due_at = now() + REFRESH_S
             else:
@@ -55,18 +57,3 @@ async def run_introducing(session: Session, daemon: Daemon, name: str) -> None:
                 warned = True
                 due_at = now() + RETRY_S
         await asyncio.sleep(LOOK_S)
-
-
-async def _ask(session: Session, name: str) -> bytes:
-    reply = await session.ask_node(control_pb2.IntroduceRequest(name=name, valid_s=VALID_S))
-    return reply.introduction.SerializeToString(deterministic=True)
-
-
-async def _publish(daemon: Daemon, introduction: OpenIntroduction, raw: bytes) -> bool:
-    item = Stored(
-        key_of(introduction.name),
-        introduction.peer_id,
-        raw,
-        introduction.expires_unix_ms / 1000,
-    )
-    return await daemon.store([item]) > 0

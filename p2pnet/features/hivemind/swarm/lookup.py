@@ -105,7 +105,12 @@ def _load() -> None:
 async def _find(name: str, addrs: Sequence[str]) -> list[bytes]:
     from hivemind.p2p import P2P
 
-    from p2pnet.features.hivemind.swarm.p2pd_shell import DaemonError, GoDaemon, redirect_logs
+    from p2pnet.features.hivemind.swarm.p2pd_shell import (
+        DaemonError,
+        GoDaemon,
+        address_flags,
+        redirect_logs,
+    )
 
     loop, task = asyncio.get_running_loop(), asyncio.current_task()
     assert task is not None
@@ -119,9 +124,8 @@ async def _find(name: str, addrs: Sequence[str]) -> list[bytes]:
         daemon: GoDaemon | None = None
         try:
             async with asyncio.timeout(DEADLINE_S):
-                daemon = await GoDaemon.start(
-                    Path(folder), identity, ["/ip4/127.0.0.1/tcp/0"], (), relays=None
-                )
+                flags = address_flags(["/ip4/127.0.0.1/tcp/0"])
+                daemon = await GoDaemon.start(Path(folder), identity, flags)
                 return await _ask(daemon, name, addrs)
         except DaemonError as error:
             raise Failed(BROKEN, error.problem.text) from None

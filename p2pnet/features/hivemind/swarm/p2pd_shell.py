@@ -38,6 +38,14 @@ IDLE_S = 10  # p2pd exits when no gateway is attached for this long
 LINES_KEPT = 20
 UNARY_BYTES_MAX = 4 << 20  # hivemind's own limit; larger calls are streamed
 
+_FLAGS = (
+    "-dhtServer",
+    "-b=0",  # the gateway connects to the initial peers itself, to get the errors
+    "-connManager=1",
+    "-tls=1",
+    f"-idleTimeout={IDLE_S}s",
+    f"-persistentConnMaxMsgSize={UNARY_BYTES_MAX}",
+)
 # $0 is the folder of sockets. The exit code is p2pd's.
 _WRAPPER = '"$@"; code=$?; rm -rf -- "$0"; exit $code'
 
@@ -63,26 +71,19 @@ class GoDaemon:
         self.ended: asyncio.Task[int] = asyncio.create_task(self._wait())
 
     @classmethod
-    async def start(
-        cls,
-        run_dir: Path,
-        identity: Path,
-        listen: Sequence[str],
-        announce: Sequence[str],
-        relays: Sequence[str] | None,
-    ) -> Self:
+    async def start(cls, run_dir: Path, identity: Path, flags: Sequence[str]) -> Self:
         """Starts a daemon and attaches to it.
 
         Args:
             run_dir: an empty folder for sockets, which is removed when the daemon ends.
-            relays: peers that may relay to it; None: no relays and no NAT traversal.
+            flags: from `address_flags`.
 
         Raises:
             DaemonError: it did not start.
         """
         program = Path(str(resources.files("hivemind.hivemind_cli") / "p2pd"))
         control = f"/unix{run_dir}/hivemind-p2pd.sock"
-        arguments = _arguments(control, identity, listen, announce, relays)
+        arguments = [*_FLAGS, f"-listen={control}", f"-id={identity}", *flags]
         spawning = asyncio.create_task(_spawn(run_dir, str(program), *arguments))
         try:
             daemon = cls(await asyncio.shield(spawning), run_dir)
@@ -216,30 +217,20 @@ async def _spawn(run_dir: Path, *command: str) -> asyncio.subprocess.Process:
     )
 
 
-def _arguments(
-    control: str,
-    identity: Path,
-    listen: Sequence[str],
-    announce: Sequence[str],
-    relays: Sequence[str] | None,
+def address_flags(
+    listen: Sequence[str], announce: Sequence[str] = (), relays: Sequence[str] | None = None
 ) -> list[str]:
+    """The flags of p2pd that determine how peers reach it.
+
+    `relays` are the peers that may relay to it; None disables relays and NAT traversal.
+    """
     nat = int(relays is not None)
     return [
-        "-dhtServer",
-        f"-listen={control}",
-        f"-id={identity}",
         f"-hostAddrs={','.join(listen)}",
         *([f"-announceAddrs={','.join(announce)}"] if announce else []),
-        "-b=0",  # the gateway connects to the initial peers itself, to get the errors
-        f"-autonat={nat}",
-        f"-natPortMap={nat}",
-        f"-relay={nat}",
+        *(f"-{feature}={nat}" for feature in ("autonat", "natPortMap", "relay")),
         # Without explicit relays p2pd would use those of IPFS.
         *([f"-trustedRelays={','.join(relays)}", "-autoRelay=1"] if relays else ["-autoRelay=0"]),
-        "-connManager=1",
-        "-tls=1",
-        f"-idleTimeout={IDLE_S}s",
-        f"-persistentConnMaxMsgSize={UNARY_BYTES_MAX}",
     ]
 
 

@@ -46,9 +46,7 @@ class DaemonLink:
         """Its current multiaddrs, with /p2p/; raises DaemonError, also if the daemon hangs."""
         work = self.daemon.p2p.get_visible_maddrs(latest=True)
         try:
-            seen = await self.daemon.while_it_runs(work, ANSWER_TIMEOUT_S)
-        except TimeoutError:
-            raise DaemonError(daemon_errors.hung(ANSWER_TIMEOUT_S)) from None
+            seen = await self._bounded(work, ANSWER_TIMEOUT_S)
         except ValueError:  # the machine is offline
             return ()
         return tuple(str(addr) for addr in seen)
@@ -59,11 +57,11 @@ class DaemonLink:
         if self.node.cache_refresh_task is not None:
             self.node.cache_refresh_task.cancel()
 
-    async def _bounded(self, work: Awaitable[None]) -> None:
+    async def _bounded(self, work: Awaitable[Any], timeout_s: float = HANDLER_TIMEOUT_S) -> Any:
         try:
-            await self.daemon.while_it_runs(work, HANDLER_TIMEOUT_S)
+            return await self.daemon.while_it_runs(work, timeout_s)
         except TimeoutError:
-            raise DaemonError(daemon_errors.hung(HANDLER_TIMEOUT_S)) from None
+            raise DaemonError(daemon_errors.hung(timeout_s)) from None
 
 
 logger = logging.getLogger(__name__)

@@ -19,7 +19,7 @@ from p2pnet.features.hivemind.experts.calls_shell import pack, unpack
 from p2pnet.graph.draft import TensorSpec
 
 x = np.random.default_rng(0).standard_normal((32, 64), np.float32)
-expert = Expert("a.0", "a", "", True, (Slot("x", TensorSpec((64,))),), (), 32, "forward")
+expert = Expert("a.0", "", True, (Slot("x", TensorSpec((64,))),), (), 32, "forward")
 
 def taken(message):
     assembler = TensorAssembler(expert, backward=False)

@@ -18,7 +18,7 @@ from hivemind.proto import runtime_pb2
 from hivemind.proto.p2pd_pb2 import RPCError
 from p2pnet.features.hivemind.experts import server_shell
 from p2pnet.features.hivemind.experts.uids import CallError, Expert, Slot
-from p2pnet.features.hivemind.experts.server_shell import ConnectionHandler, Experts
+from p2pnet.features.hivemind.experts.server_shell import ConnectionHandler
 from p2pnet.graph.draft import TensorSpec
 
 class Writer:
@@ -115,14 +115,14 @@ def more(data_bytes):
     return frame(runtime_pb2.ExpertRequest(uid="seq.0", tensors=[tensor]).SerializeToString())
 
 async def holding():
-    experts = Experts()
-    expert = Expert("seq.0", "seq", "", True, slots("x"), slots("y"), 1024, "forward")
-    experts.by_uid = {"seq.0": (Network(), expert)}
+    handler = ConnectionHandler()
+    expert = Expert("seq.0", "", True, slots("x"), slots("y"), 1024, "forward")
+    handler.experts = {"seq.0": (Network(), expert)}
     added = {}
     class Daemon:
         async def add_protobuf_handler(self, *given): pass
         async def add_binary_stream_handler(self, name, handle): added[name] = handle
-    await ConnectionHandler(experts).add_p2p_handlers(Daemon())
+    await handler.add_p2p_handlers(Daemon())
     handle = added["ConnectionHandler.rpc_forward_stream"]
     told = {}
 
