@@ -161,7 +161,7 @@ def access(
 
 def _what_next(graph: CompiledGraph) -> str:
     from p2pnet.data.fitting import reads_tokens
-    from p2pnet.graph.catalogue.components import GIVEN_GRADIENT
+    from p2pnet.graph.catalogue.losses_and_optimizers import GIVEN_GRADIENT
     from p2pnet.graph.draft import TRAIN
 
     if graph.experts == TRAIN:

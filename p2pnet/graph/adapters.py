@@ -85,11 +85,8 @@ def with_adapters(graph: CompiledGraph, adaptation: Adaptation) -> CompiledGraph
         if COMPONENTS[node.type].adapted and node.id != graph.head:
             group = node.group or node.id  # both need the same host
             sizes = [size for layer in matrices(node.param_shapes).values() for size in layer]
-            config = {
-                "rank": adaptation.rank,
-                "alpha": adaptation.alpha or 2.0 * adaptation.rank,
-                "layers": sizes,
-            }
+            alpha = adaptation.alpha or 2.0 * adaptation.rank
+            config = {"rank": adaptation.rank, "alpha": alpha, "layers": sizes}
             id = f"{node.id}.adapter"
             drafts.append(Draft(id, ADAPTER, config, node.inputs[:1], group, codec="raw"))
             draft = dataclasses.replace(draft, inputs=(*node.inputs, id), group=group)
@@ -106,9 +103,7 @@ def with_adapters(graph: CompiledGraph, adaptation: Adaptation) -> CompiledGraph
         settings |= {name: getattr(defaults, name) for name in shared}
         settings |= {"rounds": adaptation.rounds, "cut_every": adaptation.rounds}
         settings["round_check"] = graph.round_check if graph.rounds else graph.checked
-    name, optimizer = (
-        adaptation.name or f"{graph.name}-adapter",
-        Optimizer("AdamW", {"lr": adaptation.lr}),
-    )
+    name = adaptation.name or f"{graph.name}-adapter"
+    optimizer = Optimizer("AdamW", {"lr": adaptation.lr})
     settings["round_warmup"] = usual_warmup(settings["rounds"], optimizer.type)
     return changed(graph, Settings(**settings), name=name, nodes=drafts, optimizer=optimizer)

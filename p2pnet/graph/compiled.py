@@ -21,11 +21,11 @@ from p2pnet.graph.catalogue.components import (
     COMPONENTS,
     LOCAL_HEAD,
     SOFT_CAP,
-    Shape,
     neighbour_of,
 )
 from p2pnet.graph.catalogue.config import Config
 from p2pnet.graph.catalogue.losses_and_optimizers import IGNORED
+from p2pnet.graph.catalogue.shapes import Shape
 from p2pnet.graph.draft import (
     CHAIN,
     DTYPE,
@@ -49,7 +49,7 @@ IN_FLIGHT_MAX = 8
 INPUT_GRADIENTS_KEPT = 4  # steps for which a host keeps the gradients of network inputs
 PART_GRADIENTS_KEPT = 2  # the same for subgraphs that callers train
 SNAPSHOTS_HELD = 3  # snapshots that local learning holds until newer ones exist
-# Their `within` counts im2col buffers, which torch's kernels do not allocate.
+# Their `Component.saved` counts im2col buffers, which torch's kernels do not allocate.
 _KEEP_NOTHING = ("Conv2d",)
 LOADING_SHARE = 8  # loading leaves about 1/8 of the received weights' size in the heap
 _SLOW_FLOPS, _STEP_S_MAX = 5 * 10**9, 300  # FLOP/s of a busy old core; seconds
@@ -387,10 +387,9 @@ class CompiledGraph(Settings):
 
         That is all of them, unless some are frozen or stop the gradient.
         """
-        everything = dict.fromkeys(self._by_id)
         ends = any(_stops_gradient(node) and node.type != ADAPTER for node in self.nodes)
         if not ends and (self.experts == TRAIN or not any(node.frozen for node in self.nodes)):
-            return everything
+            return dict.fromkeys(self._by_id)
         begins = {self.loss.id: None}
         if self.experts == TRAIN:
             begins |= {name: None for name, spec in self.inputs.items() if spec.dtype == DTYPE}
@@ -464,7 +463,7 @@ _LATER_CONFIG = {
 
 def _stops_gradient(node: Node) -> bool:
     """Whether a node stops the gradient: it passes none to its inputs."""
-    return node.type in COMPONENTS and COMPONENTS[node.type].blind
+    return node.type in COMPONENTS and COMPONENTS[node.type].stops_gradient
 
 
 # Parts: subgraphs (single nodes or groups) that callers can run on their own (`PartRequest`), if
@@ -498,7 +497,6 @@ def parts_of(graph: CompiledGraph) -> dict[str, GraphPart]:
     """
     members: dict[str, list[str]] = {}
     groups = {node.group for node in graph.nodes if node.group}
-    elsewhere = [node for node in graph.nodes if neighbour_of(node.type)]
     for node in graph.nodes:
         if graph.takes_target(node.id):
             continue
@@ -506,26 +504,23 @@ def parts_of(graph: CompiledGraph) -> dict[str, GraphPart]:
             members[node.id] = [node.id]
         if node.group:
             members.setdefault(node.group, []).append(node.id)
-    for node in elsewhere:
-        members.pop(node.id, None)
-        members.pop(node.group, None)
+    for node in graph.nodes:
+        if neighbour_of(node.type):
+            members.pop(node.id, None)
+            members.pop(node.group, None)
     return {name: _part(graph, name, nodes) for name, nodes in members.items()}
 
 
 def _part(graph: CompiledGraph, name: str, nodes: list[str]) -> GraphPart:
     own = dict.fromkeys(nodes)
-    taken = [ref for node in nodes for ref in graph.node(node).inputs if ref not in own]
-    return GraphPart(
-        name,
-        tuple(nodes),
-        tuple(dict.fromkeys(taken)),
-        tuple(node for node in nodes if node == graph.output or _is_taken(graph, node, own)),
-    )
 
+    def is_output(node: str) -> bool:
+        outside = (end for end, _ in graph.consumers(node) if end not in own)
+        return node == graph.output or not all(map(graph.takes_target, outside))
 
-def _is_taken(graph: CompiledGraph, node: str, own: dict[str, None]) -> bool:
-    takers = (taker for taker, _ in graph.consumers(node))
-    return any(taker not in own and not graph.takes_target(taker) for taker in takers)
+    inputs = [ref for node in nodes for ref in graph.node(node).inputs if ref not in own]
+    outputs = tuple(filter(is_output, nodes))
+    return GraphPart(name, tuple(nodes), tuple(dict.fromkeys(inputs)), outputs)
 
 
 def is_whole(graph: CompiledGraph, part: GraphPart) -> bool:

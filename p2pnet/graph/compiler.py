@@ -18,20 +18,16 @@ from p2pnet.errors import MalformedError, NewerError, SpecError
 from p2pnet.graph.catalogue.components import (
     ADAPTER,
     COMPONENTS,
-    GIVEN_GRADIENT,
     LOCAL_HEAD,
     TIED_HOME,
-    Component,
-    ShapeError,
     find_component,
-    find_loss,
-    find_optimizer,
     neighbour_of,
-    show,
 )
 from p2pnet.graph.catalogue.config import Config, fill
 from p2pnet.graph.catalogue.functions import CONSTANTS_MAX
-from p2pnet.graph.catalogue.shapes import as_shape
+from p2pnet.graph.catalogue.kinds import Component
+from p2pnet.graph.catalogue.losses_and_optimizers import GIVEN_GRADIENT, find_loss, find_optimizer
+from p2pnet.graph.catalogue.shapes import ShapeError, as_shape, show
 from p2pnet.graph.compiled import FORMAT_VERSION, LATER_SETTINGS, CompiledGraph, Node, Optimizer
 from p2pnet.graph.draft import (
     DTYPE,
@@ -84,20 +80,20 @@ def compile_graph(
         raise SpecError(f"optimizer: {conflict}")
 
     _check_constants(nodes)
-    homes = _homes(nodes)
-    adapters = {draft.id: draft for draft in nodes if draft.type == ADAPTER}
+    drafts = {draft.id: draft for draft in nodes}
+    _check_ties(drafts)
     known: dict[str, TensorSpec] = dict(inputs)
     compiled: dict[str, Node] = {}
     order = in_order(inputs, nodes)
     for draft in order:
         if draft.type != LOCAL_HEAD:
-            compiled[draft.id] = _compile_node(draft, known, chosen, homes, settings, adapters)
+            compiled[draft.id] = _compile_node(draft, drafts, known, chosen, settings)
             known[draft.id] = compiled[draft.id].output
     compiled_loss, target = _compile_loss(loss, known, inputs)
     known[TARGET] = target  # only for heads
     for draft in order:
         if draft.type == LOCAL_HEAD:
-            compiled[draft.id] = _compile_node(draft, known, chosen, homes, settings, adapters)
+            compiled[draft.id] = _compile_node(draft, drafts, known, chosen, settings)
     graph = CompiledGraph(
         name=name,
         inputs=dict(sorted(inputs.items())),
@@ -205,34 +201,29 @@ def _check_constants(nodes: Sequence[Draft]) -> None:
         raise SpecError(f"the network has constants of over {CONSTANTS_MAX >> 20} MiB in all")
 
 
-def _homes(nodes: Sequence[Draft]) -> dict[str, Draft]:
-    """The Embedding whose weight a tied node shares, by the node's id. Raises SpecError."""
-    by_id = {draft.id: draft for draft in nodes}
-    homes: dict[str, Draft] = {}
-    for draft in nodes:
+def _check_ties(drafts: Mapping[str, Draft]) -> None:
+    """Raises SpecError unless every weight-tied node names an Embedding in its own group."""
+    for draft in drafts.values():
         wants_one = draft.type in COMPONENTS and COMPONENTS[draft.type].tied
         if not (wants_one or draft.tied):
             continue
         if not wants_one:
             raise SpecError(f"{draft.id}: {draft.type} has no weight to tie to {draft.tied!r}")
-        home = by_id.get(draft.tied)
+        home = drafts.get(draft.tied)
         if home is None or home.type != TIED_HOME:
             raise SpecError(f"{draft.id}: {draft.type} needs tied: the id of an {TIED_HOME}")
         if draft.group != home.group:
             raise SpecError(
                 f"{draft.id} shares the weight of {home.id}: both must have the same group"
             )
-        homes[draft.id] = home
-    return homes
 
 
 def _compile_node(
     draft: Draft,
+    drafts: Mapping[str, Draft],
     known: Mapping[str, TensorSpec],
     optimizer: Optimizer,
-    homes: Mapping[str, Draft],
     settings: Settings,
-    adapters: Mapping[str, Draft],
 ) -> Node:
     component = find_component(draft.id, draft.type)
     if draft.frozen and draft.tied:
@@ -240,8 +231,9 @@ def _compile_node(
     if draft.frozen and component.neighbour:
         raise SpecError(f"{draft.id} cannot be frozen, as another system has its weights")
     config = fill(draft.id, component.keys, draft.config)
-    low, high = component.inputs_min, component.inputs_max
-    high += component.adapted and any(ref in adapters for ref in draft.inputs[1:])
+    low, high = component.inputs, component.inputs + component.optional_inputs
+    if component.adapted:
+        high += any(ref in drafts and drafts[ref].type == ADAPTER for ref in draft.inputs[1:])
     if not low <= len(draft.inputs) <= high:
         count = f"{low}" if low == high else f"{low} to {high}"
         wanted = f"{count} input{'s' * (high > 1)}"
@@ -254,18 +246,16 @@ def _compile_node(
     given = tuple(known[ref] for ref in draft.inputs)
     if draft.type == LOCAL_HEAD:
         _check_head(draft, config, known)
-    wanted_dtype = WHOLE_DTYPE if component.whole else DTYPE
     for ref, spec in zip(draft.inputs, given, strict=True):
-        if spec.dtype != wanted_dtype and ref != TARGET and not component.mixed:
+        if spec.dtype not in component.dtypes and ref != TARGET:
+            wanted = component.dtypes[0]
             raise SpecError(
-                f"{draft.id}: {draft.type} takes {wanted_dtype}, but {ref} gives {spec.dtype}"
+                f"{draft.id}: {draft.type} takes {wanted}, but {ref} gives {spec.dtype}"
             )
     shapes = tuple(spec.shape for spec in given)
     # A tied node uses the config of its Embedding.
-    own = config
-    if draft.id in homes:
-        home = homes[draft.id]
-        own = fill(home.id, find_component(home.id, home.type).keys, home.config)
+    home = drafts[draft.tied] if draft.tied else None
+    own = config if home is None else fill(home.id, COMPONENTS[TIED_HOME].keys, home.config)
     try:
         output = TensorSpec(component.shape(own, shapes))
     except ShapeError as error:
@@ -275,7 +265,7 @@ def _compile_node(
     buffers = {
         name: TensorSpec(shape, dtype) for name, (shape, dtype) in component.buffers(own).items()
     }
-    values = sum(math.prod(shape) for shape in params.values())
+    values = sum(map(math.prod, params.values()))
     kind = find_optimizer(optimizer.type)
     # With quantized weights, the backward pass would not match torch's.
     weights = "float32" if settings.trainable else settings.weights
@@ -300,9 +290,9 @@ def _compile_node(
         param_shapes=params,
         param_bytes=param_bytes,
         state_bytes=state_bytes,
-        activation_bytes=_with_gradient(*given, output) + 2 * item * component.within(own, shapes),
+        activation_bytes=_with_gradient(*given, output) + 2 * item * component.saved(own, shapes),
         flops_forward=flops,
-        flops_backward=flops * component.backward,
+        flops_backward=flops * component.backward_factor,
         group=draft.group,
         tied=draft.tied,
         codec=draft.codec,
@@ -496,10 +486,5 @@ def _draft(data: object) -> Draft:
         for key, kind in (("group", str), ("tied", str), ("codec", str), ("frozen", bool))
         if key in data
     }
-    return Draft(
-        _get(data, "id", str),
-        _get(data, "type", str),
-        _get(data, "config", dict),
-        tuple(inputs),
-        **later,
-    )
+    id, layer_type = _get(data, "id", str), _get(data, "type", str)
+    return Draft(id, layer_type, _get(data, "config", dict), tuple(inputs), **later)

@@ -11,8 +11,9 @@ from dataclasses import dataclass
 from graphlib import CycleError, TopologicalSorter
 
 from p2pnet.errors import SpecError
-from p2pnet.graph.catalogue.components import LOCAL_HEAD, Shape, show
+from p2pnet.graph.catalogue.components import LOCAL_HEAD
 from p2pnet.graph.catalogue.config import DIMS_MAX, LENGTH_MAX
+from p2pnet.graph.catalogue.shapes import Shape, show
 from p2pnet.records.access import ANYONE, Access, check_authorities
 
 NODES_MAX = 10_000

@@ -134,10 +134,8 @@ def _ends_of(graph: CompiledGraph, blocks: Mapping[str, str]) -> dict[str, None]
 def _head(graph: CompiledGraph, node: Node, block: str, head: str) -> Draft:
     given, prediction = node.output.shape, graph.tensor(graph.output).shape
     loss = graph.loss
-    config: dict[str, object] = {"loss": loss.type}
-    for key in ("label_smoothing", "class_dim"):
-        if key in loss.config:
-            config[key] = loss.config[key]
+    inherited = [key for key in ("label_smoothing", "class_dim") if key in loss.config]
+    config: dict[str, object] = {"loss": loss.type, **{key: loss.config[key] for key in inherited}}
     if not given:
         raise SpecError(f"{node.id} ends a block, but returns a single number: a head needs more")
     classes_last = loss.type != "CrossEntropyLoss" or config["class_dim"] == -1
@@ -374,15 +372,11 @@ def _compile(content: Mapping[str, Any], chosen: Mapping[str, int]) -> CompiledG
         spec = _Spec.model_validate({**chosen, **content})
     except ValidationError as error:
         raise SpecError(_sentence(error, content)) from None
-    previous = next(iter(spec.inputs))
-    drafts = []
-    for node in spec.nodes:
-        drafts.append(_draft(node, previous))
-        previous = node.id
+    previous = [next(iter(spec.inputs)), *(node.id for node in spec.nodes)]
+    *drafts, loss = map(_draft, [*spec.nodes, spec.loss], previous)
     inputs = {
         name: TensorSpec(tuple(given.shape), given.dtype) for name, given in spec.inputs.items()
     }
-    loss = _draft(spec.loss, previous)
     if spec.learning == LOCAL:
         drafts, loss = with_heads(inputs, drafts, loss, head=spec.head or HEADS[0])
     elif spec.head is not None:
@@ -480,6 +474,5 @@ def _place(loc: tuple[int | str, ...], content: Mapping[str, Any]) -> list[str]:
     if loc[0] == "nodes" and len(loc) > 1 and isinstance(loc[1], int):
         node = content["nodes"][loc[1]]
         name = node.get("id") if isinstance(node, dict) else None
-        label = f"node {name}" if isinstance(name, str) else f"node number {loc[1] + 1}"
-        names[:2] = [label]
+        names[:2] = [f"node {name}" if isinstance(name, str) else f"node number {loc[1] + 1}"]
     return names

@@ -6,13 +6,13 @@ A network represents booleans as the numbers 1 and 0.
 from __future__ import annotations
 
 import math
-from collections.abc import Mapping
 from dataclasses import dataclass, replace
 from typing import Any
 
 import torch
 from torch import Tensor
 
+from p2pnet.client.from_torch.arguments import Arguments
 from p2pnet.client.from_torch.builder import (
     Builder,
     ConstantLookup,
@@ -26,53 +26,12 @@ from p2pnet.client.from_torch.recording import Call
 from p2pnet.client.from_torch.reshaping import aligned
 
 
-class Arguments(dict[str, Any]):
-    """An operation's arguments by name. Tracks which ones the conversion has read."""
-
-    def __init__(self, arguments: Mapping[str, Any]) -> None:
-        super().__init__(arguments)
-        self.read: dict[str, None] = {}
-
-    def __getitem__(self, name: str) -> Any:
-        self.read[name] = None
-        return super().__getitem__(name)
-
-    def get(self, name: str, default: Any = None) -> Any:
-        self.read[name] = None
-        return super().get(name, default)
-
-    def unread(self) -> str:
-        """Returns an argument that affects the result but was never read, or ""."""
-        for name, value in self.items():
-            usual = value is None or value is False or value is torch.float32
-            if name not in (*self.read, *_IGNORED_ARGUMENTS) and not usual:
-                return f"{name}={value!r}"
-        return ""
-
-
-# Arguments that do not affect results. "rest" only repeats other arguments.
-_IGNORED_ARGUMENTS = ("rest", "inplace", "memory_format", "_stacklevel", "device", "non_blocking")
-
-
 @dataclass(frozen=True, slots=True)
 class RandomMask:
     """A Bernoulli mask that is 1 with probability `kept`. `scaled`: it is divided by `kept`."""
 
     kept: float
     scaled: bool = False
-
-
-# Alternative names of the same functions.
-ALIASES = {
-    "multiply": "mul", "rmul": "mul", "radd": "add", "rsub": "sub", "subtract": "sub",
-    "rdiv": "div", "rtruediv": "div", "truediv": "div", "true_divide": "div", "divide": "div",
-    "negative": "neg",
-    "rpow": "pow", "concat": "cat", "concatenate": "cat", "swapaxes": "transpose",
-    "swapdims": "transpose", "bmm": "matmul", "mm": "matmul", "clip": "clamp", "not_equal": "ne",
-    "greater": "gt", "less": "lt", "logical_not": "invert", "bitwise_not": "invert",
-    "logical_and": "and", "bitwise_and": "and", "logical_or": "or", "bitwise_or": "or",
-    "vector_norm": "norm", "feature_dropout": "dropout",
-}  # fmt: skip
 
 
 # Arithmetic
@@ -83,25 +42,15 @@ def add(builder: Builder, call: Call, given: Arguments) -> Any:
     one, other = _operands(call, given)
     if isinstance(one, ConstantLookup | Weight):
         one, other = other, one
-    if (
-        isinstance(one, Ref)
-        and isinstance(other, ConstantLookup)
-        and _is_position_range(one, other)
-    ):
-        config = {key: other.config[key] for key in ("num_embeddings", "embedding_dim")}
-        return builder.add(other.id, "PositionalEmbedding", config, [one], one.shape)
-    if (
-        isinstance(one, Ref)
-        and isinstance(other, Weight)
-        and _is_position_table(builder, one, other)
-    ):
-        whole = builder.whole(other)
-        config = {
-            "num_embeddings": whole.shape[-2],
-            "embedding_dim": whole.shape[-1],
-            "kept_as": "batched parameter" if whole.ndim == 3 else "parameter",
-        }
-        return builder.add(other.name, "PositionalEmbedding", config, [one], one.shape)
+    if isinstance(one, Ref) and one.is_plain and len(one.shape) == 2:  # a sequence
+        if isinstance(other, ConstantLookup) and _is_position_range(one, other):
+            config = {key: other.config[key] for key in ("num_embeddings", "embedding_dim")}
+            return builder.add(other.id, "PositionalEmbedding", config, [one], one.shape)
+        if isinstance(other, Weight) and _is_position_table(builder, one, other):
+            *batch, rows, width = builder.full(other).shape
+            kept_as = "batched parameter" if batch else "parameter"
+            config = {"num_embeddings": rows, "embedding_dim": width, "kept_as": kept_as}
+            return builder.add(other.name, "PositionalEmbedding", config, [one], one.shape)
     return _binary(builder, call, "add", one, other)
 
 
@@ -109,9 +58,7 @@ def _is_position_range(x: Ref, places: ConstantLookup) -> bool:
     """Whether the indices are the positions 0, 1, 2, ... of the sequence `x`."""
     given = places.given
     return (
-        x.is_plain
-        and len(x.shape) == 2
-        and "padding_idx" not in places.config
+        "padding_idx" not in places.config
         and given.ndim > 0
         and given.shape[-1] == x.shape[0]
         and bool((given == torch.arange(given.shape[-1])).all())
@@ -120,12 +67,10 @@ def _is_position_range(x: Ref, places: ConstantLookup) -> bool:
 
 def _is_position_table(builder: Builder, x: Ref, weight: Weight) -> bool:
     """Whether a parameter has the shape [tokens, values] or [1, tokens, values] of a sequence."""
-    whole = builder.whole(weight)
-    batched = whole.ndim == 3 and len(whole) == 1
+    table = builder.full(weight)
+    batched = table.ndim == 3 and len(table) == 1
     return (
-        x.is_plain
-        and len(x.shape) == 2
-        and whole.ndim - batched == 2
+        table.ndim - batched == 2
         and tuple(weight.value.shape[-2:]) == x.shape
         and weight.name not in builder.groups
     )
@@ -148,12 +93,17 @@ def _binary(builder: Builder, call: Call, name: str, one: Any, other: Any) -> An
     return builder.function(call, name, refs)
 
 
+def broadcast(builder: Builder, call: Call, name: str, operands: list[Any]) -> Ref:
+    """Adds one of the catalogue's functions, after broadcasting its operands."""
+    return builder.function(call, name, aligned(builder, call, operands))
+
+
 def _is_fused(builder: Builder, call: Call, x: Ref, weight: Weight) -> bool:
     """Whether torch would sum the weight's gradient over all broadcast dimensions in one pass."""
     return (
         x.is_plain
         and weight.call.users == 1
-        and weight.value.shape == builder.whole(weight).shape
+        and weight.value.shape == builder.full(weight).shape
         and weight.value.ndim < 1 + len(x.shape)
         and call.value.shape[1:] == x.shape
     )
@@ -167,8 +117,7 @@ def _with_number(builder: Builder, call: Call, name: str, x: Ref, number: float)
         return x
     functions = {"add": "add_number", "sub": "add_number", "div": "divide_by"}
     if name not in functions:
-        refs = aligned(builder, call, [x, number])
-        return builder.function(call, name, refs)
+        return broadcast(builder, call, name, [x, number])
     value = -number if name == "sub" else number
     return builder.function(call, functions[name], [x], values=[value])
 
@@ -179,8 +128,7 @@ def sub(builder: Builder, call: Call, given: Arguments) -> Any:
     if isinstance(one, Ref) and isinstance(other, Ref) and one.shape == other.shape:
         # checks that both have the batch in the same dimension
         aligned(builder, call, [one, other])
-        name = builder.free_id(call, "minus")
-        negative = builder.add(name, "Scale", {"factor": -1.0}, [other], other.shape, like=other)
+        negative = builder.step(call, "minus", "Scale", {"factor": -1.0}, other, other.shape)
         return builder.emit(call, "Add", {}, [one, negative])
     if (number := number_in(one)) is not None:
         return builder.function(call, "subtract_from", [other], values=[number])
@@ -208,12 +156,11 @@ def div(builder: Builder, call: Call, given: Arguments) -> Any:
 
 
 def _operands(call: Call, given: Arguments) -> tuple[Any, Any]:
-    other = given["rest"][0] if given["rest"] else given.get("other")
     if given.get("alpha", 1) != 1 or given.get("rounding_mode") is not None:
         raise unsupported(
             call, "an option that is not supported", "leave out alpha and rounding_mode"
         )
-    one = given["x"]
+    one, other = given["x"], given.operand("other")
     return (other, one) if call.name in ("rsub", "rdiv", "rmul", "radd") else (one, other)
 
 
@@ -224,7 +171,7 @@ def neg(builder: Builder, call: Call, given: Arguments) -> Any:
 
 def power(builder: Builder, call: Call, given: Arguments) -> Any:
     """Converts a power with a scalar exponent."""
-    number = number_in(given["rest"][0] if given["rest"] else given.get("exponent"))
+    number = number_in(given.operand("exponent"))
     if number is None or call.name == "rpow":
         raise unsupported(call, "an exponent that is not a scalar", "use torch.exp and torch.log")
     return builder.function(call, "power", [given["x"]], values=[number])
@@ -234,7 +181,7 @@ def clamp(builder: Builder, call: Call, given: Arguments) -> Any:
     """Converts a clamp with scalar limits, using one node for each limit."""
     found = builder.ref(call, given["x"])
     for place, end in enumerate(("min", "max")):
-        number = given["rest"][place] if len(given["rest"]) > place else given.get(end)
+        number = given.operand(end, place)
         if number is not None:
             if number_in(number) is None:
                 raise unsupported(call, "a limit that is not a scalar", "use torch.minimum")
@@ -247,10 +194,10 @@ def clamp(builder: Builder, call: Call, given: Arguments) -> Any:
 
 def compare(builder: Builder, call: Call, given: Arguments) -> Any:
     """Converts a comparison with a scalar."""
-    number = number_in(given["rest"][0] if given["rest"] else given.get("other"))
+    number = number_in(given.operand("other"))
     if number is None:
         raise unsupported(call, "a comparison of two tensors", "compare with a number")
-    config = {"function": ALIASES.get(call.name, call.name), "value": number}
+    config = {"function": given.function, "value": number}
     return builder.emit(call, "Compare", config, [given["x"]])
 
 
@@ -261,17 +208,15 @@ def invert(builder: Builder, call: Call, given: Arguments) -> Any:
 
 def both(builder: Builder, call: Call, given: Arguments) -> Any:
     """Converts a logical and or a logical or."""
-    name = "minimum" if call.name in ("and", "logical_and", "bitwise_and") else "maximum"
+    name = "minimum" if given.function == "and" else "maximum"
     if call.value.dtype != torch.bool:
         raise unsupported(call, "a bitwise operation", "use comparisons")
-    refs = aligned(builder, call, [given["x"], given["rest"][0]])
-    return builder.function(call, name, refs)
+    return broadcast(builder, call, name, [given["x"], given.rest[0]])
 
 
 def where(builder: Builder, call: Call, given: Arguments) -> Any:
     """Converts torch.where."""
-    refs = aligned(builder, call, [given["x"], *given["rest"]])
-    return builder.function(call, "where", refs)
+    return broadcast(builder, call, "where", [given["x"], *given.rest])
 
 
 def gather(builder: Builder, call: Call, given: Arguments) -> Any:
@@ -284,15 +229,13 @@ def gather(builder: Builder, call: Call, given: Arguments) -> Any:
 
 def masked_fill(builder: Builder, call: Call, given: Arguments) -> Any:
     """Converts masked_fill with a finite scalar, or with minus infinity before a softmax."""
-    mask, value = given["rest"]
+    mask, value = given.rest
     number = number_in(value)
     if number == -math.inf:
-        refs = aligned(builder, call, [given["x"], mask])
-        return builder.function(call, "hide", refs)
+        return broadcast(builder, call, "hide", [given["x"], mask])
     if number is None or math.isinf(number):
         raise unsupported(call, "it fills with infinity", "use a number")
-    refs = aligned(builder, call, [mask, number, given["x"]])
-    return builder.function(call, "where", refs)
+    return broadcast(builder, call, "where", [mask, number, given["x"]])
 
 
 def convert(builder: Builder, call: Call, given: Arguments) -> Any:
@@ -300,9 +243,9 @@ def convert(builder: Builder, call: Call, given: Arguments) -> Any:
     x, dtype = given["x"], call.value.dtype
     if isinstance(x, Weight | ConstantLookup):
         return x
-    if dtype == torch.bool and call.args[0].value.dtype != torch.bool:
-        return builder.emit(call, "Compare", {"function": "ne", "value": 0.0}, [x])
     before = call.args[0].value.dtype
+    if dtype == torch.bool and before != torch.bool:
+        return builder.emit(call, "Compare", {"function": "ne", "value": 0.0}, [x])
     if dtype == torch.float32 or not (dtype.is_floating_point or before.is_floating_point):
         return x
     raise unsupported(call, "a conversion to another dtype", "keep activations float32")

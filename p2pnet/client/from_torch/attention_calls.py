@@ -11,6 +11,7 @@ from torch import Tensor, nn
 
 from p2pnet.client.from_torch.builder import Builder, Ref, unsupported
 from p2pnet.client.from_torch.recording import Call
+from p2pnet.client.from_torch.reshaping import aligned
 from p2pnet.errors import SpecError
 
 _ATTENTION = (
@@ -61,7 +62,7 @@ def _attention_mask(builder: Builder, call: Call, padding: object) -> Ref | None
 
 
 def attention_config(
-    path: str, module: nn.MultiheadAttention, causal: bool, at: int | None = 0
+    path: str, module: nn.MultiheadAttention, causal: bool, at: int | None
 ) -> dict[str, Any]:
     """Returns the settings of torch's module; raises SpecError for unsupported ones."""
     usual = (
@@ -122,10 +123,9 @@ def encoder(
     names = ("src", "mask", "src_key_padding_mask", "is_causal")
     given = dict(zip(names, args, strict=False)) | kwargs
     x = given["src"]
-    inner = {"src_mask": given.get("mask"),
-             "src_key_padding_mask": given.get("src_key_padding_mask")}  # fmt: skip
+    masks = given.get("mask"), given.get("src_key_padding_mask")
     for number, layer in enumerate(module.layers):
-        x = encoder_layer(builder, call, f"{call.name}.layers.{number}", layer, [x], inner)
+        x = encoder_layer(builder, call, f"{call.name}.layers.{number}", layer, [x, *masks], {})
     if module.norm is not None:
         x = builder.layer(f"{call.name}.norm", module.norm, [x], x.shape)
     return x  # type: ignore[no-any-return]
@@ -143,34 +143,27 @@ def encoder_layer(
     causal = _causal(call, given.get("src_mask"), x.shape[0])
     attended = _attention_mask(builder, call, given.get("src_key_padding_mask"))
 
-    def within(name: str) -> str:
-        return f"{path}.{name}"
+    def sublayer(name: str, x: Ref, shape: Sequence[int] = ()) -> Ref:
+        return builder.layer(f"{path}.{name}", getattr(layer, name), [x], shape or x.shape)
 
     def attend(x: Ref) -> Ref:
-        config = attention_config(within("self_attn"), layer.self_attn, causal, x.at)
-        x = _attention_node(builder, within("self_attn"), config, x, attended)
-        return builder.layer(within("dropout1"), layer.dropout1, [x], x.shape)
+        name = f"{path}.self_attn"
+        config = attention_config(name, layer.self_attn, causal, x.at)
+        return sublayer("dropout1", _attention_node(builder, name, config, x, attended))
 
     def forward(x: Ref) -> Ref:
-        wide = (*x.shape[:-1], layer.linear1.out_features)
-        shape = x.shape
-        x = builder.layer(within("linear1"), layer.linear1, [x], wide)
-        x = _activation(builder, call, within("activation"), layer.activation, x)
-        x = builder.layer(within("dropout"), layer.dropout, [x], wide)
-        x = builder.layer(within("linear2"), layer.linear2, [x], shape)
-        return builder.layer(within("dropout2"), layer.dropout2, [x], shape)
-
-    def norm(number: int, x: Ref) -> Ref:
-        return builder.layer(within(f"norm{number}"), getattr(layer, f"norm{number}"), [x], x.shape)
+        wide = sublayer("linear1", x, (*x.shape[:-1], layer.linear1.out_features))
+        wide = _activation(builder, call, f"{path}.activation", layer.activation, wide)
+        return sublayer("dropout2", sublayer("linear2", sublayer("dropout", wide), x.shape))
 
     def residual(number: int, x: Ref, other: Ref) -> Ref:
-        return builder.add(within(f"add{number}"), "Add", {}, [x, other], x.shape, like=x)
+        return builder.add(f"{path}.add{number}", "Add", {}, [x, other], x.shape, like=x)
 
     if layer.norm_first:
-        x = residual(1, x, attend(norm(1, x)))
-        return residual(2, x, forward(norm(2, x)))
-    x = norm(1, residual(1, x, attend(x)))
-    return norm(2, residual(2, x, forward(x)))
+        x = residual(1, x, attend(sublayer("norm1", x)))
+        return residual(2, x, forward(sublayer("norm2", x)))
+    x = sublayer("norm1", residual(1, x, attend(x)))
+    return sublayer("norm2", residual(2, x, forward(x)))
 
 
 def _activation(builder: Builder, call: Call, id: str, function: Any, x: Ref) -> Ref:
@@ -197,9 +190,8 @@ def product(builder: Builder, call: Call, given: Mapping[str, Any]) -> Ref:
         if scale != 1 / math.sqrt(query.shape[-1]):
             config["scale"] = float(scale)
     given.get("enable_gqa")  # marks it as read; the shapes already imply it
-    if len({(ref.at, ref.fold) for ref in (query, key, value)}) > 1 or query.at in (
-        query.ndim - 1, query.ndim - 2,
-    ):  # fmt: skip
+    layouts = {(ref.at, ref.fold) for ref in (query, key, value)}
+    if len(layouts) > 1 or query.at in (query.ndim - 1, query.ndim - 2):
         raise unsupported(call, "the batch is not where it should be", "keep it as dimension 0")
     inputs = [query, key, value]
     if mask is not None:
@@ -210,7 +202,6 @@ def product(builder: Builder, call: Call, given: Mapping[str, Any]) -> Ref:
 
 def _mask(builder: Builder, call: Call, mask: Any, query: Ref) -> tuple[str, Ref]:
     """Returns how a mask is applied ("where" or "add"), and the mask aligned with the query."""
-    from p2pnet.client.from_torch.reshaping import aligned
 
     (source,) = [arg for arg in (*call.args[3:4], call.kwargs.get("attn_mask")) if arg is not None]
     values = source.value if isinstance(source, Call) else source

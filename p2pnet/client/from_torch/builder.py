@@ -31,6 +31,7 @@ _HEAVY = (
     "Linear", "Conv1d", "Conv2d", "ConvTranspose2d", "Embedding", "MultiheadAttention",
     "MaskedAttention", "LSTM", "GRU",
 )  # fmt: skip
+Config = Mapping[str, object]
 _INTEGER_MAX = 2**24  # float32 cannot represent all integers above this
 
 
@@ -60,6 +61,11 @@ class Ref:
         return len(self.shape) - self.fold + (self.at is not None)
 
 
+def layout_at(at: int | None, fold: bool = False) -> Ref:
+    """Returns a `Ref` that only describes a layout."""
+    return Ref("", (), at, fold)
+
+
 @dataclass(frozen=True, slots=True)
 class Weight:
     """A parameter that the forward uses directly, or a leading slice of one."""
@@ -83,7 +89,7 @@ class ConstantLookup:
 class Split:
     """The result of chunk, split or unbind: the pieces of a tensor along a dimension."""
 
-    whole: Ref
+    source: Ref
     dim: int
     sizes: tuple[int, ...]
     drop: bool = False  # whether the dimension is removed, as by unbind
@@ -95,7 +101,6 @@ class Builder:
 
     model: nn.Module  # the copy that was traced
     batch: int  # the traced batch size
-    fuse: bool
     tokens: frozenset[str] = frozenset()  # network inputs that are integers
     paths: frozenset[str] = field(init=False)  # the paths of all modules
     nodes: list[dict[str, Any]] = field(default_factory=list)
@@ -116,32 +121,23 @@ class Builder:
         self,
         id: str,
         type: str,
-        config: Mapping[str, object],
+        config: Config,
         inputs: Sequence[Ref],
         shape: Sequence[int],
         tied: str = "",
         like: Ref | None = None,
     ) -> Ref:
         """Adds a node. Returns its output, in the layout of `like`."""
-        node: dict[str, Any] = {
-            "id": id,
-            "type": type,
-            "config": dict(config),
-            "inputs": [ref.id for ref in inputs],
-        }
+        takes_integers = "int64" in COMPONENTS[type].dtypes
+        refs = [ref.id if takes_integers else self._as_float(ref) for ref in inputs]
+        node: dict[str, Any] = {"id": id, "type": type, "config": dict(config), "inputs": refs}
         if tied:
             node["tied"] = tied
-        takes = COMPONENTS[type]
-        if not (takes.whole or takes.mixed):
-            node["inputs"] = [self._as_float(ref) for ref in inputs]
         if all(ref.id in self._input_free for ref in inputs):
             self._input_free[id] = None
         self.nodes.append(node)
-        group = self.groups.get(tied, "") if tied else self._group(id, type, inputs)
-        self.groups[id] = group
-        if like is not None:
-            return replace(like, id=id, shape=tuple(shape))
-        return Ref(id, tuple(shape))
+        self.groups[id] = self.groups.get(tied, "") if tied else self._group(id, type, inputs)
+        return replace(like or layout_at(0), id=id, shape=tuple(shape))
 
     def _as_float(self, x: Ref) -> str:
         """Returns the id of an input converted to float, for components that take no integers."""
@@ -156,7 +152,7 @@ class Builder:
         self,
         call: Call,
         kind: str,
-        config: Mapping[str, object],
+        config: Config,
         inputs: Sequence[Any],
         like: Ref | None = None,
     ) -> Ref:
@@ -180,6 +176,12 @@ class Builder:
         """Adds one of the catalogue's functions; see `emit`."""
         return self.emit(call, "Function", {"function": name, **config}, inputs, like)
 
+    def step(
+        self, call: Call, name: str, kind: str, config: Config, x: Ref, shape: Sequence[int]
+    ) -> Ref:
+        """Adds an intermediate node of a call's conversion, which keeps the layout of `x`."""
+        return self.add(self.free_id(call, name), kind, config, [x], shape, like=x)
+
     def narrow(
         self, call: Call, x: Ref, dim: int, start: int, length: int, name: str = "part"
     ) -> Ref:
@@ -187,12 +189,10 @@ class Builder:
         place = dim % (1 + len(x.shape)) - 1
         shape = (*x.shape[:place], length, *x.shape[place + 1 :])
         config = {"dim": dim, "start": start, "length": length}
-        return self.add(self.free_id(call, name), "Narrow", config, [x], shape, like=x)
+        return self.step(call, name, "Narrow", config, x, shape)
 
     def free_id(self, call: Call, name: str) -> str:
-        """Returns an unused id for an operation, made of the module's path and the operation's
-        name.
-        """
+        """Returns an unused id, made of the calling module's path and `name`."""
         wanted = f"{call.path}.{name}" if call.path else name
         wanted = re.sub(r"[^A-Za-z0-9_.-]", "_", wanted)[-56:].lstrip(".")
         found, number = wanted, 1
@@ -212,9 +212,7 @@ class Builder:
             return tuple(shape)
         batch = shape[layout.at] if layout.at < len(shape) else 0
         if not batch or batch % self.batch or (batch != self.batch and not layout.fold):
-            raise unsupported(
-                call, "dimension 0 of its output is not the batch", "keep the batch as dimension 0"
-            )
+            raise misplaced_batch(call, "dimension 0 of its output is not the batch")
         folded = (batch // self.batch,) if layout.fold else ()
         return (*folded, *shape[: layout.at], *shape[layout.at + 1 :])
 
@@ -241,11 +239,8 @@ class Builder:
             value = torch.tensor(float(value))
         if isinstance(value, Tensor):
             return self.constant(call, value)
-        raise unsupported(
-            call,
-            f"a {type(value).__name__} is not the output of a layer",
-            "use tensors and numbers",
-        )
+        what = f"a {type(value).__name__} is not the output of a layer"
+        raise unsupported(call, what, "use tensors and numbers")
 
     def constant(self, call: Call, value: Tensor, layout: Ref | None = None) -> Ref:
         """Adds a constant node. With `layout`, `value` is one sample in that layout."""
@@ -254,7 +249,7 @@ class Builder:
         if layout is None:
             per_sample = value.ndim > 1 and len(value) == self.batch
             if per_sample and bool((value == value[0]).all()):
-                value, layout = value[0], Ref("", ())
+                value, layout = value[0], layout_at(0)
         data = np.ascontiguousarray(value.detach().float().numpy(), "<f4").tobytes()
         config = {"shape": list(value.shape), "data": pack_constant(data)}
         if len(data) > CONSTANT_BYTES_MAX or len(str(config["data"])) > DATA_CHARS_MAX:
@@ -262,26 +257,21 @@ class Builder:
                 call, f"a constant of {len(data) >> 10} KiB is too large", "make it an input"
             )
         id = self.free_id(call, "constant")
-        return self.add(id, "Constant", config, [], value.shape, like=layout or Ref("", (), None))
+        return self.add(id, "Constant", config, [], value.shape, like=layout or layout_at(None))
 
     def _bare_weight(self, weight: Weight) -> Ref:
         """Returns a directly used weight as an output that is the same for every sample."""
-        whole = self.whole(weight)
         if weight.name not in self._weights:
-            self._weights[weight.name] = self.parameter(weight, [], tuple(whole.shape), None)
+            self._weights[weight.name] = self.parameter(weight, [], self.full(weight).shape, None)
         found = self._weights[weight.name]
         for dim, length in enumerate(weight.value.shape):
             if length != found.shape[dim]:
                 found = self.narrow(weight.call, found, dim + 1, 0, length)
         return found
 
-    def whole(self, weight: Weight) -> Tensor:
+    def full(self, weight: Weight) -> Tensor:
         """Returns the full parameter, of which the forward may use only a leading slice."""
-        value: Any = self.model
-        for part in weight.name.split("."):
-            value = getattr(value, part)
-        assert isinstance(value, Tensor)
-        return value
+        return self.model.get_parameter(weight.name)
 
     def parameter(
         self,
@@ -300,15 +290,15 @@ class Builder:
             raise SpecError(
                 f"{weight.name} is used in several ways, which is not supported: use two weights"
             )
-        config: dict[str, object] = {"shape": list(self.whole(weight).shape[batched:])}
+        config: dict[str, object] = {"shape": list(self.full(weight).shape[batched:])}
         if batched:
             config["kept_as"] = "batched parameter"
         if function:
             config["function"] = function
         kind = "Weighted" if function else "Parameter"
-        return self.add(weight.name, kind, config, inputs, shape, like=Ref("", (), at))
+        return self.add(weight.name, kind, config, inputs, shape, like=layout_at(at))
 
-    def lookup(self, call: Call, id: str, config: Mapping[str, object], indices: Any) -> Ref:
+    def lookup(self, call: Call, id: str, config: Config, indices: Any) -> Ref:
         """Adds an Embedding lookup whose indices are computed or constant."""
         given = self.ref(call, indices)
         shape = (*given.shape, int(str(config["embedding_dim"])))
@@ -322,24 +312,11 @@ class Builder:
         """Adds a module of the catalogue as a node."""
         name = self.use_id(name, module)
         kind = type(module).__name__
-        weight: Any = getattr(module, "weight", None)
-        if kind == "Linear" and self.home(weight) is not None:
+        if kind == "Linear" and (home := self.home(module.weight)) is not None:
             if getattr(module, "bias", None) is not None:
                 raise SpecError(f"layer {name} shares the weight of an Embedding: write bias=False")
-            return self.tied(name, weight, inputs, shape)
+            return self.add(name, "TiedLinear", {"kept_as": "module"}, inputs, shape, tied=home)
         return self.add(name, kind, config_of(name, module), inputs, shape, like=inputs[0])
-
-    def tied(
-        self,
-        name: str,
-        weight: object,
-        inputs: Sequence[Ref],
-        shape: Sequence[int],
-        kept_as: str = "module",
-    ) -> Ref:
-        """Adds a TiedLinear, which shares the weight of an Embedding."""
-        home = self.home(weight) or ""
-        return self.add(name, "TiedLinear", {"kept_as": kept_as}, inputs, shape, tied=home)
 
     def home(self, weight: object) -> str | None:
         """Returns the name of the Embedding that has this weight, or None."""
@@ -355,13 +332,9 @@ class Builder:
             return name
         known = self._first[id(module)]
         used = {node["id"] for node in self.nodes}
-        aliases = [
-            alias
-            for alias, one in self.model.named_modules(remove_duplicate=False)
-            if one is module and alias not in used
-        ]
-        again = aliases[0] if aliases else ""
-        if any(True for _ in module.parameters()) or any(True for _ in module.buffers()):
+        modules = self.model.named_modules(remove_duplicate=False)
+        again = next((alias for alias, one in modules if one is module and alias not in used), "")
+        if [*module.parameters(), *module.buffers()]:
             what = (
                 f"layer {again} is the same as layer {known}" if again else f"{known} is used twice"
             )
@@ -464,12 +437,15 @@ def unsupported(call: Call, what: str, instead: str) -> SpecError:
     return SpecError(f"{call.place}: {what}: {instead}")
 
 
+def misplaced_batch(call: Call, what: str) -> SpecError:
+    """Builds the error for a call that moves the batch dimension, or mixes it with another."""
+    return unsupported(call, what, "keep the batch as dimension 0")
+
+
 def check_batch_first(call: Call, x: Ref) -> None:
     """Raises SpecError unless the forward sees exactly the batch as dimension 0."""
     if not x.is_plain:
-        raise unsupported(
-            call, "dimension 0 of its input is not the batch", "keep the batch as dimension 0"
-        )
+        raise misplaced_batch(call, "dimension 0 of its input is not the batch")
 
 
 def plain(value: object) -> object:
@@ -479,11 +455,8 @@ def plain(value: object) -> object:
 
 def number_in(value: Any) -> float | None:
     """Returns a Python number or a scalar tensor as a float, and anything else as None."""
-    if isinstance(value, bool | int | float):
-        return float(value)
-    if isinstance(value, Tensor) and value.numel() == 1 and not value.ndim:
-        return float(value)
-    return None
+    is_scalar = isinstance(value, int | float) or (isinstance(value, Tensor) and not value.ndim)
+    return float(value) if is_scalar else None
 
 
 def power_of_two(number: float) -> bool:

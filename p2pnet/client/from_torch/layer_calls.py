@@ -7,6 +7,7 @@ from typing import Any
 
 from torch import Tensor, nn
 
+from p2pnet.client.from_torch.arguments import Arguments
 from p2pnet.client.from_torch.builder import (
     Builder,
     ConstantLookup,
@@ -30,6 +31,7 @@ ELEMENTWISE = {
 }  # fmt: skip
 # Layers that act only on the trailing dimensions.
 _TRAILING_DIM_LAYERS = ("Linear", "LayerNorm", "RMSNorm")
+_NORMS = {"layer_norm": "LayerNorm", "rms_norm": "RMSNorm", "group_norm": "GroupNorm"}
 USE_PLAIN_LAYER = (
     "use a layer of torch.nn with its own weights; if it has parametrizations, remove them with "
     "torch.nn.utils.parametrize.remove_parametrizations(layer, 'weight')"
@@ -77,9 +79,7 @@ def _recurrent(builder: Builder, call: Call, module: nn.RNNBase, x: Ref) -> Recu
     directions = 1 + module.bidirectional
     shape = (x.shape[0], directions * module.hidden_size)
     output = builder.layer(call.name, module, [x], shape)
-    return RecurrentResult(
-        output, module.num_layers, directions, has_cell=isinstance(module, nn.LSTM)
-    )
+    return RecurrentResult(output, module.num_layers, directions, isinstance(module, nn.LSTM))
 
 
 # Functional calls with weights
@@ -113,14 +113,13 @@ def _buffer_name(builder: Builder, tensor: object) -> str:
     return next(found, "")
 
 
-def _linear(builder: Builder, call: Call, given: Mapping[str, Any]) -> Ref:
+def _linear(builder: Builder, call: Call, given: Arguments) -> Ref:
     weight, bias = given.get("weight"), given.get("bias")
     x = builder.ref(call, given["x"])
-    if isinstance(weight, Weight) and bias is None:
-        whole = builder.whole(weight)
-        if builder.home(whole) is not None:
-            id = builder.free_id(call, "linear")
-            return builder.tied(id, whole, [x], builder.sample(call, x), "function")
+    home = builder.home(builder.full(weight)) if isinstance(weight, Weight) else None
+    if home is not None and bias is None:
+        id, shape = builder.free_id(call, "linear"), builder.sample(call, x)
+        return builder.add(id, "TiedLinear", {"kept_as": "function"}, [x], shape, tied=home)
     id = _owning_layer(builder, call, {"weight": weight, "bias": bias})
     if not isinstance(weight, Weight):
         raise unsupported(call, "a linear function with its own weights", USE_PLAIN_LAYER)
@@ -129,30 +128,28 @@ def _linear(builder: Builder, call: Call, given: Mapping[str, Any]) -> Ref:
     return builder.add(id, "Linear", config, [x], builder.sample(call, x), like=x)
 
 
-def _norm(kind: str) -> Callable[[Builder, Call, Mapping[str, Any]], Ref]:
-    def apply(builder: Builder, call: Call, given: Mapping[str, Any]) -> Ref:
-        weight, bias = given.get("weight"), given.get("bias")
-        x, config = builder.ref(call, given["x"]), {}
-        if kind == "GroupNorm":
-            check_batch_first(call, x)
-            config = {"num_groups": given["num_groups"], "num_channels": x.shape[0]}
-            config["affine"] = weight is not None
-        else:
-            config = {"normalized_shape": plain(given["normalized_shape"])}
-            config["elementwise_affine"] = weight is not None
-            if kind == "LayerNorm":
-                config["bias"] = bias is not None
-        if given.get("eps") is not None:
-            config["eps"] = given["eps"]
-        elif kind != "RMSNorm":
-            config["eps"] = 1e-5
-        id = _owning_layer(builder, call, {"weight": weight, "bias": bias})
-        return builder.add(id, kind, config, [x], builder.sample(call, x), like=x)
-
-    return apply
+def _norm(builder: Builder, call: Call, given: Arguments) -> Ref:
+    kind = _NORMS[given.function]
+    weight, bias = given.get("weight"), given.get("bias")
+    x, config = builder.ref(call, given["x"]), {}
+    if kind == "GroupNorm":
+        check_batch_first(call, x)
+        config = {"num_groups": given["num_groups"], "num_channels": x.shape[0]}
+        config["affine"] = weight is not None
+    else:
+        config = {"normalized_shape": plain(given["normalized_shape"])}
+        config["elementwise_affine"] = weight is not None
+        if kind == "LayerNorm":
+            config["bias"] = bias is not None
+    if given.get("eps") is not None:
+        config["eps"] = given["eps"]
+    elif kind != "RMSNorm":
+        config["eps"] = 1e-5
+    id = _owning_layer(builder, call, {"weight": weight, "bias": bias})
+    return builder.add(id, kind, config, [x], builder.sample(call, x), like=x)
 
 
-def _batch_norm(builder: Builder, call: Call, given: Mapping[str, Any]) -> Ref:
+def _batch_norm(builder: Builder, call: Call, given: Arguments) -> Ref:
     x = builder.ref(call, given["x"])
     check_batch_first(call, x)
     keys = ("running_mean", "running_var", "weight", "bias")
@@ -171,29 +168,24 @@ def _batch_norm(builder: Builder, call: Call, given: Mapping[str, Any]) -> Ref:
     return builder.add(id, kind, config, [x], x.shape, like=x)
 
 
-def _conv(kind: str) -> Callable[[Builder, Call, Mapping[str, Any]], Ref]:
-    def apply(builder: Builder, call: Call, given: Mapping[str, Any]) -> Ref:
-        x, weight, bias = builder.ref(call, given["x"]), given["weight"], given.get("bias")
-        check_batch_first(call, x)
-        if not isinstance(weight, Weight):
-            raise unsupported(call, "a convolution with weights that are computed", USE_PLAIN_LAYER)
-        id = _owning_layer(builder, call, {"weight": weight, "bias": bias})
-        config: dict[str, Any] = {
-            key: plain(given[key])
-            for key in ("stride", "padding", "dilation", "groups")
-            if given.get(key) is not None
-        }
-        if isinstance(config.get("padding"), str):
-            raise unsupported(call, f"padding={config['padding']!r}", "use a number")
-        n_out, n_in, *kernel = weight.value.shape
-        config |= {"in_channels": n_in * config.get("groups", 1), "out_channels": n_out}
-        config |= {"kernel_size": kernel, "bias": bias is not None}
-        return builder.add(id, kind, config, [x], builder.sample(call, x), like=x)
-
-    return apply
+def _conv(builder: Builder, call: Call, given: Arguments) -> Ref:
+    x, weight, bias = builder.ref(call, given["x"]), given["weight"], given.get("bias")
+    check_batch_first(call, x)
+    if not isinstance(weight, Weight):
+        raise unsupported(call, "a convolution with weights that are computed", USE_PLAIN_LAYER)
+    id = _owning_layer(builder, call, {"weight": weight, "bias": bias})
+    config = given.settings("stride", "padding", "dilation", "groups")
+    if isinstance(config.get("padding"), str):
+        raise unsupported(call, f"padding={config['padding']!r}", "use a number")
+    n_out, n_in, *kernel = weight.value.shape
+    config |= {"in_channels": n_in * config.get("groups", 1), "out_channels": n_out}
+    config |= {"kernel_size": kernel, "bias": bias is not None}
+    return builder.add(
+        id, given.function.capitalize(), config, [x], builder.sample(call, x), like=x
+    )
 
 
-def _embedding(builder: Builder, call: Call, given: Mapping[str, Any]) -> Any:
+def _embedding(builder: Builder, call: Call, given: Arguments) -> Any:
     weight = given.get("weight")
     if not isinstance(weight, Weight):
         raise unsupported(call, "an embedding with weights that are computed", "use nn.Embedding")
@@ -208,13 +200,10 @@ def _embedding(builder: Builder, call: Call, given: Mapping[str, Any]) -> Any:
     return builder.lookup(call, id, config, indices)
 
 
-FUNCTIONAL: dict[str, Callable[[Builder, Call, Any], Any]] = {
+FUNCTIONAL: dict[str, Callable[[Builder, Call, Arguments], Any]] = {
     "linear": _linear,
-    "conv1d": _conv("Conv1d"),
-    "conv2d": _conv("Conv2d"),
-    "layer_norm": _norm("LayerNorm"),
-    "rms_norm": _norm("RMSNorm"),
-    "group_norm": _norm("GroupNorm"),
+    **dict.fromkeys(("conv1d", "conv2d"), _conv),
+    **dict.fromkeys(_NORMS, _norm),
     "batch_norm": _batch_norm,
     "embedding": _embedding,
 }

@@ -15,7 +15,7 @@ from typing import Any
 import torch
 from torch import nn
 
-from p2pnet.client.from_torch.builder import Builder, Ref, unsupported
+from p2pnet.client.from_torch.builder import Builder, Ref, misplaced_batch
 from p2pnet.client.from_torch.operations import apply_operation
 from p2pnet.client.from_torch.recording import (
     Recording,
@@ -125,8 +125,8 @@ def torch_names(graph: CompiledGraph, weights: Mapping[str, Array]) -> dict[str,
         shared = ("weight",) if node.tied and node.config["kept_as"] == "module" else ()
         for name in (*node.param_shapes, *node.buffers, *shared):
             array = weights[f"{node.tied or node.id}.{name}"]
-            whole = array[None] if node.config.get("kept_as") == "batched parameter" else array
-            found[_torch_name(node, name)] = whole
+            is_batched = node.config.get("kept_as") == "batched parameter"
+            found[_torch_name(node, name)] = array[None] if is_batched else array
     return found
 
 
@@ -175,8 +175,8 @@ def decompose(
     _warn_if_eval_differs(model, inputs, recording)
     names = list(inputs)
     renamed = {name: name if len(names) > 1 else "x" for name in names}
-    tokens = frozenset(renamed[name] for name in recording.whole)
-    builder = Builder(recording.model, recording.batch, fuse, tokens)
+    tokens = frozenset(renamed[name] for name in recording.integers)
+    builder = Builder(recording.model, recording.batch, tokens)
     for call in ancestors_of(recording.prediction):
         if call.kind == "input":
             builder.values[call] = Ref(renamed[call.name], tuple(inputs[call.name].shape))
@@ -190,11 +190,7 @@ def decompose(
             f"the forward of {type(model).__name__} must return one tensor, the prediction"
         )
     if not output.is_plain:
-        raise unsupported(
-            recording.prediction,
-            "dimension 0 of its output is not the batch",
-            "keep the batch as dimension 0",
-        )
+        raise misplaced_batch(recording.prediction, "dimension 0 of its output is not the batch")
     builder.feed_constants(renamed[names[0]])
     _check_buffers(recording.changed, builder)
     for spec in builder.nodes:
@@ -203,11 +199,8 @@ def decompose(
         if fuse:
             spec["group"] = builder.groups[spec["id"]]
     specs = {
-        renamed[name]: {
-            "shape": list(inputs[name].shape),
-            "dtype": "int64" if name in recording.whole else DTYPE,
-        }
-        for name in names
+        id: {"shape": list(inputs[name].shape), "dtype": "int64" if id in tokens else DTYPE}
+        for name, id in renamed.items()
     }
     return Decomposed(specs, builder.nodes, output)
 

@@ -7,12 +7,13 @@ that gives its location and an alternative.
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import replace
 from typing import Any
 
 from p2pnet.client.from_torch import arithmetic, reshaping
-from p2pnet.client.from_torch.arithmetic import ALIASES, Arguments, RandomMask
+from p2pnet.client.from_torch.arguments import ALIASES, Arguments
+from p2pnet.client.from_torch.arithmetic import RandomMask, broadcast
 from p2pnet.client.from_torch.attention_calls import attention, encoder, encoder_layer, product
 from p2pnet.client.from_torch.builder import (
     Builder,
@@ -52,24 +53,18 @@ def _component(builder: Builder, call: Call, given: Arguments) -> Any:
     x = builder.ref(call, given["x"])
     if call.name in _POOLS:
         check_batch_first(call, x)
-    config = {key: plain(given[key]) for key in _settings(kind) if given.get(key) is not None}
-    return builder.emit(call, kind, config, [x])
+    return builder.emit(call, kind, given.settings(*_settings(kind)), [x])
 
 
-def _function(name: str) -> Callable[[Builder, Call, Arguments], Any]:
-    """Returns the conversion for one of `FUNCTIONS` whose arguments are all tensors."""
-
-    def apply(builder: Builder, call: Call, given: Arguments) -> Any:
-        values = [given["x"], *given["rest"][: FUNCTIONS[name].inputs - 1]]
-        other = given.get("other")
-        refs = aligned(builder, call, [*values, other] if other is not None else values)
-        return builder.function(call, name, refs)
-
-    return apply
+def _function(builder: Builder, call: Call, given: Arguments) -> Any:
+    """Converts one of `FUNCTIONS` whose arguments are all tensors."""
+    name, other = given.function, given.get("other")
+    values = [given["x"], *given.rest[: FUNCTIONS[name].inputs - 1]]
+    return broadcast(builder, call, name, values if other is None else [*values, other])
 
 
 def _matmul(builder: Builder, call: Call, given: Arguments) -> Any:
-    one, other = given["x"], given["rest"][0] if given["rest"] else given.get("other")
+    one, other = given["x"], given.operand("other")
     is_matrix = isinstance(other, Weight) and other.value.ndim == 2 and other.call.users == 1
     if isinstance(one, Ref) and one.is_plain and is_matrix:
         return builder.parameter(other, [one], builder.sample(call, one), 0, "matmul")
@@ -79,29 +74,25 @@ def _matmul(builder: Builder, call: Call, given: Arguments) -> Any:
     return builder.function(call, "matmul", refs)
 
 
-def _reduction(name: str) -> Callable[[Builder, Call, Arguments], Any]:
-    """Returns the conversion for a reduction, such as a sum, over one or more dimensions."""
-
-    def apply(builder: Builder, call: Call, given: Arguments) -> Any:
-        dims, keep = _dims(call, given), bool(given.get("keepdim", False))
-        x = builder.ref(call, given["x"])
-        if name == "mean":
-            places = [builder.dim(call, x, dim) for dim in dims]
-            layout = x if keep else _without(x, dims)
-            return builder.emit(call, "Mean", {"dim": places, "keepdim": keep}, [x], layout)
-        layout, power = _without(x, dims), [float(given.get("p", 2.0))] if name == "norm" else []
-        flat, dim = _merged_dims(builder, call, x, sorted(dim % x.ndim for dim in dims))
-        shape = (*flat.shape[: dim - 1], *flat.shape[dim:])
-        config = {"function": name, "dim": dim, "values": power}
-        id = builder.free_id(call, call.name)
-        found = builder.add(id, "Function", config, [flat], shape, like=layout)
-        if keep:
-            wanted = builder.sample(call, x)
-            id = builder.free_id(call, "kept")
-            found = builder.add(id, "Reshape", {"shape": list(wanted)}, [found], wanted, like=x)
-        return (found, None) if call.name in ("max", "min") else found
-
-    return apply
+def _reduction(builder: Builder, call: Call, given: Arguments) -> Any:
+    """Converts a reduction, such as a sum, over one or more dimensions."""
+    dims, keep = _dims(call, given), bool(given.get("keepdim", False))
+    x, name = builder.ref(call, given["x"]), given.function
+    if name == "mean":
+        places = [builder.dim(call, x, dim) for dim in dims]
+        layout = x if keep else _without(x, dims)
+        return builder.emit(call, "Mean", {"dim": places, "keepdim": keep}, [x], layout)
+    layout, power = _without(x, dims), [float(given.get("p", 2.0))] if name == "norm" else []
+    flat, dim = _merged_dims(builder, call, x, sorted(dim % x.ndim for dim in dims))
+    shape = (*flat.shape[: dim - 1], *flat.shape[dim:])
+    config = {"function": name, "dim": dim, "values": power}
+    id = builder.free_id(call, call.name)
+    found = builder.add(id, "Function", config, [flat], shape, like=layout)
+    if keep:
+        wanted = builder.sample(call, x)
+        id = builder.free_id(call, "kept")
+        found = builder.add(id, "Reshape", {"shape": list(wanted)}, [found], wanted, like=x)
+    return (found, None) if call.name in ("max", "min") else found
 
 
 def _merged_dims(builder: Builder, call: Call, x: Ref, dims: Sequence[int]) -> tuple[Ref, int]:
@@ -116,8 +107,7 @@ def _merged_dims(builder: Builder, call: Call, x: Ref, dims: Sequence[int]) -> t
         )
     end = first - 1 + length
     one = (*x.shape[: first - 1], math.prod(x.shape[first - 1 : end]), *x.shape[end:])
-    id = builder.free_id(call, "together")
-    return builder.add(id, "Reshape", {"shape": list(one)}, [x], one, like=x), first
+    return builder.step(call, "together", "Reshape", {"shape": list(one)}, x, one), first
 
 
 def _dims(call: Call, given: Arguments) -> list[int]:
@@ -136,20 +126,17 @@ def _without(x: Ref, dims: Sequence[int]) -> Ref:
     return replace(x, at=x.at - sum(dim % x.ndim < x.at for dim in dims))
 
 
-def _along(name: str, *values: str) -> Callable[[Builder, Call, Arguments], Any]:
-    """Returns the conversion for one of `FUNCTIONS` that takes a dimension and scalar `values`."""
-
-    def apply(builder: Builder, call: Call, given: Arguments) -> Any:
-        x = builder.ref(call, given["x"])
-        numbers = [given.get(key, 2.0 if key == "p" else 1e-12) for key in values]
-        dims = given.get("dim", 1 if name == "normalize" else None)
-        sizes = list(numbers[0]) if numbers and isinstance(numbers[0], tuple | list) else numbers
-        for place, dim in enumerate([dims] if isinstance(dims, int) else _dims(call, given)):
-            own = list(map(float, sizes if name == "normalize" else sizes[place : place + 1]))
-            x = builder.function(call, name, [x], dim=builder.dim(call, x, dim), values=own)
-        return x
-
-    return apply
+def _along(builder: Builder, call: Call, given: Arguments) -> Any:
+    """Converts one of `FUNCTIONS` that works along a dimension, and keeps the shape."""
+    x, name = builder.ref(call, given["x"]), given.function
+    scalars = [key for key in _ARGUMENTS[name] if key not in ("x", "dim")]
+    numbers = [given.get(key, 2.0 if key == "p" else 1e-12) for key in scalars]
+    dims = given.get("dim", 1 if name == "normalize" else None)
+    sizes = list(numbers[0]) if numbers and isinstance(numbers[0], tuple | list) else numbers
+    for place, dim in enumerate([dims] if isinstance(dims, int) else _dims(call, given)):
+        own = list(map(float, sizes if name == "normalize" else sizes[place : place + 1]))
+        x = builder.function(call, name, [x], dim=builder.dim(call, x, dim), values=own)
+    return x
 
 
 def _pad(builder: Builder, call: Call, given: Arguments) -> Any:
@@ -165,7 +152,7 @@ def _pad(builder: Builder, call: Call, given: Arguments) -> Any:
             shape = (*x.shape[:at], x.shape[at] + before + after, *x.shape[at + 1 :])
             numbers = [float(before), float(after), value]
             config = {"function": "pad", "dim": dim, "values": numbers}
-            x = builder.add(builder.free_id(call, "pad"), "Function", config, [x], shape, like=x)
+            x = builder.step(call, "pad", "Function", config, x, shape)
     return x
 
 
@@ -179,7 +166,7 @@ def softmax(builder: Builder, call: Call, given: Arguments) -> Any:
             )
         dim = 1
     kind = "LogSoftmax" if call.name.startswith("log") else "Softmax"
-    return builder.emit(call, kind, {"dim": builder.dim(call, x, plain(dim))}, [x])  # type: ignore[arg-type]
+    return builder.emit(call, kind, {"dim": builder.dim(call, x, dim)}, [x])
 
 
 def _dropout(builder: Builder, call: Call, given: Arguments) -> Any:
@@ -195,9 +182,8 @@ def _interpolate(builder: Builder, call: Call, given: Arguments) -> Any:
     if size is not None:
         config["size"] = plain(size)
     else:
-        config["scale_factor"] = [
-            float(factor) for factor in ([scale] if isinstance(scale, int | float) else scale)
-        ]
+        factors = [scale] if isinstance(scale, int | float) else scale
+        config["scale_factor"] = list(map(float, factors))
     if given.get("align_corners"):
         config["align_corners"] = True
     x = builder.ref(call, given["x"])
@@ -207,8 +193,7 @@ def _interpolate(builder: Builder, call: Call, given: Arguments) -> Any:
     # is not the batch.
     shape = tuple(call.value.shape)
     image = reshaping.reshaped(builder, call, x, x.shape[1:], x)
-    id = builder.free_id(call, "interpolated")
-    larger = builder.add(id, "Upsample", config, [image], shape[1:], like=x)
+    larger = builder.step(call, "interpolated", "Upsample", config, image, shape[1:])
     return reshaping.reshaped(builder, call, larger, shape, x)
 
 
@@ -220,11 +205,8 @@ def apply_operation(builder: Builder, call: Call) -> Any:
     """
     if call.kind == "weight":
         return Weight(call.name, call.value, call)
-    args = replaced(
-        call.args, lambda value: builder.values[value] if isinstance(value, Call) else value
-    )
-    kwargs = replaced(
-        call.kwargs, lambda value: builder.values[value] if isinstance(value, Call) else value
+    args, kwargs = replaced(
+        (call.args, call.kwargs), lambda arg: builder.values[arg] if isinstance(arg, Call) else arg
     )
     if call.kind == "item":
         return reshaping.item(builder, call)
@@ -239,10 +221,10 @@ def apply_operation(builder: Builder, call: Call) -> Any:
     if not any(isinstance(value, taken) for value in flat((args, kwargs))):
         if call.kind != "module":
             return call.value  # depends only on constants
-    elif call.apart and call.value.is_floating_point():
+    elif call.context and call.value.is_floating_point():
         raise unsupported(
             call,
-            f"it runs under {call.apart}",
+            f"it runs under {call.context}",
             "remove that, since a network trains everything in float32",
         )
     if call.kind == "module":
@@ -255,12 +237,12 @@ def apply_operation(builder: Builder, call: Call) -> Any:
         if kind == "TransformerEncoder":
             return encoder(builder, call, module, args, kwargs)
         if kind == "Softmax" and module.dim is None:
-            return softmax(builder, call, Arguments({"x": args[0]}))
+            return softmax(builder, call, Arguments("softmax", None, args[:1], {}))
         return module_call(builder, call, module, args, kwargs)
+    given = Arguments(name, _ARGUMENTS.get(name), args, kwargs)
     if name in FUNCTIONAL:
-        return FUNCTIONAL[name](builder, call, _bind(name, args, kwargs))
+        return FUNCTIONAL[name](builder, call, given)
     if name in _OPERATIONS:
-        given = _bind(name, args, kwargs)
         found = _OPERATIONS[name](builder, call, given)
         if name not in _BY_VALUE and (argument := given.unread()):
             raise unsupported(call, f"{name} with {argument}", "leave that argument out")
@@ -279,21 +261,16 @@ def _check_layer(builder: Builder, call: Call) -> None:
             find_component(f"layer {call.path}", type(module).__name__)
 
 
-Operation = Callable[[Builder, Call, Arguments], Any]
-
+_REDUCTIONS = ("mean", "sum", "amax", "amin", "max", "min", "logsumexp")
+# The names of positional arguments.
 _ARGUMENTS: dict[str, tuple[str, ...]] = {
     **{name: ("x", *_settings(kind), "inplace") for name, kind in ELEMENTWISE.items()},
     **{name: ("x", *_settings(kind)) for name, kind in _POOLS.items()},
-    "softmax": ("x", "dim"),
-    "log_softmax": ("x", "dim"),
+    **dict.fromkeys(("softmax", "log_softmax", "cumsum", "flip", "unbind"), ("x", "dim")),
     "flatten": ("x", "start_dim", "end_dim"),
-    **dict.fromkeys(
-        ("mean", "sum", "amax", "amin", "max", "min", "logsumexp"), ("x", "dim", "keepdim")
-    ),
+    **dict.fromkeys(_REDUCTIONS, ("x", "dim", "keepdim")),
     "norm": ("x", "p", "dim", "keepdim"),
     "normalize": ("x", "p", "dim", "eps"),
-    "cumsum": ("x", "dim"),
-    "flip": ("x", "dim"),
     "roll": ("x", "shifts", "dim"),
     "pad": ("x", "pad", "mode", "value"),
     "dropout": ("x", "p", "training"),
@@ -301,7 +278,6 @@ _ARGUMENTS: dict[str, tuple[str, ...]] = {
     **dict.fromkeys(("cat", "stack"), ("tensors", "dim")),
     "chunk": ("x", "chunks", "dim"),
     "split": ("x", "sizes", "dim"),
-    "unbind": ("x", "dim"),
     "interpolate": (
         "x", "size", "scale_factor", "mode", "align_corners", "recompute_scale_factor", "antialias",
     ),
@@ -320,11 +296,6 @@ _ARGUMENTS: dict[str, tuple[str, ...]] = {
         "query", "key", "value", "attn_mask", "dropout_p", "is_causal", "scale", "enable_gqa",
     ),
 }  # fmt: skip
-_ARGUMENT_ALIASES = {
-    "input": "x", "self": "x", "axis": "dim", "split_size_or_sections": "sizes",
-    "split_size": "sizes", "train": "training", "dims": "dim", "condition": "x", "ord": "p",
-}  # fmt: skip
-
 # For these, the shape of the traced result fully describes the operation.
 _RESHAPES = (
     "view", "reshape", "unflatten", "squeeze", "unsqueeze", "view_as", "reshape_as", "ravel",
@@ -336,41 +307,9 @@ _BY_VALUE = (
 )  # fmt: skip
 
 
-def _bind(name: str, args: Sequence[Any], kwargs: Mapping[str, Any]) -> Arguments:
-    """Binds arguments to names. All positional ones after the first are also under "rest"."""
-    names = _ARGUMENTS.get(name, ("x",))
-    given = Arguments(dict(zip(names, args, strict=False)))
-    if name in _ARGUMENTS:
-        given |= {f"argument {at}": args[at] for at in range(len(names), len(args))}
-    given |= {_ARGUMENT_ALIASES.get(key, key): value for key, value in kwargs.items()}
-    given["rest"] = tuple(args[1:])
-    return given
-
-
-def _permute(builder: Builder, call: Call, given: Arguments) -> Any:
-    """Converts permute, whose dimensions may be separate arguments or a tuple."""
-    dims: Any = given.get("dim", given["rest"])
-    dims = dims[0] if len(dims) == 1 and not isinstance(dims[0], int) else dims
-    return reshaping.permute(builder, call, given["x"], dims)
-
-
-def _matrix_transpose(builder: Builder, call: Call, given: Arguments) -> Any:
-    """Converts mT, T and t."""
-    return reshaping.transpose(builder, call, given["x"], -2, -1)
-
-
-def _split(drop: bool = False) -> Operation:
-    return lambda builder, call, given: reshaping.split(
-        builder, call, given["x"], given.get("dim", 0), drop=drop
-    )
-
-
-def _flatten(builder: Builder, call: Call, given: Arguments) -> Any:
-    config = {key: given[key] for key in ("start_dim", "end_dim") if given.get(key) is not None}
-    return reshaping.flatten(builder, call, given["x"], config)
-
-
-_OPERATIONS: dict[str, Operation] = {
+_OPERATIONS: dict[str, Callable[[Builder, Call, Arguments], Any]] = {
+    # The general conversion, which the entries below override for add, matmul and so on.
+    **{name: _function for name, kind in FUNCTIONS.items() if not (kind.values or kind.dim)},
     "add": arithmetic.add,
     "sub": arithmetic.sub,
     "mul": arithmetic.mul,
@@ -383,12 +322,6 @@ _OPERATIONS: dict[str, Operation] = {
     "clamp": arithmetic.clamp,
     "clamp_min": arithmetic.clamp,
     "matmul": _matmul,
-    **{
-        name: _function(name)
-        for name, kind in FUNCTIONS.items()
-        if not (kind.values or kind.dim)
-        and name not in ("add", "sub", "mul", "div", "matmul", "where")
-    },
     **dict.fromkeys(COMPARISONS, arithmetic.compare),
     "invert": arithmetic.invert,
     "and": arithmetic.both,
@@ -400,39 +333,17 @@ _OPERATIONS: dict[str, Operation] = {
     "softmax": softmax,
     "log_softmax": softmax,
     "dropout": _dropout,
-    "cat": lambda builder, call, given: reshaping.cat(
-        builder, call, given["tensors"], given.get("dim", 0)
-    ),
-    "stack": lambda builder, call, given: reshaping.stack(
-        builder, call, given["tensors"], given.get("dim", 0)
-    ),
-    "flatten": _flatten,
-    **dict.fromkeys(
-        _RESHAPES, lambda builder, call, given: reshaping.reshape(builder, call, given["x"])
-    ),
-    **dict.fromkeys(
-        ("expand", "expand_as", "repeat", "broadcast_to"),
-        lambda builder, call, given: reshaping.expand(builder, call, given["x"]),
-    ),
-    "transpose": lambda builder, call, given: reshaping.transpose(
-        builder, call, given["x"], given["dim0"], given["dim1"]
-    ),
-    **dict.fromkeys(("mT", "T", "t"), _matrix_transpose),
-    "permute": _permute,
-    "getitem": lambda builder, call, given: reshaping.getitem(
-        builder, call, given["x"], given["rest"][0]
-    ),
-    "chunk": _split(),
-    "split": _split(),
-    "unbind": _split(drop=True),
-    **{
-        name: _reduction(name)
-        for name in ("mean", "sum", "amax", "amin", "max", "min", "norm", "logsumexp")
-    },
-    "cumsum": _along("cumsum"),
-    "flip": _along("flip"),
-    "roll": _along("roll", "shifts"),
-    "normalize": _along("normalize", "p", "eps"),
+    "cat": reshaping.cat,
+    "stack": reshaping.stack,
+    "flatten": reshaping.flatten,
+    **dict.fromkeys(_RESHAPES, reshaping.reshape),
+    **dict.fromkeys(("expand", "expand_as", "repeat", "broadcast_to"), reshaping.expand),
+    **dict.fromkeys(("transpose", "mT", "T", "t"), reshaping.transpose),
+    "permute": reshaping.permute,
+    "getitem": reshaping.getitem,
+    **dict.fromkeys(("chunk", "split", "unbind"), reshaping.split),
+    **dict.fromkeys((*_REDUCTIONS, "norm"), _reduction),
+    **dict.fromkeys(("cumsum", "flip", "roll", "normalize"), _along),
     "pad": _pad,
     "interpolate": _interpolate,
     "scaled_dot_product_attention": product,

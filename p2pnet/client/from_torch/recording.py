@@ -16,7 +16,9 @@ import sys
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
 from dataclasses import dataclass, field
+from functools import partial
 from itertools import zip_longest
+from traceback import walk_stack, walk_tb
 from types import FrameType
 from typing import Any
 
@@ -61,8 +63,8 @@ class Call:
         args, kwargs: the arguments, with each tensor replaced by the call that produced it.
         path: the module whose forward made the call.
         line: the source location, for messages.
-        apart: the unsupported torch context (no_grad or autocast) that it ran under, or "".
-        by_chance: whether it draws random numbers.
+        context: the unsupported torch context (no_grad or autocast) that it ran under, or "".
+        is_random: whether it draws random numbers.
         users: how many calls consume the result.
         number: a sequence number that orders calls.
     """
@@ -74,7 +76,7 @@ class Call:
     kwargs: dict[str, Any] = field(default_factory=dict)
     path: str = ""
     line: str = ""
-    apart: str = ""
+    context: str = ""
     is_random: bool = False
     users: int = 0
     number: int = field(default_factory=itertools.count().__next__)
@@ -101,23 +103,19 @@ class Recording:
         model: the copy of the model that ran.
         batch: the traced batch size.
         prediction: the call that produced the forward's result.
-        whole: the names of integer inputs.
+        integers: the names of integer inputs.
         changed: the names of buffers that the forward modified.
     """
 
     model: nn.Module
     batch: int
     prediction: Call
-    whole: frozenset[str]
+    integers: frozenset[str]
     changed: tuple[str, ...]
 
 
 class _NeedsIntegerInputs(Exception):
-    """These inputs reach an Embedding, so tracing must restart with integers for them."""
-
-    def __init__(self, names: frozenset[str]) -> None:
-        super().__init__()
-        self.names = names
+    """The inputs named in `args` reach an Embedding, so tracing must restart with integers."""
 
 
 def flat(value: Any) -> Iterator[Any]:
@@ -146,7 +144,7 @@ def replaced(value: Any, by: Callable[[Any], Any]) -> Any:
 class _Recorder(TorchFunctionMode):
     def __init__(self, model: nn.Module, is_leaf: Callable[[str, nn.Module], bool]) -> None:
         super().__init__()
-        self._model, self._is_leaf = model, is_leaf
+        self._is_leaf = is_leaf
         self._producers: dict[int, Call] = {}  # by tensor id
         # by tensor id: the call that modified it in place through a view
         self._stale: dict[int, Call] = {}
@@ -157,35 +155,34 @@ class _Recorder(TorchFunctionMode):
         self._before: dict[int, int] = {}  # the versions of that module's input tensors
         self._rng_fingerprint = _rng_fingerprint()
         self.failed: tuple[BaseException, str] | None = None
-        self._register_hooks()
+        for path, module in model.named_modules():
+            module.register_forward_pre_hook(partial(self._entered, path), with_kwargs=True)
+            module.register_forward_hook(partial(self._left, path), with_kwargs=True)
 
-    def _register_hooks(self) -> None:
-        """Installs hooks that track which module's forward is running."""
-        for path, module in self._model.named_modules():
+    def _entered(self, path: str, module: nn.Module, args: Any, kwargs: Any) -> None:
+        """The hook before a module's forward."""
+        with torch._C.DisableTorchFunction():
+            if self._leaf is None and path and self._is_leaf(path, module):
+                self._leaf = self._new("module", path, args, kwargs)
+                self._before = _versions((args, kwargs))
+                self._check_tokens(self._leaf, isinstance(module, nn.Embedding))
+            self._paths.append(path)
 
-            def before(module: nn.Module, args: Any, kwargs: Any, path: str = path) -> None:
-                with torch._C.DisableTorchFunction():
-                    if self._leaf is None and path and self._is_leaf(path, module):
-                        self._leaf = self._new("module", path, args, kwargs)
-                        self._before = _versions((args, kwargs))
-                        self._check_tokens(self._leaf, isinstance(module, nn.Embedding))
-                    self._paths.append(path)
-
-            def after(
-                module: nn.Module, args: Any, kwargs: Any, result: Any, path: str = path
-            ) -> None:
-                self._paths.pop()
-                if self._leaf is not None and self._leaf.name == path:
-                    call, self._leaf = self._leaf, None
-                    with torch._C.DisableTorchFunction():
-                        self._note_result(call, args, kwargs, result, self._before)
-
-            module.register_forward_pre_hook(before, with_kwargs=True)
-            module.register_forward_hook(after, with_kwargs=True)
+    def _left(self, path: str, module: nn.Module, args: Any, kwargs: Any, result: Any) -> None:
+        """The hook after a module's forward."""
+        self._paths.pop()
+        if self._leaf is not None and self._leaf.name == path:
+            call, self._leaf = self._leaf, None
+            with torch._C.DisableTorchFunction():
+                self._note_result(call, args, kwargs, result, self._before)
 
     def add(self, call: Call) -> None:
-        """Adds an input or a weight."""
-        self._register(call, call.value)
+        """Makes a call the producer of its result, which may be nested: (output, (h, c))."""
+        if isinstance(call.value, Tensor):
+            self._register(call, call.value)
+        elif isinstance(call.value, tuple | list):
+            for place, item in enumerate(call.value):
+                self.add(Call("item", call.name, item, (call, place), {}, call.path, call.line))
 
     def __torch_function__(
         self, func: Any, types: Any, args: tuple[Any, ...] = (), kwargs: Any = None
@@ -227,15 +224,15 @@ class _Recorder(TorchFunctionMode):
         return result
 
     def _new(self, kind: str, name: str, args: Any, kwargs: Any) -> Call:
-        line, apart = _line(), ""
+        frame, context = _model_frame(), ""
+        line = _line(frame, frame.f_lineno) if frame else ""
         self.check_no_python_rng(line)
         if not torch.is_grad_enabled():
-            apart = "torch.no_grad(), as an autograd.Function does"
+            context = "torch.no_grad(), as an autograd.Function does"
         elif torch.is_autocast_enabled() or torch.is_autocast_enabled("cpu"):
-            apart = "torch.autocast()"
-        call = Call(kind, name, None, path=self._paths[-1], line=line, apart=apart)
-        call.args = replaced(tuple(args), lambda value: self._source(call, value))
-        call.kwargs = replaced(dict(kwargs), lambda value: self._source(call, value))
+            context = "torch.autocast()"
+        call = Call(kind, name, None, path=self._paths[-1], line=line, context=context)
+        call.args, call.kwargs = replaced((tuple(args), kwargs), partial(self._source, call))
         return call
 
     def check_no_python_rng(self, line: str) -> None:
@@ -281,19 +278,7 @@ class _Recorder(TorchFunctionMode):
         for tensor in changed:  # from now on, this call is their producer
             self._register(call, tensor)
         call.value = result
-        if isinstance(result, Tensor):
-            self._register(call, result)
-            return
-        for place, item in enumerate(result if isinstance(result, tuple | list) else ()):
-            part = Call("item", call.name, item, (call, place), {}, call.path, call.line)
-            if isinstance(item, Tensor):
-                self._register(part, item)
-            else:  # (output, (hidden, cell))
-                for inner, tensor in enumerate(item if isinstance(item, tuple | list) else ()):
-                    deeper = Call(
-                        "item", call.name, tensor, (part, inner), {}, call.path, call.line
-                    )
-                    self._register(deeper, tensor)
+        self.add(call)
 
     def _register(self, call: Call, tensor: Tensor) -> None:
         self._producers[id(tensor)] = call
@@ -305,10 +290,8 @@ class _Recorder(TorchFunctionMode):
     def _check_tokens(self, call: Call, embeds: bool) -> None:
         source = next(iter(call.sources), None) if embeds else None
         if source is not None and source.value.is_floating_point():
-            names = frozenset(
-                ancestor.name for ancestor in ancestors_of(source) if ancestor.kind == "input"
-            )
-            raise _NeedsIntegerInputs(names)
+            inputs = (earlier.name for earlier in ancestors_of(source) if earlier.kind == "input")
+            raise _NeedsIntegerInputs(*inputs)
 
     def producer_of(self, tensor: Tensor) -> Call:
         """Returns the call that produced a tensor, or a "constant" call if there is none."""
@@ -334,10 +317,8 @@ def _depends_on_values(call: Call) -> SpecError:
 def first_difference(one: Recording, other: Recording) -> str:
     """Returns where two traces first differ, ignoring random operations, or "" if they agree."""
     pairs = zip_longest(_deterministic_calls(one), _deterministic_calls(other))
-    found = ((a, b) for a, b in pairs if a is None or b is None or a.name != b.name)
-    a, b = next(found, (None, None))
-    call = a or b
-    return call.place if call else ""
+    differing = (a or b for a, b in pairs if a is None or b is None or a.name != b.name)
+    return next((call.place for call in differing), "")
 
 
 def _deterministic_calls(recording: Recording) -> list[Call]:
@@ -399,7 +380,7 @@ def record(
             with _preserve_rng_states(), torch.enable_grad():
                 return _run(model_copy, given, is_leaf, batch)
         except _NeedsIntegerInputs as wanted:
-            given |= {name: TensorSpec(given[name].shape, "int64") for name in wanted.names}
+            given |= {name: TensorSpec(given[name].shape, "int64") for name in wanted.args}
     raise SpecError(f"an input of {type(model).__name__} is used both as numbers and as tokens")
 
 
@@ -432,10 +413,9 @@ def _run(
         raise SpecError(_error_text(model_copy, recorder, error, text)) from None
     now = dict(model_copy.named_buffers())
     changed = tuple(name for name, version in before.items() if now[name]._version != version)
-    whole = frozenset(name for name, spec in given.items() if spec.dtype == "int64")
-    return Recording(
-        model_copy, batch, recorder.producer_of(_prediction(model_copy, result)), whole, changed
-    )
+    integers = frozenset(name for name, spec in given.items() if spec.dtype == "int64")
+    prediction = recorder.producer_of(_prediction(model_copy, result))
+    return Recording(model_copy, batch, prediction, integers, changed)
 
 
 def _prediction(model: nn.Module, result: Any) -> Tensor:
@@ -454,11 +434,8 @@ def _error_text(model_copy: nn.Module, recorder: _Recorder, error: Exception, te
     if one is not None:
         given = replaced((one.args, one.kwargs), lambda value: getattr(value, "value", value))
         return f"{one.place} fails for {_shapes(given)}: {text}"
-    at, frame = "", error.__traceback__
-    while frame is not None:
-        if not _is_torch_file(frame.tb_frame.f_code.co_filename):
-            at = f" ({_base_name(frame.tb_frame.f_code.co_filename)}, line {frame.tb_lineno})"
-        frame = frame.tb_next
+    lines = [_line(*place) for place in walk_tb(error.__traceback__) if _is_users(place[0])]
+    at = f" ({lines[-1]})" if lines else ""
     return f"the forward of {type(model_copy).__name__} fails for a batch of zeros: {text}{at}"
 
 
@@ -486,8 +463,7 @@ def _name_of(function: Any) -> str:
     if name in ("__get__", "__set__"):
         whose = getattr(function.__self__, "__name__", name)
         name = f"{whose} =" if name == "__set__" else whose
-    bare = str(name).strip("_")
-    return str(name) if name in _SHAPES else bare
+    return str(name) if name in _SHAPES else str(name).strip("_")
 
 
 def _versions(given: Any) -> dict[int, int]:
@@ -501,12 +477,14 @@ def _is_in_place(function: Any) -> bool:
     return name == "__setitem__" or (name.endswith("_") and not name.endswith("__"))
 
 
-def _line() -> str:
-    """Returns the line of the model's code that is running."""
-    frame: FrameType | None = sys._getframe(1)
-    while frame is not None and _is_torch_file(frame.f_code.co_filename):
-        frame = frame.f_back
-    return f"{_base_name(frame.f_code.co_filename)}, line {frame.f_lineno}" if frame else ""
+def _model_frame() -> FrameType | None:
+    """Returns the innermost stack frame that belongs neither to torch nor to this module."""
+    return next((frame for frame, _ in walk_stack(sys._getframe()) if _is_users(frame)), None)
+
+
+def _line(frame: FrameType, number: int) -> str:
+    name = frame.f_code.co_filename.replace("\\", "/").rpartition("/")[2]
+    return f"{name}, line {number}"
 
 
 def _is_transformers_mask_check() -> bool:
@@ -514,22 +492,16 @@ def _is_transformers_mask_check() -> bool:
 
     It does neither under torch's own tracers, so the test can be answered with False.
     """
-    frame: FrameType | None = sys._getframe(1)
-    while frame is not None and _is_torch_file(frame.f_code.co_filename):
-        frame = frame.f_back
-    if frame is None:
+    if (frame := _model_frame()) is None:
         return False
     file, asks = frame.f_code.co_filename.replace("\\", "/"), frame.f_code.co_name
     warns = file.endswith("/transformers/modeling_utils.py") and asks.startswith("warn_")
     return warns or file.endswith("/transformers/masking_utils.py")
 
 
-def _is_torch_file(file: str) -> bool:
-    return file == __file__ or file.startswith(_TORCH)
-
-
-def _base_name(file: str) -> str:
-    return file.replace("\\", "/").rpartition("/")[2]
+def _is_users(frame: FrameType) -> bool:
+    file = frame.f_code.co_filename
+    return file != __file__ and not file.startswith(_TORCH)
 
 
 def _storage_address(tensor: Tensor) -> int:

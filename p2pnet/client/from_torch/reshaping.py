@@ -3,24 +3,32 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Collection, Sequence
 from dataclasses import dataclass, replace
 from typing import Any
 
 import torch
 from torch import Tensor
 
-from p2pnet.client.from_torch.builder import Builder, Ref, Split, Weight, unsupported
+from p2pnet.client.from_torch.arguments import Arguments
+from p2pnet.client.from_torch.builder import (
+    Builder,
+    Ref,
+    Split,
+    Weight,
+    layout_at,
+    misplaced_batch,
+    unsupported,
+)
 from p2pnet.client.from_torch.recording import Call
 
 _INDEX = "use x[:, number], x[:, from:to] or x[:, indices]"
 
 
-def reshape(builder: Builder, call: Call, x: Any) -> Any:
+def reshape(builder: Builder, call: Call, given: Arguments) -> Any:
     """Converts view, reshape, flatten, squeeze and unsqueeze, using the traced result's shape."""
-    x = builder.ref(call, x)
-    wanted = tuple(call.value.shape)
-    layout = _layout_after(builder, call, x, wanted)
+    x = builder.ref(call, given["x"])
+    layout = _layout_after(builder, call, x, tuple(call.value.shape))
     shape = builder.sample(call, layout)
     if shape == x.shape:
         return replace(x, at=layout.at, fold=layout.fold)
@@ -41,8 +49,8 @@ def _layout_after(builder: Builder, call: Call, x: Ref, wanted: tuple[int, ...])
     if passed == before and place < len(wanted) and wanted[place] % batch == 0:
         fold = wanted[place] != batch
         if not fold or (not place and not x.at):
-            return Ref("", (), place, fold)
-    raise unsupported(call, "it mixes the samples of a batch", "keep the batch as dimension 0")
+            return layout_at(place, fold)
+    raise misplaced_batch(call, "it mixes the samples of a batch")
 
 
 def _visible_shape(x: Ref) -> tuple[int, ...]:
@@ -62,9 +70,15 @@ def reshaped(
     return builder.add(id, "Reshape", {"shape": lengths or [1]}, [x], shape, like=layout)
 
 
-def permute(builder: Builder, call: Call, x: Any, dims: Sequence[int]) -> Any:
-    """Converts permute and transpose. If only the batch moves, no node is needed."""
-    x = builder.ref(call, x)
+def permute(builder: Builder, call: Call, given: Arguments) -> Ref:
+    """Converts permute, whose dimensions may be separate arguments or a tuple."""
+    dims = given.get("dim", given.rest)
+    dims = dims[0] if len(dims) == 1 and not isinstance(dims[0], int) else dims
+    return _permuted(builder, call, builder.ref(call, given["x"]), dims)
+
+
+def _permuted(builder: Builder, call: Call, x: Ref, dims: Sequence[int]) -> Ref:
+    """Reorders dimensions. If only the batch moves, no node is needed."""
     order = [dim % x.ndim for dim in dims]
     if x.is_plain and not order[0]:
         return builder.emit(call, "Permute", {"dims": order}, [x])
@@ -77,33 +91,33 @@ def permute(builder: Builder, call: Call, x: Any, dims: Sequence[int]) -> Any:
     return builder.emit(call, "Permute", {"dims": [*first, *node_dim]}, [x], layout)
 
 
-def transpose(builder: Builder, call: Call, x: Any, dim0: int, dim1: int) -> Any:
-    """Converts transpose, swapaxes, mT and t."""
-    x = builder.ref(call, x)
+def transpose(builder: Builder, call: Call, given: Arguments) -> Ref:
+    """Converts transpose, swapaxes, mT, T and t."""
+    x = builder.ref(call, given["x"])
+    dim0, dim1 = (given["dim0"], given["dim1"]) if given.function == "transpose" else (-2, -1)
     if x.is_plain and dim0 % x.ndim and dim1 % x.ndim:
         return builder.emit(call, "Transpose", {"dim0": dim0, "dim1": dim1}, [x])
     order = list(range(x.ndim))
     order[dim0], order[dim1] = order[dim1], order[dim0]
-    return permute(builder, call, x, order)
+    return _permuted(builder, call, x, order)
 
 
-def cat(builder: Builder, call: Call, tensors: Any, dim: int) -> Ref:
+def cat(builder: Builder, call: Call, given: Arguments) -> Ref:
     """Converts cat."""
-    given = [tensors] if isinstance(tensors, Ref) else list(tensors)
+    tensors = [given["tensors"]] if isinstance(given["tensors"], Ref) else given["tensors"]
     # skips an empty KV cache
-    given = [value for value in given if not isinstance(value, Tensor) or value.numel()]
-    refs = aligned(builder, call, given)
+    tensors = [value for value in tensors if not isinstance(value, Tensor) or value.numel()]
+    refs, dim = aligned(builder, call, tensors), given.get("dim", 0)
     if len(refs) == 1:
         return refs[0]
-    layout = refs[0]
-    return builder.emit(call, "Concat", {"dim": builder.dim(call, layout, dim)}, refs, layout)
+    return builder.emit(call, "Concat", {"dim": builder.dim(call, refs[0], dim)}, refs)
 
 
-def stack(builder: Builder, call: Call, tensors: Any, dim: int) -> Ref:
+def stack(builder: Builder, call: Call, given: Arguments) -> Ref:
     """Converts stack, which is cat along a new dimension."""
-    refs = aligned(builder, call, list(tensors))
+    refs = aligned(builder, call, list(given["tensors"]))
     layout = refs[0]
-    place = dim % (layout.ndim + 1)
+    place = given.get("dim", 0) % (layout.ndim + 1)
     if layout.at is not None and place <= layout.at:
         if place < layout.at or layout.fold:
             raise unsupported(call, "it puts a dimension before the batch", "use dim=1 or later")
@@ -116,9 +130,9 @@ def stack(builder: Builder, call: Call, tensors: Any, dim: int) -> Ref:
     return builder.emit(call, "Concat", {"dim": node_dim}, separate, layout)
 
 
-def split(builder: Builder, call: Call, x: Any, dim: int, *, drop: bool = False) -> Split:
+def split(builder: Builder, call: Call, given: Arguments) -> Split:
     """Converts chunk, split and unbind along any dimension except the batch."""
-    x = builder.ref(call, x)
+    x, dim, drop = builder.ref(call, given["x"]), given.get("dim", 0), given.function == "unbind"
     sizes = [1 if drop else value.shape[dim] for value in call.value]
     if x.is_plain and dim % x.ndim == 0:
         raise unsupported(call, "it splits the batch", "split another dimension than 0")
@@ -131,7 +145,7 @@ def item(builder: Builder, call: Call) -> Any:
     if isinstance(whole, RecurrentResult):
         return _state(builder, call, whole, place)
     if isinstance(whole, Split):
-        return part(builder, call, whole, place)
+        return _piece(builder, call, whole, place)
     if isinstance(whole, tuple | list):
         return whole[place]
     raise unsupported(call, "this part of its result is not supported", "use the first one")
@@ -166,18 +180,18 @@ def _state(builder: Builder, call: Call, states: RecurrentResult, place: int) ->
                 x = builder.narrow(call, x, dim, begin, length, "last")
         ends.append(x)
     if states.layers > 1:
-        separate = [reshaped(builder, call, x, (size,), Ref("", ()), "last") for x in ends]
+        separate = [reshaped(builder, call, x, (size,), layout_at(0), "last") for x in ends]
         return [None] * (states.directions * (states.layers - 1)) + separate
     if len(ends) == 1:
         return replace(ends[0], at=1)
     shape = (states.directions, size)
     id = builder.free_id(call, "last")
-    return builder.add(id, "Concat", {"dim": 1}, ends, shape, like=Ref("", (), 1))
+    return builder.add(id, "Concat", {"dim": 1}, ends, shape, like=layout_at(1))
 
 
-def part(builder: Builder, call: Call, parts: Split, index: int) -> Ref:
+def _piece(builder: Builder, call: Call, parts: Split, index: int) -> Ref:
     """Adds the node for one piece of a split."""
-    x, length = parts.whole, parts.sizes[index]
+    x, length = parts.source, parts.sizes[index]
     dim = builder.dim(call, x, parts.dim)
     place = dim % (1 + len(x.shape)) - 1
     found = builder.narrow(call, x, dim, sum(parts.sizes[:index]), length)
@@ -188,8 +202,9 @@ def part(builder: Builder, call: Call, parts: Split, index: int) -> Ref:
     return reshaped(builder, call, found, shape, replace(x, at=at), "pick")
 
 
-def getitem(builder: Builder, call: Call, value: Any, index: Any) -> Any:
+def getitem(builder: Builder, call: Call, given: Arguments) -> Any:
     """Converts indexing of a split's result, a parameter or a node's output."""
+    value, index = given["x"], given.rest[0]
     if isinstance(value, tuple | list | torch.Size):
         return value[index]
     if isinstance(value, Weight) and _is_prefix_view(value.value, call.value):
@@ -198,8 +213,8 @@ def getitem(builder: Builder, call: Call, value: Any, index: Any) -> Any:
     parts = list(index) if isinstance(index, tuple) else [index]
     if (found := _per_sample_index(builder, call, x, parts)) is not None:
         return found
-    for number, given in enumerate(parts):
-        if given is Ellipsis:
+    for number, part in enumerate(parts):
+        if part is Ellipsis:
             named = sum(entry is not None and entry is not Ellipsis for entry in parts)
             parts[number : number + 1] = [slice(None)] * (x.ndim - named)
             break
@@ -208,26 +223,17 @@ def getitem(builder: Builder, call: Call, value: Any, index: Any) -> Any:
 
 def _per_sample_index(builder: Builder, call: Call, x: Ref, index: list[Any]) -> Ref | None:
     """Converts transformers' idiom x[samples, indices], where `samples` is the batch in order."""
-    if (
-        len(index) != 2
-        or not all(isinstance(entry, Tensor) for entry in index)
-        or len(x.shape) != 1
-    ):
+    if len(x.shape) != 1 or [isinstance(entry, Tensor) for entry in index] != [True, True]:
         return None
     samples, places = index
-    all_samples = torch.arange(builder.batch)
-    if (
-        not x.is_plain
-        or samples.numel() != builder.batch
-        or (samples.flatten() != all_samples).any()
-    ):
+    if not x.is_plain or samples.flatten().tolist() != list(range(builder.batch)):
         return None
     at = call.value.ndim - samples.ndim + list(samples.shape).index(builder.batch)
     if places.ndim >= call.value.ndim and places.shape[at] != 1:
         return None
     if not torch.equal(places.flatten(), torch.arange(x.shape[0])):
         x = _index_select(builder, call, x, 1, places, x.shape[0])
-    layout = Ref("", (), at)
+    layout = layout_at(at)
     return reshaped(builder, call, x, builder.sample(call, layout), layout, "pick")
 
 
@@ -276,8 +282,7 @@ def _sliced(builder: Builder, call: Call, x: Ref, index: list[Any]) -> Any:
     wanted = builder.sample(call, after)
     if wanted == layout.shape:
         return after
-    id = builder.free_id(call, "pick")
-    return builder.add(id, "Reshape", {"shape": list(wanted) or [1]}, [layout], wanted, like=after)
+    return builder.step(call, "pick", "Reshape", {"shape": list(wanted) or [1]}, after, wanted)
 
 
 def _narrowed(builder: Builder, call: Call, x: Ref, dim: int, indices: tuple[int, int, int]) -> Ref:
@@ -301,28 +306,26 @@ def _index_select(
     builder: Builder, call: Call, x: Ref, dim: int, places: Tensor, length: int
 ) -> Ref:
     """Selects entries along a dimension by constant indices."""
-    given = builder.constant(call, places.flatten() % length, Ref("", (), None))
+    given = builder.constant(call, places.flatten() % length, layout_at(None))
     shape = (*x.shape[: dim - 1], places.numel(), *x.shape[dim:])
     config = {"function": "index_select", "dim": dim}
-    return builder.add(
-        builder.free_id(call, "chosen"), "Function", config, [x, given], shape, like=x
-    )
+    id = builder.free_id(call, "chosen")
+    return builder.add(id, "Function", config, [x, given], shape, like=x)
 
 
-def expand(builder: Builder, call: Call, x: Any) -> Any:
+def expand(builder: Builder, call: Call, given: Arguments) -> Any:
     """Converts expand and repeat of dimensions of length 1, including the batch."""
-    wanted = tuple(call.value.shape)
-    if isinstance(x, Weight) and wanted[0] == builder.batch and x.value.ndim == len(wanted):
-        is_whole = x.value is builder.whole(x) or x.value.shape == builder.whole(x).shape
-        if is_whole and x.value.shape == (1, *wanted[1:]) and x.call.users == 1:
-            return builder.parameter(x, [], wanted[1:], 0, batched=True)
+    x, wanted = given["x"], tuple(call.value.shape)
+    is_only_use = isinstance(x, Weight) and x.call.users == 1 and wanted[0] == builder.batch
+    if is_only_use and x.value.shape == builder.full(x).shape == (1, *wanted[1:]):
+        return builder.parameter(x, [], wanted[1:], 0, batched=True)
     x = builder.ref(call, x)
     before = [1] * (len(wanted) - x.ndim)
     layout = x
     if x.at is None:
         lengths_seen = [*before, *x.shape]
         if wanted[0] == builder.batch and lengths_seen[0] == 1:
-            layout, lengths_seen = Ref("", (), 0), lengths_seen[1:]
+            layout, lengths_seen = layout_at(0), lengths_seen[1:]
         if tuple(lengths_seen) != x.shape:
             x = reshaped(builder, call, x, tuple(lengths_seen), layout, "rows")
     elif before:
@@ -335,9 +338,7 @@ def expand(builder: Builder, call: Call, x: Any) -> Any:
                 raise unsupported(call, "it repeats values", "use torch.cat")
             longer = (*x.shape[:place], then, *x.shape[place + 1 :])
             config = {"function": "expand", "values": [float(then)], "dim": place + 1}
-            x = builder.add(
-                builder.free_id(call, "expand"), "Function", config, [x], longer, like=x
-            )
+            x = builder.step(call, "expand", "Function", config, x, longer)
     return x
 
 
@@ -353,9 +354,7 @@ def aligned(builder: Builder, call: Call, values: Sequence[Any]) -> list[Ref]:
     }
     ends = {(ref.ndim - ref.at, ref.fold) for ref in made.values() if ref.at is not None}
     if len(ends) > 1:
-        raise unsupported(
-            call, "it combines the batch with another dimension", "keep the batch as dimension 0"
-        )
+        raise misplaced_batch(call, "it combines the batch with another dimension")
     dims = max(
         made[place].ndim if place in made else torch.as_tensor(value).ndim
         for place, value in enumerate(values)
@@ -371,7 +370,7 @@ def aligned(builder: Builder, call: Call, values: Sequence[Any]) -> list[Ref]:
         if ends:
             ((end, fold),) = ends
             at = dims - end
-            layout = Ref("", (), at, fold)
+            layout = layout_at(at, fold)
             if ref.at is None:
                 if lengths_seen[at] != 1:
                     raise unsupported(
@@ -406,13 +405,14 @@ def _constant(
             raise unsupported(
                 call, "it gives samples of a batch different numbers", "make them an input"
             )
-        return builder.constant(call, rows if fold else rows[0], Ref("", (), axis, fold))
-    return builder.constant(call, value, Ref("", (), None))
+        return builder.constant(call, rows if fold else rows[0], layout_at(axis, fold))
+    return builder.constant(call, value, layout_at(None))
 
 
-def flatten(builder: Builder, call: Call, x: Any, config: Mapping[str, int]) -> Any:
+def flatten(builder: Builder, call: Call, given: Arguments) -> Any:
     """Converts flatten, even if it includes the batch dimension."""
-    x = builder.ref(call, x)
+    x = given["x"] = builder.ref(call, given["x"])
+    config = given.settings("start_dim", "end_dim")
     if x.is_plain and config.get("start_dim", 0) % x.ndim:
         return builder.emit(call, "Flatten", config, [x])
-    return reshape(builder, call, x)
+    return reshape(builder, call, given)

@@ -8,6 +8,7 @@ those of elementwise layers are rough, as they only guide placement.
 from __future__ import annotations
 
 from dataclasses import replace
+from functools import partial
 
 from p2pnet.errors import SpecError
 from p2pnet.graph.catalogue import (
@@ -34,16 +35,8 @@ from p2pnet.graph.catalogue.config import (
     whole,
     whole_numbers,
 )
-from p2pnet.graph.catalogue.kinds import Component as Component
+from p2pnet.graph.catalogue.kinds import Component
 from p2pnet.graph.catalogue.losses_and_optimizers import CLASS_DIM, SMOOTHING, nearest
-from p2pnet.graph.catalogue.losses_and_optimizers import GIVEN_GRADIENT as GIVEN_GRADIENT
-from p2pnet.graph.catalogue.losses_and_optimizers import LOSSES as LOSSES
-from p2pnet.graph.catalogue.losses_and_optimizers import OPTIMIZERS as OPTIMIZERS
-from p2pnet.graph.catalogue.losses_and_optimizers import find_loss as find_loss
-from p2pnet.graph.catalogue.losses_and_optimizers import find_optimizer as find_optimizer
-from p2pnet.graph.catalogue.shapes import Shape as Shape
-from p2pnet.graph.catalogue.shapes import ShapeError as ShapeError
-from p2pnet.graph.catalogue.shapes import show as show
 
 INPUTS_MAX = 64
 TIED_HOME = "Embedding"  # whose weight a tied node shares
@@ -51,6 +44,7 @@ LOCAL_HEAD = "LocalHead"  # a block's own loss, which takes "y" like the network
 ADAPTER = "Adapter"  # LoRA: supplies low-rank updates of another node's weights
 HIVEMIND = "hivemind"  # an external system, whose experts are called through a gateway
 SOFT_CAP = "SoftCap"  # cap * tanh(x / cap), for logits
+_ANY_DTYPE = ("float32", "int64")
 _POSITIONS = (
     whole("window", 0, default=0),  # tokens; 0: all
     choice("rope", *sequences.ROPES),
@@ -69,7 +63,7 @@ _SOFTMAX = Component(
     keys=(kinds.dim("dim", -1),), shape=shapes.any_axis, flops=shapes.per_element(5)
 )
 _ELEMENTWISE = Component(
-    inputs_min=2, inputs_max=INPUTS_MAX, shape=shapes.all_alike, flops=shapes.one_by_one
+    inputs=2, optional_inputs=INPUTS_MAX - 2, shape=shapes.all_alike, flops=shapes.one_by_one
 )
 _KV = (
     whole("embed_dim"),
@@ -87,7 +81,6 @@ COMPONENTS: dict[str, Component] = {
         adapted=True,
         packed=True,
         flops=shapes.linear_flops,
-        backward=2,  # a product for the input's gradient, one for the weight's
     ),
     "LayerNorm": Component(
         keys=(
@@ -99,7 +92,6 @@ COMPONENTS: dict[str, Component] = {
         shape=shapes.ends_in_shape,
         params=shapes.layer_norm_params,
         flops=shapes.per_element(8),
-        backward=2,
     ),
     "RMSNorm": Component(
         # torch's eps=None is float32's epsilon
@@ -110,9 +102,8 @@ COMPONENTS: dict[str, Component] = {
         ),
         shape=shapes.ends_in_shape,
         params=shapes.rms_norm_params,
-        within=shapes.as_its_input,
+        saved=shapes.input_size,
         flops=shapes.per_element(6),
-        backward=2,
     ),
     "BatchNorm1d": kinds.batch_norm(1, 2),
     "BatchNorm2d": kinds.batch_norm(3),
@@ -120,11 +111,11 @@ COMPONENTS: dict[str, Component] = {
         shapes.flatten_shape, kinds.dim("start_dim", 1), kinds.dim("end_dim", -1)
     ),
     "ReLU": Component(),
-    "GELU": Component(keys=(choice("approximate", "none", "tanh"),), flops=shapes.per_element(10)),
-    "SiLU": Component(flops=shapes.per_element(5)),
-    "Tanh": Component(flops=shapes.per_element(6)),
-    SOFT_CAP: Component(keys=(number("cap", 30.0, above_zero=True),), flops=shapes.per_element(8)),
-    "Sigmoid": Component(flops=shapes.per_element(4)),
+    "GELU": kinds.activation(choice("approximate", "none", "tanh"), flops=10),
+    "SiLU": kinds.activation(flops=5),
+    "Tanh": kinds.activation(flops=6),
+    SOFT_CAP: kinds.activation(number("cap", 30.0, above_zero=True), flops=8),
+    "Sigmoid": kinds.activation(flops=4),
     # torch's own default for dim is a deprecated guess
     "Softmax": _SOFTMAX,
     "LogSoftmax": _SOFTMAX,
@@ -142,24 +133,22 @@ COMPONENTS: dict[str, Component] = {
         keys=(whole("num_parameters", default=1), number("init", 0.25)),
         shape=shapes.prelu_shape,
         params=shapes.prelu_params,
-        backward=2,
     ),
     "GroupNorm": Component(
         keys=(whole("num_groups"), whole("num_channels"), kinds.EPS, flag("affine", True)),
         shape=shapes.group_norm_shape,
-        params=shapes.group_norm_params,
+        params=partial(shapes.affine_params, "num_channels"),
         flops=shapes.per_element(8),
-        backward=2,
     ),
-    "Dropout": Component(keys=(kinds.probability("p", 0.5),), within=shapes.as_its_input),
-    "StochasticDepth": Component(keys=(kinds.probability("p", 0.5),), within=shapes.as_its_input),
+    "Dropout": Component(keys=(kinds.probability("p", 0.5),), saved=shapes.input_size),
+    "StochasticDepth": Component(keys=(kinds.probability("p", 0.5),), saved=shapes.input_size),
     "Identity": Component(flops=shapes.per_element(0)),
     "Add": replace(_ELEMENTWISE, backward=0),
     "Mul": replace(_ELEMENTWISE, backward=2),
     "Concat": Component(
         keys=(kinds.dim("dim", 1),),
-        inputs_min=2,
-        inputs_max=INPUTS_MAX,
+        inputs=2,
+        optional_inputs=INPUTS_MAX - 2,
         shape=shapes.concat_shape,
         flops=shapes.per_element(0),
     ),
@@ -171,46 +160,44 @@ COMPONENTS: dict[str, Component] = {
             numbers("values", 3, any_sign=True),
             whole("dim", -DIMS_MAX, DIMS_MAX, default=0),  # 0: it takes none
         ),
-        inputs_max=3,
+        optional_inputs=2,
         shape=functions.function_shape,
-        within=shapes.as_its_input,
-        mixed=True,
+        saved=shapes.input_size,
+        dtypes=_ANY_DTYPE,
         flops=functions.function_flops,
         backward=2,
     ),
     "Compare": Component(
         keys=(choice("function", *functions.COMPARISONS), factor("value", 0.0)),
-        mixed=True,
-        blind=True,
+        dtypes=_ANY_DTYPE,
+        stops_gradient=True,
     ),
     # bare parameters: returned as they are for each sample, or combined with the input
     "Parameter": Component(
         keys=kinds.OWN_WEIGHT,
         shape=functions.parameter_shape,
         params=functions.parameter_params,
-        mixed=True,
-        blind=True,
+        dtypes=_ANY_DTYPE,
+        stops_gradient=True,
+        backward=1,
     ),
     "Weighted": Component(
         keys=(choice("function", *functions.USES), *kinds.OWN_WEIGHT),
         shape=functions.weighted_shape,
         params=functions.parameter_params,
-        backward=2,
     ),
     "Constant": Component(
         keys=(lengths("shape", default=()), text("data", functions.DATA_CHARS_MAX)),
         shape=functions.constant_shape,
-        mixed=True,
-        blind=True,
+        dtypes=_ANY_DTYPE,
+        stops_gradient=True,
     ),
     "Lookup": Component(
         keys=kinds.EMBEDDING,
         shape=sequences.embedding_shape,
         params=sequences.embedding_params,
-        mixed=True,
-        blind=True,
-        flops=shapes.per_element(1),
-        backward=2,
+        dtypes=_ANY_DTYPE,
+        stops_gradient=True,
     ),
     "Mean": Component(
         keys=(whole_numbers("dim", -DIMS_MAX, DIMS_MAX), flag("keepdim", False)),
@@ -230,7 +217,6 @@ COMPONENTS: dict[str, Component] = {
         shape=convolutions.transposed_shape,
         params=convolutions.transposed_params,
         flops=convolutions.transposed_flops,
-        backward=2,
     ),
     "MaxPool1d": kinds.max_pool(1),
     "MaxPool2d": kinds.max_pool(2),
@@ -254,12 +240,10 @@ COMPONENTS: dict[str, Component] = {
     "GRU": kinds.recurrent(3),
     TIED_HOME: Component(
         keys=kinds.EMBEDDING,
-        whole=True,
+        dtypes=("int64",),
         shape=sequences.embedding_shape,
         params=sequences.embedding_params,
         packed=True,
-        flops=shapes.per_element(1),
-        backward=2,
     ),
     "TiedLinear": Component(
         # `kept_as`: whether it is a module of the torch model
@@ -283,34 +267,31 @@ COMPONENTS: dict[str, Component] = {
     "TokenEmbedding": Component(
         # adds `factor` times the embeddings of its second input, the tokens, to its first
         keys=(whole("num_embeddings"), whole("embedding_dim"), factor("factor", 1.0)),
-        inputs_min=2,
-        inputs_max=2,
+        inputs=2,
         shape=sequences.token_embedding_shape,
         params=sequences.token_embedding_params,
-        mixed=True,
+        dtypes=_ANY_DTYPE,
         packed=True,
         flops=shapes.per_element(2),
+        backward=1,
     ),
     "MultiheadAttention": Component(
         keys=_ATTENTION,
         shape=shapes.adapted(sequences.attention_shape, sequences.attention_params),
         params=sequences.attention_params,
         adapted=True,
-        within=sequences.attention_within,
+        saved=sequences.attention_saved,
         cached=sequences.attention_cached,
         flops=sequences.attention_flops,
-        backward=2,
     ),
     "MaskedAttention": Component(
         # the same, with a key padding mask as its second input
         keys=_ATTENTION,
-        inputs_min=2,
-        inputs_max=2,
+        inputs=2,
         shape=sequences.masked_shape,
         params=sequences.attention_params,
-        within=sequences.attention_within,
+        saved=sequences.attention_saved,
         flops=sequences.attention_flops,
-        backward=2,
     ),
     "ScaledDotProductAttention": Component(
         # `scale` 0 is torch's default; `mask` is how an optional fourth input is applied
@@ -320,10 +301,10 @@ COMPONENTS: dict[str, Component] = {
             number("scale", 0.0),
             choice("mask", "where", "add"),
         ),
-        inputs_min=3,
-        inputs_max=4,
+        inputs=3,
+        optional_inputs=1,
         shape=sequences.product_shape,
-        within=sequences.product_within,
+        saved=sequences.product_saved,
         flops=sequences.product_flops,
         backward=2,
     ),
@@ -350,10 +331,9 @@ COMPONENTS: dict[str, Component] = {
         params=sequences.rotary_params,
         adapted=True,
         packed=True,
-        within=sequences.rotary_within,
+        saved=sequences.rotary_saved,
         cached=sequences.rotary_cached,
         flops=sequences.rotary_flops,
-        backward=2,
     ),
     "KVProjection": Component(
         keys=(*_KV, flag("k_eq_v", False)),  # one linear layer for both
@@ -361,23 +341,20 @@ COMPONENTS: dict[str, Component] = {
         params=shared_kv.projection_params,
         adapted=True,
         packed=True,
-        within=shared_kv.projection_within,
+        saved=shared_kv.projection_saved,
         flops=shared_kv.projection_flops,
-        backward=2,
     ),
     "SharedKVAttention": Component(
         # causal; the second input is the output of a KVProjection
         keys=(*_KV, whole("num_heads"), *_POSITIONS),
-        inputs_min=2,
-        inputs_max=2,
+        inputs=2,
         shape=shared_kv.attention_shape,
         params=shared_kv.attention_params,
         adapted=True,
         packed=True,
-        within=sequences.rotary_within,
+        saved=sequences.rotary_saved,
         cached=shared_kv.kv_width,
         flops=shared_kv.attention_flops,
-        backward=2,
     ),
     "GatedDeltaNet": Component(
         keys=(
@@ -393,10 +370,9 @@ COMPONENTS: dict[str, Component] = {
         params=sequences.delta_params,
         adapted=True,
         packed=True,
-        within=sequences.delta_within,
+        saved=sequences.delta_saved,
         state=sequences.delta_state,
         flops=sequences.delta_flops,
-        backward=2,
     ),
     "GatedMLP": Component(
         keys=(
@@ -409,9 +385,8 @@ COMPONENTS: dict[str, Component] = {
         params=sequences.gated_params,
         adapted=True,
         packed=True,
-        within=sequences.gated_within,
+        saved=sequences.gated_saved,
         flops=sequences.gated_flops,
-        backward=2,
     ),
     "Router": Component(
         keys=(
@@ -424,7 +399,6 @@ COMPONENTS: dict[str, Component] = {
         shape=mixture_of_experts.router_shape,
         params=mixture_of_experts.router_params,
         flops=mixture_of_experts.router_flops,
-        backward=2,
     ),
     # experts `first` to `first + count - 1`; the second input is the Router's output
     "Experts": Component(
@@ -437,14 +411,12 @@ COMPONENTS: dict[str, Component] = {
             whole("top"),
             flag("bias", False),
         ),
-        inputs_min=2,
-        inputs_max=2,
+        inputs=2,
         shape=mixture_of_experts.experts_shape,
         params=mixture_of_experts.experts_params,
         packed=True,
-        within=mixture_of_experts.experts_within,
+        saved=mixture_of_experts.experts_saved,
         flops=mixture_of_experts.experts_flops,
-        backward=2,
     ),
     ADAPTER: Component(
         # `layers`: the inputs and outputs of each linear layer that it adapts
@@ -455,14 +427,14 @@ COMPONENTS: dict[str, Component] = {
         ),
         shape=shapes.adapter_shape,
         params=shapes.adapter_params,
-        blind=True,
+        stops_gradient=True,
+        backward=1,
     ),
     "HivemindExpert": Component(
         # `output`: the shape of an output sample, if it is not the input's
         keys=(uid("uid"), lengths("output", default=())),
         shape=shapes.expert_shape,
         neighbour=HIVEMIND,
-        flops=shapes.per_element(1),
     ),
     LOCAL_HEAD: Component(
         keys=(
@@ -474,12 +446,10 @@ COMPONENTS: dict[str, Component] = {
             SMOOTHING,
             CLASS_DIM,
         ),
-        inputs_min=2,
-        inputs_max=2,
+        inputs=2,
         shape=shapes.head_shape,
         params=shapes.head_params,
         flops=shapes.head_flops,
-        backward=2,
     ),
 }
 

@@ -97,7 +97,7 @@ def number(name: str, default: float, *, high: float = math.inf, above_zero: boo
     """A number in 0..high; with `above_zero`, not 0 itself."""
 
     def parse(value: object) -> float:
-        parsed = _finite(value)
+        parsed = _non_negative(value)
         if parsed > high or (above_zero and parsed == 0):
             raise ValueError
         return parsed
@@ -113,9 +113,8 @@ def flag(name: str, default: bool) -> Key:
 
 def choice(name: str, *choices: str) -> Key:
     """One of `choices`; the first is the default."""
-    return Key(
-        name, " or ".join(map(repr, choices)), _accepting(str, choices.__contains__), choices[0]
-    )
+    expected = " or ".join(map(repr, choices))
+    return Key(name, expected, _accepting(str, choices.__contains__), choices[0])
 
 
 def pair(
@@ -127,31 +126,24 @@ def pair(
     """
 
     def parse(value: object) -> tuple[int, ...]:
-        return _several(
-            value if isinstance(value, list | tuple) else [value] * sides, sides, sides, low
-        )
+        items = value if isinstance(value, list | tuple) else [value] * sides
+        return _several(items, sides, sides, low)
 
     usual = None if default is None else (default,) * sides
     several = ", or two of them" if sides == 2 else ""
     return Key(name, f"a whole number of at least {low}{several}", parse, usual, as_key)
 
 
-def whole_numbers(
-    name: str,
-    low: int,
-    high: int,
-    default: tuple[int, ...] | None = None,
-    most: int = DIMS_MAX,
-) -> Key:
+def whole_numbers(name: str, low: int, high: int, most: int = DIMS_MAX) -> Key:
     """1 to `most` integers in low..high, or a single integer."""
 
     expected = f"1 to {most} whole numbers from {low} to {high}"
-    return Key(name, expected, lambda value: _several(value, 1, most, low, high), default)
+    return Key(name, expected, lambda value: _several(value, 1, most, low, high))
 
 
 def factor(name: str, default: float | None = None) -> Key:
     """Any finite number."""
-    return Key(name, "a number", _signed, default)
+    return Key(name, "a number", _finite, default)
 
 
 def uid(name: str) -> Key:
@@ -177,7 +169,7 @@ def betas(name: str, first: float, second: float) -> Key:
     def parse(value: object) -> tuple[float, ...]:
         if not isinstance(value, list | tuple) or len(value) != 2:
             raise ValueError
-        pair = tuple(_finite(item) for item in value)
+        pair = tuple(_non_negative(item) for item in value)
         if max(pair) >= 1:
             raise ValueError
         return pair
@@ -191,7 +183,7 @@ def numbers(name: str, most: int, *, any_sign: bool = False) -> Key:
     def parse(value: object) -> tuple[float, ...]:
         if not isinstance(value, list | tuple) or len(value) > most:
             raise ValueError
-        parsed = tuple(map(_signed if any_sign else _finite, value))
+        parsed = tuple(map(_finite if any_sign else _non_negative, value))
         if 0 in parsed and not any_sign:
             raise ValueError
         return parsed
@@ -211,24 +203,20 @@ def _several(
 ) -> tuple[int, ...]:
     """`least` to `most` integers in low..high, or a single integer; raises ValueError."""
     items = value if isinstance(value, list | tuple) else [value]
-    if not least <= len(items) <= most:
+    in_range = all(type(item) is int and low <= item <= high for item in items)
+    if not (in_range and least <= len(items) <= most):
         raise ValueError
-    for item in items:
-        if type(item) is not int or not low <= item <= high:
-            raise ValueError
     return tuple(items)
 
 
-def _signed(value: object) -> float:
-    if isinstance(value, bool) or not isinstance(value, int | float):
-        raise ValueError
-    return math.copysign(_finite(abs(value)), value)
-
-
 def _finite(value: object) -> float:
-    if isinstance(value, bool) or not isinstance(value, int | float):
+    # The limit also excludes NaN, and integers that are too large for a float.
+    if isinstance(value, bool) or not isinstance(value, int | float) or not abs(value) < 1e300:
         raise ValueError
-    parsed = float(value) if abs(value) < 1e300 else math.inf  # a huge int has no float
-    if not 0 <= parsed < math.inf:
+    return float(value)
+
+
+def _non_negative(value: object) -> float:
+    if (parsed := _finite(value)) < 0:
         raise ValueError
     return parsed

@@ -6,19 +6,26 @@ As in torch, a sample has its channels first, then a height and a width, or only
 from __future__ import annotations
 
 import math
+from collections.abc import Iterator
 
 from p2pnet.graph.catalogue.config import Config
-from p2pnet.graph.catalogue.shapes import Shape, ShapeError, Shapes, as_int, as_shape
+from p2pnet.graph.catalogue.shapes import (
+    Shape,
+    ShapeError,
+    Shapes,
+    as_int,
+    as_shape,
+    weight_and_bias,
+)
 
 _SIDES = {1: "channels with a length", 2: "channels with a height and a width"}
 
 
-def _sides(config: Config, key: str, given: Shape) -> Shape:
-    """A sample's spatial dimensions; there must be as many as config `key` has values."""
+def _check_sides(config: Config, key: str, given: Shape) -> None:
+    """A sample must have as many spatial dimensions as config `key` has values."""
     sides = len(as_shape(config[key]))
     if len(given) != 1 + sides:
         raise ShapeError(_SIDES[sides])
-    return given[1:]
 
 
 def _check_channels(config: Config, given: Shape) -> None:
@@ -30,21 +37,22 @@ def _check_channels(config: Config, given: Shape) -> None:
         raise ShapeError(f"groups={groups} to divide in_channels and out_channels")
 
 
+def _by_side(config: Config, given: Shape, *more_keys: str) -> Iterator[tuple[int, ...]]:
+    """For each spatial dimension: its length, then its kernel size, stride, padding and so on."""
+    keys = ("kernel_size", "stride", "padding", *more_keys)
+    return zip(given[1:], *(as_shape(config[key]) for key in keys), strict=True)
+
+
 def conv_shape(config: Config, inputs: Shapes) -> Shape:
     _check_channels(config, inputs[0])
-    sides = zip(
-        inputs[0][1:],
-        *(as_shape(config[key]) for key in ("kernel_size", "stride", "padding", "dilation")),
-        strict=True,
-    )
+    sides = _by_side(config, inputs[0], "dilation")
     return (as_int(config["out_channels"]), *(_windows(*side) for side in sides))
 
 
 def conv_params(config: Config) -> dict[str, Shape]:
-    n_out = as_int(config["out_channels"])
     n_in = max(1, as_int(config["in_channels"]) // as_int(config["groups"]))
-    weight = {"weight": (n_out, n_in, *as_shape(config["kernel_size"]))}
-    return weight | ({"bias": (n_out,)} if config["bias"] else {})
+    kernel = as_shape(config["kernel_size"])
+    return weight_and_bias(config, as_int(config["out_channels"]), n_in, *kernel)
 
 
 def conv_flops(config: Config, inputs: Shapes, output: Shape) -> int:
@@ -52,7 +60,7 @@ def conv_flops(config: Config, inputs: Shapes, output: Shape) -> int:
     return math.prod(output) * (2 * taps + bool(config["bias"]))
 
 
-def conv_within(config: Config, inputs: Shapes) -> int:
+def conv_saved(config: Config, inputs: Shapes) -> int:
     """The columns that a convolution may be unrolled into (im2col)."""
     return math.prod(conv_params(config)["weight"][1:]) * math.prod(conv_shape(config, inputs)[1:])
 
@@ -60,8 +68,7 @@ def conv_within(config: Config, inputs: Shapes) -> int:
 def transposed_shape(config: Config, inputs: Shapes) -> Shape:
     """The formula of torch.nn.ConvTranspose2d."""
     _check_channels(config, inputs[0])
-    keys = ("kernel_size", "stride", "padding", "dilation", "output_padding")
-    sides = zip(inputs[0][1:], *(as_shape(config[key]) for key in keys), strict=True)
+    sides = _by_side(config, inputs[0], "dilation", "output_padding")
     found = []
     for length, kernel, stride, padding, dilation, more in sides:
         if more >= max(stride, dilation):
@@ -84,24 +91,16 @@ def transposed_flops(config: Config, inputs: Shapes, output: Shape) -> int:
 
 
 def pool_shape(config: Config, inputs: Shapes) -> Shape:
-    given = inputs[0]
-    lengths = _sides(config, "kernel_size", given)
-    kernels, paddings = as_shape(config["kernel_size"]), as_shape(config["padding"])
-    if any(2 * padding > kernel for kernel, padding in zip(kernels, paddings, strict=True)):
+    _check_sides(config, "kernel_size", inputs[0])
+    dilated = ["dilation"] if "dilation" in config else []
+    sides = list(_by_side(config, inputs[0], *dilated))
+    if any(2 * padding > kernel for _, kernel, _, padding, *_ in sides):
         raise ShapeError("a padding of at most half the kernel_size")
-    sides = zip(
-        lengths,
-        kernels,
-        as_shape(config["stride"]),
-        paddings,
-        as_shape(config.get("dilation", (1,) * len(kernels))),
-        strict=True,
-    )
-    return (given[0], *(_windows(*side, up=bool(config["ceil_mode"])) for side in sides))
+    return (inputs[0][0], *(_windows(*side, up=bool(config["ceil_mode"])) for side in sides))
 
 
 def _windows(
-    length: int, kernel: int, stride: int, padding: int, dilation: int, up: bool = False
+    length: int, kernel: int, stride: int, padding: int, dilation: int = 1, *, up: bool = False
 ) -> int:
     """The output length of a sliding window; `up` is torch's `ceil_mode`."""
     reach = length + 2 * padding - dilation * (kernel - 1) - 1
@@ -114,11 +113,11 @@ def _windows(
 
 
 def adaptive_shape(config: Config, inputs: Shapes) -> Shape:
-    _sides(config, "output_size", inputs[0])
+    _check_sides(config, "output_size", inputs[0])
     return (inputs[0][0], *as_shape(config["output_size"]))
 
 
-def window_flops(config: Config, inputs: Shapes, output: Shape) -> int:
+def pool_flops(config: Config, inputs: Shapes, output: Shape) -> int:
     return math.prod(output) * math.prod(as_shape(config["kernel_size"]))
 
 

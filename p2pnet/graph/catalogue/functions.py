@@ -24,6 +24,7 @@ from p2pnet.graph.catalogue.shapes import (
     Shape,
     ShapeError,
     Shapes,
+    any_axis,
     as_shape,
     axis,
     same,
@@ -59,25 +60,17 @@ def _together(config: Config, inputs: Shapes) -> Shape:
     return broadcast(inputs)
 
 
-def product(one: Shape, other: Shape) -> Shape:
+def _product(config: Config, inputs: Shapes) -> Shape:
     """The shape of a batched matrix product over the last two dimensions."""
+    one, other = inputs
     if len(one) < 2 or len(other) < 2 or one[-1] != other[-2]:
         raise ShapeError("matrices [rows, n] and [n, columns]")
     return (*broadcast((one[:-2], other[:-2])), one[-2], other[-1])
 
 
-def _product(config: Config, inputs: Shapes) -> Shape:
-    return product(*inputs)
-
-
 def _place(config: Config, given: Shape) -> int:
     """The index of `dim`."""
     return axis(config, "dim", len(given))
-
-
-def _kept(config: Config, inputs: Shapes) -> Shape:
-    _place(config, inputs[0])
-    return inputs[0]
 
 
 def _without(config: Config, inputs: Shapes) -> Shape:
@@ -113,13 +106,11 @@ def _indexed(config: Config, inputs: Shapes) -> Shape:
 
 
 def _values(config: Config) -> tuple[float, ...]:
-    found = config["values"]
-    assert isinstance(found, tuple)
-    return found
+    return as_shape(config["values"])
 
 
 _ONE, _NUMBER, _TWO = Function(), Function(values=1), Function(inputs=2, shape=_together)
-_REDUCED, _ALONG = Function(dim=True, shape=_without), Function(dim=True, shape=_kept)
+_REDUCED, _ALONG = Function(dim=True, shape=_without), Function(dim=True, shape=any_axis)
 
 # Named as in torch, except for those that take a scalar.
 FUNCTIONS: dict[str, Function] = {
@@ -128,12 +119,8 @@ FUNCTIONS: dict[str, Function] = {
         _ONE,
     ),
     # of an input and a number: x + 1, 1 - x, x / 3, x ** 2
-    "add_number": _NUMBER,
-    "subtract_from": _NUMBER,
-    "divide_by": _NUMBER,
-    "power": _NUMBER,
-    "clamp_min": _NUMBER,
-    "clamp_max": _NUMBER,
+    **dict.fromkeys(("add_number", "subtract_from", "divide_by", "power"), _NUMBER),
+    **dict.fromkeys(("clamp_min", "clamp_max"), _NUMBER),
     # of several inputs
     **dict.fromkeys(("add", "sub", "mul", "div", "maximum", "minimum"), _TWO),
     "matmul": Function(inputs=2, shape=_product),
@@ -144,8 +131,8 @@ FUNCTIONS: dict[str, Function] = {
     **dict.fromkeys(("sum", "amax", "amin", "max", "min", "logsumexp"), _REDUCED),
     **dict.fromkeys(("cumsum", "flip"), _ALONG),
     "norm": Function(values=1, dim=True, shape=_without),  # the order p
-    "normalize": Function(values=2, dim=True, shape=_kept),  # the order p, and eps
-    "roll": Function(values=1, dim=True, shape=_kept),
+    "normalize": Function(values=2, dim=True, shape=any_axis),  # the order p, and eps
+    "roll": Function(values=1, dim=True, shape=any_axis),
     "expand": Function(values=1, dim=True, shape=_expanded),
     "pad": Function(values=3, dim=True, shape=_padded),
     "index_select": Function(inputs=2, dim=True, shape=_indexed),

@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
+from functools import partial
 
 from p2pnet.graph.catalogue import convolutions, sequences, shapes
 from p2pnet.graph.catalogue.config import (
@@ -25,38 +26,48 @@ class Component:
     """A layer type: its config, shape rule, parameters (by torch's names) and cost per sample.
 
     Attributes:
+        inputs, optional_inputs: how many inputs it needs, and how many more it accepts.
+        dtypes: the dtypes that its inputs may have.
         shape: infers the output shape; raises ShapeError.
-        within: how many intermediate values are saved for the backward pass.
-        whole: it takes integers (int64).
+        saved: how many intermediate values are saved for the backward pass.
         tied: it shares an Embedding's weight, and its rules get that Embedding's config.
         neighbour: the external system that computes it; "": its host.
         packed: its weights can be quantized (`Settings.weights`).
         cached: the values per token in a session's KV cache.
         state: the values in a session's fixed-size recurrent state.
         adapted: it accepts a LoRA Adapter as a further input.
-        mixed: it takes both integers and floats.
-        blind: it passes no gradient to its inputs.
-        flops: of a forward pass; a backward pass takes `backward` times as many.
+        stops_gradient: it passes no gradient to its inputs.
+        flops: of a forward pass.
+        backward: overrides `backward_factor`.
     """
 
     keys: tuple[Key, ...] = ()
-    inputs_min: int = 1
-    inputs_max: int = 1
+    inputs: int = 1
+    optional_inputs: int = 0
+    dtypes: tuple[str, ...] = ("float32",)
     shape: Callable[[Config, Shapes], Shape] = shapes.same
     params: Callable[[Config], dict[str, Shape]] = shapes.no_params
-    buffers: Callable[[Config], dict[str, tuple[Shape, str]]] = shapes.no_buffers
-    within: Callable[[Config, Shapes], int] = shapes.nothing_within
-    whole: bool = False
+    buffers: Callable[[Config], dict[str, tuple[Shape, str]]] = lambda config: {}
+    saved: Callable[[Config, Shapes], int] = lambda config, inputs: 0
     tied: bool = False
     neighbour: str = ""
     packed: bool = False
-    cached: Callable[[Config], int] = shapes.not_cached
-    state: Callable[[Config], int] = shapes.not_cached
+    cached: Callable[[Config], int] = lambda config: 0
+    state: Callable[[Config], int] = lambda config: 0
     adapted: bool = False
-    mixed: bool = False
-    blind: bool = False
-    flops: Callable[[Config, Shapes, Shape], int] = shapes.elements
-    backward: int = 1
+    stops_gradient: bool = False
+    flops: Callable[[Config, Shapes, Shape], int] = shapes.output_size
+    backward: int | None = None
+
+    @property
+    def backward_factor(self) -> int:
+        """The FLOPs of a backward pass relative to a forward pass.
+
+        Layers with parameters compute two gradients: that of the input and that of the weights.
+        """
+        if self.backward is not None:
+            return self.backward
+        return 1 if self.params is shapes.no_params else 2
 
 
 EPS = number("eps", 1e-5, above_zero=True)
@@ -75,12 +86,11 @@ def batch_norm(*dims: int) -> Component:
     return Component(
         # torch's momentum=None, the cumulative average, is not supported
         keys=(whole("num_features"), EPS, probability("momentum", 0.1), flag("affine", True)),
-        shape=shapes.batch_norm_shape(*dims),
-        params=shapes.batch_norm_params,
+        shape=partial(shapes.batch_norm_shape, dims),
+        params=partial(shapes.affine_params, "num_features"),
         buffers=shapes.batch_norm_buffers,
-        within=shapes.as_its_input,
+        saved=shapes.input_size,
         flops=shapes.per_element(8),
-        backward=2,
     )
 
 
@@ -102,39 +112,27 @@ def conv(sides: int) -> Component:
         keys=conv_keys(sides),
         shape=convolutions.conv_shape,
         params=convolutions.conv_params,
-        within=convolutions.conv_within,
+        saved=convolutions.conv_saved,
         flops=convolutions.conv_flops,
-        backward=2,
     )
 
 
-def _pool_keys(sides: int) -> tuple[Key, ...]:
-    return (
+def _pool(sides: int, *keys: Key) -> Component:
+    window = (
         pair("kernel_size", sides=sides),
         pair("stride", as_key="kernel_size", sides=sides),
         pair("padding", 0, default=0, sides=sides),
     )
+    return Component((*window, *keys), shape=convolutions.pool_shape, flops=convolutions.pool_flops)
 
 
 def max_pool(sides: int) -> Component:
-    return Component(
-        keys=(
-            *_pool_keys(sides),
-            pair("dilation", default=1, sides=sides),
-            flag("ceil_mode", False),
-        ),
-        shape=convolutions.pool_shape,
-        within=shapes.as_its_input,
-        flops=convolutions.window_flops,
-    )
+    pool = _pool(sides, pair("dilation", default=1, sides=sides), flag("ceil_mode", False))
+    return replace(pool, saved=shapes.input_size)
 
 
 def avg_pool(sides: int) -> Component:
-    return Component(
-        keys=(*_pool_keys(sides), flag("ceil_mode", False), flag("count_include_pad", True)),
-        shape=convolutions.pool_shape,
-        flops=convolutions.window_flops,
-    )
+    return _pool(sides, flag("ceil_mode", False), flag("count_include_pad", True))
 
 
 def adaptive(sides: int) -> Component:
@@ -156,11 +154,10 @@ def recurrent(gates: int) -> Component:
             flag("bidirectional", False),
         ),
         shape=sequences.recurrent_shape,
-        params=sequences.recurrent_params(gates),
-        within=sequences.recurrent_within(gates),
+        params=partial(sequences.recurrent_params, gates),
+        saved=partial(sequences.recurrent_saved, gates),
         cached=sequences.recurrent_cached,
-        flops=sequences.recurrent_flops(gates),
-        backward=2,
+        flops=partial(sequences.recurrent_flops, gates),
     )
 
 

@@ -6,7 +6,14 @@ import math
 
 from p2pnet.graph.catalogue.config import Config
 from p2pnet.graph.catalogue.sequences import gated_params
-from p2pnet.graph.catalogue.shapes import Shape, ShapeError, Shapes, as_int, feature_shape
+from p2pnet.graph.catalogue.shapes import (
+    Shape,
+    ShapeError,
+    Shapes,
+    as_int,
+    feature_shape,
+    weight_and_bias,
+)
 
 
 def router_shape(config: Config, inputs: Shapes) -> Shape:
@@ -20,9 +27,7 @@ def router_shape(config: Config, inputs: Shapes) -> Shape:
 
 def router_params(config: Config) -> dict[str, Shape]:
     """A linear layer with one row per expert."""
-    experts = as_int(config["experts"])
-    bias: dict[str, Shape] = {"bias": (experts,)} if config["bias"] else {}
-    return {"weight": (experts, as_int(config["in_features"])), **bias}
+    return weight_and_bias(config, as_int(config["experts"]), as_int(config["in_features"]))
 
 
 def router_flops(config: Config, inputs: Shapes, output: Shape) -> int:
@@ -61,6 +66,6 @@ def experts_flops(config: Config, inputs: Shapes, output: Shape) -> int:
     return 6 * _used(config, inputs) * as_int(config["in_features"]) * as_int(config["hidden"])
 
 
-def experts_within(config: Config, inputs: Shapes) -> int:
+def experts_saved(config: Config, inputs: Shapes) -> int:
     """The expected number of activations saved for the backward pass."""
     return 4 * _used(config, inputs) * as_int(config["hidden"])

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Callable
 
 from p2pnet.graph.catalogue.config import Config
 from p2pnet.graph.catalogue.shapes import (
@@ -12,8 +11,10 @@ from p2pnet.graph.catalogue.shapes import (
     Shapes,
     as_int,
     as_shape,
+    count,
     sequence_shape,
     show,
+    sublayer,
 )
 
 # --- tokens and attention -----------------------------------------------------
@@ -66,9 +67,8 @@ def attention_shape(config: Config, inputs: Shapes) -> Shape:
 def attention_params(config: Config) -> dict[str, Shape]:
     width = as_int(config["embed_dim"])
     bias: dict[str, Shape] = {"in_proj_bias": (3 * width,)} if config["bias"] else {}
-    out: dict[str, Shape] = {"out_proj.weight": (width, width)}
-    last: dict[str, Shape] = {"out_proj.bias": (width,)} if config["bias"] else {}
-    return {"in_proj_weight": (3 * width, width), **bias, **out, **last}
+    out = sublayer("out_proj", width, width, bias=config["bias"])
+    return {"in_proj_weight": (3 * width, width), **bias, **out}
 
 
 def attention_flops(config: Config, inputs: Shapes, output: Shape) -> int:
@@ -76,7 +76,7 @@ def attention_flops(config: Config, inputs: Shapes, output: Shape) -> int:
     return 8 * tokens * width * width + 4 * tokens * tokens * width
 
 
-def attention_within(config: Config, inputs: Shapes) -> int:
+def attention_saved(config: Config, inputs: Shapes) -> int:
     tokens, width = inputs[0]
     return 4 * tokens * width + as_int(config["num_heads"]) * tokens * tokens
 
@@ -112,7 +112,7 @@ def product_flops(config: Config, inputs: Shapes, output: Shape) -> int:
     return 4 * math.prod(inputs[0]) * inputs[1][-2]
 
 
-def product_within(config: Config, inputs: Shapes) -> int:
+def product_saved(config: Config, inputs: Shapes) -> int:
     return math.prod(inputs[0][:-1]) * inputs[1][-2]
 
 
@@ -132,9 +132,9 @@ ROPE_SCALING_MAX = 1 + 256
 def check_rope(config: Config, turned: int) -> None:
     """Raises ShapeError unless `rope_scaling` fits its method and the `turned` rotated values."""
     kind, scaling = str(config["rope"]), as_shape(config["rope_scaling"])
-    count = ROPES[kind] + (turned // 2 if kind == "longrope" else 0)
-    if len(scaling) != count or (kind == "llama3" and scaling[1] >= scaling[2]):
-        raise ShapeError(f"rope_scaling with the {count} numbers of rope={kind}")
+    wanted = ROPES[kind] + (turned // 2 if kind == "longrope" else 0)
+    if len(scaling) != wanted or (kind == "llama3" and scaling[1] >= scaling[2]):
+        raise ShapeError(f"rope_scaling with the {wanted} numbers of rope={kind}")
 
 
 def rotary_shape(config: Config, inputs: Shapes) -> Shape:
@@ -159,26 +159,25 @@ def rotary_params(config: Config) -> dict[str, Shape]:
     shapes: dict[str, Shape] = {"sinks": (as_int(config["num_heads"]),)} if config["sinks"] else {}
     gates = asked if config["gated"] else 0
     for name, rows in (("q_proj", asked + gates), ("k_proj", kept), ("v_proj", kept)):
-        shapes |= linear_params(name, rows, width, bias=bool(config["bias"]))
-    shapes |= linear_params("o_proj", width, asked, bias=bool(config["out_bias"]))
+        shapes |= sublayer(name, rows, width, bias=config["bias"])
+    shapes |= sublayer("o_proj", width, asked, bias=config["out_bias"])
     norms = ("q_norm.weight", "k_norm.weight") if config["qk_norm"] else ()
     if distances := as_int(config["distances"]):
         shapes["distance.weight"] = (distances, as_int(config["num_heads"]))
     return shapes | dict.fromkeys(norms, (size,))
 
 
-def linear_params(name: str, rows: int, columns: int, *, bias: bool) -> dict[str, Shape]:
-    return {f"{name}.weight": (rows, columns)} | ({f"{name}.bias": (rows,)} if bias else {})
-
-
 def rotary_flops(config: Config, inputs: Shapes, output: Shape) -> int:
-    tokens, _ = inputs[0]
-    products = sum(map(math.prod, rotary_params(config).values()))
-    heads = as_int(config["num_heads"]) * as_int(config["head_dim"])
-    return 2 * tokens * products + 4 * tokens * tokens * heads
+    return attention_flops_with(rotary_params(config), config, tokens=output[0])
 
 
-def rotary_within(config: Config, inputs: Shapes) -> int:
+def attention_flops_with(params: dict[str, Shape], config: Config, tokens: int) -> int:
+    """The FLOPs of the projections with these parameters, and of the attention itself."""
+    width = as_int(config["num_heads"]) * as_int(config["head_dim"])
+    return 2 * tokens * count(params) + 4 * tokens * tokens * width
+
+
+def rotary_saved(config: Config, inputs: Shapes) -> int:
     heads = 2 * as_int(config["num_heads"]) + 2 * as_int(config["num_kv_heads"])
     return inputs[0][0] * heads * as_int(config["head_dim"])
 
@@ -230,11 +229,10 @@ def delta_state(config: Config) -> int:
 
 
 def delta_flops(config: Config, inputs: Shapes, output: Shape) -> int:
-    products = sum(map(math.prod, delta_params(config).values()))
-    return inputs[0][0] * (2 * products + 6 * _delta_matrices(config))
+    return inputs[0][0] * (2 * count(delta_params(config)) + 6 * _delta_matrices(config))
 
 
-def delta_within(config: Config, inputs: Shapes) -> int:
+def delta_saved(config: Config, inputs: Shapes) -> int:
     tokens, (_, values, mixed) = inputs[0][0], _delta_widths(config)
     among = 4 * as_int(config["num_heads"]) * min(tokens, DELTA_TOKENS)
     return tokens * (3 * mixed + 4 * values + among) + _delta_matrices(config)
@@ -242,17 +240,15 @@ def delta_within(config: Config, inputs: Shapes) -> int:
 
 def gated_params(config: Config) -> dict[str, Shape]:
     width, hidden, bias = as_int(config["in_features"]), as_int(config["hidden"]), config["bias"]
-    gate, up = (
-        linear_params(name, hidden, width, bias=bool(bias)) for name in ("gate_proj", "up_proj")
-    )
-    return gate | up | linear_params("down_proj", width, hidden, bias=bool(bias))
+    gate, up = (sublayer(name, hidden, width, bias=bias) for name in ("gate_proj", "up_proj"))
+    return gate | up | sublayer("down_proj", width, hidden, bias=bias)
 
 
 def gated_flops(config: Config, inputs: Shapes, output: Shape) -> int:
     return 6 * math.prod(inputs[0]) * as_int(config["hidden"])
 
 
-def gated_within(config: Config, inputs: Shapes) -> int:
+def gated_saved(config: Config, inputs: Shapes) -> int:
     return 4 * math.prod(inputs[0][:-1]) * as_int(config["hidden"])
 
 
@@ -266,22 +262,18 @@ def recurrent_shape(config: Config, inputs: Shapes) -> Shape:
     return (inputs[0][0], as_int(config["hidden_size"]) * (1 + bool(config["bidirectional"])))
 
 
-def recurrent_params(gates: int) -> Callable[[Config], dict[str, Shape]]:
+def recurrent_params(gates: int, config: Config) -> dict[str, Shape]:
     """The parameters of torch.nn.LSTM (four gates) or GRU (three)."""
-
-    def params(config: Config) -> dict[str, Shape]:
-        width, ways = as_int(config["hidden_size"]), 1 + bool(config["bidirectional"])
-        found: dict[str, Shape] = {}
-        for layer in range(as_int(config["num_layers"])):
-            taken = width * ways if layer else as_int(config["input_size"])
-            for way in ("", "_reverse")[:ways]:
-                end, rows = f"l{layer}{way}", gates * width
-                found |= {f"weight_ih_{end}": (rows, taken), f"weight_hh_{end}": (rows, width)}
-                if config["bias"]:
-                    found |= {f"bias_ih_{end}": (rows,), f"bias_hh_{end}": (rows,)}
-        return found
-
-    return params
+    width, directions = as_int(config["hidden_size"]), 1 + bool(config["bidirectional"])
+    found: dict[str, Shape] = {}
+    for layer in range(as_int(config["num_layers"])):
+        n_in = width * directions if layer else as_int(config["input_size"])
+        for direction in ("", "_reverse")[:directions]:
+            end, rows = f"l{layer}{direction}", gates * width
+            found |= {f"weight_ih_{end}": (rows, n_in), f"weight_hh_{end}": (rows, width)}
+            if config["bias"]:
+                found |= {f"bias_ih_{end}": (rows,), f"bias_hh_{end}": (rows,)}
+    return found
 
 
 def recurrent_cached(config: Config) -> int:
@@ -290,19 +282,10 @@ def recurrent_cached(config: Config) -> int:
     return 0 if config["bidirectional"] else states
 
 
-def recurrent_flops(gates: int) -> Callable[[Config, Shapes, Shape], int]:
-    params = recurrent_params(gates)
-    return lambda config, inputs, output: (
-        2 * inputs[0][0] * sum(map(math.prod, params(config).values()))
-    )
+def recurrent_flops(gates: int, config: Config, inputs: Shapes, output: Shape) -> int:
+    return 2 * inputs[0][0] * count(recurrent_params(gates, config))
 
 
-def recurrent_within(gates: int) -> Callable[[Config, Shapes], int]:
-    """The gates and states of every token and layer."""
-
-    def within(config: Config, inputs: Shapes) -> int:
-        ways = 1 + bool(config["bidirectional"])
-        layers = as_int(config["num_layers"]) * ways
-        return inputs[0][0] * layers * (gates + 2) * as_int(config["hidden_size"])
-
-    return within
+def recurrent_saved(gates: int, config: Config, inputs: Shapes) -> int:
+    """The gates and states of every token, layer and direction."""
+    return math.prod(recurrent_shape(config, inputs)) * as_int(config["num_layers"]) * (gates + 2)

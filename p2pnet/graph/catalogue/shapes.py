@@ -53,27 +53,15 @@ def same(config: Config, inputs: Shapes) -> Shape:
     return inputs[0]
 
 
-def not_cached(config: Config) -> int:
-    return 0
-
-
 def no_params(config: Config) -> dict[str, Shape]:
     return {}
 
 
-def no_buffers(config: Config) -> dict[str, tuple[Shape, str]]:
-    return {}
-
-
-def nothing_within(config: Config, inputs: Shapes) -> int:
-    return 0
-
-
-def as_its_input(config: Config, inputs: Shapes) -> int:
+def input_size(config: Config, inputs: Shapes) -> int:
     return math.prod(inputs[0])
 
 
-def elements(config: Config, inputs: Shapes, output: Shape) -> int:
+def output_size(config: Config, inputs: Shapes, output: Shape) -> int:
     return math.prod(output)
 
 
@@ -130,8 +118,22 @@ def linear_shape(config: Config, inputs: Shapes) -> Shape:
 
 
 def linear_params(config: Config) -> dict[str, Shape]:
-    n_in, n_out = as_int(config["in_features"]), as_int(config["out_features"])
-    return {"weight": (n_out, n_in)} | ({"bias": (n_out,)} if config["bias"] else {})
+    return weight_and_bias(config, as_int(config["out_features"]), as_int(config["in_features"]))
+
+
+def weight_and_bias(config: Config, rows: int, *columns: int) -> dict[str, Shape]:
+    """A weight, and one bias per row if the config asks for it."""
+    return {"weight": (rows, *columns)} | ({"bias": (rows,)} if config["bias"] else {})
+
+
+def sublayer(name: str, rows: int, columns: int, *, bias: object) -> dict[str, Shape]:
+    """The parameters of a linear layer inside a component."""
+    return {f"{name}.weight": (rows, columns)} | ({f"{name}.bias": (rows,)} if bias else {})
+
+
+def count(params: Mapping[str, Shape]) -> int:
+    """The number of values in these parameters."""
+    return sum(map(math.prod, params.values()))
 
 
 def linear_flops(config: Config, inputs: Shapes, output: Shape) -> int:
@@ -174,10 +176,9 @@ def adapter_shape(config: Config, inputs: Shapes) -> Shape:
 
 def adapter_params(config: Config) -> dict[str, Shape]:
     rank, sizes = as_int(config["rank"]), as_shape(config["layers"])
-    down: dict[str, Shape] = {
-        f"lora_A.{place}": (rank, size) for place, size in enumerate(sizes[::2])
-    }
-    return down | {f"lora_B.{place}": (size, rank) for place, size in enumerate(sizes[1::2])}
+    down = {f"lora_A.{place}": (rank, size) for place, size in enumerate(sizes[::2])}
+    up = {f"lora_B.{place}": (size, rank) for place, size in enumerate(sizes[1::2])}
+    return {**down, **up}
 
 
 # --- norms --------------------------------------------------------------------
@@ -201,23 +202,17 @@ def rms_norm_params(config: Config) -> dict[str, Shape]:
     return {"weight": as_shape(config["normalized_shape"])} if config["elementwise_affine"] else {}
 
 
-def batch_norm_shape(*dims: int) -> Callable[[Config, Shapes], Shape]:
+def batch_norm_shape(dims: tuple[int, ...], config: Config, inputs: Shapes) -> Shape:
     """The rule for samples with one of these numbers of dimensions, channels first."""
-
-    def shape(config: Config, inputs: Shapes) -> Shape:
-        wanted = as_int(config["num_features"])
-        if len(inputs[0]) not in dims or inputs[0][0] != wanted:
-            raise ShapeError(
-                f"num_features={wanted} channels in the first of "
-                f"{' or '.join(map(str, dims))} dimensions"
-            )
-        return inputs[0]
-
-    return shape
+    wanted, allowed = as_int(config["num_features"]), " or ".join(map(str, dims))
+    if len(inputs[0]) not in dims or inputs[0][0] != wanted:
+        raise ShapeError(f"num_features={wanted} channels in the first of {allowed} dimensions")
+    return inputs[0]
 
 
-def batch_norm_params(config: Config) -> dict[str, Shape]:
-    shape = (as_int(config["num_features"]),)
+def affine_params(channels_key: str, config: Config) -> dict[str, Shape]:
+    """The per-channel scale and shift of a BatchNorm or GroupNorm."""
+    shape = (as_int(config[channels_key]),)
     return {"weight": shape, "bias": shape} if config["affine"] else {}
 
 
@@ -235,11 +230,6 @@ def group_norm_shape(config: Config, inputs: Shapes) -> Shape:
     if not inputs[0] or inputs[0][0] != channels or channels % groups:
         raise ShapeError(f"num_channels={channels} channels first, a multiple of num_groups")
     return inputs[0]
-
-
-def group_norm_params(config: Config) -> dict[str, Shape]:
-    shape = (as_int(config["num_channels"]),)
-    return {"weight": shape, "bias": shape} if config["affine"] else {}
 
 
 def prelu_params(config: Config) -> dict[str, Shape]:
@@ -359,18 +349,16 @@ def head_shape(config: Config, inputs: Shapes) -> Shape:
 
 
 def head_params(config: Config) -> dict[str, Shape]:
-    n_in, n_out = as_int(config["in_features"]), as_int(config["out_features"])
-    norm: dict[str, Shape] = {"norm.weight": (n_in,), "norm.bias": (n_in,)}
-    inner: dict[str, Shape] = {}
-    if hidden := as_int(config["hidden"]):
-        inner = {"hidden.weight": (hidden, n_in), "hidden.bias": (hidden,)}
-    last: dict[str, Shape] = {"out.weight": (n_out, hidden or n_in), "out.bias": (n_out,)}
-    return {**norm, **inner, **last}
+    n_in, hidden = as_int(config["in_features"]), as_int(config["hidden"])
+    params: dict[str, Shape] = {"norm.weight": (n_in,), "norm.bias": (n_in,)}
+    if hidden:
+        params |= sublayer("hidden", hidden, n_in, bias=True)
+    return params | sublayer("out", as_int(config["out_features"]), hidden or n_in, bias=True)
 
 
 def head_flops(config: Config, inputs: Shapes, output: Shape) -> int:
     rows = math.prod(head_features(config, inputs[0])[:-1])
-    return 2 * rows * sum(math.prod(shape) for shape in head_params(config).values())
+    return 2 * rows * count(head_params(config))
 
 
 # --- losses: the target's shape and dtype for a prediction --------------------

@@ -7,11 +7,18 @@ may be on different hosts.
 
 from __future__ import annotations
 
-import math
-
 from p2pnet.graph.catalogue.config import Config
-from p2pnet.graph.catalogue.sequences import check_rope, linear_params
-from p2pnet.graph.catalogue.shapes import Shape, ShapeError, Shapes, adapted, as_int, sequence_shape
+from p2pnet.graph.catalogue.sequences import attention_flops_with, check_rope
+from p2pnet.graph.catalogue.shapes import (
+    Shape,
+    ShapeError,
+    Shapes,
+    adapted,
+    as_int,
+    count,
+    sequence_shape,
+    sublayer,
+)
 
 
 def kv_width(config: Config) -> int:
@@ -25,17 +32,17 @@ def projection_shape(config: Config, inputs: Shapes) -> Shape:
 
 def projection_params(config: Config) -> dict[str, Shape]:
     width, rows, bias = as_int(config["embed_dim"]), kv_width(config) // 2, bool(config["bias"])
-    found = linear_params("k_proj", rows, width, bias=bias)
+    found = sublayer("k_proj", rows, width, bias=bias)
     if not config["k_eq_v"]:
-        found |= linear_params("v_proj", rows, width, bias=bias)
+        found |= sublayer("v_proj", rows, width, bias=bias)
     return found | {"k_norm.weight": (as_int(config["head_dim"]),)}
 
 
 def projection_flops(config: Config, inputs: Shapes, output: Shape) -> int:
-    return 2 * output[0] * sum(map(math.prod, projection_params(config).values()))
+    return 2 * output[0] * count(projection_params(config))
 
 
-def projection_within(config: Config, inputs: Shapes) -> int:
+def projection_saved(config: Config, inputs: Shapes) -> int:
     return 2 * inputs[0][0] * kv_width(config)
 
 
@@ -55,13 +62,11 @@ def attention_params(config: Config) -> dict[str, Shape]:
     width, size, bias = as_int(config["embed_dim"]), as_int(config["head_dim"]), config["bias"]
     rows = as_int(config["num_heads"]) * size
     return {
-        **linear_params("q_proj", rows, width, bias=bool(bias)),
-        **linear_params("o_proj", width, rows, bias=bool(bias)),
+        **sublayer("q_proj", rows, width, bias=bias),
+        **sublayer("o_proj", width, rows, bias=bias),
         "q_norm.weight": (size,),
     }
 
 
 def attention_flops(config: Config, inputs: Shapes, output: Shape) -> int:
-    tokens, products = output[0], sum(map(math.prod, attention_params(config).values()))
-    heads = as_int(config["num_heads"]) * as_int(config["head_dim"])
-    return 2 * tokens * products + 4 * tokens * tokens * heads
+    return attention_flops_with(attention_params(config), config, tokens=output[0])

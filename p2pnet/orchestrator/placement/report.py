@@ -12,8 +12,8 @@ from itertools import islice
 from statistics import median_low
 from typing import Any
 
-from p2pnet.graph.catalogue.components import GIVEN_GRADIENT, neighbour_of
-from p2pnet.graph.catalogue.losses_and_optimizers import IGNORED
+from p2pnet.graph.catalogue.components import neighbour_of
+from p2pnet.graph.catalogue.losses_and_optimizers import GIVEN_GRADIENT, IGNORED
 from p2pnet.graph.compiled import CompiledGraph
 from p2pnet.graph.draft import CHAIN, OFF, REPLICAS_MAX
 from p2pnet.hops.peers import MemberView

@@ -14,8 +14,9 @@ import torch
 from torch import Tensor
 
 from p2pnet.errors import P2PNetError, ResourceError
-from p2pnet.graph.catalogue.components import LOSSES, find_component
+from p2pnet.graph.catalogue.components import find_component
 from p2pnet.graph.catalogue.config import fill
+from p2pnet.graph.catalogue.losses_and_optimizers import LOSSES
 from p2pnet.hops.tensors import Array
 from p2pnet.vnode.layers.buffers import Buffers
 from p2pnet.vnode.layers.frozen_weights import load_frozen, unfilled

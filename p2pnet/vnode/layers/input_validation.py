@@ -12,9 +12,9 @@ import torch
 from torch import Tensor
 
 from p2pnet.errors import MalformedError
-from p2pnet.graph.catalogue.components import LOCAL_HEAD, LOSSES, TIED, find_component
+from p2pnet.graph.catalogue.components import LOCAL_HEAD, TIED, find_component
 from p2pnet.graph.catalogue.config import Config
-from p2pnet.graph.catalogue.losses_and_optimizers import IGNORED
+from p2pnet.graph.catalogue.losses_and_optimizers import IGNORED, LOSSES
 from p2pnet.graph.catalogue.shapes import ShapeError, Shapes, as_int
 from p2pnet.vnode.state import Expected
 
@@ -102,15 +102,15 @@ class InputValidator:
                 raise ShapeError("another target")
             return [torch.float32, getattr(torch, dtype)]
         kind = TIED if entry else self._kind
-        if not kind.inputs_min <= len(shapes) <= kind.inputs_max + kind.adapted:
+        if not 0 <= len(shapes) - kind.inputs <= kind.optional_inputs + kind.adapted:
             raise ShapeError("another number of inputs")
         kind.shape(self._config, shapes)
         if self.type == LOCAL_HEAD:
             classes = self._config["loss"] == "CrossEntropyLoss"
             return [torch.float32, torch.int64 if classes else torch.float32]
-        if kind.mixed:
+        if len(kind.dtypes) > 1:
             return []
-        return [torch.int64 if kind.whole else torch.float32] * len(shapes)
+        return [getattr(torch, kind.dtypes[0])] * len(shapes)
 
     def _check_range(self, numbers: Tensor, count: int, what: str) -> None:
         if not numbers.numel():

@@ -21,8 +21,8 @@ import torch
 from torch import Tensor, nn
 
 from p2pnet.errors import MalformedError
-from p2pnet.graph.catalogue.components import LOCAL_HEAD, LOSSES, find_component
-from p2pnet.graph.catalogue.losses_and_optimizers import IGNORED
+from p2pnet.graph.catalogue.components import LOCAL_HEAD, find_component
+from p2pnet.graph.catalogue.losses_and_optimizers import IGNORED, LOSSES
 from p2pnet.graph.catalogue.shapes import as_int
 from p2pnet.hops.tensors import Array
 from p2pnet.log.jobs import NO_TERMS, TrainingTerms
@@ -82,7 +82,7 @@ class Component(InferenceComponent):
         super().__init__(vnode, type, config, seed=seed, device=device, kernels=kernels)
         self.is_loss = type in LOSSES or type == LOCAL_HEAD
         self.bound = math.inf
-        self._blind = type not in LOSSES and find_component(vnode, type).blind
+        self._no_gradient = type not in LOSSES and find_component(vnode, type).stops_gradient
         self._frozen = frozen
         self._stash = 0 if frozen else stash
         self._older: deque[dict[str, Tensor]] = deque(maxlen=self._stash)  # newest last
@@ -138,7 +138,9 @@ class Component(InferenceComponent):
         self.validator.check(inputs, entry=entry)
         if not self._frozen:
             self.validator.check_learnable(inputs)
-        wanted = [False] * len(inputs) if self._blind else wants_gradient or [True] * len(inputs)
+        wanted = (
+            [False] * len(inputs) if self._no_gradient else wants_gradient or [True] * len(inputs)
+        )
         leaves = [
             tensor.detach().to(self.device).requires_grad_(want and tensor.is_floating_point())
             for tensor, want in zip(inputs, wanted, strict=True)

@@ -16,8 +16,8 @@ from torch.optim.adamw import adamw
 from torch.optim.rmsprop import rmsprop
 from torch.optim.sgd import sgd
 
-from p2pnet.graph.catalogue.components import find_optimizer
 from p2pnet.graph.catalogue.config import fill
+from p2pnet.graph.catalogue.losses_and_optimizers import find_optimizer
 from p2pnet.log.jobs import NO_TERMS, TrainingTerms
 
 # torch's functions, with the keys of their per-parameter state in the order of their arguments.

@@ -11,16 +11,11 @@ import torch
 from torch import nn
 
 from p2pnet.errors import SpecError
-from p2pnet.graph.catalogue.components import (
-    COMPONENTS,
-    GIVEN_GRADIENT,
-    LOSSES,
-    OPTIMIZERS,
-    Shape,
-    ShapeError,
-)
+from p2pnet.graph.catalogue.components import COMPONENTS
 from p2pnet.graph.catalogue.config import fill
 from p2pnet.graph.catalogue.functions import pack_constant
+from p2pnet.graph.catalogue.losses_and_optimizers import GIVEN_GRADIENT, LOSSES, OPTIMIZERS
+from p2pnet.graph.catalogue.shapes import Shape, ShapeError
 from p2pnet.graph.spec import load_spec
 from p2pnet.vnode.layers.modules import MODULES
 
@@ -268,7 +263,7 @@ def test_shapes_of_layers_without_a_torch_class(
     component = COMPONENTS[name]
     keys = COMPONENTS["Embedding"].keys if component.tied else component.keys
     config = fill("node", keys, written)
-    assert component.inputs_min <= len(samples) <= component.inputs_max + component.adapted
+    assert 0 <= len(samples) - component.inputs <= component.optional_inputs + component.adapted
     if expected is None:
         with pytest.raises(ShapeError):
             component.shape(config, tuple(samples))

@@ -10,9 +10,10 @@ import torch
 from other_device import DEVICE, other_device
 from torch import Tensor, nn
 
-from p2pnet.graph.catalogue.components import COMPONENTS, Shape
+from p2pnet.graph.catalogue.components import COMPONENTS
 from p2pnet.graph.catalogue.config import fill
 from p2pnet.graph.catalogue.functions import pack_constant
+from p2pnet.graph.catalogue.shapes import Shape
 from p2pnet.vnode.layers.components import init_seed
 from p2pnet.vnode.training.component import Component
 
@@ -132,7 +133,7 @@ def check_matches_torch(type: str, create: Callable[[], Callable[..., Tensor]]) 
     torch.manual_seed(init_seed(0, "v"))
     plain = create()
     learning = isinstance(plain, nn.Module)
-    whole = not inputs[0].is_floating_point() or COMPONENTS[type].blind
+    whole = not inputs[0].is_floating_point() or COMPONENTS[type].stops_gradient
     copies = [tensor.clone().requires_grad_(not whole) for tensor in inputs[:1]] + [
         tensor.clone().requires_grad_(type != "MaskedAttention") for tensor in inputs[1:]
     ]

@@ -23,7 +23,8 @@ from torch import Tensor, nn
 
 from p2pnet import wiring
 from p2pnet.errors import MalformedError, ResourceError, SpecError, UsageError
-from p2pnet.graph.catalogue.components import COMPONENTS, LOSSES
+from p2pnet.graph.catalogue.components import COMPONENTS
+from p2pnet.graph.catalogue.losses_and_optimizers import LOSSES
 from p2pnet.vnode.layers.components import draw_seed, init_seed
 from p2pnet.vnode.layers.modules import MODULES
 from p2pnet.vnode.training.component import Component

@@ -30,7 +30,7 @@ key_option = click.option(
 
 @click.group(cls=CommandGroup)
 def trust() -> None:
-    """Register hosts that you know, so that they are verified less often (docs/trust.md)."""
+    """Register hosts that you know, so that they are verified less often (docs/permissions.md)."""
 
 
 @trust.command()
