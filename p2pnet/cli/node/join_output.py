@@ -25,8 +25,8 @@ from p2pnet.wiring import Slot
 class LiveView(Protocol):
     """Status rows that stay at the bottom of the terminal, below the messages."""
 
-    def begin(self, socket: Path) -> None:
-        """Starts showing the status of the node that has this control socket."""
+    def begin(self, socket: Path, peer_id: str) -> None:
+        """Starts showing the status of the node that has this control socket and peer id."""
 
     def end(self) -> None:
         """Stops updating the rows, and leaves them on the screen."""
@@ -63,7 +63,7 @@ class JoinOutput(NodeListener):
         """See `NodeListener`. Saves the flags only now, when they have proved to work."""
         self._flags.remember(info.service["id"] if info.service else "")
         if self._live is not None:
-            self._live.begin(info.socket)
+            self._live.begin(info.socket, info.peer_id)
         self._print(self._ready_row(info), self._introduction(info))
 
     def neighbour_joined(self, peer_id: str) -> None:

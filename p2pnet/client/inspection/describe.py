@@ -4,15 +4,15 @@ from __future__ import annotations
 
 import math
 from collections.abc import MutableSequence
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from p2pnet.base.clock import wall_ms
-from p2pnet.client.networks import access_of
 from p2pnet.gossip.statements import name_in
-from p2pnet.graph.compiled import CompiledGraph
-from p2pnet.graph.compiler import from_json
 from p2pnet.records.credentials import authorities_of
 from p2pnet.v1 import control_pb2, gossip_pb2, orchestrator_pb2
+
+if TYPE_CHECKING:
+    from p2pnet.graph.compiled import CompiledGraph
 
 
 def fields(source: object, names: str) -> dict[str, Any]:
@@ -56,6 +56,10 @@ def status_json(
 
     Pass the reply's `graph` if it is already parsed. Raises MalformedError for an invalid graph.
     """
+    # Imported here, because an idle node uses `member_json` and must stay small.
+    from p2pnet.client.networks import access_of
+    from p2pnet.graph.compiler import from_json
+
     graph = graph or from_json(reply.graph)
     hosted = {vnode.vnode: vnode for vnode in reply.vnodes if not vnode.standby}
     standbys: dict[str, list[str]] = {}

@@ -5,7 +5,7 @@ from __future__ import annotations
 import re
 from collections.abc import AsyncGenerator, Mapping
 from datetime import datetime
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from p2pnet.base.hlc import Timestamp, parse_timestamp
 from p2pnet.base.keys import short
@@ -17,9 +17,11 @@ from p2pnet.client.inspection.timeline import (
     parse_event,
     timeline_of,
 )
-from p2pnet.client.session import Session
 from p2pnet.errors import MalformedError, UnreachableError, UsageError
 from p2pnet.v1 import control_pb2
+
+if TYPE_CHECKING:  # a node formats events without loading the client
+    from p2pnet.client.session import Session
 
 FOLLOW_TIMEOUT_S = 24 * 3600.0
 KEPT_TIMEOUT_S = 60.0

@@ -11,62 +11,18 @@ from itertools import groupby
 from typing import Any
 
 from p2pnet.base.keys import short
-from p2pnet.client.inspection.describe import fields, status_json
-from p2pnet.client.inspection.event_messages import ROUTINE, sentence
+from p2pnet.client.inspection.describe import status_json
 from p2pnet.client.inspection.timeline import NodeEvent
+from p2pnet.features.dashboard.local_view import pick
 from p2pnet.graph.compiled import CompiledGraph
 from p2pnet.graph.draft import TARGET
 from p2pnet.log.jobs import begun
-from p2pnet.v1 import control_pb2, log_pb2, orchestrator_pb2, pnode_pb2
+from p2pnet.v1 import log_pb2, orchestrator_pb2, pnode_pb2
 
 POINTS_MAX = 240  # per curve
 
 Step = tuple[int, float | None, float | None]
 """A decided step, its loss and its accuracy."""
-
-REACH = {"direct": "directly", "relayed": "through relays"}
-
-
-def members_of(rows: Iterable[Mapping[str, Any]], me: str) -> list[dict[str, Any]]:
-    """Returns the rows of the members table: this node first, then live members.
-
-    `name` is a label, the machine's name followed by its short id; `machine` is the name alone.
-
-    Args:
-        rows: as `p2pnet members --json` prints them.
-    """
-    order = {"alive": 0, "suspect": 1, "failed": 2, "left": 3}
-    shown = [
-        {
-            "id": row["peer_id"],
-            "name": f"{row['name']} {short(row['peer_id'])}".lstrip(),
-            "machine": row["name"],
-            "me": row["peer_id"] == me,
-            **_pick(row, "state vnodes"),
-            **_pick(row["capabilities"], "paused cpus memory_bytes memory_used_bytes"),
-            "reach": REACH.get(row["capabilities"]["reach"], ""),
-            "round_trip_ms": _ms(row["round_trip_s"]),
-            "gflops": round(row["capabilities"]["matmul_gflops"]),
-        }
-        for row in rows
-    ]
-    return sorted(shown, key=lambda row: (not row["me"], order.get(row["state"], 9), row["id"]))
-
-
-def _pick(source: Mapping[str, Any], keys: str) -> dict[str, Any]:
-    return {key: source[key] for key in keys.split()}
-
-
-def _ms(seconds: float | None) -> float | None:
-    return None if seconds is None else float(f"{seconds * 1000:.2g}")
-
-
-def local_usage_of(reply: control_pb2.FiguresReply) -> dict[str, Any]:
-    """Returns what this node currently hosts, and its totals since midnight."""
-    return {
-        "hosted": [{"network": row.name, **fields(row, "vnodes step")} for row in reply.hosted],
-        "today": {name: round(done) for name, done in sorted(reply.today.items())},
-    }
 
 
 def graph_of(graph: CompiledGraph) -> list[dict[str, Any]]:
@@ -105,7 +61,7 @@ def network_of(reply: orchestrator_pb2.StatusReply, graph: CompiledGraph) -> dic
     status = status_json(reply, graph)
     return {
         "id": status["network_id"],
-        **_pick(status, "name state detail epoch step committed_step orchestrator learning"),
+        **pick(status, "name state detail epoch step committed_step orchestrator learning"),
         "hosts": {row["vnode"]: [row["peer_id"], *row["standbys"]] for row in status["vnodes"]},
         "errors": {row["vnode"]: row["error"] for row in status["vnodes"] if row["error"]},
         "training": _training_of(reply),
@@ -121,7 +77,7 @@ def _training_of(reply: orchestrator_pb2.StatusReply) -> dict[str, Any] | None:
         return None
     begin = begun(log_pb2.JobTerms.FromString(reply.job.begin.payload))
     return {
-        **_pick(job, "state epochs steps"),
+        **pick(job, "state epochs steps"),
         "after_step": int(begin.after_step),
         "scores": [
             (score["step"], _number(score["loss"]), score["accuracy"]) for score in job["scores"]
@@ -163,17 +119,6 @@ def step_of(event: NodeEvent) -> Step | None:
 
 def _number(value: object) -> float | None:
     return float(value) if isinstance(value, (int, float)) and math.isfinite(value) else None
-
-
-def event_of(event: NodeEvent, who: str) -> dict[str, Any]:
-    """Describes an event in a sentence. `who` names the node that emitted it."""
-    return {
-        "at": str(event.at),
-        "ms": event.wall_ms,
-        "event": event.event,
-        "text": sentence(event.event, event.fields, who),
-        "routine": event.event in ROUTINE,
-    }
 
 
 def history_of(explained: Mapping[str, Any]) -> dict[str, Any]:

@@ -11,8 +11,8 @@ from __future__ import annotations
 import asyncio
 import json
 import logging
-from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Mapping
-from contextlib import aclosing, asynccontextmanager, suppress
+from collections.abc import AsyncGenerator, AsyncIterator, Mapping
+from contextlib import aclosing, asynccontextmanager
 from pathlib import Path
 from typing import Any
 
@@ -28,7 +28,8 @@ from p2pnet.client.inspection.timeline import CLOCK_READ, NodeEvent, parse_event
 from p2pnet.client.inspection.trace import events, since_of
 from p2pnet.client.session import NetworkInfo, Session
 from p2pnet.errors import P2PNetError, RemoteError
-from p2pnet.features.dashboard import view_model
+from p2pnet.features.dashboard import local_view, view_model
+from p2pnet.features.dashboard.local_view import EVENTS_SINCE, REST, RETRY_S, repeat, wait
 from p2pnet.features.dashboard.view_model import Step
 from p2pnet.features.verification.verdicts import quarantined
 from p2pnet.graph.compiler import from_json
@@ -43,13 +44,10 @@ STEPS_EVERY_S = 0.5
 TRAFFIC_EVERY_S = 2.0
 STATUS_EVERY_S = 10.0
 NETWORKS_EVERY_S = 5.0
-REST = 9  # after polling members or networks, wait this many times as long as the poll took
-RETRY_S = 1.0
 LINGER_S = 10.0  # after the last viewer leaves, since the page may just be reloading
 ASK_S = 3.0
 NETWORKS_MAX = 32
 EVENTS_SHOWN = 200
-EVENTS_SINCE = "1h"
 EVENTS_EVERY_S = 0.2
 STEPS_KEPT = 10_000
 ORCHESTRATORS_MAX = 64  # remembered per network
@@ -108,21 +106,13 @@ class Board:
 
 
 class Watcher:
-    """Polls the swarm into a `Board` for as long as it has viewers. Runs on an asyncio loop.
+    """Polls the swarm into a `Board` for as long as it has viewers. Runs on an asyncio loop."""
 
-    Args:
-        networks: whether to poll networks too, or only the local node.
-        every_s: the polling interval while there are no events.
-    """
+    def __init__(self, session: Session) -> None:
+        # In a light install, fail here rather than in a background task.
+        import p2pnet.client.training.jobs  # noqa: F401
 
-    def __init__(
-        self, session: Session, *, networks: bool = True, every_s: float = MEMBERS_EVERY_S
-    ) -> None:
         self._session = session
-        if networks:  # in a light install, fail here rather than in a background task
-            import p2pnet.client.training.jobs  # noqa: F401
-        self._networks = networks
-        self._every_s = every_s
         self._board = Board()
         self._viewers = 0
         self._task: asyncio.Task[None] | None = None
@@ -136,8 +126,7 @@ class Watcher:
             self._end = None
         if self._task is None or self._task.done():
             board = self._board = Board()
-            poller = _Poller(self._session, board, self._every_s)
-            self._task = asyncio.create_task(poller.run(networks=self._networks))
+            self._task = asyncio.create_task(_Poller(self._session, board).run())
             self._task.add_done_callback(lambda task: board.close())
         try:
             async for change in self._board.changes():
@@ -181,7 +170,7 @@ class _Events:
     def take(self, event: NodeEvent, who: str) -> None:
         """Adds an event. It may arrive twice if this node is an orchestrator."""
         received = self._rows[event.event in ROUTINE]
-        received.setdefault((event.at, event.event), view_model.event_of(event, who))
+        received.setdefault((event.at, event.event), local_view.event_of(event, who))
         if len(received) >= 2 * EVENTS_SHOWN:
             for at in sorted(received)[:-EVENTS_SHOWN]:
                 del received[at]
@@ -208,10 +197,9 @@ class _Events:
 
 
 class _Poller:
-    def __init__(self, session: Session, board: Board, every_s: float) -> None:
+    def __init__(self, session: Session, board: Board) -> None:
         self._session = session
         self._board = board
-        self._every_s = every_s
         self._me = ""
         self._members_changed = asyncio.Event()
         self._networks_changed = asyncio.Event()
@@ -219,12 +207,11 @@ class _Poller:
         self._networks: dict[str, asyncio.Task[None]] = {}
         self._group = asyncio.TaskGroup()
 
-    async def run(self, *, networks: bool) -> None:
+    async def run(self) -> None:
         """Polls until cancelled."""
-        parts = [self._poll_members, self._follow_events]
         async with self._group:
-            for part in [*parts, self._poll_networks] if networks else parts:
-                self._group.create_task(_forever(part))
+            for part in (self._poll_members, self._follow_events, self._poll_networks):
+                self._group.create_task(repeat(part))
 
     # This node's view
 
@@ -235,26 +222,21 @@ class _Poller:
             began = now()
             try:
                 self._board.put("members", await self._members())
-                self._board.put("mine", await self._mine())
+                figures = await self._session.ask_node(control_pb2.FiguresRequest(), ASK_S)
+                self._board.put("mine", local_view.local_usage_of(figures))
                 self._board.put("trouble", "")
             except P2PNetError as error:
                 self._board.put("trouble", str(error))
-            # Limits the share of its time that a node in a large swarm spends on answering.
-            await asyncio.sleep(REST * self._every_s * (now() - began))
-            await _wait(self._members_changed, self._every_s)
+            await asyncio.sleep(REST * (now() - began))
+            await wait(self._members_changed, MEMBERS_EVERY_S)
 
     async def _members(self) -> list[dict[str, Any]]:
         if not self._me:
             self._me = (await self._session.ask_node(control_pb2.InfoRequest())).peer_id
         reply = await self._session.ask_node(control_pb2.MembersRequest(), ASK_S)
-        rows = view_model.members_of(map(member_json, reply.members), self._me)
+        rows = local_view.members_of(map(member_json, reply.members), self._me)
         self._events.rename({short(row["id"]): row["machine"] for row in rows if row["machine"]})
         return rows
-
-    async def _mine(self) -> dict[str, Any]:
-        return view_model.local_usage_of(
-            await self._session.ask_node(control_pb2.FiguresRequest(), ASK_S)
-        )
 
     async def _follow_events(self) -> None:
         since = since_of(EVENTS_SINCE, wall_ms())
@@ -285,12 +267,12 @@ class _Poller:
             for network_id in here:
                 if network_id not in self._networks:
                     one = _Network(self._session, self._board, self._events, network_id)
-                    self._networks[network_id] = self._group.create_task(_forever(one.run))
+                    self._networks[network_id] = self._group.create_task(repeat(one.run))
             self._board.put("networks", [row["network_id"] for row in rows])
             # In a large swarm, listing networks takes many calls.
             took_s = now() - began
             await asyncio.sleep(max(RETRY_S, REST * took_s))
-            await _wait(self._networks_changed, NETWORKS_EVERY_S)
+            await wait(self._networks_changed, NETWORKS_EVERY_S)
 
 
 class _Network:
@@ -384,20 +366,3 @@ class _Network:
             return
         self._suspects = bool(found)  # until their quarantine expires or is lifted
         self._board.put(f"quarantine/{self._id}", found)
-
-
-async def _wait(event: asyncio.Event, seconds: float) -> None:
-    """Waits until the event is set, for at most `seconds`."""
-    with suppress(TimeoutError):
-        async with asyncio.timeout(seconds):
-            await event.wait()
-
-
-async def _forever(poll: Callable[[], Awaitable[None]]) -> None:
-    """Runs `poll`, and restarts it whenever the node or a peer does not answer."""
-    while True:
-        try:
-            await poll()
-        except P2PNetError as error:
-            logger.debug("the dashboard will retry: %s", error)
-        await asyncio.sleep(RETRY_S)

@@ -11,8 +11,8 @@ from p2pnet.cli.queries import _members_text
 from p2pnet.client.inspection.describe import member_json
 from p2pnet.client.inspection.event_messages import sentence, with_names
 from p2pnet.errors import MalformedError
+from p2pnet.features.dashboard.local_view import members_of
 from p2pnet.features.dashboard.terminal import swarm
-from p2pnet.features.dashboard.view_model import members_of
 from p2pnet.gossip.statements import Capabilities, MemberRecord, build_member_record, name_in
 from p2pnet.v1 import control_pb2
 

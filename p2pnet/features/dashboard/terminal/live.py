@@ -16,18 +16,26 @@ import signal
 import sys
 import termios
 import threading
+import time
 from collections import deque
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterator, Sequence
 from concurrent.futures import Future
 from contextlib import ExitStack, contextmanager, redirect_stderr, redirect_stdout, suppress
 from pathlib import Path
 from typing import Any, TextIO
 
+from p2pnet.base.clock import wall_ms
+from p2pnet.base.keys import short
 from p2pnet.cli.node.join_output import LiveView
-from p2pnet.client.session import Session
-from p2pnet.features.dashboard.terminal.this_machine import INDENT, Row, fit, rows_of
-from p2pnet.features.dashboard.watcher import Watcher
+from p2pnet.client.inspection.describe import member_json
+from p2pnet.client.inspection.event_messages import ROUTINE, with_names
+from p2pnet.client.inspection.timeline import parse_event
+from p2pnet.client.inspection.trace import FOLLOW_TIMEOUT_S, since_of
+from p2pnet.features.dashboard import local_view
+from p2pnet.features.dashboard.terminal.this_machine import EVENTS_SHOWN, INDENT, Row, fit, rows_of
 from p2pnet.net.bridge import AsyncioThread
+from p2pnet.net.rpc.channel import method_of, unix_channel
+from p2pnet.v1 import Asks, ReplyT, control_pb2
 
 REDRAW_EVERY_S = 0.5  # how often to check the window size
 POLL_EVERY_S = 5.0  # polling interval while there are no events
@@ -164,7 +172,7 @@ class LiveStatus(LiveView):
         self._watching: Future[None] | None = None  # asyncio drops a task without a reference
         self._undo = ExitStack()
 
-    def begin(self, socket: Path) -> None:
+    def begin(self, socket: Path, peer_id: str) -> None:
         """See `LiveView`."""
         rows = LiveRows(self._out)
         self._undo.callback(rows.end)
@@ -179,7 +187,7 @@ class LiveStatus(LiveView):
             self._undo.enter_context(redirect_stderr(above))
         self._undo.enter_context(redirect_stdout(above))
         self._thread.start()
-        self._watching = self._thread.submit(_watch, socket, rows)
+        self._watching = self._thread.submit(_watch, socket, peer_id, rows)
 
     def end(self) -> None:
         """Restores the terminal, and leaves the last rows on the screen."""
@@ -196,23 +204,49 @@ def live_view(out: TextIO) -> LiveStatus | None:
     return LiveStatus(out) if is_interactive(out) else None
 
 
-async def _watch(socket: Path, rows: LiveRows) -> None:
-    session = Session(socket)
-    view: Mapping[str, Any] = {}
+async def _watch(socket: Path, peer_id: str, rows: LiveRows) -> None:
+    """Keeps the rows up to date. Avoids `Watcher`, which would load the whole client."""
+    control = unix_channel(socket)
+    events: deque[dict[str, Any]] = deque(maxlen=EVENTS_SHOWN)
+    view: dict[str, Any] = {}
+    changed = asyncio.Event()
 
-    async def follow() -> None:
-        nonlocal view
-        async for latest in Watcher(session, networks=False, every_s=POLL_EVERY_S).views():
-            view = latest
+    async def ask(request: Asks[ReplyT]) -> ReplyT:
+        method, reply_type = method_of(request)
+        return await control.call(method, request, reply_type, timeout_s=POLL_EVERY_S)
+
+    async def poll() -> None:
+        changed.clear()
+        began = time.monotonic()
+        reply = await ask(control_pb2.MembersRequest())
+        view["members"] = members = local_view.members_of(map(member_json, reply.members), peer_id)
+        names = {short(member["id"]): member["machine"] for member in members}
+        view["events"] = [event | {"text": with_names(event["text"], names)} for event in events]
+        view["mine"] = local_view.local_usage_of(await ask(control_pb2.FiguresRequest()))
+        await asyncio.sleep(local_view.REST * (time.monotonic() - began))
+        await local_view.wait(changed, POLL_EVERY_S)
+
+    async def follow_events() -> None:
+        since = events[-1]["at"] if events else since_of(local_view.EVENTS_SINCE, wall_ms())
+        request = control_pb2.EventsRequest(follow=True, since=since)
+        async with control.stream(*method_of(request), timeout_s=FOLLOW_TIMEOUT_S) as stream:
+            await stream.write(request)
+            await stream.done_writing()
+            async for reply in stream:
+                event = parse_event(reply.json)
+                if event.event not in ROUTINE and event.event != "following":
+                    events.append(local_view.event_of(event, "this node"))
+                    changed.set()
 
     try:
         async with asyncio.TaskGroup() as group:
-            group.create_task(follow())
+            group.create_task(local_view.repeat(poll))
+            group.create_task(local_view.repeat(follow_events))
             while True:
                 rows.show(rows_of(view))
                 await asyncio.sleep(REDRAW_EVERY_S)
     finally:
-        await session.close()
+        await control.close()
 
 
 def _disable_echo(out: TextIO) -> None:

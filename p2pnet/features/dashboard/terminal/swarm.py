@@ -9,7 +9,7 @@ from typing import Any
 from p2pnet.base.keys import short
 from p2pnet.base.text import clock_time, counted
 from p2pnet.base.units import format_size
-from p2pnet.features.dashboard.view_model import REACH
+from p2pnet.features.dashboard.local_view import REACH
 from p2pnet.features.dashboard.view_model import highest as scale_top
 
 MEMBERS_SHOWN = 500

@@ -1,0 +1,98 @@
+"""The parts of the view model that come from the local node: members, usage and events.
+
+The status rows of `p2pnet join` need only these and the polling helpers here, so keep the
+imports small.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import Awaitable, Callable, Iterable, Mapping
+from contextlib import suppress
+from typing import Any
+
+from p2pnet.base.keys import short
+from p2pnet.client.inspection.describe import fields
+from p2pnet.client.inspection.event_messages import ROUTINE, sentence
+from p2pnet.client.inspection.timeline import NodeEvent
+from p2pnet.errors import P2PNetError
+from p2pnet.v1 import control_pb2
+
+logger = logging.getLogger(__name__)
+
+RETRY_S = 1.0
+EVENTS_SINCE = "1h"
+REST = 9  # after a poll, wait this many times as long as it took, to spare a node in a large swarm
+REACH = {"direct": "directly", "relayed": "through relays"}
+
+
+def members_of(rows: Iterable[Mapping[str, Any]], me: str) -> list[dict[str, Any]]:
+    """Returns the rows of the members table: this node first, then live members.
+
+    `name` is a label, the machine's name followed by its short id; `machine` is the name alone.
+
+    Args:
+        rows: as `p2pnet members --json` prints them.
+    """
+    order = {"alive": 0, "suspect": 1, "failed": 2, "left": 3}
+    shown = [
+        {
+            "id": row["peer_id"],
+            "name": f"{row['name']} {short(row['peer_id'])}".lstrip(),
+            "machine": row["name"],
+            "me": row["peer_id"] == me,
+            **pick(row, "state vnodes"),
+            **pick(row["capabilities"], "paused cpus memory_bytes memory_used_bytes"),
+            "reach": REACH.get(row["capabilities"]["reach"], ""),
+            "round_trip_ms": _ms(row["round_trip_s"]),
+            "gflops": round(row["capabilities"]["matmul_gflops"]),
+        }
+        for row in rows
+    ]
+    return sorted(shown, key=lambda row: (not row["me"], order.get(row["state"], 9), row["id"]))
+
+
+def _ms(seconds: float | None) -> float | None:
+    return None if seconds is None else float(f"{seconds * 1000:.2g}")
+
+
+def local_usage_of(reply: control_pb2.FiguresReply) -> dict[str, Any]:
+    """Returns what this node currently hosts, and its totals since midnight."""
+    return {
+        "hosted": [{"network": row.name, **fields(row, "vnodes step")} for row in reply.hosted],
+        "today": {name: round(done) for name, done in sorted(reply.today.items())},
+    }
+
+
+def event_of(event: NodeEvent, who: str) -> dict[str, Any]:
+    """Describes an event in a sentence. `who` names the node that emitted it."""
+    return {
+        "at": str(event.at),
+        "ms": event.wall_ms,
+        "event": event.event,
+        "text": sentence(event.event, event.fields, who),
+        "routine": event.event in ROUTINE,
+    }
+
+
+def pick(source: Mapping[str, Any], keys: str) -> dict[str, Any]:
+    """Copies the space-separated `keys` to a new dict."""
+    return {key: source[key] for key in keys.split()}
+
+
+async def wait(event: asyncio.Event, seconds: float) -> None:
+    """Waits until the event is set, for at most `seconds`."""
+    with suppress(TimeoutError):
+        async with asyncio.timeout(seconds):
+            await event.wait()
+
+
+async def repeat(poll: Callable[[], Awaitable[None]]) -> None:
+    """Runs `poll`, and restarts it whenever the node or a peer does not answer."""
+    while True:
+        try:
+            await poll()
+        except P2PNetError as error:
+            logger.debug("the dashboard will retry: %s", error)
+        await asyncio.sleep(RETRY_S)
