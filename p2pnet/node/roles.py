@@ -11,12 +11,12 @@ The HTTP servers are roles too, but are loaded only if configured.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Iterable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import replace
 from functools import partial
 from typing import Protocol, TypeVar, cast
 
-from p2pnet.errors import UsageError
+from p2pnet.errors import CancelledByUs, UsageError
 from p2pnet.gossip.statements import Capabilities
 from p2pnet.net.rpc.server import Caller, Method, RawRequests, Write
 from p2pnet.node.context import NodeContext
@@ -45,8 +45,8 @@ _STUB_TIMEOUT_S = 24 * 3600.0  # the real method's timeout applies once it is lo
 class Role:
     """One thing that a node does for its peers or its user. Override what applies.
 
-    The constructor may run on any thread, and all methods run on the gRPC thread unless they say
-    otherwise. `roles.find` returns the roles that precede this one in `p2pnet.wiring`.
+    The constructor runs on the trio or the gRPC thread, and methods on the gRPC thread unless they
+    say otherwise. `roles.find` returns the roles that precede this one in `p2pnet.wiring`.
     """
 
     def __init__(self, node: NodeContext, roles: Roles) -> None:
@@ -136,17 +136,17 @@ class Roles:
     def __init__(self, node: NodeContext, serve: Callable[[Services], None]) -> None:
         self._node, self._serve = node, serve
         self._roles: dict[str, Role] = {}
-        self._started: list[Role] | None = None  # None until the node has started
-        self._loading: asyncio.Task[None] | None = None
-        self.has_runtime = False
+        self._runtime = [name for name in ROLES if name not in _HTTP_SERVERS]
+        self._loading = asyncio.Lock()
+        self._has_started = self._is_closed = False
         self._serve_stubs()
         config = node.config
         has_state = any(any((node.directory / name).glob("*")) for name in _STATE_FOLDERS)
-        if node.record.capabilities.memory_bytes or has_state or config.state_url or config.faults:
-            self._create(name for name in ROLES if name not in _HTTP_SERVERS)
-            self.has_runtime = True
-        self._create(name for name in _HTTP_SERVERS if getattr(config, name))
-        self._activate()
+        self.has_runtime = bool(
+            node.record.capabilities.memory_bytes or has_state or config.state_url or config.faults
+        )
+        servers = [name for name in _HTTP_SERVERS if getattr(config, name)]
+        self._add(self._runtime + servers if self.has_runtime else servers)
 
     def __iter__(self) -> Iterator[Role]:
         return iter(list(self._roles.values()))  # a copy, since another thread may be loading
@@ -157,41 +157,41 @@ class Roles:
 
     async def start(self) -> None:
         """Starts the roles that are loaded. Those loaded later start at once."""
-        self._started = []
-        if self._loading is None or self._loading.done():
-            self._activate()
+        self._has_started = True
+        for role in self:
+            role.start()
 
     async def load_runtime(self) -> None:
-        """Loads the runtime roles if necessary. Loading continues if the caller is cancelled."""
-        if not self.has_runtime:
-            if self._loading is None or self._loading.done():  # done: it failed, so retry
-                self._loading = asyncio.create_task(self._load_runtime())
-            await asyncio.shield(self._loading)
+        """Loads the runtime roles if necessary. After a failure, the next call tries again.
+
+        Raises:
+            CancelledByUs: the node is leaving, and would not drain or close new roles.
+        """
+        async with self._loading:
+            if self.has_runtime:
+                return
+            # Only the imports run on a thread, so no other task sees a half-built set of roles.
+            await asyncio.to_thread(lambda: [ROLES[name] for name in self._runtime])
+            if self._is_closed or self._node.stop.is_set():
+                raise CancelledByUs("this node is leaving")
+            self._add(self._runtime)
+            self.has_runtime = True
 
     async def close(self) -> None:
         """Closes all roles."""
-        if self._loading is not None:
-            self._loading.cancel()
+        self._is_closed = True
         for role in reversed(list(self)):
             await role.close()
 
-    async def _load_runtime(self) -> None:
-        await asyncio.to_thread(self._create, (n for n in ROLES if n not in _HTTP_SERVERS))
-        self.has_runtime = True
-        self._activate()
-
-    def _create(self, names: Iterable[str]) -> None:
+    def _add(self, names: Sequence[str]) -> None:
+        """Creates these roles, serves their methods, and starts them if the node has started."""
         for name in names:
-            if name not in self._roles:
+            if name not in self._roles:  # an earlier attempt may have created it
                 self._roles[name] = ROLES[name](self._node, self)
-
-    def _activate(self) -> None:
-        """Serves the methods of all roles and, if the node has started, starts the new roles."""
-        for role in self:
-            self._serve(role.services())
-            if self._started is not None and role not in self._started:
-                self._started.append(role)
-                role.start()
+        for name in names:
+            self._serve(self._roles[name].services())
+            if self._has_started:
+                self._roles[name].start()
 
     def _serve_stubs(self) -> None:
         for protocol in _PROTOCOLS:
