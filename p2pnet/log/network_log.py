@@ -28,7 +28,7 @@ class Log(ABC):
     def __init__(self, network_id: str) -> None:
         self._known = History(network_id)
         self._one_at_a_time = asyncio.Lock()
-        self.is_stuck = False  # the last read failed or was cancelled without any progress
+        self.is_stuck = False  # the last read failed without any progress
 
     @abstractmethod
     async def append(self, history: History, entry: common_pb2.Signed) -> common_pb2.Signed:
@@ -60,7 +60,7 @@ class Log(ABC):
             before, self.is_stuck = self._known.next_slot, False
             try:
                 await self._sync()
-            except BaseException:
+            except P2PNetError:  # a cancelled read says nothing about the replicas
                 self.is_stuck = self._known.next_slot == before
                 raise
             return self._known

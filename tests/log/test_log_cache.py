@@ -107,6 +107,17 @@ async def test_failed_read_resumes_only_if_it_made_progress(opened: list[FakeLog
     assert [log.hints for log in opened] == [(), ["new replica"]]
 
 
+async def test_cancelled_read_keeps_the_verified_entries(opened: list[FakeLog]) -> None:
+    logs = new_cache()
+    log = logs.open(IDS[0], MANIFEST)
+    await log.history()
+    opened[0].step, opened[0].takes_s = 0, 5.0
+
+    with pytest.raises(TimeoutError):
+        await asyncio.wait_for(log.history(), 1.0)
+    assert logs.open(IDS[0], MANIFEST, ["a stranger's hint"]) is log
+
+
 async def test_log_is_not_evicted_during_a_read(opened: list[FakeLog]) -> None:
     logs = new_cache(1)
     slow = logs.open(IDS[0], MANIFEST)
