@@ -139,7 +139,7 @@ def examples() -> dict[str, bytes | str]:
         ),
         "train": train,
         "report": orchestrator_pb2.ReportRequest(
-            id=step_id(), vnode="loss", held=orchestrator_pb2.StoreSnapshot(loss=0.5, correct=3, samples=8)
+            id=step_id(), vnode="loss", held=orchestrator_pb2.Held(loss=0.5, correct=3, samples=8)
         ),
     }  # fmt: skip
     out: dict[str, bytes | str] = {

@@ -35,7 +35,7 @@ def hosts(swarm: MemorySwarm) -> list[str]:
 async def ask_only(swarm: MemorySwarm, session: Any, network: Any, peers: Any) -> Any:
     """Returns the output when every request must go to one of these peers."""
     passes = InferenceRouter(session, network, GRAPH)
-    passes._ways = [way for way in await passes._serving_routes() if way.host("fc1") in peers]
+    passes._only = [route for route in await passes._serving_routes() if route.host("fc1") in peers]
     passes._served = []
     return (await batched.infer_all(passes, {"x": X})).output
 
@@ -56,7 +56,7 @@ async def test_each_commit_is_loaded_and_requests_are_spread(tmp_path: Path) -> 
             del swarm.sent_calls[:]
             for _ in range(30):
                 await batched.infer_all(passes, {"x": X})
-            asked = {letter.to for letter in swarm.sent_calls if letter.method == "VNode/Forward"}
+            asked = {call.to for call in swarm.sent_calls if call.method == "VNode/Forward"}
             assert set(state.peers) < asked
         await asyncio.sleep(1)
         assert not any(node.host.serving for node in swarm.nodes.values())

@@ -11,7 +11,7 @@ import pytest
 import trio
 from community import DAY_MS, START_MS, begun, key_of
 from memory_wire import keypair_of
-from test_list_persistence import Night
+from test_list_persistence import FullShutdown
 
 from p2pnet.features.governance import service_policy as shell
 from p2pnet.features.governance.charter_actions import Governed
@@ -46,7 +46,7 @@ def policy_of(dht: NodeDht, pin: Pin) -> ServicePolicy:
     return ServicePolicy(pin, dht, EventBus(), rng=random.Random(0))
 
 
-async def decide(night: Night, dht: NodeDht, changes: Changes, *names: str) -> None:
+async def decide(night: FullShutdown, dht: NodeDht, changes: Changes, *names: str) -> None:
     """The first governor proposes and the others sign, all through the DHT."""
     for number, name in enumerate(names):
         if not name:  # already proposed elsewhere
@@ -60,7 +60,7 @@ async def decide(night: Night, dht: NodeDht, changes: Changes, *names: str) -> N
 
 
 async def test_a_follower_continues_with_new_governors(tmp_path: Path) -> None:
-    night = Night(tmp_path)
+    night = FullShutdown(tmp_path)
     async with night.on(0, 1, 2) as dhts:
         await publish_list(dhts[0], CHARTER)
         follower = policy_of(dhts[2], Pin(ID))
@@ -97,7 +97,7 @@ async def test_a_node_keeps_running_after_its_proposal_is_decided(
     # as if other nodes held the remaining copies
     monkeypatch.setattr(list_store_shell, "COPIES_MIN", 0)
     monkeypatch.setattr(list_store_shell, "PUBLISHED_TTL_S", 600)
-    night = Night(tmp_path)
+    night = FullShutdown(tmp_path)
     async with night.on(0, 1) as dhts:
         await publish_list(dhts[0], CHARTER)
         await decide(night, dhts[0], Changes(threshold=1), "ann")
@@ -114,7 +114,7 @@ async def test_a_node_keeps_running_after_its_proposal_is_decided(
 
 
 async def test_a_proposal_waits_for_offline_governors_until_it_expires(tmp_path: Path) -> None:
-    night = Night(tmp_path)
+    night = FullShutdown(tmp_path)
     async with night.on(0, 1) as dhts:
         await publish_list(dhts[0], CHARTER)
         await decide(night, dhts[0], Changes(networks=(TWO,)), "ann")
