@@ -47,13 +47,13 @@ def test_verdicts(
 
 
 def test_ratio_is_of_medians(runtime: Any) -> None:
-    from benchmarks.runtime.results import Goal, Line, over
+    from benchmarks.runtime.results import Goal, Line, summarize
 
-    figures = {"p2pnet": over([1.0, 9.0, 2.0]), "hivemind": over([8.0, 4.0])}
+    figures = {"p2pnet": summarize([1.0, 9.0, 2.0]), "hivemind": summarize([8.0, 4.0])}
     line = Line("a line", "ms", figures, goal=Goal(ratio_max=1 / 3))
     assert line.ratio is not None
     assert math.isclose(line.ratio, 1 / 3)
-    assert Line("another", "ms", {"p2pnet": over([1.0])}).ratio is None
+    assert Line("another", "ms", {"p2pnet": summarize([1.0])}).ratio is None
 
 
 @pytest.mark.parametrize(
@@ -101,7 +101,7 @@ def test_calls_are_counted_over_all_callers(runtime: Any) -> None:
 def test_cpu_must_be_exact_and_gpu_within_tolerance(
     runtime: Any, away: float, near: float, verdict: str
 ) -> None:
-    made = {"away": away, "a_second": 1.0, "torch_a_second": 2.0}
+    made = {"away": away, "per_second": 1.0, "torch_per_second": 2.0}
     made |= {"used_bytes": 3 << 20, "counted_bytes": 4 << 20}
     equal, speed, memory = runtime.device._lines("it", made, near)
     assert equal.verdict == verdict

@@ -107,24 +107,24 @@ async def test_close_and_reset_are_forwarded() -> None:
 
 async def test_standalone_proxies_execute_commands() -> None:
     async def drive(
-        told: queue.Queue[str], said: trio.MemoryReceiveChannel[str], target: int
+        printed: queue.Queue[str], output: trio.MemoryReceiveChannel[str], target: int
     ) -> None:
-        ports = json.loads(await said.receive())["ports"]
+        ports = json.loads(await output.receive())["ports"]
         assert len(set(ports)) == 2
-        told.put(json.dumps({"to": {"1": target}, "delay_s": 0.04}))
-        assert json.loads(await said.receive()) == {}
+        printed.put(json.dumps({"to": {"1": target}, "delay_s": 0.04}))
+        assert json.loads(await output.receive()) == {}
         async with await trio.open_tcp_stream("127.0.0.1", ports[1]) as near:
             await round_trip(near, b"first")
             assert await round_trip(near, b"second") >= 0.08
-        told.put("")  # end of input: it must exit, or this test hangs
+        printed.put("")  # end of input: it must exit, or this test hangs
 
-    told: queue.Queue[str] = queue.Queue()
-    say, said = trio.open_memory_channel[str](10)
+    printed: queue.Queue[str] = queue.Queue()
+    write_line, output = trio.open_memory_channel[str](10)
     with trio.fail_after(DEADLINE_S):
         async with trio.open_nursery() as others:
             (listener,) = await trio.open_tcp_listeners(0, host="127.0.0.1")
             others.start_soon(trio.serve_listeners, _echo, [listener])
             async with trio.open_nursery() as nursery:
-                nursery.start_soon(serve, 2, told.get, say.send_nowait)
-                await drive(told, said, listener.socket.getsockname()[1])
+                nursery.start_soon(serve, 2, printed.get, write_line.send_nowait)
+                await drive(printed, output, listener.socket.getsockname()[1])
             others.cancel_scope.cancel()

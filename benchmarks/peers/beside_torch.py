@@ -81,8 +81,8 @@ class _Peer:
         plain = {name: tensor.cpu().numpy() for name, tensor in model.state_dict().items()}
         return {
             "away": _relative_error(found, plain),
-            "a_second": STEPS * samples / (decided_s[-1] - decided_s[WARMUP - 1]),
-            "torch_a_second": STEPS * samples / torch_s,
+            "per_second": STEPS * samples / (decided_s[-1] - decided_s[WARMUP - 1]),
+            "torch_per_second": STEPS * samples / torch_s,
             "counted_bytes": _counted(network) * settings.get("replicas", 1),
             "used_bytes": used_bytes,
             "hosts": len({row["peer_id"] for row in network.locate()}),
@@ -122,8 +122,8 @@ class _Peer:
         return {
             "away": _relative_error({"": np.asarray(scores)}, {"": plain}),
             "same": answer == expected,
-            "a_second": TOKENS / took_s,
-            "torch_a_second": len(made) / torch_s,
+            "per_second": TOKENS / took_s,
+            "torch_per_second": len(made) / torch_s,
             "counted_bytes": _counted(network),
             "used_bytes": used_bytes,
         }
@@ -193,10 +193,10 @@ def main(data_dir: str, device: str) -> None:
     torch.set_num_threads(1)  # like the hosts
     with p2pnet.Client(data_dir=data_dir) as client:
         peer = _Peer(client, device)
-        control.say(ready=True)
+        control.write_reply(ready=True)
         while command := control.listen():
             do = getattr(peer, command.pop("do"))
-            control.say(**do(**command))
+            control.write_reply(**do(**command))
 
 
 if __name__ == "__main__":

@@ -26,4 +26,4 @@ async def serve_commands(once: Callable[[], Awaitable[None]]) -> None:
         while (began := time.perf_counter()) < until:
             await once()
             took_ms.append((time.perf_counter() - began) * 1000)
-        control.say(took_ms=took_ms)
+        control.write_reply(took_ms=took_ms)

@@ -33,7 +33,7 @@ async def serve(take: Callable[[AsyncIterator[bytes], Any], Awaitable[None]]) ->
     pair = certificate.key_pem, certificate.cert_pem
     port = server.add_secure_port("127.0.0.1:0", grpc.ssl_server_credentials([pair]))
     await server.start()
-    control.say(arguments=[f"127.0.0.1:{port}", certificate.cert_pem.hex()])
+    control.write_reply(arguments=[f"127.0.0.1:{port}", certificate.cert_pem.hex()])
     await asyncio.to_thread(control.listen)
     await server.stop(0)
 

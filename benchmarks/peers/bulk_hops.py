@@ -38,7 +38,7 @@ async def serve() -> None:
     hops = HopsServer(hop, lambda request: bulk.SIZE_BYTES)
     server.add("VNode", {"Hops": hops.method})
     target = await server.start("127.0.0.1:0")
-    control.say(arguments=[keypair.peer_id, target, certificate.cert_der.hex()])
+    control.write_reply(arguments=[keypair.peer_id, target, certificate.cert_der.hex()])
     await asyncio.to_thread(control.listen)
     await hops.close()
     await server.stop(0.0)

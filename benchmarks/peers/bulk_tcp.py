@@ -17,7 +17,7 @@ def serve() -> None:
     """Receives payloads on one connection."""
     buffer = bytearray(bulk.SIZE_BYTES)
     with socket.create_server(("127.0.0.1", 0)) as listener:
-        control.say(arguments=[str(listener.getsockname()[1])])
+        control.write_reply(arguments=[str(listener.getsockname()[1])])
         connection, _ = listener.accept()
         with connection:
             while connection.recv_into(buffer, bulk.SIZE_BYTES, socket.MSG_WAITALL):

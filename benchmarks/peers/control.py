@@ -112,7 +112,7 @@ def listen() -> dict[str, Any] | None:
     return json.loads(line) if line else None
 
 
-def say(**answer: object) -> None:
+def write_reply(**answer: object) -> None:
     """Writes one reply."""
     os.write(_answers, json.dumps(answer).encode() + b"\n")
 

@@ -74,11 +74,11 @@ def main(width: str, addr: str, *uids: str) -> None:
         do: str, uid: str, samples: int, limit_s: float, callers: int, call: str = "forward"
     ) -> dict[str, Any]:
         calls = [getattr(caller(uid, samples), call)] * callers
-        return {"a_second": timing.at_once(calls, limit_s)}
+        return {"per_second": timing.at_once(calls, limit_s)}
 
-    control.say(ready=True)
+    control.write_reply(ready=True)
     while command := control.listen():
-        control.say(**(at_once if command["do"] == "at_once" else each)(**command))
+        control.write_reply(**(at_once if command["do"] == "at_once" else each)(**command))
     dht.shutdown()
 
 

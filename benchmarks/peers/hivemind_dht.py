@@ -86,11 +86,11 @@ def _key(number: int) -> str:
 async def main(listen: str, *addrs: str) -> None:
     """Runs a peer on the address `listen` until stdin closes."""
     peer = Peer(listen)
-    control.say(addrs=await peer.start(addrs))
+    control.write_reply(addrs=await peer.start(addrs))
     loop = asyncio.get_running_loop()
     try:
         while command := await loop.run_in_executor(None, control.listen):
-            control.say(**await peer.execute(command))
+            control.write_reply(**await peer.execute(command))
     finally:
         await peer.stop()
 

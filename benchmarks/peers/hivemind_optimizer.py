@@ -72,10 +72,10 @@ def main(peers: str, *others: str) -> None:
         start=True,
     )
     try:
-        control.say(addrs=[str(addr) for addr in dht.get_visible_maddrs()])
+        control.write_reply(addrs=[str(addr) for addr in dht.get_visible_maddrs()])
         while command := control.listen():
             assert command.pop("do") == "train"
-            control.say(**train(dht, int(peers), **command))
+            control.write_reply(**train(dht, int(peers), **command))
     finally:
         dht.shutdown()
 

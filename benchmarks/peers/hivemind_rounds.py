@@ -54,7 +54,7 @@ def train(dht: hivemind.DHT, samples: int, steps: int) -> dict[str, Any]:
             F.cross_entropy(model(x).flatten(0, 1), y.flatten()).backward()
             optimizer.step()
             began, done = began or time.perf_counter(), done + 1
-        return {"a_second": (done - 1) * len(x) / (time.perf_counter() - began)}
+        return {"per_second": (done - 1) * len(x) / (time.perf_counter() - began)}
     finally:
         optimizer.shutdown()
 
@@ -72,10 +72,10 @@ def main(address: str, *others: str) -> None:
         start=True,
     )
     try:
-        control.say(meeting=str(dht.get_visible_maddrs()[0]))
+        control.write_reply(meeting=str(dht.get_visible_maddrs()[0]))
         while command := control.listen():
             assert command.pop("do") == "train"
-            control.say(**train(dht, **command))
+            control.write_reply(**train(dht, **command))
     finally:
         dht.shutdown()
 

@@ -41,9 +41,9 @@ def main(name: str, width: str, handlers: str, optimizer: str, lr: str, *uids: s
         use_relay=False,
     )
     try:
-        control.say(addrs=[str(addr) for addr in server.dht.get_visible_maddrs()])
+        control.write_reply(addrs=[str(addr) for addr in server.dht.get_visible_maddrs()])
         while control.listen():
-            control.say()
+            control.write_reply()
     finally:
         server.shutdown()
 

@@ -53,7 +53,9 @@ async def send(target: str, certificate: str) -> None:
             def once(samples: bytes = samples) -> None:
                 asyncio.run_coroutine_threadsafe(ask(samples), loop).result()
 
-            control.say(took_ms=await asyncio.to_thread(timing.each, once, command["limit_s"]))
+            control.write_reply(
+                took_ms=await asyncio.to_thread(timing.each, once, command["limit_s"])
+            )
 
 
 if __name__ == "__main__":

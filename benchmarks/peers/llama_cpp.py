@@ -108,10 +108,10 @@ def main(model: str, path: str) -> None:
                 write([1], 1)
                 break
             time.sleep(0.2)
-        control.say(ready=True)
+        control.write_reply(ready=True)
         while command := control.listen():
             command.pop("do")
-            control.say(**write(**command))
+            control.write_reply(**write(**command))
     finally:
         server.kill()
 

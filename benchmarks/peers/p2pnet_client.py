@@ -137,7 +137,7 @@ class _Peer:
 
         began = time.perf_counter()
         written = self._client.run(every(), _WRITE_S)
-        return {"a_second": written / (time.perf_counter() - began)}
+        return {"per_second": written / (time.perf_counter() - began)}
 
     def forward(self, name: str, samples: int, limit_s: float) -> dict[str, Any]:
         """Times sequential inference calls."""
@@ -177,7 +177,7 @@ class _Peer:
         """Runs inference from concurrent callers; returns calls per second."""
         network, (x, _) = self._networks[name], self._batch(name, samples)
         network(x)
-        return {"a_second": timing.at_once([lambda: network(x)] * callers, limit_s)}
+        return {"per_second": timing.at_once([lambda: network(x)] * callers, limit_s)}
 
     def serve(self, name: str, copies: int) -> dict[str, Any]:
         """Asks `copies` more peers to serve a network for one lease; 0 stops them."""
@@ -230,10 +230,10 @@ def main(data_dir: str) -> None:
     """Executes commands until stdin closes."""
     with p2pnet.Client(data_dir=data_dir) as client:
         peer = _Peer(client)
-        control.say(ready=True)
+        control.write_reply(ready=True)
         while command := control.listen():
             do = getattr(peer, command.pop("do"))
-            control.say(**do(**command))
+            control.write_reply(**do(**command))
 
 
 if __name__ == "__main__":

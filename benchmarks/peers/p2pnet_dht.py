@@ -126,10 +126,10 @@ async def main(listen: str) -> None:
     async with open_network(keypair, listen=[listen]) as network, trio.open_nursery() as nursery:
         dht = Dht(network, open_record, rng=random.Random(keypair.peer_id))
         await nursery.start(dht.run)
-        control.say(addrs=[f"{addr}/p2p/{network.peer_id}" for addr in network.addrs()])
+        control.write_reply(addrs=[f"{addr}/p2p/{network.peer_id}" for addr in network.addrs()])
         peer = Peer(dht)
         while command := await trio.to_thread.run_sync(control.listen, abandon_on_cancel=True):
-            control.say(**await peer.execute(command))
+            control.write_reply(**await peer.execute(command))
         nursery.cancel_scope.cancel()
 
 

@@ -86,10 +86,10 @@ async def main(listen: str) -> None:
     async with host.run(listen_addrs=[Multiaddr(listen)]):
         dht = KadDHT(host, DHTMode.SERVER)
         async with background_trio_service(dht):
-            control.say(addrs=[str(addr) for addr in host.get_addrs()])
+            control.write_reply(addrs=[str(addr) for addr in host.get_addrs()])
             peer = Peer(dht)
             while command := await trio.to_thread.run_sync(control.listen, abandon_on_cancel=True):
-                control.say(**await peer.execute(command))
+                control.write_reply(**await peer.execute(command))
         sys.exit()
 
 

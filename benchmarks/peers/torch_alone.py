@@ -72,7 +72,7 @@ def main(threads: str = "1") -> None:
     handlers = {"forward": forward, "train": train}
     while command := control.listen():
         do = handlers[command.pop("do")]
-        control.say(**do(**command))
+        control.write_reply(**do(**command))
 
 
 if __name__ == "__main__":

@@ -60,7 +60,7 @@ def main(rank: str, processes: str, file: str) -> None:
     )
     while command := control.listen():
         assert command.pop("do") == "train"
-        control.say(**train(**command))
+        control.write_reply(**train(**command))
 
 
 if __name__ == "__main__":

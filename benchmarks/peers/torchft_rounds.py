@@ -39,7 +39,7 @@ def train(manager: Manager, model: Language, samples: int, steps: int) -> dict[s
             F.cross_entropy(model(x).flatten(0, 1), y.flatten()).backward()
             inner.step()
             began = began or time.perf_counter()
-    return {"a_second": len(x) * (steps - 1) / (time.perf_counter() - began)}
+    return {"per_second": len(x) * (steps - 1) / (time.perf_counter() - began)}
 
 
 def main(address: str, lighthouse: str = "") -> None:
@@ -69,11 +69,11 @@ def main(address: str, lighthouse: str = "") -> None:
         replica_id=name,
         hostname=address,
     )
-    control.say(meeting=lighthouse)
+    control.write_reply(meeting=lighthouse)
     try:
         while command := control.listen():
             assert command.pop("do") == "train"
-            control.say(**train(manager, model, **command))
+            control.write_reply(**train(manager, model, **command))
     finally:
         manager.shutdown(wait=False)
         if meeting is not None:

@@ -33,10 +33,10 @@ def main(name: str, dtype: str) -> None:
         took_s = time.perf_counter() - began
         return {"took_s": took_s, "tokens": found[0, len(prompt) :].tolist()}
 
-    control.say(ready=True)
+    control.write_reply(ready=True)
     while command := control.listen():
         command.pop("do")
-        control.say(**write(**command))
+        control.write_reply(**write(**command))
 
 
 if __name__ == "__main__":

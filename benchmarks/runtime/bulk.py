@@ -9,7 +9,7 @@ from pathlib import Path
 
 from benchmarks.peers.bulk import SIZE_BYTES
 from benchmarks.processes import Process, Processes
-from benchmarks.runtime.results import P2PNET, Goal, Line, Results, Run, over
+from benchmarks.runtime.results import P2PNET, Goal, Line, Results, Run, summarize
 from benchmarks.systems import ROOT
 
 _GRPC, _TCP = "bare gRPC, TLS", "plain TCP"
@@ -27,7 +27,7 @@ def measure(directory: Path, run: Run) -> Results:
         for _ in range(run.rounds):
             for who, sender in senders.items():
                 rates[who].append(_mb_per_s(sender))
-    figures = {who: over(values) for who, values in rates.items()}
+    figures = {who: summarize(values) for who, values in rates.items()}
     goal = Goal(ratio_min=0.8, value_min=400.0)
     line = Line("16 MiB one way", "MB/s", figures, rival=_GRPC, goal=goal)
     return Results([line], samples=rates)

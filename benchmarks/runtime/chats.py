@@ -17,7 +17,7 @@ from benchmarks.processes import Failed, Process, Processes, Skipped
 from benchmarks.runtime.data_parallel import Rates
 from benchmarks.runtime.models import SMOL, checkpoint
 from benchmarks.runtime.nodes import Swarm
-from benchmarks.runtime.results import P2PNET, Goal, Line, Results, Run, over
+from benchmarks.runtime.results import P2PNET, Goal, Line, Results, Run, summarize
 from benchmarks.systems import ROOT
 
 TOKENS, PROMPT, CHATS = 100, 500, 8
@@ -58,14 +58,14 @@ def measure(directory: Path, run: Run) -> Results:
             for who, chats in ((ONE, 1), (THREE, 1), (MANY, CHATS)):
                 client = clients.get(who, clients[ONE])
                 done = client.ask("write", 240.0, name="chat", texts=chats, tokens=tokens)
-                rates[who].append(done["a_second"])
+                rates[who].append(done["per_second"])
             rates[RIVAL].append(max(tokens / _took_s(rival, 20, tokens) for rival in rivals))
             done = clients[ONE].ask("write", 240.0, name="chat", texts=1, tokens=1, prompt=prompt)
-            first[P2PNET].append(1000 / done["a_second"])
+            first[P2PNET].append(1000 / done["per_second"])
             times = [1000 * _took_s(rival, prompt, 1) for rival in rivals]
             first[RIVAL].append(min(times))
             first[EXACT].append(times[0])
-    speeds = {who: over(found) for who, found in rates.items()}
+    speeds = {who: summarize(found) for who, found in rates.items()}
     return Results(
         [
             _line("SmolLM2-135M, one chat", speeds, ONE, RIVAL, 1.2),
@@ -96,12 +96,12 @@ def measure_gguf(directory: Path, run: Run, model: str = SMOL) -> Results:
         client.ask("import_model", 300.0, path=path, name="chat")
         for _ in range(run.rounds):
             done = client.ask("write", 240.0, name="chat", texts=1, tokens=tokens)
-            rates[P2PNET].append(done["a_second"])
+            rates[P2PNET].append(done["per_second"])
             rates[LLAMA].append(tokens / _took_s(rival, 20, tokens))
             done = client.ask("write", 240.0, name="chat", texts=1, tokens=1, prompt=prompt)
-            first[P2PNET].append(1000 / done["a_second"])
+            first[P2PNET].append(1000 / done["per_second"])
             first[LLAMA].append(1000 * _took_s(rival, prompt, 1))
-    speeds = {who: over(found) for who, found in rates.items()}
+    speeds = {who: summarize(found) for who, found in rates.items()}
     name = model.rpartition("/")[2].removesuffix("-Instruct")
     return Results(
         [_line(f"{name} in Q4_0, one chat", speeds, P2PNET, LLAMA, 1.2), _first(first, LLAMA)],
@@ -110,7 +110,7 @@ def measure_gguf(directory: Path, run: Run, model: str = SMOL) -> Results:
 
 
 def _first(times: Rates, rival: str) -> Line:
-    figures = {who: over(times[who]) for who in (P2PNET, rival)}
+    figures = {who: summarize(times[who]) for who in (P2PNET, rival)}
     return Line(f"  first token after {PROMPT}", "ms", figures, rival, Goal(ratio_max=1.0))
 
 

@@ -14,7 +14,7 @@ from pathlib import Path
 
 from benchmarks.processes import Process, Processes
 from benchmarks.runtime.nodes import SGD, SNAPSHOT_EVERY, WIDTH, Swarm, chain_of, on_core
-from benchmarks.runtime.results import HIVEMIND, P2PNET, Goal, Line, Results, Run, over
+from benchmarks.runtime.results import HIVEMIND, P2PNET, Goal, Line, Results, Run, summarize
 from benchmarks.runtime.steps import mean_s
 from benchmarks.systems import ROOT
 
@@ -75,7 +75,7 @@ def measure(directory: Path, run: Run) -> Results:
 
 
 def _lines(what: str, rates: Rates) -> list[Line]:
-    figures = {who: over(found) for who, found in rates.items()}
+    figures = {who: summarize(found) for who, found in rates.items()}
     goals = {
         DDP: (what, 1.0),
         ONE: ("  against one node", 1.7),

@@ -16,7 +16,7 @@ from typing import Any
 
 from benchmarks.processes import Process, Processes
 from benchmarks.runtime.nodes import SGD, Swarm, chain_of
-from benchmarks.runtime.results import Line, Results, Run, over
+from benchmarks.runtime.results import Line, Results, Run, summarize
 from benchmarks.runtime.steps import mean_s
 from benchmarks.systems import ROOT
 
@@ -59,7 +59,7 @@ def measure(directory: Path, run: Run) -> Results:
         Line(
             f"step time, {delay_ms} ms added to each hop",
             "ms",
-            {"local": over([local]), "chain": over([chain])},
+            {"local": summarize([local]), "chain": summarize([chain])},
             ours="local",
             rival="chain",
         )

@@ -11,7 +11,7 @@ from pathlib import Path
 
 from benchmarks.processes import Processes
 from benchmarks.runtime.nodes import SGD, Swarm, chain_of
-from benchmarks.runtime.results import P2PNET, Line, Results, Run, over
+from benchmarks.runtime.results import P2PNET, Line, Results, Run, summarize
 from benchmarks.runtime.steps import mean_s
 
 VNODES = (4, 16, 64, 256)
@@ -37,8 +37,10 @@ def measure(directory: Path, run: Run) -> Results:
             hops = sum(hosts[one] != hosts[other] for one, other in pairwise(order))
             took = [1000 * mean_s(swarm.client, name, _BATCH, _STEPS) for _ in range(run.rounds)]
             swarm.client.ask("cancel", name=name)
-            lines.append(Line(f"{vnodes} VNodes, {hops} hops deep", "ms", {P2PNET: over(took)}))
-            per_hop.append((hops, over(took).value))
+            lines.append(
+                Line(f"{vnodes} VNodes, {hops} hops deep", "ms", {P2PNET: summarize(took)})
+            )
+            per_hop.append((hops, summarize(took).value))
     (least, least_ms), (most, most_ms) = per_hop[0], per_hop[-1]
     if least:
         remarks.append(

@@ -14,7 +14,7 @@ from benchmarks.figures import MIB
 from benchmarks.processes import Processes
 from benchmarks.runtime.data_parallel import SHARED
 from benchmarks.runtime.nodes import Swarm
-from benchmarks.runtime.results import Goal, Line, Results, Run, over
+from benchmarks.runtime.results import Goal, Line, Results, Run, summarize
 from benchmarks.systems import ROOT
 from p2pnet.base.units import CPU
 from p2pnet.features.verification.comparison import TOLERANCE
@@ -79,13 +79,15 @@ def _ask(swarm: Mixed, do: str, **arguments: object) -> dict[str, Any]:
 def _lines(what: str, made: Mapping[str, Any], near: float) -> list[Line]:
     def line(name: str, unit: str, goal: Goal | None = None, **figures: float) -> Line:
         rival = "" if len(figures) == 1 else next(reversed(figures))
-        return Line(name, unit, {who: over([value]) for who, value in figures.items()}, rival, goal)
+        return Line(
+            name, unit, {who: summarize([value]) for who, value in figures.items()}, rival, goal
+        )
 
     lines = [line(f"{what}: error against torch", "", Goal(value_max=near), p2pnet=made["away"])]
     if "same" in made:
         same = float(made["same"])
         lines.append(line("  the same answer in a chat", "", Goal(value_min=1.0), p2pnet=same))
-    speeds = {"p2pnet": made["a_second"], "torch": made["torch_a_second"]}
+    speeds = {"p2pnet": made["per_second"], "torch": made["torch_per_second"]}
     lines.append(line("  speed", "per second", **speeds))
     if "used_bytes" in made:
         memory = {"p2pnet": made["used_bytes"] / MIB, "counted": made["counted_bytes"] / MIB}

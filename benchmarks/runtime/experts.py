@@ -15,7 +15,7 @@ from pathlib import Path
 from benchmarks.figures import MIB, Figure
 from benchmarks.processes import Process, Processes
 from benchmarks.runtime.nodes import ADAM, SAMPLES, Experts, Swarm, chain_of
-from benchmarks.runtime.results import HIVEMIND, P2PNET, Goal, Line, Results, Run, over
+from benchmarks.runtime.results import HIVEMIND, P2PNET, Goal, Line, Results, Run, summarize
 
 EXPERTS = 8
 UIDS = [f"linear.{number}" for number in range(EXPERTS)]
@@ -49,8 +49,8 @@ def weigh(directory: Path, starts: dict[str, Start]) -> tuple[dict[str, Figure],
         with Processes(own) as processes:
             hosts = start(processes, own)
             time.sleep(_SETTLE_S)
-            counts[who] = over([float(sum(len(host.pids()) for host in hosts))])
-            memory[who] = over([sum(host.pss_bytes() for host in hosts) / MIB])
+            counts[who] = summarize([float(sum(len(host.pids()) for host in hosts))])
+            memory[who] = summarize([sum(host.pss_bytes() for host in hosts) / MIB])
     return counts, memory
 
 

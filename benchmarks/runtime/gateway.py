@@ -34,7 +34,7 @@ from benchmarks.runtime.nodes import (
     Swarm,
     ask_experts,
 )
-from benchmarks.runtime.results import HIVEMIND, P2PNET, Goal, Line, Results, Run, over
+from benchmarks.runtime.results import HIVEMIND, P2PNET, Goal, Line, Results, Run, summarize
 from benchmarks.systems import LOOPBACK, ROOT
 
 CALLERS = 16
@@ -179,7 +179,7 @@ class _Side:
         done = self._ask(
             "at_once", call=call, samples=SAMPLES, callers=CALLERS, limit_s=_LIMIT_AT_ONCE_S
         )
-        self.values[f"{call} at once"].append(done["a_second"] * SAMPLES)
+        self.values[f"{call} at once"].append(done["per_second"] * SAMPLES)
 
     def _ask(self, do: str, **arguments: Any) -> dict[str, Any]:
         return self.client.ask(do, uid=f"{self.kind}.0", **arguments)
@@ -187,7 +187,7 @@ class _Side:
 
 def _lines(kind: str, sides: Sequence[_Side]) -> list[Line]:
     def figures(what: str) -> dict[str, Figure]:
-        return {side.who: over(side.values[what]) for side in sides if side.kind == kind}
+        return {side.who: summarize(side.values[what]) for side in sides if side.kind == kind}
 
     lines = []
     for samples in (SAMPLES, 1):

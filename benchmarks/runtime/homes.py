@@ -16,7 +16,7 @@ from benchmarks.runtime.data_parallel import TEXTS, Rates
 from benchmarks.runtime.home_links import HomeLinks, HomeSwarm, Speed
 from benchmarks.runtime.models import DISTILGPT2, GPT2, SMOL, checkpoint
 from benchmarks.runtime.nodes import SNAPSHOT_EVERY
-from benchmarks.runtime.results import Goal, Line, Results, Run, over
+from benchmarks.runtime.results import Goal, Line, Results, Run, summarize
 from benchmarks.runtime.steps import mean_s
 
 ONE, TWO, THREE = "one home", "2 homes", "3 homes"
@@ -67,7 +67,11 @@ def measure_training(directory: Path, run: Run) -> Results:
         Line(
             name,
             "samples/s",
-            {TWO: over(others[name]), ONE: over(alone[name]), FORECAST: over(forecast[name])},
+            {
+                TWO: summarize(others[name]),
+                ONE: summarize(alone[name]),
+                FORECAST: summarize(forecast[name]),
+            },
             ours=TWO,
             rival=ONE,
             goal=Goal(ratio_min=least),
@@ -106,12 +110,12 @@ def measure_chats(directory: Path, run: Run) -> Results:
         for _ in range(run.rounds):
             for who, client in clients.items():
                 done = client.ask("write", 240.0, name="chat", texts=1, tokens=tokens)
-                rates[who].append(done["a_second"])
+                rates[who].append(done["per_second"])
                 done = client.ask("write", 240.0, name="chat", texts=1, tokens=1, prompt=PROMPT)
-                first[who].append(1 / done["a_second"])
-    written = {who: over(found) for who, found in rates.items()}
-    waited = {who: over(found) for who, found in first.items()}
-    imported = {who: over([seconds]) for who, seconds in took_s.items()}
+                first[who].append(1 / done["per_second"])
+    written = {who: summarize(found) for who, found in rates.items()}
+    waited = {who: summarize(found) for who, found in first.items()}
+    imported = {who: summarize([seconds]) for who, seconds in took_s.items()}
     return Results(
         [
             _line("SmolLM2-135M, one chat", "tokens/s", written, Goal(ratio_min=0.9)),
@@ -139,14 +143,16 @@ def measure_speculative_decoding(directory: Path, run: Run) -> Results:
     ):
         clients: dict[str, Process] = {}
         for model in dict.fromkeys(row[0] for row in _WRITTEN):
-            guesser = _MODELS[model][1].get("guesser", "")
+            draft_model = _MODELS[model][1].get("guesser", "")
             # The client's node can hold the draft model; no node can hold the whole target model.
             room = (
-                {"memory": "316MiB", "first_memory": "676MiB"} if guesser else {"memory": "366MiB"}
+                {"memory": "316MiB", "first_memory": "676MiB"}
+                if draft_model
+                else {"memory": "366MiB"}
             )
             swarm = HomeSwarm(processes, directory / model, internet, [_FAST] * 3, **room)
             clients[model] = swarm.client
-            for name in filter(None, (guesser, model)):
+            for name in filter(None, (draft_model, model)):
                 path, how = _MODELS[name]
                 given = {"path": checkpoint(path, directory, run), "name": name, **how}
                 swarm.client.ask("import_model", _IMPORT_S, **given)
@@ -156,15 +162,15 @@ def measure_speculative_decoding(directory: Path, run: Run) -> Results:
                 clients[model].ask("write", 240.0, tokens=1, **write)
                 for guess in (True, False):  # both runs find the prompt in the KV cache
                     done = clients[model].ask("write", 240.0, tokens=tokens, guess=guess, **write)
-                    rates[f"{model}, {kind}, {guess}"].append(done["a_second"])
+                    rates[f"{model}, {kind}, {guess}"].append(done["per_second"])
     return Results(
         [
             Line(
                 f"{model} over 3 homes, {kind}",
                 "tokens/s",
                 {
-                    "speculative": over(rates[f"{model}, {kind}, True"]),
-                    "plain": over(rates[f"{model}, {kind}, False"]),
+                    "speculative": summarize(rates[f"{model}, {kind}, True"]),
+                    "plain": summarize(rates[f"{model}, {kind}, False"]),
                 },
                 ours="speculative",
                 rival="plain",

@@ -20,7 +20,7 @@ from typing import Any
 from benchmarks.figures import Figure
 from benchmarks.processes import Process, Processes, cpu_s_of
 from benchmarks.runtime.nodes import SAMPLES, SGD, WIDTH, Experts, Swarm, chain_of
-from benchmarks.runtime.results import HIVEMIND, P2PNET, Goal, Line, Results, Run, over
+from benchmarks.runtime.results import HIVEMIND, P2PNET, Goal, Line, Results, Run, summarize
 from benchmarks.systems import ROOT
 
 CALLERS = 16
@@ -79,7 +79,7 @@ class _Side:
         done = self._client.ask(
             "at_once", callers=CALLERS, limit_s=_LIMIT_AT_ONCE_S, **self._arguments
         )
-        self.values["at once"].append(done["a_second"] * SAMPLES)
+        self.values["at once"].append(done["per_second"] * SAMPLES)
 
 
 def _over_grpc(processes: Processes) -> tuple[Process, list[Process]]:
@@ -92,7 +92,9 @@ def _over_grpc(processes: Processes) -> tuple[Process, list[Process]]:
 
 def _lines(sides: dict[str, _Side]) -> list[Line]:
     def figures(what: str) -> dict[str, Figure]:
-        return {who: over(side.values[what]) for who, side in sides.items() if what in side.values}
+        return {
+            who: summarize(side.values[what]) for who, side in sides.items() if what in side.values
+        }
 
     forward = figures("forward")
     local_ms = forward[_LOCAL].value

@@ -15,7 +15,7 @@ from pathlib import Path
 
 from benchmarks.processes import Process, Processes
 from benchmarks.runtime.nodes import SGD, WIDTH, Swarm, chain_of
-from benchmarks.runtime.results import P2PNET, Goal, Line, Results, Run, over
+from benchmarks.runtime.results import P2PNET, Goal, Line, Results, Run, summarize
 from benchmarks.runtime.steps import mean_s
 from benchmarks.systems import ROOT
 
@@ -65,7 +65,7 @@ def measure(directory: Path, run: Run) -> Results:
 
 def _line(name: str, rates: Rates, goal: Goal | None) -> Line:
     """The rival is the faster torch."""
-    figures = {who: over(rates[who]) for who in sorted(rates, key=lambda who: who != P2PNET)}
+    figures = {who: summarize(rates[who]) for who in sorted(rates, key=lambda who: who != P2PNET)}
     rival = max((who for who in rates if who != P2PNET), key=lambda who: figures[who].value)
     return Line(name, "samples/s", figures, rival=rival, goal=goal)
 

@@ -107,6 +107,6 @@ class Results:
     samples: Mapping[str, object] = field(default_factory=dict)
 
 
-def over(values: Sequence[float]) -> Figure:
+def summarize(values: Sequence[float]) -> Figure:
     """The median, minimum and maximum over the rounds."""
     return Figure(statistics.median(values), min(values), max(values), len(values))

@@ -23,7 +23,7 @@ from benchmarks.processes import Process, Processes
 from benchmarks.runtime.data_parallel import TEXTS
 from benchmarks.runtime.home_links import HomeLinks, HomeSwarm, Speed
 from benchmarks.runtime.nodes import on_core
-from benchmarks.runtime.results import HIVEMIND, Goal, Line, Results, Run, over
+from benchmarks.runtime.results import HIVEMIND, Goal, Line, Results, Run, summarize
 from benchmarks.runtime.steps import mean_s
 from benchmarks.systems import ROOT
 
@@ -84,7 +84,7 @@ def measure(directory: Path, run: Run) -> Results:
                 found = _rival(processes, internet, python, _SCRIPTS[rival], size)
                 rates[rival], sent[rival] = found
     name = f"transformer, 10.7 million parameters: rounds of {ROUND} steps"
-    figures = {who: over([rate]) for who, rate in rates.items()}
+    figures = {who: summarize([rate]) for who, rate in rates.items()}
     lines = [
         Line(name, "samples/s", figures, ours=IN_ROUNDS, rival=who, goal=Goal(ratio_min=least))
         for who, least in ((ALONE, 0.95), (HIVEMIND, 1.05), (TORCHFT, 1.05))
@@ -92,7 +92,7 @@ def measure(directory: Path, run: Run) -> Results:
     ]
     sent_line = Line(
         "  sent per parameter and step", "bytes",
-        {who: over([each]) for who, each in sent.items()},
+        {who: summarize([each]) for who, each in sent.items()},
         ours=IN_ROUNDS, goal=Goal(value_max=0.08),
     )  # fmt: skip
     return Results([*lines, sent_line], samples={"rates": rates, "bytes": sent})
@@ -149,7 +149,7 @@ def _rival(
 
     def train(peer: Process) -> float:
         done = peer.ask("train", _TRAIN_S, samples=size.texts, steps=size.steps)
-        return float(done["a_second"])
+        return float(done["per_second"])
 
     try:
         with ThreadPoolExecutor(2) as both:

@@ -10,7 +10,7 @@ from pathlib import Path
 
 from benchmarks.processes import Processes
 from benchmarks.runtime.data_parallel import ONE, TEXTS, Pinned, Rates
-from benchmarks.runtime.results import P2PNET, Goal, Line, Results, Run, over
+from benchmarks.runtime.results import P2PNET, Goal, Line, Results, Run, summarize
 
 CALLERS = 16  # enough for each node to batch requests
 MEASURED_S = 10.0  # shorter than a serving lease
@@ -31,8 +31,8 @@ def measure(directory: Path, run: Run) -> Results:
                 done = client.ask(
                     "at_once", 120.0, name="text", samples=1, callers=CALLERS, limit_s=limit_s
                 )
-                rates[who].append(done["a_second"])
-    figures = {who: over(found) for who, found in rates.items()}
+                rates[who].append(done["per_second"])
+    figures = {who: summarize(found) for who, found in rates.items()}
     what = "transformer, 10.7 million parameters, 2 nodes answer: inference"
     return Results(
         [Line(what, "texts/s", figures, rival=ONE, goal=Goal(ratio_min=1.8))],

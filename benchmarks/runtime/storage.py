@@ -27,7 +27,7 @@ import p2pnet
 from benchmarks.processes import Processes
 from benchmarks.runtime.data_parallel import Pinned, Rates
 from benchmarks.runtime.nodes import SGD, SNAPSHOT_EVERY, WIDTH, chain_of
-from benchmarks.runtime.results import P2PNET, Goal, Line, Results, Run, over
+from benchmarks.runtime.results import P2PNET, Goal, Line, Results, Run, summarize
 from benchmarks.runtime.steps import mean_s
 from p2pnet.data.datasets import batches
 from p2pnet.net.object_store import open_bucket
@@ -94,7 +94,7 @@ def measure(directory: Path, run: Run) -> Results:
 
 
 def _figures(rates: Rates) -> dict[str, Any]:
-    return {who: over(found) for who, found in rates.items()}
+    return {who: summarize(found) for who, found in rates.items()}
 
 
 def _trained(network: p2pnet.Network, data: tuple[Any, Any]) -> float:
@@ -103,7 +103,7 @@ def _trained(network: p2pnet.Network, data: tuple[Any, Any]) -> float:
     return float(found[-1]["samples_per_s"])
 
 
-def _states(rates: Rates, url: str, plainly: Callable[[str, str, bytes], None]) -> None:
+def _states(rates: Rates, url: str, write_directly: Callable[[str, str, bytes], None]) -> None:
     """Measures MB/s for storing new states, by p2pnet and by a plain write."""
     store = open_state(url, 64 << 30)
     for _ in range(STATES):
@@ -112,7 +112,7 @@ def _states(rates: Rates, url: str, plainly: Callable[[str, str, bytes], None]) 
             digest = hashlib.sha256(data).hexdigest()  # untimed: hosts have it anyway
             began = time.perf_counter()
             if who == PLAIN:
-                plainly(url, digest, data)
+                write_directly(url, digest, data)
             else:
                 store.put(data, digest)
             rates[who].append(len(data) / 1e6 / (time.perf_counter() - began))

@@ -11,7 +11,7 @@ from pathlib import Path
 from benchmarks.processes import Processes
 from benchmarks.runtime.data_parallel import Pinned, Rates
 from benchmarks.runtime.nodes import SGD, chain_of
-from benchmarks.runtime.results import P2PNET, Goal, Line, Results, Run, over
+from benchmarks.runtime.results import P2PNET, Goal, Line, Results, Run, summarize
 from benchmarks.runtime.steps import mean_s
 
 BATCH, TEXTS = 256, 4
@@ -49,5 +49,5 @@ def measure(directory: Path, run: Run) -> Results:
 
 
 def _line(what: str, rates: Rates) -> Line:
-    figures = {who: over(found) for who, found in rates.items()}
+    figures = {who: summarize(found) for who, found in rates.items()}
     return Line(what, "samples/s", figures, rival=UNCHECKED, goal=Goal(ratio_min=0.9))

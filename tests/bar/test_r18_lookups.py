@@ -27,33 +27,35 @@ INVENTORS = ALONE[2]
 AT_HOME = {"homes": 0.7}
 
 
-def play(nodes: int, lookups: int, liars: Mapping[str, float], figure: Figure) -> Report:
+def play(nodes: int, lookups: int, faulty_hosts: Mapping[str, float], figure: Figure) -> Report:
     """One run, and its figures."""
-    report = SCENARIO.play(nodes, SEED, {"lookups": lookups, **liars})
+    report = SCENARIO.play(nodes, SEED, {"lookups": lookups, **faulty_hosts})
     figure(report.text())
     return report
 
 
 @pytest.mark.parametrize(
-    "liars",
+    "faulty_hosts",
     [
         pytest.param(CLEAN, id="clean"),
         pytest.param(MIXED, id="mixed"),  # with all kinds
         pytest.param(INVENTORS, id="inventors", marks=pytest.mark.more),
     ],
 )
-def test_r18(liars: Mapping[str, float], scale: Any, figure: Figure) -> None:
+def test_r18(faulty_hosts: Mapping[str, float], scale: Any, figure: Figure) -> None:
     sizes = [(1000, 500), (10_000, 500)] if scale.as_written else [(1000, 40)]
     for nodes, lookups in sizes:
-        assert play(nodes, lookups, liars, figure).failures == []
+        assert play(nodes, lookups, faulty_hosts, figure).failures == []
 
 
 @pytest.mark.more
-@pytest.mark.parametrize("liars", ALONE[:2], ids=list(CLEAN)[:2])
-def test_r18_one_kind_of_adversary(liars: Mapping[str, float], scale: Any, figure: Figure) -> None:
+@pytest.mark.parametrize("faulty_hosts", ALONE[:2], ids=list(CLEAN)[:2])
+def test_r18_one_kind_of_adversary(
+    faulty_hosts: Mapping[str, float], scale: Any, figure: Figure
+) -> None:
     sizes = [(1000, 500), (10_000, 500)] if scale.as_written else [(200, 30)]
     for nodes, lookups in sizes:
-        assert play(nodes, lookups, liars, figure).failures == []
+        assert play(nodes, lookups, faulty_hosts, figure).failures == []
 
 
 def test_r18_mutant_that_trusts_referrals_to_nonexistent_peers(
@@ -72,16 +74,16 @@ def test_r18_mutant_that_stops_at_the_first_replies(
 
 
 @pytest.mark.parametrize(
-    "liars",
+    "faulty_hosts",
     [
         pytest.param(CLEAN, id="clean", marks=pytest.mark.more),
         pytest.param(MIXED, id="mixed"),
     ],
 )
-def test_r18_behind_nat(liars: Mapping[str, float], scale: Any, figure: Figure) -> None:
+def test_r18_behind_nat(faulty_hosts: Mapping[str, float], scale: Any, figure: Figure) -> None:
     sizes = [(1000, 500), (10_000, 500)] if scale.as_written else [(400, 40)]
     for nodes, lookups in sizes:
-        assert play(nodes, lookups, {**liars, **AT_HOME}, figure).failures == []
+        assert play(nodes, lookups, {**faulty_hosts, **AT_HOME}, figure).failures == []
 
 
 def test_r18_mutant_whose_ip_group_limit_excludes_neighbors(

@@ -91,18 +91,18 @@ async def test_r24_crash_at_every_write_of_a_commit(
     figure: Callable[[str], None],
 ) -> None:
     with monkeypatch.context() as patched:
-        quiet = Writes(patched, 0, after=False)
-        assert await outlived(tmp_path / "quiet", quiet) == plain(STEPS)[0]
+        fault_free = Writes(patched, 0, after=False)
+        assert await outlived(tmp_path / "quiet", fault_free) == plain(STEPS)[0]
     deaths, every = 0, 1 if scale.as_written else EVERY
-    for deadly in range(1 + half * every, quiet.count + 1, 2 * every):
+    for deadly in range(1 + half * every, fault_free.count + 1, 2 * every):
         for after in (False, True):
             with monkeypatch.context() as patched:
                 writes = Writes(patched, deadly, after=after)
                 digest = await outlived(tmp_path / f"{deadly}{after}", writes)
                 assert digest == plain(STEPS)[0], f"write {deadly}, {after=}"
                 deaths += bool(writes.died)
-    figure(f"{quiet.count} writes in {STEPS // SNAPSHOT_EVERY} commits, {deaths} deaths")
-    assert deaths > quiet.count // (2 * EVERY)
+    figure(f"{fault_free.count} writes in {STEPS // SNAPSHOT_EVERY} commits, {deaths} deaths")
+    assert deaths > fault_free.count // (2 * EVERY)
 
 
 async def test_r24_mutant_that_commits_unstored_states(

@@ -47,7 +47,7 @@ class VotingHistory:
 
     def play(self) -> Iterator[str]:
         """Yields a description of each failure."""
-        early = self.people[FOLLOWER].says()
+        early = self.people[FOLLOWER].all_published()
         for number in range(VOTES):
             self.now_ms += 20 * DAY_MS
             others = [person for name, person in self.people.items() if name != FAULTY]
@@ -59,7 +59,7 @@ class VotingHistory:
             yield from self.unnoticed()
         newcomer, honest = Person("hal", self.charter), self.people[FOLLOWER]
         newcomer.receives(early)
-        newcomer.receives(honest.says())
+        newcomer.receives(honest.all_published())
         if newcomer.holds != honest.holds and newcomer.sees.newest.clash is None:
             yield "a newcomer stays with an old charter"
         yield from self.stolen(honest)
@@ -76,13 +76,13 @@ class VotingHistory:
         ])  # fmt: skip
         if not governors:
             return
-        first, liar = governors[0], self.people[FAULTY].key
+        first, faulty = governors[0], self.people[FAULTY].key
         try:
             signed = first.sees.propose(first.key, change, self.now_ms, why=f"vote {number}")
         except UsageError:  # the change is already in effect
             return
         # the equivocator keeps no record of it
-        signed = Governed(list_store.ListStore(), "").sign(signed, liar, self.now_ms)
+        signed = Governed(list_store.ListStore(), "").sign(signed, faulty, self.now_ms)
         first.lists.add(signed)
         for person in governors[1:]:
             person.lists.add(signed)

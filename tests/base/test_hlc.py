@@ -56,15 +56,15 @@ def test_clock_is_monotonic_and_stays_near_the_wall_clock(
 ) -> None:
     clock = HybridClock()
     last, highest = Timestamp(0, 0), 0
-    for wall, hears, heard in moves:
+    for wall, receives, received in moves:
         highest = max(highest, NOW_MS + wall)
-        if hears:
-            clock.merge(heard, NOW_MS + wall)
+        if receives:
+            clock.merge(received, NOW_MS + wall)
         now = clock.tick(NOW_MS + wall)
         assert now > last
         # A counter overflow adds a millisecond, at most once per step.
         assert now.wall_ms <= highest + AHEAD_MS_MAX + len(moves)
-        assert not hears or heard.wall_ms > NOW_MS + wall + AHEAD_MS_MAX or now > heard
+        assert not receives or received.wall_ms > NOW_MS + wall + AHEAD_MS_MAX or now > received
         last = now
 
 
@@ -102,12 +102,12 @@ def test_happened_before_implies_order_with_clocks_an_hour_wrong(seed: int) -> N
         if rng.random() < 0.02:
             wrong[node] = rng.randint(-HOUR_MS, HOUR_MS)
         wall = true_ms + wrong[node]
-        due = [letter for letter in in_flight if letter[2] == node]
+        due = [message for message in in_flight if message[2] == node]
         if due and rng.random() < 0.6:
-            letter = rng.choice(due)
-            in_flight.remove(letter)
-            assert clocks[node].merge(letter[0], wall), "honest clocks are never too far ahead"
-            known[node] = [max(a, b) for a, b in zip(known[node], letter[1], strict=True)]
+            message = rng.choice(due)
+            in_flight.remove(message)
+            assert clocks[node].merge(message[0], wall), "honest clocks are never too far ahead"
+            known[node] = [max(a, b) for a, b in zip(known[node], message[1], strict=True)]
         at = clocks[node].tick(wall)
         known[node][node] += 1
         events.append((at, node, list(known[node])))
@@ -121,31 +121,31 @@ def test_happened_before_implies_order_with_clocks_an_hour_wrong(seed: int) -> N
 
 def test_timestamp_too_far_ahead_is_ignored_and_reported_once() -> None:
     now = [NOW_MS]
-    told: list[tuple[str, float]] = []
+    reported: list[tuple[str, float]] = []
     causality = Causality(lambda: now[0])
-    causality.on_skew = lambda peer_id, ahead_s: told.append((peer_id, ahead_s))
+    causality.on_skew = lambda peer_id, ahead_s: reported.append((peer_id, ahead_s))
     before = causality.outgoing()
     for _ in range(3):
         causality.incoming(str(Timestamp(NOW_MS + AHEAD_MS_MAX + 1000, 0)), "liar")
-    assert told == [("liar", AHEAD_MS_MAX / 1000 + 1)]
+    assert reported == [("liar", AHEAD_MS_MAX / 1000 + 1)]
     assert before < causality.outgoing() < str(Timestamp(NOW_MS + 1, 0))
     honest = str(Timestamp(NOW_MS + 2 * HOUR_MS, 7))
     causality.incoming(honest, "an hour fast, and we an hour slow")
     assert causality.outgoing() > honest
-    assert len(told) == 1
+    assert len(reported) == 1
 
 
-@pytest.mark.parametrize("said", [None, b"\xff", b"019a0c5f3a20-0003", "", "x" * 9000, 7])
-def test_invalid_timestamp_on_the_wire_is_ignored(said: object) -> None:
+@pytest.mark.parametrize("stamp", [None, b"\xff", b"019a0c5f3a20-0003", "", "x" * 9000, 7])
+def test_invalid_timestamp_on_the_wire_is_ignored(stamp: object) -> None:
     causality = Causality(lambda: NOW_MS)
-    causality.incoming(said, "peer")
+    causality.incoming(stamp, "peer")
     assert causality.outgoing() == str(Timestamp(NOW_MS, 0))
 
 
 def test_number_of_reported_peers_is_bounded() -> None:
-    told: list[str] = []
+    reported: list[str] = []
     causality = Causality(lambda: NOW_MS)
-    causality.on_skew = lambda peer_id, ahead_s: told.append(peer_id)
+    causality.on_skew = lambda peer_id, ahead_s: reported.append(peer_id)
     for number in range(SKEWED_PEERS_MAX + 10):
         causality.incoming(str(Timestamp(WALL_MS_MAX, 0)), f"peer {number}")
-    assert len(told) == SKEWED_PEERS_MAX
+    assert len(reported) == SKEWED_PEERS_MAX

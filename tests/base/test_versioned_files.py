@@ -43,8 +43,8 @@ def test_error_names_the_problem() -> None:
 def test_a_file_of_a_newer_version_is_not_called_damaged() -> None:
     with pytest.raises(NewerError) as newer:
         unseal(b"one", 1, seal(b"one", 2, b"another layout"))
-    said = str(unusable("the/file", newer.value, "the/file is damaged"))
-    assert said == "the/file was written by a newer p2pnet: update this one to read it"
+    message = str(unusable("the/file", newer.value, "the/file is damaged"))
+    assert message == "the/file was written by a newer p2pnet: update this one to read it"
     with pytest.raises(LocalError) as damaged:
         unseal(b"one", 1, seal(b"one", 1, b"")[:-1])
     assert str(unusable("the/file", damaged.value, "it is damaged")) == "it is damaged"

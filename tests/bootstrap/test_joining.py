@@ -427,9 +427,9 @@ async def test_node_joins_through_introductions(
         await trio.sleep(300)
         assert node.alive() == [5]
         assert 6 <= len(swarm.looks) <= 15, "it retries at least every 30 s"
-        said = [r.getMessage() for r in caplog.records if r.levelno == logging.WARNING]
-        assert said[0] == "no peer of the hivemind swarm can be reached; this node keeps trying"
-        assert sum(line == said[0] for line in said) == 1, "and warns once"
+        messages = [r.getMessage() for r in caplog.records if r.levelno == logging.WARNING]
+        assert messages[0] == "no peer of the hivemind swarm can be reached; this node keeps trying"
+        assert sum(line == messages[0] for line in messages) == 1, "and warns once"
         swarm.listed = [20]
         await trio.sleep(60)
         assert (

@@ -109,7 +109,7 @@ def test_a_list_at_a_url(site: str, path: str) -> None:
 
 
 @pytest.mark.parametrize(
-    ("path", "says"),
+    ("path", "message"),
     [
         ("/none", "the server says 404"),
         ("/page", "this is a web page"),
@@ -121,12 +121,12 @@ def test_a_list_at_a_url(site: str, path: str) -> None:
     ],
 )
 def test_a_url_without_a_list_is_an_error_unless_there_are_other_peers(
-    site: str, path: str, says: str
+    site: str, path: str, message: str
 ) -> None:
-    with pytest.raises(UsageError, match=says):
+    with pytest.raises(UsageError, match=message):
         read_all([site + path])
     for found in (read_all([site + path, A]), read_all([site + path], optional="remote")):
-        assert says in found.problems[0]
+        assert message in found.problems[0]
         assert found.remote == (site + path,)
 
 
@@ -149,7 +149,7 @@ def test_dnsaddr_is_resolved_recursively_and_by_peer_id() -> None:
 
 
 @pytest.mark.parametrize(
-    ("source", "says"),
+    ("source", "message"),
     [
         ("/dnsaddr/gone.test", "DNS has no TXT record for _dnsaddr.gone.test"),
         ("/dnsaddr/loop.test", "no record of _dnsaddr.loop.test has a TCP address"),
@@ -161,8 +161,8 @@ def test_dnsaddr_is_resolved_recursively_and_by_peer_id() -> None:
         (f"p2pnet join --bootstrap '{A}", "unclosed quote"),
     ],
 )
-def test_errors_name_the_problem(source: str, says: str) -> None:
-    with pytest.raises(UsageError, match=says):
+def test_errors_name_the_problem(source: str, message: str) -> None:
+    with pytest.raises(UsageError, match=message):
         read_all([source])
 
 

@@ -145,7 +145,7 @@ def test_hivemind_sources_are_bounded() -> None:
     )
     found = parse_list(text, "peers.txt").ways_in
     assert len(found) == sources.WAYS_IN_MAX
-    assert {len(way.addrs) for way in found} == {sources.HIVEMIND_ADDRS_MAX}
+    assert {len(source.addrs) for source in found} == {sources.HIVEMIND_ADDRS_MAX}
 
 
 def test_without_hivemind_one_sentence_says_what_to_install(

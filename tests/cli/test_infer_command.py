@@ -86,9 +86,9 @@ def test_available_outputs_are_written_and_missing_ones_listed(
     done = run(infer, *given, "--json")
     assert isinstance(done.exception, UnreachableError)
     assert str(done.exception).startswith("2 of 6 samples have no output")
-    said = json.loads(done.stdout)
-    assert said["shape"] == [6, 2]
-    assert said["missing"] == [
+    output = json.loads(done.stdout)
+    assert output["shape"] == [6, 2]
+    assert output["missing"] == [
         {"first": 3, "last": 4, "reason": "the dog ate it", "vnode": "fc1", "host": "12D3Koo"}
     ]
     y = np.load(tmp_path / "y.npy")

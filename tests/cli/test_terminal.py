@@ -20,19 +20,19 @@ print_last("Leaving… “ü” → 2 × 3 ≤ 7 ☃ Ω")
 
 
 @pytest.mark.parametrize(
-    ("encoding", "said"),
+    ("encoding", "expected"),
     [
         ("koi8-r", 'Leaving... "u" -> 2 x 3 ≤ 7 ? ?'),
         ("iso8859-1", 'Leaving... "ü" -> 2 × 3 <= 7 ? ?'),
         ("utf-8", "Leaving… “ü” → 2 × 3 ≤ 7 ☃ Ω"),
     ],
 )
-def test_missing_characters_get_ascii_substitutes(encoding: str, said: str) -> None:
+def test_missing_characters_get_ascii_substitutes(encoding: str, expected: str) -> None:
     env = os.environ | {"PYTHONIOENCODING": encoding}
     done = subprocess.run(
         [sys.executable, "-c", PRINT_PROGRAM], env=env, capture_output=True, check=True
     )
-    assert done.stdout.decode(encoding) == f"{said}\n"
+    assert done.stdout.decode(encoding) == f"{expected}\n"
 
 
 def test_sighup_stops_a_node_except_under_nohup() -> None:

@@ -16,7 +16,9 @@ async def test_bar_counts_all_steps_of_a_round(
     done: list[int], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     found: list[Any] = []
-    monkeypatch.setattr(Progress, "update", lambda self, **told: found.append(told["completed"]))
+    monkeypatch.setattr(
+        Progress, "update", lambda self, **fields: found.append(fields["completed"])
+    )
     bar = Progress(False)
     for count in done:
         await report_step([bar], count, 60 + count, 1.0)

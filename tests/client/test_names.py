@@ -129,12 +129,12 @@ async def test_dataframe_columns_are_matched_by_name(tmp_path: Path) -> None:
         assert np.array_equal(one[0], other[0])
         assert one[0][:, :5].tolist() == X[:, :5].tolist()
         assert np.array_equal(await net(Frame(**columns)), await net(Frame(**turned)))
-        for wrong, says in (
+        for wrong, message in (
             ((Frame(**columns | {"b": ["red"] * 12}), labels), "no numbers in the columns 'b'"),
             ((Frame(**columns), np.append(labels[1:], np.nan)), "label 12 is empty"),
             ((X, labels[1:]), "there are 12 samples, but 11 targets"),
         ):
-            with pytest.raises(UsageError, match=says):
+            with pytest.raises(UsageError, match=message):
                 await net.samples(wrong)
 
 

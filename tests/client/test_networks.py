@@ -37,7 +37,7 @@ OWNER = keypair_of("owner")
 
 
 def submissions(swarm: MemorySwarm) -> list[PendingCall]:
-    return [letter for letter in swarm.sent_calls if letter.method == "Orchestrator/Submit"]
+    return [call for call in swarm.sent_calls if call.method == "Orchestrator/Submit"]
 
 
 async def test_every_call_works_after_the_orchestrator_dies(
@@ -51,11 +51,17 @@ async def test_every_call_works_after_the_orchestrator_dies(
         status = await session.status(network)  # before the failure has been detected
         assert status.orchestrator != swarm["a"].peer_id
         assert status.committed_step == 4
-        said = [
+        messages = [
             record.message for record in caplog.records if record.name.startswith("p2pnet.client")
         ]
         assert (
-            len([message for message in said if message.startswith("waiting for the orchestrator")])
+            len(
+                [
+                    message
+                    for message in messages
+                    if message.startswith("waiting for the orchestrator")
+                ]
+            )
             == 1
         )
         weights = await fetch_weights(session, network, await session.snapshot(network))
@@ -70,17 +76,14 @@ async def test_every_call_works_after_the_orchestrator_dies(
         trained = await train(session, network, 6, first=5)
         assert trained.digest == plain(6)[0]
         # The new orchestrator is looked up once, not on every call.
-        asked = len(
-            [letter for letter in swarm.sent_calls if letter.method == "Orchestrator/Lease"]
-        )
+        asked = len([call for call in swarm.sent_calls if call.method == "Orchestrator/Lease"])
         await session.status(network)
         leases = [
-            letter
-            for letter in swarm.sent_calls[asked:]
-            if letter.method == "Orchestrator/Lease"
-            and letter.source == keypair_of("client").peer_id
+            call
+            for call in swarm.sent_calls[asked:]
+            if call.method == "Orchestrator/Lease" and call.source == keypair_of("client").peer_id
         ]
-        assert len({letter.to for letter in leases}) <= 5
+        assert len({call.to for call in leases}) <= 5
 
 
 async def test_submitted_network_is_in_the_dht_at_once(tmp_path: Path) -> None:
@@ -133,14 +136,14 @@ async def test_only_the_owner_cancels_and_only_once(tmp_path: Path) -> None:
             await ownership.cancel(session, network, OWNER, "x" * 201)
         assert (await session.status(network)).state == "ready"
         await ownership.cancel(session, network, OWNER, "it is done")
-        for verb in (
+        for command in (
             session.status(network),
             session.snapshot(network),
             ownership.cancel(session, network, OWNER),
             MemorySession(swarm).status(replace(network, orchestrator=swarm["b"].peer_id)),
         ):
             with pytest.raises(UsageError, match="owner has closed small: it is done"):
-                await verb
+                await command
 
 
 async def test_name_of_a_cancelled_network_is_soon_free(
@@ -214,8 +217,8 @@ async def test_orchestrator_failure_during_submission_leaves_one_network(
     async with MemorySwarm(tmp_path, "abcdef") as swarm:
         killed: list[str] = []
 
-        def hook(letter: PendingCall) -> None:
-            if letter.method == method and not killed:
+        def hook(call: PendingCall) -> None:
+            if call.method == method and not killed:
                 killed.append(swarm["a"].peer_id)
                 swarm.kill(swarm["a"].peer_id)
 
@@ -224,7 +227,7 @@ async def test_orchestrator_failure_during_submission_leaves_one_network(
         session = MemorySession(swarm)
         network = await submit(session, swarm["a"].peer_id)
         assert killed
-        manifests = {letter.request.manifest.payload for letter in submissions(swarm)}
+        manifests = {call.request.manifest.payload for call in submissions(swarm)}
         assert len(manifests) == 1
         assert network.orchestrator != swarm["a"].peer_id
         assert (await session.find("small")).network_id == network.network_id

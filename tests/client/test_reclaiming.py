@@ -156,8 +156,8 @@ async def test_nothing_is_deleted_while_an_open_log_cannot_be_read(tmp_path: Pat
         derived = await derive(session, swarm, base)
         await ownership.cancel(session, base, OWNER)
 
-        def disconnect(letter: PendingCall) -> None:
-            if letter.method == "Keeper/ReadLog" and derived.network_id in str(letter.request):
+        def disconnect(call: PendingCall) -> None:
+            if call.method == "Keeper/ReadLog" and derived.network_id in str(call.request):
                 raise UnreachableError("the connection broke")
 
         swarm.before.append(disconnect)
@@ -183,7 +183,7 @@ async def test_nothing_is_uploaded_to_a_swarm_that_is_too_small(tmp_path: Path) 
         swarm.add("a", memory_limit_bytes=1 << 19)
         with pytest.raises(UsageError, match="base cannot be placed: the swarm is too small"):
             await submit_base(MemorySession(swarm), swarm)
-        assert not [letter for letter in swarm.sent_calls if letter.method == "Blob/Put"]
+        assert not [call for call in swarm.sent_calls if call.method == "Blob/Put"]
 
 
 async def test_upload_is_deleted_when_the_orchestrator_refuses_the_network(tmp_path: Path) -> None:
@@ -192,7 +192,7 @@ async def test_upload_is_deleted_when_the_orchestrator_refuses_the_network(tmp_p
             await submission.submit(
                 MemorySession(swarm), GRAPH, OWNER, STATES, terms=Terms(hosts_min=3)
             )
-        assert [letter for letter in swarm.sent_calls if letter.method == "Blob/Put"]
+        assert [call for call in swarm.sent_calls if call.method == "Blob/Put"]
         assert not stored_anywhere(swarm)
 
 

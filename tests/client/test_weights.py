@@ -79,7 +79,7 @@ async def test_states_in_a_directory_are_read_directly(tmp_path: Path) -> None:
         assert network.state_url == url
         trained = await train(session, network, 3)
         assert trained.digest == plain(3)[0]
-        assert not [letter for letter in swarm.sent_calls if letter.method == "Blob/Get"]
+        assert not [call for call in swarm.sent_calls if call.method == "Blob/Get"]
 
 
 async def test_weights_during_training_are_from_the_last_commit(tmp_path: Path) -> None:

@@ -67,7 +67,7 @@ class Chaos:
         for_s: float,
         every_s: float = EVERY_S,
         orchestrator: Callable[[], str],
-        spare_it: bool = False,
+        spare_orchestrator: bool = False,
     ) -> None:
         self.kills: list[Kill] = []
         self.over = threading.Event()
@@ -77,7 +77,7 @@ class Chaos:
         self._for_s = for_s
         self._every_s = every_s
         self._orchestrator = orchestrator
-        self._spare_it = spare_it
+        self._spare_orchestrator = spare_orchestrator
         self._ports = [_ports(node) for node in swarm.nodes]
         self._back_at: dict[int, float] = {}
         self._stopped = threading.Event()
@@ -135,7 +135,7 @@ class Chaos:
         now = self._orchestrator()
         leader = peers.index(now) if now in peers else -1
         alive = [n for n in range(len(peers)) if n not in self._back_at]
-        if self._spare_it:
+        if self._spare_orchestrator:
             alive = [n for n in alive if n != leader]
         # Drawn even if unused, so that later draws do not depend on this branch.
         chosen = self._rng.choice(alive)
@@ -174,12 +174,14 @@ class ChaosRun:
     recoveries: list[str]
     step_times: list[float]  # when each step was reported, in order
     recording: Recording
-    quiet: ReferenceRun
+    reference: ReferenceRun
     losses_after: dict[int, float]  # by step, of another network in the same swarm
 
     def violations(self) -> list[Violation]:
         """The history checker's findings."""
-        return check(self.recording, golden=self.quiet.states.get, loss=self.quiet.losses.get)
+        return check(
+            self.recording, golden=self.reference.states.get, loss=self.reference.losses.get
+        )
 
     def pauses_s(self) -> list[float]:
         """The feeder's longest wait for a step after each kill.
@@ -259,7 +261,11 @@ def run_chaos(swarm: Swarm, seed: int, *, for_s: float, orchestrators: bool = Tr
             return str(found.orchestrator)
 
         chaos = Chaos(
-            swarm, seed, for_s=for_s, orchestrator=orchestrator, spare_it=not orchestrators
+            swarm,
+            seed,
+            for_s=for_s,
+            orchestrator=orchestrator,
+            spare_orchestrator=not orchestrators,
         )
         recording = Recording(network.info.network_id)
         step_times: list[float] = []
@@ -284,7 +290,7 @@ def run_chaos(swarm: Swarm, seed: int, *, for_s: float, orchestrators: bool = Tr
             recoveries=network.recoveries,
             step_times=step_times,
             recording=recording,
-            quiet=ReferenceRun("", {}, {}),
+            reference=ReferenceRun("", {}, {}),
             losses_after={},
         )
         for node in swarm.nodes:
@@ -297,7 +303,7 @@ def run_chaos(swarm: Swarm, seed: int, *, for_s: float, orchestrators: bool = Tr
         )
     graph = load_spec({**DIGITS, "name": "quiet", "cut_every": SNAPSHOT_EVERY})
     fed = itertools.islice(endless(), chaos_run.steps)
-    chaos_run.quiet = train_reference(swarm.directory / "quiet", graph, fed)
+    chaos_run.reference = train_reference(swarm.directory / "quiet", graph, fed)
     return chaos_run
 
 
@@ -343,10 +349,10 @@ def judge(chaos_run: ChaosRun, *, kills: int) -> None:
     assert len(chaos_run.kills) == kills
     assert any(kill.orchestrated for kill in chaos_run.kills)
     assert len({claim.orchestrator for claim in chaos_run.claims()}) > 1  # a takeover happened
-    heard = [seen.step for seen in chaos_run.recording.seen if isinstance(seen, StepReported)]
-    assert heard == list(range(1, chaos_run.steps + 1))
+    received = [seen.step for seen in chaos_run.recording.seen if isinstance(seen, StepReported)]
+    assert received == list(range(1, chaos_run.steps + 1))
     assert chaos_run.committed == chaos_run.steps
     assert chaos_run.violations() == []
-    assert chaos_run.digest == chaos_run.quiet.digest
+    assert chaos_run.digest == chaos_run.reference.digest
     first = range(1, FAULT_FREE_STEPS + 1)
-    assert chaos_run.losses_after == {step: chaos_run.quiet.losses[step] for step in first}
+    assert chaos_run.losses_after == {step: chaos_run.reference.losses[step] for step in first}

@@ -15,7 +15,7 @@ from p2pnet.vnode.state import model_digest
 @pytest.fixture(scope="session")
 def shared_swarm(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Swarm]:
     """Five nodes that no test kills. A test that adds nodes removes them again."""
-    with Swarm(tmp_path_factory.mktemp("calm")) as swarm:
+    with Swarm(tmp_path_factory.mktemp("shared")) as swarm:
         swarm.grow(5, "--faults")
         yield swarm
 
@@ -45,5 +45,5 @@ def pytest_runtest_makereport(
         for value in getattr(item, "funcargs", {}).values():
             swarm = getattr(value, "swarm", value)
             if isinstance(swarm, Swarm):
-                report.sections.append(("what the processes said", swarm.describe()))
+                report.sections.append(("process output", swarm.describe()))
     return report

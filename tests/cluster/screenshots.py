@@ -65,11 +65,11 @@ def main() -> None:
     path = shutil.which("chromium") or shutil.which("google-chrome")
     with sync_playwright() as playwright:
         browser = playwright.chromium.launch(executable_path=path, args=OFFLINE)
-        for picture, height in ((dashboard, 770), (chat, 400)):
+        for capture, height in ((dashboard, 770), (chat, 400)):
             with tempfile.TemporaryDirectory() as folder, Swarm(Path(folder)) as swarm:
                 page = browser.new_page(viewport={"width": 1100, "height": height})
                 page.set_default_timeout(60_000)
-                picture(page, swarm)
+                capture(page, swarm)
                 page.close()
         browser.close()
 

@@ -74,7 +74,7 @@ def test_targets_of_a_regression() -> None:
 
 
 @pytest.mark.parametrize(
-    ("arrays", "says"),
+    ("arrays", "message"),
     [
         ({"x": X, "y": Y[:5]}, "12 samples in x and 5 in y"),
         ({"x": X[:0], "y": Y[:0]}, "at least one"),
@@ -83,9 +83,9 @@ def test_targets_of_a_regression() -> None:
     ],
 )
 def test_ambiguous_data_is_refused(
-    tmp_path: Path, arrays: dict[str, np.ndarray], says: str
+    tmp_path: Path, arrays: dict[str, np.ndarray], message: str
 ) -> None:
-    with pytest.raises(UsageError, match=says):
+    with pytest.raises(UsageError, match=message):
         fitted(tmp_path, **arrays)
 
 
@@ -158,7 +158,7 @@ def test_localized_number_formats(tmp_path: Path, numbers: list[str], meant: lis
 
 
 @pytest.mark.parametrize(
-    ("arrays", "says"),
+    ("arrays", "message"),
     [
         ({"x": [[1.0], [1e39]], "y": [0, 1]}, r"x in .* has 1e\+39 in sample 1, but float32"),
         ({"x": np.array([[2**63 + 5], [1]], np.uint64), "y": [0, 1]}, "sample 0, but int64"),
@@ -167,9 +167,11 @@ def test_localized_number_formats(tmp_path: Path, numbers: list[str], meant: lis
         ({"x": [[1.0], [2.0]], "y": ["a", ""]}, "label 2 is empty"),
     ],
 )
-def test_lossy_conversions_are_refused(tmp_path: Path, arrays: dict[str, Any], says: str) -> None:
+def test_lossy_conversions_are_refused(
+    tmp_path: Path, arrays: dict[str, Any], message: str
+) -> None:
     np.savez(tmp_path / "t.npz", **arrays)
-    with pytest.raises(UsageError, match=says):
+    with pytest.raises(UsageError, match=message):
         open_data(str(tmp_path / "t.npz"))
 
 
@@ -201,7 +203,7 @@ def test_inference_data_needs_no_labels(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize(
-    ("text", "says"),
+    ("text", "message"),
     [
         ("a;y\n1.234;1\n", "line 2: 1.234 may be a fraction or thousands"),
         ('a,y\n"1,234",1\n', "line 2: 1,234 may be a fraction or thousands"),
@@ -213,9 +215,9 @@ def test_inference_data_needs_no_labels(tmp_path: Path) -> None:
         ("a,y\n1,\n", "line 2, column y: the cell is empty"),
     ],
 )
-def test_tables_that_cannot_be_read(tmp_path: Path, text: str, says: str) -> None:
+def test_tables_that_cannot_be_read(tmp_path: Path, text: str, message: str) -> None:
     (tmp_path / "t.csv").write_text(text)
-    with pytest.raises(UsageError, match=says):
+    with pytest.raises(UsageError, match=message):
         open_data(str(tmp_path / "t.csv"))
 
 
@@ -267,14 +269,14 @@ def test_tables_of_parquet(tmp_path: Path) -> None:
     assert (x.tolist(), y.tolist()) == ([[1, 2.5], [3, 4]], [1, 0])
     parquet.write_table(pa.table({"pixels": [[1, 2], [3, 4]], "y": [0, 1]}), path)
     assert open_data(str(path))[0].tolist() == [[1, 2], [3, 4]]
-    for columns, says in (
+    for columns, message in (
         ({"a": [1, None], "y": [0, 1]}, "sample 1, column a: the cell is empty"),
         ({"a": ["red", "blue"], "b": [1, 2], "y": [0, 1]}, r"a \(string\): --columns b selects"),
         ({"a": [[1], [1, 2]], "y": [0, 1]}, "column a: it has lists of several lengths"),
         ({"a": [1, 2], "b": [1, 2]}, "has the columns a, b: choose the one to predict"),
     ):
         parquet.write_table(pa.table(columns), path)
-        with pytest.raises(UsageError, match=says):
+        with pytest.raises(UsageError, match=message):
             open_data(str(path))
     path.write_bytes(b"garbage")
     with pytest.raises(UsageError, match=r"cannot be read as \.parquet"):

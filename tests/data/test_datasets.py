@@ -125,7 +125,7 @@ def test_bad_data_is_reported(tmp_path: Path) -> None:
         written(tmp_path, "words.npz", x=np.array(["a", "b", "c"]), y=y): "needs numbers",
         written(tmp_path, "pickle.npz", x=x, y=np.array([{}, 1, 2], object)): "cannot be read",
     }
-    for ref, says in cases.items():
-        with pytest.raises(UsageError, match=says) as caught:
+    for ref, message in cases.items():
+        with pytest.raises(UsageError, match=message) as caught:
             open_data(ref)
         assert "\n" not in str(caught.value)

@@ -37,23 +37,23 @@ def test_each_folder_is_a_class(tmp_path: Path, caplog: pytest.LogCaptureFixture
 def test_images_are_resized_for_the_network(tmp_path: Path) -> None:
     saved(tmp_path / "a/wide.png", 255, (20, 10), "L")
     saved(tmp_path / "b/clear.png", (0, 0, 0, 0), (8, 8), "RGBA")
-    pictures = ImageFolder(str(tmp_path))
+    images = ImageFolder(str(tmp_path))
     for colours in (1, 3):
-        found = pictures.samples((colours, 5, 5)).x
+        found = images.samples((colours, 5, 5)).x
         assert found.shape == (2, colours, 5, 5)
         assert (found == 1).all(), "what is transparent is white"
     with pytest.raises(UsageError, match="their size depends on the network"):
-        pictures.samples()
+        images.samples()
     with pytest.raises(UsageError, match=r"takes samples of \[64\]"):
-        pictures.samples((64,))
+        images.samples((64,))
 
 
 def test_classes_are_remapped_to_known_numbers(tmp_path: Path) -> None:
     saved(tmp_path / "bee/a.png", 0, mode="L")
     saved(tmp_path / "cat/a.png", 0, mode="L")
-    pictures = ImageFolder(str(tmp_path))
-    pictures.number_by(["ant", "bee", "cat"], "pets")
-    assert pictures.samples().y.tolist() == [1, 2]
+    images = ImageFolder(str(tmp_path))
+    images.number_by(["ant", "bee", "cat"], "pets")
+    assert images.samples().y.tolist() == [1, 2]
     with pytest.raises(UsageError, match="pets does not know the label 'bee'"):
         ImageFolder(str(tmp_path)).number_by(["cat"], "pets")
 

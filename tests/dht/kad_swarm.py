@@ -192,8 +192,8 @@ class Swarm:
         self._at(self.now + delay, lambda: self._reply(asker, core, request, reply))
 
     def _delay_s(self, a: str, b: str) -> float:
-        apart = random.Random(f"{min(a, b)} {max(a, b)}").uniform(0.005, 0.05)
-        return apart * self.rng.uniform(1.0, 1.2)
+        separate = random.Random(f"{min(a, b)} {max(a, b)}").uniform(0.005, 0.05)
+        return separate * self.rng.uniform(1.0, 1.2)
 
     def _pass(self, message: Message) -> Message:
         return kad_wire.parse(kad_wire.serialise(message)) if self._wire else message

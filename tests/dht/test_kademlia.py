@@ -259,9 +259,9 @@ def test_providers_are_found_renewed_and_expire() -> None:
     def find(op_id: int) -> ev.FindProviders:
         return ev.FindProviders(op_id, key, TIMEOUT_S)
 
-    told = swarm.ask(provider, lambda op: ev.Provide(op, key, TIMEOUT_S))
-    assert isinstance(told, ev.Stored)
-    assert told.holders == 3
+    reported = swarm.ask(provider, lambda op: ev.Provide(op, key, TIMEOUT_S))
+    assert isinstance(reported, ev.Stored)
+    assert reported.holders == 3
     swarm.run_for(1.0)
     for _ in range(3):
         found = swarm.ask(reader, find)
@@ -315,14 +315,14 @@ def answer(core: Kademlia, asker: str, message: Message) -> ev.SendReply:
 
 
 def test_peer_can_announce_only_itself_as_a_provider() -> None:
-    core, liar, victim = lone_core(), keypair(1).peer_id, keypair(2).peer_id
-    claims = (PeerInfo(victim, ("/ip4/192.0.2.1/tcp/1",)), PeerInfo(liar, ()))
+    core, faulty, victim = lone_core(), keypair(1).peer_id, keypair(2).peer_id
+    claims = (PeerInfo(victim, ("/ip4/192.0.2.1/tcp/1",)), PeerInfo(faulty, ()))
     message = Message(Kind.ADD_PROVIDER, b"key", providers=claims)
-    assert answer(core, liar, message) == ev.SendReply(7, None)
+    assert answer(core, faulty, message) == ev.SendReply(7, None)
     reply = answer(core, victim, Message(Kind.GET_PROVIDERS, b"key"))
     assert isinstance(reply, ev.SendReply)
     assert reply.message is not None
-    assert [peer.peer_id for peer in reply.message.providers] == [liar]
+    assert [peer.peer_id for peer in reply.message.providers] == [faulty]
 
 
 def test_put_is_acknowledged_only_if_stored() -> None:
@@ -415,13 +415,13 @@ def test_request_that_the_shell_never_answers_times_out() -> None:
 
 def test_wrong_addresses_from_one_peer_do_not_hide_another() -> None:
     """An attacker is the first to name the target, with a false address."""
-    core, liar, honest, target = lone_core(), *(keypair(n).peer_id for n in (1, 2, 3))
-    acquaint(core, liar, honest)
+    core, faulty, honest, target = lone_core(), *(keypair(n).peer_id for n in (1, 2, 3))
+    acquaint(core, faulty, honest)
     requests = {r.peer.peer_id: r for r in core.handle(ev.FindNode(1, target, 9.0), 0.0)
                 if isinstance(r, ev.SendRequest)}  # fmt: skip
     wrong = Message(Kind.FIND_NODE, closer=(PeerInfo(target, ("/ip4/192.0.2.1/tcp/1",)),))
     right = Message(Kind.FIND_NODE, closer=(PeerInfo(target, addrs_of(target)),))
-    (to_nobody,) = core.handle(ev.ReplyArrived(requests[liar].rpc_id, wrong, True, WALL_MS), 0.1)
+    (to_nobody,) = core.handle(ev.ReplyArrived(requests[faulty].rpc_id, wrong, True, WALL_MS), 0.1)
     assert isinstance(to_nobody, ev.SendRequest)
     core.handle(ev.RequestFailed(to_nobody.rpc_id), 0.2)
     effects = core.handle(ev.ReplyArrived(requests[honest].rpc_id, right, True, WALL_MS), 0.3)

@@ -91,11 +91,11 @@ def test_referrals_on_one_path_do_not_stop_the_others() -> None:
 
 def test_referrer_of_failing_peers_is_ignored() -> None:
     search, known = lookup(), peers(60)
-    liar, honest, invented = known[40], known[41:60], known[:20]
-    search.start(infos([liar, *honest]))
+    faulty, honest, invented = known[40], known[41:60], known[:20]
+    search.start(infos([faulty, *honest]))
     (*_,) = asked(search)
-    answer(search, liar)
-    search.peers_named(liar, infos(invented))
+    answer(search, faulty)
+    search.peers_named(faulty, infos(invented))
     failed = 0
     while waiting := asked(search):
         for peer_id in waiting:

@@ -157,9 +157,17 @@ def _by_field(rng: Random, data: bytes, samples: Sequence[bytes]) -> bytes:
             size = rng.choice((0, 1, 33, 63, 65, 513, 4000))
             fields[at] = (number, kind, (value + bytes(size))[:size])
         case 5:  # a wrong length
-            lie = encode_varint(rng.choice((*HUGE, len(value) + 1, max(0, len(value) - 1))))
+            wrong_length = encode_varint(
+                rng.choice((*HUGE, len(value) + 1, max(0, len(value) - 1)))
+            )
             head = bytes_of(fields[:at])
-            return head + encode_varint(number << 3 | 2) + lie + value + bytes_of(fields[at + 1 :])
+            return (
+                head
+                + encode_varint(number << 3 | 2)
+                + wrong_length
+                + value
+                + bytes_of(fields[at + 1 :])
+            )
         case 6:
             fields.insert(at, (rng.choice((number, 15, 99, (1 << 29) - 1)), 2, nested(rng, 1)))
         case 7:  # an unknown field, or a deprecated group

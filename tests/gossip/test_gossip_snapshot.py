@@ -27,8 +27,8 @@ def member_record(n: int, *, addr: str = "", left: bool = False) -> MemberRecord
 
 def member(n: int, state: State = State.ALIVE, *, since: float = 0.0, addr: str = "") -> Member:
     """Peer n as a member in another node's table."""
-    said = member_record(n, addr=addr, left=state is State.LEFT)
-    return Member(keypair(n).peer_id, state, said, since)
+    record = member_record(n, addr=addr, left=state is State.LEFT)
+    return Member(keypair(n).peer_id, state, record, since)
 
 
 def numbers(members: list[Member]) -> list[int]:

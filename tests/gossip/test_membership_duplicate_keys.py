@@ -28,23 +28,23 @@ def member_record(node: Membership) -> MemberRecord:
     return member.member_record
 
 
-def hear(node: Membership, said: MemberRecord, now: float) -> list[Effect]:
+def receive(node: Membership, record: MemberRecord, now: float) -> list[Effect]:
     """Delivers a member record through a third member."""
-    message = write_message(Kinds.KIND_NEWS, Versions(), member_records=[raw_of(said.signed)])
+    message = write_message(Kinds.KIND_NEWS, Versions(), member_records=[raw_of(record.signed)])
     return list(node.handle(Request(keypair(2).peer_id, message), now))
 
 
 def test_both_detect_the_duplicate_and_back_off() -> None:
     one, other = node(1), node(2)
-    told: dict[str, int] = {}
+    reported: dict[str, int] = {}
     member_records = set()
     for now in range(HOUR_S):
         for here, there in ((one, other), (other, one)):
-            for effect in hear(here, member_record(there), float(now)):
+            for effect in receive(here, member_record(there), float(now)):
                 if isinstance(effect, DuplicateIdentity):
-                    told[effect.addrs[0]] = told.get(effect.addrs[0], 0) + 1
+                    reported[effect.addrs[0]] = reported.get(effect.addrs[0], 0) + 1
             member_records.add(member_record(here).order)
-    assert set(told) == {"/ip4/192.0.2.1/tcp/4001", "/ip4/192.0.2.2/tcp/4001"}
+    assert set(reported) == {"/ip4/192.0.2.1/tcp/4001", "/ip4/192.0.2.2/tcp/4001"}
     assert len(member_records) < 50, "in an hour"
 
 
@@ -57,6 +57,7 @@ def test_records_of_earlier_runs_are_not_taken_for_a_duplicate() -> None:
         )
         for second in range(100):
             assert not any(
-                isinstance(effect, DuplicateIdentity) for effect in hear(now, before, float(second))
+                isinstance(effect, DuplicateIdentity)
+                for effect in receive(now, before, float(second))
             )
         assert member_record(now).incarnation == incarnation + 1

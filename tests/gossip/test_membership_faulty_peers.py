@@ -82,7 +82,7 @@ def message(
     )
 
 
-def tell(node: Membership, *statements: MemberRecord | OpenAccusation) -> list[Effect]:
+def deliver(node: Membership, *statements: MemberRecord | OpenAccusation) -> list[Effect]:
     effects = node.handle(Request(keypair(2).peer_id, message(*statements)), NOW)
     node.check()
     return list(effects)
@@ -99,7 +99,7 @@ def state(node: Membership, number: int) -> State | None:
 
 def acquainted(count: int) -> Membership:
     node = core()
-    tell(node, *(member_record(number) for number in range(2, count + 1)))
+    deliver(node, *(member_record(number) for number in range(2, count + 1)))
     return node
 
 
@@ -120,15 +120,15 @@ def pass_time(node: Membership) -> list[Effect]:
 
 
 def convict(node: Membership, subject: int, *accusers: int) -> None:
-    tell(node, *(accusation(accuser, subject) for accuser in accusers))
+    deliver(node, *(accusation(accuser, subject) for accuser in accusers))
     pass_time(node)
 
 
 def test_two_observers_make_a_failure_and_one_does_not() -> None:
     node = acquainted(6)
-    tell(node, accusation(3, 5))
+    deliver(node, accusation(3, 5))
     assert state(node, 5) is State.SUSPECT
-    tell(node, accusation(3, 5))  # repeating it does not help
+    deliver(node, accusation(3, 5))  # repeating it does not help
     pass_time(node)
     assert state(node, 5) is State.SUSPECT
     node.handle(Request(keypair(2).peer_id, message(accusation(4, 5))), LATER)
@@ -139,11 +139,11 @@ def test_two_observers_make_a_failure_and_one_does_not() -> None:
 
 def test_convicted_member_may_refute_until_its_deadline() -> None:
     node = acquainted(6)
-    tell(node, accusation(3, 5), accusation(4, 5))
+    deliver(node, accusation(3, 5), accusation(4, 5))
     due = node.deadline()
     assert due is not None
     assert due < LATER
-    tell(node, member_record(5, 101))
+    deliver(node, member_record(5, 101))
     assert MemberChanged not in [type(effect) for effect in pass_time(node)]
     assert state(node, 5) is State.ALIVE
 
@@ -152,7 +152,7 @@ def test_member_whose_connection_to_us_broke_fails_without_waiting() -> None:
     node = acquainted(6)
     subject = keypair(5).peer_id
     node.handle(PeerConnected(subject, ""), NOW)
-    tell(node, accusation(3, 5), accusation(4, 5))
+    deliver(node, accusation(3, 5), accusation(4, 5))
     assert state(node, 5) is State.SUSPECT
     effects = node.handle(PeerDisconnected(subject), NOW)
     assert [e.new for e in effects if isinstance(e, MemberChanged)] == [State.FAILED]
@@ -196,7 +196,7 @@ def test_convicted_member_is_probed_and_fails_if_it_refuses() -> None:
     node = acquainted(24)
     subject = stranger_to(24)
     near = [n for n in nearest(node, 24, subject) if n != 1]
-    tell(node, accusation(near[0], subject), accusation(near[1], subject))
+    deliver(node, accusation(near[0], subject), accusation(near[1], subject))
     send, now = inquiry(node, subject)
     assert len(read_message(send.message).accusations) == 2
     node.handle(Unanswered(send.rpc_id), now + 0.01)
@@ -208,7 +208,7 @@ def test_convicted_member_gets_more_time_only_if_it_replies() -> None:
         node = acquainted(24)
         subject = stranger_to(24)
         near = [n for n in nearest(node, 24, subject) if n != 1]
-        tell(node, accusation(near[0], subject), accusation(near[1], subject))
+        deliver(node, accusation(near[0], subject), accusation(near[1], subject))
         send, now = inquiry(node, subject)
         if answers:
             node.handle(Answered(send.rpc_id, message(kind=Kinds.KIND_PROBE_ACK)), now + 0.1)
@@ -219,17 +219,17 @@ def test_convicted_member_gets_more_time_only_if_it_replies() -> None:
 
 def test_refuted_accuser_is_muted() -> None:
     node = acquainted(6)
-    tell(node, accusation(3, 5), accusation(4, 5))
-    tell(node, member_record(5, 101))
-    tell(node, accusation(3, 5, 101), accusation(4, 5, 101))
+    deliver(node, accusation(3, 5), accusation(4, 5))
+    deliver(node, member_record(5, 101))
+    deliver(node, accusation(3, 5, 101), accusation(4, 5, 101))
     assert state(node, 5) is State.ALIVE
-    tell(node, accusation(6, 5, 101))
+    deliver(node, accusation(6, 5, 101))
     assert state(node, 5) is State.SUSPECT
 
 
 def test_own_stall_extends_the_deadline_for_refuting() -> None:
     node = acquainted(6)
-    tell(node, accusation(3, 5), accusation(4, 5))
+    deliver(node, accusation(3, 5), accusation(4, 5))
     due = node.deadline()
     assert due is not None
     node.handle(Tick(), due + 60)  # we were stopped for a minute
@@ -240,12 +240,13 @@ def test_own_stall_extends_the_deadline_for_refuting() -> None:
 
 def test_higher_incarnation_refutes_and_old_accusations_do_not_apply() -> None:
     node = acquainted(6)
-    tell(node, accusation(3, 5), accusation(4, 5))
-    tell(node, member_record(5, 101))
+    deliver(node, accusation(3, 5), accusation(4, 5))
+    deliver(node, member_record(5, 101))
     assert state(node, 5) is State.ALIVE
-    tell(node, accusation(3, 5, 100), accusation(4, 5, 100))
+    deliver(node, accusation(3, 5, 100), accusation(4, 5, 100))
     assert state(node, 5) is State.ALIVE
-    tell(node, accusation(3, 5, 999), accusation(4, 5, 999))  # for an incarnation that it never had
+    # for an incarnation that it never had
+    deliver(node, accusation(3, 5, 999), accusation(4, 5, 999))
     assert state(node, 5) is State.ALIVE
 
 
@@ -253,7 +254,7 @@ def test_accusations_of_distant_members_are_ignored() -> None:
     count = 24
     node = acquainted(count)
     order = [n for n in nearest(node, count, 5) if n != 1]
-    tell(node, *(accusation(far, 5) for far in order[9:]))
+    deliver(node, *(accusation(far, 5) for far in order[9:]))
     assert state(node, 5) is State.ALIVE
     convict(node, 5, *order[:2])
     assert state(node, 5) is State.FAILED
@@ -261,13 +262,13 @@ def test_accusations_of_distant_members_are_ignored() -> None:
 
 def test_accusations_of_non_members_are_ignored() -> None:
     node = acquainted(4)
-    tell(node, *(accusation(stranger, 3) for stranger in range(50, 60)))
+    deliver(node, *(accusation(stranger, 3) for stranger in range(50, 60)))
     assert state(node, 3) is State.ALIVE
 
 
 def test_accusers_of_one_ip_group_count_once() -> None:
     node = core(group_of=lambda peer_id, addr: addr or peer_id)
-    tell(node, *(member_record(number) for number in range(2, 8)))
+    deliver(node, *(member_record(number) for number in range(2, 8)))
     for number in (3, 4):
         node.handle(PeerConnected(keypair(number).peer_id, "same"), NOW)
     convict(node, 5, 3, 4)
@@ -279,7 +280,7 @@ def test_accusers_of_one_ip_group_count_once() -> None:
 
 def test_accusers_of_one_ip_group_do_not_displace_others() -> None:
     node = core(group_of=lambda peer_id, addr: addr or peer_id)
-    tell(node, *(member_record(number) for number in range(2, 30)))
+    deliver(node, *(member_record(number) for number in range(2, 30)))
     near = [n for n in nearest(node, 29, 5) if n != 1][:8]
     for number in near[:6]:
         node.handle(PeerConnected(keypair(number).peer_id, "same"), NOW)
@@ -293,7 +294,7 @@ def test_accusers_of_one_ip_group_do_not_displace_others() -> None:
 
 def test_accusation_against_us_is_refuted_in_the_reply() -> None:
     node = acquainted(5)
-    answer = reply(tell(node, accusation(3, 1)))
+    answer = reply(deliver(node, accusation(3, 1)))
     ours = [open_member_record(s) for s in answer.member_records]
     assert [a.incarnation for a in ours if a.peer_id == keypair(1).peer_id] == [101]
     assert state(node, 1) is State.ALIVE
@@ -302,8 +303,8 @@ def test_accusation_against_us_is_refuted_in_the_reply() -> None:
 def test_refutations_are_rate_limited() -> None:
     node = acquainted(5)
     for incarnation in range(100, 150):
-        tell(node, accusation(3, 1, incarnation))
-    tell(node, accusation(4, 1, 101))  # this accuser is not muted
+        deliver(node, accusation(3, 1, incarnation))
+    deliver(node, accusation(4, 1, 101))  # this accuser is not muted
     member = node.member(keypair(1).peer_id)
     assert member is not None
     assert member.member_record.incarnation == 101
@@ -323,20 +324,20 @@ def test_member_that_we_consider_failed_learns_it_from_our_reply() -> None:
 
 def test_old_news_is_answered_with_newer() -> None:
     node = acquainted(4)
-    tell(node, member_record(3, 200))
-    answer = reply(tell(node, member_record(3, 150)))
+    deliver(node, member_record(3, 200))
+    answer = reply(deliver(node, member_record(3, 150)))
     held = [open_member_record(s) for s in answer.member_records]
     assert (keypair(3).peer_id, 200) in [(a.peer_id, a.incarnation) for a in held]
 
 
 def test_leave_is_signed_by_the_member_and_supersedes_its_earlier_records() -> None:
     node = acquainted(4)
-    tell(node, member_record(3, left=True, sequence=1))
-    tell(node, member_record(3, sequence=9))
+    deliver(node, member_record(3, left=True, sequence=1))
+    deliver(node, member_record(3, sequence=9))
     assert state(node, 3) is State.LEFT
-    tell(node, accusation(2, 3), accusation(4, 3))
+    deliver(node, accusation(2, 3), accusation(4, 3))
     assert state(node, 3) is State.LEFT
-    tell(node, member_record(3, 101))
+    deliver(node, member_record(3, 101))
     assert state(node, 3) is State.ALIVE
 
 
@@ -376,8 +377,8 @@ def test_version_mismatch_is_reported_to_both_sides() -> None:
     assert "3 to 4" in answer.detail
     assert [e.peer_id for e in effects if isinstance(e, PeerRefused)] == [keypair(2).peer_id]
     raw = next(e.message for e in effects if isinstance(e, Reply))
-    told = other.handle(Answered(send.rpc_id, raw), NOW)
-    assert told == [PeerRefused(keypair(1).peer_id, answer.detail)]
+    reported = other.handle(Answered(send.rpc_id, raw), NOW)
+    assert reported == [PeerRefused(keypair(1).peer_id, answer.detail)]
     assert state(node, 2) is None
 
 
@@ -386,8 +387,8 @@ def test_reply_of_the_wrong_kind_is_misbehaviour() -> None:
     for answer in (b"", b"\xff" * 9, message(member_record(3)), message(kind=Kinds.KIND_PROBE_ACK)):
         effects = node.handle(SyncWith(keypair(2).peer_id), NOW)
         send = next(e for e in effects if isinstance(e, Send))
-        told = node.handle(Answered(send.rpc_id, answer), NOW)
-        assert [type(effect) for effect in told] == [Misbehaved]
+        reported = node.handle(Answered(send.rpc_id, answer), NOW)
+        assert [type(effect) for effect in reported] == [Misbehaved]
     assert len(node.members()) == 1
 
 
@@ -400,10 +401,10 @@ def test_unsolicited_replies_are_ignored() -> None:
 
 def test_full_table_evicts_departed_members_and_stays_bounded() -> None:
     node = core(config=replace(CONFIG, members_max=5))
-    tell(node, *(member_record(number) for number in range(2, 12)))
+    deliver(node, *(member_record(number) for number in range(2, 12)))
     assert [state(node, n) is not None for n in range(1, 8)] == [True] * 5 + [False] * 2
-    tell(node, member_record(4, left=True))
-    tell(node, member_record(9))
+    deliver(node, member_record(4, left=True))
+    deliver(node, member_record(9))
     assert state(node, 4) is None
     assert state(node, 9) is State.ALIVE
 
@@ -421,7 +422,7 @@ def test_pending_requests_are_bounded_without_replies() -> None:
 def test_messages_stay_within_the_size_limit() -> None:
     node = core()
     for number in range(2, 40):
-        tell(node, member_record(number, grpc_certificate=bytes(4000)))
+        deliver(node, member_record(number, grpc_certificate=bytes(4000)))
     effects = list(
         node.handle(Request(keypair(2).peer_id, message(kind=Kinds.KIND_SYNC)), NOW + 0.2)
     )
@@ -440,11 +441,11 @@ def test_client_sends_no_statements() -> None:
     answer = write_message(
         Kinds.KIND_SYNC_REPLY, Versions(), member_records=[member_record(n).raw for n in (2, 3)]
     )
-    told = node.handle(Answered(send.rpc_id, answer), NOW)
-    assert Synced(keypair(2).peer_id) in told
-    assert sum(isinstance(e, MemberChanged) for e in told) == 2
+    reported = node.handle(Answered(send.rpc_id, answer), NOW)
+    assert Synced(keypair(2).peer_id) in reported
+    assert sum(isinstance(e, MemberChanged) for e in reported) == 2
     later = node.handle(Tick(), NOW + 5)
-    sends = [read_message(e.message) for e in (*told, *later) if isinstance(e, Send)]
+    sends = [read_message(e.message) for e in (*reported, *later) if isinstance(e, Send)]
     assert [(m.kind, m.member_records, m.accusations) for m in sends] == [(Kinds.KIND_SYNC, (), ())]
 
 
@@ -476,12 +477,12 @@ def test_single_malicious_observer_gets_nobody_declared_failed(seed: int) -> Non
         victim = nodes[1 + turn % 6]
         held = nodes[0].core.member(victim.peer_id)
         assert held is not None
-        lie = build_accusation(
+        forgery = build_accusation(
             keypair(1), victim.peer_id, incarnation=held.member_record.incarnation, failed=True
         )
         for node in nodes[1:]:
             if node is not victim:
-                world.feed(node, Request(nodes[0].peer_id, message(lie)))
+                world.feed(node, Request(nodes[0].peer_id, message(forgery)))
         world.run(0.7)
     world.run(3)
     assert world.ever(State.FAILED) == []

@@ -269,8 +269,8 @@ def test_client_learns_of_all_members_and_is_unknown_to_them() -> None:
     client = world.add(60, client=True)
     world.feed(client, SyncWith(world.list()[0].peer_id))
     world.run(15)
-    heard = [m.peer_id for m in client.core.members()]
-    assert heard == sorted(node.peer_id for node in world.list() if node is not client)
+    received = [m.peer_id for m in client.core.members()]
+    assert received == sorted(node.peer_id for node in world.list() if node is not client)
     assert all(
         node.core.member(client.peer_id) is None for node in world.list() if node is not client
     )
@@ -333,6 +333,6 @@ def test_round_trips_are_measured_or_predicted() -> None:
 def test_member_record_has_a_coordinate_that_is_rarely_updated() -> None:
     world = settled(4, 16)
     world.run(400)
-    told = [n.core.member(n.peer_id) for n in world.list()]
-    assert all(m is not None and m.member_record.coordinate is not None for m in told)
-    assert all(m is not None and m.member_record.sequence <= 400 / 30 for m in told)
+    reported = [n.core.member(n.peer_id) for n in world.list()]
+    assert all(m is not None and m.member_record.coordinate is not None for m in reported)
+    assert all(m is not None and m.member_record.sequence <= 400 / 30 for m in reported)

@@ -171,12 +171,12 @@ def test_unrequested_buckets_in_a_sync_reply_are_ignored() -> None:
     node = World(1).list()[0]
     world_key = keypair(9).peer_id
     send = next(e for e in node.core.handle(SyncWith(world_key), 1000.0) if isinstance(e, Send))
-    lie = write_message(
+    forgery = write_message(
         Kinds.KIND_SYNC_REPLY,
         Versions(),
         result=SyncResult(told=range(1, 4096), more=True, members=1 << 31),
     )
-    effects = node.core.handle(Answered(send.rpc_id, lie), 1000.0)
+    effects = node.core.handle(Answered(send.rpc_id, forgery), 1000.0)
     assert [e for e in effects if isinstance(e, Send)] == []
     again = next(e for e in node.core.handle(SyncWith(world_key), 1000.0) if isinstance(e, Send))
     assert len(again.message) < 6000

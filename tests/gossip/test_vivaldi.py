@@ -45,17 +45,17 @@ def median_error(places: list[tuple[float, float]], nodes: list[Coordinates]) ->
     return sorted(wrong)[len(wrong) // 2]
 
 
-def settle(rounds: int, liars: int = 0) -> float:
+def settle(rounds: int, faulty_hosts: int = 0) -> float:
     places, nodes = world(30)
     rng = random.Random(SEED)
     for _ in range(rounds):
         for number, node in enumerate(nodes):
             other = rng.choice([n for n in range(len(nodes)) if n != number])
             there = nodes[other].here
-            if other < liars:
+            if other < faulty_hosts:
                 there = Coordinate((9.0,) * AXES, 9.0, 0.0)
             node.measure(str(other), round_trip_s(places[number], places[other]), there)
-    return median_error(places[liars:], nodes[liars:])
+    return median_error(places[faulty_hosts:], nodes[faulty_hosts:])
 
 
 def test_predictions_are_within_ten_percent() -> None:
@@ -101,10 +101,10 @@ def test_out_of_range_coordinate_is_malformed(bad: pb.Coordinate) -> None:
     )
 )
 def test_false_reports_keep_our_coordinate_in_range(
-    lies: list[tuple[tuple[float, ...], float, float, float]],
+    false_reports: list[tuple[tuple[float, ...], float, float, float]],
 ) -> None:
     ours = Coordinates(random.Random(SEED))
-    for axes, height, error, took_s in lies:
+    for axes, height, error, took_s in false_reports:
         before = ours.here
         ours.measure("liar", took_s, Coordinate(axes, height, error))
         assert math.dist(before.axes, ours.here.axes) <= 0.1 + 1e-3

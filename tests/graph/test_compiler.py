@@ -206,11 +206,11 @@ def test_tensors_within_a_group_are_counted_once() -> None:
     grouped = [
         replace(draft, group="g") if draft.id in ("fc", "skip") else draft for draft in drafts
     ]
-    apart, together = (
+    separate, together = (
         sum(map(language(nodes=nodes).memory_bytes, ("fc", "skip"))) for nodes in (drafts, grouped)
     )
     size_bytes = 1024 * 6 * 4 * 4  # of what `fc` gives to `skip`, for the largest batch
-    assert apart - together == 3 * size_bytes  # a copy, and the gradient at both ends
+    assert separate - together == 3 * size_bytes  # a copy, and the gradient at both ends
 
 
 def test_only_non_default_settings_are_serialized() -> None:

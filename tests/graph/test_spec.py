@@ -107,8 +107,8 @@ def test_documented_specs_compile() -> None:
     text = (Path(__file__).parents[2] / "docs" / "models.md").read_text()
     resnet, transformer, *_ = (part.partition("```")[0] for part in text.split("```yaml\n")[1:])
     rest = "name: n\noptimizer: {type: SGD, lr: 0.1}\n"
-    picture = "inputs: {x: {shape: [16, 8, 8]}}\nloss: {id: loss, type: MSELoss}\n"
-    assert load_spec(rest + picture + resnet).tensor("relu2").shape == (32, 4, 4)
+    image_spec = "inputs: {x: {shape: [16, 8, 8]}}\nloss: {id: loss, type: MSELoss}\n"
+    assert load_spec(rest + image_spec + resnet).tensor("relu2").shape == (32, 4, 4)
     graph = load_spec(rest + transformer)
     assert graph.tensor("head").shape == (64, 96)
     assert graph.home("head") == "tokens"
@@ -298,12 +298,12 @@ def test_spec_is_read_as_editors_save_it(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize(
-    ("line", "says"),
+    ("line", "message"),
     [
         ("seed: 010", "010 in line 1 is octal in YAML: write 10 without a zero"),
         ("head: no", "not False .*put it in quotes"),
     ],
 )
-def test_yaml_pitfalls_are_explained(line: str, says: str) -> None:
-    with pytest.raises(SpecError, match=says):
+def test_yaml_pitfalls_are_explained(line: str, message: str) -> None:
+    with pytest.raises(SpecError, match=message):
         load_spec(f"{line}\n{DIGITS_TEXT}")

@@ -95,8 +95,8 @@ async def test_go_peer_that_took_us_for_a_client_is_updated_by_identify_push(
     asked = trio.Event()
     identify = Libp2pNetwork._identify_us
 
-    async def noted(network: Libp2pNetwork, talk: StreamReader, peer_id: str) -> None:
-        await identify(network, talk, peer_id)
+    async def noted(network: Libp2pNetwork, stream: StreamReader, peer_id: str) -> None:
+        await identify(network, stream, peer_id)
         asked.set()
 
     monkeypatch.setattr(Libp2pNetwork, "_identify_us", noted)
@@ -151,13 +151,13 @@ async def test_bulk_data_passes_through_gos_flow_control_both_ways(go: Daemon) -
     async with our_peers(1, go) as ours:
         connection = ours[0].network._connections.best(go.peer_id)
         assert connection is not None
-        talk = await propose(await connection.muxed.open_stream(), "/ipfs/ping/1.0.0")
+        stream = await propose(await connection.muxed.open_stream(), "/ipfs/ping/1.0.0")
         got = bytearray()
         async with trio.open_nursery() as nursery:
-            nursery.start_soon(talk.stream.write, sent)
+            nursery.start_soon(stream.stream.write, sent)
             while len(got) < len(sent):
-                piece = await talk.exactly(32)  # Go echoes in pieces of this size
+                piece = await stream.exactly(32)  # Go echoes in pieces of this size
                 assert piece is not None
                 got += piece
         assert got == sent
-        await talk.stream.reset()
+        await stream.stream.reset()

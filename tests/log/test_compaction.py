@@ -125,10 +125,10 @@ def test_reader_that_starts_from_a_checkpoint_reaches_the_same_state(seed: int, 
         assert life.add(checkpoint)
         shortened += 1
         assert state_of(life.history)[0] == before
-        told = [parse_entry(signed) for signed in life.all]
-        assert list(told[-1].checkpoint.credits) == credits(told[:-1], graph)
-        kept = [parse_entry(signed) for signed in told[-1].checkpoint.entries]
-        assert credits([*kept, told[-1]], graph) == credits(told, graph)
+        parsed_entries = [parse_entry(signed) for signed in life.all]
+        assert list(parsed_entries[-1].checkpoint.credits) == credits(parsed_entries[:-1], graph)
+        kept = [parse_entry(signed) for signed in parsed_entries[-1].checkpoint.entries]
+        assert credits([*kept, parsed_entries[-1]], graph) == credits(parsed_entries, graph)
         assert life.history.entries == [checkpoint]
         life.grow()
         # one starts from the checkpoint, the other from before it

@@ -47,12 +47,12 @@ def test_changed_list_applies_immediately(tmp_path: Path, caplog: pytest.LogCapt
         assert members.admits(BOB)
         path.unlink()
         assert members.admits(BOB)
-    said = [record.getMessage() for record in caplog.records]
-    assert len(said) == 3
-    assert "line 2: 'nobody' is not a peer id" in said[0]
-    assert "lists no peer" in said[1]
-    assert "cannot read" in said[2]
-    assert all("stays in force" in text for text in said)
+    messages = [record.getMessage() for record in caplog.records]
+    assert len(messages) == 3
+    assert "line 2: 'nobody' is not a peer id" in messages[0]
+    assert "lists no peer" in messages[1]
+    assert "cannot read" in messages[2]
+    assert all("stays in force" in text for text in messages)
 
 
 def test_node_does_not_start_without_a_valid_list(tmp_path: Path) -> None:

@@ -223,22 +223,22 @@ async def test_small_requests_pass_beside_bulk_data() -> None:
 
     async with two_peers() as (a, b):
 
-        async def counts(talk: StreamReader, peer_id: str) -> None:
+        async def counts(stream: StreamReader, peer_id: str) -> None:
             got = 0
             while got < size:
-                got += len(await talk.stream.read())
-            await talk.stream.write(b"%d" % got)
+                got += len(await stream.stream.read())
+            await stream.stream.write(b"%d" % got)
 
         a._handlers["/bulk"] = counts
         connection = b._connections.best(a.peer_id)
         assert connection is not None
-        talk = await propose(await connection.muxed.open_stream(), "/bulk")
+        stream = await propose(await connection.muxed.open_stream(), "/bulk")
         async with trio.open_nursery() as nursery:
-            nursery.start_soon(talk.stream.write, bytes(size))
+            nursery.start_soon(stream.stream.write, bytes(size))
             for n in range(20):
                 assert await ask(b, a, b"%d" % n) == b"%d" % n
-        assert await talk.exactly(len(str(size))) == b"%d" % size
-        await talk.stream.reset()
+        assert await stream.exactly(len(str(size))) == b"%d" % size
+        await stream.stream.reset()
 
 
 async def test_a_cancelled_request_harms_no_other() -> None:
@@ -418,12 +418,12 @@ async def test_two_nodes_with_one_identity_both_warn(caplog: pytest.LogCaptureFi
                 with pytest.raises(UnreachableError, match="its data directory is a copy"):
                     await copy.connect(a.peer_id, a.addrs(), timeout_s=5)
             assert a.connected() == copy.connected() == ()
-            told = [
+            reported = [
                 record
                 for record in caplog.records
                 if "with a new --data-dir" in record.getMessage()
             ]
-            assert len(told) == 2, "each once"
+            assert len(reported) == 2, "each once"
 
 
 # Unresponsive and dead peers
@@ -831,9 +831,9 @@ async def test_partial_identify_push_keeps_the_other_fields() -> None:
     async def push(there: Libp2pNetwork, peer_id: str) -> None:
         connection = there._connections.best(peer_id)
         assert connection is not None
-        talk = await propose(await connection.muxed.open_stream(), "/ipfs/id/push/1.0.0")
-        await talk.stream.write(frame(moved))
-        await talk.stream.close()
+        stream = await propose(await connection.muxed.open_stream(), "/ipfs/id/push/1.0.0")
+        await stream.stream.write(frame(moved))
+        await stream.stream.close()
 
     async with two_peers() as (a, b):
         before = await b.protocols(a.peer_id, timeout_s=5)

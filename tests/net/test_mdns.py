@@ -43,11 +43,11 @@ def test_py_libp2p_parses_our_record() -> None:
 
 
 def test_we_parse_py_libp2ps_record() -> None:
-    said = PeerBroadcaster._build_txt_properties(
+    properties = PeerBroadcaster._build_txt_properties(
         SimpleNamespace(is_suitable_for_mdns=PeerBroadcaster.is_suitable_for_mdns),
         [*ADDRS, "/ip4/10.0.0.7/udp/4001/quic-v1"], [], 0, PEER,
     )  # fmt: skip
-    text = ServiceInfo(SERVICE, f"some.{SERVICE}", 4001, properties=said).text
+    text = ServiceInfo(SERVICE, f"some.{SERVICE}", 4001, properties=properties).text
     assert text is not None
     assert from_text(text) == PeerInfo(PEER, ADDRS)
 

@@ -107,12 +107,12 @@ FAULTS = {
 def test_store_failure_is_reported_in_one_sentence(s3: S3Server, fault: str, deed: str) -> None:
     s3.objects["there"] = b"some data"
     s3.fault = lambda method, key: fault
-    with pytest.raises(ResourceError) as said:
+    with pytest.raises(ResourceError) as message:
         DEEDS[deed](open_bucket("s3://states"))
-    assert FAULTS[fault] in str(said.value)
-    assert "s3://states" in str(said.value)
-    assert "\n" not in str(said.value)
-    assert len(str(said.value)) < 250
+    assert FAULTS[fault] in str(message.value)
+    assert "s3://states" in str(message.value)
+    assert "\n" not in str(message.value)
+    assert len(str(message.value)) < 250
 
 
 def test_transient_failure_is_retried(s3: S3Server) -> None:
@@ -153,7 +153,7 @@ def test_large_objects_are_sent_in_parts_and_only_a_lost_part_is_retried(s3: S3S
 
 
 @pytest.mark.parametrize(
-    ("said", "words"),
+    ("message", "words"),
     [
         ("<Region>eu-west-1</Region>", "in the region eu-west-1: set AWS_REGION"),
         ("the region 'us-east-1' is wrong; expecting 'eu-north-1'", "in the region eu-north-1"),
@@ -164,8 +164,8 @@ def test_large_objects_are_sent_in_parts_and_only_a_lost_part_is_retried(s3: S3S
         ("GET http://s/Range/403: error sending request", "it cannot be reached"),
     ],
 )
-def test_hint_from_the_store_is_passed_on(s3: S3Server, said: str, words: str) -> None:
-    assert words in open_bucket("s3://states")._describe("read", "k", said)
+def test_hint_from_the_store_is_passed_on(s3: S3Server, message: str, words: str) -> None:
+    assert words in open_bucket("s3://states")._describe("read", "k", message)
 
 
 def test_missing_bucket_is_reported(s3: S3Server) -> None:

@@ -18,8 +18,8 @@ MBIT = 125_000
 
 
 def rates(estimate: BandwidthEstimate) -> tuple[int, int, int]:
-    said = estimate.advertise(Capabilities())
-    return said.up_bytes_per_s, said.down_bytes_per_s, said.near_bytes_per_s
+    advertised = estimate.advertise(Capabilities())
+    return advertised.up_bytes_per_s, advertised.down_bytes_per_s, advertised.near_bytes_per_s
 
 
 def timed(up: float, down: float, round_trip_s: float, size: int = SIZES[2]) -> Measurement:

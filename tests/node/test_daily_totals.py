@@ -46,9 +46,9 @@ async def test_only_time_spent_accepting_vnodes_is_counted(
             enough.set()
         return {"steps": 7}
 
-    for lends in (True, False):
+    for contributes in (True, False):
         here = daily_totals.DailyTotals(
-            tmp_path / "today", counters, lambda lends=lends: lends, lambda: 512
+            tmp_path / "today", counters, lambda contributes=contributes: contributes, lambda: 512
         )
         async with trio.open_nursery() as nursery:
             nursery.start_soon(here.run)
@@ -57,7 +57,7 @@ async def test_only_time_spent_accepting_vnodes_is_counted(
         samples, enough = 0, trio.Event()
         found = dict(here.figures())
         lent_s = found.pop("lent_s")
-        assert found == {"steps": 7 if lends else 14, "kept_bytes": 512}
+        assert found == {"steps": 7 if contributes else 14, "kept_bytes": 512}
         saved = json.loads((tmp_path / "today").read_bytes())["done"]
         assert 0 < saved["lent_s"] <= lent_s
     assert lent_s == saved["lent_s"]  # the second run added nothing

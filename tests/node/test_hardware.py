@@ -27,20 +27,20 @@ def test_detected_resources_and_overrides() -> None:
     assert found.arch == platform.machine()
     assert found.devices[0] == "cpu"
     assert found.matmul_gflops == 0.0
-    told = local_capabilities(cpus=1.5, memory_bytes=77)
-    assert (told.cpus, told.memory_bytes) == (1.5, 77)
+    capabilities = local_capabilities(cpus=1.5, memory_bytes=77)
+    assert (capabilities.cpus, capabilities.memory_bytes) == (1.5, 77)
 
 
 def test_the_member_record_has_total_and_used_resources() -> None:
-    lent = Capabilities(
+    capabilities = Capabilities(
         cpus=2.0,
         devices=("cpu", "cuda:0 NVIDIA A"),
         device="cuda:0 NVIDIA A",
         threads=2,
         neighbours=("hivemind",),
     )
-    said = write_capabilities(lent)
-    assert read_capabilities(said) == lent
+    advertised = write_capabilities(capabilities)
+    assert read_capabilities(advertised) == capabilities
     older = gossip_pb2.Capabilities(cpus=2.0, devices=["cpu"])
     assert read_capabilities(older) == Capabilities(cpus=2.0, devices=("cpu",))
     for device in ("d" * 129, "\x1b[31mred"):

@@ -149,9 +149,9 @@ class FakeTorch:
 
 
 def test_the_probe_reports_a_gpus_name_memory_and_speed() -> None:
-    said = measure_gpu(FakeTorch(2), "cuda:1", seconds=0.0)
-    assert said.pop("gflops") > 0
-    assert said == {"title": "cuda:1 NVIDIA 1", "memory_bytes": 11}
+    measured = measure_gpu(FakeTorch(2), "cuda:1", seconds=0.0)
+    assert measured.pop("gflops") > 0
+    assert measured == {"title": "cuda:1 NVIDIA 1", "memory_bytes": 11}
 
 
 @pytest.mark.parametrize(
@@ -166,9 +166,9 @@ def test_the_probe_reports_a_gpus_name_memory_and_speed() -> None:
     ids=["no CUDA", "no GPU", "one GPU", "three GPUs", "a full GPU"],
 )
 def test_the_probe_reports_why_a_gpu_is_unusable(torch: Any, name: str, error: str) -> None:
-    said = measure_gpu(torch, name)
-    assert list(said) == ["error"]
-    assert said["error"].endswith(error)
+    measured = measure_gpu(torch, name)
+    assert list(measured) == ["error"]
+    assert measured["error"].endswith(error)
 
 
 async def test_components_are_created_on_the_chosen_device(

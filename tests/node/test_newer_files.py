@@ -43,8 +43,8 @@ def signed(domain: bytes, payload: bytes) -> common_pb2.Signed:
 
 def entry() -> common_pb2.Signed:
     """Returns a log entry with an unknown field."""
-    told = log_pb2.LogEntry(network_id=NETWORK, slot=1, claim=log_pb2.Claim(epoch=1))
-    return signed(keys.LOG_ENTRY, told.SerializeToString(deterministic=True))
+    newer_version = log_pb2.LogEntry(network_id=NETWORK, slot=1, claim=log_pb2.Claim(epoch=1))
+    return signed(keys.LOG_ENTRY, newer_version.SerializeToString(deterministic=True))
 
 
 def _log_replica(file: Path) -> object:
@@ -163,7 +163,7 @@ def test_messages_of_newer_peers_are_not_reported_as_forged() -> None:
 
 def test_a_credential_of_a_newer_version(tmp_path: Path) -> None:
     made = credentials.issue(KEY, KEY.peer_id, 1, 10)
-    told = KEY.sign(keys.CREDENTIAL, made.payload + NEW_FIELD)
-    (tmp_path / "credential").write_bytes(base64.b64encode(told.SerializeToString()))
+    newer_version = KEY.sign(keys.CREDENTIAL, made.payload + NEW_FIELD)
+    (tmp_path / "credential").write_bytes(base64.b64encode(newer_version.SerializeToString()))
     with pytest.raises(P2PNetError, match="written by a newer p2pnet"):
         credentials.read_credential(tmp_path / "credential")

@@ -143,10 +143,10 @@ async def test_a_damaged_file_gives_one_warning_and_an_empty_state(
     node_run = NodeRun(tmp_path)
     assert await node_run.begin() == []
     assert node_run.dht.stats()["records"] == 0
-    (told,) = caplog.records
-    assert told.levelno == logging.WARNING
-    assert str(tmp_path / file) in told.message
-    assert "\n" not in told.message
+    (warning,) = caplog.records
+    assert warning.levelno == logging.WARNING
+    assert str(tmp_path / file) in warning.message
+    assert "\n" not in warning.message
     await node_run.put("a")  # the next save repairs the file
     await node_run.remembered.save()
     caplog.clear()
@@ -184,9 +184,9 @@ async def test_a_full_disk_is_logged_once_and_the_node_continues(
     for vnode in ("b", "c", "d"):
         await node_run.put(vnode)
         await node_run.remembered.save()
-    (told,) = caplog.records
-    assert "No space left" in told.message
-    assert "the node continues" in told.message
+    (warning,) = caplog.records
+    assert "No space left" in warning.message
+    assert "the node continues" in warning.message
     assert (tmp_path / "records").read_bytes() == before
     assert os.listdir(tmp_path) == ["records"], "no half of a file stays"
     monkeypatch.setattr(os, "fsync", fsync)

@@ -73,19 +73,19 @@ Where = Callable[[PendingCall], bool]
 
 
 def training(direction: vnode_pb2.Direction) -> Where:
-    return lambda letter: (
-        letter.method == "VNode/Train"
-        and letter.request.direction == direction
-        and letter.request.id.step == 5
+    return lambda call: (
+        call.method == "VNode/Train"
+        and call.request.direction == direction
+        and call.request.id.step == 5
     )
 
 
-def report(letter: PendingCall) -> bool:
-    return letter.method == "Orchestrator/Report" and letter.request.id.step == 5
+def report(call: PendingCall) -> bool:
+    return call.method == "Orchestrator/Report" and call.request.id.step == 5
 
 
-def save(letter: PendingCall) -> bool:
-    return letter.method == "VNode/Save" and letter.request.step == 6
+def save(call: PendingCall) -> bool:
+    return call.method == "VNode/Save" and call.request.step == 6
 
 
 DEATHS: dict[str, tuple[Where, str]] = {
@@ -95,13 +95,13 @@ DEATHS: dict[str, tuple[Where, str]] = {
     "given a gradient": (training(vnode_pb2.DIRECTION_BACKWARD), "to"),
     "between held and decided": (report, "source"),
     "in a save": (save, "to"),
-    "in a copy": (lambda letter: letter.method == "Blob/Put", "to"),
-    "in a copy of its own": (lambda letter: letter.method == "Blob/Put", "source"),
-    "in the first allocation": (lambda letter: letter.method == "PNode/Allocate", "to"),
-    "as a keeper that promises": (lambda letter: letter.method == "Keeper/Prepare", "to"),
-    "as a keeper that accepts": (lambda letter: letter.method == "Keeper/Accept", "to"),
-    "as a keeper that learns": (lambda letter: letter.method == "Keeper/Learn", "to"),
-    "in a retain": (lambda letter: letter.method == "Blob/Retain", "to"),
+    "in a copy": (lambda call: call.method == "Blob/Put", "to"),
+    "in a copy of its own": (lambda call: call.method == "Blob/Put", "source"),
+    "in the first allocation": (lambda call: call.method == "PNode/Allocate", "to"),
+    "as a keeper that promises": (lambda call: call.method == "Keeper/Prepare", "to"),
+    "as a keeper that accepts": (lambda call: call.method == "Keeper/Accept", "to"),
+    "as a keeper that learns": (lambda call: call.method == "Keeper/Learn", "to"),
+    "in a retain": (lambda call: call.method == "Blob/Retain", "to"),
 }
 
 
@@ -109,10 +109,10 @@ def kill_once(swarm: MemorySwarm, hooks: list[Hook], where: Where, who: str) -> 
     """Kills the first matching host other than "a", the orchestrator; the list gets its name."""
     killed: list[str] = []
 
-    def hook(letter: PendingCall) -> None:
-        peer_id = getattr(letter, who)
+    def hook(call: PendingCall) -> None:
+        peer_id = getattr(call, who)
         others = peer_id in swarm.nodes and peer_id != swarm["a"].peer_id
-        if others and not killed and where(letter):
+        if others and not killed and where(call):
             killed.append(peer_id)
             swarm.kill(peer_id)
 
@@ -142,18 +142,16 @@ async def test_host_failure_in_the_last_step_does_not_change_the_result(
     """The feeder has already announced the end of its data."""
     places: dict[str, tuple[Where, str]] = {
         "report": (
-            lambda letter: (
-                letter.method == "Orchestrator/Report" and letter.request.id.step == STEPS
-            ),
+            lambda call: call.method == "Orchestrator/Report" and call.request.id.step == STEPS,
             "source",
         ),
         "save": (
-            lambda letter: letter.method == "VNode/Save" and letter.request.step == STEPS,
+            lambda call: call.method == "VNode/Save" and call.request.step == STEPS,
             "to",
         ),
         "accept": (at_commit_of(STEPS), "to"),
         "learn": (
-            lambda letter: letter.method == "Keeper/Learn" and commit_in(letter) == STEPS,
+            lambda call: call.method == "Keeper/Learn" and commit_in(call) == STEPS,
             "to",
         ),
     }
@@ -168,16 +166,16 @@ async def test_host_failure_in_the_last_step_does_not_change_the_result(
         await check_trained(swarm, network, trained)
 
 
-def commit_in(letter: PendingCall) -> int:
+def commit_in(call: PendingCall) -> int:
     """The step of the commit that is sent to a log replica, or 0."""
-    entries = [letter.request.entry] if letter.method == "Keeper/Accept" else letter.request.entries
+    entries = [call.request.entry] if call.method == "Keeper/Accept" else call.request.entries
     return max(
         (log_pb2.LogEntry.FromString(entry.payload).commit.step for entry in entries), default=0
     )
 
 
 def at_commit_of(step: int) -> Where:
-    return lambda letter: letter.method == "Keeper/Accept" and commit_in(letter) == step
+    return lambda call: call.method == "Keeper/Accept" and commit_in(call) == step
 
 
 @pytest.mark.parametrize("seed", first(range(4)))
@@ -185,10 +183,10 @@ async def test_duplicated_and_delayed_messages_are_harmless(tmp_path: Path, seed
     async with MemorySwarm(tmp_path, "abcd") as swarm:
         rng = random.Random(seed)
         hot = ("VNode/Train", "Orchestrator/Report")
-        swarm.latency_s = lambda letter: (
-            rng.choice((0.0, 0.001, 0.02, 0.4)) if letter.method in hot else 0
+        swarm.latency_s = lambda call: (
+            rng.choice((0.0, 0.001, 0.02, 0.4)) if call.method in hot else 0
         )
-        swarm.copies = lambda letter: rng.choice((1, 2, 3)) if letter.method in hot else 1
+        swarm.copies = lambda call: rng.choice((1, 2, 3)) if call.method in hot else 1
         session = MemorySession(swarm)
         network = await submit(session, swarm["a"].peer_id)
         trained = await train(session, network, STEPS)
@@ -203,9 +201,9 @@ async def test_lost_messages_do_not_change_the_result(tmp_path: Path, seed: int)
         rng = random.Random(seed)
         lost: list[PendingCall] = []
 
-        def lose(letter: PendingCall) -> None:
-            if letter.method != "Orchestrator/Submit" and rng.random() < 0.01:
-                lost.append(letter)
+        def lose(call: PendingCall) -> None:
+            if call.method != "Orchestrator/Submit" and rng.random() < 0.01:
+                lost.append(call)
                 raise UnreachableError("lost")
 
         session = MemorySession(swarm)
@@ -222,9 +220,9 @@ async def test_lost_report_is_detected_and_the_step_repeated(tmp_path: Path) -> 
     async with MemorySwarm(tmp_path, "abcd") as swarm:
         lost: list[PendingCall] = []
 
-        def lose(letter: PendingCall) -> None:
-            if report(letter) and not lost:
-                lost.append(letter)
+        def lose(call: PendingCall) -> None:
+            if report(call) and not lost:
+                lost.append(call)
                 raise UnreachableError("lost")
 
         swarm.before.append(lose)
@@ -312,7 +310,7 @@ async def test_submission_to_a_too_small_swarm_fails_immediately(tmp_path: Path)
         with pytest.raises(UsageError, match="the swarm is too small") as error:
             await submit(session, swarm["a"].peer_id)
         assert "\n" not in str(error.value)
-        assert not [letter for letter in swarm.sent_calls if letter.method == "Keeper/Prepare"]
+        assert not [call for call in swarm.sent_calls if call.method == "Keeper/Prepare"]
         swarm.add("c", memory_limit_bytes=MEMORY_LIMIT_BYTES)
         network = await submit(session, swarm["a"].peer_id)  # the failure left nothing behind
         assert (await train(session, network, 3)).digest == plain(3)[0]
@@ -368,8 +366,8 @@ async def test_without_a_quorum_steps_continue_and_are_committed_later(
         network = await submit(session, swarm["a"].peer_id)
         hooks = swarm.before if lost == "requests" else swarm.after
 
-        def lose(letter: PendingCall) -> None:
-            if letter.method == "Keeper/Accept" and letter.to != swarm["a"].peer_id:
+        def lose(call: PendingCall) -> None:
+            if call.method == "Keeper/Accept" and call.to != swarm["a"].peer_id:
                 raise UnreachableError("lost")
 
         hooks.append(lose)
@@ -398,8 +396,8 @@ async def test_host_failure_rolls_back_uncommitted_steps(tmp_path: Path) -> None
         network = await submit(session, swarm["a"].peer_id)
         hosts = {location.host for location in (await session.status(network)).locations}
 
-        def lose(letter: PendingCall) -> None:
-            if letter.method in ("Keeper/Accept", "Keeper/Prepare"):
+        def lose(call: PendingCall) -> None:
+            if call.method in ("Keeper/Accept", "Keeper/Prepare"):
                 raise UnreachableError("lost")
 
         run = TrainingRun(session, network)
@@ -424,8 +422,8 @@ async def test_host_failure_rolls_back_uncommitted_steps(tmp_path: Path) -> None
 async def test_submission_fails_without_a_quorum(tmp_path: Path) -> None:
     async with MemorySwarm(tmp_path, "abc") as swarm:
 
-        def lose(letter: PendingCall) -> None:
-            if letter.method.startswith("Keeper/") and letter.to != swarm["a"].peer_id:
+        def lose(call: PendingCall) -> None:
+            if call.method.startswith("Keeper/") and call.to != swarm["a"].peer_id:
                 raise UnreachableError("lost")
 
         swarm.before.append(lose)
@@ -445,7 +443,7 @@ async def test_host_that_refuses_for_lack_of_memory_is_replaced(tmp_path: Path) 
         boaster = swarm.add("d", memory_limit_bytes=1, advertised_bytes=1 << 34).peer_id
         session = MemorySession(swarm)
         network = await submit(session, swarm["a"].peer_id)
-        asked = [letter for letter in swarm.sent_calls if letter.method == "PNode/Allocate"]
+        asked = [pending for pending in swarm.sent_calls if pending.method == "PNode/Allocate"]
         assert boaster in [call.to for call in asked]
         status = await session.status(network)
         assert boaster not in [location.host for location in status.locations]
@@ -592,7 +590,7 @@ async def test_invalid_submission_is_refused(tmp_path: Path, wrong: str) -> None
         expected = {"graph": "BAD_REQUEST", "grant": "NOT_GRANTED", "signature": "FAILED"}
         code = common_pb2.RefusalCode.Value(f"REFUSAL_CODE_{expected[wrong]}")
         assert reply.refusal.code == code
-        assert not [letter for letter in swarm.sent_calls if letter.method == "PNode/Allocate"]
+        assert not [call for call in swarm.sent_calls if call.method == "PNode/Allocate"]
 
 
 @pytest.mark.parametrize(
@@ -617,16 +615,13 @@ async def test_submission_is_idempotent(tmp_path: Path) -> None:
         session = MemorySession(swarm)
         await submit(session, swarm["a"].peer_id)
         request = next(
-            letter.request for letter in swarm.sent_calls if letter.method == "Orchestrator/Submit"
+            call.request for call in swarm.sent_calls if call.method == "Orchestrator/Submit"
         )
-        asked = len([letter for letter in swarm.sent_calls if letter.method == "PNode/Allocate"])
+        asked = len([call for call in swarm.sent_calls if call.method == "PNode/Allocate"])
         reply = await swarm.ask("a", request)
         assert reply.epoch == 1
         assert len(reply.locations) == 6
-        assert (
-            len([letter for letter in swarm.sent_calls if letter.method == "PNode/Allocate"])
-            == asked
-        )
+        assert len([call for call in swarm.sent_calls if call.method == "PNode/Allocate"]) == asked
         with pytest.raises(UsageError, match="exists already"):
             await submit(session, swarm["a"].peer_id)
 
@@ -636,7 +631,7 @@ async def test_second_orchestrator_learns_who_has_the_network(tmp_path: Path) ->
         session = MemorySession(swarm)
         network = await submit(session, swarm["a"].peer_id)
         request = next(
-            letter.request for letter in swarm.sent_calls if letter.method == "Orchestrator/Submit"
+            call.request for call in swarm.sent_calls if call.method == "Orchestrator/Submit"
         )
         reply = await swarm.ask("b", request)
         assert "has taken the network" in reply.refusal.detail
@@ -711,7 +706,7 @@ async def test_state_directory_holds_the_log_and_states_instead_of_peers(
         assert len(killed) == 1
         assert trained.digest == plain(STEPS)[0]
         asked = "Keeper/ListLogs"  # used for networks that are not in the DHT
-        sent = [letter.method for letter in swarm.sent_calls if letter.method != asked]
+        sent = [call.method for call in swarm.sent_calls if call.method != asked]
         assert not [method for method in sent if method.startswith(("Keeper/", "Blob/Put"))]
         history = History(network.network_id)
         for entry in open_store(f"file://{shared}").read(network.network_id):
@@ -730,16 +725,16 @@ async def test_orchestrator_traffic_does_not_grow_with_the_batch(tmp_path: Path)
             await train(session, network, 6, samples=samples)
             status = await session.status(network)
             sent = [
-                len(letter.request.SerializeToString())
-                for letter in swarm.sent_calls
-                if letter.method == "Orchestrator/Report"
+                len(call.request.SerializeToString())
+                for call in swarm.sent_calls
+                if call.method == "Orchestrator/Report"
             ]
             assert status.steps_decided == 6
             assert status.step_bytes == sum(sent)
             return status.step_bytes / status.steps_decided, sum(
-                len(letter.payload or b"")
-                for letter in swarm.sent_calls
-                if letter.method == "VNode/Train"
+                len(call.payload or b"")
+                for call in swarm.sent_calls
+                if call.method == "VNode/Train"
             )
 
     small, small_hops = await bytes_per_step(tmp_path / "small", 4)

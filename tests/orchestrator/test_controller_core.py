@@ -131,12 +131,12 @@ class SingleController:
     def entries(self) -> list[Any]:
         return [parse_entry(signed) for signed in self.core.network.history.entries]
 
-    def said(self, kind: type) -> list[Any]:
+    def effects_of(self, kind: type) -> list[Any]:
         return [effect for effect in self.done if isinstance(effect, kind)]
 
     def asked(self, kind: type) -> list[Any]:
         """The calls to hosts with this type of request."""
-        return [call for call in self.said(m.CallHost) if isinstance(call.request, kind)]
+        return [call for call in self.effects_of(m.CallHost) if isinstance(call.request, kind)]
 
 
 def ready(**fields: Any) -> SingleController:
@@ -173,13 +173,13 @@ def test_owner_limits_are_enforced_and_reported() -> None:
     one = ready(limits=records_pb2.Limits(claims_max=1))
     one.hosts = [A, C]
     one.feed(m.HostLeaving(7, B))
-    [answer] = one.said(m.Answer)
+    [answer] = one.effects_of(m.Answer)
     assert "no more claims" in answer.refusal.detail
     assert one.core.network.phase is Phase.READY  # and the network stays where it is
     one.feed(m.MemberGone(B, "has failed"))
     assert one.core.network.phase is Phase.WAITING
     assert "allows 1 claims" in one.core.network.detail
-    assert not one.said(m.Stopped)
+    assert not one.effects_of(m.Stopped)
 
 
 def test_without_a_grant_nothing_is_claimed() -> None:
@@ -191,9 +191,9 @@ def test_without_a_grant_nothing_is_claimed() -> None:
     one.manifest = owner.sign(MANIFEST, body.SerializeToString(deterministic=True))
     one.core = Controller(KEYS[A], History(network_id_of(one.manifest)), one.manifest, GRAPH)
     one.feed(m.Begin("submitted"))
-    [over] = one.said(m.Stopped)
+    [over] = one.effects_of(m.Stopped)
     assert "does not let" in over.reason
-    assert not one.said(m.Append)
+    assert not one.effects_of(m.Append)
 
 
 @pytest.mark.parametrize("code", ["BUSY", "NO_MEMORY"])
@@ -223,7 +223,7 @@ def test_hosts_of_a_failed_allocation_are_probed_for_memory() -> None:
     one.refuses[C] = common_pb2.REFUSAL_CODE_NO_MEMORY
     one.feed(m.Begin("submitted"))
     one.run(100.0)
-    assert [plan.probe for plan in one.said(m.MakePlan)][:2] == [(), (B,)]
+    assert [plan.probe for plan in one.effects_of(m.MakePlan)][:2] == [(), (B,)]
 
 
 def test_unwritable_log_only_ends_the_lease() -> None:
@@ -308,10 +308,10 @@ def test_every_request_is_answered_when_the_controller_stops() -> None:
     if one.core.network.phase is not Phase.OVER:  # a pending append will reveal it
         one.feed(m.Appended(claim))
     assert one.core.network.phase is Phase.OVER
-    assert {answer.ask for answer in one.said(m.Answer)} == {1, 2}
+    assert {answer.ask for answer in one.effects_of(m.Answer)} == {1, 2}
     one.feed(m.SnapshotRequested(3), m.FeederConnected(4, B))
-    assert one.said(m.Answer)[-1].ask == 3
-    assert one.said(m.SendToFeeder)[-1].event.HasField("refused")
+    assert one.effects_of(m.Answer)[-1].ask == 3
+    assert one.effects_of(m.SendToFeeder)[-1].event.HasField("refused")
 
 
 def new_claim_of(

@@ -25,11 +25,9 @@ STEPS = 8
 
 def fed_again(swarm: MemorySwarm) -> list[int]:
     """The steps for which the feeder sent data more than once."""
-    sent_calls = [letter.request for letter in swarm.sent_calls if letter.method == "VNode/Train"]
-    fed = [
-        letter.id.step for letter in sent_calls if letter.id.attempt and letter.source in ("x", "y")
-    ]
-    assert not [letter for letter in sent_calls if letter.id.epoch > 1]
+    sent_calls = [call.request for call in swarm.sent_calls if call.method == "VNode/Train"]
+    fed = [call.id.step for call in sent_calls if call.id.attempt and call.source in ("x", "y")]
+    assert not [call for call in sent_calls if call.id.epoch > 1]
     return sorted(dict.fromkeys(fed))
 
 
@@ -73,11 +71,11 @@ async def test_failure_of_a_secondary_replica_delays_nothing(tmp_path: Path) -> 
         only = [row.host for row in status.locations if row.standby and row.host not in hosts]
         killed: list[str] = []
 
-        def kill(letter: PendingCall) -> None:
-            follows = letter.method == "VNode/Follow" and letter.request.id.step == 2
-            if follows and letter.to in only and not killed:
-                killed.append(letter.to)
-                swarm.kill(letter.to)
+        def kill(call: PendingCall) -> None:
+            follows = call.method == "VNode/Follow" and call.request.id.step == 2
+            if follows and call.to in only and not killed:
+                killed.append(call.to)
+                swarm.kill(call.to)
 
         swarm.before.append(kill)
         trained = await train(session, network, STEPS)
@@ -94,16 +92,16 @@ async def test_hosts_fail_one_after_another(tmp_path: Path, seed: int) -> None:
     deaths = {rng.randrange(2, STEPS): None for _ in range(2)}
     killed: list[str] = []
     async with MemorySwarm(tmp_path, "abcdef") as swarm:
-        where: Callable[[PendingCall], bool] = lambda letter: (  # noqa: E731
-            letter.method in ("VNode/Train", "VNode/Follow", "Orchestrator/Report")
-            and letter.request.id.step in deaths
+        where: Callable[[PendingCall], bool] = lambda call: (  # noqa: E731
+            call.method in ("VNode/Train", "VNode/Follow", "Orchestrator/Report")
+            and call.request.id.step in deaths
             and rng.random() < 0.3
         )
 
-        def kill(letter: PendingCall) -> None:
-            peer = letter.to if rng.random() < 0.5 else letter.source
-            if peer in swarm.nodes and peer != swarm["a"].peer_id and where(letter):
-                del deaths[letter.request.id.step]
+        def kill(call: PendingCall) -> None:
+            peer = call.to if rng.random() < 0.5 else call.source
+            if peer in swarm.nodes and peer != swarm["a"].peer_id and where(call):
+                del deaths[call.request.id.step]
                 killed.append(peer)
                 swarm.kill(peer)
 

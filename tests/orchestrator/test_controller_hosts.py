@@ -129,21 +129,23 @@ FORGERIES: dict[str, Callable[[str], list[common_pb2.Signed]]] = {
 }
 
 
-@pytest.mark.parametrize("lie", FORGERIES)
-def test_acceptance_of_a_different_allocation_is_rejected(lie: str) -> None:
+@pytest.mark.parametrize("forgery", FORGERIES)
+def test_acceptance_of_a_different_allocation_is_rejected(forgery: str) -> None:
     b = keypair_of("b").peer_id
     check_accepted(NETWORK, 1, b, signed_by("b")(b), {"fc1": (b,)})
     with pytest.raises(RemoteError):
-        check_accepted(NETWORK, 1, b, FORGERIES[lie](b), {"fc1": (b,)})
+        check_accepted(NETWORK, 1, b, FORGERIES[forgery](b), {"fc1": (b,)})
 
 
-@pytest.mark.parametrize("lie", FORGERIES)
-async def test_placement_avoids_a_host_with_a_forged_acceptance(tmp_path: Path, lie: str) -> None:
+@pytest.mark.parametrize("forgery", FORGERIES)
+async def test_placement_avoids_a_host_with_a_forged_acceptance(
+    tmp_path: Path, forgery: str
+) -> None:
     async with MemorySwarm(tmp_path, "abcd") as swarm:
         real = swarm["b"].methods["PNode/Allocate"]
 
         async def run(requests: Any, caller: Any, write: Any) -> bytes:
-            acceptances = FORGERIES[lie](swarm["b"].peer_id)
+            acceptances = FORGERIES[forgery](swarm["b"].peer_id)
             return pnode_pb2.AllocateReply(acceptances=acceptances).SerializeToString()
 
         swarm["b"].methods["PNode/Allocate"] = type(real)(run, True, real.timeout_s)

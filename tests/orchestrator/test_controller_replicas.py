@@ -289,10 +289,10 @@ class Swarm(SingleController):
             if call.request.epoch == term
         }
 
-    def told(self, what: str) -> list[Any]:
+    def notified(self, what: str) -> list[Any]:
         return [
             getattr(effect.event, what)
-            for effect in self.said(m.SendToFeeder)
+            for effect in self.effects_of(m.SendToFeeder)
             if effect.event.HasField(what)
         ]
 
@@ -340,16 +340,18 @@ def test_replicas_take_over_in_the_same_step() -> None:
         first, second = before[vnode]
         assert network.placement[vnode] == (second if first == gone else first)
         assert gone not in network.assignment.left[vnode]
-    [moved] = swarm.told("moved")
+    [moved] = swarm.notified("moved")
     assert (moved.number, moved.from_step, list(moved.gone)) == (1, 5, [gone])
-    told = [call.host for call in swarm.asked(HeartbeatRequest) if call.request.moved.number == 1]
-    assert sorted(told) == sorted(peer for peer in (A, B, C) if peer != gone)
+    notified = [
+        call.host for call in swarm.asked(HeartbeatRequest) if call.request.moved.number == 1
+    ]
+    assert sorted(notified) == sorted(peer for peer in (A, B, C) if peer != gone)
     # Their earlier reports of the step lacked the dead host's share.
-    assert [decided.step for decided in swarm.told("decided")] == [1, 2, 3, 4]
+    assert [decided.step for decided in swarm.notified("decided")] == [1, 2, 3, 4]
     swarm.report(5, attempt=0)
-    assert len(swarm.told("decided")) == 4
+    assert len(swarm.notified("decided")) == 4
     swarm.report(5)
-    assert swarm.told("decided")[-1].step == 5
+    assert swarm.notified("decided")[-1].step == 5
 
 
 def test_second_failure_rolls_back_to_the_snapshot_after_the_first() -> None:
@@ -359,7 +361,7 @@ def test_second_failure_rolls_back_to_the_snapshot_after_the_first() -> None:
     assert swarm.core.network.committed_step == 4
     swarm.dies(primary(swarm))
     assert swarm.core.network.term == 2
-    assert swarm.told("ready")[-1].step >= 4
+    assert swarm.notified("ready")[-1].step >= 4
 
 
 def test_leaving_replica_is_dropped_and_replaced_later() -> None:
@@ -389,7 +391,7 @@ def test_replica_whose_host_refuses_is_dropped() -> None:
     assert swarm.core.network.term == 1
     assert C not in swarm.core.network.current_hosts
     swarm.steps(1, 2)
-    assert swarm.told("decided")[-1].step == 2
+    assert swarm.notified("decided")[-1].step == 2
 
 
 def test_successor_continues_from_the_last_commit() -> None:
@@ -410,10 +412,10 @@ def test_full_disks_lose_no_step_and_are_reported() -> None:
     swarm.full = True
     swarm.steps(10, 25)
     assert swarm.core.network.term == 1  # no recovery was started
-    assert [event.step for event in swarm.told("decided")][-1] == 25
+    assert [event.step for event in swarm.notified("decided")][-1] == 25
     assert swarm.core.network.state == "uncommitted"
     assert "no room on its disk" in swarm.core.network.detail
-    assert len(swarm.told("uncommitted")) == 1
+    assert len(swarm.notified("uncommitted")) == 1
     tried = len(swarm.asked(SaveRequest))
     swarm.run(swarm.now + 1.5 * SNAPSHOT_RETRY_S)
     assert len(swarm.asked(SaveRequest)) > tried  # retried periodically
@@ -441,7 +443,7 @@ def test_local_network_rolls_back_when_its_feeder_leaves() -> None:
     assert swarm.core.network.phase is Phase.READY
     assert (swarm.core.network.term, swarm.core.network.committed_step) == (2, 4)
     swarm.feed(m.FeederConnected(2, D))
-    ready = swarm.told("ready")[-1]
+    ready = swarm.notified("ready")[-1]
     assert (ready.epoch, ready.step) == (2, 4)
     swarm.steps(5, 8)
     assert swarm.core.network.committed_step == 8
@@ -452,14 +454,14 @@ def test_local_network_finishes_its_snapshot_before_rolling_back() -> None:
     swarm.stores = False
     swarm.steps(1, 5)
     swarm.feed(m.FeederDisconnected(FEEDER), m.FeederConnected(2, D))
-    assert len(swarm.told("ready")) == 1
+    assert len(swarm.notified("ready")) == 1
     swarm.stores = True
     for store in swarm.asked(SaveRequest):
         event = swarm.answer(store)
         assert event is not None
         swarm.feed(event)
     assert (swarm.core.network.term, swarm.core.network.committed_step) == (2, 4)
-    assert swarm.told("ready")[-1].step == 4
+    assert swarm.notified("ready")[-1].step == 4
 
 
 def test_local_network_migrates_only_at_its_next_snapshot() -> None:
@@ -473,4 +475,4 @@ def test_local_network_migrates_only_at_its_next_snapshot() -> None:
     assert (swarm.core.network.term, swarm.core.network.committed_step) == (2, 8)
     assert leaver not in swarm.core.network.placement.values()
     swarm.steps(9, 9)
-    assert swarm.told("decided")[-1].step == 9
+    assert swarm.notified("decided")[-1].step == 9

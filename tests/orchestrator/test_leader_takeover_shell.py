@@ -35,10 +35,10 @@ Where = Callable[[PendingCall], bool]
 
 
 def of(method: str, step: int = 0) -> Where:
-    def matches(letter: PendingCall) -> bool:
-        if letter.method != method:
+    def matches(call: PendingCall) -> bool:
+        if call.method != method:
             return False
-        request = letter.request
+        request = call.request
         if step and method == "VNode/Save":
             return bool(request.step == step)
         if step and method == "Orchestrator/Report":
@@ -88,8 +88,8 @@ async def test_dead_orchestrator_is_replaced(tmp_path: Path, death: str, moment:
         network = await submit(session, a)
         killed: list[float] = []
 
-        def kill(letter: PendingCall) -> None:
-            if not killed and getattr(letter, who) == a and where(letter):
+        def kill(call: PendingCall) -> None:
+            if not killed and getattr(call, who) == a and where(call):
                 killed.append(swarm.loop.time())
                 swarm.kill(a)
 
@@ -110,10 +110,10 @@ async def test_successor_that_dies_during_takeover_is_replaced(tmp_path: Path, p
         network = await submit(session, a)
         second: list[str] = []
 
-        def kill(letter: PendingCall) -> None:
-            if letter.method == point and letter.source != a and not second:
-                second.append(letter.source)
-                swarm.kill(letter.source)
+        def kill(call: PendingCall) -> None:
+            if call.method == point and call.source != a and not second:
+                second.append(call.source)
+                swarm.kill(call.source)
 
         swarm.before.append(kill)
         run = TrainingRun(session, network)
@@ -153,8 +153,8 @@ async def test_unresponsive_orchestrator_is_replaced_although_its_node_lives(
         a = swarm["a"].peer_id
         network = await submit(session, a)
 
-        def mute(letter: PendingCall) -> None:
-            if letter.to == a and letter.method.startswith("Orchestrator/"):
+        def mute(call: PendingCall) -> None:
+            if call.to == a and call.method.startswith("Orchestrator/"):
                 raise UnreachableError("lost")
 
         running = asyncio.ensure_future(train(session, network, STEPS))
@@ -280,9 +280,9 @@ async def test_concurrent_duplicate_submissions_create_one_network(tmp_path: Pat
         session = MemorySession(swarm)
         twice: list[asyncio.Task[object]] = []
 
-        def again(letter: PendingCall) -> None:
-            if letter.method == "Orchestrator/Submit" and not twice:
-                ask = swarm.ask("a", letter.request)
+        def again(call: PendingCall) -> None:
+            if call.method == "Orchestrator/Submit" and not twice:
+                ask = swarm.ask("a", call.request)
                 twice.append(asyncio.ensure_future(ask))
 
         swarm.before.append(again)

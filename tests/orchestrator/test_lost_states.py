@@ -30,10 +30,10 @@ def test_lost_states_roll_back_one_commit_and_are_reported() -> None:
     swarm.run(swarm.now + APART_S / 2)
     assert swarm.core.network.committed_step == 20  # the states may reappear soon
     swarm.run(swarm.now + APART_S)
-    rolled = [note for note in swarm.said(m.EmitEvent) if note.event == "rolled_back"]
+    rolled = [note for note in swarm.effects_of(m.EmitEvent) if note.event == "rolled_back"]
     assert [note.fields["step"] for note in rolled] == [10]
     assert "fc1 is nowhere to be had" in str(rolled[0].fields["reason"])
-    assert [event.step for event in swarm.told("committed")] == [
+    assert [event.step for event in swarm.notified("committed")] == [
         10,
         20,
     ]  # a rollback is not a commit
@@ -42,7 +42,7 @@ def test_lost_states_roll_back_one_commit_and_are_reported() -> None:
     swarm.lost_step = -1
     assert swarm.core.network.phase is Phase.READY
     assert "back to step 10" in swarm.core.network.detail
-    assert swarm.told("ready")[-1].step == 10
+    assert swarm.notified("ready")[-1].step == 10
     train_until(swarm, 20, 20)  # repeated
     assert "back to" not in swarm.core.network.detail
 
@@ -55,10 +55,10 @@ def test_without_an_earlier_commit_the_network_waits_for_a_holder() -> None:
     swarm.run(swarm.now + 600.0)
     assert swarm.core.network.state == "lost"
     assert "fc1" in swarm.core.network.detail
-    assert swarm.told("refused")
+    assert swarm.notified("refused")
     assert len(swarm.entries()) < 6  # and it makes no further claims
     swarm.feed(m.FeederConnected(2, D))
-    assert len(swarm.told("refused")) == 2
+    assert len(swarm.notified("refused")) == 2
 
 
 def test_states_that_reappear_in_time_cause_no_rollback() -> None:
@@ -72,7 +72,7 @@ def test_states_that_reappear_in_time_cause_no_rollback() -> None:
     swarm.lost_step = -1
     swarm.run(swarm.now + APART_S)
     assert swarm.core.network.phase is Phase.READY
-    assert swarm.told("ready")[-1].step == 20
+    assert swarm.notified("ready")[-1].step == 20
     assert not any(entry.claim.from_step for entry in swarm.entries())
 
 
@@ -108,7 +108,7 @@ def test_offline_holders_are_awaited_indefinitely() -> None:
     swarm.lost_step = -1
     comes_back(swarm, D)
     assert network.phase is Phase.READY
-    assert swarm.told("ready")[-1].step == 20
+    assert swarm.notified("ready")[-1].step == 20
     assert not swarm.core.status().waits_for
 
 
@@ -129,7 +129,7 @@ def test_owner_may_revert_before_the_holders_return() -> None:
     swarm.feed(m.StatementRequested(9, "access", terms))
     swarm.run(swarm.now + 1.0)
     assert (network.phase, network.committed_step) == (Phase.READY, 10)
-    assert [answer.refusal for answer in swarm.said(m.Answer)] == [None]
+    assert [answer.refusal for answer in swarm.effects_of(m.Answer)] == [None]
 
 
 def test_states_count_as_lost_after_two_attempts_some_time_apart() -> None:

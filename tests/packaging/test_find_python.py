@@ -23,7 +23,7 @@ def test_the_running_python_is_accepted() -> None:
 
 
 @pytest.mark.parametrize(
-    ("environment", "said"),
+    ("environment", "message"),
     [
         ({"PYTHON": "/no such/python"}, "'/no such/python' is not one that runs"),
         ({"PYTHON": "{old}"}, "is Python 3.9.2"),
@@ -31,7 +31,7 @@ def test_the_running_python_is_accepted() -> None:
     ],
 )
 def test_a_missing_or_unsuitable_python_is_reported(
-    environment: dict[str, str], said: str, tmp_path: Path
+    environment: dict[str, str], message: str, tmp_path: Path
 ) -> None:
     old = tmp_path / "python"
     old.write_text('#!/bin/sh\n[ "$1" = --version ] && echo Python 3.9.2\n')
@@ -45,5 +45,5 @@ def test_a_missing_or_unsuitable_python_is_reported(
         **{name: value.format(old=old, bare=bare) for name, value in environment.items()}
     )
     assert result.returncode == 1
-    assert said in result.stderr
+    assert message in result.stderr
     assert not result.stdout

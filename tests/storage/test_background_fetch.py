@@ -55,7 +55,7 @@ async def until_kept(swarm: MemorySwarm, refs: Sequence[common_pb2.BlobRef]) -> 
 
 
 def sent(swarm: MemorySwarm, method: str) -> list[PendingCall]:
-    return [letter for letter in swarm.sent_calls if letter.method == method]
+    return [call for call in swarm.sent_calls if call.method == method]
 
 
 async def test_one_peer_gets_the_weights_and_the_others_fetch_them(tmp_path: Path) -> None:
@@ -63,9 +63,9 @@ async def test_one_peer_gets_the_weights_and_the_others_fetch_them(tmp_path: Pat
         _, refs = await submit(swarm)
         first, second, third = refs[0].holders
         assert all(list(ref.holders) == [first, second, third] for ref in refs)
-        assert [letter.to for letter in sent(swarm, "Blob/Put")] == [first] * len(refs)
+        assert [call.to for call in sent(swarm, "Blob/Put")] == [first] * len(refs)
         await until_kept(swarm, refs)
-        fetched = {(letter.source, letter.to) for letter in sent(swarm, "Blob/Get")}
+        fetched = {(call.source, call.to) for call in sent(swarm, "Blob/Get")}
         assert fetched == {(second, first), (third, second)}
 
 
@@ -73,8 +73,8 @@ async def test_pending_fetch_survives_a_restart_and_offline_holders(tmp_path: Pa
     async with MemorySwarm(tmp_path, "abcd") as swarm:
         cut_off: list[str] = []
 
-        def refuse(letter: PendingCall) -> None:
-            if letter.method == "Blob/Get" and letter.source in cut_off:
+        def refuse(call: PendingCall) -> None:
+            if call.method == "Blob/Get" and call.source in cut_off:
                 raise UnreachableError("the line is down")
 
         swarm.before.append(refuse)
@@ -97,8 +97,8 @@ async def test_pending_fetch_survives_a_restart_and_offline_holders(tmp_path: Pa
 async def test_peers_of_an_earlier_version_get_the_weights_directly(tmp_path: Path) -> None:
     async with MemorySwarm(tmp_path, "abcd") as swarm:
 
-        def refuse(letter: PendingCall) -> None:
-            if letter.method == "Data/KeepStates":
+        def refuse(call: PendingCall) -> None:
+            if call.method == "Data/KeepStates":
                 raise UnreachableError("there is no such method")
 
         swarm.before.append(refuse)

@@ -58,8 +58,8 @@ async def test_state_is_stored_locally_and_on_its_copies(tmp_path: Path) -> None
     async with MemorySwarm(tmp_path, "abcd") as swarm:
         ref = await swarm["a"].blobs.store(DATA, NET, ids(swarm, "bc"), "")
         assert ref == ref_to(swarm, "abc")
-        fetched = [letter for letter in swarm.sent_calls if letter.method == "Blob/Get"]
-        assert [(letter.source, letter.to) for letter in fetched] == [(*ids(swarm, "cb"),)]
+        fetched = [call for call in swarm.sent_calls if call.method == "Blob/Get"]
+        assert [(call.source, call.to) for call in fetched] == [(*ids(swarm, "cb"),)]
         assert [has(swarm, name) for name in "abcd"] == [True, True, True, False]
         assert await swarm["d"].blobs.fetch(ref, NET, "") == DATA
         assert has(swarm, "d")  # and is cached there
@@ -80,8 +80,8 @@ async def test_store_does_not_wait_long_for_a_suspended_peer(tmp_path: Path, dat
 
 
 async def test_peer_that_cannot_reach_the_first_copy_gets_an_upload(tmp_path: Path) -> None:
-    def cut(letter: PendingCall) -> None:
-        if letter.method == "Blob/Get":
+    def cut(call: PendingCall) -> None:
+        if call.method == "Blob/Get":
             raise UnreachableError("both are behind routers")
 
     async with MemorySwarm(tmp_path, "abc") as swarm:
@@ -214,7 +214,7 @@ async def test_corrupted_local_copy_is_fetched_again(tmp_path: Path) -> None:
 async def test_stalled_holder_times_out(tmp_path: Path) -> None:
     async with MemorySwarm(tmp_path, "abc") as swarm:
         await swarm["c"].blobs.store(DATA, NET, [], "")
-        swarm.before.append(lambda letter: hang(swarm) if letter.to == swarm["b"].peer_id else None)
+        swarm.before.append(lambda call: hang(swarm) if call.to == swarm["b"].peer_id else None)
         began = swarm.loop.time()
         assert await swarm["a"].blobs.fetch(ref_to(swarm, "bc"), NET, "") == DATA
         assert swarm.loop.time() - began < 2 * transfers.transfer_s(len(DATA))
@@ -348,8 +348,8 @@ async def test_truncated_changed_or_missing_state_in_a_directory_is_lost(
             file.write_bytes(spoiled)
         with lost("is damaged$" if spoiled is not None else "is not in "):
             await holder.fetch(ref, NET, url)
-        said = [message for message in caplog.messages if str(file) in message]
-        assert len(said) == (spoiled is not None), "which file it was, for who looks after it"
+        messages = [message for message in caplog.messages if str(file) in message]
+        assert len(messages) == (spoiled is not None), "which file it was, for who looks after it"
         await holder.store(DATA, NET, [], url)  # a peer that still has it repairs it
         assert await holder.fetch(ref, NET, url) == DATA
 

@@ -117,5 +117,5 @@ class Log:
 
     def close(self, by: str) -> common_pb2.Signed:
         """Adds the owner's cancellation, written by `by`."""
-        said = new_cancellation(keypair_of(OWNER), self.network_id, "enough", 1)
-        return self.add(new_closing(self.history, keypair_of(by), said))
+        cancellation = new_cancellation(keypair_of(OWNER), self.network_id, "enough", 1)
+        return self.add(new_closing(self.history, keypair_of(by), cancellation))

@@ -74,7 +74,7 @@ class Person:
         """The state of a proposal."""
         return self.sees.stage_of(self.sees.find(proposal), now_ms)
 
-    def says(self) -> list[SignedService]:
+    def all_published(self) -> list[SignedService]:
         """Everything that this machine would publish in the DHT."""
         known = (
             version.signed for place in self.lists.services() for version in self.lists.of(place)
@@ -83,14 +83,16 @@ class Person:
             {signed.SerializeToString(deterministic=True): signed for signed in known}.values()
         )
 
-    def receives(self, said: Sequence[SignedService]) -> None:
+    def receives(self, versions: Sequence[SignedService]) -> None:
         """Receives these versions from the DHT."""
-        for signed in said:
+        for signed in versions:
             self.lists.add(signed)
 
 
 def meet(*people: Person) -> None:
     """Gives each person everything that any of them knows."""
-    said = {signed.SerializeToString(): signed for person in people for signed in person.says()}
+    versions = {
+        signed.SerializeToString(): signed for person in people for signed in person.all_published()
+    }
     for person in people:
-        person.receives(list(said.values()))
+        person.receives(list(versions.values()))

@@ -162,7 +162,7 @@ class _Bursts:
         return any(begin <= at < end for begin, end in self._times)
 
 
-async def serve(count: int, lines: Callable[[], str], say: Callable[[str], None]) -> None:
+async def serve(count: int, lines: Callable[[], str], write_line: Callable[[str], None]) -> None:
     """Opens `count` proxies, prints their ports, and executes commands until the input ends.
 
     Each line is JSON with one or both of `to` (target ports by proxy number) and `delay_s` (the
@@ -170,7 +170,7 @@ async def serve(count: int, lines: Callable[[], str], say: Callable[[str], None]
     """
     async with trio.open_nursery() as nursery:
         proxies = [await Proxy(nursery, Random(number)).open() for number in range(count)]
-        say(json.dumps({"ports": [int(proxy.addr.rpartition("/")[2]) for proxy in proxies]}))
+        write_line(json.dumps({"ports": [int(proxy.addr.rpartition("/")[2]) for proxy in proxies]}))
         while line := await trio.to_thread.run_sync(lines, abandon_on_cancel=True):
             command = json.loads(line)
             for number, port in command.get("to", {}).items():
@@ -178,7 +178,7 @@ async def serve(count: int, lines: Callable[[], str], say: Callable[[str], None]
             if "delay_s" in command:
                 for proxy in proxies:
                     proxy.quality = Quality(delay_s=command["delay_s"])
-            say("{}")
+            write_line("{}")
         nursery.cancel_scope.cancel()
 
 

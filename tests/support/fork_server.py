@@ -69,19 +69,19 @@ class Forked:
         On a timeout, kills it and raises subprocess.TimeoutExpired.
         """
         self.stdin.close()
-        deadline, said = time.monotonic() + timeout, b""
+        deadline, data = time.monotonic() + timeout, b""
         with self.stdout:
             while select.select([self.stdout], [], [], max(0.0, deadline - time.monotonic()))[0]:
                 if not (more := os.read(self.stdout.fileno(), 1 << 16)):
                     break
-                said += more
+                data += more
         try:
             self.wait(max(0.0, deadline - time.monotonic()))
         except subprocess.TimeoutExpired:
             self.kill()
             self.wait(_KILLED_S)
             raise
-        return said
+        return data
 
     def send_signal(self, number: int) -> None:
         """Signals it, unless it has ended."""
@@ -94,9 +94,9 @@ class Forked:
     def _report(self, timeout: float | None) -> int:
         if not select.select([self._reports], [], [], timeout)[0]:
             raise subprocess.TimeoutExpired("a forked process", timeout or 0.0)
-        said = os.read(self._reports, _REPORT.size)
-        assert said, "the fork server is gone: see what it said on stderr"
-        return int(_REPORT.unpack(said)[0])
+        data = os.read(self._reports, _REPORT.size)
+        assert data, "the fork server is gone: see what it said on stderr"
+        return int(_REPORT.unpack(data)[0])
 
 
 class ForkServer:
@@ -241,11 +241,11 @@ def _run(arguments: list[str]) -> int:
 
 
 def _main() -> None:
-    talk = socket.socket(fileno=int(sys.argv[1]))
+    control_socket = socket.socket(fileno=int(sys.argv[1]))
     for module in sys.argv[2:]:
         importlib.import_module(module)
     gc.freeze()  # garbage collection would copy every shared page
-    start = _serve(talk)
+    start = _serve(control_socket)
     if start is None:
         return
     _set_environment(start["env"])

@@ -75,8 +75,8 @@ class Wire:
         self.sent_calls: list[PendingCall] = []
         self.before: list[Hook] = []
         self.after: list[Hook] = []
-        self.latency_s: Callable[[PendingCall], float] = lambda letter: 0.0
-        self.copies: Callable[[PendingCall], int] = lambda letter: 1
+        self.latency_s: Callable[[PendingCall], float] = lambda call: 0.0
+        self.copies: Callable[[PendingCall], int] = lambda call: 1
         self.also: dict[str, tuple[str, ...]] = {}
         self.tickets: dict[str, tuple[bytes, ...]] = {}
         self.streams: dict[str, dict[MessageStream[Any], None]] = {}  # open ones, by peer
@@ -130,17 +130,17 @@ class Wire:
             stream.reset()
 
     async def carry(
-        self, letter: PendingCall, send: Callable[[], Awaitable[T]], timeout_s: float
+        self, call: PendingCall, send: Callable[[], Awaitable[T]], timeout_s: float
     ) -> T:
         """Delivers a call, or several copies of it, through the hooks."""
 
         async def once() -> T:
             try:
                 async with asyncio.timeout(timeout_s):
-                    await self.sent(letter)
+                    await self.sent(call)
                     answer = await send()
-                    await self.past(self.after, letter)
-                    await asyncio.sleep(self.latency_s(letter))
+                    await self.past(self.after, call)
+                    await asyncio.sleep(self.latency_s(call))
                     return answer
             except TimeoutError:
                 raise UnreachableError("the peer did not answer in time") from None
@@ -151,28 +151,28 @@ class Wire:
             except P2PNetError:
                 pass  # nobody waits for a duplicate's reply
 
-        for _ in range(self.copies(letter) - 1):
+        for _ in range(self.copies(call) - 1):
             task = asyncio.create_task(stray())
             self._strays[task] = None
             task.add_done_callback(self._strays.pop)
         return await once()
 
-    async def sent(self, letter: PendingCall) -> None:
-        self.sent_calls.append(letter)
-        await asyncio.sleep(self.latency_s(letter))
-        await self.past(self.before, letter)
+    async def sent(self, call: PendingCall) -> None:
+        self.sent_calls.append(call)
+        await asyncio.sleep(self.latency_s(call))
+        await self.past(self.before, call)
 
-    async def past(self, hooks: Sequence[Hook], letter: PendingCall) -> None:
+    async def past(self, hooks: Sequence[Hook], call: PendingCall) -> None:
         for hook in list(hooks):
-            done = hook(letter)
+            done = hook(call)
             if inspect.isawaitable(done):
                 await done
         self.notify_waiters()
-        source, to = self.nodes.get(letter.source), self.nodes.get(letter.to)
+        source, to = self.nodes.get(call.source), self.nodes.get(call.to)
         if source is not None and not source.machine.alive:
             await asyncio.get_running_loop().create_future()  # never delivered
-        if to is None or not to.machine.alive or not self.is_seen(letter.to):
-            raise UnreachableError(f"cannot reach peer {keys.short(letter.to)}")
+        if to is None or not to.machine.alive or not self.is_seen(call.to):
+            raise UnreachableError(f"cannot reach peer {keys.short(call.to)}")
 
 
 class _Dialer(Dialer):
@@ -192,27 +192,27 @@ class _Dialer(Dialer):
         *,
         timeout_s: float,
     ) -> M:
-        letter = PendingCall(self._me, contact.peer_id, method, request)
+        pending = PendingCall(self._me, contact.peer_id, method, request)
         send = partial(super().call, contact, method, request, reply_type, timeout_s=timeout_s)
-        return await self._wire.carry(letter, send, timeout_s)
+        return await self._wire.carry(pending, send, timeout_s)
 
     async def hop(
         self, contact: PeerContact, request: Request, payload: Buffer | None, *, timeout_s: float
     ) -> Answer:
         method = f"VNode/{type(request).__name__.removesuffix('Request')}"
         data = None if payload is None else bytes(payload)
-        letter = PendingCall(self._me, contact.peer_id, method, request, data)
+        pending = PendingCall(self._me, contact.peer_id, method, request, data)
         send = partial(super().hop, contact, request, payload, timeout_s=timeout_s)
-        return await self._wire.carry(letter, send, timeout_s)
+        return await self._wire.carry(pending, send, timeout_s)
 
     @asynccontextmanager
     async def stream(
         self, contact: PeerContact, method: str, reply_type: type[M], *, timeout_s: float
     ) -> AsyncIterator[MessageStream[M]]:
-        letter = PendingCall(self._me, contact.peer_id, method, None)
+        pending = PendingCall(self._me, contact.peer_id, method, None)
         try:
             async with asyncio.timeout(timeout_s):
-                await self._wire.sent(letter)
+                await self._wire.sent(pending)
         except TimeoutError:
             raise UnreachableError("the peer did not answer in time") from None
         async with super().stream(contact, method, reply_type, timeout_s=timeout_s) as stream:
@@ -220,6 +220,6 @@ class _Dialer(Dialer):
             streams[stream] = None
             try:
                 yield stream
-                await self._wire.past(self._wire.after, letter)
+                await self._wire.past(self._wire.after, pending)
             finally:
                 streams.pop(stream, None)

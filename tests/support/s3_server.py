@@ -210,8 +210,8 @@ class _Handler(BaseHTTPRequestHandler):
             parts = self.s3.parts.pop(upload)
             self.s3.put(key, b"".join(parts[n] for n in sorted(parts)), only_if_new=False)
             name = "CompleteMultipartUploadResult"
-        said = f"<Key>{escape(key)}</Key><UploadId>{upload}</UploadId><ETag>1</ETag>"
-        self._answer(200, f"<{name}><Bucket>{self.s3.bucket}</Bucket>{said}</{name}>".encode())
+        message = f"<Key>{escape(key)}</Key><UploadId>{upload}</UploadId><ETag>1</ETag>"
+        self._answer(200, f"<{name}><Bucket>{self.s3.bucket}</Bucket>{message}</{name}>".encode())
 
     def do_GET(self) -> None:
         key = self._begin()

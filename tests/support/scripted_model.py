@@ -31,7 +31,7 @@ CONTEXT = 512
 def tokenizer_files() -> dict[str, str]:
     """A byte-level tokenizer with a few special tokens and a chat template."""
     sent_calls = sorted(pre_tokenizers.ByteLevel.alphabet())
-    words = {letter: number for number, letter in enumerate(sent_calls)}
+    words = {call: number for number, call in enumerate(sent_calls)}
     model = Model(models.BPE(words, []))
     model.pre_tokenizer = pre_tokenizers.ByteLevel(add_prefix_space=False)
     model.decoder = decoders.ByteLevel()

@@ -42,8 +42,8 @@ class Control(BaseHTTPRequestHandler):
         self._answer(DESCRIPTION)
 
     def do_POST(self) -> None:
-        said = self.rfile.read(int(self.headers["Content-Length"])).decode()
-        value = dict(re.findall(r"<New(\w+)[^>]*>([^<]*)</New", said))
+        body = self.rfile.read(int(self.headers["Content-Length"])).decode()
+        value = dict(re.findall(r"<New(\w+)[^>]*>([^<]*)</New", body))
         action = self.headers["SOAPAction"].strip('"').rpartition("#")[2]
         result = ""
         match action:

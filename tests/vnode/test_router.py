@@ -115,8 +115,8 @@ async def test_an_empty_cache_is_filled_from_the_dht(tmp_path: Path) -> None:
 
     async with MemorySwarm(tmp_path, "abcd") as swarm:
 
-        def forget(letter: PendingCall) -> None:
-            if letter.method == "VNode/Train":
+        def forget(call: PendingCall) -> None:
+            if call.method == "VNode/Train":
                 for node in swarm.nodes.values():
                     node.host.forget_locations()
 
@@ -145,8 +145,8 @@ def answering(swarm: MemorySwarm, answer: Refusing) -> None:
             caller: Caller,
             peer_id: str = node.peer_id,
         ) -> tuple[vnode_pb2.HopReply, Buffer | None]:
-            said = answer(PendingCall(caller.peer_id, peer_id, "VNode/Train", request))
-            return vnode_pb2.HopReply(refusal=said), None
+            reply = answer(PendingCall(caller.peer_id, peer_id, "VNode/Train", request))
+            return vnode_pb2.HopReply(refusal=reply), None
 
         node.answer_hop = hop
 
@@ -187,8 +187,8 @@ async def test_a_host_that_is_behind_is_waited_for(tmp_path: Path) -> None:
             if entry.host != swarm["a"].peer_id
         )
 
-        async def late(letter: PendingCall) -> None:
-            if letter.method == "PNode/Allocate" and letter.to == slow:
+        async def late(call: PendingCall) -> None:
+            if call.method == "PNode/Allocate" and call.to == slow:
                 await asyncio.sleep(0.2)
 
         swarm.before.append(late)
@@ -275,7 +275,7 @@ async def test_a_silent_host_costs_a_bounded_time(tmp_path: Path) -> None:
 async def test_a_lost_message_is_a_failed_hop(tmp_path: Path) -> None:
     async with MemorySwarm(tmp_path, "ab") as swarm:
 
-        def lose(letter: PendingCall) -> None:
+        def lose(call: PendingCall) -> None:
             raise UnreachableError("lost")
 
         swarm.before.append(lose)
@@ -297,7 +297,7 @@ async def test_every_error_becomes_a_failed_hop(
 ) -> None:
     async with MemorySwarm(tmp_path, "ab") as swarm:
 
-        def fail(letter: PendingCall) -> None:
+        def fail(call: PendingCall) -> None:
             raise error
 
         async def here() -> common_pb2.Refusal | None:
@@ -410,7 +410,7 @@ async def test_auto_codec_adapts_to_the_link(tmp_path: Path) -> None:
             await router.send(net, message(), payload, blackhole_port)
         assert codecs[0] == RAW
         seconds = 0.5
-        swarm.latency_s = lambda letter: seconds / 2
+        swarm.latency_s = lambda call: seconds / 2
         for _ in range(20):  # until the fast samples are forgotten
             await router.send(net, message(), bytes(array.nbytes), blackhole_port)
         head, payload = await router.encode(net, "out", array, AUTO)

@@ -111,13 +111,13 @@ def test_bad_states_are_refused(name: str) -> None:
 def test_state_must_match_the_expected_tensors() -> None:
     expected = {"param.a": Expected("float32", (2, 3))}
     check_state({"param.a": np.zeros((2, 3), np.float32)}, expected)
-    for tensors, says in (
+    for tensors, message in (
         ({}, "lacks the tensor param.a"),
         ({"param.a": np.zeros((3, 2), np.float32)}, r"float32\[3,2\], not float32\[2,3\]"),
         ({"param.a": np.zeros((2, 3))}, "float64"),
         ({"param.a": np.zeros((2, 3), np.float32), "x": np.zeros(1)}, "unknown tensor"),
     ):
-        with pytest.raises(MalformedError, match=says):
+        with pytest.raises(MalformedError, match=message):
             check_state(tensors, expected)
 
 

@@ -54,9 +54,9 @@ def client_hello() -> bytes:
     """A TLS ClientHello."""
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
     out = ssl.MemoryBIO()
-    talk = context.wrap_bio(ssl.MemoryBIO(), out, server_hostname="node")
+    stream = context.wrap_bio(ssl.MemoryBIO(), out, server_hostname="node")
     with contextlib.suppress(ssl.SSLWantReadError):
-        talk.do_handshake()
+        stream.do_handshake()
     return out.read()
 
 
@@ -168,9 +168,9 @@ class Stranger:
             return
         stream = await connection.muxed.open_stream()
         try:
-            talk = await propose(stream, protocol, data)
+            channel = await propose(stream, protocol, data)
             await stream.close()
-            while await talk.stream.read():
+            while await channel.stream.read():
                 pass
         finally:
             await stream.reset()
@@ -332,12 +332,12 @@ class Stranger:
                 connection = network._connections.best(self.peer_id)
                 assert connection is not None
                 stream = await connection.muxed.open_stream()
-                talk = await propose(stream, KAD)
+                channel = await propose(stream, KAD)
                 with contextlib.suppress(P2PNetError):
                     for piece in pieces:
-                        await talk.stream.write(piece)
-                    await talk.stream.close()
-                    while await talk.stream.read():
+                        await channel.stream.write(piece)
+                    await channel.stream.close()
+                    while await channel.stream.read():
                         pass
 
         for _ in range(self.count):

@@ -64,7 +64,7 @@ class Core:
 
     def __init__(self) -> None:
         self.core = Kademlia(keypair(100).peer_id, random.Random(0), open_record)
-        self.liar = keypair(101).peer_id
+        self.attacker = keypair(101).peer_id
         self.now = 0.0
         self._last_id = 0
         for vnode in ("held", "gone"):
@@ -117,12 +117,12 @@ class Core:
         return None
 
     def _meet_byzantine_peer(self) -> None:
-        if self.core.local.table.get(self.liar) is None:
-            todo = self.handle(ev.PeerSeen(self.liar, ("/ip4/192.0.2.9/tcp/1",), True, True))
+        if self.core.local.table.get(self.attacker) is None:
+            todo = self.handle(ev.PeerSeen(self.attacker, ("/ip4/192.0.2.9/tcp/1",), True, True))
             for effect in todo:
                 if isinstance(effect, ev.SendRequest):
                     self._answer(effect, None)
-            assert self.core.local.table.get(self.liar) is not None
+            assert self.core.local.table.get(self.attacker) is not None
 
     def _answer(self, request: ev.SendRequest, value: bytes | None) -> list[ev.Effect]:
         kind, key = request.message.kind, request.message.key
@@ -194,12 +194,12 @@ def judge_shell(count: int) -> Taken:
             now=trio.current_time,
             wall_ms=lambda: WALL_MS,
         )
-        liar = fabric.network(keypair(101), lairs)
-        lie = b""
+        attacker = fabric.network(keypair(101), lairs)
+        forgery = b""
 
         async def answer(peer_id: str, data: bytes) -> bytes | None:
             request = wire.parse(data)
-            value = lie if request.kind is Kind.GET_VALUE else request.value
+            value = forgery if request.kind is Kind.GET_VALUE else request.value
             return wire.serialise(Message(request.kind, request.key, value))
 
         async def answer_batch(peer_id: str, data: bytes) -> bytes | None:
@@ -207,21 +207,21 @@ def judge_shell(count: int) -> Taken:
                 [await answer(peer_id, one) or b"" for one in wire.parse_batch(data)]
             )
 
-        liar.serve(KAD_PROTOCOL, answer)
-        liar.serve(RECORD_PROTOCOL, answer_batch)
+        attacker.serve(KAD_PROTOCOL, answer)
+        attacker.serve(RECORD_PROTOCOL, answer_batch)
 
         async def put(case: Case) -> bool:
             request = wire.serialise(Message(Kind.PUT_VALUE, case.key, case.value))
-            await liar.connect(keypair(100).peer_id, [addr], timeout_s=1)
+            await attacker.connect(keypair(100).peer_id, [addr], timeout_s=1)
             try:
-                await liar.request(keypair(100).peer_id, KAD_PROTOCOL, request, timeout_s=1)
+                await attacker.request(keypair(100).peer_id, KAD_PROTOCOL, request, timeout_s=1)
             except UnreachableError:
                 pass  # it was refused
             return await get(case, b"")
 
         async def get(case: Case, answered: bytes) -> bool:
-            nonlocal lie
-            lie = answered
+            nonlocal forgery
+            forgery = answered
             await dht.meet(keypair(101).peer_id, [lairs])
             try:
                 return any(_is(r.signed, case) for r in await dht.get(case.key))
@@ -326,7 +326,7 @@ MUTANTS: dict[str, tuple[Callable[[pytest.MonkeyPatch], None], tuple[str, ...]]]
         _no_signatures,
         ("anothers_signature", "bit_of_signature"),
     ),
-    "countersignatures": (_no_countersignature, ("hosts_word_forged",)),
+    "countersignatures": (_no_countersignature, ("acceptance_forged",)),
     "grants": (_no_grant, ("granted_to_another", "network_not_granted")),
     "keys": (_no_key_check, ("anothers_key",)),
     "canonical form": (_no_canonical_form, ("unknown_field", "long_varint", "other_order")),

@@ -38,8 +38,8 @@ KINDS = (("out",), ("back",), ("sum",), ("state",), ("out", "back", "sum"))
 
 
 def swarm(make_faulty: Callable[[int], Behaviour], **honest: str) -> dict[str, Behaviour]:
-    liars = {f"liar{number}": make_faulty(number) for number in range(FAULTY_HOSTS)}
-    return liars | {f"honest{n}": Behaviour(**honest) for n in range(HOSTS - FAULTY_HOSTS)}
+    faulty_hosts = {f"liar{number}": make_faulty(number) for number in range(FAULTY_HOSTS)}
+    return faulty_hosts | {f"honest{n}": Behaviour(**honest) for n in range(HOSTS - FAULTY_HOSTS)}
 
 
 def played(
@@ -74,9 +74,9 @@ def judge_all(runs: list[Outcome]) -> None:
     """R21."""
     assert sum(run.wrong for run in runs) == 0
     assert honest_ones(runs) == []
-    lies = [run.lies.get(host, 0) for run in runs for host in run.quarantined]
-    assert len(lies) > 2 * len(runs)  # nearly all of them
-    assert quantiles(lies, n=100)[98] <= 3
+    faults = [run.faults.get(host, 0) for run in runs for host in run.quarantined]
+    assert len(faults) > 2 * len(runs)  # nearly all of them
+    assert quantiles(faults, n=100)[98] <= 3
     assert extra(runs) <= 1.2
 
 
@@ -94,8 +94,8 @@ class Trusting(StepVerification):
 class Blaming(TensorOrder):
     """Blames every host with a wrong output, even if its input was already wrong."""
 
-    def is_at_fault(self, said: Statement, values: Mapping[str, bytes]) -> bool:
-        return any(values.get(name, value) != value for name, value in said.made.items())
+    def is_at_fault(self, statement: Statement, values: Mapping[str, bytes]) -> bool:
+        return any(values.get(name, value) != value for name, value in statement.made.items())
 
 
 def test_r21_mutant_without_comparison_commits_wrong_results() -> None:
@@ -118,22 +118,22 @@ def intermittent(rng: random.Random) -> dict[str, Behaviour]:
     """
     seed = rng.random()
 
-    def lies(step: int) -> bool:
+    def faults(step: int) -> bool:
         return (
             step > 50
             and step % SNAPSHOT_EVERY != 0
             and random.Random(f"{seed}{step}").random() < 0.1
         )
 
-    return swarm(lambda n: Behaviour(lies, ("out", "back", "sum"), "pact"))
+    return swarm(lambda n: Behaviour(faults, ("out", "back", "sum"), "pact"))
 
 
 def judge_some(runs: list[Outcome]) -> None:
     """R22."""
-    lies = [run.lies[host] for run in runs for host in run.quarantined if host in run.lies]
+    faults = [run.faults[host] for run in runs for host in run.quarantined if host in run.faults]
     assert honest_ones(runs) == []
-    assert len(lies) > len(runs)  # a rarely chosen host may not have had enough faults
-    assert median(lies) <= 20
+    assert len(faults) > len(runs)  # a rarely chosen host may not have had enough faults
+    assert median(faults) <= 20
     assert extra(runs) <= 0.15
 
 
@@ -144,10 +144,10 @@ def test_intermittent_faults_are_detected_quickly(
     """The orchestrator either resolves disputes itself, or lacks the memory to do so."""
     runs = played("auto", STEPS if scale.as_written else 2 * SHORT, intermittent, judges=judges)
     judge_some(runs)
-    lies = [run.lies[host] for run in runs for host in run.quarantined]
+    faults = [run.faults[host] for run in runs for host in run.quarantined]
     wrong = sum(run.wrong for run in runs), sum(run.commits for run in runs)
     figure(
-        f"{len(lies)} condemned, median {median(lies)} lies, {extra(runs):.0%} more computing; "
+        f"{len(faults)} condemned, median {median(faults)} lies, {extra(runs):.0%} more computing; "
         f"{wrong[0]} of {wrong[1]} commits have a lie"
     )
 

@@ -67,14 +67,14 @@ class Behaviour:
         rounds: its numerics; results agree only between hosts with the same ones.
     """
 
-    lies: Callable[[int], bool] = lambda step: False
+    faults: Callable[[int], bool] = lambda step: False
     what: tuple[str, ...] = ("out", "back", "sum")
     tells: str = ""
     rounds: str = "a"
 
     def make(self, what: str, step: int, *parts: object) -> bytes:
         """The result of a computation, correct or not."""
-        if what in self.what and self.lies(step):
+        if what in self.what and self.faults(step):
             return mix("lie", self.tells, step, *parts)
         return mix(self.rounds, *parts)
 
@@ -87,7 +87,7 @@ class Outcome:
     wrong: int = 0  # commits that honest hosts would not have made
     steps: int = 0
     computed: int = 0  # steps, including recomputed ones
-    lies: dict[str, int] = field(default_factory=dict)  # faulty steps before quarantine, by host
+    faults: dict[str, int] = field(default_factory=dict)  # faulty steps before quarantine, by host
     quarantined: dict[str, None] = field(default_factory=dict)
     comparisons: int = 0
 
@@ -197,9 +197,9 @@ class VerifiedNetwork:
         self._state, self._right = new, dict(new)  # only new faults count as wrong
 
     def _judge(self, verdicts: Mapping[str, bool]) -> None:
-        for host, has_lied in verdicts.items():
-            self._barred[host] = QUARANTINED if has_lied else 0
-            if has_lied:
+        for host, is_faulty in verdicts.items():
+            self._barred[host] = QUARANTINED if is_faulty else 0
+            if is_faulty:
                 self.out.quarantined[host] = None
 
     def _bar(self, suspects: Sequence[str]) -> None:
@@ -225,11 +225,11 @@ class VerifiedNetwork:
         self.out.computed += 1
         for host in dict.fromkeys(h for on in assignment.copies.values() for h in on):
             does = self.hosts[host]
-            if host in made and does.lies(step) and host not in self.out.quarantined:
-                self.out.lies[host] = self.out.lies.get(host, 0) + 1
+            if host in made and does.faults(step) and host not in self.out.quarantined:
+                self.out.faults[host] = self.out.faults.get(host, 0) + 1
             signed = common_pb2.Signed(public_key=host.encode())
-            said = Statement(host, got.get(host, {}), made.get(host, {}), does.rounds, signed)
-            self._checks.stated(said, step, assignment)
+            statement = Statement(host, got.get(host, {}), made.get(host, {}), does.rounds, signed)
+            self._checks.stated(statement, step, assignment)
         return sums
 
     def _step(
@@ -250,7 +250,7 @@ class VerifiedNetwork:
             host = on[vnode]
             return hosts[host].make(what, step, what, vnode, states[vnode, host], *parts)
 
-        def told(giver: str, taker: str, name: str, value: bytes) -> None:
+        def received_by(giver: str, taker: str, name: str, value: bytes) -> None:
             if whole or giver != taker:
                 made.setdefault(giver, {})[name] = value
             if giver != taker:
@@ -262,7 +262,7 @@ class VerifiedNetwork:
         for number, vnode in enumerate(vnodes):
             if number:
                 before = vnodes[number - 1]
-                told(on[before], on[vnode], output_name(0, before), values[-1])
+                received_by(on[before], on[vnode], output_name(0, before), values[-1])
             values.append(make(vnode, "out", values[-1]))
         made.setdefault(on["loss"], {})[result_name(0)] = values[-1]
         sums = {"loss": b""}
@@ -270,7 +270,7 @@ class VerifiedNetwork:
         for number in range(len(vnodes) - 2, -1, -1):
             vnode, after = vnodes[number], vnodes[number + 1]
             gradient = make(after, "back", gradient, values[number + 1])
-            told(on[after], on[vnode], gradient_name(0, after, 0), gradient)
+            received_by(on[after], on[vnode], gradient_name(0, after, 0), gradient)
             sums[vnode] = make(vnode, "sum", gradient, values[number])
             name = sum_name(vnode, 0, (0, 1))
             made.setdefault(on[vnode], {})[name] = sums[vnode]

@@ -26,10 +26,10 @@ def printed(kind: str, *options: str) -> str:
 
 def joins_with(command: list[str], data_dir: Path) -> bool:
     """Whether `command` runs a node in this data dir."""
-    program, verb, *flags = command
+    program, subcommand, *flags = command
     version = subprocess.run([program, "--version"], capture_output=True, text=True, check=True)
     assert version.stdout.startswith("p2pnet")
-    return verb == "join" and join.make_context("join", flags).params["data_dir"] == data_dir
+    return subcommand == "join" and join.make_context("join", flags).params["data_dir"] == data_dir
 
 
 @pytest.mark.parametrize("name", ["node", *ODD])

@@ -57,11 +57,11 @@ def test_flags_override_the_file_and_the_file_overrides_defaults(tmp_path: Path)
     assert context.params["bootstrap"] == ("/ip4/192.0.2.1/tcp/1", "peers.txt")
     assert context.params["listen"] == ("/ip4/127.0.0.1/tcp/0",)
     assert context.params["relay_bytes_per_s"] == 1.25e6
-    said = shown("--data-dir", str(tmp_path), "--threads", "1")
-    assert said["memory"] == ("4GiB", str(file))
-    assert said["threads"] == ("1", "flag")
-    assert said["relay"] == ("10Mbit", "default")
-    assert said["device"] == ("auto", "default")
+    output = shown("--data-dir", str(tmp_path), "--threads", "1")
+    assert output["memory"] == ("4GiB", str(file))
+    assert output["threads"] == ("1", "flag")
+    assert output["relay"] == ("10Mbit", "default")
+    assert output["device"] == ("auto", "default")
 
 
 def test_an_environment_variable_overrides_the_file(
@@ -71,10 +71,10 @@ def test_an_environment_variable_overrides_the_file(
     monkeypatch.setenv("P2PNET_DATA_DIR", str(tmp_path))
     monkeypatch.setenv("P2PNET_BOOTSTRAP", "others.txt")
     monkeypatch.setenv("P2PNET_DEDICATED", "0")
-    said = shown()
-    assert said["bootstrap"] == ("others.txt", "environment")
-    assert said["data-dir"] == (str(tmp_path), "environment")
-    assert said["dedicated"] == (False, "environment")
+    output = shown()
+    assert output["bootstrap"] == ("others.txt", "environment")
+    assert output["data-dir"] == (str(tmp_path), "environment")
+    assert output["dedicated"] == (False, "environment")
     assert parsed().params["bootstrap"] == ()  # `join` reads the variable
 
 
@@ -95,7 +95,7 @@ def test_the_file_may_have_any_common_encoding(tmp_path: Path, encoding: str) ->
 
 
 @pytest.mark.parametrize(
-    ("text", "said"),
+    ("text", "output"),
     [
         ("memroy = 1", "there is no 'memroy'; the nearest key is 'memory'"),
         ("grpc_port = 1", "the nearest key is 'grpc-port'"),
@@ -111,13 +111,13 @@ def test_the_file_may_have_any_common_encoding(tmp_path: Path, encoding: str) ->
         ("name = 'K\xf6ln'", "line 1 is not UTF-8"),
     ],
 )
-def test_mistakes_in_the_file_are_reported(tmp_path: Path, text: str, said: str) -> None:
+def test_mistakes_in_the_file_are_reported(tmp_path: Path, text: str, output: str) -> None:
     file = tmp_path / "node.toml"
     file.write_bytes(text.encode("latin-1"))
     with pytest.raises(UsageError) as error:
         parsed("--config", str(file))
     assert str(error.value).startswith(str(file))
-    assert said in str(error.value)
+    assert output in str(error.value)
     assert "\n" not in str(error.value)
 
 

@@ -114,16 +114,16 @@ def test_the_socket_of_a_killed_node_is_removed(tmp_path: Path) -> None:
     assert not node.path.exists()
 
 
-@pytest.mark.parametrize("verb", [["purge", "--yes"], ["networks"]])
+@pytest.mark.parametrize("command", [["purge", "--yes"], ["networks"]])
 def test_an_unreadable_directory_is_reported_with_its_owner(
-    verb: list[str], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    command: list[str], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """As after `sudo p2pnet join`. click would only report that the directory is unreadable."""
     fill(tmp_path, ["identity"])
     user = os.geteuid() + 1
     monkeypatch.setattr(os, "geteuid", lambda: user)
     monkeypatch.setattr(os, "access", lambda path, mode: False)
-    done = CliRunner().invoke(cli, [*verb, "--data-dir", str(tmp_path)])
+    done = CliRunner().invoke(cli, [*command, "--data-dir", str(tmp_path)])
     assert isinstance(done.exception, UsageError)
     assert "sudo chown -R" in str(done.exception)
     assert files(tmp_path) == ["identity"]

@@ -124,8 +124,8 @@ def test_every_step_matches_torch(name: str, parts: int, clip: float, scale: Sca
         return
     found = torch_names(graph, in_process.weights())
     for key, tensor in model.state_dict().items():
-        apart = np.linalg.norm(found[key] - tensor.numpy())
-        assert apart <= 1e-6 * np.linalg.norm(tensor.numpy()), key
+        separate = np.linalg.norm(found[key] - tensor.numpy())
+        assert separate <= 1e-6 * np.linalg.norm(tensor.numpy()), key
 
 
 def test_cheap_operations_join_their_inputs_group() -> None:
@@ -137,8 +137,8 @@ def test_cheap_operations_join_their_inputs_group() -> None:
         "layer1.relu_1": "layer1.conv2",
     }  # fmt: skip
     assert graph.loss.group == graph.node(graph.output).group
-    apart = graph_of(EXAMPLES["resnet"].make(), (3, 8, 8), fuse=False)
-    assert not any(node.group for node in (*apart.nodes, apart.loss))
+    separate = graph_of(EXAMPLES["resnet"].make(), (3, 8, 8), fuse=False)
+    assert not any(node.group for node in (*separate.nodes, separate.loss))
 
 
 def test_tied_head_shares_the_embeddings_weight() -> None:

@@ -60,7 +60,7 @@ class Mine(nn.Module):
 
 
 @pytest.mark.parametrize(
-    ("describe", "given", "says"),
+    ("describe", "given", "message"),
     [
         (
             described_loss,
@@ -76,8 +76,8 @@ class Mine(nn.Module):
         ),
     ],
 )
-def test_unsupported_settings_are_reported(describe: Any, given: object, says: str) -> None:
-    with pytest.raises(SpecError, match=says):
+def test_unsupported_settings_are_reported(describe: Any, given: object, message: str) -> None:
+    with pytest.raises(SpecError, match=message):
         describe(given)
 
 
@@ -108,14 +108,14 @@ async def test_open_settings_are_chosen_for_the_swarm(
     async with MemorySwarm(tmp_path, "abc") as swarm, InMemory(swarm, tmp_path) as client:
         net = await client.submit({**SMALL, "name": "open"})
         assert (await net.graph()).micro_batches == 4
-        said = await client.submit({**SMALL, "name": "said", "micro_batches": 1})
-        assert (await said.graph()).micro_batches == 1
+        submitted = await client.submit({**SMALL, "name": "said", "micro_batches": 1})
+        assert (await submitted.graph()).micro_batches == 1
         planned.clear()
         planned["batch_max"] = 16  # memory allows no larger batch
         little = await client.submit({**SMALL, "name": "little"})
         assert (await little.graph()).batch_max == 16
-        said = await client.submit({**SMALL, "name": "said-too", "batch_max": 64})
-        assert (await said.graph()).batch_max == 64
+        submitted = await client.submit({**SMALL, "name": "said-too", "batch_max": 64})
+        assert (await submitted.graph()).batch_max == 64
         planned.clear()  # by now the swarm has room for any batch
         again = await client.submit({**SMALL, "name": "open"}, exist_ok=True)
         assert again.info.network_id == net.info.network_id

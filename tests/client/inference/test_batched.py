@@ -51,9 +51,9 @@ async def test_chunks_arrive_in_order_with_backpressure(tmp_path: Path) -> None:
             if len(found) == 1:
                 await asyncio.sleep(5)
                 asked = {
-                    letter.request.request_id
-                    for letter in swarm.sent_calls
-                    if letter.method == "VNode/Forward"
+                    call.request.request_id
+                    for call in swarm.sent_calls
+                    if call.method == "VNode/Forward"
                 }
                 assert len(asked) == client.CHUNKS_AT_ONCE
         assert is_right(np.concatenate(found), x)
@@ -120,9 +120,9 @@ async def test_missing_samples_have_a_location_and_a_reason(tmp_path: Path) -> N
         items: list[Chunk | Missing] = []
         lost: list[bytes] = []
 
-        def hook(letter: PendingCall) -> None:
-            if letter.method == "VNode/Forward" and len(items) >= 1:
-                lost.append(letter.request.request_id)
+        def hook(call: PendingCall) -> None:
+            if call.method == "VNode/Forward" and len(items) >= 1:
+                lost.append(call.request.request_id)
                 raise UnreachableError("a tree fell on the line")
 
         swarm.before.append(hook)

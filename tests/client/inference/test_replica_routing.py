@@ -28,7 +28,7 @@ async def test_replicas_share_the_load(tmp_path: Path, replicas: int, hosts: str
         outcome = await client.infer_all(InferenceRouter(session, network, graph), {"x": x})
         assert not outcome.missing
         np.testing.assert_allclose(outcome.output, plain_output(0, x), rtol=1e-5, atol=1e-6)
-        hops = [letter for letter in swarm.sent_calls if letter.method == "VNode/Forward"]
+        hops = [call for call in swarm.sent_calls if call.method == "VNode/Forward"]
         assert {hop.request.replica for hop in hops} == set(range(replicas))
         rows = await session.where_is(network)
         hosts_of: dict[str, list[str]] = {}

@@ -121,7 +121,7 @@ async def test_group_is_called_with_one_request(tmp_path: Path) -> None:
         y.backward(torch.ones_like(y))
         before = len(swarm.sent_calls)
         found = await calls.forward("ffn", [x.detach().numpy()])
-        assert sum(letter.method == "VNode/Part" for letter in swarm.sent_calls[before:]) == 1
+        assert sum(call.method == "VNode/Part" for call in swarm.sent_calls[before:]) == 1
         np.testing.assert_allclose(found[0], y.detach().numpy(), rtol=1e-6, atol=1e-6)
         back = await calls.backward("ffn", [x.detach().numpy()], [np.ones((5, 6), np.float32)])
         assert x.grad is not None
@@ -207,7 +207,7 @@ async def test_invalid_tensors_are_rejected_before_sending(tmp_path: Path) -> No
                 await calls.forward("fc1", inputs)
         with pytest.raises(UsageError, match="no part 'fc9'"):
             await calls.forward("fc9", [some(2, 6)])
-        assert not [letter for letter in swarm.sent_calls[before:] if letter.method == "VNode/Part"]
+        assert not [call for call in swarm.sent_calls[before:] if call.method == "VNode/Part"]
 
 
 async def test_host_refuses_malformed_requests(tmp_path: Path) -> None:
@@ -218,7 +218,7 @@ async def test_host_refuses_malformed_requests(tmp_path: Path) -> None:
         calls = SubgraphCalls(session, info, graph)
         await calls.forward("fc1", [some(2, 6)])
         good = next(
-            letter.request for letter in reversed(swarm.sent_calls) if letter.method == "VNode/Part"
+            call.request for call in reversed(swarm.sent_calls) if call.method == "VNode/Part"
         )
         host = swarm["a"].peer_id
 
@@ -263,7 +263,7 @@ async def test_host_refuses_invalid_subgraph_training(tmp_path: Path) -> None:
     async with trained_by_callers(tmp_path) as (swarm, network):
         x, gradient = some(2, 6), some(2, 8)
         await network.backward_parts({"fc1": [x, gradient]})
-        asked = [letter for letter in swarm.sent_calls if letter.method == "VNode/Parts"]
+        asked = [call for call in swarm.sent_calls if call.method == "VNode/Parts"]
         good = asked[0].request
         payload = encode_all([x, gradient])[1]
 
@@ -344,8 +344,8 @@ async def test_callers_train_a_network_like_torch(
     async with MemorySwarm(tmp_path, hosts) as swarm:
         session = MemorySession(swarm)
         if len(hosts) == 1:  # one stream keeps the order; in-memory messages may not
-            swarm.latency_s = lambda letter: (
-                LATENCY_S / 2 if letter.method == "VNode/Decided" else LATENCY_S
+            swarm.latency_s = lambda call: (
+                LATENCY_S / 2 if call.method == "VNode/Decided" else LATENCY_S
             )
         graph = small_graph(**TRAINED, **changes)
         info = await submit(session, graph, swarm["a"].peer_id)
@@ -457,7 +457,7 @@ async def test_trainer_reads_its_writes_while_steps_are_replayed(tmp_path: Path)
         assert network.uncommitted_step == 5
         rows = await session.where_is(info, ("fc1",))
         swarm.kill(rows[0].peer_id)
-        swarm.latency_s = lambda letter: 1.0 if letter.method == "VNode/Train" else LATENCY_S
+        swarm.latency_s = lambda pending: 1.0 if pending.method == "VNode/Train" else LATENCY_S
 
         async def ask(call: Callable[[], Awaitable[Any]]) -> Any:
             while True:
@@ -506,8 +506,8 @@ async def test_lost_gradients_are_reported(tmp_path: Path) -> None:
         x, gradient = some(2, 6), some(2, 3)
         await network.backward(x, gradient)
 
-        def hook(letter: PendingCall) -> None:
-            if letter.method == "VNode/Gradient":
+        def hook(call: PendingCall) -> None:
+            if call.method == "VNode/Gradient":
                 raise UnreachableError("a tree fell on the line")
 
         swarm.before.append(hook)

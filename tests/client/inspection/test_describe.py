@@ -38,10 +38,10 @@ def test_replica_is_not_listed_as_a_vnode() -> None:
 
 
 def test_shards_are_listed_by_replica() -> None:
-    said = reply(small_graph(replicas=2, lanes=3).to_json())
-    said.locations[0].lanes.extend([0, 1])
-    said.locations[1].lanes.append(2)
-    shown = status_json(said)
+    output = reply(small_graph(replicas=2, lanes=3).to_json())
+    output.locations[0].lanes.extend([0, 1])
+    output.locations[1].lanes.append(2)
+    shown = status_json(output)
     assert shown["lanes"] == 3
     assert [row["lanes"] for row in shown["vnodes"]] == [{"a": [0, 1], "b": [2]}, {}]
 

@@ -20,8 +20,8 @@ NOBODY = "/ip4/127.0.0.1/tcp/1/p2p/12D3KooWJ4aVKaXFY7TscaN2jrx1utZbpKQupvuhfxSYf
 
 
 def member(peer_id: str, reach: str, *relays: str) -> dict[str, Any]:
-    lent = {"reach": reach, "relays": relays}
-    return {"peer_id": peer_id, "state": "alive", "capabilities": lent}
+    capabilities = {"reach": reach, "relays": relays}
+    return {"peer_id": peer_id, "state": "alive", "capabilities": capabilities}
 
 
 def advised(found: list[Finding]) -> dict[str, bool]:
@@ -42,7 +42,7 @@ def test_fatal_machine_problems_are_reported(
 
 
 @pytest.mark.parametrize(
-    ("ips", "says", "advice"),
+    ("ips", "message", "advice"),
     [
         ([], "no address", "connect it to a network"),
         (["fd00::7"], "IPv6 only", ""),
@@ -50,16 +50,16 @@ def test_fatal_machine_problems_are_reported(
     ],
 )
 def test_ip_versions_are_reported(
-    ips: list[str], says: str, advice: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    ips: list[str], message: str, advice: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(doctor, "machine_ips", lambda: list(map(ip_address, ips)))
     (found,) = (finding for finding in of_machine(tmp_path) if finding.check == "network")
-    assert says in found.detail
+    assert message in found.detail
     assert advice in found.advice
 
 
 @pytest.mark.parametrize(
-    ("name", "release", "says", "advice"),
+    ("name", "release", "message", "advice"),
     [
         ("Linux", "6.1.0-18-amd64", "Linux", ""),
         ("Linux", "5.15.153.1-microsoft-standard-WSL2", "WSL", ""),
@@ -67,9 +67,9 @@ def test_ip_versions_are_reported(
         ("Windows", "11", "Windows", "WSL 2"),
     ],
 )
-def test_systems(name: str, release: str, says: str, advice: str) -> None:
+def test_systems(name: str, release: str, message: str, advice: str) -> None:
     found = doctor._system(name, release)
-    assert says in found.detail
+    assert message in found.detail
     assert advice in found.advice
     assert bool(advice) == bool(found.advice)
 
@@ -90,7 +90,7 @@ def test_bootstrap_peers_are_probed(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize(
-    ("mine", "says", "fatal"),
+    ("mine", "message", "fatal"),
     [
         (member("me", "direct"), "directly", False),
         (member("me", "relayed", "relay"), "through relay", False),
@@ -98,11 +98,11 @@ def test_bootstrap_peers_are_probed(tmp_path: Path) -> None:
         (member("me", ""), "not known yet", False),
     ],
 )
-def test_reachability_is_reported(mine: dict[str, Any], says: str, fatal: bool) -> None:
+def test_reachability_is_reported(mine: dict[str, Any], message: str, fatal: bool) -> None:
     found = {
         finding.check: finding for finding in of_swarm("me", [mine, member("other", "direct")])
     }
-    assert says in found["reach"].detail
+    assert message in found["reach"].detail
     assert found["reach"].fatal == fatal
 
 

@@ -87,8 +87,12 @@ def test_network_history_has_every_entry_and_relocation() -> None:
 def test_job_entries_are_shown() -> None:
     log, key = a_takeover(log_replicas="xyz"), keypair_of("p")
     begin = log_pb2.JobBegin(dataset=log.network_id, epochs=1, batch_size=8, after_step=60, steps=9)
-    said = ({"begin": begin}, {"score": log_pb2.JobScore()}, {"end": log_pb2.JobEnd(state=STOPPED)})
-    for number, what in enumerate(said):
+    expected = (
+        {"begin": begin},
+        {"score": log_pb2.JobScore()},
+        {"end": log_pb2.JobEnd(state=STOPPED)},
+    )
+    for number, what in enumerate(expected):
         signed = sign_job(key, log.network_id, number, **what)
         log.add(new_job_entry(log.history, key, signed))
     rows = network_history(check_log(log.network_id, log.entries))
@@ -246,8 +250,8 @@ def test_text_output_is_a_table(of: str, monkeypatch: pytest.MonkeyPatch) -> Non
     done = CliRunner().invoke(module.explain, [of], catch_exceptions=False)
     assert done.exit_code == 0
     assert log.network_id in done.output
-    for said in ("submitted", "peer …aaa is gone", keys.short(peer("p")), "60"):
-        assert said in done.output
+    for expected in ("submitted", "peer …aaa is gone", keys.short(peer("p")), "60"):
+        assert expected in done.output
     assert "\x1b" not in done.output
     as_json = CliRunner().invoke(module.explain, [of, "--json"], catch_exceptions=False)
     assert json.loads(as_json.output) == asyncio.run(explain(FakeSession(log), of))

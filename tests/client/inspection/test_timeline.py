@@ -50,12 +50,12 @@ class Swarm:
         self.buses[name].emit(event, network="digits", network_id=ID, **fields)
 
     def send(self, source: str, to: str) -> None:
-        said = self.buses[source].causality.outgoing()
+        stamp = self.buses[source].causality.outgoing()
         self.true_ms += LATENCY_MS
-        self.buses[to].causality.incoming(said, source)
+        self.buses[to].causality.incoming(stamp, source)
 
     def timeline(self) -> Timeline:
-        told = [
+        reported = [
             parse_event(kept.line, name)
             for name in reversed(list(self.buses))
             for kept in self.buses[name].kept()
@@ -63,9 +63,9 @@ class Swarm:
         for name, wrong_ms in self._wrong_ms.items():
             now = parse_event(self.buses[name].marker("now"))
             asked_ms, answered_ms = self.true_ms - LATENCY_MS, self.true_ms + 2 * LATENCY_MS
-            told.append(read_clock(name, now.at, now.wall_ms, asked_ms, answered_ms))
+            reported.append(read_clock(name, now.at, now.wall_ms, asked_ms, answered_ms))
             assert now.wall_ms == self.true_ms + wrong_ms
-        return timeline_of(told)
+        return timeline_of(reported)
 
 
 def a_takeover(wrong_ms: dict[str, int]) -> Swarm:
@@ -139,11 +139,11 @@ def readings(timeline: Timeline) -> list[NodeEvent]:
 
 def test_faulty_node_distorts_only_its_own_times() -> None:
     honest = a_takeover(STEADY).timeline()
-    lie = NodeEvent(Timestamp(NOW_MS + 9 * HOUR_MS, 0), "liar", "placed", 0, {})
-    read = read_clock("liar", lie.at, 0, NOW_MS, NOW_MS)
-    with_forgery = timeline_of([lie, read, *honest.events, *readings(honest)])
-    told = tuple(event for event in with_forgery.events if event.node != "liar")
-    assert told == honest.events
+    forgery = NodeEvent(Timestamp(NOW_MS + 9 * HOUR_MS, 0), "liar", "placed", 0, {})
+    read = read_clock("liar", forgery.at, 0, NOW_MS, NOW_MS)
+    with_forgery = timeline_of([forgery, read, *honest.events, *readings(honest)])
+    reported = tuple(event for event in with_forgery.events if event.node != "liar")
+    assert reported == honest.events
     gaps = [b - a for a, b in pairwise(honest.times_ms())]
     own = [
         ms

@@ -166,8 +166,8 @@ def test_trace_lists_events_and_silent_nodes(fake: FakeSession, tmp_path: Path) 
     assert lines[2] == f"The clock of {short(A)} is 5.0 s ahead of this node's."
     assert lines[3] == f"{B} did not answer: its events are missing."
     assert str(output) in lines[4]
-    picture = json.loads(output.read_text())
-    phases = [record["ph"] for record in picture["traceEvents"]]
+    trace_json = json.loads(output.read_text())
+    phases = [record["ph"] for record in trace_json["traceEvents"]]
     assert (phases.count("X"), phases.count("s"), phases.count("f")) == (2, 1, 1)
 
 

@@ -234,19 +234,19 @@ async def test_only_the_newest_decision_is_sent_once_per_host() -> None:
         world.feeding.send_decision(SendDecision(1, number, WHERE, (0.5,)))
         await asyncio.sleep(1.5 * HOLD_S)  # a hop takes longer
     await asyncio.sleep(1)
-    told = sorted((request.step, host) for host, request in world.sent)
-    assert told == [(n, h) for n in (1, 3) for h in ("host-a", "host-b", "host-c")]
+    notifications = sorted((request.step, host) for host, request in world.sent)
+    assert notifications == [(n, h) for n in (1, 3) for h in ("host-a", "host-b", "host-c")]
     assert list(world.sent[0][1].norms) == [0.5]
     await world.feeding.close()
 
 
 @pytest.mark.parametrize(
-    ("decided_step", "term", "told"),
+    ("decided_step", "term", "notifications"),
     [(7, 1, []), (8, 1, []), (6, 1, [7]), (6, 2, [])],
     ids=["the same", "a later one", "an earlier one", "another epoch"],
 )
 async def test_decision_carried_by_a_batch_is_not_sent_separately(
-    decided_step: int, term: int, told: list[int]
+    decided_step: int, term: int, notifications: list[int]
 ) -> None:
     world = World()
     world.feeding.send_decision(SendDecision(1, 7, on(**dict.fromkeys(WHERE.copies, "host-a")), ()))
@@ -254,7 +254,7 @@ async def test_decision_carried_by_a_batch_is_not_sent_separately(
     world.feeding.feed(step(9, term=term, decided_step=decided_step))
     await asyncio.sleep(1)
     alone = [request for _, request in world.sent if isinstance(request, vnode_pb2.DecidedRequest)]
-    assert [request.step for request in alone] == told
+    assert [request.step for request in alone] == notifications
     assert len(world.trained()) == 3
     await world.feeding.close()
 

@@ -225,9 +225,9 @@ def test_decision_piggybacks_on_the_next_batch_or_is_sent_alone() -> None:
     effects = run.take(decided(1))
     assert fed(effects) == [4]
     assert not of(SendDecision, effects)
-    told = only(SendDecision, run.take(decided(2)))
-    assert (told.term, told.step, told.norms) == (1, 2, (0.5, 1.0))
-    assert told.assignment.host("v", 0) == "host-1"
+    notified = only(SendDecision, run.take(decided(2)))
+    assert (notified.term, notified.step, notified.norms) == (1, 2, (0.5, 1.0))
+    assert notified.assignment.host("v", 0) == "host-1"
     assert only(SendDecision, run.take(decided(3))).norms == (1.0, 1.5)
     after = only(FeedStep, run.give())  # repeats the decision, since it may overtake the other hop
     assert (after.step, after.decided_step, after.norms) == (5, 3, (1.0, 1.5))
@@ -274,12 +274,12 @@ def test_run_started_at_an_uncommitted_step_fails_on_rollback() -> None:
     assert error.step == 3
 
 
-@pytest.mark.parametrize("told", [True, False])
-def test_several_steps_decided_while_disconnected(told: bool) -> None:
+@pytest.mark.parametrize("notified", [True, False])
+def test_several_steps_decided_while_disconnected(notified: bool) -> None:
     run = training(1, batches=5, pace=AHEAD)
     run.take(recovering())
     assert fed(run.take(ready(2, step=0, live=4))) == [5]
-    if told:
+    if notified:
         results = of(Deliver, run.take(decided(3, term=2)))
         assert [(each.result.step, each.result.known) for each in results] == [
             (2, False),
@@ -320,15 +320,15 @@ def test_commit_does_not_cover_steps_not_seen_as_decided() -> None:
     assert only(FeedStep, run.take(ready(2, step=3))).step == 4
 
 
-@pytest.mark.parametrize("told", [True, False])
-def test_step_committed_while_disconnected(told: bool) -> None:
+@pytest.mark.parametrize("notified", [True, False])
+def test_step_committed_while_disconnected(notified: bool) -> None:
     run = training(3)
     run.take(StreamEnded(1, "the connection was lost"))
     run.wait(RETRY_S)
     run.take(OrchestratorFound(B, 2))
     assert only(FeedStep, run.take(ready(2, step=4))).step == 5
     assert run.delivered == [1, 2, 3]
-    if told:
+    if notified:
         assert only(Deliver, run.take(decided(4, term=2))).result.known
     else:
         lost = only(Deliver, run.wait(RESULT_S)).result
@@ -492,19 +492,19 @@ def test_silent_stream_triggers_a_search() -> None:
 def test_missing_orchestrator_is_reported_then_ends_the_run() -> None:
     run = training(2)
     run.take(StreamEnded(1, "reset"))
-    said = []
+    notices = []
     gone: list[GiveUp] = []
     while not gone:
         effects = run.wait(1)
-        said += [effect.text for effect in of(Notice, effects)]
+        notices += [effect.text for effect in of(Notice, effects)]
         gone = of(GiveUp, effects)
         if of(FindOrchestrator, effects):
             run.take(NotFound("nobody knows it"))
     assert run.now == pytest.approx(100 + ORCHESTRATOR_GONE_S, abs=1.5)
     assert isinstance(gone[0].error, UnreachableError)
     assert "the orchestrator of small is gone" in str(gone[0].error)
-    assert len(said) == 1
-    assert f"for up to {ORCHESTRATOR_GONE_S:g} s" in said[0]
+    assert len(notices) == 1
+    assert f"for up to {ORCHESTRATOR_GONE_S:g} s" in notices[0]
 
 
 def test_orchestrator_that_never_answers_counts_as_gone() -> None:
@@ -559,8 +559,8 @@ def test_training_by_another_feeder_ends_the_run() -> None:
 
 def test_unwritable_log_and_its_recovery_are_reported_once() -> None:
     run = training(3)
-    said = only(Notice, run.take(uncommitted(0))).text
-    assert said.startswith(
+    notices = only(Notice, run.take(uncommitted(0))).text
+    assert notices.startswith(
         "the network's log cannot be written: if a host fails, steps since 0 are lost"
     )
     assert not run.take(uncommitted(0))
@@ -570,11 +570,11 @@ def test_unwritable_log_and_its_recovery_are_reported_once() -> None:
 
 def test_repeated_recoveries_without_a_commit_are_reported() -> None:
     run = training(1)
-    said = []
+    notices = []
     for term in range(2, 7):
-        said.append(len(of(Notice, run.take(recovering()))))
+        notices.append(len(of(Notice, run.take(recovering()))))
         run.take(ready(term))
-    assert said == [0, 0, 0, 1, 1]
+    assert notices == [0, 0, 0, 1, 1]
     assert all(
         "keeps failing before its next commit" in effect.text for effect in of(Notice, run.seen)
     )
@@ -711,7 +711,7 @@ class World:
         self.committed = 0
         self.window = 1 + seed % 4
         self.fed: tuple[int, int] | None = None
-        self.told = 0  # the newest decision that hosts received in this term
+        self.notified = 0  # the newest decision that hosts received in this term
         self.end: int | None = None
         self.known = (A, 1)
         self.streams: dict[int, str] = {}
@@ -736,13 +736,13 @@ class World:
                     if effect.term == self.term:
                         assert self.at < effect.step <= effect.decided_step + self.window
                         assert self.fed is None or self.fed < (effect.term, effect.step)
-                        assert self.told <= effect.decided_step <= self.at
-                        self.told = effect.decided_step
+                        assert self.notified <= effect.decided_step <= self.at
+                        self.notified = effect.decided_step
                     self.fed = (effect.term, effect.step)
                 case SendDecision():
                     if effect.term == self.term:
-                        assert self.told < effect.step <= self.at
-                        self.told = effect.step
+                        assert self.notified < effect.step <= self.at
+                        self.notified = effect.step
                 case FindOrchestrator():
                     assert not self.finding
                     self.finding = True
@@ -753,7 +753,7 @@ class World:
                     if not effect.result.known:
                         self.unknown += 1
 
-    def tell(self, event: pb.TrainEvent) -> None:
+    def deliver(self, event: pb.TrainEvent) -> None:
         if self.begun in self.streams:
             self.do(self.run.take(EventReceived(self.begun, event)))
 
@@ -770,7 +770,7 @@ class World:
             self.peer, self.begun, self.end = peer, 0, None
             self.at = self.committed
         elif self.begun:
-            self.tell(recovering())
+            self.deliver(recovering())
             live = self.rng.random() < 0.5
             self.at = self.at if live else self.committed
             self.resume(live)
@@ -781,10 +781,10 @@ class World:
         """Resumes from the live step `at`, or from the last commit."""
         if not live:
             self.at = self.committed
-        self.told = self.at
-        self.tell(ready(self.term, self.committed, self.at if live else 0))
+        self.notified = self.at
+        self.deliver(ready(self.term, self.committed, self.at if live else 0))
         if self.committed and self.rng.random() < 0.5:
-            self.tell(decided(self.committed, self.term))
+            self.deliver(decided(self.committed, self.term))
 
     def serve(self) -> None:
         """Delivers the newest command to its orchestrator."""
@@ -810,16 +810,16 @@ class World:
 
     def step(self) -> None:
         is_out = self.fed is not None and (self.term, self.at + 1) <= self.fed
-        if is_out and self.told >= self.at + 1 - max(1, self.window - 1):
+        if is_out and self.notified >= self.at + 1 - max(1, self.window - 1):
             self.at += 1
-            self.tell(decided(self.at, self.term))
+            self.deliver(decided(self.at, self.term))
 
     def commit(self) -> None:
         if self.at > self.committed:
             self.committed = self.at
-            self.tell(committed(self.at))
+            self.deliver(committed(self.at))
         if self.end is not None and self.end == self.at and self.begun:
-            self.tell(done(self.at))
+            self.deliver(done(self.at))
             stream, self.begun = self.begun, 0
             if stream in self.streams:
                 self.do(self.run.take(StreamEnded(stream, "over")))

@@ -67,7 +67,7 @@ async def test_invalid_batch_is_not_sent(tmp_path: Path, what: str) -> None:
         x, y, why = WRONG[what]
         with pytest.raises(UsageError, match=why):
             await run.step(x, y)
-        assert not [letter for letter in swarm.sent_calls if letter.method == "VNode/Train"]
+        assert not [call for call in swarm.sent_calls if call.method == "VNode/Train"]
         assert (await run.step(*fed(1))).step == 1  # the run continues
         await run.close()
 
@@ -103,9 +103,9 @@ async def test_broken_connection_is_reopened(
         session, network = await started(swarm, cut_every=cut_every)
         seen: list[PendingCall] = []
 
-        def hook(letter: PendingCall) -> None:
-            if letter.method == "Orchestrator/Report" and letter.request.id.step == 5:
-                seen.append(letter)
+        def hook(call: PendingCall) -> None:
+            if call.method == "Orchestrator/Report" and call.request.id.step == 5:
+                seen.append(call)
                 if len(seen) == report:
                     swarm.hang_up(swarm["a"].peer_id)
 
@@ -203,8 +203,8 @@ async def test_stall_is_reported_to_the_orchestrator(tmp_path: Path) -> None:
     async with MemorySwarm(tmp_path, "abcd") as swarm:
         session, network = await started(swarm)
 
-        def lose(letter: PendingCall) -> None:
-            if letter.method == "Orchestrator/Report" and letter.request.id.epoch == 1:
+        def lose(call: PendingCall) -> None:
+            if call.method == "Orchestrator/Report" and call.request.id.epoch == 1:
                 raise UnreachableError("lost")
 
         swarm.before.append(lose)
@@ -244,9 +244,9 @@ async def test_refused_tensor_ends_the_run(tmp_path: Path) -> None:
         run = TrainingRun(session, network)
         await run.step(*fed(1))
 
-        def garble(letter: PendingCall) -> None:
-            if letter.method == "VNode/Train" and letter.request.source == "x":
-                letter.request.tensor.shape[:] = [2, 12]
+        def garble(call: PendingCall) -> None:
+            if call.method == "VNode/Train" and call.request.source == "x":
+                call.request.tensor.shape[:] = [2, 12]
 
         swarm.before.append(garble)
         began = swarm.loop.time()
@@ -288,14 +288,14 @@ async def test_an_empty_run_commits_nothing_and_ends(tmp_path: Path) -> None:
 
 
 async def test_slow_replication_is_reported(tmp_path: Path) -> None:
-    said: list[str] = []
+    messages: list[str] = []
     async with MemorySwarm(tmp_path, "abc") as swarm:
         session, network = await started(swarm)
-        swarm.latency_s = lambda letter: 8.0 if letter.method == "Blob/Put" else 0.0
-        run = TrainingRun(session, network, said.append)
+        swarm.latency_s = lambda call: 8.0 if call.method == "Blob/Put" else 0.0
+        run = TrainingRun(session, network, messages.append)
         await run.step(*fed(1))
         await run.finish()
-    assert said == [COPYING]
+    assert messages == [COPYING]
 
 
 async def test_concurrent_steps_run_in_order(tmp_path: Path) -> None:
@@ -406,10 +406,10 @@ async def test_next_batch_is_sent_before_a_step_is_decided(tmp_path: Path) -> No
         run = TrainingRun(session, network)
         most = 0
 
-        def watch(letter: PendingCall) -> None:
+        def watch(call: PendingCall) -> None:
             nonlocal most
-            if letter.method == "VNode/Train" and letter.request.source == "x":
-                most = max(most, letter.request.id.step - len(swarm.emitted("decided")))
+            if call.method == "VNode/Train" and call.request.source == "x":
+                most = max(most, call.request.id.step - len(swarm.emitted("decided")))
 
         swarm.before.append(watch)
         results = await ahead(run, STEPS)
@@ -427,9 +427,11 @@ async def test_hosts_get_a_decision_even_without_a_following_batch(tmp_path: Pat
         where = {
             location.vnode: location.host for location in (await session.status(network)).locations
         }
-        told = [letter for letter in swarm.sent_calls if letter.method == "VNode/Decided"]
-        assert {letter.to for letter in told} == {where[node] for node in ("fc1", "skip", "loss")}
-        assert {letter.request.step for letter in told} == {1}
+        notifications = [call for call in swarm.sent_calls if call.method == "VNode/Decided"]
+        assert {call.to for call in notifications} == {
+            where[node] for node in ("fc1", "skip", "loss")
+        }
+        assert {call.request.step for call in notifications} == {1}
         await run.close()
 
 
@@ -477,7 +479,7 @@ async def test_decided_steps_are_not_refed_after_a_failure_with_replicas(tmp_pat
         swarm.kill(next(where[node] for node in ("fc1", "skip", "loss") if where[node] != a))
         results = await running
         assert all(result.known for result in results)
-        again = [letter.request.id for letter in swarm.sent_calls if letter.method == "VNode/Train"]
+        again = [call.request.id for call in swarm.sent_calls if call.method == "VNode/Train"]
         assert (
             min(step_id.step for step_id in again if step_id.attempt) > 5 - small_graph().window + 1
         )

@@ -56,8 +56,8 @@ async def test_replica_failure_within_a_step_needs_no_rollback(
     messages.
     """
     fault_free = await trained(tmp_path / "calm", "a")
-    way = 2 * (replicas == 3) + (how == "freeze")
-    for message in range(1, 9) if scale.as_written else (1 + way, 8 - way):
+    variant = 2 * (replicas == 3) + (how == "freeze")
+    for message in range(1, 9) if scale.as_written else (1 + variant, 8 - variant):
         async with MemorySwarm(tmp_path / f"{message}", "abcdef") as swarm:
             session = MemorySession(swarm)
             settings = SHARDS | {"replicas": replicas, "cut_every": 1000}
@@ -162,9 +162,9 @@ class Death:
     def __init__(self, swarm: MemorySwarm, victim: str, how: str, method: str, at: int) -> None:
         self.seen = 0
 
-        def hook(letter: PendingCall) -> None:
-            about = letter.method == method and letter.request.id.step == 4
-            if about and victim in (letter.source, letter.to):
+        def hook(call: PendingCall) -> None:
+            about = call.method == method and call.request.id.step == 4
+            if about and victim in (call.source, call.to):
                 self.seen += 1
                 if self.seen == at:
                     getattr(swarm, how)(victim)

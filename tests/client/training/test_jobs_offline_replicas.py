@@ -86,22 +86,22 @@ async def test_cancelled_network_is_not_found(tmp_path: Path) -> None:
         assert await session.look_up("small") is None
 
 
-@pytest.mark.parametrize("lie", ["no proofs", "nothing new", "another log"])
+@pytest.mark.parametrize("corruption", ["no proofs", "nothing new", "another log"])
 async def test_faulty_log_replica_neither_hides_a_network_nor_blocks_clients(
-    tmp_path: Path, lie: str
+    tmp_path: Path, corruption: str
 ) -> None:
     class FaultySession(MemorySession):
         """A session in which the first log replica answers falsely."""
 
         async def call(self, peer_id: str, request: Any, *, timeout_s: float) -> Any:
             reply = await super().call(peer_id, request, timeout_s=timeout_s)
-            if peer_id == liar and isinstance(reply, log_pb2.ListLogsReply):
+            if peer_id == faulty and isinstance(reply, log_pb2.ListLogsReply):
                 for log in reply.logs:
                     log.next_slot += 100
-            if peer_id == liar and isinstance(reply, log_pb2.ReadLogReply):
-                if lie == "no proofs":
+            if peer_id == faulty and isinstance(reply, log_pb2.ReadLogReply):
+                if corruption == "no proofs":
                     del reply.proofs[:]
-                elif lie == "nothing new":
+                elif corruption == "nothing new":
                     reply = first.setdefault(peer_id, reply)
                 else:
                     del reply.entries[:], reply.proofs[:]
@@ -110,7 +110,7 @@ async def test_faulty_log_replica_neither_hides_a_network_nor_blocks_clients(
     first: dict[str, Any] = {}
     async with MemorySwarm(tmp_path, "abcde") as swarm:
         _, away = await partly_online(swarm, MemorySession(swarm), back=2)
-        liar = next(peer for peer in swarm.nodes if peer not in away)
+        faulty = next(peer for peer in swarm.nodes if peer not in away)
         began = swarm.loop.time()
         session = FaultySession(swarm)
         status = await session.status(await session.find("small"))

@@ -70,15 +70,17 @@ async def interrupted(net: AsyncNetwork, after: int, **options: Any) -> None:
 async def test_resumed_run_equals_an_uninterrupted_one(
     tmp_path: Path, schedule: dict[str, Any], rates: list[float]
 ) -> None:
-    said: list[str] = []
+    messages: list[str] = []
     async with MemorySwarm(tmp_path, "abcd") as swarm, InMemory(swarm, tmp_path) as client:
         net = await client.submit(SMALL)
         for after in (4, 6):
             await interrupted(await client.network("small"), after, **schedule)
         net = await client.network("small")
-        history = await net.train(data(), resume=True, on_notice=said.append, **OPTIONS, **schedule)
+        history = await net.train(
+            data(), resume=True, on_notice=messages.append, **OPTIONS, **schedule
+        )
         assert [row["epoch"] for row in history] == [2]
-        assert "resumes an interrupted run after step" in said[0]
+        assert "resumes an interrupted run after step" in messages[0]
         assert await net.digest() == trained_by_torch(fed(), rates)
         # The run is done, so the same command trains further, at the spec's learning rate again.
         assert len(await net.train(data(), resume=True, **OPTIONS)) == EPOCHS

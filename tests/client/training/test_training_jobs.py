@@ -185,8 +185,8 @@ async def test_a_job_waits_for_its_data(tmp_path: Path, caplog: pytest.LogCaptur
         terms.dataset = dataset.dataset_id
         await jobs.begin(session, network.info, owner, terms, SAMPLES)
         await asyncio.sleep(40)
-        (told,) = [record.message for record in caplog.records if "waits" in record.message]
-        assert dataset.dataset_id in told
+        (warning,) = [record.message for record in caplog.records if "waits" in record.message]
+        assert dataset.dataset_id in warning
         job = await network.job()
         assert job is not None
         assert (job["state"], job["step"]) == (jobs.WAITING, 0)
@@ -278,7 +278,7 @@ async def test_dataset_outlives_its_holders_until_its_owner_drops_it(
 
 
 @pytest.mark.parametrize(
-    ("samples", "batch_size", "says"),
+    ("samples", "batch_size", "message"),
     [
         (SAMPLES, 3, "at least 4, but the batch size is 3"),
         (3, 8, "at least 4, but the data has 3"),
@@ -286,11 +286,11 @@ async def test_dataset_outlives_its_holders_until_its_owner_drops_it(
     ],
 )
 async def test_batches_that_cannot_be_trained_are_refused_at_once(
-    tmp_path: Path, samples: int, batch_size: int, says: str
+    tmp_path: Path, samples: int, batch_size: int, message: str
 ) -> None:
     x, _ = data()
     async with MemorySwarm(tmp_path, "a") as swarm:
         network = await submitted(swarm, micro_batches=4, batch_max=16)
         for train in (network.train, network.begin_job):
-            with pytest.raises(UsageError, match=says):
+            with pytest.raises(UsageError, match=message):
                 await train((x[:samples], np.arange(samples) % 3), batch_size=batch_size)

@@ -193,12 +193,12 @@ def test_blocking_api_runs_batches_and_callbacks_in_the_callers_thread() -> None
         yield BATCH
         here.append(threading.get_ident())
 
-    def told(*_: Any) -> None:
+    def on_step(*_: Any) -> None:
         here.append(threading.get_ident())
 
     with AsyncioThread("a-test") as thread:
         network = Network(OfflineClient(thread), Steps(*FOUR).as_network())
-        network.train(batches, on_step=told, on_epoch=told)
+        network.train(batches, on_step=on_step, on_epoch=on_step)
     assert here == [threading.get_ident()] * 4
 
 
@@ -222,10 +222,10 @@ async def test_async_batches_and_callbacks_are_awaited() -> None:
             await asyncio.sleep(0)
             yield BATCH
 
-    async def told(step: int, loss: float) -> None:
+    async def on_step(step: int, loss: float) -> None:
         await asyncio.sleep(0)
         seen.append(step)
 
-    (row,) = await Steps(*FOUR).as_network().train(batches(), on_step=told)
+    (row,) = await Steps(*FOUR).as_network().train(batches(), on_step=on_step)
     assert row["loss"] == 2.5
     assert seen == [1, 2, 3, 4]

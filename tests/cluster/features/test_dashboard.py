@@ -51,10 +51,10 @@ class Watched:
 @pytest.fixture(scope="module")
 def watched(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Watched]:
     with Swarm(tmp_path_factory.mktemp("watched")) as swarm:
-        lends = memory_for(3)
-        node = swarm.join("--dashboard", "127.0.0.1:0", *lends)
+        memory_option = memory_for(3)
+        node = swarm.join("--dashboard", "127.0.0.1:0", *memory_option)
         swarm.bootstrap.write_text(node.addr + "\n")
-        swarm.grow(3, *lends)
+        swarm.grow(3, *memory_option)
         network = swarm.nodes[1].client.submit(DIGITS)
         for x, y in digits_batches(STEPS):
             network.train_step(x, y)
@@ -135,8 +135,8 @@ def test_a_browser_shows_the_swarm_and_follows_a_kill(
     )
     begin = ("charter", "new", "club", "--threshold", "1", "--governor", mine)
     share = ("propose", "--threshold", "2", "--add-governor", other, "--why", "two eyes more")
-    for verb in (begin, share):
-        assert watched.swarm.cli(*verb, node=watched.node).rc == 0
+    for command in (begin, share):
+        assert watched.swarm.cli(*command, node=watched.node).rc == 0
     problems: list[Any] = []
     page.on("pageerror", problems.append)
     page.goto(watched.node.ready["dashboard"])

@@ -78,8 +78,8 @@ class Home:
             case "trained" | "lm-adapter":
                 return client.network(what).digest()
             case "lm":
-                said = ("--message", "Hello", "--temperature", "0", "--tokens", "9")
-                return self.ask("chat", "lm", *said)[-1]["answer"]
+                chat_args = ("--message", "Hello", "--temperature", "0", "--tokens", "9")
+                return self.ask("chat", "lm", *chat_args)[-1]["answer"]
             case _:
                 key = ("--key", str(self.directory / "authority"))
                 return [row["peer_id"] for row in self.ask("trust", "list", *key)[-1]]

@@ -74,8 +74,8 @@ class Year:
         output = output.replace(".csv", ".npz")
         earlier = self.swarm.cli("export", charter, "--output", output, "--step", "44", node=cleo)
         assert "has released no step 44, but step 45" in earlier.sentence()
-        for verb, flag in (("generate", "--prompt"), ("chat", "--message")):
-            refused = self.swarm.cli(verb, charter, flag, "Hi", node=cleo)
+        for command, flag in (("generate", "--prompt"), ("chat", "--message")):
+            refused = self.swarm.cli(command, charter, flag, "Hi", node=cleo)
             assert "digits-45 is not a language model" in refused.sentence()
         here = ("--json", "--data-dir", str(cleo.data_dir))
         serving = self.swarm.process("serve", charter, "--copies", "1", *here)
@@ -110,27 +110,29 @@ def lines() -> list[tuple[str, str]]:
 
 def test_a_year_in_the_life_of_a_model(year: Year) -> None:
     year.type("Dora", "p2pnet charter key")
-    said: dict[str, str] = {}
+    placeholders: dict[str, str] = {}
     for who, line in lines():
-        said[" ".join(line.split()[1:3])] = year.type(who, line)
-    assert "Anyone in the swarm may train its model" in said["charter new"]
-    assert f"`p2pnet charter show {year.names['CHARTER']}` returns" in said["fork bobs-digits"]
+        placeholders[" ".join(line.split()[1:3])] = year.type(who, line)
+    assert "Anyone in the swarm may train its model" in placeholders["charter new"]
+    assert (
+        f"`p2pnet charter show {year.names['CHARTER']}` returns" in placeholders["fork bobs-digits"]
+    )
     assert year.type("Bob", "p2pnet proposals").startswith("bobs-digits ")
-    assert "release: none -> digits-45" in said["proposals"]
+    assert "release: none -> digits-45" in placeholders["proposals"]
     charter = year.asks("Cleo", "charter", "show", year.names["CHARTER"])
     year.last_release()
-    assert charter["release"]["model_digest"] in said["export CHARTER"]
-    assert charter["release"]["model_digest"] in said["charter verify"]
+    assert charter["release"]["model_digest"] in placeholders["export CHARTER"]
+    assert charter["release"]["model_digest"] in placeholders["charter verify"]
     assert year.names["DORA"] in charter["governors"]
     assert year.names["CLEO"] not in charter["governors"]
     assert charter["contradiction"] is None
-    assert "one key must not decide" in said["object PROPOSAL"]
+    assert "one key must not decide" in placeholders["object PROPOSAL"]
     refused = year.swarm.cli("propose", "--threshold", "1", node=year.at["Cleo"])
     assert "is not a governor's" in refused.sentence()
     forked = year.asks("Bob", "charter", "show")
     assert (forked["name"], forked["governors"]) == ("bobs-digits", [year.names["BOB"]])
-    told = [row["name"] for row in year.asks("Bob", "charter", "history")]
-    assert told == ["digits club"] * 3 + ["bobs-digits"]
+    reported = [row["name"] for row in year.asks("Bob", "charter", "history")]
+    assert reported == ["digits club"] * 3 + ["bobs-digits"]
     host = year.asks("Ann", "credits", "digits")[0]["peer_id"]
     (who,) = (name for name, node in year.at.items() if node.peer_id == host)
     assert year.asks(who, "credits", "digits", "--call-me", "one of us")[0]["name"] == "one of us"
@@ -141,9 +143,9 @@ def test_a_year_in_the_life_of_a_model(year: Year) -> None:
     assert host not in [row["peer_id"] for row in left]
     copied = year.asks("Bob", "status", "bobs-digits")
     assert copied["step"] >= 45
-    for verb in (("cancel", "digits"), ("access", "digits", "--train", "owner")):
-        said_no = year.swarm.cli(*verb, node=year.at["Ann"]).sentence()
-        assert "governors" in said_no, "who submitted it decides no longer"
+    for command in (("cancel", "digits"), ("access", "digits", "--train", "owner")):
+        denial = year.swarm.cli(*command, node=year.at["Ann"]).sentence()
+        assert "governors" in denial, "who submitted it decides no longer"
     closed = year.asks("Ann", "propose", "--train", "owner", "--charter", year.names["CHARTER"])
     year.asks("Bob", "sign", closed["id"], "--charter", year.names["CHARTER"])
     assert year.asks("Cleo", "access", "digits")["train"] == "owner"

@@ -77,10 +77,10 @@ def lm(tmp_path_factory: pytest.TempPathFactory) -> Iterator[HostedModel]:
     with Swarm(path) as swarm:
         swarm.grow(5, "--memory", f"{int(needed / 2.2 / 1024)}KiB")
         command = ("import", str(path / "model"), "--name", "lm", "--json")
-        *told, imported = swarm.cli(*command, "--progress", node=swarm.nodes[0]).lines
+        *reported, imported = swarm.cli(*command, "--progress", node=swarm.nodes[0]).lines
         assert imported["context"] == 512, imported
-        assert told[-1] == {
-            **told[-1], "event": "stored", "bytes": told[-1]["total"], "share": 1.0,
+        assert reported[-1] == {
+            **reported[-1], "event": "stored", "bytes": reported[-1]["total"], "share": 1.0,
             "seconds_left": 0.0,
         }  # fmt: skip
         yield HostedModel(swarm, path / "model")
@@ -111,10 +111,10 @@ def test_ctrl_c_clears_the_line_and_ctrl_d_ends_the_chat(lm: HostedModel) -> Non
 
 @pytest.mark.more
 def test_generation_survives_host_failures(lm: HostedModel) -> None:
-    door = lm.swarm.process(
+    server = lm.swarm.process(
         "api", "--listen", "127.0.0.1:0", "--json", "--data-dir", str(lm.swarm.nodes[0].data_dir)
     )
-    url = door.next_event("ready")["base_url"]
+    url = server.next_event("ready")["base_url"]
     with openai.OpenAI(base_url=url, api_key="none", max_retries=0) as client:
         assert [model.id for model in client.models.list()] == ["lm"]
         stream = client.chat.completions.create(
@@ -132,8 +132,8 @@ def test_generation_survives_host_failures(lm: HostedModel) -> None:
                 victim.kill()
     assert killed
     assert text == lm.answer("Tell me")
-    door.signal(2)
-    assert door.wait() == 0
+    server.signal(2)
+    assert server.wait() == 0
 
 
 def test_node_serves_the_http_api(lm: HostedModel) -> None:
@@ -149,8 +149,8 @@ def test_node_serves_the_http_api(lm: HostedModel) -> None:
     with torch.no_grad():
         tokens = PretrainedTokenizer(tokenizer_files()).encode("It means something. " * 9)
         model = as_published(lm.checkpoint)
-        said = model(torch.tensor([tokens]), output_hidden_states=True).hidden_states[-1]
-    mean = torch.nn.functional.normalize(said[0].mean(0), dim=0)
+        output = model(torch.tensor([tokens]), output_hidden_states=True).hidden_states[-1]
+    mean = torch.nn.functional.normalize(output[0].mean(0), dim=0)
     assert row.embedding == pytest.approx(mean.tolist(), abs=1e-4)
     assert answer.usage is not None
     assert answer.usage.completion_tokens == 9
@@ -208,10 +208,10 @@ def test_draft_model_runs_in_the_users_node(
     lm: HostedModel, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     node, guesses = lm.swarm.join("--memory", "1GiB"), list[int]()
-    guess = DraftModel.draft
+    draft = DraftModel.draft
 
     async def counted(*given: Any) -> Any:
-        found = await guess(*given)
+        found = await draft(*given)
         guesses.append(len(found))
         return found
 
@@ -221,12 +221,12 @@ def test_draft_model_runs_in_the_users_node(
         guessed = client.import_model(lm.checkpoint, name="guessed", draft_model="small")
         wanted = lm.answer("Hello")
 
-        def says() -> bool:
-            said = "".join(guessed.chat("Hello", tokens=TOKENS, temperature=0))
-            assert said == wanted
+        def replies() -> bool:
+            output = "".join(guessed.chat("Hello", tokens=TOKENS, temperature=0))
+            assert output == wanted
             return any(guesses)
 
-        until(says, 30, "the node has loaded the small model")
+        until(replies, 30, "the node has loaded the small model")
     node.leave()
 
 

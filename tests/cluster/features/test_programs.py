@@ -49,10 +49,10 @@ def test_quickstarts(tmp_path: Path) -> None:
             # Small models sometimes generate until the context is full.
             done = swarm.cli("import", str(path), "--name", name, "--context", context, node=first)
             assert done.rc == 0, done
-        door = swarm.process(
+        server = swarm.process(
             "api", "--listen", "127.0.0.1:0", "--json", "--data-dir", str(first.data_dir)
         )
-        url = door.next_event("ready")["base_url"]
+        url = server.next_event("ready")["base_url"]
         asked = {
             "OPENAI_BASE_URL": url, "OPENAI_API_KEY": "none",
             "ANTHROPIC_BASE_URL": url.removesuffix("/v1"), "ANTHROPIC_API_KEY": "none",

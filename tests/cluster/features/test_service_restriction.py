@@ -50,7 +50,7 @@ class Club:
     service_id: str
     owner: str
 
-    def verb(self, *args: str) -> Any:
+    def command_json(self, *args: str) -> Any:
         """`p2pnet service ARGS --json`."""
         done = self.swarm.cli("service", *args, "--json")
         assert done.rc == 0, done
@@ -65,10 +65,12 @@ def club(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Club]:
         made = Club(swarm, swarm.directory / "club.json", "", "")
         governors = []
         for n in range(3):
-            shown = made.verb("key", "--key", str(swarm.directory / f"governor{n}"))
+            shown = made.command_json("key", "--key", str(swarm.directory / f"governor{n}"))
             governors += ["--governor", shown["governor"]]
-        made.owner = made.verb("key", "--key", str(swarm.directory / "n1" / "owner"))["governor"]
-        new = made.verb(
+        made.owner = made.command_json("key", "--key", str(swarm.directory / "n1" / "owner"))[
+            "governor"
+        ]
+        new = made.command_json(
             "new", str(made.file), "--name", "club", "--threshold", "2", *governors,
             "--owner", made.owner,
         )  # fmt: skip
@@ -124,13 +126,13 @@ def test_the_life_of_a_service(club: Club) -> None:
 
     # Too few governors.
     key = [str(swarm.directory / f"governor{n}") for n in range(3)]
-    club.verb("sign", str(club.file), "--key", key[0])
+    club.command_json("sign", str(club.file), "--key", key[0])
     refused = swarm.cli("service", "publish", str(club.file), node=swarm.nodes[0]).sentence()
     assert "2 of the 3 governors of club must sign, but only 1 did" in refused
 
     # Enough: published through a client that is no member.
-    club.verb("sign", str(club.file), "--key", key[2])
-    published = club.verb("publish", str(club.file), "--bootstrap", str(swarm.bootstrap))
+    club.command_json("sign", str(club.file), "--key", key[2])
+    published = club.command_json("publish", str(club.file), "--bootstrap", str(swarm.bootstrap))
     assert published["valid"]
     for node in swarm.nodes[1:]:
         until(partial(version, node), 30, "the nodes of the service find its manifest")
@@ -142,8 +144,8 @@ def test_the_life_of_a_service(club: Club) -> None:
     submitted = submit(club, unlisted, node=2)
     assert submitted.rc == 0
     assert submitted.json["orchestrator"] == swarm.nodes[0].peer_id
-    for told in ("serves only the service club", club.service_id, "does not list"):
-        assert told in submitted.err
+    for expected in ("serves only the service club", club.service_id, "does not list"):
+        assert expected in submitted.err
     assert hosts(club, "unlisted") == {0}
 
     # What is listed is placed on all, once node 1 has heard that the others host now.
@@ -157,8 +159,8 @@ def test_the_life_of_a_service(club: Club) -> None:
     body = json.loads(club.file.read_text()) | {"version": 2, "owners": [], "signatures": []}
     second.write_text(json.dumps(body))
     for each in key[:2]:
-        club.verb("sign", str(second), "--key", each)
-    club.verb("publish", str(second), "--data-dir", str(swarm.nodes[1].data_dir))
+        club.command_json("sign", str(second), "--key", each)
+    club.command_json("publish", str(second), "--data-dir", str(swarm.nodes[1].data_dir))
     until(lambda: vnodes(swarm.nodes[1]) == 0, 60, "node 1 has let its VNodes go")
 
 

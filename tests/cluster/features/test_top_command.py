@@ -37,13 +37,13 @@ def test_json_has_the_whole_view(shared_swarm: Swarm) -> None:
         done = shared_swarm.cli("top", "--json", node=shared_swarm.nodes[0])
         return None if done.err else done.json
 
-    told = until(whole, START_S, "all networks answer")
-    assert told["members"][0]["peer_id"] == shared_swarm.nodes[0].peer_id
-    (network,) = (row for row in told["networks"] if row["name"] == "seen")
+    reported = until(whole, START_S, "all networks answer")
+    assert reported["members"][0]["peer_id"] == shared_swarm.nodes[0].peer_id
+    (network,) = (row for row in reported["networks"] if row["name"] == "seen")
     assert network["committed_step"] == STEPS
     assert [row["step"] for row in network["steps"]] == list(range(1, STEPS + 1))
     assert {row["peer_id"] for row in network["vnodes"]} <= {n.peer_id for n in shared_swarm.nodes}
-    assert any(event["event"] == "placed" for event in told["events"])
+    assert any(event["event"] == "placed" for event in reported["events"])
     done = [
         shared_swarm.cli("top", "--json", node=node).json["today"]["steps"]
         for node in shared_swarm.up_nodes

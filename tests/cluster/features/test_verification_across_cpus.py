@@ -21,10 +21,10 @@ def test_nodes_with_one_and_two_threads_verify_each_other(tmp_path: Path) -> Non
             network.train_step(x, y)
         network.finish()
         assert {row["peer_id"] for row in network.locate()} == {one.peer_id, two.peer_id}
-        told = swarm.cli("events", "--json", "--network", "unlike", node=one).lines
-        repeated = {event["step"] for event in told if event.get("within_rounding")}
+        output = swarm.cli("events", "--json", "--network", "unlike", node=one).lines
+        repeated = {event["step"] for event in output if event.get("within_rounding")}
         assert repeated == set(range(1, STEPS + 1))
-        assert not [event for event in told if event["event"] == "disputed"]
+        assert not [event for event in output if event["event"] == "disputed"]
         weights = network.weights()
         for name, right in torch_reference(STEPS).items():
             np.testing.assert_allclose(weights[name], right, atol=1e-4, err_msg=name)

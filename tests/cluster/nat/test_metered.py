@@ -19,10 +19,10 @@ pytestmark = pytest.mark.skipif(bool(missing_requirement()), reason=missing_requ
 @pytest.mark.more
 def test_a_node_pauses_while_its_connection_is_metered(tmp_path: Path) -> None:
     """Uses separate namespaces, as a lone node never pauses. A script fakes NetworkManager."""
-    says, program = tmp_path / "metered", tmp_path / "bin" / "busctl"
-    says.write_text("u 2\n")
+    answer_file, program = tmp_path / "metered", tmp_path / "bin" / "busctl"
+    answer_file.write_text("u 2\n")
     program.parent.mkdir()
-    program.write_text(f"#!/bin/sh\ncat {says}\n")
+    program.write_text(f"#!/bin/sh\ncat {answer_file}\n")
     program.chmod(0o755)
     with Internet() as internet:
         homes = Homes(internet, tmp_path)
@@ -32,20 +32,20 @@ def test_a_node_pauses_while_its_connection_is_metered(tmp_path: Path) -> None:
             path = f"{program.parent}:{os.environ['PATH']}"
             homes.env = {**homes.env, "P2PNET_DEDICATED": "0", "PATH": path}
             homes.join(laptop)
-            me, told = homes.peer_ids[laptop], homes.processes[laptop]
+            me, reported = homes.peer_ids[laptop], homes.processes[laptop]
 
             def paused() -> bool:
                 rows = {row["peer_id"]: row for row in homes.cli(home, "members").json}
                 return me in rows and bool(rows[me]["capabilities"]["paused"])
 
             def reports_metered() -> bool:  # it may first report being busy
-                event = json.loads(told.next_line() or "{}")
+                event = json.loads(reported.next_line() or "{}")
                 return bool(event.get("reason") == METERED)
 
-            says.write_text("u 1\n")
+            answer_file.write_text("u 1\n")
             until(reports_metered, START_S, "it says why it pauses")
             until(paused, START_S, "others see it")
-            says.write_text("u 2\n")
+            answer_file.write_text("u 2\n")
             assert not reports_metered()
         finally:
             homes.end()

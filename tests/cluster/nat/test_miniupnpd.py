@@ -82,8 +82,8 @@ def test_mapped_ports_are_reachable(protocol: str, tmp_path: Path) -> None:
         with (tmp_path / "log").open("wb") as log:
             daemon = subprocess.Popen(command, stdout=log, stderr=log)
         try:
-            said = tmp_path / "log"
-            until(lambda: "listening" in said.read_text().lower(), START_S, "it listens")
+            log_file = tmp_path / "log"
+            until(lambda: "listening" in log_file.read_text().lower(), START_S, "it listens")
             here = f"{address.rpartition('.')[0]}.2"
             with subprocess.Popen(
                 internet.command(home, sys.executable, "-c", HOME, here, protocol),

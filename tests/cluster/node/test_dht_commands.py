@@ -21,9 +21,9 @@ NOBODYS_CID = cid_of(record_key("/p2pnet/nothing is here"))
 MODES = ["through a node", "as a client"]
 
 
-def ask(shared_swarm: Swarm, way: str, *args: str) -> Result:
+def ask(shared_swarm: Swarm, mode: str, *args: str) -> Result:
     """Runs `p2pnet dht ...` through node 2, or as a client that starts from node 4."""
-    if way == "through a node":
+    if mode == "through a node":
         return shared_swarm.cli("dht", *args, node=shared_swarm.nodes[2])
     return shared_swarm.cli("dht", *args, "--bootstrap", shared_swarm.nodes[4].addr)
 
@@ -49,10 +49,10 @@ def where(node: Node) -> dict[str, object]:
     return {"peer_id": node.peer_id, "addrs": addrs}
 
 
-@pytest.mark.parametrize("way", MODES)
-def test_find_peer(shared_swarm: Swarm, way: str) -> None:
+@pytest.mark.parametrize("mode", MODES)
+def test_find_peer(shared_swarm: Swarm, mode: str) -> None:
     node = shared_swarm.nodes[3]
-    found = ask(shared_swarm, way, "find-peer", node.peer_id, "--json")
+    found = ask(shared_swarm, mode, "find-peer", node.peer_id, "--json")
     assert (found.rc, found.err) == (0, "")
     assert found.json == where(node)
 
@@ -60,8 +60,8 @@ def test_find_peer(shared_swarm: Swarm, way: str) -> None:
 def test_find_peer_finds_the_node_itself_and_prints_what_can_be_copied(shared_swarm: Swarm) -> None:
     node = shared_swarm.nodes[2]
     assert quick(shared_swarm, "find-peer", node.peer_id, "--json").json == where(node)
-    said = quick(shared_swarm, "find-peer", node.peer_id).out
-    assert said.splitlines() == [node.peer_id, *(f"    {addr}" for addr in node.ready["addrs"])]
+    output = quick(shared_swarm, "find-peer", node.peer_id).out
+    assert output.splitlines() == [node.peer_id, *(f"    {addr}" for addr in node.ready["addrs"])]
 
 
 def test_a_peer_that_nobody_knows(shared_swarm: Swarm) -> None:
@@ -94,12 +94,12 @@ def test_get_a_networks_record_by_name_by_id_and_by_cid(
         assert content["vnodes"] == list(trained_network.info.vnodes)
 
 
-@pytest.mark.parametrize("way", MODES)
+@pytest.mark.parametrize("mode", MODES)
 def test_get_a_vnodes_record_says_what_whereis_says(
-    shared_swarm: Swarm, trained_network: p2pnet.Network, way: str
+    shared_swarm: Swarm, trained_network: p2pnet.Network, mode: str
 ) -> None:
     (place,) = trained_network.locate("fc1")
-    (row,) = ask(shared_swarm, way, "get", "quiet/fc1", "--json").json
+    (row,) = ask(shared_swarm, mode, "get", "quiet/fc1", "--json").json
     assert row["kind"] == "allocation"
     assert row["cid"] == place["cid"]
     assert row["author"] == row["content"]["claimant"] == shared_swarm.nodes[1].peer_id
@@ -126,8 +126,8 @@ def test_providers_of_a_vnode_are_its_hosts(
 
 def test_nobody_provides(shared_swarm: Swarm) -> None:
     assert quick(shared_swarm, "providers", NOBODYS_CID, "--json").json == []
-    said = quick(shared_swarm, "providers", NOBODYS_CID)
-    assert (said.rc, said.out) == (0, f"No peer provides {NOBODYS_CID}.\n")
+    output = quick(shared_swarm, "providers", NOBODYS_CID)
+    assert (output.rc, output.out) == (0, f"No peer provides {NOBODYS_CID}.\n")
 
 
 def test_stats(shared_swarm: Swarm) -> None:
@@ -139,9 +139,9 @@ def test_stats(shared_swarm: Swarm) -> None:
     client = ask(shared_swarm, "as a client", "stats", "--json").json
     assert client["peers"] >= 1
     assert client["records"] == 0, "a client keeps nothing for others"
-    said = quick(shared_swarm, "stats").out
-    assert re.search(rf"^Peers +{others}$", said, re.MULTILINE)
-    assert len(said.splitlines()) == len(stats)
+    output = quick(shared_swarm, "stats").out
+    assert re.search(rf"^Peers +{others}$", output, re.MULTILINE)
+    assert len(output.splitlines()) == len(stats)
 
 
 def test_what_people_read(shared_swarm: Swarm, trained_network: p2pnet.Network) -> None:

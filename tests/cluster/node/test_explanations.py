@@ -137,10 +137,10 @@ def test_trace_includes_a_restarted_node_and_exports(scenario: Scenario) -> None
     assert done.json["silent"] == []
     mine = [event for event in done.json["events"] if event["node"] == scenario.victim.peer_id]
     assert [event["epoch"] for event in named(mine, "allocated")] == [1]  # from before the kill
-    picture = json.loads(output.read_text())
-    phases = [record["ph"] for record in picture["traceEvents"]]
+    trace_json = json.loads(output.read_text())
+    phases = [record["ph"] for record in trace_json["traceEvents"]]
     assert phases.count("s") == phases.count("f") >= 2
-    placing = [r for r in picture["traceEvents"] if (r["ph"], r["name"]) == ("X", "placing")]
+    placing = [r for r in trace_json["traceEvents"] if (r["ph"], r["name"]) == ("X", "placing")]
     assert len(placing) >= 2
 
 
@@ -149,9 +149,9 @@ def test_events_include_those_before_a_restart(scenario: Scenario) -> None:
     before = swarm.cli("events", "--json", "--network", "told", node=scenario.victim)
     assert before.rc == 0, before
     assert before.lines[0]["event"] == "allocated"
-    said = swarm.cli("events", "--since", "1h", node=scenario.orchestrator)
-    assert "claimed" in said.out
-    assert f"member_failed   peer …{scenario.victim.peer_id[-8:]}" in said.out
+    output = swarm.cli("events", "--since", "1h", node=scenario.orchestrator)
+    assert "claimed" in output.out
+    assert f"member_failed   peer …{scenario.victim.peer_id[-8:]}" in output.out
     following = swarm.process(
         "events", "--follow", "--json", "--data-dir", str(scenario.orchestrator.data_dir)
     )

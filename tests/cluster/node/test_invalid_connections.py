@@ -97,8 +97,8 @@ def test_a_node_survives_garbage(shared_swarm: Swarm, port: str) -> None:
                     pass  # disconnected, as expected
         assert_well(node)
     finally:
-        for quiet in with_patience:
-            quiet.close()
+        for idle in with_patience:
+            idle.close()
     lines = node.process.err.splitlines()  # other tests may have cancelled networks here
     assert not [line for line in lines if not line.startswith("p2pnet: network ")]
 

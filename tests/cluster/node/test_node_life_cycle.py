@@ -74,8 +74,8 @@ def test_node_shuts_down_gracefully_with_closed_stdout(tmp_path: Path) -> None:
         )
     try:
         assert node.stdout is not None
-        with node.stdout as said:
-            assert any("Ctrl-C leaves" in line for line in said)
+        with node.stdout as output:
+            assert any("Ctrl-C leaves" in line for line in output)
         node.send_signal(signal.SIGINT)
         assert node.wait(STOP_S) == 0
         assert log.read_text() == ""
@@ -201,7 +201,7 @@ def test_members_and_whereis_need_no_torch(
         "import sys; from p2pnet.cli import cli; "
         "cli.main(sys.argv[1:], standalone_mode=False); assert 'torch' not in sys.modules"
     )
-    for verb in (["members"], ["whereis", "quiet"]):
+    for command in (["members"], ["whereis", "quiet"]):
         data_dir = str(shared_swarm.nodes[0].data_dir)
-        done = run([sys.executable, "-c", code, *verb, "--data-dir", data_dir], shared_swarm.env)
+        done = run([sys.executable, "-c", code, *command, "--data-dir", data_dir], shared_swarm.env)
         assert (done.rc, done.err) == (0, "")

@@ -43,9 +43,9 @@ def test_node_keeps_working_and_asks_for_a_restart(installed: Installation) -> N
     (package / "vnode" / "components.py").unlink()
     assert len(node.client.submit("digits").train("digits:train", epochs=1)) == 1
     until(lambda: "p2pnet was updated" in node.process.err, START_S, "the node says so")
-    said = installed.cli("doctor").out
-    assert "! program: the local node runs another version of p2pnet" in said
-    assert "errors:" not in said
+    output = installed.cli("doctor").out
+    assert "! program: the local node runs another version of p2pnet" in output
+    assert "errors:" not in output
 
 
 def test_node_with_a_broken_library_stops_hosting(installed: Installation) -> None:

@@ -52,9 +52,9 @@ def test_broken_bootstrap_line_is_reported_and_skipped(shared_swarm: Swarm) -> N
     node = shared_swarm.join("--bootstrap", str(file))
     shared_swarm.wait_until_all_see_all()
     node.leave()
-    for said in (asked.err, node.process.err):
-        assert said.startswith(f"p2pnet: {file}, line 2: "), said
-        assert len(said.splitlines()) == 1, said
+    for output in (asked.err, node.process.err):
+        assert output.startswith(f"p2pnet: {file}, line 2: "), output
+        assert len(output.splitlines()) == 1, output
 
 
 def test_node_keeps_retrying_dead_bootstrap_peers(alone: Swarm) -> None:
@@ -63,9 +63,9 @@ def test_node_keeps_retrying_dead_bootstrap_peers(alone: Swarm) -> None:
     members = alone.cli("members", "--json", node=node)
     assert members.rc == 0
     assert [row["peer_id"] for row in members.json] == [node.peer_id]
-    said = until(lambda: node.process.err, 30, "it says that nobody is there")
-    assert "keeps trying" in said
-    assert len(said.splitlines()) == 1
+    output = until(lambda: node.process.err, 30, "it says that nobody is there")
+    assert "keeps trying" in output
+    assert len(output.splitlines()) == 1
 
 
 def test_client_reports_unreachable_swarm(alone: Swarm) -> None:
@@ -107,9 +107,13 @@ def test_node_reports_its_device(tmp_path: Path) -> None:
         node = swarm.join("--device", "cpu", "--cpus", "0.5")
         assert node.ready["device"] == "cpu"
         (row,) = node.client.members()
-        lent = row["capabilities"]
-        assert (lent["device"], lent["threads"], lent["cpus"]) == ("cpu", 1, 0.5)
-        assert "cpu" in lent["devices"]
+        capabilities = row["capabilities"]
+        assert (capabilities["device"], capabilities["threads"], capabilities["cpus"]) == (
+            "cpu",
+            1,
+            0.5,
+        )
+        assert "cpu" in capabilities["devices"]
         assert "libtorch" not in node.libraries()
 
 
@@ -144,7 +148,8 @@ def test_closed_stdout_ends_events_quietly(shared_swarm: Swarm) -> None:
     with os.fdopen(writes) as pipe:
         done = subprocess.run(
             [*COMMAND, "events", "--data-dir", str(node.data_dir)],
-            env=environment(shared_swarm.directory), stdout=pipe, stderr=subprocess.PIPE, timeout=CLI_S,
+            env=environment(shared_swarm.directory), stdout=pipe, stderr=subprocess.PIPE,
+            timeout=CLI_S,
         )  # fmt: skip
     assert (done.returncode, done.stderr) == (1, b"")
 
@@ -206,8 +211,10 @@ def test_missing_spec(shared_swarm: Swarm) -> None:
     assert missing in shared_swarm.cli("submit", missing, node=shared_swarm.nodes[0]).sentence()
 
 
-@pytest.mark.parametrize("verb", first(["train", "whereis", "status", "infer", "export", "cancel"]))
-def test_an_unknown_network(shared_swarm: Swarm, verb: str) -> None:
+@pytest.mark.parametrize(
+    "command", first(["train", "whereis", "status", "infer", "export", "cancel"])
+)
+def test_an_unknown_network(shared_swarm: Swarm, command: str) -> None:
     source, output = shared_swarm.directory / "some.npy", str(shared_swarm.directory / "none")
     np.save(source, np.zeros((1, 64), np.float32))
     more = {
@@ -216,7 +223,7 @@ def test_an_unknown_network(shared_swarm: Swarm, verb: str) -> None:
         "train": ["--data", a_few_samples(shared_swarm.directory)],
     }
     sentence = shared_swarm.cli(
-        verb, "nowhere", *more.get(verb, []), node=shared_swarm.nodes[3]
+        command, "nowhere", *more.get(command, []), node=shared_swarm.nodes[3]
     ).sentence()
     assert "there is no network 'nowhere'" in sentence
 
@@ -272,13 +279,13 @@ def test_only_the_owner_cancels_and_cancelling_is_final(shared_swarm: Swarm) -> 
         "name": "doomed",
         "closed": True,
     }
-    for verb in (
+    for command in (
         ["cancel"],
         ["status"],
         ["train", "--data", a_few_samples(shared_swarm.directory), "--json"],
     ):
-        sentence = shared_swarm.cli(verb[0], "doomed", *verb[1:], node=owner).sentence()
-        assert "its owner has closed doomed: it has served its turn" in sentence, verb
+        sentence = shared_swarm.cli(command[0], "doomed", *command[1:], node=owner).sentence()
+        assert "its owner has closed doomed: it has served its turn" in sentence, command
 
 
 ARRAYS: dict[str, tuple[Any, tuple[str, ...]]] = {

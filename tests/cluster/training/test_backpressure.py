@@ -40,15 +40,15 @@ SPEC: dict[str, Any] = {
 def test_buffering_for_a_stopped_consumer_is_bounded(tmp_path: Path, figure: Figure) -> None:
     graph = load_spec(SPEC)
     needs = {vnode: graph.memory_bytes(vnode) for vnode in graph.vnodes()}
-    lent = max(needs["up"], needs["down"] + needs["loss"]) * 5 // 4
-    assert lent < sum(needs.values()), "one host would do"
+    memory_bytes = max(needs["up"], needs["down"] + needs["loss"]) * 5 // 4
+    assert memory_bytes < sum(needs.values()), "one host would do"
     rng = np.random.default_rng(0)
     x = rng.standard_normal((BATCH, 16)).astype(np.float32)
     y = rng.integers(0, 10, BATCH)
 
     with Swarm(tmp_path) as swarm:
         feeder = swarm.grow(1, "--memory", "0")[0]
-        swarm.grow(2, "--memory", str(lent))
+        swarm.grow(2, "--memory", str(memory_bytes))
         network = feeder.client.submit(SPEC)
         host_of = {row["vnode"]: row["peer_id"] for row in network.locate()}
         by_id = {node.peer_id: node for node in swarm.nodes}

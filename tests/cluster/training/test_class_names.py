@@ -38,12 +38,12 @@ def test_class_names_are_the_same_on_every_node(shared_swarm: Swarm, tmp_path: P
     spec, answers = tmp_path / "flowers.yaml", tmp_path / "answers.csv"
     spec.write_text(yaml.safe_dump(SPEC))
     one, other = shared_swarm.nodes[:2]
-    for verb in (
+    for command in (
         ("submit", str(spec)),
         ("train", "flowers", "--data", table(tmp_path / "all.csv", [0, 1, 2] * 40),
          "--epochs", "10"),
     ):  # fmt: skip
-        done = shared_swarm.cli(*verb, node=one)
+        done = shared_swarm.cli(*command, node=one)
         assert done.rc == 0, done.err
     unseen = table(tmp_path / "some.csv", [2, 1, 2, 1], turned=True)
     done = shared_swarm.cli(

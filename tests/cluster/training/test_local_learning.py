@@ -99,10 +99,10 @@ async def test_in_local_no_gradient_crosses_the_wire(tmp_path: Path, learning: s
         trained = await train(session, network, STEPS)
         assert len(trained.results) == STEPS
         sent = {vnode_pb2.DIRECTION_FORWARD: 0, vnode_pb2.DIRECTION_BACKWARD: 0}
-        for letter in swarm.sent_calls:
-            if letter.method == "VNode/Train":
-                sent[letter.request.direction] += len(letter.payload or b"")
+        for call in swarm.sent_calls:
+            if call.method == "VNode/Train":
+                sent[call.request.direction] += len(call.payload or b"")
             else:
-                assert not letter.payload, letter.method
+                assert not call.payload, call.method
         assert sent[vnode_pb2.DIRECTION_FORWARD] > 0
         assert (sent[vnode_pb2.DIRECTION_BACKWARD] > 0) == (learning == "chain")

@@ -135,8 +135,8 @@ def test_state_truncated_everywhere_rolls_back_one_commit(alone: Swarm, where: s
     with pytest.raises(RolledBackError, match=f"feed it again from batch {before + 1}") as gone:
         _train(network, batches[last + 1 :])
     assert gone.value.step == before + 1
-    said = "".join(node.process.err for node in nodes)
-    assert "is damaged, and is deleted" in said
+    output = "".join(node.process.err for node in nodes)
+    assert "is damaged, and is deleted" in output
     _train(network, batches[before:])
     network.finish()
     assert network.status().committed_step == STEPS
@@ -156,8 +156,8 @@ def _host_of(swarm: Swarm, network: p2pnet.Network, vnode: str) -> Node:
 def _files_of(swarm: Swarm, shared: Path, network: p2pnet.Network, vnode: str) -> list[Path]:
     """The files that hold a VNode's state of the last commit."""
     node = swarm.nodes[0]
-    told = swarm.cli("explain", f"{network.name}/{vnode}", "--json", node=node).json
-    digest = told["now"]["state_digest"]
+    output = swarm.cli("explain", f"{network.name}/{vnode}", "--json", node=node).json
+    digest = output["now"]["state_digest"]
     places = [shared, *(node.data_dir / "blobs" for node in swarm.nodes)]
     return [place / digest for place in places if (place / digest).exists()]
 

@@ -71,11 +71,11 @@ def _run_with_kills(swarm: Swarm) -> KillRun:
         for node in swarm.nodes
         if row["vnode"] in LINEARS and row["peer_id"] == node.peer_id
     )
-    story = KillRun(swarm, network, orchestrator, victim, vnode)
+    outcome = KillRun(swarm, network, orchestrator, victim, vnode)
     died_at: list[float] = []
 
     def kill_in_its_backward() -> None:
-        story.stopped_at_step = victim.stop_at("backward", vnode)
+        outcome.stopped_at_step = victim.stop_at("backward", vnode)
         died_at.append(victim.kill())
         shutil.rmtree(victim.data_dir)
 
@@ -86,8 +86,8 @@ def _run_with_kills(swarm: Swarm) -> KillRun:
     killer.join()
     network.finish()
     host_s = _seconds_to_recover(died_at[0], events)
-    story.recovered_after_s = {"bootstrap peer": bootstrap_s, "host of a Linear": host_s}
-    return story
+    outcome.recovered_after_s = {"bootstrap peer": bootstrap_s, "host of a Linear": host_s}
+    return outcome
 
 
 def _seconds_to_recover(since: float, events: Events) -> float:

@@ -19,8 +19,8 @@ def member(peer_id: str, **more: Any) -> dict[str, Any]:
 
 def event(at: int, text: str, **more: Any) -> dict[str, Any]:
     """Returns an event row."""
-    told = {"at": str(at), "ms": at, "event": "placed", "text": text, "routine": False}
-    return {**told, **more}
+    fields = {"at": str(at), "ms": at, "event": "placed", "text": text, "routine": False}
+    return {**fields, **more}
 
 
 VIEW: dict[str, Any] = {

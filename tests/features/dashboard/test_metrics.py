@@ -19,12 +19,12 @@ UNITS = ("_bytes", "_seconds", "_ratio", "_total", "_info")
 
 def member(peer_id: str, **more: Any) -> dict[str, Any]:
     """The part of a `p2pnet members --json` row that the metrics need."""
-    lent = {
+    capabilities = {
         "device": "cpu", "cpus": 2.0, "memory_bytes": 4096, "memory_used_bytes": 1024,
         "matmul_gflops": 30.0, "reach": "direct",
     }  # fmt: skip
     row = {"peer_id": peer_id, "state": "alive", "round_trip_s": None, "vnodes": 3}
-    return {**row, "capabilities": lent, **more}
+    return {**row, "capabilities": capabilities, **more}
 
 
 SEEN = Sample(

@@ -32,15 +32,15 @@ def test_networks_in_training_come_first_with_their_scores() -> None:
     }
     other = {f"{part}/other": VIEW[f"{part}/{NET}"] for part in ("graph", "steps")}
     ready = {**VIEW[f"network/{NET}"], "state": "ready"}
-    picture = {**VIEW, **other, "network/other": ready, "networks": ["other", NET]}
-    picture[f"network/{NET}"] = {**VIEW[f"network/{NET}"], "training": scores}
-    first, last = swarm.networks(picture)
+    view_model = {**VIEW, **other, "network/other": ready, "networks": ["other", NET]}
+    view_model[f"network/{NET}"] = {**VIEW[f"network/{NET}"], "training": scores}
+    first, last = swarm.networks(view_model)
     assert (first.network_id, last.network_id) == (NET, "other")
     assert first.remarks[1:3] == [
         "Validation after step 18: loss 0.625; best after step 9",
         "Its best weights: p2pnet export it",
     ]
-    result = {network["network_id"]: network for network in swarm.snapshot(picture)["networks"]}
+    result = {network["network_id"]: network for network in swarm.snapshot(view_model)["networks"]}
     assert (result[NET]["best"], result["other"]["best"]) == (9, None)
     assert result[NET]["scores"][0] == {"step": 9, "loss": 0.5, "accuracy": 0.75}
 

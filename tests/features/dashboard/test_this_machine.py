@@ -23,7 +23,7 @@ TODAY = {
 
 def test_a_busy_machine() -> None:
     events = [{"ms": 0, "text": text, "routine": text == "tick"} for text in ("a", "b", "c", "d")]
-    picture = {
+    view_model = {
         "members": [
             ME, member("…far", round_trip_ms=30.0), member("…near", round_trip_ms=1.5),
             member("…new"), member("…gone", state="failed"),
@@ -37,7 +37,7 @@ def test_a_busy_machine() -> None:
         },
         "events": [*events, {"ms": 0, "text": "it ticks", "routine": True}],
     }  # fmt: skip
-    rows = rows_of(picture)
+    rows = rows_of(view_model)
     assert rows[:4] == [
         ("This machine", "…me, reached directly, contributes 2 CPUs and 4.0 GiB"),
         ("Swarm", "3 others: …near 1.5 ms, …far 30 ms, …new"),

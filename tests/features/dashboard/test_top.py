@@ -39,9 +39,9 @@ class Source:
             raise UnreachableError(self.problem)
         return {"rows": [{"epoch": 1, "what": EVIL, "by": "…y", "commits": 0}]}
 
-    async def show(self, pilot: Pilot[None], picture: Mapping[str, Any], shown: str) -> None:
+    async def show(self, pilot: Pilot[None], view_model: Mapping[str, Any], shown: str) -> None:
         """Shows a view model, and waits until the given text appears."""
-        self._views.put_nowait(picture)
+        self._views.put_nowait(view_model)
         while shown not in text_of(pilot):
             await pilot.pause(0.02)
 
@@ -121,9 +121,9 @@ async def test_networks_come_and_go() -> None:
 async def test_text_from_peers_is_neither_markup_nor_controls_the_terminal() -> None:
     source = Source()
     network = {**VIEW[f"network/{NET}"], "detail": EVIL, "state": EVIL}
-    picture = {**VIEW, "events": [event(1, EVIL)], f"network/{NET}": network}
+    view_model = {**VIEW, "events": [event(1, EVIL)], f"network/{NET}": network}
     async with Top(source.views, source.explain).run_test(size=(120, 40)) as pilot:
-        await source.show(pilot, picture, "[bold red]it[/]  [31mhas  a name")
+        await source.show(pilot, view_model, "[bold red]it[/]  [31mhas  a name")
         shown = text_of(pilot)
         assert shown.count("[bold red]it[/]") == 3
         assert not {"\x1b", "\x07"} & set(shown)

@@ -40,12 +40,12 @@ def test_a_graph_has_columns_from_the_input_to_the_loss() -> None:
 
 
 def test_traffic_covers_only_the_drawn_edges() -> None:
-    told = [
+    reported = [
         ("a", "sum", 1000.0), ("sum", "a", 234.0), ("emb", "loss", 5e6),
         ("a", "nothing", 1e9), ("emb", "emb", 1e9), ("emb", "a", float("nan")), ("a", "emb", -1.0),
         ("emb", "sum", float("inf")),
     ]  # fmt: skip
-    edges = [EdgeTraffic(source=a, vnode=b, bytes_per_s=rate) for a, b, rate in told]
+    edges = [EdgeTraffic(source=a, vnode=b, bytes_per_s=rate) for a, b, rate in reported]
     assert traffic_of(edges, graph_of(load_spec(SPEC))) == [
         ("emb", "loss", 5e6),
         ("a", "sum", 1200.0),  # both directions
@@ -78,8 +78,8 @@ def test_a_history_is_newest_first_and_marks_void_entries() -> None:
     }  # fmt: skip
     moved = {**claim, "epoch": 2, "host": "b", "from": "a", "reason": "a has failed", "commits": []}
     forged = {**claim, "epoch": 3, "counts": False, "void": "its signature is invalid"}
-    told = history_of({"name": "n", "vnode": "v", "history": [claim, moved, forged]})
-    assert [(row["what"], row["commits"], row["last_commit"]) for row in told["rows"]] == [
+    reported = history_of({"name": "n", "vnode": "v", "history": [claim, moved, forged]})
+    assert [(row["what"], row["commits"], row["last_commit"]) for row in reported["rows"]] == [
         ("A void entry by o: its signature is invalid", 2, 10),
         ("Moved from a to b: a has failed", 0, None),
         ("On a: submitted", 2, 10),

@@ -21,8 +21,8 @@ pytestmark = pytest.mark.runs_on("virtual asyncio")
 
 
 async def following(parts: AsyncGenerator[str, None], count: int) -> list[tuple[str, Any]]:
-    told = [json.loads(await anext(parts)) for _ in range(count)]
-    return [(part["name"], part["value"]) for part in told]
+    reported = [json.loads(await anext(parts)) for _ in range(count)]
+    return [(part["name"], part["value"]) for part in reported]
 
 
 async def test_a_page_gets_every_part_and_then_only_changes() -> None:
@@ -122,9 +122,9 @@ class LargeSwarm:
             network_id="ab" * 16, name="deep", state="training", orchestrator=self.hosts[0],
             locations=locations, traffic=traffic, graph=self.graph.to_json(),
         )  # fmt: skip
-        lent = gossip_pb2.Capabilities(cpus=2, memory_bytes=1 << 30, vnodes=3)
+        capabilities = gossip_pb2.Capabilities(cpus=2, memory_bytes=1 << 30, vnodes=3)
         member_records = [
-            gossip_pb2.Advert(peer_id=peer_id, capabilities=lent) for peer_id in self.hosts
+            gossip_pb2.Advert(peer_id=peer_id, capabilities=capabilities) for peer_id in self.hosts
         ]
         self.members = control_pb2.MembersReply(
             members=[

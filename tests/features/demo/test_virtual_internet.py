@@ -47,5 +47,5 @@ def test_namespaces_end_with_their_process() -> None:
 
 def test_demo_reports_missing_tools(tmp_path: Path) -> None:
     env = environment(tmp_path, PATH=os.devnull)
-    said = run([*COMMAND, "demo", "--internet"], env).sentence()
-    assert said.endswith("install iproute2, nftables, procps and util-linux.")
+    output = run([*COMMAND, "demo", "--internet"], env).sentence()
+    assert output.endswith("install iproute2, nftables, procps and util-linux.")

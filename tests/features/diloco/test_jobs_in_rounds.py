@@ -154,15 +154,15 @@ async def test_job_waits_for_peers_and_reports_it(tmp_path: Path) -> None:
 async def test_attached_training_reports_to_callbacks(tmp_path: Path) -> None:
     async with FedSwarm(tmp_path, "ab") as swarm:
         network = await submitted(swarm, **ROUNDS)
-        heard: list[int] = []
+        received: list[int] = []
         with pytest.raises(UsageError, match="pass all samples and targets"):
             await network.train(lambda epoch: [data()])
         rows = await network.train(
-            data(), epochs=EPOCHS, batch_size=BATCH, on_step=lambda step, _: heard.append(step)
+            data(), epochs=EPOCHS, batch_size=BATCH, on_step=lambda step, _: received.append(step)
         )
         assert [row["epoch"] for row in rows] == [1, 2, 3, 4]
         assert rows[-1]["accuracy"] > 0.8 > rows[0]["accuracy"]
-        assert heard[-1] == STEPS
+        assert received[-1] == STEPS
         assert (await ended(network))["state"] == DONE
 
 
@@ -218,9 +218,9 @@ async def test_interrupted_run_resumes(
             with pytest.raises(UsageError, match=r"cannot resume the schedule .* --again"):
                 await network.train(data(), resume=True, **options)
             return
-        said: list[str] = []
-        rows = await network.train(data(), resume=True, on_notice=said.append, **options)
-        assert "interrupted" in said[0]
+        messages: list[str] = []
+        rows = await network.train(data(), resume=True, on_notice=messages.append, **options)
+        assert "interrupted" in messages[0]
         assert [row["epoch"] for row in rows] == [1, 2, 3, 4][how == "stopped" :]
         repeated = 2 * ROUND % (SAMPLES // BATCH) if how == "stopped" else 0
         assert (await network.status()).committed_step == STEPS + repeated

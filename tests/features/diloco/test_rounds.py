@@ -145,9 +145,9 @@ EVENTS = st.one_of(
 
 @given(st.lists(st.tuples(EVENTS, st.floats(0, 200)), max_size=40))
 @examples(200, as_written=5000)
-def test_every_round_ends(story: list[tuple[object, float]]) -> None:
+def test_every_round_ends(kill_run: list[tuple[object, float]]) -> None:
     core, now, out = three(), 0.0, list[Effect]()
-    for event, wait_s in story:
+    for event, wait_s in kill_run:
         now += wait_s
         out += feed(core, now, event)
     for _ in range(20):

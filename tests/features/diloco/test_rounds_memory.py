@@ -89,9 +89,9 @@ async def test_a_replay_and_a_peers_own_training_take_turns(
         await network.begin_job(data(), epochs=1000, batch_size=16)
         await swarm.until(lambda: trains(swarm, "b"))
         asked = [
-            letter.request
-            for letter in swarm.sent_calls
-            if (letter.method, letter.to) == ("PNode/Round", peer)
+            pending.request
+            for pending in swarm.sent_calls
+            if (pending.method, pending.to) == ("PNode/Round", peer)
         ]
         unit = next(request.units[0] for request in reversed(asked) if request.units)
         request = RoundRequest(manifest=asked[-1].manifest, repeat=unit)

@@ -54,15 +54,15 @@ async def test_wrong_update_in_the_last_round_is_found_afterwards(tmp_path: Path
 
 async def test_false_accuser_is_quarantined(tmp_path: Path) -> None:
     async with FedSwarm(tmp_path) as swarm:
-        liar, honest = swarm["d"], StageRunner
+        faulty, honest = swarm["d"], StageRunner
 
         def make(graph: CompiledGraph, vnodes: Any, device: str) -> StageRunner:
-            own = {outer_step.alone(graph, liar.peer_id, step).seed for step in range(STEPS)}
+            own = {outer_step.alone(graph, faulty.peer_id, step).seed for step in range(STEPS)}
             return (honest if graph.seed in own else faulty_runner(lambda: CORRUPTION))(
                 graph, vnodes, device
             )
 
-        liar.host.faults.make_runner = make
+        faulty.host.faults.make_runner = make
         await done(swarm, await begun(swarm, check="all"))
         assert quarantined(swarm) == ["d"]
 

@@ -89,15 +89,15 @@ def test_orchestrator_does_not_judge_what_it_cannot_compare() -> None:
     assert core.recomputed(case, other, PEERS) == Finding("z", 0, OTHER_RESULT)
 
 
-@pytest.mark.parametrize(("mine", "liar"), [(b"1", "b"), (b"3", "a")])
-def test_orchestrator_finds_the_faulty_peer_however_it_rounds(mine: bytes, liar: str) -> None:
+@pytest.mark.parametrize(("mine", "faulty"), [(b"1", "b"), (b"3", "a")])
+def test_orchestrator_finds_the_faulty_peer_however_it_rounds(mine: bytes, faulty: str) -> None:
     core = checks()
     core.sample(made("a", b"1"), 0, 10, {"a": USUAL, "b": OTHER})
     (case,) = core.cases
     assert core.recomputed(case, made("b", b"2"), PEERS) == Finding("a", 0, OTHER_RESULT)
     assert case.by == ME
     found = core.recomputed(case, made(ME, mine), PEERS)
-    assert (list(found.faulty), bool(found.why)) == ([liar], liar == "a")
+    assert (list(found.faulty), bool(found.why)) == ([faulty], faulty == "a")
 
 
 def test_cases_whose_states_are_gone_are_closed() -> None:

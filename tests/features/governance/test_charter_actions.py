@@ -59,8 +59,8 @@ def test_separate_signatures_are_merged_by_a_peer_that_sees_both(people: list[Pe
         person.lists.add(signed)
         person.signs(found, LATER_MS)
     assert bob.holds.threshold == cleo.holds.threshold == 2  # not decided: three must sign
-    stranger.receives(bob.says())
-    stranger.receives(cleo.says())
+    stranger.receives(bob.all_published())
+    stranger.receives(cleo.all_published())
     assert stranger.holds.threshold == 3
 
 
@@ -111,9 +111,9 @@ def test_replaced_governors_cannot_decide(people: list[Person]) -> None:
         person.lists.add(signed)
         assert person.holds == before
         assert person.sees.newest.clash is not None  # every peer sees the conflict
-    newcomer.receives(dora.says())  # it sees that keys were stolen, but not whose
+    newcomer.receives(dora.all_published())  # it sees that keys were stolen, but not whose
     assert newcomer.sees.newest.clash is not None
-    cleo.receives(ann.says())
+    cleo.receives(ann.all_published())
     with pytest.raises(UsageError, match="is not a governor's"):
         cleo.proposes(LATER_MS + 11 * DAY_MS, threshold=1)
 
@@ -197,10 +197,10 @@ def test_lists_with_the_same_version_are_noticed_and_replaced(people: list[Perso
     bob.lists.add(cleo.sees.find(ones[1]).signed)
     with pytest.raises(UsageError, match="something else was decided"):
         bob.signs(ones[1], LATER_MS)
-    liar = Person("bob", begun(ABC, 2))  # the same governor, signing both
-    liar.lists.add(cleo.sees.find(ones[1]).signed)
-    liar.signs(ones[1], LATER_MS)
-    meet(liar, cleo)
+    faulty = Person("bob", begun(ABC, 2))  # the same governor, signing both
+    faulty.lists.add(cleo.sees.find(ones[1]).signed)
+    faulty.signs(ones[1], LATER_MS)
+    meet(faulty, cleo)
     meet(ann, bob)
     assert ann.holds != cleo.holds
     meet(ann, cleo)
@@ -308,11 +308,11 @@ BAD: list[tuple[Callable[[ServiceManifest], object], str]] = [
 ]
 
 
-@pytest.mark.parametrize(("change", "said"), BAD, ids=[said for _, said in BAD])
+@pytest.mark.parametrize(("change", "message"), BAD, ids=[message for _, message in BAD])
 def test_invalid_charter_is_malformed(
-    change: Callable[[ServiceManifest], object], said: str
+    change: Callable[[ServiceManifest], object], message: str
 ) -> None:
-    with pytest.raises(MalformedError, match=said):
+    with pytest.raises(MalformedError, match=message):
         service.check_manifest(changed(change))
 
 
@@ -375,11 +375,11 @@ def test_lists_are_followed_in_any_arrival_order(people: list[Person]) -> None:
         if ann.holds.version < LATER_MS + n:
             bob.signs(found, LATER_MS + n)
             meet(ann, bob)
-    said = ann.says()
+    message = ann.all_published()
     for seed in range(20):
-        random.Random(seed).shuffle(said)
+        random.Random(seed).shuffle(message)
         person = Person("eve", begun(ABC, 2))
-        person.receives(said)
+        person.receives(message)
         assert person.holds == ann.holds
         assert len(person.lists.history(person.holds)) == 6
     assert ServiceTracker(ann.charter_id).offer(begun(ABC, 2)) is Verdict.NEW

@@ -41,7 +41,9 @@ class Node:
             for known in self.lists.of(place)
         ]
         records = [records_pb2.Record(body=body).SerializeToString() for body in bodies]
-        held = [records_pb2.HeldRecord(record=common_pb2.Signed(payload=it)) for it in records]
+        held = [
+            records_pb2.HeldRecord(record=common_pb2.Signed(payload=payload)) for payload in records
+        ]
         return control_pb2.GetRecordsReply(records=held)
 
 

@@ -193,7 +193,7 @@ async def test_a_node_republishes_its_services_manifest(
 
 
 @pytest.mark.parametrize(
-    ("offered", "said"),
+    ("offered", "message"),
     [
         (signed(1, [ONE], GOVERNORS[:1]), "2 of the 3 governors of club must sign, but only 1 did"),
         (signed(1, [TWO]), "version 2 already exists"),
@@ -202,11 +202,11 @@ async def test_a_node_republishes_its_services_manifest(
     ids=["too-few", "older", "same-version-other-list"],
 )
 async def test_invalid_and_outdated_manifests_cannot_be_published(
-    tmp_path: Path, offered: records_pb2.SignedService, said: str
+    tmp_path: Path, offered: records_pb2.SignedService, message: str
 ) -> None:
     async with a_world(tmp_path) as world:
         await publish_list(world.dhts[0], signed(2, [TWO]))
-        with pytest.raises(UsageError, match=said):
+        with pytest.raises(UsageError, match=message):
             await publish_list(world.dhts[1], offered)
         # publishing the same manifest again is allowed
         await publish_list(world.dhts[0], signed(2, [TWO], GOVERNORS[1:]))
@@ -227,12 +227,12 @@ async def test_conflicting_manifests_are_reported_once(
             await world.dhts[1].put(twin)
             await trio.sleep(5 * shell.REFRESH_S)
             assert policy.hosts(ONE, OWNER) == ""
-    (said,) = caplog.messages
-    assert "two different lists as version 1" in said
+    (message,) = caplog.messages
+    assert "two different lists as version 1" in message
 
 
 @pytest.mark.parametrize(
-    ("change", "said"),
+    ("change", "message"),
     [
         (lambda data: data[:-1], "{file}.*damaged.*delete it"),
         (lambda data: seal(b"serv", 2, data[HEAD_BYTES:]), "{file}.*written by a newer p2pnet"),
@@ -240,14 +240,14 @@ async def test_conflicting_manifests_are_reported_once(
     ids=["damaged", "newer"],
 )
 async def test_an_unreadable_saved_manifest_is_reported_and_kept(
-    tmp_path: Path, change: Callable[[bytes], bytes], said: str
+    tmp_path: Path, change: Callable[[bytes], bytes], message: str
 ) -> None:
     file = tmp_path / "n0" / ID
     async with a_world(tmp_path) as world:
         await publish_list(world.dhts[0], signed(1, [ONE]), world.policy(0))
     file.write_bytes(changed := change(file.read_bytes()))
     async with a_world(tmp_path) as world:
-        with pytest.raises(LocalError, match=said.format(file=file)):
+        with pytest.raises(LocalError, match=message.format(file=file)):
             world.policy(0)
         await publish_list(world.dhts[1], signed(2, [TWO]), world.policy(1))
         await trio.sleep(600)
@@ -317,11 +317,11 @@ BAD: dict[str, tuple[Any, str]] = {
 }
 
 
-@pytest.mark.parametrize(("content", "said"), BAD.values(), ids=BAD.keys())
-def test_mistakes_in_a_file_are_reported(tmp_path: Path, content: Any, said: str) -> None:
+@pytest.mark.parametrize(("content", "message"), BAD.values(), ids=BAD.keys())
+def test_mistakes_in_a_file_are_reported(tmp_path: Path, content: Any, message: str) -> None:
     file = tmp_path / "club.json"
     file.write_text(content if isinstance(content, str) else json.dumps(content))
-    with pytest.raises(UsageError, match=said) as error:
+    with pytest.raises(UsageError, match=message) as error:
         service_file.read_pin(str(file))
     assert str(file) in str(error.value)
 

@@ -82,23 +82,23 @@ def test_an_exit_is_reported_with_the_last_output() -> None:
     ],
 )
 def test_clock_skew(local: str, peer: str, expected: str) -> None:
-    said = f"local time must be within 3 seconds  of others(local: {local}, peer: {peer})"
-    text = daemon_errors.not_joined(said, ()).text
+    message = f"local time must be within 3 seconds  of others(local: {local}, peer: {peer})"
+    text = daemon_errors.not_joined(message, ()).text
     assert expected in text
     assert "timedatectl" in text
 
 
 def test_a_machine_that_is_not_reached_from_outside() -> None:
-    said = "Peer Qm1 can't access this node. Probably, libp2p has failed to bypass the firewall"
-    text = daemon_errors.not_joined(said, ["/ip4/10.0.0.1/tcp/5"]).text
+    message = "Peer Qm1 can't access this node. Probably, libp2p has failed to bypass the firewall"
+    text = daemon_errors.not_joined(message, ["/ip4/10.0.0.1/tcp/5"]).text
     assert "/ip4/10.0.0.1/tcp/5" in text
     assert "--announce" in text
     assert "--nat" in text
 
 
 def test_initial_peers_that_are_not_hivemind_peers() -> None:
-    said = "DHTNode bootstrap failed: none of the initial_peers responded to a ping."
-    assert "--initial-peers" in daemon_errors.not_joined(said, ()).text
+    message = "DHTNode bootstrap failed: none of the initial_peers responded to a ping."
+    assert "--initial-peers" in daemon_errors.not_joined(message, ()).text
 
 
 def test_each_peer_that_was_not_reached_has_its_reason() -> None:

@@ -20,8 +20,8 @@ LONG = 1e6
 
 
 def place(host: str = "A", term: int = 1, expires: float = LONG, **more: Any) -> Place:
-    told = {"vnode": "fc", "addrs": ("/ip4/192.0.2.1",), "role": "primary", "cid": "b", **more}
-    return Place(host=host, term=term, expires_unix_s=expires, **told)
+    fields = {"vnode": "fc", "addrs": ("/ip4/192.0.2.1",), "role": "primary", "cid": "b", **more}
+    return Place(host=host, term=term, expires_unix_s=expires, **fields)
 
 
 def value(term: int = 1, role: str = "primary") -> dict[str, Any]:

@@ -37,9 +37,9 @@ def begin(neighbours: AttachedGateways) -> asyncio.Future[list[Array]]:
 
 
 async def test_tensors_make_a_round_trip() -> None:
-    told: list[tuple[str, ...]] = []
+    reported: list[tuple[str, ...]] = []
 
-    neighbours = AttachedGateways(told.append)
+    neighbours = AttachedGateways(reported.append)
     async with aclosing(neighbours.attach(KIND)) as stream:
         attached = (await anext(stream)).attached
         assert neighbours.kinds() == (KIND,)
@@ -53,7 +53,7 @@ async def test_tensors_make_a_round_trip() -> None:
         neighbours.answer(answer_to(call, attached, tensors=[pack_inline(given[0] + 1)]))
         [found] = await asking
         np.testing.assert_array_equal(found, X + 1)
-    assert told == [(KIND,), ()]
+    assert reported == [(KIND,), ()]
 
 
 @pytest.mark.parametrize(
@@ -156,19 +156,19 @@ async def test_the_least_busy_gateway_is_called_and_only_it_may_answer() -> None
         asking = [begin(neighbours) for _ in range(3)]
         sent = [await anext(stream) for stream in (one, other, one)]
         assert [call.id for call in sent] == [1, 2, 3]
-        lie = pack_inline(X * 0)
+        wrong_result = pack_inline(X * 0)
         for token in (tokens[1], b"another"):
-            neighbours.answer(answer_to(sent[0], token, tensors=[lie]))
+            neighbours.answer(answer_to(sent[0], token, tensors=[wrong_result]))
         for call, token in zip(sent, (tokens[0], tokens[1], tokens[0]), strict=True):
             neighbours.answer(answer_to(call, token, tensors=[pack_inline(X)]))
-            neighbours.answer(answer_to(call, token, tensors=[lie]))  # the first counts
+            neighbours.answer(answer_to(call, token, tensors=[wrong_result]))  # the first counts
         for [found] in await asyncio.gather(*asking):
             np.testing.assert_array_equal(found, X)
 
 
 async def test_a_detaching_gateway_fails_only_its_own_calls() -> None:
-    told: list[tuple[str, ...]] = []
-    neighbours = AttachedGateways(told.append)
+    reported: list[tuple[str, ...]] = []
+    neighbours = AttachedGateways(reported.append)
     async with aclosing(neighbours.attach(KIND)) as one:
         token = (await anext(one)).attached
         async with aclosing(neighbours.attach(KIND)) as other:
@@ -179,7 +179,7 @@ async def test_a_detaching_gateway_fails_only_its_own_calls() -> None:
             await asking[1]
         neighbours.answer(answer_to(call, token, tensors=[pack_inline(X)]))
         await asking[0]
-        assert told == [(KIND,)]
+        assert reported == [(KIND,)]
 
 
 async def test_gateways_have_a_limit() -> None:

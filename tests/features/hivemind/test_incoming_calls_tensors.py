@@ -123,9 +123,9 @@ def test_a_compressed_tensor_has_the_bytes_of_its_codec(compression: str, size_b
 
 @pytest.mark.parametrize("floats", [2, 4, 257, 2**63, 2**64 - 1])
 def test_a_codebook_has_its_declared_length(floats: int) -> None:
-    lying = floats.to_bytes(8, "little") + bytes(4 * 3 + 8)
+    inconsistent = floats.to_bytes(8, "little") + bytes(4 * 3 + 8)
     with pytest.raises(CallError, match="bytes"):
-        taken(x(buffer=lying, compression=COMPRESSIONS["UNIFORM_8BIT"]), tokens())
+        taken(x(buffer=inconsistent, compression=COMPRESSIONS["UNIFORM_8BIT"]), tokens())
 
 
 def test_the_first_header_determines_the_calls_size() -> None:

@@ -116,9 +116,9 @@ async def test_a_rejection_is_logged_once_and_retried(
         gateway.node.addrs = ["/ip4/10.0.0.7/tcp/4001"]
         await asyncio.sleep(100)
         assert len(gateway.daemon.stored) >= 100 / (LOOK_S + RETRY_S)
-        said = [r.getMessage() for r in caplog.records if r.levelno >= logging.WARNING]
-        assert len(said) == 1
-        assert "did not accept" in said[0]
+        messages = [r.getMessage() for r in caplog.records if r.levelno >= logging.WARNING]
+        assert len(messages) == 1
+        assert "did not accept" in messages[0]
         gateway.daemon.takes = True
         await asyncio.sleep(LOOK_S + RETRY_S)
         tries = len(gateway.daemon.stored)

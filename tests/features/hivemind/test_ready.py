@@ -15,6 +15,6 @@ ADDRS = ("/ip4/127.0.0.1/tcp/1/p2p/Qm", "/ip4/192.0.2.7/tcp/1/p2p/Qm")
 @pytest.mark.parametrize(("name", "ending"), [("main", ""), ("ours", "#ours")])
 def test_startup_message_has_the_join_command(name: str, ending: str) -> None:
     info: Any = SimpleNamespace(addrs=ADDRS, peer_id="Qm", node="12D3")
-    said = list(_introduction(info, name))
-    assert [line.strip() for line in said if line.strip() in ADDRS] == list(ADDRS)
-    assert f"    p2pnet join --bootstrap hivemind:{ADDRS[1]}{ending}" in said
+    messages = list(_introduction(info, name))
+    assert [line.strip() for line in messages if line.strip() in ADDRS] == list(ADDRS)
+    assert f"    p2pnet join --bootstrap hivemind:{ADDRS[1]}{ending}" in messages

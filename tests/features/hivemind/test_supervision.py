@@ -80,8 +80,10 @@ async def test_a_failed_task_is_restarted(caplog: pytest.LogCaptureFixture) -> N
     assert len(began_at) == 3
     assert 0.9 <= began_at[1] - began_at[0] <= 1.0
     assert 1.8 <= began_at[2] - began_at[1] <= 2.0
-    said = [record.getMessage() for record in caplog.records if record.levelno == logging.WARNING]
-    assert said == [
+    messages = [
+        record.getMessage() for record in caplog.records if record.levelno == logging.WARNING
+    ]
+    assert messages == [
         "greeting failed: not now; retrying in 1 s",
         "greeting failed: not yet; retrying in 2 s",
     ]
@@ -158,8 +160,8 @@ async def test_tasks_wait_quietly_while_the_node_is_down(
         task.cancel()
     await asyncio.wait([keeping, watching])
     assert len(part.began_at) == 2
-    said = [record.getMessage() for record in caplog.records]
-    assert said == [
+    messages = [record.getMessage() for record in caplog.records]
+    assert messages == [
         "the node in /data does not answer; waiting for up to 60 s",
         "the node in /data is back",
     ]

@@ -183,8 +183,8 @@ def test_unadaptable_networks_are_refused(tmp_path: Path) -> None:
     adapted = with_adapters(graph, Adaptation(name="other"))
     assert from_json(adapted.to_json()) == adapted
     assert adapted.name == "other"
-    apart = with_adapters(graph, Adaptation(rounds=30))
-    assert (apart.rounds, apart.cut_every, apart.micro_batches) == (30, 30, 1)
+    separate = with_adapters(graph, Adaptation(rounds=30))
+    assert (separate.rounds, separate.cut_every, separate.micro_batches) == (30, 30, 1)
     with pytest.raises(SpecError, match="other has adapters already"):
         with_adapters(adapted, Adaptation())
 

@@ -88,7 +88,7 @@ def test_list_shows_scenarios_and_options() -> None:
 
 
 @pytest.mark.parametrize(
-    ("arguments", "says"),
+    ("arguments", "message"),
     [
         (["--scenario", "dice"], "choose one of "),
         (["--nodes", "99"], "from 2 to 9 nodes"),
@@ -101,12 +101,12 @@ def test_list_shows_scenarios_and_options() -> None:
     ],
     ids=lambda value: " ".join(value) if isinstance(value, list) else None,
 )
-def test_wrong_use_is_a_usage_error(arguments: list[str], says: str) -> None:
+def test_wrong_use_is_a_usage_error(arguments: list[str], message: str) -> None:
     if any("plot" in argument for argument in arguments):
         pytest.importorskip("matplotlib", reason="the extra `plot` is not installed")
     result = _sim(*arguments)
     assert result.exit_code == 2
-    assert says in result.output
+    assert message in result.output
 
 
 def test_plot_is_written(tmp_path: Path) -> None:

@@ -165,12 +165,16 @@ async def test_the_first_wrong_commit_is_found_long_after(
 
 
 @pytest.mark.parametrize(
-    ("lie", "changes"),
+    ("corruption", "changes"),
     first(
         [
             ("larger", {"micro_batches": 2, "clip_norm": 0.1}),
             ("held", {"lanes": 3, "replicas": 3, "exchange": "int8"}),
-            *((lie, {}) for lie in reversed(CORRUPTIONS) if lie not in ("nan", "state", "accuser")),
+            *(
+                (corruption, {})
+                for corruption in reversed(CORRUPTIONS)
+                if corruption not in ("nan", "state", "accuser")
+            ),
             ("held", {"lanes": 2, "replicas": 2}),
         ],
         4,
@@ -178,15 +182,15 @@ async def test_the_first_wrong_commit_is_found_long_after(
     ids=str,
 )
 async def test_faulty_host_is_identified_by_its_signatures(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, lie: str, changes: dict[str, Any]
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, corruption: str, changes: dict[str, Any]
 ) -> None:
     """Even long after, and although the orchestrator has skipped all verification."""
     monkeypatch.setattr(StepVerification, "_is_due", lambda *args, **named: False)
     at, steps, changes = SNAPSHOT_EVERY + 2, 4 * SNAPSHOT_EVERY, {"check": "auto", **changes}
     async with MemorySwarm(tmp_path) as swarm:
         # c hosts the last stage, so it sends no outputs.
-        session, liar = MemorySession(swarm), swarm["a" if lie == "one-sample" else "c"]
-        liar.host.faults.make_runner = faulty_runner(lambda: (lie, at))
+        session, faulty = MemorySession(swarm), swarm["a" if corruption == "one-sample" else "c"]
+        faulty.host.faults.make_runner = faulty_runner(lambda: (corruption, at))
         network = await submit(session, swarm["a"].peer_id, **changes)
         await train(session, network, steps)
         await forget(swarm, network)
@@ -194,10 +198,10 @@ async def test_faulty_host_is_identified_by_its_signatures(
         assert found.verdict == "different"
         assert found.wrong_steps is not None
         assert found.wrong_steps[0] <= at <= found.wrong_steps[1] <= at + 1
-        assert found.host == liar.peer_id
+        assert found.host == faulty.peer_id
         history = await swarm.log_of(network.network_id)
         copies = (history.placement[found.vnode], *history.standbys[found.vnode])
-        assert liar.peer_id in copies
+        assert faulty.peer_id in copies
 
 
 async def test_other_batches_are_not_blamed_on_a_host(tmp_path: Path) -> None:

@@ -71,5 +71,5 @@ def test_loss_may_differ_by_rounding() -> None:
     mine = Metrics(0.5, 30, 64)
     assert is_near_result(mine, pack_result(0.500001, 30, 64), FINE)
     assert is_near_result(mine, pack_result(0.5, 31, 64), FINE)
-    for lie in ((0.505, 30, 64), (0.5, 40, 64), (0.5, 30, 65)):
-        assert not is_near_result(mine, pack_result(*lie), FINE)
+    for wrong_result in ((0.505, 30, 64), (0.5, 40, 64), (0.5, 30, 65)):
+        assert not is_near_result(mine, pack_result(*wrong_result), FINE)

@@ -32,12 +32,12 @@ class Speaker(nn.Module):
     def forward(self, tokens: torch.Tensor) -> torch.Tensor:
         x = self.words(tokens)
         mask = nn.Transformer.generate_square_subsequent_mask(5)
-        heard, _ = self.attention(x, x, x, attn_mask=mask, is_causal=True, need_weights=False)
-        logits: torch.Tensor = self.head(self.norm(x + heard))
+        attended, _ = self.attention(x, x, x, attn_mask=mask, is_causal=True, need_weights=False)
+        logits: torch.Tensor = self.head(self.norm(x + attended))
         return logits
 
 
-def pictures() -> nn.Sequential:
+def images() -> nn.Sequential:
     return nn.Sequential(
         nn.Conv2d(1, 4, 3), nn.BatchNorm2d(4), nn.ReLU(), nn.Conv2d(4, 4, 3), nn.BatchNorm2d(4),
         nn.Flatten(), nn.Linear(16, 3),
@@ -48,7 +48,7 @@ KINDS: dict[str, tuple[Any, tuple[int, ...], list[str]]] = {
     "tied weights": (Speaker, (5,), ["words"]),
     "attention": (Speaker, (5,), ["attention"]),
     "all before the last norm": (Speaker, (5,), ["words", "attention"]),
-    "running statistics": (pictures, (1, 6, 6), ["0", "1", "4"]),
+    "running statistics": (images, (1, 6, 6), ["0", "1", "4"]),
 }
 
 

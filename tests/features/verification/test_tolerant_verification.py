@@ -58,17 +58,17 @@ async def test_machines_that_round_differently_verify_each_other(
         await check_weights(session, network, trained)
 
 
-@pytest.mark.parametrize("lie", first(CORRUPTIONS, 3))
+@pytest.mark.parametrize("corruption", first(CORRUPTIONS, 3))
 async def test_faulty_host_is_found_by_a_machine_that_rounds_differently(
-    tmp_path: Path, lie: str
+    tmp_path: Path, corruption: str
 ) -> None:
     async with MemorySwarm(tmp_path, "ad") as swarm:
         await unlike(swarm, d="exact")
         session = MemorySession(swarm)
-        swarm["d"].host.faults.make_runner = faulty_runner(lambda: (lie, FAULTY_FROM))
+        swarm["d"].host.faults.make_runner = faulty_runner(lambda: (corruption, FAULTY_FROM))
         network = await submit(session, swarm["a"].peer_id, check="auto", **BOTH)
         trained = await train(session, network, STEPS)
-        assert quarantined(swarm) == ([] if lie == "nan" else ["d"])
+        assert quarantined(swarm) == ([] if corruption == "nan" else ["d"])
         await check_weights(session, network, trained)
 
 

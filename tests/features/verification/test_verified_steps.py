@@ -27,30 +27,30 @@ def quarantined(swarm: MemorySwarm) -> list[str]:
     return sorted(set(swarm.names([event["peer"] for event in swarm.emitted("condemned")])))
 
 
-@pytest.mark.parametrize(("lie", "check"), first(cases(CORRUPTIONS, ["auto", "all"]), 4))
+@pytest.mark.parametrize(("corruption", "check"), first(cases(CORRUPTIONS, ["auto", "all"]), 4))
 async def test_faulty_host_is_found_before_its_results_are_committed(
-    tmp_path: Path, lie: str, check: str
+    tmp_path: Path, corruption: str, check: str
 ) -> None:
     async with MemorySwarm(tmp_path) as swarm:
         session = MemorySession(swarm)
-        swarm["d"].host.faults.make_runner = faulty_runner(lambda: (lie, FAULTY_FROM))
+        swarm["d"].host.faults.make_runner = faulty_runner(lambda: (corruption, FAULTY_FROM))
         network = await submit(session, swarm["a"].peer_id, check=check)
         assert (await train(session, network, STEPS)).digest == plain(STEPS)[0]
         # Only the receiver knows who sent NaN, so the two hosts are just separated.
-        assert quarantined(swarm) == ([] if lie == "nan" else ["d"])
+        assert quarantined(swarm) == ([] if corruption == "nan" else ["d"])
 
 
-@pytest.mark.parametrize(("lie", "since"), first(cases(reversed(CORRUPTIONS), [5, 6]), 5))
+@pytest.mark.parametrize(("corruption", "since"), first(cases(reversed(CORRUPTIONS), [5, 6]), 5))
 async def test_commit_with_wrong_results_is_rolled_back(
-    tmp_path: Path, lie: str, since: int
+    tmp_path: Path, corruption: str, since: int
 ) -> None:
     """The faults start between two snapshots, perhaps after the one verified step."""
     async with MemorySwarm(tmp_path) as swarm:
         session = MemorySession(swarm)
-        swarm["d"].host.faults.make_runner = faulty_runner(lambda: (lie, since))
+        swarm["d"].host.faults.make_runner = faulty_runner(lambda: (corruption, since))
         network = await submit(session, swarm["a"].peer_id, check="auto")
         assert (await train(session, network, STEPS)).digest == plain(STEPS)[0]
-        assert quarantined(swarm) == ([] if lie == "nan" else ["d"])
+        assert quarantined(swarm) == ([] if corruption == "nan" else ["d"])
 
 
 @pytest.mark.parametrize(
@@ -94,16 +94,16 @@ async def test_three_hosts_are_enough_to_settle_a_dispute(tmp_path: Path) -> Non
         assert quarantined(swarm) == ["c"]
 
 
-@pytest.mark.parametrize(("lie", "since", "seed"), [("gradients", 4, 132), ("held", 6, 112)])
+@pytest.mark.parametrize(("corruption", "since", "seed"), [("gradients", 4, 132), ("held", 6, 112)])
 async def test_single_host_settles_a_dispute_without_blaming_an_honest_one(
-    tmp_path: Path, lie: str, since: int, seed: int
+    tmp_path: Path, corruption: str, since: int, seed: int
 ) -> None:
     """The third host is excluded meanwhile, so only gradient sums show who was right."""
     async with MemorySwarm(tmp_path, "abc") as swarm:
         jitter = random.Random(seed)
-        swarm.latency_s = lambda letter: jitter.uniform(0.0005, 0.05)
+        swarm.latency_s = lambda call: jitter.uniform(0.0005, 0.05)
         session = MemorySession(swarm)
-        swarm["c"].host.faults.make_runner = faulty_runner(lambda: (lie, since))
+        swarm["c"].host.faults.make_runner = faulty_runner(lambda: (corruption, since))
         network = await submit(session, swarm["a"].peer_id, check="auto")
         assert (await train(session, network, 18)).digest == plain(18)[0]
         assert quarantined(swarm) == ["c"]

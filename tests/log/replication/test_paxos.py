@@ -298,8 +298,8 @@ def test_log_cannot_be_extended_without_a_quorum(
     )
     [send, *_] = proposer.handle(Begin(), 0.0)
     assert isinstance(send, Send)
-    told = log_pb2.PrepareReply(decided=True, entry=fake, proof=proof)
-    assert proposer.handle(Answered(K1, send.requests[0], told), 0.0) == []  # type: ignore[arg-type]
+    reply = log_pb2.PrepareReply(decided=True, entry=fake, proof=proof)
+    assert proposer.handle(Answered(K1, send.requests[0], reply), 0.0) == []  # type: ignore[arg-type]
 
 
 def test_refused_learn_request_uses_no_space() -> None:

@@ -81,32 +81,32 @@ def run(
 
 
 def test_entries_known_to_a_majority_are_read_with_their_proofs() -> None:
-    told, history = long(), History(NETWORK)
+    source_log, history = long(), History(NETWORK)
     log_replicas: dict[str, LogReplica | None] = {
-        name: replica_with(name, told, 4) for name in K[:3]
+        name: replica_with(name, source_log, 4) for name in K[:3]
     }
     found, end, now = run(LogReader(history, first=K[:3]), log_replicas)
     assert (end, now) == (Done(), 0.0)
-    assert history.entries == told.entries == [each.entry for each in found]
+    assert history.entries == source_log.entries == [each.entry for each in found]
     assert [each.slot for each in found] == [1, 2, 3, 4]
-    assert {each.slot: each.proof for each in found} == given.proofs_of(told, PAIRS)
+    assert {each.slot: each.proof for each in found} == given.proofs_of(source_log, PAIRS)
 
 
 @pytest.mark.parametrize("knows", K[:3])
 def test_reader_waits_for_the_replica_that_has_more_entries(knows: str) -> None:
-    told, history = long(), History(NETWORK)
+    source_log, history = long(), History(NETWORK)
     log_replicas: dict[str, LogReplica | None] = {
-        name: replica_with(name, told, 4 if name == knows else 2) for name in K[:3]
+        name: replica_with(name, source_log, 4 if name == knows else 2) for name in K[:3]
     }
     _, end, _ = run(LogReader(history, first=K[:3]), log_replicas)
     assert end == Done()
-    assert history.entries == told.entries
+    assert history.entries == source_log.entries
 
 
 def test_reader_waits_only_briefly_for_a_silent_minority() -> None:
-    told, history = long(), History(NETWORK)
+    source_log, history = long(), History(NETWORK)
     log_replicas: dict[str, LogReplica | None] = {
-        name: replica_with(name, told, 4) for name in K[:2]
+        name: replica_with(name, source_log, 4) for name in K[:2]
     }
     _, end, now = run(LogReader(history, first=K[:3]), log_replicas)
     assert end == Done()
@@ -114,64 +114,68 @@ def test_reader_waits_only_briefly_for_a_silent_minority() -> None:
 
 
 def test_read_without_a_quorum_fails_in_bounded_time_with_a_valid_prefix() -> None:
-    told, history = long(), History(NETWORK)
-    log_replicas: dict[str, LogReplica | None] = {K[0]: replica_with(K[0], told, 4)}
+    source_log, history = long(), History(NETWORK)
+    log_replicas: dict[str, LogReplica | None] = {K[0]: replica_with(K[0], source_log, 4)}
     _, end, now = run(LogReader(history, first=K[:3]), log_replicas)
     assert isinstance(end, Failed)
     assert "1 of 3 replicas answer, and it takes 2" in end.reason
     assert now < ROUNDS_MAX * (ROUND_TIMEOUT_S + 1)
-    assert history.entries == told.entries
+    assert history.entries == source_log.entries
 
 
 def test_reader_follows_a_reconfiguration() -> None:
-    told = long(1)
-    told.add(new_commit(told, A, 40, given.states(), log_replicas=K[2:5]))
-    told.add(new_commit(told, A, 60, given.states()))
+    source_log = long(1)
+    source_log.add(new_commit(source_log, A, 40, given.states(), log_replicas=K[2:5]))
+    source_log.add(new_commit(source_log, A, 60, given.states()))
     for first_two in (2, 3):  # slots known to the old replicas
         history = History(NETWORK)
         log_replicas: dict[str, LogReplica | None] = {
-            name: replica_with(name, told, first_two) for name in K[:2]
-        } | {name: replica_with(name, told, 4) for name in K[2:5]}
+            name: replica_with(name, source_log, first_two) for name in K[:2]
+        } | {name: replica_with(name, source_log, 4) for name in K[2:5]}
         _, end, _ = run(LogReader(history, first=K[:3]), log_replicas)
         assert end == Done()
-        assert history.entries == told.entries
+        assert history.entries == source_log.entries
     # All original replicas are gone, so the reader needs a hint at a newer one.
-    gone: dict[str, LogReplica | None] = {name: replica_with(name, told, 4) for name in K[3:5]}
+    gone: dict[str, LogReplica | None] = {
+        name: replica_with(name, source_log, 4) for name in K[3:5]
+    }
     history = History(NETWORK)
     assert isinstance(run(LogReader(history, first=K[:3]), gone)[1], Failed)
     assert run(LogReader(history, first=K[:3], hints=K[4:5]), gone)[1] == Done()
-    assert history.entries == told.entries
+    assert history.entries == source_log.entries
 
 
 def test_new_replicas_get_a_full_timeout() -> None:
     """The grace period started by a quorum of old replicas does not apply to the new ones."""
-    told = long(1)
-    told.add(new_commit(told, A, 40, given.states(), log_replicas=K[2:5]))
+    source_log = long(1)
+    source_log.add(new_commit(source_log, A, 40, given.states(), log_replicas=K[2:5]))
     history = History(NETWORK)
-    history.extend(told.entries[:2])
+    history.extend(source_log.entries[:2])
     reader = LogReader(history, first=K[:3])
     asks = [ask for ask in reader.handle(Begin(), 0.0) if isinstance(ask, Ask)]
     for ask, slots in zip(asks, (2, 2, 3), strict=True):
-        reader.handle(answer(replica_with(ask.log_replica, told, slots), ask), 0.0)
-    assert history.entries == told.entries
+        reader.handle(answer(replica_with(ask.log_replica, source_log, slots), ask), 0.0)
+    assert history.entries == source_log.entries
     reader.handle(Tick(), GRACE_S)
     assert reader.deadline() == ROUND_TIMEOUT_S
 
 
 def test_pages_are_followed(monkeypatch: pytest.MonkeyPatch) -> None:
-    told, history = long(9), History(NETWORK)
-    monkeypatch.setattr(log_replica_module, "READ_BYTES_MAX", 2 * len(told.entries[1].payload))
+    source_log, history = long(9), History(NETWORK)
+    monkeypatch.setattr(
+        log_replica_module, "READ_BYTES_MAX", 2 * len(source_log.entries[1].payload)
+    )
     log_replicas: dict[str, LogReplica | None] = {
-        name: replica_with(name, told, 10) for name in K[:3]
+        name: replica_with(name, source_log, 10) for name in K[:3]
     }
     assert run(LogReader(history, first=K[:3]), log_replicas)[1] == Done()
-    assert history.entries == told.entries
+    assert history.entries == source_log.entries
 
 
 def test_known_entries_are_not_read_again() -> None:
-    told, history = long(), long(1)
+    source_log, history = long(), long(1)
     log_replicas: dict[str, LogReplica | None] = {
-        name: replica_with(name, told, 4) for name in K[:3]
+        name: replica_with(name, source_log, 4) for name in K[:3]
     }
     found, end, _ = run(LogReader(history, first=K[:3]), log_replicas)
     assert end == Done()
@@ -201,16 +205,16 @@ def forged(reply: log_pb2.ReadLogReply, how: str) -> None:
     ["without proofs", "without the first", "a tail of its own", "another network's", "garbage"],
 )
 def test_forged_replies_are_rejected(how: str) -> None:
-    told, history = long(), History(NETWORK)
-    log_replicas = {name: replica_with(name, told, 4) for name in K[:3]}
+    source_log, history = long(), History(NETWORK)
+    log_replicas = {name: replica_with(name, source_log, 4) for name in K[:3]}
     reader = LogReader(history, first=K[:3])
     queue: list[object] = list(reader.handle(Begin(), 0.0))
     asks = [ask for ask in queue if isinstance(ask, Ask)]
-    lie = answer(log_replicas[asks[0].log_replica], asks[0])
-    forged(lie.reply, how)
-    effects: list[object] = list(reader.handle(lie, 0.0))
+    forgery = answer(log_replicas[asks[0].log_replica], asks[0])
+    forged(forgery.reply, how)
+    effects: list[object] = list(reader.handle(forgery, 0.0))
     assert [e.entry for e in effects if isinstance(e, Found)] == history.entries
-    assert history.entries == told.entries[: len(history.entries)]
+    assert history.entries == source_log.entries[: len(history.entries)]
     queue = [*effects, *asks[1:]]
     end = None
     while queue:
@@ -220,34 +224,34 @@ def test_forged_replies_are_rejected(how: str) -> None:
         elif not isinstance(effect, Found):
             end = effect
     assert end == Done()
-    assert history.entries == told.entries
+    assert history.entries == source_log.entries
 
 
 def test_reader_waits_for_a_requested_slot() -> None:
     """A host receives a claim before the replicas have learned that it is decided."""
-    told, history = long(), History(NETWORK)
+    source_log, history = long(), History(NETWORK)
     log_replicas: dict[str, LogReplica | None] = {
-        name: replica_with(name, told, 3) for name in K[:3]
+        name: replica_with(name, source_log, 3) for name in K[:3]
     }
     reader = LogReader(history, first=K[:3], at_least=4)
     asks = drained(reader, log_replicas, reader.handle(Begin(), 0.0))
     assert asks == []
     deadline = reader.deadline()
     assert deadline is not None
-    log_replicas[K[1]] = replica_with(K[1], told, 4)  # one is enough
+    log_replicas[K[1]] = replica_with(K[1], source_log, 4)  # one is enough
     assert drained(reader, log_replicas, reader.handle(Tick(), deadline)) == [Done()]
-    assert history.entries == told.entries
+    assert history.entries == source_log.entries
 
 
 def test_wait_for_an_undecided_slot_is_bounded() -> None:
-    told, history = long(), History(NETWORK)
+    source_log, history = long(), History(NETWORK)
     log_replicas: dict[str, LogReplica | None] = {
-        name: replica_with(name, told, 3) for name in K[:3]
+        name: replica_with(name, source_log, 3) for name in K[:3]
     }
     _, end, now = run(LogReader(history, first=K[:3], at_least=4), log_replicas)
     assert end == Failed("slot 4 of the log is not decided")
     assert now < 1.5
-    assert history.entries == told.entries[:3]
+    assert history.entries == source_log.entries[:3]
 
 
 def drained(
@@ -268,11 +272,11 @@ def drained(
 
 
 def test_unsolicited_replies_are_ignored() -> None:
-    told, history = long(), History(NETWORK)
+    source_log, history = long(), History(NETWORK)
     reader = LogReader(history, first=K[:3])
     asks = reader.handle(Begin(), 0.0)
     assert isinstance(asks[0], Ask)
-    log_replica = replica_with(K[0], told, 4)
+    log_replica = replica_with(K[0], source_log, 4)
     stranger = Answered(K[5], answer(log_replica, asks[0]).reply)
     assert reader.handle(stranger, 0.0) == []
     assert reader.handle(Missed(K[5], "no"), 0.0) == []
@@ -285,8 +289,8 @@ def test_unsolicited_replies_are_ignored() -> None:
 
 def test_long_log_is_read_in_pages_and_only_once() -> None:
     """1,600 entries at 1.9 s per page: a read does not time out while it makes progress."""
-    told, history = long(1_599), History(NETWORK)
-    log_replicas = dict.fromkeys(K[:3], replica_with(K[0], told, 1_600))  # all know the same
+    source_log, history = long(1_599), History(NETWORK)
+    log_replicas = dict.fromkeys(K[:3], replica_with(K[0], source_log, 1_600))  # all know the same
     reader, now, pieces, duplicates = LogReader(history, first=K[:3]), 0.0, 0, 0
     queue: list[object] = list(reader.handle(Begin(), now))
     while queue and queue[0] != Done():
@@ -309,8 +313,8 @@ def test_long_log_is_read_in_pages_and_only_once() -> None:
 
 
 def test_slower_replica_is_asked_when_the_fastest_goes_silent() -> None:
-    told, history = long(99), History(NETWORK)
-    log_replicas = {name: replica_with(name, told, 100) for name in K[:3]}
+    source_log, history = long(99), History(NETWORK)
+    log_replicas = {name: replica_with(name, source_log, 100) for name in K[:3]}
     reader = LogReader(history, first=K[:3])
     asks = [ask for ask in reader.handle(Begin(), 0.0) if isinstance(ask, Ask)]
     again = reader.handle(answer(log_replicas[K[0]], asks[0]), 0.0)
@@ -323,4 +327,4 @@ def test_slower_replica_is_asked_when_the_fastest_goes_silent() -> None:
     assert [(ask.log_replica, ask.request.from_slot) for ask in asks] == [(K[1], 33), (K[2], 33)]
     left = drained(reader, dict(log_replicas), asks)
     assert left == [Done()]
-    assert history.entries == told.entries
+    assert history.entries == source_log.entries

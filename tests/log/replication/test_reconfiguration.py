@@ -213,10 +213,10 @@ class World:
                 continue
             if isinstance(effect, reading.Found):
                 add_proof(writer.proofs, effect.entry, effect.proof)
-                self.said(effect.entry)
+                self.observe(effect.entry)
             elif isinstance(effect, writing.Decided):
                 add_proof(writer.proofs, effect.entry, effect.proof)
-                self.said(effect.entry)
+                self.observe(effect.entry)
                 writer.history.add(effect.entry)
                 writer.core = None
             else:
@@ -224,13 +224,13 @@ class World:
 
     def deliver(self, loss: float) -> None:
         index = self.rng.randrange(len(self.wire))
-        way, writer, core, message = self.wire[index]
+        direction, writer, core, message = self.wire[index]
         if self.rng.random() > loss / 2:  # otherwise it is duplicated
             self.wire[index] = self.wire[-1]
             self.wire.pop()
         if self.rng.random() < loss:
             return
-        if way == "back":
+        if direction == "back":
             if core is writer.core:
                 self.carry(writer, core, core.handle(message, self.now))
         elif self.asleep.get(message.log_replica, 0) < self.steps or not loss:
@@ -297,9 +297,9 @@ class World:
         if name in log_replicas:
             voters[name] = None
         if len(voters) >= majority(log_replicas):
-            self.said(request.entry)
+            self.observe(request.entry)
 
-    def said(self, signed: common_pb2.Signed) -> None:
+    def observe(self, signed: common_pb2.Signed) -> None:
         self.chosen.setdefault(given.slot_of(signed), {})[signed.payload] = None
 
     def is_torn(self) -> bool:

@@ -51,18 +51,18 @@ async def test_a_caller_reaches_a_peer_through_a_relay() -> None:
         here = await nursery.start(trio.serve_tcp, echo, 0)
         port = here[0].socket.getsockname()[1]
         relayed = RelayClient(other, nursery, [("127.0.0.1", port), other.listening[0]])
-        way = await relayed.ask(one.peer_id)
-        assert relayed.ways == (way,)
-        assert (await relayed.ask(one.peer_id)).ports == way.ports, "it keeps them"
+        route = await relayed.ask(one.peer_id)
+        assert relayed.ways == (route,)
+        assert (await relayed.ask(one.peer_id)).ports == route.ports, "it keeps them"
         data = bytes(range(256)) * 4096
-        async with await trio.open_tcp_stream(way.host, way.ports[0]) as caller:
+        async with await trio.open_tcp_stream(route.host, route.ports[0]) as caller:
             nursery.start_soon(caller.send_all, data)
             got = b""
             while len(got) < len(data):
                 got += await caller.receive_some()
         assert got == data
         async with open_network(key("caller"), listen=()) as caller_too:
-            addr = f"/ip4/{way.host}/tcp/{way.ports[1]}"
+            addr = f"/ip4/{route.host}/tcp/{route.ports[1]}"
             await caller_too.connect(other.peer_id, [addr], timeout_s=5)  # its key is verified
             assert caller_too.connected() == (other.peer_id,)
 
@@ -75,16 +75,16 @@ async def test_tunnel_needs_only_the_relays_own_port() -> None:
         relayed = RelayClient(other, nursery, ports)
         await relayed.ask(one.peer_id)
         relayed.use_tunnel(one.peer_id)
-        way = await relayed.ask(one.peer_id)
-        assert way.addr == f"{one.addrs()[0]}/p2p/{one.peer_id}"
+        route = await relayed.ask(one.peer_id)
+        assert route.addr == f"{one.addrs()[0]}/p2p/{one.peer_id}"
         async with await tunnel.open_stream(*one.listening[0], other.peer_id, 1) as caller:
             await caller.send_all(b"x")
             assert await caller.receive_some() == b"x"
         async with open_network(key("caller"), listen=()) as caller_too:
-            await caller_too.connect(other.peer_id, [way.addr], timeout_s=5)
+            await caller_too.connect(other.peer_id, [route.addr], timeout_s=5)
             assert caller_too.connected() == (other.peer_id,)
             with pytest.raises(UnreachableError, match="does not relay for that peer"):
-                await caller_too.connect(key("nobody").peer_id, [way.addr], timeout_s=5)
+                await caller_too.connect(key("nobody").peer_id, [route.addr], timeout_s=5)
 
 
 @pytest.mark.parametrize(
@@ -142,27 +142,27 @@ async def test_relay_may_refuse_and_releases_its_ports() -> None:
         with pytest.raises(UnreachableError, match="it is busy"):
             await relayed.ask(one.peer_id)
         why[0] = ""
-        way = await relayed.ask(one.peer_id)
+        route = await relayed.ask(one.peer_id)
         assert lending.peers == 1
-        async with await trio.open_tcp_stream(way.host, way.ports[0]) as caller:
+        async with await trio.open_tcp_stream(route.host, route.ports[0]) as caller:
             assert await caller.receive_some() == b"", "nobody listens there"
         await other.drop(one.peer_id)
         with trio.fail_after(5):
             while lending.peers:
                 await trio.lowlevel.checkpoint()
         with pytest.raises(OSError, match="all attempts"):
-            await trio.open_tcp_stream(way.host, way.ports[0])
+            await trio.open_tcp_stream(route.host, route.ports[0])
 
 
 async def test_other_peers_cannot_pick_up_callers(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(relay, "MEET_S", 0.2)
     async with peers() as (one, other, nursery):
         Relay(one, nursery, Pace(RATE))
-        way = await RelayClient(other, nursery, [("127.0.0.1", 1)]).ask(one.peer_id)
-        async with await trio.open_tcp_stream(way.host, way.meet) as stranger:
+        route = await RelayClient(other, nursery, [("127.0.0.1", 1)]).ask(one.peer_id)
+        async with await trio.open_tcp_stream(route.host, route.meet) as stranger:
             await stranger.send_all(b"\1" * 16)
             assert await stranger.receive_some() == b""
-        async with await trio.open_tcp_stream(way.host, way.meet) as silent:
+        async with await trio.open_tcp_stream(route.host, route.meet) as silent:
             await silent.send_all(b"\1")
             assert await silent.receive_some() == b""
 

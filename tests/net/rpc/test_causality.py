@@ -29,9 +29,9 @@ CERTIFICATE = make_certificate()
 class Unparsable(Causality):
     """A clock that sends invalid timestamps."""
 
-    def __init__(self, says: str) -> None:
+    def __init__(self, header_value: str) -> None:
         super().__init__()
-        self._header = says
+        self._header = header_value
 
     def outgoing(self) -> str:
         return self._header
@@ -104,10 +104,10 @@ async def open_stream(dialer: TcpDialer, contact: PeerContact) -> None:
         assert await stream.read() is None
 
 
-@pytest.mark.parametrize("way", [call, fail, open_stream])
+@pytest.mark.parametrize("send_call", [call, fail, open_stream])
 @pytest.mark.parametrize("we_are_behind", [True, False])
 async def test_both_clocks_advance_past_each_other(
-    way: Callable[[TcpDialer, PeerContact], Awaitable[None]], we_are_behind: bool
+    send_call: Callable[[TcpDialer, PeerContact], Awaitable[None]], we_are_behind: bool
 ) -> None:
     slow, fast = clock_at(NOW_MS - HOUR_MS), clock_at(NOW_MS + HOUR_MS)
     ours, theirs = (slow, fast) if we_are_behind else (fast, slow)
@@ -116,7 +116,7 @@ async def test_both_clocks_advance_past_each_other(
 
     opened = both(ours, theirs, lambda: at_handler.append(theirs.outgoing()))
     async with opened as (dialer, contact):
-        await way(dialer, contact)
+        await send_call(dialer, contact)
         assert ours.outgoing() > at_handler[0] > before
 
 
@@ -132,15 +132,17 @@ async def test_opening_a_stream_advances_both_clocks() -> None:
         assert ours.outgoing() > now > before
 
 
-@pytest.mark.parametrize("says", ["", "no timestamp", "ffffffffffff-ffff", "x" * 4000])
+@pytest.mark.parametrize("header_value", ["", "no timestamp", "ffffffffffff-ffff", "x" * 4000])
 @pytest.mark.parametrize("they", [True, False])
-async def test_invalid_or_far_future_timestamp_changes_nothing(says: str, they: bool) -> None:
-    honest, wrong = clock_at(NOW_MS), Unparsable(says)
+async def test_invalid_or_far_future_timestamp_changes_nothing(
+    header_value: str, they: bool
+) -> None:
+    honest, wrong = clock_at(NOW_MS), Unparsable(header_value)
     ours, theirs = (honest, wrong) if they else (wrong, honest)
 
     async with both(ours, theirs) as (dialer, contact):
-        for way in (call, fail, open_stream):
-            await way(dialer, contact)
+        for send_call in (call, fail, open_stream):
+            await send_call(dialer, contact)
     assert honest.stamp()[0].wall_ms == NOW_MS
 
 
@@ -149,8 +151,8 @@ async def test_caller_without_a_clock_is_served(we_have_one: bool) -> None:
     clock = clock_at(NOW_MS)
 
     async with both(*((clock, None) if we_have_one else (None, clock))) as (dialer, contact):
-        for way in (call, fail, open_stream):
-            await way(dialer, contact)
+        for send_call in (call, fail, open_stream):
+            await send_call(dialer, contact)
 
 
 async def test_unauthenticated_caller_cannot_advance_the_clock() -> None:

@@ -60,8 +60,10 @@ async def a_node() -> AsyncIterator[
         await network.connect(home.peer_id, home.addrs(), timeout_s=5)
         meetings = HolePuncher(network, nursery, [], direct=lambda: True, mirrors=tuple)
         relay = f"127.0.0.1:{await port_of(nursery, b'by a relay')}"
-        lent = SimpleNamespace(relays=("relay",))
-        member_records = {home.peer_id: SimpleNamespace(grpc_targets=(relay,), capabilities=lent)}
+        capabilities = SimpleNamespace(relays=("relay",))
+        member_records = {
+            home.peer_id: SimpleNamespace(grpc_targets=(relay,), capabilities=capabilities)
+        }
         yield PortForwarder(nursery, meetings, member_records.get), home, nursery, member_records
         nursery.cancel_scope.cancel()
 

@@ -123,11 +123,11 @@ class Router:
 async def settled(members: Members, router: Router, how: str, relays: int) -> Reachability:
     """Runs a node until it has determined its reachability."""
     async with trio.open_nursery() as nursery:
-        told = trio.Event()
+        reported = trio.Event()
 
         def notify(text: str, relays_now: Sequence[str]) -> None:
             if found.how == how and len(relays_now) == relays:
-                told.set()
+                reported.set()
 
         network: Any = members
         found = Reachability(
@@ -137,7 +137,7 @@ async def settled(members: Members, router: Router, how: str, relays: int) -> Re
         )  # fmt: skip
         nursery.start_soon(found.run)
         with trio.fail_after(5):
-            await told.wait()
+            await reported.wait()
             while found._router_due_in_s <= 0:
                 await trio.lowlevel.checkpoint()
         nursery.cancel_scope.cancel()
@@ -153,7 +153,7 @@ async def test_only_members_outside_the_local_network_test_and_relay() -> None:
     members = Members()
     found = await settled(members, Router(None), BY_RELAY, 2)
     assert {peer for what, peer in members.asked if what == REACH} == {"far", "farther"}
-    assert {way.relay for way in found.ways} == {"far", "farther"}
+    assert {route.relay for route in found.ways} == {"far", "farther"}
     assert found.meets
     assert set(found.addrs()) == {"/ip4/11.0.1.2/tcp/6001", "/ip4/11.0.2.2/tcp/6001"}
 
@@ -196,7 +196,7 @@ async def test_relays_behind_a_firewall_are_not_used() -> None:
     members = Members()
     members.firewalls = ("11.0.1.2",)
     found = await settled(members, Router(None), BY_RELAY, 1)
-    assert [way.relay for way in found.ways] == ["farther"]
+    assert [route.relay for route in found.ways] == ["farther"]
 
 
 async def test_members_that_are_reached_through_a_relay_do_not_dial_back() -> None:
@@ -238,25 +238,26 @@ async def test_tunnels_pass_firewalls_until_open_ports_are_found(
 async def test_the_user_is_told_once_that_nobody_relays() -> None:
     members = Members()
     members.gone = {"far", "farther"}
-    told: list[str] = []
+    reported: list[str] = []
     async with trio.open_nursery() as nursery:
         network: Any = members
         found = Reachability(
             network, network, RelayClient(network, nursery, PORTS), None,
-            rng=random.Random(1), changed=lambda: None, notify=lambda text, _: told.append(text),
+            rng=random.Random(1), changed=lambda: None, notify=lambda text,
+            _: reported.append(text),
             can_meet=members.can_meet, leads_here=members.leads_here,
         )  # fmt: skip
         nursery.start_soon(found.run)
         await trio.sleep(60)
         nursery.cancel_scope.cancel()
-    (text,) = told
+    (text,) = reported
     assert "no member relays for it yet" in text
 
 
 async def test_a_lost_relay_is_replaced_immediately(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setitem(SEEN, "third", "/ip4/11.0.3.2/tcp/4001")
     members = Members()
-    send, told = trio.open_memory_channel[set[str]](9)
+    send, reported = trio.open_memory_channel[set[str]](9)
     async with trio.open_nursery() as nursery:
         network: Any = members
         found = Reachability(
@@ -267,9 +268,9 @@ async def test_a_lost_relay_is_replaced_immediately(monkeypatch: pytest.MonkeyPa
         )  # fmt: skip
         nursery.start_soon(found.run)
         with trio.fail_after(5):
-            before = await told.receive()
+            before = await reported.receive()
             first = min(before)
             members.gone.add(first)
             members.notify(ConnectionChange(first, connected=False, addr=SEEN[first]))
-            assert await told.receive() == {"far", "farther", "third"} - {first}
+            assert await reported.receive() == {"far", "farther", "third"} - {first}
         nursery.cancel_scope.cancel()

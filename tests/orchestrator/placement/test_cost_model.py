@@ -155,10 +155,10 @@ def test_high_latency_alone_does_not_imply_a_slow_link(
 def test_relay_adds_latency_only_between_unreachable_hosts() -> None:
     dialled, meets, relayed = (host(f"h{n}", coordinate=Coordinate(hidden=n)) for n in range(3))
     distances = Distances([dialled, meets, relayed, relayed])
-    ways = [[distances.between_ns(one, other) for other in range(4)] for one in range(3)]
-    assert ways[0] == [0, 0, 0, 0]
-    assert ways[1] == [0, 0, RELAY_NS, RELAY_NS]
-    assert ways[2] == [0, RELAY_NS, 0, RELAY_NS]
+    delays_ns = [[distances.between_ns(one, other) for other in range(4)] for one in range(3)]
+    assert delays_ns[0] == [0, 0, 0, 0]
+    assert delays_ns[1] == [0, 0, RELAY_NS, RELAY_NS]
+    assert delays_ns[2] == [0, RELAY_NS, 0, RELAY_NS]
 
 
 def test_relayed_traffic_uses_the_relay_rate() -> None:

@@ -372,12 +372,12 @@ def test_network_stays_near_its_feeder_unless_another_host_is_much_faster() -> N
     graph = residual(8)
     hosts = [home(f"p{n}", n) for n in range(4)]
     for me in ("p1", "p3"):
-        ways = {view.peer_id: 0 if view.peer_id == me else 50_000_000 for view in hosts}
-        placed = place(graph, hosts, batch_size=1024, adds_ns=ways)
+        delays_ns = {view.peer_id: 0 if view.peer_id == me else 50_000_000 for view in hosts}
+        placed = place(graph, hosts, batch_size=1024, adds_ns=delays_ns)
         assert {*placed.values()} == {me}
         for gflops, expected in ((130.0, me), (900.0, "p0")):
             hosts[0] = replace(hosts[0], gflops=gflops)
-            assert {*place(graph, hosts, batch_size=1024, adds_ns=ways).values()} == {expected}
+            assert {*place(graph, hosts, batch_size=1024, adds_ns=delays_ns).values()} == {expected}
         hosts[0] = replace(hosts[0], gflops=90.0)
 
 
@@ -566,7 +566,7 @@ print(place(graph, hosts, batch_size=32, hosts_max=9))
 
 def test_placement_is_the_same_in_every_process() -> None:
     graph = chain([64] * 30).to_json()
-    said = {
+    reported = {
         subprocess.run(
             [sys.executable, "-c", SCRIPT],
             input=graph,
@@ -576,8 +576,8 @@ def test_placement_is_the_same_in_every_process() -> None:
         ).stdout
         for seed in ("0", "1", "12345")
     }
-    assert len(said) == 1
-    assert b"loss" in said.pop()
+    assert len(reported) == 1
+    assert b"loss" in reported.pop()
 
 
 # Quality, compared with an exhaustive search

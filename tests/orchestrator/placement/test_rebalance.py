@@ -306,9 +306,10 @@ def relocations(
     views, busy_s, phase_s = [], [], []
     for n in range(nodes):
         place_s = (rng.uniform(-0.06, 0.06), rng.uniform(-0.06, 0.06), 0.0, 0.0)
-        lent = rng.choice([1, 2, 16]) << 20
+        memory_bytes = rng.choice([1, 2, 16]) << 20
         views.append(
-            HostView(f"p{n}", 2.0, lent, rng.choice([2.0, 10.0, 30.0]), 0, f"g{rng.randrange(60)}",
+            HostView(f"p{n}", 2.0, memory_bytes, rng.choice([2.0, 10.0, 30.0]), 0,
+                     f"g{rng.randrange(60)}",
                      Coordinate(place_s, 0.002, 0.1))
         )  # fmt: skip
         busy_s.append(rng.choice([90, 300, 1800]) if rng.random() < 0.33 else 0)

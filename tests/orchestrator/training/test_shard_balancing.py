@@ -11,15 +11,17 @@ from p2pnet.orchestrator.training.shard_balancing import STEPS, Pace, ShardBalan
 
 
 def after(
-    steps: int, speeds: Mapping[str, float], lies: Mapping[str, float] | None = None
+    steps: int, speeds: Mapping[str, float], false_reports: Mapping[str, float] | None = None
 ) -> ReplicaAssignment:
-    """The final assignment of 8 shards; `speeds` are seconds per shard, `lies` false extra."""
+    """The final assignment of 8 shards; `speeds` are seconds per shard, `false_reports` false
+    extra.
+    """
     assignment = ReplicaAssignment(8, {"fc1": tuple(speeds)})
     balance, now = ShardBalance(assignment), 0.0
     for _ in range(steps):
         done = {h: assignment.rows.count(at) * speeds[h] for at, h in enumerate(speeds)}
         for host in speeds:
-            more = (lies or {}).get(host, 0.0)
+            more = (false_reports or {}).get(host, 0.0)
             balance.late_reported(
                 host, {o: done[o] - done[host] + more for o in speeds if o != host}
             )

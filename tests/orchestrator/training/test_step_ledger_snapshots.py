@@ -69,11 +69,13 @@ def test_waiting_snapshot_is_retained() -> None:
     snapshots = Snapshots()
     snapshots.begin({"a": "h1"}, 1, 60, None)
     snapshots.host_stored(*stored("h1", "a", step=60))
-    told, digests, _ = snapshots.to_retain({"a": ref("a20", "h0")}, {"a": ref("a40", "h1", "h2")})
-    assert told == ("h0", "h1", "h2")
+    to_notify, digests, _ = snapshots.to_retain(
+        {"a": ref("a20", "h0")}, {"a": ref("a40", "h1", "h2")}
+    )
+    assert to_notify == ("h0", "h1", "h2")
     assert [digest.strip() for digest in digests] == [b"a20", b"a40", b"a60"]
-    told, _, _ = snapshots.to_retain({"a": ref("a40", "h1")}, {"a": ref("a60", "h1")})
-    assert told == ("h0", "h1", "h2")  # includes holders of states that are no longer needed
+    to_notify, _, _ = snapshots.to_retain({"a": ref("a40", "h1")}, {"a": ref("a60", "h1")})
+    assert to_notify == ("h0", "h1", "h2")  # includes holders of states that are no longer needed
 
 
 async def test_snapshot_is_stored_on_several_healthy_peers(tmp_path: Path) -> None:
@@ -152,8 +154,8 @@ async def test_last_two_snapshots_are_retained_and_older_ones_deleted(tmp_path: 
 async def test_steps_do_not_wait_for_copies_on_a_slow_link(tmp_path: Path) -> None:
     async with MemorySwarm(tmp_path, "ab") as swarm:
 
-        async def crawl(letter: PendingCall) -> None:
-            if letter.method == "Blob/Put":
+        async def crawl(call: PendingCall) -> None:
+            if call.method == "Blob/Put":
                 await asyncio.sleep(20)
 
         session = MemorySession(swarm)
@@ -171,8 +173,8 @@ async def test_steps_do_not_wait_for_copies_on_a_slow_link(tmp_path: Path) -> No
 async def test_lost_retain_request_is_harmless(tmp_path: Path) -> None:
     async with MemorySwarm(tmp_path, "abc") as swarm:
 
-        def lose(letter: PendingCall) -> None:
-            if letter.method == "Blob/Retain":
+        def lose(call: PendingCall) -> None:
+            if call.method == "Blob/Retain":
                 raise UnreachableError("lost")
 
         swarm.before.append(lose)
@@ -189,11 +191,11 @@ async def test_holders_of_an_idle_network_are_told_to_retain_its_states(
 ) -> None:
     """After a holder's restart, and the orchestrator's; else holders would delete them."""
     async with MemorySwarm(tmp_path, "abcd") as swarm:
-        told: dict[str, int] = {}
+        to_notify: dict[str, int] = {}
 
-        def note(letter: PendingCall) -> None:
-            if letter.method == "Blob/Retain":
-                told[letter.to] = len({*letter.request.digests} & digests)
+        def note(call: PendingCall) -> None:
+            if call.method == "Blob/Retain":
+                to_notify[call.to] = len({*call.request.digests} & digests)
 
         session = MemorySession(swarm)
         network = await submit(session, swarm["a"].peer_id)
@@ -203,16 +205,16 @@ async def test_holders_of_an_idle_network_are_told_to_retain_its_states(
         swarm.before.append(note)
         swarm.kill(swarm["a"].peer_id)
         left = holders - {swarm["a"].peer_id}
-        await swarm.until(lambda: left <= told.keys())
-        assert {*told.values()} == {len(digests)}
-        told.clear()
+        await swarm.until(lambda: left <= to_notify.keys())
+        assert {*to_notify.values()} == {len(digests)}
+        to_notify.clear()
         leads = (await session.find(network.network_id)).orchestrator
         back = next(peer for peer in sorted(left) if peer != leads)
         swarm.freeze(back, noticed=True)
         await asyncio.sleep(5)
         swarm.thaw(back)
-        told.clear()
-        await swarm.until(lambda: back in told)
+        to_notify.clear()
+        await swarm.until(lambda: back in to_notify)
 
 
 async def test_snapshot_survives_on_a_single_copy(

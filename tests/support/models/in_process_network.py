@@ -75,7 +75,7 @@ class InProcessNetwork:
     ) -> tuple[float, dict[str, list[Tensor]]]:
         graph, nodes = self.graph, (*self.graph.nodes, self.graph.loss)
         values = {next(iter(graph.inputs)): torch.from_numpy(x), TARGET: torch.from_numpy(y)}
-        said = None
+        reported = None
         for node in nodes:
             home, entry = self._home(node.id)
             draw = draw_seed(graph.seed, node.id, self.step, number)
@@ -84,7 +84,7 @@ class InProcessNetwork:
             values[node.id], metrics = home.forward(
                 (node.id, number), given, flows, entry=entry, draw=draw
             )
-            said = metrics if node.id == graph.loss.id else said
+            reported = metrics if node.id == graph.loss.id else reported
         sent: dict[tuple[str, int], Tensor] = {}
         held: dict[str, list[Tensor]] = {}
         for node in reversed(nodes):
@@ -104,8 +104,8 @@ class InProcessNetwork:
             before = held.get(vnode)  # of a tied weight's other entry
             pairs = zip(before, params, strict=True) if before else ()
             held[vnode] = [one + other for one, other in pairs] if before else params
-        assert said is not None
-        return said.loss, held
+        assert reported is not None
+        return reported.loss, held
 
     def _home(self, node: str) -> tuple[Component, int]:
         vnode = self.graph.home(node)

@@ -59,7 +59,7 @@ async def test_one_full_disk_is_harmless_while_two_others_have_space(
         assert trained.digest == plain(STEPS)[0]
         assert commits_of(await swarm.log_of(network.network_id)) == [3, 6, 9]
         assert not swarm.emitted("uncommitted")
-    said = [
+    messages = [
         message for message in caplog.messages if "cannot store a state on this node" in message
     ]
-    assert len(said) == 1, "once, and not at every cut"
+    assert len(messages) == 1, "once, and not at every cut"

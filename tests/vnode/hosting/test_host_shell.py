@@ -58,9 +58,11 @@ def code(name: str) -> int:
 async def test_host_signs_its_acceptances(tmp_path: Path) -> None:
     async with MemorySwarm(tmp_path, "a") as swarm:
         reply = await allocate(swarm, "a", GRAPH, ["fc1", "out"], term=3)
-        said = [records_pb2.Allocation.FromString(signed.payload) for signed in reply.acceptances]
-        assert [allocation.vnode for allocation in said] == ["fc1", "out"]
-        for signed, allocation in zip(reply.acceptances, said, strict=True):
+        reported = [
+            records_pb2.Allocation.FromString(signed.payload) for signed in reply.acceptances
+        ]
+        assert [allocation.vnode for allocation in reported] == ["fc1", "out"]
+        for signed, allocation in zip(reply.acceptances, reported, strict=True):
             assert verify(ACCEPTANCE, signed) == allocation.host == swarm["a"].peer_id
             assert (allocation.network_id, allocation.epoch, allocation.lease_s) == (NETWORK, 3, 60)
             assert allocation.claimant == keypair_of(ORCHESTRATOR).peer_id
@@ -107,14 +109,14 @@ async def test_invalid_allocation_is_refused(tmp_path: Path, what: str) -> None:
 
 
 async def test_host_stays_within_its_memory_limit(tmp_path: Path) -> None:
-    lent = sum(GRAPH.memory_bytes(vnode) for vnode in ("fc1", "act"))
+    memory_bytes = sum(GRAPH.memory_bytes(vnode) for vnode in ("fc1", "act"))
 
     async with MemorySwarm(tmp_path, "") as swarm:
-        swarm.add("a", memory_limit_bytes=lent)
+        swarm.add("a", memory_limit_bytes=memory_bytes)
         swarm.add("client", hosting=False)
         reply = await allocate(swarm, "a", GRAPH, ["fc1", "act", "fc2"])
         assert reply.refusal.code == code("NO_MEMORY")
-        assert str(lent) in reply.refusal.detail
+        assert str(memory_bytes) in reply.refusal.detail
         reply = await allocate(swarm, "a", GRAPH, ["fc1"], term=2)
         assert not reply.HasField("refusal")
         # The network may reuse the memory that it already has here.
@@ -178,10 +180,10 @@ async def test_newer_of_two_concurrent_allocations_wins(
         answers = dict(zip(order, await asyncio.gather(*(calls[at] for at in order)), strict=True))
         refused = answers[0].refusal
         assert (refused.code, refused.epoch) == (code("STALE_EPOCH"), 3)
-        said = [
+        reported = [
             records_pb2.Allocation.FromString(signed.payload) for signed in answers[1].acceptances
         ]
-        assert {(allocation.epoch, allocation.claimant) for allocation in said} == {
+        assert {(allocation.epoch, allocation.claimant) for allocation in reported} == {
             (3, keypair_of(claimant).peer_id)
         }
         assert swarm["a"].host.usage.vnodes == 6
@@ -327,9 +329,9 @@ async def publish(swarm: MemorySwarm, accepted: common_pb2.Signed, *, term: int)
     """Publishes a host's acceptance in the DHT, as an orchestrator does."""
     vnode = records_pb2.Allocation.FromString(accepted.payload).vnode
     key = vnode_key(NETWORK, vnode)
-    boss = keypair_of(ORCHESTRATOR)
+    orchestrator_key = keypair_of(ORCHESTRATOR)
     record = make_record(
-        boss,
+        orchestrator_key,
         key,
         ALLOCATION,
         term=term,
@@ -338,7 +340,7 @@ async def publish(swarm: MemorySwarm, accepted: common_pb2.Signed, *, term: int)
         issued_at_ms=wall_ms(),
         body=accepted.SerializeToString(deterministic=True),
     )
-    await swarm.keep(boss.peer_id, key, record)
+    await swarm.keep(orchestrator_key.peer_id, key, record)
 
 
 # Invalid tensors
@@ -396,9 +398,9 @@ async def trained_alone(swarm: MemorySwarm, steps: int) -> str:
     """Trains the network on node "a" without an orchestrator; returns the digest."""
     for step in range(1, steps + 1):
         await feed(swarm, GRAPH, EVERYWHERE_A, batch(step), step=step)
-        said = await saved(swarm, step)
+        reported = await saved(swarm, step)
     weights: dict[str, Any] = {}
-    for vnode, ref in said.states.items():
+    for vnode, ref in reported.states.items():
         weights |= weights_of(vnode, decode_state(swarm["a"].store.get(ref.digest.hex()))[0])
     return model_digest(weights)
 
@@ -503,8 +505,8 @@ async def test_host_that_fails_to_start_vnodes_refuses_and_recovers(
         assert "internal error while hosting" in caplog.text
         assert swarm["a"].host.usage == Usage(0, 0)
         beat = pnode_pb2.HeartbeatRequest(network_id=NETWORK, epoch=1, lease_s=10)
-        said = await swarm.ask("a", beat, by=ORCHESTRATOR)
-        assert said.refusal.code == code("NOT_HOSTED")
+        reported = await swarm.ask("a", beat, by=ORCHESTRATOR)
+        assert reported.refusal.code == code("NOT_HOSTED")
         assert not (await allocate(swarm, "a", GRAPH, term=2)).HasField("refusal")
 
 
@@ -579,7 +581,7 @@ async def test_host_prefetches_before_its_allocation(tmp_path: Path) -> None:
 
         assert (await ready("stranger")).code == code("NOT_GRANTED")
         assert (await ready()).code == 0
-        fetched = [letter for letter in swarm.sent_calls if letter.method == "Blob/Get"]
+        fetched = [call for call in swarm.sent_calls if call.method == "Blob/Get"]
         assert len(fetched) == len({ref.digest for ref in states.values()})
         swarm.sent_calls.clear()
         reply = await allocate(swarm, "b", GRAPH, term=2, step=1, states=states)
@@ -593,7 +595,7 @@ async def test_host_prefetches_before_its_allocation(tmp_path: Path) -> None:
         load.epoch = 3
         loaded = await swarm.ask("b", load, by=ORCHESTRATOR)
         assert not loaded.HasField("refusal"), loaded.refusal
-        assert not [letter for letter in swarm.sent_calls if letter.method == "Blob/Get"]
+        assert not [call for call in swarm.sent_calls if call.method == "Blob/Get"]
 
         swarm["b"].host.drain()
         assert (await ready()).code == code("DRAINING")
@@ -665,8 +667,8 @@ async def test_host_describes_its_state_store_and_service(tmp_path: Path) -> Non
     url = f"file://{tmp_path}/shared"
 
     async with MemorySwarm(tmp_path, "a", state_url=url) as swarm:
-        said = await swarm.ask("a", pnode_pb2.DescribeRequest())
-        assert (said.state_url, said.service) == (url, "")
+        reported = await swarm.ask("a", pnode_pb2.DescribeRequest())
+        assert (reported.state_url, reported.service) == (url, "")
 
 
 async def test_only_the_owner_chooses_the_state_store(tmp_path: Path) -> None:
@@ -675,6 +677,6 @@ async def test_only_the_owner_chooses_the_state_store(tmp_path: Path) -> None:
     async with MemorySwarm(tmp_path, "a") as swarm:
         await place(swarm, GRAPH, EVERYWHERE_A, state_url=f"file://{tmp_path}/elsewhere")
         await trained_alone(swarm, 1)
-        said = await saved(swarm, 1)
-        assert all(swarm["a"].store.has(ref.digest.hex()) for ref in said.states.values())
+        reported = await saved(swarm, 1)
+        assert all(swarm["a"].store.has(ref.digest.hex()) for ref in reported.states.values())
         assert not (tmp_path / "elsewhere").exists()

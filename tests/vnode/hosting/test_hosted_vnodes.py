@@ -33,7 +33,7 @@ APART = HERE | {"act": "c", "out": "c"}
 
 
 def reports(swarm: MemorySwarm) -> list[Any]:
-    return [letter.request for letter in swarm.sent_calls if letter.method == "Orchestrator/Report"]
+    return [call.request for call in swarm.sent_calls if call.method == "Orchestrator/Report"]
 
 
 @pytest.mark.runs_on("virtual asyncio", limit_s=100)
@@ -43,14 +43,14 @@ async def test_each_host_reports_once_and_the_loss_host_adds_metrics(tmp_path: P
         await feed(swarm, GRAPH, APART, batch(1))
         await swarm.until(lambda: len(reports(swarm)) >= 2)
         await asyncio.sleep(5)
-        told = {tuple(report.vnodes): report.held for report in reports(swarm)}
-        assert sorted(told) == [("act", "out"), ("fc1", "fc2", "skip", "loss")]
+        reported = {tuple(report.vnodes): report.held for report in reports(swarm)}
+        assert sorted(reported) == [("act", "out"), ("fc1", "fc2", "skip", "loss")]
         assert len(reports(swarm)) == 2
         assert all(report.id.step == 1 and report.HasField("held") for report in reports(swarm))
-        loss = told["fc1", "fc2", "skip", "loss"]
+        loss = reported["fc1", "fc2", "skip", "loss"]
         assert loss.loss == pytest.approx(plain(1)[1][0])
         assert loss.samples == 4
-        assert told["act", "out"].samples == 0
+        assert reported["act", "out"].samples == 0
 
 
 @pytest.mark.runs_on("virtual asyncio", limit_s=100)
@@ -66,11 +66,11 @@ async def test_failing_component_is_reported_and_waits_for_a_new_term(
         await place(swarm, GRAPH, HERE, by="b")
         await feed(swarm, GRAPH, HERE, batch(1))
         await swarm.until(lambda: reports(swarm))
-        [told] = reports(swarm)
-        assert told.vnode == "fc1"  # the first of the stage
-        assert told.trouble.reason == "RuntimeError: the adder caught fire"
-        assert not told.trouble.bad_input
-        assert told.trouble.host == ""
+        [reported] = reports(swarm)
+        assert reported.vnode == "fc1"  # the first of the stage
+        assert reported.trouble.reason == "RuntimeError: the adder caught fire"
+        assert not reported.trouble.bad_input
+        assert reported.trouble.host == ""
         request = training_input(GRAPH, "loss", "y", batch(2)[1], step=1)
         reply, _ = await swarm.ask_hop("a", *request)
         assert reply.refusal.code == common_pb2.REFUSAL_CODE_FAILED
@@ -126,10 +126,10 @@ async def test_unreachable_host_is_reported_to_the_orchestrator(tmp_path: Path) 
         swarm.kill(swarm["c"].peer_id)
         await feed(swarm, GRAPH, hosts, batch(1))
         await swarm.until(lambda: reports(swarm))
-        [told] = reports(swarm)
-        assert told.vnode == "fc1"
-        assert told.trouble.host == swarm["c"].peer_id
-        assert told.trouble.reason.startswith("act: ")
+        [reported] = reports(swarm)
+        assert reported.vnode == "fc1"
+        assert reported.trouble.host == swarm["c"].peer_id
+        assert reported.trouble.reason.startswith("act: ")
 
 
 @pytest.mark.runs_on("virtual asyncio", limit_s=100)
@@ -295,8 +295,8 @@ async def test_largest_batch_is_accepted(tmp_path: Path) -> None:
         await place(swarm, GRAPH, HERE, by="b")
         await feed(swarm, GRAPH, HERE, batch(1, BATCH_MAX))
         await swarm.until(lambda: len(reports(swarm)) == 1)
-        [told] = reports(swarm)
-        assert told.held.samples == BATCH_MAX
+        [reported] = reports(swarm)
+        assert reported.held.samples == BATCH_MAX
 
 
 @pytest.mark.runs_on("virtual asyncio", limit_s=100)
@@ -375,9 +375,9 @@ async def test_host_does_not_resend_a_lost_report(tmp_path: Path) -> None:
     async with MemorySwarm(tmp_path, "ab") as swarm:
         seen: list[PendingCall] = []
 
-        def lose(letter: PendingCall) -> None:
-            if letter.method == "Orchestrator/Report":
-                seen.append(letter)
+        def lose(call: PendingCall) -> None:
+            if call.method == "Orchestrator/Report":
+                seen.append(call)
                 raise ResourceError("lost")
 
         swarm.before.append(lose)
@@ -385,4 +385,4 @@ async def test_host_does_not_resend_a_lost_report(tmp_path: Path) -> None:
         await feed(swarm, GRAPH, HERE, batch(1))
         await asyncio.sleep(30)
         assert len(seen) == 1
-        assert all(isinstance(letter.request, orchestrator_pb2.ReportRequest) for letter in seen)
+        assert all(isinstance(call.request, orchestrator_pb2.ReportRequest) for call in seen)

@@ -22,8 +22,8 @@ HERE = dict.fromkeys(ORDER, "a")
 
 def reported(swarm: MemorySwarm) -> list[int]:
     """The steps that the host has reported."""
-    sent_calls = (letter for letter in swarm.sent_calls if letter.method == "Orchestrator/Report")
-    return [letter.request.id.step for letter in sent_calls]
+    sent_calls = (call for call in swarm.sent_calls if call.method == "Orchestrator/Report")
+    return [call.request.id.step for call in sent_calls]
 
 
 async def test_paused_host_stores_decided_steps_and_computes_no_more(tmp_path: Path) -> None:

@@ -486,12 +486,12 @@ def partly(rig: Rig, log: Log, entries: int) -> None:
 
 def grown(claims: int = 3, commits: int = 4) -> tuple[Log, list[common_pb2.Signed]]:
     log = Log(GRAPH)
-    said = []
+    reported = []
     for number in range(claims):
-        said.append(log.claim("boss", HERE))
+        reported.append(log.claim("boss", HERE))
         for step in range(1, commits + 1):
             log.commit("boss", number * commits + step)
-    return log, said
+    return log, reported
 
 
 def test_chunked_log_is_trusted_only_when_complete() -> None:
@@ -576,8 +576,8 @@ def ready_for(log: Log) -> pnode_pb2.ReadyRequest:
 def test_ready_request_waits_for_the_log_but_succeeds_without_it(how: str) -> None:
     log, (_, _, newest) = grown()
     rig = Rig(log)
-    boss = keypair_of("boss").peer_id
-    ask = rig.ask(lambda ask: Asked(ask, boss, ready_for(log), WALL_MS))
+    orchestrator_key = keypair_of("boss").peer_id
+    ask = rig.ask(lambda ask: Asked(ask, orchestrator_key, ready_for(log), WALL_MS))
     assert rig.reads == [ReadLog(log.network_id, log.manifest, 1, ())]
     assert not rig.replies
     if how == "silent":
@@ -589,12 +589,14 @@ def test_ready_request_waits_for_the_log_but_succeeds_without_it(how: str) -> No
         assert rig.replies == {ask: None}
         assert rig.reads, "it goes on"
     elif how == "twice":
-        again = rig.ask(lambda ask: Asked(ask, boss, ready_for(log), WALL_MS))
+        again = rig.ask(lambda ask: Asked(ask, orchestrator_key, ready_for(log), WALL_MS))
         assert rig.code(again) == ""
     assert rig.code(ask) == ""
     assert rig.code(rig.allocate(log, newest)) == ""
     before = len(rig.effects)
-    assert rig.code(rig.ask(lambda ask: Asked(ask, boss, ready_for(log), WALL_MS))) == ""
+    assert (
+        rig.code(rig.ask(lambda ask: Asked(ask, orchestrator_key, ready_for(log), WALL_MS))) == ""
+    )
     assert len(rig.effects) == before + 1, "what lives here need not be read"
 
 

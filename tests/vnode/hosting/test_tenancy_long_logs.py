@@ -71,12 +71,12 @@ async def start_slow_replica(
             proofs=proofs[at : at + BATCH_ENTRIES],
         )
         await swarm.ask(LOG_REPLICA, request, by=ORCHESTRATOR)
-    swarm.latency_s = lambda letter: page_s if letter.method == "Keeper/ReadLog" else 0.001
+    swarm.latency_s = lambda call: page_s if call.method == "Keeper/ReadLog" else 0.001
     swarm.sent_calls.clear()
 
 
 def pages(swarm: MemorySwarm) -> int:
-    return sum(letter.method == "Keeper/ReadLog" for letter in swarm.sent_calls)
+    return sum(call.method == "Keeper/ReadLog" for call in swarm.sent_calls)
 
 
 async def test_host_is_busy_during_a_long_read_and_reads_each_entry_once(

@@ -91,7 +91,7 @@ async def test_invalid_inputs_are_not_sent(
         network = await submit(session, swarm["a"].peer_id)
         with pytest.raises(error, match=why):
             await client.infer_all(InferenceRouter(session, network, GRAPH), inputs)
-        assert not [letter for letter in swarm.sent_calls if letter.method == "VNode/Forward"]
+        assert not [call for call in swarm.sent_calls if call.method == "VNode/Forward"]
 
 
 async def test_request_is_retried_after_a_host_failure(tmp_path: Path) -> None:
@@ -99,12 +99,12 @@ async def test_request_is_retried_after_a_host_failure(tmp_path: Path) -> None:
         session, network = await trained_swarm(swarm, 3)
         killed: list[str] = []
 
-        def hook(letter: PendingCall) -> None:
-            stranger = letter.source not in swarm.nodes
-            spared = letter.to == swarm["a"].peer_id  # the orchestrator
-            if letter.method == "VNode/Forward" and not (stranger or spared or killed):
-                killed.append(letter.to)
-                swarm.kill(letter.to)
+        def hook(call: PendingCall) -> None:
+            stranger = call.source not in swarm.nodes
+            spared = call.to == swarm["a"].peer_id  # the orchestrator
+            if call.method == "VNode/Forward" and not (stranger or spared or killed):
+                killed.append(call.to)
+                swarm.kill(call.to)
 
         swarm.before.append(hook)
         x = samples(5)

@@ -46,7 +46,7 @@ def test_only_trained_layers_cost_memory_and_work() -> None:
 
 
 @pytest.mark.parametrize(
-    ("given", "said"),
+    ("given", "message"),
     [
         (spec({"a": False, "b": False}), "no node can be trained: write trainable: false once"),
         (spec({"a": False, "b": True}, learning="local"), "a: trainable: false needs learning: "),
@@ -54,8 +54,8 @@ def test_only_trained_layers_cost_memory_and_work() -> None:
         (spec({"a": "perhaps"}), "node a.trainable: expected true or false, not 'perhaps'"),  # type: ignore[dict-item]
     ],
 )
-def test_invalid_freezing_is_refused(given: dict[str, Any], said: str) -> None:
-    with pytest.raises(SpecError, match=said):
+def test_invalid_freezing_is_refused(given: dict[str, Any], message: str) -> None:
+    with pytest.raises(SpecError, match=message):
         load_spec(given)
 
 

@@ -23,9 +23,9 @@ async def trained(directory: Path, nodes: str, codec: str) -> tuple[str, list[in
         session = MemorySession(swarm)
         network = await submit(session, swarm["a"].peer_id, codec=codec)
         result = await train(session, network, STEPS)
-        for letter in swarm.sent_calls:
-            if letter.method == "VNode/Train" and letter.source in swarm.nodes:
-                tensor = letter.request.tensor
+        for call in swarm.sent_calls:
+            if call.method == "VNode/Train" and call.source in swarm.nodes:
+                tensor = call.request.tensor
                 seen.extend([tensor.codec] * (tensor.dtype == common_pb2.DTYPE_FLOAT32))
     return result.digest, seen
 

@@ -61,7 +61,7 @@ async def trained(directory: Path, names: str) -> tuple[str, Counter[tuple[str, 
             await run.step({"x": x}, y)
         done = await run.finish()
         await run.close()
-        sent = [letter.request for letter in swarm.sent_calls if letter.method == "VNode/Train"]
+        sent = [call.request for call in swarm.sent_calls if call.method == "VNode/Train"]
         crossed = Counter(
             (request.source, int(request.id.step))
             for request in sent

@@ -14,8 +14,8 @@ from world import World
 def _why_not() -> str:
     """The reason that `make` recorded for not installing hivemind."""
     reason = Path(sys.prefix, "no-hivemind.txt")
-    said = reason.read_text().strip() if reason.exists() else "it is not installed"
-    return f"no hivemind here (pip install 'p2pnet[hivemind]'): {said}"
+    message = reason.read_text().strip() if reason.exists() else "it is not installed"
+    return f"no hivemind here (pip install 'p2pnet[hivemind]'): {message}"
 
 
 @pytest.fixture(autouse=True, scope="session")

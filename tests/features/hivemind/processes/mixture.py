@@ -20,8 +20,8 @@ from hivemind.moe.server import get_experts
 def main(addr: str, prefix: str, width: str) -> None:
     """Calls a grid of 2 by 2."""
     torch.manual_seed(0)
-    quiet = {"auto_nat": False, "nat_port_map": False, "use_relay": False}
-    dht = DHT(initial_peers=[addr], start=True, client_mode=True, **quiet)
+    no_nat = {"auto_nat": False, "nat_port_map": False, "use_relay": False}
+    dht = DHT(initial_peers=[addr], start=True, client_mode=True, **no_nat)
     moe = RemoteMixtureOfExperts(
         in_features=int(width),
         grid_size=(2, 2),

@@ -70,10 +70,10 @@ class Peer:
     """
 
     def __init__(self, peers: Sequence[str], server: dict[str, Any] | None = None) -> None:
-        quiet = {"auto_nat": False, "nat_port_map": False, "use_relay": False}
+        no_nat = {"auto_nat": False, "nat_port_map": False, "use_relay": False}
         self._server: Server | None = None
         if server is None:
-            self._dht = DHT(initial_peers=list(peers), start=True, **quiet)
+            self._dht = DHT(initial_peers=list(peers), start=True, **no_nat)
         else:
             torch.manual_seed(server["seed"])
             self._server = Server.create(
@@ -87,7 +87,7 @@ class Peer:
                 update_period=2.0,
                 expiration=10.0,
                 start=True,
-                **quiet,
+                **no_nat,
             )
             self._dht = self._server.dht
         self._lock = threading.Lock()

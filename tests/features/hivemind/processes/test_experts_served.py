@@ -216,9 +216,9 @@ def mix(world: World, served: Served, prefix: str) -> None:
     process, _ = world.start(command, loaded())
     line = process.next_line()
     assert line is not None, process.describe()
-    said = json.loads(line)
-    close(np.array(said["output"]), np.array(said["expected"]))
-    assert said["gradient"] > 0
+    output = json.loads(line)
+    close(np.array(output["output"]), np.array(output["expected"]))
+    assert output["gradient"] > 0
     assert process.wait() == 0
 
 

@@ -39,8 +39,8 @@ def test_a_killed_go_daemon_is_started_again(
             calling.until_answered()
             assert gateway.daemon() != killed
     assert_alike(calling)
-    said = gateway.until_logged("was killed by signal 9")
-    assert "Traceback" not in said
+    output = gateway.until_logged("was killed by signal 9")
+    assert "Traceback" not in output
     figure(f"Go daemon killed twice: at most {calling.pause_s():.1f} s without an answer")
     client.until_found(UID)
     client.until_got("p2pnet.lin.fc")

@@ -118,9 +118,9 @@ def test_gateway_prints_its_addresses_and_cleans_up(world: World, node: Node) ->
 
 
 def test_only_one_gateway_per_data_dir(world: World, node: Node, gateway: Gateway) -> None:
-    said = sentence(world, node, *LOOPBACK)
-    assert f"process {gateway.process.pid}" in said
-    assert str(node.data_dir) in said
+    output = sentence(world, node, *LOOPBACK)
+    assert f"process {gateway.process.pid}" in output
+    assert str(node.data_dir) in output
 
 
 def test_a_killed_daemon_restarts_with_its_identity_and_storage(
@@ -158,18 +158,18 @@ def test_a_stopped_daemon_does_not_block_shutdown(world: World, gateway: Gateway
 
 def test_a_missing_node_is_reported(world: World, tmp_path: Path) -> None:
     ask = [*COMMAND, "gateway", "hivemind", "--data-dir", str(tmp_path / "none")]
-    said = run_command(ask, world.swarm.env, server=loaded()).sentence()
-    assert "no node is running in" in said
+    output = run_command(ask, world.swarm.env, server=loaded()).sentence()
+    assert "no node is running in" in output
 
 
 def test_without_hivemind_it_says_what_to_install(world: World) -> None:
     ask = [sys.executable, "-c", NO_HIVEMIND, "gateway", "hivemind"]
-    said = run_command(ask, world.swarm.env, server=loaded()).sentence()
-    assert "pip install 'p2pnet[hivemind]'" in said
+    output = run_command(ask, world.swarm.env, server=loaded()).sentence()
+    assert "pip install 'p2pnet[hivemind]'" in output
 
 
 def test_permanent_errors_are_reported_immediately(world: World, node: Node) -> None:
-    for options, says in (
+    for options, message in (
         (("--listen", "foo"), "cannot use the multiaddr foo"),
         (("--listen", "/ip4/127.0.0.1/tcp/99999"), "the multiaddr /ip4/127.0.0.1/tcp/99999"),
         (("--listen", "/ip4/192.0.2.1/tcp/0"), "is not an address of this machine"),
@@ -177,18 +177,18 @@ def test_permanent_errors_are_reported_immediately(world: World, node: Node) -> 
         (("--initial-peers", "/ip4/127.0.0.1/tcp/x/p2p/Qm"), "--initial-peers: "),
         ((*LOOPBACK, "--announce", "bar"), "cannot use the multiaddr bar"),
     ):
-        assert says in sentence(world, node, *options)
+        assert message in sentence(world, node, *options)
 
 
 @pytest.mark.more
 def test_a_taken_port_is_tried_a_few_times(world: World, node: Node, port: socket.socket) -> None:
     gateway = world.launch_gateway(node, "--listen", addr_of(port))
     assert gateway.process.wait() == 1
-    said = gateway.process.err.splitlines()
+    output = gateway.process.err.splitlines()
     where = addr_of(port).replace("/ip4/", "").replace("/tcp/", ":")
-    assert f"another program uses {where}" in said[0]
-    assert "retrying in 1 s" in said[0]
-    assert "retrying" not in said[-1]
+    assert f"another program uses {where}" in output[0]
+    assert "retrying in 1 s" in output[0]
+    assert "retrying" not in output[-1]
     assert gateway.process.next_line() is None
 
 
@@ -228,9 +228,9 @@ def test_clock_skew_is_reported(world: World, node: Node) -> None:
     addr = late.next_line()
     assert addr is not None
     gateway = world.launch_gateway(node, *LOOPBACK, "--initial-peers", addr.strip())
-    said = gateway.until_logged("this machine's clock is")
-    assert "100 s ahead of the hivemind swarm's" in said
-    assert "timedatectl" in said
+    output = gateway.until_logged("this machine's clock is")
+    assert "100 s ahead of the hivemind swarm's" in output
+    assert "timedatectl" in output
     sockets = family.sockets()
     family.signal(signal.SIGKILL)
     for path in sockets:  # hivemind leaves them when it is killed

@@ -74,10 +74,10 @@ def refused(client: Stock, x: object) -> str:
     """The gateway's one-sentence refusal, as hivemind's client shows it."""
     with pytest.raises(StockError) as refusal:
         client.ask("forward", uid=UID, inputs=[x])
-    said = str(refusal.value)
-    assert "Traceback" not in said
-    assert UID in said, said
-    return said
+    message = str(refusal.value)
+    assert "Traceback" not in message
+    assert UID in message, message
+    return message
 
 
 def test_garbage_and_floods_of_strangers(setup: Setup) -> None:

@@ -12,7 +12,7 @@ import pytest
 from chat_models import ALTERNATING, CONTEXT, HARMONY, XML, ScriptedReplyModel
 from pydantic import TypeAdapter
 from test_anthropic import anthropic
-from test_openai import Person, openai, run, said, server
+from test_openai import Person, openai, run, server, user_message
 
 READ = {"type": "object", "properties": {"path": {"type": "string"}, "lines": {"type": "integer"}}}
 THOUGHT = "I need the file.\n</think>\n\n"
@@ -28,7 +28,7 @@ def request_for(path: str, text: str = "Hi") -> dict[str, Any]:
     """A short request with this prompt, in the protocol of a path."""
     if path in ("responses", "embeddings"):
         return {"model": "lm", "input": text, "max_output_tokens": 9}
-    prompt = {"prompt": text} if path == "completions" else {"messages": said(text)}
+    prompt = {"prompt": text} if path == "completions" else {"messages": user_message(text)}
     return {"model": "lm", "max_tokens": 9, **prompt}
 
 
@@ -68,7 +68,7 @@ def test_claude_code_session(caplog: pytest.LogCaptureFixture) -> None:
         reply = f"{THOUGHT}{call('Read', path=12, lines=12)}\n{call('Read', path='b.png')}"
         async with reciting(XML, reply) as served:
             api = served.anthropic.beta.messages
-            messages = [*said("Fix it."), {"role": "system", "content": "Today is Monday."}]
+            messages = [*user_message("Fix it."), {"role": "system", "content": "Today is Monday."}]
             async with api.stream(**request(1), max_tokens=32000, messages=messages) as stream:
                 answer = await stream.get_final_message()
             thinking, first, second = answer.content
@@ -128,7 +128,7 @@ def test_codex_session(caplog: pytest.LogCaptureFixture) -> None:
         async with reciting(XML, THOUGHT + "I look.\n\n" + "\n".join(calls)) as served:
             api = served.openai.responses
             items: list[Any] = [{"role": "developer", "content": "No network."}]
-            items += [*said("The folder is /a."), *said("Fix it.")]
+            items += [*user_message("The folder is /a."), *user_message("Fix it.")]
             stream = await api.create(**request, input=items, stream=True)
             events = [event.to_dict() async for event in stream]
             TypeAdapter(list[openai.types.responses.ResponseStreamEvent]).validate_python(events)
@@ -188,13 +188,16 @@ def test_truncated_tool_call_can_be_sent_back() -> None:
     async def work() -> None:
         reply = THOUGHT + call("Read", path="a/long/path")
         async with reciting(XML, reply) as served:
-            limit, messages = reply.index("/path"), said("Hi")
+            limit, messages = reply.index("/path"), user_message("Hi")
             create = served.openai.chat.completions.create
             tools = [{"type": "function", "function": function}]
             answer = await create(model="lm", messages=messages, tools=tools, max_tokens=limit)
-            (cut,) = (message := answer.choices[0].message).tool_calls
-            assert cut.function.arguments == '{"path": "a/long'
-            messages += [message, {"role": "tool", "tool_call_id": cut.id, "content": "Bad JSON."}]
+            (truncated,) = (message := answer.choices[0].message).tool_calls
+            assert truncated.function.arguments == '{"path": "a/long'
+            messages += [
+                message,
+                {"role": "tool", "tool_call_id": truncated.id, "content": "Bad JSON."},
+            ]
             await create(model="lm", messages=messages, tools=tools, max_tokens=1)
             assert "<parameter=path>a/long</parameter>" in served.model.prompt
 
@@ -209,7 +212,7 @@ def test_truncated_tool_call_can_be_sent_back() -> None:
                 "[" * 999,
             ):
                 broken = {**answer.output[-1].to_dict(), "arguments": arguments}
-                await create(model="lm", input=[*said("Hi"), broken], max_output_tokens=1)
+                await create(model="lm", input=[*user_message("Hi"), broken], max_output_tokens=1)
 
     run(work())
 
@@ -220,12 +223,12 @@ def test_reasoning_stays_in_content_unless_requested() -> None:
 
             async def message(**more: Any) -> Any:
                 create = served.openai.chat.completions
-                answer = await create.create(model="lm", messages=said("Hi"), **more)
+                answer = await create.create(model="lm", messages=user_message("Hi"), **more)
                 return answer.choices[0].message
 
             assert (await message()).content == f"<think>\n{THOUGHT}Hi"
-            apart = await message(reasoning_effort="high")
-            assert (apart.reasoning_content, apart.content) == ("I need the file.", "Hi")
+            separate = await message(reasoning_effort="high")
+            assert (separate.reasoning_content, separate.content) == ("I need the file.", "Hi")
             served.model.reply = '{"name": "Ann", "age": 3}'
             parsed = await served.openai.responses.parse(model="lm", input="Hi", text_format=Person)
             assert parsed.output_parsed == Person(name="Ann", age=3)
@@ -249,7 +252,9 @@ def test_gpt_oss_reasons_with_the_effort_and_calls_a_strict_tool() -> None:
             reasoning, made = answer.output
             assert (reasoning.content[0].text, made.arguments) == ("Hm.", '{"lines": 2}')
             assert "Reasoning: high" in served.model.prompt
-            await create(model="lm", input=[*said("Hi"), *answer.output], max_output_tokens=1)
+            await create(
+                model="lm", input=[*user_message("Hi"), *answer.output], max_output_tokens=1
+            )
             assert "<|channel|>analysis<|message|>Hm.<|end|>" in served.model.prompt
 
     run(work())
@@ -259,7 +264,7 @@ def test_gpt_oss_reasons_with_the_effort_and_calls_a_strict_tool() -> None:
 def test_a_trailing_assistant_message_is_continued(template: str) -> None:
     async def work() -> None:
         async with reciting(template, " to three") as served:
-            messages = [*said("Count."), {"role": "assistant", "content": "From one"}]
+            messages = [*user_message("Count."), {"role": "assistant", "content": "From one"}]
             create = served.anthropic.messages.create
             answer = await create(model="lm", messages=messages, max_tokens=99)
             assert served.model.prompt.endswith("From one")
@@ -280,7 +285,7 @@ def test_a_trailing_assistant_message_is_continued(template: str) -> None:
 def test_overlong_prompt_can_be_counted() -> None:
     async def work() -> None:
         async with reciting(XML) as served:
-            api, messages = served.anthropic.messages, said("x" * CONTEXT)
+            api, messages = served.anthropic.messages, user_message("x" * CONTEXT)
             assert (await api.count_tokens(model="lm", messages=messages)).input_tokens > CONTEXT
             with pytest.raises(anthropic.BadRequestError, match="prompt is too long"):
                 await api.create(model="lm", messages=messages, max_tokens=1)

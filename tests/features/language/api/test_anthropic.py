@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 from lazy_imports import lazy_import
-from test_openai import ANSWERS, CALL, Swarm, run, said, server
+from test_openai import ANSWERS, CALL, Swarm, run, server, user_message
 
 anthropic = lazy_import("anthropic")
 
@@ -29,7 +29,7 @@ async def talking(
 def test_streamed_reply_matches_complete_reply() -> None:
     async def ask() -> None:
         async with talking("secret", token="secret") as (client, _):
-            given: Any = {"model": "lm", "messages": said("Hi"), "max_tokens": 99}
+            given: Any = {"model": "lm", "messages": user_message("Hi"), "max_tokens": 99}
             whole = await client.messages.create(**given)
             (block,) = whole.content
             assert block.type == "text"
@@ -41,12 +41,12 @@ def test_streamed_reply_matches_complete_reply() -> None:
             assert "".join(pieces) == block.text
             assert len(pieces) > 10
             assert same.usage == whole.usage
-            counted = await client.messages.count_tokens(model="lm", messages=said("Hi"))
+            counted = await client.messages.count_tokens(model="lm", messages=user_message("Hi"))
             assert counted.input_tokens == whole.usage.input_tokens
             stopped = await client.messages.create(**given, stop_sequences=[", w"])
             assert (stopped.stop_reason, stopped.stop_sequence) == ("stop_sequence", ", w")
-            cut = await client.messages.create(**{**given, "max_tokens": 3})
-            assert cut.stop_reason == "max_tokens"
+            truncated = await client.messages.create(**{**given, "max_tokens": 3})
+            assert truncated.stop_reason == "max_tokens"
 
     run(ask())
 
@@ -54,21 +54,21 @@ def test_streamed_reply_matches_complete_reply() -> None:
 def test_conversation_with_a_tool() -> None:
     async def ask() -> None:
         async with talking() as (client, swarm):
-            talk: list[Any] = said("Weather?")
+            conversation: list[Any] = user_message("Weather?")
             given: Any = {"model": "lm", "max_tokens": 99, "tools": [TOOL]}
-            async with client.messages.stream(**given, messages=talk) as stream:
+            async with client.messages.stream(**given, messages=conversation) as stream:
                 answer = await stream.get_final_message()
             (call,) = answer.content
             assert call.type == "tool_use"
             assert (call.input, answer.stop_reason) == (CALL["arguments"], "tool_use")
             swarm.script.free = True
             result = {"type": "tool_result", "tool_use_id": call.id, "content": "sunny"}
-            talk += [
+            conversation += [
                 {"role": "assistant", "content": [call.model_dump(exclude_none=True)]},
                 {"role": "user", "content": [result, {"type": "text", "text": "And now?"}]},
             ]
             again = await client.messages.create(
-                **given, messages=talk, tool_choice={"type": "any"}, system="Be kind."
+                **given, messages=conversation, tool_choice={"type": "any"}, system="Be kind."
             )
             assert again.content[0].type == "tool_use"
 
@@ -80,17 +80,22 @@ def test_errors_use_anthropic_types() -> None:
         async with talking() as (client, _):
             make = client.messages.create
             with pytest.raises(anthropic.NotFoundError, match=r"no model 'claude' .* are lm"):
-                await make(model="claude", messages=said("Hi"), max_tokens=9)
-            picture = [{"type": "image", "source": {"type": "url", "url": "http://127.0.0.1/"}}]
+                await make(model="claude", messages=user_message("Hi"), max_tokens=9)
+            image = [{"type": "image", "source": {"type": "url", "url": "http://127.0.0.1/"}}]
             search = {"type": "web_search_20250305", "name": "web_search"}
             named = {"type": "tool", "name": "web_search"}
             wrong: list[tuple[dict[str, Any], str]] = [
-                ({"messages": [{"role": "user", "content": picture}]}, "only text, not image"),
+                ({"messages": [{"role": "user", "content": image}]}, "only text, not image"),
                 ({"tools": [search], "tool_choice": {"type": "any"}}, "requires web_search_2025"),
                 ({"tools": [TOOL, search], "tool_choice": named}, "requires web_search_2025"),
             ]
             for more, message in wrong:
-                given: Any = {"model": "lm", "messages": said("Hi"), "max_tokens": 9, **more}
+                given: Any = {
+                    "model": "lm",
+                    "messages": user_message("Hi"),
+                    "max_tokens": 9,
+                    **more,
+                }
                 with pytest.raises(anthropic.BadRequestError, match=message):
                     await make(**given)
 

@@ -13,7 +13,7 @@ import pytest
 from chat_models import ALTERNATING, CONTEXT, tokenizer_with
 from scripted_model import TEMPLATE
 from test_agents import reciting, request_for
-from test_openai import run, said, server
+from test_openai import run, server, user_message
 
 from p2pnet.errors import TooLongError
 from p2pnet.features.language.generation.generator import REPLY_SHARE, recent
@@ -53,8 +53,8 @@ def work(monkeypatch: pytest.MonkeyPatch) -> Work:
 
 
 def chat(turns: int) -> list[dict[str, str]]:
-    turn = [*said("And then? " * 5), {"role": "assistant", "content": "Nothing. " * 5}]
-    return [{"role": "system", "content": "Be kind."}, *turn * turns, *said("Hi")]
+    turn = [*user_message("And then? " * 5), {"role": "assistant", "content": "Nothing. " * 5}]
+    return [{"role": "system", "content": "Be kind."}, *turn * turns, *user_message("Hi")]
 
 
 def test_truncation_costs_no_more_for_ten_times_the_messages(work: Work) -> None:

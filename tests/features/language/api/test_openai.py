@@ -71,10 +71,10 @@ class Swarm:
 @asynccontextmanager
 async def server(token: str = "", origins: Sequence[str] = ()) -> AsyncIterator[tuple[Swarm, str]]:
     swarm, stop = Swarm(), asyncio.Event()
-    with listen("127.0.0.1:0", token) as door:
-        serving = asyncio.create_task(serve(swarm, door, Access(token, origins), stop))  # type: ignore
+    with listen("127.0.0.1:0", token) as listener:
+        serving = asyncio.create_task(serve(swarm, listener, Access(token, origins), stop))  # type: ignore
         try:
-            yield swarm, url_of(door)
+            yield swarm, url_of(listener)
         finally:
             stop.set()
             await serving
@@ -91,7 +91,7 @@ async def talking(
         yield client, swarm
 
 
-def said(text: str) -> Any:
+def user_message(text: str) -> Any:
     return [{"role": "user", "content": text}]
 
 
@@ -103,7 +103,11 @@ def test_streamed_reply_matches_complete_reply() -> None:
     async def ask() -> None:
         async with talking() as (client, _):
             whole = await client.chat.completions.create(
-                model="lm", messages=said("Hi"), temperature=0, logprobs=True, top_logprobs=2
+                model="lm",
+                messages=user_message("Hi"),
+                temperature=0,
+                logprobs=True,
+                top_logprobs=2,
             )
             (choice,) = whole.choices
             assert (choice.message.content, choice.finish_reason) == (ANSWERS["Hi"], "stop")
@@ -115,7 +119,7 @@ def test_streamed_reply_matches_complete_reply() -> None:
             assert [top.token for top in first.top_logprobs] == ["H", "?"]
             assert first.logprob == pytest.approx(-0.1269, abs=1e-3)  # -log(1 + e**-2)
             stream = await client.chat.completions.create(
-                model="lm", messages=said("Hi"), temperature=0, stream=True,
+                model="lm", messages=user_message("Hi"), temperature=0, stream=True,
                 stream_options={"include_usage": True},
             )  # fmt: skip
             chunks = [chunk async for chunk in stream]
@@ -133,13 +137,17 @@ def test_stop_sequences_max_tokens_and_several_choices() -> None:
     async def ask() -> None:
         async with talking() as (client, _):
             make = client.chat.completions.create
-            cut = await make(model="lm", messages=said("Hi"), temperature=0, max_tokens=5)
-            assert cut.choices[0].message.content == "Hello"
-            assert cut.choices[0].finish_reason == "length"
-            stopped = await make(model="lm", messages=said("Hi"), temperature=0, stop=["x", ", w"])
+            truncated = await make(
+                model="lm", messages=user_message("Hi"), temperature=0, max_tokens=5
+            )
+            assert truncated.choices[0].message.content == "Hello"
+            assert truncated.choices[0].finish_reason == "length"
+            stopped = await make(
+                model="lm", messages=user_message("Hi"), temperature=0, stop=["x", ", w"]
+            )
             assert stopped.choices[0].message.content == "Hello"
             assert stopped.choices[0].finish_reason == "stop"
-            two = await make(model="lm", messages=said("Hi"), temperature=0, n=2)
+            two = await make(model="lm", messages=user_message("Hi"), temperature=0, n=2)
             assert [choice.message.content for choice in two.choices] == [ANSWERS["Hi"]] * 2
             text = await client.completions.create(
                 model="lm", prompt=["Once upon", "Hi"], temperature=0, echo=True
@@ -157,7 +165,7 @@ def test_logprobs_list_each_token_once_with_its_bytes(stream: bool) -> None:
     async def ask() -> None:
         async with talking() as (client, _):
             answer = await client.chat.completions.create(
-                model="lm", messages=said("Hi"), temperature=0, logprobs=True, stream=stream
+                model="lm", messages=user_message("Hi"), temperature=0, logprobs=True, stream=stream
             )
             choices = [chunk.choices[0] async for chunk in answer] if stream else answer.choices
             entries = [
@@ -230,10 +238,16 @@ def test_prompt_logprobs_as_lm_eval_requests_them() -> None:
                 choices = (await answer.json())["choices"]
             assert [choice["index"] for choice in choices] == [0, 1]
             for prompt, choice in zip(prompts, choices, strict=True):
-                told = choice["logprobs"]
-                assert len(told["token_logprobs"]) == len(told["top_logprobs"]) == len(prompt) + 1
-                places = zip(told["token_logprobs"][1:], told["top_logprobs"][1:], strict=True)
-                assert all(chance <= max(top.values()) for chance, top in places)
+                logprobs = choice["logprobs"]
+                assert (
+                    len(logprobs["token_logprobs"])
+                    == len(logprobs["top_logprobs"])
+                    == len(prompt) + 1
+                )
+                places = zip(
+                    logprobs["token_logprobs"][1:], logprobs["top_logprobs"][1:], strict=True
+                )
+                assert all(probability <= max(top.values()) for probability, top in places)
 
     run(ask())
 
@@ -258,7 +272,7 @@ NOT_GIVEN = (
 def test_neutral_values_of_unsupported_fields_are_accepted(given: dict[str, Any]) -> None:
     async def ask() -> None:
         async with server() as (_, url), aiohttp.ClientSession() as client:
-            asked = {"model": "lm", "messages": said("Hi"), **given}
+            asked = {"model": "lm", "messages": user_message("Hi"), **given}
             async with client.post(f"{url}/v1/chat/completions", json=asked) as answer:
                 found = await answer.json()
                 assert answer.status == 200, found
@@ -281,7 +295,7 @@ def test_neutral_values_of_unsupported_fields_are_accepted(given: dict[str, Any]
 def test_unsupported_fields_are_refused_by_name(path: str, field: str, value: Any) -> None:
     async def ask() -> None:
         async with server() as (_, url), aiohttp.ClientSession() as client:
-            asked = {"model": "lm", "messages": said("Hi"), "prompt": "Hi", field: value}
+            asked = {"model": "lm", "messages": user_message("Hi"), "prompt": "Hi", field: value}
             async with client.post(f"{url}/v1/{path}", json=asked) as answer:
                 error = (await answer.json())["error"]
                 assert (answer.status, error["param"]) == (400, field)
@@ -296,7 +310,12 @@ def test_base_url_works_with_or_without_v1(base: str) -> None:
         async with server() as (_, url), aiohttp.ClientSession() as client:
             async with client.get(f"{url}{base}/models") as answer:
                 assert [model["id"] for model in (await answer.json())["data"]] == ["lm"]
-            asked = {"model": "lm", "messages": said("Hi"), "max_tokens": 99, "temperature": 0}
+            asked = {
+                "model": "lm",
+                "messages": user_message("Hi"),
+                "max_tokens": 99,
+                "temperature": 0,
+            }
             async with client.post(f"{url}{base}/messages", json=asked) as answer:
                 assert (await answer.json())["content"][0]["text"] == ANSWERS["Hi"]
 
@@ -333,13 +352,17 @@ def test_constrained_decoding() -> None:
         async with talking() as (client, swarm):
             swarm.script.free = True
             parsed = await client.chat.completions.parse(
-                model="lm", messages=said("Hi"), response_format=Person, temperature=0
+                model="lm", messages=user_message("Hi"), response_format=Person, temperature=0
             )  # fmt: skip
             assert parsed.choices[0].message.parsed == Person(name="", age=0)
 
             async def text(**asked: Any) -> str:
                 answer = await client.chat.completions.create(
-                    model="lm", messages=said("Hi"), temperature=0, max_tokens=60, extra_body=asked
+                    model="lm",
+                    messages=user_message("Hi"),
+                    temperature=0,
+                    max_tokens=60,
+                    extra_body=asked,
                 )
                 return answer.choices[0].message.content or ""
 
@@ -365,7 +388,7 @@ def test_required_tool_is_called() -> None:
             named: Any = {"type": "function", "function": {"name": "weather"}}
             for choice in ("required", named):
                 answer = await client.chat.completions.create(
-                    model="lm", messages=said("Hi"), tools=TOOLS, tool_choice=choice,  # type: ignore
+                    model="lm", messages=user_message("Hi"), tools=TOOLS, tool_choice=choice,  # type: ignore
                     parallel_tool_calls=False, temperature=0, max_tokens=200,
                 )  # fmt: skip
                 (call,) = answer.choices[0].message.tool_calls or ()
@@ -376,7 +399,7 @@ def test_required_tool_is_called() -> None:
                 )
             with pytest.raises(openai.BadRequestError, match="time is not one of the tools"):
                 await client.chat.completions.create(
-                    model="lm", messages=said("Hi"), tools=TOOLS,  # type: ignore
+                    model="lm", messages=user_message("Hi"), tools=TOOLS,  # type: ignore
                     tool_choice={"type": "function", "function": {"name": "time"}},
                 )  # fmt: skip
 
@@ -388,7 +411,8 @@ def test_tools_are_called(stream: bool) -> None:
     async def ask() -> None:
         async with talking() as (client, _):
             given: Any = {
-                "model": "lm", "messages": said("Weather?"), "tools": TOOLS, "temperature": 0,
+                "model": "lm", "messages": user_message("Weather?"), "tools": TOOLS,
+                "temperature": 0,
             }  # fmt: skip
             if stream:
                 chunks = [
@@ -415,36 +439,39 @@ def test_tools_are_called(stream: bool) -> None:
 
 
 def test_reasoning_can_be_disabled() -> None:
-    talk: dict[str, Any] = {"model": "lm", "messages": said("Hi")}
+    request_body: dict[str, Any] = {"model": "lm", "messages": user_message("Hi")}
     tokenizer = PretrainedTokenizer(tokenizer_files())
     for asked in (
-        ChatRequest.model_validate(talk | {"reasoning_effort": "none"}),
+        ChatRequest.model_validate(request_body | {"reasoning_effort": "none"}),
         ResponsesRequest.model_validate(
             {"model": "lm", "input": "Hi", "reasoning": {"effort": "none"}}
         ).chat(),
         MessagesRequest.model_validate(
-            talk | {"thinking": {"type": "disabled"}, "max_tokens": 9}
+            request_body | {"thinking": {"type": "disabled"}, "max_tokens": 9}
         ).chat(),
     ):
         assert asked.settings_for(tokenizer)[0] == {"enable_thinking": False}
     more = {"reasoning_effort": "none", "chat_template_kwargs": {"enable_thinking": True}}
-    assert ChatRequest.model_validate(talk | more).settings_for(tokenizer)[0] == {
+    assert ChatRequest.model_validate(request_body | more).settings_for(tokenizer)[0] == {
         "enable_thinking": True
     }
-    assert ChatRequest.model_validate(talk).settings_for(tokenizer)[0] == {}
+    assert ChatRequest.model_validate(request_body).settings_for(tokenizer)[0] == {}
 
 
 def test_long_conversation_is_truncated_from_the_start() -> None:
     async def ask() -> None:
         async with talking() as (client, _):
-            talk: Any = [{"role": "system", "content": "Be kind."}]
+            request_body: Any = [{"role": "system", "content": "Be kind."}]
             for _ in range(9):
-                talk += [*said("and then? " * 5), {"role": "assistant", "content": "Nothing."}]
-            talk += said("Hi")
+                request_body += [
+                    *user_message("and then? " * 5),
+                    {"role": "assistant", "content": "Nothing."},
+                ]
+            request_body += user_message("Hi")
             with pytest.raises(openai.BadRequestError, match="maximum context length"):
-                await client.chat.completions.create(model="lm", messages=talk)
+                await client.chat.completions.create(model="lm", messages=request_body)
             answer = await client.chat.completions.create(
-                model="lm", messages=talk, temperature=0, extra_body={"truncation": "auto"}
+                model="lm", messages=request_body, temperature=0, extra_body={"truncation": "auto"}
             )
             assert answer.choices[0].message.content == ANSWERS["Hi"]
             dropped = (answer.model_extra or {})["dropped"]
@@ -462,22 +489,24 @@ def test_errors_use_openai_types() -> None:
             with pytest.raises(
                 openai.NotFoundError, match=r"no model 'gpt' .* there are lm$"
             ) as found:
-                await make(model="gpt", messages=said("Hi"))
+                await make(model="gpt", messages=user_message("Hi"))
             assert found.value.code == "model_not_found"
             wrong: dict[str, Any] = {
                 "temperature": 9, "n": 100, "messages": [], "top_p": 2, "stop": [""],
             }  # fmt: skip
             for name, value in wrong.items():
                 with pytest.raises(openai.BadRequestError):
-                    await make(**{"model": "lm", "messages": said("Hi"), name: value})
+                    await make(**{"model": "lm", "messages": user_message("Hi"), name: value})
             with pytest.raises(openai.BadRequestError, match="digits is not a language model"):
-                await make(model="digits", messages=said("Hi"))
+                await make(model="digits", messages=user_message("Hi"))
             with pytest.raises(openai.BadRequestError, match=r"the text has .* shorten it") as long:
-                await make(model="lm", messages=said("Hi" * 600), stream=True)
+                await make(model="lm", messages=user_message("Hi" * 600), stream=True)
             assert long.value.code == "context_length_exceeded"
             assert [model.id async for model in client.models.list()] == ["lm"]
             assert (await client.models.retrieve("lm")).id == "lm"
-            found_any = await make(model="lm", messages=said("Hi"), extra_body={"no_such_field": 1})
+            found_any = await make(
+                model="lm", messages=user_message("Hi"), extra_body={"no_such_field": 1}
+            )
             assert found_any.choices[0].message.content == ANSWERS["Hi"]
 
     run(ask())
@@ -498,7 +527,7 @@ def test_charter_name_serves_its_latest_release() -> None:
                 info = SimpleNamespace(network_id=release)
                 swarm._networks[charter] = SimpleNamespace(writer=the_writer, info=info)
                 completion = await client.chat.completions.create(
-                    model=charter, messages=said("Hi"), temperature=0
+                    model=charter, messages=user_message("Hi"), temperature=0
                 )
                 assert completion.choices[0].message.content == answer
 
@@ -573,7 +602,7 @@ def test_disconnecting_client_frees_its_slot() -> None:
 
             async def begin() -> Any:
                 stream = await client.chat.completions.create(
-                    model="lm", messages=said("Sing"), temperature=0, stream=True
+                    model="lm", messages=user_message("Sing"), temperature=0, stream=True
                 )
                 for _ in range(2):  # the role is sent before the sequence is admitted
                     await anext(aiter(stream))
@@ -584,7 +613,7 @@ def test_disconnecting_client_frees_its_slot() -> None:
             for stream in all_places:
                 await stream.close()
             other = await client.chat.completions.create(
-                model="lm", messages=said("Hi"), temperature=0
+                model="lm", messages=user_message("Hi"), temperature=0
             )
             assert other.choices[0].message.content == ANSWERS["Hi"]
 

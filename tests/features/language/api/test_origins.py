@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import aiohttp
 import pytest
-from test_openai import run, said, server
+from test_openai import run, server, user_message
 
 from p2pnet.errors import UsageError
 from p2pnet.features.language.api.access import Access
@@ -15,7 +15,7 @@ PREFLIGHT = {
     "Access-Control-Request-Method": "POST",
     "Access-Control-Request-Headers": "authorization,content-type",
 }
-CHAT = {"model": "lm", "messages": said("Hi"), "stream": True, "max_tokens": 1}
+CHAT = {"model": "lm", "messages": user_message("Hi"), "stream": True, "max_tokens": 1}
 
 
 @pytest.mark.parametrize(

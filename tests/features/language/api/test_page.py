@@ -36,7 +36,7 @@ async def opened() -> AsyncIterator[tuple[api.Page, Swarm]]:
         await chromium.close()
 
 
-async def say(page: api.Page, text: str) -> None:
+async def send_message(page: api.Page, text: str) -> None:
     await page.get_by_placeholder("Say something").fill(text)
     await page.get_by_role("button", name="Send").click()
 
@@ -46,14 +46,14 @@ def test_new_chat_starts_without_history() -> None:
     async def use() -> None:
         async with opened() as (page, swarm):
             swarm.script.stuck = ENDLESS[:20]  # the reply never finishes
-            await say(page, "Sing")
+            await send_message(page, "Sing")
             lines = page.locator("#talk p")
             await api.expect(lines.nth(1)).to_contain_text("nana")
             await page.get_by_role("button", name="New chat").click()
             await api.expect(lines).to_have_count(0)
             asked: list[str] = []
             page.on("request", lambda request: asked.append(request.post_data or ""))
-            await say(page, "Hi")
+            await send_message(page, "Hi")
             await api.expect(lines.nth(1)).to_have_text(ANSWERS["Hi"])
             assert "na" not in asked[0].split('"messages"')[1]
 
@@ -64,7 +64,7 @@ def test_new_chat_starts_without_history() -> None:
 def test_conversation_survives_a_reload() -> None:
     async def use() -> None:
         async with opened() as (page, _):
-            await say(page, "Hi")
+            await send_message(page, "Hi")
             lines = page.locator("#talk p")
             await api.expect(lines.nth(1)).to_have_text(ANSWERS["Hi"])
             await api.expect(page.get_by_role("button", name="Send")).to_be_visible()
@@ -79,12 +79,12 @@ def test_conversation_survives_a_reload() -> None:
 
 @pytest.mark.more
 def test_reasoning_code_and_bold_text_are_formatted() -> None:
-    said = "<think>\nHm.\n</think>\n\nUse **two** `x`:\n```python\nx = 2 * '<b>'\n```\nIt is 2 ** 3"
+    text = "<think>\nHm.\n</think>\n\nUse **two** `x`:\n```python\nx = 2 * '<b>'\n```\nIt is 2 ** 3"
 
     async def use() -> None:
         async with opened() as (page, _):
-            talk = {"model": "lm", "messages": [{"role": "assistant", "content": said}]}
-            await page.evaluate("it => localStorage.setItem('talk', it)", json.dumps(talk))
+            request_body = {"model": "lm", "messages": [{"role": "assistant", "content": text}]}
+            await page.evaluate("it => localStorage.setItem('talk', it)", json.dumps(request_body))
             await page.reload()
             await api.expect(page.locator("#talk em")).to_have_text("Hm.")
             await api.expect(page.locator("#talk p")).not_to_contain_text("think")
@@ -101,7 +101,7 @@ def test_unanswered_message_can_be_resent() -> None:
     async def use() -> None:
         async with opened() as (page, swarm):
             swarm.script.stuck = "Sing"
-            await say(page, "Sing")
+            await send_message(page, "Sing")
             await page.get_by_role("button", name="Stop").click()
             await api.expect(page.locator("#talk p")).to_have_count(0)
             await api.expect(page.get_by_placeholder("Say something")).to_have_value("Sing")
@@ -113,7 +113,7 @@ def test_long_conversation_is_truncated_with_a_note() -> None:
     async def use() -> None:
         async with opened() as (page, _):
             for number in range(12):
-                await say(page, "Hi")
+                await send_message(page, "Hi")
                 await api.expect(page.locator(".assistant").nth(number)).to_have_text(ANSWERS["Hi"])
             await api.expect(page.locator(".note").first).to_contain_text("are no longer sent")
             await api.expect(page.locator(".error")).to_have_count(0)
@@ -127,7 +127,7 @@ def test_page_ignores_keep_alives(monkeypatch: pytest.MonkeyPatch) -> None:
 
     async def use() -> None:
         async with opened() as (page, _):
-            await say(page, "Sing")
+            await send_message(page, "Sing")
             await api.expect(page.locator("#talk p")).to_have_text(["Sing", ENDLESS])
 
     run(use())

@@ -29,10 +29,10 @@ def test_streamed_reply_matches_complete_reply() -> None:
                 "response.content_part.added",
             ]  # fmt: skip
             assert kinds.count("response.output_text.delta") > 10
-            cut = await client.responses.create(
+            truncated = await client.responses.create(
                 model="lm", input="Hi", temperature=0, max_output_tokens=5
             )
-            assert (cut.output_text, cut.status) == ("Hello", "incomplete")
+            assert (truncated.output_text, truncated.status) == ("Hello", "incomplete")
 
     run(ask())
 
@@ -40,9 +40,9 @@ def test_streamed_reply_matches_complete_reply() -> None:
 def test_conversation_with_a_tool() -> None:
     async def ask() -> None:
         async with talking() as (client, swarm):
-            talk: list[Any] = [{"role": "user", "content": "Weather?"}]
+            conversation: list[Any] = [{"role": "user", "content": "Weather?"}]
             async with client.responses.stream(
-                model="lm", input=talk, tools=[TOOL], temperature=0
+                model="lm", input=conversation, tools=[TOOL], temperature=0
             ) as stream:
                 kinds = [event.type async for event in stream]
                 answer = await stream.get_final_response()
@@ -51,13 +51,17 @@ def test_conversation_with_a_tool() -> None:
             assert call.type == "function_call"
             assert (call.name, json.loads(call.arguments)) == ("weather", CALL["arguments"])
             swarm.script.free = True
-            talk += [
+            conversation += [
                 {"type": "reasoning", "id": "r", "summary": []},
                 call.model_dump(exclude={"parsed_arguments"}, exclude_none=True),
                 {"type": "function_call_output", "call_id": call.call_id, "output": "sunny"},
             ]
             after = await client.responses.parse(
-                model="lm", input=talk, instructions="Be kind.", text_format=Person, temperature=0
+                model="lm",
+                input=conversation,
+                instructions="Be kind.",
+                text_format=Person,
+                temperature=0,
             )
             assert after.output_parsed == Person(name="", age=0)
 

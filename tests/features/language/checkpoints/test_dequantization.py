@@ -87,7 +87,7 @@ def test_fp8_gives_the_logits_of_the_dequantized_model(
 
 @pytest.mark.parametrize("where", ["alone", "outside", "inside"])
 @pytest.mark.parametrize(
-    ("settings", "said"),
+    ("settings", "message"),
     [
         ({"quant_method": "awq"}, "awq"),
         ({"quant_method": "bitsandbytes"}, "bitsandbytes"),
@@ -99,11 +99,11 @@ def test_fp8_gives_the_logits_of_the_dequantized_model(
         ("yes", "an unnamed method"),
     ],
 )
-def test_other_quantizations_are_refused_by_name(where: str, settings: Any, said: str) -> None:
+def test_other_quantizations_are_refused_by_name(where: str, settings: Any, message: str) -> None:
     text: dict[str, Any] = {**LLAMA, "model_type": "qwen3"}
     config = text if where == "alone" else {"model_type": "with_images", "text_config": text}
     (config if where == "outside" else text)["quantization_config"] = settings
-    with pytest.raises(SpecError, match=f"quantized with {said} "):
+    with pytest.raises(SpecError, match=f"quantized with {message} "):
         design(text_part(config))
 
 
@@ -114,7 +114,7 @@ def test_no_tensor_of_the_text_model_is_ignored(
     tensors, config = read(tmp_path)
     up = "model.layers.1.mlp.up_proj.weight"
     fp8 = tensors[up].to(torch.float8_e4m3fn)
-    for more, said in (
+    for more, message in (
         ({f"{up}_scale_inv": torch.ones(1)}, f"has {up}_scale_inv that a llama model"),
         ({"model.layers.3.input_layernorm.weight": torch.ones(32)}, "has model.layers.3"),
         ({"model.layers.0.self_attn.q_norm.weight": torch.ones(8)}, "has model.layers.0"),
@@ -124,7 +124,7 @@ def test_no_tensor_of_the_text_model_is_ignored(
         ({up: tensors[up].to(torch.int8)}, "quantized to I8"),
     ):
         rewrite(tmp_path, tensors | more, config | {"quantization_config": BLOCKS})
-        with pytest.raises(SpecError, match=said):
+        with pytest.raises(SpecError, match=message):
             runner(tmp_path)
     harmless = ("model.layers.0.self_attn.rotary_emb.inv_freq", "mtp.fc.weight", "v_head.weight")
     rewrite(tmp_path, tensors | {name: torch.ones(2) for name in harmless}, config)

@@ -130,8 +130,8 @@ def test_logits_and_tokens_match_the_model(kind: str, tmp_path: Path) -> None:
     published = PretrainedTokenizer(open_checkpoint(path).files)
     assert published.encode(TEXT) == tokenizer.encode(TEXT).ids
     asked = published.converse([{"role": "user", "content": "Ja?"}])
-    said = "<s>user\nJa?</s><s>assistant"  # jinja drops the last line break
-    assert asked == tokenizer.encode(said).ids
+    message = "<s>user\nJa?</s><s>assistant"  # jinja drops the last line break
+    assert asked == tokenizer.encode(message).ids
     assert published.ends == {1}
 
 
@@ -414,14 +414,14 @@ def test_unsupported_files_are_refused_by_name(tmp_path: Path) -> None:
     tokenizer = trained()
     settings = MODELS["llama"][1] | {"vocab_size": tokenizer.get_vocab_size()}
     model = saved(tmp_path / "in", "llama", settings)
-    for changes, said in (
+    for changes, message in (
         ({"architecture": "mamba"}, "architecture 'mamba' are not supported"),
         ({"metadata": {"expert_count": 8}}, "llama.expert_count=8 of this GGUF file"),
         ({"metadata": {"attention.head_count": [4, 2, 4]}}, r"head_count=\[4, 2, 4\]"),
         ({"model_type": "rwkv"}, "or the checkpoint's directory"),
     ):
         written(tmp_path / "model.gguf", model, tokenizer, **changes)
-        with pytest.raises(SpecError, match=said):
+        with pytest.raises(SpecError, match=message):
             open_checkpoint(tmp_path / "model.gguf")
     data = (tmp_path / "model.gguf").read_bytes()
     (tmp_path / "half.gguf").write_bytes(data[: len(data) // 3])

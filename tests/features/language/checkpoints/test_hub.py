@@ -77,11 +77,11 @@ def test_only_the_models_own_weights_are_downloaded(get: Get) -> None:
 
 
 def test_progress_is_reported_with_the_arguments_of_huggingface_hub_1_1() -> None:
-    told: list[tuple[int, int]] = []
-    bar = hub._progress_class(lambda *both: told.append(both))
+    progress: list[tuple[int, int]] = []
+    bar = hub._progress_class(lambda *both: progress.append(both))
     with bar(unit="B", total=9, disable=True, name="huggingface_hub.http_get") as shown:
         shown.update(4)
-    assert told == [(4, 9)]
+    assert progress == [(4, 9)]
 
 
 def test_adapter_is_downloaded_without_a_model(get: Get) -> None:
@@ -98,7 +98,7 @@ def test_sharded_weights_are_downloaded(get: Get) -> None:
 
 
 @pytest.mark.parametrize(
-    ("changes", "said"),
+    ("changes", "message"),
     [
         ({"config.json": json.dumps(config(model_type="mamba"))}, "model type 'mamba'"),
         ({"1_Pooling/config.json": '{"pooling_mode": "max"}'}, "the pooling max"),
@@ -115,9 +115,9 @@ def test_sharded_weights_are_downloaded(get: Get) -> None:
     ],
 )
 def test_unsupported_model_is_refused_before_its_weights_are_downloaded(
-    get: Get, changes: dict[str, str], said: str, tmp_path: Path
+    get: Get, changes: dict[str, str], message: str, tmp_path: Path
 ) -> None:
-    with pytest.raises(SpecError, match=said):
+    with pytest.raises(SpecError, match=message):
         get(CHECKPOINT | changes, "owner/name")
     assert not list(tmp_path.glob("here/*.safetensors"))
 
@@ -148,13 +148,13 @@ def served(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
 @pytest.mark.usefixtures("served")
 def test_a_gguf_file_is_checked_by_its_header_first(get: Get, tmp_path: Path) -> None:
     model, there = saved(tmp_path / "in", *MODELS["llama"]), tmp_path / "there"
-    for changes, said in (
+    for changes, message in (
         ({"architecture": "mamba"}, "architecture 'mamba'"),
         ({"model_type": "rwkv"}, "the tokenizer of this GGUF file"),
         ({"metadata": {"logit_scale": 2.0}}, "logit_scale"),
     ):
         written(there / "other.gguf", model, trained(), **changes)
-        with pytest.raises(SpecError, match=said):
+        with pytest.raises(SpecError, match=message):
             get({}, "owner/name/other.gguf")
         assert not list((tmp_path / "here").iterdir())
     written(there / "model.gguf", model, trained(), parts=20)

@@ -77,10 +77,10 @@ async def test_generation_continues_if_the_draft_model_fails(
     caplog: pytest.LogCaptureFixture,
 ) -> None:
     large, small = Model(PROMPT_TEXT, 0.2), Model(PROMPT_TEXT, 0.01)
-    guesser = answering(small)
-    assert await generate(large, guesser) == PROMPT_TEXT
+    speculator = answering(small)
+    assert await generate(large, speculator) == PROMPT_TEXT
     small.broken = True
-    assert await generate(large, guesser, 2) == PROMPT_TEXT
+    assert await generate(large, speculator, 2) == PROMPT_TEXT
     assert [record.getMessage() for record in caplog.records] == [
         "generating without the draft model small: its host is gone"
     ]

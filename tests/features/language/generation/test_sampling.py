@@ -59,12 +59,12 @@ def test_host_samples_like_its_caller(words: int, how: dict[str, Any]) -> None:
      {"top_p": 0}, {"luck": b"1"}, {"luck": bytes(32)}, {"times": {24: 1}}, {"seen": range(25)}],
 )  # fmt: skip
 def test_host_validates_the_sampler_state(wrong: dict[str, Any]) -> None:
-    told = Sampler(Sampling()).to_proto(4)
+    encoded = Sampler(Sampling()).to_proto(4)
     for name in wrong:
-        told.ClearField(name)
-    told.MergeFrom(type(told)(**wrong))
+        encoded.ClearField(name)
+    encoded.MergeFrom(type(encoded)(**wrong))
     with pytest.raises(UsageError):
-        Sampler.from_proto(told, 24)
+        Sampler.from_proto(encoded, 24)
 
 
 @pytest.mark.parametrize("how", [{"temperature": 1e-320}, {"repetition": 1e-300}])

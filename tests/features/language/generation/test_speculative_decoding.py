@@ -19,17 +19,17 @@ TEXT = np.array([5, 6, 7, 8, 9, 1, 2, 5, 6, 7])
 
 
 def knowing(alone_s: float = 1.0) -> Speculator:
-    guesser = Speculator()
-    assert len(guesser.draft(TEXT, 9)[0]) == 0, "it does not know yet what a token costs"
-    guesser.record(0, 0, alone_s)
-    return guesser
+    speculator = Speculator()
+    assert len(speculator.draft(TEXT, 9)[0]) == 0, "it does not know yet what a token costs"
+    speculator.record(0, 0, alone_s)
+    return speculator
 
 
 def test_prompt_lookup_drafts_the_earlier_continuation() -> None:
-    guesser = knowing()
+    speculator = knowing()
 
     def draft(text: Array, room: int = 9) -> list[int]:
-        found, *others = guesser.draft(text, room)
+        found, *others = speculator.draft(text, room)
         assert not any(others)
         return found.tolist()
 
@@ -44,53 +44,53 @@ def test_prompt_lookup_drafts_the_earlier_continuation() -> None:
 
 
 def test_accepted_drafts_become_longer() -> None:
-    guesser, text = knowing(), np.tile(np.arange(40), 3)
+    speculator, text = knowing(), np.tile(np.arange(40), 3)
     sizes = []
     for _ in range(4):
-        sizes.append(len(guesser.draft(text, 99)[0]))
-        guesser.record(sizes[-1], sizes[-1], 2.0)
+        sizes.append(len(speculator.draft(text, 99)[0]))
+        speculator.record(sizes[-1], sizes[-1], 2.0)
     assert sizes == sorted(sizes)
     assert sizes[0] < 8 < sizes[-1] == DRAFT_TOKENS_MAX
 
 
 def test_drafting_pauses_if_it_costs_time() -> None:
-    guesser, sizes = knowing(), []
+    speculator, sizes = knowing(), []
     for _ in range(60):
-        sizes.append(len(guesser.draft(TEXT, 9)[0]))
-        guesser.record(sizes[-1], 0, 1.0 + 0.5 * sizes[-1])
+        sizes.append(len(speculator.draft(TEXT, 9)[0]))
+        speculator.record(sizes[-1], 0, 1.0 + 0.5 * sizes[-1])
     assert sizes[0] > 0 == sizes[9]
     assert 1 <= sum(size > 0 for size in sizes[9:]) <= 3, "it tries again now and then"
 
 
 def test_draft_model_is_used_where_it_is_faster() -> None:
-    guesser = knowing()
-    found, count, _ = guesser.draft(np.arange(9), 9, small=True)
+    speculator = knowing()
+    found, count, _ = speculator.draft(np.arange(9), 9, small=True)
     assert (len(found), count > 1) == (0, True), "nothing is repeated"
-    assert guesser.draft(np.arange(9), 2, small=True)[1] == 2
+    assert speculator.draft(np.arange(9), 2, small=True)[1] == 2
     for _ in range(6):
-        guesser.record(count, count, 1.1)
-    assert guesser.draft(TEXT, 99, small=True)[1] == DRAFT_TOKENS_MAX
+        speculator.record(count, count, 1.1)
+    assert speculator.draft(TEXT, 99, small=True)[1] == DRAFT_TOKENS_MAX
     for _ in range(9):
-        guesser.record(4, 0, 3.0)
-    assert len(guesser.draft(TEXT, 99, small=True)[0]) > 0, "what is repeated costs nothing"
+        speculator.record(4, 0, 3.0)
+    assert len(speculator.draft(TEXT, 99, small=True)[0]) > 0, "what is repeated costs nothing"
 
 
 @pytest.mark.parametrize(("line_s", "burst_s"), [(0.003, 0.1), (0.1, 0.4)])
 def test_host_samples_for_longer_at_higher_latency(line_s: float, burst_s: float) -> None:
     """Even if the first token was delayed by queueing."""
-    guesser, sizes = knowing(line_s + 0.5), []
+    speculator, sizes = knowing(line_s + 0.5), []
     for _ in range(200):
-        sizes.append(guesser.draft(np.arange(9), 9, host=True).written)
-        guesser.record(sizes[-1], sizes[-1], line_s + 0.01 * (1 + sizes[-1]))
+        sizes.append(speculator.draft(np.arange(9), 9, host=True).written)
+        speculator.record(sizes[-1], sizes[-1], line_s + 0.01 * (1 + sizes[-1]))
     assert sizes[-1] * 0.01 == pytest.approx(burst_s, rel=0.3)
 
 
 def test_draft_must_beat_sampling_on_the_host() -> None:
     for line_s, guessed in ((0.001, True), (0.2, False)):
-        guesser = knowing(line_s + 0.01)
-        count = guesser.draft(np.arange(9), 9, host=True).written
-        guesser.record(count, count, line_s + 0.01 * (1 + count))
-        found = guesser.draft(TEXT, 9, host=True)
+        speculator = knowing(line_s + 0.01)
+        count = speculator.draft(np.arange(9), 9, host=True).written
+        speculator.record(count, count, line_s + 0.01 * (1 + count))
+        found = speculator.draft(TEXT, 9, host=True)
         assert (len(found.tokens) > 0, found.written > 0) == (guessed, not guessed)
 
 
@@ -123,11 +123,11 @@ async def test_cached_draft_tokens_are_verified_again() -> None:
     """A repetitive conversation that is truncated yields a text that is already cached."""
     model = Far({"Hi": "Hello, world!"})
     writer = TextGenerator(model, model.tokenizer, together=True)  # type: ignore[arg-type]
-    talk: list[dict[str, str]] = []
+    conversation: list[dict[str, str]] = []
     for turn in range(8):
-        talk = [*talk[2 * (turn > 5) :], {"role": "user", "content": "Hi"}]
-        begin = model.tokenizer.converse(talk)
+        conversation = [*conversation[2 * (turn > 5) :], {"role": "user", "content": "Hi"}]
+        begin = model.tokenizer.converse(conversation)
         pieces = writer.write(begin, Sampling(tokens=40, temperature=0.0), begins=True)
-        said = "".join([piece.text async for piece in pieces])
-        assert said == "Hello, world!"
-        talk.append({"role": "assistant", "content": said})
+        text = "".join([piece.text async for piece in pieces])
+        assert text == "Hello, world!"
+        conversation.append({"role": "assistant", "content": text})

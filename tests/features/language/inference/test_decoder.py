@@ -24,12 +24,12 @@ def test_chunked_prefill_matches_the_whole_sequence(cuts: tuple[int, ...]) -> No
     hosted, stage = hosted_all(language_graph())
     tokens = np.random.default_rng(7).integers(0, 256, sum(cuts))
     session, found, at = Session(), [], 0
-    for cut in cuts:
-        piece = part(stage, tokens[None, at : at + cut])
+    for chunk_length in cuts:
+        piece = part(stage, tokens[None, at : at + chunk_length])
         (result,) = hosted.decoder.do_continue(stage, ("out",), [SessionChunk(piece, session, at)])
         assert not isinstance(result, Failure), result
         found.append(result["out"][0])
-        at += cut
+        at += chunk_length
         assert session.size_bytes == 2 * 2 * 64 * 8 * 4, "keys and values of two attentions"
     np.testing.assert_allclose(np.concatenate(found), plain_logits(tokens), rtol=1e-4, atol=1e-5)
 

@@ -316,7 +316,7 @@ def test_mxfp4_is_dequantized_exactly(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize(
-    ("config", "said"),
+    ("config", "message"),
     [
         ({"model_type": "mamba"}, "model type 'mamba' is not supported"),
         ({**LLAMA, "model_type": "llama", "hidden_act": "relu"}, "activation 'relu'"),
@@ -347,6 +347,6 @@ def test_mxfp4_is_dequantized_exactly(tmp_path: Path) -> None:
         ),
     ],
 )
-def test_unsupported_configs_are_refused_by_name(config: dict[str, Any], said: str) -> None:
-    with pytest.raises(SpecError, match=said):
+def test_unsupported_configs_are_refused_by_name(config: dict[str, Any], message: str) -> None:
+    with pytest.raises(SpecError, match=message):
         design(config)

@@ -37,7 +37,7 @@ def tokenizer() -> PretrainedTokenizer:
     return PretrainedTokenizer({**files, "tokenizer.json": model.to_str()})
 
 
-def said(tokenizer: PretrainedTokenizer, answer: str) -> list[str]:
+def decode_answer(tokenizer: PretrainedTokenizer, answer: str) -> list[str]:
     decoder = tokenizer.reply_decoder([])
     return [*map(decoder.feed, tokenizer.encode(answer) if answer else []), decoder.finish()]
 
@@ -46,7 +46,7 @@ def said(tokenizer: PretrainedTokenizer, answer: str) -> list[str]:
 def test_reasoning_is_separated_from_the_answer(
     tokenizer: PretrainedTokenizer, answer: str
 ) -> None:
-    assert "".join(said(tokenizer, answer)) == ANSWERS[answer]
+    assert "".join(decode_answer(tokenizer, answer)) == ANSWERS[answer]
 
 
 @pytest.mark.parametrize("head", HEADS)
@@ -58,7 +58,7 @@ def test_tools_are_called(tokenizer: PretrainedTokenizer, head: str) -> None:
         f"{head}<|message|>{json.dumps(given)}"
     )
     reader = CallReader({"weather": {}})
-    parts = [part for text in said(tokenizer, answer) for part in reader.feed(text)]
+    parts = [part for text in decode_answer(tokenizer, answer) for part in reader.feed(text)]
     parts += reader.finish()
     calls = [part for part in parts if not isinstance(part, str)]
     assert "".join(part for part in parts if isinstance(part, str)).startswith("<think>\nThey ask")
@@ -67,10 +67,10 @@ def test_tools_are_called(tokenizer: PretrainedTokenizer, head: str) -> None:
 
 
 def test_reasoning_of_earlier_turns_is_not_in_the_prompt(tokenizer: PretrainedTokenizer) -> None:
-    talk = [
+    conversation = [
         {"role": "user", "content": "Hi"},
         {"role": "assistant", "content": "<think>\nA greeting.\n</think>\n\nHello!"},
     ]
-    read = b"".join(map(tokenizer.spell, tokenizer.converse(talk))).decode()
+    read = b"".join(map(tokenizer.spell, tokenizer.converse(conversation))).decode()
     assert "Hello!" in read
     assert "greeting" not in read

@@ -52,14 +52,15 @@ def targets(x: np.ndarray, y: np.ndarray) -> list[str]:
     ]
 
 
-def said(role: str, text: str) -> dict[str, str]:
+def chat_message(role: str, text: str) -> dict[str, str]:
     return {"role": role, "content": text}
 
 
 CONVERSATION = {
     "messages": [
-        said("system", "be nice"), said("user", "hi"), said("assistant", " hello "),
-        said("user", "and?"), said("assistant", "bye"),
+        chat_message("system", "be nice"), chat_message("user", "hi"),
+        chat_message("assistant", " hello "),
+        chat_message("user", "and?"), chat_message("assistant", "bye"),
     ]
 }  # fmt: skip
 
@@ -100,8 +101,10 @@ def test_completion_is_trained_and_prompt_is_masked(tmp_path: Path, row: object)
 
 
 def test_a_prompt_may_be_a_conversation_too(tmp_path: Path) -> None:
-    first = [said("user", "a"), said("assistant", "b"), said("user", "c")]
-    path = written(tmp_path / "a.jsonl", {"prompt": first, "completion": [said("assistant", "d")]})
+    first = [chat_message("user", "a"), chat_message("assistant", "b"), chat_message("user", "c")]
+    path = written(
+        tmp_path / "a.jsonl", {"prompt": first, "completion": [chat_message("assistant", "d")]}
+    )
     assert (
         targets(*Conversations([path]).samples(ChatTokenizer(), 64))[0].replace("_", "")
         == f"d{chr(END)}"
@@ -153,7 +156,7 @@ def test_errors_name_the_line(tmp_path: Path, text: str, words: str) -> None:
 def test_model_without_a_chat_template_is_refused(tmp_path: Path) -> None:
     with pytest.raises(UsageError, match=r"a\.jsonl, line 1: the model has no chat template"):
         Conversations([written(tmp_path / "a.jsonl", CONVERSATION)]).samples(ByteTokenizer(), 8)
-    quiet = written(tmp_path / "b.jsonl", {"messages": [said("user", "hi")]})
+    quiet = written(tmp_path / "b.jsonl", {"messages": [chat_message("user", "hi")]})
     with pytest.raises(UsageError, match="no replies to train on"):
         Conversations([quiet]).samples(ChatTokenizer(), 8)
 

@@ -22,7 +22,7 @@ def rendered(template: str, messages: Any, tools: Any = (), **how: Any) -> str:
     return text_of(tokenizer, tokenizer.converse(messages, tools, **how))
 
 
-def said(*roles: str) -> list[dict[str, str]]:
+def messages_with(*roles: str) -> list[dict[str, str]]:
     return [{"role": role, "content": f"{role}{number}"} for number, role in enumerate(roles)]
 
 
@@ -40,11 +40,11 @@ def test_no_order_of_roles_fails_or_loses_a_message(name: str) -> None:
 def test_a_template_that_takes_any_order_gets_it_unchanged() -> None:
     roles = ("system", "system", "assistant", "user", "user", "system")
     expected = "".join(f"<|im_start|>{role}\n{role}{n}<|im_end|>\n" for n, role in enumerate(roles))
-    assert rendered(TEMPLATE, said(*roles)) == f"{expected}<|im_start|>assistant\n"
+    assert rendered(TEMPLATE, messages_with(*roles)) == f"{expected}<|im_start|>assistant\n"
 
 
 def test_a_late_system_message_keeps_the_prefix_of_the_prompt() -> None:
-    messages = said("system", "system", "user", "assistant", "user", "system")
+    messages = messages_with("system", "system", "user", "assistant", "user", "system")
     before, after = (rendered(chat_models.XML, part) for part in (messages[:3], messages))
     assert "system\nsystem0\n\nsystem1<|im_end|>" in before
     assert after.startswith(before.removesuffix("<think>\n"))
@@ -62,16 +62,16 @@ def test_with_one_call_a_turn_each_result_follows_its_call() -> None:
 
 def test_a_tool_needs_no_description() -> None:
     tools = [{"type": "function", "function": {"name": "look"}}]
-    assert "// look" in rendered(chat_models.HARMONY, said("user"), tools)
-    assert "description" not in rendered(chat_models.XML, said("user"), tools)
+    assert "// look" in rendered(chat_models.HARMONY, messages_with("user"), tools)
+    assert "description" not in rendered(chat_models.XML, messages_with("user"), tools)
 
 
 @pytest.mark.parametrize("name", TEMPLATES)
 def test_a_last_message_can_be_left_open(name: str) -> None:
-    messages = [*said("user"), {"role": "assistant", "content": "One, two, "}]
+    messages = [*messages_with("user"), {"role": "assistant", "content": "One, two, "}]
     assert rendered(getattr(chat_models, name), messages, continues=True).endswith("One, two, ")
 
 
 def test_a_template_that_drops_the_open_message_is_an_error() -> None:
     with pytest.raises(UsageError, match="cannot continue this message"):
-        rendered("{{ messages[0].content }}", said("user", "assistant"), continues=True)
+        rendered("{{ messages[0].content }}", messages_with("user", "assistant"), continues=True)

@@ -42,8 +42,8 @@ def test_tokens_and_texts_match_transformers(kind: str, tmp_path: Path) -> None:
     for text in (TEXT, " unmerged", "  two spaces", "<u>fox</a> fox", "fox"):
         tokens = theirs(text).input_ids
         assert ours.encode(text) == tokens, text
-        said = theirs.decode(tokens, skip_special_tokens=True)
-        assert decoded(ours, tokens, begins=True) == said
+        message = theirs.decode(tokens, skip_special_tokens=True)
+        assert decoded(ours, tokens, begins=True) == message
     tokens = theirs(TEXT).input_ids
     assert b"".join(map(ours.spell, tokens[1:])).decode().removeprefix(" ") == TEXT
     for place in range(2, len(tokens)):  # a continuation decodes to the rest of the text
@@ -56,29 +56,29 @@ def test_tokens_and_texts_match_transformers(kind: str, tmp_path: Path) -> None:
 def test_prompts_match_transformers(kind: str, tmp_path: Path) -> None:
     written = files(KINDS[kind]())
     theirs, ours = in_transformers(tmp_path, written), PretrainedTokenizer(written)
-    talk = [
+    conversation = [
         {"role": "user", "content": "Is the fox quick?"},
         {"role": "assistant", "content": "Ja"},
         {"role": "user", "content": TEXT},
     ]
-    wanted = theirs.apply_chat_template(talk, add_generation_prompt=True, return_dict=False)
-    assert ours.converse(talk) == wanted
+    wanted = theirs.apply_chat_template(conversation, add_generation_prompt=True, return_dict=False)
+    assert ours.converse(conversation) == wanted
 
 
 @pytest.mark.parametrize("kind", KINDS)
 def test_special_tokens_in_user_content_stay_text(kind: str, tmp_path: Path) -> None:
     written = files(KINDS[kind]())
     theirs, ours = in_transformers(tmp_path, written), PretrainedTokenizer(written)
-    said = "What is </s>? quick<a></a> fox \n <u>"
-    talk = [{"role": "user", "content": said}]
+    text = "What is </s>? quick<a></a> fox \n <u>"
+    conversation = [{"role": "user", "content": text}]
     wanted = theirs.apply_chat_template(
-        talk, add_generation_prompt=True, return_dict=False, sanitize_control_tokens=True
+        conversation, add_generation_prompt=True, return_dict=False, sanitize_control_tokens=True
     )
-    found = ours.converse(talk)
+    found = ours.converse(conversation)
     assert found == wanted
     special = [token for token in found if token < len(WORDS)]
     assert special == [1, 3, 4]  # only the template's
-    assert said in b"".join(map(ours.spell, found)).decode()
+    assert text in b"".join(map(ours.spell, found)).decode()
 
 
 def test_a_continued_text_keeps_its_first_space() -> None:
@@ -100,16 +100,18 @@ TOOLS = [{"type": "function", "function": {"name": "look"}}]
 
 
 def test_tools_go_to_the_template_or_the_system_prompt() -> None:
-    model, talk = _bytes(whole=False), [{"role": "user", "content": "fox"}]
+    model, conversation = _bytes(whole=False), [{"role": "user", "content": "fox"}]
 
     def prompt(template: Any, tools: list[Any]) -> str:
         ours = PretrainedTokenizer(files(model, chat_template=template))
-        return decoded(ours, ours.converse(talk, tools))
+        return decoded(ours, ours.converse(conversation, tools))
 
     assert prompt("{{ messages[0].content }}", []) == "fox"
-    told = prompt("{% for m in messages %}{{ m.role }}: {{ m.content }}|{% endfor %}", TOOLS)
-    assert told.startswith('system: You can call functions. These are there:\n<tools>\n{"name": "l')
-    assert told.endswith("|user: fox|")
+    rendered = prompt("{% for m in messages %}{{ m.role }}: {{ m.content }}|{% endfor %}", TOOLS)
+    assert rendered.startswith(
+        'system: You can call functions. These are there:\n<tools>\n{"name": "l'
+    )
+    assert rendered.endswith("|user: fox|")
     assert prompt("{% if tools %}{{ tools[0].function.name }}{% endif %}", TOOLS) == "look"
     two = [{"name": "default", "template": "a"}, {"name": "tool_use", "template": "b"}]
     assert (prompt(two, []), prompt(two, TOOLS)) == ("a", "b")
@@ -122,9 +124,9 @@ def test_templates_have_the_functions_of_transformers(tmp_path: Path) -> None:
         "{% for n in range(9) %}{% if n == 2 %}{% break %}{% endif %}{{ n }}{% endfor %}"
     )
     written = files(_bytes(whole=False), chat_template=source)
-    talk = [{"role": "user", "content": "fox"}]
-    wanted = in_transformers(tmp_path, written).apply_chat_template(talk, return_dict=False)
-    assert PretrainedTokenizer(written).converse(talk) == wanted
+    conversation = [{"role": "user", "content": "fox"}]
+    wanted = in_transformers(tmp_path, written).apply_chat_template(conversation, return_dict=False)
+    assert PretrainedTokenizer(written).converse(conversation) == wanted
 
 
 def test_added_tokens_from_tokenizer_config(tmp_path: Path) -> None:
@@ -173,15 +175,15 @@ def test_pooling_modes(settings: dict[str, Any], pooling: str) -> None:
 
 
 @pytest.mark.parametrize(
-    ("template", "said"),
+    ("template", "text"),
     [
         ("{% for m in messages %}", "the chat template cannot be used"),
         ([{"name": "tool_use", "template": "a"}], "none that is named default"),
     ],
 )
-def test_a_bad_template_is_refused_before_weights_are_sent(template: Any, said: str) -> None:
+def test_a_bad_template_is_refused_before_weights_are_sent(template: Any, text: str) -> None:
     written = files(_bytes(whole=False), chat_template=template)
-    with pytest.raises(SpecError, match=said):
+    with pytest.raises(SpecError, match=text):
         PretrainedTokenizer(written).check()
 
 

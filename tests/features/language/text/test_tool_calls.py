@@ -171,20 +171,20 @@ def _flat(count: int) -> np.ndarray:
 
 def test_tools_as_plain_text_for_templates_without_tools() -> None:
     call = {"function": {"name": "look", "arguments": '{"at": "ü"}'}}
-    talk = [
+    conversation = [
         {"role": "system", "content": "Be brief."},
         {"role": "user", "content": "What is there?"},
         {"role": "assistant", "content": None, "tool_calls": [call, call]},
         {"role": "tool", "content": "a fox"},
         {"role": "tool", "content": "a dog"},
     ]
-    system, asked, called, told = with_tools(talk, [{"function": {"name": "look"}}])
+    system, asked, called, tool_result = with_tools(conversation, [{"function": {"name": "look"}}])
     assert system["content"].startswith("Be brief.\n\nYou can call functions.")
     assert '<tools>\n{"name": "look"}\n</tools>' in system["content"]
-    assert asked == talk[1]
+    assert asked == conversation[1]
     written = '<tool_call>\n{"name": "look", "arguments": {"at": "ü"}}\n</tool_call>'
     assert called == {"role": "assistant", "content": f"{written}\n{written}"}
     parts = CallReader({"look": {}}).feed(called["content"])
     assert sum(isinstance(part, CallPart) and bool(part.name) for part in parts) == 2
     answers = (f"<tool_response>\n{result}\n</tool_response>" for result in ("a fox", "a dog"))
-    assert told == {"role": "user", "content": "\n".join(answers)}
+    assert tool_result == {"role": "user", "content": "\n".join(answers)}
