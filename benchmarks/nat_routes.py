@@ -124,7 +124,7 @@ async def _measure(there: dict[str, str], by: str, path: str) -> tuple[float, fl
 
     if path:
         ways = _KnownRoute(path)
-        dialer.use_route_finder(ways)
+        dialer.route_finder = ways
         await once(None)
         await ways.taken.wait()
     await once(payload)

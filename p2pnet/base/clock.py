@@ -81,14 +81,11 @@ class Causality:
             received = parse_timestamp(text)
         except MalformedError:
             return
-        if (
-            self.follow(received)
-            or peer_id in self._skewed
-            or len(self._skewed) >= SKEWED_PEERS_MAX
-        ):
+        if self.follow(received):
             return
-        self._skewed[peer_id] = None
-        self.on_skew(peer_id, (received.wall_ms - self._wall_ms()) / 1000)
+        if peer_id not in self._skewed and len(self._skewed) < SKEWED_PEERS_MAX:
+            self._skewed[peer_id] = None
+            self.on_skew(peer_id, (received.wall_ms - self._wall_ms()) / 1000)
 
     def follow(self, received: Timestamp) -> bool:
         """Advances the clock past a timestamp; returns False if that is too far ahead."""

@@ -324,10 +324,9 @@ class Joining:
     async def _revisit(self, peer_id: str) -> None:
         if (record := self._left.get(peer_id) or self._known.get(peer_id)) is None:
             raise UnreachableError("this peer was evicted from the list of former members")
-        addrs = record.addrs
-        await self.network.connect(peer_id, addrs, timeout_s=DIAL_TIMEOUT_S)
+        await self.network.connect(peer_id, record.addrs, timeout_s=DIAL_TIMEOUT_S)
         await self.gossip.sync_with(peer_id)
-        await self.dht.meet(peer_id, addrs)
+        await self.dht.meet(peer_id, record.addrs)
 
     async def _join_near(self, peer_id: str) -> None:
         if peer_id not in self._near:
@@ -419,8 +418,7 @@ class Joining:
                 self._reported_neighbour = ""
 
     def _report_to_dht(self, record: MemberRecord) -> None:
-        hidden = bool(record.capabilities.relays)
-        self.dht.seen(record.peer_id, record.addrs, hidden=hidden)
+        self.dht.seen(record.peer_id, record.addrs, hidden=bool(record.capabilities.relays))
 
     def _connection_changed(self, change: ConnectionChange) -> None:
         if change.connected:

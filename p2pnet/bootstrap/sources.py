@@ -137,9 +137,9 @@ def _is_pipe(path: str) -> bool:
 def _parse(source: str) -> Bootstrap:
     """Parses a source that is neither a path nor a command; raises MalformedError, UsageError."""
     if source.startswith(HIVEMIND):
-        way = parse_hivemind_source(source)
+        swarm = parse_hivemind_source(source)
         check_installed()
-        return Bootstrap((), ways_in=(way,))
+        return Bootstrap((), ways_in=(swarm,))
     if source.startswith(remote.DNSADDR):
         encode(source)
         if source.split("/")[3::2] not in ([], ["p2p"]):
@@ -156,7 +156,7 @@ def _merged(parts: Sequence[Bootstrap]) -> Bootstrap:
     return Bootstrap(
         tuple(dict.fromkeys(addr for part in parts for addr in part.addrs))[:ADDRS_MAX],
         tuple(problem for part in parts for problem in part.problems),
-        _by_name(way for part in parts for way in part.ways_in),
+        _by_name(swarm for part in parts for swarm in part.ways_in),
         tuple(dict.fromkeys(source for part in parts for source in part.remote)),
         tuple(dict.fromkeys(flag for part in parts for flag in part.flags)),
     )
@@ -191,8 +191,8 @@ def check_installed() -> None:
 def _by_name(ways_in: Iterable[HivemindSource]) -> tuple[HivemindSource, ...]:
     """Merges the addresses of hivemind sources with the same name, which are one swarm."""
     addrs: dict[str, dict[str, None]] = {}
-    for way in ways_in:
-        addrs.setdefault(way.name, {}).update(dict.fromkeys(way.addrs))
+    for swarm in ways_in:
+        addrs.setdefault(swarm.name, {}).update(dict.fromkeys(swarm.addrs))
     together = [
         HivemindSource(name, tuple(found)[:HIVEMIND_ADDRS_MAX]) for name, found in addrs.items()
     ]

@@ -32,7 +32,7 @@ _UPKEEP_TIMEOUT_S = 20.0
 _FRESH_S = 60.0  # a contact seen within this time is not probed
 _RUNNING_MAX = 64
 _QUEUED_MAX = 4096
-_CHECKS_MAX = 64
+_PROBES_MAX = 64
 _REJECTED_S = 60.0
 _PROBE_RETRY_S = 10.0  # a peer that failed its probe is not probed again for this long
 _REJECTED_MAX = 1024
@@ -75,7 +75,8 @@ class Kademlia:
             case ev.ReplyArrived():
                 self._on_reply(event, now)
             case ev.RequestFailed(rpc_id):
-                self._failed(rpc_id, now)
+                if (request := self.requests.get(rpc_id)) is not None:
+                    self._failed(request, now)
             case ev.RequestArrived():
                 self._on_request(event, now)
             case ev.PeerSeen():
@@ -140,7 +141,7 @@ class Kademlia:
         return (
             peer_id != self.local.peer_id
             and self._rejected_until.get(peer_id, self._now) <= self._now
-            and not self.requests.checks(peer_id)
+            and peer_id not in self.requests.probed
             and table.get(peer_id) is None
             and table.has_room(peer_id)
         )
@@ -300,7 +301,7 @@ class Kademlia:
             elif event.message is not None and event.message.kind is not request.kind:
                 raise MalformedError("a DHT reply has a different type than its request")
         except MalformedError:
-            self._failed(event.rpc_id, now)
+            self._failed(request, now)
             return
         self.requests.close(request)
         self.local.round_trips.sample(peer_id, now - request.sent_at)
@@ -317,10 +318,7 @@ class Kademlia:
         if search is not None and search in self._running:
             self._advance(search, asks, now)
 
-    def _failed(self, rpc_id: int, now: float) -> None:
-        request = self.requests.get(rpc_id)
-        if request is None:
-            return
+    def _failed(self, request: Request, now: float) -> None:
         self.requests.close(request)
         self._on_no_reply(request, now)
         search = request.operation
@@ -354,7 +352,7 @@ class Kademlia:
         elif self.local.table.get(peer_id) is not None:
             contact = self._contact(peer_id, event.addrs, event.holder, event.addr, now)
             self._seen(contact, now)
-        elif self.wants(peer_id) and self.requests.checks_count < _CHECKS_MAX:
+        elif self.wants(peer_id) and len(self.requests.probed) < _PROBES_MAX:
             self._probe(PeerInfo(peer_id, event.addrs), now, "admission")
 
     def _reject(self, peer_id: str, until: float) -> None:
@@ -383,8 +381,7 @@ class Kademlia:
         if known is None and contact.holder and table.get(contact.peer_id) is not None:
             self._handover.newcomer(contact, now)
         if least_recent is not None and least_recent.seen_at < now - _FRESH_S:
-            requests = self.requests.under_way()
-            asked = (r.peer.peer_id for r in requests if r.operation is None)
+            asked = (r.peer.peer_id for r in self.requests.under_way() if r.operation is None)
             if least_recent.peer_id not in asked:
                 self._probe(least_recent.info, now)
 
@@ -439,7 +436,7 @@ class Kademlia:
                 if search is not None and not search.over:
                     self._advance(search, search.slow(request.peer.peer_id, now), now)
             if request.given_up_at <= now:
-                self._failed(request.rpc_id, now)
+                self._failed(request, now)
             elif request.overdue_at is not None and request.overdue_at <= now:
                 self.requests.overdue(request)
                 if search is not None and not search.over:

@@ -169,11 +169,11 @@ class Lookup:
         flying = self.flying
         nobody_else = flying == 0
         while flying < (self.narrow or self.alpha) and self._requests_left > 0:
-            candidate = self._pick(include_avoided=False)
+            candidate = self._pick(self.avoid)
             if candidate is not None:
                 nobody_else = False
             elif nobody_else:
-                candidate = self._pick(include_avoided=True)
+                candidate = self._pick(lambda peer_id: False)
             if candidate is None:
                 break
             candidate.state = _State.ASKED
@@ -316,12 +316,12 @@ class Lookup:
         if at == len(order) or order[at][1] != candidate.peer_id:
             order.insert(at, (candidate.distance, candidate.peer_id))
 
-    def _pick(self, *, include_avoided: bool) -> _Candidate | None:
-        """The next candidate to query. Avoided peers are eligible only if `include_avoided`."""
+    def _pick(self, avoid: Callable[[str], bool]) -> _Candidate | None:
+        """The next candidate to query, other than the peers that `avoid` selects."""
         for turn in range(0 if self.narrow else PATHS):
             number = (self._turn + turn) % PATHS
             path = self._paths[number]
-            candidate = None if path.flying else self._step(path, include_avoided)
+            candidate = None if path.flying else self._step(path, avoid)
             if candidate is not None:
                 candidate.path = number
                 self._turn = (number + 1) % PATHS
@@ -329,9 +329,7 @@ class Lookup:
         # Otherwise the closest to the key, until enough have replied or still may.
         filled, wanted = 0, self.narrow or self.holders_wanted or self.width
         for candidate in self._diverse(wanted) if self.holders_wanted else self._nearest():
-            if candidate.state is _State.NEW and (
-                include_avoided or not self.avoid(candidate.peer_id)
-            ):
+            if candidate.state is _State.NEW and not avoid(candidate.peer_id):
                 return candidate
             if candidate.state is _State.ANSWERED:
                 filled += candidate.holder or not self.holders_wanted
@@ -341,7 +339,7 @@ class Lookup:
                 break
         return None
 
-    def _step(self, path: _Path, include_avoided: bool) -> _Candidate | None:
+    def _step(self, path: _Path, avoid: Callable[[str], bool]) -> _Candidate | None:
         """The closest candidate on a path; None if it was already queried, which ends the path."""
         for _, peer_id in path.order:
             candidate = self._candidates[peer_id]
@@ -349,9 +347,7 @@ class Lookup:
                 continue
             if candidate.state is not _State.NEW:
                 return None
-            if not self._credible(candidate):
-                continue
-            if include_avoided or not self.avoid(peer_id):
+            if self._credible(candidate) and not avoid(peer_id):
                 return candidate
         return None
 
@@ -362,9 +358,7 @@ class Lookup:
         for _, peer_id in self._order:
             candidate = self._candidates[peer_id]
             state = candidate.state
-            if state is _State.FAILED:
-                continue
-            if state is _State.NEW and not self._credible(candidate):
+            if state is _State.FAILED or (state is _State.NEW and not self._credible(candidate)):
                 continue
             count = groups.get(candidate.group, 0)
             if state is not _State.OVERDUE:

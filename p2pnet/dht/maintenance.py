@@ -10,8 +10,7 @@ new peers that are closer to the key.
 from __future__ import annotations
 
 import random
-from collections import deque
-from dataclasses import dataclass
+from collections import Counter, deque
 
 from p2pnet.base.deadlines import Deadlines
 from p2pnet.base.keys import sha256
@@ -43,12 +42,6 @@ READ_BACK_S = 2.0
 _READ_BACKS_MAX = 3
 
 
-@dataclass(slots=True)
-class _OwnRecord:
-    record: OpenRecord
-    misplaced: int = 0
-
-
 class MaintenanceSchedule:
     """Schedules periodic work and reports what is due. The core performs the work."""
 
@@ -57,7 +50,8 @@ class MaintenanceSchedule:
         self._refresh_at: float | None = None
         self._refresh_s = REFRESH_FIRST_S
         self._expire_at: float | None = None
-        self._kept: dict[bytes, _OwnRecord] = {}
+        self._kept: dict[bytes, OpenRecord] = {}
+        self._misses: Counter[bytes] = Counter()  # consecutive read-backs that missed a record
         self._renewals: Deadlines[bytes] = Deadlines()  # of the records in `_kept`
         self._read_backs: Deadlines[bytes] = Deadlines()
         self._announcements: Deadlines[bytes] = Deadlines()  # of keys that we provide
@@ -102,13 +96,15 @@ class MaintenanceSchedule:
 
     def keep(self, record: OpenRecord, now: float) -> None:
         """Schedules the renewal of one of our records after a third of its TTL."""
-        self._kept[record.key] = _OwnRecord(record)
+        self._kept[record.key] = record
+        del self._misses[record.key]
         self._renewals.set(record.key, now + record.ttl_s / 3)
         self._read_backs.discard(record.key)
 
     def stop_renewing(self, key: bytes) -> None:
         """Stops renewing a record."""
         self._kept.pop(key, None)
+        del self._misses[key]
         self._renewals.discard(key)
         self._read_backs.discard(key)
 
@@ -125,20 +121,17 @@ class MaintenanceSchedule:
 
     def read_backs_due(self, now: float) -> list[OpenRecord]:
         """Our own records that must be read back now."""
-        return [self._kept[key].record for key in self._read_backs.due(now)]
+        return [self._kept[key] for key in self._read_backs.due(now)]
 
     def read_back(self, key: bytes) -> None:
         """Notes that a read-back found the record."""
-        kept = self._kept.get(key)
-        if kept is not None:
-            kept.misplaced = 0
+        del self._misses[key]
 
     def misplaced(self, key: bytes) -> bool:
         """Notes that a read-back missed the record; returns whether to put it again now."""
-        kept = self._kept.get(key)
-        if kept is None or kept.misplaced >= _READ_BACKS_MAX:
+        if key not in self._kept or self._misses[key] >= _READ_BACKS_MAX:
             return False
-        kept.misplaced += 1
+        self._misses[key] += 1
         return True
 
     def renewals_due(self, now: float) -> list[bytes]:

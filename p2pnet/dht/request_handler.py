@@ -52,11 +52,6 @@ class SenderRates:
             self._others = left
         return allowed
 
-    def check(self) -> None:
-        """Raises AssertionError if an invariant does not hold."""
-        assert len(self._buckets) <= self.senders_max
-        assert all(0.0 <= tokens <= self.burst for tokens, _ in self._buckets.values())
-
     def _has_room(self, now: float) -> bool:
         # Only a full bucket may be evicted. Otherwise a sender could reset its bucket by using many
         # other names.
@@ -116,10 +111,9 @@ class LocalState:
             if until > now and all(addr in tried for addr in peer.addrs):
                 continue
             known = self.table.get(peer.peer_id)
-            if known is None or known.addrs == peer.addrs:
-                out.append(peer)
-                continue
-            out.append(with_addrs_of(known.info, peer))
+            if known is not None and known.addrs != peer.addrs:
+                peer = with_addrs_of(known.info, peer)
+            out.append(peer)
         return out
 
     def silent(self, peer: PeerInfo, now: float) -> None:

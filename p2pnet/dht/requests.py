@@ -53,7 +53,7 @@ class Requests:
         self._local = local
         self._requests: dict[int, Request] = {}
         self._last_id = 0
-        self._checking: dict[str, None] = {}
+        self.probed: dict[str, None] = {}  # peers that are being probed for admission
         self._pending_by_peer: Counter[str] = Counter()  # pending requests per peer
 
     def __len__(self) -> int:
@@ -87,7 +87,7 @@ class Requests:
         if last:
             self._local.stalled[peer.peer_id] += 1
         if probe == "admission":
-            self._checking[peer.peer_id] = None
+            self.probed[peer.peer_id] = None
         return request
 
     def get(self, rpc_id: int) -> Request | None:
@@ -102,7 +102,7 @@ class Requests:
         if request.overdue_at is None:
             add_count(self._local.stalled, peer_id, -1)
         if request.probe == "admission":
-            del self._checking[peer_id]
+            del self.probed[peer_id]
 
     def overdue(self, request: Request) -> None:
         """Marks a request as overdue."""
@@ -113,18 +113,9 @@ class Requests:
         """All pending requests, oldest first."""
         return list(self._requests.values())
 
-    def checks(self, peer_id: str) -> bool:
-        """Whether a peer is being probed for admission to the routing table."""
-        return peer_id in self._checking
-
     def is_last(self, peer_id: str) -> bool:
         """Whether a last-chance request to a peer is pending."""
         return any(r.probe == "last chance" and r.peer.peer_id == peer_id for r in self.under_way())
-
-    @property
-    def checks_count(self) -> int:
-        """The number of peers that are being probed."""
-        return len(self._checking)
 
     def check(self) -> None:
         """Raises AssertionError if an invariant does not hold."""
@@ -138,5 +129,5 @@ class Requests:
                 checked.append(peer_id)
             assert request.sent_at <= request.next_at <= request.given_up_at
         assert of_peers == dict(self._pending_by_peer)
-        assert sorted(checked) == sorted(self._checking)
+        assert sorted(checked) == sorted(self.probed)
         assert self._local.peer_id not in of_peers, "a request to ourselves"

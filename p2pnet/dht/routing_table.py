@@ -105,11 +105,9 @@ class RoutingTable:
     def has_room(self, peer_id: str) -> bool:
         """Whether the peer's bucket has room for it. Its IP group may still be full."""
         bucket = self._buckets.get(self._bucket_index(peer_id))
-        return (
-            bucket is None
-            or len(bucket.contacts) < self._k
-            or bool(self._evictable(bucket, peer_id))
-        )
+        if bucket is None or len(bucket.contacts) < self._k:
+            return True
+        return bool(self._evictable(bucket, peer_id))
 
     def admits(self, contact: Contact) -> bool:
         """Whether the contact's IP group has a free slot, or one held by a more distant peer."""
@@ -145,11 +143,10 @@ class RoutingTable:
         if full and (hidden := self._evictable(bucket, contact.peer_id)):
             self._add_replacement(bucket, bucket.contacts[hidden])
             self._drop(bucket, hidden)
-        if known is not None or len(bucket.contacts) < self._k:
-            if known is not None:
-                self._drop(bucket, contact.peer_id)
-                if not contact.addrs:
-                    contact = replace(contact, addrs=known.addrs)
+        if known is not None:
+            self._drop(bucket, contact.peer_id)
+            contact = contact if contact.addrs else replace(contact, addrs=known.addrs)
+        if len(bucket.contacts) < self._k:
             self._insert(bucket, contact)
             bucket.spares.pop(contact.peer_id, None)
             self._prune()
@@ -258,9 +255,8 @@ class RoutingTable:
             return ""
         group = (other.peer_id for other in self if other.group == contact.group)
         farthest = min(group, key=self._bucket_index, default=contact.peer_id)
-        return (
-            farthest if self._bucket_index(farthest) < self._bucket_index(contact.peer_id) else ""
-        )
+        is_closer = self._bucket_index(contact.peer_id) > self._bucket_index(farthest)
+        return farthest if is_closer else ""
 
     def _evictable(self, bucket: _Bucket, peer_id: str) -> str:
         """The contact that a directly reachable peer may evict: the newest relayed one, or ""."""

@@ -116,13 +116,10 @@ def _parts(
     down_s = max(0, wall_ms() - kept.saved_at_ms) / 1000
     marks = [mark for mark in (_mark(m, down_s) for m in kept.marks[:MARKS_MAX]) if mark]
     hints = [hint for hint in (_hint(h, down_s) for h in kept.hints[:HINTS_MAX]) if hint]
-    dropped = Counter(
-        {
-            "a bad mark": len(kept.marks) - len(marks),
-            "a bad or an old hint": len(kept.hints) - len(hints),
-            "a record beyond the limit": max(0, len(kept.records) - RECORDS_MAX),
-        }
-    )
+    dropped: Counter[str] = Counter()
+    dropped["a bad mark"] = len(kept.marks) - len(marks)
+    dropped["a bad or an old hint"] = len(kept.hints) - len(hints)
+    dropped["a record beyond the limit"] = max(0, len(kept.records) - RECORDS_MAX)
     room_bytes = TOTAL_BYTES_MAX
     for start in range(0, max(1, min(len(kept.records), RECORDS_MAX)), at_once):
         records: list[tuple[OpenRecord, str]] = []

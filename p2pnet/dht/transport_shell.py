@@ -189,7 +189,7 @@ class Transport:
     def end_decided(self) -> None:
         """Completes the probes that the core has finished."""
         for peer_id, probe in list(self._probes.items()):
-            if probe.fed and not self.core.requests.checks(peer_id):
+            if probe.fed and peer_id not in self.core.requests.probed:
                 del self._probes[peer_id]
                 probe.done.set()
 

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import enum
 from collections.abc import Sequence
+from contextlib import suppress
 from dataclasses import dataclass
 from functools import lru_cache
 
@@ -164,10 +165,8 @@ def _check_key(key: bytes) -> None:
 def _peer_to_wire(peer: PeerInfo) -> pb.KadMessage.Peer:
     addrs: list[bytes] = []
     for addr in peer.addrs[:ADDRS_MAX]:
-        try:
+        with suppress(MalformedError):
             addrs.append(multiaddr.encode(addr))
-        except MalformedError:
-            continue
     return pb.KadMessage.Peer(id=peer_id_bytes(peer.peer_id), addrs=addrs)
 
 

@@ -51,7 +51,7 @@ class Pending:
         self._asked: dict[int, PendingRequest] = {}
         self._rpc_ids = itertools.count(1)
 
-    def __contains__(self, rpc_id: int) -> bool:
+    def __contains__(self, rpc_id: object) -> bool:
         return rpc_id in self._asked
 
     @property

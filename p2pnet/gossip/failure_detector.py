@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import math
 import random
+from collections.abc import Container
 from dataclasses import dataclass
 
 from p2pnet.gossip.gossip_events import GossipConfig
@@ -52,9 +53,7 @@ class Watch:
         self.misses += 1
         if now - sent_at < config.fast_failure_s:
             self.refusals += 1
-            pause = config.fast_retry_s
-            if self.refusals >= config.fast_failures << self.backoff:
-                pause = config.probe_interval_s
+            pause = config.probe_interval_s if self.refusing(config) else config.fast_retry_s
             self.next_at = now + pause
         else:
             self.refusals = 0
@@ -148,15 +147,10 @@ class FailureDetector:
         self._watches: dict[str, Watch] = {}
         self._subjects: list[str] = []
 
-    @property
-    def watched(self) -> list[str]:
-        """The monitored peers."""
-        return list(self._watches)
-
-    @property
-    def probes(self) -> list[int]:
-        """The ids of pending probes."""
-        return [watch.rpc_id for watch in self._watches.values() if watch.rpc_id is not None]
+    def check(self, subjects: list[str], pending: Container[int]) -> None:
+        """Raises AssertionError unless it monitors `subjects`, and all its probes are `pending`."""
+        assert list(self._watches) == subjects
+        assert all(w.rpc_id is None or w.rpc_id in pending for w in self._watches.values())
 
     def watch(self, subjects: list[str], now: float) -> None:
         """Sets the members to monitor, keeping the state of those already monitored."""

@@ -129,8 +129,9 @@ class MemberStates:
             return None
         kept = tuple(a for a in entry.accusations if a not in same)
         self._put(replace(entry, accusations=(*kept, accusation)), entry)
-        own = [subject, *self.watchers.before(subject)] if accusation.accuser == self.me else []
-        return self._settle(own or [subject], now)
+        # Our own accusation also lowers the quorum for the members that the subject observes.
+        others = self.watchers.before(subject) if accusation.accuser == self.me else ()
+        return self._settle([subject, *others], now)
 
     def counts(self, accusation: OpenAccusation, now: float) -> bool:
         """Whether others with the same view count this accusation against us."""

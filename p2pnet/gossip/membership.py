@@ -149,9 +149,7 @@ class Membership:
         own = self._table.roster.get(self._me)
         assert (own is None) == self._client
         assert own is None or own.state is (ev.State.LEFT if left else ev.State.ALIVE)
-        assert self._detector.watched == ([] if left else self._table.watchers.subjects())
-        for rpc_id in self._detector.probes:
-            assert rpc_id in self._pending
+        self._detector.check([] if left else self._table.watchers.subjects(), self._pending)
 
     # Events
 

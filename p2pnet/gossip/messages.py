@@ -338,11 +338,12 @@ class MessageBuilder:
                 for accusation in entry.accusations:
                     if accusation.failed and accusation.raw not in theirs:
                         batch.accusation(accusation.raw)
-        return self._serialise(Kinds.KIND_SYNC_REST, batch) if batch and not self.client else None
+        return self._serialise(Kinds.KIND_SYNC_REST, batch) if batch else None
 
     def _batch(self, *members: str) -> StatementBatch:
         """A new batch that starts with the records of these members and their accusations."""
-        batch = StatementBatch(self.config.statements_bytes_max)
+        # A client sends no statements, so its batches have no room.
+        batch = StatementBatch(0 if self.client else self.config.statements_bytes_max)
         for peer_id in members:
             self._add_member(batch, peer_id, record=True)
         return batch
@@ -406,12 +407,11 @@ class MessageBuilder:
         result: SyncResult | None = None,
         coordinate: Coordinate | None = None,
     ) -> bytes:
-        silent = self.client  # a client sends no statements
         return write_message(
             kind,
             self.versions,
-            member_records=() if silent else batch.member_records,
-            accusations=() if silent else batch.accusations,
+            member_records=batch.member_records,
+            accusations=batch.accusations,
             client=self.client,
             summary=summary,
             result=result,

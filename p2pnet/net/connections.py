@@ -58,11 +58,6 @@ class Connection:
         self.identifying = trio.Lock()  # held by the task that requests it
         self._pools: dict[str, Pool] = {}
 
-    @property
-    def heard_at(self) -> float:
-        """When the peer's last byte arrived."""
-        return self.muxed.heard_at
-
     def pool(self, protocol: str) -> Pool:
         """The pool of our streams for a protocol."""
         if protocol not in self._pools:
@@ -151,10 +146,11 @@ class Connections:
             for connection in each:
                 groups.setdefault(connection.group, []).append(connection)
         largest = max(groups.values(), key=len, default=[])
-        quietest = min((c for c in largest if not c.asking), key=lambda c: c.heard_at, default=None)
+        idle = (connection for connection in largest if not connection.asking)
+        quietest = min(idle, key=lambda c: c.muxed.heard_at, default=None)
         if quietest is None or len(largest) > len(groups.get(group, ())) + 1:
             return quietest
-        return quietest if trio.current_time() - quietest.heard_at > _QUIET_S else None
+        return quietest if trio.current_time() - quietest.muxed.heard_at > _QUIET_S else None
 
     def remember(self, peer_id: str, addr: str) -> None:
         """Stores the address at which a peer was reached."""

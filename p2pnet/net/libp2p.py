@@ -199,9 +199,7 @@ class _Upgrader:
         try:
             reader = await (propose if initiator else _accept_protocol)(channel, _YAMUX)
         except RefusedError as error:
-            if self._logged.get(remote) != str(error):
-                keep_latest(self._logged, remote, str(error), _LOGGED_MAX)
-                _log.warning("peer %s refuses this node: %s", short(remote), error)
+            self._warn_once(remote, f"peer {short(remote)} refuses this node: {error}")
             raise
         return MuxedConnection(channel, remote, initiator=initiator, ahead=reader.unparsed())
 
@@ -211,10 +209,13 @@ class _Upgrader:
             return "a node does not connect to itself"
         host = multiaddr.parse(multiaddr.of_socket(*tcp.socket.getpeername()[:2])).host
         why = duplicate_identity_warning(host)
-        if host not in self._logged:
-            keep_latest(self._logged, host, why, _LOGGED_MAX)
-            _log.warning("%s", why)
+        self._warn_once(host, why)
         return why
+
+    def _warn_once(self, about: str, warning: str) -> None:
+        if self._logged.get(about) != warning:
+            keep_latest(self._logged, about, warning, _LOGGED_MAX)
+            _log.warning("%s", warning)
 
 
 async def _accept_protocol(stream: Pipe, protocol: str) -> StreamReader:

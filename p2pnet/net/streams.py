@@ -17,7 +17,7 @@ import trio
 from p2pnet.base.text import printable
 from p2pnet.errors import MalformedError, RefusedError, UnreachableError
 from p2pnet.net.network import MESSAGE_BYTES_MAX, Handler
-from p2pnet.net.varint import Unframer, frame
+from p2pnet.net.varint import frame, take_frame
 
 _MULTISTREAM = "/multistream/1.0.0"
 _NOT_AVAILABLE = "na"
@@ -63,21 +63,14 @@ class StreamReader:
 
     def __init__(self, stream: Pipe) -> None:
         self.stream = stream
-        self._ahead = b""  # read from the stream, not yet parsed
-        self._lines = Unframer(_LINE_BYTES_MAX)
-        self._unframer = Unframer(MESSAGE_BYTES_MAX)
-        self._messages: list[bytes] = []
+        self._ahead = bytearray()  # read from the stream, not yet parsed
 
     async def line(self) -> str | None:
         """The next multistream line; None at the end of the stream."""
-        while self._ahead or await self._more():
-            for i in range(len(self._ahead)):
-                # byte by byte, because other data may follow the last line
-                if found := self._lines.feed(self._ahead[i : i + 1]):
-                    self._ahead = self._ahead[i + 1 :]
-                    return _line(found[0])
-            self._ahead = b""
-        return None
+        while (data := take_frame(self._ahead, _LINE_BYTES_MAX)) is None:
+            if not await self._more():
+                return None
+        return _line(data)
 
     async def message(self, idle_s: float) -> bytes | None:
         """The next message; None if the stream ends or stays silent for `idle_s`.
@@ -86,13 +79,9 @@ class StreamReader:
             MalformedError: the message is too large, or takes too long.
         """
         deadline, begun = trio.current_time() + idle_s, False
-        while not self._messages:
-            if self._ahead:
-                self._messages = self._unframer.feed(self._ahead)
-                self._ahead = b""
-                if not begun:
-                    deadline, begun = trio.current_time() + _MESSAGE_S, True
-                continue
+        while (message := take_frame(self._ahead, MESSAGE_BYTES_MAX)) is None:
+            if self._ahead and not begun:
+                deadline, begun = trio.current_time() + _MESSAGE_S, True
             with trio.CancelScope(deadline=deadline) as scope:
                 if not await self._more():
                     return None
@@ -100,19 +89,19 @@ class StreamReader:
                 if begun:
                     raise MalformedError(f"a message took over {_MESSAGE_S:.0f} s to arrive")
                 return None
-        return self._messages.pop(0)
+        return message
 
     async def exactly(self, size: int) -> bytes | None:
         """The next `size` plain bytes; None if the stream ends first."""
         while len(self._ahead) < size:
             if not await self._more():
                 return None
-        data, self._ahead = self._ahead[:size], self._ahead[size:]
+        data, self._ahead = bytes(self._ahead[:size]), self._ahead[size:]
         return data
 
     def unparsed(self) -> bytes:
         """Removes and returns what was read from the stream but not yet parsed."""
-        data, self._ahead = self._ahead, b""
+        data, self._ahead = bytes(self._ahead), bytearray()
         return data
 
     async def _more(self) -> bool:

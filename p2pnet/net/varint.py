@@ -44,30 +44,20 @@ def frame(message: bytes) -> bytes:
     return encode_varint(len(message)) + message
 
 
-class Unframer:
-    """Splits a stream's bytes into messages.
+def take_frame(buffer: bytearray, message_bytes_max: int) -> bytes | None:
+    """Removes the first message from a stream's buffer; None if it is not complete yet.
 
-    `message_bytes_max` is checked when the length is read, before the message is buffered.
+    Raises:
+        MalformedError: its length is too large or not a varint. This is checked as soon as the
+            length has arrived.
     """
-
-    def __init__(self, message_bytes_max: int) -> None:
-        self._max = message_bytes_max
-        self._buffer = bytearray()
-
-    def feed(self, data: bytes) -> list[bytes]:
-        """The messages that `data` completes.
-
-        Raises:
-            MalformedError: a length is too large or not a varint.
-        """
-        self._buffer += data
-        messages: list[bytes] = []
-        while (header := decode_varint(self._buffer)) is not None:
-            length, start = header
-            if length > self._max:
-                raise MalformedError(f"a message has {length} bytes, the limit is {self._max}")
-            if len(self._buffer) < start + length:
-                break
-            messages.append(bytes(self._buffer[start : start + length]))
-            del self._buffer[: start + length]
-        return messages
+    if (header := decode_varint(buffer)) is None:
+        return None
+    length, start = header
+    if length > message_bytes_max:
+        raise MalformedError(f"a message has {length} bytes, the limit is {message_bytes_max}")
+    if len(buffer) < start + length:
+        return None
+    message = bytes(buffer[start : start + length])
+    del buffer[: start + length]
+    return message

@@ -175,30 +175,16 @@ class Yamux:
         stream._inbox.clear()
         self._forget(stream)
 
-    def check(self) -> None:
-        """Raises AssertionError if an invariant does not hold."""
-        for stream_id, stream in self._streams.items():
-            assert stream.stream_id == stream_id
-            assert not stream.is_reset
-            assert 0 <= stream._receive_window <= WINDOW_BYTES
-            assert stream._send_window >= 0
-            assert stream._receive_window + len(stream._inbox) + stream._consumed <= WINDOW_BYTES
-        assert 0 <= self._inbound <= STREAMS_MAX
-        assert 0 <= self._unread <= UNREAD_BYTES_MAX
-
     # Frames
 
     def _stream_frame(
         self, stream_id: int, flags: int, credit: int, data: bytes, events: list[Event]
     ) -> None:
+        stream = self._opened(stream_id) if flags & _SYN else self._streams.get(stream_id)
+        if stream is None:
+            return  # refused, or the frame was in flight when this side ended the stream
         if flags & _SYN:
-            if (stream := self._opened(stream_id)) is None:
-                return
             events.append(Opened(stream))
-        elif (found := self._streams.get(stream_id)) is None:
-            return  # it was in flight when this side ended the stream
-        else:
-            stream = found
         if flags & _RST:
             stream.is_reset = True
             self._forget(stream)

@@ -226,7 +226,7 @@ class PNode:
         connectivity = Connectivity(node, nursery, self._listener.reachability_changed)
         self._connectivity = self._control.connectivity = connectivity
         routes = DirectRoutes(connectivity.puncher, node.bridge, node.events, node.socket.parent)
-        node.dialer.use_route_finder(routes)
+        node.dialer.route_finder = routes
         if node.device.name == CPU and can_compute():  # a GPU has been measured already
             nursery.start_soon(node.record.measure, node.directory)
         for part in (

@@ -95,14 +95,7 @@ def revocations_id(authority: str) -> str:
 def revoked(authority: str, found: Sequence[OpenRecord]) -> frozenset[str]:
     """The peer ids in any version of the authority's revocation list among these records."""
     list_id = revocations_id(authority)
-    lists = [
-        open_service(record.content)
-        for record in found
-        if isinstance(record.content, records_pb2.SignedService)
-    ]
-    return frozenset(
-        keys.peer_id_of(owner)
-        for each in lists
-        if each.service_id == list_id
-        for owner in each.owners
-    )
+    contents = (record.content for record in found)
+    lists = [open_service(c) for c in contents if isinstance(c, records_pb2.SignedService)]
+    owners = (owner for each in lists if each.service_id == list_id for owner in each.owners)
+    return frozenset(map(keys.peer_id_of, owners))

@@ -349,9 +349,9 @@ class ServiceTracker:
         """The newest list; two lists if the current governors have equivocated."""
         if self.service is None:
             return ()
-        clash = self.clash
-        is_twin = clash is not None and clash.version == self.service.version
-        return (self.service, clash) if is_twin and clash else (self.service,)
+        if self.clash is not None and self.clash.version == self.service.version:
+            return (self.service, self.clash)
+        return (self.service,)
 
     def _of_former(self, service: Service) -> Verdict:
         """Classifies a list signed by governors who have since been replaced."""

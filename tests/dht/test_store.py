@@ -370,13 +370,19 @@ def test_hint_with_an_invalid_age_is_ignored(age_s: float) -> None:
     assert len(store) == 0
 
 
+def check_rates(rates: SenderRates) -> None:
+    """Raises AssertionError if an invariant does not hold."""
+    assert len(rates._buckets) <= rates.senders_max
+    assert all(0.0 <= tokens <= rates.burst for tokens, _ in rates._buckets.values())
+
+
 def test_rate_limit_allows_bursts_but_not_sustained_floods() -> None:
     rates = SenderRates(per_s=10.0, burst=100.0)
     assert sum(rates.spend("flood", 1, 0.0) for _ in range(1000)) == 100
     assert rates.spend("another", 1, 0.0)
     assert sum(rates.spend("flood", 1, n / 100) for n in range(1, 1001)) in (99, 100)
     assert not rates.spend("flood", 1000, 1e9), "never more than fits"
-    rates.check()
+    check_rates(rates)
 
 
 def test_a_bulk_put_of_an_honest_peer_passes() -> None:
@@ -388,9 +394,9 @@ def test_new_sender_names_do_not_get_a_new_token_bucket() -> None:
     rates = SenderRates(per_s=10.0, burst=100.0, senders_max=8)
     taken = sum(rates.spend(f"sybil {n % 5000}", 1, n / 50_000) for n in range(50_000))
     assert taken <= 8 * 100 + 9 * 10 + 100
-    rates.check()
+    check_rates(rates)
     assert rates.spend("late", 1, 30.0), "those whose bucket is full again are forgotten"
-    rates.check()
+    check_rates(rates)
 
 
 def test_a_provider_that_announces_itself_every_22_hours_stays_known() -> None:

@@ -25,6 +25,7 @@ from fuzz.parsers import (
 )
 from google.protobuf.message import Message
 from libp2p.identity.identify.pb.identify_pb2 import Identify
+from unframer import Unframer
 
 from p2pnet.base import keys
 from p2pnet.dht import wire
@@ -34,7 +35,7 @@ from p2pnet.gossip.statements import open_accusation, open_member_record
 from p2pnet.net import multiaddr
 from p2pnet.net.identity import pem_of
 from p2pnet.net.network import MESSAGE_BYTES_MAX
-from p2pnet.net.varint import Unframer, encode_varint, frame
+from p2pnet.net.varint import encode_varint, frame
 from p2pnet.records.record import open_set
 from p2pnet.records.validators import open_record
 from p2pnet.v1 import common_pb2, gossip_pb2, kad_pb2, records_pb2

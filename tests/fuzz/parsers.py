@@ -27,6 +27,8 @@ from dht_samples import (
 from fuzz.mutations import mutated, scrambled
 from google.protobuf.message import DecodeError, Message
 from libp2p.identity.identify.pb.identify_pb2 import Identify
+from session_invariants import check_sessions
+from unframer import Unframer
 
 from p2pnet.base import keys
 from p2pnet.base.core import Tick
@@ -71,7 +73,7 @@ from p2pnet.net.identity import make_certificate, pem_of
 from p2pnet.net.nat import port_requests, tunnel
 from p2pnet.net.network import PeerInfo
 from p2pnet.net.rpc.authentication import SessionTable, make_proof
-from p2pnet.net.varint import Unframer, frame
+from p2pnet.net.varint import frame
 from p2pnet.orchestrator.training.journal import open_journal
 from p2pnet.records.keyspace import vnode_key
 from p2pnet.records.manifest import network_id_of, open_manifest
@@ -681,7 +683,7 @@ def start_session(rng: Random) -> Read:
         tried(lambda: table.challenge(parse_message(kinds[0], data), 1.0, bytes(32)))
         tried(lambda: table.open(parse_message(kinds[1], data), 1.0, rng.randbytes(32)))
         tried(lambda: make_proof(OWNER, parse_message(kinds[2], data), bytes(32)))
-        table.check()
+        check_sessions(table)
 
     return read
 

@@ -16,10 +16,12 @@ from contextlib import contextmanager
 from dataclasses import dataclass
 from pathlib import Path
 
+from unframer import Unframer
+
 from p2pnet.base.keys import peer_id_bytes, peer_id_from_bytes
 from p2pnet.net import multiaddr
 from p2pnet.net.network import PeerInfo
-from p2pnet.net.varint import Unframer, encode_varint, frame
+from p2pnet.net.varint import encode_varint, frame
 
 KAD = "/ipfs/kad/1.0.0"  # the daemon's DHT protocol, which is not configurable
 ASK_S = 20.0

@@ -6,9 +6,10 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 from scale import examples
+from unframer import Unframer
 
 from p2pnet.errors import MalformedError
-from p2pnet.net.varint import Unframer, encode_varint, frame
+from p2pnet.net.varint import encode_varint, frame
 
 
 # The examples of github.com/multiformats/unsigned-varint, and the boundary values.

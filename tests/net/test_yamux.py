@@ -27,6 +27,18 @@ DATA, CREDIT, PING, GO_AWAY = range(4)
 SYN, ACK, FIN, RST = 1, 2, 4, 8
 
 
+def check(yamux: Yamux) -> None:
+    """Raises AssertionError if an invariant does not hold."""
+    for stream_id, stream in yamux._streams.items():
+        assert stream.stream_id == stream_id
+        assert not stream.is_reset
+        assert 0 <= stream._receive_window <= WINDOW_BYTES
+        assert stream._send_window >= 0
+        assert stream._receive_window + len(stream._inbox) + stream._consumed <= WINDOW_BYTES
+    assert 0 <= yamux._inbound <= STREAMS_MAX
+    assert 0 <= yamux._unread <= UNREAD_BYTES_MAX
+
+
 class Pair:
     """Two ends and the wire between them."""
 
@@ -40,8 +52,8 @@ class Pair:
         while self.a.outgoing_bytes or self.b.outgoing_bytes:
             seen += self.b.receive(self.a.outgoing())
             self.a.receive(self.b.outgoing())
-            self.a.check()
-            self.b.check()
+            check(self.a)
+            check(self.b)
         return seen
 
     def stream(self) -> tuple[Stream, Stream]:
@@ -155,13 +167,13 @@ def test_filling_every_window_resets_a_stream_but_keeps_the_connection() -> None
     full = [frame(DATA, SYN, 2 * n + 1, WINDOW_BYTES, bytes(WINDOW_BYTES)) for n in range(many + 1)]
     yamux = Yamux(initiator=False)
     events = yamux.receive(b"".join(full))
-    yamux.check()
+    check(yamux)
     *streams, last = [event.stream for event in events if isinstance(event, Opened)]
     assert last.is_reset
     assert frame(CREDIT, RST, last.stream_id, 0) in yamux.outgoing()
     assert [len(yamux.read(stream, WINDOW_BYTES)) for stream in streams] == [WINDOW_BYTES] * many
     yamux.receive(frame(DATA, SYN, 1001, 1, b"x"))
-    yamux.check()
+    check(yamux)
 
 
 @pytest.mark.parametrize(
@@ -195,7 +207,7 @@ def test_any_bytes_are_accepted_or_malformed(pieces: list[bytes]) -> None:
             end.receive(piece)
         except MalformedError:
             return
-        end.check()
+        check(end)
 
 
 KINDS = st.sampled_from([DATA, CREDIT, PING])
@@ -214,12 +226,12 @@ def test_any_frames_are_accepted_or_malformed(frames: list[tuple[int, int, int, 
             events = end.receive(frame(kind, flags, stream_id, length, body))
         except MalformedError:
             return
-        end.check()
+        check(end)
         streams += [event.stream for event in events if isinstance(event, Opened)]
         for stream in streams:
             end.read(stream, 7)
-        end.check()
+        check(end)
     for stream in streams:
         end.reset(stream)
     assert end._unread == 0
-    end.check()
+    check(end)

@@ -289,7 +289,7 @@ def test_refusal_messages_for_unlisted_networks() -> None:
     refused = newest.serves(UNLISTED, STRANGER.public_key)
     for told in ("club", SERVICE_ID, UNLISTED):
         assert told in refused
-    assert core.anything(UNLISTED, STRANGER.public_key) == ""
+    assert core.serves_all(UNLISTED, STRANGER.public_key) == ""
 
 
 @seed(1)

@@ -19,7 +19,7 @@ import os
 import socket
 from collections import Counter
 from collections.abc import AsyncIterator, Callable, Sequence
-from contextlib import asynccontextmanager
+from contextlib import ExitStack, asynccontextmanager
 from dataclasses import KW_ONLY, dataclass, replace
 from pathlib import Path
 from typing import TYPE_CHECKING
@@ -207,15 +207,14 @@ class HolePuncher:
             UnreachableError: no member reflects our address, or the NAT is symmetric.
         """
         port, seen = 0, dict[str, None]()
-        streams: list[trio.SocketStream] = []
-        try:
+        with ExitStack() as sockets:
             try:
                 with trio.fail_after(MIRROR_S):
                     for mirror in self._ip4_mirrors()[:2]:
-                        streams.append(await _connect(port, mirror))
-                        port = streams[0].socket.getsockname()[1]
-                        await streams[-1].send_all(PLAIN + _REFLECT_ID)
-                        seen[await _read_address(streams[-1])] = None
+                        stream = await _connect(port, mirror)
+                        port = sockets.enter_context(stream.socket).getsockname()[1]
+                        await stream.send_all(PLAIN + _REFLECT_ID)
+                        seen[await _read_address(stream)] = None
             except (OSError, trio.BrokenResourceError, trio.TooSlowError) as error:
                 raise UnreachableError(
                     f"a member did not report our external address: {error!r}"
@@ -227,9 +226,6 @@ class HolePuncher:
                     else "no member can report this machine's external address"
                 )
             yield port, next(iter(seen))
-        finally:
-            for stream in streams:
-                stream.socket.close()
 
     # Serving other peers
 

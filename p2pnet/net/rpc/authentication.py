@@ -190,16 +190,6 @@ class SessionTable:
         """The unverified tickets that a session's caller has presented."""
         return self._tickets.get(token, ())
 
-    def check(self) -> None:
-        """Raises AssertionError if an invariant does not hold."""
-        assert len(self._nonces) <= self.nonces_max
-        assert len(self._sessions) <= self.sessions_max
-        assert all(token in self._sessions for token in self._tickets)
-        held = [(token, peer_id) for peer_id, tokens in self._tokens.items() for token in tokens]
-        assert sorted(held) == sorted((t, p[0]) for t, (p, _) in self._sessions.items())
-        for tokens in self._tokens.values():
-            assert 0 < len(tokens) <= self.sessions_per_peer_max
-
     def _remember(self, token: bytes, peer_ids: tuple[str, ...], now: float) -> None:
         # A peer that opens many sessions evicts only its own.
         peer_id = peer_ids[0]

@@ -121,6 +121,7 @@ class TcpDialer:
         also: additional keys whose possession it proves to each peer.
         tickets, credentials: presented to each peer.
         bandwidth: limits its streams; unary calls are small and not limited.
+        route_finder: enables switching from relayed to direct connections.
     """
 
     keypair: KeyPair
@@ -133,10 +134,10 @@ class TcpDialer:
     tickets: Sequence[bytes] = ()
     credentials: Sequence[bytes] = ()
     bandwidth: Bandwidth | None = None
+    route_finder: RouteFinder | None = None
 
     def __post_init__(self) -> None:
         self._closed = False
-        self._route_finder: RouteFinder | None = None
         # By (peer, certificate), least recently used first. Includes links that are still
         # being dialled, so that concurrent callers share them.
         self._links: OrderedDict[tuple[str, bytes], _Link] = OrderedDict()
@@ -147,10 +148,6 @@ class TcpDialer:
         self.tickets = tickets
         for link in self._links.values():
             link.is_outdated = True
-
-    def use_route_finder(self, route_finder: RouteFinder) -> None:
-        """Enables switching from relayed to direct connections."""
-        self._route_finder = route_finder
 
     async def call(
         self,
@@ -233,8 +230,8 @@ class TcpDialer:
         elif link.retired:
             if not link.users:
                 self._dispose(link)
-        elif self._route_finder and link.is_upgradable and not link.upgrade_task:
-            link.upgrade_task = self._start(self._upgrade_route(link, self._route_finder))
+        elif self.route_finder and link.is_upgradable and not link.upgrade_task:
+            link.upgrade_task = self._start(self._upgrade_route(link, self.route_finder))
 
     def _retire(self, link: _Link) -> None:
         """Makes the next call dial again; the channel closes after its last call."""

@@ -5,6 +5,7 @@ from __future__ import annotations
 import random
 
 import pytest
+from session_invariants import check_sessions
 
 from p2pnet.base.keys import RECORD, KeyPair
 from p2pnet.errors import ForgedError, MalformedError, RefusedError, VersionError
@@ -42,7 +43,7 @@ def test_a_proof_opens_a_session_for_its_author() -> None:
     assert (reply.token, reply.version, reply.lifetime_s) == (TOKEN, 1, SESSION_LIFE_S)
     assert table.caller(TOKEN, 2.0) == (ALICE.peer_id,)
     assert table.caller(b"another", 2.0) == ()
-    table.check()
+    check_sessions(table)
 
 
 def test_a_caller_proves_further_keys() -> None:
@@ -50,7 +51,7 @@ def test_a_caller_proves_further_keys() -> None:
     request = make_proof(ALICE, challenge(table, 0.0), DIGEST, also=[BOB])
     table.open(request, 1.0, TOKEN)
     assert table.caller(TOKEN, 2.0) == (ALICE.peer_id, BOB.peer_id)
-    table.check()
+    check_sessions(table)
     # A signature of Bob's that was made for another session, or another server, proves nothing.
     later = make_proof(ALICE, challenge(table, 2.0, b"m" * 32), DIGEST)
     later.also.extend(request.also)
@@ -68,7 +69,7 @@ def test_presented_tickets_are_bounded() -> None:
     table.open(request, 1.0, TOKEN)
     assert table.tickets(TOKEN) == (shown[0], *shown[2:TICKETS_MAX])
     assert table.caller(TOKEN, SESSION_LIFE_S + 1) == table.tickets(TOKEN) == ()
-    table.check()
+    check_sessions(table)
 
 
 def test_session_expires() -> None:
@@ -76,7 +77,7 @@ def test_session_expires() -> None:
     let_in(table, ALICE, 0.0, TOKEN)
     assert table.caller(TOKEN, SESSION_LIFE_S - 0.001) == (ALICE.peer_id,)
     assert table.caller(TOKEN, SESSION_LIFE_S) == ()
-    table.check()
+    check_sessions(table)
     assert table.caller(TOKEN, 0.0) == ()  # removed, not merely expired
 
 
@@ -192,7 +193,7 @@ def test_the_caller_refuses_a_challenge_of_another_length() -> None:
 def test_a_flood_of_challenges_drops_the_oldest() -> None:
     table = SessionTable(DIGEST, nonces_max=3)
     replies = [challenge(table, 0.0, bytes([i]) * 32) for i in range(4)]
-    table.check()
+    check_sessions(table)
     with pytest.raises(RefusedError):
         table.open(make_proof(ALICE, replies[0], DIGEST), 0.0, TOKEN)
     table.open(make_proof(ALICE, replies[1], DIGEST), 0.0, TOKEN)
@@ -203,7 +204,7 @@ def test_peer_that_opens_many_sessions_evicts_only_its_own() -> None:
     let_in(table, BOB, 0.0, b"b" * 32)
     for i in range(20):
         let_in(table, ALICE, 0.0, bytes([i]) * 31 + b"!")
-        table.check()
+        check_sessions(table)
     assert table.caller(b"b" * 32, 0.0) == (BOB.peer_id,)
     assert [i for i in range(20) if table.caller(bytes([i]) * 31 + b"!", 0.0)] == [17, 18, 19]
 
@@ -223,5 +224,5 @@ def test_invariants_hold_for_any_sequence_of_calls(seed: int) -> None:
         given[token] = peer.peer_id
         for known in rng.sample(sorted(given), min(4, len(given))):
             assert table.caller(known, now) in ((given[known],), ())
-        table.check()
+        check_sessions(table)
         assert table.caller(token, now) == (peer.peer_id,)

@@ -224,7 +224,7 @@ async def test_calls_move_from_a_relay_to_a_direct_route_and_back_if_it_breaks()
         contact = PeerContact(relay.peer_id, relay.targets, relay.certificate_der, relays=1)
         async with serving() as better:
             ways = OneRoute(better.targets[0])
-            dialer.use_route_finder(ways)
+            dialer.route_finder = ways
             async with dialer.stream(contact, "Test/Echo", pb.Refusal, timeout_s=LONG_S) as stream:
                 assert await ways.taken.get() == "better"
                 assert stream.surpassed
