@@ -237,7 +237,7 @@ class Joining:
             self.joined_near(peer_id)
 
     async def run(
-        self, bootstrap: Sequence[str], ways_in: Mapping[str, LookUp] | None = None
+        self, bootstrap: Sequence[str], hivemind_swarms: Mapping[str, LookUp] | None = None
     ) -> None:
         """Tries all peers until cancelled; Gossip and Dht must be running.
 
@@ -245,7 +245,7 @@ class Joining:
             bootstrap: multiaddrs with /p2p/.
             ways_in: functions that look up introductions, by name.
         """
-        lookups = dict(ways_in or {})
+        lookups = dict(hivemind_swarms or {})
         self.start_from(bootstrap)
         self.progress.wanted = len(self._bootstrap) + len(lookups) + len(self._known)
         now = self.now()

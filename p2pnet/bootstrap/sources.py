@@ -26,7 +26,7 @@ REMOTE_MAX = 8  # URLs and /dnsaddr/ names that are read
 ADDRS_MAX = 1000
 HIVEMIND = "hivemind:"
 HIVEMIND_ADDRS_MAX = 16  # per hivemind swarm
-WAYS_IN_MAX = 4
+HIVEMIND_SWARMS_MAX = 4
 NOT_INSTALLED = "hivemind is not installed: install it with `pip install 'p2pnet[hivemind]'`"
 _STRIPPED = " \t\r\n\u00a0\"',[]"  # whitespace, and the punctuation of JSON and YAML lists
 _COMMENT = re.compile(r"(^|\s)#.*")  # does not match in "hivemind:ADDR#NAME"
@@ -51,7 +51,7 @@ class Bootstrap:
 
     addrs: tuple[str, ...]
     problems: tuple[str, ...] = ()
-    ways_in: tuple[HivemindSource, ...] = ()
+    hivemind_swarms: tuple[HivemindSource, ...] = ()
     """The hivemind swarms to search for introductions; their names are distinct."""
     remote: tuple[str, ...] = ()
     """URLs and /dnsaddr/ names that have not been read yet, or could not be read."""
@@ -139,7 +139,7 @@ def _parse(source: str) -> Bootstrap:
     if source.startswith(HIVEMIND):
         swarm = parse_hivemind_source(source)
         check_installed()
-        return Bootstrap((), ways_in=(swarm,))
+        return Bootstrap((), hivemind_swarms=(swarm,))
     if source.startswith(remote.DNSADDR):
         encode(source)
         if source.split("/")[3::2] not in ([], ["p2p"]):
@@ -156,7 +156,7 @@ def _merged(parts: Sequence[Bootstrap]) -> Bootstrap:
     return Bootstrap(
         tuple(dict.fromkeys(addr for part in parts for addr in part.addrs))[:ADDRS_MAX],
         tuple(problem for part in parts for problem in part.problems),
-        _by_name(swarm for part in parts for swarm in part.ways_in),
+        _by_name(swarm for part in parts for swarm in part.hivemind_swarms),
         tuple(dict.fromkeys(source for part in parts for source in part.remote)),
         tuple(dict.fromkeys(flag for part in parts for flag in part.flags)),
     )
@@ -188,15 +188,15 @@ def check_installed() -> None:
         raise UsageError(NOT_INSTALLED)
 
 
-def _by_name(ways_in: Iterable[HivemindSource]) -> tuple[HivemindSource, ...]:
+def _by_name(hivemind_swarms: Iterable[HivemindSource]) -> tuple[HivemindSource, ...]:
     """Merges the addresses of hivemind sources with the same name, which are one swarm."""
     addrs: dict[str, dict[str, None]] = {}
-    for swarm in ways_in:
+    for swarm in hivemind_swarms:
         addrs.setdefault(swarm.name, {}).update(dict.fromkeys(swarm.addrs))
     together = [
         HivemindSource(name, tuple(found)[:HIVEMIND_ADDRS_MAX]) for name, found in addrs.items()
     ]
-    return tuple(together[:WAYS_IN_MAX])
+    return tuple(together[:HIVEMIND_SWARMS_MAX])
 
 
 def check(addr: str) -> None:
@@ -255,7 +255,7 @@ def _read_remote(source: str) -> Bootstrap:
     if names != found.remote:  # a server must not make this machine request other URLs
         problem = f"{source} names other URLs, which are skipped"
         found = replace(found, remote=names, problems=(*found.problems, problem))
-    if not (found.addrs or found.ways_in or found.remote):
+    if not (found.addrs or found.hivemind_swarms or found.remote):
         raise MalformedError(
             f"it lists no peers{''.join(f' ({problem})' for problem in found.problems[:1])}"
         )
@@ -311,6 +311,6 @@ def read_all(
             failures[source] = f"--bootstrap {source}: {error}"
     found = _merged(parts)
     problems = tuple(failures.values())[:PROBLEMS_MAX]
-    if problems and optional == "none" and not (found.addrs or found.ways_in):
+    if problems and optional == "none" and not (found.addrs or found.hivemind_swarms):
         raise UsageError(f"{problems[0]}; check it, or give another source")
     return replace(found, problems=(*found.problems, *problems), remote=tuple(failures))

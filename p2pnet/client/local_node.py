@@ -41,8 +41,8 @@ def control_socket(
         return
     peers = read_all(bootstrap)
     addrs = peers.addrs
-    if peers.ways_in:
-        addrs += _introduced(peers.ways_in, kad_protocol, alone=not addrs)
+    if peers.hivemind_swarms:
+        addrs += _introduced(peers.hivemind_swarms, kad_protocol, alone=not addrs)
     if not addrs:
         problem = f" ({peers.problems[0]})" if peers.problems else ""
         raise UsageError(f"there is no usable bootstrap peer in {', '.join(bootstrap)}{problem}")
@@ -59,7 +59,7 @@ def control_socket(
 
 
 def _introduced(
-    ways_in: tuple[HivemindSource, ...], kad_protocol: str | None, *, alone: bool
+    hivemind_swarms: tuple[HivemindSource, ...], kad_protocol: str | None, *, alone: bool
 ) -> tuple[str, ...]:
     """Returns the addresses of p2pnet nodes that announce themselves in hivemind swarms.
 
@@ -74,7 +74,7 @@ def _introduced(
     addrs: list[str] = []
     failed: list[RemoteError] = []
     rng = random.Random(os.urandom(32))
-    for way in ways_in:
+    for way in hivemind_swarms:
         try:
             with waiting("the hivemind swarm"):
                 found = trio.run(LOOKUPS["hivemind"], way, kad_protocol or KAD_PROTOCOL, rng)

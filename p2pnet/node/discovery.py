@@ -94,16 +94,16 @@ class Discovery:
         if any.
         """
         config = self._config
-        ways_in = {
+        hivemind_swarms = {
             source.name: partial(LOOKUPS["hivemind"], source, config.kad_protocol, self._rng)
-            for source in config.ways_in
+            for source in config.hivemind_swarms
         }
-        nursery.start_soon(self.joining.run, config.bootstrap, ways_in)
+        nursery.start_soon(self.joining.run, config.bootstrap, hivemind_swarms)
         nursery.start_soon(self._rendezvous.run)
         if not config.client:
             nursery.start_soon(self._warn_of_black_holes)
             nursery.start_soon(self._reread_sources)
-        alone = not (config.bootstrap or self._known or ways_in or config.bootstrap_unread)
+        alone = not (config.bootstrap or self._known or hivemind_swarms or config.bootstrap_unread)
         neighbour = await self._find_neighbour(nursery, alone=alone) if config.lan else ""
         return alone and not neighbour, neighbour
 

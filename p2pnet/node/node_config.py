@@ -35,7 +35,7 @@ class NodeConfig:
     """The sources that `bootstrap` was read from. They are reread while the node is alone."""
     bootstrap_unread: bool = False
     """Whether a source could not be read, so a swarm may exist although `bootstrap` is empty."""
-    ways_in: tuple[HivemindSource, ...] = ()
+    hivemind_swarms: tuple[HivemindSource, ...] = ()
     """Hivemind swarms in which bootstrap peers have published their addresses."""
     cpus: float | None = None
     """CPUs to contribute; None for all."""

@@ -129,7 +129,7 @@ class World:
 
     async def start(
         self, n: int, bootstrap: Sequence[int], remembered: Sequence[KnownMember] = (),
-        config: GossipConfig | None = None, ways_in: Mapping[str, LookUp] | None = None,
+        config: GossipConfig | None = None, hivemind_swarms: Mapping[str, LookUp] | None = None,
     ) -> Node:  # fmt: skip
         """Starts node n with these bootstrap peers."""
         network = self.fabric.network(keypair(n), addr(n))
@@ -143,7 +143,7 @@ class World:
                     await nursery.start(node.dht.run)
                     node.joining.recall(remembered)
                     task_status.started()
-                    nursery.start_soon(node.joining.run, addrs, ways_in)
+                    nursery.start_soon(node.joining.run, addrs, hivemind_swarms)
 
         await self.nursery.start(run)
         return node
@@ -420,7 +420,7 @@ async def test_node_joins_through_introductions(
             await world.start(n, [0], config=SLOW_GOSSIP)
         await world.settle(range(3), 60)
         swarm = Elsewhere(None)
-        node = await world.start(5, [], ways_in={"main": swarm.look_up}, config=SLOW_GOSSIP)
+        node = await world.start(5, [], hivemind_swarms={"main": swarm.look_up}, config=SLOW_GOSSIP)
         with trio.fail_after(10):
             await node.joining.tried.wait()
         assert node.joining.progress.wanted == 1
@@ -447,7 +447,7 @@ async def test_introductions_are_looked_up_only_when_needed() -> None:
         swarm = Elsewhere([0])
         for n in range(3):
             await world.start(n, [0], config=SLOW_GOSSIP)
-        await world.start(5, [1], ways_in={"main": swarm.look_up}, config=SLOW_GOSSIP)
+        await world.start(5, [1], hivemind_swarms={"main": swarm.look_up}, config=SLOW_GOSSIP)
         await world.settle([0, 1, 2, 5], 60)
         assert len(swarm.looks) == 1
         await trio.sleep(900)

@@ -105,14 +105,19 @@ def _installed(monkeypatch: pytest.MonkeyPatch) -> None:
 
 @pytest.mark.usefixtures("_installed")
 def test_a_hivemind_swarm_is_a_source_like_others(tmp_path: Path) -> None:
-    assert read(f"hivemind:{HIVEMIND}").ways_in == (HivemindSource("main", (HIVEMIND,)),)
-    assert read(f"hivemind:{HIVEMIND}#lab-2").ways_in == (HivemindSource("lab-2", (HIVEMIND,)),)
+    assert read(f"hivemind:{HIVEMIND}").hivemind_swarms == (HivemindSource("main", (HIVEMIND,)),)
+    assert read(f"hivemind:{HIVEMIND}#lab-2").hivemind_swarms == (
+        HivemindSource("lab-2", (HIVEMIND,)),
+    )
     file = tmp_path / "peers.txt"
     file.write_text(f"# ours\n{A}#x\nhivemind:{HIVEMIND}#lab-2  # theirs\nhivemind:{A} # A\n")
     found = read_all([str(file), f"hivemind:{B}", f"hivemind:{HIVEMIND}#lab-2", B])
     assert found.addrs == (A, B)
     assert found.problems == ()
-    assert found.ways_in == (HivemindSource("lab-2", (HIVEMIND,)), HivemindSource("main", (A, B)))
+    assert found.hivemind_swarms == (
+        HivemindSource("lab-2", (HIVEMIND,)),
+        HivemindSource("main", (A, B)),
+    )
 
 
 @pytest.mark.usefixtures("_installed")
@@ -132,7 +137,7 @@ def test_invalid_hivemind_source_is_reported(addr: str, why: str) -> None:
         read(f"hivemind:{addr}")
     assert str(error.value).startswith(f"--bootstrap hivemind:{addr}: ")
     found = parse_list(f"{A}\nhivemind:{addr}\n", "peers.txt")
-    assert (found.addrs, found.ways_in) == ((A,), ())
+    assert (found.addrs, found.hivemind_swarms) == ((A,), ())
     [problem] = found.problems
     assert problem.startswith("peers.txt, line 2: ")
     assert problem.endswith("; the line is skipped")
@@ -143,8 +148,8 @@ def test_hivemind_sources_are_bounded() -> None:
     text = "".join(
         f"hivemind:{HIVEMIND.replace('31337', str(4000 + n))}#net{n % 7}\n" for n in range(700)
     )
-    found = parse_list(text, "peers.txt").ways_in
-    assert len(found) == sources.WAYS_IN_MAX
+    found = parse_list(text, "peers.txt").hivemind_swarms
+    assert len(found) == sources.HIVEMIND_SWARMS_MAX
     assert {len(source.addrs) for source in found} == {sources.HIVEMIND_ADDRS_MAX}
 
 
@@ -155,7 +160,7 @@ def test_without_hivemind_one_sentence_says_what_to_install(
     with pytest.raises(UsageError, match=r"pip install 'p2pnet\[hivemind\]'"):
         read(f"hivemind:{HIVEMIND}")
     found = parse_list(f"{A}\nhivemind:{HIVEMIND}\n", "peers.txt")
-    assert (found.addrs, found.ways_in) == ((A,), ())
+    assert (found.addrs, found.hivemind_swarms) == ((A,), ())
     assert "pip install 'p2pnet[hivemind]'" in found.problems[0]
     with pytest.raises(UsageError, match="not a multiaddr"):
         read("hivemind:nonsense")

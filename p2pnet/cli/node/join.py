@@ -262,7 +262,7 @@ def join(
         bootstrap=peers.addrs,
         bootstrap_sources=tuple(flags.durable_sources()),
         bootstrap_unread=bool(peers.remote),
-        ways_in=peers.ways_in,
+        hivemind_swarms=peers.hivemind_swarms,
         up_bytes_per_s=_rate_limit("--bandwidth-up", bandwidth_up),
         down_bytes_per_s=_rate_limit("--bandwidth-down", bandwidth_down),
         dedicated=dedicated,

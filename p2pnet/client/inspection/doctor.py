@@ -173,7 +173,7 @@ def of_bootstrap(sources: Sequence[str], members: Collection[str] = ()) -> list[
     peers = read_all(sources, optional="all")
     found = [Finding("bootstrap", problem, "correct or remove it") for problem in peers.problems]
     has_joined = len(members) > 1
-    if not (peers.addrs or peers.ways_in or peers.problems):
+    if not (peers.addrs or peers.hivemind_swarms or peers.problems):
         advice = "name one with --bootstrap, unless this is the first node of a swarm"
         return [Finding("bootstrap", "no bootstrap peers are given", "" if has_joined else advice)]
     results: dict[str, Finding] = {}
@@ -200,7 +200,7 @@ def of_bootstrap(sources: Sequence[str], members: Collection[str] = ()) -> list[
 
     trio.run(test_all)
     found += [results[addr] for addr in peers.addrs]
-    if not (has_joined or peers.ways_in) and all(finding.advice for finding in found):
+    if not (has_joined or peers.hivemind_swarms) and all(finding.advice for finding in found):
         advice = "see above, or name others with --bootstrap"
         found.append(Finding("bootstrap", "none of them can be joined", advice, fatal=True))
     return found
