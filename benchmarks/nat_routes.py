@@ -84,10 +84,10 @@ async def peer(relay_id: str, relay_addr: str, here: str = LOOPBACK) -> None:
             await network.connect(relay_id, [relay_addr], timeout_s=TIMEOUT_S)
             ports = [network.listening[0], (host, int(port))]
             HolePuncher(network, nursery, ports, direct=lambda: False, mirrors=tuple)
-            way = await RelayClient(network, nursery, ports).ask(relay_id)
+            route = await RelayClient(network, nursery, ports).ask(relay_id)
             _print_json(
                 peer_id=network.peer_id, addrs=network.addrs(), target=target,
-                relayed=f"{way.host}:{way.ports[1]}", certificate=certificate.cert_der.hex(),
+                relayed=f"{route.host}:{route.ports[1]}", certificate=certificate.cert_der.hex(),
             )  # fmt: skip
             await _until_eof()
             thread.run(server.stop(0.0), TIMEOUT_S)
@@ -123,10 +123,10 @@ async def _measure(there: dict[str, str], by: str, path: str) -> tuple[float, fl
         return time.perf_counter() - began
 
     if path:
-        ways = _KnownRoute(path)
-        dialer.route_finder = ways
+        router = _KnownRoute(path)
+        dialer.route_finder = router
         await once(None)
-        await ways.taken.wait()
+        await router.taken.wait()
     await once(payload)
     small = statistics.median([await once(None) for _ in range(200)])
     took = [await once(payload) for _ in range(ROUNDS)]

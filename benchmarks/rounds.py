@@ -19,7 +19,7 @@ _WARM_EACH = 8
 _WARM_S = 0.5
 _BULK = 1000
 # Longer than hivemind blacklists an unresponsive peer.
-_CALM_S = 6.0
+_SETTLE_S = 6.0
 
 
 @dataclass(frozen=True)
@@ -95,7 +95,7 @@ def measure(system: System, size: Size, logs: Path) -> Round:
         out.bulk_get = done["good"], done["took_s"]
         out.pss_bytes = sum(peer.pss_bytes() for peer in peers) / len(peers)
         _hang(peers, held, stored, size, out)
-        time.sleep(_CALM_S)
+        time.sleep(_SETTLE_S)
         at = size.peers - size.hung - size.killed  # not the peers that hung
         for peer in peers[at : at + size.killed]:
             peer.end()

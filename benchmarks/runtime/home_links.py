@@ -37,7 +37,7 @@ _FAST = Speed(1000, 1000, 4)
 
 
 def why_no_homes() -> str:
-    """What this machine lacks to emulate home links, in one sentence; empty if nothing."""
+    """The reason why this machine cannot emulate home links; empty if it can."""
     if why := missing_requirement():
         return why
     if _has_netem() or all(map(shutil.which, _TAPS)):

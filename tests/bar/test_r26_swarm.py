@@ -62,9 +62,9 @@ def test_r26_swarm(shares: range, scale: Any, figure: Callable[[str], None]) -> 
 
 def _caught() -> str:
     """The first failure of the first seed that fails."""
-    nodes, storm = (SCENARIO.nodes, {}) if SCALE.as_written else (5, {"storm_s": 5.0})
+    nodes, options = (SCENARIO.nodes, {}) if SCALE.as_written else (5, {"storm_s": 5.0})
     for seed in range(MUTANT_SEEDS_MAX):
-        failures = SCENARIO.play(nodes, seed, {"recover_s": 40.0, **storm}).failures
+        failures = SCENARIO.play(nodes, seed, {"recover_s": 40.0, **options}).failures
         if failures:
             return failures[0]
     return "nothing"

@@ -1,6 +1,6 @@
 """R28: 100 workers train in DiLoCo rounds, with one-hour sessions and a quarter of them offline.
 
-With `liars`, a tenth of them turn faulty once verified: few of their updates are committed, and no
+In one test, a tenth of them turn faulty once verified: few of their updates are committed, and no
 honest worker is quarantined.
 
 Short form: 2 seeds of 6 hours. Full form: 50 seeds. The mutants assign equal shares, wait for every

@@ -56,7 +56,7 @@ class Chaos:
         seed: determines the victims and their downtime.
         for_s: how long to keep killing; then `over` is set.
         orchestrator: returns the current orchestrator's peer id, or "". It is killed first.
-        spare_it: never kill the orchestrator instead.
+        spare_orchestrator: never kill the orchestrator instead.
     """
 
     def __init__(

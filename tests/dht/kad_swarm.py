@@ -81,7 +81,7 @@ class Swarm:
         contact = Contact(other, addrs_of(other), other in self.holders, self.now, other)
         self.cores[peer_id].local.table.seen(contact)
 
-    def hear(self, peer_id: str, other: str) -> None:
+    def learn_of(self, peer_id: str, other: str) -> None:
         """Tells `peer_id` that `other` is a server, so that it probes it."""
         if other != peer_id:
             self.feed(

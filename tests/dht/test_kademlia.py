@@ -277,8 +277,8 @@ def test_a_swarm_forms_from_one_bootstrap_peer() -> None:
     """Each peer knows only the first one, and in the end all find each other."""
     swarm = Swarm(24, seed=15, wire=True)
     for peer_id in swarm.ids[1:]:
-        swarm.hear(peer_id, swarm.ids[0])
-        swarm.hear(swarm.ids[0], peer_id)
+        swarm.learn_of(peer_id, swarm.ids[0])
+        swarm.learn_of(swarm.ids[0], peer_id)
         swarm.run_for(0.2)
     swarm.run_for(2.0)
     for n in range(1, 12, 2):
@@ -466,7 +466,7 @@ def test_new_peer_is_handed_the_records_close_to_it() -> None:
     swarm.add(newcomer)
     for peer_id in holders_of(swarm):
         swarm.feed(peer_id, ev.PeerGone(newcomer))
-        swarm.hear(peer_id, newcomer)
+        swarm.learn_of(peer_id, newcomer)
     swarm.run_for(5.0)  # long before anything is republished
     (held,) = swarm.cores[newcomer].local.store.get(VNODE_KEY, swarm.now)
     assert held.sequence == 1

@@ -165,7 +165,7 @@ class DhtPeer:
         self.now = 1000.0
         self.last_id = 0
         self.core = Kademlia(keypair(0).peer_id, Random(rng.random()), open_record)
-        self.under_way: list[ev.SendRequest] = []
+        self.in_flight: list[ev.SendRequest] = []
         self.operations = 0
         for peer in PEERS:
             self.feed(ev.PeerSeen(peer.peer_id, peer.addrs, True, True))
@@ -188,9 +188,9 @@ class DhtPeer:
 
     def answered(self, data: bytes) -> None:
         """Delivers a reply to one of our requests."""
-        if not self.under_way:
+        if not self.in_flight:
             self.begin()
-        request = self.under_way.pop(self.rng.randrange(len(self.under_way)))
+        request = self.in_flight.pop(self.rng.randrange(len(self.in_flight)))
         event: ev.Event
         try:
             message = wire.parse(data)
@@ -221,12 +221,12 @@ class DhtPeer:
                 )
             )
         )
-        assert self.under_way, "a lookup that asks nobody"
+        assert self.in_flight, "a lookup that asks nobody"
 
     def feed(self, event: ev.Event) -> list[ev.Effect]:
         self.now += 0.001
         effects = list(self.core.handle(event, self.now))
-        self.under_way += [effect for effect in effects if isinstance(effect, ev.SendRequest)]
+        self.in_flight += [effect for effect in effects if isinstance(effect, ev.SendRequest)]
         if self.rng.random() < 0.1:
             self.core.check()
         return effects

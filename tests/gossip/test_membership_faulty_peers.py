@@ -411,12 +411,12 @@ def test_full_table_evicts_departed_members_and_stays_bounded() -> None:
 
 def test_pending_requests_are_bounded_without_replies() -> None:
     node = core(config=replace(CONFIG, pending_max=16))
-    now, under_way = NOW, 0
+    now, in_flight = NOW, 0
     for number in range(2, 60):
         now += 0.1
         news = Request(keypair(2).peer_id, message(member_record(number)))
-        under_way += sum(isinstance(e, Send) for e in node.handle(news, now))
-    assert under_way <= 16 + 4 * 2 + 5  # plus the probes of its subjects, which changed
+        in_flight += sum(isinstance(e, Send) for e in node.handle(news, now))
+    assert in_flight <= 16 + 4 * 2 + 5  # plus the probes of its subjects, which changed
 
 
 def test_messages_stay_within_the_size_limit() -> None:

@@ -87,7 +87,7 @@ def view(payload: bytes | None) -> memoryview | None:
     return memoryview(payload) if payload else None
 
 
-def hear(core: Requester | Responder, raws: Iterable[bytes]) -> None:
+def receive_all(core: Requester | Responder, raws: Iterable[bytes]) -> None:
     for raw in raws:
         if isinstance(core, Requester):
             core.receive(raw)
@@ -365,7 +365,7 @@ def test_unread_refusals_are_bounded() -> None:
     answerer = taking(10, a_room(exchanges_max=0))
     for id in range(1, WAITING_MAX + 2):
         assert not answerer.outbox.is_full
-        hear(answerer, [head(id, 0)])
+        receive_all(answerer, [head(id, 0)])
     assert answerer.outbox.is_full
 
 
@@ -402,7 +402,7 @@ def test_caller_that_violates_the_protocol_loses_the_stream(name: str) -> None:
     room = a_room()
     answerer = taking(4000, room)
     with pytest.raises(MalformedError):
-        hear(answerer, TO_A_HOST[name])
+        receive_all(answerer, TO_A_HOST[name])
     answerer.close()
     assert (room.exchanges, room.held_bytes) == (0, 0)
 
@@ -423,13 +423,13 @@ def test_host_that_violates_the_protocol_loses_the_stream(name: str) -> None:
     pair = Pair()
     pair.ask(forward(), reply_bytes_max=4000)
     with pytest.raises(MalformedError):
-        hear(pair.asker, TO_A_CALLER[name])
+        receive_all(pair.asker, TO_A_CALLER[name])
 
 
 def test_number_of_refused_payloads_in_flight_is_bounded() -> None:
     answerer = taking(10)
     with pytest.raises(MalformedError):
-        hear(answerer, [head(id, 100, b"1") for id in range(1, EXCHANGES_MAX + 2)])
+        receive_all(answerer, [head(id, 100, b"1") for id in range(1, EXCHANGES_MAX + 2)])
 
 
 def test_number_of_late_payloads_in_flight_is_bounded() -> None:

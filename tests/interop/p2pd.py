@@ -126,16 +126,16 @@ def daemon(binary: Path) -> Iterator[Daemon]:
         )
         try:
             assert process.stdout is not None
-            said: list[str] = []
+            output: list[str] = []
             peer_id = addr = ""
             for line in process.stdout:  # ends when the daemon does
-                said.append(line)
+                output.append(line)
                 if line.startswith("Peer ID:"):
                     peer_id = line.split()[-1]
                 elif line.startswith("/ip4/"):
                     addr = line.strip()
                     break
-            assert peer_id, f"p2pd did not start: {said}"
+            assert peer_id, f"p2pd did not start: {output}"
             yield Daemon(peer_id, addr, control)
         finally:
             process.kill()
@@ -146,16 +146,16 @@ def daemon(binary: Path) -> Iterator[Daemon]:
 
 @contextmanager
 def _conversation(control: Path, request: bytes) -> Iterator[Iterator[bytes]]:
-    with socket.socket(socket.AF_UNIX) as talk:
-        talk.settimeout(ASK_S + 5)
-        talk.connect(str(control))
-        talk.sendall(frame(request))
-        yield _messages(talk)
+    with socket.socket(socket.AF_UNIX) as control_socket:
+        control_socket.settimeout(ASK_S + 5)
+        control_socket.connect(str(control))
+        control_socket.sendall(frame(request))
+        yield _messages(control_socket)
 
 
-def _messages(talk: socket.socket) -> Iterator[bytes]:
+def _messages(control_socket: socket.socket) -> Iterator[bytes]:
     unframer = Unframer(_REPLY_BYTES_MAX)
-    while data := talk.recv(1 << 16):
+    while data := control_socket.recv(1 << 16):
         yield from unframer.feed(data)
     raise GoError("the daemon hung up")
 

@@ -1,6 +1,6 @@
 """The mDNS records that peers announce on a local network, which other libp2p programs also read.
 
-Discovery itself is tested in a network namespace by `cluster/test_homes.py`, because tests must not
+Discovery itself is tested in a network namespace by `tests/cluster/nat`, because tests must not
 send traffic into the machine's real network.
 """
 

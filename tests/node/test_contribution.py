@@ -207,12 +207,12 @@ def test_the_owners_pause_is_immediate() -> None:
 
 def test_only_sustained_load_causes_a_pause() -> None:
     core = Contribution()
-    busy, calm = observed(busy=0.9), observed(busy=0.1)
-    assert play(core, (0, busy), (BUSY_S - 1, busy), (BUSY_S, calm), (BUSY_S + 1, busy)) == []
+    busy, idle = observed(busy=0.9), observed(busy=0.1)
+    assert play(core, (0, busy), (BUSY_S - 1, busy), (BUSY_S, idle), (BUSY_S + 1, busy)) == []
     began = BUSY_S + 1
     assert play(core, (began + BUSY_S, busy)) == [Pause(BUSY, at_once=False)]
-    assert play(core, (100, calm), (101, busy), (102, calm), (101 + CALM_S, calm)) == []
-    assert play(core, (102 + CALM_S, calm)) == [Resume()]
+    assert play(core, (100, idle), (101, busy), (102, idle), (101 + CALM_S, idle)) == []
+    assert play(core, (102 + CALM_S, idle)) == [Resume()]
 
 
 def test_no_automatic_pause_without_another_host() -> None:

@@ -287,8 +287,8 @@ def test_refusal_messages_for_unlisted_networks() -> None:
     assert newest.serves(LISTED, STRANGER.public_key) == ""
     assert newest.serves(UNLISTED, OWNER.public_key) == ""
     refused = newest.serves(UNLISTED, STRANGER.public_key)
-    for told in ("club", SERVICE_ID, UNLISTED):
-        assert told in refused
+    for expected in ("club", SERVICE_ID, UNLISTED):
+        assert expected in refused
     assert core.serves_all(UNLISTED, STRANGER.public_key) == ""
 
 

@@ -59,7 +59,7 @@ class Wire:
     """Intercepts all calls in a test's world. Needs virtual time.
 
     Attributes:
-        letters: every call so far.
+        sent_calls: every call so far.
         before, after: hooks that run before a call is sent, and before its reply is delivered.
             They may kill, freeze, wait, or raise UnreachableError to lose the message.
         latency_s: a call's additional latency.

@@ -61,21 +61,21 @@ class Behaviour:
     """A host's behavior.
 
     Attributes:
-        lies: whether it is faulty, by step.
+        faults: whether it is faulty, by step.
         what: which of its results are wrong then: "out", "back", "sum" or "state".
-        tells: the wrong value; colluders use the same one.
+        wrong_value: colluding hosts use the same one.
         rounds: its numerics; results agree only between hosts with the same ones.
     """
 
     faults: Callable[[int], bool] = lambda step: False
     what: tuple[str, ...] = ("out", "back", "sum")
-    tells: str = ""
+    wrong_value: str = ""
     rounds: str = "a"
 
     def make(self, what: str, step: int, *parts: object) -> bytes:
         """The result of a computation, correct or not."""
         if what in self.what and self.faults(step):
-            return mix("lie", self.tells, step, *parts)
+            return mix("lie", self.wrong_value, step, *parts)
         return mix(self.rounds, *parts)
 
 

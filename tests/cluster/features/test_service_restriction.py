@@ -1,4 +1,4 @@
-"""Two nodes serve one service, a third anything: who hosts what, and who is told why not."""
+"""Two nodes are restricted to one service and a third is open: placement, and refusal messages."""
 
 from __future__ import annotations
 
@@ -16,11 +16,11 @@ from p2pnet.client import signed_lists
 from p2pnet.graph.spec import load_spec
 
 LAYERS = 5
-ROOM_LAYERS = 2.9  # of a node: no two have room for LAYERS, nor one and what else is there
+ROOM_LAYERS = 2.9  # per node: the network of LAYERS needs all three nodes
 
 
 def chain(name: str, layers: int) -> dict[str, Any]:
-    """So many layers of one size, and a small last one."""
+    """A chain of `layers` equal Linears, and a small output layer."""
     config = {"in_features": 64, "out_features": 64}
     nodes: list[dict[str, Any]] = [
         {"id": f"fc{n}", "type": "Linear", "config": config} for n in range(layers)
@@ -36,14 +36,14 @@ def chain(name: str, layers: int) -> dict[str, Any]:
 
 
 def node_memory() -> str:
-    """What a node lends."""
+    """A node's `--memory` limit."""
     layer = load_spec(chain("one", 1)).memory_bytes("fc0")
     return str(round(ROOM_LAYERS * layer))
 
 
 @dataclass
-class Club:
-    """A swarm in which nodes 1 and 2 serve one service; node 1's user is an owner it lists."""
+class ServiceSwarm:
+    """A swarm in which nodes 1 and 2 serve one service, which lists node 1's user as an owner."""
 
     swarm: Swarm
     file: Path
@@ -51,18 +51,18 @@ class Club:
     owner: str
 
     def command_json(self, *args: str) -> Any:
-        """`p2pnet service ARGS --json`."""
+        """Runs `p2pnet service ARGS --json`."""
         done = self.swarm.cli("service", *args, "--json")
         assert done.rc == 0, done
         return done.json
 
 
 @pytest.fixture(scope="module")
-def club(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Club]:
+def club(tmp_path_factory: pytest.TempPathFactory) -> Iterator[ServiceSwarm]:
     with Swarm(tmp_path_factory.mktemp("club")) as swarm:
         memory = ("--memory", node_memory())
         swarm.grow(1, *memory)
-        made = Club(swarm, swarm.directory / "club.json", "", "")
+        made = ServiceSwarm(swarm, swarm.directory / "club.json", "", "")
         governors = []
         for n in range(3):
             shown = made.command_json("key", "--key", str(swarm.directory / f"governor{n}"))
@@ -81,15 +81,15 @@ def club(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Club]:
         yield made
 
 
-def submit(club: Club, spec: dict[str, Any], node: int) -> Any:
-    """`p2pnet submit` through a node."""
+def submit(club: ServiceSwarm, spec: dict[str, Any], node: int) -> Any:
+    """Runs `p2pnet submit` through a node."""
     file = club.swarm.directory / f"{spec['name']}.yaml"
     file.write_text(json.dumps(spec))  # JSON is YAML
     return club.swarm.cli("submit", str(file), "--json", node=club.swarm.nodes[node])
 
 
-def hosts(club: Club, name: str) -> set[int]:
-    """Which nodes host a network, as the DHT says."""
+def hosts(club: ServiceSwarm, name: str) -> set[int]:
+    """The numbers of the nodes that host a network, according to the DHT."""
     number = {node.peer_id: n for n, node in enumerate(club.swarm.nodes)}
     rows = until(
         lambda: club.swarm.cli("whereis", name, "--json", node=club.swarm.nodes[0]).json,
@@ -99,38 +99,38 @@ def hosts(club: Club, name: str) -> set[int]:
 
 
 def version(node: Node) -> int:
-    """Of the manifest that a node goes by, 0 while it has none."""
+    """The version of the service manifest that a node follows; 0 if it has none."""
     return int(node.client.run(signed_lists.pinned(node.client.session))["version"])
 
 
-def vnodes(node: Node) -> int:
-    """How many it hosts, as it tells the others."""
+def hosted_count(node: Node) -> int:
+    """The number of VNodes in the node's own member record."""
     rows = {row["peer_id"]: row for row in node.client.members()}
     return int(rows[node.peer_id]["vnodes"])
 
 
-def all_host(node: Node) -> bool:
-    """Whether it knows of every member that it takes VNodes."""
+def all_are_hosting(node: Node) -> bool:
+    """Whether the node sees every member as accepting VNodes."""
     return all(row["capabilities"]["hosting"] for row in node.client.members())
 
 
-def test_who_serves_what_is_said_at_the_start(club: Club) -> None:
+def test_ready_event_names_the_service(club: ServiceSwarm) -> None:
     service = [node.ready["service"] for node in club.swarm.nodes]
     assert service == [None, *2 * [{"id": club.service_id, "version": 0}]]
     assert "--service" in club.swarm.cli("service", "show", node=club.swarm.nodes[0]).sentence()
 
 
-def test_the_life_of_a_service(club: Club) -> None:
+def test_service_is_published_enforced_and_updated(club: ServiceSwarm) -> None:
     swarm = club.swarm
     unlisted = chain("unlisted", 0)
 
-    # Too few governors.
+    # Too few governors have signed.
     key = [str(swarm.directory / f"governor{n}") for n in range(3)]
     club.command_json("sign", str(club.file), "--key", key[0])
     refused = swarm.cli("service", "publish", str(club.file), node=swarm.nodes[0]).sentence()
     assert "2 of the 3 governors of club must sign, but only 1 did" in refused
 
-    # Enough: published through a client that is no member.
+    # With enough signatures, a client that is not a member can publish it.
     club.command_json("sign", str(club.file), "--key", key[2])
     published = club.command_json("publish", str(club.file), "--bootstrap", str(swarm.bootstrap))
     assert published["valid"]
@@ -140,7 +140,7 @@ def test_the_life_of_a_service(club: Club) -> None:
     assert by_id.json == published
     assert published["owners"] == [club.owner]
 
-    # What is not listed is placed on the open node alone, and who asks another is told why.
+    # An unlisted network is placed only on the open node; a restricted node explains why.
     submitted = submit(club, unlisted, node=2)
     assert submitted.rc == 0
     assert submitted.json["orchestrator"] == swarm.nodes[0].peer_id
@@ -148,23 +148,23 @@ def test_the_life_of_a_service(club: Club) -> None:
         assert expected in submitted.err
     assert hosts(club, "unlisted") == {0}
 
-    # What is listed is placed on all, once node 1 has heard that the others host now.
-    until(partial(all_host, swarm.nodes[1]), 30, "node 1 knows who hosts")
+    # A listed network is placed on all nodes, once node 1 knows that the others are hosting.
+    until(partial(all_are_hosting, swarm.nodes[1]), 30, "node 1 knows who hosts")
     listed = submit(club, chain("listed", LAYERS), node=1)
     assert listed.rc == 0, listed
     assert hosts(club, "listed") == {0, 1, 2}
 
-    # The next version lists nobody: its nodes let the network go, and there is no other place.
+    # The next version lists no owner: its nodes drop the network, though it fits nowhere else.
     second = swarm.directory / "club2.json"
     body = json.loads(club.file.read_text()) | {"version": 2, "owners": [], "signatures": []}
     second.write_text(json.dumps(body))
     for each in key[:2]:
         club.command_json("sign", str(second), "--key", each)
     club.command_json("publish", str(second), "--data-dir", str(swarm.nodes[1].data_dir))
-    until(lambda: vnodes(swarm.nodes[1]) == 0, 60, "node 1 has let its VNodes go")
+    until(lambda: hosted_count(swarm.nodes[1]) == 0, 60, "node 1 has dropped its VNodes")
 
 
-def test_wrong_use_is_told_in_one_sentence(club: Club, tmp_path: Path) -> None:
+def test_misuse_is_reported_in_one_sentence(club: ServiceSwarm, tmp_path: Path) -> None:
     swarm = club.swarm
     joined = swarm.cli("join", "--service", "nonsense", "--data-dir", str(tmp_path / "n"))
     assert "'nonsense' is neither a service's id" in joined.sentence()

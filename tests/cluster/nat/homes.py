@@ -61,7 +61,7 @@ class Homes:
             host: found.get(peer_id, {}).get("reach") for host, peer_id in self.peer_ids.items()
         }
 
-    def ways(self) -> set[tuple[str, str, str]]:
+    def routes(self) -> set[tuple[str, str, str]]:
         """The direct routes that calls between hosts have used so far."""
         hosts = {peer_id: host for host, peer_id in self.peer_ids.items()}
         found = set()

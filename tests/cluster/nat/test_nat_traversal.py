@@ -76,8 +76,8 @@ def test_nodes_behind_nat_train_by_direct_routes_while_a_relay_dies(tmp_path: Pa
             everywhere = ("--name", "everywhere", "--hosts-min", str(len(expected) - 1))
             assert homes.cli(neighbour, "submit", str(spec), *everywhere).rc == 0
             kinds = {"local", "called back", "punched"}
-            until(lambda: {how for _, _, how in homes.ways()} == kinds, START_S, "no relays")
-            for one, other, how in homes.ways():
+            until(lambda: {how for _, _, how in homes.routes()} == kinds, START_S, "no relays")
+            for one, other, how in homes.routes():
                 assert how == expected_route(one, other)
                 assert how != "punched" or strange not in (one, other)
         finally:

@@ -1,6 +1,6 @@
 """Direct connections to peers that cannot be dialled, on loopback, which only allows reversal.
 
-Hole punching needs real NATs; see `cluster/test_homes.py`.
+Hole punching needs real NATs; see `tests/cluster/nat`.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""Port mapping against a fake router. `cluster/test_homes.py` uses a real one."""
+"""Port mapping against a fake router. `tests/cluster/nat` uses a real one."""
 
 from __future__ import annotations
 

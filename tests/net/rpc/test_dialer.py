@@ -223,15 +223,15 @@ async def test_calls_move_from_a_relay_to_a_direct_route_and_back_if_it_breaks()
     async with a_dialer() as dialer, serving(answer=from_there) as relay:
         contact = PeerContact(relay.peer_id, relay.targets, relay.certificate_der, relays=1)
         async with serving() as better:
-            ways = OneRoute(better.targets[0])
-            dialer.route_finder = ways
+            router = OneRoute(better.targets[0])
+            dialer.route_finder = router
             async with dialer.stream(contact, "Test/Echo", pb.Refusal, timeout_s=LONG_S) as stream:
-                assert await ways.taken.get() == "better"
+                assert await router.taken.get() == "better"
                 assert stream.surpassed
                 assert await ask(dialer, contact) == ALICE.peer_id
                 await stream.write(pb.Refusal(host="x"))
                 assert await stream.read() == pb.Refusal(host="x"), "an open stream continues"
-        assert await ways.taken.get() == ""
+        assert await router.taken.get() == ""
         assert await ask(dialer, contact) == "there"
 
 

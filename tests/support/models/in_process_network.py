@@ -1,4 +1,4 @@
-"""A network's components driven by hand in one process: what hosts do together, without them."""
+"""Runs a network's components directly in one process, computing what its hosts would."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from p2pnet.vnode.training.optimizers import gradient_squares
 
 
 class InProcessNetwork:
-    """All VNodes of a graph; `states` are their first ones."""
+    """All VNodes of a graph; `states` are their initial states."""
 
     def __init__(self, graph: CompiledGraph, states: Mapping[str, bytes] | None = None) -> None:
         self.graph = graph
@@ -26,7 +26,7 @@ class InProcessNetwork:
         for vnode, data in (states or {}).items():
             self.parts[vnode].load(*decode_state(data))
         self.step = 0
-        self.crossed = 0  # gradients that went from block to block
+        self.crossed = 0  # gradients that crossed a block boundary
 
     def _component(self, vnode: str) -> Component:
         node, optimizer = self.graph.node(vnode), self.graph.optimizer
@@ -48,7 +48,7 @@ class InProcessNetwork:
         return values[self.graph.output]
 
     def train(self, x: Array, y: Array) -> float:
-        """One step with a batch; the mean loss."""
+        """Trains one step on a batch; returns the mean loss."""
         self.step += 1
         graph, loss = self.graph, 0.0
         held: dict[str, list[Tensor]] = {}
@@ -88,7 +88,7 @@ class InProcessNetwork:
         sent: dict[tuple[str, int], Tensor] = {}
         held: dict[str, list[Tensor]] = {}
         for node in reversed(nodes):
-            ends = reversed(graph.consumers(node.id))  # slots of one consumer ascending:
+            ends = reversed(graph.consumers(node.id))  # one consumer's slots in ascending order
             order = sorted(ends, key=lambda end: (-self._place(end[0]), end[1]))
             arrived = [sent[end] for end in order if end in sent]
             home, _ = self._home(node.id)
@@ -101,7 +101,7 @@ class InProcessNetwork:
                     sent[node.id, slot] = gradient
                     self.crossed += graph.block(node.id) != graph.block(node.inputs[slot])
             vnode = graph.home(node.id)
-            before = held.get(vnode)  # of a tied weight's other entry
+            before = held.get(vnode)  # from another entry with tied weights
             pairs = zip(before, params, strict=True) if before else ()
             held[vnode] = [one + other for one, other in pairs] if before else params
         assert reported is not None

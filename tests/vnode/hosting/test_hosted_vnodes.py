@@ -176,7 +176,7 @@ async def test_concurrent_saves_get_the_same_state(tmp_path: Path) -> None:
 
 @pytest.mark.runs_on("virtual asyncio", limit_s=100)
 async def test_results_of_an_ended_term_are_discarded(tmp_path: Path) -> None:
-    """What a VNode still computes for an older term is neither sent nor reported."""
+    """A VNode's late result for an older term is neither sent nor reported."""
 
     async with MemorySwarm(tmp_path, "ab") as swarm:
         await place(swarm, GRAPH, HERE, by="b")

@@ -291,7 +291,7 @@ def test_sharded_model(tmp_path: Path) -> None:
 
 
 def fields(own: Tokenizer, **more: Any) -> dict[str, Any]:
-    """What llama.cpp's converter writes for a tokenizer."""
+    """The tokenizer metadata that llama.cpp's converter writes."""
     known = json.loads(own.to_str())["model"]
     words = [word for word, _ in sorted(known["vocab"].items(), key=lambda entry: entry[1])]
     ranks = {"".join(pair): -number for number, pair in enumerate(known["merges"])}

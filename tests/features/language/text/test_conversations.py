@@ -156,9 +156,9 @@ def test_errors_name_the_line(tmp_path: Path, text: str, words: str) -> None:
 def test_model_without_a_chat_template_is_refused(tmp_path: Path) -> None:
     with pytest.raises(UsageError, match=r"a\.jsonl, line 1: the model has no chat template"):
         Conversations([written(tmp_path / "a.jsonl", CONVERSATION)]).samples(ByteTokenizer(), 8)
-    quiet = written(tmp_path / "b.jsonl", {"messages": [chat_message("user", "hi")]})
+    no_reply = written(tmp_path / "b.jsonl", {"messages": [chat_message("user", "hi")]})
     with pytest.raises(UsageError, match="no replies to train on"):
-        Conversations([quiet]).samples(ChatTokenizer(), 8)
+        Conversations([no_reply]).samples(ChatTokenizer(), 8)
 
 
 def test_other_file_formats_give_the_same_samples(tmp_path: Path) -> None:
