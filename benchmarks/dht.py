@@ -31,7 +31,7 @@ def run(
 ) -> dict[str, Any]:
     """Runs and prints the benchmarks; returns their JSON."""
     nodes: dict[str, complete_nodes.NodeFootprint] = {}
-    plays: simulated.Played = {}
+    plays: simulated.SimulationResult = {}
     placed: list[placing.Placed] = []
     measured = _rounds(wanted, size, rounds, directory, outcomes)
     rows = table.figures(measured)
@@ -42,7 +42,7 @@ def run(
     if P2PNET in wanted:
         with outcomes.measuring("the simulator"):
             sizes = simulated.NODES[:1] if size in (QUICK, SMOKE) else simulated.NODES
-            plays = simulated.play_all(sizes, long=long)
+            plays = simulated.simulate_all(sizes, long=long)
             table.show_simulated(console, plays)
         with outcomes.measuring("placement"):
             placed = placing.place_all(placing.SIZES[:1] if size is SMOKE else placing.SIZES)

@@ -15,11 +15,11 @@ NODES = (100, 1000, 10_000)
 _SEED = 7
 _PLAY_S = 3600.0
 # By scenario and number of nodes: the figures, or the reason why there are none.
-Played = dict[str, dict[int, dict[str, float] | str]]
+SimulationResult = dict[str, dict[int, dict[str, float] | str]]
 
 
 @dataclass(frozen=True)
-class Play:
+class Simulation:
     """A scenario, and the figures of its report to show.
 
     Above `nodes_max` it takes many minutes.
@@ -31,19 +31,19 @@ class Play:
     nodes_max: int = 10_000
 
 
-PLAYS = (
-    Play(
+SIMULATIONS = (
+    Simulation(
         "lookups",
         ("lookups=200", "silent=0", "accomplices=0", "inventors=0"),
         ("hops p50", "hops p99", "requests p50", "requests p99"),
     ),
     # Every member learns of every other, so the cost is quadratic in the nodes. Run only long
     # enough to measure idle traffic.
-    Play("detection", ("dead=2", "limit_s=0.1"), ("idle bytes/s a node",), 1000),
+    Simulation("detection", ("dead=2", "limit_s=0.1"), ("idle bytes/s a node",), 1000),
 )
 
 
-def play(one: Play, nodes: int) -> dict[str, float]:
+def simulate(one: Simulation, nodes: int) -> dict[str, float]:
     """Runs a scenario and returns its figures. Raises `processes.Failed`."""
     command = [sys.executable, "-m", "p2pnet", "sim", "--json"]
     command += ["--scenario", one.scenario, "--nodes", str(nodes), "--seed", str(_SEED)]
@@ -62,12 +62,12 @@ def play(one: Play, nodes: int) -> dict[str, float]:
     return {name: figures[name] for name in one.figures}
 
 
-def play_all(sizes: Sequence[int], *, long: bool) -> Played:
+def simulate_all(sizes: Sequence[int], *, long: bool) -> SimulationResult:
     """Runs all of PLAYS; the slow sizes only if `long`."""
     return {
         one.scenario: {
-            nodes: play(one, nodes) if long or nodes <= one.nodes_max else "with --long"
+            nodes: simulate(one, nodes) if long or nodes <= one.nodes_max else "with --long"
             for nodes in sizes
         }
-        for one in PLAYS
+        for one in SIMULATIONS
     }

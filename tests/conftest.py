@@ -48,9 +48,9 @@ def _on_asyncio(test: Test, limit_s: float = REAL_LIMIT_S) -> None:
 
 
 def _on_virtual_asyncio(test: Test, limit_s: float = VIRTUAL_LIMIT_S) -> None:
-    from virtual_time import play  # slow: imports all of a node
+    from virtual_time import run_in_virtual_time  # slow: imports all of a node
 
-    play(test(), limit_s=limit_s)
+    run_in_virtual_time(test(), limit_s=limit_s)
 
 
 def _on_trio(

@@ -28,7 +28,7 @@ Start = Callable[[Processes, Path], Sequence[Process]]
 
 def measure(directory: Path, run: Run) -> Results:
     """Measures each system once, since memory hardly varies. Raises `processes.Failed`."""
-    counts, memory = weigh(
+    counts, memory = measure_memory(
         directory, {P2PNET: _nodes, **({HIVEMIND: servers} if run.hivemind else {})}
     )
     return Results(
@@ -39,7 +39,9 @@ def measure(directory: Path, run: Run) -> Results:
     )
 
 
-def weigh(directory: Path, starts: dict[str, Start]) -> tuple[dict[str, Figure], dict[str, Figure]]:
+def measure_memory(
+    directory: Path, starts: dict[str, Start]
+) -> tuple[dict[str, Figure], dict[str, Figure]]:
     """The hosts' process count and memory, by system."""
     counts: dict[str, Figure] = {}
     memory: dict[str, Figure] = {}

@@ -62,7 +62,7 @@ def measure(directory: Path, run: Run) -> Results:
     starts: dict[str, experts.Start] = {P2PNET: _eight}
     if run.hivemind:
         starts[HIVEMIND] = experts.servers
-    counts, memory = experts.weigh(directory, starts)
+    counts, memory = experts.measure_memory(directory, starts)
     lines = [line for kind in _KINDS for line in _lines(kind, sides)]
     lines += [
         Line(f"{experts.EXPERTS} Linear experts with Adam: processes", "", counts),

@@ -10,7 +10,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 import pytest
-from chaos import EVERY_S, judge, run_chaos
+from chaos import EVERY_S, assert_invariants, run_chaos
 from swarm import Swarm
 
 if TYPE_CHECKING:
@@ -28,4 +28,4 @@ def test_killed_every_five_seconds(
     with Swarm(tmp_path, cold=True) as swarm:
         chaos_run = run_chaos(swarm, seed, for_s=FOR_S)
     figure("\n".join(chaos_run.figures()))
-    judge(chaos_run, kills=round(FOR_S / EVERY_S))
+    assert_invariants(chaos_run, kills=round(FOR_S / EVERY_S))

@@ -16,7 +16,7 @@ from collections.abc import Callable, Iterator
 from typing import TYPE_CHECKING
 
 import pytest
-from community import DAY_MS, START_MS, Person, begun, key_of, meet
+from community import DAY_MS, START_MS, Person, initial_charter, key_of, sync_all
 from memory_wire import keypair_of
 
 from p2pnet.errors import P2PNetError, UsageError
@@ -40,7 +40,7 @@ class VotingHistory:
 
     def __init__(self, seed: int, threshold: int) -> None:
         self.rng = random.Random(seed)
-        self.charter = begun(NAMES, threshold)
+        self.charter = initial_charter(NAMES, threshold)
         self.people = {name: Person(name, self.charter) for name in (*NAMES, "fay", FOLLOWER)}
         self.now_ms = START_MS
         self.clashes = 0
@@ -55,7 +55,7 @@ class VotingHistory:
             cut = self.rng.choice([0, self.rng.randrange(len(others))])
             for side in (others[:cut], others[cut:]):
                 self.vote([person for person in side if self.is_awake(person)], number)
-            meet(*self.people.values())
+            sync_all(*self.people.values())
             yield from self.unnoticed()
         newcomer, honest = Person("hal", self.charter), self.people[FOLLOWER]
         newcomer.receives(early)
@@ -91,7 +91,7 @@ class VotingHistory:
             except UsageError:  # already decided
                 break
         first.lists.add(signed)
-        meet(*side)
+        sync_all(*side)
 
     def unnoticed(self) -> Iterator[str]:
         """Yields the conflicts that someone could have detected but did not."""

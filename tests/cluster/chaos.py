@@ -298,11 +298,11 @@ def run_chaos(swarm: Swarm, seed: int, *, for_s: float, orchestrators: bool = Tr
                 recording.note(Decided(node.peer_id, entry))
         again = client.submit({**DIGITS, "name": "again"})
         again.train(
-            itertools.islice(endless(), FAULT_FREE_STEPS),
+            itertools.islice(endless_batches(), FAULT_FREE_STEPS),
             on_step=chaos_run.losses_after.__setitem__,
         )
     graph = load_spec({**DIGITS, "name": "quiet", "cut_every": SNAPSHOT_EVERY})
-    fed = itertools.islice(endless(), chaos_run.steps)
+    fed = itertools.islice(endless_batches(), chaos_run.steps)
     chaos_run.reference = train_reference(swarm.directory / "quiet", graph, fed)
     return chaos_run
 
@@ -317,7 +317,7 @@ def grow(swarm: Swarm) -> None:
 def batches_until_end(chaos: Chaos) -> Iterator[tuple[Array, Array]]:
     """Yields batches while processes are being killed, and for two more snapshots."""
     last = 0
-    for given, batch in enumerate(endless(), 1):
+    for given, batch in enumerate(endless_batches(), 1):
         yield batch
         if not last and chaos.over.is_set():
             last = given + 2 * SNAPSHOT_EVERY
@@ -325,7 +325,7 @@ def batches_until_end(chaos: Chaos) -> Iterator[tuple[Array, Array]]:
             return
 
 
-def endless() -> Iterator[tuple[Array, Array]]:
+def endless_batches() -> Iterator[tuple[Array, Array]]:
     """Like `digits.digits_batches`, but endless."""
     x, y = open_data("digits:train")
     for epoch in itertools.count(1):
@@ -344,7 +344,7 @@ def entries_at(client: p2pnet.Client, node: Node, network_id: str) -> list[commo
         entries += found
 
 
-def judge(chaos_run: ChaosRun, *, kills: int) -> None:
+def assert_invariants(chaos_run: ChaosRun, *, kills: int) -> None:
     """Asserts the invariants of every chaos run."""
     assert len(chaos_run.kills) == kills
     assert any(kill.orchestrated for kill in chaos_run.kills)

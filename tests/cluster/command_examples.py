@@ -16,7 +16,7 @@ if __name__ == "__main__":
     sys.path.insert(0, str(Path(__file__).parents[1] / "support"))
 
 from manual import VERBS, VERBS_BEGIN, VERBS_END, verb_of, verbs
-from swarm import COMMAND, Process, Swarm, loaded
+from swarm import COMMAND, Process, Swarm, preloaded_fork_server
 from test_manual import Reader
 
 SHARED = "file:///mnt/shared"
@@ -158,7 +158,9 @@ def _run(example: Example, reader: Reader, names: Mapping[str, str]) -> str:
 
 def _until_shown(swarm: Swarm, words: list[str], shows: str) -> str:
     env = {**swarm.env, "P2PNET_DATA_DIR": str(swarm.nodes[0].data_dir)}
-    process = Process([*COMMAND, *words], env, swarm.directory / "command.log", loaded())
+    process = Process(
+        [*COMMAND, *words], env, swarm.directory / "command.log", preloaded_fork_server()
+    )
     try:
         while (line := process.next_line()) is not None:
             if shows in line:

@@ -61,7 +61,7 @@ def digits_batches(steps: int = STEPS, batch_size: int = BATCH) -> list[tuple[Ar
     return found[:steps]
 
 
-def a_few_samples(directory: Path) -> str:
+def tiny_dataset(directory: Path) -> str:
     """A dataset of eight samples."""
     file = directory / "few.npz"
     np.savez(file, x=np.zeros((8, 64), np.float32), y=np.arange(8))

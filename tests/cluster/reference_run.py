@@ -10,7 +10,7 @@ from digits import one_thread
 from memory_client import MemorySession
 from memory_swarm import MemorySwarm
 from memory_wire import keypair_of
-from virtual_time import play
+from virtual_time import run_in_virtual_time
 
 from p2pnet.client import submission
 from p2pnet.client.training.feeder_shell import TrainingRun
@@ -63,4 +63,4 @@ def train_reference(
             )
 
     with one_thread():
-        return play(live(), limit_s=_LIMIT_S)
+        return run_in_virtual_time(live(), limit_s=_LIMIT_S)

@@ -56,7 +56,7 @@ def _installed(slot: str) -> list[str]:
 
 
 @functools.cache
-def loaded() -> ForkServer:
+def preloaded_fork_server() -> ForkServer:
     """A fork server with the modules of nodes, hosts and clients preloaded."""
     wired = [target for slot in ("node role", "command") for target in _installed(slot)]
     return ForkServer(
@@ -67,7 +67,7 @@ def loaded() -> ForkServer:
 
 
 @functools.cache
-def speed_of_this_machine() -> bytes:
+def cached_speed_measurement() -> bytes:
     """The speed measurement that a node caches in its data directory, made once for all nodes.
 
     This saves each node a second at start-up, and makes all look equal to placement.
@@ -378,7 +378,7 @@ class Swarm:
 
     def __init__(self, directory: Path, *, cold: bool = False) -> None:
         self.directory = directory
-        self._server = None if cold else loaded()
+        self._server = None if cold else preloaded_fork_server()
         self.env = environment(directory)
         self.bootstrap = directory / "bootstrap.txt"
         self.nodes: list[Node] = []
@@ -448,7 +448,7 @@ class Swarm:
             command += ["--device", "cpu"]
         if self._server is not None and not data_dir.exists():
             data_dir.mkdir(parents=True, mode=0o700)
-            (data_dir / CACHE_NAME).write_bytes(speed_of_this_machine())
+            (data_dir / CACHE_NAME).write_bytes(cached_speed_measurement())
         started = time.monotonic()
         return self.process(*command, *options), data_dir, started
 
@@ -466,7 +466,7 @@ class Swarm:
     def cli(self, *args: str, node: Node | None = None) -> Result:
         """Runs `p2pnet ARGS` to completion, against `node` if given."""
         through = [] if node is None else ["--data-dir", str(node.data_dir)]
-        return run([*COMMAND, *args, *through], self.env, server=loaded())
+        return run([*COMMAND, *args, *through], self.env, server=preloaded_fork_server())
 
     def up(self, process: Process, data_dir: Path, started: float) -> Node:
         """Waits until a node that was launched is ready."""

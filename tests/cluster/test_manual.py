@@ -16,7 +16,7 @@ import numpy as np
 import pytest
 from manual import ROOT, Command, blocks, commands
 from scripted_model import published
-from swarm import Result, Swarm, loaded, run
+from swarm import Result, Swarm, preloaded_fork_server, run
 
 from p2pnet.data.datasets import open_data
 
@@ -45,7 +45,7 @@ class Reader:
         """Runs a program."""
         env = {**self.swarm.env, "P2PNET_DATA_DIR": str(self.swarm.nodes[at].data_dir)}
         command = (sys.executable, "-c", IN_FOLDER + code, str(self.folder), *arguments)
-        done = run(command, env, server=loaded())
+        done = run(command, env, server=preloaded_fork_server())
         assert done.rc == 0, (code, arguments, done)
         return done
 

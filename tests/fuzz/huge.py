@@ -180,7 +180,7 @@ HUGE = {
 }
 
 
-def judge_huge(name: str) -> None:
+def check_oversize(name: str) -> None:
     """Raises AssertionError unless it is refused or truncated, quickly and with little memory."""
     case = HUGE[name]
     data = case.data if isinstance(case.data, bytes) else case.data()

@@ -18,7 +18,7 @@ CPU_S_MAX = 0.05  # of thread CPU time per frame
 MEASURED = 3  # measurements of a frame that exceeds it
 
 
-def judge(parser: Parser, seed: int, count: int) -> int:
+def check_parser(parser: Parser, seed: int, count: int) -> int:
     """Sends `count` frames generated from a seed to a parser; returns how many it refused.
 
     Raises:

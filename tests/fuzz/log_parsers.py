@@ -68,7 +68,7 @@ PLACEMENT = dict.fromkeys(GRAPH.vnodes(), HOST.peer_id)
 GENESIS = log_pb2.Genesis(graph=GRAPH.to_json(), states=STATES)
 
 
-def made_log() -> History:
+def build_log() -> History:
     """A log with a first claim, a commit, a takeover and a closing."""
     history = History(NETWORK)
     history.add(given.claim(history, WRITER, MANIFEST, placement=PLACEMENT, genesis=GENESIS))
@@ -79,7 +79,7 @@ def made_log() -> History:
     return history
 
 
-LOG = made_log()
+LOG = build_log()
 PROOFS = given.proofs_of(LOG, PAIRS)
 ENTRIES = tuple(LOG.entries)
 PAYLOADS = tuple(log_pb2.LogEntry.FromString(signed.payload) for signed in ENTRIES)

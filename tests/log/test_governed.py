@@ -6,7 +6,7 @@ from typing import Any
 
 import log_helpers as given
 import pytest
-from community import DAY_MS, START_MS, Person, begun, key_of, meet
+from community import DAY_MS, START_MS, Person, initial_charter, key_of, sync_all
 
 from p2pnet.base import keys
 from p2pnet.base.keys import KeyPair
@@ -35,7 +35,7 @@ LATER_MS = START_MS + DAY_MS
 @pytest.fixture
 def people() -> tuple[Person, Person]:
     """Two governors, both of whom must sign."""
-    charter = begun(("ann", "bob"), 2)
+    charter = initial_charter(("ann", "bob"), 2)
     return Person("ann", charter), Person("bob", charter)
 
 
@@ -43,9 +43,9 @@ def decide(people: tuple[Person, Person], at_ms: int, **changes: Any) -> bytes:
     """Has the governors sign a change; returns the new list."""
     ann, bob = people
     found = ann.proposes(at_ms, **changes)
-    meet(ann, bob)
+    sync_all(ann, bob)
     bob.signs(found, at_ms)
-    meet(ann, bob)
+    sync_all(ann, bob)
     return held(ann)
 
 
@@ -137,7 +137,7 @@ def test_owner_cannot_close_a_network_that_the_charter_lists(people: tuple[Perso
 
 
 def test_list_with_too_few_signatures_is_refused() -> None:
-    signed = SignedService.FromString(held(Person("ann", begun(("ann", "bob"), 2))))
+    signed = SignedService.FromString(held(Person("ann", initial_charter(("ann", "bob"), 2))))
     del signed.signatures[1:]
     history = given.claimed(A)
     terms = owners(Access(), 5, signed.SerializeToString(deterministic=True))

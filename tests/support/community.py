@@ -25,7 +25,7 @@ def key_of(*names: str) -> tuple[bytes, ...]:
     return tuple(keypair_of(name).public_key for name in names)
 
 
-def begun(
+def initial_charter(
     names: Sequence[str], threshold: int, now_ms: int = START_MS, **more: Any
 ) -> SignedService:
     """A charter's first version, with the required signatures."""
@@ -89,7 +89,7 @@ class Person:
             self.lists.add(signed)
 
 
-def meet(*people: Person) -> None:
+def sync_all(*people: Person) -> None:
     """Gives each person everything that any of them knows."""
     versions = {
         signed.SerializeToString(): signed for person in people for signed in person.all_published()

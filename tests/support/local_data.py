@@ -10,13 +10,13 @@ from p2pnet.graph.compiled import CompiledGraph
 from p2pnet.graph.spec import load_spec
 
 
-def taken(ref: str, graph: CompiledGraph) -> tuple[Any, Any]:
+def open_data(ref: str, graph: CompiledGraph) -> tuple[Any, Any]:
     """Loads local data for a network. It needs no session."""
     nobody: Any = None
     return asyncio.run(TrainingData(ref).samples(nobody, graph))
 
 
-def reader(length: int) -> CompiledGraph:
+def language_model(length: int) -> CompiledGraph:
     """Returns a language model with this context length."""
     return load_spec(
         {

@@ -26,14 +26,14 @@ def data() -> tuple[Any, Any]:
     return x, y
 
 
-async def begun(swarm: FedSwarm, *, check: str = "off", **options: Any) -> AsyncNetwork:
+async def start_job(swarm: FedSwarm, *, check: str = "off", **options: Any) -> AsyncNetwork:
     network = await submitted(swarm, **ROUNDS, check=check)
     steps = await network.begin_job(data(), epochs=EPOCHS, batch_size=BATCH, **options)
     assert steps == STEPS
     return network
 
 
-async def done(swarm: FedSwarm, network: AsyncNetwork) -> None:
+async def assert_job_succeeds(swarm: FedSwarm, network: AsyncNetwork) -> None:
     """Asserts that the job succeeds, with one commit per round, and has learned the data."""
     job = await ended(network)
     assert (job["state"], job["step"]) == (DONE, STEPS)

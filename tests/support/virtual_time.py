@@ -41,7 +41,7 @@ class _NoThread(Executor):
         return future
 
 
-def play(main: Coroutine[Any, Any, T], *, limit_s: float) -> T:
+def run_in_virtual_time(main: Coroutine[Any, Any, T], *, limit_s: float) -> T:
     """Like `asyncio.run`, in virtual time. An unhandled exception in any task fails the test."""
 
     async def bounded() -> T:

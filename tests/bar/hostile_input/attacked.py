@@ -13,7 +13,7 @@ from pathlib import Path
 import numpy as np
 import trio
 from digits import DIGITS
-from swarm import LOOPBACK, START_S, Node, Process, Swarm, loaded, until
+from swarm import LOOPBACK, START_S, Node, Process, Swarm, preloaded_fork_server, until
 
 from p2pnet.base.keys import KeyPair
 from p2pnet.errors import UnreachableError
@@ -44,7 +44,7 @@ class AttackedNode(Swarm):
         join = ["join", "--data-dir", str(directory / "node"), "--until-eof", "--json", "--no-lan"]
         rest = ["--listen", LOOPBACK, "--device", "cpu", "--no-port-mapping"]
         self.network_id = ""  # of the network that it hosts
-        process = self.start([*code, *join, *rest], loaded())
+        process = self.start([*code, *join, *rest], preloaded_fork_server())
         try:
             self.node: Node = self.up(process, directory / "node", time.monotonic())
             session = self.node.client.session
@@ -82,7 +82,7 @@ class AttackedNode(Swarm):
         }
         code = _STRANGER.format([str(Path(__file__).parent), *sys.path])
         arguments = [kind, str(count), json.dumps(node)]
-        process = self.start([sys.executable, "-c", code, *arguments], loaded())
+        process = self.start([sys.executable, "-c", code, *arguments], preloaded_fork_server())
         process.next_event("begun")
         return process
 

@@ -16,8 +16,8 @@ from typing import Any
 import pytest
 from fuzz.gateway_parsers import GATEWAY_PARSERS
 from fuzz.hop_parsers import HOP_PARSERS
-from fuzz.huge import HUGE, judge_huge
-from fuzz.judge import judge
+from fuzz.huge import HUGE, check_oversize
+from fuzz.judge import check_parser
 from fuzz.log_parsers import LOG_PARSERS
 from fuzz.parsers import PARSERS as NET_PARSERS
 from fuzz.parsers import Parser
@@ -46,7 +46,7 @@ def run(parser: Parser, frames: int, part: int) -> int:
     )
     @given(st.integers(part * SEEDS, (part + 1) * SEEDS - 1))
     def batch(seed: int) -> None:
-        refused.append(judge(parser, seed, FRAMES))
+        refused.append(check_parser(parser, seed, FRAMES))
 
     batch()
     SENT[parser.name] = len(refused) * FRAMES
@@ -74,7 +74,7 @@ def test_r12_shares_add_up_to_a_hundred_thousand_frames() -> None:
 
 @pytest.mark.parametrize("name", HUGE)
 def test_r12_oversized_input_is_refused_before_it_is_read(name: str) -> None:
-    judge_huge(name)
+    check_oversize(name)
 
 
 class NeverRaisedError(Exception):
@@ -125,7 +125,7 @@ LIMITS = {
 
 @pytest.mark.parametrize("limit", LIMITS)
 def test_r12_mutant_without_a_limit(monkeypatch: pytest.MonkeyPatch, limit: str) -> None:
-    judge_huge(LIMITS[limit])
+    check_oversize(LIMITS[limit])
     monkeypatch.setattr(limit, 1 << 40)
     with pytest.raises(AssertionError):
-        judge_huge(LIMITS[limit])
+        check_oversize(LIMITS[limit])

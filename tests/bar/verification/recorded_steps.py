@@ -34,7 +34,7 @@ from p2pnet.vnode.training.all_reduce import AllReduce
 from p2pnet.vnode.training.attestations import DigestRecorder
 from p2pnet.vnode.training.stage_runner import StageRunner
 
-Spoil = Callable[[Array], Array]
+Corruptor = Callable[[Array], Array]
 
 
 @dataclass(frozen=True)
@@ -66,7 +66,7 @@ class _Notes(DigestRecorder):
     made = got
 
 
-def computed(model: str, steps: int) -> Iterator[Computed]:
+def record_steps(model: str, steps: int) -> Iterator[Computed]:
     """Trains a model on this machine, with one thread."""
     torch.set_num_threads(1)
     graph = graph_of(model, "Adam", micro_batches=2, check="all")
@@ -117,7 +117,7 @@ class _Host:
 
 
 async def differing(
-    steps: list[Computed], compute: InlineCompute, spoil: Spoil | None = None
+    steps: list[Computed], compute: InlineCompute, spoil: Corruptor | None = None
 ) -> tuple[int, list[str]]:
     """Returns the number of VNode steps compared, and those that were found wrong.
 

@@ -21,7 +21,7 @@ from typing import TYPE_CHECKING
 import numpy as np
 import pytest
 import recorded_steps
-from recorded_steps import Computed, computed, differing
+from recorded_steps import Computed, differing, record_steps
 from rounding_emulation import MACHINES
 from virtual_time import InlineCompute
 
@@ -40,7 +40,9 @@ PROCESSORS: list[dict[str, str]] = [OLDER, {}]
 
 
 def steps_of(count: int) -> list[Computed]:
-    return [step for model in ("mlp", "resnet", "transformer") for step in computed(model, count)]
+    return [
+        step for model in ("mlp", "resnet", "transformer") for step in record_steps(model, count)
+    ]
 
 
 def on_machines(steps: list[Computed], scale: Scale) -> list[tuple[str, list[Computed]]]:
@@ -100,4 +102,4 @@ async def test_r23_mutant_that_compares_digests_rejects_honest_hosts(
         return all(map(np.array_equal, mine, theirs))
 
     monkeypatch.setattr(comparison, "is_near", equal)
-    assert (await differing(list(computed("mlp", 1)), machine("exact")))[1]
+    assert (await differing(list(record_steps("mlp", 1)), machine("exact")))[1]

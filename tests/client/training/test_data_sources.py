@@ -6,7 +6,7 @@ from pathlib import Path
 
 import numpy as np
 import pytest
-from local_data import reader, taken
+from local_data import language_model, open_data
 from small_network import small_graph
 
 from p2pnet.client.training.data_sources import TrainingData
@@ -18,8 +18,8 @@ from p2pnet.graph.spec import load_spec
 def test_a_text_is_cut_to_the_networks_length(tmp_path: Path) -> None:
     path = tmp_path / "text"
     path.write_bytes(bytes(range(14, 114)))
-    graph = reader(8)
-    x, y = taken(f"text:{path}", graph)
+    graph = language_model(8)
+    x, y = open_data(f"text:{path}", graph)
     assert x.shape == (12, *graph.inputs["x"].shape)
     assert y.shape == (12, *graph.target.shape)
     assert np.array_equal(y, x + 1)
@@ -29,19 +29,19 @@ def test_a_text_is_cut_to_the_networks_length(tmp_path: Path) -> None:
 def test_row_selection_of_a_text_counts_sequences(tmp_path: Path, rows: str, part: slice) -> None:
     path = tmp_path / "text"
     path.write_bytes(bytes(range(14, 114)))
-    x, y = taken(f"text:{path}", reader(8))
-    some_x, some_y = taken(f"text:{path}{rows}", reader(8))
+    x, y = open_data(f"text:{path}", language_model(8))
+    some_x, some_y = open_data(f"text:{path}{rows}", language_model(8))
     assert np.array_equal(some_x, x[part])
     assert np.array_equal(some_y, y[part])
-    assert len(taken("python-reference:train[0:640]", reader(32))[0]) == 640
+    assert len(open_data("python-reference:train[0:640]", language_model(32))[0]) == 640
     with pytest.raises(UsageError, match="samples depend on the network"):
         TrainingData(f"text:{path}{rows}").about()
 
 
 def test_text_needs_a_language_model_and_other_data_is_unchanged() -> None:
     with pytest.raises(UsageError, match="small is not a language model"):
-        taken("python-reference:test", small_graph())
-    assert len(taken("digits:test", load_spec("digits"))[0]) == 360
+        open_data("python-reference:test", small_graph())
+    assert len(open_data("digits:test", load_spec("digits"))[0]) == 360
 
 
 def test_images_are_resized_for_the_network(tmp_path: Path) -> None:
@@ -60,7 +60,7 @@ def test_images_are_resized_for_the_network(tmp_path: Path) -> None:
             "optimizer": {"type": "SGD"},
         }
     )  # fmt: skip
-    x, y = taken(str(tmp_path), graph)
+    x, y = open_data(str(tmp_path), graph)
     assert (x.shape, y.tolist()) == ((2, 3, 4, 4), [0, 1])
     assert TrainingData(str(tmp_path)).names.classes == ("cats", "dogs")
 

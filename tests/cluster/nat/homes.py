@@ -10,10 +10,10 @@ from swarm import (
     COMMAND,
     Process,
     Result,
+    cached_speed_measurement,
     environment,
-    loaded,
+    preloaded_fork_server,
     run,
-    speed_of_this_machine,
 )
 
 from p2pnet.features.demo.virtual_internet import Internet
@@ -36,14 +36,14 @@ class Homes:
         options += ("--bootstrap", self.bootstrap) if self.bootstrap else ()
         data_dir = self.directory / host
         data_dir.mkdir(mode=0o700, exist_ok=True)
-        (data_dir / CACHE_NAME).write_bytes(speed_of_this_machine())
+        (data_dir / CACHE_NAME).write_bytes(cached_speed_measurement())
         command = [*COMMAND, "join", "--data-dir", str(data_dir), "--until-eof"]
         command += ["--json", "--device", "cpu", *options]
         process = Process(
             self.internet.command(host, *command),
             self.env,
             self.directory / f"{host}.log",
-            loaded(),
+            preloaded_fork_server(),
         )
         self.processes[host] = process
         ready = process.next_event("ready")
@@ -52,7 +52,7 @@ class Homes:
 
     def cli(self, host: str, *args: str) -> Result:
         command = [*COMMAND, *args, "--json", "--data-dir", str(self.directory / host)]
-        return run(self.internet.command(host, *command), self.env, server=loaded())
+        return run(self.internet.command(host, *command), self.env, server=preloaded_fork_server())
 
     def reach(self, seen_from: str) -> dict[str, Any]:
         """Each node's reachability, by host."""

@@ -18,7 +18,7 @@ from swarm import (
     COMMAND,
     START_S,
     Process,
-    loaded,
+    preloaded_fork_server,
     until,
 )
 
@@ -65,7 +65,7 @@ def test_nodes_behind_nat_train_by_direct_routes_while_a_relay_dies(tmp_path: Pa
                 ),
                 homes.env,
                 tmp_path / "training.log",
-                loaded(),
+                preloaded_fork_server(),
             )  # fmt: skip
             homes.processes["training"] = training
             assert training.next_line() is not None  # the first epoch

@@ -13,7 +13,7 @@ from typing import Any
 import numpy as np
 import pytest
 import yaml
-from digits import DIGITS, a_few_samples
+from digits import DIGITS, tiny_dataset
 from scale import first
 from swarm import CLI_S, COMMAND, LOOPBACK, Swarm, environment, until
 
@@ -220,7 +220,7 @@ def test_an_unknown_network(shared_swarm: Swarm, command: str) -> None:
     more = {
         "infer": ["--input", str(source), "--output", output],
         "export": ["--output", output],
-        "train": ["--data", a_few_samples(shared_swarm.directory)],
+        "train": ["--data", tiny_dataset(shared_swarm.directory)],
     }
     sentence = shared_swarm.cli(
         command, "nowhere", *more.get(command, []), node=shared_swarm.nodes[3]
@@ -282,7 +282,7 @@ def test_only_the_owner_cancels_and_cancelling_is_final(shared_swarm: Swarm) -> 
     for command in (
         ["cancel"],
         ["status"],
-        ["train", "--data", a_few_samples(shared_swarm.directory), "--json"],
+        ["train", "--data", tiny_dataset(shared_swarm.directory), "--json"],
     ):
         sentence = shared_swarm.cli(command[0], "doomed", *command[1:], node=owner).sentence()
         assert "its owner has closed doomed: it has served its turn" in sentence, command

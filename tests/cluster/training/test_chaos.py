@@ -8,7 +8,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 
 import pytest
-from chaos import EVERY_S, ChaosRun, judge, run_chaos
+from chaos import EVERY_S, ChaosRun, assert_invariants, run_chaos
 from swarm import Figure, Swarm
 
 SEED = 7
@@ -27,4 +27,4 @@ def chaos_run(
 def test_chaos_run_matches_undisturbed_run(chaos_run: ChaosRun, figure: Figure) -> None:
     for line in chaos_run.figures():
         figure(line)
-    judge(chaos_run, kills=round(FOR_S / EVERY_S))
+    assert_invariants(chaos_run, kills=round(FOR_S / EVERY_S))

@@ -7,7 +7,7 @@ import sys
 from pathlib import Path
 
 import pytest
-from swarm import environment, loaded, run
+from swarm import environment, preloaded_fork_server, run
 
 EXAMPLE = Path(__file__).resolve().parents[3] / "examples" / "char_transformer.py"
 LIMIT_S = 240.0
@@ -16,7 +16,9 @@ LIMIT_S = 240.0
 @pytest.mark.more
 def test_transformer_learns_and_generates(tmp_path: Path) -> None:
     command = [sys.executable, str(EXAMPLE), "--blocks", "1", "--steps", "40", "--tokens", "70"]
-    done = run([*command, "--prompt", "Ab ovo "], environment(tmp_path), LIMIT_S, loaded())
+    done = run(
+        [*command, "--prompt", "Ab ovo "], environment(tmp_path), LIMIT_S, preloaded_fork_server()
+    )
     assert done.rc == 0, done.err
     losses = [float(loss) for loss in re.findall(r"^step \d+: loss ([0-9.]+)", done.out, re.M)]
     assert len(losses) == 40

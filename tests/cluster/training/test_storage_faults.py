@@ -11,7 +11,7 @@ from pathlib import Path
 import numpy as np
 import pytest
 from digits import DIGITS, digits_batches, torch_reference
-from swarm import LOOPBACK, Node, Swarm, loaded, until
+from swarm import LOOPBACK, Node, Swarm, preloaded_fork_server, until
 
 import p2pnet
 from p2pnet.errors import RolledBackError, UsageError
@@ -78,7 +78,7 @@ def join_on_a_small_disk(swarm: Swarm) -> Node:
         *("join", "--data-dir", str(data_dir), "--until-eof", "--json"),
         *("--listen", LOOPBACK, "--device", "cpu", *start),
     )
-    node = swarm.up(swarm.start(command, loaded()), data_dir, 0.0)
+    node = swarm.up(swarm.start(command, preloaded_fork_server()), data_dir, 0.0)
     if not swarm.bootstrap.exists():
         swarm.bootstrap.write_text(f"{node.addr}\n")
     return node

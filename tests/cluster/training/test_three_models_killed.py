@@ -18,7 +18,15 @@ import pytest
 from digits import memory_for
 from reference_run import train_reference
 from swarm import Events, Figure, Node, Swarm, until
-from three_models import MODELS, batches, graph_of, made, options, torch_reference, worst_error
+from three_models import (
+    MODELS,
+    batches,
+    graph_of,
+    options,
+    seeded_model,
+    torch_reference,
+    worst_error,
+)
 
 import p2pnet
 from p2pnet.client.from_torch.models import states_of
@@ -65,7 +73,7 @@ def swarm(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Swarm]:
 def submitted(swarm: Swarm, model: str, name: str, **more: Any) -> Iterator[p2pnet.Network]:
     """Submits a network, and cancels it afterwards."""
     chosen = options(model, OPTIMIZER[model], **settings(model), **more)
-    network = swarm.nodes[0].client.submit(made(model), name=name, **chosen)
+    network = swarm.nodes[0].client.submit(seeded_model(model), name=name, **chosen)
     yield network
     network.cancel()
     swarm.nodes[0].wait_until_nothing_is_hosted()
@@ -74,7 +82,7 @@ def submitted(swarm: Swarm, model: str, name: str, **more: Any) -> Iterator[p2pn
 def reference_digest(directory: Path, model: str, **more: Any) -> str:
     """The digest of an undisturbed run."""
     graph = graph_of(model, OPTIMIZER[model], **settings(model), **more)
-    states = states_of(made(model), graph)
+    states = states_of(seeded_model(model), graph)
     return train_reference(directory, graph, batches(model, STEPS), states).digest
 
 

@@ -6,7 +6,7 @@ import signal
 
 import numpy as np
 import pytest
-from digits import BATCH, DIGITS, SEED, a_few_samples, digits_batches
+from digits import BATCH, DIGITS, SEED, digits_batches, tiny_dataset
 from swarm import START_S, Figure, Swarm, until
 
 import p2pnet
@@ -112,9 +112,7 @@ def test_training_is_exclusive_and_survives_ctrl_c(
     training = shared_swarm.process(*train, *forever)
     events.next("decided")
 
-    refused = shared_swarm.cli(
-        *train, a_few_samples(shared_swarm.directory), node=second
-    ).sentence()
+    refused = shared_swarm.cli(*train, tiny_dataset(shared_swarm.directory), node=second).sentence()
     assert "is being trained by somebody else" in refused
 
     training.signal(signal.SIGINT)

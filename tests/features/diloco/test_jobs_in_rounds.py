@@ -9,7 +9,17 @@ from typing import Any
 import pytest
 from job_swarm import FedSwarm, User, ended, submitted
 from memory_client import MemorySession
-from round_jobs import BATCH, EPOCHS, ROUND, ROUNDS, SAMPLES, STEPS, begun, data, done
+from round_jobs import (
+    BATCH,
+    EPOCHS,
+    ROUND,
+    ROUNDS,
+    SAMPLES,
+    STEPS,
+    assert_job_succeeds,
+    data,
+    start_job,
+)
 from small_network import SMALL
 
 from p2pnet.base.keys import peer_id_of
@@ -28,8 +38,8 @@ pytestmark = pytest.mark.runs_on("virtual asyncio")
 
 async def test_all_peers_contribute_pseudo_gradients_to_each_commit(tmp_path: Path) -> None:
     async with FedSwarm(tmp_path) as swarm:
-        network = await begun(swarm)
-        await done(swarm, network)
+        network = await start_job(swarm)
+        await assert_job_succeeds(swarm, network)
         everybody = sorted(node.peer_id for node in swarm.nodes.values())
         assert [event["hosts"] for event in swarm.emitted("round_begun")] == [everybody] * 5
         assert [sorted(event["counted"]) for event in swarm.emitted("round_over")] == [
@@ -51,7 +61,7 @@ async def test_rounds_are_reproducible_bit_for_bit(tmp_path: Path) -> None:
     digests = []
     for name in ("one", "two"):
         async with FedSwarm(tmp_path / name, "a") as swarm:
-            digests.append((await ended(await begun(swarm)))["model_digest"])
+            digests.append((await ended(await start_job(swarm)))["model_digest"])
     assert digests[0] == digests[1]
 
 
@@ -66,7 +76,7 @@ async def test_next_round_starts_before_the_commit(
 
     monkeypatch.setattr(DilocoWorker, "_start", noted)
     async with FedSwarm(tmp_path) as swarm:
-        await done(swarm, await begun(swarm))
+        await assert_job_succeeds(swarm, await start_job(swarm))
         assert len(swarm.emitted("round_over")) == 5
     assert len(fetched) == 2 * 4  # and the last one, which is shorter
 
@@ -77,15 +87,15 @@ async def test_peer_failure_loses_only_its_own_contribution(
     tmp_path: Path, event: str, who: str
 ) -> None:
     async with FedSwarm(tmp_path) as swarm:
-        network = await begun(swarm)
+        network = await start_job(swarm)
         await swarm.until(lambda: any(emitted["step"] >= ROUND for emitted in swarm.emitted(event)))
         swarm.kill(swarm["a" if who == "orchestrator" else "d"].peer_id)
-        await done(swarm, network)
+        await assert_job_succeeds(swarm, network)
 
 
 async def test_non_orchestrator_cannot_cancel_a_round(tmp_path: Path) -> None:
     async with FedSwarm(tmp_path) as swarm:
-        network = await begun(swarm)
+        network = await start_job(swarm)
         await swarm.until(lambda: bool(swarm.emitted("round_begun")))
         history = await swarm.log_of(network.info.network_id)
         request = RoundRequest(
@@ -95,29 +105,29 @@ async def test_non_orchestrator_cannot_cancel_a_round(tmp_path: Path) -> None:
             reply = await swarm.ask("d", request, by="stranger")
             assert "does not orchestrate" in reply.refusal.detail
             await asyncio.sleep(0.1)
-        await done(swarm, network)
+        await assert_job_succeeds(swarm, network)
         assert not swarm.emitted("left_out")
 
 
 async def test_partitioned_peer_rejoins(tmp_path: Path) -> None:
     async with FedSwarm(tmp_path) as swarm:
-        network = await begun(swarm)
+        network = await start_job(swarm)
         away = swarm["d"].peer_id
         await swarm.until(lambda: bool(swarm.emitted("round_over")))
         swarm.freeze(away)
         await swarm.until(lambda: any(event["host"] == away for event in swarm.emitted("left_out")))
         swarm.thaw(away)
-        await done(swarm, network)
+        await assert_job_succeeds(swarm, network)
 
 
 async def test_a_newcomer_takes_part_from_the_next_round_on(tmp_path: Path) -> None:
     async with FedSwarm(tmp_path) as swarm:
         late = swarm["d"].peer_id
         swarm.freeze(late, noticed=True)
-        network = await begun(swarm)
+        network = await start_job(swarm)
         await swarm.until(lambda: bool(swarm.emitted("round_over")))
         swarm.thaw(late)
-        await done(swarm, network)
+        await assert_job_succeeds(swarm, network)
         took_part = [late in event["hosts"] for event in swarm.emitted("round_begun")]
         assert took_part[0] is False
         assert took_part[-1] is True
@@ -125,7 +135,7 @@ async def test_a_newcomer_takes_part_from_the_next_round_on(tmp_path: Path) -> N
 
 async def test_validation_runs_between_rounds(tmp_path: Path) -> None:
     async with FedSwarm(tmp_path, "ab") as swarm:
-        network = await begun(swarm, validate=data(), validate_every=10)
+        network = await start_job(swarm, validate=data(), validate_every=10)
         job = await ended(network)
         assert [score["step"] for score in job["scores"]] == [10, 20, STEPS]
 
@@ -142,13 +152,13 @@ async def test_job_waits_for_peers_and_reports_it(tmp_path: Path) -> None:
     async with FedSwarm(tmp_path, "ab") as swarm:
         for node in swarm.nodes.values():
             node.host.compute.paused = True
-        network = await begun(swarm)
+        network = await start_job(swarm)
         await asyncio.sleep(5)
         status = await network.status()
         assert status.detail == "no peer is training it yet: this peer has paused"
         for node in swarm.nodes.values():
             node.host.compute.paused = False
-        await done(swarm, network)
+        await assert_job_succeeds(swarm, network)
 
 
 async def test_attached_training_reports_to_callbacks(tmp_path: Path) -> None:
@@ -264,11 +274,11 @@ async def test_adapters_learn_in_rounds(tmp_path: Path) -> None:
 
 async def test_job_resumes_after_all_machines_were_offline(tmp_path: Path) -> None:
     async with FedSwarm(tmp_path) as swarm:
-        network = await begun(swarm)
+        network = await start_job(swarm)
         await swarm.until(lambda: bool(swarm.emitted("round_over")))
         for node in swarm.nodes.values():
             swarm.freeze(node.peer_id)
         await asyncio.sleep(100)
         for node in swarm.nodes.values():
             swarm.thaw(node.peer_id)
-        await done(swarm, network)
+        await assert_job_succeeds(swarm, network)

@@ -8,8 +8,8 @@ from typing import Any
 
 import pytest
 from job_swarm import FedSwarm, ended
-from round_jobs import ROUND, STEPS, begun, data, done
-from rounding_emulation import unlike
+from round_jobs import ROUND, STEPS, assert_job_succeeds, data, start_job
+from rounding_emulation import emulate_rounding
 from virtual_time import InlineCompute
 
 from p2pnet.features.demo.faulty_hosts import faulty_runner
@@ -37,7 +37,7 @@ def counted(swarm: FedSwarm) -> list[list[str]]:
 async def test_wrong_update_of_a_newcomer_is_never_committed(tmp_path: Path) -> None:
     async with FedSwarm(tmp_path) as swarm:
         swarm["d"].host.faults.make_runner = faulty_runner(lambda: CORRUPTION)
-        await done(swarm, await begun(swarm, check="auto"))
+        await assert_job_succeeds(swarm, await start_job(swarm, check="auto"))
         assert quarantined(swarm) == ["d"]
         assert not any("d" in names for names in counted(swarm))
 
@@ -47,7 +47,7 @@ async def test_wrong_update_in_the_last_round_is_found_afterwards(tmp_path: Path
         for node in swarm.nodes.values():
             node.orchestrator._draw = lambda: 0.0  # every update is verified eventually
         swarm["d"].host.faults.make_runner = faulty_runner(lambda: ("state", STEPS - 2))
-        network = await begun(swarm, check="auto")
+        network = await start_job(swarm, check="auto")
         await ended(network)
         await swarm.until(lambda: quarantined(swarm) == ["d"])
 
@@ -63,14 +63,14 @@ async def test_false_accuser_is_quarantined(tmp_path: Path) -> None:
             )
 
         faulty.host.faults.make_runner = make
-        await done(swarm, await begun(swarm, check="all"))
+        await assert_job_succeeds(swarm, await start_job(swarm, check="all"))
         assert quarantined(swarm) == ["d"]
 
 
 async def test_machines_that_round_differently_are_not_accused(tmp_path: Path) -> None:
     async with FedSwarm(tmp_path) as swarm:
-        await unlike(swarm, c="exact", d="bfloat16")
-        await done(swarm, await begun(swarm, check="auto"))
+        await emulate_rounding(swarm, c="exact", d="bfloat16")
+        await assert_job_succeeds(swarm, await start_job(swarm, check="auto"))
         assert quarantined(swarm) == []
         assert {name for names in counted(swarm) for name in names} == set("abcd")
         assert not any(event["reason"] for event in swarm.emitted("repeated"))
@@ -78,9 +78,9 @@ async def test_machines_that_round_differently_are_not_accused(tmp_path: Path) -
 
 async def test_peer_with_a_unique_fingerprint_is_verified_too(tmp_path: Path) -> None:
     async with FedSwarm(tmp_path) as swarm:
-        await unlike(swarm, d="exact")
+        await emulate_rounding(swarm, d="exact")
         swarm["d"].host.faults.make_runner = faulty_runner(lambda: CORRUPTION)
-        await done(swarm, await begun(swarm, check="auto"))
+        await assert_job_succeeds(swarm, await start_job(swarm, check="auto"))
         assert quarantined(swarm) == ["d"]
         assert not any("d" in names for names in counted(swarm))
 
@@ -90,9 +90,9 @@ async def test_audit_names_the_first_wrong_update(
 ) -> None:
     monkeypatch.setattr("p2pnet.features.verification.audit.ComputeThread", InlineCompute)
     async with FedSwarm(tmp_path, "abc") as swarm:
-        await unlike(swarm)
+        await emulate_rounding(swarm)
         swarm["c"].host.faults.make_runner = faulty_runner(lambda: ("state", STEPS - 2))
-        network = await begun(swarm)
+        network = await start_job(swarm)
         await ended(network)
         last = STEPS - STEPS % ROUND
         assert (await network.audit(data(), commits=(last - ROUND, last))).verdict == "same"
@@ -129,7 +129,7 @@ async def test_two_fast_peers_cannot_commit_weights_of_their_choice(
             await usual(self, *given)
 
         monkeypatch.setattr(DilocoWorker, slow_at, slow)
-        network = await begun(swarm, check=check)
+        network = await start_job(swarm, check=check)
         before = await network.digest()
         await swarm.until(
             lambda: any(event["step"] >= ROUND for event in swarm.emitted("committed"))
@@ -157,7 +157,7 @@ async def test_first_two_ready_peers_do_not_only_verify_each_other(
 
         monkeypatch.setattr(DilocoWorker, "_begin", slow)
         monkeypatch.setattr(RoundVerification, "_drawn", noted)
-        await begun(swarm, check="all")
+        await start_job(swarm, check="all")
         await swarm.until(lambda: bool(swarm.emitted("round_over")))
         assert set(swarm.emitted("round_begun")[0]["hosts"]) == first
         assert pools[0] == list("abcd")

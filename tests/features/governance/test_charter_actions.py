@@ -7,7 +7,7 @@ import random
 from collections.abc import Callable
 
 import pytest
-from community import DAY_MS, START_MS, Person, begun, key_of, meet
+from community import DAY_MS, START_MS, Person, initial_charter, key_of, sync_all
 from memory_wire import keypair_of
 
 from p2pnet.errors import ForgedError, MalformedError, NotFoundError, RemoteError, UsageError
@@ -29,7 +29,7 @@ RELEASE = Release(network_id=COPY, name="digits-40", step=40, model_digest="a" *
 @pytest.fixture
 def people() -> list[Person]:
     """Three governors, of whom two must sign."""
-    charter = begun(ABC, 2)
+    charter = initial_charter(ABC, 2)
     return [Person(name, charter) for name in ABC]
 
 
@@ -37,13 +37,13 @@ def test_two_of_three_decide(people: list[Person]) -> None:
     ann, bob, cleo = people
     found = ann.proposes(LATER_MS, why="it is good", release=RELEASE)
     assert not ann.holds.charter.HasField("release")
-    meet(*people)
+    sync_all(*people)
     assert cleo.stage(found, LATER_MS) is Stage.OPEN
     bob.signs(found[:8], LATER_MS)
     assert bob.holds.charter.release == RELEASE
     assert bob.sees.proposals == ()
-    meet(ann, bob)
-    meet(bob, cleo)
+    sync_all(ann, bob)
+    sync_all(bob, cleo)
     assert cleo.holds == ann.holds
     assert cleo.holds.networks == (NETWORK, COPY)
     assert cleo.holds.lists(COPY, b"")
@@ -54,7 +54,7 @@ def test_separate_signatures_are_merged_by_a_peer_that_sees_both(people: list[Pe
     ann, bob, cleo = people
     found = ann.proposes(LATER_MS, threshold=3)
     signed = ann.sees.find(found).signed
-    stranger = Person("dora", begun(ABC, 2))
+    stranger = Person("dora", initial_charter(ABC, 2))
     for person in (bob, cleo):  # neither knows of the other
         person.lists.add(signed)
         person.signs(found, LATER_MS)
@@ -94,18 +94,18 @@ def test_the_new_governors_need_the_threshold_of_both(people: list[Person]) -> N
 
 def test_replaced_governors_cannot_decide(people: list[Person]) -> None:
     ann, bob, cleo = people
-    dora, newcomer = Person("dora", begun(ABC, 2)), Person("eve", begun(ABC, 2))
+    dora, newcomer = Person("dora", initial_charter(ABC, 2)), Person("eve", initial_charter(ABC, 2))
     found = ann.proposes(LATER_MS, add=key_of("dora"), remove=key_of("cleo"))
-    meet(ann, bob, dora)
+    sync_all(ann, bob, dora)
     bob.signs(found, LATER_MS)
     assert bob.holds.version == LATER_MS
     # Later, cleo's and bob's keys are stolen, which meets the former threshold.
-    thief = Person("cleo", begun(ABC, 2))
+    thief = Person("cleo", initial_charter(ABC, 2))
     stolen = thief.proposes(LATER_MS + 10 * DAY_MS, add=key_of("thief"), remove=key_of("ann"))
     signed = thief.sees.find(stolen).signed
     signed = Governed(ListStore(), "").sign(signed, keypair_of("bob"), LATER_MS + 10 * DAY_MS)
     assert not service.missing_signatures(open_list_or_proposal(signed))
-    meet(ann, bob, dora)
+    sync_all(ann, bob, dora)
     for person in (ann, dora):
         before = person.holds
         person.lists.add(signed)
@@ -121,13 +121,13 @@ def test_replaced_governors_cannot_decide(people: list[Person]) -> None:
 def test_returning_governors_get_a_new_id(people: list[Person]) -> None:
     ann, bob, _ = people
     away = ann.proposes(LATER_MS, remove=key_of("cleo"))
-    meet(ann, bob)
+    sync_all(ann, bob)
     bob.signs(away, LATER_MS)
     back = bob.proposes(LATER_MS + 5, add=key_of("cleo"))
-    meet(*people)
+    sync_all(*people)
     for person in people[::2]:
         person.signs(back, LATER_MS + 5)
-    meet(*people)
+    sync_all(*people)
     assert [len(person.holds.governors) for person in people] == [3, 3, 3]
     assert people[0].holds.service_id != people[0].charter_id
     assert len(ann.lists.history(ann.holds)) == 3
@@ -136,7 +136,7 @@ def test_returning_governors_get_a_new_id(people: list[Person]) -> None:
 def test_a_proposal_lapses(people: list[Person]) -> None:
     ann, bob, _ = people
     found = ann.proposes(LATER_MS, threshold=3)
-    meet(ann, bob)
+    sync_all(ann, bob)
     late_ms = LATER_MS + charters.LAPSE_MS
     assert bob.stage(found, late_ms - 1) is Stage.OPEN
     assert bob.stage(found, late_ms) is Stage.LAPSED
@@ -154,7 +154,7 @@ def test_proposal_is_overtaken_by_another_decision(people: list[Person]) -> None
         ann.proposes(LATER_MS, threshold=3),
         bob.proposes(LATER_MS + 1, datasets=(DATA,)),
     )
-    meet(*people)
+    sync_all(*people)
     cleo.signs(second, LATER_MS + 2)
     with pytest.raises(UsageError, match="something else was decided"):
         cleo.signs(first, LATER_MS + 2)
@@ -164,9 +164,9 @@ def test_proposal_is_overtaken_by_another_decision(people: list[Person]) -> None
 def test_an_objection_is_seen_and_enough_of_them_reject(people: list[Person]) -> None:
     ann, bob, cleo = people
     found = ann.proposes(LATER_MS, threshold=1)
-    meet(*people)
+    sync_all(*people)
     bob.objects(found, "one key must not decide")
-    meet(*people)
+    sync_all(*people)
     assert ann.sees.find(found).objections == {bob.key.public_key: "one key must not decide"}
     assert ann.stage(found, LATER_MS) is Stage.OPEN
     cleo.objects(found, "nor mine")
@@ -180,10 +180,10 @@ def test_an_objection_is_seen_and_enough_of_them_reject(people: list[Person]) ->
 def test_signature_overrides_the_signers_objection(people: list[Person]) -> None:
     ann, bob, cleo = people
     found = ann.proposes(LATER_MS, add=key_of("dora"), threshold=3)
-    meet(*people)
+    sync_all(*people)
     bob.objects(found, "who is that?")
     bob.signs(found, LATER_MS)
-    meet(*people)
+    sync_all(*people)
     assert cleo.sees.find(found).objections == {}
 
 
@@ -192,25 +192,25 @@ def test_lists_with_the_same_version_are_noticed_and_replaced(people: list[Perso
     ones = [
         ann.proposes(LATER_MS, datasets=(DATA,)), cleo.proposes(LATER_MS, networks=(NETWORK,)),
     ]  # fmt: skip
-    meet(ann, bob)
+    sync_all(ann, bob)
     bob.signs(ones[0], LATER_MS)
     bob.lists.add(cleo.sees.find(ones[1]).signed)
     with pytest.raises(UsageError, match="something else was decided"):
         bob.signs(ones[1], LATER_MS)
-    faulty = Person("bob", begun(ABC, 2))  # the same governor, signing both
+    faulty = Person("bob", initial_charter(ABC, 2))  # the same governor, signing both
     faulty.lists.add(cleo.sees.find(ones[1]).signed)
     faulty.signs(ones[1], LATER_MS)
-    meet(faulty, cleo)
-    meet(ann, bob)
+    sync_all(faulty, cleo)
+    sync_all(ann, bob)
     assert ann.holds != cleo.holds
-    meet(ann, cleo)
+    sync_all(ann, cleo)
     for person in (ann, cleo):
         assert person.sees.newest.clash is not None
         assert len(person.sees.standing) == 2
     found = ann.proposes(LATER_MS + 1, networks=(COPY,))
-    meet(ann, cleo)
+    sync_all(ann, cleo)
     cleo.signs(found, LATER_MS + 1)  # it succeeds one of the two
-    meet(ann, cleo)
+    sync_all(ann, cleo)
     assert ann.holds == cleo.holds
     assert ann.sees.newest.clash is None
 
@@ -237,13 +237,13 @@ def test_one_governor_cannot_fill_the_board(people: list[Person]) -> None:
     for n in range(20):
         ann.proposes(LATER_MS + n, why=str(n), threshold=3)
     found = bob.proposes(LATER_MS - 1, threshold=1)
-    meet(ann, bob)
+    sync_all(ann, bob)
     assert len(ann.sees.proposals) == proposals.OPEN_MAX + 1
     assert ann.stage(found, LATER_MS) is Stage.OPEN
 
 
 def test_outsiders_list_belongs_to_another_charter(people: list[Person]) -> None:
-    other = begun(("eve", "ann", "bob"), 1)  # it names two of them
+    other = initial_charter(("eve", "ann", "bob"), 1)  # it names two of them
     before = people[0].holds
     people[0].lists.add(other)
     assert people[0].holds == before
@@ -253,7 +253,7 @@ def test_outsiders_list_belongs_to_another_charter(people: list[Person]) -> None
 def test_proposal_from_the_future_is_not_signed(people: list[Person]) -> None:
     ann, bob, _ = people
     found = ann.proposes(START_MS + 10_000 * DAY_MS, threshold=3)
-    meet(ann, bob)
+    sync_all(ann, bob)
     with pytest.raises(UsageError, match="compare your clocks"):
         bob.signs(found, LATER_MS)
 
@@ -274,7 +274,7 @@ def test_fork_names_its_origin(people: list[Person]) -> None:
 def changed(change: Callable[[ServiceManifest], object]) -> ServiceManifest:
     """A list with one invalid field."""
     manifest = charters.next_manifest(
-        begun(ABC, 2).payload, Changes(add=key_of("dora")), proposer=key_of("ann")[0],
+        initial_charter(ABC, 2).payload, Changes(add=key_of("dora")), proposer=key_of("ann")[0],
         now_ms=LATER_MS,
     )  # fmt: skip
     service.check_manifest(manifest)
@@ -353,7 +353,9 @@ def test_differences_show_old_and_new_values(people: list[Person]) -> None:
 def test_the_largest_charter_fits_into_a_record() -> None:
     names = [f"governor {n}" for n in range(16)]
     others = [f"another {n}" for n in range(16)]
-    charter = begun(names, 16, changes=Changes(networks=tuple(f"{n:032x}" for n in range(200))))
+    charter = initial_charter(
+        names, 16, changes=Changes(networks=tuple(f"{n:032x}" for n in range(200)))
+    )
     person = Person(names[0], charter)
     signed = person.sees.propose(
         person.key, Changes(add=key_of(*others), remove=key_of(*names), threshold=16), LATER_MS
@@ -371,15 +373,15 @@ def test_lists_are_followed_in_any_arrival_order(people: list[Person]) -> None:
         {"threshold": 1}, {"networks": (NETWORK,)},
     ]):  # fmt: skip
         found = ann.proposes(LATER_MS + n, **change)
-        meet(ann, bob)
+        sync_all(ann, bob)
         if ann.holds.version < LATER_MS + n:
             bob.signs(found, LATER_MS + n)
-            meet(ann, bob)
+            sync_all(ann, bob)
     message = ann.all_published()
     for seed in range(20):
         random.Random(seed).shuffle(message)
-        person = Person("eve", begun(ABC, 2))
+        person = Person("eve", initial_charter(ABC, 2))
         person.receives(message)
         assert person.holds == ann.holds
         assert len(person.lists.history(person.holds)) == 6
-    assert ServiceTracker(ann.charter_id).offer(begun(ABC, 2)) is Verdict.NEW
+    assert ServiceTracker(ann.charter_id).offer(initial_charter(ABC, 2)) is Verdict.NEW

@@ -9,7 +9,7 @@ from typing import Any
 
 import pytest
 import trio
-from community import DAY_MS, START_MS, begun, key_of
+from community import DAY_MS, START_MS, initial_charter, key_of
 from memory_wire import keypair_of
 from test_list_persistence import FullShutdown
 
@@ -27,7 +27,9 @@ from p2pnet.records.proposals import board_id, open_list_or_proposal
 pytestmark = pytest.mark.runs_on("virtual trio")
 
 ONE, TWO = "1" * 32, "2" * 32
-CHARTER = begun(("ann", "bob", "cleo"), 2, START_MS - DAY_MS, changes=Changes(networks=(ONE,)))
+CHARTER = initial_charter(
+    ("ann", "bob", "cleo"), 2, START_MS - DAY_MS, changes=Changes(networks=(ONE,))
+)
 ID = open_list_or_proposal(CHARTER).service_id
 
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 from pathlib import Path
 
 import pytest
-from community import DAY_MS, START_MS, Person, begun
+from community import DAY_MS, START_MS, Person, initial_charter
 
 from p2pnet.errors import UsageError
 from p2pnet.features.governance import charters
@@ -24,7 +24,7 @@ def test_default_charter_is_stored_and_validated(tmp_path: Path) -> None:
 
 
 def test_history_lists_each_decisions_changes() -> None:
-    ann = Person("ann", begun(("ann", "bob"), 1))
+    ann = Person("ann", initial_charter(("ann", "bob"), 1))
     ann.proposes(LATER_MS, why="only we", access={"train": "owner"})
     first, second = charters.history_json(ann.lists.history(ann.holds))
     assert first["changes"]["threshold"] == {"is": None, "would_be": 1}

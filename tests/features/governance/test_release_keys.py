@@ -10,7 +10,7 @@ import subprocess
 from pathlib import Path
 
 import pytest
-from community import DAY_MS, START_MS, Person, begun
+from community import DAY_MS, START_MS, Person, initial_charter
 from cryptography.hazmat.primitives import hashes
 from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.hazmat.primitives.serialization import (
@@ -39,7 +39,7 @@ def ann(tmp_path: Path) -> Person:
     public.write_bytes(
         KEY.public_key().public_bytes(Encoding.PEM, PublicFormat.SubjectPublicKeyInfo)
     )
-    person = Person("ann", begun(("ann",), 1))
+    person = Person("ann", initial_charter(("ann",), 1))
     with pytest.raises(NotFoundError, match="--release-key"):
         release_keys.pem_of(person.sees)
     person.proposes(START_MS + DAY_MS, release_key=release_keys.read_public(public))

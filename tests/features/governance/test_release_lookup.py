@@ -9,7 +9,7 @@ from pathlib import Path
 from unittest.mock import AsyncMock
 
 import pytest
-from community import DAY_MS, START_MS, Person, begun
+from community import DAY_MS, START_MS, Person, initial_charter
 from memory_client import MemorySession
 from memory_swarm import MemorySwarm
 from small_network import submit
@@ -48,7 +48,7 @@ class Node:
 
 
 def test_charter_resolves_to_its_latest_release_or_that_of_a_step() -> None:
-    ann = Person("ann", begun(("ann",), 1))
+    ann = Person("ann", initial_charter(("ann",), 1))
 
     def resolve(name: str) -> str:
         release = asyncio.run(released(Node(ann), name))  # type: ignore[arg-type]

@@ -10,7 +10,7 @@ import numpy as np
 import pytest
 from memory_client import MemorySession
 from memory_swarm import MemorySwarm
-from rounding_emulation import unlike
+from rounding_emulation import emulate_rounding
 from scale import first
 from small_network import Trained, plain_weights, submit, train
 
@@ -47,7 +47,7 @@ async def test_machines_that_round_differently_verify_each_other(
     tmp_path: Path, check: str
 ) -> None:
     async with MemorySwarm(tmp_path, "ab") as swarm:
-        await unlike(swarm, b="exact")
+        await emulate_rounding(swarm, b="exact")
         session = MemorySession(swarm)
         network = await submit(session, swarm["a"].peer_id, check=check)
         trained = await train(session, network, STEPS)
@@ -63,7 +63,7 @@ async def test_faulty_host_is_found_by_a_machine_that_rounds_differently(
     tmp_path: Path, corruption: str
 ) -> None:
     async with MemorySwarm(tmp_path, "ad") as swarm:
-        await unlike(swarm, d="exact")
+        await emulate_rounding(swarm, d="exact")
         session = MemorySession(swarm)
         swarm["d"].host.faults.make_runner = faulty_runner(lambda: (corruption, FAULTY_FROM))
         network = await submit(session, swarm["a"].peer_id, check="auto", **BOTH)
@@ -85,7 +85,7 @@ async def test_faulty_host_is_found_by_a_machine_that_rounds_differently(
 )
 async def test_honest_hosts_never_disagree(tmp_path: Path, settings: dict[str, Any]) -> None:
     async with MemorySwarm(tmp_path, "abc") as swarm:
-        await unlike(swarm, b="exact", c="twice")
+        await emulate_rounding(swarm, b="exact", c="twice")
         session = MemorySession(swarm)
         network = await submit(session, swarm["a"].peer_id, check="all", **settings)
         trained = await train(session, network, STEPS)
@@ -109,7 +109,7 @@ class Poisoner(StageRunner):
 
 async def test_host_that_trains_with_other_labels_is_excluded(tmp_path: Path) -> None:
     async with MemorySwarm(tmp_path, "ad") as swarm:
-        await unlike(swarm, d="exact")
+        await emulate_rounding(swarm, d="exact")
         session = MemorySession(swarm)
         swarm["d"].host.compute.make_runner = Poisoner
         network = await submit(session, swarm["a"].peer_id, check="auto")
@@ -119,7 +119,7 @@ async def test_host_that_trains_with_other_labels_is_excluded(tmp_path: Path) ->
 
 async def test_host_that_withholds_its_tensors_is_replaced(tmp_path: Path) -> None:
     async with MemorySwarm(tmp_path, "acd") as swarm:
-        await unlike(swarm, c="exact", d="twice")
+        await emulate_rounding(swarm, c="exact", d="twice")
         session = MemorySession(swarm)
         usual = swarm["c"].answer_hop
 
@@ -138,7 +138,7 @@ async def test_host_that_withholds_its_tensors_is_replaced(tmp_path: Path) -> No
 
 async def test_orchestrator_settles_a_dispute_between_two_hosts(tmp_path: Path) -> None:
     async with MemorySwarm(tmp_path, "acd") as swarm:
-        await unlike(swarm, c="exact", d="twice")
+        await emulate_rounding(swarm, c="exact", d="twice")
         session = MemorySession(swarm)
         swarm["d"].host.faults.make_runner = faulty_runner(lambda: ("random", FAULTY_FROM))
         await submit(session, swarm["a"].peer_id, hosts_min=0, name="other")  # keeps node "a" busy

@@ -115,7 +115,7 @@ class Read(nn.Module):
         return found
 
 
-def a_component(type: str, **changes: Any) -> Component:
+def make_component(type: str, **changes: Any) -> Component:
     own = ("optimizer", "optimizer_config", "stash", "device")
     options = {key: changes.pop(key) for key in own if key in changes}
     return Component("v", type, CONFIGS.get(type, {}) | changes, seed=0, **options)
@@ -129,7 +129,7 @@ def check_matches_torch(type: str, create: Callable[[], Callable[..., Tensor]]) 
         inputs = [torch.randint(7, (5, 4))]
     if type == "MaskedAttention":
         inputs[1] = torch.tensor([[1.0, 0.0]] * 5)
-    component = a_component(type)
+    component = make_component(type)
     torch.manual_seed(init_seed(0, "v"))
     plain = create()
     learning = isinstance(plain, nn.Module)
@@ -177,7 +177,7 @@ def check_param_shapes(type: str) -> None:
     """Checks the module's parameters against the catalogue's, in order."""
     kind = COMPONENTS[type]
     config = fill("v", kind.keys, CONFIGS.get(type, {}))
-    shapes = {name: tuple(param.shape) for name, param in a_component(type).params.items()}
+    shapes = {name: tuple(param.shape) for name, param in make_component(type).params.items()}
     assert list(shapes.items()) == list(kind.params(config).items())
 
 
@@ -200,7 +200,7 @@ def inputs_for(type: str, shapes: Sequence[tuple[int, ...]] = ()) -> list[Tensor
     return inputs
 
 
-def a_step(component: Component, inputs: Sequence[Tensor]) -> list[Tensor]:
+def run_step(component: Component, inputs: Sequence[Tensor]) -> list[Tensor]:
     """The output and the gradients of a training step, then the output of inference."""
     wanted = [True, False] if component.type == "MaskedAttention" else None
     output, _ = component.forward(0, inputs, wanted)

@@ -9,7 +9,7 @@ from p2pnet.vnode.inference.batching import BatchItem
 from p2pnet.vnode.training.stage_runner import StageRunner
 
 
-def hosted_all(graph: CompiledGraph) -> tuple[StageRunner, Stage]:
+def host_all(graph: CompiledGraph) -> tuple[StageRunner, Stage]:
     """A whole network on one host, which then is one stage."""
     hosted = StageRunner(graph, graph.vnodes())
     for vnode in hosted.vnodes:

@@ -75,7 +75,7 @@ MACHINES: Mapping[str, Callable[[], AbstractContextManager[None]]] = {
 }
 
 
-async def unlike(swarm: MemorySwarm, **machines: str) -> None:
+async def emulate_rounding(swarm: MemorySwarm, **machines: str) -> None:
     """Makes the named nodes round like the given machines, and computes all fingerprints."""
     for name, machine in machines.items():
         swarm[name].host.compute.within = MACHINES[machine]  # type: ignore[attr-defined]

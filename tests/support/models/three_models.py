@@ -32,7 +32,7 @@ OPTIMIZERS: dict[str, dict[str, Any]] = {
 Batch = tuple[Array, Array]
 
 
-def made(name: str) -> nn.Module:
+def seeded_model(name: str) -> nn.Module:
     """A zoo model with fixed weights, with Dropout and one RMSNorm added."""
     model = EXAMPLES[name].make()
     if isinstance(model, SkipMLP):
@@ -57,7 +57,7 @@ def options(name: str, optimizer: str, **settings: Any) -> dict[str, Any]:
 
 def graph_of(name: str, optimizer: str, **settings: Any) -> CompiledGraph:
     """The model's compiled graph."""
-    return load_spec(spec_of(made(name), name=name, **options(name, optimizer, **settings)))
+    return load_spec(spec_of(seeded_model(name), name=name, **options(name, optimizer, **settings)))
 
 
 def batches(name: str, steps: int, ragged: int = RAGGED_STEP) -> list[Batch]:
@@ -90,7 +90,7 @@ def torch_reference(
     """
     config = dict(OPTIMIZERS[optimizer])
     with one_thread():
-        model = made(name)
+        model = seeded_model(name)
         place = _draw_as_vnodes_do(model)
         updates = getattr(torch.optim, config.pop("type"))(model.parameters(), **config)
         losses = []

@@ -6,7 +6,7 @@ from typing import Any
 
 import numpy as np
 import pytest
-from one_stage import hosted_all, part
+from one_stage import host_all, part
 from small_network import plain_output, small_graph
 
 from p2pnet.hops.tensors import Array
@@ -19,7 +19,7 @@ def rows(count: int, seed: int = 1) -> Array:
 
 
 def test_each_request_gets_its_own_rows() -> None:
-    hosted, stage = hosted_all(small_graph())
+    hosted, stage = host_all(small_graph())
     given = [rows(count, seed=count) for count in (1, 4, 2)]
     results = run_batch(hosted.do_infer, stage, ("out",), [part(stage, x) for x in given])
     for x, result in zip(given, results, strict=True):
@@ -28,7 +28,7 @@ def test_each_request_gets_its_own_rows() -> None:
 
 
 def test_requests_are_computed_in_one_call(monkeypatch: pytest.MonkeyPatch) -> None:
-    hosted, stage = hosted_all(small_graph())
+    hosted, stage = host_all(small_graph())
     calls: list[int] = []
     real = hosted.do_infer
 
@@ -42,7 +42,7 @@ def test_requests_are_computed_in_one_call(monkeypatch: pytest.MonkeyPatch) -> N
 
 
 def test_invalid_input_fails_only_its_own_request() -> None:
-    hosted, stage = hosted_all(small_graph())
+    hosted, stage = host_all(small_graph())
     bad = rows(2)
     bad[1, 3] = np.nan
     good, refused, other = run_batch(

@@ -15,9 +15,9 @@ from component_cases import (
     LANGUAGE_TYPES,
     NUMBERS,
     Read,
-    a_component,
     check_matches_torch,
     check_param_shapes,
+    make_component,
 )
 from torch import Tensor, nn
 
@@ -175,7 +175,7 @@ def test_forward_and_backward_match_torch(type: str) -> None:
 
 def test_outputs_and_gradients_are_contiguous() -> None:
     """As after a hop, since later results may depend on the memory layout."""
-    component = a_component("Transpose")
+    component = make_component("Transpose")
     output, _ = component.forward(0, [torch.randn(3, 2, 6)])
     (gradient,), _ = component.backward(0, [torch.randn(3, 6, 2)])
     assert output.is_contiguous()
@@ -184,7 +184,7 @@ def test_outputs_and_gradients_are_contiguous() -> None:
 
 
 def test_a_tied_weight_has_two_entries_and_one_gradient() -> None:
-    component = a_component("Embedding")
+    component = make_component("Embedding")
     torch.manual_seed(init_seed(0, "v"))
     plain = nn.Embedding(7, 6)
     tokens = torch.tensor([[1, 1], [6, 2]])
@@ -203,7 +203,7 @@ def test_a_tied_weight_has_two_entries_and_one_gradient() -> None:
 
 
 def test_running_statistics_are_held_until_the_step() -> None:
-    component, plain = a_component("BatchNorm1d"), nn.BatchNorm1d(2)
+    component, plain = make_component("BatchNorm1d"), nn.BatchNorm1d(2)
     fresh = component.state()
     for part in range(3):
         x = torch.randn(5, 2, 6) + part
@@ -224,7 +224,7 @@ def test_running_statistics_are_held_until_the_step() -> None:
 
 
 def test_stashing_component_keeps_held_buffers_across_steps() -> None:
-    component = a_component("BatchNorm1d", stash=1)
+    component = make_component("BatchNorm1d", stash=1)
     component.forward(1, [torch.randn(5, 2, 6)])
     held = component.held_buffers()
     component.forward(2, [torch.randn(5, 2, 6)])  # of the next step
@@ -235,8 +235,8 @@ def test_stashing_component_keeps_held_buffers_across_steps() -> None:
 
 def test_a_stashed_pass_keeps_the_weights_of_its_forward() -> None:
     options: dict[str, Any] = {"optimizer": "SGD", "optimizer_config": {"lr": 1.0}}
-    component = a_component("Linear", stash=1, **options)
-    plain = a_component("Linear", **options)
+    component = make_component("Linear", stash=1, **options)
+    plain = make_component("Linear", **options)
     x, gradient = torch.randn(2, 6), torch.randn(2, 4)
     component.forward(1, [x])
     component.forward(2, [x])
@@ -251,7 +251,7 @@ def test_a_stashed_pass_keeps_the_weights_of_its_forward() -> None:
 
 
 def test_random_numbers_follow_the_seed() -> None:
-    component = a_component("Dropout", p=0.5)
+    component = make_component("Dropout", p=0.5)
     assert component.draws
     x = torch.ones(4, 50)
     before = torch.random.get_rng_state()
@@ -263,11 +263,11 @@ def test_random_numbers_follow_the_seed() -> None:
     assert torch.equal(one, F.dropout(x, 0.5))
     assert torch.equal(component.infer([x]), x)
     assert draw_seed(0, "drop", 3, 1) == 0xDCC41052ADE2870B
-    assert not a_component("Linear").draws
+    assert not make_component("Linear").draws
 
 
 def test_gradient_clipping_matches_torch() -> None:
-    component = a_component("Linear", optimizer_config={"lr": 1.0})
+    component = make_component("Linear", optimizer_config={"lr": 1.0})
     torch.manual_seed(init_seed(0, "v"))
     plain = nn.Linear(6, 4)
     x, gradient = torch.randn(3, 6), torch.randn(3, 4)
@@ -289,7 +289,7 @@ def test_gradient_clipping_matches_torch() -> None:
 
 def test_token_embedding_validates_its_tokens() -> None:
     with pytest.raises(MalformedError, match="got tokens 0 to 7, but it has 7"):
-        a_component("TokenEmbedding").infer([torch.zeros(1, 2, 6), torch.tensor([[0, 7]])])
+        make_component("TokenEmbedding").infer([torch.zeros(1, 2, 6), torch.tensor([[0, 7]])])
 
 
 @pytest.mark.parametrize("hidden", [0, 5])
@@ -301,7 +301,7 @@ def test_local_head_is_a_loss_with_weights(loss: str, over: str, hidden: int) ->
         "loss": loss, "over": over, "hidden": hidden, "in_features": 6 if over == "last" else 12,
         "out_features": 3, "class_dim": -1,
     }  # fmt: skip
-    head = a_component("LocalHead", **config)
+    head = make_component("LocalHead", **config)
     assert head.is_loss
     x = torch.randn(2, *shape)
     places = (2, 4) if over == "last" else (2,)
@@ -320,7 +320,7 @@ def test_local_head_is_a_loss_with_weights(loss: str, over: str, hidden: int) ->
 
 
 def test_gradients_are_held_until_applied() -> None:
-    component = a_component("Linear", optimizer="SGD", optimizer_config={"lr": 1.0})
+    component = make_component("Linear", optimizer="SGD", optimizer_config={"lr": 1.0})
     before = component.state()
     component.forward("k", [torch.ones(2, 6)])
     _, gradients = component.backward("k", [torch.ones(2, 4)])
@@ -331,14 +331,14 @@ def test_gradients_are_held_until_applied() -> None:
 
 def test_backward_pass_stays_within_the_component() -> None:
     source = torch.ones(2, 6, requires_grad=True)
-    component = a_component("Linear")
+    component = make_component("Linear")
     component.forward("k", [source * 2])
     component.backward("k", [torch.ones(2, 4)])
     assert source.grad is None
 
 
 def test_only_requested_gradients_are_computed() -> None:
-    component = a_component("Add")
+    component = make_component("Add")
     component.forward("k", [torch.ones(2, 3)] * 2, [True, False])
     (wanted, unwanted), params = component.backward("k", [torch.ones(2, 3)])
     assert wanted is not None
@@ -349,7 +349,7 @@ def test_only_requested_gradients_are_computed() -> None:
 
 
 def test_gradients_of_several_consumers_are_summed_in_order() -> None:
-    component = a_component("ReLU")
+    component = make_component("ReLU")
     component.forward("k", [torch.ones(1, 1)])
     big, small = torch.full((1, 1), 1e8), torch.full((1, 1), 1.0)
     (in_order,), _ = component.backward("k", [big, -big, small])
@@ -361,13 +361,13 @@ def test_gradients_of_several_consumers_are_summed_in_order() -> None:
 
 def test_losses() -> None:
     prediction = torch.tensor([[2.0, 1.0], [0.0, 3.0], [1.0, 0.0]])
-    loss, metrics = a_component("CrossEntropyLoss").forward(
+    loss, metrics = make_component("CrossEntropyLoss").forward(
         0, [prediction, torch.tensor([0, 0, 0])], [True, False]
     )
     expected = nn.functional.cross_entropy(prediction, torch.tensor([0, 0, 0]))
     assert torch.equal(loss, expected)
     assert metrics == Metrics(float(expected), 2, 3)
-    component = a_component("MSELoss")
+    component = make_component("MSELoss")
     _, metrics = component.forward(0, [prediction, torch.zeros(3, 2)], [True, False])
     assert metrics == Metrics(2.5, 0, 3)
     (half, target), _ = component.backward(0, [], 0.5)
@@ -401,7 +401,7 @@ def test_losses_are_bit_identical_to_torch(type: str, config: dict[str, Any]) ->
     tensors = {key: torch.tensor(value) for key, value in config.items() if "weight" in key}
     expected = getattr(nn, type)(**config | tensors)(prediction, target)
     expected.backward()
-    component = a_component(type, **config)
+    component = make_component(type, **config)
     loss, metrics = component.forward(0, [prediction, target], [True, False])
     assert torch.equal(loss, expected)
     assert torch.equal(component.backward(0, [])[0][0], prediction.grad)  # type: ignore[arg-type]
@@ -411,7 +411,7 @@ def test_losses_are_bit_identical_to_torch(type: str, config: dict[str, Any]) ->
 
 
 def test_fully_ignored_targets_give_zero_loss() -> None:
-    component = a_component("CrossEntropyLoss")
+    component = make_component("CrossEntropyLoss")
     target = torch.full((2,), -100)
     _, metrics = component.forward(0, [torch.ones(2, 3), target], [True, False])
     assert metrics == Metrics(0.0, 0, 1)
@@ -420,7 +420,7 @@ def test_fully_ignored_targets_give_zero_loss() -> None:
 
 def test_pixelwise_classes() -> None:
     prediction, target = torch.randn(2, 3, 4), torch.zeros(2, 4, dtype=torch.int64)
-    loss, metrics = a_component("CrossEntropyLoss").forward(0, [prediction, target])
+    loss, metrics = make_component("CrossEntropyLoss").forward(0, [prediction, target])
     assert torch.equal(loss, nn.functional.cross_entropy(prediction, target))
     assert metrics is not None
     assert metrics.samples == 8
@@ -458,7 +458,7 @@ BAD_INPUTS = {
 @pytest.mark.parametrize("name", BAD_INPUTS)
 def test_invalid_inputs_are_refused(name: str) -> None:
     type, inputs = BAD_INPUTS[name]
-    component = a_component(type)
+    component = make_component(type)
     with pytest.raises(MalformedError, match=r"^v "):
         component.forward("k", inputs)
     with pytest.raises(MalformedError, match=r"^v "):
@@ -472,7 +472,7 @@ def test_invalid_inputs_are_refused(name: str) -> None:
 def test_batch_norm_refuses_one_value_per_channel(
     type: str, few: tuple[int, ...], enough: tuple[int, ...]
 ) -> None:
-    component = a_component(type)
+    component = make_component(type)
     with pytest.raises(
         MalformedError, match=rf"^v \({type}\) got one value per channel, .* larger b"
     ):
@@ -482,7 +482,7 @@ def test_batch_norm_refuses_one_value_per_channel(
 
 
 def test_mismatched_gradient_leaves_the_pass_intact() -> None:
-    component = a_component("Linear")
+    component = make_component("Linear")
     component.forward("k", [torch.ones(2, 6)])
     for gradient in (torch.ones(2, 1), torch.ones(1, 4), torch.ones(2, 4, dtype=torch.float64)):
         with pytest.raises(MalformedError, match=r"v got a gradient"):
@@ -508,7 +508,7 @@ def test_oversized_component_raises_a_resource_error() -> None:
 
 
 def stepped(optimizer: str, config: dict[str, object], steps: int = 2) -> Component:
-    component = a_component("Linear", optimizer=optimizer, optimizer_config=config)
+    component = make_component("Linear", optimizer=optimizer, optimizer_config=config)
     for _ in range(steps):
         component.forward(0, [torch.ones(2, 6)])
         component.apply(component.backward(0, [torch.ones(2, 4)])[1])
@@ -612,7 +612,7 @@ def test_mismatched_state_changes_nothing() -> None:
 @pytest.mark.parametrize("shape", [(2, 6), (3, 5, 6)])
 def test_a_linears_gradients_are_within_the_bound(shape: tuple[int, ...]) -> None:
     generator = torch.Generator().manual_seed(11)
-    component = a_component("Linear")
+    component = make_component("Linear")
     for scale in (1e-3, 1.0, 1e3):
         x = scale * torch.randn(shape, generator=generator)
         output, _ = component.forward(0, [x])
@@ -622,12 +622,12 @@ def test_a_linears_gradients_are_within_the_bound(shape: tuple[int, ...]) -> Non
 
 
 def test_other_layers_have_no_gradient_bound() -> None:
-    component = a_component("Linear")
+    component = make_component("Linear")
     output, _ = component.forward(0, [torch.full((2, 6), 1e30)])
     _, gradients = component.backward(0, [torch.full_like(output, 1e30)])
     assert not all(bool(torch.isfinite(gradient).all()) for gradient in gradients)
     assert component.bound > 1e37, "it overflows, and the bound says that it might"
-    norm = a_component("LayerNorm")
+    norm = make_component("LayerNorm")
     output, _ = norm.forward(0, [torch.randn(2, 6)])
     norm.backward(0, [torch.ones_like(output)])
     assert norm.bound == float("inf")
@@ -636,4 +636,4 @@ def test_other_layers_have_no_gradient_bound() -> None:
 def test_language_layers_are_refused_without_their_feature(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(wiring, "find_spec", lambda package: None)
     with pytest.raises(UsageError, match=r"needs the package p2pnet\.features\.language"):
-        a_component("RotaryAttention")
+        make_component("RotaryAttention")

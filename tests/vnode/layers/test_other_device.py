@@ -12,10 +12,10 @@ from component_cases import (
     GROUPED,
     LANGUAGE_TYPES,
     SAMPLE,
-    a_component,
-    a_step,
     check_same,
     inputs_for,
+    make_component,
+    run_step,
 )
 from other_device import DEVICE, CudaWouldFail, other_device
 from torch import Tensor
@@ -32,7 +32,7 @@ from p2pnet.vnode.layers import attention
     "type", sorted(set(COMPONENTS) - LANGUAGE_TYPES - {"TiedLinear", "HivemindExpert"})
 )
 def test_every_component(type: str) -> None:
-    check_same(lambda device: a_step(a_component(type, device=device), inputs_for(type)))
+    check_same(lambda device: run_step(make_component(type, device=device), inputs_for(type)))
 
 
 @pytest.mark.parametrize(
@@ -52,7 +52,7 @@ def test_every_component(type: str) -> None:
 )
 def test_further_settings(type: str, config: dict[str, Any], shapes: list[tuple[int, ...]]) -> None:
     inputs = inputs_for(type, shapes)
-    check_same(lambda device: a_step(a_component(type, device=device, **config), inputs))
+    check_same(lambda device: run_step(make_component(type, device=device, **config), inputs))
 
 
 @pytest.mark.parametrize("type", ["CrossEntropyLoss", "NLLLoss"])
@@ -60,14 +60,16 @@ def test_further_settings(type: str, config: dict[str, Any], shapes: list[tuple[
 def test_losses_of_classes(type: str, places: tuple[int, ...]) -> None:
     torch.manual_seed(0)
     inputs = [torch.randn(3, 4, *places), torch.randint(4, (3, *places))]
-    check_same(lambda device: a_step(a_component(type, device=device, weight=[1, 2, 3, 4]), inputs))
+    check_same(
+        lambda device: run_step(make_component(type, device=device, weight=[1, 2, 3, 4]), inputs)
+    )
 
 
 @pytest.mark.parametrize("type", ["LSTM", "GRU"])
 def test_recurrent_layers_give_gradients_in_eval_mode(type: str) -> None:
     def gradient(device: str) -> Sequence[Tensor]:
         x = inputs_for(type)[0].requires_grad_()
-        output = a_component(type, device=device, num_layers=2, dropout=0.5).flow([x])
+        output = make_component(type, device=device, num_layers=2, dropout=0.5).flow([x])
         return torch.autograd.grad(output, x, torch.ones_like(output))
 
     check_same(gradient)
@@ -81,7 +83,7 @@ def test_a_bad_index_never_reaches_the_device(type: str, index: float) -> None:
     config = select if type == "Function" else {"num_embeddings": 2}
     before = [torch.ones(1, 2, 6)] if type == "Function" else []
     with other_device():
-        component = a_component(type, device=DEVICE, **config)
+        component = make_component(type, device=DEVICE, **config)
         good = component.infer([*before, torch.tensor([[1.0, 0.0]])])
         with pytest.raises(MalformedError, match="use 0 to 1"):
             component.infer([*before, torch.tensor([[1.0, index]])])
@@ -101,7 +103,7 @@ def test_an_operation_that_is_not_deterministic_is_named(monkeypatch: pytest.Mon
     def forward(x: Tensor) -> Tensor:
         raise RuntimeError("some_cuda does not have a deterministic implementation, but you set")
 
-    component = a_component("ReLU")
+    component = make_component("ReLU")
     monkeypatch.setattr(component.module, "forward", forward)
     with pytest.raises(ResourceError, match=r"needs some_cuda.* --device cpu"):
         component.infer([torch.ones(1, 2)])

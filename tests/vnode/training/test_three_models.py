@@ -18,10 +18,10 @@ from three_models import (
     MODELS,
     batches,
     graph_of,
-    made,
     one_thread,
     parts,
     placements,
+    seeded_model,
     torch_reference,
     worst_error,
 )
@@ -98,7 +98,7 @@ def trained(
     steps: int,
 ) -> tuple[dict[str, Array], list[float]]:
     """Trains on these hosts, and returns the state_dict and the losses."""
-    states = states_of(made(name), graph)
+    states = states_of(seeded_model(name), graph)
     hosts = {host: StageRunner(graph, vnodes) for host, vnodes in placed.items()}
     for host, vnodes in placed.items():
         for vnode in vnodes:
@@ -151,7 +151,7 @@ def test_chain_equals_torch(
     error, tensor = worst_error(ours, plain)
     assert error <= EXACT, f"{tensor}: {error:.1e}"
     assert np.allclose(losses, expected, rtol=1e-5)
-    for key, first in made(name).state_dict().items():
+    for key, first in seeded_model(name).state_dict().items():
         assert not np.array_equal(ours[key], first.numpy()), f"{key} has not moved"
 
 

@@ -15,7 +15,7 @@ from pathlib import Path
 import pytest
 from family import MARK, Family
 from swarm import START_S, STOP_S, Node, Result, run, until
-from world import Stock, World, loaded
+from world import Stock, World, preloaded_fork_server
 
 from p2pnet.base import keys
 from p2pnet.base.keys import KeyPair
@@ -75,7 +75,7 @@ def spoiled(name: str) -> dict[str, object]:
 
 def lookup(world: World, *arguments: str) -> Result:
     """Runs the lookup program that a node uses."""
-    return run([*LOOKUP, *arguments], world.swarm.env, server=loaded())
+    return run([*LOOKUP, *arguments], world.swarm.env, server=preloaded_fork_server())
 
 
 def error_of(done: Result, code: int) -> str:
@@ -166,7 +166,7 @@ def test_a_terminated_lookup_leaves_nothing_behind(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setitem(world.swarm.env, "TMPDIR", str(tmp_path))
-    process, family = world.start([*LOOKUP, silent], loaded())
+    process, family = world.start([*LOOKUP, silent], preloaded_fork_server())
     until(family.daemons, START_S, "the Go daemon runs")
     process.signal(number)
     assert process.wait() != 0

@@ -6,7 +6,7 @@ import os
 import sys
 
 from swarm import run
-from world import loaded
+from world import preloaded_fork_server
 
 _TRIED = """
 import json
@@ -51,7 +51,7 @@ ERROR_MAX = {
 
 
 def test_every_codec_carries_a_tensor_both_ways() -> None:
-    done = run([sys.executable, "-c", _TRIED], dict(os.environ), server=loaded())
+    done = run([sys.executable, "-c", _TRIED], dict(os.environ), server=preloaded_fork_server())
     assert done.rc == 0, done.err
     errors = done.json
     assert errors.pop("flat") == 0  # constant tensors are sent uncompressed

@@ -18,7 +18,17 @@ from calling import LINEAR, UID, WIDTH, descend, samples
 from digits import one_thread
 from swarm import START_S, Node
 from torch import nn
-from world import ASK_S, Gateway, Stock, StockError, World, loaded, packed, unpack, until_observed
+from world import (
+    ASK_S,
+    Gateway,
+    Stock,
+    StockError,
+    World,
+    packed,
+    preloaded_fork_server,
+    unpack,
+    until_observed,
+)
 
 from p2pnet.hops.tensors import Array
 
@@ -213,7 +223,7 @@ def mix(world: World, served: Served, prefix: str) -> None:
     served.client.until_found(*(uid.replace("ffn", prefix) for uid in GRID))
     script = Path(__file__).with_name("mixture.py")
     command = [sys.executable, str(script), served.gateway.addrs[0], prefix, "6"]
-    process, _ = world.start(command, loaded())
+    process, _ = world.start(command, preloaded_fork_server())
     line = process.next_line()
     assert line is not None, process.describe()
     output = json.loads(line)

@@ -14,7 +14,7 @@ from pathlib import Path
 import pytest
 from swarm import COMMAND, Node, Process, until
 from swarm import run as run_command
-from world import Gateway, World, loaded
+from world import Gateway, World, preloaded_fork_server
 
 LOOPBACK = ("--listen", "/ip4/127.0.0.1/tcp/0")
 NOBODY = "12D3KooWGDcJAbCAS4oip9F2NJact6PT4J5TNG6W2TP4ktajKrHE"
@@ -81,7 +81,9 @@ def command(node: Node, *options: str) -> Sequence[str]:
 
 def sentence(world: World, node: Node, *options: str) -> str:
     """The error message of a gateway that fails to start."""
-    return run_command(command(node, *options), world.swarm.env, server=loaded()).sentence()
+    return run_command(
+        command(node, *options), world.swarm.env, server=preloaded_fork_server()
+    ).sentence()
 
 
 def left(gateway: Gateway) -> list[Path]:
@@ -158,13 +160,13 @@ def test_a_stopped_daemon_does_not_block_shutdown(world: World, gateway: Gateway
 
 def test_a_missing_node_is_reported(world: World, tmp_path: Path) -> None:
     ask = [*COMMAND, "gateway", "hivemind", "--data-dir", str(tmp_path / "none")]
-    output = run_command(ask, world.swarm.env, server=loaded()).sentence()
+    output = run_command(ask, world.swarm.env, server=preloaded_fork_server()).sentence()
     assert "no node is running in" in output
 
 
 def test_without_hivemind_it_says_what_to_install(world: World) -> None:
     ask = [sys.executable, "-c", NO_HIVEMIND, "gateway", "hivemind"]
-    output = run_command(ask, world.swarm.env, server=loaded()).sentence()
+    output = run_command(ask, world.swarm.env, server=preloaded_fork_server()).sentence()
     assert "pip install 'p2pnet[hivemind]'" in output
 
 
@@ -224,7 +226,7 @@ def test_a_swarm_that_is_down_is_waited_for_and_found_again(
 
 
 def test_clock_skew_is_reported(world: World, node: Node) -> None:
-    late, family = world.start([sys.executable, "-c", LATE_PEER], loaded())
+    late, family = world.start([sys.executable, "-c", LATE_PEER], preloaded_fork_server())
     addr = late.next_line()
     assert addr is not None
     gateway = world.launch_gateway(node, *LOOPBACK, "--initial-peers", addr.strip())
@@ -243,7 +245,9 @@ def test_libp2p_is_not_in_its_process(world: World) -> None:
         "names = [name for name in sys.modules if name.partition('.')[0] == 'libp2p']\n"
         "assert 'hivemind' in sys.modules and not names, names"
     )
-    done = run_command([sys.executable, "-c", script], world.swarm.env, server=loaded())
+    done = run_command(
+        [sys.executable, "-c", script], world.swarm.env, server=preloaded_fork_server()
+    )
     assert done.rc == 0, done.err
 
 

@@ -12,7 +12,7 @@ import pytest
 from calling import LINEAR, UID, WIDTH, samples
 from swarm import START_S
 from swarm import run as run_command
-from world import Gateway, Stock, StockError, World, loaded, until_observed
+from world import Gateway, Stock, StockError, World, preloaded_fork_server, until_observed
 
 from p2pnet.features.hivemind.swarm.dht_entries import VALID_S
 
@@ -45,7 +45,7 @@ def setup(world: World) -> Setup:
 
 def test_units_that_import_hivemind(world: World) -> None:
     script = str(Path(__file__).with_name("inside.py"))
-    done = run_command([sys.executable, script], world.swarm.env, server=loaded())
+    done = run_command([sys.executable, script], world.swarm.env, server=preloaded_fork_server())
     assert done.rc == 0, done.err
     assert done.out.count("check_") >= 10
 

@@ -9,7 +9,7 @@ import pytest
 import torch
 from manual import ROOT, blocks
 from swarm import run
-from world import World, loaded
+from world import World, preloaded_fork_server
 
 PAGE = ROOT / "docs" / "hivemind.md"
 
@@ -29,7 +29,7 @@ def test_an_expert_is_trained_and_its_weights_are_moved(world: World) -> None:
     client = world.stock(gateway.addrs)
     client.until_found("ffn.0")
     command = [sys.executable, str(folder / "train.py"), *gateway.addrs]
-    done = run(command, world.swarm.env, server=loaded())
+    done = run(command, world.swarm.env, server=preloaded_fork_server())
     losses = [float(loss) for loss in re.findall(r"^\d ([\d.]+)$", done.out, flags=re.MULTILINE)]
     assert len(losses) == 5, done
     assert losses[-1] < losses[0]
@@ -41,6 +41,6 @@ def test_an_expert_is_trained_and_its_weights_are_moved(world: World) -> None:
     torch.save(weights, folder / "checkpoint_last.pt")
     command = [sys.executable, str(folder / "move.py"), str(folder / "checkpoint_last.pt")]
     env = {**world.swarm.env, "P2PNET_DATA_DIR": str(node.data_dir)}
-    moved = run(command, env, server=loaded())
+    moved = run(command, env, server=preloaded_fork_server())
     assert moved.rc == 0, moved
     client.until_found("ffn.7")

@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 from swarm import run
-from world import loaded
+from world import preloaded_fork_server
 
 _COMMON = """
 import asyncio, json
@@ -168,7 +168,7 @@ print(json.dumps(told))
 def outcomes() -> Any:
     """The subprocess's results, shared because importing hivemind is slow."""
     command = [sys.executable, "-c", _COMMON + _READING + _HOLDING]
-    done = run(command, dict(os.environ), server=loaded())
+    done = run(command, dict(os.environ), server=preloaded_fork_server())
     assert done.rc == 0, done.err
     return done.json
 

@@ -46,7 +46,7 @@ _FORKED_LOOKUPS = Path(__file__).with_name("forked_lookups")
 
 
 @functools.cache
-def loaded() -> ForkServer:
+def preloaded_fork_server() -> ForkServer:
     """A fork server that has preloaded the imports of gateways and hivemind peers."""
     # By default torch starts a process for each peer, to clean up shared memory.
     os.environ.setdefault("HIVEMIND_MEMORY_SHARING_STRATEGY", "file_descriptor")
@@ -313,7 +313,9 @@ class World:
         command += ["--data-dir", str(node.data_dir)]
         if "--listen" not in options:
             command += ["--listen", LOOPBACK]
-        process, family = self.start([*command, *options], None if cold else loaded())
+        process, family = self.start(
+            [*command, *options], None if cold else preloaded_fork_server()
+        )
         self._gateways.append(Gateway(process, family, node))
         return self._gateways[-1]
 
@@ -392,7 +394,7 @@ class World:
 
     def _start_stock(self, options: dict[str, Any]) -> Stock:
         command = [sys.executable, str(_STOCK), json.dumps(options)]
-        self._stock.append(Stock(*self.start(command, loaded())))
+        self._stock.append(Stock(*self.start(command, preloaded_fork_server())))
         return self._stock[-1]
 
 
@@ -407,7 +409,7 @@ def _fork_lookup(asking: socket.socket, env: dict[str, str]) -> None:
     command, (stdout, stderr), _, _ = socket.recv_fds(asking, 1 << 16, 2)
     python, *arguments = command.decode().split("\0")
     arguments.remove("-P")  # already in effect in forked processes
-    lookup = loaded().start([python, *arguments], env, stderr)
+    lookup = preloaded_fork_server().start([python, *arguments], env, stderr)
     with asking, suppress(ConnectionError):  # the requester may be gone
         os.write(stdout, lookup.communicate(ASK_S))
         for each in (stdout, stderr):

@@ -6,7 +6,7 @@ from typing import Any
 
 import numpy as np
 import pytest
-from one_stage import hosted_all, part
+from one_stage import host_all, part
 from tiny_language import CONTEXT, language_graph, plain_greedy, plain_logits
 
 from p2pnet.features.language.generation.sampling import Sampler, Sampling
@@ -21,7 +21,7 @@ from p2pnet.vnode.inference.top_logits import TopLogits
 
 @pytest.mark.parametrize("cuts", [(5,), (1, 1, 1, 1, 1, 1), (3, 1, 7, 1, 1), (CONTEXT,)])
 def test_chunked_prefill_matches_the_whole_sequence(cuts: tuple[int, ...]) -> None:
-    hosted, stage = hosted_all(language_graph())
+    hosted, stage = host_all(language_graph())
     tokens = np.random.default_rng(7).integers(0, 256, sum(cuts))
     session, found, at = Session(), [], 0
     for chunk_length in cuts:
@@ -35,7 +35,7 @@ def test_chunked_prefill_matches_the_whole_sequence(cuts: tuple[int, ...]) -> No
 
 
 def test_only_top_logits_are_sent_if_requested() -> None:
-    hosted, stage = hosted_all(language_graph())
+    hosted, stage = host_all(language_graph())
     tokens = np.random.default_rng(7).integers(0, 256, (2, 3))
     pieces = [part(stage, row[None]) for row in tokens]
     turns = [
@@ -52,7 +52,7 @@ def test_only_top_logits_are_sent_if_requested() -> None:
 
 
 def test_logprobs_are_computed_on_the_host() -> None:
-    hosted, stage = hosted_all(language_graph())
+    hosted, stage = host_all(language_graph())
     tokens = np.random.default_rng(7).integers(0, 256, 6)
     following = (*tokens[1:].tolist(), 0)
     turn = SessionChunk(
@@ -69,7 +69,7 @@ def test_logprobs_are_computed_on_the_host() -> None:
 
 
 def test_host_generates_until_a_sequence_ends_or_time_is_up() -> None:
-    hosted, stage = hosted_all(language_graph())
+    hosted, stage = host_all(language_graph())
     texts = np.random.default_rng(7).integers(0, 256, (2, 3))
     wanted = [list(plain_greedy(text, 6)) for text in texts]
 
@@ -101,7 +101,7 @@ def test_sequences_join_and_leave_a_batch(room: int, monkeypatch: pytest.MonkeyP
     """Each gets the same logits as alone, and none keeps the memory of finished ones alive."""
     monkeypatch.setattr("p2pnet.features.language.layers.kv_cache.BLOCK", room)
     monkeypatch.setattr("p2pnet.features.language.layers.kv_cache._SOON", 1)
-    hosted, stage = hosted_all(language_graph())
+    hosted, stage = host_all(language_graph())
     texts = np.random.default_rng(3).integers(0, 256, (4, CONTEXT))
     sessions, at = [Session() for _ in texts], [0] * len(texts)
 
@@ -138,7 +138,7 @@ def test_sequences_join_and_leave_a_batch(room: int, monkeypatch: pytest.MonkeyP
 
 
 def test_captured_graphs_stay_within_their_limit() -> None:
-    hosted, stage = hosted_all(language_graph(trainable=False, context=CONTEXT))
+    hosted, stage = host_all(language_graph(trainable=False, context=CONTEXT))
 
     def decode(texts: int) -> list[Array]:
         """The logits after the fourth token, by which time a graph is captured if it fits."""

@@ -4,9 +4,9 @@ import pytest
 import torch
 from component_cases import (
     GROUPED,
-    a_component,
     check_same,
     inputs_for,
+    make_component,
 )
 from torch import Tensor
 
@@ -22,7 +22,7 @@ SEQUENCES = (
 
 @pytest.mark.parametrize("type", SEQUENCES)
 def test_chunks_match_the_whole_sequence(type: str) -> None:
-    component = a_component(type, **({"bidirectional": False} if type == "GRU" else {}))
+    component = make_component(type, **({"bidirectional": False} if type == "GRU" else {}))
     x = torch.randn(3, 9, 6)
     inputs = [x] * (3 if type.startswith("Scaled") else 1)
     whole = component.infer(inputs)
@@ -42,7 +42,7 @@ def test_chunks_match_the_whole_sequence(type: str) -> None:
 
 
 def test_positions_continue_across_chunks_up_to_the_limit() -> None:
-    component = a_component("PositionalEmbedding")
+    component = make_component("PositionalEmbedding")
     x = torch.randn(1, 9, 6)
     cache = new_cache(component)
     assert cache is not None
@@ -51,15 +51,15 @@ def test_positions_continue_across_chunks_up_to_the_limit() -> None:
     assert torch.equal(torch.cat(parts, dim=1), component.infer([x]))
     with pytest.raises(MalformedError, match="v supports 9 tokens, but the sequence now has 10"):
         infer_cached(component, [x[:, :1]], caches)
-    assert new_cache(a_component("Linear")) is None
-    assert new_cache(a_component("MultiheadAttention", causal=False)) is None
+    assert new_cache(make_component("Linear")) is None
+    assert new_cache(make_component("MultiheadAttention", causal=False)) is None
 
 
 def test_gqa_with_a_kv_cache_on_other_device() -> None:
     inputs = inputs_for("ScaledDotProductAttention", GROUPED)
 
     def in_parts(device: str) -> list[Tensor]:
-        component = a_component("ScaledDotProductAttention", device=device)
+        component = make_component("ScaledDotProductAttention", device=device)
         cache = new_cache(component)
         assert cache is not None
         parts = zip(*(tensor.split([2, 2, 1], dim=2) for tensor in inputs), strict=True)

@@ -9,12 +9,12 @@ import torch
 import torch.nn.functional as F
 from component_cases import (
     LANGUAGE_TYPES,
-    a_component,
-    a_step,
     check_matches_torch,
     check_param_shapes,
     check_same,
     inputs_for,
+    make_component,
+    run_step,
 )
 from torch import Tensor, nn
 
@@ -132,19 +132,19 @@ def test_forward_and_backward_match_torch(type: str) -> None:
 
 @pytest.mark.parametrize("type", sorted(LANGUAGE_TYPES))
 def test_other_device_matches_cpu(type: str) -> None:
-    check_same(lambda device: a_step(a_component(type, device=device), inputs_for(type)))
+    check_same(lambda device: run_step(make_component(type, device=device), inputs_for(type)))
 
 
 def test_sliding_window_with_gqa_on_other_device() -> None:
     config = {"num_heads": 4, "num_kv_heads": 2, "window": 2}
     inputs = inputs_for("RotaryAttention", [(5, 6)])
     check_same(
-        lambda device: a_step(a_component("RotaryAttention", device=device, **config), inputs)
+        lambda device: run_step(make_component("RotaryAttention", device=device, **config), inputs)
     )
 
 
 def test_chunkwise_delta_rule_matches_the_recurrent_form() -> None:
-    component = a_component("GatedDeltaNet")
+    component = make_component("GatedDeltaNet")
     torch.manual_seed(init_seed(0, "v"))
     plain, x = Recurrent(), torch.randn(2, 70, 6, requires_grad=True)
     expected = plain(x)
