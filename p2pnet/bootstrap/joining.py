@@ -243,7 +243,7 @@ class Joining:
 
         Args:
             bootstrap: multiaddrs with /p2p/.
-            ways_in: functions that look up introductions, by name.
+            hivemind_swarms: functions that look up introductions, by the swarm's name.
         """
         lookups = dict(hivemind_swarms or {})
         self.start_from(bootstrap)

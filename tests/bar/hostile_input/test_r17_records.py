@@ -44,7 +44,7 @@ from p2pnet.dht.request_handler import SenderRates
 from p2pnet.dht.store import RecordStore
 from p2pnet.dht.wire import KAD_PROTOCOL, RECORD_PROTOCOL, Kind, Message
 from p2pnet.errors import MalformedError, UnreachableError
-from p2pnet.records import manifest
+from p2pnet.records import manifest, validators
 from p2pnet.records import record as records
 from p2pnet.records.record import OpenRecord
 from p2pnet.records.validators import open_record
@@ -272,18 +272,18 @@ def _no_countersignature(patch: pytest.MonkeyPatch) -> None:
 
 
 def _no_grant(patch: pytest.MonkeyPatch) -> None:
-    patch.setattr(records, "grants", lambda manifest, peer_id: True)
+    patch.setattr(validators, "grants", lambda manifest, peer_id: True)
 
 
 def _no_key_check(patch: pytest.MonkeyPatch) -> None:
-    original = records.open_record
+    original = validators.open_record
 
     def lax(signed: object, key: bytes, wall_ms: int) -> OpenRecord:
         own = records.records_pb2.Record.FromString(signed.payload).key  # type: ignore[attr-defined]
         opened = original(signed, own, wall_ms)  # type: ignore[arg-type]
         return dataclasses.replace(opened, key=key)
 
-    patch.setattr(records, "open_record", lax)
+    patch.setitem(globals(), "open_record", lax)
 
 
 def _no_canonical_form(patch: pytest.MonkeyPatch) -> None:
@@ -293,12 +293,12 @@ def _no_canonical_form(patch: pytest.MonkeyPatch) -> None:
         except Exception as error:
             raise MalformedError("no such message") from error
 
-    patch.setattr(records, "parse_canonical", lax)
+    patch.setattr(validators, "parse_canonical", lax)
     patch.setattr(manifest, "parse_canonical", lax)
 
 
 def _no_bound_on_replay(patch: pytest.MonkeyPatch) -> None:
-    patch.setattr(records, "REPLAY_MS", 10**15)
+    patch.setattr(validators, "REPLAY_MS", 10**15)
 
 
 def _no_marks(patch: pytest.MonkeyPatch) -> None:
