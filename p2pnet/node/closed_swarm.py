@@ -23,7 +23,7 @@ from p2pnet.records.credentials import CREDENTIALS_MAX, open_credential, revocat
 
 logger = logging.getLogger(__name__)
 
-PEERS_MAX = 10_000  # peers
+PEERS_MAX = 10_000
 WARNED_MAX = 1000
 REVOCATIONS_EVERY_S = 5.0
 
@@ -110,10 +110,8 @@ class ClosedSwarm:
     def _why_not(self, peer_id: str, *, has_other: bool = False) -> str:
         if any(members.admits(peer_id) for members in self._lists):
             return ""
-        if not self._lists and not self._authorities:
-            return ""
         if not self._authorities:
-            return "it is not a member of this closed swarm"
+            return "it is not a member of this closed swarm" if self._lists else ""
         why = "this closed swarm needs a credential of its authority: join with --credential"
         if has_other:
             why = "its credential is not for this peer, or not by an authority of this closed swarm"

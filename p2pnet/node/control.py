@@ -146,22 +146,15 @@ class Control:
             for record in found.get(keys[vnode], [])[:1]:  # the record with the highest term
                 allocation = record.content
                 assert isinstance(allocation, records_pb2.Allocation)
-                host = pb.WhereIsRow(
+                row = functools.partial(
+                    pb.WhereIsRow,
                     vnode=vnode,
-                    peer_id=allocation.host,
-                    addrs=allocation.addrs,
                     epoch=allocation.epoch,
-                    role=allocation.role,
                     expires_in_s=max(0.0, record.expires_in_s),
                     cid=cid_of(keys[vnode]),
                 )
-                rows.append(host)
-                for peer_id in allocation.standbys:
-                    row = pb.WhereIsRow()
-                    row.CopyFrom(host)
-                    row.peer_id, row.role = peer_id, "standby"
-                    del row.addrs[:]
-                    rows.append(row)
+                rows += [row(peer_id=allocation.host, addrs=allocation.addrs, role=allocation.role)]
+                rows += [row(peer_id=peer_id, role="standby") for peer_id in allocation.standbys]
         return pb.WhereIsReply(rows=rows, serving=serving)
 
     async def _get_all(

@@ -89,16 +89,12 @@ class EventFile:
         return False
 
 
-def read_lines(path: Path, bytes_max: int = FILE_BYTES_MAX) -> list[str]:
+def read_lines(path: Path) -> list[str]:
     """Returns the lines of the rotated and the current file, oldest first, if they are readable."""
     lines: list[str] = []
     for file in (path.with_name(path.name + ".1"), path):
-        try:
-            with file.open("rb") as opened:
-                data = opened.read(bytes_max)
-        except OSError:
-            continue
-        lines += data.decode(errors="replace").splitlines()
+        with contextlib.suppress(OSError), file.open("rb") as opened:
+            lines += opened.read(FILE_BYTES_MAX).decode(errors="replace").splitlines()
     return lines
 
 
@@ -215,9 +211,8 @@ class EventBus:
         Raises:
             MalformedError: `since` is not a timestamp.
         """
-        before = [] if since is None else self.kept(since)
         if len(self._followers) >= FOLLOWERS_MAX:
-            for kept in before:
+            for kept in () if since is None else self.kept(since):
                 yield kept.line
             return
         queue: asyncio.Queue[StoredEvent] = asyncio.Queue(maxsize=_WAITING_MAX)
@@ -225,8 +220,7 @@ class EventBus:
         try:
             with self._lock:  # later events arrive through the queue
                 here = self._stamped("following", {})
-            if since is not None:
-                before = [kept for kept in self.kept(since) if kept.at < here.at]
+            before = [] if since is None else [k for k in self.kept(since) if k.at < here.at]
             for kept in (*before, here):
                 yield kept.line
             while True:
@@ -249,9 +243,7 @@ class EventBus:
         line = _dump(stamped)
         if len(line) > EVENT_BYTES_MAX:
             line = _dump(_shortened(stamped))
-        return StoredEvent(
-            at, line, str(fields.get("network", "")), str(fields.get("network_id", ""))
-        )
+        return _stored(at, line, fields)
 
     def _deliver(self, kept: StoredEvent) -> None:
         for waiting in self._followers:
@@ -277,9 +269,12 @@ def _parsed(lines: Sequence[str]) -> list[StoredEvent]:
             at = parse_timestamp(event["at"])
         except (ValueError, KeyError, TypeError, RecursionError, MalformedError):
             continue
-        network, network_id = event.get("network", ""), event.get("network_id", "")
-        found.append(StoredEvent(at, line, str(network), str(network_id)))
+        found.append(_stored(at, line, event))
     return found
+
+
+def _stored(at: Timestamp, line: str, fields: Mapping[str, Any]) -> StoredEvent:
+    return StoredEvent(at, line, str(fields.get("network", "")), str(fields.get("network_id", "")))
 
 
 def _shortened(stamped: dict[str, Any]) -> dict[str, Any]:

@@ -132,23 +132,21 @@ async def measure_matmul_gflops(
     """
     cache = data_dir / CACHE_NAME
     model = _cpu_model() + (f", {threads} threads" if threads > 1 else "")
-    known = _read_cache(cache, model)
-    if known is not None:
+    if (known := _read_cache(cache, model)) is not None:
         return known
     names = ("OMP_NUM_THREADS", "OPENBLAS_NUM_THREADS", "MKL_NUM_THREADS")
     try:
         result = await _measure(timeout_s, dict.fromkeys(names, str(threads)))
         gflops = _checked(result["gflops"])
         _write_cache(cache, model, gflops)
+        return gflops
     except trio.TooSlowError:
         log.warning(
             "measuring this machine's speed took more than %g s: it is announced as 0", timeout_s
         )
-        return 0.0
     except (OSError, subprocess.SubprocessError, ValueError, KeyError, TypeError) as error:
         log.warning("this machine's speed could not be measured: %s", error)
-        return 0.0
-    return gflops
+    return 0.0
 
 
 async def _measure(timeout_s: float, environment: Mapping[str, str], *device: str) -> Any:
@@ -167,22 +165,21 @@ async def _measure(timeout_s: float, environment: Mapping[str, str], *device: st
 
 
 def _cpu_model() -> str:
-    for line in read_kernel(Path("/proc/cpuinfo")).splitlines():
-        if line.startswith("model name"):
-            return line.partition(":")[2].strip()
-    return platform.processor() or platform.machine()
+    models = _values_of("model name", read_kernel(Path("/proc/cpuinfo")))
+    return models[0] if models else platform.processor() or platform.machine()
 
 
 def _devices_by_proc(proc: Path) -> list[str]:
-    names = []
     try:
-        for gpu in sorted(proc.iterdir()):
-            for line in (gpu / "information").read_text().splitlines():
-                if line.startswith("Model:"):
-                    names.append(line.partition(":")[2].strip())
+        texts = [(gpu / "information").read_text() for gpu in sorted(proc.iterdir())]
     except OSError:
         return []
-    return names
+    return [name for text in texts for name in _values_of("Model:", text)]
+
+
+def _values_of(key: str, text: str) -> list[str]:
+    """Returns the values of the "key: value" lines that start with `key`."""
+    return [line.partition(":")[2].strip() for line in text.splitlines() if line.startswith(key)]
 
 
 def _devices_by_tool(timeout_s: float) -> list[str]:

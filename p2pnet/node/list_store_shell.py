@@ -1,4 +1,8 @@
-"""Persists the signed lists that this node knows, and republishes those with too few copies."""
+"""Persists the signed lists that this node knows, and republishes those with too few copies.
+
+A signed list is a service's manifest, a version of a charter, a proposal or a revocation list. DHT
+records expire, but a list must stay available after its publisher has left.
+"""
 
 from __future__ import annotations
 
@@ -33,8 +37,8 @@ from p2pnet.v1 import common_pb2, records_pb2
 # often enough to notice that a publisher has left before its record expires.
 COPIES_MIN = 4
 COPIES_MAX = 12
-KEPT_TTL_S = 3600
-PUBLISHED_TTL_S = 24 * 3600
+KEPT_TTL_S = 3600  # for the records of a republished list
+PUBLISHED_TTL_S = 24 * 3600  # for those of its original publisher
 CHECK_S = 300.0  # plus up to 50 % jitter
 PAST_CHECKS = 12  # a charter's historical lists are checked this many times less often
 _SAVE_S = 2.0
@@ -80,10 +84,10 @@ class NodeDht(Dht):
         try:
             found = await super().get(key, timeout_s, quorum=quorum)
         except UnreachableError:
-            if not self.lists.lacking(key, ()):
+            if not self.lists.missing_from(key, ()):
                 raise
         self.lists.known.add_found(found)
-        return found + self.lists.lacking(key, found)
+        return found + self.lists.missing_from(key, found)
 
     def restore(self, held: StoreSnapshot) -> None:
         """Like `Dht.restore`, but also recovers the lists in records, including expired ones."""
@@ -116,18 +120,19 @@ class ListStoreShell:
         self._rng = rng
         self._wall_ms = wall_ms
         self._records = OwnRecords(keypair)
-        self._kept: dict[str, bytes] = {}  # service id -> payload of the list that we republish
+        self._republished: dict[str, bytes] = {}  # the lists' payloads, by service id
         self._last_error = ""
         self.unreadable: dict[str, LocalError] = {}  # by service id
         for file in () if directory is None else finished_files(directory):
+            service_id = file.name.partition(".")[0]
             try:
                 data = read_whole(file, _FILE_BYTES_MAX) or b""
                 known = proposals.open_list_or_proposal(parse_signed(unseal(_KIND, _VERSION, data)))
-                lists.add_at(file.name.partition(".")[0], known)
+                lists.add_at(service_id, known)
             except (LocalError, RemoteError) as error:
                 advice = "delete it to start with the list in the DHT"
                 why = unusable(file, error, f"cannot use {file}: {error}; {advice}")
-                self.unreadable[file.name.partition(".")[0]] = why
+                self.unreadable[service_id] = why
                 logger.warning("%s", why)
         lists.changed.clear()
 
@@ -138,9 +143,8 @@ class ListStoreShell:
             self.known.forget_lapsed(self._wall_ms())
             await self.save()
             known = dict.fromkeys(self.known.services())
-            for gone in [service_id for service_id in self._kept if service_id not in known]:
-                self._dht.stop_renewing(service_key(gone))
-                del self._kept[gone]
+            for gone in [service_id for service_id in self._republished if service_id not in known]:
+                self._stop_republishing(gone)
             checks = {service_id: checks.get(service_id, 0.0) for service_id in known}
             for service_id in known:
                 if checks[service_id] <= trio.current_time():
@@ -150,8 +154,8 @@ class ListStoreShell:
                     await self._check(service_id)
             await trio.sleep(_SAVE_S)
 
-    def lacking(self, key: bytes, found: Sequence[OpenRecord]) -> list[OpenRecord]:
-        """The known lists under a key that are missing from `found`, as records signed by us."""
+    def missing_from(self, key: bytes, found: Sequence[OpenRecord]) -> list[OpenRecord]:
+        """The known lists under a key that are missing from `found`, as this node's records."""
         payloads = list(map(_payload, found))
         known = [service for service in self.known.under(key) if service.payload not in payloads]
         return [
@@ -162,7 +166,7 @@ class ListStoreShell:
     def sign(self, key: bytes, known: Service, ttl_s: int) -> common_pb2.Signed:
         """Signs a DHT record that carries a list with all its known signatures."""
         ranks, copy = ranks_by_key(known), self.known.copy_of(known)
-        if key in (of_copy := ranks_by_key(copy)):  # otherwise it was decided and has other keys
+        if key in (of_copy := ranks_by_key(copy)):  # a decided proposal has different keys
             ranks, known = of_copy, copy
         body = known.signed.SerializeToString(deterministic=True)
         return self._records.sign(
@@ -180,16 +184,16 @@ class ListStoreShell:
         self.known.add(signed)
         known = self.known.copy_of(proposals.open_list_or_proposal(signed))
         await self.save()
-        for place in proposals.ranks_by_id(known):
-            self._kept[place] = known.payload
-            key = service_key(place)
+        for list_id in proposals.ranks_by_id(known):
+            self._republished[list_id] = known.payload
+            key = service_key(list_id)
             make = partial(self.sign, key, known, PUBLISHED_TTL_S)
             await self._dht.publish(key, make, TIMEOUT_S)
 
     async def _check(self, service_id: str) -> None:
         key = service_key(service_id)
         try:
-            found = await Dht.get(self._dht, key, TIMEOUT_S)  # without our own lists
+            found = await Dht.get(self._dht, key, TIMEOUT_S)  # without the lists stored here
         except P2PNetError as error:
             logger.info("the lookup of service %s failed: %s", service_id, error)
             found = []
@@ -208,27 +212,27 @@ class ListStoreShell:
         rarest = min(known, key=lambda service: others.count(service.payload), default=None)
         if rarest is None:
             return
-        if self._kept.get(service_id, b"") not in (b"", *(service.payload for service in known)):
-            self._dht.stop_renewing(key)  # the list was replaced, or the proposal decided
-            del self._kept[service_id]
-        copies, kept = others.count(rarest.payload), self._kept.get(service_id)
+        current = self._republished.get(service_id)
+        if current and all(service.payload != current for service in known):
+            self._stop_republishing(service_id)  # the list was replaced, or the proposal decided
+        copies, kept = others.count(rarest.payload), self._republished.get(service_id)
         if copies < COPIES_MIN and kept != rarest.payload:
             self._dht.keep(key, lambda: self.sign(key, rarest, KEPT_TTL_S))
-            self._kept[service_id] = rarest.payload
+            self._republished[service_id] = rarest.payload
         elif copies > COPIES_MAX and kept is not None:
-            self._dht.stop_renewing(key)
-            del self._kept[service_id]
+            self._stop_republishing(service_id)
+
+    def _stop_republishing(self, service_id: str) -> None:
+        self._dht.stop_renewing(service_key(service_id))
+        del self._republished[service_id]
 
     # Persistence
 
     async def save(self) -> None:
         """Writes the changed lists to disk. The next call retries failed writes."""
-        changed = [
-            service_id for service_id in self.known.changed if service_id not in self.unreadable
-        ]
-        if self._directory is None or not changed:
+        if self._directory is None:
             return
-        for service_id in changed:
+        for service_id in [key for key in self.known.changed if key not in self.unreadable]:
             known = self.known.of(service_id)
             try:
                 await trio.to_thread.run_sync(self._write, self._directory, service_id, known)
@@ -243,8 +247,8 @@ class ListStoreShell:
     def _write(self, directory: Path, service_id: str, known: Sequence[Service]) -> None:
         directory.mkdir(mode=0o700, parents=True, exist_ok=True)
         names = [f"{service_id}.{n}" if n else service_id for n in range(len(known))]
-        for name, each in zip(names, known, strict=True):
-            data = each.signed.SerializeToString(deterministic=True)
+        for name, service in zip(names, known, strict=True):
+            data = service.signed.SerializeToString(deterministic=True)
             write_whole(directory / name, seal(_KIND, _VERSION, data))
         for file in directory.glob(f"{service_id}*"):
             if file.name not in names:

@@ -42,7 +42,8 @@ class LocalRecord:
     def addrs_changed(self) -> None:
         """Publishes this machine's current addresses."""
         relayed = () if self._reach is None else self._reach.targets()
-        own = grpc_targets(self._network.own_addrs(), self.grpc)
+        port = self.grpc.rpartition(":")[2]  # gRPC listens on the hosts that libp2p announces
+        own = [f"{host}:{port}" for host in hosts_of(self._network.own_addrs()) if port]
         self._gossip.update_grpc_targets((*relayed, *own))
         self.change(self.capabilities)
 
@@ -81,14 +82,6 @@ class LocalRecord:
         # with fewer CPUs than threads, the compute thread throttles itself
         share = min(1.0, limits.cpus / limits.threads)
         self.change(replace(self.capabilities, matmul_gflops=gflops * share))
-
-
-def grpc_targets(addrs: Sequence[str], grpc: str) -> tuple[str, ...]:
-    """Combines the hosts that libp2p announces with gRPC's port."""
-    if not grpc:
-        return ()
-    port = grpc.rpartition(":")[2]
-    return tuple(f"{host}:{port}" for host in hosts_of(addrs))
 
 
 def hosts_of(addrs: Sequence[str]) -> list[str]:

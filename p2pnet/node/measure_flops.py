@@ -31,14 +31,14 @@ def best_gflops(multiply: Callable[[], object], size: int, seconds: float) -> fl
     return round(2.0 * size**3 / best_s / 1e9, 3)
 
 
-def measure_cpu(size: int = CPU_SIZE, seconds: float = SECONDS) -> dict[str, Any]:
+def measure_cpu() -> dict[str, Any]:
     """Measures numpy's matrix product."""
     import numpy as np
 
-    a = np.full((size, size), 0.5, dtype=np.float32)
-    b = np.full((size, size), 0.25, dtype=np.float32)
+    a = np.full((CPU_SIZE, CPU_SIZE), 0.5, dtype=np.float32)
+    b = np.full((CPU_SIZE, CPU_SIZE), 0.25, dtype=np.float32)
     out = a @ b  # warm-up
-    return {"gflops": best_gflops(lambda: np.matmul(a, b, out=out), size, seconds)}
+    return {"gflops": best_gflops(lambda: np.matmul(a, b, out=out), CPU_SIZE, SECONDS)}
 
 
 def measure_gpu(torch: Any, name: str, seconds: float = SECONDS) -> dict[str, Any]:

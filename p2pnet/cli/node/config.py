@@ -7,7 +7,7 @@ import click
 from p2pnet.cli.node.config_file import settings_of
 from p2pnet.cli.node.join import join
 from p2pnet.cli.options import CommandGroup, refuse_repeats
-from p2pnet.cli.output import print_json
+from p2pnet.cli.output import print_result
 
 
 @click.group(cls=CommandGroup)
@@ -28,19 +28,12 @@ def show(flags: tuple[str, ...]) -> None:
     refuse_repeats(click.Context(join, info_name="p2pnet join"), list(flags))
     context = join.make_context("p2pnet join", list(flags))
     found = [setting for setting in settings_of(context) if setting.key != "json"]
-    if context.params["as_json"]:
-        print_json(
-            [
-                {"key": setting.key, "value": setting.value, "from": setting.source}
-                for setting in found
-            ]
-        )
-        return
-    for setting in found:
-        value = (
-            " ".join(map(str, setting.value))
-            if isinstance(setting.value, list | tuple)
-            else setting.value
-        )
-        shown = "" if value is None else str(value).lower() if value in (True, False) else value
-        click.echo(f"{setting.key:15} {shown!s:32} {setting.source}")
+    rows = [{"key": item.key, "value": item.value, "from": item.source} for item in found]
+    lines = (f"{item.key:15} {_text_of(item.value):32} {item.source}" for item in found)
+    print_result(rows, context.params["as_json"], lines)
+
+
+def _text_of(value: object) -> str:
+    if isinstance(value, list | tuple):
+        return " ".join(map(str, value))
+    return "" if value is None else str(value).lower() if isinstance(value, bool) else str(value)

@@ -55,10 +55,6 @@ class _Sources:
     in_file: Mapping[str, Any]
     last_run: saved_flags.Flags  # by key
 
-    def of_default_map(self, name: str) -> str:
-        """Returns the source of a value in click's default map."""
-        return str(self.path) if name in self.in_file else REMEMBERED
-
 
 class ConfigurableCommand(click.Command):
     """A command whose options may also come from the configuration file or from the last run."""
@@ -71,7 +67,7 @@ class ConfigurableCommand(click.Command):
         if ctx.resilient_parsing or wants_help:
             return super().parse_args(ctx, args)
         sources = ctx.meta[_SOURCES] = self._read_sources(given)
-        options = {_key(option): option for option in _options(self)}
+        options = _options(self)
         values = {
             str(options[key].name): _as_given(Path(saved_flags.NAME), key, value, options[key])
             for key, value in sources.last_run.items()
@@ -167,14 +163,13 @@ def read_config(path: Path, command: click.Command) -> dict[str, Any]:
         raise UsageError(
             f'{path} is not valid TOML: {error}; strings need quotes, as in memory = "4GiB"'
         ) from None
-    options = {_key(option): option for option in _options(command)}
+    options = _options(command)
     values = {}
     for key, value in found.items():
         if key not in options:
             near = difflib.get_close_matches(key, options, 1, 0.0)[0]
             raise UsageError(f"{path}: there is no {key!r}; the nearest key is {near!r}")
-        option = options[key]
-        values[str(option.name)] = _as_given(path, key, value, option)
+        values[str(options[key].name)] = _as_given(path, key, value, options[key])
     return values
 
 
@@ -222,8 +217,8 @@ def settings_of(context: click.Context) -> list[Setting]:
     if "config" in sources.given or "config" in sources.last_run:
         by = FLAG if "config" in sources.given else REMEMBERED
         found.append(Setting("config", str(sources.path), by))
-    for option in _options(context.command):
-        key, name = _key(option), str(option.name)
+    for key, option in _options(context.command).items():
+        name = str(option.name)
         source = context.get_parameter_source(name)
         variable = os.environ.get(_VARIABLES.get(name, ""))
         if source is ParameterSource.COMMANDLINE:
@@ -233,7 +228,8 @@ def settings_of(context: click.Context) -> list[Setting]:
         elif source is ParameterSource.DEFAULT_MAP:
             value, before = (context.default_map or {})[name], sources.last_run.get(key)
             replaces = None if before == value else before
-            setting = Setting(key, value, sources.of_default_map(name), replaces)
+            by = str(sources.path) if name in sources.in_file else REMEMBERED
+            setting = Setting(key, value, by, replaces)
         else:
             written = option.default  # in its readable form, such as 64GiB
             value = written if isinstance(written, str) else context.params[name]
@@ -243,10 +239,10 @@ def settings_of(context: click.Context) -> list[Setting]:
     return found
 
 
-def _options(command: click.Command) -> list[click.Option]:
-    """Returns the options that the file may set."""
+def _options(command: click.Command) -> dict[str, click.Option]:
+    """Returns the options that the file may set, by key."""
     options = (param for param in command.params if isinstance(param, click.Option))
-    return [param for param in options if param.expose_value and not param.hidden]
+    return {_key(param): param for param in options if param.expose_value and not param.hidden}
 
 
 def _key(param: click.Parameter) -> str:

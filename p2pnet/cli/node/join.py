@@ -5,6 +5,7 @@ from __future__ import annotations
 import logging
 import math
 import os
+from dataclasses import replace
 from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
@@ -202,19 +203,14 @@ def _parse_name(text: str) -> str:
 def join(
     bootstrap: tuple[str, ...],
     listen: tuple[str, ...],
-    announce: tuple[str, ...],
-    grpc_port: int,
     data_dir: Path,
     memory: int | None,
     bandwidth_up: float | None,
     bandwidth_down: float | None,
-    dedicated: bool,
-    state_url: str,
     members: tuple[str, ...],
     credentials: tuple[Path, ...],
     no_lan: bool,
     no_port_mapping: bool,
-    api: str,
     origins: tuple[str, ...],
     log_level: str | None,
     log_format: str | None,
@@ -246,29 +242,21 @@ def join(
     log_event = begin_log(log_level, log_format)
     begin_tracing(traces)
     share_heap()
-    context = click.get_current_context()
-    flags = JoinFlags(settings_of(context), bootstrap, data_dir)
-    _check(announce, grpc_port, memory, state_url)
-    in_environment = context.get_parameter_source("origins") is ParameterSource.ENVIRONMENT
-    if origins and not (api or in_environment):
-        raise UsageError("--allow-origin is for the HTTP API: add --api")
+    flags = JoinFlags(settings_of(click.get_current_context()), bootstrap, data_dir)
+    config = NodeConfig(data_dir, memory_bytes=memory, api_origins=origins, **config_fields)
+    _check(config)
     peers = flags.read_peers()
     authorities = tuple(filter(is_authority, members))
-    config = NodeConfig(
-        data_dir=data_dir,
+    config = replace(
+        config,
         listen=listen or wildcard_addrs(),
-        announce=announce,
-        grpc_port=grpc_port,
         bootstrap=peers.addrs,
         bootstrap_sources=tuple(flags.durable_sources()),
         bootstrap_unread=bool(peers.remote),
         hivemind_swarms=peers.hivemind_swarms,
         up_bytes_per_s=_rate_limit("--bandwidth-up", bandwidth_up),
         down_bytes_per_s=_rate_limit("--bandwidth-down", bandwidth_down),
-        dedicated=dedicated,
-        memory_bytes=memory,
         kad_protocol=kad_protocol or KAD_PROTOCOL,
-        state_url=state_url,
         members=tuple(_member_list(path) for path in members if path not in authorities),
         authorities=authorities,
         credentials=tuple(map(read_credential, credentials)),
@@ -276,12 +264,9 @@ def join(
         lan=not no_lan,
         maps_ports=not no_port_mapping,
         joins_lan=not flags.sources,
-        api=api,
-        api_origins=origins,
-        **config_fields,
     )
     output = JoinOutput(config, flags, as_json, log_event)
-    if not dedicated:
+    if not config.dedicated:
         lower_priority()
     try:
         trio.run(_run, config, output, as_json, until_eof)
@@ -289,25 +274,26 @@ def join(
         logging.getLogger(__name__).debug("the node stopped", exc_info=group)
         raise root_of(group) from None
     finally:
-        output.close()
+        output.live.close()
     print_last('{"event": "left"}' if as_json else "Left.")
 
 
-def _check(
-    announce: tuple[str, ...], grpc_port: int, memory_bytes: int | None, state_url: str
-) -> None:
+def _check(config: NodeConfig) -> None:
     """Rejects combinations of flags that would only fail later."""
-    if announce and not grpc_port:
+    if config.announce and not config.grpc_port:
         raise UsageError("--announce needs --grpc-port, the gRPC port at the announced address")
-    if memory_bytes and memory_bytes < MEMORY_BYTES_MIN:
+    if config.memory_bytes and config.memory_bytes < MEMORY_BYTES_MIN:
         raise UsageError(
-            f"no VNode fits into {format_size(memory_bytes)}: contribute more with --memory, such "
-            "as 4GiB, or 0 to host nothing"
+            f"no VNode fits into {format_size(config.memory_bytes)}: contribute more with "
+            "--memory, such as 4GiB, or 0 to host nothing"
         )
-    if state_url:
+    if config.state_url:
         from p2pnet.storage.blob_store import check_state
 
-        check_state(state_url)
+        check_state(config.state_url)
+    source = click.get_current_context().get_parameter_source("origins")
+    if config.api_origins and not config.api and source is not ParameterSource.ENVIRONMENT:
+        raise UsageError("--allow-origin is for the HTTP API: add --api")
 
 
 async def _run(config: NodeConfig, output: JoinOutput, as_json: bool, until_eof: bool) -> None:
@@ -321,7 +307,7 @@ async def _run(config: NodeConfig, output: JoinOutput, as_json: bool, until_eof:
     async def stop_at_signal() -> None:
         with trio.open_signal_receiver(*stop_signals()) as signals:
             async for number in signals:
-                output.leaving()
+                output.live.end()
                 stop_requested(stop, number, as_json)
 
     async def stop_at_eof() -> None:

@@ -5,9 +5,9 @@ from __future__ import annotations
 import json
 import shlex
 import sys
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from pathlib import Path
-from typing import Any, Protocol, TextIO
+from typing import Any, TextIO
 
 from p2pnet.base.keys import short
 from p2pnet.base.units import CPU
@@ -22,8 +22,8 @@ from p2pnet.node.node_config import NodeConfig, NodeInfo, NodeListener
 from p2pnet.wiring import Slot
 
 
-class LiveView(Protocol):
-    """Status rows that stay at the bottom of the terminal, below the messages."""
+class LiveView:
+    """Status rows below the messages, at the bottom of the terminal. This base class shows none."""
 
     def begin(self, socket: Path, peer_id: str) -> None:
         """Starts showing the status of the node that has this control socket and peer id."""
@@ -35,15 +35,17 @@ class LiveView(Protocol):
         """Stops querying the node."""
 
 
-# Each returns a view, or None if the terminal cannot show one.
-_LIVE_VIEWS: Slot[Callable[[TextIO], LiveView | None]] = Slot("live view")
+_LIVE_VIEWS: Slot[Callable[[TextIO], LiveView]] = Slot("live view")
 
 
 class JoinOutput(NodeListener):
-    """Prints what the node does, as sentences or JSON. Close it when the node has left.
+    """Prints what the node does, as sentences or JSON.
 
     Args:
         log_event: called with each event's name and its line of JSON.
+
+    Attributes:
+        live: the status rows. Close them when the node has left.
     """
 
     def __init__(
@@ -57,25 +59,24 @@ class JoinOutput(NodeListener):
         self._log_event = log_event
         self._invitation: Sequence[str] = ()
         is_live = sys.stdout.isatty() and not (as_json or Debug.on) and "join" in _LIVE_VIEWS
-        self._live = _LIVE_VIEWS["join"](sys.stdout) if is_live else None
+        self.live = _LIVE_VIEWS["join"](sys.stdout) if is_live else LiveView()
 
     def ready(self, info: NodeInfo) -> None:
         """See `NodeListener`. Saves the flags only now, when they have proved to work."""
         self._flags.remember(info.service["id"] if info.service else "")
-        if self._live is not None:
-            self._live.begin(info.socket, info.peer_id)
-        self._print(self._ready_row(info), self._introduction(info))
+        self.live.begin(info.socket, info.peer_id)
+        print_result(self._ready_row(info), self._as_json, self._introduction(info))
 
     def neighbour_joined(self, peer_id: str) -> None:
         """See `NodeListener`."""
         text = f"Joined PNode {short(peer_id)}, which is on the local network."
-        self._print({"event": "joined", "peer_id": peer_id}, text)
+        print_result({"event": "joined", "peer_id": peer_id}, self._as_json, text)
 
     def addrs_changed(self, addrs: Sequence[str]) -> None:
         """See `NodeListener`."""
         heading, *commands = self._own_invitation(addrs)
         text = f"This machine's addresses have changed. {heading}"
-        self._print({"event": "moved", "addrs": list(addrs)}, [text, *commands])
+        print_result({"event": "moved", "addrs": list(addrs)}, self._as_json, [text, *commands])
 
     def reachability_changed(
         self, text: str, relays: Sequence[str], invitation: Sequence[str]
@@ -87,7 +88,7 @@ class JoinOutput(NodeListener):
         self._invitation = invitation
         if relays or not self._as_json:
             row = {"event": "relayed", "relays": list(relays), "invitation": list(invitation)}
-            self._print(row, lines)
+            print_result(row, self._as_json, lines)
 
     def pause_changed(self, reason: str) -> None:
         """See `NodeListener`."""
@@ -101,19 +102,6 @@ class JoinOutput(NodeListener):
         """See `NodeListener`."""
         if self._log_event is not None:
             self._log_event(name, line)
-
-    def leaving(self) -> None:
-        """Freezes the live rows, so that further output appears below them."""
-        if self._live is not None:
-            self._live.end()
-
-    def close(self) -> None:
-        """Closes the live view."""
-        if self._live is not None:
-            self._live.close()
-
-    def _print(self, row: Mapping[str, Any], text: str | Iterable[str]) -> None:
-        print_result(row, self._as_json, text)
 
     def _ready_row(self, info: NodeInfo) -> dict[str, Any]:
         dashboard = info.urls.get("dashboard")

@@ -53,6 +53,11 @@ def members_of(rows: Iterable[Mapping[str, Any]], me: str) -> list[dict[str, Any
     return sorted(shown, key=lambda row: (not row["me"], order.get(row["state"], 9), row["id"]))
 
 
+def names_of(members: Iterable[Mapping[str, Any]]) -> dict[str, str]:
+    """Returns the machines' names from `members_of`, by short peer id."""
+    return {short(member["id"]): member["machine"] for member in members if member["machine"]}
+
+
 def _ms(seconds: float | None) -> float | None:
     return None if seconds is None else float(f"{seconds * 1000:.2g}")
 

@@ -200,7 +200,6 @@ class _Poller:
     def __init__(self, session: Session, board: Board) -> None:
         self._session = session
         self._board = board
-        self._me = ""
         self._members_changed = asyncio.Event()
         self._networks_changed = asyncio.Event()
         self._events = _Events(board)
@@ -216,12 +215,16 @@ class _Poller:
     # This node's view
 
     async def _poll_members(self) -> None:
-        now = asyncio.get_running_loop().time
+        now, me = asyncio.get_running_loop().time, ""
         while True:
             self._members_changed.clear()
             began = now()
             try:
-                self._board.put("members", await self._members())
+                me = me or (await self._session.ask_node(control_pb2.InfoRequest())).peer_id
+                reply = await self._session.ask_node(control_pb2.MembersRequest(), ASK_S)
+                members = local_view.members_of(map(member_json, reply.members), me)
+                self._events.rename(local_view.names_of(members))
+                self._board.put("members", members)
                 figures = await self._session.ask_node(control_pb2.FiguresRequest(), ASK_S)
                 self._board.put("mine", local_view.local_usage_of(figures))
                 self._board.put("trouble", "")
@@ -229,14 +232,6 @@ class _Poller:
                 self._board.put("trouble", str(error))
             await asyncio.sleep(REST * (now() - began))
             await wait(self._members_changed, MEMBERS_EVERY_S)
-
-    async def _members(self) -> list[dict[str, Any]]:
-        if not self._me:
-            self._me = (await self._session.ask_node(control_pb2.InfoRequest())).peer_id
-        reply = await self._session.ask_node(control_pb2.MembersRequest(), ASK_S)
-        rows = local_view.members_of(map(member_json, reply.members), self._me)
-        self._events.rename({short(row["id"]): row["machine"] for row in rows if row["machine"]})
-        return rows
 
     async def _follow_events(self) -> None:
         since = since_of(EVENTS_SINCE, wall_ms())
@@ -270,8 +265,7 @@ class _Poller:
                     self._networks[network_id] = self._group.create_task(repeat(one.run))
             self._board.put("networks", [row["network_id"] for row in rows])
             # In a large swarm, listing networks takes many calls.
-            took_s = now() - began
-            await asyncio.sleep(max(RETRY_S, REST * took_s))
+            await asyncio.sleep(max(RETRY_S, REST * (now() - began)))
             await wait(self._networks_changed, NETWORKS_EVERY_S)
 
 

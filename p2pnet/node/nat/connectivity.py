@@ -43,8 +43,7 @@ class Connectivity:
         self.reach: Reachability | None = None
         serve_dial_back(network)
         host, _, port = node.record.grpc.rpartition(":")
-        ports = [_local(*network.listening[0]), _local(host.strip("[]"), int(port))]
-        self._ports = ports
+        ports = self._ports = [_local(*network.listening[0]), _local(host.strip("[]"), int(port))]
         self.puncher = HolePuncher(
             network,
             nursery,

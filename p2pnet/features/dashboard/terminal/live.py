@@ -18,14 +18,13 @@ import termios
 import threading
 import time
 from collections import deque
-from collections.abc import Iterator, Sequence
+from collections.abc import Sequence
 from concurrent.futures import Future
-from contextlib import ExitStack, contextmanager, redirect_stderr, redirect_stdout, suppress
+from contextlib import ExitStack, redirect_stderr, redirect_stdout, suppress
 from pathlib import Path
 from typing import Any, TextIO
 
 from p2pnet.base.clock import wall_ms
-from p2pnet.base.keys import short
 from p2pnet.cli.node.join_output import LiveView
 from p2pnet.client.inspection.describe import member_json
 from p2pnet.client.inspection.event_messages import ROUTINE, with_names
@@ -179,11 +178,13 @@ class LiveStatus(LiveView):
         # After Ctrl-Z and `fg`
         continued = signal.signal(signal.SIGCONT, lambda number, frame: rows.screen_changed())
         self._undo.callback(signal.signal, signal.SIGCONT, continued)
-        self._undo.enter_context(_modes_kept(self._out))
+        self._undo.callback(_restore_modes, self._out, termios.tcgetattr(self._out))
         _disable_echo(self._out)
         above = _Above(rows)
         if sys.stderr.isatty():
-            self._undo.enter_context(_logs_to(above))
+            for handler in logging.getLogger().handlers:
+                if isinstance(handler, logging.StreamHandler) and handler.stream is sys.stderr:
+                    self._undo.callback(handler.setStream, handler.setStream(above))
             self._undo.enter_context(redirect_stderr(above))
         self._undo.enter_context(redirect_stdout(above))
         self._thread.start()
@@ -199,9 +200,9 @@ class LiveStatus(LiveView):
         self._thread.stop()
 
 
-def live_view(out: TextIO) -> LiveStatus | None:
-    """Returns the live view for `p2pnet join`, or None if `out` cannot show one."""
-    return LiveStatus(out) if is_interactive(out) else None
+def live_view(out: TextIO) -> LiveView:
+    """Returns the live view for `p2pnet join`; it shows nothing unless `out` is interactive."""
+    return LiveStatus(out) if is_interactive(out) else LiveView()
 
 
 async def _watch(socket: Path, peer_id: str, rows: LiveRows) -> None:
@@ -220,7 +221,7 @@ async def _watch(socket: Path, peer_id: str, rows: LiveRows) -> None:
         began = time.monotonic()
         reply = await ask(control_pb2.MembersRequest())
         view["members"] = members = local_view.members_of(map(member_json, reply.members), peer_id)
-        names = {short(member["id"]): member["machine"] for member in members}
+        names = local_view.names_of(members)
         view["events"] = [event | {"text": with_names(event["text"], names)} for event in events]
         view["mine"] = local_view.local_usage_of(await ask(control_pb2.FiguresRequest()))
         await asyncio.sleep(local_view.REST * (time.monotonic() - began))
@@ -259,30 +260,7 @@ def _disable_echo(out: TextIO) -> None:
         termios.tcsetattr(out, termios.TCSANOW, modes)
 
 
-@contextmanager
-def _modes_kept(out: TextIO) -> Iterator[None]:
-    before = termios.tcgetattr(out)
-    try:
-        yield
-    finally:
-        if _is_foreground(out):  # otherwise the shell owns the terminal and its modes
-            with suppress(termios.error):
-                termios.tcsetattr(out, termios.TCSAFLUSH, before)
-
-
-@contextmanager
-def _logs_to(stream: io.TextIOBase) -> Iterator[None]:
-    """Redirects the log handlers that write to standard error."""
-    handlers = [
-        handler
-        for handler in logging.getLogger().handlers
-        if isinstance(handler, logging.StreamHandler) and handler.stream is sys.stderr
-    ]
-    before = sys.stderr
-    for handler in handlers:
-        handler.setStream(stream)
-    try:
-        yield
-    finally:
-        for handler in handlers:
-            handler.setStream(before)
+def _restore_modes(out: TextIO, modes: list[Any]) -> None:
+    if _is_foreground(out):  # otherwise the shell owns the terminal and its modes
+        with suppress(termios.error):
+            termios.tcsetattr(out, termios.TCSAFLUSH, modes)

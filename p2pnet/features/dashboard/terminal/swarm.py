@@ -10,7 +10,7 @@ from p2pnet.base.keys import short
 from p2pnet.base.text import clock_time, counted
 from p2pnet.base.units import format_size
 from p2pnet.features.dashboard.local_view import REACH
-from p2pnet.features.dashboard.view_model import highest as scale_top
+from p2pnet.features.dashboard.view_model import Step, highest
 
 MEMBERS_SHOWN = 500
 CURVE_MAX = 10  # characters
@@ -91,22 +91,12 @@ def _network(view: Mapping[str, Any], network_id: str) -> Network:
         for entry in view.get(f"quarantine/{network_id}") or ()
     ]
     wide = max(len(vnode["id"]) for vnode in graph)
-    return Network(
-        network_id,
-        "  ".join(filter(None, heading)),
-        [
-            summary,
-            *_scores(network.get("training") or {}),
-            *filter(None, [network["detail"]]),
-            *faulty,
-        ],
-        {
-            vnode[
-                "id"
-            ]: f"{vnode['id']:{wide}}  {_where(network, vnode['id'], here)}  {vnode['type']}"
-            for vnode in graph
-        },
-    )
+    remarks = [summary, *_scores(network.get("training") or {}), network["detail"], *faulty]
+    vnodes = {
+        row["id"]: f"{row['id']:{wide}}  {_where(network, row['id'], here)}  {row['type']}"
+        for row in graph
+    }
+    return Network(network_id, "  ".join(filter(None, heading)), [*filter(None, remarks)], vnodes)
 
 
 def _scores(training: Mapping[str, Any]) -> Iterator[str]:
@@ -126,13 +116,13 @@ def _where(network: Mapping[str, Any], vnode: str, here: Mapping[str, str]) -> s
     return f"{where} and {len(replicas)} more" if replicas else where
 
 
-def _curve(what: str, values: Sequence[float | None], highest: float = 0.0) -> str:
+def _curve(what: str, values: Sequence[float | None], fixed_top: float = 0.0) -> str:
     """Returns the last value and a sparkline, or "" without values."""
     known = [value for value in values if value is not None]
     if not known:
         return ""
-    top = highest or scale_top(known) or 1.0
-    low = min(known) if not highest and min(known) > top / 2 and max(known) > min(known) else 0.0
+    top = fixed_top or highest(known) or 1.0
+    low = min(known) if not fixed_top and top / 2 < min(known) < max(known) else 0.0
     count = min(CURVE_MAX, len(known))
     shown = [known[(place + 1) * len(known) // count - 1] for place in range(count)]
     bars = (min(len(_BARS) - 1, int((value - low) / (top - low) * len(_BARS))) for value in shown)
@@ -214,6 +204,7 @@ _REACH = {words: reach for reach, words in REACH.items()}
 
 def _network_json(view: Mapping[str, Any], network_id: str) -> dict[str, Any]:
     network = view[f"network/{network_id}"]
+    training = network.get("training") or {}
     types = {vnode["id"]: vnode["type"] for vnode in view.get(f"graph/{network_id}") or ()}
     return {
         "network_id": network_id,
@@ -223,18 +214,16 @@ def _network_json(view: Mapping[str, Any], network_id: str) -> dict[str, Any]:
             {"vnode": vnode, "type": types.get(vnode, ""), "peer_id": host, "standbys": replicas}
             for vnode, (host, *replicas) in network["hosts"].items()
         ],
-        "steps": [
-            {"step": step, "loss": loss, "accuracy": accuracy}
-            for step, loss, accuracy in view.get(f"steps/{network_id}") or ()
-        ],
+        "steps": _steps_json(view.get(f"steps/{network_id}") or ()),
         "traffic": [
             {"from": source, "to": vnode, "bytes_per_s": rate}
             for source, vnode, rate in view.get(f"traffic/{network_id}") or ()
         ],
         "quarantine": view.get(f"quarantine/{network_id}") or [],
-        "scores": [
-            {"step": step, "loss": loss, "accuracy": accuracy}
-            for step, loss, accuracy in (network.get("training") or {}).get("scores", ())
-        ],
-        "best": (network.get("training") or {}).get("best"),
+        "scores": _steps_json(training.get("scores", ())),
+        "best": training.get("best"),
     }
+
+
+def _steps_json(steps: Sequence[Step]) -> list[dict[str, Any]]:
+    return [{"step": step, "loss": loss, "accuracy": accuracy} for step, loss, accuracy in steps]
