@@ -42,23 +42,22 @@ TABLE: Mapping[str, Mapping[str, str]] = {
     "layer type": {"language": "p2pnet.features.language.layers.layer_types:LAYERS"},
     # How a host runs the sessions of a sequence model.
     "decoder": {"language": "p2pnet.features.language.inference.decoder:LanguageDecoder"},
-    # How an orchestrator trains a network.
+    # Training, by strategy: the orchestrator's side, the client's, the host's, and audits.
     "training strategy": {
         "synchronous": "p2pnet.orchestrator.training.synchronous:SynchronousTraining",
         "diloco": "p2pnet.features.diloco.coordinator:DilocoTraining",
     },
-    "client training strategy": {"rounds": "p2pnet.features.diloco.client_strategy:RoundsStrategy"},
-    # What an audit replays, by training strategy.
+    "client training strategy": {"diloco": "p2pnet.features.diloco.client_strategy:DilocoStrategy"},
+    "round worker": {"diloco": "p2pnet.features.diloco.worker:DilocoWorker"},
     "replayer": {
         "synchronous": "p2pnet.features.verification.step_audit:StepReplayer",
-        "rounds": "p2pnet.features.diloco.audit:RoundReplayer",
+        "diloco": "p2pnet.features.diloco.audit:RoundReplayer",
     },
-    "auditor": {"replay": "p2pnet.features.verification.audit:ReplayAuditor"},
-    # How hosts' results are verified.
+    # Verification of hosts' results: by the orchestrator, by other hosts, and in audits.
     "verifier": {"recompute": "p2pnet.features.verification.verifier_shell:NodeVerifier"},
-    # The host's side of training in rounds, of verification, and of layers that other systems run.
-    "round worker": {"diloco": "p2pnet.features.diloco.worker:DilocoWorker"},
     "result comparison": {"tolerant": "p2pnet.features.verification.comparison_shell:Comparison"},
+    "auditor": {"replay": "p2pnet.features.verification.audit:ReplayAuditor"},
+    # Layers that other systems run.
     "remote layer": {"hivemind": "p2pnet.features.hivemind.remote_stages:RemoteStages"},
     # Which networks a node hosts.
     "host policy": {"service": "p2pnet.features.governance.service_policy:restrict_to"},

@@ -24,8 +24,6 @@ from p2pnet.wiring import Slot
 
 logger = logging.getLogger(__name__)
 
-SYNCHRONOUS, ROUNDS = "synchronous", "rounds"
-
 
 class TrainingStrategy:
     """Synchronous training: a feeder sends each step's batch. Other strategies inherit from it.
@@ -35,7 +33,7 @@ class TrainingStrategy:
             only a job can train the network, and `batch_max` does not limit the batch size.
     """
 
-    name = SYNCHRONOUS
+    name = "synchronous"  # as in `p2pnet.wiring`
     hosts_read_data = False
 
     async def job_driver(self, network: NetworkHandle, terms: log_pb2.JobBegin) -> StepDriver:
@@ -50,7 +48,7 @@ class TrainingStrategy:
 def strategy_of(graph: CompiledGraph) -> TrainingStrategy:
     """Returns a network's strategy. Raises UsageError if its feature is not installed."""
     if graph.rounds:
-        return Slot[type[TrainingStrategy]]("client training strategy")[ROUNDS]()
+        return Slot[type[TrainingStrategy]]("client training strategy")["diloco"]()
     return TrainingStrategy()
 
 

@@ -8,7 +8,7 @@ from contextlib import closing
 from p2pnet.client.network_handle import NetworkHandle
 from p2pnet.client.training.drivers import RunProgress, StepDriver
 from p2pnet.client.training.feeder_shell import STREAM_TIMEOUT_S
-from p2pnet.client.training.strategy import ROUNDS, TrainingStrategy
+from p2pnet.client.training.strategy import TrainingStrategy
 from p2pnet.errors import BatchError, RefusedError, UnreachableError
 from p2pnet.features.diloco.inner_loop import time_inner_step
 from p2pnet.graph.compiled import CompiledGraph
@@ -18,10 +18,10 @@ from p2pnet.v1 import orchestrator_pb2 as pb
 from p2pnet.vnode.executor import ComputeThread
 
 
-class RoundsStrategy(TrainingStrategy):
+class DilocoStrategy(TrainingStrategy):
     """Each peer trains the whole network on its own shard of a stored dataset."""
 
-    name = ROUNDS
+    name = "diloco"
     hosts_read_data = True
 
     async def job_driver(self, network: NetworkHandle, terms: log_pb2.JobBegin) -> StepDriver:
@@ -43,9 +43,8 @@ class _RoundsDriver(StepDriver):
     async def train(self, progress: RunProgress) -> bool:
         status, after = await self._network.status(), int(progress.terms.after_step)
         progress.done = before = max(0, int(status.committed_step) - after)
-        self.last_commit = await self._train_to(
-            status.orchestrator, after + before + progress.steps_to_go
-        )
+        last_step = after + before + progress.steps_to_go
+        self.last_commit = await self._train_to(status.orchestrator, last_step)
         progress.done = int(self.last_commit.step) - after
         return progress.done > before
 
