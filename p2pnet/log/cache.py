@@ -22,11 +22,7 @@ HINTS_MAX = 16
 
 
 def open_log(
-    swarm: Peers,
-    network_id: str,
-    manifest: common_pb2.Signed,
-    *,
-    log_replicas: Sequence[str] = (),
+    swarm: Peers, network_id: str, manifest: common_pb2.Signed, *, log_replicas: Sequence[str] = ()
 ) -> Log:
     """Opens a network's log where its manifest locates it: on peers, in a directory or on S3.
 

@@ -66,11 +66,7 @@ def allocate_requests(
 
 
 def check_accepted(
-    network_id: str,
-    term: int,
-    host: str,
-    acceptances: Sequence[common_pb2.Signed],
-    copies: Copies,
+    network_id: str, term: int, host: str, acceptances: Sequence[common_pb2.Signed], copies: Copies
 ) -> None:
     """Raises RemoteError unless the host has signed exactly the requested allocations.
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from enum import Enum, auto
+from itertools import product
 
 from p2pnet.base.keys import KeyPair, short
 from p2pnet.graph.compiled import CompiledGraph
@@ -246,13 +247,10 @@ class ControllerState:
     def locations(self) -> list[pnode_pb2.Location]:
         """The location of every VNode's first replica, followed by those of the others."""
         rows = locations(self.term, self.assignment.left)
-        if self.graph.lanes > 1:
-            shards = range(self.graph.lanes)
-            for row in rows:
-                mine = (
-                    shard for shard in shards if self.assignment.host(row.vnode, shard) == row.host
-                )
-                row.lanes.extend(mine)
+        if (shards := self.graph.lanes) > 1:
+            for row, shard in product(rows, range(shards)):
+                if self.assignment.host(row.vnode, shard) == row.host:
+                    row.lanes.append(shard)
         return rows
 
     @property

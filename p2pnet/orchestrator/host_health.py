@@ -154,13 +154,8 @@ class HostHealth:
 
     def to_release(self) -> list[str]:
         """The live former hosts to send a release to now; repeated until they confirm."""
-        due = [
-            host
-            for host, in_progress in self._former.items()
-            if host in self.alive and not in_progress
-        ]
-        for host in due:
-            self._former[host] = True
+        due = [host for host, sent in self._former.items() if host in self.alive and not sent]
+        self._former |= dict.fromkeys(due, True)
         return due
 
     def former(self, now: float) -> list[str]:

@@ -257,13 +257,8 @@ class LeaderTakeover:
         known = watched.known
         if self._me not in known.candidates:
             return UNRANKED
-        return sum(
-            1
-            for peer in known.candidates
-            if peer in self._alive
-            and peer != known.orchestrator
-            and peer_position(peer) ^ target < mine
-        )
+        rivals = (peer for peer in known.candidates if peer != known.orchestrator)
+        return sum(peer in self._alive and peer_position(peer) ^ target < mine for peer in rivals)
 
 
 # Describing networks from logs and claims

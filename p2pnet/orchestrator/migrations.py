@@ -190,17 +190,13 @@ class Migrations:
             return
         if patient or not network.log_has_majority:
             at = network.now + (LOG_REPLICA_GONE_S if lost else MORE_LOG_REPLICAS_S)
-            self._log_replicas_at = (
-                at if self._log_replicas_at is None else min(at, self._log_replicas_at)
-            )
+            self._log_replicas_at = min(at, self._log_replicas_at or at)
         elif network.feeder.is_feeding:
             self._training.request_snapshot()
         elif self._move is None and self._claims_left:
-            reason = "more peers can replicate its log"
-            if lost:
-                reason = f"log replica {short(lost)} is gone"
-            self._move = Migration(
-                m.Purpose.MOVE, reason, network.assignment.left, snapshotting=True
+            why = (
+                f"log replica {short(lost)} is gone" if lost else "more peers can replicate its log"
             )
+            self._move = Migration(m.Purpose.MOVE, why, network.assignment.left, snapshotting=True)
             self._training.last_snapshot()
             self.proceed()

@@ -81,9 +81,8 @@ class NetworkCalls:
 
     async def _cancel(self, request: pb.CancelRequest, caller: Caller) -> pb.CancelReply:
         network = self._find(_network_id_in(log_pb2.Cancellation, request.cancellation))
-        await network.ask(
-            lambda ask: m.CancelRequested(ask, request.cancellation), CANCEL_TIMEOUT_S
-        )
+        cancel = partial(m.CancelRequested, cancellation=request.cancellation)
+        await network.ask(cancel, CANCEL_TIMEOUT_S)
         return pb.CancelReply()
 
     async def _access(self, request: pb.AccessRequest, caller: Caller) -> pb.AccessReply:
@@ -175,7 +174,7 @@ class NetworkCalls:
 
 
 def _network_id_in(
-    kind: type[log_pb2.Cancellation] | type[log_pb2.AccessTerms] | type[log_pb2.JobTerms],
+    kind: type[log_pb2.Cancellation | log_pb2.AccessTerms | log_pb2.JobTerms],
     signed: common_pb2.Signed,
 ) -> str:
     """The network id in a signed statement; "" if it cannot be parsed."""

@@ -349,9 +349,7 @@ class Orchestrator:
         return False
 
     async def _succeed(self, request: pb.SucceedRequest, caller: Caller) -> pb.SucceedReply:
-        target = of_manifest(
-            request.manifest, request.epoch, caller.peer_id, list(request.keepers)[:16]
-        )
+        target = of_manifest(request.manifest, request.epoch, caller.peer_id, request.keepers[:16])
         if target is None or target.network_id != request.network_id:
             raise RefusedError("the manifest belongs to another network", code=BAD_REQUEST)
         known = self._takeover.known(request.network_id)

@@ -160,10 +160,8 @@ class Recovery:
     @property
     def _lost_wait_s(self) -> float:
         """How long to wait before looking for missing states again."""
-        network = self._network
-        return (
-            0.0 if network.waits_for else network.lost.wait_s(network.committed_step, network.now)
-        )
+        network, step = self._network, self._network.committed_step
+        return 0.0 if network.waits_for else network.lost.wait_s(step, network.now)
 
     @property
     def _awaits_holders(self) -> bool:

@@ -27,12 +27,11 @@ class OrchestratorRole(Orchestrator, Role, LocalOrchestrator):
 
     def __init__(self, node: NodeContext, roles: Roles) -> None:
         self._node = node
+        local = partial(known_networks, roles.find(LogRole).replica, roles.find(LocalHost))
         super().__init__(
             roles.find(Peers),
             node.config.state_url,
-            local_networks=partial(
-                known_networks, roles.find(LogRole).replica, roles.find(LocalHost)
-            ),
+            local_networks=local,
             serves=node.computes_for,
             records=None if node.config.client else node.directory / "hosts",
         )

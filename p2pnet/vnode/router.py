@@ -78,12 +78,7 @@ class HopRouter:
         self._in_transit = WeakValueDictionary[Edge, asyncio.Semaphore]()  # of the edges in use
 
     async def encode(
-        self,
-        net: HostedNetwork,
-        node: str,
-        array: Array,
-        codec: common_pb2.Codec,
-        host: str = "",
+        self, net: HostedNetwork, node: str, array: Array, codec: common_pb2.Codec, host: str = ""
     ) -> tuple[common_pb2.Tensor, Buffer]:
         """Encodes a tensor for a node, or for its replica on `host`; see `tensors.encode`.
 

@@ -20,13 +20,7 @@ from p2pnet.data.column_selection import ALL, ColumnsError
 from p2pnet.data.corpora import TEXT, is_text, open_text
 from p2pnet.data.datasets import is_local, open_samples
 from p2pnet.data.downloads import URLS, downloaded
-from p2pnet.data.fitting import (
-    check_learnable,
-    fit,
-    holds_text,
-    sequence_length,
-    sequences,
-)
+from p2pnet.data.fitting import check_learnable, fit, holds_text, sequence_length, sequences
 from p2pnet.data.images import ImageFolder, has_images
 from p2pnet.data.labels import NAMELESS, Names, read_labels, remap_labels, reorder_columns
 from p2pnet.data.references import parse_reference, rows_of, with_choice

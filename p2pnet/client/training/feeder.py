@@ -53,10 +53,6 @@ class Results:
         self.due: float | None = None
         self._decided = 0
 
-    def start_after(self, step: int) -> None:
-        """Starts after `step`."""
-        self.delivered = step
-
     def await_until(self, decided: int, now: float) -> None:
         """Waits for missing results up to `decided`, which the orchestrator may repeat."""
         self._decided = decided
@@ -271,7 +267,7 @@ class FeederCore:
         if not self._started:
             self._started = True
             self._sure = self._committed = self._fed = self._last = step
-            self._results.start_after(step)
+            self._results.delivered = step
             self._emit(ev.Started(step, ready.graph))
         elif ready.epoch > term and not self._recovery_reported:
             self._recovery_began(why)
@@ -328,12 +324,8 @@ class FeederCore:
     def _log_unwritable(self, report: pb.Uncommitted) -> None:
         if not self._uncommitted:
             self._uncommitted = True
-            self._emit(
-                ev.Notice(
-                    f"the network's log cannot be written: if a host fails, steps since "
-                    f"{report.step} are lost ({report.reason[:REASON_CHARS_MAX]})"
-                )
-            )
+            lost = f"steps since {report.step} are lost ({report.reason[:REASON_CHARS_MAX]})"
+            self._emit(ev.Notice(f"the network's log cannot be written: if a host fails, {lost}"))
 
     def _recovery_began(self, reason: str) -> None:
         self._recovery_reported = True

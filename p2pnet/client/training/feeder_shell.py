@@ -10,12 +10,7 @@ from __future__ import annotations
 import asyncio
 import logging
 import time
-from collections.abc import (
-    Callable,
-    Coroutine,
-    Mapping,
-    Sequence,
-)
+from collections.abc import Callable, Coroutine
 from typing import Any, TypeVar
 
 from p2pnet.base.driver import Driver, TaskSet
@@ -24,14 +19,7 @@ from p2pnet.client.connection import raise_refusal
 from p2pnet.client.session import NetworkInfo, Session
 from p2pnet.client.training import feeder_events as ev
 from p2pnet.client.training.batch_sender import BatchSender
-from p2pnet.client.training.batches import (
-    PartsBatch,
-    StepBatch,
-    answers,
-    checked,
-    checked_parts,
-    digests,
-)
+from p2pnet.client.training.batches import PartsBatch, StepBatch, answers, checked, digests
 from p2pnet.client.training.feeder import FeederCore
 from p2pnet.errors import (
     LocalError,
@@ -125,19 +113,11 @@ class TrainingRun:
         return await (await self.give(inputs, target))
 
     async def give(self, inputs: Any, target: Any) -> asyncio.Future[ev.StepResult]:
-        """Queues the next step's batch; the future has the result once the step is decided."""
-        return await self._queue(checked(await self.start(), inputs, target))
+        """Validates a batch, and passes it to `enqueue`."""
+        return await self.enqueue(checked(await self.start(), inputs, target))
 
-    async def give_parts(
-        self, batches: Mapping[str, Sequence[Array]]
-    ) -> asyncio.Future[ev.StepResult]:
-        """Like `give`, for a step that trains single subgraphs.
-
-        `batches` has each subgraph's inputs, then the gradients of its outputs.
-        """
-        return await self._queue(checked_parts(await self.start(), batches))
-
-    async def _queue(self, content: StepBatch | PartsBatch) -> asyncio.Future[ev.StepResult]:
+    async def enqueue(self, content: StepBatch | PartsBatch) -> asyncio.Future[ev.StepResult]:
+        """Queues the next step's validated batch; the future has its result once it is decided."""
         async with self._turn:
             while self._core.full and not self._over.done():
                 self._room.clear()

@@ -82,17 +82,9 @@ class _NodeClient:
 
 async def feed_job(session: Session, key: KeyPair, opened: OpenJob) -> None:
     """Feeds one job until it is done or has failed permanently, and logs its end."""
-    state_url = open_manifest(opened.manifest).state_url
-    me = key.peer_id
-    info = NetworkInfo(
-        opened.network_id,
-        opened.name,
-        me,
-        opened.vnodes,
-        opened.epoch,
-        state_url,
-        manifest=opened.manifest,
-    )
+    url = open_manifest(opened.manifest).state_url
+    record = opened.network_id, opened.name, key.peer_id, opened.vnodes, opened.epoch, url
+    info = NetworkInfo(*record, manifest=opened.manifest)
     network = NetworkHandle(_NodeClient(session, key), info)
     backoff = Backoff(RETRY_S, RETRY_MAX_S)
     last_reason, crashes = "", 0

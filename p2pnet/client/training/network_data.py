@@ -54,9 +54,8 @@ class NetworkData:
         graph, source = await self.network.graph(), await self._open(data)
         x = await source.inputs(self.network.session, graph)
         if source.names.columns:
-            x = reorder_columns(
-                x, source.names.columns, (await self.names()).columns, self.network.name
-            )
+            wanted = (await self.names()).columns
+            x = reorder_columns(x, source.names.columns, wanted, self.network.name)
         return fit_input(graph, name or next(iter(graph.inputs)), x)
 
     async def named_inputs(self, x: Any) -> dict[str, Array]:

@@ -100,11 +100,8 @@ class OrchestratorLink:
         self.term = self._floor = term
         self.ready = True
         if self._wait_reported:
-            self._emit(
-                ev.Notice(
-                    f"training of {self._name} continues with orchestrator {short(self.peer)}"
-                )
-            )
+            text = f"training of {self._name} continues with orchestrator {short(self.peer)}"
+            self._emit(ev.Notice(text))
         self._waiting_since, self._wait_reported, self.why = None, False, ""
         self._retry_s = RETRY_S
         return True

@@ -3,16 +3,17 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable, Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any
 
 from p2pnet.client.connection import STEP_TIMEOUT_S, with_timeout
 from p2pnet.client.network_handle import NetworkHandle
-from p2pnet.client.training.batches import as_array
+from p2pnet.client.training.batches import PartsBatch, StepBatch, as_array, checked, checked_parts
 from p2pnet.client.training.feeder_events import StepResult
 from p2pnet.client.training.feeder_shell import TrainingRun
 from p2pnet.errors import UsageError
+from p2pnet.graph.compiled import CompiledGraph
 from p2pnet.hops.tensors import Array
 from p2pnet.v1.orchestrator_pb2 import TrainDone
 
@@ -56,11 +57,11 @@ class StepQueue:
     async def give(self, x: Any, y: Any) -> QueuedBatch:
         """Queues a batch. Waits for space in the queue, but not until the step is decided."""
         target = as_array(y)
-        return await self._queue(len(target), lambda run: run.give(x, target))
+        return await self._queue(len(target), lambda graph: checked(graph, x, target))
 
     async def give_parts(self, batches: Mapping[str, Sequence[Array]]) -> QueuedBatch:
-        """Queues a step that trains single subgraphs; see `TrainingRun.give_parts`."""
-        return await self._queue(0, lambda run: run.give_parts(batches))
+        """Queues a step that trains single subgraphs, given their inputs and output gradients."""
+        return await self._queue(0, lambda graph: checked_parts(graph, batches))
 
     async def last_step(self) -> int:
         """Returns the network's last step. Nobody else can train it from now until `finish`."""
@@ -103,11 +104,11 @@ class StepQueue:
             await self.abandon()
 
     async def _queue(
-        self, samples: int, give: Callable[[TrainingRun], Awaitable[asyncio.Future[StepResult]]]
+        self, samples: int, validate: Callable[[CompiledGraph], StepBatch | PartsBatch]
     ) -> QueuedBatch:
         async with self._lock:
             run = await self._open()
-            result = await give(run)
+            result = await run.enqueue(validate(await run.start()))
             return QueuedBatch(samples, run.asked, result)
 
     async def _open(self) -> TrainingRun:

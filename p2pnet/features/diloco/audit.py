@@ -71,17 +71,15 @@ class RoundReplayer(Replayer):
             shard = await self._shard(dataset_id, peer)
             update, _ = await self._inner_loop.train(start, peer, shard, unit.steps, unit.samples)
             updates[peer] = unit.samples * unit.steps, update
-        if wrong := [
-            peer for peer in updates if sha256(updates[peer][1]) != units[peer].update.digest
-        ]:
+        wrong = [peer for peer in updates if sha256(updates[peer][1]) != units[peer].update.digest]
+        if wrong:
             host, why = ("", OTHER_DATA) if len(wrong) == len(updates) else (wrong[0], "")
             return Audit(before.step, commit.step, {}, steps, host=host, why=why)
         if len(updates) < len(units):  # so the outer step cannot be replayed
             return None
         ours, _ = outer_step.apply_outer_step(self.graph, states, updates, commit.step)
-        if unequal := [
-            vnode for vnode in ours if sha256(ours[vnode]) != commit.states[vnode].digest
-        ]:
+        unequal = [vnode for vnode in ours if sha256(ours[vnode]) != commit.states[vnode].digest]
+        if unequal:
             theirs = await self.states(commit, unequal)
             differences = {vnode: difference(ours[vnode], theirs[vnode]) for vnode in unequal}
             why = "all pseudo-gradients are correct, but the outer step is not"

@@ -115,20 +115,13 @@ class DilocoTraining(TrainingStrategy):
         """The current or last round; None if there was none."""
         if self._round is None:
             return None
-        return orchestrator_pb2.RoundStatus(
-            after_step=self._after,
-            steps=self._steps,
-            trainers=[
-                orchestrator_pb2.TrainerStatus(
-                    host=peer,
-                    samples=part.samples,
-                    steps=self._steps if part.update else part.steps,
-                    done=bool(part.update),
-                    why=part.why,
-                )
-                for peer, part in self._round.parts.items()
-            ],
-        )
+        status = orchestrator_pb2.RoundStatus(after_step=self._after, steps=self._steps)
+        for peer, part in self._round.parts.items():
+            steps, done = self._steps if part.update else part.steps, bool(part.update)
+            status.trainers.add(
+                host=peer, samples=part.samples, steps=steps, done=done, why=part.why
+            )
+        return status
 
     @property
     def detail(self) -> str:
@@ -455,13 +448,9 @@ class DilocoTraining(TrainingStrategy):
         self._report_end("")
         made = self._workers.by_peer[holders[0]].states
         assert made is not None
-        names = holders[:HOLDERS_MAX]
+        names = () if network.charter.state_url else holders[:HOLDERS_MAX]
         new = {
-            vnode: common_pb2.BlobRef(
-                digest=ref.digest,
-                size_bytes=ref.size_bytes,
-                holders=() if network.charter.state_url else names,
-            )
+            vnode: common_pb2.BlobRef(digest=ref.digest, size_bytes=ref.size_bytes, holders=names)
             for vnode, ref in made.items()
         }
         units = [pnode_pb2.Unit.FromString(signed.payload) for signed in self._units]

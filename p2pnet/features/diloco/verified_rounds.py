@@ -184,23 +184,16 @@ class RoundVerification:
     def _close(self, case: Case) -> Finding:
         """Closes a case. If it is undecided, only repeat offenders are found faulty."""
         self.cases.remove(case)
-        results, peer, is_true = (
-            case.results,
-            case.made.peer,
-            self._arbiter.is_confirmed(case.agreement),
-        )
+        results, peer, agrees = case.results, case.made.peer, case.agreement
+        is_true = self._arbiter.is_confirmed(agrees)
         if not is_true or (len(results) == 1 and case.doubted):
             self._arbiter.reputation.doubt(peer)
         if len(results) == 1 and case.doubted:
             return Finding(peer, case.after, NOT_REPRODUCED)
         if len(results) == 1:
-            return Finding(
-                peer, case.after, "no peer can verify it" if self._arbiter.verifies_all else ""
-            )
-        agrees = case.agreement
-        against = {
-            one: [other for other in results if agrees[other] != agrees[one]] for one in results
-        }
+            why = "no peer can verify it" if self._arbiter.verifies_all else ""
+            return Finding(peer, case.after, why)
+        against = {one: [p for p in results if agrees[p] != agrees[one]] for one in results}
         if is_true is None:
             verdicts = self._arbiter.repeat_offenders(against)
         else:

@@ -286,9 +286,7 @@ class DilocoWorker(RoundWorker):
         local.base = expected
         needed = {ref.digest for ref in commit.states.values()}
         for old in entry.stored[:-1]:  # others may still fetch the last round's blobs
-            await self._blobs.release(
-                [digest for digest in old if digest not in needed], network_id
-            )
+            await self._blobs.release([each for each in old if each not in needed], network_id)
         del entry.stored[:-1]
 
     async def _start(
@@ -318,8 +316,7 @@ class DilocoWorker(RoundWorker):
         evict = partial(self._end, network_id)
         reserve_or_refuse(self._memory, Use.ROUNDS, network_id, offer.size_bytes, evict)
         net = offer.network(entry.local.after_step)
-        if history.access is not None:
-            net.access_changed(history.access)
+        net.access_changed(history.access)
         return net
 
     async def _data(

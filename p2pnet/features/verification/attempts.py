@@ -71,10 +71,8 @@ class TensorOrder:
 
     def is_at_fault(self, statement: Statement, values: Mapping[str, bytes]) -> bool:
         """Whether a host turned correct inputs into a wrong output, given correct `values`."""
-        made, got = (
-            self._first_wrong(statement.made, values),
-            self._first_wrong(statement.got, values),
-        )
+        made = self._first_wrong(statement.made, values)
+        got = self._first_wrong(statement.got, values)
         return any(at < got.get(micro_batch, math.inf) for micro_batch, at in made.items())
 
     def first(self, names: Iterable[str]) -> str:

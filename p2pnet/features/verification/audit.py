@@ -20,11 +20,7 @@ import numpy as np
 from p2pnet.client.inspection.explain import states_after
 from p2pnet.client.training.audits import Audit, AuditedRun, Auditor
 from p2pnet.client.training.strategy import strategy_of
-from p2pnet.errors import (
-    NotFoundError,
-    UnreachableError,
-    UsageError,
-)
+from p2pnet.errors import NotFoundError, UnreachableError, UsageError
 from p2pnet.graph.compiled import CompiledGraph
 from p2pnet.log.jobs import NO_TERMS, TrainingTerms
 from p2pnet.v1 import common_pb2, log_pb2

@@ -72,16 +72,10 @@ def bisect_by_statements(
         if not fingerprint or any(each.fingerprint != fingerprint for each in attested):
             return Fault(left, why=OTHER_KIND)
         expected = ours[step]
-        if not any(
-            _differ(each.made, expected) or _differ(each.got, expected) for each in attested
-        ):
+        wrong_inputs = [name for each in attested for name in _differ(each.got, expected)]
+        if not wrong_inputs and not any(_differ(each.made, expected) for each in attested):
             continue
-        given = {*graph.inputs, TARGET}
-        if any(
-            parse_name(name).node in given
-            for each in attested
-            for name in _differ(each.got, expected)
-        ):
+        if any(parse_name(name).node in (*graph.inputs, TARGET) for name in wrong_inputs):
             return Fault((step, step), why=OTHER_BATCHES, is_sure=True)
         wrong_outputs = {
             name: each.host

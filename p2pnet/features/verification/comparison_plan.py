@@ -37,11 +37,12 @@ def plan_comparisons(attempt: Attempt, pick: Callable[[Sequence[str]], str]) -> 
             others = [other for other in assignment.living(vnode) if other != host]
             if not others:
                 return {}
-            request = CompareRequest(
-                repeats=assignment.repeats, host=host, stated=stated[host], answers=answers
-            )
-            request = requests.setdefault((pick(others), host), request)
-            request.parts.add(vnode=vnode, lanes=computed)
+            pair = pick(others), host
+            if pair not in requests:
+                requests[pair] = CompareRequest(
+                    repeats=assignment.repeats, host=host, stated=stated[host], answers=answers
+                )
+            requests[pair].parts.add(vnode=vnode, lanes=computed)
     return requests
 
 

@@ -28,11 +28,9 @@ class Comparison(ResultComparison):
 
     async def wrong(self) -> list[str]:
         """See `ResultComparison.wrong`."""
-        found: list[str] = []
-        for part in self.request.parts:
-            task = comparison.Task(
-                self.request.step, part.vnode, tuple(part.lanes), self.request.answers
-            )
+        request, found = self.request, list[str]()
+        for part in request.parts:
+            task = comparison.Task(request.step, part.vnode, tuple(part.lanes), request.answers)
             try:
                 given = await self._fetch(
                     task.vnode, comparison.input_names(self.runner.graph, task)
@@ -45,40 +43,32 @@ class Comparison(ResultComparison):
 
     async def _compare(self, task: comparison.Task, made: comparison.Recomputed) -> list[str]:
         graph, mine = self.runner.graph, self.compute.fingerprint
-        found = [
-            name
-            for shard, metrics in made.results.items()
-            if not comparison.is_near_result(
-                metrics, self._stated.get(name := result_name(shard), b""), mine
-            )
-        ]
+        found = []
+        for shard, metrics in made.results.items():
+            name = result_name(shard)
+            if not comparison.is_near_result(metrics, self._stated.get(name, b""), mine):
+                found.append(name)
         for name, array in made.tensors.items():
             (theirs,) = await self._theirs(task.vnode, {name: array})
-            if not comparison.is_near(
-                [array], [theirs], mine, comparison.noise_of(graph, task, name, array)
-            ):
+            noise = comparison.noise_of(graph, task, name, array)
+            if not comparison.is_near([array], [theirs], mine, noise):
                 found.append(name)
         for span, row in made.sums.items():
             rows: list[dict[str, Array]] = [{}, {}]  # gradients; running statistics
             for number, (begin, end) in enumerate(self.parts(task.vnode)):
                 kind = begin >= graph.gradient_values(task.vnode) > 0
                 rows[kind][sum_name(task.vnode, number, span)] = row[begin:end]
-            for named in rows:
-                theirs_too = await self._theirs(task.vnode, named)
-                if not comparison.is_near(list(named.values()), theirs_too, mine):
-                    found.append(next(iter(named)))
+            for sums in rows:
+                if not comparison.is_near(
+                    [*sums.values()], await self._theirs(task.vnode, sums), mine
+                ):
+                    found.append(next(iter(sums)))
         return found
 
     async def _theirs(self, vnode: str, mine: Mapping[str, Array]) -> list[Array]:
         """The other host's tensors; those whose digests match ours are not fetched."""
-        digests = await asyncio.gather(
-            *(asyncio.to_thread(short_digest, array) for array in mine.values())
-        )
-        other = [
-            name
-            for name, digest in zip(mine, digests, strict=True)
-            if self._stated.get(name) != digest
-        ]
+        matches = await asyncio.gather(*(self._is_stated(*item) for item in mine.items()))
+        other = [name for name, match in zip(mine, matches, strict=True) if not match]
         fetched = await self._fetch(vnode, other)
         return [fetched.get(name, array) for name, array in mine.items()]
 
@@ -88,23 +78,15 @@ class Comparison(ResultComparison):
 
     async def _fetch_one(self, vnode: str, name: str) -> Array:
         """Raises ForgedError if the host's tensor does not match its signed digest."""
-        asked, here = self.request, self.kept(name)
+        of, here = self.request, self.kept(name)
         if here is not None and await self._is_stated(name, here):
             return here
-        request = vnode_pb2.StatedRequest(
-            id=vnode_pb2.StepId(
-                network_id=asked.network_id,
-                epoch=asked.epoch,
-                step=asked.step,
-                attempt=asked.repeats,
-            ),
-            vnode=vnode,
-            name=name,
+        step = vnode_pb2.StepId(
+            network_id=of.network_id, epoch=of.epoch, step=of.step, attempt=of.repeats
         )
+        request = vnode_pb2.StatedRequest(id=step, vnode=vnode, name=name)
         async with self._fetches:
-            reply, payload = await self.swarm.hop(
-                asked.host, request, None, timeout_s=FETCH_TIMEOUT_S
-            )
+            reply, payload = await self.swarm.hop(of.host, request, None, timeout_s=FETCH_TIMEOUT_S)
         if reply.HasField("refusal"):
             raise_refusal(reply.refusal)
         array = decode(reply.tensor, payload)

@@ -82,9 +82,7 @@ class Replay:
             self._runner.on_sums = self._summed
 
     def step(
-        self,
-        micro_batches: Sequence[Mapping[str, Array]],
-        terms: TrainingTerms = NO_TERMS,
+        self, micro_batches: Sequence[Mapping[str, Array]], terms: TrainingTerms = NO_TERMS
     ) -> float:
         """Trains the next step under the terms that its hosts had, and returns its loss.
 

@@ -229,11 +229,8 @@ class StepVerification:
             # Their fingerprints are known now, so they are not placed together again, unless one
             # claims a different fingerprint each time.
             self._incomparable.update(list(attempt.statements))
-            return Unverifiable(
-                tuple(
-                    host for host, times in self._incomparable.items() if times >= INCOMPARABLE_MAX
-                )
-            )
+            counts = self._incomparable.items()
+            return Unverifiable(tuple(host for host, times in counts if times >= INCOMPARABLE_MAX))
         if not assignment.keeps:
             return Repeat(assignment.keeping(point.step))
         if pair := attempt.contradiction():
@@ -288,10 +285,7 @@ class StepVerification:
         return {}
 
     def states_agree(
-        self,
-        point: StepPoint,
-        states: Mapping[str, common_pb2.BlobRef],
-        copies: Copies,
+        self, point: StepPoint, states: Mapping[str, common_pb2.BlobRef], copies: Copies
     ) -> Verdicts:
         """Settles disputes about states, now that all replicas agree; returns verdicts."""
         verdicts: Verdicts = {}
@@ -386,14 +380,8 @@ class StepVerification:
                 self._unverified_since.pop(host, None)
         self.arbiter.record(dict.fromkeys((*one.statements, *other.statements), False) | verdicts)
         self._keep(point.step, other)
-        return Approve(
-            verdicts,
-            {
-                host: proof_of(stated, against[host])
-                for host, stated in faulty.items()
-                if host not in unsure
-            },
-        )
+        blamed = (host for host in faulty if host not in unsure)
+        return Approve(verdicts, {host: proof_of(faulty[host], against[host]) for host in blamed})
 
     def _separate(self, known: _Dispute, verdicts: Verdicts) -> None:
         """Handles a sender and a receiver that state different digests for one tensor.

@@ -16,7 +16,8 @@ from p2pnet.errors import NotFoundError
 from p2pnet.graph.compiled import CompiledGraph
 from p2pnet.log.credits import credits as log_credits
 from p2pnet.log.entries import quarantine_ends
-from p2pnet.v1 import log_pb2, orchestrator_pb2
+from p2pnet.v1 import log_pb2
+from p2pnet.v1.orchestrator_pb2 import StepStatement
 
 
 def quarantined(checked: Sequence[VerifiedEntry]) -> list[dict[str, Any]]:
@@ -67,23 +68,13 @@ def _differences(verdict: log_pb2.Verdict) -> tuple[list[str], list[str]]:
     """A verdict's witnesses, and the tensors on which they contradict the host."""
     if verdict.units:
         return [keys.peer_id_of(u.public_key) for u in verdict.units[1:]], ["its part of a round"]
-    stated = [
-        (
-            keys.peer_id_of(signed.public_key),
-            orchestrator_pb2.StepStatement.FromString(signed.payload),
-        )
-        for signed in verdict.statements
-    ]
-    if not stated:
+    if not verdict.statements:
         return [], []
-    made = stated[0][1].made
+    made, *others = (StepStatement.FromString(each.payload).made for each in verdict.statements)
     names = {
-        name
-        for _, other in stated[1:]
-        for name, value in other.made.items()
-        if made.get(name, value) != value
+        name for other in others for name in other if name in made and made[name] != other[name]
     }
-    return [host for host, _ in stated[1:]], sorted(names)
+    return [keys.peer_id_of(each.public_key) for each in verdict.statements[1:]], sorted(names)
 
 
 def credits(checked: Sequence[VerifiedEntry], graph: CompiledGraph) -> list[dict[str, Any]]:

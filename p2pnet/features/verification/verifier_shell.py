@@ -77,12 +77,8 @@ class NodeVerifier(Verifier):
 
     def _is_registered(self, graph: CompiledGraph, host: str) -> bool:
         """An authority counts only once its list of revocations is known."""
-        return any(
-            host not in self._revoked.get(authority, (host,))
-            for authority in self._vouched.get(host, frozenset()).intersection(
-                graph.trusted.split()
-            )
-        )
+        authorities = self._vouched.get(host, frozenset()).intersection(graph.trusted.split())
+        return any(host not in self._revoked.get(each, (host,)) for each in authorities)
 
     async def _refresh_registrations(self) -> None:
         while True:

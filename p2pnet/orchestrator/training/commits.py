@@ -144,9 +144,7 @@ class Commits:
         if not self._network.ready:
             return None
         try:
-            snapshot = self._snapshots.host_stored(
-                host, asked.epoch, step, dict(event.reply.states)
-            )
+            snapshot = self._snapshots.host_stored(host, asked.epoch, step, event.reply.states)
         except StatesDiffer as error:
             self._snapshots.forget_storing()
             if self.verifier is None:
@@ -252,12 +250,9 @@ class Commits:
     def report_uncommitted(self) -> None:
         """Tells the feeder if steps cannot be committed for now."""
         network = self._network
-        if network.uncommitted:
-            uncommitted = orchestrator_pb2.Uncommitted(
-                step=network.committed_step, reason=network.uncommitted
-            )
-            event = orchestrator_pb2.TrainEvent(uncommitted=uncommitted)
-            network.send_to_feeder(event)
+        if reason := network.uncommitted:
+            uncommitted = orchestrator_pb2.Uncommitted(step=network.committed_step, reason=reason)
+            network.send_to_feeder(orchestrator_pb2.TrainEvent(uncommitted=uncommitted))
 
     # Retention
 

@@ -109,9 +109,7 @@ class Snapshots:
             for vnode, host in (witnesses or {}).items()
             if snapshot.stored_by.get(vnode) != host
         }
-        wanted: dict[str, tuple[str, ...]] = {
-            vnode: (placement[vnode],) for vnode in snapshot.waiting
-        }
+        wanted: dict[str, tuple[str, ...]] = {v: (placement[v],) for v in snapshot.waiting}
         for vnode, host in snapshot.witnesses.items():
             wanted[vnode] = (*wanted.get(vnode, ()), host)
         requests = by_host(wanted)

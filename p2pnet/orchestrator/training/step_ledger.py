@@ -317,10 +317,8 @@ class StepLedger:
             return True
         following, next_snapshot = self.decided + 1, self._storing + self.cut_every
         if self.local:
-            return (
-                following <= next_snapshot
-                and following + self.window < next_snapshot + self.cut_every
-            )
+            one_after = next_snapshot + self.cut_every
+            return following <= next_snapshot and following + self.window < one_after
         return self._keeps and self._storing % self.cut_every == 0 and following < next_snapshot
 
     def _decide(self, now: float) -> Decide | NotFinite:

@@ -27,10 +27,9 @@ class SynchronousTraining(TrainingStrategy):
 
     def __init__(self, network: ControllerState, verifier: Verifier | None) -> None:
         super().__init__(network, verifier)
-        self._verifier = (
-            None if verifier is None else verifier.for_steps(network, self.commits.journal)
-        )
-        self.commits.verifier = self._verifier
+        if verifier is not None:
+            self.commits.verifier = verifier.for_steps(network, self.commits.journal)
+        self._verifier = self.commits.verifier
         self._balance = ShardBalance(network.assignment)
         self._rolls_back = False  # once no snapshot is in progress; see `_roll_back`
         self._snapshot_again_at: float | None = None

@@ -71,18 +71,15 @@ def unseal_position(
     )
     try:
         check_network_id(network_id)
+        claim = parse_entry(kept.newest).claim if kept.HasField("newest") else None
     except MalformedError as error:
         raise LocalError(str(error)) from None
     if kept.network_id != network_id:
         raise LocalError("its content belongs to another network than its file name")
     found = {f.name: getattr(kept, _STORED_AS.get(f.name, f.name)) for f in fields(LogPosition)}
     position = LogPosition(**{**found, "log_replicas": tuple(kept.keepers)})
-    if not kept.HasField("newest"):
+    if claim is None:
         return position, None
-    try:
-        claim = parse_entry(kept.newest).claim
-    except MalformedError as error:
-        raise LocalError(str(error)) from None
     if sha256(kept.newest.payload) != position.claim:
         raise LocalError("its claim does not match its digest")
     return position, (kept.newest, claim)
@@ -354,12 +351,9 @@ def check_newest(net: NetworkRecord, offer: Offer) -> None:
         offer.term == position.term and offer.claim != position.claim
     ):
         raise net.log.stale()
-    gone = offer.term == position.term and (
-        offer.term == net.spent
-        or (net.tenant and net.tenant.sizes != offer.sizes)
-        or (net.tenant and net.tenant.following != offer.following)
-    )
-    if gone:
+    tenant = net.tenant or offer
+    has_dropped = (tenant.sizes, tenant.following) != (offer.sizes, offer.following)
+    if offer.term == position.term and (offer.term == net.spent or has_dropped):
         raise RefusedError(
             f"this peer has dropped its VNodes of term {offer.term}: claim the network again",
             code=refusals.FAILED,

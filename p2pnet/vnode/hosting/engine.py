@@ -58,9 +58,7 @@ async def answer_part(
 
 
 def parts_arrival(
-    hosted: TrainingVNodes,
-    request: vnode_pb2.PartsRequest,
-    payload: Buffer | None,
+    hosted: TrainingVNodes, request: vnode_pb2.PartsRequest, payload: Buffer | None
 ) -> PartsArrived:
     """Decodes a training step of parts for these VNodes.
 

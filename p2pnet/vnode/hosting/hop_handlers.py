@@ -31,6 +31,9 @@ if TYPE_CHECKING:
     from p2pnet.vnode.training.step_shell import TrainingVNodes
 
 
+_StepPayload = vnode_pb2.TrainRequest | vnode_pb2.FollowRequest | vnode_pb2.PartsRequest
+
+
 class HopHandlers:
     """Handles the hops for all networks on this host. Runs on the gRPC thread.
 
@@ -115,21 +118,14 @@ class HopHandlers:
 
     def bytes_max(self, request: Request) -> int | None:
         """The largest payload accepted with a request; None if its network is not hosted (yet)."""
-        if isinstance(
-            request,
-            vnode_pb2.DecidedRequest
-            | vnode_pb2.CollectRequest
-            | vnode_pb2.GradientRequest
-            | vnode_pb2.StatedRequest,
-        ):
-            return 0
-        net = self._hosted.graph_of(
-            request.network_id
-            if isinstance(request, vnode_pb2.ForwardRequest | vnode_pb2.PartRequest)
-            else request.id.network_id
-        )
         if isinstance(request, vnode_pb2.ForwardRequest) and request.epoch == SERVED_TERM:
             net = self._serving.graph_of(request.network_id)
+        elif isinstance(request, vnode_pb2.ForwardRequest | vnode_pb2.PartRequest):
+            net = self._hosted.graph_of(request.network_id)
+        elif isinstance(request, _StepPayload):
+            net = self._hosted.graph_of(request.id.network_id)
+        else:
+            return 0
         if net is None:
             return None
         from p2pnet.vnode.hosting.engine import payload_bytes_max

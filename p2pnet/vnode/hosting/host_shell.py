@@ -14,14 +14,7 @@ from p2pnet.base.keys import ACCEPTANCE
 from p2pnet.errors import P2PNetError, RefusedError, ResourceError
 from p2pnet.hops.hops_shell import HopsServer
 from p2pnet.hops.peers import Peers
-from p2pnet.hops.refusals import (
-    BUSY,
-    FAILED,
-    NO_MEMORY,
-    STATE_LOST,
-    bad_request,
-    refused,
-)
+from p2pnet.hops.refusals import BUSY, FAILED, NO_MEMORY, STATE_LOST, bad_request, refused
 from p2pnet.hops.traffic import Traffic
 from p2pnet.log.entries import HOLDERS_MAX
 from p2pnet.net.rpc.server import Caller, Method, served
@@ -29,7 +22,8 @@ from p2pnet.records.keyspace import vnode_key
 from p2pnet.records.manifest import open_manifest
 from p2pnet.records.service import Serves, serves_all
 from p2pnet.storage.blob_service import BLOB_BYTES_MAX, BlobService
-from p2pnet.v1 import common_pb2, control_pb2, pnode_pb2, records_pb2, vnode_pb2
+from p2pnet.v1 import common_pb2, pnode_pb2, records_pb2, vnode_pb2
+from p2pnet.v1.control_pb2 import HostedHere
 from p2pnet.vnode.executor import ComputeThread
 from p2pnet.vnode.hosting.admission import Limits
 from p2pnet.vnode.hosting.breakpoints import Breakpoints
@@ -154,22 +148,13 @@ class Host:
         """This machine's rounding fingerprint; "" until it has computed. Thread-safe."""
         return self.compute.fingerprint
 
-    def working_for(self) -> list[control_pb2.HostedHere]:
+    def working_for(self) -> list[HostedHere]:
         """The networks that this node currently computes for."""
-        here = [
-            control_pb2.HostedHere(
-                network_id=hosted.net.network_id,
-                name=hosted.net.graph.name,
-                vnodes=hosted.vnodes,
-                step=hosted.step,
-            )
-            for hosted in self._hosted.present()
-        ]
-        return here + [
-            control_pb2.HostedHere(
-                network_id=net.network_id, name=net.graph.name, step=net.base_step
-            )
-            for net in self._serving.present()
+        here = [(hosted.net, hosted.vnodes, hosted.step) for hosted in self._hosted.present()]
+        here += [(net, (), net.base_step) for net in self._serving.present()]
+        return [
+            HostedHere(network_id=net.network_id, name=net.graph.name, vnodes=vnodes, step=step)
+            for net, vnodes, step in here
         ]
 
     def claimants(self) -> list[str]:
@@ -220,14 +205,10 @@ class Host:
                 hosted.net.access_changed(request.access)
             if request.HasField("moved"):
                 hosted.shards_moved(request.moved)
-        rates = self.traffic.rates(request.network_id, self._swarm.now())
-        return pnode_pb2.HeartbeatReply(
-            vnodes=self._hosted.rows(request.network_id),
-            traffic=[
-                pnode_pb2.EdgeTraffic(source=source, vnode=vnode, bytes_per_s=rate)
-                for source, vnode, rate in rates
-            ],
-        )
+        reply = pnode_pb2.HeartbeatReply(vnodes=self._hosted.rows(request.network_id))
+        for source, vnode, rate in self.traffic.rates(request.network_id, self._swarm.now()):
+            reply.traffic.add(source=source, vnode=vnode, bytes_per_s=rate)
+        return reply
 
     async def _allocate(
         self, request: pnode_pb2.AllocateRequest, caller: Caller
@@ -340,14 +321,13 @@ class Host:
         changed = [vnode for vnode in asked if vnode not in unchanged]
         try:
             states = await hosted.save(request.step, request.norms, changed)
-            refs = await asyncio.gather(
-                *(
-                    self._blobs.keep_copies(unchanged[vnode], *where)
-                    if vnode in unchanged
-                    else self._blobs.store(states[vnode], *where)
-                    for vnode in asked
-                )
+            stores = (
+                self._blobs.keep_copies(unchanged[vnode], *where)
+                if vnode in unchanged
+                else self._blobs.store(states[vnode], *where)
+                for vnode in asked
             )
+            refs = await asyncio.gather(*stores)
         except ResourceError as error:
             raise RefusedError(str(error), code=NO_MEMORY) from None
         except (P2PNetError, TimeoutError) as error:

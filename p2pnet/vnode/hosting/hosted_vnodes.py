@@ -81,11 +81,8 @@ class Hosting:
         await self.ask(request, caller)
         present = self._present.get(request.network_id)
         if present is None or present.net.term != request.epoch:  # superseded or dropped meanwhile
-            raise RefusedError(
-                "a newer claim has replaced this one",
-                code=STALE_TERM,
-                epoch=0 if present is None else present.net.term,
-            )
+            term = 0 if present is None else present.net.term
+            raise RefusedError("a newer claim has replaced this one", code=STALE_TERM, epoch=term)
         return present.net
 
     async def check_claimant(self, network_id: str, caller: str, claim: common_pb2.Signed) -> None:
@@ -137,11 +134,7 @@ class Hosting:
         home, now = self._home(network_id, node), self._swarm.now()
         self._tenancy.core.check_call(network_id, term, home, now)
         hosted = self._present.get(network_id)
-        if (
-            hosted is None
-            or hosted.net.term != term
-            or hosted.net.graph.home(node) not in hosted.vnodes
-        ):
+        if hosted is None or hosted.net.term != term or home not in hosted.vnodes:
             raise _still_starting()
         return hosted
 
@@ -155,15 +148,10 @@ class Hosting:
         gone = (NOT_HOSTED, LEASE_EXPIRED)
         if no.code in gone and not no.host:
             with suppress(P2PNetError):
-                elsewhere = await find_allocations(
-                    self._swarm,
-                    network_id,
-                    self._home(network_id, node),
-                    timeout_s=LOOKUP_TIMEOUT_S,
-                )
-                me = self._swarm.keypair.peer_id
-                if elsewhere and elsewhere[0].epoch >= no.epoch and elsewhere[0].host != me:
-                    no.host, no.epoch = elsewhere[0].host, elsewhere[0].epoch
+                swarm, home = self._swarm, self._home(network_id, node)
+                found = await find_allocations(swarm, network_id, home, timeout_s=LOOKUP_TIMEOUT_S)
+                if found and found[0].epoch >= no.epoch and found[0].host != swarm.keypair.peer_id:
+                    no.host, no.epoch = found[0].host, found[0].epoch
 
     def state_of(self, network_id: str, vnode: str) -> common_pb2.BlobRef | None:
         """A VNode's initial state; None means that it is initialized from the seed.

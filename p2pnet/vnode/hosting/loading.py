@@ -18,7 +18,7 @@ from p2pnet.graph.memory import KERNEL_BYTES, uses_kernels
 from p2pnet.graph.stages import inference_stages_of
 from p2pnet.hops.peers import Peers
 from p2pnet.hops.refusals import clip
-from p2pnet.v1 import common_pb2, orchestrator_pb2, vnode_pb2
+from p2pnet.v1 import common_pb2, orchestrator_pb2
 from p2pnet.vnode.executor import ComputeThread
 from p2pnet.vnode.hosting.breakpoints import Breakpoints
 from p2pnet.vnode.hosting.extensions import REMOTE_LAYERS, Gateways, RemoteLayers
@@ -57,12 +57,7 @@ class LoadedVNodes:
         session_bytes: the memory that is reserved for their KV caches.
     """
 
-    def __init__(
-        self,
-        net: HostedNetwork,
-        vnodes: Sequence[str],
-        context: HostContext,
-    ) -> None:
+    def __init__(self, net: HostedNetwork, vnodes: Sequence[str], context: HostContext) -> None:
         self.vnodes = tuple(vnodes)
         self.errors: dict[str, str] = {}
         self.inference_stages = inference_stages_of(net.graph, vnodes)
@@ -192,16 +187,10 @@ class Reporter:
             assignment, me = self._net.assignment, self._swarm.keypair.peer_id
             vnodes = tuple(vnode for vnode in vnodes if assignment.living(vnode)[:1] == (me,))
         if graph.lanes > 1:
-            held.late.extend(
-                orchestrator_pb2.Lateness(host=host, seconds=seconds)
-                for host, seconds in late.items()
-            )
-            held.lanes.extend(
-                orchestrator_pb2.LaneResult(
-                    lane=shard, loss=found.loss, correct=found.correct, samples=found.samples
-                )
-                for shard, found in effect.shards
-            )
+            for host, seconds in late.items():
+                held.late.add(host=host, seconds=seconds)
+            for shard, got in effect.shards:
+                held.lanes.add(lane=shard, loss=got.loss, correct=got.correct, samples=got.samples)
         elif effect.metrics is not None:
             held.loss = effect.metrics.loss
             held.correct = effect.metrics.correct
@@ -209,14 +198,10 @@ class Reporter:
         if self._statements is not None:
             held.statement.CopyFrom(await self._signed_statement(self._statements, effect))
         elif graph.clip_norm:
-            held.squares.extend(
-                await self._compute.run(self._hosted.do_squared_norms, step, vnodes)
-            )
-        id = self._id(step)
-        id.attempt = effect.attempt
-        await self._send(
-            orchestrator_pb2.ReportRequest(id=id, vnode=self._vnodes[0], held=held, vnodes=vnodes)
-        )
+            squares = await self._compute.run(self._hosted.do_squared_norms, step, vnodes)
+            held.squares.extend(squares)
+        report = orchestrator_pb2.ReportRequest(vnode=self._vnodes[0], held=held, vnodes=vnodes)
+        await self._send(report, step, effect.attempt)
 
     async def _signed_statement(
         self, statements: DigestRecorder, effect: Report
@@ -256,15 +241,15 @@ class Reporter:
             state_lost=self.state_lost,
             repeatable=repeatable,
         )
-        await self._send(
-            orchestrator_pb2.ReportRequest(id=self._id(step), vnode=vnode, trouble=trouble)
-        )
+        await self._send(orchestrator_pb2.ReportRequest(vnode=vnode, trouble=trouble), step)
 
-    async def _send(self, report: orchestrator_pb2.ReportRequest) -> None:
+    async def _send(
+        self, report: orchestrator_pb2.ReportRequest, step: int, attempt: int = 0
+    ) -> None:
+        at = report.id
+        at.network_id, at.epoch = self._net.network_id, self._net.term
+        at.step, at.attempt = step, attempt
         try:
             await self._swarm.call(self._net.claimant, report, timeout_s=REPORT_TIMEOUT_S)
         except P2PNetError as error:  # the orchestrator detects the stalled step itself
             logger.info("%s could not report to its orchestrator: %s", report.vnode, error)
-
-    def _id(self, step: int) -> vnode_pb2.StepId:
-        return vnode_pb2.StepId(network_id=self._net.network_id, epoch=self._net.term, step=step)

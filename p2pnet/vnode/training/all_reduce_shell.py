@@ -122,13 +122,10 @@ class AllReduceShell:
             self._gathered(step, self._net.assignment.number, self.core.totals(step))
 
     async def _send(self, send: Send) -> None:
-        decided, norms = self._decision()
+        net, (decided, norms) = self._net, self._decision()
         request = vnode_pb2.FollowRequest(
             id=vnode_pb2.StepId(
-                network_id=self._net.network_id,
-                epoch=self._net.term,
-                step=send.step,
-                attempt=self._repeats,
+                network_id=net.network_id, epoch=net.term, step=send.step, attempt=self._repeats
             ),
             vnode=send.vnode,
             decided_step=decided,

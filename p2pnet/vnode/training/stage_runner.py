@@ -135,12 +135,7 @@ class StageRunner(InferenceRunner):
     # Steps
 
     def do_forward(
-        self,
-        stage: int,
-        step: int,
-        micro_batch: int,
-        inputs: Sequence[Array],
-        batch_samples: int,
+        self, stage: int, step: int, micro_batch: int, inputs: Sequence[Array], batch_samples: int
     ) -> tuple[tuple[Array, ...], Metrics | None]:
         """Runs a stage's forward pass; returns one output per output edge, and the loss's metrics.
 

@@ -451,10 +451,8 @@ class StepCore:
             if number < state.forwarded and all(number in inbox.payloads for inbox in state.back):
                 state.turned += 1
                 gradients = tuple(inbox.payloads.pop(number) for inbox in state.back)
-                where, attempt = (
-                    self._pipeline.where(state, number),
-                    self._pipeline.attempts[state.shard],
-                )
+                where = self._pipeline.where(state, number)
+                attempt = self._pipeline.attempts[state.shard]
                 return m.RunBackward(state.index, *where, gradients, attempt)
         return None
 

@@ -54,9 +54,8 @@ class StepSender:
             host = self._host_of(edge.consumer, effect.micro_batch) or edge.consumer
             event = m.arrival_of(self._net.term, edge, effect, output)
             together.setdefault((edge.node, host), []).append(event)
-        return await self._all(
-            [self._hop(events, node, place) for (node, _), events in together.items()]
-        )
+        hops = [self._hop(events, node, place) for (node, _), events in together.items()]
+        return await self._all(hops)
 
     async def gradients(self, edges: Sequence[InputEdge], effect: m.Send) -> None:
         """Sends the gradients of a stage's inputs. None is summed into a later consumer's."""
@@ -69,13 +68,8 @@ class StepSender:
         for event in events:
             if event.payload is None:
                 summed.setdefault(event.node, []).append(event)
-        await self._all(
-            [
-                self._hop([event, *summed.pop(event.node, ())], event.node, place)
-                for event in reversed(events)
-                if event.payload is not None
-            ]
-        )
+        sent = (event for event in reversed(events) if event.payload is not None)
+        await self._all([self._hop([e, *summed.pop(e.node, ())], e.node, place) for e in sent])
 
     async def _all(self, hops: Sequence[Coroutine[Any, Any, bool]]) -> bool:
         if len(hops) == 1:  # the usual case, without another task

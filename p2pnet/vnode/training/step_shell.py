@@ -373,11 +373,8 @@ class TrainingVNodes(LoadedVNodes):
         self.feed(m.ComputeFailed(reason))
         step = 0 if isinstance(effect, m.RunRestart) else effect.step
         sender = self._sent_by(effect) if bad_input and self._statements is not None else ""
-        self._post(
-            self._reporter.report_trouble(
-                step, vnode, reason, sender, repeatable, bad_input=bad_input
-            )
-        )
+        report = self._reporter.report_trouble
+        self._post(report(step, vnode, reason, sender, repeatable, bad_input=bad_input))
 
     async def _compute(self, effect: Work) -> None:
         run, hosted = self._context.compute.run, self._hosted
@@ -439,12 +436,8 @@ class TrainingVNodes(LoadedVNodes):
             refs = m.bad_senders(effect, self._hosted.stages[effect.stage])
             shards = range(shard := net.shard(effect.micro_batch), shard + 1)
         nodes = dict.fromkeys((*(node.id for node in net.graph.nodes), net.graph.loss.id))
-        hosts = (
-            net.assignment.host(net.graph.home(ref), shard)
-            for ref in refs
-            if ref in nodes
-            for shard in shards
-        )
+        homes = (net.graph.home(ref) for ref in refs if ref in nodes)
+        hosts = (net.assignment.host(home, shard) for home in homes for shard in shards)
         return next((host for host in hosts if host != self._me), "")
 
     def _progressed(self) -> None:

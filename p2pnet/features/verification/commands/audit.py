@@ -9,12 +9,7 @@ from typing import TYPE_CHECKING, Any
 import click
 
 from p2pnet.base.units import parse_step_range
-from p2pnet.cli.options import (
-    CommonOptions,
-    Integer,
-    Parsed,
-    client_options,
-)
+from p2pnet.cli.options import CommonOptions, Integer, Parsed, client_options
 from p2pnet.cli.training import training_options
 
 if TYPE_CHECKING:
@@ -35,12 +30,7 @@ if TYPE_CHECKING:
     "`p2pnet revert --list` shows which do. Step 0 follows from the seed.",
 )  # fmt: skip
 @client_options
-def audit(
-    name: str,
-    ref: str,
-    common: CommonOptions,
-    **options: Any,
-) -> None:
+def audit(name: str, ref: str, common: CommonOptions, **options: Any) -> None:
     """Verify commits by replaying their steps on this machine.
 
     Pass the options that `train` had. Finds the first wrong commit, and exits with 1 if there is
