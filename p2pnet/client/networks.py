@@ -271,14 +271,14 @@ def check_owner(network: NetworkInfo, owner: KeyPair, what: str) -> None:
 
 def _info_of(log: ReplicatedLog, history: History) -> NetworkInfo:
     """Describes a network from its log."""
-    charter = history.charter
+    manifest = history.parsed_manifest
     return NetworkInfo(
         log.network_id,
         log.name,
         history.orchestrator,
         tuple(history.placement),
         history.term,
-        "" if charter is None else charter.state_url,
+        "" if manifest is None else manifest.state_url,
         log.log_replicas,
         history.manifest,
     )

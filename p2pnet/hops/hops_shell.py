@@ -193,7 +193,7 @@ class _ClientStream:
             self._used_at = self._loop.time()
             self._users -= 1
             if self._retired and not self._users:
-                self.end(None)
+                self.end()
 
     async def _wait_for_room(self, until: float) -> None:
         async with asyncio.timeout_at(until):
@@ -214,9 +214,9 @@ class _ClientStream:
         """Accepts no new requests, and closes after the pending ones."""
         self._retired = True
         if not self._users:
-            self.end(None)
+            self.end()
 
-    def end(self, error: P2PNetError | None) -> None:
+    def end(self, error: P2PNetError | None = None) -> None:
         """Closes the stream now."""
         if self._error is None:
             self._error = error or CancelledByUs("the stream to the peer was closed")
@@ -394,7 +394,10 @@ class _Serving:
             async with asyncio.timeout_at(idle_at) as idle_timeout:
                 async for raw in requests:
                     now = self._loop.time()
-                    self._dispatch(core.receive(raw, now))
+                    if isinstance(event := core.receive(raw, now), Requested):
+                        self._on_request(event)
+                    elif event is not None:
+                        self._on_cancel(event)
                     self._alarm.by(core.until)
                     if core.outbox and self._sending is None:
                         # Send one frame from here: waking another task costs more than the rest.
@@ -418,12 +421,6 @@ class _Serving:
             if tasks:
                 await asyncio.wait(tasks)
             core.close()
-
-    def _dispatch(self, event: Requested | Cancelled | None) -> None:
-        if isinstance(event, Requested):
-            self._on_request(event)
-        elif event is not None:
-            self._on_cancel(event)
 
     def _on_cancel(self, event: Cancelled) -> None:
         if event.id in self._tasks:

@@ -104,20 +104,21 @@ class _Writer:
                 self.failing = result.name != "SUCCESS"
                 return result
 
-        class Ids(IdGenerator):
+        class Ids(IdGenerator, threading.local):
             """Supplies each span's deterministic ids instead of random ones."""
 
+            trace = span = 0
+
             def generate_trace_id(self) -> int:
-                return next_ids.trace
+                return self.trace
 
             def generate_span_id(self) -> int:
-                return next_ids.span
+                return self.span
 
         logging.getLogger("opentelemetry").setLevel(logging.CRITICAL)
         endpoint = url.rstrip("/").removesuffix(_PATH) + _PATH if url else None
         exporter = Exporter(endpoint, timeout=_SEND_S)
         self._processor = BatchSpanProcessor(exporter, schedule_delay_millis=_SEND_EVERY_MS)
-        self._next_ids = next_ids = _NextIds()
         self._ids = Ids()
         self._tracers: dict[str, Tracer] = {}  # by peer
         self._failed = False
@@ -137,7 +138,7 @@ class _Writer:
         from opentelemetry.context import Context
 
         trace_id, parent = int.from_bytes(span.trace, "big"), int.from_bytes(span.parent, "big")
-        self._next_ids.trace, self._next_ids.span = trace_id, int.from_bytes(span.id, "big")
+        self._ids.trace, self._ids.span = trace_id, int.from_bytes(span.id, "big")
         above = Context()
         if parent:
             sampled = trace.TraceFlags(trace.TraceFlags.SAMPLED)
@@ -169,8 +170,3 @@ class _Writer:
         closing = threading.Thread(target=self._processor.shutdown, daemon=True)
         closing.start()
         closing.join(_CLOSE_S)
-
-
-class _NextIds(threading.local):
-    trace = 0
-    span = 0

@@ -151,3 +151,9 @@ async def find_allocations(
     """Looks up a VNode's location in the DHT: verified, unexpired records, newest first."""
     found = await swarm.find_records(vnode_key(network_id, vnode), timeout_s=timeout_s)
     return [r.content for r in found if isinstance(r.content, records_pb2.Allocation)]
+
+
+def network_record_in(found: Sequence[OpenRecord]) -> records_pb2.NetworkRecord | None:
+    """The newest network record among the results of a DHT lookup, or None."""
+    contents = (record.content for record in found)
+    return next((c for c in contents if isinstance(c, records_pb2.NetworkRecord)), None)

@@ -6,7 +6,7 @@ Rates are exponential moving averages: one number per edge, without a timer or w
 from __future__ import annotations
 
 import math
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator
 from dataclasses import dataclass, field
 
 from p2pnet.base.core import keep_latest
@@ -31,29 +31,24 @@ class Traffic:
     """Counts outgoing tensor bytes, by network and edge."""
 
     def __init__(self) -> None:
-        self._sent: dict[str, Sent] = {}
+        self.networks: dict[str, Sent] = {}  # by network id
 
     def add(self, network_id: str, name: str, edge: tuple[str, str], size: int, now: float) -> None:
         """Records bytes delivered to another host; `edge` is (sending VNode, receiving VNode)."""
-        sent = self._sent.get(network_id)
+        sent = self.networks.get(network_id)
         if sent is None:
             sent = Sent(name)
-            keep_latest(self._sent, network_id, sent, NETWORKS_MAX)
+            keep_latest(self.networks, network_id, sent, NETWORKS_MAX)
         sent.size_bytes += size
         rate = _decayed(sent.edges.get(edge, (0.0, now)), now) + size / MEAN_S
         keep_latest(sent.edges, edge, (rate, now), EDGES_MAX)
 
     def rates(self, network_id: str, now: float) -> Iterator[tuple[str, str, float]]:
         """Yields (source, destination, bytes/s) for each active edge of a network."""
-        sent = self._sent.get(network_id)
+        sent = self.networks.get(network_id)
         for (source, vnode), last in () if sent is None else sent.edges.items():
             if (rate := _decayed(last, now)) >= _LEAST:
                 yield source, vnode, rate
-
-    @property
-    def networks(self) -> Mapping[str, Sent]:
-        """The traffic by network id."""
-        return self._sent
 
 
 def _decayed(last: tuple[float, float], now: float) -> float:

@@ -18,7 +18,7 @@ ParsedEntries = Sequence[tuple[common_pb2.Signed, log_pb2.LogEntry]]
 
 
 def still_needed(
-    told: ParsedEntries,
+    entries: ParsedEntries,
     *,
     commits: Mapping[int, log_pb2.Commit],
     access: common_pb2.Signed | None,
@@ -37,7 +37,7 @@ def still_needed(
         access, verdicts, job, terms: the current values in the history.
     """
     last: dict[str, int] = {}  # slots of the last claim and of each step's last commit
-    for _, entry in told:
+    for _, entry in entries:
         if entry.HasField("claim"):
             last["claim"] = entry.slot
         elif entry.HasField("commit") and commits.get(entry.commit.step) == entry.commit:
@@ -45,7 +45,7 @@ def still_needed(
     slots = dict.fromkeys(last.values())
     log_replicas: Sequence[str] = ()
     needed: list[common_pb2.Signed] = []
-    for signed, entry in told:
+    for signed, entry in entries:
         named = list(entry.keepers)
         if (
             not needed

@@ -102,7 +102,7 @@ class History:
         self.term = 0  # of the last valid claim; 0: unclaimed
         self.orchestrator = ""  # peer id of that claim's author
         self.manifest: common_pb2.Signed | None = None
-        self._charter: records_pb2.Manifest | None = None
+        self._parsed: records_pb2.Manifest | None = None
         self._placed: tuple[int, Mapping[str, str]] = (0, {})  # cached, with its claim's slot
         self.commits = RetainedCommits()  # valid commits that can be restored
         self._frozen: States = {}  # a frozen network's states
@@ -122,11 +122,18 @@ class History:
         self.size_bytes = 0  # of all entries
 
     @property
-    def charter(self) -> records_pb2.Manifest | None:
+    def parsed_manifest(self) -> records_pb2.Manifest | None:
         """The parsed manifest; None until the first claim."""
-        if self._charter is None and self.manifest is not None:
-            self._charter = open_manifest_of(self.network_id, self.manifest)  # it never changes
-        return self._charter
+        if self._parsed is None and self.manifest is not None:
+            self._parsed = open_manifest_of(self.network_id, self.manifest)  # it never changes
+        return self._parsed
+
+    charter = parsed_manifest
+
+    @property
+    def first_replicas(self) -> tuple[str, ...]:
+        """The acceptors of slot 1, which the manifest names; empty until the first claim."""
+        return () if self.parsed_manifest is None else tuple(self.parsed_manifest.keepers)
 
     @property
     def commit(self) -> log_pb2.Commit | None:
@@ -258,10 +265,10 @@ class History:
         elif what == "checkpoint":
             self._compact(signed, entry.checkpoint)
         else:
-            charter = self.charter
-            assert charter is not None
-            self.closing = open_cancellation(entry.closing.cancellation, self.network_id, charter)
-        self.deciders = self.log_replicas or tuple(self.charter.keepers if self.charter else ())
+            manifest = self.parsed_manifest
+            assert manifest is not None
+            self.closing = open_cancellation(entry.closing.cancellation, self.network_id, manifest)
+        self.deciders = self.log_replicas or self.first_replicas
         self.log_replicas = tuple(entry.keepers)
 
     def _return_to(self, step: int) -> None:
@@ -346,9 +353,9 @@ class History:
                 raise ForgedError("a checkpoint holds entries that are not this log's")
             last = earlier.slot
         past = self._replay(entry.checkpoint.entries, entry.checkpoint.commits)
-        if past.closing is not None or past.charter is None or signer != past.orchestrator:
+        if past.closing is not None or past.parsed_manifest is None or signer != past.orchestrator:
             raise ForgedError("a checkpoint is not signed by the network's orchestrator")
-        if not grants(past.charter, signer):
+        if not grants(past.parsed_manifest, signer):
             raise ForgedError(f"the owner does not let {signer} write this log")
         if past.log_replicas != tuple(entry.keepers):
             raise ForgedError("a checkpoint names different replicas")
@@ -492,33 +499,37 @@ def _void(signer: str, entry: log_pb2.LogEntry, history: History) -> str:
         return _void_claim(signer, entry, history)
     if what == "commit":
         return _void_commit(signer, entry.commit, history)
+    if what in ("verdict", "checkpoint") and signer != history.orchestrator:
+        return f"a {what} is signed by {signer}, but {history.orchestrator} holds the claim"
     if what == "verdict":
-        return _void_verdict(signer, entry.verdict, history)
+        return _void_verdict(entry.verdict)
     if what == "checkpoint":
-        return _void_checkpoint(signer, entry, history)
+        same_replicas = tuple(entry.keepers) == history.log_replicas
+        matches = entry.checkpoint == history.checkpoint() and same_replicas
+        return "" if matches else "a checkpoint does not match the log"
     if what == "job":
         return _void_job(signer, entry.job, history)
-    charter = history.charter
-    if charter is None:
+    manifest = history.parsed_manifest
+    if manifest is None:
         return "an unclaimed network cannot be closed, nor its access terms changed"
     try:
         if what == "access":
-            issued, _ = open_access(entry.access.terms, history.network_id, charter.owner)
+            issued, _ = open_access(entry.access.terms, history.network_id, manifest.owner)
             back = log_pb2.AccessTerms.FromString(entry.access.terms.payload).revert_to
             if back and history.is_complete and back not in history.earlier:
                 return f"cannot revert to step {back}: no earlier commit of that step is retained"
             last = history.access
-            if last and issued <= open_access(last, history.network_id, charter.owner)[0]:
+            if last and issued <= open_access(last, history.network_id, manifest.owner)[0]:
                 return "the owner has signed newer access terms"
             if why := why_void(entry.access.terms, last):
                 return why
         else:
-            open_cancellation(entry.closing.cancellation, history.network_id, charter)
+            open_cancellation(entry.closing.cancellation, history.network_id, manifest)
             if why := why_not_closed(history.access, history.network_id):
                 return why
     except (MalformedError, ForgedError) as error:
         return str(error)
-    return "" if grants(charter, signer) else f"the owner does not let {signer} write this log"
+    return "" if grants(manifest, signer) else f"the owner does not let {signer} write this log"
 
 
 def _void_claim(signer: str, entry: log_pb2.LogEntry, history: History) -> str:
@@ -528,12 +539,12 @@ def _void_claim(signer: str, entry: log_pb2.LogEntry, history: History) -> str:
     if claim.epoch != history.term + 1:
         return f"a claim has term {claim.epoch}, but the next is {history.term + 1}"
     try:
-        charter = open_manifest_of(history.network_id, claim.manifest)
+        manifest = open_manifest_of(history.network_id, claim.manifest)
     except (MalformedError, ForgedError) as error:
         return str(error)
-    if not grants(charter, signer):
+    if not grants(manifest, signer):
         return f"the owner does not let {signer} orchestrate this network"
-    limits = charter.limits
+    limits = manifest.limits
     if limits.hosts_max and len(claim.hosts) > limits.hosts_max:
         return f"a claim names {len(claim.hosts)} hosts; the owner allows {limits.hosts_max}"
     if not claims_left(history, limits):
@@ -543,15 +554,15 @@ def _void_claim(signer: str, entry: log_pb2.LogEntry, history: History) -> str:
     if not known and history.is_complete:  # otherwise its replicas checked it
         there = f"the commit before the last is of step {before}" if before else "none is before it"
         return f"a claim goes back from the last commit to step {claim.from_step}, but {there}"
-    if bool(charter.keepers) != bool(entry.keepers):
+    if bool(manifest.keepers) != bool(entry.keepers):
         return "a log must be on peers or in a store, as its manifest specifies"
     if history.term:
         return (
             "only a network's first claim may have a genesis" if claim.HasField("genesis") else ""
         )
-    if not claim.HasField("genesis") or sha256(claim.genesis.graph) != charter.spec_digest:
+    if not claim.HasField("genesis") or sha256(claim.genesis.graph) != manifest.spec_digest:
         return "a network's first claim does not hold the graph that its manifest names"
-    if not matches_pin(charter, claim.genesis):
+    if not matches_pin(manifest, claim.genesis):
         return "a network's first claim does not name the states that its manifest pins"
     return ""
 
@@ -567,19 +578,17 @@ def _void_commit(signer: str, commit: log_pb2.Commit, history: History) -> str:
 
 
 def _void_job(signer: str, job: log_pb2.Job, history: History) -> str:
-    charter = history.charter
+    manifest = history.parsed_manifest
     if not history.is_complete:
         return ""  # its replicas checked it
-    if charter is None or signer != history.orchestrator:
+    if manifest is None or signer != history.orchestrator:
         return f"a job is written by {signer}, who does not hold the claim"
     here = 0 if history.commit is None else int(history.commit.step)
-    others = (keys.peer_id_of(charter.owner), history.orchestrator)
+    others = (keys.peer_id_of(manifest.owner), history.orchestrator)
     return void_job(job.terms, history.job, here, history.network_id, others)
 
 
-def _void_verdict(signer: str, verdict: log_pb2.Verdict, history: History) -> str:
-    if signer != history.orchestrator:
-        return f"a verdict is signed by {signer}, but {history.orchestrator} holds the claim"
+def _void_verdict(verdict: log_pb2.Verdict) -> str:
     for number, signed in enumerate(verdict.statements):
         try:
             author = keys.verify(keys.STEP, signed)
@@ -587,12 +596,4 @@ def _void_verdict(signer: str, verdict: log_pb2.Verdict, history: History) -> st
             return str(error)
         if (author == verdict.host) != (number == 0):
             return "a verdict does not begin with the accused host's own statement"
-    return ""
-
-
-def _void_checkpoint(signer: str, entry: log_pb2.LogEntry, history: History) -> str:
-    if signer != history.orchestrator:
-        return f"a checkpoint is signed by {signer}, but {history.orchestrator} holds the claim"
-    if entry.checkpoint != history.checkpoint() or tuple(entry.keepers) != history.log_replicas:
-        return "a checkpoint does not match the log"
     return ""

@@ -50,9 +50,8 @@ class Job:
     def scored(self, score: log_pb2.JobScore, commit: log_pb2.Commit | None) -> Job:
         """A copy with a new validation score for `commit`."""
         best = self.best
-        is_for_commit = commit is not None and commit.step == score.step
-        if self.begin.keep_best and is_for_commit and (best is None or score.loss < best[0]):
-            assert commit is not None
+        is_best = self.begin.keep_best and (best is None or score.loss < best[0])
+        if is_best and commit is not None and commit.step == score.step:
             best = score.loss, commit
         return replace(self, scores=(*self.scores, score)[-SCORES_KEPT:], best=best)
 
@@ -86,9 +85,8 @@ class Job:
     @property
     def kept(self) -> tuple[log_pb2.Commit, ...]:
         """The commits that this job retains, the earliest first."""
-        found = {
-            commit.step: commit for commit in (*self.last, *([self.best[1]] if self.best else []))
-        }
+        best = [self.best[1]] if self.best else []
+        found = {commit.step: commit for commit in (*self.last, *best)}
         return tuple(found[step] for step in sorted(found))
 
     @property
@@ -206,11 +204,10 @@ def open_job(signed: common_pb2.Signed, network_id: str) -> tuple[str, log_pb2.J
     signer = keys.verify(keys.JOB, signed)
     if terms.network_id != network_id:
         raise ForgedError(f"a job is for network {terms.network_id[:64]!r}")
+    is_score = terms.HasField("score") and terms.score.step <= STEPS_MAX
     if terms.HasField("begin") or terms.HasField("run"):
         _check_begin(begun(terms), is_run=terms.HasField("run"))
-    elif terms.HasField("end") and terms.end.state in JOB_ENDS:
-        pass
-    elif not terms.HasField("score") or terms.score.step > STEPS_MAX:
+    elif not (is_score or terms.end.state in JOB_ENDS):
         raise MalformedError("a job statement is not a start, an end or a score")
     return signer, terms
 

@@ -46,7 +46,7 @@ def _why_frozen(entry: log_pb2.LogEntry, history: History) -> str:
 
 def _why_unlisted(entry: log_pb2.LogEntry, history: History) -> str:
     access = Access() if history.access is None else access_in(history.access)
-    name = "" if history.charter is None else history.charter.name
+    name = "" if history.parsed_manifest is None else history.parsed_manifest.name
     if entry.HasField("job"):
         begin = begun(log_pb2.JobTerms.FromString(entry.job.terms.payload))
         return access.why_dataset_denied(name, begin.dataset) if begin.steps else ""

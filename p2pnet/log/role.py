@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from p2pnet.base.units import format_size
 from p2pnet.errors import NotFoundError, ResourceError
-from p2pnet.hops.peers import Peers
+from p2pnet.hops.peers import Peers, network_record_in
 from p2pnet.log.cache import open_log
 from p2pnet.log.replication.replica_shell import LogReplicaService
 from p2pnet.net.rpc.server import Caller, served
@@ -13,27 +13,25 @@ from p2pnet.node.roles import Role, Roles, Services
 from p2pnet.records.keyspace import network_key
 from p2pnet.records.manifest import check_network_id
 from p2pnet.v1.control_pb2 import LogReply, LogRequest
-from p2pnet.v1.records_pb2 import NetworkRecord
 
 LOG_BYTES_MAX = 60 << 20
 
 
 class LogRole(Role):
-    """Serves `Keeper` and `Control.ReadLog`."""
+    """Serves the gRPC service `Keeper` (the log replica), and `Control.ReadLog`."""
 
     def __init__(self, node: NodeContext, roles: Roles) -> None:
         self._node, self._swarm = node, roles.find(Peers)
         self.replica = LogReplicaService(node.keypair, node.directory / "keeper", node.events.emit)
 
     def services(self) -> Services:
-        """See `Role`."""
         return {**self.replica.services(), "Control": served(self._read_log)}
 
     async def _read_log(self, request: LogRequest, caller: Caller) -> LogReply:
         network_id = request.network_id
         check_network_id(network_id)
         found = await self._node.on_trio(self._node.discovery.get, network_key(network_id))
-        record = next((r.content for r in found if isinstance(r.content, NetworkRecord)), None)
+        record = network_record_in(found)
         if record is None:
             raise NotFoundError(
                 f"the DHT has no record of the log of network {network_id}: these records "

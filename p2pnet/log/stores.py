@@ -214,13 +214,10 @@ class Folder:
 
     def get(self, key: str, size_bytes_max: int) -> bytes | None:
         """Reads at most one byte more than the limit; None if the file does not exist."""
-        with self._translating_errors("read", key):
-            try:
-                file = (self._root / key).open("rb")
-            except FileNotFoundError:
-                return None
-            with file:
-                return file.read(size_bytes_max + 1)
+        errors = self._translating_errors("read", key)
+        with errors, suppress(FileNotFoundError), (self._root / key).open("rb") as file:
+            return file.read(size_bytes_max + 1)
+        return None
 
     def size(self, key: str) -> int | None:
         """The file's size in bytes, or None."""

@@ -65,8 +65,7 @@ def new_ticket(
 
 
 def open_ticket(signed: common_pb2.Signed) -> Ticket:
-    """Parses a ticket and verifies its signature. The caller must check that the signer is the
-    owner.
+    """Parses a ticket and verifies its signature, but not that the signer is the owner.
 
     Raises:
         MalformedError: not a ticket.

@@ -24,7 +24,7 @@ from p2pnet.base.datadir import finished_files, read_whole, write_private
 from p2pnet.base.versioned_files import seal, unseal_message
 from p2pnet.errors import LocalError, P2PNetError, RefusedError
 from p2pnet.graph.compiler import from_json
-from p2pnet.hops.peers import Peers
+from p2pnet.hops.peers import Peers, network_record_in
 from p2pnet.hops.refusals import BUSY, NO_ACCESS
 from p2pnet.log.cache import LOGS_MAX, LogCache
 from p2pnet.log.history import History, open_manifest_of
@@ -33,7 +33,7 @@ from p2pnet.net.rpc.server import Caller
 from p2pnet.records.access import EXPORT
 from p2pnet.records.keyspace import network_key
 from p2pnet.records.manifest import network_id_of
-from p2pnet.v1 import common_pb2, kept_pb2, records_pb2
+from p2pnet.v1 import common_pb2, kept_pb2
 
 logger = logging.getLogger(__name__)
 
@@ -178,18 +178,13 @@ class BlobAccess:
 
     async def _log_replicas(self, network_id: str) -> Sequence[str]:
         """Looks up the log's current replicas in the DHT, since the first ones may be gone."""
+        key = network_key(network_id)
         try:
-            found = await self._swarm.find_records(
-                network_key(network_id), timeout_s=LOOKUP_TIMEOUT_S
-            )
+            found = await self._swarm.find_records(key, timeout_s=LOOKUP_TIMEOUT_S)
         except P2PNetError:
             return ()
-        known = (
-            record.content
-            for record in found
-            if isinstance(record.content, records_pb2.NetworkRecord)
-        )
-        return next((tuple(record.keepers) for record in known), ())
+        record = network_record_in(found)
+        return () if record is None else tuple(record.keepers)
 
 
 def _load(path: Path) -> dict[str, common_pb2.Signed]:

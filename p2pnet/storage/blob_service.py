@@ -51,7 +51,7 @@ from p2pnet.v1 import common_pb2, vnode_pb2
 logger = logging.getLogger(__name__)
 
 BLOBS_BYTES_MAX = 64 << 30  # on this disk; also the limit of a shared directory
-SAY_AGAIN_S = 600.0
+WARN_EVERY_S = 600.0
 # After the first remote copy, the others get LATE_S plus LATE_FACTOR times as long as it took.
 LATE_S, LATE_FACTOR = 1.0, 3.0
 SHARED_MAX = 64
@@ -96,13 +96,8 @@ class BlobService:
 
     def services(self) -> dict[str, Mapping[str, Method]]:
         """The gRPC services."""
-        return {
-            "Blob": {
-                **served(self._put, self._get, timeout_s=300),
-                **served(self._retain),
-                **self.reclaimer.methods(),
-            }
-        }
+        transfers = served(self._put, self._get, timeout_s=300)
+        return {"Blob": transfers | served(self._retain) | self.reclaimer.methods()}
 
     async def store(
         self,
@@ -241,10 +236,7 @@ class BlobService:
                 continue
             try:
                 data = await self._swarm.get_blob(
-                    holder,
-                    ref.digest,
-                    network_id=network_id,
-                    timeout_s=transfer_s(ref.size_bytes),
+                    holder, ref.digest, network_id=network_id, timeout_s=transfer_s(ref.size_bytes)
                 )
             except RemoteError as error:
                 logger.info("cannot fetch a state from peer %s: %s", short(holder), error)
@@ -280,7 +272,7 @@ class BlobService:
         """
         new = []
         for ref in refs:
-            is_new = not await asyncio.to_thread(self._store.has, ref.digest.hex())
+            is_new = not await self._has(ref.digest)
             try:
                 await self.fetch(ref, network_id_of(manifest), "", manifest)
             except RefusedError as error:
@@ -298,14 +290,16 @@ class BlobService:
                 await self._delete(digest)
 
     async def keep_all(self, owner: str, digests: Sequence[bytes], holders: Sequence[str]) -> None:
-        """Retains a dataset's blobs until `give_up`, and fetches missing ones from `holders`.
+        """Retains a dataset's blobs, and fetches missing ones from `holders`.
+
+        Its other blobs are released, though recently written ones are not deleted at once.
 
         Raises:
             NotFoundError: no holder has one of them.
             ResourceError: there is no space.
         """
         for digest in digests:
-            if await asyncio.to_thread(self._store.has, digest.hex()):
+            if await self._has(digest):
                 continue
             for holder in holders:
                 try:
@@ -322,9 +316,8 @@ class BlobService:
         for digest in self._ages.retain(owner, digests, self._swarm.now()):
             await self._delete(digest)
 
-    async def give_up(self, owner: str) -> None:
-        """Releases a dataset's blobs; recently written ones are not deleted at once."""
-        await self.keep_all(owner, (), ())
+    async def _has(self, digest: bytes) -> bool:
+        return await asyncio.to_thread(self._store.has, digest.hex())
 
     async def _delete(self, digest: bytes) -> None:
         async with self._lock(digest):
@@ -364,18 +357,14 @@ class BlobService:
     async def _guard(self, digest: bytes, guard: common_pb2.Signed | None) -> None:
         if guard is None:
             await self._guards.drop(digest)
-        elif self._guards.covers(digest) or not await asyncio.to_thread(
-            self._store.has, digest.hex()
-        ):
+        elif self._guards.covers(digest) or not await self._has(digest):
             await self._guards.put(digest, guard)
 
     def _log_not_kept(self, error: ResourceError) -> None:
-        """Logs a warning at most every SAY_AGAIN_S, and otherwise at level INFO."""
-        now = self._swarm.now()
-        warn = now >= self._warn_again_at
-        if warn:
-            self._warn_again_at = now + SAY_AGAIN_S
-        level = logging.WARNING if warn else logging.INFO
+        """Logs a warning at most every WARN_EVERY_S, and otherwise at level INFO."""
+        now, level = self._swarm.now(), logging.INFO
+        if now >= self._warn_again_at:
+            self._warn_again_at, level = now + WARN_EVERY_S, logging.WARNING
         logger.log(level, "cannot store a state on this node: %s", error)
 
     async def _put(
@@ -409,8 +398,7 @@ class BlobService:
         Otherwise the state is fetched from `holders`, if the caller names any.
         """
         async with self._lock(asked.digest):
-            known = await asyncio.to_thread(self._store.has, asked.digest.hex())
-            if known and not self._guards.covers(asked.digest):
+            if await self._has(asked.digest) and not self._guards.covers(asked.digest):
                 self._ages.put(asked.network_id, asked.digest, self._swarm.now(), uploader)
                 return vnode_pb2.BlobPutReply()
         if not asked.holders:
@@ -418,7 +406,7 @@ class BlobService:
         holders = asked.holders[:HOLDERS_MAX]
         ref = common_pb2.BlobRef(digest=asked.digest, size_bytes=asked.size_bytes, holders=holders)
         await self.fetch(ref, asked.network_id, "", _guard_in(asked), uploader)
-        if not await asyncio.to_thread(self._store.has, asked.digest.hex()):
+        if not await self._has(asked.digest):
             raise RefusedError("this disk has no room for the state", code=NO_MEMORY)
         return vnode_pb2.BlobPutReply()
 

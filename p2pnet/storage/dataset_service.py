@@ -101,13 +101,8 @@ class DatasetService:
 
     def services(self) -> dict[str, Mapping[str, Method]]:
         """The gRPC methods."""
-        return {
-            "Data": {
-                **served(self._keep, timeout_s=KEEP_TIMEOUT_S),
-                **served(self._drop, self._list),
-                **self._states.services(),
-            }
-        }
+        keep = served(self._keep, timeout_s=KEEP_TIMEOUT_S)
+        return {"Data": keep | served(self._drop, self._list) | self._states.services()}
 
     def start(self) -> None:
         """Starts background maintenance."""
@@ -197,7 +192,7 @@ class DatasetService:
         del self._kept[name]
         self._suspect.pop(name, None)
         self._asked_at.pop(name, None)
-        await self._blobs.give_up(name)
+        await self._blobs.keep_all(name, (), ())
         for key in dataset.keys:
             await self._swarm.drop_record(key)
 
@@ -288,7 +283,5 @@ class DatasetService:
 
 
 def nearest(dataset_id: str, peers: Sequence[str]) -> list[str]:
-    """Sorts peers into the order, the same on every node, in which they are asked to hold a
-    dataset.
-    """
+    """Sorts peers by XOR distance to a dataset's key: the order in which they become holders."""
     return by_distance(dataset_key(dataset_id), peers)

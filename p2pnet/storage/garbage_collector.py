@@ -30,7 +30,7 @@ from p2pnet.errors import (
     RemoteError,
     UnreachableError,
 )
-from p2pnet.hops.peers import Peers
+from p2pnet.hops.peers import Peers, network_record_in
 from p2pnet.hops.refusals import BUSY
 from p2pnet.log.history import History
 from p2pnet.log.replication.single_replica import CALL_TIMEOUT_S, read_from_any
@@ -39,7 +39,7 @@ from p2pnet.records.keyspace import dataset_key, network_key
 from p2pnet.records.manifest import check_network_id
 from p2pnet.storage.referenced_states import needed_states
 from p2pnet.storage.retention import BlobRetention, Owner
-from p2pnet.v1 import kept_pb2, log_pb2, records_pb2, vnode_pb2
+from p2pnet.v1 import kept_pb2, log_pb2, vnode_pb2
 
 logger = logging.getLogger(__name__)
 
@@ -145,11 +145,10 @@ class GarbageCollector:
     async def _is_active(self, owner: str) -> bool:
         """Whether the DHT lists a network or dataset, and no log replica reports it closed."""
         records = await self._swarm.find_records(network_key(owner), timeout_s=LOOKUP_TIMEOUT_S)
-        for record in records:
-            if isinstance(record.content, records_pb2.NetworkRecord):
-                self._ages.submitted(owner)
-                replies = await self._list_logs(record.content.keepers, owner)
-                return not any(log.closed for reply in replies.values() for log in reply.logs)
+        if (record := network_record_in(records)) is not None:
+            self._ages.submitted(owner)
+            replies = await self._list_logs(record.keepers, owner)
+            return not any(log.closed for reply in replies.values() for log in reply.logs)
         return bool(await self._swarm.find_records(dataset_key(owner), timeout_s=LOOKUP_TIMEOUT_S))
 
     async def _sweep(self) -> None:
@@ -186,9 +185,7 @@ class GarbageCollector:
         for replica, reply in replies.items():
             for log in reply.logs:
                 logs.setdefault(log.network_id, []).append((replica, log))
-        return {
-            key: sorted(found, key=lambda row: -row[1].next_slot) for key, found in logs.items()
-        }
+        return {key: sorted(rows, key=lambda row: -row[1].next_slot) for key, rows in logs.items()}
 
     async def _list_logs(
         self, peers: Collection[str], network_id: str = ""
@@ -241,9 +238,7 @@ class GarbageCollector:
         keep_latest(self._read, history.network_id, None, LOGS_MAX)
 
     async def _save_periodically(self) -> None:
-        """Saves in the background, so that commits do not wait; after a crash the logs fill the
-        gap.
-        """
+        """Saves off the commit path. What a crash loses is recovered from the networks' logs."""
         while True:
             await asyncio.sleep(SAVE_EVERY_S)
             await self._save()
@@ -253,12 +248,9 @@ class GarbageCollector:
         if self._file is None or owners == self._saved:
             return
         self._saved = owners
-        kept = kept_pb2.KeptBlobOwners(
-            owners=[
-                kept_pb2.KeptBlobOwner(id=name, digests=owner.digests, uploader=owner.uploader)
-                for name, owner in owners.items()
-            ]
-        )
+        kept = kept_pb2.KeptBlobOwners()
+        for name, owner in owners.items():
+            kept.owners.add(id=name, digests=owner.digests, uploader=owner.uploader)
         data = seal(_KIND, _VERSION, kept.SerializeToString(deterministic=True))
         try:
             await asyncio.to_thread(write_whole, self._file, data)

@@ -28,7 +28,7 @@ from p2pnet.v1 import Asks, ReplyT, common_pb2, vnode_pb2
 T = TypeVar("T")
 Ts = TypeVarTuple("Ts")
 
-_BRIDGE_S = 5.0  # added to a DHT operation's own deadline
+_BRIDGE_S = 5.0  # added to a DHT operation's timeout, for the hand-over between threads
 
 
 class PeersRole(Transfers, Role, Peers):
@@ -37,7 +37,8 @@ class PeersRole(Transfers, Role, Peers):
     def __init__(self, node: NodeContext, roles: Roles) -> None:
         self._node, self._peers = node, node.peers
         self._hops = Hops(node.dialer)
-        self._views: tuple[Sequence[Member], Sequence[MemberView]] = (), ()  # with their source
+        # the last snapshot of members, and the views that were built from it
+        self._views: tuple[Sequence[Member], Sequence[MemberView]] = (), ()
 
     @property
     def keypair(self) -> KeyPair:

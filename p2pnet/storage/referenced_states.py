@@ -48,7 +48,7 @@ def stored_networks(url: str) -> list[StoredNetwork]:
 def _stored(network_id: str, entries: list[common_pb2.Signed]) -> StoredNetwork:
     history = History(network_id)
     history.extend(entries)
-    name = history.charter.name if history.charter else ""
+    name = history.parsed_manifest.name if history.parsed_manifest else ""
     if history.closing is not None:
         return StoredNetwork(network_id, name, True, {})
     return StoredNetwork(network_id, name, False, needed_states(history), history.journals)
@@ -63,14 +63,14 @@ def needed_states(history: History) -> dict[int, Mapping[str, common_pb2.BlobRef
     return dict(sorted(steps.items()))
 
 
-def clean(url: str, *, now: float | None = None, grace_s: float = GRACE_S) -> int:
+def clean(url: str, *, now: float | None = None) -> int:
     """Deletes states that no network needs any more; returns how many.
 
     Raises:
         LocalError: a log is damaged or cannot be read; then nothing is deleted.
     """
     store = open_state(url, _BYTES_MAX)
-    old = (time.time() if now is None else now) - grace_s
+    old = (time.time() if now is None else now) - GRACE_S
     # Listed before the logs are read, so that a state stored in between is not a candidate.
     candidates = [digest for digest, at in store.written_at().items() if at < old]
     networks = stored_networks(url)

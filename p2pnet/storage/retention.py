@@ -127,9 +127,7 @@ class BlobRetention:
         return gone
 
     def release(self, network_id: str, digest: bytes) -> bool:
-        """Releases a blob that none of the network's commits reference; returns whether to delete
-        it.
-        """
+        """Releases a blob that no commit of the network references; True if it can be deleted."""
         blob = self._blobs.get(digest)
         if blob is None or blob.networks.get(network_id) != Need.UNNAMED:
             return False
@@ -140,8 +138,7 @@ class BlobRetention:
         return True
 
     def least_needed(self, now: float, network_id: str) -> bytes | None:
-        """Removes and returns the best blob to evict for a network's new one; None if all are
-        needed.
+        """Removes and returns the blob to evict for a network's new one; None if all are needed.
 
         An upload never evicts its own blobs, however long it takes.
         """

@@ -11,7 +11,7 @@ from p2pnet.storage.dataset_service import DatasetService
 
 
 class StorageRole(Role):
-    """Serves `Blob` and `Data`."""
+    """Serves the gRPC services `Blob` and `Data`."""
 
     def __init__(self, node: NodeContext, roles: Roles) -> None:
         config, directory, swarm = node.config, node.directory, roles.find(Peers)
@@ -28,19 +28,15 @@ class StorageRole(Role):
         )
 
     def services(self) -> Services:
-        """See `Role`."""
         return self.blobs.services() | self._datasets.services()
 
     def start(self) -> None:
-        """See `Role`."""
         self._datasets.start()
         self.blobs.reclaimer.start()
 
     def stored_bytes(self) -> int:
-        """See `Role`."""
         return self._store.used_bytes()
 
     async def close(self) -> None:
-        """See `Role`."""
         await self._datasets.close()
         await self.blobs.reclaimer.close()

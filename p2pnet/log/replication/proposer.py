@@ -14,7 +14,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 
 from p2pnet.base.core import Tick
-from p2pnet.errors import ForgedError, RemoteError
+from p2pnet.errors import RemoteError
 from p2pnet.log.entries import parse_entry
 from p2pnet.log.history import History, check_entry, log_replicas_of_next
 from p2pnet.log.replication.quorum import (
@@ -27,7 +27,7 @@ from p2pnet.log.replication.quorum import (
     with_handovers,
 )
 from p2pnet.log.replication.replica import BATCH_ENTRIES, ROUND_MAX, to_ballot, to_key
-from p2pnet.log.restrictions import why_refused
+from p2pnet.log.restrictions import check_new_entry, why_refused
 from p2pnet.v1 import common_pb2, log_pb2
 
 ROUND_TIMEOUT_S = 2.0
@@ -36,7 +36,8 @@ BACKOFF_MAX_S = 2.0
 ROUNDS_MAX = 12
 LEARN_BYTES_MAX = 2 << 20
 
-Request = log_pb2.PrepareRequest | log_pb2.AcceptRequest | log_pb2.LearnRequest
+PhaseRequest = log_pb2.PrepareRequest | log_pb2.AcceptRequest
+PhaseReply = log_pb2.PrepareReply | log_pb2.AcceptReply
 
 
 @dataclass(frozen=True, slots=True)
@@ -49,8 +50,8 @@ class Answered:
     """A replica's reply to the last request of a `Send`."""
 
     log_replica: str
-    request: log_pb2.PrepareRequest | log_pb2.AcceptRequest
-    reply: log_pb2.PrepareReply | log_pb2.AcceptReply
+    request: PhaseRequest
+    reply: PhaseReply
 
 
 @dataclass(frozen=True, slots=True)
@@ -58,7 +59,7 @@ class Missed:
     """A replica did not reply to the last request of a `Send`, or refused it."""
 
     log_replica: str
-    request: log_pb2.PrepareRequest | log_pb2.AcceptRequest
+    request: PhaseRequest
     reason: str
 
 
@@ -71,7 +72,7 @@ class Send:
     """
 
     log_replica: str
-    requests: tuple[Request, ...]
+    requests: tuple[PhaseRequest | log_pb2.LearnRequest, ...]
 
 
 @dataclass(frozen=True, slots=True)
@@ -115,8 +116,7 @@ class Proposer:
         self._me = me
         self._history = history
         self._entry = entry
-        if why := why_refused(check_entry(entry, history), history):
-            raise ForgedError(why)
+        check_new_entry(entry, history)
         self._network_id = history.network_id
         self._slot = history.next_slot
         self._replicas = log_replicas_of_next(history, entry)
@@ -131,7 +131,7 @@ class Proposer:
         # the highest round that each acceptor has reported
         self._seen = dict.fromkeys(self._replicas, 0)
         self._value: common_pb2.Signed | None = None  # proposed in this round; None: in phase 1
-        self._yes: dict[str, log_pb2.PrepareReply | log_pb2.AcceptReply] = {}
+        self._yes: dict[str, PhaseReply] = {}
         self._no: dict[str, str] = {}
         self._caught_up: dict[str, None] = {}
         self._waiting = False  # between two rounds
@@ -147,7 +147,7 @@ class Proposer:
         if isinstance(event, Tick):
             if self._deadline is None or now < self._deadline:
                 return []
-            return self._start_round(now) if self._waiting else self._end_round(now, "no answer")
+            return self._start_round(now) if self._waiting else self._end_round(now)
         if event.log_replica not in self._replicas:
             return []
         if isinstance(event, Answered) and isinstance(event.reply, log_pb2.PrepareReply):
@@ -182,10 +182,9 @@ class Proposer:
         self._deadline = now + ROUND_TIMEOUT_S
         return [Send(replica, (self._prepare(),)) for replica in self._replicas]
 
-    def _end_round(self, now: float, why: str) -> list[Effect]:
-        for replica in self._replicas:
-            if replica not in self._yes:
-                self._no.setdefault(replica, why)
+    def _end_round(self, now: float) -> list[Effect]:
+        silent = (replica for replica in self._replicas if replica not in self._yes)
+        self._no = dict.fromkeys(silent, "no answer") | self._no
         if self._rounds == self._rounds_max:
             return self._fail()
         # Randomized exponential backoff lets one of several duelling proposers through.
@@ -196,13 +195,11 @@ class Proposer:
 
     def _fail(self) -> list[Effect]:
         self._done = True
-        return [
-            Failed(
-                f"slot {self._slot} of the log was not decided in {self._rounds} rounds: it takes "
-                f"{self._majority} of {len(self._replicas)} replicas "
-                f"({describe_failures(self._no)})"
-            )
-        ]
+        reason = (
+            f"slot {self._slot} of the log was not decided in {self._rounds} rounds: it takes "
+            f"{self._majority} of {len(self._replicas)} replicas ({describe_failures(self._no)})"
+        )
+        return [Failed(reason)]
 
     def _prepare(self) -> log_pb2.PrepareRequest:
         request = log_pb2.PrepareRequest(
@@ -215,11 +212,7 @@ class Proposer:
     # --- replies ---
 
     def _on_prepare(
-        self,
-        replica: str,
-        request: log_pb2.PrepareRequest | log_pb2.AcceptRequest,
-        reply: log_pb2.PrepareReply,
-        now: float,
+        self, replica: str, request: PhaseRequest, reply: log_pb2.PrepareReply, now: float
     ) -> list[Effect]:
         if reply.decided:  # valid for a reply from any round
             try:
@@ -246,12 +239,9 @@ class Proposer:
         self._yes[replica] = reply
         if not (quorum := self._quorum()):
             return []
-        accepted = [
-            (to_key(promise.accepted), promise.entry)
-            for promise in quorum
-            if promise.HasField("accepted")
-        ]
-        self._value = max(accepted, key=lambda pair: pair[0])[1] if accepted else self._entry
+        accepted = (promise for promise in quorum if promise.HasField("accepted"))
+        highest = max(accepted, key=lambda promise: to_key(promise.accepted), default=None)
+        self._value = self._entry if highest is None else highest.entry
         self._yes, self._no = {}, {}
         proposal = log_pb2.AcceptRequest(
             network_id=self._network_id,
@@ -276,9 +266,7 @@ class Proposer:
             by_refusal[is_refused].append(promise)
         return next((found for found in by_refusal.values() if len(found) >= self._majority), [])
 
-    def _on_accept(
-        self, replica: str, reply: log_pb2.PrepareReply | log_pb2.AcceptReply, now: float
-    ) -> list[Effect]:
+    def _on_accept(self, replica: str, reply: PhaseReply, now: float) -> list[Effect]:
         assert isinstance(reply, log_pb2.AcceptReply)
         assert self._value is not None
         self._see(replica, reply.ballot)
@@ -307,7 +295,7 @@ class Proposer:
         self._no[replica] = why
         if len(self._replicas) - len(self._no) >= self._majority:
             return []
-        return self._end_round(now, "no answer")
+        return self._end_round(now)
 
     def _decided(self, entry: common_pb2.Signed, proof: log_pb2.Proof) -> list[Effect]:
         self._done = True
@@ -355,18 +343,15 @@ def learn_requests(
     Stops before an entry without a proof, since no replica would accept it.
     """
     requests: list[log_pb2.LearnRequest] = []
-    size_bytes = 0
+    size = 0
     for entry in entries:
         proof = proofs.get(parse_entry(entry).slot)
         if proof is None:
             break
-        size_bytes += len(entry.payload)
-        full = size_bytes > LEARN_BYTES_MAX or (
-            bool(requests) and len(requests[-1].entries) == BATCH_ENTRIES
-        )
-        if not requests or full:
+        size += len(entry.payload)
+        if not requests or len(requests[-1].entries) == BATCH_ENTRIES or size > LEARN_BYTES_MAX:
             requests.append(log_pb2.LearnRequest(network_id=network_id))
-            size_bytes = len(entry.payload)
+            size = len(entry.payload)
         requests[-1].entries.append(entry)
         requests[-1].proofs.append(proof)
     return tuple(requests)

@@ -60,21 +60,16 @@ def _choose(
     With up to LOG_REPLICAS machines, any majority of them can continue after a shutdown overnight.
     A node may know too few members, so a set of three never shrinks; dead replicas fill it up.
     """
-    target = position(key)
-    may, stay = dict.fromkeys(granted), dict.fromkeys(present)
-    closest = sorted(
-        dict.fromkeys(alive),
-        key=lambda peer: (
-            peer not in may,
-            peer not in stay,
-            peer in relayed,
-            peer_position(peer) ^ target,
-        ),
-    )
-    away = sorted(
-        (peer for peer in stay if peer not in closest),
-        key=lambda peer: peer_position(peer) ^ target,
-    )
+    target, may, stay = position(key), dict.fromkeys(granted), dict.fromkeys(present)
+
+    def distance(peer: str) -> int:
+        return peer_position(peer) ^ target
+
+    def preference(peer: str) -> tuple[bool, bool, bool, int]:
+        return peer not in may, peer not in stay, peer in relayed, distance(peer)
+
+    closest = sorted(dict.fromkeys(alive), key=preference)
+    away = sorted((peer for peer in stay if peer not in closest), key=distance)
     least = min(LOG_REPLICAS_MIN, _odd(len(stay)))
     wanted = max(least, _odd(min(LOG_REPLICAS, len(closest))))
     return tuple(sorted((closest + away)[:wanted]))
@@ -198,8 +193,7 @@ def with_handovers(
     """
     entry = parse_entry(signed)
     if entry.HasField("checkpoint"):
-        assert history.charter is not None
-        for slot, _, _ in handovers(entry.checkpoint, history.charter.keepers):
+        for slot, _, _ in handovers(entry.checkpoint, history.first_replicas):
             if slot not in proofs:
                 raise ForgedError(f"the proof of the reconfiguration in slot {slot} is lost")
             proof.handovers[slot].CopyFrom(proofs[slot])
@@ -208,8 +202,7 @@ def with_handovers(
 
 def _check_handovers(proof: log_pb2.Proof, entry: log_pb2.LogEntry, history: History) -> None:
     """Checks that each replica set was named by the previous one, starting from the manifest."""
-    first = () if history.charter is None else history.charter.keepers
-    changes = list(handovers(entry.checkpoint, first))
+    changes = list(handovers(entry.checkpoint, history.first_replicas))
     if sorted(proof.handovers) != [slot for slot, _, _ in changes]:
         raise ForgedError("a log entry does not prove its replica set")
     for slot, signed, replicas in changes:

@@ -264,9 +264,6 @@ class LogReader:
             return [Failed(f"slot {self._at_least} of the log is not decided")]
         if self._newer:
             return [Failed(f"the log cannot be read: {self._newer}")]
-        return [
-            Failed(
-                f"the log cannot be read: {complete} of {len(replicas)} replicas answer, "
-                f"and it takes {majority(replicas)} ({describe_failures(self._no)})"
-            )
-        ]
+        answered = f"{complete} of {len(replicas)} replicas answer"
+        needed = f"it takes {majority(replicas)} ({describe_failures(self._no)})"
+        return [Failed(f"the log cannot be read: {answered}, and {needed}")]

@@ -21,7 +21,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from typing import Self
 
-from google.protobuf.message import DecodeError
+from google.protobuf.message import DecodeError, Message
 
 from p2pnet.base.core import Tick
 from p2pnet.base.keys import KeyPair
@@ -60,43 +60,16 @@ BATCH_ENTRIES = 32  # per Learn or ReadLog: verifying each takes about 1 ms
 
 
 @dataclass(frozen=True, slots=True)
-class Prepare:
-    """Phase 1 of Paxos. `caller` is authenticated; `wall_ms` is Unix time, or 0 if unknown."""
+class Requested:
+    """A request from the authenticated `caller`; `wall_ms` is Unix time, or 0 if unknown.
+
+    Prepare and Accept are the two phases of Paxos, and Learn brings decided entries with their
+    proofs. These need the owner's grant, whereas any peer may read and list logs.
+    """
 
     caller: str
-    request: log_pb2.PrepareRequest
+    request: Message
     wall_ms: int = 0
-
-
-@dataclass(frozen=True, slots=True)
-class Accept:
-    """Phase 2 of Paxos; fields as in `Prepare`."""
-
-    caller: str
-    request: log_pb2.AcceptRequest
-    wall_ms: int = 0
-
-
-@dataclass(frozen=True, slots=True)
-class Learn:
-    """Decided entries with their proofs, from the authenticated `caller`."""
-
-    caller: str
-    request: log_pb2.LearnRequest
-
-
-@dataclass(frozen=True, slots=True)
-class Read:
-    """A request for decided entries, open to any peer."""
-
-    request: log_pb2.ReadLogRequest
-
-
-@dataclass(frozen=True, slots=True)
-class List:
-    """A request for the list of logs stored here, open to any peer."""
-
-    request: log_pb2.ListLogsRequest
 
 
 @dataclass(frozen=True, slots=True)
@@ -129,16 +102,10 @@ class Forget:
 class Reply:
     """The reply to the event."""
 
-    message: (
-        log_pb2.PrepareReply
-        | log_pb2.AcceptReply
-        | log_pb2.LearnReply
-        | log_pb2.ReadLogReply
-        | log_pb2.ListLogsReply
-    )
+    message: Message
 
 
-Event = Prepare | Accept | Learn | Read | List | Tick
+Event = Requested | Tick
 Effect = Persist | Forget | Reply
 
 _FLOOR = ("floor", 0)  # the storage key of `LogReplica._floor`
@@ -168,16 +135,17 @@ class LogReplica:
         """
         if self._began is None:
             self._began = now
-        if isinstance(event, Prepare):
-            return self._prepare(event, now)
-        if isinstance(event, Accept):
-            return self._accept(event, now)
-        if isinstance(event, Learn):
-            return self._learn(event.caller, event.request, now)
-        if isinstance(event, Read):
-            return [Reply(self._read(event.request))]
-        if isinstance(event, List):
-            return [Reply(self._list(event.request.name))]
+        match event:
+            case Requested(caller, log_pb2.PrepareRequest() as prepare, wall_ms):
+                return self._prepare(caller, prepare, wall_ms, now)
+            case Requested(caller, log_pb2.AcceptRequest() as accept, wall_ms):
+                return self._accept(caller, accept, wall_ms, now)
+            case Requested(caller, log_pb2.LearnRequest() as learn):
+                return self._learn(caller, learn, now)
+            case Requested(_, log_pb2.ReadLogRequest() as read):
+                return [Reply(self._read(read))]
+            case Requested(_, log_pb2.ListLogsRequest(name=name)):
+                return [Reply(self._list(name))]
         return []
 
     def deadline(self) -> float | None:
@@ -267,8 +235,9 @@ class LogReplica:
 
     # --- Paxos ---
 
-    def _prepare(self, event: Prepare, now: float) -> list[Effect]:
-        caller, request = event.caller, event.request
+    def _prepare(
+        self, caller: str, request: log_pb2.PrepareRequest, wall_ms: int, now: float
+    ) -> list[Effect]:
         log = self._find(caller, request.network_id)
         for decided, proof in log.since(request.slot):  # the first entry suffices
             return [Reply(log_pb2.PrepareReply(decided=True, entry=decided, proof=proof))]
@@ -278,31 +247,27 @@ class LogReplica:
         if not log.history.entries:
             # Otherwise any peer could create logs here for networks that do not exist.
             self._check_granted(request.network_id, request.manifest, caller)
-            charter = open_manifest_of(request.network_id, request.manifest)
-            self._check_named(list(charter.keepers))
-        ballot = self._ballot(caller, request.ballot, log, event.wall_ms)
+            self._check_named(open_manifest_of(request.network_id, request.manifest).keepers)
+        ballot = self._ballot(caller, request.ballot, log, wall_ms)
         # Never promise the same ballot twice: a restarted proposer may reuse it for another
         # entry.
         promised = log.promised is None or ballot > log.promised
         effects: list[Effect] = []
         if promised:
-            effects += self._evict(self._to_evict(log, caller, now))
-            self._logs[request.network_id] = log
-            log.promised, log.used_at = ballot, now
+            effects += self._admit(log, self._to_evict(log, caller, now), now)
+            log.promised = ballot
             effects.append(_persist(log))
-        assert log.promised is not None
-        reply = log_pb2.PrepareReply(promised=promised, ballot=to_ballot(log.promised))
-        if log.accepted is not None and log.entry is not None:
-            reply.accepted.CopyFrom(to_ballot(log.accepted))
-            reply.entry.CopyFrom(log.entry)
+        reply = log.promise()
+        reply.promised = promised
         return [*effects, Reply(reply)]
 
-    def _accept(self, event: Accept, now: float) -> list[Effect]:
-        caller, request = event.caller, event.request
+    def _accept(
+        self, caller: str, request: log_pb2.AcceptRequest, wall_ms: int, now: float
+    ) -> list[Effect]:
         log = self._find(caller, request.network_id)
         if request.slot != log.history.next_slot:
             return [Reply(log_pb2.AcceptReply())]  # decided already, or still unknown here
-        ballot = self._ballot(caller, request.ballot, log, event.wall_ms)
+        ballot = self._ballot(caller, request.ballot, log, wall_ms)
         if log.promised is not None and ballot < log.promised:
             return [Reply(log_pb2.AcceptReply(ballot=to_ballot(log.promised)))]
         # An entry that it accepted under an earlier version may already be decided.
@@ -318,10 +283,9 @@ class LogReplica:
             if log.entry.payload != request.entry.payload:
                 raise ForgedError("two entries were proposed under one ballot")
             return [reply]
-        effects = self._evict(self._to_evict(log, caller, now, request.entry))
-        self._logs[request.network_id] = log
+        effects = self._admit(log, self._to_evict(log, caller, now, request.entry), now)
         log.promised = log.accepted = ballot
-        log.entry, log.used_at = request.entry, now
+        log.entry = request.entry
         return [*effects, _persist(log), reply]
 
     def _learn(self, caller: str, request: log_pb2.LearnRequest, now: float) -> list[Effect]:
@@ -350,9 +314,7 @@ class LogReplica:
                 if effects:
                     break  # earlier entries are learned and must be stored
                 raise
-            effects += self._evict(to_evict)
-            self._logs[request.network_id] = log
-            log.used_at = now
+            effects += self._admit(log, to_evict, now)
             begins = entry.HasField("checkpoint")
             record = decided_record(signed, proof)
             effects.append(Persist(request.network_id, slot, record, begins))
@@ -382,19 +344,18 @@ class LogReplica:
         return reply
 
     def _list(self, name: str) -> log_pb2.ListLogsReply:
-        summaries = [
-            log_pb2.LogSummary(
-                network_id=history.network_id,
-                name=history.charter.name,
-                keepers=history.log_replicas or history.charter.keepers,
-                next_slot=history.next_slot,
-                closed=history.closing is not None,
-            )
-            for history in self.histories()
-            if history.charter is not None
-        ]
-        wanted = [log for log in summaries if name in ("", log.name, log.network_id)]
-        return log_pb2.ListLogsReply(logs=wanted)
+        reply = log_pb2.ListLogsReply()
+        for history in self.histories():
+            manifest = history.parsed_manifest
+            if manifest is not None and name in ("", manifest.name, history.network_id):
+                reply.logs.add(
+                    network_id=history.network_id,
+                    name=manifest.name,
+                    keepers=history.log_replicas or manifest.keepers,
+                    next_slot=history.next_slot,
+                    closed=history.closing is not None,
+                )
+        return reply
 
     # --- checks ---
 
@@ -443,9 +404,10 @@ class LogReplica:
         policy = EvictionPolicy(self._me, self._logs, self._gone, self._began)
         return policy.to_evict(log, caller, now, entry)
 
-    def _evict(self, networks: Sequence[str]) -> list[Effect]:
+    def _admit(self, wanted: AcceptorLog, to_evict: Sequence[str], now: float) -> list[Effect]:
+        """Evicts other logs, and stores `wanted` as the most recently used one."""
         effects: list[Effect] = []
-        for network_id in networks:
+        for network_id in to_evict:
             log = self._logs.pop(network_id)
             if log.use(self._me) == 0:
                 assert log.promised is not None
@@ -456,6 +418,7 @@ class LogReplica:
                 self._gone[network_id] = gone
                 effects.append(Persist(network_id, _TOMBSTONE, gone.record()))
             effects.append(Forget(network_id))
+        self._logs[wanted.history.network_id], wanted.used_at = wanted, now
         return effects
 
 

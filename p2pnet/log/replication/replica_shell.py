@@ -8,23 +8,14 @@ import os
 from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 
+from google.protobuf.message import Message
+
 from p2pnet.base import clock
 from p2pnet.base.datadir import finished_files, sync_folder
 from p2pnet.base.keys import KeyPair
 from p2pnet.errors import LocalError, ResourceError
 from p2pnet.log.history import History
-from p2pnet.log.replication.replica import (
-    Accept,
-    Event,
-    Forget,
-    Learn,
-    List,
-    LogReplica,
-    Persist,
-    Prepare,
-    Read,
-    Reply,
-)
+from p2pnet.log.replication.replica import Forget, LogReplica, Persist, Reply, Requested
 from p2pnet.net.rpc.server import Caller, Method, served
 from p2pnet.v1 import ReplyT, log_pb2
 
@@ -64,42 +55,39 @@ class LogReplicaService:
     async def _prepare(
         self, request: log_pb2.PrepareRequest, caller: Caller
     ) -> log_pb2.PrepareReply:
-        return await self._answer(
-            Prepare(caller.peer_id, request, clock.wall_ms()), log_pb2.PrepareReply
-        )
+        return await self._answer(request, caller, log_pb2.PrepareReply)
 
     async def _accept(self, request: log_pb2.AcceptRequest, caller: Caller) -> log_pb2.AcceptReply:
-        return await self._answer(
-            Accept(caller.peer_id, request, clock.wall_ms()), log_pb2.AcceptReply
-        )
+        return await self._answer(request, caller, log_pb2.AcceptReply)
 
     async def _learn(self, request: log_pb2.LearnRequest, caller: Caller) -> log_pb2.LearnReply:
-        return await self._answer(Learn(caller.peer_id, request), log_pb2.LearnReply)
+        return await self._answer(request, caller, log_pb2.LearnReply)
 
     async def _read_log(
         self, request: log_pb2.ReadLogRequest, caller: Caller
     ) -> log_pb2.ReadLogReply:
-        return await self._answer(Read(request), log_pb2.ReadLogReply)
+        return await self._answer(request, caller, log_pb2.ReadLogReply)
 
     async def _list_logs(
         self, request: log_pb2.ListLogsRequest, caller: Caller
     ) -> log_pb2.ListLogsReply:
-        return await self._answer(List(request), log_pb2.ListLogsReply)
+        return await self._answer(request, caller, log_pb2.ListLogsReply)
 
-    async def _answer(self, event: Event, kind: type[ReplyT]) -> ReplyT:
+    async def _answer(self, request: Message, caller: Caller, kind: type[ReplyT]) -> ReplyT:
+        event = Requested(caller.peer_id, request, clock.wall_ms())
         # A cancelled caller must not release the lock while a thread is still writing.
         reply = await asyncio.shield(asyncio.ensure_future(self._one_answer(event)))
         assert isinstance(reply, kind)
         return reply
 
-    async def _one_answer(self, event: Event) -> object:
+    async def _one_answer(self, event: Requested) -> object:
         async with self._one_at_a_time:
             await self._persist()  # never reply while the core is ahead of the disk
             effects = self._core.handle(event, clock.now())
             kept = [effect for effect in effects if isinstance(effect, Persist | Forget)]
             self._unwritten = kept
             await self._persist()
-            if isinstance(event, Learn) and self._emit is not None:
+            if isinstance(event.request, log_pb2.LearnRequest) and self._emit is not None:
                 for effect in kept:
                     if isinstance(effect, Persist):
                         self._emit("log_learned", network_id=effect.network_id, slot=effect.slot)

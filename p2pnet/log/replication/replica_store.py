@@ -42,15 +42,17 @@ class AcceptorLog:
         first = self.history.next_slot - len(entries)
         return ((signed, self.proofs[at]) for at, signed in enumerate(entries, start=first))
 
+    def promise(self) -> log_pb2.PrepareReply:
+        """The state of the undecided slot, as a reply to Prepare."""
+        promised = self.promised and to_ballot(self.promised)
+        accepted = self.accepted and to_ballot(self.accepted)
+        return log_pb2.PrepareReply(
+            promised=promised is not None, ballot=promised, accepted=accepted, entry=self.entry
+        )
+
     def open_record(self) -> bytes:
         """The durable state of the undecided slot."""
-        record = log_pb2.PrepareReply(promised=self.promised is not None)
-        if self.promised is not None:
-            record.ballot.CopyFrom(to_ballot(self.promised))
-        if self.accepted is not None and self.entry is not None:
-            record.accepted.CopyFrom(to_ballot(self.accepted))
-            record.entry.CopyFrom(self.entry)
-        return record.SerializeToString(deterministic=True)
+        return self.promise().SerializeToString(deterministic=True)
 
     def use(self, me: str) -> int:
         """This copy's eviction priority; logs below `NEEDED` may be evicted.
@@ -195,11 +197,8 @@ class EvictionPolicy:
 
     def _unclaimed(self, caller: str) -> int:
         """The number of logs that exist only because `caller` requested a promise."""
-        return sum(
-            1
-            for log in self.logs.values()
-            if not log.history.entries and log.promised and log.promised[1] == caller
-        )
+        ballots = (log.promised for log in self.logs.values() if not log.history.entries)
+        return sum(ballot is not None and ballot[1] == caller for ballot in ballots)
 
     def _spare(self, wanted: AcceptorLog, now: float) -> list[str]:
         """The logs eligible for eviction: least needed first, then least recently used."""
