@@ -18,12 +18,25 @@ def credits(entries: Iterable[log_pb2.LogEntry], graph: CompiledGraph) -> list[l
     only after two other hosts have agreed on it, so wrong results earn nothing.
     """
     totals: dict[str, log_pb2.Credit] = {}
+
+    def add_work(claim: log_pb2.Claim, steps: int, commits: int) -> None:
+        """Adds the work done under one claim to its hosts' totals."""
+        copies = copies_of(placement_of(claim), standbys_of(claim)) if commits else {}
+        for peer in dict.fromkeys(peer for peers in copies.values() for peer in peers):
+            totals.setdefault(peer, log_pb2.Credit(peer_id=peer)).steps += steps
+        for vnode, peers in copies.items():
+            nodes = map(graph.node, graph.entries(vnode))
+            per_sample = sum(node.flops_forward + node.flops_backward for node in nodes)
+            for peer in peers:
+                totals[peer].flops_per_sample += steps * per_sample // len(peers)
+                totals[peer].stored_bytes += commits * graph.node(vnode).state_bytes
+
     claim = log_pb2.Claim()  # the last one
     step = steps = commits = 0  # the last commit's step; steps and commits under that claim
     for entry in entries:
         match entry.WhichOneof("what"):
             case "claim":
-                _credit(totals, graph, claim, steps, commits)
+                add_work(claim, steps, commits)
                 claim, steps, commits = entry.claim, 0, 0
                 step = min(step, claim.from_step or step)
             case "commit":
@@ -32,27 +45,6 @@ def credits(entries: Iterable[log_pb2.LogEntry], graph: CompiledGraph) -> list[l
             case "checkpoint":  # has the totals so far, including compacted entries
                 steps = commits = 0
                 totals = {credit.peer_id: deepcopy(credit) for credit in entry.checkpoint.credits}
-    _credit(totals, graph, claim, steps, commits)
+    add_work(claim, steps, commits)
     largest = sorted(totals.values(), key=lambda credit: (-credit.flops_per_sample, credit.peer_id))
     return sorted(largest[:HOSTS_MAX], key=lambda credit: credit.peer_id)
-
-
-def _credit(
-    totals: dict[str, log_pb2.Credit],
-    graph: CompiledGraph,
-    claim: log_pb2.Claim,
-    steps: int,
-    commits: int,
-) -> None:
-    """Adds the work done under one claim to its hosts' totals."""
-    if not commits:
-        return
-    copies = copies_of(placement_of(claim), standbys_of(claim))
-    for peer in dict.fromkeys(peer for peers in copies.values() for peer in peers):
-        totals.setdefault(peer, log_pb2.Credit(peer_id=peer)).steps += steps
-    for vnode, peers in copies.items():
-        nodes = map(graph.node, graph.entries(vnode))
-        per_sample = sum(node.flops_forward + node.flops_backward for node in nodes)
-        for peer in peers:
-            totals[peer].flops_per_sample += steps * per_sample // len(peers)
-            totals[peer].stored_bytes += commits * graph.node(vnode).state_bytes

@@ -77,8 +77,9 @@ class BackgroundFetcher:
         if why := self._why_refused(request):
             raise RefusedError(why, code=NO_MEMORY)
         if request.states and request.network_id not in self._fetching:
+            data = seal(_KIND, _VERSION, request.SerializeToString(deterministic=True))
             try:
-                await asyncio.to_thread(self._write, request)
+                await asyncio.to_thread(write_private, self._directory / request.network_id, data)
             except ResourceError as error:
                 raise RefusedError(str(error), code=NO_MEMORY) from None
             self._fetch_later(request)
@@ -143,7 +144,3 @@ class BackgroundFetcher:
                 continue
             if not reply.HasField("refusal"):
                 return
-
-    def _write(self, request: data_pb2.KeepStatesRequest) -> None:
-        data = seal(_KIND, _VERSION, request.SerializeToString(deterministic=True))
-        write_private(self._directory / request.network_id, data)

@@ -89,10 +89,10 @@ class BlobService:
         store.tidy()
         # File times are wall clock; everything else uses the node's clock.
         ago_s, found = clock.wall_ms() / 1000 - swarm.now(), store.written_at()
-        ages = {bytes.fromhex(digest): at - ago_s for digest, at in found.items()}
-        self._ages = BlobRetention(ages, swarm.now())
+        written_at = {bytes.fromhex(digest): at - ago_s for digest, at in found.items()}
+        self._needs = BlobRetention(written_at, swarm.now())
         self._guards = BlobAccess(swarm, guards, found)
-        self.reclaimer = GarbageCollector(swarm, self._ages, self._delete, owners)
+        self.reclaimer = GarbageCollector(swarm, self._needs, self._delete, owners)
 
     def services(self) -> dict[str, Mapping[str, Method]]:
         """The gRPC services."""
@@ -223,7 +223,7 @@ class BlobService:
         denied: RemoteError | None = None
         try:
             if self._guards.is_for(ref.digest, network_id):
-                self._ages.adopt(network_id, ref.digest)
+                self._needs.adopt(network_id, ref.digest)
                 return await asyncio.to_thread(self._store.get, ref.digest.hex())
         except NotFoundError:
             pass
@@ -286,7 +286,7 @@ class BlobService:
     async def release(self, digests: Sequence[bytes], network_id: str) -> None:
         """Deletes prefetched states of a network that was placed elsewhere."""
         for digest in digests:
-            if self._ages.release(network_id, digest):
+            if self._needs.release(network_id, digest):
                 await self._delete(digest)
 
     async def keep_all(self, owner: str, digests: Sequence[bytes], holders: Sequence[str]) -> None:
@@ -313,7 +313,7 @@ class BlobService:
                 break
             else:
                 raise NotFoundError("a shard of the dataset is missing on all its holders")
-        for digest in self._ages.retain(owner, digests, self._swarm.now()):
+        for digest in self._needs.retain(owner, digests, self._swarm.now()):
             await self._delete(digest)
 
     async def _has(self, digest: bytes) -> bool:
@@ -321,7 +321,7 @@ class BlobService:
 
     async def _delete(self, digest: bytes) -> None:
         async with self._lock(digest):
-            if digest not in self._ages:  # another network may have stored it in the meantime
+            if digest not in self._needs:  # another network may have stored it in the meantime
                 await asyncio.to_thread(self._store.drop, digest.hex())
                 await self._guards.drop(digest)
 
@@ -346,10 +346,10 @@ class BlobService:
                 async with self._lock(digest):
                     await self._guard(digest, guard)
                     await asyncio.to_thread(self._store.put, data, digest.hex())
-                    self._ages.put(network_id, digest, self._swarm.now(), uploader)
+                    self._needs.put(network_id, digest, self._swarm.now(), uploader)
                 return
             except NoRoomError:
-                old = self._ages.least_needed(self._swarm.now(), network_id)
+                old = self._needs.least_needed(self._swarm.now(), network_id)
                 if old is None:
                     raise
                 await self._delete(old)
@@ -399,7 +399,7 @@ class BlobService:
         """
         async with self._lock(asked.digest):
             if await self._has(asked.digest) and not self._guards.covers(asked.digest):
-                self._ages.put(asked.network_id, asked.digest, self._swarm.now(), uploader)
+                self._needs.put(asked.network_id, asked.digest, self._swarm.now(), uploader)
                 return vnode_pb2.BlobPutReply()
         if not asked.holders:
             raise _lost("this state is not here: send it")
@@ -434,7 +434,7 @@ class BlobService:
         frozen = {ref.digest: None for ref in self.frozen_states(request.network_id).values()}
         named = [*request.digests, *frozen]
         spare = [digest for digest in request.spare if digest not in frozen]
-        for digest in self._ages.retain(request.network_id, named, self._swarm.now(), spare):
+        for digest in self._needs.retain(request.network_id, named, self._swarm.now(), spare):
             await self._delete(digest)
         return vnode_pb2.RetainReply()
 

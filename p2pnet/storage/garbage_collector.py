@@ -61,19 +61,19 @@ class GarbageCollector:
     """Deletes the blobs that no network needs any more. Lives on the gRPC thread.
 
     Args:
-        delete: deletes a blob that `ages` has released.
+        delete: deletes a blob that `needs` has released.
         file: where the blobs' owners are saved; None: they are not persisted.
     """
 
     def __init__(
         self,
         swarm: Peers,
-        ages: BlobRetention,
+        needs: BlobRetention,
         delete: Callable[[bytes], Awaitable[None]],
         file: Path | None = None,
     ) -> None:
         self._swarm = swarm
-        self._ages = ages
+        self._needs = needs
         self._delete = delete
         self._file = file
         self._one_at_a_time = asyncio.Lock()
@@ -82,8 +82,8 @@ class GarbageCollector:
         self._read: dict[str, None] = {}  # logs that were searched for blobs without an owner
         self._tasks = TaskSet("reclaiming disk space")
         if file is not None:
-            ages.recall(_load(file))
-        self._saved = ages.owners()
+            needs.recall(_load(file))
+        self._saved = needs.owners()
 
     def methods(self) -> dict[str, Method]:
         """This class's methods of the gRPC service Blob."""
@@ -104,16 +104,16 @@ class GarbageCollector:
     ) -> vnode_pb2.ReclaimReply:
         network_id, now = request.network_id, self._swarm.now()
         check_network_id(network_id)
-        if network_id not in self._ages.owners():
+        if network_id not in self._needs.owners():
             return vnode_pb2.ReclaimReply()
         if now < self._hinted_at.get(network_id, -math.inf) + HINT_AGAIN_S:
             raise RefusedError("this peer has just checked that network", code=BUSY)
         keep_latest(self._hinted_at, network_id, now, HINTS_MAX)
-        self._ages.withdraw(network_id, caller.peer_id)
+        self._needs.withdraw(network_id, caller.peer_id)
         self._hinted.set()  # check again soon: blobs may be in transit, or this sweep may fail
         for _ in range(HINT_TRIES):
             await self._sweep()
-            if network_id not in self._ages.owners():
+            if network_id not in self._needs.owners():
                 return vnode_pb2.ReclaimReply()
             await asyncio.sleep(HINT_RETRY_S)
         raise RefusedError("no log shows that the network has ended", code=BUSY)
@@ -138,15 +138,15 @@ class GarbageCollector:
 
     async def _may_have_garbage(self) -> bool:
         """A cheap test that saves most nodes from calling every member."""
-        owners = self._ages.owners()
+        owners = self._needs.owners()
         active = await ask_each(owners, self._is_active)
-        return bool(self._ages.without_owner()) or not all(active.get(owner) for owner in owners)
+        return bool(self._needs.without_owner()) or not all(active.get(owner) for owner in owners)
 
     async def _is_active(self, owner: str) -> bool:
         """Whether the DHT lists a network or dataset, and no log replica reports it closed."""
         records = await self._swarm.find_records(network_key(owner), timeout_s=LOOKUP_TIMEOUT_S)
         if (record := network_record_in(records)) is not None:
-            self._ages.submitted(owner)
+            self._needs.submitted(owner)
             replies = await self._list_logs(record.keepers, owner)
             return not any(log.closed for reply in replies.values() for log in reply.logs)
         return bool(await self._swarm.find_records(dataset_key(owner), timeout_s=LOOKUP_TIMEOUT_S))
@@ -159,17 +159,17 @@ class GarbageCollector:
                 is deleted then.
         """
         async with self._one_at_a_time:
-            ages, began = self._ages, self._swarm.now()
+            needs, began = self._needs, self._swarm.now()
             logs = await self._all_logs()
             for network_id in logs:
-                ages.submitted(network_id)
+                needs.submitted(network_id)
             ended = await self._closed(logs)
-            deletes, searching = bool(ended or ages.abandoned(began)), bool(ages.without_owner())
+            deletes, searching = bool(ended or needs.abandoned(began)), bool(needs.without_owner())
             for network_id, listings in logs.items():
                 is_open = network_id not in ended and not all(log.closed for _, log in listings)
                 if is_open and (deletes or (searching and network_id not in self._read)):
                     await self._mark(network_id, listings)
-            gone = ages.forget([*ended, *ages.abandoned(began)]) if deletes else []
+            gone = needs.forget([*ended, *needs.abandoned(began)]) if deletes else []
             for digest in gone:
                 await self._delete(digest)
             if gone:
@@ -197,7 +197,7 @@ class GarbageCollector:
 
     async def _closed(self, logs: Mapping[str, Listings]) -> list[str]:
         """The networks with blobs here whose logs prove that they are closed."""
-        owners, searching = self._ages.owners(), bool(self._ages.without_owner())
+        owners, searching = self._needs.owners(), bool(self._needs.without_owner())
         closed = []
         for network_id, listings in logs.items():
             replicas = [replica for replica, log in listings if log.closed]
@@ -210,7 +210,7 @@ class GarbageCollector:
                 if history.closing is not None:
                     self._adopt(history)
                     closed.append(network_id)
-        owners = self._ages.owners()
+        owners = self._needs.owners()
         return [network_id for network_id in closed if network_id in owners]
 
     async def _mark(self, network_id: str, listings: Listings) -> None:
@@ -232,9 +232,9 @@ class GarbageCollector:
             refs += history.genesis.states.values()
         for ref in refs:
             is_holder = is_open and me in ref.holders
-            self._ages.adopt(history.network_id, ref.digest, is_holder=is_holder)
+            self._needs.adopt(history.network_id, ref.digest, is_holder=is_holder)
         for ref in history.journals:
-            self._ages.adopt(history.network_id, ref.digest)
+            self._needs.adopt(history.network_id, ref.digest)
         keep_latest(self._read, history.network_id, None, LOGS_MAX)
 
     async def _save_periodically(self) -> None:
@@ -244,7 +244,7 @@ class GarbageCollector:
             await self._save()
 
     async def _save(self) -> None:
-        owners = self._ages.owners()
+        owners = self._needs.owners()
         if self._file is None or owners == self._saved:
             return
         self._saved = owners

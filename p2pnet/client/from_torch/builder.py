@@ -165,16 +165,9 @@ class Builder:
         layout = like or refs[0]
         return self.add(name, kind, config, refs, self.sample(call, layout), like=layout)
 
-    def function(
-        self,
-        call: Call,
-        name: str,
-        inputs: Sequence[Any],
-        like: Ref | None = None,
-        **config: object,
-    ) -> Ref:
+    def function(self, call: Call, name: str, inputs: Sequence[Any], **config: object) -> Ref:
         """Adds one of the catalogue's functions; see `emit`."""
-        return self.emit(call, "Function", {"function": name, **config}, inputs, like)
+        return self.emit(call, "Function", {"function": name, **config}, inputs)
 
     def step(
         self, call: Call, name: str, kind: str, config: Config, x: Ref, shape: Sequence[int]

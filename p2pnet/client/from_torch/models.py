@@ -20,13 +20,14 @@ from p2pnet.client.from_torch.operations import apply_operation
 from p2pnet.client.from_torch.recording import (
     Recording,
     ancestors_of,
-    argument_names,
     first_difference,
+    forward_arguments,
     input_names,
+    is_leaf,
     record,
 )
 from p2pnet.errors import SpecError
-from p2pnet.graph.catalogue.components import COMPONENTS, LOCAL_HEAD
+from p2pnet.graph.catalogue.components import LOCAL_HEAD
 from p2pnet.graph.compiled import CompiledGraph, Node
 from p2pnet.graph.draft import DTYPE, TensorSpec
 from p2pnet.hops.tensors import Array
@@ -142,8 +143,6 @@ def _loss_id(nodes: list[dict[str, Any]]) -> str:
 
 _BACKWARD_HOOKS = ("_backward_pre_hooks", "_backward_hooks")
 _HOOKS = ("_forward_pre_hooks", "_forward_hooks", *_BACKWARD_HOOKS)
-# these take another code path in eval mode
-_TRANSFORMER_MODULES = ("TransformerEncoder", "TransformerEncoderLayer")
 
 
 @dataclass(slots=True)
@@ -155,9 +154,7 @@ class Decomposed:
     output: Ref
 
 
-def decompose(
-    model: nn.Module, inputs: Mapping[str, TensorSpec], *, fuse: bool = True
-) -> Decomposed:
+def decompose(model: nn.Module, inputs: Mapping[str, TensorSpec], *, fuse: bool) -> Decomposed:
     """Converts a model to nodes, in execution order.
 
     `inputs` is keyed by the forward's argument names. Inputs that reach an Embedding become int64.
@@ -171,7 +168,7 @@ def decompose(
             kind = str(weight.dtype).removeprefix("torch.")
             raise SpecError(f"{name} is {kind}, not {DTYPE}: convert the model with model.float()")
     _check_hooks(model)
-    recording = record(model, inputs, _is_leaf)
+    recording = record(model, inputs, training=True)
     _warn_if_eval_differs(model, inputs, recording)
     names = list(inputs)
     renamed = {name: name if len(names) > 1 else "x" for name in names}
@@ -220,7 +217,7 @@ def inputs_of(model: nn.Module, shape: object) -> dict[str, TensorSpec]:
         instead = f": pass the model in it, model.{inner[0]}" if len(inner) == 1 else ""
         raise SpecError(f"the forward of {type(model).__name__} takes no input by name{instead}")
     if isinstance(shape, Mapping):
-        known = argument_names(model)
+        known = [argument.name for argument in forward_arguments(model)]
         for name in shape:
             if name not in known:
                 raise SpecError(
@@ -251,13 +248,13 @@ def _check_hooks(model: nn.Module) -> None:
     """Raises SpecError for hooks and patched forwards, which hosts would not run."""
     for name, module in model.named_modules():
         where = f"layer {name}" if name else "the model"
-        is_leaf = _is_leaf(name, module)
-        if any(getattr(module, hooks) for hooks in (_HOOKS if is_leaf else _BACKWARD_HOOKS)):
+        leaf = is_leaf(module)
+        if any(getattr(module, hooks) for hooks in (_HOOKS if leaf else _BACKWARD_HOOKS)):
             raise SpecError(
                 f"{where} has a hook, which would not be called: do its work in the forward "
                 "(spectral_norm and weight_norm are hooks)"
             )
-        if is_leaf and "forward" in vars(module):
+        if leaf and "forward" in vars(module):
             raise SpecError(
                 f"{where} has a forward on the instance: define a class with this forward"
             )
@@ -271,7 +268,7 @@ def _warn_if_eval_differs(
 ) -> None:
     """Warns if the forward differs in eval mode, since a network has only a training mode."""
     try:
-        place = first_difference(recording, record(model, inputs, _is_leaf, training=False))
+        place = first_difference(recording, record(model, inputs, training=False))
     except SpecError:
         return
     if place:
@@ -280,14 +277,6 @@ def _warn_if_eval_differs(
             "behaves as in training mode",
             type(model).__name__, place,
         )  # fmt: skip
-
-
-def _is_leaf(path: str, module: nn.Module) -> bool:
-    """Whether a module is converted as a whole, to one node or a fixed group, instead of traced."""
-    kind = type(module).__name__
-    return type(module).__module__.startswith("torch.") and (
-        kind in COMPONENTS or kind in _TRANSFORMER_MODULES
-    )
 
 
 def _check_buffers(changed: Sequence[str], builder: Builder) -> None:

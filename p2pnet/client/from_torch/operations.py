@@ -353,9 +353,9 @@ _OPERATIONS: dict[str, Callable[[Builder, Call, Arguments], Any]] = {
 
 
 def _advice(name: str) -> str:
-    if name in ("einsum", "bmm", "baddbmm", "addmm"):
+    if name in ("einsum", "baddbmm", "addmm"):
         return "write it with torch.matmul, or use nn.Linear"
-    if name in ("batch_norm", "conv2d", "embedding", "weight_norm"):
+    if name == "weight_norm":
         return "use the layer of torch.nn, which has its own weights"
     if name == "setitem":
         return "use torch.cat or torch.where instead of changing a part of a tensor"

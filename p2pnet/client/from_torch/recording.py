@@ -28,6 +28,7 @@ from torch import Tensor, nn
 from torch.overrides import TorchFunctionMode
 
 from p2pnet.errors import SpecError
+from p2pnet.graph.catalogue.components import COMPONENTS
 from p2pnet.graph.draft import TensorSpec
 
 _TORCH = os.path.dirname(torch.__file__) + os.sep
@@ -142,9 +143,8 @@ def replaced(value: Any, by: Callable[[Any], Any]) -> Any:
 
 
 class _Recorder(TorchFunctionMode):
-    def __init__(self, model: nn.Module, is_leaf: Callable[[str, nn.Module], bool]) -> None:
+    def __init__(self, model: nn.Module) -> None:
         super().__init__()
-        self._is_leaf = is_leaf
         self._producers: dict[int, Call] = {}  # by tensor id
         # by tensor id: the call that modified it in place through a view
         self._stale: dict[int, Call] = {}
@@ -162,7 +162,7 @@ class _Recorder(TorchFunctionMode):
     def _entered(self, path: str, module: nn.Module, args: Any, kwargs: Any) -> None:
         """The hook before a module's forward."""
         with torch._C.DisableTorchFunction():
-            if self._leaf is None and path and self._is_leaf(path, module):
+            if self._leaf is None and path and is_leaf(module):
                 self._leaf = self._new("module", path, args, kwargs)
                 self._before = _versions((args, kwargs))
                 self._check_tokens(self._leaf, isinstance(module, nn.Embedding))
@@ -354,18 +354,15 @@ def ancestors_of(call: Call) -> list[Call]:
     return sorted(found, key=lambda call: call.number)
 
 
-def record(
-    model: nn.Module,
-    inputs: Mapping[str, TensorSpec],
-    is_leaf: Callable[[str, nn.Module], bool],
-    *,
-    training: bool = True,
-) -> Recording:
-    """Traces a copy of the model on a small batch of zeros.
+def is_leaf(module: nn.Module) -> bool:
+    """Whether a module is converted as a whole, to one node or a fixed group, instead of traced."""
+    kind = type(module).__name__
+    is_known = kind in COMPONENTS or kind in ("TransformerEncoder", "TransformerEncoderLayer")
+    return is_known and type(module).__module__.startswith("torch.")
 
-    Args:
-        is_leaf: decides, given a module's path and the module, whether to treat it as one call.
-        training: if False, the model runs in eval mode.
+
+def record(model: nn.Module, inputs: Mapping[str, TensorSpec], *, training: bool) -> Recording:
+    """Traces a copy of the model on a small batch of zeros, in training mode or in eval mode.
 
     Raises:
         SpecError: the forward fails, or does something that a network cannot do. The message has
@@ -378,19 +375,14 @@ def record(
         model_copy = copy.deepcopy(model).cpu().train(training)
         try:
             with _preserve_rng_states(), torch.enable_grad():
-                return _run(model_copy, given, is_leaf, batch)
+                return _run(model_copy, given, batch)
         except _NeedsIntegerInputs as wanted:
             given |= {name: TensorSpec(given[name].shape, "int64") for name in wanted.args}
     raise SpecError(f"an input of {type(model).__name__} is used both as numbers and as tokens")
 
 
-def _run(
-    model_copy: nn.Module,
-    given: Mapping[str, TensorSpec],
-    is_leaf: Callable[[str, nn.Module], bool],
-    batch: int,
-) -> Recording:
-    recorder = _Recorder(model_copy, is_leaf)
+def _run(model_copy: nn.Module, given: Mapping[str, TensorSpec], batch: int) -> Recording:
+    recorder = _Recorder(model_copy)
     for name, weight in model_copy.named_parameters():
         recorder.add(Call("weight", name, weight))
     before = {name: buffer._version for name, buffer in model_copy.named_buffers()}
@@ -519,18 +511,12 @@ def _shapes(values: Any) -> str:
 
 def input_names(model: nn.Module) -> list[str]:
     """Returns the forward's arguments without defaults, or the first one if all have defaults."""
-    parameters = [
-        (name, parameter.default is parameter.empty)
-        for name, parameter in inspect.signature(model.forward).parameters.items()
-        if parameter.kind in (parameter.POSITIONAL_ONLY, parameter.POSITIONAL_OR_KEYWORD)
-    ]
-    return [name for name, needed in parameters if needed] or [name for name, _ in parameters[:1]]
+    positional = [arg for arg in forward_arguments(model) if arg.kind is not arg.KEYWORD_ONLY]
+    required = [arg for arg in positional if arg.default is arg.empty]
+    return [arg.name for arg in required or positional[:1]]
 
 
-def argument_names(model: nn.Module) -> list[str]:
+def forward_arguments(model: nn.Module) -> list[inspect.Parameter]:
     """Returns all arguments of the forward that may be inputs."""
-    return [
-        name
-        for name, parameter in inspect.signature(model.forward).parameters.items()
-        if parameter.kind not in (parameter.VAR_KEYWORD, parameter.VAR_POSITIONAL)
-    ]
+    arguments = inspect.signature(model.forward).parameters.values()
+    return [arg for arg in arguments if arg.kind not in (arg.VAR_KEYWORD, arg.VAR_POSITIONAL)]

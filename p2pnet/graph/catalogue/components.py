@@ -26,14 +26,14 @@ from p2pnet.graph.catalogue.config import (
     choice,
     factor,
     flag,
+    integer,
+    integers,
     lengths,
     number,
     numbers,
     pair,
     text,
     uid,
-    whole,
-    whole_numbers,
 )
 from p2pnet.graph.catalogue.kinds import Component
 from p2pnet.graph.catalogue.losses_and_optimizers import CLASS_DIM, SMOOTHING, nearest
@@ -46,14 +46,14 @@ HIVEMIND = "hivemind"  # an external system, whose experts are called through a 
 SOFT_CAP = "SoftCap"  # cap * tanh(x / cap), for logits
 _ANY_DTYPE = ("float32", "int64")
 _POSITIONS = (
-    whole("window", 0, default=0),  # tokens; 0: all
+    integer("window", 0, default=0),  # tokens; 0: all
     choice("rope", *sequences.ROPES),
     number("theta", 10_000.0, above_zero=True),
     numbers("rope_scaling", sequences.ROPE_SCALING_MAX),
 )
 _ATTENTION = (
-    whole("embed_dim"),
-    whole("num_heads"),
+    integer("embed_dim"),
+    integer("num_heads"),
     kinds.probability("dropout", 0.0),
     flag("bias", True),
     flag("causal", False),
@@ -66,16 +66,16 @@ _ELEMENTWISE = Component(
     inputs=2, optional_inputs=INPUTS_MAX - 2, shape=shapes.all_alike, flops=shapes.one_by_one
 )
 _KV = (
-    whole("embed_dim"),
-    whole("num_kv_heads"),
-    whole("head_dim"),
+    integer("embed_dim"),
+    integer("num_kv_heads"),
+    integer("head_dim"),
     flag("bias", False),
     number("eps", 1e-6, above_zero=True),
 )
 
 COMPONENTS: dict[str, Component] = {
     "Linear": Component(
-        keys=(whole("in_features"), whole("out_features"), flag("bias", True)),
+        keys=(integer("in_features"), integer("out_features"), flag("bias", True)),
         shape=shapes.adapted(shapes.linear_shape, shapes.linear_params),
         params=shapes.linear_params,
         adapted=True,
@@ -130,12 +130,12 @@ COMPONENTS: dict[str, Component] = {
     "Mish": kinds.activation(flops=10),
     "LogSigmoid": kinds.activation(flops=5),
     "PReLU": Component(
-        keys=(whole("num_parameters", default=1), number("init", 0.25)),
+        keys=(integer("num_parameters", default=1), number("init", 0.25)),
         shape=shapes.prelu_shape,
         params=shapes.prelu_params,
     ),
     "GroupNorm": Component(
-        keys=(whole("num_groups"), whole("num_channels"), kinds.EPS, flag("affine", True)),
+        keys=(integer("num_groups"), integer("num_channels"), kinds.EPS, flag("affine", True)),
         shape=shapes.group_norm_shape,
         params=partial(shapes.affine_params, "num_channels"),
         flops=shapes.per_element(8),
@@ -158,7 +158,7 @@ COMPONENTS: dict[str, Component] = {
         keys=(
             choice("function", *functions.FUNCTIONS),
             numbers("values", 3, any_sign=True),
-            whole("dim", -DIMS_MAX, DIMS_MAX, default=0),  # 0: it takes none
+            integer("dim", -DIMS_MAX, DIMS_MAX, default=0),  # 0: it takes none
         ),
         optional_inputs=2,
         shape=functions.function_shape,
@@ -200,15 +200,15 @@ COMPONENTS: dict[str, Component] = {
         stops_gradient=True,
     ),
     "Mean": Component(
-        keys=(whole_numbers("dim", -DIMS_MAX, DIMS_MAX), flag("keepdim", False)),
+        keys=(integers("dim", -DIMS_MAX, DIMS_MAX), flag("keepdim", False)),
         shape=shapes.mean_shape,
         flops=shapes.every_input,
     ),
     "Transpose": kinds.rearranging(shapes.transpose_shape, kinds.dim("dim0"), kinds.dim("dim1")),
-    "Permute": kinds.rearranging(shapes.permute_shape, whole_numbers("dims", 0, DIMS_MAX)),
-    "Reshape": kinds.rearranging(shapes.reshape_shape, whole_numbers("shape", -1, LENGTH_MAX)),
+    "Permute": kinds.rearranging(shapes.permute_shape, integers("dims", 0, DIMS_MAX)),
+    "Reshape": kinds.rearranging(shapes.reshape_shape, integers("shape", -1, LENGTH_MAX)),
     "Narrow": kinds.rearranging(
-        shapes.narrow_shape, kinds.dim("dim"), whole("start", 0), whole("length")
+        shapes.narrow_shape, kinds.dim("dim"), integer("start", 0), integer("length")
     ),
     "Conv1d": kinds.conv(1),
     "Conv2d": kinds.conv(2),
@@ -256,8 +256,8 @@ COMPONENTS: dict[str, Component] = {
     "PositionalEmbedding": Component(
         # `kept_as`: its form in the torch model, needed only for export
         keys=(
-            whole("num_embeddings"),
-            whole("embedding_dim"),
+            integer("num_embeddings"),
+            integer("embedding_dim"),
             choice("kept_as", "embedding", "parameter", "batched parameter"),
         ),
         shape=sequences.positional_shape,
@@ -266,7 +266,7 @@ COMPONENTS: dict[str, Component] = {
     ),
     "TokenEmbedding": Component(
         # adds `factor` times the embeddings of its second input, the tokens, to its first
-        keys=(whole("num_embeddings"), whole("embedding_dim"), factor("factor", 1.0)),
+        keys=(integer("num_embeddings"), integer("embedding_dim"), factor("factor", 1.0)),
         inputs=2,
         shape=sequences.token_embedding_shape,
         params=sequences.token_embedding_params,
@@ -312,20 +312,20 @@ COMPONENTS: dict[str, Component] = {
         # causal unless `ahead`; `rope` and `rope_scaling`: see
         # `p2pnet.vnode.layers.attention.frequencies`
         keys=(
-            whole("embed_dim"),
-            whole("num_heads"),
-            whole("num_kv_heads", as_key="num_heads"),
-            whole("head_dim"),
+            integer("embed_dim"),
+            integer("num_heads"),
+            integer("num_kv_heads", as_key="num_heads"),
+            integer("head_dim"),
             flag("bias", False),
             flag("out_bias", False),
             flag("qk_norm", False),
             number("eps", 1e-6, above_zero=True),
             *_POSITIONS,
-            whole("turned", 0, default=0),  # rotated values per head (partial RoPE); 0: all
+            integer("turned", 0, default=0),  # rotated values per head (partial RoPE); 0: all
             flag("gated", False),
             flag("sinks", False),
             flag("ahead", False),  # bidirectional attention
-            whole("distances", 0, default=0),  # relative position buckets per head, with `ahead`
+            integer("distances", 0, default=0),  # relative position buckets per head, with `ahead`
         ),
         shape=shapes.adapted(sequences.rotary_shape, sequences.rotary_params),
         params=sequences.rotary_params,
@@ -346,7 +346,7 @@ COMPONENTS: dict[str, Component] = {
     ),
     "SharedKVAttention": Component(
         # causal; the second input is the output of a KVProjection
-        keys=(*_KV, whole("num_heads"), *_POSITIONS),
+        keys=(*_KV, integer("num_heads"), *_POSITIONS),
         inputs=2,
         shape=shared_kv.attention_shape,
         params=shared_kv.attention_params,
@@ -358,12 +358,12 @@ COMPONENTS: dict[str, Component] = {
     ),
     "GatedDeltaNet": Component(
         keys=(
-            whole("embed_dim"),
-            whole("num_heads"),
-            whole("num_key_heads", as_key="num_heads"),
-            whole("key_dim"),
-            whole("value_dim"),
-            whole("kernel_size", default=4),
+            integer("embed_dim"),
+            integer("num_heads"),
+            integer("num_key_heads", as_key="num_heads"),
+            integer("key_dim"),
+            integer("value_dim"),
+            integer("kernel_size", default=4),
             number("eps", 1e-6, above_zero=True),
         ),
         shape=shapes.adapted(sequences.delta_shape, sequences.delta_params),
@@ -376,8 +376,8 @@ COMPONENTS: dict[str, Component] = {
     ),
     "GatedMLP": Component(
         keys=(
-            whole("in_features"),
-            whole("hidden"),
+            integer("in_features"),
+            integer("hidden"),
             choice("activation", "silu", "gelu", "gelu_tanh"),
             flag("bias", False),
         ),
@@ -390,9 +390,9 @@ COMPONENTS: dict[str, Component] = {
     ),
     "Router": Component(
         keys=(
-            whole("in_features"),
-            whole("experts"),
-            whole("top"),
+            integer("in_features"),
+            integer("experts"),
+            integer("top"),
             flag("normalised", True),
             flag("bias", False),
         ),
@@ -403,12 +403,12 @@ COMPONENTS: dict[str, Component] = {
     # experts `first` to `first + count - 1`; the second input is the Router's output
     "Experts": Component(
         keys=(
-            whole("in_features"),
-            whole("hidden"),
+            integer("in_features"),
+            integer("hidden"),
             choice("activation", "silu", "gelu", "gelu_tanh", "clamped"),
-            whole("first", 0),
-            whole("count"),
-            whole("top"),
+            integer("first", 0),
+            integer("count"),
+            integer("top"),
             flag("bias", False),
         ),
         inputs=2,
@@ -421,9 +421,9 @@ COMPONENTS: dict[str, Component] = {
     ADAPTER: Component(
         # `layers`: the inputs and outputs of each linear layer that it adapts
         keys=(
-            whole("rank"),
+            integer("rank"),
             number("alpha", 8.0, above_zero=True),
-            whole_numbers("layers", 1, LENGTH_MAX, most=16),
+            integers("layers", 1, LENGTH_MAX, most=16),
         ),
         shape=shapes.adapter_shape,
         params=shapes.adapter_params,
@@ -440,9 +440,9 @@ COMPONENTS: dict[str, Component] = {
         keys=(
             choice("loss", "CrossEntropyLoss", "MSELoss"),
             choice("over", "all", "last", "picture"),
-            whole("in_features"),
-            whole("out_features"),
-            whole("hidden", 0, default=0),
+            integer("in_features"),
+            integer("out_features"),
+            integer("hidden", 0, default=0),
             SMOOTHING,
             CLASS_DIM,
         ),

@@ -79,7 +79,7 @@ def _accepting(
     return parse
 
 
-def whole(
+def integer(
     name: str,
     low: int = 1,
     high: int = LENGTH_MAX,
@@ -134,7 +134,7 @@ def pair(
     return Key(name, f"a whole number of at least {low}{several}", parse, usual, as_key)
 
 
-def whole_numbers(name: str, low: int, high: int, most: int = DIMS_MAX) -> Key:
+def integers(name: str, low: int, high: int, most: int = DIMS_MAX) -> Key:
     """1 to `most` integers in low..high, or a single integer."""
 
     expected = f"1 to {most} whole numbers from {low} to {high}"

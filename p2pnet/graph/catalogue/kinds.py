@@ -13,10 +13,10 @@ from p2pnet.graph.catalogue.config import (
     Key,
     choice,
     flag,
+    integer,
     lengths,
     number,
     pair,
-    whole,
 )
 from p2pnet.graph.catalogue.shapes import Shape, Shapes
 
@@ -75,7 +75,7 @@ EPS = number("eps", 1e-5, above_zero=True)
 
 def dim(name: str, default: int | None = None) -> Key:
     """A dimension, numbered as in torch; not 0, the batch."""
-    return whole(name, -DIMS_MAX, DIMS_MAX, default=default, but=0)
+    return integer(name, -DIMS_MAX, DIMS_MAX, default=default, but=0)
 
 
 def probability(name: str, default: float) -> Key:
@@ -85,7 +85,7 @@ def probability(name: str, default: float) -> Key:
 def batch_norm(*dims: int) -> Component:
     return Component(
         # torch's momentum=None, the cumulative average, is not supported
-        keys=(whole("num_features"), EPS, probability("momentum", 0.1), flag("affine", True)),
+        keys=(integer("num_features"), EPS, probability("momentum", 0.1), flag("affine", True)),
         shape=partial(shapes.batch_norm_shape, dims),
         params=partial(shapes.affine_params, "num_features"),
         buffers=shapes.batch_norm_buffers,
@@ -96,13 +96,13 @@ def batch_norm(*dims: int) -> Component:
 
 def conv_keys(sides: int) -> tuple[Key, ...]:
     return (
-        whole("in_channels"),
-        whole("out_channels"),
+        integer("in_channels"),
+        integer("out_channels"),
         pair("kernel_size", sides=sides),
         pair("stride", default=1, sides=sides),
         pair("padding", 0, default=0, sides=sides),
         pair("dilation", default=1, sides=sides),
-        whole("groups", default=1),
+        integer("groups", default=1),
         flag("bias", True),
     )
 
@@ -146,9 +146,9 @@ def adaptive(sides: int) -> Component:
 def recurrent(gates: int) -> Component:
     return Component(
         keys=(
-            whole("input_size"),
-            whole("hidden_size"),
-            whole("num_layers", default=1),
+            integer("input_size"),
+            integer("hidden_size"),
+            integer("num_layers", default=1),
             flag("bias", True),
             probability("dropout", 0.0),
             flag("bidirectional", False),
@@ -171,9 +171,9 @@ def activation(*keys: Key, flops: int = 2) -> Component:
 
 
 EMBEDDING = (
-    whole("num_embeddings"),
-    whole("embedding_dim"),
-    whole("padding_idx", -1, default=-1),  # its row gets no gradient; -1: none
+    integer("num_embeddings"),
+    integer("embedding_dim"),
+    integer("padding_idx", -1, default=-1),  # its row gets no gradient; -1: none
 )
 OWN_WEIGHT = (
     lengths("shape", default=()),

@@ -7,7 +7,7 @@ from collections.abc import Callable, Iterable
 from dataclasses import dataclass
 
 from p2pnet.errors import SpecError
-from p2pnet.graph.catalogue.config import Config, Key, betas, choice, flag, number, numbers, whole
+from p2pnet.graph.catalogue.config import Config, Key, betas, choice, flag, integer, number, numbers
 from p2pnet.graph.catalogue.shapes import Shape, class_target, same_target
 
 GIVEN_GRADIENT = "GivenGradient"  # the loss whose target is the gradient of the output
@@ -37,12 +37,12 @@ class OptimizerType:
 
 SMOOTHING = number("label_smoothing", 0.0, high=1.0)
 # The dimension of a prediction with the classes: 1 as in torch, or -1, the last.
-CLASS_DIM = whole("class_dim", -1, 1, default=1, but=0)
+CLASS_DIM = integer("class_dim", -1, 1, default=1, but=0)
 _MEAN = choice("reduction", "mean")
 _OF_CLASSES = (
     CLASS_DIM,
     numbers("weight", CLASSES_MAX),  # of each class
-    whole("ignore_index", -(2**31), 2**31 - 1, default=IGNORED),
+    integer("ignore_index", -(2**31), 2**31 - 1, default=IGNORED),
 )
 
 # Only means over the batch are supported; a smaller last batch is weighted by its size.
