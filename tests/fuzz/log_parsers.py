@@ -6,9 +6,8 @@ proposer, and allocations to a host's admission control.
 
 from __future__ import annotations
 
-from collections.abc import Callable
 from random import Random
-from typing import Any, TypeVar
+from typing import TypeVar
 
 import log_helpers as given
 from fuzz.mutations import mutated, scrambled
@@ -29,8 +28,7 @@ from p2pnet.log.new_entries import new_cancellation, new_closing, new_commit
 from p2pnet.log.replication import proposer as writing
 from p2pnet.log.replication import reader as reading
 from p2pnet.log.replication.quorum import check_decided
-from p2pnet.log.replication.replica import Accept, Event, Learn, LogReplica, Prepare, Reply
-from p2pnet.log.replication.replica import Read as ReadLog
+from p2pnet.log.replication.replica import LogReplica, Reply, Requested
 from p2pnet.records import service
 from p2pnet.v1 import common_pb2, kept_pb2, log_pb2, pnode_pb2, records_pb2
 from p2pnet.vnode.hosting.admission import Limits, claim_in, validate_allocation
@@ -191,9 +189,6 @@ REQUESTS: tuple[Message, ...] = (
     ),
     log_pb2.ReadLogRequest(network_id=NETWORK, from_slot=1),
 )
-EVENTS: tuple[Callable[[str, Any], Event], ...] = (
-    Prepare, Accept, Learn, lambda caller, request: ReadLog(request)
-)  # fmt: skip
 
 
 CALLS = tuple(bytes([kind]) + written(request) for kind, request in enumerate(REQUESTS))
@@ -228,7 +223,7 @@ def start_log_replica(rng: Random) -> Read:
         request = parsed(type(REQUESTS[kind]), data[1:])
         before = log_replica.dump() if rng.random() < 0.02 else None
         try:
-            effects = log_replica.handle(EVENTS[kind](WRITER.peer_id, request), 0.0)
+            effects = log_replica.handle(Requested(WRITER.peer_id, request), 0.0)
         except (MalformedError, ForgedError, RefusedError):
             assert before is None or before == log_replica.dump()
             raise

@@ -26,17 +26,7 @@ from p2pnet.log.replication.proposer import (
     learn_requests,
 )
 from p2pnet.log.replication.quorum import check_proof
-from p2pnet.log.replication.replica import (
-    Accept,
-    Event,
-    Learn,
-    LogReplica,
-    Persist,
-    Prepare,
-    Read,
-    Reply,
-    to_key,
-)
+from p2pnet.log.replication.replica import Event, LogReplica, Persist, Reply, Requested, to_key
 from p2pnet.v1 import common_pb2, log_pb2
 
 A, B = given.key(1), given.key(2)
@@ -61,22 +51,22 @@ def log_of(pair: KeyPair, *log_replicas: str, commits: int = 0) -> History:
     return given.claimed(pair, open_to_all(*log_replicas), commits=commits)
 
 
-def prepare(pair: KeyPair, round_: int, slot: int = 1, network: str = NETWORK) -> Prepare:
+def prepare(pair: KeyPair, round_: int, slot: int = 1, network: str = NETWORK) -> Requested:
     ballot = log_pb2.Ballot(round=round_, proposer=pair.peer_id)
     request = log_pb2.PrepareRequest(network_id=network, slot=slot, ballot=ballot)
     if slot == 1:
         request.manifest.CopyFrom(OPEN)
-    return Prepare(pair.peer_id, request)
+    return Requested(pair.peer_id, request)
 
 
-def accept(pair: KeyPair, round_: int, entry: common_pb2.Signed) -> Accept:
+def accept(pair: KeyPair, round_: int, entry: common_pb2.Signed) -> Requested:
     ballot = log_pb2.Ballot(round=round_, proposer=pair.peer_id)
     slot = log_pb2.LogEntry.FromString(entry.payload).slot
     request = log_pb2.AcceptRequest(network_id=NETWORK, slot=slot, ballot=ballot, entry=entry)
-    return Accept(pair.peer_id, request)
+    return Requested(pair.peer_id, request)
 
 
-def learn(pair: KeyPair, history: History, first: int = 1) -> Learn:
+def learn(pair: KeyPair, history: History, first: int = 1) -> Requested:
     """A Learn request with the history's entries from a slot on."""
     proofs = given.proofs_of(history, PAIRS)
     request = log_pb2.LearnRequest(
@@ -84,7 +74,7 @@ def learn(pair: KeyPair, history: History, first: int = 1) -> Learn:
         entries=history.entries[first - 1 :],
         proofs=[proofs[slot] for slot in range(first, history.next_slot)],
     )
-    return Learn(pair.peer_id, request)
+    return Requested(pair.peer_id, request)
 
 
 def ask(log_replica: LogReplica, event: Event) -> tuple[object, list[Persist]]:
@@ -140,7 +130,9 @@ def test_decided_entry_is_reported_and_the_next_slot_opens() -> None:
     assert ask(log_replica, prepare(B, 1, slot=5))[0].promised
     behind, kept = ask(log_replica, prepare(B, 1, slot=7))
     assert (behind, kept) == (log_pb2.PrepareReply(next_slot=5), [])
-    read, _ = ask(log_replica, Read(log_pb2.ReadLogRequest(network_id=NETWORK, from_slot=3)))
+    read, _ = ask(
+        log_replica, Requested("", log_pb2.ReadLogRequest(network_id=NETWORK, from_slot=3))
+    )
     assert list(read.entries) == history.entries[2:]
 
 
@@ -203,7 +195,7 @@ def test_replica_refuses_invalid_requests() -> None:
         (prepare(A, 0, slot=3), MalformedError, "invalid round"),
         (prepare(A, 2**62 + 1, slot=3), MalformedError, "invalid round"),
         (prepare(A, 2**32, slot=3), MalformedError, "too far in the future"),
-        (Prepare(B.peer_id, prepare(A, 1, slot=3).request), MalformedError, "its sender's own"),
+        (Requested(B.peer_id, prepare(A, 1, slot=3).request), MalformedError, "its sender's own"),
         (prepare(A, 1, network="x"), MalformedError, "not a network id"),
         (learn(A, log_of(B)), ForgedError, "two different entries"),
     ]:
@@ -219,8 +211,8 @@ def test_only_granted_peers_may_write() -> None:
     log_replica = log_replica_of(K1)
     lesson = learn(A, given.claimed(A, closed)).request
     with pytest.raises(RefusedError, match="does not let"):
-        log_replica.handle(Learn(B.peer_id, lesson), 0.0)
-    ask(log_replica, Learn(A.peer_id, lesson))
+        log_replica.handle(Requested(B.peer_id, lesson), 0.0)
+    ask(log_replica, Requested(A.peer_id, lesson))
     with pytest.raises(RefusedError, match="does not let") as refused:
         log_replica.handle(prepare(B, 1, slot=2, network=network), 0.0)
     assert refused.value.code == common_pb2.REFUSAL_CODE_NOT_GRANTED
@@ -232,7 +224,7 @@ def test_peer_that_the_log_does_not_name_refuses_to_replicate_it() -> None:
     request = accept(A, 1, claim).request
     request.network_id = given.network_of(other)
     with pytest.raises(RefusedError, match="manifest names other replicas"):
-        log_replica_of(K1).handle(Accept(A.peer_id, request), 0.0)
+        log_replica_of(K1).handle(Requested(A.peer_id, request), 0.0)
     stranger = log_replica_of(K1)
     ask(stranger, learn(A, log_of(A, K2, K3)))
     with pytest.raises(RefusedError, match="not a replica for that slot"):
@@ -286,7 +278,7 @@ def test_log_cannot_be_extended_without_a_quorum(
     else:
         request.proofs.append(proof)
     with pytest.raises(RemoteError, match=words):
-        log_replica.handle(Learn(A.peer_id, request), 0.0)
+        log_replica.handle(Requested(A.peer_id, request), 0.0)
     assert log_replica.dump() == before
     # A replica that reports it as decided does not mislead a proposer either.
     proposer = Proposer(
@@ -378,11 +370,7 @@ def exchange(
     for request in send.requests:
         if send.log_replica in dead:
             return missed(proposer, send, now)
-        event = {
-            log_pb2.PrepareRequest: Prepare,
-            log_pb2.AcceptRequest: Accept,
-            log_pb2.LearnRequest: Learn,
-        }[type(request)](A.peer_id, request)
+        event = Requested(A.peer_id, request)
         try:
             reply = log_replicas[send.log_replica].handle(event, now)[-1]
         except RemoteError:
@@ -494,7 +482,7 @@ def test_accepted_entry_with_the_higher_ballot_is_proposed(
         request = prepare(A, round_).request
         proposer.handle(Tick(), now)
         for name in order:
-            reply, _ = ask(log_replicas[name], Prepare(A.peer_id, request))
+            reply, _ = ask(log_replicas[name], Requested(A.peer_id, request))
             sends = proposer.handle(Answered(name, request, reply), now)  # type: ignore[arg-type]
         if sends:
             break
@@ -537,8 +525,8 @@ def test_one_faulty_replica_cannot_exhaust_the_rounds(faulty: str) -> None:
 
     class FaultyReplica(LogReplica):
         def handle(self, event: Event, now: float) -> list[Any]:
-            assert isinstance(event, Prepare | Accept | Learn)
-            if isinstance(event, Prepare):
+            assert isinstance(event, Requested)
+            if isinstance(event.request, log_pb2.PrepareRequest):
                 rounds.append(event.request.ballot.round)
                 return [Reply(log_pb2.PrepareReply(ballot=huge))]
             return [Reply(log_pb2.AcceptReply(ballot=huge))]

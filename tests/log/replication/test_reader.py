@@ -26,7 +26,7 @@ from p2pnet.log.replication.reader import (
     LogReader,
     Missed,
 )
-from p2pnet.log.replication.replica import Learn, LogReplica, Read, Reply
+from p2pnet.log.replication.replica import LogReplica, Reply, Requested
 from p2pnet.v1 import log_pb2
 
 A, B = given.key(1), given.key(2)
@@ -45,12 +45,12 @@ def replica_with(name: str, history: History, slots: int) -> LogReplica:
     log_replica = LogReplica(PAIRS[name])
     proofs = given.proofs_of(history, PAIRS)
     for request in learn_requests(NETWORK, history.entries[:slots], proofs):
-        log_replica.handle(Learn(A.peer_id, request), 0.0)
+        log_replica.handle(Requested(A.peer_id, request), 0.0)
     return log_replica
 
 
 def answer(log_replica: LogReplica, ask: Ask) -> Answered:
-    reply = log_replica.handle(Read(ask.request), 0.0)[-1]
+    reply = log_replica.handle(Requested("", ask.request), 0.0)[-1]
     assert isinstance(reply, Reply)
     assert isinstance(reply.message, log_pb2.ReadLogReply)
     return Answered(ask.log_replica, reply.message)

@@ -29,16 +29,13 @@ from p2pnet.log.replication import reader as reading
 from p2pnet.log.replication import replica_store
 from p2pnet.log.replication.quorum import add_proof, majority
 from p2pnet.log.replication.replica import (
-    Accept,
     Effect,
     Event,
     Forget,
-    Learn,
     LogReplica,
     Persist,
-    Prepare,
-    Read,
     Reply,
+    Requested,
     to_key,
 )
 from p2pnet.v1 import common_pb2, log_pb2
@@ -48,11 +45,6 @@ NAMES = given.keys_of(POOL)
 PAIRS = {pair.peer_id: pair for pair in POOL}
 MANIFEST = given.manifest(anybody=True, log_replicas=NAMES[:3])
 NETWORK = given.network_of(MANIFEST)
-KINDS: dict[type, Any] = {
-    log_pb2.PrepareRequest: Prepare,
-    log_pb2.AcceptRequest: Accept,
-    log_pb2.LearnRequest: Learn,
-}
 
 
 class Forgetful(LogReplica):
@@ -240,7 +232,7 @@ class World:
         if isinstance(message, reading.Ask):
             answered: reading.Event
             try:
-                reply = self.ask(message.log_replica, Read(message.request))
+                reply = self.ask(message.log_replica, Requested("", message.request))
                 answered = reading.Answered(message.log_replica, reply)
             except RemoteError as error:
                 answered = reading.Missed(message.log_replica, str(error))
@@ -249,9 +241,7 @@ class World:
         reply, request = None, message.requests[-1]
         for request in message.requests:
             try:
-                reply = self.ask(
-                    message.log_replica, KINDS[type(request)](writer.pair.peer_id, request)
-                )
+                reply = self.ask(message.log_replica, Requested(writer.pair.peer_id, request))
             except RemoteError:
                 return
             if isinstance(request, log_pb2.AcceptRequest) and reply.accepted:
@@ -282,7 +272,7 @@ class World:
             network_id=given.network_of(manifest), slot=1, ballot=ballot, manifest=manifest
         )
         with contextlib.suppress(RemoteError):
-            self.ask(name, Prepare(stranger.peer_id, request))
+            self.ask(name, Requested(stranger.peer_id, request))
         self.went += self.log_replicas[name].history(NETWORK) is None
 
     # --- the safety check ---

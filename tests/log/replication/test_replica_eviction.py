@@ -18,15 +18,12 @@ from p2pnet.log.replication import replica_store
 from p2pnet.log.replication.replica import (
     ROUND_AHEAD,
     ROUND_STEP,
-    Accept,
     Event,
     Forget,
-    Learn,
     LogReplica,
     Persist,
-    Prepare,
-    Read,
     Reply,
+    Requested,
 )
 from p2pnet.log.replication.replica_store import KEPT_S
 from p2pnet.v1 import common_pb2, log_pb2
@@ -80,23 +77,23 @@ def network(number: int, *log_replicas: KeyPair, **more: Any) -> common_pb2.Sign
 
 def prepare(
     manifest: common_pb2.Signed, by: KeyPair = A, round_: int = 1, slot: int = 1, wall_ms: int = 0
-) -> Prepare:
+) -> Requested:
     request = log_pb2.PrepareRequest(
         network_id=given.network_of(manifest),
         slot=slot,
         ballot=log_pb2.Ballot(round=round_, proposer=by.peer_id),
         manifest=manifest,
     )
-    return Prepare(by.peer_id, request, wall_ms)
+    return Requested(by.peer_id, request, wall_ms)
 
 
-def accept(entry: common_pb2.Signed, by: KeyPair = A, round_: int = 1) -> Accept:
+def accept(entry: common_pb2.Signed, by: KeyPair = A, round_: int = 1) -> Requested:
     body = log_pb2.LogEntry.FromString(entry.payload)
     ballot = log_pb2.Ballot(round=round_, proposer=by.peer_id)
     request = log_pb2.AcceptRequest(
         network_id=body.network_id, slot=body.slot, ballot=ballot, entry=entry
     )
-    return Accept(by.peer_id, request)
+    return Requested(by.peer_id, request)
 
 
 def first_claim(manifest: common_pb2.Signed, by: KeyPair = A, **more: Any) -> common_pb2.Signed:
@@ -106,12 +103,12 @@ def first_claim(manifest: common_pb2.Signed, by: KeyPair = A, **more: Any) -> co
     return entry
 
 
-def learn(history: History) -> Learn:
+def learn(history: History) -> Requested:
     proofs = given.proofs_of(history, PAIRS)
     request = log_pb2.LearnRequest(
         network_id=history.network_id, entries=history.entries, proofs=list(proofs.values())
     )
-    return Learn(A.peer_id, request)
+    return Requested(A.peer_id, request)
 
 
 def closed(manifest: common_pb2.Signed) -> History:
@@ -132,7 +129,7 @@ def moved(manifest: common_pb2.Signed, *, shown: bool) -> History:
 
 def read(kept: DurableReplica, network_id: str, from_slot: int = 1) -> log_pb2.ReadLogReply:
     reply: log_pb2.ReadLogReply = kept(
-        Read(log_pb2.ReadLogRequest(network_id=network_id, from_slot=from_slot))
+        Requested("", log_pb2.ReadLogRequest(network_id=network_id, from_slot=from_slot))
     )
     return reply
 
@@ -145,12 +142,12 @@ def read(kept: DurableReplica, network_id: str, from_slot: int = 1) -> log_pb2.R
     [
         (prepare(network(1, TWO, THREE)), RefusedError, "names other replicas"),
         (prepare(network(1, anybody=False)), RefusedError, "does not let"),
-        (Prepare(A.peer_id, prepare(network(1)).request), ForgedError, "not that of network"),
+        (Requested(A.peer_id, prepare(network(1)).request), ForgedError, "not that of network"),
     ],
     ids=["other replicas", "not granted", "another manifest"],
 )
 def test_first_promise_requires_the_owners_grant(
-    event: Prepare, kind: type[RemoteError], words: str
+    event: Requested, kind: type[RemoteError], words: str
 ) -> None:
     if kind is ForgedError:
         event.request.manifest.CopyFrom(network(2))
@@ -258,7 +255,7 @@ def test_closed_log_stays_readable_for_a_while_then_is_evicted(
         if restart:
             kept.again()
         for event in (
-            Read(log_pb2.ReadLogRequest(network_id=ended.network_id)),
+            Requested("", log_pb2.ReadLogRequest(network_id=ended.network_id)),
             prepare(network(1), round_=50),
             accept(first_claim(network(1), A, reason="again"), round_=50),
             learn(ended),
@@ -323,7 +320,7 @@ def test_evicting_an_undecided_entry_retires_its_slot(
     for event in (
         prepare(manifest, round_=9),
         accept(first_claim(manifest, A, reason="x"), round_=9),
-        Read(log_pb2.ReadLogRequest(network_id=given.network_of(manifest))),
+        Requested("", log_pb2.ReadLogRequest(network_id=given.network_of(manifest))),
     ):
         with pytest.raises(RefusedError, match="does not keep that slot"):
             kept(event)
@@ -365,7 +362,7 @@ def test_one_network_leaves_room_for_others(monkeypatch: pytest.MonkeyPatch) -> 
         assert modest.network_id in kept.kept()
 
 
-def prepare_and_accept(kept: DurableReplica, history: History, slot: int) -> Accept:
+def prepare_and_accept(kept: DurableReplica, history: History, slot: int) -> Requested:
     kept(prepare(network(1), slot=slot))
     return accept(history.entries[slot - 1])
 
@@ -399,7 +396,7 @@ def answers(
         event: reading.Event
         try:
             event = reading.Answered(
-                effect.log_replica, peers[effect.log_replica](Read(effect.request))
+                effect.log_replica, peers[effect.log_replica](Requested("", effect.request))
             )
         except (KeyError, RemoteError) as error:
             event = reading.Missed(effect.log_replica, str(error))
