@@ -270,7 +270,7 @@ def test_shapes_of_layers_without_a_torch_class(
     else:
         assert component.shape(config, tuple(samples)) == expected
         assert component.flops(config, tuple(samples), expected) >= 0
-        assert component.within(config, tuple(samples)) >= 0
+        assert component.saved(config, tuple(samples)) >= 0
 
 
 @pytest.mark.parametrize("prediction", [(10,), (10, 4)])

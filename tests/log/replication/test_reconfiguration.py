@@ -79,8 +79,8 @@ class NonReportingReplica(LogReplica):
 class WithoutFloor(LogReplica):
     """A mutant that forgets the promises of evicted logs."""
 
-    def _evict(self, networks: Sequence[str]) -> list[Effect]:
-        effects = super()._evict(networks)
+    def _admit(self, *args: Any) -> list[Effect]:
+        effects = super()._admit(*args)
         self._floor = None
         return [e for e in effects if not isinstance(e, Persist) or e.network_id == NETWORK]
 
@@ -88,8 +88,8 @@ class WithoutFloor(LogReplica):
 class WithoutTombstones(LogReplica):
     """A mutant that forgets in which evicted logs it has voted."""
 
-    def _evict(self, networks: Sequence[str]) -> list[Effect]:
-        effects = super()._evict(networks)
+    def _admit(self, *args: Any) -> list[Effect]:
+        effects = super()._admit(*args)
         self._gone = {}
         return [e for e in effects if not isinstance(e, Persist) or e.network_id != NETWORK]
 
