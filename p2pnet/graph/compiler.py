@@ -32,12 +32,12 @@ from p2pnet.graph.compiled import FORMAT_VERSION, LATER_SETTINGS, CompiledGraph,
 from p2pnet.graph.draft import (
     DTYPE,
     DTYPE_BYTES,
+    INTEGER_DTYPE,
     LOCAL,
     NODE_BYTES_MAX,
     TARGET,
     TRAIN,
     WEIGHTS,
-    WHOLE_DTYPE,
     Draft,
     Settings,
     TensorSpec,
@@ -331,7 +331,7 @@ def _check_head(draft: Draft, config: Config, known: Mapping[str, TensorSpec]) -
     first, second = draft.inputs
     if second != TARGET or first == TARGET:
         raise SpecError(f"{draft.id}: a {LOCAL_HEAD} takes a node and {TARGET}")
-    dtype = WHOLE_DTYPE if config["loss"] == "CrossEntropyLoss" else DTYPE
+    dtype = INTEGER_DTYPE if config["loss"] == "CrossEntropyLoss" else DTYPE
     if known[TARGET].dtype != dtype:
         raise SpecError(f"{draft.id}: {config['loss']} takes a target of {dtype}")
 

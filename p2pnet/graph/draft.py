@@ -46,7 +46,7 @@ CLOSED, FORWARD, GRADIENTS, TRAIN = EXPERTS = ("closed", "forward", "gradients",
 CHAIN_WINDOW, LOCAL_WINDOW = 2, 32
 TARGET = "y"  # the name of the loss's second input
 DTYPE = "float32"  # for everything except tokens and class targets
-WHOLE_DTYPE = "int64"  # for those
+INTEGER_DTYPE = "int64"  # for those
 DTYPE_BYTES = {"float32": 4, "int64": 8}
 
 _DATASET = re.compile("[0-9a-f]{32}")

@@ -32,12 +32,12 @@ def open_log(
         MalformedError, ForgedError: the manifest is not that network's, or names no location.
         UsageError: this node cannot use the store; the message says why.
     """
-    charter = open_manifest_of(network_id, manifest)
-    if charter.keepers:
-        return LogOnPeers(swarm, network_id, charter.keepers, log_replicas[:HINTS_MAX])
-    if not charter.state_url:
+    parsed_manifest = open_manifest_of(network_id, manifest)
+    if parsed_manifest.keepers:
+        return LogOnPeers(swarm, network_id, parsed_manifest.keepers, log_replicas[:HINTS_MAX])
+    if not parsed_manifest.state_url:
         raise MalformedError("a manifest names neither replicas nor a store for the log")
-    return LogInStore(open_store(charter.state_url), network_id)
+    return LogInStore(open_store(parsed_manifest.state_url), network_id)
 
 
 class LogCache:

@@ -146,7 +146,7 @@ class PendingAllocation:
             lease_s=LEASE_S,
             step=network.committed_step,
             states=network.states,
-            state_url=network.charter.state_url,
+            state_url=network.parsed_manifest.state_url,
         )
         self._asked = dict.fromkeys(requests)
         network.out += [

@@ -110,7 +110,7 @@ class Publisher:
             epoch=term,
             orchestrator=self._swarm.keypair.peer_id,
             vnodes=state.graph.vnodes(),
-            state_url=state.charter.state_url,
+            state_url=state.parsed_manifest.state_url,
             keepers=effect.log_replicas,
         ).SerializeToString(deterministic=True)
         self._term, self._network = term, network
@@ -207,7 +207,9 @@ class ControllerShell:
         self._log = log
         state = core.network
         self._publisher = Publisher(swarm, state)
-        self._planner = PlannerShell(swarm, state.graph, state.network_id, state.charter.limits)
+        self._planner = PlannerShell(
+            swarm, state.graph, state.network_id, state.parsed_manifest.limits
+        )
         self._on_over = on_over
         self._feeders: dict[int, asyncio.Queue[orchestrator_pb2.TrainEvent]] = {}
         self._feeder_numbers = itertools.count(1)
@@ -325,7 +327,7 @@ class ControllerShell:
 
     async def _store_journal(self, effect: m.StoreJournal) -> None:
         """Stores a journal, best effort: it only lets audits name faulty hosts."""
-        if url := self.state.charter.state_url:
+        if url := self.state.parsed_manifest.state_url:
             with suppress(P2PNetError):
                 store = open_state(url, BLOBS_BYTES_MAX)
                 await asyncio.to_thread(store.put, effect.data)

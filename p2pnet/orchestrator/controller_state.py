@@ -76,7 +76,7 @@ class ControllerState:
     key: KeyPair
     history: History
     manifest: common_pb2.Signed
-    charter: records_pb2.Manifest  # the decoded manifest
+    parsed_manifest: records_pb2.Manifest  # the decoded manifest
     graph: CompiledGraph
     submitted: Mapping[str, common_pb2.BlobRef]
     recover: Callable[[str, str], None]
@@ -150,7 +150,12 @@ class ControllerState:
 
         They may only be switched off, so the network waits; its owner can `revert` instead.
         """
-        if not self.lost.why or self.charter.state_url or self.history.revert_to or self.rolls_back:
+        if (
+            not self.lost.why
+            or self.parsed_manifest.state_url
+            or self.history.revert_to
+            or self.rolls_back
+        ):
             return ()
         alive, away = self.hosts.alive, dict[str, None]()
         for ref in self.states.values():
@@ -175,15 +180,15 @@ class ControllerState:
     @property
     def next_log_replicas(self) -> tuple[str, ...]:
         """The log replicas that the next entry should name; empty for a log in a store."""
-        charter, history = self.charter, self.history
-        if charter.state_url:
+        parsed_manifest, history = self.parsed_manifest, self.history
+        if parsed_manifest.state_url:
             return ()
         staying = [peer for peer in self.hosts.alive if not self.hosts.is_leaving(peer)]
         return next_log_replicas(
             history.network_id,
-            history.log_replicas or charter.keepers,
+            history.log_replicas or parsed_manifest.keepers,
             staying or [self.key.peer_id],
-            () if charter.any_orchestrator else charter.orchestrators,
+            () if parsed_manifest.any_orchestrator else parsed_manifest.orchestrators,
             self.hosts.relayed,
         )
 
@@ -197,7 +202,7 @@ class ControllerState:
     def lacks_log_replicas(self) -> bool:
         """Whether more peers could replicate the log, and the owner does not limit claims."""
         now = len(self.history.log_replicas)
-        return 0 < now < len(self.next_log_replicas) and not self.charter.limits.claims_max
+        return 0 < now < len(self.next_log_replicas) and not self.parsed_manifest.limits.claims_max
 
     @property
     def log_has_majority(self) -> bool:
@@ -230,7 +235,7 @@ class ControllerState:
     @property
     def permissions(self) -> Permissions:
         """Who may use the network, according to its spec and its log."""
-        by_spec = Permissions.of(self.network_id, self.charter.owner, self.graph)
+        by_spec = Permissions.of(self.network_id, self.parsed_manifest.owner, self.graph)
         return by_spec.updated(self.history.access)
 
     @property

@@ -45,7 +45,7 @@ class KnownNetwork:
 
     network_id: str
     manifest: common_pb2.Signed
-    charter: records_pb2.Manifest
+    parsed_manifest: records_pb2.Manifest
     term: int
     orchestrator: str
     log_replicas: tuple[str, ...]
@@ -57,7 +57,7 @@ class KnownNetwork:
     def candidates(self) -> tuple[str, ...]:
         """The log replicas and hosts that the owner allows to orchestrate the network, sorted."""
         peers = sorted({*self.log_replicas, *self.hosts})
-        return tuple(peer for peer in peers if grants(self.charter, peer))
+        return tuple(peer for peer in peers if grants(self.parsed_manifest, peer))
 
 
 @dataclass(frozen=True, slots=True)
@@ -296,12 +296,12 @@ def known_networks(log_replica: LogSource, host: ClaimSource) -> list[KnownNetwo
 
 def of_history(history: History) -> KnownNetwork | None:
     """Describes a network from its log; None if that has no claim."""
-    if history.manifest is None or history.charter is None:
+    if history.manifest is None or history.parsed_manifest is None:
         return None
     return KnownNetwork(
         history.network_id,
         history.manifest,
-        history.charter,
+        history.parsed_manifest,
         history.term,
         history.orchestrator,
         history.log_replicas,
@@ -325,8 +325,10 @@ def of_manifest(
 ) -> KnownNetwork | None:
     """Describes a network from another peer's data; None if the manifest is invalid."""
     try:
-        charter = open_manifest(manifest)
+        parsed_manifest = open_manifest(manifest)
     except RemoteError:
         return None
     network_id = network_id_of(manifest)
-    return KnownNetwork(network_id, manifest, charter, term, orchestrator, tuple(log_replicas), ())
+    return KnownNetwork(
+        network_id, manifest, parsed_manifest, term, orchestrator, tuple(log_replicas), ()
+    )

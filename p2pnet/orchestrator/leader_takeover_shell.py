@@ -168,5 +168,7 @@ class LeaderTakeoverShell:
             await self._take_over(network, effect.reason)
         except P2PNetError as error:
             level = logging.INFO if isinstance(error, RemoteError) else logging.WARNING
-            logger.log(level, "cannot take over network %s: %s", network.charter.name, error)
+            logger.log(
+                level, "cannot take over network %s: %s", network.parsed_manifest.name, error
+            )
             self._driver.feed(leader_takeover.Failed(effect.network_id))

@@ -95,7 +95,7 @@ class Migrations:
 
     @property
     def _claims_left(self) -> bool:
-        return claims_left(self._network.history, self._network.charter.limits)
+        return claims_left(self._network.history, self._network.parsed_manifest.limits)
 
     def planned(self, event: m.Planned) -> bool:
         """Handles a finished plan; returns whether it is obsolete because a host has failed."""

@@ -227,7 +227,7 @@ class Orchestrator:
         network_id = target.network_id
         if (network := self._networks.get(network_id)) is not None:
             return network
-        self._check_may_take(network_id, target.charter)
+        self._check_may_take(network_id, target.parsed_manifest)
         history = await self._read(target)
         if handed_by and history.orchestrator != handed_by:
             raise RefusedError("another orchestrator has that network", code=UNKNOWN_NETWORK)
@@ -236,7 +236,9 @@ class Orchestrator:
         graph = await asyncio.to_thread(from_json, history.genesis.graph)
         if (network := self._networks.get(network_id)) is not None:
             return network
-        network = self._start_controller(target.manifest, target.charter, graph, history, {})
+        network = self._start_controller(
+            target.manifest, target.parsed_manifest, graph, history, {}
+        )
         network.feed(m.Begin(reason, history.term if handed_by else target.term))
         return network
 
@@ -254,28 +256,29 @@ class Orchestrator:
         log = self._logs.open(target.network_id, target.manifest, target.log_replicas)
         return (await log.history()).copy()
 
-    def _check_may_take(self, network_id: str, charter: records_pb2.Manifest) -> None:
+    def _check_may_take(self, network_id: str, parsed_manifest: records_pb2.Manifest) -> None:
         """Raises RefusedError if this node must not orchestrate the network."""
         if self._draining:
             raise RefusedError("this peer is leaving", code=DRAINING)
         if len(self._networks) >= NETWORKS_MAX:
             raise RefusedError(f"this orchestrator already has {NETWORKS_MAX} networks")
-        if not grants(charter, self._swarm.keypair.peer_id):
+        if not grants(parsed_manifest, self._swarm.keypair.peer_id):
             raise RefusedError(
                 "the network's owner does not let this peer orchestrate it", code=NOT_GRANTED
             )
-        if charter.state_url not in ("", self._state_url):
+        if parsed_manifest.state_url not in ("", self._state_url):
             # Only this machine's user decides which directories are written to.
             raise RefusedError(
-                f"this peer was not started with --state {charter.state_url}", code=NOT_GRANTED
+                f"this peer was not started with --state {parsed_manifest.state_url}",
+                code=NOT_GRANTED,
             )
-        if why := self._serves(network_id, charter.owner):
+        if why := self._serves(network_id, parsed_manifest.owner):
             raise RefusedError(why, code=NOT_IN_SERVICE)
 
     def _start_controller(
         self,
         signed: common_pb2.Signed,
-        charter: records_pb2.Manifest,
+        parsed_manifest: records_pb2.Manifest,
         graph: CompiledGraph,
         history: History,
         states: Mapping[str, common_pb2.BlobRef],
@@ -283,7 +286,7 @@ class Orchestrator:
     ) -> ControllerShell:
         network_id = history.network_id
         assert network_id not in self._networks
-        self._check_may_take(network_id, charter)
+        self._check_may_take(network_id, parsed_manifest)
         key, verifier = self._swarm.keypair, self._verifier_for(graph)
         core = Controller(key, history, signed, graph, states=states, step=step, verifier=verifier)
         log = self._logs.take(network_id, signed)
@@ -420,7 +423,7 @@ class Orchestrator:
             raise RefusedError(over.reason, code=CLOSED)
         known = self._takeover.known(network_id)
         if known is not None and known.closed:
-            raise RefusedError(closed_by_owner(known.charter.name, known.why), code=CLOSED)
+            raise RefusedError(closed_by_owner(known.parsed_manifest.name, known.why), code=CLOSED)
         detail = "this peer does not orchestrate that network"
         if over is not None:
             detail += f" any more: {over.reason}"

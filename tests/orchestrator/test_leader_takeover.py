@@ -61,9 +61,9 @@ def known(
     hosts: Sequence[str] = (),
     *,
     closed: bool = False,
-    **charter: Any,
+    **parsed_manifest: Any,
 ) -> KnownNetwork:
-    manifest = Manifest(**(charter or {"any_orchestrator": True}))
+    manifest = Manifest(**(parsed_manifest or {"any_orchestrator": True}))
     where = term, orchestrator, tuple(log_replicas), tuple(hosts)
     return KnownNetwork(NETWORK, Signed(), manifest, *where, closed)
 

@@ -448,7 +448,7 @@ class DilocoTraining(TrainingStrategy):
         self._report_end("")
         made = self._workers.by_peer[holders[0]].states
         assert made is not None
-        names = () if network.charter.state_url else holders[:HOLDERS_MAX]
+        names = () if network.parsed_manifest.state_url else holders[:HOLDERS_MAX]
         new = {
             vnode: common_pb2.BlobRef(digest=ref.digest, size_bytes=ref.size_bytes, holders=names)
             for vnode, ref in made.items()

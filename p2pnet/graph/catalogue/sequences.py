@@ -119,7 +119,7 @@ def product_saved(config: Config, inputs: Shapes) -> int:
 BLOCK = 64  # keys that kernels process together; KV caches are a multiple of this
 GATE_LIMIT, GATE_STEEP = 7.0, 1.702  # of gpt-oss's activation, "clamped"
 DELTA_TOKENS = 64  # the chunk size of a GatedDeltaNet
-DELTA_LEAST = 1e-6  # the epsilon in its L2 normalization of keys
+DELTA_EPS = 1e-6  # the epsilon in its L2 normalization of keys
 
 # RoPE scaling methods, with the number of parameters of each.
 ROPES = {

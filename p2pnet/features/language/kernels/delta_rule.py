@@ -8,7 +8,7 @@ import numpy as np
 
 from p2pnet.features.language.kernels.codegen import F32, Code, Variable, compiled
 from p2pnet.features.language.kernels.launch import Plan, floats
-from p2pnet.graph.catalogue.sequences import DELTA_LEAST
+from p2pnet.graph.catalogue.sequences import DELTA_EPS
 from p2pnet.hops.tensors import Array
 
 
@@ -51,7 +51,7 @@ def _recur(code: Code, heads: int, key_heads: int, key_size: int, value_size: in
             given = mixed + row * (2 * keys + heads * value_size)
             for place, before, length in ((query, 0, key_size**-0.5), (key, keys, 1)):
                 x = (given + (head // (heads // key_heads) * key_size + before)).load(key_size)
-                place.store(x / ((x * x).total() + DELTA_LEAST).sqrt() * length)
+                place.store(x / ((x * x).total() + DELTA_EPS).sqrt() * length)
             decay, beta = ((shares + ((row * heads + head) * 2 + index)).load() for index in (0, 1))
             for first in code.range(0, value_size, lanes):
                 known, read = (Variable(code.value(0, F32).spread(lanes)) for _ in range(2))

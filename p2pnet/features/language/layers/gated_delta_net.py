@@ -9,7 +9,7 @@ import torch.nn.functional as F
 from torch import Tensor, nn
 
 from p2pnet.features.language.layers.kv_cache import KVCache, KVCacheBatch
-from p2pnet.graph.catalogue.sequences import DELTA_LEAST, DELTA_TOKENS
+from p2pnet.graph.catalogue.sequences import DELTA_EPS, DELTA_TOKENS
 from p2pnet.vnode.layers.lora import adapted, pairs
 
 
@@ -94,7 +94,7 @@ class GatedDeltaNet(nn.Module):
         )
         query, key = (
             (
-                part * torch.rsqrt((part * part).sum(dim=-1, keepdim=True) + DELTA_LEAST)
+                part * torch.rsqrt((part * part).sum(dim=-1, keepdim=True) + DELTA_EPS)
             ).repeat_interleave(heads // key_heads, dim=1)
             for part in (query, key)
         )
