@@ -183,7 +183,8 @@ async def prepare_files(
 ) -> tuple[str, Callable[[], Awaitable[None]] | None]:
     """The id of the dataset with a checkpoint's text files, and a function that uploads it.
 
-    The function is None if peers already store these files. Raises like `datasets.prepare`.
+    The function is None if peers already store these files. Raises UsageError if they are too
+    large, or if another owner has taken the dataset's name.
     """
     content = json.dumps(files, sort_keys=True).encode()
     name = f"tokenizer-{sha256(owner.public_key + content).hex()[:16]}"
