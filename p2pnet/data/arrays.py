@@ -14,6 +14,7 @@ import numpy as np
 from p2pnet.data import tables
 from p2pnet.data.column_selection import ALL, LABELS, Selection
 from p2pnet.data.columns import ROW_SUFFIXES, Column, columns_of
+from p2pnet.data.files import read_errors
 from p2pnet.data.labels import Names, read_labels
 from p2pnet.errors import UsageError
 
@@ -40,28 +41,22 @@ class Samples(NamedTuple):
 
 
 def read_samples(
-    path: Path,
-    rows: slice | None = None,
-    file: BinaryIO | None = None,
-    *,
-    needs_labels: bool = True,
-    choice: Selection = ALL,
+    path: Path, rows: slice | None = None, file: BinaryIO | None = None, choice: Selection = ALL
 ) -> Samples:
     """Reads the samples and labels in a file as numbers.
 
     Args:
         rows: only these, reading as little of the file as its format allows.
         file: the file's content, if it is not at `path`. `path` still determines the format.
-        needs_labels: if False, labels are not read, and `y` has zero columns.
-        choice: the columns to take from a table.
+        choice: the columns to take from a table. Without `needs_labels`, `y` has zero columns.
 
     Raises:
         UsageError: the file cannot be read, or it is not clear which array is which.
     """
     with _read_errors(path), nullcontext(file) if file else path.open("rb") as content:
-        columns = _columns(path, content, choice, needs_labels=needs_labels)
-        x = _find_array(path, columns, _SAMPLES, alone=not needs_labels)
-        y = _find_array(path, columns, LABELS) if needs_labels else ""
+        columns = _columns(path, content, choice)
+        x = _find_array(path, columns, _SAMPLES, alone=not choice.needs_labels)
+        y = _find_array(path, columns, LABELS) if choice.needs_labels else ""
         for key in filter(None, (x, y)):
             if not columns[key].shape:
                 raise UsageError(f"{key} in {path} is a single number, but needs samples first")
@@ -86,17 +81,15 @@ def read_samples(
         except UsageError as error:
             raise UsageError(f"{y} in {path}: {error}") from None
         return Samples(
-            inputs, as_numbers(path, y, labels[start:stop]), names._replace(classes=classes)
+            inputs, as_numbers(path, y, labels[start:stop]), Names(classes, names.columns)
         )
 
 
-def _columns(
-    path: Path, file: BinaryIO, choice: Selection, *, needs_labels: bool
-) -> dict[str, Column]:
+def _columns(path: Path, file: BinaryIO, choice: Selection) -> dict[str, Column]:
     """Opens the arrays in a file; lazily if its format allows partial reads."""
     if path.suffix.lower() in tables.SUFFIXES:
-        return tables.table_in(path, file, choice, needs_labels=needs_labels)
-    if choice != ALL:
+        return tables.table_in(path, file, choice)
+    if choice.label or choice.columns:
         raise UsageError(
             f"{path} is not a table: --columns and --label are for .csv, .xlsx and such"
         )
@@ -105,7 +98,7 @@ def _columns(
             return columns_of(file, suffix)
         case ".npy":
             array = np.load(file, allow_pickle=False)
-            if not needs_labels:
+            if not choice.needs_labels:
                 return {"x": Column.of(array)}
             raise UsageError(
                 f"{path} has one array, but training needs samples and labels: save both with "
@@ -168,15 +161,10 @@ def _narrowed(place: object, key: str, array: Array, dtype: type[Any], most: flo
 
 @contextmanager
 def _read_errors(path: Path) -> Iterator[None]:
-    """Converts read errors to a one-sentence UsageError."""
+    """Like `read_errors`, also for the errors of array formats."""
     try:
-        yield
-    except FileNotFoundError:
-        raise UsageError(f"there is no file {path}") from None
-    except IsADirectoryError:
-        raise UsageError(f"{path} cannot be read: it is a directory, give a file in it") from None
-    except OSError as error:
-        raise UsageError(f"{path} cannot be read: {error.strerror or error}") from None
+        with read_errors(path):
+            yield
     except (ValueError, EOFError, zipfile.BadZipFile) as error:
         why = str(error)
         # numpy's own message advises unpickling the file.

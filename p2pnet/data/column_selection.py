@@ -24,11 +24,12 @@ class Selection:
     """The columns that a user has selected from a table.
 
     `label`: the label column; "" for the one named like `LABELS`. `columns`: the feature columns,
-    in order; () for all others.
+    in order; () for all others. `needs_labels`: if False, the table may lack a label column.
     """
 
     label: str = ""
     columns: tuple[str, ...] = ()
+    needs_labels: bool = True
 
 
 ALL = Selection()
@@ -38,15 +39,13 @@ class ColumnsError(UsageError):
     """Some columns of a table are not numeric. Selecting other columns may succeed."""
 
 
-def chosen_columns(
-    path: object, names: Sequence[str], choice: Selection, *, needs_labels: bool
-) -> tuple[list[int], int]:
+def chosen_columns(path: object, names: Sequence[str], choice: Selection) -> tuple[list[int], int]:
     """Returns the indexes of the feature columns, and that of the label column or -1.
 
     Raises:
         UsageError: a column is missing, or several could be the label column.
     """
-    label_at = _label_column(path, names, choice, needs_labels=needs_labels)
+    label_at = _label_column(path, names, choice)
     taken = [_index_of(path, names, name) for name in choice.columns]
     if not taken:
         # pandas and R write the row index as an unnamed first column.
@@ -90,17 +89,15 @@ def unique_names(names: Sequence[str]) -> list[str]:
     return found
 
 
-def _label_column(
-    path: object, names: Sequence[str], choice: Selection, *, needs_labels: bool
-) -> int:
-    if choice.label and (needs_labels or places(names, [choice.label]) != [-1]):
+def _label_column(path: object, names: Sequence[str], choice: Selection) -> int:
+    if choice.label and (choice.needs_labels or places(names, [choice.label]) != [-1]):
         return _index_of(path, names, choice.label)
     found = [at for at, name in enumerate(names) if name.lower() in LABELS]
     found = [at for at in found if names[at] not in choice.columns]
     if len(found) > 1:
         several = " and ".join(names[at] for at in found)
         raise UsageError(f"{path} has the columns {several}: choose one with --label")
-    if needs_labels and not found:
+    if choice.needs_labels and not found:
         raise UsageError(
             f"{path} has the columns {_shown(names)}: choose the one to predict with --label"
         )

@@ -12,8 +12,8 @@ from typing import Any
 
 import numpy as np
 
-from p2pnet.base.text import decode_text
-from p2pnet.errors import MalformedError, UsageError
+from p2pnet.data.files import read_text
+from p2pnet.errors import UsageError
 
 Array = np.ndarray[Any, np.dtype[Any]]
 
@@ -71,12 +71,7 @@ def open_text(ref: str, dtype: type[np.integer[Any]] = np.int64) -> Array:
     """
     if ref.startswith(TEXT):
         path = Path(ref.removeprefix(TEXT)).expanduser()
-        try:
-            text = decode_text(_read(path))
-        except MalformedError as error:
-            raise UsageError(f"{path} cannot be used: {error}") from None
-        # Normalize line endings, so that every platform gives the same tokens.
-        data = text.replace("\r\n", "\n").replace("\r", "\n").encode()
+        data = read_text(path, TEXT_BYTES_MAX).encode()
         return np.frombuffer(data, np.uint8).astype(dtype, copy=False)
     part = ref.removeprefix(REFERENCE)
     if not ref.startswith(REFERENCE) or part not in PARTS:
@@ -108,18 +103,6 @@ def pieces(x: Array, y: Array, length: int, text_bytes: int) -> tuple[Array, Arr
         )
     end = count * length
     return x[:end].reshape(count, length), y[:end].reshape(count, length)
-
-
-def _read(path: Path) -> bytes:
-    try:
-        size_bytes = path.stat().st_size
-        if size_bytes > TEXT_BYTES_MAX:
-            raise UsageError(f"{path} has {size_bytes} bytes, the limit is {TEXT_BYTES_MAX}")
-        return path.read_bytes()
-    except FileNotFoundError:
-        raise UsageError(f"there is no file {path}") from None
-    except OSError as error:
-        raise UsageError(f"{path} cannot be read: {error.strerror or error}") from None
 
 
 def sample_token(

@@ -12,6 +12,7 @@ import io
 import logging
 import os
 from collections.abc import Iterator, Mapping
+from dataclasses import replace
 from importlib import resources
 from pathlib import Path
 from typing import Any
@@ -58,10 +59,11 @@ def open_data(ref: str) -> tuple[Array, Array]:
 def open_samples(ref: str, *, needs_labels: bool = True) -> Samples:
     """Like `open_data`, but also returns the class and column names.
 
-    `needs_labels`: see `read_samples`.
+    Without `needs_labels`, labels are not read, and `y` has zero columns.
     """
     named = parse_reference(ref)
     place, rows = named.place, named.rows
+    choice = replace(named.choice, needs_labels=needs_labels)
     if place in (DIGITS_TRAIN, DIGITS_TEST):
         x, y = _digits(place)
         return Samples(x[rows or slice(None)], y[rows or slice(None)])
@@ -75,29 +77,29 @@ def open_samples(ref: str, *, needs_labels: bool = True) -> Samples:
     if is_pattern(place):
         if named.sha256:
             raise UsageError(f"{ref}: a SHA-256 can only pin a single file")
-        found = _read_files(place, named.choice, needs_labels=needs_labels)
+        found = _read_files(place, choice)
         found = found._replace(x=found.x[rows or slice(None)], y=found.y[rows or slice(None)])
     else:
         pinned = f"{place}{PINNED}{named.sha256}" if named.sha256 else place
-        found = _read_file(pinned, rows, named.choice, needs_labels=needs_labels)
+        found = _read_file(pinned, rows, choice)
     return found._replace(x=found.x.astype(np.float32, copy=False))
 
 
-def _read_file(ref: str, rows: slice | None, choice: Selection, *, needs_labels: bool) -> Samples:
+def _read_file(ref: str, rows: slice | None, choice: Selection) -> Samples:
     """Reads one file, whose name may be followed by its SHA-256."""
     if ref.startswith(URLS):
-        return _from_url(ref, rows, choice, needs_labels=needs_labels)
+        return _from_url(ref, rows, choice)
     place, _, digest = ref.partition(PINNED)
     path = path_of(place) if ref.startswith("file:") else Path(place).expanduser()
     if digest and path.is_file():
         check_digest(path, digest, place)
-    return read_samples(path, rows, needs_labels=needs_labels, choice=choice)
+    return read_samples(path, rows, choice=choice)
 
 
-def _read_files(pattern: str, choice: Selection, *, needs_labels: bool) -> Samples:
+def _read_files(pattern: str, choice: Selection) -> Samples:
     """Concatenates several files, matching their columns and classes by name."""
     files = files_of(pattern, SUFFIXES)
-    parts = [_read_file(file, None, choice, needs_labels=needs_labels) for file in files]
+    parts = [_read_file(file, None, choice) for file in files]
     log.warning(
         "%s is %s with %s", pattern, counted(len(files), "file"),
         counted(sum(len(part.x) for part in parts), "sample"),
@@ -127,15 +129,15 @@ def _check_alike(one: str, first: Samples, other: str, found: Samples) -> None:
         raise UsageError(f"only one of {one} and {other} has labels that are text")
 
 
-def _from_url(url: str, rows: slice | None, choice: Selection, *, needs_labels: bool) -> Samples:
+def _from_url(url: str, rows: slice | None, choice: Selection) -> Samples:
     path = name_in(url)
     if rows is not None and PINNED not in url and path.suffix.lower() in BY_ROWS:
         remote = RemoteFile(url)
         if remote.has_parts:
             file = io.BufferedReader(remote, READ_BYTES)
-            return read_samples(path, rows, file, needs_labels=needs_labels, choice=choice)
+            return read_samples(path, rows, file, choice=choice)
     with downloaded(url) as path:
-        return read_samples(path, rows, needs_labels=needs_labels, choice=choice)
+        return read_samples(path, rows, choice=choice)
 
 
 def is_local(ref: str) -> bool:

@@ -16,14 +16,14 @@ import time
 import urllib.error
 import urllib.request
 import zlib
-from collections.abc import Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
 from pathlib import Path
-from typing import Any, BinaryIO
+from typing import Any, BinaryIO, TypeVar
 from urllib.parse import parse_qsl, quote, unquote, urlsplit, urlunsplit
 
 from p2pnet.base.backoff import Backoff
-from p2pnet.base.waits import Wait, waiting
+from p2pnet.base.waits import waiting
 from p2pnet.errors import ResourceError, UsageError
 from p2pnet.net.object_store import open_bucket
 
@@ -36,6 +36,7 @@ RETRY_S, RETRY_MAX_S = 0.2, 5.0
 _CHUNK_BYTES = 1 << 20
 _RESERVED = "%!$&'()*+,/:;=?@[]~"  # reserved characters, which stay unescaped in a URL
 _WAIT_MAX_S = 60.0  # the limit for a server's Retry-After
+T = TypeVar("T")
 _BROKEN = (urllib.error.URLError, http.client.HTTPException, TimeoutError, ConnectionError)
 
 
@@ -90,22 +91,22 @@ def _from_bucket(url: str, path: Path) -> None:
 
 def _from_web(url: str, path: Path) -> None:
     """Downloads a file, resuming broken connections if the server can and the file is unchanged."""
-    tag, coding = "", ""
-    with path.open("wb") as file, _retries(url) as tries:
-        while True:
-            had = file.tell()
-            headers = {"Range": f"bytes={had}-", "If-Range": tag} if had and tag else {}
-            try:
-                with _request(url, headers) as response:
-                    if response.status != 206:
-                        file.seek(0)
-                        file.truncate()
-                    tag = _tag(response)
-                    coding = response.headers.get("Content-Encoding", "").lower()
-                    _copy(response, file, url)
-                break
-            except _BROKEN as error:
-                tries.failed(error, progress=file.tell() > had)
+    tag = ""
+
+    def attempt() -> str:
+        nonlocal tag
+        had = file.tell()
+        headers = {"Range": f"bytes={had}-", "If-Range": tag} if had and tag else {}
+        with _request(url, headers) as response:
+            if response.status != 206:
+                file.seek(0)
+                file.truncate()
+            tag = _tag(response)
+            _copy(response, file, url)
+            return response.headers.get("Content-Encoding", "").lower()
+
+    with path.open("wb") as file:
+        coding = _retrying(url, attempt, file.tell)
 
     if coding not in ("", "identity"):  # although the request did not accept an encoding
         _decode(url, path, coding)
@@ -149,43 +150,43 @@ def _tag(response: http.client.HTTPResponse) -> str:
     return response.headers.get("ETag") or response.headers.get("Last-Modified") or ""
 
 
-class _Retries:
-    """The retry policy of a download, with exponential backoff."""
+def _retrying(url: str, attempt: Callable[[], T], progress: Callable[[], int] = lambda: 0) -> T:
+    """Calls `attempt` until it succeeds, with exponential backoff.
 
-    def __init__(self, url: str, wait: Wait) -> None:
-        self._url, self._wait, self._number = url, wait, 0
-        self._backoff = Backoff(RETRY_S, RETRY_MAX_S)
+    The count of tries restarts whenever `progress` has grown. Long waits are reported without the
+    URL's query, which may be secret.
 
-    def failed(self, error: Exception, *, progress: bool = False) -> None:
-        """Sleeps until the next try.
-
-        Raises:
-            UsageError: the server refuses the request.
-            ResourceError: the tries are used up.
-        """
-        cause = getattr(error, "reason", error)
-        why = getattr(cause, "strerror", None) or str(cause) or "no answer in time"
-        wait_s = 0.0
-        if isinstance(error, urllib.error.HTTPError):
-            why = f"the server says {error.code} {error.reason}"
-            if error.code == 416 and error.headers.get("Content-Range", "").endswith("/0"):
-                raise UsageError(f"{self._url} is empty") from None
-            after = error.headers.get("Retry-After") or ""
-            wait_s = min(float(after), _WAIT_MAX_S) if after.isdecimal() else 0.0
-            if error.code < 500 and error.code not in (408, 429):
-                raise UsageError(f"{self._url} cannot be read: {why}") from None
-        self._number = 1 if progress else self._number + 1
-        if self._number >= TRIES:
-            raise ResourceError(f"{self._url} cannot be fetched: {why}") from None
-        self._wait.why = f"{why}; trying again"
-        time.sleep(max(wait_s, self._backoff.failed()))
-
-
-@contextmanager
-def _retries(url: str) -> Iterator[_Retries]:
-    """Yields a download's retry policy, and reports long waits without the URL's secret query."""
+    Raises:
+        UsageError: the server refuses the request.
+        ResourceError: the tries are used up.
+    """
+    tries, backoff = 0, Backoff(RETRY_S, RETRY_MAX_S)
     with waiting(f"the download of {name_in(url)} from {urlsplit(url).hostname}") as wait:
-        yield _Retries(url, wait)
+        while True:
+            before = progress()
+            try:
+                return attempt()
+            except _BROKEN as error:
+                why, wait_s = _diagnose(url, error)
+            tries = 1 if progress() > before else tries + 1
+            if tries >= TRIES:
+                raise ResourceError(f"{url} cannot be fetched: {why}")
+            wait.why = f"{why}; trying again"
+            time.sleep(max(wait_s, backoff.failed()))
+
+
+def _diagnose(url: str, error: Exception) -> tuple[str, float]:
+    """Why a request failed, and the server's Retry-After. Raises UsageError if it is final."""
+    if not isinstance(error, urllib.error.HTTPError):
+        cause = getattr(error, "reason", error)
+        return getattr(cause, "strerror", None) or str(cause) or "no answer in time", 0.0
+    why = f"the server says {error.code} {error.reason}"
+    if error.code == 416 and error.headers.get("Content-Range", "").endswith("/0"):
+        raise UsageError(f"{url} is empty") from None
+    if error.code < 500 and error.code not in (408, 429):
+        raise UsageError(f"{url} cannot be read: {why}") from None
+    after = error.headers.get("Retry-After") or ""
+    return why, min(float(after), _WAIT_MAX_S) if after.isdecimal() else 0.0
 
 
 class RemoteFile(io.RawIOBase):
@@ -207,7 +208,7 @@ class RemoteFile(io.RawIOBase):
                 raise UsageError(f"there is no object {url}")
             self.size_bytes, self._tag = int(found["size"]), found["e_tag"] or ""
         else:
-            self.size_bytes = self._fetch(0, 1, first=True)[1]
+            self.size_bytes = _retrying(url, lambda: self._fetch(0, 1, first=True))[1]
 
     @property
     def has_parts(self) -> bool:
@@ -236,21 +237,13 @@ class RemoteFile(io.RawIOBase):
         if self._bucket is not None:
             data = self._bucket.part(self._key, self._at, stop, self._tag)
         else:
-            data = self._fetch(self._at, stop)[0]
+            data = _retrying(self._url, lambda: self._fetch(self._at, stop))[0]
         buffer[: len(data)] = data
         self._at += len(data)
         return len(data)
 
     def _fetch(self, start: int, stop: int, *, first: bool = False) -> tuple[bytes, int]:
         """Returns a byte range and the file's size, which is -1 without support for ranges."""
-        with _retries(self._url) as tries:
-            while True:
-                try:
-                    return self._fetch_once(start, stop, first=first)
-                except _BROKEN as error:
-                    tries.failed(error)
-
-    def _fetch_once(self, start: int, stop: int, *, first: bool) -> tuple[bytes, int]:
         with _request(self._url, {"Range": f"bytes={start}-{stop - 1}"}) as response:
             _, _, size = response.headers.get("Content-Range", "").partition("/")
             packed = response.headers.get("Content-Encoding", "identity") != "identity"

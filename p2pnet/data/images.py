@@ -13,6 +13,7 @@ import numpy as np
 from p2pnet.base.text import counted
 from p2pnet.data import arrays
 from p2pnet.data.arrays import Samples
+from p2pnet.data.files import needs_package
 from p2pnet.data.labels import Names, normalize_name, remap_labels
 from p2pnet.data.references import files_of
 from p2pnet.errors import UsageError
@@ -58,11 +59,9 @@ class ImageFolder:
         self.folder = Path(place).expanduser()
         self.classes: tuple[str, ...] = ()
         if not needs_labels:
-            is_folder = self.folder.is_dir()
-            self.files = (
-                _images(self.folder) if is_folder else [*map(Path, files_of(place, SUFFIXES))]
-            )
-            self.labels = np.empty((len(self.files), 0), np.int64)
+            files = _images(self.folder) if self.folder.is_dir() else files_of(place, SUFFIXES)
+            self.files = [Path(file) for file in files]
+            self.labels: Array = np.empty((len(self.files), 0), np.int64)
             return
         folders = _folders(self.folder) if self.folder.is_dir() else []
         found = {normalize_name(folder.name): _images(folder) for folder in folders}
@@ -78,8 +77,8 @@ class ImageFolder:
                 f"folders, such as {self.folder / self.classes[-1]}"
             )
         self.files = [file for name in self.classes for file in found[name]]
-        numbers = [[number] * len(found[name]) for number, name in enumerate(self.classes)]
-        self.labels = np.array([label for row in numbers for label in row], np.int64)
+        counts = [len(found[name]) for name in self.classes]
+        self.labels = np.repeat(np.arange(len(counts), dtype=np.int64), counts)
 
     def number_by(self, known: Sequence[str], whose: str) -> None:
         """Renumbers the classes in the order of `known`. Raises as `remap_labels`."""
@@ -95,24 +94,20 @@ class ImageFolder:
         Raises:
             UsageError: the package pillow is missing, or a file is damaged.
         """
-        try:
+        with needs_package(self.folder, "pillow", "p2pnet[pictures]"):
             from PIL import Image
-        except ImportError:
-            raise UsageError(
-                f"{self.folder} needs the package pillow: pip install p2pnet[pictures]"
-            ) from None
         Image.MAX_IMAGE_PIXELS = PIXELS_MAX
         if any(file.suffix.lower() in _HEIF for file in self.files):
-            _enable_heif()
+            with needs_package("an image in .heic", "pi-heif", "p2pnet[pictures]"):
+                from pi_heif import register_heif_opener  # the format of iPhones
+            register_heif_opener()
         if wanted and (len(wanted) != 3 or wanted[0] not in (1, 3)):
             raise UsageError(
                 f"{self.folder} has images, but the network takes samples of {list(wanted)}, not "
                 "of [3, height, width]"
             )
-        size = (0, 0) if not wanted else (wanted[2], wanted[1])
+        size = (wanted[2], wanted[1]) if wanted else self._opened(self.files[0]).size
         channels = wanted[0] if wanted else 3
-        if not size[0]:
-            size = self._opened(self.files[0]).size
         shape = (len(self.files), channels, size[1], size[0])
         if 4 * np.prod(shape, dtype=np.int64) > BYTES_MAX:
             raise UsageError(f"{self.folder} has more images than fit into memory: split it")
@@ -157,17 +152,6 @@ class ImageFolder:
             raise _BrokenError(f"{file} is damaged, or not an image: {error}") from None
 
 
-def _enable_heif() -> None:
-    """Enables pillow to read HEIF, the format of iPhones."""
-    try:
-        from pi_heif import register_heif_opener
-    except ImportError:
-        raise UsageError(
-            "images in .heic need the package pi-heif: pip install p2pnet[pictures]"
-        ) from None
-    register_heif_opener()
-
-
 def _in_8_bits(image: Any, kind: str | None) -> Any:
     """Scales a 16-bit image to 8 bits. pillow would clip values above 255 instead."""
     from PIL import Image
@@ -199,9 +183,7 @@ def _shown(size: tuple[int, int]) -> str:
 
 
 def _folders(path: Path) -> list[Path]:
-    return [
-        Path(entry.path) for entry in os.scandir(path) if entry.is_dir() and entry.name[0] != "."
-    ]
+    return [entry for entry in path.iterdir() if entry.name[0] != "." and os.path.isdir(entry)]
 
 
 def _images(folder: Path) -> list[Path]:

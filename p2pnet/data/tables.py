@@ -19,7 +19,6 @@ from typing import Any, BinaryIO
 
 import numpy as np
 
-from p2pnet.base.text import decode_text
 from p2pnet.data.column_selection import (
     LABELS,
     ColumnsError,
@@ -30,8 +29,9 @@ from p2pnet.data.column_selection import (
     unique_names,
 )
 from p2pnet.data.columns import Column
+from p2pnet.data.files import needs_package, read_text
 from p2pnet.data.labels import finite, normalize_name
-from p2pnet.errors import MalformedError, UsageError
+from p2pnet.errors import UsageError
 
 Array = np.ndarray[Any, np.dtype[Any]]
 Rows = list[tuple[int, list[str]]]
@@ -54,22 +54,20 @@ _CELLS_TRIED = 1000  # before a column counts as text
 log = logging.getLogger(__name__)
 
 
-def table_in(
-    path: Path, file: BinaryIO, choice: Selection, *, needs_labels: bool
-) -> dict[str, Column]:
+def table_in(path: Path, file: BinaryIO, choice: Selection) -> dict[str, Column]:
     """Opens a table's numeric features `x`, and its labels `y`, which may be text.
 
     Raises:
         UsageError: it cannot be read, or a cell is not a number; the message names the line.
     """
     if path.suffix.lower() == ".parquet":
-        return _parquet(path, file, choice, needs_labels=needs_labels)
+        return _parquet(path, file, choice)
     if path.stat().st_size > TEXT_BYTES_MAX:
         raise UsageError(f"{path} has over {TEXT_BYTES_MAX >> 30} GiB: save it as .npz")
-    text = _sheet(path) if path.suffix.lower() in SHEETS else _text(path)
-    names, rows, marks = _cells(path, text, choice, needs_labels=needs_labels)
+    text = _sheet(path) if path.suffix.lower() in SHEETS else read_text(path, TEXT_BYTES_MAX)
+    names, rows, marks = _cells(path, text, choice)
     names = unique_names(names)
-    taken, label_at = chosen_columns(path, names, choice, needs_labels=needs_labels)
+    taken, label_at = chosen_columns(path, names, choice)
 
     def numbers(at: int) -> Array:
         """Parses a column. Raises ColumnsError for a cell that is not a number."""
@@ -79,9 +77,7 @@ def table_in(
                 found = np.array(cells, np.float64)
                 if np.isfinite(found).all():
                     return found
-        return np.array(
-            [number(line, cell, at) for (line, _), cell in zip(rows, cells, strict=True)]
-        )
+        return np.array([number(line, row[at], at) for line, row in rows])
 
     def number(line: int, cell: str, at: int) -> float:
         try:
@@ -107,36 +103,22 @@ def table_in(
             return cell
 
     if not choice.columns:
-        texts = {
-            at: cell for at in taken if (cell := _text_sample(rows, at, marks[at])) is not None
-        }
+        texts = {at: repr(rows[0][1][at][:20]) for at in taken if _is_text(rows, at, marks[at])}
         reject_text_columns(path, names, taken, texts)
     samples = np.column_stack([numbers(at) for at in taken])
     columns = tuple(names[at] for at in taken)
     if not choice.columns:
         _warn_of_row_ids(path, columns, samples)
     found = {"x": Column.of(samples, columns)}
-    if not needs_labels:
+    if not choice.needs_labels:
         return found
     return found | {"y": Column.of(np.array([label(line, row[label_at]) for line, row in rows]))}
 
 
-def _text(path: Path) -> str:
-    try:
-        return decode_text(path.read_bytes())
-    except MalformedError as error:
-        raise UsageError(f"{path} cannot be read: {error}") from None
-
-
 def _sheet(path: Path) -> str:
     """Converts the first non-empty sheet to CSV, with numbers at full precision."""
-    try:
+    with needs_package(path, "python-calamine", "p2pnet[sheets], or save it as .csv"):
         import python_calamine as calamine
-    except ImportError:
-        raise UsageError(
-            f"{path} needs the package python-calamine: pip install p2pnet[sheets], or save it as "
-            ".csv"
-        ) from None
     try:
         with calamine.CalamineWorkbook.from_path(path) as book:
             sheets = {name: book.get_sheet_by_name(name).to_python() for name in book.sheet_names}
@@ -147,7 +129,7 @@ def _sheet(path: Path) -> str:
         log.warning("%s: using the first of the sheets %s", path, ", ".join(filled))
     text = io.StringIO()
     rows = sheets[filled[0]] if filled else []
-    csv.writer(text).writerows([_shown(cell) for cell in row] for row in rows)
+    csv.writer(text, lineterminator="\n").writerows([_shown(cell) for cell in row] for row in rows)
     return text.getvalue()
 
 
@@ -157,15 +139,12 @@ def _shown(cell: Any) -> str:
     return " ".join(str(int(cell) if is_whole else cell).split())
 
 
-def _cells(
-    path: Path, text: str, choice: Selection, *, needs_labels: bool
-) -> tuple[list[str], Rows, list[str]]:
+def _cells(path: Path, text: str, choice: Selection) -> tuple[list[str], Rows, list[str]]:
     """Returns the column names, the data rows, and each column's decimal mark."""
-    found = _find_header(text, choice, needs_labels=needs_labels)
-    if found is None:
-        raise UsageError(f"{path} needs a first line with the columns' names")
-    names, separator, begin = found
-    rows = _rows(text, separator, begin, len(names))
+    names, separator, begin = _find_header(path, text, choice)
+    below = csv.reader((f"{line}\n" for line in text.split("\n")[begin:]), delimiter=separator)
+    rows = [(begin + below.line_num, _filled(row, len(names))) for row in below]
+    rows = [(line, cells) for line, cells in rows if any(cells)]
     if not rows:
         raise UsageError(f"{path} has no rows below the columns' names")
     for line, row in rows:
@@ -179,16 +158,14 @@ def _cells(
     return names, rows, _decimal_marks(path, rows, separator)
 
 
-def _find_header(
-    text: str, choice: Selection, *, needs_labels: bool
-) -> tuple[list[str], str, int] | None:
+def _find_header(path: Path, text: str, choice: Selection) -> tuple[list[str], str, int]:
     """Finds the header. Returns the column names, the separator, and its last line's number.
 
     The header is the first line with a selected column or one named like `LABELS`, or that has only
     words and is as wide as the rows below it.
     """
     wanted = [column.lower() for column in (choice.label, *choice.columns) if column]
-    declared, lines = "", _lines(text)[: 3 * _TITLE_LINES_MAX]
+    declared, lines = "", text.split("\n")[: 3 * _TITLE_LINES_MAX]
     for at, line in enumerate(lines[:_TITLE_LINES_MAX]):
         if re.fullmatch("sep=.", line.strip(), re.IGNORECASE):  # as Excel writes it
             declared = line.strip()[-1]
@@ -204,20 +181,9 @@ def _find_header(
             return names, separator, end
         is_words = any(names) and all(re.match(r"[^\W\d]", name) for name in names if name)
         widest = max((len(_filled(row, 0)) for row in reader), default=0)
-        if is_words and len(names) >= widest and (len(names) > 1 or not needs_labels):
+        if is_words and len(names) >= widest and (len(names) > 1 or not choice.needs_labels):
             return names, separator, end
-    return None
-
-
-def _rows(text: str, separator: str, begin: int, columns: int) -> Rows:
-    """Returns the non-empty rows after line `begin`."""
-    below = csv.reader((f"{line}\n" for line in _lines(text)[begin:]), delimiter=separator)
-    rows = [(begin + below.line_num, _filled(row, columns)) for row in below]
-    return [(line, cells) for line, cells in rows if any(cells)]
-
-
-def _lines(text: str) -> list[str]:
-    return text.replace("\r\n", "\n").replace("\r", "\n").split("\n")
+    raise UsageError(f"{path} needs a first line with the columns' names")
 
 
 def _filled(row: list[str], columns: int) -> list[str]:
@@ -228,15 +194,13 @@ def _filled(row: list[str], columns: int) -> list[str]:
     return cells
 
 
-def _text_sample(rows: Rows, at: int, decimal: str) -> str | None:
-    """Returns a column's first cell if none of its first cells is a number; otherwise None."""
+def _is_text(rows: Rows, at: int, decimal: str) -> bool:
+    """Whether none of a column's first cells is a number."""
     for _, row in rows[:_CELLS_TRIED]:
-        try:
+        with suppress(ValueError):
             _number(row[at], decimal)
-        except ValueError:
-            continue
-        return None
-    return repr(rows[0][1][at][:20])
+            return False
+    return True
 
 
 def _warn_of_row_ids(path: Path, columns: Sequence[str], samples: Array) -> None:
@@ -327,25 +291,17 @@ def _number(cell: str, decimal: str) -> float:
     return found
 
 
-def _parquet(
-    path: Path, file: BinaryIO, choice: Selection, *, needs_labels: bool
-) -> dict[str, Column]:
+def _parquet(path: Path, file: BinaryIO, choice: Selection) -> dict[str, Column]:
     """Opens numeric columns, or one column of lists, for reading by row group."""
-    try:
+    with needs_package(path, "pyarrow", "p2pnet[parquet]"):
         from pyarrow import parquet
-    except ImportError:
-        raise UsageError(f"{path} needs the package pyarrow: pip install p2pnet[parquet]") from None
     table = parquet.ParquetFile(file)
     # pandas stores its index under that name.
     fields = [field for field in table.schema_arrow if not field.name.startswith("__index_level_")]
     names = [normalize_name(field.name) for field in fields]
-    taken, label_at = chosen_columns(path, names, choice, needs_labels=needs_labels)
-    reject_text_columns(
-        path,
-        names,
-        taken,
-        {at: str(fields[at].type) for at in taken if not _has_numbers(fields[at])},
-    )
+    taken, label_at = chosen_columns(path, names, choice)
+    texts = {at: str(fields[at].type) for at in taken if not _has_numbers(fields[at])}
+    reject_text_columns(path, names, taken, texts)
     sizes = [table.metadata.row_group(group).num_rows for group in range(table.num_row_groups)]
     ends = np.cumsum([0, *sizes])
 
@@ -376,7 +332,7 @@ def _parquet(
     shape = (int(ends[-1]),)
     columns = tuple(names[at] for at in taken) if len(taken) > 1 else ()
     found = {"x": Column(np.dtype("f4"), shape, samples, columns)}
-    if not needs_labels:
+    if not choice.needs_labels:
         return found
     dtype = np.dtype("i8" if _has_numbers(fields[label_at]) else "U1")
     return found | {"y": Column(dtype, shape, lambda *rows: read([label_at], *rows)[0])}

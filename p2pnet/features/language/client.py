@@ -31,7 +31,7 @@ from p2pnet.features.language.generation.draft_model import (
     serve_locally,
 )
 from p2pnet.features.language.generation.sampling import Sampling
-from p2pnet.features.language.text.tokenizer import PretrainedTokenizer, Tokenizer
+from p2pnet.features.language.text.tokenizer import PretrainedTokenizer, Tokenizer, with_draft_model
 from p2pnet.graph.adapters import Adaptation, adapters_of
 from p2pnet.graph.compiled import CompiledGraph
 from p2pnet.graph.spec import with_access
@@ -68,7 +68,7 @@ class CheckpointImporter(ModelImporter):
         graph, plan = import_export.network_of(checkpoint, name, context, weights, train, optimizer)
         states = import_export.States(graph, checkpoint, plan)
         files = checkpoint.files | ({TEMPLATE: chat_template} if chat_template else {})
-        files = import_export.with_draft_model(files, draft_model)
+        files = with_draft_model(files, draft_model)
         tokenizer = await asyncio.to_thread(PretrainedTokenizer, files)
         tokenizer.check()
         if draft_model:

@@ -29,13 +29,7 @@ from p2pnet.features.language.checkpoints.model_files import FILES
 from p2pnet.features.language.models.architecture import Design, Source, reassemble_tensors
 from p2pnet.features.language.models.config_json import CONFIG, parse_object
 from p2pnet.features.language.models.families import design, with_trainable_nodes
-from p2pnet.features.language.text.tokenizer import (
-    DRAFT_MODEL_KEY,
-    GENERATION,
-    ByteTokenizer,
-    PretrainedTokenizer,
-    Tokenizer,
-)
+from p2pnet.features.language.text.tokenizer import ByteTokenizer, PretrainedTokenizer, Tokenizer
 from p2pnet.graph.adapters import adapters_of
 from p2pnet.graph.catalogue.components import find_component
 from p2pnet.graph.compiled import CompiledGraph
@@ -158,9 +152,9 @@ async def has_states(
     """Whether a network's last commit has these states. Calls `compared` after each VNode."""
     snapshot = await session.snapshot(network) if states else {}
     for vnode in states:
-        if vnode not in snapshot or snapshot[vnode].digest != await asyncio.to_thread(
-            _digest, states, vnode
-        ):
+        if vnode not in snapshot:
+            return False
+        if snapshot[vnode].digest != await asyncio.to_thread(_digest, states, vnode):
             return False
         compared(vnode)
     return True
@@ -223,14 +217,6 @@ async def files_of(session: Session, graph: CompiledGraph) -> dict[str, str]:
     ):
         raise ForgedError(f"the tokenizer of {graph.name} is damaged")
     return files
-
-
-def with_draft_model(files: Mapping[str, str], name: str) -> dict[str, str]:
-    """A checkpoint's text files with this draft model in the generation config; "": none."""
-    settings = parse_object(GENERATION, files.get(GENERATION, "{}"))
-    if settings.get(DRAFT_MODEL_KEY, "") == name:
-        return dict(files)
-    return {**files, GENERATION: json.dumps({**settings, DRAFT_MODEL_KEY: name})}
 
 
 async def tokenizer_of(session: Session, graph: CompiledGraph) -> Tokenizer:

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
+from itertools import accumulate, pairwise
 from typing import Any
 
 import numpy as np
@@ -60,13 +61,9 @@ def run_concatenated(
         if len(parts) > 1:
             raise
         return [Failure(str(error), bad_input=True)]
-    results: list[Result] = []
-    start = 0
-    for part in parts:
-        end = start + part.samples
-        results.append({node: out[start:end] for node, out in zip(wanted, found, strict=True)})
-        start = end
-    return results
+    bounds = pairwise(accumulate((part.samples for part in parts), initial=0))
+    outputs = dict(zip(wanted, found, strict=True))
+    return [{node: out[start:end] for node, out in outputs.items()} for start, end in bounds]
 
 
 def _joined(arrays: Sequence[Any]) -> Array:

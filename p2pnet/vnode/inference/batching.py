@@ -137,9 +137,7 @@ class BatchScheduler:
             case InputArrived():
                 effects += self._arrived(event, now)
             case VNodesDropped(owner):
-                affected = [
-                    key for key, waiting in self._waiting.items() if waiting.first.owner == owner
-                ]
+                affected = [key for key, one in self._waiting.items() if one.first.owner == owner]
                 why = "its VNode has moved: ask again"
                 effects += [self._reject(key, why) for key in affected if key not in self._complete]
             case BatchDone(times):
@@ -194,13 +192,9 @@ class BatchScheduler:
         while len(self._waiting) > REQUESTS_MAX or (
             self._size_bytes > INPUT_BYTES_MAX and len(self._waiting) > 1
         ):
-            keys = (key for key in self._waiting if key not in self._complete)
-            effects.append(
-                self._reject(
-                    next(keys, next(iter(self._waiting))),
-                    "too many requests are waiting on this host",
-                )
-            )
+            incomplete = (key for key in self._waiting if key not in self._complete)
+            oldest = next(incomplete, next(iter(self._waiting)))
+            effects.append(self._reject(oldest, "too many requests are waiting on this host"))
         return effects
 
     def _expired(self, now: float) -> list[Effect]:
@@ -217,10 +211,8 @@ class BatchScheduler:
             del self._expected[stage]
         for key in self._complete:
             others = self._expected.get(key[0])
-            if (
-                not (others and self._waiting[key].first.shared)
-                or self._shared(key[0]) >= others.count
-            ):
+            batched = self._waiting[key].first.shared
+            if not (others and batched) or self._shared(key[0]) >= others.count:
                 return key
         return None
 
@@ -248,9 +240,8 @@ class BatchScheduler:
             for key in self._complete:
                 waiting = self._waiting[key].first
                 fits = samples + waiting.samples <= waiting.together_max
-                alike = (bool(waiting.session), waiting.shared) == (
-                    bool(oldest.session), oldest.shared,
-                )  # fmt: skip
+                alike = bool(waiting.session) == bool(oldest.session)
+                alike &= waiting.shared == oldest.shared
                 if key != first and key[0] == first[0] and fits and alike:
                     chosen.append(key)
                     samples += waiting.samples

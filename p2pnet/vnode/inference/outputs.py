@@ -77,12 +77,8 @@ class Outputs:
         entry = self._outputs.pop(key)
         entry.timer.cancel()
         self._size_bytes -= entry.size_bytes
-        _fail(
-            entry.future,
-            ResourceError(
-                "the output was evicted: this host had too many, or nobody collected it in time"
-            ),
-        )
+        why = "the output was evicted: this host had too many, or nobody collected it in time"
+        _fail(entry.future, ResourceError(why))
 
 
 def _fail(future: asyncio.Future[Array], error: P2PNetError) -> None:

@@ -199,18 +199,11 @@ class Serving:
             served.running.release()
             self._dropped(served.running.net)
             self._publish()
-            self._swarm.emit(
-                "serving_over",
-                network=served.running.net.graph.name,
-                network_id=network_id,
-                reason=reason,
-            )
+            name = served.running.net.graph.name
+            self._swarm.emit("serving_over", network=name, network_id=network_id, reason=reason)
 
     def _publish(self) -> None:
-        loaded = (
-            network_id for network_id, served in self._served.items() if served.running is not None
-        )
-        self.networks = tuple(sorted(loaded))
+        self.networks = tuple(sorted(net.network_id for net in self.present()))
 
     # Loading the latest commit
 

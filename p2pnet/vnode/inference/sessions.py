@@ -96,13 +96,8 @@ class Sessions:
         room_bytes = min(SESSION_BYTES_MAX, self._memory.room_bytes(Use.KV_CACHES))
         while sum((excess := self._excess()).values()) > room_bytes:
             latest = self._latest()
-            del self._sessions[
-                next(
-                    key
-                    for key, session in self._sessions.items()
-                    if excess[session.owner] and session.id != latest[session.owner]
-                )
-            ]
+            older = (key for key, one in self._sessions.items() if one.id != latest[one.owner])
+            del self._sessions[next(key for key in older if excess[self._sessions[key].owner])]
         self._memory.reserve(Use.KV_CACHES, "", sum(excess.values()), self._fit)
 
     def _latest(self) -> dict[Hashable, Hashable]:

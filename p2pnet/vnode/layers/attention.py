@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from typing import Any
+
 import torch
 import torch.nn.functional as F
 from torch import Tensor, nn
@@ -22,45 +24,29 @@ class PositionalEmbedding(nn.Embedding):
 class MultiheadAttention(nn.MultiheadAttention):
     """torch's MultiheadAttention as self-attention, batch first, optionally causal."""
 
-    def __init__(
-        self,
-        embed_dim: int,
-        num_heads: int,
-        dropout: float,
-        bias: bool,
-        causal: bool,
-        need_weights: bool,
-    ) -> None:
-        super().__init__(embed_dim, num_heads, dropout=dropout, bias=bias, batch_first=True)
+    def __init__(self, causal: bool, need_weights: bool, **config: Any) -> None:
+        super().__init__(**config, batch_first=True)
         self.causal, self.need_weights = causal, need_weights
 
     def forward(self, x: Tensor, adapter: Tensor | None = None) -> Tensor:  # type: ignore[override]
-        return self._attend(x, adapter, is_causal=self.causal and not self.need_weights)
+        return self._attend(x, adapter, None)
 
     def lora_pairs(self, adapter: Tensor | None) -> list[Pair | None]:
         """The LoRA matrices of the input and the output projection."""
         width = self.embed_dim
         return pairs(adapter, [(width, 3 * width), (width, width)])
 
-    def _attend(
-        self,
-        x: Tensor,
-        adapter: Tensor | None = None,
-        padding: Tensor | None = None,
-        is_causal: bool = False,
-    ) -> Tensor:
+    def _attend(self, x: Tensor, adapter: Tensor | None, padding: Tensor | None) -> Tensor:
         # Calls the function behind torch's class, as the class has an inexact inference fast path.
         into, out = self.lora_pairs(adapter)
         tokens_first = x.transpose(1, 0)
-        mask = None
-        if self.causal:
-            mask = x.new_ones(x.shape[1], x.shape[1], dtype=torch.bool).triu(1)
+        mask = x.new_ones(x.shape[1], x.shape[1], dtype=torch.bool).triu(1) if self.causal else None
         output, _ = F.multi_head_attention_forward(
             tokens_first, tokens_first, tokens_first, self.embed_dim, self.num_heads,
             _merged(self.in_proj_weight, into), self.in_proj_bias, None, None, False, self.dropout,
             _merged(self.out_proj.weight, out), self.out_proj.bias, training=self.training,
             key_padding_mask=padding, need_weights=self.need_weights, attn_mask=mask,
-            is_causal=is_causal,
+            is_causal=self.causal and not self.need_weights and padding is None,
         )  # fmt: skip
         return output.transpose(1, 0)
 
@@ -69,7 +55,7 @@ class MaskedAttention(MultiheadAttention):
     """MultiheadAttention with a mask per sample: 1 for a token, 0 for padding."""
 
     def forward(self, x: Tensor, mask: Tensor) -> Tensor:  # type: ignore[override]
-        return self._attend(x, padding=mask == 0)
+        return self._attend(x, None, mask == 0)
 
 
 def _merged(weight: Tensor, pair: Pair | None) -> Tensor:

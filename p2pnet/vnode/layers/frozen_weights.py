@@ -53,12 +53,12 @@ def load_frozen(
     """
     quantized = {
         name: parts
-        for name, form in expected.items()
-        if (parts := quantized_parts(name, tensors, form.shape))
+        for name, wanted in expected.items()
+        if (parts := quantized_parts(name, tensors, wanted.shape))
     }
     taken = {f"{name}:{suffix}" for name, parts in quantized.items() for suffix in parts}
     rest = {name: array for name, array in tensors.items() if name not in taken}
-    check_state(rest, {name: form for name, form in expected.items() if name not in quantized})
+    check_state(rest, {name: expected[name] for name in expected if name not in quantized})
     if quantized:
         module = LAYER_TYPES["language"].load_quantized(module, quantized, rest, device, kernels)
     for name, array in rest.items():

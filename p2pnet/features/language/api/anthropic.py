@@ -105,18 +105,11 @@ class CountTokensRequest(RequestModel):
 
     def chat(self, **more: Any) -> ChatRequest:
         """Translates the request to /v1/chat/completions."""
-        unused = [
-            *self.unused,
-            *self.thinking.unused_in("thinking"),
-            *self.output_config.unused_in("output_config"),
-        ]
+        unused = self.all_unused(thinking=self.thinking, output_config=self.output_config)
         system = _BILLING_LINE.sub("", _texts(self.system))
         messages = [{"role": "system", "content": system}] if system else []
-        messages += [
-            message
-            for given_message in self.messages
-            for message in _messages(given_message, unused)
-        ]
+        for message in self.messages:
+            messages += _messages(message, unused)
         if len(messages) > 1 and _is_prefill(messages[-1]) and not messages[-1]["content"]:
             messages.pop()
         if schema := self.output_config.format.get("schema"):

@@ -55,11 +55,9 @@ class Message(RequestModel):
         """The message for a chat template. Raises UsageError for images and audio."""
         content = self.content or self.refusal
         if not isinstance(content, str):
-            other = next(
-                (part.type for part in content if part.type not in ("text", "refusal")), None
-            )
-            if other:
-                raise UsageError(f"the model reads only text, not {other}")
+            other = (part.type for part in content if part.type not in ("text", "refusal"))
+            if kind := next(other, None):
+                raise UsageError(f"the model reads only text, not {kind}")
             content = "".join(part.text or part.refusal for part in content)
         role = "system" if self.role == "developer" else self.role
         found: dict[str, Any] = {"role": role, "content": content}

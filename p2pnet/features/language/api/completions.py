@@ -31,6 +31,7 @@ class Completion(ABC):
     def __init__(self, generation: Generation, kind: str, chunk_kind: str, prefix: str) -> None:
         self._generation, self._tokenizer = generation, generation.writer.tokenizer
         asked = generation.asked
+        self.streams = asked.stream
         self._head: dict[str, Any] = {
             "id": f"{prefix}-{os.urandom(12).hex()}",
             "object": chunk_kind if asked.stream else kind,

@@ -37,13 +37,10 @@ class RequestModel(BaseModel):
         for name, neutral in cls.unsupported.items():
             if name in fields and fields[name] not in neutral:
                 raise PydanticCustomError("unsupported", "", {"field": name, "value": given[name]})
-        fields["unused"] = [
-            name
-            for name, neutral in cls.hints.items()
-            if name in fields and fields[name] not in neutral
-        ]
+        hints = [name for name in cls.hints if name in fields]
+        fields["unused"] = [name for name in hints if fields[name] not in cls.hints[name]]
         return fields
 
-    def unused_in(self, name: str) -> list[str]:
-        """`unused`, qualified by this object's field name."""
-        return [f"{name}.{hint}" for hint in self.unused]
+    def all_unused(self, **inner: RequestModel) -> list[str]:
+        """`unused`, followed by that of these nested objects, qualified by their field names."""
+        return self.unused + [f"{name}.{hint}" for name in inner for hint in inner[name].unused]

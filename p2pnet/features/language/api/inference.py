@@ -9,13 +9,8 @@ from typing import Any
 
 from p2pnet.errors import TooLongError
 from p2pnet.features.language.api.openai import ChatRequest, CompletionRequest
-from p2pnet.features.language.generation.generator import (
-    LENGTH,
-    Piece,
-    TextGenerator,
-    TokenLogprob,
-    recent,
-)
+from p2pnet.features.language.generation import generator
+from p2pnet.features.language.generation.generator import Piece, TextGenerator, TokenLogprob
 from p2pnet.features.language.generation.sampling import Sampling
 from p2pnet.features.language.text.encoding import too_long
 from p2pnet.features.language.text.reasoning import Part, Reasoning, ReplyReader
@@ -86,15 +81,11 @@ class Generation:
             form = asked.form()
             prompts = asked.texts(tokenizer, context)
             tokens = asked.longest(COMPLETION_TOKENS, context)
-        self.answers = [
-            Reply(
-                index,
-                prompt,
-                asked.sampling(index, tokens, tokenizer.advice, form) if tokens else None,
-                asked.reader() if isinstance(asked, ChatRequest) else None,
-            )
-            for index, prompt in enumerate(prompt for prompt in prompts for _ in range(asked.n))
-        ]
+        self.answers: list[Reply] = []
+        for index, prompt in enumerate(prompt for prompt in prompts for _ in range(asked.n)):
+            sampling = asked.sampling(index, tokens, tokenizer.advice, form) if tokens else None
+            reader = asked.reader() if isinstance(asked, ChatRequest) else None
+            self.answers.append(Reply(index, prompt, sampling, reader))
 
     async def check(self) -> None:
         """Raises the errors that are known before generation, while a status can still be sent."""
@@ -104,7 +95,7 @@ class Generation:
     async def write(self, answer: Reply) -> AsyncGenerator[list[Part], None]:
         """Generates a reply; yields the new parts after each token."""
         if answer.sampling is None:
-            answer.end = LENGTH
+            answer.end = generator.LENGTH
             yield []
             return
         asked = self.asked
@@ -125,7 +116,7 @@ class Generation:
         tools, (settings, unused) = asked.offered, asked.settings_for(tokenizer)
         self.unused += unused
         if asked.truncation == "auto":
-            messages = recent(messages, tokenizer, context, tools, settings)
+            messages = generator.recent(messages, tokenizer, context, tools, settings)
             self.dropped = len(asked.messages) - len(messages)
         return tokenizer.converse(
             messages,

@@ -250,9 +250,7 @@ class ChatRequest(GenerationRequest):
         unused = [name for name, value in given.items() if not tokenizer.accepts(name, value)]
         if effort and effort != NO_REASONING and tokenizer.accepts("reasoning_effort", effort):
             settings["reasoning_effort"] = effort
-        elif effort and not (
-            effort == NO_REASONING and tokenizer.accepts("enable_thinking", False)
-        ):
+        elif effort and (effort != NO_REASONING or not tokenizer.accepts("enable_thinking", False)):
             unused.append("reasoning effort")
         return settings | given, unused
 
@@ -261,17 +259,15 @@ class ChatRequest(GenerationRequest):
         """The tools to offer. Raises UsageError if `tool_choice` requires a missing one."""
         if self.tool_choice == "none":
             return []
-        offered: list[dict[str, Any]] = [
-            {"type": "function", "function": tool.function.for_template()} for tool in self.tools
-        ]
+        functions = [tool.function.for_template() for tool in self.tools]
         if isinstance(self.tool_choice, _NamedChoice):
             name = self.tool_choice.function.name
-            offered = [tool for tool in offered if tool["function"]["name"] == name]
-            if not offered:
+            functions = [function for function in functions if function["name"] == name]
+            if not functions:
                 raise UsageError(f"tool_choice: {name} is not one of the tools")
-        elif self.tool_choice == "required" and not offered:
+        elif self.tool_choice == "required" and not functions:
             raise UsageError("tool_choice: there are no tools, so none can be required")
-        return offered
+        return [{"type": "function", "function": function} for function in functions]
 
     @property
     def constrains_only_calls(self) -> bool:
@@ -284,9 +280,8 @@ class ChatRequest(GenerationRequest):
         must = self.tool_choice not in ("auto", "none")
         offered, form = self.offered, self.form()
         if offered and (must or self.reply_schema or self.constrains_only_calls):
-            from p2pnet.features.language.text.tool_call_grammars import (
-                tool_call_grammar,  # slow to load
-            )
+            # Imported here, as it takes a second to load.
+            from p2pnet.features.language.text.tool_call_grammars import tool_call_grammar
 
             many = self.parallel_tool_calls and not isinstance(self.tool_choice, _NamedChoice)
             form = tool_call_grammar(

@@ -14,22 +14,19 @@ from typing import Annotated, Any, Literal
 from pydantic import BeforeValidator, Field
 
 from p2pnet.errors import UsageError
+from p2pnet.features.language.api import response_items
 from p2pnet.features.language.api.chat_messages import parsed_arguments
 from p2pnet.features.language.api.content_blocks import Block, BlockEncoder
 from p2pnet.features.language.api.errors import Failure
 from p2pnet.features.language.api.fields import RequestModel
 from p2pnet.features.language.api.openai import ChatRequest
-from p2pnet.features.language.api.response_items import (
-    CUSTOM_INPUT,
-    Item,
-    Tool,
-    flattened,
-    messages_of,
-)
+from p2pnet.features.language.api.response_items import CUSTOM_INPUT, Item, Tool, flattened
 from p2pnet.features.language.api.sse import Event
 from p2pnet.features.language.generation.generator import LENGTH
 from p2pnet.features.language.text.tool_calls import CallPart
 
+# The fields that /v1/chat/completions has too.
+_COMMON = {"stream", "parallel_tool_calls", "max_tokens", "temperature", "top_p", "truncation"}
 _OFFERED = ("function", "custom")  # the tool types that a model can use
 # for `include`
 _REASONING, _LOGPROBS = "reasoning.encrypted_content", "message.output_text.logprobs"
@@ -111,11 +108,7 @@ class ResponsesRequest(RequestModel):
         """Translates the request to /v1/chat/completions."""
         if _LOGPROBS in self.include:
             raise UsageError(f"include: {_LOGPROBS} is not supported: use /v1/chat/completions")
-        unused = [
-            *self.unused,
-            *self.reasoning.unused_in("reasoning"),
-            *self.text.unused_in("text"),
-        ]
+        unused = self.all_unused(reasoning=self.reasoning, text=self.text)
         for tool in self.all_tools:
             if tool.type not in _OFFERED:
                 unused.append(f"the tool {tool.type}")
@@ -126,20 +119,15 @@ class ResponsesRequest(RequestModel):
         chat = ChatRequest.model_validate(
             {
                 "model": self.model,
-                "messages": first + messages_of(self.input, unused),
+                "messages": first + response_items.messages_of(self.input, unused),
                 "response_format": self.text.response_format,
                 "tools": [tool.function() for tool in tools],
                 "tool_choice": choice,
                 "reasoning_effort": self.reasoning.effort,
                 "include_reasoning": bool(self.reasoning.unused) or _REASONING in self.include,
-                **self.model_dump(
-                    include={
-                        "stream", "parallel_tool_calls", "max_tokens", "temperature", "top_p",
-                        "truncation",
-                    }
-                ),
+                **self.model_dump(include=_COMMON),
             }
-        )  # fmt: skip
+        )
         chat.unused += unused
         return chat
 

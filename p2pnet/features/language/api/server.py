@@ -11,7 +11,7 @@ import json
 import logging
 import socket
 import time
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from contextlib import suppress
 from importlib import resources
 from typing import Any, TypeVar, cast
@@ -144,9 +144,7 @@ class Api:
         try:
             return cast(TextGenerator, await network.writer())
         except P2PNetError:  # it may have been resubmitted
-            self._networks = {
-                key: cached for key, cached in self._networks.items() if cached is not network
-            }
+            self._networks = {key: net for key, net in self._networks.items() if net is not network}
             raise
 
     async def embed(self, request: web.Request) -> web.Response:
@@ -172,28 +170,22 @@ class Api:
     async def chat(self, request: web.Request) -> web.StreamResponse:
         """POST /v1/chat/completions."""
         asked = await _read(request, ChatRequest)
-        completion = ChatCompletion(await self._generation(request, asked))
-        return await _send(request, completion, stream=asked.stream)
+        return await _send(request, ChatCompletion(await self._generation(request, asked)))
 
     async def complete(self, request: web.Request) -> web.StreamResponse:
         """POST /v1/completions."""
         asked = await _read(request, CompletionRequest)
-        completion = TextCompletion(await self._generation(request, asked), asked)
-        return await _send(request, completion, stream=asked.stream)
+        return await _send(request, TextCompletion(await self._generation(request, asked), asked))
 
     async def respond(self, request: web.Request) -> web.StreamResponse:
         """POST /v1/responses."""
         asked = await _read(request, ResponsesRequest)
-        return await self._reply_in_blocks(
-            request, await asyncio.to_thread(asked.chat), Response(asked)
-        )
+        return await self._reply_in_blocks(request, asked.chat, Response(asked))
 
     async def message(self, request: web.Request) -> web.StreamResponse:
         """POST /v1/messages."""
         asked = await _read(request, MessagesRequest)
-        return await self._reply_in_blocks(
-            request, await asyncio.to_thread(asked.chat), Message(asked.model)
-        )
+        return await self._reply_in_blocks(request, asked.chat, Message(asked.model))
 
     async def count_tokens(self, request: web.Request) -> web.Response:
         """POST /v1/messages/count_tokens."""
@@ -203,9 +195,10 @@ class Api:
         return web.json_response({"input_tokens": count})
 
     async def _reply_in_blocks(
-        self, request: web.Request, asked: ChatRequest, protocol: BlockEncoder
+        self, request: web.Request, translate: Callable[[], ChatRequest], protocol: BlockEncoder
     ) -> web.StreamResponse:
         """Generates a chat reply, and encodes it for /v1/responses or /v1/messages."""
+        asked = await asyncio.to_thread(translate)
         events = protocol.events(await self._generation(request, asked))
         if asked.stream:
             return await sse.stream(request, events, protocol.failed, protocol.keep_alive)
@@ -243,10 +236,8 @@ async def _read(request: web.Request, kind: type[A]) -> A:
     return await asyncio.to_thread(parse, await request.read())
 
 
-async def _send(
-    request: web.Request, completion: Completion, *, stream: bool
-) -> web.StreamResponse:
-    if stream:
+async def _send(request: web.Request, completion: Completion) -> web.StreamResponse:
+    if completion.streams:
         return await sse.stream(request, completion.chunks(), lambda why: [why.for_openai()])
     return web.json_response(await completion.whole())
 

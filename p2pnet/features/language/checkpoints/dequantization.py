@@ -17,7 +17,7 @@ FP8_SCALES = ("_scale_inv", "_scale")
 ADVICE = "use the unquantized checkpoint, an FP8 one, or a GGUF file"
 # MXFP4 (Open Compute Project, "OCP Microscaling Formats", 2023): 4-bit floats, in blocks that share
 # a power-of-two scale.
-MXFP4_BLOCKS, MXFP4_SCALES = "_blocks", "_scales"
+MXFP4_PARTS = ("_blocks", "_scales")  # suffixes of a matrix's two tensors
 _FOUR_BITS = np.array([0, 0.5, 1, 1.5, 2, 3, 4, 6], np.float32)
 _FOUR_BITS = np.concatenate([_FOUR_BITS, -_FOUR_BITS])
 

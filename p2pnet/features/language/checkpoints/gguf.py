@@ -32,11 +32,7 @@ _GROUP = 32
 _EXPERT = re.compile(r"layers\.(\d+)\..*experts\d+\.(\d+)\.(gate|up|down)_proj\.(weight|bias)")
 _BLOCK = re.compile(r"blk\.(\d{1,9})\.(\w+).*")
 _SHARD = re.compile(r"(.+)-(\d{5})-of-(\d{5})\.gguf")
-_POOLINGS = {
-    1: "pooling_mode_mean_tokens",
-    2: "pooling_mode_cls_token",
-    3: "pooling_mode_lasttoken",
-}
+_POOLINGS = {1: "mean_tokens", 2: "cls_token", 3: "lasttoken"}
 
 
 class GgufFile:
@@ -96,10 +92,8 @@ class GgufFile:
         if kind != "int4" or type not in _FOUR_BITS:
             return None
         data, wanted = self._blocks(tensor, source.part, source.columns)
-        by_head = (
-            tensor.endswith("ssm_out.weight") and self.config["linear_value_head_dim"] % _GROUP
-        )
-        if wanted.start % _GROUP or by_head:  # the scales would apply to the wrong groups
+        head_dim = self.config["linear_value_head_dim"] if tensor.endswith("ssm_out.weight") else 0
+        if wanted.start % _GROUP or head_dim % _GROUP:  # the scales would apply to the wrong groups
             return None
         values, scales = _unpack_q4_k(data) if type == "Q4_K" else _unpack_q4(data, type)
         groups = slice(wanted.start // _GROUP, wanted.stop // _GROUP)
@@ -113,12 +107,8 @@ class GgufFile:
         """Ignores the layers for multi-token prediction."""
         known = {*tensors, *self._meta.asked}
         drafts = range(self._meta.layers, self._meta.whole("block_count"))
-        return [
-            name
-            for name in self._tensors
-            if name not in known
-            and not ((block := _BLOCK.fullmatch(name)) and int(block[1]) in drafts)
-        ]
+        blocks = {name: _BLOCK.fullmatch(name) for name in self._tensors if name not in known}
+        return [name for name, block in blocks.items() if not (block and int(block[1]) in drafts)]
 
     def _blocks(self, tensor: str, part: int | None, columns: range | None) -> tuple[Array, slice]:
         """The raw blocks that contain these columns, and the columns' range within the blocks."""
@@ -205,7 +195,7 @@ def _files(meta: Metadata) -> dict[str, str]:
     )
     files = {CONFIG: json.dumps(config, indent=2), **texts}
     if pooling:
-        files[POOLING] = json.dumps({_POOLINGS.get(pooling, "pooling_mode_other"): True})
+        files[POOLING] = json.dumps({f"pooling_mode_{_POOLINGS.get(pooling, 'other')}": True})
     return files
 
 

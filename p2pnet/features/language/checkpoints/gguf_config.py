@@ -26,6 +26,7 @@ _RARE = (
     "attention.sliding_window", "attention.temperature_scale", "expert_count",
     "expert_weights_scale", "rope.scaling.yarn_log_multiplier", "rope.scaling.alpha",
 )  # fmt: skip
+_YARN_KEYS = {"beta_fast": "beta_fast", "beta_slow": "beta_slow", "attention_factor": "attn_factor"}
 _UNROTATED = 1e29  # a divisor in `_ROPE_FREQS` from which a pair counts as not rotated
 
 
@@ -146,12 +147,8 @@ def _scaling(meta: Metadata) -> Json:
         meta.only("rope.scaling.yarn_ext_factor", 1.0)
         length = meta.whole("rope.scaling.original_context_length", meta.whole("context_length"))
         scaling["original_max_position_embeddings"] = length
-        for name, key in (
-            ("beta_fast", "yarn_beta_fast"),
-            ("beta_slow", "yarn_beta_slow"),
-            ("attention_factor", "yarn_attn_factor"),
-        ):
-            if value := meta.number(f"rope.scaling.{key}", 0.0):
+        for name, key in _YARN_KEYS.items():
+            if value := meta.number(f"rope.scaling.yarn_{key}", 0.0):
                 scaling[name] = value
     return {"rope_scaling": scaling}
 
@@ -282,9 +279,8 @@ def _gemma3(meta: Metadata) -> Json:
     config = _gemma(meta)
     # GGUF has no key for this. Only the 27B model differs; llama.cpp detects it by its depth.
     scalar_27b = config["hidden_size"] // config["num_attention_heads"]
-    return config | {
-        "query_pre_attn_scalar": scalar_27b if meta.layers == 62 else config["head_dim"]
-    }
+    config["query_pre_attn_scalar"] = scalar_27b if meta.layers == 62 else config["head_dim"]
+    return config
 
 
 def _gemma4(meta: Metadata) -> Json:

@@ -20,6 +20,7 @@ _SPECIAL = {
     "bos": "bos", "eos": "eos", "eot": "eot", "eom": "eom", "unk": "unknown", "sep": "seperator",
     "pad": "padding",
 }  # fmt: skip
+_TURN_ENDS = ("eot", "eom")  # these have no variable in chat templates
 _SPACE = "\u2581"
 _ADVICE = "use a newer GGUF file, or the checkpoint's directory"
 
@@ -131,11 +132,7 @@ def _files(value: Value, kind: str, embeds: bool, more_ends: Sequence[str]) -> d
     usual = _DEFAULT_IDS.get(kind, {})
     found = {name: of(f"{key}_token_id", usual.get(name)) for name, key in _SPECIAL.items()}
     found["bos"] = of("cls_token_id", found["bos"]) if architecture == "bert" else found["bos"]
-    numbers = {
-        name: int(token_id)
-        for name, token_id in found.items()
-        if token_id is not None and token_id < len(words)
-    }
+    numbers = {name: int(id) for name, id in found.items() if id is not None and id < len(words)}
     if architecture == "bert":
         first, last = [words[numbers["bos"]]], [words[numbers.get("sep") or numbers["eos"]]]
     else:
@@ -148,14 +145,10 @@ def _files(value: Value, kind: str, embeds: bool, more_ends: Sequence[str]) -> d
             single=[*first, "$A", *last],
             special_tokens=[(word, words.index(word)) for word in {*first, *last}],
         )
-    settings: dict[str, Any] = {
-        f"{name}_token": words[token_id]
-        for name, token_id in numbers.items()
-        if name not in ("eot", "eom")
-    }
+    settings = {f"{name}_token": words[numbers[name]] for name in numbers if name not in _TURN_ENDS}
     if templates := _templates(value):
         settings["chat_template"] = templates
-    ends = [numbers[name] for name in ("eos", "eot", "eom") if name in numbers]
+    ends = [numbers[name] for name in ("eos", *_TURN_ENDS) if name in numbers]
     ends += sorted({words.index(word) for word in more_ends if word in words} - {*ends})
     generation = {"eos_token_id": ends}
     if of("suppress_tokens"):
@@ -224,9 +217,7 @@ def _sentence_pieces(of: Value, words: Sequence[str], types: Sequence[int]) -> t
     steps: list[Any] = [normalizers.Prepend(_SPACE)] if prefixed else []
     tokenizer.normalizer = normalizers.Sequence([*steps, normalizers.Replace(" ", _SPACE)])
     decoding: list[Any] = [decoders.Replace(_SPACE, " "), decoders.ByteFallback(), decoders.Fuse()]
-    tokenizer.decoder = decoders.Sequence(
-        [*decoding, *([decoders.Strip(" ", 1, 0)] if prefixed else [])]
-    )
+    tokenizer.decoder = decoders.Sequence(decoding + [decoders.Strip(" ", 1, 0)] * prefixed)
     return tokenizer, True
 
 

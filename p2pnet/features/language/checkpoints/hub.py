@@ -2,23 +2,19 @@
 
 from __future__ import annotations
 
+import fnmatch
 import io
 import re
 import sys
 from collections.abc import Callable
+from functools import partial
 from pathlib import Path
 from typing import Any
 
 from p2pnet.errors import P2PNetError, UsageError
+from p2pnet.features.language.checkpoints import model_files
 from p2pnet.features.language.checkpoints.gguf import check_headers, names_of_parts
 from p2pnet.features.language.checkpoints.gguf_header import Header, read_header
-from p2pnet.features.language.checkpoints.model_files import (
-    ADAPTER_CONFIG,
-    IGNORED_WEIGHTS,
-    TEXT_FILE_PATTERNS,
-    check_model,
-    listed_weights,
-)
 from p2pnet.features.language.models.config_json import CONFIG
 
 _NAME = re.compile(r"([\w.-]+/[\w.-]+)(?:/([\w./-]+\.gguf))?(?:@([\w./-]+))?", re.ASCII)
@@ -53,21 +49,20 @@ def download(name: str, on_progress: Callable[[int, int], object] | None = None)
     try:
         if file:
             return _download_gguf(repo, file, revision, progress)
-        path = Path(
-            snapshot_download(repo, revision=revision, allow_patterns=[*TEXT_FILE_PATTERNS])
-        )
-        if (path / ADAPTER_CONFIG).exists() and not (path / CONFIG).exists():
-            snapshot_download(repo, revision=revision, allow_patterns=["adapter_model.safetensors"])
+        fetch = partial(snapshot_download, repo, revision=revision)
+        path = Path(fetch(allow_patterns=[*model_files.TEXT_FILE_PATTERNS]))
+        if (path / model_files.ADAPTER_CONFIG).exists() and not (path / CONFIG).exists():
+            fetch(allow_patterns=["adapter_model.safetensors"])
             return path
         if not (path / CONFIG).exists():
             raise UsageError(_missing_config_advice(repo, revision))
-        check_model(path)  # before gigabytes are downloaded
+        model_files.check_files(
+            model_files.read_text_files(path)
+        )  # before gigabytes are downloaded
         # Subdirectories hold the same weights in other formats.
-        snapshot_download(
-            repo,
-            revision=revision,
-            allow_patterns=sorted(listed_weights(path)) or ["*.safetensors"],
-            ignore_patterns=["*/*", *(f"{name}*" for name in IGNORED_WEIGHTS)],
+        fetch(
+            allow_patterns=sorted(model_files.listed_weights(path)) or ["*.safetensors"],
+            ignore_patterns=["*/*", *(f"{name}*" for name in model_files.IGNORED_WEIGHTS)],
             tqdm_class=progress,
         )
         if not any(path.glob("*.safetensors")):
@@ -125,10 +120,8 @@ def _download_gguf(repo: str, file: str, revision: str | None, progress: type[An
     cached = (try_to_load_from_cache(repo, name, revision=revision) for name in names)
     if not all(isinstance(path, str) for path in cached):  # before gigabytes are downloaded
         check_headers([_download_header(repo, name, revision) for name in names], f"{repo}/{file}")
-    first, *_ = [
-        hf_hub_download(repo, name, revision=revision, tqdm_class=progress) for name in names
-    ]
-    return Path(first)
+    paths = [hf_hub_download(repo, name, revision=revision, tqdm_class=progress) for name in names]
+    return Path(paths[0])
 
 
 def _download_header(repo: str, file: str, revision: str | None) -> Header:
@@ -163,9 +156,7 @@ def _missing_config_advice(repo: str, revision: str | None) -> str:
     """The error message for a repository without a transformers checkpoint."""
     from huggingface_hub import list_repo_files
 
-    files = sorted(
-        file for file in list_repo_files(repo, revision=revision) if file.endswith(".gguf")
-    )
+    files = sorted(fnmatch.filter(list_repo_files(repo, revision=revision), "*.gguf"))
     if not files:
         return f"{repo} has no config.json: it is not a language model that transformers can read"
     example = next((file for file in files if "Q4_K_M" in file), files[0])

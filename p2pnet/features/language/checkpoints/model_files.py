@@ -8,29 +8,21 @@ from pathlib import Path
 
 from p2pnet.base.text import decode_text
 from p2pnet.errors import MalformedError, SpecError, UsageError
-from p2pnet.features.language.models.config_json import CONFIG, POOLING, parse_object
+from p2pnet.features.language.models.config_json import CONFIG, SETTINGS, parse_object
 from p2pnet.features.language.models.families import design, text_part
 from p2pnet.features.language.text.tokenizer import PretrainedTokenizer
 
 TEMPLATE = "chat_template.jinja"
 ADAPTER_CONFIG = "adapter_config.json"  # marks a directory as a LoRA adapter
 # The text files that are stored with the network.
-FILES = (
-    CONFIG,
-    "generation_config.json",
-    "tokenizer.json",
-    "tokenizer_config.json",
-    "special_tokens_map.json",
-    TEMPLATE,
-    POOLING,
-)
+FILES = (*SETTINGS, "tokenizer.json", TEMPLATE)
 # These are read too, but not stored.
 _INDEX, _TEMPLATES = "model.safetensors.index.json", "additional_chat_templates"
 _MODULES, _PROMPTS = "modules.json", "config_sentence_transformers.json"
 TEXT_FILE_PATTERNS = (*FILES, _INDEX, f"{_TEMPLATES}/*.jinja", _MODULES, _PROMPTS, ADAPTER_CONFIG)
 IGNORED_WEIGHTS = ("consolidated", "adapter_model")  # prefixes of weight files to ignore
 FILE_BYTES_MAX = 64 << 20
-_SETTINGS = "tokenizer_config.json"
+_TOKENIZER_CONFIG = "tokenizer_config.json"
 
 
 def read_text_files(path: Path) -> dict[str, str]:
@@ -46,18 +38,15 @@ def read_text_files(path: Path) -> dict[str, str]:
     config = parse_object(CONFIG, found[CONFIG])
     if (part := text_part(config)) is not config:
         found[CONFIG] = json.dumps(part, indent=2)
-    others = {
-        file.stem: text
-        for file in sorted((path / _TEMPLATES).glob("*.jinja"))
-        if (text := _read_text(file)) is not None
-    }
+    paths = sorted((path / _TEMPLATES).glob("*.jinja"))
+    others = {file.stem: text for file in paths if (text := _read_text(file)) is not None}
     if others:  # older peers know only the format with all templates in one file
-        settings = parse_object(_SETTINGS, found.get(_SETTINGS, "{}"))
+        settings = parse_object(_TOKENIZER_CONFIG, found.get(_TOKENIZER_CONFIG, "{}"))
         templates = {"default": found.pop(TEMPLATE, ""), **others}
         settings["chat_template"] = [
             {"name": name, "template": text} for name, text in templates.items() if text
         ]
-        found[_SETTINGS] = json.dumps(settings, indent=2, ensure_ascii=False)
+        found[_TOKENIZER_CONFIG] = json.dumps(settings, indent=2, ensure_ascii=False)
     return found
 
 
@@ -66,16 +55,6 @@ def listed_weights(path: Path) -> set[str]:
     index = _read_text(path / _INDEX)
     named = parse_object("the index", index).get("weight_map") if index else None
     return {str(file) for file in named.values()} if isinstance(named, dict) else set()
-
-
-def check_model(path: Path) -> None:
-    """Validates a checkpoint directory's text files.
-
-    Raises:
-        UsageError: there is no config.json.
-        SpecError: the model is not supported.
-    """
-    check_files(read_text_files(path))
 
 
 def check_files(files: Mapping[str, str]) -> None:
@@ -91,11 +70,9 @@ def _check_embedding(path: Path) -> None:
         kinds = [str(module["type"]).rpartition(".")[2] for module in json.loads(modules or "[]")]
     except (ValueError, TypeError, KeyError, RecursionError):
         raise SpecError(f"{_MODULES} is damaged") from None
-    if unsupported := [
-        kind for kind in kinds if kind not in ("Transformer", "Pooling", "Normalize")
-    ]:
+    if others := [kind for kind in kinds if kind not in ("Transformer", "Pooling", "Normalize")]:
         raise SpecError(
-            f"this model's embeddings go through a layer of the type {unsupported[0]}, which is "
+            f"this model's embeddings go through a layer of the type {others[0]}, which is "
             "not supported: use a model without it"
         )
     prompts = parse_object(_PROMPTS, usual or "{}")

@@ -11,17 +11,8 @@ from pathlib import Path
 from typing import Any
 
 from p2pnet.errors import SpecError, UsageError
-from p2pnet.features.language.checkpoints import dequantization
-from p2pnet.features.language.checkpoints.dequantization import (
-    FP8_SCALES,
-    MXFP4_BLOCKS,
-    MXFP4_SCALES,
-)
-from p2pnet.features.language.checkpoints.model_files import (
-    IGNORED_WEIGHTS,
-    listed_weights,
-    read_text_files,
-)
+from p2pnet.features.language.checkpoints import dequantization, model_files
+from p2pnet.features.language.checkpoints.dequantization import FP8_SCALES, MXFP4_PARTS
 from p2pnet.features.language.models.architecture import Source
 from p2pnet.features.language.models.config_json import CONFIG, ENCODERS, parse_object
 from p2pnet.hops.tensors import Array
@@ -51,29 +42,26 @@ class Directory:
     """A `Checkpoint` in a directory, whose weights may be sharded over several files."""
 
     def __init__(self, path: Path) -> None:
-        self.files = read_text_files(path)
+        self.files = model_files.read_text_files(path)
         self.config = parse_object(CONFIG, self.files[CONFIG])
         self._files: dict[str, Any] = {}  # by tensor
-        listed = listed_weights(path)
+        listed = model_files.listed_weights(path)
         found = sorted(path.glob("*.safetensors"))
         if missing := sorted(listed - {file.name for file in found}):
             raise UsageError(f"{path} lacks {', '.join(missing)}: download them too")
         # Some repositories duplicate the weights for other programs.
         listed = listed or {"model.safetensors"}
         found = [file for file in found if file.name in listed] or [
-            file for file in found if not file.name.startswith(IGNORED_WEIGHTS)
+            file for file in found if not file.name.startswith(model_files.IGNORED_WEIGHTS)
         ]
         if not found:
-            others = [
-                file.name for file in path.iterdir() if file.suffix in (".bin", ".pt", ".pth")
-            ]
-            why = (
-                f"only {others[0]}, which could run code: save the model again with "
-                "`model.save_pretrained(DIRECTORY)`"
-                if others
-                else "no weights: download its *.safetensors files too"
-            )
-            raise UsageError(f"{path} has {why}")
+            for file in path.iterdir():
+                if file.suffix in (".bin", ".pt", ".pth"):
+                    raise UsageError(
+                        f"{path} has only {file.name}, which could run code: save the model again "
+                        "with `model.save_pretrained(DIRECTORY)`"
+                    )
+            raise UsageError(f"{path} has no weights: download its *.safetensors files too")
         from safetensors import SafetensorError, safe_open
 
         for file in found:
@@ -117,8 +105,8 @@ class Directory:
     def shape(self, tensor: str) -> tuple[int, ...] | None:
         name = self._name(tensor)
         if name is None:
-            blocks = self._name(tensor + MXFP4_BLOCKS)
-            if blocks is None or self._name(tensor + MXFP4_SCALES) is None:
+            blocks, exponents = (self._name(tensor + end) for end in MXFP4_PARTS)
+            if blocks is None or exponents is None:
                 return None
             experts, rows, count, pairs = self._shape(blocks)
             return experts, 2 * count * pairs, rows
@@ -135,7 +123,7 @@ class Directory:
     def read(self, tensor: str, part: int | None = None, columns: range | None = None) -> Array:
         name = self._name(tensor)
         if name is None:
-            both = (self._name(tensor + end) or "" for end in (MXFP4_BLOCKS, MXFP4_SCALES))
+            both = (self._name(tensor + end) or "" for end in MXFP4_PARTS)
             return dequantization.from_mxfp4(*(self._raw(name, part).numpy() for name in both))
         values: Array = self._raw(name, part, columns).float().numpy()
         if not (scales := self._scales(name)):
@@ -159,7 +147,7 @@ class Directory:
             if name := self._name(tensor):
                 read |= {name, self._scales(name)}
             else:
-                read |= {self._name(tensor + end) for end in (MXFP4_BLOCKS, MXFP4_SCALES)}
+                read |= {self._name(tensor + end) for end in MXFP4_PARTS}
         left = [name for name in self._files if name not in read and not _UNNEEDED.search(name)]
         if self.config.get("model_type") in ENCODERS:  # the masked-LM head
             left = [name for name in left if not name.startswith("lm_head.")]

@@ -6,7 +6,7 @@ import json
 import math
 import sys
 import time
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from contextlib import suppress
 from pathlib import Path
 from typing import TYPE_CHECKING, cast
@@ -237,9 +237,8 @@ def chat(
                 history = _recent(network, history)
                 # Vary the seed, so that a repeated question gets a new reply.
                 draw = seed + sum(earlier["role"] == "user" for earlier in history) - 1
-                answer = _stream_reply(
-                    network, history, tokens, temperature, draw, shown=not common.as_json
-                )
+                reply = network.chat(history, tokens=tokens, temperature=temperature, seed=draw)
+                answer = _stream_reply(reply, shown=not common.as_json)
             except (KeyboardInterrupt, TooLongError) as error:
                 if not terminal:
                     raise
@@ -280,7 +279,7 @@ def _read_line(terminal: bool) -> str | None:
     """Reads the next message; None at the end of the input."""
     if terminal and sys.stdout.isatty():
         with suppress(ImportError):
-            import readline  # noqa: F401  so that arrows move in the line, and bring back earlier ones
+            import readline  # noqa: F401  enables line editing and history
         try:
             return input("> ")
         except EOFError:
@@ -308,18 +307,11 @@ def _recent(network: Network, history: _History) -> _History:
     return kept
 
 
-def _stream_reply(
-    network: Network,
-    history: _History,
-    tokens: int,
-    temperature: float | None,
-    seed: int,
-    *,
-    shown: bool,
-) -> str:
+def _stream_reply(reply: Iterable[str], *, shown: bool) -> str:
+    """Prints a reply as it arrives, and returns it; after Ctrl-C, the part that has arrived."""
     pieces: list[str] = []
     try:
-        for piece in network.chat(history, tokens=tokens, temperature=temperature, seed=seed):
+        for piece in reply:
             pieces.append(piece)
             if shown:
                 click.echo(piece, nl=False)

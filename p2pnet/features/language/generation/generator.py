@@ -111,8 +111,7 @@ class TextGenerator:
         self._draft_model = small
         graph = passes.graph
         cached = sum(map(graph.cache_bytes, graph.vnodes())) or 1
-        # The KV cache budget assumes that one host has all VNodes.
-        # recurrent state, in tokens
+        # The budget assumes that one host has all VNodes. `_fixed` is recurrent state, in tokens.
         self._fixed = sum(map(graph.fixed_bytes, graph.vnodes())) // cached
         # A cache may have allocated twice its length.
         self._budget = KVCacheBudget(
@@ -290,14 +289,11 @@ class TextGenerator:
             )
 
     def _guide(self, form: str) -> GrammarMatcher:
-        from p2pnet.features.language.generation.constrained_decoding import (
-            GrammarMatcher,
-            Vocabulary,
-        )
+        from p2pnet.features.language.generation import constrained_decoding
 
         if self._vocabulary is None:
-            self._vocabulary = Vocabulary(self.tokenizer)
-        return GrammarMatcher(self._vocabulary, form)
+            self._vocabulary = constrained_decoding.Vocabulary(self.tokenizer)
+        return constrained_decoding.GrammarMatcher(self._vocabulary, form)
 
     def check_length(self, text: Sequence[int]) -> None:
         """Raises TooLongError if a text is longer than the model's context."""
@@ -394,11 +390,8 @@ def _token_logprob(logprobs: Array, token: int, count: int) -> TokenLogprob:
     """A token's logprob and the top `count`, from the logprobs of the vocabulary."""
     first = np.argpartition(-logprobs, min(count, len(logprobs) - 1))[:count]
     first = first[np.argsort(-logprobs[first], kind="stable")]
-    return TokenLogprob(
-        token,
-        float(logprobs[token]),
-        tuple((int(index), float(logprobs[index])) for index in first),
-    )
+    top = tuple((int(index), float(logprobs[index])) for index in first)
+    return TokenLogprob(token, float(logprobs[token]), top)
 
 
 @dataclass(slots=True)

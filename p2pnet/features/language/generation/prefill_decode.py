@@ -11,6 +11,7 @@ import math
 import os
 from collections.abc import AsyncGenerator, Awaitable, Callable, Collection
 from dataclasses import dataclass
+from typing import cast
 
 import numpy as np
 
@@ -33,7 +34,7 @@ from p2pnet.vnode.inference.top_logits import TopLogits, log_softmax
 
 TOKEN_GIVE_UP_S = 60.0  # per token
 TEXTS_MAX = 16  # concurrent sequences; hosts keep a few sessions for each
-CROWDED_S = 60.0
+CROWDED_S = 60.0  # how long the budget stays reduced after an eviction
 # drafts up to that many tokens after a text
 DraftFunction = Callable[[Array, int], Awaitable[Array]]
 
@@ -155,12 +156,9 @@ class TextSession:
             if not self._session:
                 self._begin_session()
             try:
-                parts = [
-                    await self._send_chunk(
-                        text, begin, TokenChunk(self._session, begin, last, hidden=hidden)
-                    )
-                    for begin in range(0, len(text), self._graph.part_tokens)
-                ]
+                starts = range(0, len(text), self._graph.part_tokens)
+                chunks = (TokenChunk(self._session, begin, last, hidden=hidden) for begin in starts)
+                parts = [await self._send_chunk(text, chunk) for chunk in chunks]
             except TransientError as error:
                 self._session = b""
                 await self._passes.wait_to_retry(patience, error)
@@ -168,11 +166,11 @@ class TextSession:
                 found: Array = np.concatenate(parts, axis=1)[0]
                 return found[-1:] if last else found
 
-    async def _send_chunk(self, text: Array, begin: int, part: TokenChunk) -> Array:
-        """Sends the chunk of a text that starts at `begin`; returns the network's output."""
-        end = min(len(text), begin + self._graph.part_tokens)
+    async def _send_chunk(self, text: Array, part: TokenChunk) -> Array:
+        """Sends a chunk of a text; returns the network's output."""
+        tokens = text[None, part.position : part.position + self._graph.part_tokens]
         try:
-            return await self._passes.try_once({self._input: text[None, begin:end]}, part)
+            return await self._passes.try_once({self._input: tokens}, part)
         except RefusedError as error:
             if error.code == NO_ACCESS:
                 raise
@@ -199,7 +197,7 @@ class TextSession:
         """
         row = len(window) - 1 - len(self._cached)
         if -len(self._rows) <= row < 0 and np.array_equal(self._cached[: len(window)], window):
-            return self._row(row)
+            return cast(Array, self._rows[row])
         known, whole, patience = self.shared(window), window, self._patience()
         before, more, took_s = self._round_trip
         if took_s:
@@ -226,11 +224,7 @@ class TextSession:
                 more = self.tokens - len(window)
                 self._rows = found[-1 - more :]
                 self._round_trip = len(window), more, loop_time() - began_s if is_decode else 0.0
-                return self._row(0)
-
-    def _row(self, place: int) -> Array:
-        found: Array = self._rows[place]
-        return found
+                return cast(Array, self._rows[0])
 
     async def score(self, window: Array, count: int) -> AsyncGenerator[Array, None]:
         """Yields logprobs [positions, vocabulary], chunk by chunk.
@@ -290,7 +284,7 @@ class TextSession:
         )
         self._cached = self._cached[:0]  # until the reply arrives
         try:
-            output = await self._send_chunk(window, known, part)
+            output = await self._send_chunk(window, part)
         except TransientError as error:
             if not known:  # otherwise retry at once, with a new session
                 await self._passes.wait_to_retry(patience, error)

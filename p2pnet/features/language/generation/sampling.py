@@ -21,7 +21,7 @@ if TYPE_CHECKING:
 
 
 TEMPERATURE_MAX = REPETITION_MAX = 100.0
-TOP_LOGPROBS_MAX = 20  # top logprobs
+TOP_LOGPROBS_MAX = 20
 STOPS_MAX = 16
 _RNG_BYTES = 16  # of PCG64's state, and of its increment
 
@@ -101,12 +101,12 @@ class Sampler:
 
     def to_proto(self, tokens: int, ends: Collection[int] = ()) -> vnode_pb2.Writing:
         """Serializes the state, except bias and grammar, for a host to sample `tokens` tokens."""
-        params, luck = self._sampling, self._bit_generator.state["state"]
+        params, state = self._sampling, self._bit_generator.state["state"]
         return vnode_pb2.Writing(
             tokens=tokens, ends=ends, temperature=params.temperature,
             top_k=min(params.top_k, 2**31), top_p=params.top_p, presence=params.presence,
             frequency=params.frequency, repetition=params.repetition,
-            luck=luck["state"].to_bytes(_RNG_BYTES) + luck["inc"].to_bytes(_RNG_BYTES),
+            luck=state["state"].to_bytes(_RNG_BYTES) + state["inc"].to_bytes(_RNG_BYTES),
             seen=self._seen, times=self._counts,
         )  # fmt: skip
 
@@ -129,10 +129,8 @@ class Sampler:
             )
         sampler = Sampler(sampling, proto.seen)
         state, inc = map(int.from_bytes, (proto.luck[:_RNG_BYTES], proto.luck[_RNG_BYTES:]))
-        sampler._bit_generator.state = {
-            **sampler._bit_generator.state,
-            "state": {"state": state, "inc": inc},
-        }
+        generator = sampler._bit_generator
+        generator.state = {**generator.state, "state": {"state": state, "inc": inc}}
         sampler._counts = dict(proto.times)
         return sampler
 

@@ -20,12 +20,8 @@ from p2pnet.base.core import keep_latest
 from p2pnet.data.fitting import reads_tokens
 from p2pnet.errors import MalformedError, UsageError
 from p2pnet.features.language.generation.sampling import Sampler
-from p2pnet.features.language.inference.graph_capture import (
-    CapturedGraph,
-    Dispatch,
-    GraphRecorder,
-    run_eagerly,
-)
+from p2pnet.features.language.inference import graph_capture
+from p2pnet.features.language.inference.graph_capture import Caches, CapturedGraph, Dispatch
 from p2pnet.graph.compiled import BY_TOKEN
 from p2pnet.graph.stages import Stage
 from p2pnet.hops.tensors import Array
@@ -141,7 +137,7 @@ class LanguageDecoder(Decoder):
         stage: Stage,
         chunks: Sequence[SessionChunk],
         logits: Sequence[Array],
-        caches: Mapping[str, KVCacheBatch],
+        caches: Caches,
         has_time: Callable[[], bool],
     ) -> list[Array]:
         """Each chunk's top logits or sampled tokens. Decodes for as long as all can continue."""
@@ -173,7 +169,7 @@ class LanguageDecoder(Decoder):
         nodes: Sequence[str],
         inputs: Mapping[tuple[str, int], Array],
         outputs: Sequence[str],
-        caches: Mapping[str, KVCacheBatch] | None = None,
+        caches: Caches | None = None,
         *,
         last: bool = False,
         hidden: bool = False,
@@ -186,11 +182,9 @@ class LanguageDecoder(Decoder):
         with torch.no_grad(), np.errstate(all="ignore"):
             if caches is not None and not self._graph.trainable and arrays[0].shape[1:2] == (1,):
                 return self._decode(query, arrays, caches)
-            return self._forward(run_eagerly, query, arrays, caches or {})
+            return self._forward(graph_capture.run_eagerly, query, arrays, caches or {})
 
-    def _decode(
-        self, query: _Query, inputs: Sequence[Array], caches: Mapping[str, KVCacheBatch]
-    ) -> list[Array]:
+    def _decode(self, query: _Query, inputs: Sequence[Array], caches: Caches) -> list[Array]:
         """One decode step. The second step of the same shape is captured, later ones replayed."""
         key = query, tuple((array.shape, array.dtype) for array in inputs)
         captured, room_bytes = self._captured, self.captured_bytes_max - self.captured_bytes
@@ -200,23 +194,19 @@ class LanguageDecoder(Decoder):
             outputs = finite_outputs(values, query.nodes, query.outputs)
         elif known is not None and known <= room_bytes:
             inputs = [array.view() for array in inputs]  # two inputs may be one array only now
-            recorder = GraphRecorder(inputs, caches)
+            recorder = graph_capture.GraphRecorder(inputs, caches)
             outputs = self._forward(recorder, query, inputs, caches)
             graph = recorder.finish(outputs)
             known = graph if graph.size_bytes <= room_bytes else graph.size_bytes
         else:
-            outputs = self._forward(run_eagerly, query, inputs, caches)
+            outputs = self._forward(graph_capture.run_eagerly, query, inputs, caches)
         keep_latest(captured, key, known or 0, _GRAPHS_PER_STAGE * len(self._runner.stages))
         graphs = (graph for graph in self._captured.values() if isinstance(graph, CapturedGraph))
         self.captured_bytes = sum(graph.size_bytes for graph in graphs)
         return outputs
 
     def _forward(
-        self,
-        do: Dispatch,
-        query: _Query,
-        inputs: Sequence[Array],
-        caches: Mapping[str, KVCacheBatch],
+        self, do: Dispatch, query: _Query, inputs: Sequence[Array], caches: Caches
     ) -> list[Array]:
         def compute(op: Operation, inputs: list[Array]) -> Array:
             is_end = op.node in (self._graph.head, self._graph.output)

@@ -23,6 +23,7 @@ if TYPE_CHECKING:
 
 Call = Callable[..., Array]  # takes arrays, and `caches` if it has any
 Step = Callable[[], object]
+Caches = Mapping[str, "KVCacheBatch"]  # by node
 
 
 class Dispatch(Protocol):
@@ -50,7 +51,7 @@ class _RecordedCall:
 class GraphRecorder:
     """The `Dispatch` that records calls, starting from these inputs and caches."""
 
-    def __init__(self, inputs: Sequence[Array], caches: Mapping[str, KVCacheBatch]) -> None:
+    def __init__(self, inputs: Sequence[Array], caches: Caches) -> None:
         self._nodes = {id(batch): node for node, batch in caches.items()}
         self._values = list(inputs)  # followed by each call's output
         self._numbers = {id(array): number for number, array in enumerate(inputs)}
@@ -92,7 +93,7 @@ class CapturedGraph:
         self._inputs, self._outputs = arrays[:given], [arrays[index] for index in outputs]
         self._steps = _steps(calls, arrays, self._caches)
 
-    def replay(self, inputs: Sequence[Array], caches: Mapping[str, KVCacheBatch]) -> list[Array]:
+    def replay(self, inputs: Sequence[Array], caches: Caches) -> list[Array]:
         """Replays the graph on inputs of the same shapes and dtypes."""
         for place, array in zip(self._inputs, inputs, strict=True):
             place[...] = array
@@ -122,9 +123,7 @@ def _allocate(
     return arrays
 
 
-def _steps(
-    calls: Sequence[_RecordedCall], arrays: Sequence[Array], caches: Mapping[str, KVCacheBatch]
-) -> list[Step]:
+def _steps(calls: Sequence[_RecordedCall], arrays: Sequence[Array], caches: Caches) -> list[Step]:
     """Merges consecutive kernels into one step, which follows the steps that bind their caches."""
     steps: list[Step] = []
     plans: list[Plan] = []
@@ -146,16 +145,10 @@ def _merged(plans: Sequence[Plan]) -> list[Step]:
     return [reduce(operator.add, plans)] if plans else []
 
 
-def _bind(
-    bind: Callable[[KVCacheBatch], None], caches: Mapping[str, KVCacheBatch], node: str
-) -> None:
+def _bind(bind: Callable[[KVCacheBatch], None], caches: Caches, node: str) -> None:
     bind(caches[node])
 
 
-def _replay(
-    record: _RecordedCall, found: Array, inputs: list[Array], caches: Mapping[str, KVCacheBatch]
-) -> None:
-    np.copyto(
-        found,
-        run_eagerly(record.call, *inputs, caches=caches[record.cached] if record.cached else None),
-    )
+def _replay(record: _RecordedCall, found: Array, inputs: list[Array], caches: Caches) -> None:
+    batch = caches[record.cached] if record.cached else None
+    np.copyto(found, run_eagerly(record.call, *inputs, caches=batch))

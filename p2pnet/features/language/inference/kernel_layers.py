@@ -51,7 +51,7 @@ def kernel_forward(module: nn.Module) -> KernelForward | None:
         each = partial(_experts, {int(number): _calls(expert) for number, expert in module.items()})
         return lambda do, inputs, caches: do(each, *inputs)
     if isinstance(module, Embedding | KernelEmbedding):
-        return partial(_scores, module)
+        return partial(_logits, module)
     if calls := _calls(module):  # a second input is an adapter, which needs torch
         return lambda do, inputs, caches: None if inputs[1:] else _run_chain(do, calls, inputs[0])
     return None
@@ -68,26 +68,19 @@ def _run_chain(do: Dispatch, calls: Sequence[Call], x: Array) -> Array:
     return reduce(lambda x, call: do(call, x), calls, x)
 
 
-def _added(
-    add: Elementwise, do: Dispatch, inputs: Sequence[Array], caches: KVCacheBatch | None
-) -> Array | None:
+def _added(add: Elementwise, do: Dispatch, inputs: Sequence[Array], _: object) -> Array | None:
     if any(array.shape != inputs[0].shape or array.dtype != np.float32 for array in inputs):
         return None
     return reduce(partial(do, add), inputs)
 
 
-def _scores(
-    words: Embedding | KernelEmbedding,
-    do: Dispatch,
-    inputs: Sequence[Array],
-    caches: KVCacheBatch | None,
-) -> Array | None:
+def _logits(table: nn.Module, do: Dispatch, inputs: Sequence[Array], _: object) -> Array | None:
     """The logits of a TiedLinear, which gets floats whereas the Embedding gets token ids."""
     if inputs[0].dtype != np.float32:
         return None
-    if isinstance(words, KernelEmbedding):
-        return do(words.on_arrays, inputs[0])
-    return do(_plain(words.weight, None), inputs[0])
+    if isinstance(table, Embedding):
+        return do(_plain(table.weight, None), inputs[0])
+    return do(_linear(table), inputs[0])
 
 
 def _experts(experts: dict[int, list[Call]], x: Array, shares: Array) -> Array:
@@ -146,7 +139,7 @@ def _shares(router: Router, scores: Array) -> Array:
 
 
 def _linear(layer: nn.Module) -> Call:
-    if isinstance(layer, KernelLinear):
+    if isinstance(layer, KernelLinear | KernelEmbedding):
         return layer.on_arrays
     assert isinstance(layer, nn.Linear)
     return _plain(layer.weight, layer.bias)

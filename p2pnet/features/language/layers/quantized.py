@@ -20,10 +20,11 @@ from p2pnet.vnode.quantization import BFLOAT16, GROUP, INT4, INT8, KINDS, SCALES
 _CPU_VALUES, _GPU_VALUES = 1 << 18, 1 << 22
 
 
-class _Matrix:
+class _Matrix(nn.Module):
     """A quantized matrix on a device."""
 
     def __init__(self, parts: Mapping[str, Array], device: torch.device) -> None:
+        super().__init__()
         self._kind = next(kind for kind in KINDS if kind in parts)
         self._values = _on(device, parts[self._kind])
         self._scales = _on(device, parts.get(SCALES, np.empty(0, np.float32)))
@@ -56,31 +57,24 @@ def _on(device: torch.device, array: Array) -> Tensor:
     return torch.from_numpy(np.array(array)).to(device)
 
 
-class QuantizedLinear(nn.Module):
+class QuantizedLinear(_Matrix):
     """A Linear with a quantized weight."""
 
     def __init__(
         self, parts: Mapping[str, Array], bias: Array | None, device: torch.device
     ) -> None:
-        super().__init__()
-        self._weight = _Matrix(parts, device)
+        super().__init__(parts, device)
         self._bias = None if bias is None else _on(device, bias)
 
     def forward(self, x: Tensor) -> Tensor:
-        found = self._weight.multiply(x)
+        found = self.multiply(x)
         return found if self._bias is None else found.add_(self._bias)
 
 
-class QuantizedEmbedding(nn.Module):
+class QuantizedEmbedding(_Matrix):
     """An Embedding with a quantized weight, which a TiedLinear can share."""
 
-    def __init__(self, parts: Mapping[str, Array], device: torch.device) -> None:
-        super().__init__()
-        self._weight = _Matrix(parts, device)
-
     def forward(self, tokens: Tensor) -> Tensor:
-        return self._weight.rows(tokens.flatten()).view(*tokens.shape, -1)
+        return self.rows(tokens.flatten()).view(*tokens.shape, -1)
 
-    def scores(self, x: Tensor) -> Tensor:
-        """The output of the TiedLinear that shares this weight."""
-        return self._weight.multiply(x)
+    scores = _Matrix.multiply  # the output of the TiedLinear that shares this weight

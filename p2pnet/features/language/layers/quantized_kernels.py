@@ -54,9 +54,8 @@ class KernelEmbedding(nn.Module):
 
 
 def _product(parts: Mapping[str, Array], bias: Array | None, scores: bool) -> Call:
-    from p2pnet.features.language.kernels.matmul import (
-        Product,  # a host that only trains needs no LLVM
-    )
+    # Imported here, as a host that only trains needs no LLVM.
+    from p2pnet.features.language.kernels.matmul import Product
 
     return Product(parts, bias, scores=scores and len(next(iter(parts.values()))) >= _VOCABULARY)
 

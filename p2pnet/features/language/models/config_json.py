@@ -11,6 +11,8 @@ from p2pnet.errors import SpecError
 
 CONFIG = "config.json"
 POOLING = "1_Pooling/config.json"  # of embedding models
+GENERATION = "generation_config.json"
+SETTINGS = (CONFIG, GENERATION, "tokenizer_config.json", "special_tokens_map.json", POOLING)
 
 _ACTIVATIONS = {
     "silu": "silu",

@@ -23,16 +23,8 @@ from p2pnet.features.language.models.llama import llama
 TRAINED_BATCH_MAX = 8  # sequences; the logits of a large vocabulary need much memory
 
 FAMILIES: dict[str, Callable[[Config, int], Design]] = {
-    "llama": llama,
-    "mistral": llama,
-    "qwen2": llama,
-    "qwen3": llama,
-    "qwen3_moe": llama,
-    "qwen3_5_text": llama,
-    "qwen3_5_moe_text": llama,
-    "gpt_oss": llama,
-    "smollm3": llama,
-    "phi3": llama,
+    **dict.fromkeys(("llama", "mistral", "gpt_oss", "smollm3", "phi3"), llama),
+    **dict.fromkeys(("qwen2", "qwen3", "qwen3_moe", "qwen3_5_text", "qwen3_5_moe_text"), llama),
     "gemma3_text": gemma3,
     "gemma4_text": gemma4,
     "gemma4_unified_text": gemma4,
@@ -136,7 +128,7 @@ def with_trainable_nodes(
     """
     nodes = [dict(node) for node in spec["nodes"]]
     ids = [node["id"] for node in nodes]
-    chosen: dict[str, None] = {}
+    chosen: set[str] = set()
     for pattern in trained:
         found = [id for id in ids if fnmatchcase(id, pattern) or fnmatchcase(id, f"{pattern}.*")]
         if not found:
@@ -145,10 +137,9 @@ def with_trainable_nodes(
                 f"the model has no {pattern!r} to train: it has {', '.join(parts[:3])}, ..., "
                 f"{', '.join(parts[-3:])}"
             )
-        chosen |= dict.fromkeys(found)
-    for node in nodes:  # training a tied head trains its embedding
-        if "tied" in node and node["id"] in chosen:
-            chosen[node["tied"]] = None
+        chosen.update(found)
+    # Training a tied head trains its embedding.
+    chosen |= {node["tied"] for node in nodes if "tied" in node and node["id"] in chosen}
     for node in nodes:
         if "tied" not in node:
             node["trainable"] = node["id"] in chosen

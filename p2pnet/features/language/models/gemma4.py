@@ -8,6 +8,7 @@ computes all its layers in one stage.
 from __future__ import annotations
 
 from collections.abc import Mapping
+from itertools import product
 from typing import Any
 
 from p2pnet.errors import SpecError
@@ -129,11 +130,7 @@ class _Model(NetworkBuilder):
         x = self.norm(f"layers.{number}.input_layernorm", values[_HIDDEN])
         bias = bool(config.get("attention_bias", False))
         both = {"embed_dim": self.width, **self._heads(number), "bias": bias, "eps": self.eps}
-        names = [
-            f"{layer}.{param}"
-            for layer in ("k_proj", "v_proj", "k_norm")
-            for param in ("weight", "bias")
-        ]
+        names = [*map(".".join, product(("k_proj", "v_proj", "k_norm"), ("weight", "bias")))]
         if number < self._first_shared:
             k_eq_v = kind == FULL and bool(config.get("attention_k_eq_v"))
             values[kind] = self.add(f"{at}.kv", "KVProjection", {**both, "k_eq_v": k_eq_v}, x)
@@ -176,15 +173,11 @@ class _Model(NetworkBuilder):
             self.sources[f"{node}.down_proj.weight"] = Source(down, part=expert)
 
     def _per_layer_input(self, number: int, x: str, embedded: str) -> None:
-        """Adds per-layer embeddings. Each layer gets a slice, as the tables exceed one host's
-        memory.
-        """
+        """Adds per-layer embeddings. Each layer gets a slice: the tables exceed a host's memory."""
         at, size = f"layers.{number}", self._per_layer
-        projection, norm, table = (
-            f"per_layer_model_projection.{number}",
-            f"per_layer_projection_norm.{number}",
-            f"embed_tokens_per_layer.{number}",
-        )
+        projection = f"per_layer_model_projection.{number}"
+        table = f"embed_tokens_per_layer.{number}"
+        norm = f"per_layer_projection_norm.{number}"
         begin = number * size
         self.sources |= {
             f"{projection}.weight": Source("model.per_layer_model_projection.weight", begin=begin),
@@ -196,8 +189,8 @@ class _Model(NetworkBuilder):
         self.linear(projection, self.width, size, embedded)
         self.add(f"{at}.projected", "Scale", {"factor": self.width**-0.5})
         self.norm(norm, width=size)
-        words = self.config.whole("vocab_size_per_layer_input")
-        rows = {"num_embeddings": words, "embedding_dim": size, "factor": size**0.5}
+        vocab_size = self.config.whole("vocab_size_per_layer_input")
+        rows = {"num_embeddings": vocab_size, "embedding_dim": size, "factor": size**0.5}
         self.add(table, "TokenEmbedding", rows, norm, "tokens")
         own = self.add(f"{at}.per_layer_input", "Scale", {"factor": 2**-0.5})
         self.linear(f"{at}.per_layer_input_gate", self.width, size, x)

@@ -137,13 +137,10 @@ def layer_kinds(config: Config, layers: int, known: Sequence[str]) -> list[str]:
 def windows(config: Config, layers: int) -> list[dict[str, int]]:
     """Each layer's sliding-window setting."""
     window = config.get("sliding_window")
-    if config.family == "llama" or not window:
+    enabled = config.family in ("mistral", "phi3") or config.get("use_sliding_window", False)
+    if config.family == "llama" or not window or not enabled:
         return [{}] * layers
-    if config.family in ("mistral", "phi3"):
-        return [{"window": int(window)}] * layers
-    if not config.get("use_sliding_window", False):
-        return [{}] * layers
-    if config.family == "qwen3_moe":
+    if config.family in ("mistral", "phi3", "qwen3_moe"):
         return [{"window": int(window)}] * layers
     kinds = layer_kinds(config, layers, (SLIDING, FULL))
     return [{"window": int(window)} if kind == SLIDING else {} for kind in kinds]

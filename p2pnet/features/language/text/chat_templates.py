@@ -19,18 +19,12 @@ from jinja2.parser import Parser
 from jinja2.sandbox import ImmutableSandboxedEnvironment
 
 from p2pnet.errors import SpecError, UsageError
-from p2pnet.features.language.text.roles import (
-    CALL,
-    PROBE_TOOL,
-    TWO_CALLS,
-    Order,
-    probe,
-    rearranged,
-)
+from p2pnet.features.language.text import roles
+from p2pnet.features.language.text.roles import Message, Order
 from p2pnet.features.language.text.tool_calls import PROMPTED, format_of
 
-Message = Mapping[str, Any]
-
+Messages = Sequence[Message]
+Settings = Mapping[str, Any]  # template variables
 DEFAULT, TOOL_USE = "default", "tool_use"
 _BEGIN, _END = "\ufdd0", "\ufdd1"  # Unicode noncharacters
 _MARKED = re.compile(f"{_BEGIN}(.*?){_END}", re.DOTALL)
@@ -62,8 +56,8 @@ class Template:
 
     def write(
         self,
-        messages: Sequence[Message],
-        tools: Sequence[Message] = (),
+        messages: Messages,
+        tools: Messages = (),
         settings: Mapping[str, Any] = {},
         *,
         prompt: bool = True,
@@ -79,12 +73,10 @@ class Template:
         """
         if tools and self._needs_complete_tools:
             tools = [_complete_tool(tool) for tool in tools]
-        messages = rearranged(messages, self._renders)
+        messages = roles.rearranged(messages, self._renders)
         return self._render(messages, tools, {**settings, "add_generation_prompt": prompt})
 
-    def write_unfinished(
-        self, messages: Sequence[Message], tools: Sequence[Message], settings: Mapping[str, Any]
-    ) -> str:
+    def write_unfinished(self, messages: Messages, tools: Messages, settings: Settings) -> str:
         """Like `write`, but ends inside the last message, which the model is to continue."""
         last = {**messages[-1], "content": messages[-1]["content"] + _CUT}
         text = self.write([*messages[:-1], last], tools, settings, prompt=False)
@@ -99,8 +91,8 @@ class Template:
     def _renders(self, order: Order) -> bool:
         """Whether all messages of a conversation with these roles appear in the output."""
         if order not in self._orders:
-            messages, words = probe(order)
-            tools = [PROBE_TOOL] if CALL in order or TWO_CALLS in order else []
+            messages, words = roles.probe(order)
+            tools = [roles.PROBE_TOOL] if roles.CALL in order or roles.TWO_CALLS in order else []
             text = self._try(messages, tools, {}) or ""
             self._orders[order] = all(word in text for word in words)
         return self._orders[order]
@@ -110,17 +102,13 @@ class Template:
         bare = {"type": "function", "function": {"name": "probe"}}
         return self._try(_QUESTION, [bare], {}) is None
 
-    def _try(
-        self, messages: Sequence[Message], tools: Sequence[Message], settings: Mapping[str, Any]
-    ) -> str | None:
+    def _try(self, messages: Messages, tools: Messages, settings: Settings) -> str | None:
         try:
             return self._render(messages, tools, {**settings, "add_generation_prompt": True})
         except UsageError:
             return None
 
-    def _render(
-        self, messages: Sequence[Message], tools: Sequence[Message], settings: Mapping[str, Any]
-    ) -> str:
+    def _render(self, messages: Messages, tools: Messages, settings: Settings) -> str:
         given = {"messages": messages, "tools": list(tools) or None, "documents": None}
         try:
             return self._program.render({**settings, **self._words, **given})
@@ -213,14 +201,9 @@ def _to_json(
     )
 
 
-def _sandbox() -> ImmutableSandboxedEnvironment:
-    made = ImmutableSandboxedEnvironment(
-        trim_blocks=True, lstrip_blocks=True, extensions=[_Generation, loopcontrols]
-    )
-    made.filters["tojson"] = _to_json
-    made.globals["raise_exception"] = _refuse
-    made.globals["strftime_now"] = lambda form: datetime.datetime.now().strftime(form)
-    return made
-
-
-_SANDBOX = _sandbox()
+_SANDBOX = ImmutableSandboxedEnvironment(
+    trim_blocks=True, lstrip_blocks=True, extensions=[_Generation, loopcontrols]
+)
+_SANDBOX.filters["tojson"] = _to_json
+_SANDBOX.globals["raise_exception"] = _refuse
+_SANDBOX.globals["strftime_now"] = lambda pattern: datetime.datetime.now().strftime(pattern)

@@ -21,9 +21,10 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
-from p2pnet.base.text import counted, decode_text
+from p2pnet.base.text import counted
 from p2pnet.data import corpora
-from p2pnet.errors import MalformedError, UsageError
+from p2pnet.data.files import needs_package, read_text
+from p2pnet.errors import UsageError
 from p2pnet.features.language.text.tokenizer import Tokenizer
 
 Array = np.ndarray[Any, np.dtype[Any]]
@@ -91,8 +92,10 @@ class Conversations:
                 raise UsageError(f"{where}: {error}") from None
             cut += any(len(tokens) > length + 1 for tokens, _ in found)
             rows += [row for tokens, mask in found for row in _windows(tokens, mask, length)]
-        if texts:
-            rows += self._packed_texts(texts, encoder, length)
+        if texts:  # these are concatenated, and cut into sequences of `length` tokens
+            packed = np.concatenate([encoder.text(text) for text in texts])
+            log.warning("%s: training on all tokens of %s", self.name, counted(len(texts), "text"))
+            rows += zip(*corpora.samples(packed, length), strict=True)
         if not rows:
             raise UsageError(f"{self.name} has no replies to train on")
         conversations = len(self.records) - len(texts)
@@ -104,12 +107,6 @@ class Conversations:
             )  # fmt: skip
         x, y = (np.stack([row[place] for row in rows]) for place in (0, 1))
         return x, y
-
-    def _packed_texts(self, texts: Sequence[str], encoder: _RecordEncoder, length: int) -> Any:
-        """Concatenates the texts and cuts them into sequences of `length` tokens."""
-        tokens = np.concatenate([encoder.text(text) for text in texts])
-        log.warning("%s: training on all tokens of %s", self.name, counted(len(texts), "text"))
-        return zip(*corpora.samples(tokens, length), strict=True)
 
 
 def _windows(tokens: list[int], mask: list[bool], length: int) -> Iterator[tuple[Array, Array]]:
@@ -129,30 +126,27 @@ class _RecordEncoder:
     """Tokenizes records with a model's chat template and end tokens."""
 
     def __init__(self, tokenizer: Tokenizer) -> None:
-        self._tokenizer = tokenizer
+        self._tokenizer, self._eos = tokenizer, sorted(tokenizer.ends)[:1]
 
     def text(self, text: str) -> list[int]:
         """Tokenizes a standalone text, with an end token."""
-        ends = sorted(self._tokenizer.ends)[:1] or self._tokenizer.encode("\n")
-        return [*self._tokenizer.encode(text), *ends]
+        return self._tokenizer.encode(text) + (self._eos or self._tokenizer.encode("\n"))
 
     def tokens(self, record: Conversation | Pair) -> Iterator[tuple[list[int], list[bool]]]:
         """Yields a record's token sequences, each with its loss mask."""
         if isinstance(record, Pair):
             prompt = self._tokenizer.encode(record.prompt)
-            answer = [*self._continuation(record.completion), *sorted(self._tokenizer.ends)[:1]]
+            answer = self._continuation(record.completion) + self._eos
             yield prompt + answer, [False] * len(prompt) + [True] * len(answer)
             return
         whole: list[int] = []
         mask: list[bool] = []
-        places = [
-            index
-            for index, message in enumerate(record.messages)
-            if index >= record.begin and _is_reply(message)
-        ]
-        for place in reversed(places):
+        for place in reversed(range(record.begin, len(record.messages))):
+            if not _is_reply(record.messages[place]):
+                continue
             before = self._tokenizer.converse(record.messages[:place])
-            answer = self._answer(str(record.messages[place]["content"]))
+            text, (strips, eos) = str(record.messages[place]["content"]), self._ending
+            answer = self._continuation(text.strip() if strips else text) + eos
             begin, end = len(before), len(before) + len(answer)
             if whole[:end] == before + answer:  # a prefix of the longer sequence
                 mask[begin:end] = [True] * len(answer)
@@ -163,10 +157,6 @@ class _RecordEncoder:
             mask = [False] * len(before) + [True] * len(answer)
         if whole:
             yield whole, mask
-
-    def _answer(self, text: str) -> list[int]:
-        strips, end = self._ending
-        return [*self._continuation(text.strip() if strips else text), *end]
 
     def _continuation(self, text: str) -> list[int]:
         """Tokenizes a text that continues another."""
@@ -184,10 +174,7 @@ class _RecordEncoder:
         rest, plain = whole[len(before) :], self._continuation(" answer ")
         strips = rest[: len(plain)] != plain
         behind = rest[len(self._continuation("answer") if strips else plain) :]
-        ends = [token for token in behind if token in self._tokenizer.ends] or sorted(
-            self._tokenizer.ends
-        )
-        return strips, ends[:1]
+        return strips, [token for token in behind if token in self._tokenizer.ends][:1] or self._eos
 
 
 def _is_reply(message: Message) -> bool:
@@ -202,35 +189,18 @@ def _is_reply(message: Message) -> bool:
 def _rows(path: Path) -> Iterator[tuple[int, Any]]:
     """Yields a file's records with their line numbers."""
     if path.suffix.lower() == ".parquet":
-        try:
+        with needs_package(path, "pyarrow", "p2pnet[parquet]"):
             from pyarrow import parquet
-        except ImportError:
-            raise UsageError(
-                f"{path} needs the package pyarrow: pip install p2pnet[parquet]"
-            ) from None
         yield from enumerate(parquet.read_table(path).to_pylist(), start=1)
         return
-    try:
-        if path.stat().st_size > BYTES_MAX:
-            raise UsageError(f"{path} has over {BYTES_MAX >> 30} GiB: split it")
-        text = decode_text(path.read_bytes())
-    except FileNotFoundError:
-        raise UsageError(f"there is no file {path}") from None
-    except OSError as error:
-        raise UsageError(f"{path} cannot be read: {error.strerror or error}") from None
-    except MalformedError as error:
-        raise UsageError(f"{path} cannot be read: {error}") from None
+    text = read_text(path, BYTES_MAX, ": split it")
     if text.lstrip().startswith("["):  # a single JSON array
         yield from enumerate(_parsed(path, 1, text), start=1)
         return
-    for number, line in enumerate(_lines(text), start=1):
+    # `splitlines` would also split at characters that JSON strings allow.
+    for number, line in enumerate(text.split("\n"), start=1):
         if line.strip():
             yield number, _parsed(path, number, line)
-
-
-def _lines(text: str) -> list[str]:
-    """Splits at newlines only; `splitlines` also splits at characters that JSON strings allow."""
-    return text.replace("\r\n", "\n").replace("\r", "\n").split("\n")
 
 
 def _parsed(path: Path, line: int, text: str) -> Any:

@@ -40,14 +40,7 @@ def probe(order: Order) -> tuple[list[Message], list[str]]:
     for role in order:
         if role in (CALL, TWO_CALLS):
             unanswered = [word() for _ in range(1 if role == CALL else 2)]
-            calls = [
-                {
-                    "id": text,
-                    "type": "function",
-                    "function": {"name": "probe", "arguments": {"text": f"{text}x"}},
-                }
-                for text in unanswered
-            ]
+            calls = [_probe_call(id) for id in unanswered]
             words[-len(calls) :] = [f"{text}x" for text in unanswered]
             messages.append({"role": "assistant", "content": "", "tool_calls": calls})
         elif role == "tool":
@@ -55,6 +48,11 @@ def probe(order: Order) -> tuple[list[Message], list[str]]:
         else:
             messages.append({"role": role, "content": word()})
     return messages, words
+
+
+def _probe_call(id: str) -> Message:
+    function = {"name": "probe", "arguments": {"text": f"{id}x"}}
+    return {"id": id, "type": "function", "function": function}
 
 
 def rearranged(messages: Sequence[Message], renders: Callable[[Order], bool]) -> Sequence[Message]:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import logging
 import re
 from abc import ABC, abstractmethod
@@ -11,7 +12,13 @@ from typing import TYPE_CHECKING, Any
 
 from p2pnet.data import corpora
 from p2pnet.errors import SpecError, UsageError
-from p2pnet.features.language.models.config_json import CONFIG, ENCODERS, POOLING, parse_object
+from p2pnet.features.language.models import config_json
+from p2pnet.features.language.models.config_json import (
+    CONFIG,
+    GENERATION,
+    POOLING,
+    parse_object,
+)
 from p2pnet.features.language.text import channels
 from p2pnet.features.language.text.detokenizer import Decoder, Detokenizer
 from p2pnet.features.language.text.encoding import Encoder, within
@@ -44,8 +51,8 @@ _UNSUPPORTED_KEYS = (
     "min_p", "no_repeat_ngram_size", "bad_words_ids", "suppress_tokens", "begin_suppress_tokens",
     "sequence_bias", "penalty_alpha", "forced_eos_token_id",
 )  # fmt: skip
-GENERATION = "generation_config.json"
-DRAFT_MODEL_KEY = "p2pnet_guesser"  # the draft model's key in that file
+
+DRAFT_MODEL_KEY = "p2pnet_guesser"  # the draft model's key in generation_config.json
 _TAGS = (THINK, THINK_END, TAG, TAG_END)  # decoded as text even if they are special tokens
 _PROMPT_END_TOKENS = 32  # enough to see whether the prompt has opened a tag
 
@@ -184,16 +191,8 @@ class PretrainedTokenizer(Tokenizer):
             raise SpecError(f"tokenizer.json cannot be read: {error}") from None
         self._model.no_truncation()
         self._model.no_padding()
-        self._settings = {
-            name: parse_object(name, files.get(name, "{}"))
-            for name in (
-                CONFIG,
-                GENERATION,
-                "tokenizer_config.json",
-                "special_tokens_map.json",
-                POOLING,
-            )
-        }
+        texts = {name: files.get(name, "{}") for name in config_json.SETTINGS}
+        self._settings = {name: parse_object(name, text) for name, text in texts.items()}
         self._file = files.get("chat_template.jinja")
         self._add_tokens()
         added = self._model.get_added_tokens_decoder()
@@ -206,7 +205,7 @@ class PretrainedTokenizer(Tokenizer):
         words = sorted((self._added[token] for token in special), key=len, reverse=True)
         self._special = re.compile("|".join(map(re.escape, words))) if words else None
         self.pooling = _POOLINGS.get(pooling_of(self._settings[POOLING]), "")
-        self.writes = self._settings[CONFIG].get("model_type") not in ENCODERS
+        self.writes = self._settings[CONFIG].get("model_type") not in config_json.ENCODERS
         self.advice = _sampling_defaults(self._settings[GENERATION])
         self.guesser = str(self._settings[GENERATION].get(DRAFT_MODEL_KEY, ""))
 
@@ -224,10 +223,8 @@ class PretrainedTokenizer(Tokenizer):
                 f"{POOLING} has the pooling {pooling_of(self._settings[POOLING])}: supported are "
                 "mean, cls and lasttoken. To use the model for texts only, delete that file"
             )
-        generation = self._settings[GENERATION]
-        if ignored := [
-            f"{key}={generation[key]}" for key in _UNSUPPORTED_KEYS if generation.get(key)
-        ]:
+        given = self._settings[GENERATION]
+        if ignored := [f"{key}={given[key]}" for key in _UNSUPPORTED_KEYS if given.get(key)]:
             logger.warning(
                 "the model's generation config sets %s, which p2pnet ignores: replies may "
                 "differ from those of transformers",
@@ -289,9 +286,8 @@ class PretrainedTokenizer(Tokenizer):
                 for message in messages
             ]
             tools = marked(list(tools), self._special)
-        text = (template.write_unfinished if continues else template.write)(
-            messages, tools, settings
-        )
+        render = template.write_unfinished if continues else template.write
+        text = render(messages, tools, settings)
         if constrained:
             text = channels.past_reasoning(text, self.marks, has_tools=bool(tools))
         return self._encoder.prompt(parts_of(text), limit)
@@ -360,13 +356,14 @@ class PretrainedTokenizer(Tokenizer):
     @cached_property
     def _words(self) -> dict[str, str]:
         """The special tokens, by their variable names in chat templates."""
-        kinds = ("bos", "eos", "unk", "sep", "pad", "cls", "mask")
-        found = {
-            f"{kind}_token": _word(self._settings["tokenizer_config.json"].get(f"{kind}_token"))
-            or _word(self._settings["special_tokens_map.json"].get(f"{kind}_token"))
-            for kind in kinds
-        }
-        return {name: word for name, word in found.items() if word}
+        found = {}
+        for kind in ("bos", "eos", "unk", "sep", "pad", "cls", "mask"):
+            for file in ("special_tokens_map.json", "tokenizer_config.json"):  # the last overrides
+                token = self._settings[file].get(f"{kind}_token")
+                text = token.get("content") if isinstance(token, dict) else token
+                if text and isinstance(text, str):
+                    found[f"{kind}_token"] = text
+        return found
 
     @cached_property
     def _templates(self) -> dict[str, Template]:
@@ -387,6 +384,14 @@ def _sampling_defaults(given: Mapping[str, Any]) -> Mapping[str, float]:
     return found | ({"temperature": 0.0} if given.get("do_sample") is False else {})
 
 
+def with_draft_model(files: Mapping[str, str], name: str) -> dict[str, str]:
+    """A checkpoint's text files with this draft model in the generation config; "": none."""
+    settings = parse_object(GENERATION, files.get(GENERATION, "{}"))
+    if settings.get(DRAFT_MODEL_KEY, "") == name:
+        return dict(files)
+    return {**files, GENERATION: json.dumps({**settings, DRAFT_MODEL_KEY: name})}
+
+
 def pooling_of(settings: Mapping[str, Any]) -> str:
     """The pooling mode named in `1_Pooling/config.json`; "mean" if there is none."""
     given = settings.get("pooling_mode")
@@ -400,8 +405,3 @@ def _no_template() -> UsageError:
         "the model has no chat template, so it cannot chat: use text completion instead "
         "(`p2pnet generate`, /v1/completions)"
     )
-
-
-def _word(token: Any) -> str | None:
-    found = token.get("content") if isinstance(token, dict) else token
-    return found if isinstance(found, str) else None

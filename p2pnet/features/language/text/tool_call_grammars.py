@@ -8,15 +8,7 @@ from typing import Any
 
 from p2pnet.features.language.generation.constrained_decoding import embedded
 from p2pnet.features.language.text import xml_tool_calls
-from p2pnet.features.language.text.tool_calls import (
-    CALLS_MAX,
-    GEMMA,
-    HARMONY,
-    TAG,
-    TAGGED,
-    XML,
-    CallFormat,
-)
+from p2pnet.features.language.text.tool_calls import CALLS_MAX, TAG, TAGGED, CallFormat
 from p2pnet.features.language.text.xml_tool_calls import Schema
 
 _TEXT = r"TEXT: /(.|\n)*/"
@@ -47,7 +39,7 @@ def tool_call_grammar(
         function = tool["function"]
         parameters = function.get("parameters") or {"type": "object"}
         rules += _call(f"call_{number}", function["name"], parameters, call_format)
-    if call_format is HARMONY:
+    if call_format.syntax == "harmony":
         return "\n".join([*_harmony_answer(schema, must), *rules, _TEXT])
     before, between, after = map(
         _literal, (call_format.before, call_format.between, call_format.after)
@@ -58,7 +50,7 @@ def tool_call_grammar(
         start = ["start: calls"]
     elif schema is not None:
         start = ["start: calls | other", f"other: {embedded(schema)}"]
-    elif call_format is GEMMA:
+    elif call_format.syntax == "gemma":
         start = ["start: TEXT ((<|channel> | <channel|> | call) TEXT)*"]
     elif call_format.before == TAGGED.before:  # calls may appear anywhere in the text
         start = [
@@ -73,7 +65,7 @@ def tool_call_grammar(
 
 def _call(rule: str, name: str, parameters: Schema, call_format: CallFormat) -> list[str]:
     """The grammar rules for calling one tool."""
-    if call_format is HARMONY:
+    if call_format.syntax == "harmony":
         recipient = f" to=functions.{name}"
         header = (
             f"(<|channel|> {_literal('commentary' + recipient)}"
@@ -81,10 +73,12 @@ def _call(rule: str, name: str, parameters: Schema, call_format: CallFormat) -> 
             ' (" json" | " "? <|constrain|> "json")?'
         )
         return [f"{rule}: {header} <|message|> {embedded(parameters)}"]
-    if call_format is GEMMA:  # its decoder also reads JSON, for which schemas can be enforced
+    if (
+        call_format.syntax == "gemma"
+    ):  # its decoder also reads JSON, for which schemas can be enforced
         header = _literal(f"call:{name}")
         return [f"{rule}: <|tool_call> {header} {embedded(parameters)} <tool_call|>"]
-    if call_format is XML and (rules := _xml_call(rule, name, parameters)):
+    if call_format.syntax == "xml" and (rules := _xml_call(rule, name, parameters)):
         return rules
     arguments = _relocate(parameters, f"/properties/{call_format.arguments}")
     call = {
@@ -125,12 +119,9 @@ def _xml_call(rule: str, name: str, parameters: Schema) -> list[str]:
     properties, required = parameters.get("properties", {}), parameters.get("required", [])
     if not isinstance(properties, Mapping) or not isinstance(required, list):
         return []
-    free_form = not properties and parameters.get("additionalProperties") is not False
-    if (
-        free_form
-        or set(parameters) - _OBJECT_KEYS
-        or any(str(key) not in properties for key in required)
-    ):
+    any_keys = not properties and parameters.get("additionalProperties") is not False
+    undeclared = any(str(key) not in properties for key in required)
+    if any_keys or undeclared or set(parameters) - _OBJECT_KEYS:
         return []
     rules, sequence = [], [_literal(f"{xml_tool_calls.FUNCTION}{name}>\n")]
     for number, (key, schema) in enumerate(properties.items()):

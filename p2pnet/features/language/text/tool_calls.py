@@ -91,9 +91,7 @@ def with_tools(messages: Sequence[Message], tools: Sequence[Message]) -> Sequenc
     for message in messages:
         role, content = message["role"], message.get("content") or ""
         if calls := message.get("tool_calls"):
-            made = [
-                json.dumps(_call_object(call["function"]), ensure_ascii=False) for call in calls
-            ]
+            made = [_call_json(call["function"]) for call in calls]
             written = TAGGED.before + TAGGED.between.join(made) + TAGGED.after
             content = f"{content}\n{written}".lstrip()
         elif role == "tool":
@@ -112,12 +110,12 @@ def with_tools(messages: Sequence[Message], tools: Sequence[Message]) -> Sequenc
     return found
 
 
-def _call_object(function: Message) -> dict[str, Any]:
+def _call_json(function: Message) -> str:
     arguments = function.get("arguments") or {}
     if isinstance(arguments, str):
         with suppress(ValueError, RecursionError):
             arguments = json.loads(arguments)
-    return {"name": function["name"], "arguments": arguments}
+    return json.dumps({"name": function["name"], "arguments": arguments}, ensure_ascii=False)
 
 
 def before_partial(text: str, *marks: str) -> str:
@@ -200,9 +198,8 @@ class CallReader:
                 yield
             place = len(self._text) - len(rest)
             xml = tagged and rest.startswith(xml_tool_calls.FUNCTION)
-            name, arguments, end = yield from (self._read_xml_head if xml else self._read_head)(
-                place
-            )
+            read_head = self._read_xml_head if xml else self._read_head
+            name, arguments, end = yield from read_head(place)
             if not name or not (tagged or name in self._offered):
                 if called:
                     self._text = rest.removeprefix(TAG_END) if tagged else rest
@@ -324,7 +321,7 @@ class _Nesting:
 def _may_begin_with_mark(text: str) -> bool:
     """Whether the text could still turn out to be a marker for untagged calls."""
     text = text.strip()
-    return any(marker.startswith(text) or text == marker for marker in _MARKS)
+    return any(marker.startswith(text) for marker in _MARKS)
 
 
 def _call(text: str) -> tuple[str, str]:
