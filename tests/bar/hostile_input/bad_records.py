@@ -167,13 +167,13 @@ def bit_of_signature(rng: random.Random) -> tuple[str, common_pb2.Signed]:
     return vnode, _signed(ok.payload, ok.public_key, _flipped(ok.signature, rng))
 
 
-def anothers_signature(rng: random.Random) -> tuple[str, common_pb2.Signed]:
+def foreign_signature(rng: random.Random) -> tuple[str, common_pb2.Signed]:
     vnode = _vnode(rng)
     ok, by = make(vnode), keypair(rng.randrange(10, 20))
     return vnode, _signed(ok.payload, ok.public_key, by.sign(keys.RECORD, ok.payload).signature)
 
 
-def anothers_name(rng: random.Random) -> tuple[str, common_pb2.Signed]:
+def foreign_name(rng: random.Random) -> tuple[str, common_pb2.Signed]:
     vnode = _vnode(rng)
     return vnode, make(vnode, author=keypair(rng.randrange(10, 20)))
 
@@ -254,7 +254,7 @@ def _under(
     return key.hex(), make(vnode, key=key, body=body, term=term)
 
 
-def terms_that_cannot_be(rng: random.Random) -> tuple[str, common_pb2.Signed]:
+def impossible_terms(rng: random.Random) -> tuple[str, common_pb2.Signed]:
     peers = sorted(keypair(n).peer_id for n in range(10, 20))
     grant = rng.choice(
         [
@@ -295,11 +295,11 @@ def network_under_another_name(rng: random.Random) -> tuple[str, common_pb2.Sign
 # Under the wrong key
 
 
-def anothers_key(rng: random.Random) -> tuple[str, common_pb2.Signed]:
+def foreign_key(rng: random.Random) -> tuple[str, common_pb2.Signed]:
     return _vnode(rng), make(_vnode(rng))  # valid, but offered under another key
 
 
-def own_key_says_another(rng: random.Random) -> tuple[str, common_pb2.Signed]:
+def key_mismatch(rng: random.Random) -> tuple[str, common_pb2.Signed]:
     vnode, key = _vnode(rng), record_key(_vnode(rng))
     return key.hex(), make(vnode, key=key)
 
@@ -335,7 +335,7 @@ def _by_another(vnode: str, rng: random.Random) -> common_pb2.Signed:
     return make(vnode, term=term, sequence=sequence, body=body, author=author)
 
 
-def from_long_ago(rng: random.Random) -> tuple[str, common_pb2.Signed]:
+def issued_too_early(rng: random.Random) -> tuple[str, common_pb2.Signed]:
     vnode, ago_ms = _vnode(rng), TTL_S * 1000 + REPLAY_MS + rng.randrange(1, 10**12)
     return vnode, make(vnode, issued_at_ms=WALL_MS - ago_ms)
 
@@ -350,7 +350,7 @@ def expired(rng: random.Random) -> tuple[str, common_pb2.Signed, int]:
     return vnode, make(vnode), TTL_S * 1000 + rng.randrange(10**9)
 
 
-def age_below_zero(rng: random.Random) -> tuple[str, common_pb2.Signed, int]:
+def negative_age(rng: random.Random) -> tuple[str, common_pb2.Signed, int]:
     # The 64-bit patterns of -1, NaN and infinity, in case a reader interprets them so.
     bits = [(1 << 64) - 1 - rng.randrange(10**6), 0x7FF8 << 48, 0x7FF0 << 48, 1 << 63]
     vnode = _vnode(rng)
@@ -360,7 +360,7 @@ def age_below_zero(rng: random.Random) -> tuple[str, common_pb2.Signed, int]:
 # Out of bounds
 
 
-def life_out_of_bounds(rng: random.Random) -> tuple[str, common_pb2.Signed]:
+def ttl_out_of_bounds(rng: random.Random) -> tuple[str, common_pb2.Signed]:
     vnode = _vnode(rng)
     return vnode, make(vnode, ttl_s=rng.choice([0, TTL_S_MAX + 1, (1 << 32) - 1]))
 
@@ -431,7 +431,7 @@ def other_order(rng: random.Random) -> tuple[str, common_pb2.Signed]:
     return vnode, CLAIMANT.sign(keys.RECORD, moved)
 
 
-def zero_written_out(rng: random.Random) -> tuple[str, common_pb2.Signed]:
+def explicit_default_field(rng: random.Random) -> tuple[str, common_pb2.Signed]:
     vnode = _vnode(rng)
     payload = make(vnode, sequence=0).payload
     at = payload.index(b"\x28", 36)  # before the TTL
@@ -472,18 +472,19 @@ def crowded_set(rng: random.Random) -> tuple[str, common_pb2.Signed, bytes]:
 
 _Made = tuple[str, common_pb2.Signed] | tuple[str, common_pb2.Signed, int | bytes]
 KINDS: tuple[Callable[[random.Random], _Made], ...] = (
-    bit_of_payload, bit_of_signature, anothers_signature, anothers_name, another_domain,
+    bit_of_payload, bit_of_signature, foreign_signature, foreign_name, another_domain,
     acceptance_by_another_host, acceptance_forged, acceptance_for_another_vnode,
     acceptance_for_another_term, acceptance_to_another_claimant, acceptance_of_another_kind,
     granted_to_another, manifest_by_another, manifest_of_another_network, no_manifest,
-    terms_that_cannot_be, more_claims_than_allowed,
+    impossible_terms, more_claims_than_allowed,
     network_not_granted, network_of_another_orchestrator, network_under_another_name,
-    anothers_key, own_key_says_another,
+    foreign_key, key_mismatch,
     rolled_back, rolled_back_by_another, replayed_after_expiry, replayed_claim_of_another,
-    from_long_ago, from_the_future, expired, age_below_zero,
-    life_out_of_bounds, counter_out_of_bounds, unknown_kind, kind_of_another_body,
+    issued_too_early, from_the_future, expired, negative_age,
+    ttl_out_of_bounds, counter_out_of_bounds, unknown_kind, kind_of_another_body,
     over_long_body, over_long_text, unprintable_name,
-    unknown_field, unknown_field_inside, field_twice, long_varint, other_order, zero_written_out,
+    unknown_field, unknown_field_inside, field_twice, long_varint, other_order,
+    explicit_default_field,
     truncated_payload, garbage_payload,
     truncated_set, set_of_another_version, crowded_set,
 )  # fmt: skip

@@ -324,17 +324,17 @@ def _no_ages(patch: pytest.MonkeyPatch) -> None:
 MUTANTS: dict[str, tuple[Callable[[pytest.MonkeyPatch], None], tuple[str, ...]]] = {
     "signatures": (
         _no_signatures,
-        ("anothers_signature", "bit_of_signature"),
+        ("foreign_signature", "bit_of_signature"),
     ),
     "countersignatures": (_no_countersignature, ("acceptance_forged",)),
     "grants": (_no_grant, ("granted_to_another", "network_not_granted")),
-    "keys": (_no_key_check, ("anothers_key",)),
+    "keys": (_no_key_check, ("foreign_key",)),
     "canonical form": (_no_canonical_form, ("unknown_field", "long_varint", "other_order")),
-    "replay bound": (_no_bound_on_replay, ("from_long_ago", "from_the_future")),
+    "replay bound": (_no_bound_on_replay, ("issued_too_early", "from_the_future")),
     "marks": (_no_marks, ("replayed_after_expiry",)),
     "fences": (_no_fences, ("rolled_back_by_another", "replayed_claim_of_another")),
     "order": (_no_order, ("rolled_back",)),
-    "ages": (_no_ages, ("expired", "age_below_zero")),
+    "ages": (_no_ages, ("expired", "negative_age")),
 }
 
 
