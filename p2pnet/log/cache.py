@@ -32,12 +32,12 @@ def open_log(
         MalformedError, ForgedError: the manifest is not that network's, or names no location.
         UsageError: this node cannot use the store; the message says why.
     """
-    parsed_manifest = open_manifest_of(network_id, manifest)
-    if parsed_manifest.keepers:
-        return LogOnPeers(swarm, network_id, parsed_manifest.keepers, log_replicas[:HINTS_MAX])
-    if not parsed_manifest.state_url:
+    parsed = open_manifest_of(network_id, manifest)
+    if parsed.keepers:
+        return LogOnPeers(swarm, network_id, parsed.keepers, log_replicas[:HINTS_MAX])
+    if not parsed.state_url:
         raise MalformedError("a manifest names neither replicas nor a store for the log")
-    return LogInStore(open_store(parsed_manifest.state_url), network_id)
+    return LogInStore(open_store(parsed.state_url), network_id)
 
 
 class LogCache:

@@ -202,15 +202,15 @@ class Controller:
                 self.training.handle(event)
 
     def _host_replied(self, event: m.HostReplied | m.HostFailed) -> None:
-        network, host = self.network, event.asked.host
+        network, host = self.network, event.call.host
         failed = event if isinstance(event, m.HostFailed) else None
-        match event.asked.request:
-            case pnode_pb2.AllocateRequest() as asked:
-                if self._recovery.pending.awaits(host, asked.epoch):
+        match event.call.request:
+            case pnode_pb2.AllocateRequest() as request:
+                if self._recovery.pending.awaits(host, request.epoch):
                     self._check_for_newer_claim(failed)
                     self._recovery.host_replied(event)
-            case pnode_pb2.HeartbeatRequest() as asked:
-                if asked.epoch == network.term and network.ready:
+            case pnode_pb2.HeartbeatRequest() as request:
+                if request.epoch == network.term and network.ready:
                     self._heartbeats.host_replied(event)
                     self._check_for_newer_claim(failed)
             case pnode_pb2.ReadyRequest():
@@ -370,8 +370,8 @@ class Controller:
 
     def _next_entry(self) -> tuple[Entry, common_pb2.Signed] | None:
         network = self.network
-        if asked := self._requests.entry():
-            return asked
+        if requested := self._requests.entry():
+            return requested
         if verdict := self._log.verdict():
             return Entry.VERDICT, verdict
         if network.phase not in (Phase.CLAIMING, Phase.READY):

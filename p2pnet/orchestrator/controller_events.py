@@ -87,7 +87,7 @@ class Planned:
 class HostReplied:
     """A `CallHost` succeeded."""
 
-    asked: CallHost
+    call: CallHost
     reply: Any
 
 
@@ -95,7 +95,7 @@ class HostReplied:
 class HostFailed:
     """A `CallHost` failed. `code` is the host's `RefusalCode`, or 0 if it did not answer."""
 
-    asked: CallHost
+    call: CallHost
     reason: str
     code: int = 0
 

@@ -178,16 +178,16 @@ JOURNAL_TIMEOUT_S = 20.0
 INTERNAL_ERROR = "internal error in the orchestrator: see its node's log"
 
 
-async def call_host(swarm: Peers, asked: m.CallHost) -> m.HostReplied | m.HostFailed:
+async def call_host(swarm: Peers, call: m.CallHost) -> m.HostReplied | m.HostFailed:
     """Calls a host, and converts the outcome to an event."""
     try:
-        reply: Any = await swarm.call(asked.host, asked.request, timeout_s=asked.timeout_s)
+        reply: Any = await swarm.call(call.host, call.request, timeout_s=call.timeout_s)
     except P2PNetError as error:
-        return m.HostFailed(asked, str(error))
+        return m.HostFailed(call, str(error))
     if reply.HasField("refusal"):
         code = reply.refusal.code or FAILED
-        return m.HostFailed(asked, reply.refusal.detail, code)
-    return m.HostReplied(asked, reply)
+        return m.HostFailed(call, reply.refusal.detail, code)
+    return m.HostReplied(call, reply)
 
 
 OnOver = Callable[["ControllerShell", m.Stopped], None]

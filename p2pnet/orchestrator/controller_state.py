@@ -76,7 +76,7 @@ class ControllerState:
     key: KeyPair
     history: History
     manifest: common_pb2.Signed
-    parsed_manifest: records_pb2.Manifest  # the decoded manifest
+    parsed_manifest: records_pb2.Manifest
     graph: CompiledGraph
     submitted: Mapping[str, common_pb2.BlobRef]
     recover: Callable[[str, str], None]
@@ -180,15 +180,15 @@ class ControllerState:
     @property
     def next_log_replicas(self) -> tuple[str, ...]:
         """The log replicas that the next entry should name; empty for a log in a store."""
-        parsed_manifest, history = self.parsed_manifest, self.history
-        if parsed_manifest.state_url:
+        parsed, history = self.parsed_manifest, self.history
+        if parsed.state_url:
             return ()
         staying = [peer for peer in self.hosts.alive if not self.hosts.is_leaving(peer)]
         return next_log_replicas(
             history.network_id,
-            history.log_replicas or parsed_manifest.keepers,
+            history.log_replicas or parsed.keepers,
             staying or [self.key.peer_id],
-            () if parsed_manifest.any_orchestrator else parsed_manifest.orchestrators,
+            () if parsed.any_orchestrator else parsed.orchestrators,
             self.hosts.relayed,
         )
 

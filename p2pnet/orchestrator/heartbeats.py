@@ -100,7 +100,7 @@ class Heartbeats:
 
     def host_replied(self, event: m.HostReplied | m.HostFailed) -> None:
         """Handles the outcome of a heartbeat."""
-        host = event.asked.host
+        host = event.call.host
         self._beating.pop(host, None)
         if isinstance(event, m.HostReplied):
             self._answered(host, event.reply)

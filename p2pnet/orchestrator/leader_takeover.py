@@ -184,9 +184,9 @@ class LeaderTakeover:
 
     def _answered(self, event: HostReplied | HostFailed, now: float) -> str:
         """Handles the outcome of a lease request; returns the network's id."""
-        network_id: str = event.asked.request.network_id
+        network_id: str = event.call.request.network_id
         watched = self._networks.get(network_id)
-        if watched is None or watched.known.orchestrator != event.asked.host:
+        if watched is None or watched.known.orchestrator != event.call.host:
             return network_id
         watched.asking = False
         watched.ask_at = now + ASK_EVERY_S
@@ -325,10 +325,8 @@ def of_manifest(
 ) -> KnownNetwork | None:
     """Describes a network from another peer's data; None if the manifest is invalid."""
     try:
-        parsed_manifest = open_manifest(manifest)
+        parsed = open_manifest(manifest)
     except RemoteError:
         return None
     network_id = network_id_of(manifest)
-    return KnownNetwork(
-        network_id, manifest, parsed_manifest, term, orchestrator, tuple(log_replicas), ()
-    )
+    return KnownNetwork(network_id, manifest, parsed, term, orchestrator, tuple(log_replicas), ())

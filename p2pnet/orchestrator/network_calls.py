@@ -89,8 +89,8 @@ class NetworkCalls:
         network = self._find(_network_id_in(log_pb2.AccessTerms, request.terms))
         if why := self._too_old(network.state, request.terms):
             raise RefusedError(why, code=BAD_REQUEST)
-        asked = partial(m.StatementRequested, what="access", signed=request.terms)
-        await network.ask(asked, CANCEL_TIMEOUT_S)
+        statement = partial(m.StatementRequested, what="access", signed=request.terms)
+        await network.ask(statement, CANCEL_TIMEOUT_S)
         return pb.AccessReply()
 
     def _too_old(self, state: ControllerState, signed: common_pb2.Signed) -> str:
@@ -113,8 +113,8 @@ class NetworkCalls:
             with suppress(RefusedError):  # the controller then checks the signer itself
                 network.state.permissions.authorize(caller, TRAIN)
                 may = True
-        asked = partial(m.StatementRequested, what="job", signed=request.terms, may_train=may)
-        await network.ask(asked, CANCEL_TIMEOUT_S)
+        statement = partial(m.StatementRequested, what="job", signed=request.terms, may_train=may)
+        await network.ask(statement, CANCEL_TIMEOUT_S)
         return pb.JobReply()
 
     # Training

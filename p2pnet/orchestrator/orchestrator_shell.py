@@ -256,29 +256,28 @@ class Orchestrator:
         log = self._logs.open(target.network_id, target.manifest, target.log_replicas)
         return (await log.history()).copy()
 
-    def _check_may_take(self, network_id: str, parsed_manifest: records_pb2.Manifest) -> None:
+    def _check_may_take(self, network_id: str, parsed: records_pb2.Manifest) -> None:
         """Raises RefusedError if this node must not orchestrate the network."""
         if self._draining:
             raise RefusedError("this peer is leaving", code=DRAINING)
         if len(self._networks) >= NETWORKS_MAX:
             raise RefusedError(f"this orchestrator already has {NETWORKS_MAX} networks")
-        if not grants(parsed_manifest, self._swarm.keypair.peer_id):
+        if not grants(parsed, self._swarm.keypair.peer_id):
             raise RefusedError(
                 "the network's owner does not let this peer orchestrate it", code=NOT_GRANTED
             )
-        if parsed_manifest.state_url not in ("", self._state_url):
+        if parsed.state_url not in ("", self._state_url):
             # Only this machine's user decides which directories are written to.
             raise RefusedError(
-                f"this peer was not started with --state {parsed_manifest.state_url}",
-                code=NOT_GRANTED,
+                f"this peer was not started with --state {parsed.state_url}", code=NOT_GRANTED
             )
-        if why := self._serves(network_id, parsed_manifest.owner):
+        if why := self._serves(network_id, parsed.owner):
             raise RefusedError(why, code=NOT_IN_SERVICE)
 
     def _start_controller(
         self,
         signed: common_pb2.Signed,
-        parsed_manifest: records_pb2.Manifest,
+        parsed: records_pb2.Manifest,
         graph: CompiledGraph,
         history: History,
         states: Mapping[str, common_pb2.BlobRef],
@@ -286,7 +285,7 @@ class Orchestrator:
     ) -> ControllerShell:
         network_id = history.network_id
         assert network_id not in self._networks
-        self._check_may_take(network_id, parsed_manifest)
+        self._check_may_take(network_id, parsed)
         key, verifier = self._swarm.keypair, self._verifier_for(graph)
         core = Controller(key, history, signed, graph, states=states, step=step, verifier=verifier)
         log = self._logs.take(network_id, signed)
@@ -345,8 +344,8 @@ class Orchestrator:
             manifest=state.manifest,
         )
         for peer_id in self._takeover.successors(state.history)[:SUCCESSORS_ASKED]:
-            asked = m.CallHost(peer_id, request, SUCCEED_TIMEOUT_S)
-            if isinstance(answer := await call_host(self._swarm, asked), m.HostReplied):
+            call = m.CallHost(peer_id, request, SUCCEED_TIMEOUT_S)
+            if isinstance(answer := await call_host(self._swarm, call), m.HostReplied):
                 return True
             logger.info("peer %s does not take over: %s", short(peer_id), answer.reason)
         return False

@@ -293,7 +293,7 @@ class Recovery:
 
     def host_replied(self, event: m.HostReplied | m.HostFailed) -> None:
         """Handles a host's answer to its allocation."""
-        host = event.asked.host
+        host = event.call.host
         if isinstance(event, m.HostReplied):
             was_last = self.pending.accepted(host, event.reply.acceptances)
         else:

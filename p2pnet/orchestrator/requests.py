@@ -54,11 +54,11 @@ class PendingRequests:
         return [request for request in self._waiting.values() if isinstance(request, kind)]
 
     def _answer(
-        self, asked: m.Request, code: common_pb2.RefusalCode | None = None, why: str = ""
+        self, request: m.Request, code: common_pb2.RefusalCode | None = None, why: str = ""
     ) -> None:
-        del self._waiting[asked.ask]
-        self._snapshots_until.pop(asked.ask, None)
-        self._network.answer(asked.ask, code, why)
+        del self._waiting[request.ask]
+        self._snapshots_until.pop(request.ask, None)
+        self._network.answer(request.ask, code, why)
 
     def deadline(self) -> float | None:
         """When the next snapshot request times out."""
@@ -67,23 +67,23 @@ class PendingRequests:
     def tick(self) -> None:
         """Refuses snapshot requests that have timed out."""
         network = self._network
-        for asked in self._all(m.SnapshotRequested):
-            if network.now >= self._snapshots_until[asked.ask]:
+        for request in self._all(m.SnapshotRequested):
+            if network.now >= self._snapshots_until[request.ask]:
                 why = f"{network.graph.name} is {network.state}: {network.detail}"
-                self._answer(asked, BUSY, why)
+                self._answer(request, BUSY, why)
 
     def serve_snapshots(self, training: TrainingStrategy) -> None:
         """Starts requested snapshots, or confirms committed ones. The network is ready."""
         network, committed = self._network, self._network.history.commit is not None
-        for asked in self._all(m.SnapshotRequested):
+        for request in self._all(m.SnapshotRequested):
             if network.feeder.is_feeding and not committed:
                 why = (
                     f"{network.graph.name} has no commit yet: try again once it has trained for "
                     f"{network.graph.cut_every} steps"
                 )
-                self._answer(asked, BUSY, why)
+                self._answer(request, BUSY, why)
             elif committed and (network.feeder.is_feeding or not training.has_uncommitted_work):
-                self._answer(asked)
+                self._answer(request)
             else:
                 training.snapshot_now()
 
@@ -92,9 +92,9 @@ class PendingRequests:
         network = self._network
         hosts = {*network.placement.values()}
         kept_by = network.history.log_replicas if network.lost_log_replica else ()
-        for asked in self._all(m.HostLeaving):
-            if asked.peer_id not in hosts and asked.peer_id not in kept_by:
-                self._answer(asked)
+        for request in self._all(m.HostLeaving):
+            if request.peer_id not in hosts and request.peer_id not in kept_by:
+                self._answer(request)
         leaving = (request.peer_id for request in self._all(m.HostLeaving))
         return next((peer for peer in leaving if peer in hosts), "")
 
@@ -108,30 +108,30 @@ class PendingRequests:
                 return Entry.CLOSING, entry
             except RemoteError as error:
                 self._answer(closing, NOT_GRANTED, str(error))
-        for asked in self._all(m.StatementRequested) if network.term else ():
+        for request in self._all(m.StatementRequested) if network.term else ():
             try:
-                return Entry.STATEMENT, self._statement(asked)
+                return Entry.STATEMENT, self._statement(request)
             except RemoteError as error:
-                self._answer(asked, BAD_REQUEST, str(error))
+                self._answer(request, BAD_REQUEST, str(error))
         return None
 
-    def _statement(self, asked: m.StatementRequested) -> common_pb2.Signed:
+    def _statement(self, request: m.StatementRequested) -> common_pb2.Signed:
         """Builds the entry for a user's statement; raises RemoteError if it would be void."""
         network = self._network
-        new = new_job_entry if asked.what == "job" else new_access_entry
-        entry = new(network.history, network.key, asked.signed)
-        if asked.what == "job":
-            self._check_job(asked)
+        new = new_job_entry if request.what == "job" else new_access_entry
+        entry = new(network.history, network.key, request.signed)
+        if request.what == "job":
+            self._check_job(request)
         check_new_entry(entry, network.history)
         return entry
 
-    def _check_job(self, asked: m.StatementRequested) -> None:
+    def _check_job(self, request: m.StatementRequested) -> None:
         """Raises RemoteError if the signer may not start a job, or the network is busy."""
         network = self._network
-        signer, terms = open_job(asked.signed, network.network_id)
+        signer, terms = open_job(request.signed, network.network_id)
         if terms.HasField("end") or terms.HasField("score"):
             return
-        exempt = (signer,) if asked.may_train else ()
+        exempt = (signer,) if request.may_train else ()
         network.permissions.authorize(Signer((signer,)), TRAIN, exempt)
         feeder = network.feeder
         # a stopped job's feeder is about to leave

@@ -137,7 +137,7 @@ def named(graph: CompiledGraph, x: Any) -> dict[str, Array]:
     return given
 
 
-def checked(graph: CompiledGraph, x: Any, y: Any) -> StepBatch:
+def validate_batch(graph: CompiledGraph, x: Any, y: Any) -> StepBatch:
     """Converts and validates a batch; `x` is as for `named`. Raises UsageError."""
     inputs = {name: fitted(graph, name, array) for name, array in named(graph, x).items()}
     target = fitted(graph, TARGET, as_array(y))
@@ -159,7 +159,7 @@ def checked(graph: CompiledGraph, x: Any, y: Any) -> StepBatch:
     return StepBatch(inputs, target)
 
 
-def checked_parts(graph: CompiledGraph, batches: Mapping[str, Sequence[Array]]) -> PartsBatch:
+def validate_parts(graph: CompiledGraph, batches: Mapping[str, Sequence[Array]]) -> PartsBatch:
     """Validates the batches of single subgraphs, whose sizes may differ. Raises UsageError."""
     found = {}
     for name, arrays in batches.items():

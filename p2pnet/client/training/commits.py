@@ -138,22 +138,20 @@ async def _holds(session: Session, holder: str, digest: bytes) -> bool:
     return first is not None and first.refusal.code in (0, REFUSAL_CODE_NO_ACCESS)
 
 
-def _chosen(name: str, history: History, asked: int | None) -> int:
-    """Returns the step to revert to. If `asked` is not kept, the error names the nearest steps."""
+def _chosen(name: str, history: History, wanted: int | None) -> int:
+    """Returns the step to revert to. If `wanted` is not kept, the error names the nearest steps."""
     steps = history.earlier
     if not steps:
         raise UsageError(f"{name} has no earlier commit whose states are kept")
-    if asked is None:
+    if wanted is None:
         before = history.before
         return steps[-1] if before is None else int(before.step)
-    if asked in steps:
-        return asked
+    if wanted in steps:
+        return wanted
     here = 0 if history.commit is None else int(history.commit.step)
-    if asked >= here:
+    if wanted >= here:
         raise UsageError(f"the last commit of {name} is of step {here}: choose an earlier one")
-    after = bisect(steps, asked)
+    after = bisect(steps, wanted)
     near = steps[max(0, after - 1) : after + 1]
-    nearest = "nearest is" if len(near) == 1 else "nearest are"
-    raise NotFoundError(
-        f"no commit of step {asked} of {name} is kept: the {nearest} {' and '.join(map(str, near))}"
-    )
+    nearest = f"{'is' if len(near) == 1 else 'are'} {' and '.join(map(str, near))}"
+    raise NotFoundError(f"no commit of step {wanted} of {name} is kept: the nearest {nearest}")

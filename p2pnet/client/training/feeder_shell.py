@@ -19,7 +19,7 @@ from p2pnet.client.connection import raise_refusal
 from p2pnet.client.session import NetworkInfo, Session
 from p2pnet.client.training import feeder_events as ev
 from p2pnet.client.training.batch_sender import BatchSender
-from p2pnet.client.training.batches import PartsBatch, StepBatch, answers, checked, digests
+from p2pnet.client.training.batches import PartsBatch, StepBatch, answers, digests, validate_batch
 from p2pnet.client.training.feeder import FeederCore
 from p2pnet.errors import (
     LocalError,
@@ -114,7 +114,7 @@ class TrainingRun:
 
     async def give(self, inputs: Any, target: Any) -> asyncio.Future[ev.StepResult]:
         """Validates a batch, and passes it to `enqueue`."""
-        return await self.enqueue(checked(await self.start(), inputs, target))
+        return await self.enqueue(validate_batch(await self.start(), inputs, target))
 
     async def enqueue(self, content: StepBatch | PartsBatch) -> asyncio.Future[ev.StepResult]:
         """Queues the next step's validated batch; the future has its result once it is decided."""

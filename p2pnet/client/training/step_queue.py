@@ -9,7 +9,13 @@ from typing import Any
 
 from p2pnet.client.connection import STEP_TIMEOUT_S, with_timeout
 from p2pnet.client.network_handle import NetworkHandle
-from p2pnet.client.training.batches import PartsBatch, StepBatch, as_array, checked, checked_parts
+from p2pnet.client.training.batches import (
+    PartsBatch,
+    StepBatch,
+    as_array,
+    validate_batch,
+    validate_parts,
+)
 from p2pnet.client.training.feeder_events import StepResult
 from p2pnet.client.training.feeder_shell import TrainingRun
 from p2pnet.errors import UsageError
@@ -57,11 +63,11 @@ class StepQueue:
     async def give(self, x: Any, y: Any) -> QueuedBatch:
         """Queues a batch. Waits for space in the queue, but not until the step is decided."""
         target = as_array(y)
-        return await self._queue(len(target), lambda graph: checked(graph, x, target))
+        return await self._queue(len(target), lambda graph: validate_batch(graph, x, target))
 
-    async def give_parts(self, batches: Mapping[str, Sequence[Array]]) -> QueuedBatch:
+    async def enqueue_parts(self, batches: Mapping[str, Sequence[Array]]) -> QueuedBatch:
         """Queues a step that trains single subgraphs, given their inputs and output gradients."""
-        return await self._queue(0, lambda graph: checked_parts(graph, batches))
+        return await self._queue(0, lambda graph: validate_parts(graph, batches))
 
     async def last_step(self) -> int:
         """Returns the network's last step. Nobody else can train it from now until `finish`."""

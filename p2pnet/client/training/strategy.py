@@ -10,7 +10,7 @@ import numpy as np
 
 from p2pnet.client import datasets
 from p2pnet.client.network_handle import NetworkHandle
-from p2pnet.client.training.batches import async_batches, checked
+from p2pnet.client.training.batches import async_batches, validate_batch
 from p2pnet.client.training.drivers import BatchDriver, RunProgress, StepDriver
 from p2pnet.client.training.step_queue import StepQueue
 from p2pnet.data.datasets import batches
@@ -98,7 +98,7 @@ def fit_job_data(graph: CompiledGraph, data: DiskDataset, batch_size: int) -> tu
     try:
         x, y = fit(graph, data.x, data.y)
         inputs, target = (np.repeat(array[:1], batch_size, axis=0) for array in (x, y))
-        checked(graph, inputs, target)
+        validate_batch(graph, inputs, target)
     except UsageError as error:
         raise BatchError(str(error)) from None
     return x, y

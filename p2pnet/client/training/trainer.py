@@ -276,7 +276,7 @@ class NetworkTrainer:
             )
             return dict(zip(arrays, await asyncio.gather(*calls), strict=True))
 
-        return await self._step_with_gradients(lambda: self.steps.give_parts(arrays), fetch)
+        return await self._step_with_gradients(lambda: self.steps.enqueue_parts(arrays), fetch)
 
     async def parts(self) -> SubgraphCalls:
         """Returns an object that calls single nodes and groups, if the owner allows that."""
@@ -296,13 +296,13 @@ class NetworkTrainer:
 
     async def _step_with_gradients(
         self,
-        give: Callable[[], Awaitable[QueuedBatch]],
+        enqueue: Callable[[], Awaitable[QueuedBatch]],
         fetch: Callable[[QueuedBatch], Awaitable[T]],
     ) -> T:
-        """Queues a step with `give`, then returns its gradients from `fetch`."""
+        """Queues a step with `enqueue`, then returns its gradients from `fetch`."""
         early: asyncio.Future[T] | None = None
         try:
-            queued = await give()
+            queued = await enqueue()
             # A step is computed well before it is decided, so fetching now saves a round trip.
             early = asyncio.ensure_future(fetch(queued))
             await with_timeout(queued.result, STEP_TIMEOUT_S)

@@ -154,7 +154,7 @@ class DilocoTraining(TrainingStrategy):
         if not self._wanted:
             times += [self._workers.by_peer[peer].at for peer in self._pending_verifiers()]
             return min(times, default=None)
-        times += [peer.at for peer in self._workers.by_peer.values() if not peer.asked]
+        times += [peer.at for peer in self._workers.by_peer.values() if not peer.is_polled]
         if any(peer not in self._workers.by_peer for peer in self._network.hosts.alive):
             times.append(now)
         if self._open:
@@ -201,10 +201,10 @@ class DilocoTraining(TrainingStrategy):
             since = min((int(c.step) for c in network.history.commits.commits), default=0)
             for found in self._verifier.reassign(self._workers.verifiers(), now, since):
                 self._apply_finding(found)
-        count = sum(p.ready or p.asked for p in self._workers.by_peer.values())
+        count = sum(p.ready or p.is_polled for p in self._workers.by_peer.values())
         for peer in network.hosts.alive:
             worker = self._workers.by_peer.setdefault(peer, Participant(heard_at=now))
-            if worker.asked or now < worker.at:
+            if worker.is_polled or now < worker.at:
                 continue
             if network.hosts.may_host(peer, now) and (worker.ready or count < rounds.TRAINERS_MAX):
                 count += not worker.ready
@@ -214,27 +214,30 @@ class DilocoTraining(TrainingStrategy):
 
     def host_replied(self, event: m.HostReplied | m.HostFailed) -> None:
         """Handles a reply to a poll, or to a request to store or load states."""
-        if isinstance(event.asked.request, vnode_pb2.SaveRequest):
+        if isinstance(event.call.request, vnode_pb2.SaveRequest):
             if isinstance(self.commits.host_replied(event), Saved):
                 self._network.flush_log()
             return
-        if isinstance(event.asked.request, vnode_pb2.LoadRequest):
-            is_now = event.asked.request.epoch == self._network.term
+        if isinstance(event.call.request, vnode_pb2.LoadRequest):
+            is_now = event.call.request.epoch == self._network.term
             if isinstance(event, m.HostFailed) and is_now:  # a recovery reloads the commit
-                self._network.recover(event.reason, event.asked.host)
+                self._network.recover(event.reason, event.call.host)
             return
-        host, now = event.asked.host, self._network.now
-        asked = cast(pnode_pb2.RoundRequest, event.asked.request)
+        host, now = event.call.host, self._network.now
+        request = cast(pnode_pb2.RoundRequest, event.call.request)
         worker = self._workers.by_peer.get(host)
         if worker is None:
             return
-        worker.asked, is_now = False, asked.after_step == self._after and self._open is not None
+        worker.is_polled, is_now = (
+            False,
+            request.after_step == self._after and self._open is not None,
+        )
         if isinstance(event, m.HostFailed):
             may_wait = event.code in (0, BUSY)
             if may_wait and now < worker.heard_at + SILENT_S:
                 worker.at = now + EVERY_S
             else:
-                self._workers.refused(host, event.code, event.reason, int(asked.after_step))
+                self._workers.refused(host, event.code, event.reason, int(request.after_step))
                 if is_now:
                     self._feed_round(rounds.Failed(host, event.reason))
                 if error := self._workers.final_error():
@@ -245,12 +248,12 @@ class DilocoTraining(TrainingStrategy):
         worker.heard_at, worker.ready, worker.why = now, reply.ready or worker.ready, ""
         worker.kind, worker.invited, worker.code = reply.fingerprint, True, 0
         if reply.HasField("repeated"):
-            self._recomputed(host, asked, reply)
+            self._recomputed(host, request, reply)
         takes_part = self._round is not None and host in self._round.peers
         if is_now and takes_part:
-            if not self._units and (host in self._made or not asked.samples):
+            if not self._units and (host in self._made or not request.samples):
                 worker.at = now + WAITING_EVERY_S
-            self._take_reply(host, worker, asked, reply)
+            self._take_reply(host, worker, request, reply)
         elif takes_part and self._open:
             worker.at = now  # that poll was about the previous round
         elif reply.ready:
@@ -333,24 +336,24 @@ class DilocoTraining(TrainingStrategy):
             next_samples=self._shares().get(peer, 0) if over and self._has_next_round else 0,
             repeat=None if case is None else case.made.signed,
         )
-        worker.asked, worker.invited, worker.at = True, not worker.why, network.now + EVERY_S
+        worker.is_polled, worker.invited, worker.at = True, not worker.why, network.now + EVERY_S
         network.out.append(m.CallHost(peer, request, ASK_TIMEOUT_S))
 
     def _take_reply(
         self,
         host: str,
         worker: Participant,
-        asked: pnode_pb2.RoundRequest,
+        request: pnode_pb2.RoundRequest,
         reply: pnode_pb2.RoundReply,
     ) -> None:
         """Handles a reply from a peer of the current round."""
         network = self._network
-        if asked.over and list(asked.units) == list(self._units) and _has_outer_step(reply):
+        if request.over and list(request.units) == list(self._units) and _has_outer_step(reply):
             worker.states = dict(reply.states)
             digest = _digest(worker.states) if worker.states else b""
             told = rounds.OuterStepDone(host, digest, tuple(reply.missing), tuple(reply.invalid))
             self._feed_round(told)
-        elif not asked.samples:
+        elif not request.samples:
             return
         elif reply.HasField("unit") and host not in self._made:
             try:
@@ -387,16 +390,16 @@ class DilocoTraining(TrainingStrategy):
             return []
         busy = {case.by for case in self._verifier.cases if network.now < case.until}
         here = busy & self._workers.by_peer.keys() & set(network.hosts.alive)
-        return [peer for peer in sorted(here) if not self._workers.by_peer[peer].asked]
+        return [peer for peer in sorted(here) if not self._workers.by_peer[peer].is_polled]
 
     def _recomputed(
-        self, host: str, asked: pnode_pb2.RoundRequest, reply: pnode_pb2.RoundReply
+        self, host: str, request: pnode_pb2.RoundRequest, reply: pnode_pb2.RoundReply
     ) -> None:
         assert self._verifier is not None
-        case = next((c for c in self._verifier.cases if c.made.signed == asked.repeat), None)
+        case = next((c for c in self._verifier.cases if c.made.signed == request.repeat), None)
         if case is None or case.by != host:
             return
-        first = pnode_pb2.Unit.FromString(asked.repeat.payload)
+        first = pnode_pb2.Unit.FromString(request.repeat.payload)
         try:
             peer, unit = rounds.open_unit(
                 reply.repeated, self._network.network_id, (first.base,), case.made.peer

@@ -22,7 +22,7 @@ class Participant:
     """A worker, or a candidate for one. Times are on the node's clock."""
 
     at: float = 0.0  # when it is polled next
-    asked: bool = False
+    is_polled: bool = False
     invited: bool = False  # it was polled and has not refused
     ready: bool = False
     kind: str = ""  # its rounding fingerprint

@@ -199,14 +199,14 @@ class DilocoWorker(RoundWorker):
                 local.work = self._spawn(local, self._begin(network_id, entry, local))
             return
         if request.over:
-            asked = tuple(unit.payload for unit in request.units)
-            if asked != local.asked:
+            counted = tuple(unit.payload for unit in request.units)
+            if counted != local.counted:
                 # It is too late for this host's own result, or the set of counted results has
                 # changed.
                 for work in filter(None, (local.work, local.trains)):
                     work.cancel()
                 entry.drop_ahead()
-                local.asked, local.result = asked, None
+                local.counted, local.result = counted, None
                 busy = False
             if local.result is None and not busy:
                 local.work = self._spawn(local, self._outer_step(entry, local, local.base, request))

@@ -53,7 +53,7 @@ class LocalRound:
         steps, seconds, unit: the inner loop's progress, duration and signed result.
         updates: the fetched pseudo-gradients by peer, each with its number of samples.
         fetches: the tasks that fetch the others, limited by `fetch_slots`.
-        asked, result: the units of the requested outer step, and its result.
+        counted, result: the units of the requested outer step, and its result.
         stored: digests of the blobs stored for this round.
     """
 
@@ -71,7 +71,7 @@ class LocalRound:
     fetch_slots: asyncio.Semaphore = field(
         default_factory=lambda: asyncio.Semaphore(FETCHED_AT_ONCE)
     )
-    asked: tuple[bytes, ...] = ()
+    counted: tuple[bytes, ...] = ()
     result: pnode_pb2.RoundReply | None = None
     stored: list[bytes] = field(default_factory=list)
     problem: RefusedError | None = None

@@ -130,22 +130,22 @@ def difference(ours: bytes, theirs: bytes) -> float:
 
 
 def commits_between(
-    name: str, commits: Sequence[Commit], asked: tuple[int, int] | None
+    name: str, commits: Sequence[Commit], wanted: tuple[int, int] | None
 ) -> Sequence[Commit]:
     """Selects the commits from one step to another, by default the last two. Raises UsageError."""
     if len(commits) < 2:
         raise UsageError(f"{name} has no commit yet: there is nothing to replay")
-    if asked is None:
+    if wanted is None:
         return commits[-2:]
     steps = [commit.step for commit in commits]
-    for step in asked:
+    for step in wanted:
         if step not in steps:
             shown = ", ".join(map(str, steps[-_NAMED_MAX:]))
             earlier = "earlier ones, " if len(steps) > _NAMED_MAX else ""
             raise UsageError(f"{name} has no commit of step {step}, but of {earlier}{shown}")
-    first, last = map(steps.index, asked)
+    first, last = map(steps.index, wanted)
     if first >= last:
         raise UsageError(
-            f"step {asked[1]} is not after step {asked[0]}: name the earlier one first"
+            f"step {wanted[1]} is not after step {wanted[0]}: name the earlier one first"
         )
     return commits[first : last + 1]

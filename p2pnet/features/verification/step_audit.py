@@ -14,7 +14,7 @@ from p2pnet.base.keys import sha256
 from p2pnet.client.inspection.explain import read_log
 from p2pnet.client.session import NetworkInfo, Session
 from p2pnet.client.training.audits import Audit
-from p2pnet.client.training.batches import StepBatch, async_batches, checked, split
+from p2pnet.client.training.batches import StepBatch, async_batches, split, validate_batch
 from p2pnet.client.training.epochs import EpochBatches, epochs_of
 from p2pnet.errors import (
     ForgedError,
@@ -121,7 +121,7 @@ class StepReplayer(Replayer):
         for number in range(1, self.run.epochs + 1):
             async with aclosing(async_batches(epochs.of(number))) as batches:
                 async for x, y in batches:
-                    yield checked(self.graph, x, y)
+                    yield validate_batch(self.graph, x, y)
 
     async def _restart(self, states: Mapping[str, bytes], step: int) -> None:
         from p2pnet.features.verification.replay import Replay  # imports torch

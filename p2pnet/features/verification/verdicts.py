@@ -20,9 +20,9 @@ from p2pnet.v1 import log_pb2
 from p2pnet.v1.orchestrator_pb2 import StepStatement
 
 
-def quarantined(checked: Sequence[VerifiedEntry]) -> list[dict[str, Any]]:
+def quarantined(log: Sequence[VerifiedEntry]) -> list[dict[str, Any]]:
     """The hosts in quarantine, each with the last step at which it was found faulty."""
-    verdicts, step = _verdicts(checked)
+    verdicts, step = _verdicts(log)
     until = quarantine_ends(verdicts)
     return [
         {
@@ -36,9 +36,9 @@ def quarantined(checked: Sequence[VerifiedEntry]) -> list[dict[str, Any]]:
     ]
 
 
-def lies(checked: Sequence[VerifiedEntry], peer_id: str) -> list[dict[str, Any]]:
+def lies(log: Sequence[VerifiedEntry], peer_id: str) -> list[dict[str, Any]]:
     """All verdicts against a host, with witnesses and tensors. Raises NotFoundError."""
-    found = [v for v in _verdicts(checked)[0] if v.host == peer_id]
+    found = [v for v in _verdicts(log)[0] if v.host == peer_id]
     if not found:
         raise NotFoundError(f"no verdict against {peer_id}: see `p2pnet quarantine list`")
     return [
@@ -48,11 +48,11 @@ def lies(checked: Sequence[VerifiedEntry], peer_id: str) -> list[dict[str, Any]]
     ]
 
 
-def _verdicts(checked: Sequence[VerifiedEntry]) -> tuple[list[log_pb2.Verdict], int]:
+def _verdicts(log: Sequence[VerifiedEntry]) -> tuple[list[log_pb2.Verdict], int]:
     """The verdicts that are valid and not pardoned, and the last committed step."""
     verdicts: list[log_pb2.Verdict] = []
     step = 0
-    for each in checked:
+    for each in log:
         match each.entry.WhichOneof("what"):
             case "verdict" if not each.void:
                 verdicts.append(each.entry.verdict)
@@ -77,8 +77,8 @@ def _differences(verdict: log_pb2.Verdict) -> tuple[list[str], list[str]]:
     return [keys.peer_id_of(each.public_key) for each in verdict.statements[1:]], sorted(names)
 
 
-def credits(checked: Sequence[VerifiedEntry], graph: CompiledGraph) -> list[dict[str, Any]]:
+def credits(log: Sequence[VerifiedEntry], graph: CompiledGraph) -> list[dict[str, Any]]:
     """Each host's work in committed steps, largest first."""
-    found = log_credits((each.entry for each in checked if not each.void), graph)
+    found = log_credits((each.entry for each in log if not each.void), graph)
     found.sort(key=lambda row: (-row.flops_per_sample, row.peer_id))
     return [fields(row, "peer_id steps flops_per_sample stored_bytes") for row in found]

@@ -152,19 +152,19 @@ class VerifiedSteps(StepVerifier):
 
     def compared(self, event: m.HostReplied | m.HostFailed) -> Approved | None:
         """Takes a verifier's reply; approves the step once all replies agree."""
-        asked: vnode_pb2.CompareRequest = event.asked.request
-        network, by, step = self._network, event.asked.host, int(asked.step)
-        if not network.ready or asked.epoch != network.term:
+        request: vnode_pb2.CompareRequest = event.call.request
+        network, by, step = self._network, event.call.host, int(request.step)
+        if not network.ready or request.epoch != network.term:
             return None
         if isinstance(event, m.HostFailed):
-            network.hosts.blame(asked.host, by, network.now)
+            network.hosts.blame(request.host, by, network.now)
             why = f"peer {short(by)} cannot verify step {step}: {event.reason}"
             network.recover(why, "")
             return None
         is_wrong = bool(event.reply.wrong)
-        found = self._core.compared(self._point(step), by, asked.host, is_wrong=is_wrong)
+        found = self._core.compared(self._point(step), by, request.host, is_wrong=is_wrong)
         if isinstance(found, Disputed):
-            verdicts = self._core.hosts_disagree(asked.host, by)
+            verdicts = self._core.hosts_disagree(request.host, by)
             self._dispute(step, verdicts, found.suspects)
             return None
         return None if found is None else Approved(step)

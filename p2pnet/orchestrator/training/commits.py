@@ -137,14 +137,14 @@ class Commits:
 
     def host_replied(self, event: m.HostReplied | m.HostFailed) -> Saved | Unsaved | None:
         """Handles the reply to a `SaveRequest`; returns the snapshot's outcome once known."""
-        asked: vnode_pb2.SaveRequest = event.asked.request
-        host, step = event.asked.host, int(asked.step)
+        request: vnode_pb2.SaveRequest = event.call.request
+        host, step = event.call.host, int(request.step)
         if isinstance(event, m.HostFailed):
-            return self._failed(host, asked, event.reason, event.code)
+            return self._failed(host, request, event.reason, event.code)
         if not self._network.ready:
             return None
         try:
-            snapshot = self._snapshots.host_stored(host, asked.epoch, step, event.reply.states)
+            snapshot = self._snapshots.host_stored(host, request.epoch, step, event.reply.states)
         except StatesDiffer as error:
             self._snapshots.forget_storing()
             if self.verifier is None:
@@ -154,7 +154,7 @@ class Commits:
             return None
         except ValueError as error:
             self._network.hosts.exclude_temporarily(host, self._network.now)
-            return self._failed(host, asked, str(error), 0)
+            return self._failed(host, request, str(error), 0)
         if snapshot is None:
             return None
         if self.verifier is not None:
@@ -162,10 +162,10 @@ class Commits:
         return Saved(snapshot.step)
 
     def _failed(
-        self, host: str, asked: vnode_pb2.SaveRequest, reason: str, code: int
+        self, host: str, request: vnode_pb2.SaveRequest, reason: str, code: int
     ) -> Unsaved | None:
-        network, step = self._network, int(asked.step)
-        if not self._snapshots.is_for(asked.epoch, step):
+        network, step = self._network, int(request.step)
+        if not self._snapshots.is_for(request.epoch, step):
             return None
         if code == NO_MEMORY:
             # A new term would not free space, and would lose the steps since the last commit.

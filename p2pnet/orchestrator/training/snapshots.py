@@ -51,7 +51,7 @@ class _Storing:
     term: int
     step: int
     result: Decide | None
-    asked: dict[str, dict[tuple[str, ...], None]]  # host -> the VNodes of each request
+    requested: dict[str, dict[tuple[str, ...], None]]  # host -> the VNodes of each request
     waiting: dict[str, None]  # VNodes that are not stored yet
     witnesses: dict[str, str]  # VNode -> a second host, whose state must match
     states: dict[str, common_pb2.BlobRef] = field(default_factory=dict)
@@ -114,7 +114,7 @@ class Snapshots:
             wanted[vnode] = (*wanted.get(vnode, ()), host)
         requests = by_host(wanted)
         for host, vnodes in requests.items():
-            snapshot.asked.setdefault(host, {})[vnodes] = None
+            snapshot.requested.setdefault(host, {})[vnodes] = None
         return requests
 
     def host_stored(self, host: str, term: int, step: int, states: States) -> StoredSnapshot | None:
@@ -125,9 +125,9 @@ class Snapshots:
             StatesDiffer: two replicas have stored different states.
         """
         snapshot = self._storing
-        if snapshot is None or not self.is_for(term, step) or host not in snapshot.asked:
+        if snapshot is None or not self.is_for(term, step) or host not in snapshot.requested:
             return None
-        if tuple(sorted(states)) not in snapshot.asked[host]:
+        if tuple(sorted(states)) not in snapshot.requested[host]:
             raise ValueError("it stored other VNodes than it was asked to")
         for ref in states.values():
             if len(ref.digest) != DIGEST_BYTES or len(ref.holders) > HOLDERS_MAX:

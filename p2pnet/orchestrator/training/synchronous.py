@@ -42,7 +42,7 @@ class SynchronousTraining(TrainingStrategy):
 
     def host_replied(self, event: m.HostReplied | m.HostFailed) -> None:
         """Handles a host's reply to a request to store states or to compare results."""
-        if isinstance(event.asked.request, vnode_pb2.SaveRequest):
+        if isinstance(event.call.request, vnode_pb2.SaveRequest):
             outcome = self.commits.host_replied(event)
             if outcome is not None:
                 self._feed(outcome)

@@ -52,7 +52,7 @@ class Offer:
 
     network_id: str
     manifest: common_pb2.Signed
-    opened: records_pb2.Manifest
+    parsed_manifest: records_pb2.Manifest
     graph: CompiledGraph
     sizes: Mapping[str, int]  # primary VNode -> bytes of memory for the largest batch
     following: Mapping[str, int]  # the same for further replicas
@@ -78,7 +78,7 @@ class Offer:
             term=self.term,
             claimant=self.claimant,
             base_step=base_step,
-            state_url=self.opened.state_url,
+            state_url=self.parsed_manifest.state_url,
             assignment=assignment,
             locations=dict(assignment.placement),
             terms=self.terms,
@@ -112,9 +112,11 @@ def validate_allocation(
         raise bad_request("the allocation and its claim name different VNodes for this peer")
     if sorted(request.standbys) != [vnode for vnode in followed if limits.me in followed[vnode]]:
         raise bad_request("the allocation and its claim name different replicas for this peer")
-    hosts_max = offer.opened.limits.hosts_max
+    hosts_max = offer.parsed_manifest.limits.hosts_max
     if hosts_max and len(entry.claim.hosts) > hosts_max:
-        raise _not_granted(f"the owner of {offer.opened.name} allows only {hosts_max} hosts")
+        raise _not_granted(
+            f"the owner of {offer.parsed_manifest.name} allows only {hosts_max} hosts"
+        )
     return replace(
         offer,
         slot=entry.slot,
@@ -167,7 +169,7 @@ def validate_manifest(
     return Offer(
         network_id=request.network_id,
         manifest=request.manifest,
-        opened=manifest,
+        parsed_manifest=manifest,
         graph=graph,
         sizes={vnode: graph.memory_bytes(vnode) for vnode in request.vnodes},
         following={vnode: graph.memory_bytes(vnode) for vnode in following},
@@ -182,13 +184,13 @@ def validate_history(history: History, limits: Limits, wall_ms: int) -> Offer:
         RemoteError: this host's limits or policy do not allow it.
     """
     assert history.genesis is not None
-    asked = pnode_pb2.ReadyRequest(
+    request = pnode_pb2.ReadyRequest(
         network_id=history.network_id,
         manifest=history.manifest,
         graph=history.genesis.graph,
         vnodes=history.placement,
     )
-    offer = validate_manifest(asked, history.orchestrator, limits, wall_ms)
+    offer = validate_manifest(request, history.orchestrator, limits, wall_ms)
     return replace(offer, term=history.term, terms=history.terms)
 
 

@@ -145,14 +145,14 @@ WAITING_MAX = 16  # calls per network
 class Call:
     """A call that may have to wait until a log is read."""
 
-    asked: m.Asked
+    event: m.Asked
     until: float
     offer: Offer | None = None  # for a validated Allocate or Ready
 
     @property
     def claim(self) -> common_pb2.Signed | None:
         """The claim that came with the call."""
-        request = self.asked.request
+        request = self.event.request
         if isinstance(request, pnode_pb2.AllocateRequest | m.ClaimPresented):
             return request.claim
         return None
@@ -228,9 +228,9 @@ class LogFollower:
 
     def end_read(self) -> tuple[list[Call], list[Call]]:
         """Ends a read; returns the calls that waited for it, and those that came later."""
-        asked, queued = self._waiting, self._queued
+        waiting, queued = self._waiting, self._queued
         self._waiting, self._queued, self.is_read = [], [], False
-        return asked, queued
+        return waiting, queued
 
     def overdue(self, now: float) -> list[Call]:
         """Removes and returns the calls that have timed out."""
@@ -315,11 +315,9 @@ def check_call(net: NetworkRecord | None, term: int, vnode: str, now: float, *, 
     if term > net.position.term:
         raise net.log.unknown(term)
     if now > net.lease_until:
-        raise RefusedError(
-            f"this peer's lease for {tenant.opened.name} has expired: its orchestrator did not "
-            "renew it",
-            code=refusals.LEASE_EXPIRED,
-        )
+        name = tenant.parsed_manifest.name
+        why = f"this peer's lease for {name} has expired: its orchestrator did not renew it"
+        raise RefusedError(why, code=refusals.LEASE_EXPIRED)
 
 
 def check_caller(net: NetworkRecord | None, caller: str, term: int | None) -> None:
@@ -387,4 +385,4 @@ def leaving() -> RefusedError:
 def busy(call: Call, why: str) -> m.Reply:
     """The reply that tells a caller to retry, because answering would take too long."""
     detail = f"{why}: retry in a moment"
-    return m.Reply(call.asked.ask, RefusedError(detail, code=refusals.BUSY))
+    return m.Reply(call.event.ask, RefusedError(detail, code=refusals.BUSY))

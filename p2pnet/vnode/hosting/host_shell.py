@@ -309,31 +309,31 @@ class Host:
         hosted = self._hosted.for_orchestrator(request.network_id, caller.peer_id, request.epoch)
         if any(vnode not in hosted.vnodes for vnode in request.vnodes):
             raise bad_request("this peer does not host all of the VNodes to save")
-        net, asked = hosted.net, dict.fromkeys(request.vnodes)
+        net, vnodes = hosted.net, dict.fromkeys(request.vnodes)
         where = (net.network_id, request.copy_to, net.state_url, net.guard)
         # Frozen states were stored at submission, or by the first snapshot.
         unchanged = {
             vnode: ref
-            for vnode in asked
+            for vnode in vnodes
             if net.graph.is_frozen(vnode)
             and (ref := self._hosted.state_of(net.network_id, vnode)) is not None
         }
-        changed = [vnode for vnode in asked if vnode not in unchanged]
+        changed = [vnode for vnode in vnodes if vnode not in unchanged]
         try:
             states = await hosted.save(request.step, request.norms, changed)
             stores = (
                 self._blobs.keep_copies(unchanged[vnode], *where)
                 if vnode in unchanged
                 else self._blobs.store(states[vnode], *where)
-                for vnode in asked
+                for vnode in vnodes
             )
             refs = await asyncio.gather(*stores)
         except ResourceError as error:
             raise RefusedError(str(error), code=NO_MEMORY) from None
         except (P2PNetError, TimeoutError) as error:
             raise refused(error) from None
-        stored = dict(zip(asked, refs, strict=True))
-        for vnode in filter(net.graph.is_frozen, asked):
+        stored = dict(zip(vnodes, refs, strict=True))
+        for vnode in filter(net.graph.is_frozen, vnodes):
             self._hosted.set_state(net.network_id, vnode, stored[vnode])
         return vnode_pb2.SaveReply(states=stored)
 

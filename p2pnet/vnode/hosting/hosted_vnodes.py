@@ -158,10 +158,10 @@ class Hosting:
 
         For a frozen network, the log's state overrides the one that the orchestrator names.
         """
-        named = self._states.get((network_id, vnode))
+        assigned = self._states.get((network_id, vnode))
         frozen = self.frozen_states(network_id).get(vnode)
-        is_right = frozen is None or (named is not None and named.digest == frozen.digest)
-        return named if is_right else frozen
+        is_right = frozen is None or (assigned is not None and assigned.digest == frozen.digest)
+        return assigned if is_right else frozen
 
     def set_state(self, network_id: str, vnode: str, state: common_pb2.BlobRef) -> None:
         """Sets a VNode's initial state; has no effect once the VNode is loaded."""

@@ -224,7 +224,7 @@ class Tenancy:
     def _try(self, call: Call, now: float, *, final: bool) -> list[m.Effect]:
         """Answers a call if possible; otherwise reads the log first, unless `final`."""
         try:
-            match call.asked.request:
+            match call.event.request:
                 case AllocateRequest() as request:
                     return self._allocate(call, request, now, final)
                 case DropRequest() as request:
@@ -234,12 +234,12 @@ class Tenancy:
                 case _:
                     return self._prepare(call, final)
         except RefusedError as no:
-            return [m.Reply(call.asked.ask, no)]
+            return [m.Reply(call.event.ask, no)]
 
     def _allocate(
         self, call: Call, request: AllocateRequest, now: float, final: bool
     ) -> list[m.Effect]:
-        ask, offer = call.asked.ask, call.offer
+        ask, offer = call.event.ask, call.offer
         assert offer is not None
         net = self._networks.get(offer.network_id)
         if net is not None:
@@ -273,7 +273,7 @@ class Tenancy:
 
     def _prepare(self, call: Call, final: bool) -> list[m.Effect]:
         """Checks capacity, and reads the log now so that a later claim need not wait for that."""
-        ask, offer = call.asked.ask, call.offer
+        ask, offer = call.event.ask, call.offer
         assert offer is not None
         net = self._networks.get(offer.network_id)
         if net is not None and net.position.closed:
@@ -299,7 +299,7 @@ class Tenancy:
         return [m.Reply(event.ask)]
 
     def _drop(self, call: Call, request: DropRequest, final: bool) -> list[m.Effect]:
-        ask, caller = call.asked.ask, call.asked.caller
+        ask, caller = call.event.ask, call.event.caller
         net = self._networks.get(request.network_id)
         if net is None or net.tenant is None:
             return [m.Reply(ask)]
@@ -312,7 +312,7 @@ class Tenancy:
         return self._ask_log(call, request.network_id, net.tenant.manifest, final)
 
     def _check_claimant(self, call: Call, event: m.ClaimPresented, final: bool) -> list[m.Effect]:
-        ask, caller = call.asked.ask, call.asked.caller
+        ask, caller = call.event.ask, call.event.caller
         net = self._networks.get(event.network_id)
         if net is not None and net.log.is_behind:
             net = None  # there may be a newer claim
@@ -375,11 +375,11 @@ class Tenancy:
         if net is None or not net.log.is_read:
             return []
         self._networks[network_id] = self._networks.pop(network_id)  # most recently used
-        asked, queued = net.log.end_read()
+        waiting, queued = net.log.end_read()
         net.look_at = max(net.look_at, now + LOOK_AGAIN_S)
         effects: list[m.Effect] = []
-        for call in asked:
-            if failure and not isinstance(call.asked.request, ReadyRequest):
+        for call in waiting:
+            if failure and not isinstance(call.event.request, ReadyRequest):
                 effects.append(busy(call, f"the network's log cannot be read: {failure}"[:200]))
             else:
                 effects += self._try(call, now, final=True)
@@ -391,7 +391,7 @@ class Tenancy:
         """Answers calls that timed out during a read of the log; the read continues."""
         effects: list[m.Effect] = []
         for call in net.log.overdue(now):
-            if isinstance(call.asked.request, ReadyRequest):  # needs only capacity, not the log
+            if isinstance(call.event.request, ReadyRequest):  # needs only capacity, not the log
                 effects += self._try(call, now, final=True)
             else:
                 effects.append(busy(call, "this peer is still reading the network's log"))

@@ -150,8 +150,8 @@ class TenancyShell:
         """Passes a call to the core and waits for its reply; a refusal raises RefusedError."""
         if self._driver.asking >= ASKS_MAX:
             raise RefusedError("this peer has too many pending calls: try again later", code=BUSY)
-        asked = partial(m.Asked, caller=caller, request=request, wall_ms=wall_ms())
-        if (no := await self._driver.ask(asked)) is not None:
+        event = partial(m.Asked, caller=caller, request=request, wall_ms=wall_ms())
+        if (no := await self._driver.ask(event)) is not None:
             raise no
 
     def feed(self, event: m.Event) -> None:

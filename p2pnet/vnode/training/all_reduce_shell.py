@@ -36,17 +36,17 @@ class AllReduceShell:
     def __init__(
         self,
         net: HostedNetwork,
-        around: HostContext,
+        context: HostContext,
         decision: Decision,
         gathered: OnGathered,
         trouble: Trouble,
         statements: DigestRecorder | None,
     ) -> None:
-        self._me = around.swarm.keypair.peer_id
+        self._me = context.swarm.keypair.peer_id
         self.core = AllReduce(net.graph, self._me, net.assignment)
         self._net = net
-        self._now = around.swarm.now
-        self._router = around.router
+        self._now = context.swarm.now
+        self._router = context.router
         self._decision = decision
         self._gathered = gathered
         self._trouble = trouble

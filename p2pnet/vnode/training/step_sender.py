@@ -32,16 +32,16 @@ class StepSender:
         self,
         net: HostedNetwork,
         here: Collection[str],
-        around: HostContext,
+        context: HostContext,
         *,
         in_shards: bool,
         deliver: Callable[[Sequence[m.Arrival]], Awaitable[None]],
         on_failed: Callable[[int, str, str, str, bool], Coroutine[Any, Any, None]],
     ) -> None:
         self._net = net
-        self._me = around.swarm.keypair.peer_id
+        self._me = context.swarm.keypair.peer_id
         self._here = here
-        self._router = around.router
+        self._router = context.router
         self._in_shards = in_shards
         self._deliver = deliver
         self._on_failed = on_failed

@@ -55,17 +55,17 @@ Work = m.RunForward | m.RunBackward | m.RunRestart | HoldSums | m.RunParts | m.R
 class TrainingVNodes(LoadedVNodes):
     """The trained VNodes of one network on this host, in one term. Runs on the gRPC thread."""
 
-    def __init__(self, net: HostedNetwork, vnodes: Sequence[str], around: HostContext) -> None:
-        super().__init__(net, vnodes, around)
-        self._me = around.swarm.keypair.peer_id
+    def __init__(self, net: HostedNetwork, vnodes: Sequence[str], context: HostContext) -> None:
+        super().__init__(net, vnodes, context)
+        self._me = context.swarm.keypair.peer_id
         self._all_reduce: AllReduceShell | None = None
         self._statements = DigestRecorder() if net.graph.checked != OFF else None
         self._hosted.statements = self._statements
-        self._reporter = Reporter(net, vnodes, self._hosted, around, self._statements)
+        self._reporter = Reporter(net, vnodes, self._hosted, context, self._statements)
         if net.assignment.copied or net.graph.is_rounded or net.graph.checked != OFF:
             self._all_reduce = AllReduceShell(
                 net,
-                around,
+                context,
                 lambda: self._core.decision(),
                 self._gathered,
                 self._reporter.report_trouble,
@@ -85,7 +85,7 @@ class TrainingVNodes(LoadedVNodes):
         self._sender = StepSender(
             net,
             self.vnodes,
-            around,
+            context,
             in_shards=self._all_reduce is not None,
             deliver=self._deliver_locally,
             on_failed=self._reporter.report_trouble,
@@ -301,7 +301,7 @@ class TrainingVNodes(LoadedVNodes):
 
     async def compare(self, request: vnode_pb2.CompareRequest) -> list[str]:
         """See `ResultComparison.wrong`. Raises P2PNetError if this host cannot compare."""
-        statements, all_reduce, around = self._statements, self._all_reduce, self._context
+        statements, all_reduce, context = self._statements, self._all_reduce, self._context
         if all_reduce is None or statements is None or not await self.settled(request.step - 1):
             raise LocalError(f"this host is not at step {request.step}")
 
@@ -310,7 +310,7 @@ class TrainingVNodes(LoadedVNodes):
 
         runner = await self.ready()
         comparison = COMPARISONS["tolerant"](
-            request, runner, all_reduce.core.parts, kept, around.compute, around.swarm
+            request, runner, all_reduce.core.parts, kept, context.compute, context.swarm
         )
         return await comparison.wrong()
 

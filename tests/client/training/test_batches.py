@@ -11,7 +11,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 from small_network import batch, small_graph
 
-from p2pnet.client.training.batches import StepBatch, checked, named, split
+from p2pnet.client.training.batches import StepBatch, named, split, validate_batch
 from p2pnet.data.fitting import fitted
 from p2pnet.errors import UsageError
 from p2pnet.graph.compiled import CompiledGraph
@@ -51,19 +51,19 @@ def test_micro_batches_match_numpy_array_split(parts: int, more: int) -> None:
 
 def test_batch_smaller_than_its_micro_batch_count_is_refused() -> None:
     graph = small_graph(micro_batches=4)
-    assert len(checked(graph, {"x": X[:4]}, Y[:4]).target) == 4
+    assert len(validate_batch(graph, {"x": X[:4]}, Y[:4]).target) == 4
     with pytest.raises(UsageError, match="3 samples cannot be split into the 4 micro-batches"):
-        checked(graph, {"x": X[:3]}, Y[:3])
+        validate_batch(graph, {"x": X[:3]}, Y[:3])
 
 
 def test_batch_size_is_limited_by_batch_max() -> None:
     graph = small_graph(batch_max=3)
-    checked(graph, {"x": X[:3]}, Y[:3])
+    validate_batch(graph, {"x": X[:3]}, Y[:3])
     with pytest.raises(UsageError, match="at most 3 samples"):
-        checked(graph, {"x": X[:4]}, Y[:4])
+        validate_batch(graph, {"x": X[:4]}, Y[:4])
     x, y = batch(1, samples=1025)
     with pytest.raises(UsageError, match="at most 1024 samples"):
-        checked(small_graph(), {"x": x}, y)
+        validate_batch(small_graph(), {"x": x}, y)
 
 
 @pytest.mark.parametrize("x", [X, X.tolist(), torch.from_numpy(X), {"x": X}, (X,)])
