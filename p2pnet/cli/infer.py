@@ -73,7 +73,7 @@ def infer(name: str, sources: tuple[str, ...], output: Path, common: CommonOptio
     import numpy as np
 
     from p2pnet.client.inference.batched import Missing
-    from p2pnet.client.training.batches import named
+    from p2pnet.client.training.batches import inputs_by_name
     from p2pnet.data.fitting import fit_input
 
     as_table = output.suffix.lower() in TABLES
@@ -90,7 +90,9 @@ def infer(name: str, sources: tuple[str, ...], output: Path, common: CommonOptio
         x = _fetch(x, network)
         if as_table:
             _check_table(graph, output)
-        given = {ref: fit_input(graph, ref, array) for ref, array in named(graph, x).items()}
+        given = {
+            ref: fit_input(graph, ref, array) for ref, array in inputs_by_name(graph, x).items()
+        }
         samples = len(next(iter(given.values())))
         spec = graph.tensor(graph.output)
         result = np.full((samples, *spec.shape), np.nan, spec.dtype)

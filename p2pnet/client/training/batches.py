@@ -108,7 +108,7 @@ def joined(how: Callable[[list[Array]], Array], xs: Sequence[Any]) -> Any:
     return how([as_array(x) for x in xs])
 
 
-def named(graph: CompiledGraph, x: Any) -> dict[str, Array]:
+def inputs_by_name(graph: CompiledGraph, x: Any) -> dict[str, Array]:
     """The network's inputs by name.
 
     `x` is an array if there is one input; otherwise a dict by name, or a tuple in alphabetical
@@ -138,8 +138,8 @@ def named(graph: CompiledGraph, x: Any) -> dict[str, Array]:
 
 
 def validate_batch(graph: CompiledGraph, x: Any, y: Any) -> StepBatch:
-    """Converts and validates a batch; `x` is as for `named`. Raises UsageError."""
-    inputs = {name: fitted(graph, name, array) for name, array in named(graph, x).items()}
+    """Converts and validates a batch; `x` is as for `inputs_by_name`. Raises UsageError."""
+    inputs = {name: fitted(graph, name, array) for name, array in inputs_by_name(graph, x).items()}
     target = fitted(graph, TARGET, as_array(y))
     sizes = sorted({len(target), *(len(array) for array in inputs.values())})
     if len(sizes) != 1 or not sizes[0]:

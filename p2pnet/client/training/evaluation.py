@@ -11,7 +11,7 @@ import numpy as np
 
 from p2pnet.client.connection import RetryBudget
 from p2pnet.client.inference.routing import InferenceRouter, TransientError
-from p2pnet.client.training.batches import named
+from p2pnet.client.training.batches import inputs_by_name
 from p2pnet.data.fitting import fitted
 from p2pnet.errors import UsageError
 from p2pnet.graph.compiled import CompiledGraph
@@ -48,7 +48,7 @@ async def evaluate(
     if not len(y):
         raise UsageError("there is no data to evaluate on")
     found = log_pb2.JobScore(step=step)
-    inputs = named(graph, x)
+    inputs = inputs_by_name(graph, x)
     total = 0.0
     with closing(ComputeThread()) as compute:
         from p2pnet.vnode.training.stage_runner import StageRunner  # torch

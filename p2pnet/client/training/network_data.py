@@ -10,7 +10,7 @@ import numpy as np
 from p2pnet.client import names
 from p2pnet.client.connection import with_timeout
 from p2pnet.client.network_handle import NetworkHandle
-from p2pnet.client.training.batches import named, table_of
+from p2pnet.client.training.batches import inputs_by_name, table_of
 from p2pnet.client.training.data_sources import Data, TrainingData, opened
 from p2pnet.data.fitting import fit_input
 from p2pnet.data.labels import NAMELESS, Names, listed, reorder_columns
@@ -41,7 +41,10 @@ class NetworkData:
         session, graph = self.network.session, await self.network.graph()
         if len(graph.inputs) == 1 or not isinstance(data, tuple | list):
             return await (await self._aligned(data, held_out)).samples(session, graph)
-        x = {name: fit_input(graph, name, array) for name, array in named(graph, data[0]).items()}
+        x = {
+            name: fit_input(graph, name, array)
+            for name, array in inputs_by_name(graph, data[0]).items()
+        }
         placeholder = np.arange(len(data[1]))  # labels are converted independently of the inputs
         labels = await self._aligned((placeholder, data[1]), held_out)
         _, y = await labels.samples(session, graph)
@@ -63,7 +66,7 @@ class NetworkData:
         array, columns = table_of(x) if hasattr(x, "columns") else (x, ())
         if columns:
             array = reorder_columns(array, columns, (await self.names()).columns, self.network.name)
-        return named(await self.network.graph(), array)
+        return inputs_by_name(await self.network.graph(), array)
 
     async def classes(self) -> tuple[str, ...]:
         """Returns the network's class names, in the order of its outputs.

@@ -11,7 +11,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 from small_network import batch, small_graph
 
-from p2pnet.client.training.batches import StepBatch, named, split, validate_batch
+from p2pnet.client.training.batches import StepBatch, inputs_by_name, split, validate_batch
 from p2pnet.data.fitting import fitted
 from p2pnet.errors import UsageError
 from p2pnet.graph.compiled import CompiledGraph
@@ -68,15 +68,15 @@ def test_batch_size_is_limited_by_batch_max() -> None:
 
 @pytest.mark.parametrize("x", [X, X.tolist(), torch.from_numpy(X), {"x": X}, (X,)])
 def test_single_input_needs_no_name(x: Any) -> None:
-    (name,) = named(small_graph(), x)
+    (name,) = inputs_by_name(small_graph(), x)
     assert name == "x"
-    assert np.allclose(named(small_graph(), x)["x"], X)
+    assert np.allclose(inputs_by_name(small_graph(), x)["x"], X)
 
 
 def test_several_inputs_go_by_name_or_in_order() -> None:
     graph, a, b = two_inputs(), np.zeros(3), np.ones(3)
     for x in ({"right": b, "left": a}, (a, b)):
-        got = named(graph, x)
+        got = inputs_by_name(graph, x)
         assert got["left"] is a
         assert got["right"] is b
 
@@ -93,7 +93,7 @@ WRONG: dict[str, tuple[Any, str]] = {
 def test_unknown_or_missing_inputs_are_refused(what: str) -> None:
     x, why = WRONG[what]
     with pytest.raises(UsageError, match=why):
-        named(two_inputs(), x)
+        inputs_by_name(two_inputs(), x)
 
 
 def test_overflow_in_dtype_conversion_is_refused() -> None:
