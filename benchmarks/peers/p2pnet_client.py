@@ -37,7 +37,7 @@ _draft = Speculator.draft
 
 
 def _no_draft(
-    self: Speculator, text: Any, room: int, *, small: bool = False, host: bool = False
+    self: Speculator, text: Any, room: int, *, model: bool = False, host: bool = False
 ) -> Draft:
     return _draft(self, text, 0, host=host)
 

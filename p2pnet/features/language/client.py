@@ -173,7 +173,7 @@ class NetworkLanguageModel(LanguageModel):
             self._draft_model = DraftModel(tokenizer.guesser, load)
         passes = await self._inference.passes()
         return generator.TextGenerator(
-            passes, tokenizer, together=together, small=self._draft_model
+            passes, tokenizer, together=together, draft_model=self._draft_model
         )
 
     async def export_checkpoint(self, directory: Path, step: int | None) -> dict[str, Array]:

@@ -74,7 +74,7 @@ class _Pass:
     net: HostedNetwork
     loaded: LoadedVNodes
     stage: Stage
-    asked: vnode_pb2.ForwardRequest  # the fields common to all stages: see `_ONE_HOP`
+    common: vnode_pb2.ForwardRequest  # the fields common to all stages: see `_ONE_HOP`
     tokens: int  # in this chunk of a session; 0: no session
     choice: TopLogits
     generation: HostGeneration | None
@@ -189,10 +189,10 @@ class Inference:
         if isinstance(head, common_pb2.Refusal):
             return head
         tensor = tensors.decode(request.tensor, payload, bytes_max=head.bytes_max)
-        asked = vnode_pb2.ForwardRequest()
-        asked.CopyFrom(request)
+        common = vnode_pb2.ForwardRequest()
+        common.CopyFrom(request)
         for field in _ONE_HOP:
-            asked.ClearField(field)
+            common.ClearField(field)
         choice = TopLogits(request.best, request.likeliest, tuple(request.next))
         alone = len(tensor) > 1 or not request.together or request.hidden
         whole = len(tensor) == 1 and is_whole_network(net.graph, head.places[0][0])
@@ -214,7 +214,7 @@ class Inference:
                     samples=len(tensor),
                     size_bytes=tensor.nbytes,
                     tensor=tensor,
-                    where=_Pass(net, loaded, stage, asked, head.tokens, choice, generated),
+                    where=_Pass(net, loaded, stage, common, head.tokens, choice, generated),
                     together_max=SESSIONS_MAX if request.session else net.graph.batch_max,
                     session=request.session,
                     shared=0 if alone or head.tokens > 1 else head.tokens,
@@ -289,7 +289,7 @@ class Inference:
             raise ResourceError("the VNodes are no longer in memory")
         if first.stage.elsewhere:
             return await self._call_remote(run, first)
-        if not first.asked.session:
+        if not first.common.session:
             return await self._compute.run(
                 run_batch, hosted.do_infer, first.stage, nodes, run.parts
             )
@@ -304,7 +304,7 @@ class Inference:
         # A stable order lets the caches stay stacked between decode steps.
         for part in sorted(run.parts, key=lambda item: item.session):
             here = _pass_of(part)
-            position = here.asked.position
+            position = here.common.position
             session = self._sessions.take((run.stage, part.session), position, loop_time())
             if session is None:
                 results[part.request] = evicted(here.stage, position)
@@ -314,7 +314,7 @@ class Inference:
                 chunks.append(SessionChunk(part, session, position, here.choice, here.generation))
         first = _pass_of(run.parts[0])
         if chunks:
-            last = all(_pass_of(chunk.item).asked.last for chunk in chunks)
+            last = all(_pass_of(chunk.item).common.last for chunk in chunks)
             now = asyncio.get_running_loop().time  # the compute thread has no loop
             until = now() + GENERATION_S
 
@@ -322,7 +322,7 @@ class Inference:
                 others = self._scheduler.is_wanted or self._compute.is_wanted
                 return not others and now() < until
 
-            hidden = first.asked.hidden
+            hidden = first.common.hidden
             with first.loaded.capturing():
                 found = await self._compute.run(
                     hosted.decoder.do_continue, first.stage, nodes, chunks, last, hidden, has_time
@@ -353,9 +353,9 @@ class Inference:
     # Forwarding
 
     def _send_outputs(self, done: _Pass, outputs: Mapping[str, Array]) -> None:
-        net, replica = done.net, done.asked.replica
+        net, replica = done.net, done.common.replica
         if net.graph.output in done.stage.nodes:
-            key = (net.network_id, done.asked.request_id)
+            key = (net.network_id, done.common.request_id)
             self._outputs.settle(key, outputs[net.graph.output])
         # By tensor and host; by tensor and receiver if the host is unknown.
         hops: dict[tuple[str, str], vnode_pb2.ForwardRequest] = {}
@@ -369,7 +369,7 @@ class Inference:
             hop = hops[where] = vnode_pb2.ForwardRequest(
                 epoch=net.term, vnode=edge.consumer, source=edge.node, slot=edge.slot
             )
-            hop.MergeFrom(done.asked)
+            hop.MergeFrom(done.common)
         for hop in hops.values():
             self._tasks.spawn(self._hop(done, hop, outputs[hop.source]))
 
@@ -379,11 +379,11 @@ class Inference:
         hop = vnode_pb2.ForwardRequest(
             network_id=done.net.network_id,
             epoch=done.net.term,
-            request_id=done.asked.request_id,
+            request_id=done.common.request_id,
             vnode=graph.output,
             failed=clip(failure.reason),
             bad_input=failure.bad_input,
-            replica=done.asked.replica,
+            replica=done.common.replica,
         )
         self._tasks.spawn(self._hop(done, hop, None))
 
@@ -412,7 +412,7 @@ def _place(done: _Pass) -> SpanContext | None:
     """A stage's position in its request's trace; None if the request is not traced."""
     if Tracing.spans is None:
         return None
-    answer = Tracing.spans.answer(done.net.network_id, done.asked.request_id)
+    answer = Tracing.spans.answer(done.net.network_id, done.common.request_id)
     return None if answer is None else answer.below("forward", done.stage.nodes[0])
 
 

@@ -16,7 +16,7 @@ from p2pnet.errors import UnreachableError
 from p2pnet.features.language.generation.generator import Piece, TextGenerator
 from p2pnet.features.language.generation.sampling import Sampling
 from p2pnet.features.language.models.families import design
-from p2pnet.features.language.text.channels import GEMMA_MARKS, MARKS
+from p2pnet.features.language.text.channels import GEMMA_TOKENS, HARMONY_TOKENS
 from p2pnet.features.language.text.tokenizer import PretrainedTokenizer
 from p2pnet.graph.compiled import CompiledGraph
 from p2pnet.graph.spec import load_spec
@@ -90,7 +90,7 @@ def tokenizer_with(template: str) -> PretrainedTokenizer:
     """A byte-level tokenizer with this template and the special tokens that it needs."""
     files = tokenizer_files()
     model = Model.from_str(files["tokenizer.json"])
-    model.add_special_tokens(list({HARMONY: MARKS, GEMMA: GEMMA_MARKS}.get(template, ())))
+    model.add_special_tokens(list({HARMONY: HARMONY_TOKENS, GEMMA: GEMMA_TOKENS}.get(template, ())))
     ends = [model.token_to_id(end) for end in ("<|im_end|>", "<|return|>", "<|call|>")]
     advice = {"do_sample": False, "eos_token_id": [end for end in ends if end]}
     changed = {"chat_template.jinja": template, "generation_config.json": json.dumps(advice)}

@@ -41,8 +41,8 @@ class Access:
             origin = request.headers["Origin"]
             return 403, f"pages of {origin} cannot use this server: start it with --allow-origin"
         if not self._token:
-            sentence = rejection_reason(request, allowed_origin=allowed)
-            return (403, sentence) if sentence else None
+            reason = rejection_reason(request, allowed_origin=allowed)
+            return (403, reason) if reason else None
         if request.path in _PUBLIC_PATHS or is_preflight(request):  # preflights never carry a key
             return None
         headers = request.headers

@@ -169,13 +169,13 @@ class MessagesRequest(CountTokensRequest):
         return super().chat(stop=self.stop_sequences, **self.model_dump(include=same), **more)
 
 
-def _messages(given_message: _InputMessage, unused: list[str]) -> Iterator[dict[str, Any]]:
+def _messages(message: _InputMessage, unused: list[str]) -> Iterator[dict[str, Any]]:
     """Translates a message; each tool result becomes a separate message."""
-    if isinstance(given_message.content, str):
-        yield {"role": given_message.role, "content": given_message.content}
+    if isinstance(message.content, str):
+        yield {"role": message.role, "content": message.content}
         return
     rest, calls, reasoning = [], [], ""
-    for block in given_message.content:
+    for block in message.content:
         if block.type == "tool_result":
             result = _result(block, unused)
             yield {"role": "tool", "tool_call_id": block.tool_use_id, "content": result}
@@ -190,7 +190,7 @@ def _messages(given_message: _InputMessage, unused: list[str]) -> Iterator[dict[
             rest.append(block)
     if rest or calls:
         content = {"content": _texts(rest), "reasoning_content": reasoning}
-        yield {"role": given_message.role, **content, "tool_calls": calls}
+        yield {"role": message.role, **content, "tool_calls": calls}
 
 
 def _is_prefill(message: dict[str, Any]) -> bool:
@@ -246,12 +246,12 @@ class Message(BlockEncoder):
         delta = {"type": "text_delta", "text": text}
         if block.call:
             delta = {"type": "input_json_delta", "partial_json": text}
-        elif block.reasons:
+        elif block.is_reasoning:
             delta = {"type": "thinking_delta", "thinking": text}
         yield {"type": "content_block_delta", "index": block.index, "delta": delta}
 
     def closed(self, block: Block) -> Iterator[Event]:
-        if block.reasons:
+        if block.is_reasoning:
             delta = {"type": "signature_delta", "signature": _signature(block.text)}
             yield {"type": "content_block_delta", "index": block.index, "delta": delta}
         yield {"type": "content_block_stop", "index": block.index}
@@ -293,7 +293,7 @@ def _block(block: Block) -> dict[str, Any]:
     if block.call:
         given = _arguments(block.text)
         return {"type": "tool_use", "id": block.call.id, "name": block.call.name, "input": given}
-    if block.reasons:
+    if block.is_reasoning:
         return {"type": "thinking", "thinking": block.text, "signature": _signature(block.text)}
     return {"type": "text", "text": block.text}
 

@@ -30,48 +30,48 @@ class Completion(ABC):
 
     def __init__(self, generation: Generation, kind: str, chunk_kind: str, prefix: str) -> None:
         self._generation, self._tokenizer = generation, generation.writer.tokenizer
-        asked = generation.asked
-        self.streams = asked.stream
+        params = generation.params
+        self.streams = params.stream
         self._head: dict[str, Any] = {
             "id": f"{prefix}-{os.urandom(12).hex()}",
-            "object": chunk_kind if asked.stream else kind,
+            "object": chunk_kind if params.stream else kind,
             "created": int(time.time()),
-            "model": asked.model,
+            "model": params.model,
         }
         if generation.dropped:
             self._head["dropped"] = generation.dropped
 
     async def whole(self) -> dict[str, Any]:
         """The response to a request without `stream`."""
-        choices = await all_of(map(self._choice, self._generation.answers))
+        choices = await all_of(map(self._choice, self._generation.replies))
         return self._head | {"choices": choices, "usage": self._usage()}
 
     async def chunks(self) -> AsyncGenerator[dict[str, Any] | str, None]:
         """The events of a stream."""
-        for answer in self._generation.answers:
-            async with aclosing(self._deltas(answer)) as choices:
+        for reply in self._generation.replies:
+            async with aclosing(self._deltas(reply)) as choices:
                 async for choice in choices:
                     yield self._head | {"choices": [choice]}
-        if self._generation.asked.stream_options.include_usage:
+        if self._generation.params.stream_options.include_usage:
             yield self._head | {"choices": [], "usage": self._usage()}
         yield "[DONE]"
 
     @abstractmethod
-    async def _choice(self, answer: Reply) -> Choice:
+    async def _choice(self, reply: Reply) -> Choice:
         """Generates a complete choice."""
 
     @abstractmethod
-    def _deltas(self, answer: Reply) -> AsyncGenerator[Choice, None]:
+    def _deltas(self, reply: Reply) -> AsyncGenerator[Choice, None]:
         """Generates a choice, and yields the delta of each chunk."""
 
-    async def _parts(self, answer: Reply) -> list[Part]:
-        async with aclosing(self._generation.write(answer)) as pieces:
+    async def _parts(self, reply: Reply) -> list[Part]:
+        async with aclosing(self._generation.write(reply)) as pieces:
             return [part async for parts in pieces for part in parts]
 
     def _usage(self) -> dict[str, int]:
-        answers = self._generation.answers
-        read = sum({id(answer.prompt): len(answer.prompt) for answer in answers}.values())
-        written = sum(answer.tokens for answer in answers)
+        replies = self._generation.replies
+        read = sum({id(reply.prompt): len(reply.prompt) for reply in replies}.values())
+        written = sum(reply.tokens for reply in replies)
         return {"prompt_tokens": read, "completion_tokens": written, "total_tokens": read + written}
 
 
@@ -81,10 +81,10 @@ class ChatCompletion(Completion):
     def __init__(self, generation: Generation) -> None:
         super().__init__(generation, "chat.completion", "chat.completion.chunk", "chatcmpl")
 
-    async def _choice(self, answer: Reply) -> Choice:
+    async def _choice(self, reply: Reply) -> Choice:
         text, reasoning = "", ""
         calls: list[dict[str, Any]] = []
-        for part in await self._parts(answer):
+        for part in await self._parts(reply):
             if isinstance(part, str):
                 text += part
             elif isinstance(part, Reasoning):
@@ -98,29 +98,29 @@ class ChatCompletion(Completion):
             message["reasoning_content"] = reasoning
         if calls:
             message |= {"content": text.strip() or None, "tool_calls": calls}
-        asked_for_logprobs = self._generation.asked.logprob_count is not None
+        asked_for_logprobs = self._generation.params.logprob_count is not None
         return {
-            "index": answer.index,
+            "index": reply.index,
             "message": message,
-            "finish_reason": _finish_reason(answer, called=bool(calls)),
-            "logprobs": self._logprobs(answer) if asked_for_logprobs else None,
+            "finish_reason": _finish_reason(reply, called=bool(calls)),
+            "logprobs": self._logprobs(reply) if asked_for_logprobs else None,
         }
 
-    async def _deltas(self, answer: Reply) -> AsyncGenerator[Choice, None]:
+    async def _deltas(self, reply: Reply) -> AsyncGenerator[Choice, None]:
         def choice(delta: dict[str, Any], end: str | None = None) -> Choice:
-            logprobs = {"logprobs": self._logprobs(answer)} if answer.logprobs else {}
-            return {"index": answer.index, "delta": delta, "finish_reason": end, **logprobs}
+            logprobs = {"logprobs": self._logprobs(reply)} if reply.logprobs else {}
+            return {"index": reply.index, "delta": delta, "finish_reason": end, **logprobs}
 
         called = False
         yield choice({"role": "assistant", "content": ""})
-        async with aclosing(self._generation.write(answer)) as pieces:
+        async with aclosing(self._generation.write(reply)) as pieces:
             async for parts in pieces:
                 for part in parts:
                     called = called or isinstance(part, CallPart)
                     yield choice(_delta(part))
-        yield choice({}, _finish_reason(answer, called=called))
+        yield choice({}, _finish_reason(reply, called=called))
 
-    def _logprobs(self, answer: Reply) -> dict[str, Any]:
+    def _logprobs(self, reply: Reply) -> dict[str, Any]:
         """The logprobs of the tokens that have not been reported yet."""
 
         def shown(token: int, logprob: float | None) -> dict[str, Any]:
@@ -129,7 +129,7 @@ class ChatCompletion(Completion):
 
         content = [
             shown(entry.token, entry.logprob) | {"top_logprobs": [shown(*top) for top in entry.top]}
-            for entry in answer.take_logprobs()
+            for entry in reply.take_logprobs()
             if entry.token not in self._tokenizer.ends
         ]
         return {"content": content, "refusal": None}
@@ -138,41 +138,41 @@ class ChatCompletion(Completion):
 class TextCompletion(Completion):
     """A response of /v1/completions."""
 
-    def __init__(self, generation: Generation, asked: CompletionRequest) -> None:
+    def __init__(self, generation: Generation, params: CompletionRequest) -> None:
         super().__init__(generation, "text_completion", "text_completion", "cmpl")
-        self._asked = asked
+        self._params = params
         self._logprobs = [
-            _TextLogprobs(self._tokenizer, begins=asked.echo) for _ in generation.answers
+            _TextLogprobs(self._tokenizer, begins=params.echo) for _ in generation.replies
         ]
 
-    async def _choice(self, answer: Reply) -> Choice:
-        text = await self._echo(answer) + "".join(map(str, await self._parts(answer)))
-        return self._with_text(answer, text)
+    async def _choice(self, reply: Reply) -> Choice:
+        text = await self._echo(reply) + "".join(map(str, await self._parts(reply)))
+        return self._with_text(reply, text)
 
-    async def _deltas(self, answer: Reply) -> AsyncGenerator[Choice, None]:
-        if prompt := await self._echo(answer):
-            yield self._with_text(answer, prompt)
-        async with aclosing(self._generation.write(answer)) as pieces:
+    async def _deltas(self, reply: Reply) -> AsyncGenerator[Choice, None]:
+        if prompt := await self._echo(reply):
+            yield self._with_text(reply, prompt)
+        async with aclosing(self._generation.write(reply)) as pieces:
             async for texts in pieces:
-                if texts or answer.end:
-                    yield self._with_text(answer, "".join(map(str, texts)))
+                if texts or reply.end:
+                    yield self._with_text(reply, "".join(map(str, texts)))
 
-    async def _echo(self, answer: Reply) -> str:
+    async def _echo(self, reply: Reply) -> str:
         """The prompt's text if `echo` is set; also computes its logprobs if requested."""
-        if not self._asked.echo:
+        if not self._params.echo:
             return ""
-        if (count := self._asked.logprobs) is not None:
-            answer.logprobs += await self._generation.writer.score(answer.prompt, count)
+        if (count := self._params.logprobs) is not None:
+            reply.logprobs += await self._generation.writer.score(reply.prompt, count)
         decoder = self._tokenizer.decoder(begins=True)
-        return "".join(map(decoder.feed, answer.prompt)) + decoder.finish()
+        return "".join(map(decoder.feed, reply.prompt)) + decoder.finish()
 
-    def _with_text(self, answer: Reply, text: str) -> Choice:
-        logprobs = answer.take_logprobs()
+    def _with_text(self, reply: Reply, text: str) -> Choice:
+        logprobs = reply.take_logprobs()
         return {
-            "index": answer.index,
+            "index": reply.index,
             "text": text,
-            "finish_reason": answer.end or None,
-            "logprobs": self._logprobs[answer.index].of(logprobs) if logprobs else None,
+            "finish_reason": reply.end or None,
+            "logprobs": self._logprobs[reply.index].of(logprobs) if logprobs else None,
         }
 
 
@@ -213,8 +213,8 @@ def _readable(token: bytes, mark: str = "") -> str:
         return mark + "".join(f"\\x{byte:02x}" for byte in token)
 
 
-def _finish_reason(answer: Reply, *, called: bool) -> str:
-    return "tool_calls" if called and answer.end == STOP else answer.end
+def _finish_reason(reply: Reply, *, called: bool) -> str:
+    return "tool_calls" if called and reply.end == STOP else reply.end
 
 
 def _call(part: CallPart) -> dict[str, Any]:

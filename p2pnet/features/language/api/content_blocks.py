@@ -23,7 +23,7 @@ class Block:
 
     index: int
     call: CallPart | None
-    reasons: bool
+    is_reasoning: bool
     text: str = ""
     cut_off: bool = False
 
@@ -38,7 +38,7 @@ class BlockEncoder(ABC):
 
     async def events(self, generation: Generation) -> AsyncGenerator[Event | str, None]:
         """Generates the only reply of a request, and yields its events."""
-        (reply,) = generation.answers
+        (reply,) = generation.replies
         self.prompt_tokens = len(reply.prompt)
         for event in self.begun():
             yield event
@@ -51,11 +51,17 @@ class BlockEncoder(ABC):
 
     def _add(self, part: Part) -> Iterator[Event]:
         """The events for the next part of the reply."""
-        call, reasons = part if isinstance(part, CallPart) else None, isinstance(part, Reasoning)
+        call, is_reasoning = (
+            part if isinstance(part, CallPart) else None,
+            isinstance(part, Reasoning),
+        )
         last = self.blocks[-1] if self.blocks else None
-        if not last or (last.call and last.call.id, last.reasons) != (call and call.id, reasons):
+        if not last or (last.call and last.call.id, last.is_reasoning) != (
+            call and call.id,
+            is_reasoning,
+        ):
             yield from self._close()
-            self.blocks.append(Block(len(self.blocks), call, reasons))
+            self.blocks.append(Block(len(self.blocks), call, is_reasoning))
             yield from self.opened(self.blocks[-1])
         if text := _text(part):
             self.blocks[-1].text += text

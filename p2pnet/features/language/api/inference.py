@@ -69,73 +69,76 @@ class Generation:
         UsageError: the request is invalid for this model.
     """
 
-    def __init__(self, writer: TextGenerator, asked: ChatRequest | CompletionRequest) -> None:
-        self.writer, self.asked = writer, asked
-        self.dropped, self.unused = 0, list(asked.unused)
-        self._top_logprobs = asked.logprob_count
+    def __init__(self, writer: TextGenerator, params: ChatRequest | CompletionRequest) -> None:
+        self.writer, self.params = writer, params
+        self.dropped, self.unused = 0, list(params.unused)
+        self._top_logprobs = params.logprob_count
         tokenizer, context = writer.tokenizer, writer.context
-        if isinstance(asked, ChatRequest):
-            form = asked.grammar_with_tools(tokenizer.calls)
-            prompts, tokens = [self._conversation(asked, form)], asked.longest(context, context)
+        if isinstance(params, ChatRequest):
+            grammar = params.grammar_with_tools(tokenizer.calls)
+            prompts, tokens = (
+                [self._conversation(params, grammar)],
+                params.longest(context, context),
+            )
         else:
-            form = asked.form()
-            prompts = asked.texts(tokenizer, context)
-            tokens = asked.longest(COMPLETION_TOKENS, context)
-        self.answers: list[Reply] = []
-        for index, prompt in enumerate(prompt for prompt in prompts for _ in range(asked.n)):
-            sampling = asked.sampling(index, tokens, tokenizer.advice, form) if tokens else None
-            reader = asked.reader() if isinstance(asked, ChatRequest) else None
-            self.answers.append(Reply(index, prompt, sampling, reader))
+            grammar = params.reply_grammar()
+            prompts = params.texts(tokenizer, context)
+            tokens = params.longest(COMPLETION_TOKENS, context)
+        self.replies: list[Reply] = []
+        for index, prompt in enumerate(prompt for prompt in prompts for _ in range(params.n)):
+            sampling = params.sampling(index, tokens, tokenizer.advice, grammar) if tokens else None
+            reader = params.reader() if isinstance(params, ChatRequest) else None
+            self.replies.append(Reply(index, prompt, sampling, reader))
 
     async def check(self) -> None:
         """Raises the errors that are known before generation, while a status can still be sent."""
-        if sampling := self.answers[0].sampling:
+        if sampling := self.replies[0].sampling:
             await self.writer.check(sampling)
 
-    async def write(self, answer: Reply) -> AsyncGenerator[list[Part], None]:
+    async def write(self, reply: Reply) -> AsyncGenerator[list[Part], None]:
         """Generates a reply; yields the new parts after each token."""
-        if answer.sampling is None:
-            answer.end = generator.LENGTH
+        if reply.sampling is None:
+            reply.end = generator.LENGTH
             yield []
             return
-        asked = self.asked
+        params = self.params
         written = self.writer.write(
-            answer.prompt,
-            answer.sampling,
-            begins=isinstance(asked, ChatRequest),
-            continues=isinstance(asked, ChatRequest) and asked.continue_final_message,
+            reply.prompt,
+            reply.sampling,
+            begins=isinstance(params, ChatRequest),
+            continues=isinstance(params, ChatRequest) and params.continue_final_message,
             top_logprobs=self._top_logprobs,
         )
         async with aclosing(written) as pieces:
             async for piece in pieces:
-                yield answer.add(piece)
+                yield reply.add(piece)
 
-    def _conversation(self, asked: ChatRequest, form: str) -> list[int]:
+    def _conversation(self, params: ChatRequest, grammar: str) -> list[int]:
         tokenizer, context = self.writer.tokenizer, self.writer.context
-        messages: Sequence[Mapping[str, Any]] = [message.plain() for message in asked.messages]
-        tools, (settings, unused) = asked.offered, asked.settings_for(tokenizer)
+        messages: Sequence[Mapping[str, Any]] = [message.plain() for message in params.messages]
+        tools, (settings, unused) = params.offered, params.settings_for(tokenizer)
         self.unused += unused
-        if asked.truncation == "auto":
+        if params.truncation == "auto":
             messages = generator.recent(messages, tokenizer, context, tools, settings)
-            self.dropped = len(asked.messages) - len(messages)
+            self.dropped = len(params.messages) - len(messages)
         return tokenizer.converse(
             messages,
             tools,
             settings,
             limit=context,
-            continues=asked.continue_final_message,
-            constrained=bool(form) and not asked.constrains_only_calls,
+            continues=params.continue_final_message,
+            constrained=bool(grammar) and not params.constrains_only_calls,
         )
 
 
-def count_tokens(writer: TextGenerator, asked: ChatRequest) -> int:
+def count_tokens(writer: TextGenerator, params: ChatRequest) -> int:
     """A prompt's length, even beyond the context: agents ask in order to detect that."""
     limit = max(writer.context, COUNTED_TOKENS_MAX)
-    messages = [message.plain() for message in asked.messages]
-    settings, _ = asked.settings_for(writer.tokenizer)
+    messages = [message.plain() for message in params.messages]
+    settings, _ = params.settings_for(writer.tokenizer)
     try:
         prompt = writer.tokenizer.converse(
-            messages, asked.offered, settings, limit=limit, continues=asked.continue_final_message
+            messages, params.offered, settings, limit=limit, continues=params.continue_final_message
         )
     except TooLongError:
         raise too_long(f"more than {limit}", writer.context) from None

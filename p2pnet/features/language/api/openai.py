@@ -120,7 +120,7 @@ class GenerationRequest(RequestModel):
         )  # fmt: skip
         return next((schema for schema in given if schema is not None), None)
 
-    def form(self) -> str:
+    def reply_grammar(self) -> str:
         """The grammar for constrained decoding, or "". Raises UsageError if several are given."""
         # Imported here, as it takes a second to load.
         from p2pnet.features.language.generation import constrained_decoding
@@ -145,17 +145,17 @@ class GenerationRequest(RequestModel):
         return context if self.max_tokens == UNLIMITED else min(self.max_tokens, context)
 
     def sampling(
-        self, choice: int, tokens: int, advice: Mapping[str, float], form: str
+        self, choice: int, tokens: int, defaults: Mapping[str, float], grammar: str
     ) -> Sampling:
         """The sampling parameters for the choice with this index.
 
         Args:
             tokens: the maximum number of tokens to generate.
-            advice: the model's defaults, see `Tokenizer`.
-            form: the grammar.
+            defaults: the model's defaults, see `Tokenizer`.
+            grammar: for constrained decoding; "": none.
         """
         usual: dict[str, Any] = {
-            "temperature": self.usual, "top_p": 1.0, "top_k": 0, "repetition": 1.0, **advice,
+            "temperature": self.usual, "top_p": 1.0, "top_k": 0, "repetition": 1.0, **defaults,
         }  # fmt: skip
         chosen = {name: getattr(self, name) for name in usual if getattr(self, name) is not None}
         wanted = {**usual, **chosen}
@@ -169,7 +169,7 @@ class GenerationRequest(RequestModel):
             frequency=self.frequency_penalty,
             bias=self.logit_bias,
             stops=tuple(self.stop),
-            form=form,
+            form=grammar,
             seed=seed + choice,
         )
 
@@ -273,26 +273,26 @@ class ChatRequest(GenerationRequest):
     def constrains_only_calls(self) -> bool:
         """Whether strict tools are the only reason for a grammar, so that any text is allowed."""
         strict = any(tool.function.strict for tool in self.tools)
-        return strict and self.tool_choice == "auto" and not self.form()
+        return strict and self.tool_choice == "auto" and not self.reply_grammar()
 
     def grammar_with_tools(self, call_format: CallFormat) -> str:
         """The reply's grammar, including tool calls in the model's format."""
         must = self.tool_choice not in ("auto", "none")
-        offered, form = self.offered, self.form()
+        offered, grammar = self.offered, self.reply_grammar()
         if offered and (must or self.reply_schema or self.constrains_only_calls):
             # Imported here, as it takes a second to load.
             from p2pnet.features.language.text.tool_call_grammars import tool_call_grammar
 
             many = self.parallel_tool_calls and not isinstance(self.tool_choice, _NamedChoice)
-            form = tool_call_grammar(
+            grammar = tool_call_grammar(
                 offered, call_format, schema=self.reply_schema, must=must, many=many
             )
-        if form and self.continue_final_message:
+        if grammar and self.continue_final_message:
             raise UsageError(
                 "an assistant's last message cannot be continued under a schema, or with tools "
                 "that are strict or required: leave that message out"
             )
-        return form
+        return grammar
 
     def reader(self) -> ReplyReader | None:
         """The parser for reasoning and tool calls; None if neither is requested."""

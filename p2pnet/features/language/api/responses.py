@@ -157,14 +157,14 @@ class ResponsesRequest(RequestModel):
 class Response(BlockEncoder):
     """Encodes the response to a /v1/responses request."""
 
-    def __init__(self, asked: ResponsesRequest) -> None:
+    def __init__(self, params: ResponsesRequest) -> None:
         super().__init__()
-        self._asked = asked
+        self._params = params
         self._id, self._created = os.urandom(12).hex(), time.time()
         self._events = 0
 
     def whole(self) -> dict[str, Any]:
-        asked, ending = self._asked, self.ending
+        params, ending = self._params, self.ending
         cut = ending is not None and ending.end == LENGTH
         found: dict[str, Any] = {
             "id": f"resp_{self._id}",
@@ -173,18 +173,18 @@ class Response(BlockEncoder):
             "status": "incomplete" if cut else "completed" if ending else "in_progress",
             "incomplete_details": {"reason": "max_output_tokens"} if cut else None,
             "error": None,
-            "model": asked.model,
-            "instructions": asked.instructions or None,
+            "model": params.model,
+            "instructions": params.instructions or None,
             "output": [self._item(block) for block in self.blocks],
-            "text": {"format": asked.text.format},
-            "tools": asked.tools,
-            "tool_choice": asked.tool_choice,
-            "parallel_tool_calls": asked.parallel_tool_calls,
-            "max_output_tokens": asked.max_tokens,
-            "temperature": asked.temperature,
-            "top_p": asked.top_p,
-            "truncation": asked.truncation,
-            "metadata": asked.metadata,
+            "text": {"format": params.text.format},
+            "tools": params.tools,
+            "tool_choice": params.tool_choice,
+            "parallel_tool_calls": params.parallel_tool_calls,
+            "max_output_tokens": params.max_tokens,
+            "temperature": params.temperature,
+            "top_p": params.top_p,
+            "truncation": params.truncation,
+            "metadata": params.metadata,
             "store": False,
         }
         if ending:
@@ -211,7 +211,7 @@ class Response(BlockEncoder):
 
     def extended(self, block: Block, text: str) -> Iterator[Event]:
         """A custom tool's input is not streamed, as it is known only when it is complete."""
-        if block.reasons:
+        if block.is_reasoning:
             yield self._of_text("response.reasoning_text.delta", block, delta=text)
         elif not block.call:
             yield self._of_text("response.output_text.delta", block, delta=text, logprobs=[])
@@ -227,7 +227,7 @@ class Response(BlockEncoder):
             kind = "response.function_call_arguments.done"
             yield self._of_call(kind, block, arguments=text, name=item["name"])
         else:
-            if block.reasons:
+            if block.is_reasoning:
                 yield self._of_text("response.reasoning_text.done", block, text=text)
             else:
                 yield self._of_text("response.output_text.done", block, text=text, logprobs=[])
@@ -253,11 +253,11 @@ class Response(BlockEncoder):
 
     def _tool(self, call: CallPart) -> Tool:
         """The called tool; a model may invent one."""
-        return self._asked.functions.get(call.name) or Tool(type="function", name=call.name)
+        return self._params.functions.get(call.name) or Tool(type="function", name=call.name)
 
     def _item(self, block: Block) -> dict[str, Any]:
         item = {"id": self._name(block), "status": "incomplete" if block.cut_off else "completed"}
-        if block.reasons:
+        if block.is_reasoning:
             return {"type": "reasoning", **item, "summary": [], "content": [_part(block)]}
         if not block.call:
             return {"type": "message", **item, "role": "assistant", "content": [_part(block)]}
@@ -271,7 +271,7 @@ class Response(BlockEncoder):
         return {"type": "custom_tool_call", **item, "input": str(given)}
 
     def _name(self, block: Block) -> str:
-        prefix = "fc" if block.call else "rs" if block.reasons else "msg"
+        prefix = "fc" if block.call else "rs" if block.is_reasoning else "msg"
         return f"{prefix}_{self._id}{block.index}"
 
     def _of_call(self, kind: str, block: Block, **more: Any) -> Event:
@@ -286,6 +286,6 @@ class Response(BlockEncoder):
 
 
 def _part(block: Block) -> dict[str, Any]:
-    if block.reasons:
+    if block.is_reasoning:
         return {"type": "reasoning_text", "text": block.text}
     return {"type": "output_text", "text": block.text, "annotations": [], "logprobs": []}

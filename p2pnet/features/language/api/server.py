@@ -82,9 +82,9 @@ class Api:
     async def _guard(self, request: web.Request, handler: Handler) -> web.StreamResponse:
         """Checks access, and converts every error to the protocol's format."""
         if refused := self._access.refusal(request):
-            status, sentence = refused
+            status, reason = refused
             code = "invalid_api_key" if status == 401 else None
-            return _failed(request, Failure(status, sentence, code=code))
+            return _failed(request, Failure(status, reason, code=code))
         if is_preflight(request):
             return web.Response(status=204)
         try:
@@ -149,71 +149,71 @@ class Api:
 
     async def embed(self, request: web.Request) -> web.Response:
         """POST /v1/embeddings."""
-        asked = await _read(request, EmbeddingRequest)
-        writer = await self._writer(asked.model)
+        params = await _read(request, EmbeddingRequest)
+        writer = await self._writer(params.model)
         texts = await asyncio.to_thread(
-            lambda: [writer.tokenizer.pieces(text, writer.context) for text in asked.texts()]
+            lambda: [writer.tokenizer.pieces(text, writer.context) for text in params.texts()]
         )
         vectors = iter(await all_of(writer.embed(piece) for pieces in texts for piece in pieces))
         rows = [
-            asked.row(index, [next(vectors) for _ in pieces], list(map(len, pieces)))
+            params.row(index, [next(vectors) for _ in pieces], list(map(len, pieces)))
             for index, pieces in enumerate(texts)
         ]
         count = sum(len(piece) for pieces in texts for piece in pieces)
         usage = {"prompt_tokens": count, "total_tokens": count}
         return web.json_response(
-            {"object": "list", "data": rows, "model": asked.model, "usage": usage}
+            {"object": "list", "data": rows, "model": params.model, "usage": usage}
         )
 
     # Generation
 
     async def chat(self, request: web.Request) -> web.StreamResponse:
         """POST /v1/chat/completions."""
-        asked = await _read(request, ChatRequest)
-        return await _send(request, ChatCompletion(await self._generation(request, asked)))
+        params = await _read(request, ChatRequest)
+        return await _send(request, ChatCompletion(await self._generation(request, params)))
 
     async def complete(self, request: web.Request) -> web.StreamResponse:
         """POST /v1/completions."""
-        asked = await _read(request, CompletionRequest)
-        return await _send(request, TextCompletion(await self._generation(request, asked), asked))
+        params = await _read(request, CompletionRequest)
+        return await _send(request, TextCompletion(await self._generation(request, params), params))
 
     async def respond(self, request: web.Request) -> web.StreamResponse:
         """POST /v1/responses."""
-        asked = await _read(request, ResponsesRequest)
-        return await self._reply_in_blocks(request, asked.chat, Response(asked))
+        params = await _read(request, ResponsesRequest)
+        return await self._reply_in_blocks(request, params.chat, Response(params))
 
     async def message(self, request: web.Request) -> web.StreamResponse:
         """POST /v1/messages."""
-        asked = await _read(request, MessagesRequest)
-        return await self._reply_in_blocks(request, asked.chat, Message(asked.model))
+        params = await _read(request, MessagesRequest)
+        return await self._reply_in_blocks(request, params.chat, Message(params.model))
 
     async def count_tokens(self, request: web.Request) -> web.Response:
         """POST /v1/messages/count_tokens."""
-        asked = await _read(request, CountTokensRequest)
-        writer = await self._writer(asked.model)
-        count = await asyncio.to_thread(lambda: inference.count_tokens(writer, asked.chat()))
+        params = await _read(request, CountTokensRequest)
+        writer = await self._writer(params.model)
+        count = await asyncio.to_thread(lambda: inference.count_tokens(writer, params.chat()))
         return web.json_response({"input_tokens": count})
 
     async def _reply_in_blocks(
         self, request: web.Request, translate: Callable[[], ChatRequest], protocol: BlockEncoder
     ) -> web.StreamResponse:
         """Generates a chat reply, and encodes it for /v1/responses or /v1/messages."""
-        asked = await asyncio.to_thread(translate)
-        events = protocol.events(await self._generation(request, asked))
-        if asked.stream:
+        params = await asyncio.to_thread(translate)
+        events = protocol.events(await self._generation(request, params))
+        if params.stream:
             return await sse.stream(request, events, protocol.failed, protocol.keep_alive)
         async for _ in events:
             pass
         return web.json_response(protocol.whole())
 
     async def _generation(
-        self, request: web.Request, asked: ChatRequest | CompletionRequest
+        self, request: web.Request, params: ChatRequest | CompletionRequest
     ) -> Generation:
         """Prepares the replies, and raises every error that is known before generation."""
-        generation = await asyncio.to_thread(Generation, await self._writer(asked.model), asked)
+        generation = await asyncio.to_thread(Generation, await self._writer(params.model), params)
         await generation.check()
         if generation.unused:
-            self._log_unused(request.path, asked.model, generation.unused)
+            self._log_unused(request.path, params.model, generation.unused)
         return generation
 
     def _log_unused(self, path: str, model: str, hints: Iterable[str]) -> None:

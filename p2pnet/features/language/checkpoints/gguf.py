@@ -105,7 +105,7 @@ class GgufFile:
 
     def unread(self, tensors: Iterable[str]) -> list[str]:
         """Ignores the layers for multi-token prediction."""
-        known = {*tensors, *self._meta.asked}
+        known = {*tensors, *self._meta.used}
         drafts = range(self._meta.layers, self._meta.whole("block_count"))
         blocks = {name: _BLOCK.fullmatch(name) for name in self._tensors if name not in known}
         return [name for name, block in blocks.items() if not (block and int(block[1]) in drafts)]

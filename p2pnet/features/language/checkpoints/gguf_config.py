@@ -37,7 +37,7 @@ class Metadata:
         read: reads a small tensor; None before the download, when only the header is validated.
 
     Attributes:
-        asked: the keys and tensors that were read; all others must have no effect on the model.
+        used: the keys and tensors that were read; all others must have no effect on the model.
     """
 
     def __init__(
@@ -48,10 +48,10 @@ class Metadata:
     ) -> None:
         self.values, self.tensors, self._read = values, tensors, read
         self.architecture = str(values.get("general.architecture"))
-        self.asked: set[str] = set()
+        self.used: set[str] = set()
 
     def get(self, key: str, default: Any = None) -> Any:
-        self.asked.add(key)
+        self.used.add(key)
         found = self.values.get(f"{self.architecture}.{key}", default)
         if found is None:
             raise SpecError(f"this GGUF file has no {self.architecture}.{key}: is it damaged?")
@@ -87,7 +87,7 @@ class Metadata:
 
     def vector(self, tensor: str) -> Array | None:
         """A tensor that holds a setting; None if it is absent or not downloaded yet."""
-        self.asked.add(tensor)
+        self.used.add(tensor)
         return self._read(tensor).flatten() if self._read and tensor in self.tensors else None
 
     def rows(self, tensor: str) -> int:
@@ -396,6 +396,6 @@ def config_of(meta: Metadata) -> Json:
     known = ARCHITECTURES[meta.architecture]
     config = known.config(meta)
     for key, neutral in (dict.fromkeys(_RARE, 0) | {"rope.scaling.attn_factor": 1}).items():
-        if key not in meta.asked:
+        if key not in meta.used:
             meta.only(key, neutral)
     return {"model_type": known.model_type, "architectures": [known.model_class], **config}

@@ -112,44 +112,44 @@ def _files(value: Value, kind: str, embeds: bool, more_ends: Sequence[str]) -> d
     def of(key: str, default: Any = None) -> Any:
         return value(f"tokenizer.ggml.{key}", default)
 
-    words, architecture = of("tokens"), value("general.architecture")
-    types = of("token_type", [_NORMAL] * len(words))
-    tokenizer, begins = _MODELS[kind](of, words, types)
+    tokens, architecture = of("tokens"), value("general.architecture")
+    types = of("token_type", [_NORMAL] * len(tokens))
+    tokenizer, begins = _MODELS[kind](of, tokens, types)
     # its special tokens absorb a following space
     strips = (architecture, kind) == ("phi3", "llama")
     tokenizer.add_tokens(
         [
             AddedToken(
-                word,
+                token,
                 special=type == _CONTROL,
                 normalized=False,
-                rstrip=strips and word not in ("<unk>", "<s>", "<|endoftext|>"),
+                rstrip=strips and token not in ("<unk>", "<s>", "<|endoftext|>"),
             )
-            for word, type in zip(words, types, strict=True)
+            for token, type in zip(tokens, types, strict=True)
             if type in (_CONTROL, _USER_DEFINED)
         ]
     )
     usual = _DEFAULT_IDS.get(kind, {})
     found = {name: of(f"{key}_token_id", usual.get(name)) for name, key in _SPECIAL.items()}
     found["bos"] = of("cls_token_id", found["bos"]) if architecture == "bert" else found["bos"]
-    numbers = {name: int(id) for name, id in found.items() if id is not None and id < len(words)}
+    numbers = {name: int(id) for name, id in found.items() if id is not None and id < len(tokens)}
     if architecture == "bert":
-        first, last = [words[numbers["bos"]]], [words[numbers.get("sep") or numbers["eos"]]]
+        first, last = [tokens[numbers["bos"]]], [tokens[numbers.get("sep") or numbers["eos"]]]
     else:
-        first = [words[numbers["bos"]]] if "bos" in numbers and of("add_bos_token", begins) else []
+        first = [tokens[numbers["bos"]]] if "bos" in numbers and of("add_bos_token", begins) else []
         # Only a text to embed gets an EOS token; a prompt is continued.
         ended = embeds and "eos" in numbers and of("add_eos_token", False)
-        last = [words[numbers["eos"]]] if ended else []
+        last = [tokens[numbers["eos"]]] if ended else []
     if first or last:
         tokenizer.post_processor = processors.TemplateProcessing(
             single=[*first, "$A", *last],
-            special_tokens=[(word, words.index(word)) for word in {*first, *last}],
+            special_tokens=[(token, tokens.index(token)) for token in {*first, *last}],
         )
-    settings = {f"{name}_token": words[numbers[name]] for name in numbers if name not in _TURN_ENDS}
+    settings = {f"{key}_token": tokens[id] for key, id in numbers.items() if key not in _TURN_ENDS}
     if templates := _templates(value):
         settings["chat_template"] = templates
     ends = [numbers[name] for name in ("eos", *_TURN_ENDS) if name in numbers]
-    ends += sorted({words.index(word) for word in more_ends if word in words} - {*ends})
+    ends += sorted({tokens.index(token) for token in more_ends if token in tokens} - {*ends})
     generation = {"eos_token_id": ends}
     if of("suppress_tokens"):
         generation["suppress_tokens"] = of("suppress_tokens")
@@ -160,7 +160,7 @@ def _files(value: Value, kind: str, embeds: bool, more_ends: Sequence[str]) -> d
     }
 
 
-def _byte_pairs(of: Value, words: Sequence[str], types: Sequence[int]) -> tuple[Any, bool]:
+def _byte_pairs(of: Value, tokens: Sequence[str], types: Sequence[int]) -> tuple[Any, bool]:
     """A byte-level BPE tokenizer like GPT-2's, and whether texts start with a BOS token."""
     from tokenizers import Regex, Tokenizer, decoders, models, pre_tokenizers
 
@@ -177,7 +177,7 @@ def _byte_pairs(of: Value, words: Sequence[str], types: Sequence[int]) -> tuple[
         )
     split = _PRE_TOKENIZERS[name]
     merges = [_pair(merge) for merge in of("merges", [])]
-    vocabulary = {word: number for number, word in enumerate(words)}
+    vocabulary = {token: number for number, token in enumerate(tokens)}
     tokenizer = Tokenizer(models.BPE(vocabulary, merges, ignore_merges=split.whole))
     steps: list[Any] = [pre_tokenizers.Digits(individual_digits=True)] if split.digits else []
     if split.pattern:
@@ -200,16 +200,16 @@ def _scores(of: Value) -> Sequence[float]:
     return scores
 
 
-def _sentence_pieces(of: Value, words: Sequence[str], types: Sequence[int]) -> tuple[Any, bool]:
+def _sentence_pieces(of: Value, tokens: Sequence[str], types: Sequence[int]) -> tuple[Any, bool]:
     """SentencePiece BPE like Llama 2's. Merges follow from scores, except in Gemma 4."""
     from tokenizers import Tokenizer, decoders, models, normalizers
 
     if of("model") == "gemma4":
         merges = [_pair(merge) for merge in of("merges")]
     else:
-        merges = [pair for _, _, pair in sorted(_merges(words, types, _scores(of)))]
-    vocabulary = {word: number for number, word in enumerate(words)}
-    unknown = words[int(of("unknown_token_id", 0))]
+        merges = [pair for _, _, pair in sorted(_merges(tokens, types, _scores(of)))]
+    vocabulary = {token: number for number, token in enumerate(tokens)}
+    unknown = tokens[int(of("unknown_token_id", 0))]
     tokenizer = Tokenizer(
         models.BPE(vocabulary, merges, unk_token=unknown, fuse_unk=True, byte_fallback=True)
     )
@@ -221,18 +221,18 @@ def _sentence_pieces(of: Value, words: Sequence[str], types: Sequence[int]) -> t
     return tokenizer, True
 
 
-def _word_pieces(of: Value, words: Sequence[str], types: Sequence[int]) -> tuple[Any, bool]:
+def _word_pieces(of: Value, tokens: Sequence[str], types: Sequence[int]) -> tuple[Any, bool]:
     """A WordPiece tokenizer. GGUF marks word-initial pieces, whereas BERT marks the others."""
     from tokenizers import Tokenizer, decoders, models, normalizers, pre_tokenizers
 
     pieces = [
-        word if type == _CONTROL else word[1:] if word.startswith(_SPACE) else f"##{word}"
-        for word, type in zip(words, types, strict=True)
+        token if type == _CONTROL else token[1:] if token.startswith(_SPACE) else f"##{token}"
+        for token, type in zip(tokens, types, strict=True)
     ]
     vocabulary = {piece: number for number, piece in enumerate(pieces)}
     unknown = pieces[of("unknown_token_id", _DEFAULT_IDS["bert"]["unk"])]
     tokenizer = Tokenizer(models.WordPiece(vocabulary, unk_token=unknown))
-    cased = f"{_SPACE}The" in words  # older files have no key for this
+    cased = f"{_SPACE}The" in tokens  # older files have no key for this
     lowercase = bool(of("normalizer.lowercase", not cased))
     accents = bool(of("normalizer.strip_accents", lowercase))
     tokenizer.normalizer = normalizers.BertNormalizer(lowercase=lowercase, strip_accents=accents)
@@ -241,11 +241,11 @@ def _word_pieces(of: Value, words: Sequence[str], types: Sequence[int]) -> tuple
     return tokenizer, True
 
 
-def _unigrams(of: Value, words: Sequence[str], types: Sequence[int]) -> tuple[Any, bool]:
+def _unigrams(of: Value, tokens: Sequence[str], types: Sequence[int]) -> tuple[Any, bool]:
     """A Unigram tokenizer like XLM-RoBERTa's."""
     from tokenizers import Tokenizer, decoders, models, normalizers, pre_tokenizers
 
-    scored = list(zip(words, _scores(of), strict=True))
+    scored = list(zip(tokens, _scores(of), strict=True))
     unknown = types.index(_UNKNOWN) if _UNKNOWN in types else of("unknown_token_id")
     tokenizer = Tokenizer(models.Unigram(scored, unknown))
     if rules := of("precompiled_charsmap"):
@@ -268,14 +268,14 @@ _MODELS = {
 
 
 def _merges(
-    words: Sequence[str], types: Sequence[int], scores: Sequence[float]
+    tokens: Sequence[str], types: Sequence[int], scores: Sequence[float]
 ) -> Iterator[tuple[float, int, tuple[str, str]]]:
     """Every pair of tokens that merges into another, with a sort key: highest score first."""
-    known = {word for word, type in zip(words, types, strict=True) if type == _NORMAL}
-    for number, word in enumerate(words):
-        if word in known:
-            for place in range(1, len(word)):
-                pair = word[:place], word[place:]
+    known = {token for token, type in zip(tokens, types, strict=True) if type == _NORMAL}
+    for number, token in enumerate(tokens):
+        if token in known:
+            for place in range(1, len(token)):
+                pair = token[:place], token[place:]
                 if known.issuperset(pair):
                     yield -scores[number], number, pair
 

@@ -82,10 +82,10 @@ class Directory:
     def _has_own_head(self) -> bool:
         """Whether the LM head differs from the embedding; if so, that overrides config.json."""
         head = self._name("lm_head.weight")
-        words = self._name("embed_tokens.weight") or self._name("wte.weight")
-        if head is None or words is None:
+        embedding = self._name("embed_tokens.weight") or self._name("wte.weight")
+        if head is None or embedding is None:
             return False
-        one, other = (self._files[name].get_tensor(name) for name in (head, words))
+        one, other = (self._files[name].get_tensor(name) for name in (head, embedding))
         return not one.to(other.dtype).equal(other)
 
     def locate(self, param: str, source: Source) -> Source:

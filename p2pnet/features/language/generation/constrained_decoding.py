@@ -100,12 +100,12 @@ class Vocabulary:
     """A model's tokens in llguidance's format. A large vocabulary takes a second to build."""
 
     def __init__(self, tokenizer: Tokenizer) -> None:
-        words = tokenizer.words()
-        for token, mark in tokenizer.marks.items():  # grammars can refer to these
-            words[token] = _SPECIAL + mark.encode()
-        ends = sorted(tokenizer.ends) or [len(words)]  # the fallback is an id that is never sampled
+        pieces = tokenizer.words()
+        for token, delimiter in tokenizer.delimiters.items():  # grammars can refer to these
+            pieces[token] = _SPECIAL + delimiter.encode()
+        ends = sorted(tokenizer.ends) or [len(pieces)]  # else an id that is never sampled
         self.tokens = llguidance.LLTokenizer(
-            llguidance.TokenizerWrapper(_TokenizerAdapter(tokenizer, [*words, b""], ends[0])),
+            llguidance.TokenizerWrapper(_TokenizerAdapter(tokenizer, [*pieces, b""], ends[0])),
             eos_token=ends,
         )
 
@@ -117,8 +117,8 @@ class GrammarMatcher:
         UsageError: the grammar is invalid.
     """
 
-    def __init__(self, vocabulary: Vocabulary, form: str) -> None:
-        self._matcher = llguidance.LLMatcher(vocabulary.tokens, form, log_level=0)
+    def __init__(self, vocabulary: Vocabulary, grammar: str) -> None:
+        self._matcher = llguidance.LLMatcher(vocabulary.tokens, grammar, log_level=0)
         self._mask = llguidance.numpy.allocate_token_bitmask(1, vocabulary.tokens.vocab_size)
         self._check()
 
@@ -152,8 +152,8 @@ class _TokenizerAdapter:
     bos_token_id = None
     special_token_ids: Sequence[int] = ()
 
-    def __init__(self, tokenizer: Tokenizer, words: Sequence[bytes], end: int) -> None:
-        self._tokenizer, self.tokens, self.eos_token_id = tokenizer, words, end
+    def __init__(self, tokenizer: Tokenizer, pieces: Sequence[bytes], end: int) -> None:
+        self._tokenizer, self.tokens, self.eos_token_id = tokenizer, pieces, end
 
     def __call__(self, text: bytes) -> list[int]:
         return self._tokenizer.encode(text.decode("utf-8", "replace"))

@@ -90,7 +90,7 @@ class TextGenerator:
     Args:
         together: allow continuous batching on the hosts. That raises throughput, but where torch
             computes, the last bits depend on the batch, and so occasionally does the text.
-        small: the draft model for speculative decoding.
+        draft_model: for speculative decoding.
 
     Raises:
         UsageError: the network is not a language model.
@@ -102,13 +102,13 @@ class TextGenerator:
         tokenizer: Tokenizer,
         *,
         together: bool = False,
-        small: DraftModel | None = None,
+        draft_model: DraftModel | None = None,
     ) -> None:
         self.tokenizer = tokenizer
         self.context = context_of(passes.graph)
         self._passes = passes
         self._together = together
-        self._draft_model = small
+        self._draft_model = draft_model
         graph = passes.graph
         cached = sum(map(graph.cache_bytes, graph.vnodes())) or 1
         # The budget assumes that one host has all VNodes. `_fixed` is recurrent state, in tokens.
@@ -148,7 +148,7 @@ class TextGenerator:
             UnreachableError: the network did not reply in time.
         """
         top_logprobs = chances if top_logprobs is None else top_logprobs
-        guide = await self.check(sampling)
+        matcher = await self.check(sampling)
         window = np.array(prompt, np.int64)
         if not endless:
             self.check_length(prompt)
@@ -157,7 +157,9 @@ class TextGenerator:
             decoder = self.tokenizer.decoder()
             if begins:
                 decoder = self.tokenizer.reply_decoder(prompt, continues=continues)
-            pieces = self._pieces(session, window, sampling, guide, decoder, endless, top_logprobs)
+            pieces = self._pieces(
+                session, window, sampling, matcher, decoder, endless, top_logprobs
+            )
             async with aclosing(pieces):
                 async for piece in pieces:
                     yield piece
@@ -168,7 +170,7 @@ class TextGenerator:
         """Validates sampling parameters, and compiles their grammar; raises UsageError."""
         sampling.check()
         self._check_generates()
-        return await asyncio.to_thread(self._guide, sampling.form) if sampling.form else None
+        return await asyncio.to_thread(self._matcher, sampling.form) if sampling.form else None
 
     async def text(
         self, prompt: Sequence[int], sampling: Sampling, **how: bool
@@ -184,15 +186,15 @@ class TextGenerator:
         session: TextSession,
         window: Array,
         sampling: Sampling,
-        guide: GrammarMatcher | None,
+        matcher: GrammarMatcher | None,
         decoder: Decoder,
         endless: bool,
         top_logprobs: int | None,
     ) -> AsyncGenerator[Piece, None]:
-        sampler, text = Sampler(sampling, window.tolist(), guide), _StopDetector(sampling.stops)
+        sampler, text = Sampler(sampling, window.tolist(), matcher), _StopDetector(sampling.stops)
         end, number, logprob = LENGTH, 0, None
         # Request all logits only if needed: a large vocabulary takes long to transfer.
-        if not self._together or sampling.bias or guide:
+        if not self._together or sampling.bias or matcher:
             choice = ALL_LOGITS
         elif top_logprobs is None:
             choice = TopLogits(best=_effective_top_k(sampling))
@@ -200,7 +202,7 @@ class TextGenerator:
             choice = ALL_LOGITS
         else:
             choice = TopLogits(likeliest=max(BATCHED_TOP_K, sampling.top_k))
-        needs_logits = sampling.bias or guide or top_logprobs is not None
+        needs_logits = sampling.bias or matcher or top_logprobs is not None
         while number < sampling.tokens:
             if len(window) > self.context:
                 if not endless:
@@ -209,13 +211,15 @@ class TextGenerator:
                 session.restart()
             if self._together:
                 await self._budget.reserve(session, self._fixed + len(window))
-            small, ahead = None, self._budget.is_quiet
+            draft_model, ahead = None, self._budget.is_quiet
             if ahead and self._draft_model is not None and self._draft_model.follow(window):
-                small = partial(self._draft_model.draft, sampler)
+                draft_model = partial(self._draft_model.draft, sampler)
             writing = None
             if not needs_logits:
                 writing = Writing(sampler, sampling.tokens - number, self.tokenizer.ends)
-            logits = await session.read(window, choice, ahead=ahead, small=small, writing=writing)
+            logits = await session.read(
+                window, choice, ahead=ahead, draft_model=draft_model, writing=writing
+            )
             token = sampler.choose(logits)
             number += 1
             if top_logprobs is not None:
@@ -230,7 +234,7 @@ class TextGenerator:
                 return
             yield Piece(piece, number, logprob=logprob)
             logprob = None
-            if guide and guide.complete:
+            if matcher and matcher.complete:
                 end = STOP
                 break
         rest = text.feed(decoder.finish())
@@ -288,12 +292,12 @@ class TextGenerator:
                 f"{name} is an embedding model and cannot generate text: use /v1/embeddings"
             )
 
-    def _guide(self, form: str) -> GrammarMatcher:
+    def _matcher(self, grammar: str) -> GrammarMatcher:
         from p2pnet.features.language.generation import constrained_decoding
 
         if self._vocabulary is None:
             self._vocabulary = constrained_decoding.Vocabulary(self.tokenizer)
-        return constrained_decoding.GrammarMatcher(self._vocabulary, form)
+        return constrained_decoding.GrammarMatcher(self._vocabulary, grammar)
 
     def check_length(self, text: Sequence[int]) -> None:
         """Raises TooLongError if a text is longer than the model's context."""

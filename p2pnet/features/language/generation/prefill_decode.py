@@ -186,14 +186,14 @@ class TextSession:
         choice: TopLogits,
         *,
         ahead: bool,
-        small: DraftFunction | None = None,
+        draft_model: DraftFunction | None = None,
         writing: Writing | None = None,
     ) -> Array:
         """The next token's logits, reduced to `choice`; or, as a scalar, the token itself.
 
-        With `ahead`, the hosts also verify draft tokens, from prompt lookup or the draft model
-        `small`. Accepted tokens need no further round trip. Nor do tokens that a host with the
-        whole model samples itself, which `writing` allows.
+        With `ahead`, the hosts also verify draft tokens, from prompt lookup or `draft_model`.
+        Accepted tokens need no further round trip. Nor do tokens that a host with the whole model
+        samples itself, which `writing` allows.
         """
         row = len(window) - 1 - len(self._cached)
         if -len(self._rows) <= row < 0 and np.array_equal(self._cached[: len(window)], window):
@@ -207,9 +207,10 @@ class TextSession:
             room = min(self._graph.context_tokens - len(window), self._graph.part_tokens - 1)
             room = room if ahead and self._can_rewind else 0
             host = writing is not None and self._host_samples
-            draft = self._speculator.draft(window, room, small=bool(small and room), host=host)
-            if small is not None and draft.small:
-                draft = Draft(await small(window, draft.small))
+            model = bool(draft_model and room)
+            draft = self._speculator.draft(window, room, model=model, host=host)
+            if draft_model is not None and draft.from_model:
+                draft = Draft(await draft_model(window, draft.from_model))
                 began_s = began_s if len(draft.tokens) else loop_time()
             whole = np.append(window, draft.tokens)
         while True:

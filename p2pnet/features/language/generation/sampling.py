@@ -80,13 +80,13 @@ class Sampler:
 
     Args:
         prompt: the tokens before the reply, for the repetition penalty.
-        guide: applies the grammar.
+        matcher: applies the grammar.
     """
 
     def __init__(
-        self, sampling: Sampling, prompt: Iterable[int] = (), guide: GrammarMatcher | None = None
+        self, sampling: Sampling, prompt: Iterable[int] = (), matcher: GrammarMatcher | None = None
     ) -> None:
-        self._sampling, self._guide = sampling, guide
+        self._sampling, self._matcher = sampling, matcher
         self._bit_generator = np.random.PCG64(sampling.seed)  # one draw per token
         self._rng = np.random.Generator(self._bit_generator)
         self._counts: dict[int, int] = {}  # by token in the reply
@@ -150,8 +150,8 @@ class Sampler:
                     logits[token] += added
             for token, times in self._counts.items():
                 logits[token] -= params.presence + times * params.frequency
-        if self._guide:
-            logits = self._guide.allowed(logits)
+        if self._matcher:
+            logits = self._matcher.allowed(logits)
         return self._record(
             sample_token(logits, self._rng, params.temperature, params.top_k, params.top_p)
         )
@@ -162,6 +162,6 @@ class Sampler:
             self._counts[token] = self._counts.get(token, 0) + 1
         if params.repetition != 1.0:
             self._seen.add(token)
-        if self._guide:
-            self._guide.add(token)
+        if self._matcher:
+            self._matcher.add(token)
         return token

@@ -17,7 +17,7 @@ import numpy as np
 
 from p2pnet.hops.tensors import Array
 
-DRAFT_TOKENS_MAX = 16  # tokens
+DRAFT_TOKENS_MAX = 16
 _NGRAM_MIN, _NGRAM_MAX = 3, 32  # the n-gram lengths for prompt lookup
 _PROBE_INTERVAL = 24  # round trips between probes, while drafts do not pay off
 _PROBE_TOKENS = 2  # the draft tokens of such a probe
@@ -30,7 +30,7 @@ class Draft(NamedTuple):
     """Draft tokens; or else how many the draft model should draft, or the host should sample."""
 
     tokens: Array = np.empty(0, np.int64)
-    small: int = 0
+    from_model: int = 0
     written: int = 0
 
 
@@ -87,21 +87,21 @@ class Speculator:
 
     def __init__(self) -> None:
         self._alone_s = 0.0  # the average time for a token without a draft; 0: unknown
-        self._lookup, self._small, self._host = DraftSource(), DraftSource(), HostSampling()
+        self._lookup, self._model, self._host = DraftSource(), DraftSource(), HostSampling()
         self._last = self._lookup  # the source of the last draft
 
-    def draft(self, text: Array, room: int, *, small: bool = False, host: bool = False) -> Draft:
+    def draft(self, text: Array, room: int, *, model: bool = False, host: bool = False) -> Draft:
         """Drafts up to `room` tokens by lookup, unless the draft model or the host is faster."""
         if not self._alone_s:
             return Draft()
         place = _prompt_lookup(text) if room else 0
         written, least = self._host.size(self._alone_s) if host else (0, 1.0)
         size, gain = self._lookup.size(self._alone_s, least) if place else (0, least)
-        if small:
-            other, better = self._small.size(self._alone_s, least)
+        if model:
+            other, better = self._model.size(self._alone_s, least)
             if other and (not size or better > gain):
-                self._last = self._small
-                return Draft(small=min(other, room))
+                self._last = self._model
+                return Draft(from_model=min(other, room))
         if not size:
             self._last = self._host
             return Draft(written=written)

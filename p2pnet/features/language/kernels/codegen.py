@@ -262,8 +262,8 @@ class Code:
 
     def __init__(self, cpu: Cpu) -> None:
         self.cpu, self.module = cpu, ir.Module()
-        form = ir.FunctionType(ir.VoidType(), [_ADDRESS, _ADDRESS, I64, I64])
-        function = ir.Function(self.module, form, "kernel")
+        signature = ir.FunctionType(ir.VoidType(), [_ADDRESS, _ADDRESS, I64, I64])
+        function = ir.Function(self.module, signature, "kernel")
         self.builder = ir.IRBuilder(function.append_basic_block())
         self.rest = Memory(self, function.args[0], I64)
         self.scratch = Memory(self, function.args[1], I8)
@@ -345,13 +345,15 @@ class Code:
 
     def call(self, function: str | Value, like: Value | None, *given: Value | Memory) -> Value:
         """Calls a function by name or address; its result has the type of `like`."""
-        form = ir.FunctionType(
+        signature = ir.FunctionType(
             like.llvm.type if like else ir.VoidType(), [argument.llvm.type for argument in given]
         )
         if isinstance(function, str):
-            called = self.module.globals.get(function) or ir.Function(self.module, form, function)
+            called = self.module.globals.get(function) or ir.Function(
+                self.module, signature, function
+            )
         else:
-            called = self.builder.inttoptr(function.llvm, form.as_pointer())
+            called = self.builder.inttoptr(function.llvm, signature.as_pointer())
         return Value(self, self.builder.call(called, [argument.llvm for argument in given]))
 
 

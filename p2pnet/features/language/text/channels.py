@@ -17,38 +17,38 @@ from p2pnet.features.language.text.tool_calls import TAGGED
 MESSAGE = "<|message|>"  # separates a message's header from its text
 _HEADS = ("<|start|>", "<|channel|>", "<|constrain|>")
 _ENDS = ("<|end|>", "<|call|>", "<|return|>")
-MARKS = (MESSAGE, *_HEADS, *_ENDS)
+HARMONY_TOKENS = (MESSAGE, *_HEADS, *_ENDS)
 _CALLS = re.compile(r"to=functions\.([\w.-]+)")
 _FINAL = f"<|channel|>final{MESSAGE}"
 
 _CHANNEL, _CHANNEL_END = "<|channel>", "<channel|>"
 _CALL, _CALL_END, _QUOTE = "<|tool_call>", "<tool_call|>", '<|"|>'
-GEMMA_MARKS = (_CHANNEL, _CHANNEL_END, _CALL, _CALL_END, _QUOTE)
+GEMMA_TOKENS = (_CHANNEL, _CHANNEL_END, _CALL, _CALL_END, _QUOTE)
 _GEMMA_THINK = f"{_CHANNEL}thought"
 _GEMMA_CALL = re.compile(r"\s*call:([^{\s]+)\s*(\{.*)", re.DOTALL)
 _BARE_KEY = re.compile(r"(?<=[{,])\s*([^\s{}\[\],:][^{}\[\],:]*):")
 
 
 def reply_decoder(
-    plain: Decoder, marks: Mapping[int, str], prompt_end: str, *, continues: bool
+    plain: Decoder, delimiters: Mapping[int, str], prompt_end: str, *, continues: bool
 ) -> Decoder:
     """A decoder for a reply. Reasoning gets both tags, even if the prompt has opened it.
 
     Args:
         plain: decodes text and skips special tokens.
-        marks: see `marks_of`.
+        delimiters: see `delimiters_of`.
         continues: the prompt ends inside the reply's text.
     """
-    if MESSAGE in marks.values():
-        return Channels(plain, marks, in_text=continues or prompt_end.endswith(MESSAGE))
+    if MESSAGE in delimiters.values():
+        return Channels(plain, delimiters, in_text=continues or prompt_end.endswith(MESSAGE))
     reasons = not continues and prompt_end.rstrip().endswith((THINK, _GEMMA_THINK))
-    decoder = GemmaChannels(plain, marks, reasons=reasons) if marks else plain
+    decoder = GemmaChannels(plain, delimiters, reasons=reasons) if delimiters else plain
     return _Prefixed(OPENING, decoder) if reasons else decoder
 
 
-def past_reasoning(prompt: str, marks: Mapping[int, str], *, has_tools: bool) -> str:
+def past_reasoning(prompt: str, delimiters: Mapping[int, str], *, has_tools: bool) -> str:
     """Extends a prompt past the reasoning, so that a grammar can apply from the first token."""
-    if MESSAGE in marks.values():  # a tool call's header differs from an answer's
+    if MESSAGE in delimiters.values():  # a tool call's header differs from an answer's
         return prompt if has_tools else prompt + _FINAL
     if prompt.rstrip().endswith(_GEMMA_THINK):
         return prompt + _CHANNEL_END
@@ -74,31 +74,31 @@ class Channels:
         in_text: the prompt ends in a message's text rather than in its header.
     """
 
-    def __init__(self, plain: Decoder, marks: Mapping[int, str], *, in_text: bool) -> None:
-        self._plain, self._marks = plain, marks
+    def __init__(self, plain: Decoder, delimiters: Mapping[int, str], *, in_text: bool) -> None:
+        self._plain, self._delimiters = plain, delimiters
         self._head: str | None = None if in_text else ""  # the header so far; None inside a text
-        self._marked = False  # whether any delimiter token has appeared
+        self._delimited = False  # whether any delimiter token has appeared
         self._after = ""  # emitted at the end of the message's text
 
     def feed(self, token: int) -> str:
-        mark, text = self._marks.get(token, ""), self._plain.feed(token)
-        if mark:
-            return self._delimiter(mark)
+        delimiter, text = self._delimiters.get(token, ""), self._plain.feed(token)
+        if delimiter:
+            return self._delimiter(delimiter)
         if self._head is None:
             return text
         self._head += text
         # A reply under constrained decoding has no delimiters.
-        if self._marked or " to=".startswith(self._head[:4]):
+        if self._delimited or " to=".startswith(self._head[:4]):
             return ""
         return self.finish()
 
     def finish(self) -> str:
         head, self._head = self._head, None
-        return ("" if self._marked else head or "") + self._plain.finish()
+        return ("" if self._delimited else head or "") + self._plain.finish()
 
-    def _delimiter(self, mark: str) -> str:
-        self._marked = True
-        if mark != MESSAGE:
+    def _delimiter(self, delimiter: str) -> str:
+        self._delimited = True
+        if delimiter != MESSAGE:
             after, self._after = self._after, ""
             self._head = f"{self._head or ''} "
             return after
@@ -119,26 +119,26 @@ class GemmaChannels:
         reasons: the prompt has opened the reasoning channel.
     """
 
-    def __init__(self, plain: Decoder, marks: Mapping[int, str], *, reasons: bool) -> None:
-        self._plain, self._marks, self._reasons = plain, marks, reasons
+    def __init__(self, plain: Decoder, delimiters: Mapping[int, str], *, reasons: bool) -> None:
+        self._plain, self._delimiters, self._reasons = plain, delimiters, reasons
         self._in_label = False  # inside the line that names a channel
         self._call: list[str] | None = None  # the call so far; odd items are strings
 
     def feed(self, token: int) -> str:
-        mark, text = self._marks.get(token, ""), self._plain.feed(token)
+        delimiter, text = self._delimiters.get(token, ""), self._plain.feed(token)
         if self._call is not None:
-            if mark == _CALL_END:
+            if delimiter == _CALL_END:
                 return self._end_call(f"}}{TAGGED.after}")
             self._call[-1] += text
-            if mark == _QUOTE:
+            if delimiter == _QUOTE:
                 self._call.append("")
             return ""
-        if mark == _CALL:
+        if delimiter == _CALL:
             self._call = [""]
-        elif mark == _CHANNEL:
+        elif delimiter == _CHANNEL:
             self._reasons = self._in_label = True
             return OPENING
-        elif mark == _CHANNEL_END and self._reasons:
+        elif delimiter == _CHANNEL_END and self._reasons:
             self._reasons = self._in_label = False
             return CLOSING
         elif self._in_label:
@@ -172,18 +172,18 @@ def _call_prefix(name: str) -> str:
     return f'{TAGGED.before}{{"name": {json.dumps(name)}, "arguments": '
 
 
-def for_template(message: Mapping[str, Any], marks: Mapping[int, str]) -> Mapping[str, Any]:
+def for_template(message: Mapping[str, Any], delimiters: Mapping[int, str]) -> Mapping[str, Any]:
     """Moves an earlier message's reasoning to where these models' templates expect it."""
     message = with_reasoning_apart(message)
     reasoning = message.get("reasoning_content")
-    if MESSAGE in marks.values() and reasoning and message.get("tool_calls"):
+    if MESSAGE in delimiters.values() and reasoning and message.get("tool_calls"):
         return {**message, "content": f"{reasoning}\n{message.get('content') or ''}".rstrip()}
     return message
 
 
-def marks_of(words: Mapping[int, str]) -> Mapping[int, str]:
+def delimiters_of(added: Mapping[int, str]) -> Mapping[int, str]:
     """The added tokens that delimit channels, by id; empty for models without channels."""
-    for sign, marks in ((MESSAGE, MARKS), (_CHANNEL_END, GEMMA_MARKS)):
-        if sign in words.values():
-            return {number: word for number, word in words.items() if word in marks}
+    for sign, delimiters in ((MESSAGE, HARMONY_TOKENS), (_CHANNEL_END, GEMMA_TOKENS)):
+        if sign in added.values():
+            return {number: text for number, text in added.items() if text in delimiters}
     return {}

@@ -37,14 +37,14 @@ class Template:
     """One chat template.
 
     Args:
-        words: the model's special tokens by template variable, such as `bos_token`.
+        special: the model's special tokens by template variable, such as `bos_token`.
 
     Raises:
         SpecError: the template is invalid.
     """
 
-    def __init__(self, source: str, words: Mapping[str, str]) -> None:
-        self._words = words
+    def __init__(self, source: str, special: Mapping[str, str]) -> None:
+        self._special = special
         self._orders: dict[Order, bool] = {}
         try:
             self._program = _SANDBOX.from_string(source)
@@ -111,7 +111,7 @@ class Template:
     def _render(self, messages: Messages, tools: Messages, settings: Settings) -> str:
         given = {"messages": messages, "tools": list(tools) or None, "documents": None}
         try:
-            return self._program.render({**settings, **self._words, **given})
+            return self._program.render({**settings, **self._special, **given})
         except Exception as error:  # untrusted code can raise anything
             raise UsageError(
                 f"the model's chat template rejects this conversation: {error}"
@@ -137,13 +137,13 @@ def _complete_tool(tool: Message) -> Message:
     return {**tool, "function": {**function, **missing}}
 
 
-def marked(value: Any, words: re.Pattern[str]) -> Any:
+def marked(value: Any, special: re.Pattern[str]) -> Any:
     """Marks special tokens in untrusted content, so that they are tokenized as plain text."""
     if isinstance(value, str):
-        return words.sub(f"{_BEGIN}\\g<0>{_END}", value.replace(_BEGIN, "").replace(_END, ""))
+        return special.sub(f"{_BEGIN}\\g<0>{_END}", value.replace(_BEGIN, "").replace(_END, ""))
     if isinstance(value, Mapping):
-        return {key: marked(item, words) for key, item in value.items()}
-    return [marked(item, words) for item in value] if isinstance(value, list | tuple) else value
+        return {key: marked(item, special) for key, item in value.items()}
+    return [marked(item, special) for item in value] if isinstance(value, list | tuple) else value
 
 
 def parts_of(text: str) -> list[str]:
@@ -151,7 +151,7 @@ def parts_of(text: str) -> list[str]:
     return _MARKED.split(text)
 
 
-def templates_of(given: Any, words: Mapping[str, str]) -> dict[str, Template]:
+def templates_of(given: Any, special: Mapping[str, str]) -> dict[str, Template]:
     """A model's templates by name, from a string or list as in tokenizer_config.json.
 
     Raises:
@@ -168,7 +168,7 @@ def templates_of(given: Any, words: Mapping[str, str]) -> dict[str, Template]:
     if not isinstance(given, dict) or not isinstance(given.get(DEFAULT), str):
         raise SpecError("the model has chat templates, but none that is named default")
     return {
-        name: Template(source, words) for name, source in given.items() if isinstance(source, str)
+        name: Template(source, special) for name, source in given.items() if isinstance(source, str)
     }
 
 

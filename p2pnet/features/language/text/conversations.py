@@ -113,12 +113,12 @@ def _windows(tokens: list[int], mask: list[bool], length: int) -> Iterator[tuple
     """Cuts a conversation into samples, skipping those that are entirely masked."""
     for begin in range(0, len(tokens) - 1, length):
         given = np.array(tokens[begin : begin + length + 1], np.int64)
-        marks = np.array(mask[begin : begin + length + 1])
-        if not marks[1:].any():
+        trained = np.array(mask[begin : begin + length + 1])
+        if not trained[1:].any():
             continue
         x, y = np.zeros(length, np.int64), np.full(length, IGNORED, np.int64)
         x[: len(given) - 1] = given[:-1]
-        y[: len(given) - 1] = np.where(marks[1:], given[1:], IGNORED)
+        y[: len(given) - 1] = np.where(trained[1:], given[1:], IGNORED)
         yield x, y
 
 
@@ -168,9 +168,11 @@ class _RecordEncoder:
     @cached_property
     def _ending(self) -> tuple[bool, list[int]]:
         """Whether the template strips whitespace from replies, and the token that ends them."""
-        asked = [{"role": "user", "content": "question"}]
-        conversation = [*asked, {"role": "assistant", "content": " answer "}, *asked]
-        before, whole = (self._tokenizer.converse(messages) for messages in (asked, conversation))
+        question = [{"role": "user", "content": "question"}]
+        conversation = [*question, {"role": "assistant", "content": " answer "}, *question]
+        before, whole = (
+            self._tokenizer.converse(messages) for messages in (question, conversation)
+        )
         rest, plain = whole[len(before) :], self._continuation(" answer ")
         strips = rest[: len(plain)] != plain
         behind = rest[len(self._continuation("answer") if strips else plain) :]

@@ -42,17 +42,17 @@ class Detokenizer:
         return sorted({step["type"] for step in self._steps} - _SPELLINGS)
 
     def spell(self, token: int) -> bytes:
-        word: str | None = self._added.get(token) or self._model.id_to_token(token)
-        if word is None:  # some models pad their logits beyond the vocabulary
+        piece: str | None = self._added.get(token) or self._model.id_to_token(token)
+        if piece is None:  # some models pad their logits beyond the vocabulary
             return b""
         if token in self._added:
-            return word.encode()
+            return piece.encode()
         if self._steps and self._steps[0]["type"] == "ByteLevel":
             letters = _byte_alphabet()
-            known = all(letter in letters for letter in word)
-            return bytes(letters[letter] for letter in word) if known else word.encode()
-        byte = _BYTE.fullmatch(word)
-        return bytes([int(byte[1], 16)]) if byte else word.replace(_SPACE, " ").encode()
+            known = all(letter in letters for letter in piece)
+            return bytes(letters[letter] for letter in piece) if known else piece.encode()
+        byte = _BYTE.fullmatch(piece)
+        return bytes([int(byte[1], 16)]) if byte else piece.replace(_SPACE, " ").encode()
 
     def words(self) -> list[bytes]:
         numbers = range(1 + max(self._model.get_vocab().values(), default=0))

@@ -65,14 +65,14 @@ class Tokenizer(ABC):
         advice: its default temperature, top_p, top_k and repetition, as fields of `Sampling`.
         guesser: the name of its draft model's network, or "".
         pooling: how token embeddings are pooled: MEAN, FIRST or LAST; "" if unsupported.
-        marks: the special tokens that delimit channels in its replies, by id.
+        delimiters: the special tokens that delimit channels in its replies, by id.
     """
 
     writes = True
     advice: Mapping[str, float] = {}
     guesser = ""
     pooling = MEAN
-    marks: Mapping[int, str] = {}
+    delimiters: Mapping[int, str] = {}
 
     @cached_property
     def ends(self) -> frozenset[int]:
@@ -197,13 +197,13 @@ class PretrainedTokenizer(Tokenizer):
         self._add_tokens()
         added = self._model.get_added_tokens_decoder()
         self._added: dict[int, str] = {number: token.content for number, token in added.items()}
-        self.marks = channels.marks_of(self._added)
-        special = {number for number, token in added.items() if token.special} | set(self.marks)
+        self.delimiters = channels.delimiters_of(self._added)
+        special = {id for id, token in added.items() if token.special} | set(self.delimiters)
         hidden = frozenset(number for number in special if self._added[number] not in _TAGS)
         self._encoder = Encoder(self._model)
         self._spelling = Detokenizer(self._model, self._added, hidden)
-        words = sorted((self._added[token] for token in special), key=len, reverse=True)
-        self._special = re.compile("|".join(map(re.escape, words))) if words else None
+        names = sorted((self._added[token] for token in special), key=len, reverse=True)
+        self._special = re.compile("|".join(map(re.escape, names))) if names else None
         self.pooling = _POOLINGS.get(pooling_of(self._settings[POOLING]), "")
         self.writes = self._settings[CONFIG].get("model_type") not in config_json.ENCODERS
         self.advice = _sampling_defaults(self._settings[GENERATION])
@@ -278,8 +278,8 @@ class PretrainedTokenizer(Tokenizer):
             template = self._templates[DEFAULT]
             if calls and not template.takes_tools:
                 messages, tools = with_tools(messages, tools), ()
-        if self.marks:
-            messages = [channels.for_template(message, self.marks) for message in messages]
+        if self.delimiters:
+            messages = [channels.for_template(message, self.delimiters) for message in messages]
         if self._special is not None:
             messages = [
                 message if message.get("role") == "assistant" else marked(message, self._special)
@@ -289,7 +289,7 @@ class PretrainedTokenizer(Tokenizer):
         render = template.write_unfinished if continues else template.write
         text = render(messages, tools, settings)
         if constrained:
-            text = channels.past_reasoning(text, self.marks, has_tools=bool(tools))
+            text = channels.past_reasoning(text, self.delimiters, has_tools=bool(tools))
         return self._encoder.prompt(parts_of(text), limit)
 
     def accepts(self, setting: str, value: Any) -> bool:
@@ -307,7 +307,7 @@ class PretrainedTokenizer(Tokenizer):
     def reply_decoder(self, prompt: Sequence[int], *, continues: bool = False) -> Decoder:
         end = b"".join(map(self.spell, prompt[-_PROMPT_END_TOKENS:])).decode(errors="replace")
         plain = self.decoder(begins=not continues)
-        return channels.reply_decoder(plain, self.marks, end, continues=continues)
+        return channels.reply_decoder(plain, self.delimiters, end, continues=continues)
 
     def _add_tokens(self) -> None:
         """Applies tokenizer_config.json's added tokens, which override tokenizer.json's."""
@@ -347,14 +347,14 @@ class PretrainedTokenizer(Tokenizer):
             if found is not None:
                 yield from (int(token) for token in (found if isinstance(found, list) else [found]))
                 break
-        words = {self._words.get("eos_token")}
+        ends = {self._special_tokens.get("eos_token")}
         if self.converses:
             behind = self._templates["default"].reply_suffix
-            words.add(max(filter(behind.startswith, self._added.values()), key=len, default=None))
-        yield from (number for number, word in self._added.items() if word in words)
+            ends.add(max(filter(behind.startswith, self._added.values()), key=len, default=None))
+        yield from (number for number, text in self._added.items() if text in ends)
 
     @cached_property
-    def _words(self) -> dict[str, str]:
+    def _special_tokens(self) -> dict[str, str]:
         """The special tokens, by their variable names in chat templates."""
         found = {}
         for kind in ("bos", "eos", "unk", "sep", "pad", "cls", "mask"):
@@ -371,7 +371,7 @@ class PretrainedTokenizer(Tokenizer):
         from p2pnet.features.language.text.chat_templates import templates_of
 
         given = self._settings["tokenizer_config.json"].get("chat_template")
-        return templates_of(self._file or given, self._words)
+        return templates_of(self._file or given, self._special_tokens)
 
 
 def _sampling_defaults(given: Mapping[str, Any]) -> Mapping[str, float]:

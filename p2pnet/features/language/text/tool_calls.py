@@ -29,7 +29,7 @@ To call one, answer with its name and arguments:
 If no function helps, answer in words."""
 
 TAG, TAG_END = "<tool_call>", "</tool_call>"
-_MARKS = ("<|python_tag|>", "[TOOL_CALLS]")  # precede untagged calls; often decode to nothing
+_MARKERS = ("<|python_tag|>", "[TOOL_CALLS]")  # precede untagged calls; often decode to nothing
 _UNTAGGED = re.compile(r"\s*(?:<\|python_tag\|>|\[TOOL_CALLS\])?\s*(?=[\[{])")
 _HEAD = re.compile(
     r'\{\s*"name"\s*:\s*("(?:[^"\\]|\\.)*")\s*,\s*"(?:arguments|parameters)"\s*:\s*(?=\{)'
@@ -118,10 +118,10 @@ def _call_json(function: Message) -> str:
     return json.dumps({"name": function["name"], "arguments": arguments}, ensure_ascii=False)
 
 
-def before_partial(text: str, *marks: str) -> str:
+def before_partial(text: str, *markers: str) -> str:
     """Cuts off a text's end if it could be the start of one of these markers."""
-    for size in range(min(max(map(len, marks)) - 1, len(text)), 0, -1):
-        if any(mark.startswith(text[-size:]) for mark in marks):
+    for size in range(min(max(map(len, markers)) - 1, len(text)), 0, -1):
+        if any(marker.startswith(text[-size:]) for marker in markers):
             return text[:-size]
     return text
 
@@ -170,7 +170,7 @@ class CallReader:
     # These generators yield when they need more text.
 
     def _read(self) -> Iterator[None]:
-        while not self._ended and _may_begin_with_mark(self._text):
+        while not self._ended and _may_be_marker(self._text):
             yield
         if begin := _UNTAGGED.match(self._text):
             yield from self._read_calls(begin.end(), tagged=False)
@@ -318,10 +318,10 @@ class _Nesting:
         return 0
 
 
-def _may_begin_with_mark(text: str) -> bool:
+def _may_be_marker(text: str) -> bool:
     """Whether the text could still turn out to be a marker for untagged calls."""
     text = text.strip()
-    return any(marker.startswith(text) for marker in _MARKS)
+    return any(marker.startswith(text) for marker in _MARKERS)
 
 
 def _call(text: str) -> tuple[str, str]:

@@ -41,7 +41,7 @@ class Model(Script):
 
 async def generate(large: Model, small: DraftModel | None, times: int = 1, **how: Any) -> str:
     """The target model's last reply."""
-    writer = TextGenerator(large, large.tokenizer, together=True, small=small)  # type: ignore[arg-type]
+    writer = TextGenerator(large, large.tokenizer, together=True, draft_model=small)  # type: ignore[arg-type]
     begin = large.tokenizer.converse([{"role": "user", "content": "Tell"}])
     sampling = Sampling(**{"tokens": 90, "temperature": 0.0, **how})
     for _ in range(times):

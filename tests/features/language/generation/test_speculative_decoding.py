@@ -64,15 +64,15 @@ def test_drafting_pauses_if_it_costs_time() -> None:
 
 def test_draft_model_is_used_where_it_is_faster() -> None:
     speculator = knowing()
-    found, count, _ = speculator.draft(np.arange(9), 9, small=True)
+    found, count, _ = speculator.draft(np.arange(9), 9, model=True)
     assert (len(found), count > 1) == (0, True), "nothing is repeated"
-    assert speculator.draft(np.arange(9), 2, small=True)[1] == 2
+    assert speculator.draft(np.arange(9), 2, model=True)[1] == 2
     for _ in range(6):
         speculator.record(count, count, 1.1)
-    assert speculator.draft(TEXT, 99, small=True)[1] == DRAFT_TOKENS_MAX
+    assert speculator.draft(TEXT, 99, model=True)[1] == DRAFT_TOKENS_MAX
     for _ in range(9):
         speculator.record(4, 0, 3.0)
-    assert len(speculator.draft(TEXT, 99, small=True)[0]) > 0, "what is repeated costs nothing"
+    assert len(speculator.draft(TEXT, 99, model=True)[0]) > 0, "what is repeated costs nothing"
 
 
 @pytest.mark.parametrize(("line_s", "burst_s"), [(0.003, 0.1), (0.1, 0.4)])

@@ -8,7 +8,7 @@ import pytest
 from scripted_model import tokenizer_files
 from tokenizers import Tokenizer as Model
 
-from p2pnet.features.language.text.channels import MARKS
+from p2pnet.features.language.text.channels import HARMONY_TOKENS
 from p2pnet.features.language.text.tokenizer import PretrainedTokenizer
 from p2pnet.features.language.text.tool_calls import CallReader
 
@@ -33,7 +33,7 @@ HEADS = (
 def tokenizer() -> PretrainedTokenizer:
     files = tokenizer_files()
     model = Model.from_str(files["tokenizer.json"])
-    model.add_special_tokens(list(MARKS))
+    model.add_special_tokens(list(HARMONY_TOKENS))
     return PretrainedTokenizer({**files, "tokenizer.json": model.to_str()})
 
 
