@@ -128,8 +128,6 @@ class History:
             self._parsed = open_manifest_of(self.network_id, self.manifest)  # it never changes
         return self._parsed
 
-    charter = parsed_manifest
-
     @property
     def first_replicas(self) -> tuple[str, ...]:
         """The acceptors of slot 1, which the manifest names; empty until the first claim."""

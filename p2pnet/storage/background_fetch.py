@@ -40,14 +40,14 @@ class BackgroundFetcher:
     """Fetches the states that this node has agreed to store. Lives on the gRPC thread.
 
     Args:
-        lends: whether this node contributes storage.
+        enabled: whether this node contributes storage.
     """
 
-    def __init__(self, swarm: Peers, blobs: BlobService, directory: Path, *, lends: bool) -> None:
+    def __init__(self, swarm: Peers, blobs: BlobService, directory: Path, *, enabled: bool) -> None:
         self._swarm = swarm
         self._blobs = blobs
         self._directory = directory
-        self._lends = lends
+        self._enabled = enabled
         self._fetching: dict[str, asyncio.Task[None]] = {}  # by network
         self._downlink = asyncio.Lock()  # one state at a time, to leave bandwidth for other traffic
         self._tasks = TaskSet("promised states")
@@ -86,7 +86,7 @@ class BackgroundFetcher:
         return data_pb2.KeepStatesReply()
 
     def _why_refused(self, request: data_pb2.KeepStatesRequest) -> str:
-        if not self._lends:
+        if not self._enabled:
             return "this peer contributes no storage"
         if request.network_id not in self._fetching and len(self._fetching) >= NETWORKS_MAX:
             return "this peer fetches states of too many networks: try again later"

@@ -53,7 +53,7 @@ class DatasetService:
     has the owner's signed request, as a tombstone that stops others from restoring the dataset.
 
     Args:
-        lends: whether this node contributes storage.
+        enabled: whether this node contributes storage.
     """
 
     def __init__(
@@ -62,14 +62,14 @@ class DatasetService:
         blobs: BlobService,
         directory: Path,
         *,
-        lends: bool = True,
+        enabled: bool = True,
         serves: Serves = serves_all,
     ) -> None:
         """Loads the stored datasets; raises LocalError if a file is damaged."""
         self._swarm = swarm
         self._blobs = blobs
         self._directory = directory
-        self._lends = lends
+        self._enabled = enabled
         self._serves = serves
         self._kept: dict[str, OpenDataset] = {}
         # Datasets from before a restart that may lack shards, and whether that was logged.
@@ -80,7 +80,7 @@ class DatasetService:
         self._records = OwnRecords(swarm.keypair)
         self._tasks = TaskSet("kept datasets")
         self._states = BackgroundFetcher(
-            swarm, blobs, directory.with_name(STATES_DIRECTORY), lends=lends
+            swarm, blobs, directory.with_name(STATES_DIRECTORY), enabled=enabled
         )
         for file in finished_files(directory):
             self._recall(file.name, file.read_bytes)
@@ -150,7 +150,7 @@ class DatasetService:
         return data_pb2.KeepReply()
 
     def _why_refused(self, dataset: OpenDataset) -> str:
-        if not self._lends:
+        if not self._enabled:
             return "this peer contributes no storage"
         if why := self._serves(dataset.dataset_id, dataset.about.owner):
             return why

@@ -23,7 +23,7 @@ class StorageRole(Role):
             swarm,
             self.blobs,
             directory / "datasets",
-            lends=not config.client and config.memory_bytes != 0,
+            enabled=not config.client and config.memory_bytes != 0,
             serves=node.policy.hosts,
         )
 

@@ -96,17 +96,17 @@ def pool_shape(config: Config, inputs: Shapes) -> Shape:
     sides = list(_by_side(config, inputs[0], *dilated))
     if any(2 * padding > kernel for _, kernel, _, padding, *_ in sides):
         raise ShapeError("a padding of at most half the kernel_size")
-    return (inputs[0][0], *(_windows(*side, up=bool(config["ceil_mode"])) for side in sides))
+    return (inputs[0][0], *(_windows(*side, ceil=bool(config["ceil_mode"])) for side in sides))
 
 
 def _windows(
-    length: int, kernel: int, stride: int, padding: int, dilation: int = 1, *, up: bool = False
+    length: int, kernel: int, stride: int, padding: int, dilation: int = 1, *, ceil: bool = False
 ) -> int:
-    """The output length of a sliding window; `up` is torch's `ceil_mode`."""
+    """The output length of a sliding window, by torch's formula."""
     reach = length + 2 * padding - dilation * (kernel - 1) - 1
-    count = (-(-reach // stride) if up else reach // stride) + 1
+    count = (-(-reach // stride) if ceil else reach // stride) + 1
     # The last window must begin inside the input or its left padding (torch.nn.MaxPool2d).
-    count -= up and (count - 1) * stride >= length + padding
+    count -= ceil and (count - 1) * stride >= length + padding
     if count < 1:
         raise ShapeError(f"at least the kernel's size (but {length} + 2 x {padding} is less)")
     return count
