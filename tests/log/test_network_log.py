@@ -504,8 +504,8 @@ async def test_unusable_store_is_reported_in_one_sentence(
 ) -> None:
     async with ReplicaSwarm(tmp_path / "nodes", "a") as swarm:
         (tmp_path / "file").write_text("in the way")
-        blackhole_port = given.manifest(anybody=True, url=f"file://{tmp_path}/file")
-        log = open_log(swarm["a"], given.network_of(blackhole_port), blackhole_port)
+        unusable = given.manifest(anybody=True, url=f"file://{tmp_path}/file")
+        log = open_log(swarm["a"], given.network_of(unusable), unusable)
         with pytest.raises(UnreachableError, match="cannot read the log at"):
             await log.read()
         neither = given.manifest(anybody=True, url="")

@@ -30,8 +30,8 @@ CONTEXT = 512
 
 def tokenizer_files() -> dict[str, str]:
     """A byte-level tokenizer with a few special tokens and a chat template."""
-    sent_calls = sorted(pre_tokenizers.ByteLevel.alphabet())
-    words = {call: number for number, call in enumerate(sent_calls)}
+    alphabet = sorted(pre_tokenizers.ByteLevel.alphabet())
+    words = {char: number for number, char in enumerate(alphabet)}
     model = Model(models.BPE(words, []))
     model.pre_tokenizer = pre_tokenizers.ByteLevel(add_prefix_space=False)
     model.decoder = decoders.ByteLevel()

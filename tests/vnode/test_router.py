@@ -55,7 +55,7 @@ def message(vnode: str = "out", term: int = 1) -> vnode_pb2.TrainRequest:
     return training_input(GRAPH, vnode, source, batch(1)[0], term=term)[0]
 
 
-async def blackhole_port() -> common_pb2.Refusal | None:
+async def never_local() -> common_pb2.Refusal | None:
     raise AssertionError("it does not live here")
 
 
@@ -67,7 +67,7 @@ async def test_cached_location_is_tried_first(tmp_path: Path) -> None:
     async with MemorySwarm(tmp_path, "ab") as swarm:
         await allocate(swarm, "b", GRAPH)
         net = net_at(1, swarm, fc1="b")
-        await HopRouter(swarm["a"]).send(net, message("fc1"), PAYLOAD, blackhole_port)
+        await HopRouter(swarm["a"]).send(net, message("fc1"), PAYLOAD, never_local)
         assert hops(swarm) == ["b"]
         assert not swarm.emitted("located")
 
@@ -78,8 +78,8 @@ async def test_traffic_is_counted_by_edge(tmp_path: Path) -> None:
         net = net_at(1, swarm, out="b", fc1="b")
         traffic = Traffic()
         router = HopRouter(swarm["a"], traffic)
-        await router.send(net, message(), PAYLOAD, blackhole_port)
-        await router.send(net, message("fc1"), PAYLOAD, blackhole_port)
+        await router.send(net, message(), PAYLOAD, never_local)
+        await router.send(net, message("fc1"), PAYLOAD, never_local)
         now = swarm.loop.time()
         edges = [(source, vnode) for source, vnode, _ in traffic.rates(net.network_id, now)]
         assert edges == [("skip", "out"), ("fc1", "fc1")]  # the latter comes from no VNode
@@ -105,7 +105,7 @@ async def test_redirect_from_a_former_host_is_followed(tmp_path: Path) -> None:
         hosts = dict.fromkeys(ORDER, "b") | {"skip": "a", "out": "c"}  # as claimed
         await place(swarm, GRAPH, hosts)
         net = net_at(1, swarm, out="b")
-        await HopRouter(swarm["a"]).send(net, message(), PAYLOAD, blackhole_port)
+        await HopRouter(swarm["a"]).send(net, message(), PAYLOAD, never_local)
         assert hops(swarm)[:2] == ["b", "c"]
         assert net.locations == {"out": swarm["c"].peer_id}
 
@@ -157,12 +157,12 @@ async def test_busy_vnode_is_retried(tmp_path: Path) -> None:
         answering(swarm, lambda entry: busy.pop() if busy else None)
         net = net_at(1, swarm, out="b")
         began = swarm.loop.time()
-        await HopRouter(swarm["a"]).send(net, message(), PAYLOAD, blackhole_port)
+        await HopRouter(swarm["a"]).send(net, message(), PAYLOAD, never_local)
         assert hops(swarm) == ["b"] * 4
         assert swarm.loop.time() > began + 0.1  # with backoff
         answering(swarm, lambda entry: refusal("REFUSAL_CODE_BUSY", "later"))
         with pytest.raises(HopFailed):
-            await HopRouter(swarm["a"]).send(net, message(), PAYLOAD, blackhole_port)
+            await HopRouter(swarm["a"]).send(net, message(), PAYLOAD, never_local)
 
 
 @pytest.mark.parametrize("code", ["STALE_EPOCH", "UNKNOWN_EPOCH", "LEASE_EXPIRED"])
@@ -171,7 +171,7 @@ async def test_newer_term_ends_the_send(tmp_path: Path, code: str) -> None:
         answering(swarm, lambda entry: refusal(f"REFUSAL_CODE_{code}", "no", term=2))
         net = net_at(1, swarm, out="b")
         with pytest.raises(TermEnded):
-            await HopRouter(swarm["a"]).send(net, message(), PAYLOAD, blackhole_port)
+            await HopRouter(swarm["a"]).send(net, message(), PAYLOAD, never_local)
         assert hops(swarm) == ["b"]
 
 
@@ -206,7 +206,7 @@ async def test_permanent_refusal_is_not_retried(tmp_path: Path, code: str, detai
         answering(swarm, lambda entry: refusal(f"REFUSAL_CODE_{code}", detail))
         net = net_at(1, swarm, out="b")
         with pytest.raises(HopFailed, match=detail) as failed:
-            await HopRouter(swarm["a"]).send(net, message(), PAYLOAD, blackhole_port)
+            await HopRouter(swarm["a"]).send(net, message(), PAYLOAD, never_local)
         assert failed.value.host == swarm["b"].peer_id
         assert hops(swarm) == ["b"]
 
@@ -216,7 +216,7 @@ async def test_unreachable_host_is_named_in_the_error(tmp_path: Path) -> None:
         swarm.kill(swarm["b"].peer_id)
         net = net_at(1, swarm, out="b")
         with pytest.raises(HopFailed) as failed:
-            await HopRouter(swarm["a"]).send(net, message(), PAYLOAD, blackhole_port)
+            await HopRouter(swarm["a"]).send(net, message(), PAYLOAD, never_local)
         assert failed.value.host == swarm["b"].peer_id
 
 
@@ -229,7 +229,7 @@ async def test_redirect_loop_is_bounded(tmp_path: Path) -> None:
         )
         net = net_at(1, swarm, out="b")
         with pytest.raises(HopFailed, match="the host of out was not found"):
-            await HopRouter(swarm["a"]).send(net, message(), PAYLOAD, blackhole_port)
+            await HopRouter(swarm["a"]).send(net, message(), PAYLOAD, never_local)
         assert len(hops(swarm)) < 10
 
 
@@ -250,7 +250,7 @@ async def test_dht_records_of_other_terms(tmp_path: Path) -> None:
         net.term = 0  # we are behind
         assert await router.locate(net, "fc1", 0) == (host, 1)
         with pytest.raises(TermEnded):
-            await router.send(net, message("out", 0), PAYLOAD, blackhole_port)
+            await router.send(net, message("out", 0), PAYLOAD, never_local)
         net.term = 2  # the DHT is behind
         with pytest.raises(HopFailed, match="no record of the host of fc1"):
             await router.locate(net, "fc1", 2)
@@ -268,7 +268,7 @@ async def test_a_silent_host_costs_a_bounded_time(tmp_path: Path) -> None:
         net = net_at(1, swarm, out="b")
         began = swarm.loop.time()
         with pytest.raises(HopFailed, match="in time"):
-            await HopRouter(swarm["a"]).send(net, message(), PAYLOAD, blackhole_port)
+            await HopRouter(swarm["a"]).send(net, message(), PAYLOAD, never_local)
         assert swarm.loop.time() < began + 6
 
 
@@ -281,7 +281,7 @@ async def test_a_lost_message_is_a_failed_hop(tmp_path: Path) -> None:
         swarm.before.append(lose)
         net = net_at(1, swarm, out="b")
         with pytest.raises(HopFailed, match="lost"):
-            await HopRouter(swarm["a"]).send(net, message(), PAYLOAD, blackhole_port)
+            await HopRouter(swarm["a"]).send(net, message(), PAYLOAD, never_local)
 
 
 @pytest.mark.parametrize(
@@ -306,7 +306,7 @@ async def test_every_error_becomes_a_failed_hop(
         swarm.before.append(fail)
         net = net_at(1, swarm, out="b")
         with pytest.raises(HopFailed, match=str(error)) as failed:
-            await HopRouter(swarm["a"]).send(net, message(), PAYLOAD, blackhole_port)
+            await HopRouter(swarm["a"]).send(net, message(), PAYLOAD, never_local)
         assert failed.value.host == (swarm[blamed].peer_id if blamed else "")
         net = net_at(1, swarm, out="a")
         with pytest.raises(HopFailed, match=str(error)):
@@ -323,7 +323,7 @@ async def test_failed_lookup_is_a_failed_hop(
 
         monkeypatch.setattr(swarm["a"], "find_records", busy)
         with pytest.raises(HopFailed, match="busy") as failed:
-            await HopRouter(swarm["a"]).send(net_at(1, swarm), message(), PAYLOAD, blackhole_port)
+            await HopRouter(swarm["a"]).send(net_at(1, swarm), message(), PAYLOAD, never_local)
         assert failed.value.host == ""
 
 
@@ -350,14 +350,14 @@ async def test_a_forward_pass_stays_on_its_replica(tmp_path: Path) -> None:
         net = net_at(1, swarm, out="b")
         net.assignment = ReplicaAssignment(1, {"out": (swarm["b"].peer_id, swarm["c"].peer_id)})
         router = HopRouter(swarm["a"])
-        await router.send(net, forward(0), PAYLOAD, blackhole_port)
-        await router.send(net, forward(1), PAYLOAD, blackhole_port)
+        await router.send(net, forward(0), PAYLOAD, never_local)
+        await router.send(net, forward(1), PAYLOAD, never_local)
         assert asked == ["b", "c"]
         with pytest.raises(HopFailed, match="no replica number 2"):
-            await router.send(net, forward(2), PAYLOAD, blackhole_port)
+            await router.send(net, forward(2), PAYLOAD, never_local)
         answering(swarm, lambda entry: refusal("REFUSAL_CODE_NOT_HOSTED", "not here"))
         with pytest.raises(HopFailed, match="not here") as failed:
-            await router.send(net, forward(1), PAYLOAD, blackhole_port)
+            await router.send(net, forward(1), PAYLOAD, never_local)
         assert failed.value.host == swarm["c"].peer_id
         assert net.locations  # the cache is not invalidated
 
@@ -387,7 +387,7 @@ async def test_a_slow_consumer_slows_down_its_producer(tmp_path: Path) -> None:
         router = HopRouter(swarm["a"])
         began = swarm.loop.time()
         await asyncio.gather(
-            *(router.send(net, message(), PAYLOAD, blackhole_port) for _ in range(40))
+            *(router.send(net, message(), PAYLOAD, never_local) for _ in range(40))
         )
         assert swarm.loop.time() - began >= 30.0
         assert in_flight[1] == UNDER_WAY_MAX
@@ -407,12 +407,12 @@ async def test_auto_codec_adapts_to_the_link(tmp_path: Path) -> None:
             head, payload = await router.encode(net, "out", array, AUTO)
             assert np.array_equal(decode(head, payload), array)
             codecs.append(head.codec)
-            await router.send(net, message(), payload, blackhole_port)
+            await router.send(net, message(), payload, never_local)
         assert codecs[0] == RAW
         seconds = 0.5
         swarm.latency_s = lambda call: seconds / 2
         for _ in range(20):  # until the fast samples are forgotten
-            await router.send(net, message(), bytes(array.nbytes), blackhole_port)
+            await router.send(net, message(), bytes(array.nbytes), never_local)
         head, payload = await router.encode(net, "out", array, AUTO)
         assert head.codec == ZSTD
         assert np.array_equal(decode(head, payload), array)

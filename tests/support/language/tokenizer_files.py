@@ -31,10 +31,10 @@ TEMPLATE = (
 WORDS = ("<unk>", "<s>", "</s>", "<u>", "<a>", "</a>")
 
 
-def _trained(tokenizer: Tokenizer, sent_calls: list[str]) -> tuple[dict[str, int], list[Any]]:
+def _trained(tokenizer: Tokenizer, alphabet: list[str]) -> tuple[dict[str, int], list[Any]]:
     """Trains BPE; returns the vocabulary, which starts with the special tokens, and the merges."""
     trainer = trainers.BpeTrainer(
-        vocab_size=500, special_tokens=list(WORDS), initial_alphabet=sent_calls, show_progress=False
+        vocab_size=500, special_tokens=list(WORDS), initial_alphabet=alphabet, show_progress=False
     )
     tokenizer.train_from_iterator([TEXT[:60]] * 9, trainer)
     model = json.loads(tokenizer.to_str())["model"]

@@ -72,16 +72,16 @@ async def greedy(session: MemorySession, network: NetworkInfo, tokens: int) -> s
     return "".join([piece async for piece in pieces])
 
 
-def plainly(tokens: int) -> str:
+def reference_text(tokens: int) -> str:
     return decode(np.array(plain_greedy(encode(PROMPT), tokens)))
 
 
 def parts(swarm: MemorySwarm) -> list[Any]:
     """The requests that clients sent."""
     return [
-        letter.request
-        for letter in swarm.sent_calls
-        if letter.method == "VNode/Forward" and letter.source not in swarm.nodes
+        call.request
+        for call in swarm.sent_calls
+        if call.method == "VNode/Forward" and call.source not in swarm.nodes
     ]
 
 
@@ -91,7 +91,7 @@ async def test_tokens_match_torch_without_a_kv_cache(
 ) -> None:
     async with MemorySwarm(tmp_path, "abc") as swarm:
         session, network = await submit(swarm, terms=Terms(hosts_min=hosts))
-        assert await greedy(session, network, 10) == plainly(10)
+        assert await greedy(session, network, 10) == reference_text(10)
         fed = [
             (request.position, request.tensor.shape[1])
             for request in parts(swarm)
@@ -116,20 +116,20 @@ async def test_host_samples_the_same_tokens_as_the_client(tmp_path: Path, togeth
             pieces = writer.text(encode(PROMPT).tolist(), sampling, endless=True)
             return "".join([piece async for piece in pieces]), len(parts(swarm)) - before
 
-        def lose(letter: PendingCall) -> None:
-            if letter.method == "VNode/Forward" and letter.request.position == 9:
-                letter.request.session = b"another"
+        def lose(call: PendingCall) -> None:
+            if call.method == "VNode/Forward" and call.request.position == 9:
+                call.request.session = b"another"
 
-        def older(letter: PendingCall) -> None:
-            if letter.method == "VNode/Forward":
-                letter.request.ClearField("writing")
+        def older(call: PendingCall) -> None:
+            if call.method == "VNode/Forward":
+                call.request.ClearField("writing")
 
         written, few = await text()
         swarm.before.append(lose)
-        anew, more = await text()
+        restarted, more = await text()
         swarm.before[-1] = older
         chosen, many = await text()
-    assert written == anew == chosen
+    assert written == restarted == chosen
     assert few < more < many == 3 * CONTEXT
 
 
@@ -139,7 +139,7 @@ async def test_host_stops_generating_for_another_request(
     monkeypatch.setattr(batching.BatchScheduler, "is_wanted", True)
     async with MemorySwarm(tmp_path, "a") as swarm:
         session, network = await submit(swarm)
-        assert await greedy(session, network, 10) == plainly(10)
+        assert await greedy(session, network, 10) == reference_text(10)
         assert len(parts(swarm)) == 10
 
 
@@ -170,7 +170,7 @@ async def test_host_refuses_an_invalid_generation_request(tmp_path: Path) -> Non
 async def test_full_context_continues_with_its_last_half(tmp_path: Path) -> None:
     async with MemorySwarm(tmp_path, "a") as swarm:
         session, network = await submit(swarm)
-        assert await greedy(session, network, 3 * CONTEXT) == plainly(3 * CONTEXT)
+        assert await greedy(session, network, 3 * CONTEXT) == reference_text(3 * CONTEXT)
         prefills = [request.tensor.shape[1] for request in parts(swarm) if request.position == 0]
         assert prefills[1:] == [CONTEXT // 2] * (len(prefills) - 1)
         assert len(prefills) > 3
@@ -202,7 +202,7 @@ async def test_long_prompts_are_prefilled_a_few_at_a_time(
             pieces = writer.write(encode(PROMPT).tolist(), Sampling(tokens=3, temperature=0))
             return "".join([piece.text async for piece in pieces])
 
-        assert set(await asyncio.gather(*(write() for _ in range(6)))) == {plainly(3)}
+        assert set(await asyncio.gather(*(write() for _ in range(6)))) == {reference_text(3)}
     assert most == [LONG_AT_ONCE]
 
 
@@ -215,7 +215,7 @@ async def test_evicted_session_is_prefilled_again(
         session, network = await submit(swarm)
         began = swarm.loop.time()
         texts = await asyncio.gather(*(greedy(session, network, 6) for _ in range(3)))
-        assert texts == [plainly(6)] * 3
+        assert texts == [reference_text(6)] * 3
         assert sum(request.position == 0 for request in parts(swarm)) > 3, (
             "they chase each other away"
         )
@@ -226,8 +226,8 @@ def kill_at(swarm: MemorySwarm, peer_id: str) -> list[str]:
     """Kills a node in the middle of a reply; the returned list is then non-empty."""
     killed: list[str] = []
 
-    def hook(letter: PendingCall) -> None:
-        late = letter.method == "VNode/Forward" and letter.request.position > 8
+    def hook(call: PendingCall) -> None:
+        late = call.method == "VNode/Forward" and call.request.position > 8
         if late and not killed:
             killed.append(peer_id)
             swarm.kill(peer_id)
@@ -269,15 +269,15 @@ async def test_host_failure_does_not_change_the_text(tmp_path: Path) -> None:
         session, network = await submit(swarm, terms=Terms(hosts_min=4))
         killed: list[str] = []
 
-        def hook(letter: PendingCall) -> None:
-            spared = letter.to == swarm["a"].peer_id or letter.source not in swarm.nodes
-            late = letter.method == "VNode/Forward" and letter.request.position > 8
+        def hook(call: PendingCall) -> None:
+            spared = call.to == swarm["a"].peer_id or call.source not in swarm.nodes
+            late = call.method == "VNode/Forward" and call.request.position > 8
             if late and not spared and not killed:
-                killed.append(letter.to)
-                swarm.kill(letter.to)
+                killed.append(call.to)
+                swarm.kill(call.to)
 
         swarm.before.append(hook)
-        assert await greedy(session, network, 8) == plainly(8)
+        assert await greedy(session, network, 8) == reference_text(8)
         assert killed
         assert len({request.session for request in parts(swarm)}) > 1
 
@@ -286,7 +286,7 @@ async def test_with_two_machines_the_one_that_did_not_import_may_fail(tmp_path: 
     async with MemorySwarm(tmp_path, "ab") as swarm:
         session, network = await submit(swarm)
         hook = kill_at(swarm, swarm["b"].peer_id)
-        assert await greedy(session, network, 8) == plainly(8)
+        assert await greedy(session, network, 8) == reference_text(8)
         assert hook
 
 
