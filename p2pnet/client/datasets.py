@@ -195,22 +195,11 @@ async def _records(session: Session, name: str) -> list[tuple[OpenDataset, str]]
     return found
 
 
-async def fetch(session: Session, name: str) -> tuple[OpenDataset, DiskDataset]:
-    """Downloads a dataset by name or id.
-
-    Raises:
-        NotFoundError: no peer stores it.
-        UnreachableError: a shard cannot be fetched now.
-        ResourceError: there is not enough space on this disk.
-    """
-    dataset, holders = await existing(session, name)
-    return dataset, await download(session, dataset, holders)
-
-
 async def fetch_near(session: Session, name: str, here: str) -> DiskDataset:
-    """Like `fetch`, but first asks the nearby peer `here` to become a holder.
+    """Downloads a dataset by name or id, after asking the nearby peer `here` to become a holder.
 
-    This keeps a job's data on its feeder's machine, also across restarts.
+    This keeps a job's data on its feeder's machine, also across restarts. Raises as `existing` and
+    `download`.
     """
     dataset, holders = await existing(session, name)
     try:
@@ -225,7 +214,7 @@ async def fetch_rows(session: Session, name: str, rows: slice) -> tuple[DiskData
     """Downloads the shards that contain some rows. Returns them, and the rows' slice in them.
 
     Raises:
-        UsageError: the dataset has none of these rows. See also `fetch`.
+        UsageError: the dataset has none of these rows. See also `fetch_near`.
     """
     dataset, holders = await existing(session, name)
     samples, in_part = int(dataset.about.samples), int(dataset.about.part_samples)
@@ -240,7 +229,12 @@ async def fetch_rows(session: Session, name: str, rows: slice) -> tuple[DiskData
 async def download(
     session: Session, dataset: OpenDataset, holders: Sequence[str], shards: range | None = None
 ) -> DiskDataset:
-    """Downloads some shards of a dataset, by default all, from its holders. Raises as `fetch`."""
+    """Downloads some shards of a dataset, by default all, from its holders.
+
+    Raises:
+        UnreachableError: a shard cannot be fetched now.
+        ResourceError: there is not enough space on this disk.
+    """
 
     async def fetch_shard(number: int) -> bytes:
         digest, first = dataset.about.parts[number], number % len(holders)

@@ -85,7 +85,7 @@ async def test_jobs_and_registered_datasets_use_the_names(tmp_path: Path) -> Non
         await net.begin_job(first, validate="few")
         job = await net.job()
         assert job is not None
-        dataset = (await datasets.fetch(client.session, job["dataset"]))[1]
+        dataset, _ = await datasets.fetch_rows(client.session, job["dataset"], slice(None))
         assert dataset.names.classes == tuple(FLOWERS)
         assert (await net.samples("few"))[1].tolist() == [2, 0]
 

@@ -254,7 +254,7 @@ async def test_dataset_outlives_its_holders_until_its_owner_drops_it(
             await asyncio.sleep(3 * keeping.UPKEEP_S)
         some = TrainingData("mine[3:5]")
         assert np.array_equal((await some.samples(session))[0], x[3:5])
-        _, found = await datasets.fetch(session, "mine")
+        found, _ = await datasets.fetch_rows(session, "mine", slice(None))
         assert np.array_equal(found.x, x)
         assert np.array_equal(found.y, y)
         holders = await datasets.keepers(session, dataset)
@@ -272,9 +272,9 @@ async def test_dataset_outlives_its_holders_until_its_owner_drops_it(
         assert await datasets.kept(session) == {}
         # dead holders' records remain
         with pytest.raises(UnreachableError, match="none of 2 peers"):
-            await datasets.fetch(session, "mine")
+            await datasets.fetch_rows(session, "mine", slice(None))
         with pytest.raises(NotFoundError, match="yours"):
-            await datasets.fetch(session, "yours")
+            await datasets.fetch_rows(session, "yours", slice(None))
 
 
 @pytest.mark.parametrize(
