@@ -81,7 +81,7 @@ class TrainingRun:
         )
         self._graph: CompiledGraph | None = None
         self._results: dict[int, asyncio.Future[ev.StepResult]] = {}
-        self.asked = 0  # the newest step with a batch
+        self.last_queued = 0  # the newest step with a batch
         self._fed_ns: dict[int, int] = {}  # when a step's batch was first sent, if steps are traced
         self._turn = asyncio.Lock()  # keeps batches in the order of the calls
         self._room = asyncio.Event()
@@ -110,9 +110,9 @@ class TrainingRun:
 
     async def step(self, inputs: dict[str, Array], target: Array) -> ev.StepResult:
         """Trains one step; returns when it is decided."""
-        return await (await self.give(inputs, target))
+        return await (await self.enqueue_batch(inputs, target))
 
-    async def give(self, inputs: Any, target: Any) -> asyncio.Future[ev.StepResult]:
+    async def enqueue_batch(self, inputs: Any, target: Any) -> asyncio.Future[ev.StepResult]:
         """Validates a batch, and passes it to `enqueue`."""
         return await self.enqueue(validate_batch(await self.start(), inputs, target))
 
@@ -123,8 +123,8 @@ class TrainingRun:
                 self._room.clear()
                 await self._unless_over(self._room.wait())
             self._raise_if_over()
-            self.asked += 1
-            step = self.asked
+            self.last_queued += 1
+            step = self.last_queued
             result: asyncio.Future[ev.StepResult] = asyncio.get_running_loop().create_future()
             if not self._results:
                 self._wait.restart()
@@ -265,7 +265,7 @@ class TrainingRun:
 
     def _run_started(self, started: ev.Started) -> None:
         graph = from_json(started.graph)
-        self._graph, self.asked = graph, started.step
+        self._graph, self.last_queued = graph, started.step
         self._sender = BatchSender(
             self._session, self._network, graph, self._driver.feed, self._end
         )

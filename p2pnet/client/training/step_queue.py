@@ -72,7 +72,7 @@ class StepQueue:
     async def last_step(self) -> int:
         """Returns the network's last step. Nobody else can train it from now until `finish`."""
         async with self._lock:
-            return (await self._open()).asked
+            return (await self._open()).last_queued
 
     async def flush(self, step: int) -> None:
         """Waits until the hosts know that `step` is decided."""
@@ -115,7 +115,7 @@ class StepQueue:
         async with self._lock:
             run = await self._open()
             result = await run.enqueue(validate(await run.start()))
-            return QueuedBatch(samples, run.asked, result)
+            return QueuedBatch(samples, run.last_queued, result)
 
     async def _open(self) -> TrainingRun:
         if self._run is None:

@@ -81,14 +81,14 @@ async def feed(job: Job, first: Sequence[str], peers: Sequence[str], timeout_s: 
     run = TrainingRun(session, accepted[0], lambda text: None)
     try:
         await run.start()
-        for step in range(run.asked + 1, job.steps + 1):
+        for step in range(run.last_queued + 1, job.steps + 1):
             parts = range(job.graph.micro_batches)
             inputs = {
                 name: np.concatenate([tensor_of(batch_of(name, step, part)) for part in parts])
                 for name in job.graph.inputs
             }
             target = np.concatenate([target_of(batch_of(TARGET, step, part)) for part in parts])
-            await run.give(inputs, target)
+            await run.enqueue_batch(inputs, target)
         await run.finish()
         job.finished_s = job.feeder.machine.world.now
     except P2PNetError as error:

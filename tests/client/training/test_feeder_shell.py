@@ -391,7 +391,7 @@ async def ahead(run: TrainingRun, steps: int) -> list[Any]:
     given = []
     for step in range(1, steps + 1):
         x, y = fed(step)
-        given.append(await run.give(x, y))
+        given.append(await run.enqueue_batch(x, y))
     return [await result for result in given]
 
 

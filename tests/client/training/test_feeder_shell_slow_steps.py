@@ -44,7 +44,7 @@ async def trained(swarm: MemorySwarm, learning: str) -> TrainingRun:
     session = MemorySession(swarm)
     network = await submit(session, swarm["a"].peer_id, learning=learning, **SETTINGS)
     run = TrainingRun(session, network)
-    given = [await run.give({"x": x}, y) for x, y in map(batch, range(1, STEPS + 1))]
+    given = [await run.enqueue_batch({"x": x}, y) for x, y in map(batch, range(1, STEPS + 1))]
     assert [(await result).step for result in given] == list(range(1, STEPS + 1))
     await run.finish()
     assert commits_of(await swarm.log_of(network.network_id)) == [6, 8]
