@@ -7,8 +7,6 @@ with p2pnet.testing.Swarm(3) as client:
 
 from __future__ import annotations
 
-import shutil
-import tempfile
 from contextlib import ExitStack
 from pathlib import Path
 
@@ -36,10 +34,7 @@ class Swarm:
 
     def __enter__(self) -> Client:
         with ExitStack() as stack:
-            directory = Path(tempfile.mkdtemp(prefix="p2pnet-testing-"))
-            stack.callback(shutil.rmtree, directory, ignore_errors=True)
-            swarm = self._swarm = LocalSwarm(directory)
-            stack.callback(swarm.close)
+            swarm = self._swarm = stack.enter_context(LocalSwarm())
             swarm.start_all(self._count)
             client = stack.enter_context(Client(data_dir=self.data_dirs[-1]))
             swarm.wait_for_members(client)

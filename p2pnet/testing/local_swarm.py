@@ -4,14 +4,15 @@ from __future__ import annotations
 
 import json
 import os
-import signal
+import shutil
 import subprocess
 import sys
+import tempfile
 import threading
 import time
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 from pathlib import Path
-from typing import IO, Any
+from typing import IO, Any, Self
 
 from p2pnet.client.api import Client
 from p2pnet.errors import LocalError
@@ -39,13 +40,22 @@ class LocalNode:
         return self.process.poll() is None
 
 
-@dataclass
 class LocalSwarm:
-    """Nodes that listen on loopback. `options` are extra arguments for `p2pnet join`."""
+    """Nodes that listen on loopback. They and their files are removed when the context ends."""
 
-    directory: Path
-    nodes: list[LocalNode] = field(default_factory=list)
-    options: tuple[str, ...] = ()
+    prefix = "p2pnet-testing-"  # of the temporary directory
+    options: tuple[str, ...] = ()  # extra arguments for `p2pnet join`
+
+    def __enter__(self) -> Self:
+        self.directory = Path(tempfile.mkdtemp(prefix=self.prefix))
+        self.nodes: list[LocalNode] = []
+        return self
+
+    def __exit__(self, *error: object) -> None:
+        try:
+            self._stop()
+        finally:
+            shutil.rmtree(self.directory, ignore_errors=True)
 
     def command(self, number: int) -> list[str]:
         """Returns the command that starts node `number`."""
@@ -55,20 +65,17 @@ class LocalSwarm:
         """Whether a row of `Client.members` shows a node that has finished its benchmark."""
         return bool(row["capabilities"]["matmul_gflops"] > 0)
 
-    def start_all(self, count: int) -> Path:
-        """Starts `count` nodes and waits until they run. Returns their bootstrap file."""
+    def start_all(self, count: int) -> None:
+        """Starts `count` nodes and waits until they run."""
         first = self.start(None)
         self.wait_ready(first)
         bootstrap = self.directory / "bootstrap_peers.txt"
         bootstrap.write_text(f"{first.addrs[0]}  # node 0\n")
         for node in [self.start(bootstrap) for _ in range(count - 1)]:
             self.wait_ready(node)
-        return bootstrap
 
     def wait_for_members(self, client: Client) -> list[dict[str, Any]]:
-        """Waits until the client sees all nodes alive and ready. Returns their `Client.members`
-        rows.
-        """
+        """Waits until the client sees all nodes ready, and returns their `Client.members` rows."""
         deadline = time.monotonic() + MEMBERS_TIMEOUT_S
         while True:
             alive = [row for row in client.members() if row["state"] == "alive"]
@@ -131,10 +138,10 @@ class LocalSwarm:
 
     def kill(self, node: LocalNode) -> None:
         """Kills a node with SIGKILL."""
-        node.process.send_signal(signal.SIGKILL)
+        node.process.kill()
         node.process.wait()
 
-    def close(self) -> None:
+    def _stop(self) -> None:
         """Stops all nodes that are still running."""
         for node in self.nodes:
             if node.alive:

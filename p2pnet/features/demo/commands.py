@@ -8,7 +8,7 @@ from typing import Any
 import click
 
 from p2pnet.cli.options import Integer, json_option, option
-from p2pnet.cli.output import ProgressBar, print_json, print_result
+from p2pnet.cli.output import print_result
 
 
 @click.command()
@@ -48,14 +48,15 @@ def demo(nodes: int, no_kill: bool, faulty_host: bool, internet: bool, as_json: 
     if nodes < 5 and not no_kill and not faulty_host:
         raise click.UsageError("fewer than 5 nodes cannot survive three kills: add --no-kill")
     from p2pnet.features.demo.internet_demo import run_demo_internet
-    from p2pnet.features.demo.local_demo import run_demo
+    from p2pnet.features.demo.local_demo import DemoSwarm, Reporter, run_demo
 
-    with _Screen(as_json) as screen:
+    kill = not no_kill and not faulty_host
+    with Reporter(as_json) as report:
         if internet:
-            result = run_demo_internet(not no_kill, screen)
+            result = run_demo_internet(kill, report)
         else:
-            result = run_demo(nodes, not no_kill and not faulty_host, screen, liar=faulty_host)
-    print_result(result, as_json, _text(result, screen.phases))
+            result = run_demo(DemoSwarm(), nodes, report, kill=kill, faulty_host=faulty_host)
+    print_result(result, as_json, _text(result, report.phases))
 
 
 def _text(result: dict[str, Any], phases: list[tuple[str, float]]) -> Iterator[str]:
@@ -81,31 +82,3 @@ def _text(result: dict[str, Any], phases: list[tuple[str, float]]) -> Iterator[s
         f"Test accuracy {result['accuracy']:.4f} after {result['steps']} steps and "
         f"{len(result['killed'])} kills, {result['seconds']:.0f} s in total."
     )
-
-
-class _Screen(ProgressBar):
-    """Shows progress on standard error or, with --json, as one JSON line per event on stdout."""
-
-    def __init__(self, as_json: bool) -> None:
-        super().__init__(not as_json)
-        self.phases: list[tuple[str, float]] = []
-        self._json = as_json
-
-    def say(self, text: str) -> None:
-        """See `Reporter`."""
-        if self._json:
-            print_json({"event": "said", "text": text})
-        else:
-            self._bar.console.print(text, highlight=False, markup=False, soft_wrap=True)
-
-    def phase(self, name: str, seconds: float) -> None:
-        """See `Reporter`."""
-        self.phases.append((name, seconds))
-        if self._json:
-            print_json({"event": "phase", "name": name, "seconds": round(seconds, 2)})
-        else:
-            self.say(f"✓ {name} ({seconds:.1f} s)")
-
-    def steps(self, done: int, of: int, loss: float) -> None:
-        """See `Reporter`."""
-        self.update(total=of, completed=done, description=f"loss {loss:.4f}")

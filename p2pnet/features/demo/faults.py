@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Any
 
+from p2pnet.errors import UsageError
 from p2pnet.vnode.hosting.breakpoints import Breakpoints
 
 
@@ -23,8 +24,8 @@ class Faults(Breakpoints):
 
     def tell(self, lie: str, from_step: int) -> None:
         """Corrupts results from a step on, or stops if `lie` is "". Raises UsageError."""
-        from p2pnet.features.demo.faulty_hosts import check_corruption
+        from p2pnet.features.demo.faulty_hosts import CORRUPTIONS
 
-        if lie:
-            check_corruption(lie)
+        if lie and lie not in CORRUPTIONS:
+            raise UsageError(f"there is no fault {lie[:64]!r}: use {', '.join(CORRUPTIONS)}")
         self._lie = lie, from_step

@@ -4,11 +4,11 @@ from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, replace
+from functools import partial
 from typing import Self
 
 import numpy as np
 
-from p2pnet.errors import UsageError
 from p2pnet.graph.attestations import gradient_name, output_name
 from p2pnet.graph.compiled import CompiledGraph
 from p2pnet.hops.tensors import Array
@@ -18,6 +18,8 @@ from p2pnet.vnode.training.step_events import Metrics
 
 OUTPUTS, RETURNED, HELD, STATE = "outputs", "returned gradients", "held gradients", "state"
 Corrupt = Callable[[Array, Array], Array]  # (correct value, the previous step's value)
+Fault = Callable[[], tuple[str, int]]  # returns the corruption's name (or "") and its first step
+_HONEST: Fault = lambda: ("", 0)  # noqa: E731
 
 
 @dataclass(frozen=True, slots=True)
@@ -66,19 +68,21 @@ CORRUPTIONS: Mapping[str, Corruption] = {
 class FaultyRunner(StageRunner):
     """A stage runner that corrupts its results on command."""
 
-    def __init__(self, graph: CompiledGraph, vnodes: Sequence[str], device: str = "cpu") -> None:
+    def __init__(
+        self, graph: CompiledGraph, vnodes: Sequence[str], device: str, fault: Fault = _HONEST
+    ) -> None:
         super().__init__(graph, vnodes, device)
-        self.lies: Callable[[], tuple[str, int]] = lambda: ("", 0)
+        self._fault = fault
         self._before: dict[object, Array] = {}
 
     def beside(self, vnode: str, step: int) -> Self:
         """See `StageRunner`."""
         other = super().beside(vnode, step)
-        other.lies = self.lies
+        other._fault = self._fault
         return other
 
     def _corruption(self, what: str, step: int) -> Corrupt | None:
-        name, from_step = self.lies()
+        name, from_step = self._fault()
         if not name or step < from_step or what not in CORRUPTIONS[name].what:
             return None
         if CORRUPTIONS[name].accuses and step != self._again:
@@ -143,18 +147,6 @@ class FaultyRunner(StageRunner):
                     weights[...] = how(weights, weights)
 
 
-def faulty_runner(lies: Callable[[], tuple[str, int]]) -> Callable[..., FaultyRunner]:
-    """A factory of faulty runners. `lies` returns the fault's name (or "") and its first step."""
-
-    def make(graph: CompiledGraph, vnodes: Sequence[str], device: str) -> FaultyRunner:
-        liar = FaultyRunner(graph, vnodes, device)
-        liar.lies = lies
-        return liar
-
-    return make
-
-
-def check_corruption(name: str) -> None:
-    """Raises UsageError if no fault has this name."""
-    if name not in CORRUPTIONS:
-        raise UsageError(f"there is no fault {name[:64]!r}: use {', '.join(CORRUPTIONS)}")
+def faulty_runner(fault: Fault) -> Callable[..., FaultyRunner]:
+    """A replacement for `StageRunner` that corrupts its results according to `fault`."""
+    return partial(FaultyRunner, fault=fault)

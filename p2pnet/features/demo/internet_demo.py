@@ -8,19 +8,14 @@ from __future__ import annotations
 import json
 import time
 from collections.abc import Iterator
-from contextlib import contextmanager, suppress
-from dataclasses import dataclass, field
-from functools import partial
-from importlib import resources
+from contextlib import suppress
 from typing import Any
-
-import yaml
 
 from p2pnet.base.keys import short
 from p2pnet.client import Client
 from p2pnet.data.datasets import open_data
 from p2pnet.errors import LocalError
-from p2pnet.features.demo.local_demo import DemoSwarm, Reporter, run_demo
+from p2pnet.features.demo.local_demo import DemoSwarm, Reporter, digits_spec, run_demo
 from p2pnet.features.demo.virtual_internet import Internet, missing_requirement
 from p2pnet.node.event_bus import read_lines
 from p2pnet.testing.local_swarm import P2PNET, LocalNode
@@ -44,30 +39,23 @@ def run_demo_internet(kill: bool, report: Reporter) -> dict[str, Any]:
     """
     if reason := missing_requirement():
         raise LocalError(reason)
-    with _hosts() as (internet, hosts):
-        report.say("a small internet on this machine:")
-        for number, host in enumerate(hosts):
-            report.say(f"  host {number}: {internet.describe(host)}")
-        make = partial(_InternetSwarm, internet=internet, hosts=hosts)
-        with internet.entered(hosts[-1]):  # the client shares the last host's network view
-            return run_demo(HOSTS, kill, report, make=make)
-
-
-@contextmanager
-def _hosts() -> Iterator[tuple[Internet, list[str]]]:
-    """Creates the hosts: first the bootstrap peer, then the orchestrator, last the client's."""
     with Internet() as internet:
-        first, shared = internet.public(), internet.home()
-        hosts = [first, shared, internet.beside(shared), internet.public(), internet.public()]
-        hosts += [internet.home(), internet.home(symmetric=True)]
-        hosts += [internet.home() for _ in range(HOSTS - len(hosts))]
-        yield internet, hosts
+        swarm = _InternetSwarm(internet)
+        report.say("a small internet on this machine:")
+        for number, host in enumerate(swarm.hosts):
+            report.say(f"  host {number}: {internet.describe(host)}")
+        with internet.entered(swarm.hosts[-1]):  # the client shares the last host's network view
+            return run_demo(swarm, HOSTS, report, kill=kill)
 
 
-@dataclass
 class _InternetSwarm(DemoSwarm):
-    internet: Internet = field(kw_only=True)
-    hosts: list[str] = field(kw_only=True)
+    def __init__(self, internet: Internet) -> None:
+        """Creates the hosts: first the bootstrap peer, then the orchestrator, last the client's."""
+        self.internet = internet
+        first, shared = internet.public(), internet.home()
+        self.hosts = [first, shared, internet.beside(shared), internet.public(), internet.public()]
+        self.hosts += [internet.home(), internet.home(symmetric=True)]
+        self.hosts += [internet.home() for _ in range(HOSTS - len(self.hosts))]
 
     def command(self, number: int) -> list[str]:
         """See `LocalSwarm`."""
@@ -88,32 +76,25 @@ class _InternetSwarm(DemoSwarm):
     def result(self, report: Reporter, client: Client) -> dict[str, Any]:
         """See `DemoSwarm`. Trains a round over slow links, then reports the routes of calls."""
         trained = self._train_round(report, client)
-        routes = {(node.number, to): how for node in self.nodes for to, how in self._routes(node)}
+        latest = {(node.number, to): how for node in self.nodes for to, how in self._routes(node)}
+        routes = [{"from": one, "to": to, "how": how} for (one, to), how in sorted(latest.items())]
         report.say("routes of calls to hosts behind NAT:")
         for how, why in ROUTES.items():
-            pairs = [
-                f"{one} to {other}" for (one, other), used in sorted(routes.items()) if used == how
-            ]
-            if pairs:
+            if pairs := [f"{row['from']} to {row['to']}" for row in routes if row["how"] == how]:
                 report.say(f"  {how} ({why}): {', '.join(pairs)}")
-        places = {
-            node.peer_id: self.internet.describe(self.hosts[node.number]) for node in self.nodes
-        }
-        return {
-            "round": trained,
-            "hosts": [{"peer_id": peer_id, "place": place} for peer_id, place in places.items()],
-            "ways": [
-                {"from": one, "to": to, "how": how} for (one, to), how in sorted(routes.items())
-            ],
-        }
+        hosts = [
+            {"peer_id": node.peer_id, "place": self.internet.describe(self.hosts[node.number])}
+            for node in self.nodes
+        ]
+        return {"round": trained, "hosts": hosts, "ways": routes}
 
     def _train_round(self, report: Reporter, client: Client) -> dict[str, Any]:
         """Limits the home networks' bandwidth, and trains another network for one DiLoCo round."""
         for host in self.hosts:
             if self.internet.is_home(host):
                 self.internet.slow_down(host, *LINK_MBIT)
-        spec = yaml.safe_load(resources.files("p2pnet").joinpath("data/digits.yaml").read_bytes())
-        network = client.submit({**spec, "name": "digits-apart", "rounds": {"steps": ROUND_STEPS}})
+        spec = digits_spec() | {"name": "digits-apart", "rounds": {"steps": ROUND_STEPS}}
+        network = client.submit(spec)
         data, began = open_data("digits:train"), time.monotonic()
         size = -(-len(data[0]) // ROUND_STEPS)
         network.train(data, epochs=1, batch_size=size)

@@ -7,19 +7,17 @@ SIGKILL. The trained weights are compared, bit for bit, with the same training i
 from __future__ import annotations
 
 import shutil
-import tempfile
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
-from dataclasses import dataclass
 from importlib import resources
-from pathlib import Path
-from typing import Any, Protocol
+from typing import Any
 
 import yaml
 
 from p2pnet.base.datadir import DataDir
 from p2pnet.base.keys import short
+from p2pnet.cli.output import ProgressBar, print_json
 from p2pnet.client import Client, Network
 from p2pnet.client.session import Session
 from p2pnet.data.datasets import batches, open_data
@@ -39,24 +37,35 @@ ORCHESTRATOR_DIES_AFTER = 8
 HOST_TURNS_FAULTY_AFTER = 4
 
 
-class Reporter(Protocol):
-    """Shows the demo's progress."""
+class Reporter(ProgressBar):
+    """Shows progress on standard error or, with --json, as one JSON line per event on stdout."""
+
+    def __init__(self, as_json: bool) -> None:
+        super().__init__(not as_json)
+        self.phases: list[tuple[str, float]] = []
+        self._json = as_json
 
     def say(self, text: str) -> None:
         """Shows a message."""
+        if self._json:
+            print_json({"event": "said", "text": text})
+        else:
+            self._bar.console.print(text, highlight=False, markup=False, soft_wrap=True)
 
     def phase(self, name: str, seconds: float) -> None:
         """Reports that a phase has ended."""
+        self.phases.append((name, seconds))
+        if self._json:
+            print_json({"event": "phase", "name": name, "seconds": round(seconds, 2)})
+        else:
+            self.say(f"✓ {name} ({seconds:.1f} s)")
 
-    def steps(self, done: int, of: int, loss: float) -> None:
-        """Reports that `done` of `of` steps are trained."""
 
-
-@dataclass
 class DemoSwarm(LocalSwarm):
     """The demo's nodes, started with fault injection enabled."""
 
-    options: tuple[str, ...] = ("--faults",)
+    prefix = "p2pnet-demo-"
+    options = ("--faults",)
 
     def members_ready(self, rows: list[dict[str, Any]], report: Reporter) -> None:
         """Called when all nodes have joined."""
@@ -66,28 +75,24 @@ class DemoSwarm(LocalSwarm):
         return {}
 
 
+def digits_spec() -> Any:
+    """The spec of the network `digits`, which comes with p2pnet."""
+    return yaml.safe_load(resources.files("p2pnet").joinpath("data/digits.yaml").read_bytes())
+
+
 def run_demo(
-    nodes: int,
-    kill: bool,
-    report: Reporter,
-    *,
-    liar: bool = False,
-    make: Callable[[Path], DemoSwarm] = DemoSwarm,
+    swarm: DemoSwarm, nodes: int, report: Reporter, *, kill: bool, faulty_host: bool = False
 ) -> dict[str, Any]:
     """Runs the demo, and returns the result that `p2pnet demo --json` prints last.
 
-    With `liar`, all results are verified, and one host turns faulty during training.
+    With `faulty_host`, all results are verified, and one host turns faulty during training.
 
     Raises:
         P2PNetError: a phase failed or the result is wrong.
     """
     started = time.monotonic()
-    with ExitStack() as stack:
-        directory = Path(tempfile.mkdtemp(prefix="p2pnet-demo-"))
-        stack.callback(shutil.rmtree, directory, ignore_errors=True)
-        swarm = make(directory)
-        stack.callback(swarm.close)
-        demo = _Demo(swarm, report, kill, liar)
+    with swarm, ExitStack() as stack:
+        demo = _Demo(swarm, report, kill, faulty_host)
         try:
             result = demo.run(nodes, stack)
         except P2PNetError as error:
@@ -102,12 +107,12 @@ def run_demo(
 
 
 class _Demo:
-    def __init__(self, swarm: DemoSwarm, report: Reporter, kill: bool, liar: bool) -> None:
+    def __init__(self, swarm: DemoSwarm, report: Reporter, kill: bool, faulty_host: bool) -> None:
         self.phase_name = "starting"
         self._swarm = swarm
         self._report = report
         self._kill = kill
-        self._with_faulty_host = liar
+        self._with_faulty_host = faulty_host
         self._faulty: list[str] = []
         self._killed: list[dict[str, Any]] = []
         self._killed_at = 0.0
@@ -125,7 +130,8 @@ class _Demo:
         with self._phase("training"):
             self._train(client, network, x, y)
         with self._phase("testing"):
-            accuracy = self._test(network)
+            test_x, test_y = open_data("digits:test")
+            accuracy = float((network(test_x).argmax(axis=1) == test_y).mean())
             digest = network.digest()
             rows = network.locate()
         with self._phase("the same in plain torch"):
@@ -161,7 +167,7 @@ class _Demo:
         }
 
     def _submit(self, client: Client) -> Network:
-        spec = yaml.safe_load(resources.files("p2pnet").joinpath("data/digits.yaml").read_bytes())
+        spec = digits_spec()
         if self._with_faulty_host:
             spec["check"] = "all"
         first = self._orchestrator.peer_id
@@ -175,7 +181,7 @@ class _Demo:
 
         def on_step(step: int, loss: float) -> None:
             self._note_recovery()
-            self._report.steps(step, total, loss)
+            self._report.update(total=total, completed=step, description=f"loss {loss:.4f}")
 
         def on_epoch(row: dict[str, Any]) -> None:
             self._report.say(
@@ -253,10 +259,6 @@ class _Demo:
         vnode = next(node.id for node in linears_first if place[node.id] not in spared)
         return vnode, self._swarm.by_peer(place[vnode])
 
-    def _test(self, network: Network) -> float:
-        x, y = open_data("digits:test")
-        return float((network(x).argmax(axis=1) == y).mean())
-
     def _check(
         self, accuracy: float, exact: bool, moves: list[dict[str, Any]], rows: list[dict[str, Any]]
     ) -> None:
@@ -286,10 +288,9 @@ async def _inject_fault(node: LocalNode, point: str, what: str) -> int:
     request = control_pb2.BreakRequest(point=point, vnode=what)
     session = Session(DataDir(node.data_dir).socket())
     try:
-        reply = await session.ask_node(request, timeout_s=60.0)
+        return (await session.ask_node(request, timeout_s=60.0)).step
     finally:
         await session.close()
-    return reply.step
 
 
 def plain_torch_digest(graph: CompiledGraph, x: Any, y: Any) -> str:

@@ -86,18 +86,8 @@ class Internet:
     def public(self) -> str:
         """Adds a publicly reachable host."""
         host = self._namespace(f"pub{self._count + 1}")
-        self._plug(host, "out")
+        self._plug(host)
         return host
-
-    def offline(self) -> str:
-        """Adds a host on the public segment, without an address."""
-        host = self._namespace(f"off{self._count + 1}")
-        self._plug(host, "out", "")
-        return host
-
-    def address(self, host: str, address: str) -> None:
-        """Gives an `offline` host an address, such as fd00::1/64."""
-        self._address(host, "out", address)
 
     def home(self, *, symmetric: bool = False) -> str:
         """Adds a host behind its own NAT router.
@@ -105,7 +95,7 @@ class Internet:
         A `symmetric` NAT maps each connection to an unpredictable port.
         """
         router = self._namespace(f"nat{self._count + 1}")
-        number = self._plug(router, "out")
+        number = self._plug(router)
         self._in(router, "ip", "link", "add", "in", "type", "bridge")
         self._in(router, "ip", "link", "set", "in", "up")
         self._address(router, "in", f"192.168.{number}.1/24")
@@ -196,13 +186,12 @@ class Internet:
         self._in(host, "ip", "link", "set", "lo", "up")
         return host
 
-    def _plug(self, host: str, name: str, address: str = "11.0.{}.2/8") -> int:
-        """Attaches a host to the public bridge, by default with the next free address."""
+    def _plug(self, host: str) -> int:
+        """Attaches a host to the public bridge at the next free 11.0.N.2, and returns N."""
         self._count += 1
-        self._link("core", f"p{self._count}", host, name)
+        self._link("core", f"p{self._count}", host, "out")
         self._in("core", "ip", "link", "set", f"p{self._count}", "master", "bridge0")
-        if address:
-            self._address(host, name, address.format(self._count))
+        self._address(host, "out", f"11.0.{self._count}.2/8")
         return self._count
 
     def _link(self, one: str, name: str, other: str, other_name: str) -> None:
@@ -212,5 +201,4 @@ class Internet:
         self._in(other, "ip", "link", "set", other_name, "up")
 
     def _address(self, host: str, name: str, address: str) -> None:
-        flags = ["nodad"] if ":" in address else []  # skip duplicate address detection
-        self._in(host, "ip", "address", "add", address, "dev", name, *flags)
+        self._in(host, "ip", "address", "add", address, "dev", name)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import shutil
+import subprocess
 from pathlib import Path
 
 import pytest
@@ -14,11 +15,25 @@ from p2pnet.features.demo.virtual_internet import missing_requirement
 pytestmark = pytest.mark.skipif(bool(missing_requirement()), reason=missing_requirement())
 
 
+def offline_host(homes: Homes) -> str:
+    """Adds a host on the public segment, without an address."""
+    host = homes.internet.public()
+    flush = homes.internet.command(host, "ip", "-4", "address", "flush", "dev", "out")
+    subprocess.run(flush, check=True)
+    return host
+
+
+def add_address(homes: Homes, host: str, address: str) -> None:
+    flags = ["nodad"] if ":" in address else []  # skip duplicate address detection
+    add = homes.internet.command(host, "ip", "address", "add", address, "dev", "out", *flags)
+    subprocess.run(add, check=True)
+
+
 @pytest.mark.more
 def test_ipv6_only_machines_find_each_other(homes: Homes) -> None:
-    first, second = homes.internet.offline(), homes.internet.offline()
-    homes.internet.address(first, "fd00::1/64")
-    homes.internet.address(second, "fd00::2/64")
+    first, second = offline_host(homes), offline_host(homes)
+    add_address(homes, first, "fd00::1/64")
+    add_address(homes, second, "fd00::2/64")
     ready = homes.join(first)
     assert ready["new_network"]
     assert [addr.split("/")[1:3] for addr in ready["addrs"]] == [["ip6", "fd00::1"]]
@@ -33,21 +48,21 @@ def test_ipv6_only_machines_find_each_other(homes: Homes) -> None:
 
 
 def test_node_started_offline_prints_its_invitation_once_online(homes: Homes) -> None:
-    early, late = homes.internet.offline(), homes.internet.offline()
+    early, late = offline_host(homes), offline_host(homes)
     assert [addr.split("/")[2] for addr in homes.join(early)["addrs"]] == ["127.0.0.1"]
-    homes.internet.address(early, "192.168.7.1/24")
+    add_address(homes, early, "192.168.7.1/24")
     (homes.bootstrap,) = homes.processes[early].next_event("moved")["addrs"]
     assert "192.168.7.1" in homes.bootstrap
-    homes.internet.address(late, "192.168.7.2/24")
+    add_address(homes, late, "192.168.7.2/24")
     assert not homes.join(late)["new_network"]
     until(lambda: len(homes.cli(early, "members").json) == 2, START_S, "it has joined")
 
 
 @pytest.mark.more
 def test_a_copied_data_directory_is_noticed_on_both_machines(homes: Homes, tmp_path: Path) -> None:
-    first, copy = homes.internet.offline(), homes.internet.offline()
-    homes.internet.address(first, "192.168.7.1/24")
-    homes.internet.address(copy, "192.168.7.2/24")
+    first, copy = offline_host(homes), offline_host(homes)
+    add_address(homes, first, "192.168.7.1/24")
+    add_address(homes, copy, "192.168.7.2/24")
     homes.join(first)
     (tmp_path / copy).mkdir(mode=0o700)
     for name in ("identity", "tls"):
