@@ -5,10 +5,11 @@ from __future__ import annotations
 from collections.abc import Callable
 from pathlib import Path
 
+from directory_disk import DirectoryDisk
 from memory_wire import PendingCall, Wire
 
 from p2pnet.errors import UnreachableError
-from p2pnet.testing.nodes.pnode import Folder, LogNode
+from p2pnet.testing.nodes.pnode import LogNode
 
 
 class ReplicaSwarm(Wire):
@@ -21,7 +22,7 @@ class ReplicaSwarm(Wire):
         self.nodes = {node.peer_id: node for node in self._by_name.values()}
 
     def _node(self, name: str) -> LogNode:
-        node = LogNode(self.machine(name), disk=Folder(self.directory / name))
+        node = LogNode(self.machine(name), disk=DirectoryDisk(self.directory / name))
         node.dialer = self.dialer(name)
         return node
 

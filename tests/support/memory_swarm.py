@@ -15,6 +15,7 @@ from pathlib import Path
 from typing import Any, Self, TypeVar
 from unittest import mock
 
+from directory_disk import DirectoryDisk
 from google.protobuf.message import Message
 from memory_wire import LATENCY_S, Wire, contact_of, keypair_of
 from virtual_time import InlineCompute
@@ -33,7 +34,7 @@ from p2pnet.records.record import OpenRecord, merge
 from p2pnet.records.validators import open_record
 from p2pnet.testing.environment.event_loop import running
 from p2pnet.testing.nodes.membership_model import OracleView
-from p2pnet.testing.nodes.pnode import MEMORY_BYTES, Folder, SimulatedPNode
+from p2pnet.testing.nodes.pnode import MEMORY_BYTES, SimulatedPNode
 from p2pnet.v1 import Asks, common_pb2, gossip_pb2, log_pb2, orchestrator_pb2
 
 M = TypeVar("M", bound=Message)
@@ -67,7 +68,7 @@ class Node(SimulatedPNode):
             self.seen,
             swarm.nodes,  # type: ignore[arg-type]
             compute=lambda: InlineCompute(),
-            disk=Folder(self.directory),
+            disk=DirectoryDisk(self.directory),
             memory_bytes=memory_limit_bytes,
             hosting=hosting,
             state_url=swarm.state_url,

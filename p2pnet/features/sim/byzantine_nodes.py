@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import heapq
 import random
-from abc import ABC, abstractmethod
 from collections.abc import Callable, Sequence
 from typing import Any
 
@@ -44,46 +43,32 @@ class ByzantineProgram(Program):
         return len(payload) if isinstance(payload, bytes) else 0
 
 
-class ByzantineDhtPeer(ByzantineProgram, ABC):
-    """A DHT server whose replies come from `forge_reply`."""
+class SilentPeer(ByzantineProgram):
+    """A DHT server that accepts connections and never answers."""
 
     def __init__(self, machine: Machine) -> None:
         super().__init__(machine, KAD_PROTOCOL, RECORD_PROTOCOL)
 
-    def serve(self, peer_id: str, payload: object) -> object:
+    def serve(self, peer_id: str, payload: object) -> NoReply:
         """See `Program`."""
-        assert isinstance(payload, Message)
-        return None if payload.kind is Kind.ADD_PROVIDER else self.forge_reply(peer_id, payload)
-
-    @abstractmethod
-    def forge_reply(self, peer_id: str, message: Message) -> Message | NoReply:
-        """Returns the reply to a request."""
-
-
-class SilentPeer(ByzantineDhtPeer):
-    """Accepts connections and never answers."""
-
-    def forge_reply(self, peer_id: str, message: Message) -> Message | NoReply:
-        """See `ByzantineDhtPeer`."""
         return NoReply()
 
 
-class MisroutingPeer(ByzantineDhtPeer):
-    """Sends well-formed replies that name peers of its choice.
+class MisroutingPeer(ByzantineProgram):
+    """A DHT server whose well-formed replies name peers of its choice.
 
     `names(key)` returns those peers, for example its accomplices (`nearest_of`).
     """
 
     def __init__(self, machine: Machine, names: Callable[[bytes], Sequence[PeerInfo]]) -> None:
-        super().__init__(machine)
+        super().__init__(machine, KAD_PROTOCOL, RECORD_PROTOCOL)
         self._names = names
 
-    def forge_reply(self, peer_id: str, message: Message) -> Message | NoReply:
-        """See `ByzantineDhtPeer`."""
+    def serve(self, peer_id: str, message: Message) -> Message:
+        """See `Program`. It acknowledges a stored value, but drops it."""
         closer = tuple(self._names(message.key))[:PEERS_MAX]
-        if message.kind is Kind.PUT_VALUE:  # acknowledges, and drops it
-            return Message(message.kind, message.key, value=message.value, closer=closer)
-        return Message(message.kind, message.key, closer=closer)
+        value = message.value if message.kind is Kind.PUT_VALUE else None
+        return Message(message.kind, message.key, value, closer)
 
 
 class FalseAccuser(ByzantineProgram):
@@ -102,8 +87,9 @@ class FalseAccuser(ByzantineProgram):
             Kinds.KIND_PROBE_ACK, Versions(), member_records=[self.member_record.raw]
         )
 
-    def tell(self, to: Sequence[Machine], message: bytes) -> None:
-        """Sends a gossip message to these machines."""
+    def tell(self, to: Sequence[Machine], **news: Any) -> None:
+        """Gossips `news`, as for `write_message`, to these machines."""
+        message = write_message(Kinds.KIND_NEWS, Versions(), **news)
         for other in to:
             self.machine.world.wire.request(
                 self.machine,
@@ -120,13 +106,7 @@ class FalseAccuser(ByzantineProgram):
         accusation = build_accusation(
             self.machine.key, subject, incarnation=incarnation, failed=True
         )
-        news = write_message(
-            Kinds.KIND_NEWS,
-            Versions(),
-            member_records=[self.member_record.raw],
-            accusations=[accusation.raw],
-        )
-        self.tell(to, news)
+        self.tell(to, member_records=[self.member_record.raw], accusations=[accusation.raw])
 
 
 def random_raw_id(rng: random.Random) -> bytes:

@@ -64,6 +64,7 @@ def sim(
     "failures", "replay"}. `trace` is a digest of all events, `failures` is empty if all checks
     passed, and `replay` is the command that repeats the run.
     """
+    from p2pnet.features.sim.plot import check_can_plot, plot
     from p2pnet.features.sim.scenarios import SCENARIOS, find_scenario
 
     scenario = find_scenario(name)
@@ -76,8 +77,6 @@ def sim(
     failed = 0
     try:
         if plot_file is not None:  # fail now, not after a run of minutes
-            from p2pnet.features.sim.plot import check_can_plot
-
             check_can_plot(plot_file)
         gc.set_threshold(100_000)  # the default cycle collection costs a tenth of the run time
         for number in range(seed, seed + seeds):
@@ -88,8 +87,6 @@ def sim(
             elif seeds == 1 or report.failures:
                 click.echo(report.text())
         if plot_file is not None:
-            from p2pnet.features.sim.plot import plot
-
             plot(report, plot_file)
     except UsageError as error:
         raise click.UsageError(str(error)) from error

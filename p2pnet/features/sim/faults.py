@@ -7,7 +7,7 @@ kinds find more bugs than runs with all of them (Groce et al., "Swarm testing", 
 from __future__ import annotations
 
 import random
-from collections.abc import Callable, Sequence
+from collections.abc import Callable
 
 from p2pnet.testing.environment.links import Links
 from p2pnet.testing.environment.machine import Clock
@@ -47,22 +47,15 @@ def random_clock(rng: random.Random, *, wrong: bool) -> Clock:
 
 
 class Faults:
-    """Injects random faults into machines and links.
+    """Injects random faults into the links, and into the machines that exist when it is created.
 
     With `keep_disks`, restarts never lose the disk. `log` lists (time, description) pairs.
     """
 
-    def __init__(
-        self,
-        world: World,
-        machines: Sequence[Machine],
-        rng: random.Random,
-        *,
-        keep_disks: bool = False,
-    ) -> None:
+    def __init__(self, world: World, *, keep_disks: bool = False) -> None:
         self._world = world
-        self._machines = machines
-        self._rng = rng
+        self._machines = list(world.machines)
+        self._rng = world.rng_of("faults")
         self._keep_disks = keep_disks
         kinds: list[Callable[[], str]] = [
             self._kill,
@@ -76,7 +69,7 @@ class Faults:
             self._worsen,
             self._jump_clock,
         ]
-        self._kinds = rng.sample(kinds, rng.randint(2, len(kinds)))
+        self._kinds = self._rng.sample(kinds, self._rng.randint(2, len(kinds)))
         self.log: list[tuple[float, str]] = []
 
     def inject(self) -> None:
@@ -84,12 +77,15 @@ class Faults:
         what = self._rng.choice(self._kinds)()
         self.log.append((self._world.now, what))
 
-    def stop_all(self) -> None:
-        """Ends all faults: repairs the links and resumes paused machines."""
+    def stop_all(self, *, restart: bool = False) -> None:
+        """Ends all faults, and resumes paused machines. With `restart`, dead ones restart too."""
         self._world.links.perfect()
         for machine in self._machines:
             machine.resume()
         self.log.append((self._world.now, "all faults end"))
+        for machine in self._machines:
+            if restart and not machine.alive:
+                machine.restart()
 
     def _random_machine(self) -> Machine:
         return self._rng.choice(self._machines)

@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import asyncio
+from collections import Counter
 from collections.abc import Sequence
+from contextlib import suppress
 from dataclasses import dataclass, field
 
 import numpy as np
@@ -39,7 +41,7 @@ class Job:
     gave_up: str = ""
     claims: int = 0
     commits: int = 0
-    relocated: dict[str, int] = field(default_factory=dict)  # number of relocations, by VNode
+    relocated: Counter[str] = field(default_factory=Counter)  # number of relocations, by VNode
 
     @property
     def done(self) -> bool:
@@ -97,12 +99,8 @@ async def feed(job: Job, first: Sequence[str], peers: Sequence[str], timeout_s: 
 
 
 async def cancel(job: Job, peer_id: str) -> None:
+    """Asks an orchestrator to close the job's network. After a failure the caller must retry."""
     cancellation = new_cancellation(OWNER, job.network_id, "it is done", job.feeder.machine.wall_ms)
-    try:
-        await job.session.call(
-            peer_id,
-            orchestrator_pb2.CancelRequest(cancellation=cancellation),
-            timeout_s=CANCEL_TIMEOUT_S,
-        )
-    except P2PNetError:
-        pass  # the caller retries
+    request = orchestrator_pb2.CancelRequest(cancellation=cancellation)
+    with suppress(P2PNetError):
+        await job.session.call(peer_id, request, timeout_s=CANCEL_TIMEOUT_S)

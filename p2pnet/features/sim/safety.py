@@ -161,12 +161,8 @@ class RecordSafety:
 
     def before(self, key: bytes) -> list[OpenRecord]:
         """The records that a read starting now must not miss."""
-        due = []
-        for author in self._ledger.authors(key):
-            held = self._held_by_most(key, author)
-            if held is not None:
-                due.append(held)
-        return due
+        held = (self._held_by_most(key, author) for author in self._ledger.authors(key))
+        return [record for record in held if record is not None]
 
     def after(
         self,
@@ -184,8 +180,7 @@ class RecordSafety:
             return
         found = {record.author: record for record in result.records}
         for wanted in due:
-            now_held = self._held_by_most(key, wanted.author)
-            if now_held is None:
+            if self._held_by_most(key, wanted.author) is None:
                 continue  # it has expired meanwhile
             self.binding += 1
             seen = found.get(wanted.author)

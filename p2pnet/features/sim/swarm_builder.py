@@ -6,8 +6,10 @@ from bisect import bisect_left
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from functools import partial
+from typing import Any
 
 from p2pnet.base.backoff import RetrySchedule
+from p2pnet.bootstrap.joining import ENOUGH_MET
 from p2pnet.dht.routing_table import Contact, K
 from p2pnet.gossip.gossip_events import GossipConfig, MemberChanged
 from p2pnet.gossip.member_ring import Roster
@@ -23,7 +25,6 @@ from p2pnet.testing.nodes.gossip_node import GossipNode, fresh_membership
 
 # The same values as in a real node.
 _POLL_S = 0.05  # minimum interval between checks for due dials
-_ENOUGH_MET = 4
 _DIAL_TIMEOUT_S = 5.0
 _REFRESH_S = 5.0
 _REFRESH_PEERS = 20
@@ -124,7 +125,7 @@ class Peer:
     def _needless(self, peer_id: str) -> bool:
         return (
             self._reached(peer_id)
-            or sum(map(self._reached, self.machine.connections)) >= _ENOUGH_MET
+            or sum(map(self._reached, self.machine.connections)) >= ENOUGH_MET
         )
 
     def _changed(self, node: GossipNode, change: MemberChanged) -> None:
@@ -179,30 +180,19 @@ def add_peer(
     )
 
 
-def converged_swarm(
-    world: World,
-    n: int,
-    *,
-    dht: bool = True,
-    gossip: bool = True,
-    config: GossipConfig | None = None,
-    homes: float = 0.0,
-    save_s: float | None = None,
-) -> list[Peer]:
+def converged_swarm(world: World, n: int, *, homes: float = 0.0, **options: Any) -> list[Peer]:
     """Adds `n` peers that already know each other, as in a long-running swarm.
 
     Their DHT does no maintenance until it meets a new peer. `homes` is the fraction behind NAT; see
-    `put_behind_nat`. For `save_s`, see `DhtNode`.
+    `put_behind_nat`. `options` are for `add_peer`.
     """
-    peers = [
-        add_peer(world, dht=dht, gossip=gossip, config=config, save_s=save_s) for _ in range(n)
-    ]
+    peers = [add_peer(world, **options) for _ in range(n)]
     for peer in peers:
         peer.bootstrap = [peers[0].machine, peers[n // 2].machine]
     put_behind_nat([peer.machine for peer in peers], homes, stay=(0, n // 2))
-    if dht:
+    if peers[0].maybe_dht is not None:
         fill_routing_tables([peer.dht for peer in peers])
-    if gossip:
+    if peers[0].maybe_gossip is not None:
         share_roster([peer.gossip for peer in peers])
     connect_to_relays(world)
     return peers

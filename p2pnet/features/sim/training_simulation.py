@@ -13,6 +13,7 @@ from p2pnet.v1 import common_pb2
 
 if TYPE_CHECKING:
     from p2pnet.features.sim.job import Job
+    from p2pnet.orchestrator.controller_events import EmitEvent
     from p2pnet.orchestrator.controller_state import ControllerState
 
 _POLL_S = 0.2
@@ -50,13 +51,13 @@ class TrainingSimulation(Simulation):
         self.world = world
         self.relocation_s: list[float] = []
         self.takeover_s: list[float] = []
-        self.committed: list[tuple[float, int, int]] = []  # (when, machine, step)
+        self.committed: list[tuple[float, int]] = []  # (time, machine number)
         self.log: list[tuple[float, str]] = []
         self._unhosted: dict[tuple[str, str], tuple[float, str]] = {}  # (time of loss, lost host)
         self._leaderless: dict[str, tuple[float, str]] = {}
         self._known: dict[str, None] = {}  # networks whose claim another peer has learned
-        self.swarm.note_watchers.append(self._noted)
-        self.swarm.decided_watchers.append(self._decided)
+        self.swarm.on_event = self._on_event
+        self.swarm.on_decided = self._decided
 
     def say(self, what: str) -> None:
         """Adds a line to the log."""
@@ -96,29 +97,30 @@ class TrainingSimulation(Simulation):
             if network_id in self._leaderless:
                 self._leaderless[network_id] = self.world.now, self._leaderless[network_id][1]
 
-    def _noted(
-        self,
-        machine: Machine,
-        network: ControllerState,
-        event: str,
-        fields: Mapping[str, object],
-    ) -> None:
+    def _on_event(self, machine: Machine, network: ControllerState, emitted: EmitEvent) -> None:
         now, network_id = self.world.now, network.network_id
+        job, fields = self.swarm.jobs[network_id], emitted.fields
         details = " ".join(f"{key}={fields[key]}" for key in fields if key in _LOGGED_FIELDS)
-        self.say(f"    {machine.number} {event} {details}")
-        if event == "claimed" and network_id in self._leaderless:
-            since, who = self._leaderless[network_id]
-            if machine.peer_id != who:
-                del self._leaderless[network_id]
-                self.takeover_s.append(now - since)
-        elif event == "decided":
+        self.say(f"    {machine.number} {emitted.event} {details}")
+        if emitted.event == "claimed":
+            job.claims += 1
+            if network_id in self._leaderless:
+                since, who = self._leaderless[network_id]
+                if machine.peer_id != who:
+                    del self._leaderless[network_id]
+                    self.takeover_s.append(now - since)
+        elif emitted.event == "relocated":
+            job.relocated[str(fields["vnode"])] += 1
+        elif emitted.event == "decided":
             placement = network.placement
             for at, (since, who) in list(self._unhosted.items()):
                 if at[0] == network_id and placement.get(at[1]) != who:
                     del self._unhosted[at]
                     self.relocation_s.append(now - since)
-        elif event == "committed" and network.term:
-            self.committed.append((now, machine.number, int(str(fields["step"]))))
+        elif emitted.event == "committed":
+            job.commits += 1
+            if network.term:
+                self.committed.append((now, machine.number))
 
     # The report
 
@@ -126,8 +128,7 @@ class TrainingSimulation(Simulation):
         """Plays the scenario, checks its history and adds the common figures."""
         with report.catching(self.world), self.swarm.running():
             self.play(report)
-        report.failures += self.swarm.uncaught()
-        report.failures += [str(violation) for violation in self.swarm.violations()]
+        report.failures += self.swarm.failures()
         for job in self.swarm.jobs.values():
             report.expect(not job.gave_up, f"a feeder gave up: {job.gave_up}")
         self.add_figures(report)
@@ -153,7 +154,7 @@ class TrainingSimulation(Simulation):
             "steps": sum(job.steps for job in jobs),
             "claims": sum(job.claims for job in jobs),
             "commits": sum(job.commits for job in jobs),
-            "relocations": sum(sum(job.relocated.values()) for job in jobs),
+            "relocations": sum(job.relocated.total() for job in jobs),
         }
         for name, values in (("relocation", self.relocation_s), ("takeover", self.takeover_s)):
             if values:

@@ -5,13 +5,13 @@ swarm = TrainingSwarm(world, nodes=8)
 with swarm.running():                        # patches the clocks and instruments the cores
     job = swarm.submit(steps=12)             # a network and its feeder
     world.run(lambda: job.done, 300.0, every_s=0.1)
-swarm.violations()                           # from `checker.py`; should be empty
+swarm.failures()                             # should be empty
 """
 
 from __future__ import annotations
 
 import logging
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack, contextmanager
 from functools import lru_cache, partial
 from typing import Any
@@ -23,7 +23,6 @@ from p2pnet.errors import P2PNetError
 from p2pnet.features.sim.job import Job, cancel, feed
 from p2pnet.features.sim.sample_networks import chain, manifest_of
 from p2pnet.features.sim.swarm_builder import Peer, share_roster
-from p2pnet.gossip.gossip_events import GossipConfig
 from p2pnet.graph.compiler import from_json
 from p2pnet.log.history import History
 from p2pnet.log.replication.quorum import first_log_replicas
@@ -35,12 +34,12 @@ from p2pnet.orchestrator.controller_state import ControllerState
 from p2pnet.orchestrator.leader_takeover import LeaderTakeover
 from p2pnet.records.manifest import network_id_of
 from p2pnet.testing import checker
-from p2pnet.testing.checker import Recording, Violation
+from p2pnet.testing.checker import Recording
 from p2pnet.testing.environment.event_loop import ProcessLoop, current
 from p2pnet.testing.environment.machine import Clock
 from p2pnet.testing.environment.nat import connect_to_relays, put_behind_nat
 from p2pnet.testing.environment.world import Machine, World
-from p2pnet.testing.nodes.compute import Golden, stored
+from p2pnet.testing.nodes.compute import Golden
 from p2pnet.testing.nodes.dht_model import DhtRecords, ModelDht, ModelRecords, Records
 from p2pnet.testing.nodes.gossip_node import GossipNode
 from p2pnet.testing.nodes.membership_model import GossipView, MembershipOracle, View
@@ -56,8 +55,8 @@ GFLOPS = 10.0, 40.0
 _CODE = 100  # the trace's event code for the first of `_CORES`; the others follow
 _CORES: tuple[Any, ...] = (LogReplica, Tenancy, LeaderTakeover, Controller, StepCore, FeederCore)
 
-# Called with (machine, network, event, fields) for each event that an orchestrator emits.
-NoteWatcher = Callable[[Machine, ControllerState, str, Mapping[str, object]], None]
+# Called with (machine, network, event) for each event that an orchestrator emits.
+EventWatcher = Callable[[Machine, ControllerState, m.EmitEvent], None]
 # Called with (network id, peer id, entry) when a peer learns that an entry is decided.
 DecidedWatcher = Callable[[str, str, common_pb2.Signed], None]
 # Called with (machine, effect, already performed). Returns a function that crashes the
@@ -67,7 +66,7 @@ CrashPoint = Callable[[Machine, m.Effect, bool], Callable[[], None] | None]
 
 @lru_cache(maxsize=64)
 def _golden_of(graph_json: bytes) -> Golden:
-    return Golden(from_json(graph_json), stored)
+    return Golden(from_json(graph_json))
 
 
 class TrainingSwarm:
@@ -92,8 +91,8 @@ class TrainingSwarm:
         homes: float = 0.0,
     ) -> None:
         self.world = world
-        self.note_watchers: list[NoteWatcher] = []
-        self.decided_watchers: list[DecidedWatcher] = []
+        self.on_event: EventWatcher = lambda machine, network, event: None
+        self.on_decided: DecidedWatcher = lambda network_id, peer_id, entry: None
         self.crash_point: CrashPoint | None = None
         self.oracle: MembershipOracle | None = None
         self.jobs: dict[str, Job] = {}
@@ -118,11 +117,11 @@ class TrainingSwarm:
             known=lambda machine: self._views[machine.number].alive(),
         )
         if gossip:
-            gossips = [GossipNode(machine, config=GossipConfig()) for machine in self._machines]
+            gossips = [GossipNode(machine) for machine in self._machines]
             share_roster(gossips)
             self._views = [GossipView(node) for node in gossips]
         else:
-            self.oracle = MembershipOracle(world, self._machines, late_s=late_s, wrong=wrong)
+            self.oracle = MembershipOracle(world, late_s, wrong)
             self._views = [self.oracle.views[machine.number] for machine in self._machines]
 
     @contextmanager
@@ -221,17 +220,13 @@ class TrainingSwarm:
         if controllers:
             job.feeder.enter(lambda: job.feeder.create_task(cancel(job, controllers[-1].peer_id)))
 
-    def violations(self) -> list[Violation]:
-        """The safety violations of all jobs."""
-        found: list[Violation] = []
+    def failures(self) -> list[str]:
+        """Uncaught exceptions (including violated invariants), then the safety violations."""
+        found = [*self.errors, *(error for node in self.nodes for error in node.errors)]
         for job in self.jobs.values():
             golden = _golden_of(job.graph.to_json())
-            found += checker.check(job.recording, golden=golden.states, loss=golden.loss)
+            found += map(str, checker.check(job.recording, golden=golden.states, loss=golden.loss))
         return found
-
-    def uncaught(self) -> list[str]:
-        """Uncaught exceptions, including violated invariants of cores."""
-        return [*self.errors, *(error for node in self.nodes for error in node.errors)]
 
     # Instrumentation
 
@@ -288,9 +283,8 @@ class TrainingSwarm:
                     history = core.history(effect.network_id)
                     entry = None if history is None else history.entry(effect.slot)
                     if entry is not None:
-                        self.saw(effect.network_id, checker.Decided(who, entry))
-                        for watcher in self.decided_watchers:
-                            watcher(effect.network_id, who, entry)
+                        self._saw(effect.network_id, checker.Decided(who, entry))
+                        self.on_decided(effect.network_id, who, entry)
         elif isinstance(core, FeederCore):
             for effect in effects:
                 if isinstance(effect, Deliver):
@@ -299,25 +293,13 @@ class TrainingSwarm:
                     job.recording.note(heard)
         elif isinstance(core, Controller):
             if isinstance(event, m.Appended) and event.entry.public_key == machine.key.public_key:
-                self.saw(core.network.network_id, checker.Acknowledged(who, event.entry))
+                self._saw(core.network.network_id, checker.Acknowledged(who, event.entry))
             for effect in effects:
                 if isinstance(effect, m.EmitEvent):
-                    self._noted(machine, core.network, effect)
+                    self.on_event(machine, core.network, effect)
                 elif isinstance(effect, m.SendToFeeder) and effect.event.HasField("committed"):
                     step = int(effect.event.committed.step)
-                    self.saw(core.network.network_id, checker.CommitReported("the feeder", step))
-
-    def _noted(self, machine: Machine, network: ControllerState, note: m.EmitEvent) -> None:
-        job = self.jobs[network.network_id]
-        if note.event == "claimed":
-            job.claims += 1
-        elif note.event == "committed":
-            job.commits += 1
-        elif note.event == "relocated":
-            vnode = str(note.fields["vnode"])
-            job.relocated[vnode] = job.relocated.get(vnode, 0) + 1
-        for watcher in self.note_watchers:
-            watcher(machine, network, note.event, note.fields)
+                    self._saw(core.network.network_id, checker.CommitReported("the feeder", step))
 
     def _answered(self, who: str, method: str, request: bytes, reply: bytes) -> None:
         if method == "PNode/Allocate":
@@ -326,14 +308,14 @@ class TrainingSwarm:
                 accepted = checker.Accepted(
                     allocation.vnode, int(allocation.epoch), allocation.claimant, who
                 )
-                self.saw(allocation.network_id, accepted)
+                self._saw(allocation.network_id, accepted)
         elif method == "VNode/Save":
             asked = vnode_pb2.SaveRequest.FromString(request)
             for vnode, ref in sorted(vnode_pb2.SaveReply.FromString(reply).states.items()):
                 saved = checker.Saved(who, vnode, int(asked.step), ref.digest)
-                self.saw(asked.network_id, saved)
+                self._saw(asked.network_id, saved)
 
-    def saw(self, network_id: str, observation: checker.Observation) -> None:
+    def _saw(self, network_id: str, observation: checker.Observation) -> None:
         """Records an observation for the checker."""
         self.jobs[network_id].recording.note(observation)
 

@@ -109,7 +109,7 @@ class ProcessLoop:
 
     def _iterate(self) -> None:
         self._scheduled = False
-        self.enter(_nothing)
+        self.enter(lambda: None)  # runs the ready callbacks
 
     # The asyncio event loop interface
 
@@ -184,10 +184,7 @@ class ProcessLoop:
         context: Context | None = None,
     ) -> asyncio.Task[T]:
         """See `asyncio`."""
-        task: asyncio.Task[T] = asyncio.Task(
-            coro, loop=self._loop, name=name or "", context=context
-        )
-        return task
+        return asyncio.Task(coro, loop=self._loop, name=name or "", context=context)
 
     def run_in_executor(
         self, executor: object, func: Callable[..., T], *args: Any
@@ -218,6 +215,3 @@ def running() -> ProcessLoop:
     loop = current()
     assert loop is not None, "no simulated process runs"
     return loop
-
-
-def _nothing() -> None: ...

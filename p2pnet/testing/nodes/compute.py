@@ -78,8 +78,7 @@ class Hosted:
         """Returns the gradients of the input edges, and accumulates those of the VNodes."""
         shape = self.stages[stage]
         arrived: dict[str, list[tuple[int, int, bytes]]] = {}
-        bringing = shape.gradients_wanted
-        for edge, gradient in zip(bringing, gradients, strict=True):
+        for edge, gradient in zip(shape.gradients_wanted, gradients, strict=True):
             place = (-self._position[edge.consumer], edge.slot, gradient)
             arrived.setdefault(edge.node, []).append(place)
         leaving: dict[tuple[str, int], bytes] = {}
@@ -99,8 +98,7 @@ class Hosted:
                         arrived.setdefault(ref, []).append(part)
                     else:
                         leaving[node, slot] = gradient
-        wanted = shape.gradients_out
-        return tuple(leaving[edge.node, edge.slot] for edge in wanted)
+        return tuple(leaving[edge.node, edge.slot] for edge in shape.gradients_out)
 
     def pack(self, vnode: str, step: int) -> bytes:
         """The update that a replica applies for the step."""
@@ -128,21 +126,13 @@ class Hosted:
         fold(found, graph.lanes, np.add)
         return found
 
-    def take(self, step: int, totals: Mapping[str, Array]) -> None:
-        """Stores the all-reduced gradient sums."""
-        self._totals[step] = dict(totals)
-
     def apply(self, step: int, norm: float = 0.0) -> None:
         """Applies the accumulated gradients to the states."""
-        for vnode in self.states:
-            self.follow(vnode, step, self.pack(vnode, step), norm)
+        for vnode, state in self.states.items():
+            update = self.pack(vnode, step)
+            self.states[vnode] = _hash(b"apply", state, b"%d" % step, update, repr(norm).encode())
         self._held.pop(step, None)
         self._totals.pop(step, None)
-
-    def follow(self, vnode: str, step: int, packed: bytes, norm: float) -> None:
-        """Applies one VNode's step from the output of `pack`."""
-        state = self.states[vnode]
-        self.states[vnode] = _hash(b"apply", state, b"%d" % step, packed, repr(norm).encode())
 
     def complete(self, vnode: str, step: int) -> bool:
         """Whether all of the VNode's gradients for the step have been accumulated."""
@@ -160,21 +150,12 @@ class Hosted:
 
 
 class Golden:
-    """The fault-free reference run of a network, computed on demand.
+    """The fault-free reference run of a network, computed on demand."""
 
-    `stored` maps a state and its step to the stored bytes; by default it returns the state.
-    """
-
-    def __init__(
-        self,
-        graph: CompiledGraph,
-        stored: Callable[[bytes, int], bytes] = lambda state, step: state,
-    ) -> None:
+    def __init__(self, graph: CompiledGraph) -> None:
         self._graph = graph
         self._hosted = Hosted(graph, {v: initial(graph.seed, v) for v in graph.vnodes()})
-        self._stored = stored
-        self._states: list[Mapping[str, bytes]] = []
-        self._states.append(self._digests())
+        self._states = [self._digests(0)]
         self._losses: list[float] = []
 
     def states(self, step: int) -> Mapping[str, bytes]:
@@ -210,12 +191,10 @@ class Golden:
                 stage = hosted.stages[index]
                 if not stage.learns:
                     continue
-                edges = stage.gradients_wanted
-                back = [gradients[edge.consumer, edge.slot] for edge in edges]
-                found_back = hosted.backward(index, step, part, back)
-                wanted = stage.gradients_out
-                for wants, gradient in zip(wanted, found_back, strict=True):
-                    gradients[wants.node, wants.slot] = gradient
+                given = [gradients[edge.consumer, edge.slot] for edge in stage.gradients_wanted]
+                found = hosted.backward(index, step, part, given)
+                for source, gradient in zip(stage.gradients_out, found, strict=True):
+                    gradients[source.node, source.slot] = gradient
         # Sum in the same order as the step ledger sums shards.
         total = 0.0
         for loss in losses:
@@ -223,11 +202,10 @@ class Golden:
         self._losses.append(total / (SAMPLES * len(losses)))
         norm = sum(hosted.squares(step)) if graph.clip_norm else 0.0
         hosted.apply(step, norm)
-        self._states.append(self._digests())
+        self._states.append(self._digests(step))
 
-    def _digests(self) -> Mapping[str, bytes]:
-        step, states = len(self._states), sorted(self._hosted.states.items())
-        return {vnode: sha256(self._stored(state, step)) for vnode, state in states}
+    def _digests(self, step: int) -> Mapping[str, bytes]:
+        return {vnode: sha256(stored(state, step)) for vnode, state in self._hosted.states.items()}
 
 
 def tensor_of(digest: bytes) -> Array:
@@ -298,7 +276,7 @@ class HashingRunner(Hosted):
 
     def do_hold(self, step: int, totals: Mapping[str, Array]) -> None:
         """See `StageRunner`."""
-        self.take(step, totals)
+        self._totals[step] = dict(totals)
 
     def do_restart(
         self,

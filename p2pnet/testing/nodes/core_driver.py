@@ -1,4 +1,4 @@
-"""Drives a core on a simulated machine, in place of its shell. Pure."""
+"""Drives a core on a simulated machine, in place of its shell. Sans-I/O."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Runs the DHT core on simulated machines, in place of its shell. Pure."""
+"""Runs the DHT core on simulated machines, in place of its shell. Sans-I/O."""
 
 from __future__ import annotations
 
@@ -164,10 +164,8 @@ class DhtNode(Driver[ev.Event, ev.Effect]):
                 self._reply = message
             case ev.OperationDone(op_id, result) if op_id in self._then:
                 self._then.pop(op_id)(result)
-            case ev.Renew(key):
-                self._renew(key)
-            case _:
-                pass
+            case ev.Renew(key) if key in self._makers:
+                self.keep(key, self._makers[key])
 
     def _ask(self, request: ev.SendRequest) -> None:
         rpc_id, wants_reply = request.rpc_id, request.message.kind is not Kind.ADD_PROVIDER
@@ -211,11 +209,6 @@ class DhtNode(Driver[ev.Event, ev.Effect]):
         self.machine.world.wire.connect(
             self.machine, peer_id, addrs, timeout_s=CHECK_TIMEOUT_S, done=done
         )
-
-    def _renew(self, key: bytes) -> None:
-        make = self._makers.get(key)
-        if make is not None:
-            self.keep(key, make)
 
     def _us(self) -> PeerInfo:
         return PeerInfo(self.peer_id, self.machine.addrs)

@@ -1,4 +1,4 @@
-"""Runs the membership core on simulated machines, in place of its shell. Pure."""
+"""Runs the membership core on simulated machines, in place of its shell. Sans-I/O."""
 
 from __future__ import annotations
 

@@ -35,16 +35,9 @@ class MembershipOracle:
     `wrong` is the rate, per machine and second, of temporary false positives.
     """
 
-    def __init__(
-        self,
-        world: World,
-        machines: Sequence[Machine],
-        *,
-        late_s: tuple[float, float] = (1.0, 6.0),
-        wrong: float = 0.0,
-    ) -> None:
+    def __init__(self, world: World, late_s: tuple[float, float], wrong: float) -> None:
         self.world = world
-        self.machines = list(machines)
+        self.machines = machines = list(world.machines)  # without feeders, which are added later
         self.late_s = late_s
         self.wrong = wrong
         self.rng: random.Random = world.rng_of("views")

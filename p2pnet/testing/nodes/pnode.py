@@ -69,7 +69,7 @@ class Process(Transfers):
         self.machine = machine
         self.errors: list[str] = []
         self.server = Server(machine)
-        self.dialer: Any = Dialer(machine)
+        self.dialer = Dialer(machine)
         machine.on_boot.append(self.boot)
 
     def boot(self) -> None:
@@ -127,27 +127,20 @@ class Process(Transfers):
     async def call(self, peer_id: str, request: Asks[M], *, timeout_s: float) -> M:
         """See `Peers`."""
         method, reply_type = method_of(request)
-        reply: M = await self.dialer.call(
-            contact_of(peer_id), method, request, reply_type, timeout_s=timeout_s
-        )
-        return reply
+        contact = contact_of(peer_id)
+        return await self.dialer.call(contact, method, request, reply_type, timeout_s=timeout_s)
 
     async def hop(
         self, peer_id: str, request: Request, payload: Buffer | None, *, timeout_s: float
     ) -> Answer:
         """See `Peers`."""
-        answer: Answer = await self.dialer.hop(
-            contact_of(peer_id), request, payload, timeout_s=timeout_s
-        )
-        return answer
+        return await self.dialer.hop(contact_of(peer_id), request, payload, timeout_s=timeout_s)
 
     def stream(
         self, peer_id: str, method: str, reply_type: type[M], *, timeout_s: float
     ) -> AbstractAsyncContextManager[Any]:
         """See `Transfers`."""
-        stream: AbstractAsyncContextManager[Any]
-        stream = self.dialer.stream(contact_of(peer_id), method, reply_type, timeout_s=timeout_s)
-        return stream
+        return self.dialer.stream(contact_of(peer_id), method, reply_type, timeout_s=timeout_s)
 
     async def find_records(self, key: bytes, *, timeout_s: float) -> Sequence[OpenRecord]:
         """See `Peers`."""
@@ -391,34 +384,6 @@ class Disk:
     def datasets(self, swarm: Peers, blobs: BlobService) -> DatasetService:
         """Opens the dataset store."""
         return _Datasets(swarm, blobs, self._files.setdefault("datasets", {}))
-
-
-class Folder(Disk):
-    """Persistent storage in a real directory."""
-
-    def __init__(self, path: Path) -> None:
-        self._path = path
-        self.guards, self.hosts = path / "guards", path / "hosts"
-        self.blob_owners = path / "blob_owners"
-
-    def blobs(self) -> BlobStore:
-        """See `Disk`."""
-        return BlobStore(self._path / "blobs", MEMORY_BYTES)
-
-    @property
-    def hosting(self) -> TenancyFiles | Path:
-        """See `Disk`."""
-        return self._path / "hosting"
-
-    def log_replica(
-        self, key: KeyPair, emit: Callable[..., None] | None = None
-    ) -> LogReplicaService:
-        """See `Disk`."""
-        return LogReplicaService(key, self._path / "keeper", emit)
-
-    def datasets(self, swarm: Peers, blobs: BlobService) -> DatasetService:
-        """See `Disk`."""
-        return DatasetService(swarm, blobs, self._path / "datasets")
 
 
 class _Blobs(BlobStore):

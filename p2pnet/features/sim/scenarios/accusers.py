@@ -17,8 +17,7 @@ from p2pnet.features.sim.scenario import Report, Scenario
 from p2pnet.features.sim.swarm_builder import Peer, converged_swarm, share_roster
 from p2pnet.gossip.gossip_events import GossipConfig, MemberChanged, State
 from p2pnet.gossip.member_ring import position
-from p2pnet.gossip.messages import Kinds, write_message
-from p2pnet.gossip.statements import Versions, build_member_record, raw_of
+from p2pnet.gossip.statements import build_member_record, raw_of
 from p2pnet.testing.environment.links import Links
 from p2pnet.testing.environment.world import Machine, World
 from p2pnet.testing.nodes.gossip_node import GossipNode
@@ -96,10 +95,7 @@ class _Collusion:
         self.world.after(self.options["every_s"], self._attack, colluder, turn + 1)
 
     def _resurrect(self, colluder: FalseAccuser, targets: list[Machine]) -> None:
-        member_records = [member_record.raw for member_record in self.old_member_records]
-        colluder.tell(
-            targets, write_message(Kinds.KIND_NEWS, Versions(), member_records=member_records)
-        )
+        colluder.tell(targets, member_records=[record.raw for record in self.old_member_records])
 
     def _impersonate(self, colluder: FalseAccuser, targets: list[Machine]) -> None:
         victim = self.rng.choice(self.victims).gossip.own_record()
@@ -112,9 +108,7 @@ class _Collusion:
             payload=ours.payload, public_key=victim.signed.public_key, signature=ours.signature
         )
         for signed in (ours, theirs):  # signed with the wrong key, and with an invalid signature
-            colluder.tell(
-                targets, write_message(Kinds.KIND_NEWS, Versions(), member_records=[raw_of(signed)])
-            )
+            colluder.tell(targets, member_records=[raw_of(signed)])
 
     # Results
 

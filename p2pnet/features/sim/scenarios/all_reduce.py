@@ -30,10 +30,8 @@ _OVERHEAD = 1.25  # allowed ratio of the step time to the analytic estimate
 class _Link:
     """A machine's full-duplex access link."""
 
-    def __init__(
-        self, world: World, machine: Machine, bytes_s: float, deliver: Callable[[Send], None]
-    ) -> None:
-        self._world = world
+    def __init__(self, machine: Machine, bytes_s: float, deliver: Callable[[Send], None]) -> None:
+        self._world = machine.world
         self._machine = machine
         self._bytes_s = bytes_s
         self._deliver = deliver  # called at the receiver
@@ -102,8 +100,7 @@ class _Step:
         self.cores = {host: AllReduce(graph, host, assignment) for host in hosts}
         bytes_s = options["mbit_s"] * 1e6 / 8
         self._links = {
-            machine.peer_id: _Link(self.world, machine, bytes_s, self._receiver(machine))
-            for machine in machines
+            machine.peer_id: _Link(machine, bytes_s, self._arrived) for machine in machines
         }
         self.done_s: dict[str, float] = {}
         for shard, machine in enumerate(machines):
@@ -113,14 +110,11 @@ class _Step:
         gradients: Array = np.broadcast_to(np.float32(shard + 1), self._size)
         self._carry_out(host, self.cores[host].computed(1, _VNODE, {(shard, shard + 1): gradients}))
 
-    def _receiver(self, machine: Machine) -> Callable[[Send], None]:
-        def arrived(send: Send) -> None:
-            self.world.note(machine.number, 0, b"%d %d %d" % (send.part, *send.span))
-            core = self.cores[machine.peer_id]
-            sends = core.arrived(send.step, send.vnode, send.part, send.span, send.values)
-            self._carry_out(machine.peer_id, sends)
-
-        return arrived
+    def _arrived(self, send: Send) -> None:
+        self.world.note(self.world.by_id[send.to].number, 0, b"%d %d %d" % (send.part, *send.span))
+        core = self.cores[send.to]
+        sends = core.arrived(send.step, send.vnode, send.part, send.span, send.values)
+        self._carry_out(send.to, sends)
 
     def _carry_out(self, host: str, sends: list[Send]) -> None:
         for send in sends:

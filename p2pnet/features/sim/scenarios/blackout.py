@@ -10,7 +10,6 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Mapping
 from functools import partial
-from typing import TYPE_CHECKING
 
 from p2pnet.base.keys import sha256
 from p2pnet.dht import dht_events as ev
@@ -23,9 +22,6 @@ from p2pnet.records.keyspace import dataset_key, network_key
 from p2pnet.testing.environment.links import Links
 from p2pnet.testing.environment.world import World
 from p2pnet.v1 import records_pb2
-
-if TYPE_CHECKING:
-    pass
 
 READY_S = 30.0  # 30 gossip periods
 _LIMIT_S = 200.0
@@ -153,10 +149,8 @@ class _Blackout(TrainingSimulation):
             found = self.rng.choice(running).dht.ask(
                 partial(ev.Get, key=key, timeout_s=_CALL_TIMEOUT_S)
             )
-            living = isinstance(found, ev.Records) and [
-                record for record in found.records if record.author in here
-            ]
-            if not living:
+            records = found.records if isinstance(found, ev.Records) else ()
+            if not any(record.author in here for record in records):
                 return f"the DHT does not know the {what}, or only from a peer that is off"
         return ""
 

@@ -183,15 +183,11 @@ class _Swarm:
             worker = self.workers[name]
             if name in self.running or worker.repeats in self.checks.cases:
                 continue
-            worker.repeats = self.checks.next_case(name, now)
-            if worker.repeats is not None:
-                takes_s = (
-                    worker.repeats.takes_s
-                    * self.workers[worker.repeats.made.peer].speed
-                    / worker.speed
-                )
+            case = worker.repeats = self.checks.next_case(name, now)
+            if case is not None:
+                takes_s = case.takes_s * self.workers[case.made.peer].speed / worker.speed
                 self.repeated += takes_s * worker.speed
-                self.world.after(takes_s, self._has_repeated, worker, worker.life, worker.repeats)
+                self.world.after(takes_s, self._has_repeated, worker, worker.life, case)
 
     def _has_repeated(self, worker: _Worker, life: int, case: Case) -> None:
         assert self.checks is not None
@@ -236,10 +232,8 @@ class _Swarm:
 
     def _outer_step(self, peers: tuple[str, ...]) -> None:
         """Runs the outer step, which fails if a worker left before its update was fetched."""
-        workers = [self.workers[peer] for peer in peers]
-        gone = tuple(
-            worker.name for worker in workers if not worker.here and worker.sent < self.number
-        )
+        absent = [peer for peer in peers if not self.workers[peer].here]
+        gone = tuple(peer for peer in absent if self.workers[peer].sent < self.number)
         assert self.round is not None
         for name in self.round.peers:
             worker = self.workers[name]

@@ -56,7 +56,7 @@ class _Jobs(TrainingSimulation):
         report.expect(done == len(jobs), f"{len(jobs) - done} of {len(jobs)} jobs are not done")
         in_time = share(sum(seconds <= _IN_TIME * baseline_s for seconds in took_s), len(took_s))
         report.expect(in_time >= _IN_TIME_SHARE, f"only {in_time:.1%} of jobs finished in time")
-        moved = sum(sum(job.relocated.values()) for job in jobs)
+        moved = sum(job.relocated.total() for job in jobs)
         report.add_quantiles("a job took s, {}", took_s)
         report.figures |= {
             "sessions that ended": self.ended,

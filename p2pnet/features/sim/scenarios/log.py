@@ -75,21 +75,16 @@ class _Writer:
 
     def _entry(self, history: History) -> common_pb2.Signed:
         storm, key = self._storm, self._node.keypair
-        log_replicas = storm.next_log_replicas(history, self._rng)
+        replicas = storm.next_log_replicas(history, self._rng)
         mine = history.orchestrator == key.peer_id
         if not history.term or not mine or self._rng.random() < 0.2:
             genesis = None if history.term else log_pb2.Genesis(graph=_GRAPH)
             return new_claim(
-                history,
-                key,
-                storm.manifest,
-                placement={},
-                log_replicas=log_replicas,
-                genesis=genesis,
+                history, key, storm.manifest, placement={}, log_replicas=replicas, genesis=genesis
             )
         step = 1 + (int(history.commit.step) if history.commit is not None else 0)
         ref = common_pb2.BlobRef(digest=sha256(b"%d" % step), size_bytes=1)
-        return new_commit(history, key, step, {"only": ref}, log_replicas=log_replicas)
+        return new_commit(history, key, step, {"only": ref}, log_replicas=replicas)
 
 
 class _Storm:
@@ -111,7 +106,7 @@ class _Storm:
         self.nodes: list[LogNode] = []
         # A replica that loses its disk must rejoin under a new identity: Paxos needs stable
         # storage.
-        self.faults = Faults(world, self.machines, world.rng_of("faults"), keep_disks=True)
+        self.faults = Faults(world, keep_disks=True)
 
     def _begin(self) -> None:
         """Starts the log replicas, and a writer on some of them."""
@@ -156,16 +151,12 @@ class _Storm:
         end = self.world.now + self.options["storm_s"]
         while self.world.now < end:
             self.world.run_for(self.rng.expovariate(1.0 / _STORM_PAUSE_S))
-            what = self.rng.random()
-            if what < _FAULTS:
+            if self.rng.random() < _FAULTS:
                 self.faults.inject()
             else:  # a replica's promises and accepted entries must survive a restart
                 self.rng.choice(self._current_replicas()).restart()
         self.storming = False
-        self.faults.stop_all()
-        for machine in self.machines:
-            if not machine.alive:
-                machine.restart()
+        self.faults.stop_all(restart=True)
         before = self.acknowledged
         self.world.run(lambda: self.acknowledged >= before + 2, _CALM_S, every_s=0.5)
         if self.acknowledged < before + 2:

@@ -10,18 +10,10 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 from operator import itemgetter
-from typing import TYPE_CHECKING
 
 from p2pnet.features.sim.faults import Faults, random_clock, random_world
 from p2pnet.features.sim.scenario import Report, Scenario
 from p2pnet.features.sim.training_simulation import TrainingSimulation
-from p2pnet.testing.checker import Decided
-from p2pnet.v1 import common_pb2
-
-if TYPE_CHECKING:
-    from p2pnet.features.sim.byzantine_orchestrator import ByzantineOrchestrator
-    from p2pnet.features.sim.job import Job
-    from p2pnet.testing.nodes.pnode import SimulatedPNode
 
 _NODES_MIN = 5
 _PAUSE_S = 0.7  # between two faults, on average
@@ -42,27 +34,13 @@ class _Storm(TrainingSimulation):
             replays=rng.choice((0.0, 0.1, 0.5)),
         )
         # Losing the disk would lose the key too, which makes the machine a different peer.
-        machines = list(world.machines)
-        self.faults = Faults(world, machines, world.rng_of("faults"), keep_disks=True)
-        self.byzantine: ByzantineOrchestrator | None = None
+        self.faults = Faults(world, keep_disks=True)
 
-    def _corrupt(self, node: SimulatedPNode) -> ByzantineOrchestrator:
-        from p2pnet.features.sim.byzantine_orchestrator import ByzantineOrchestrator
-
-        job, who = self.job, node.machine.peer_id
-
-        def saw(entry: common_pb2.Signed) -> None:
-            self.swarm.saw(job.network_id, Decided(who, entry))
-
-        return ByzantineOrchestrator(
-            node, job.manifest, job.graph, self.world.rng_of("villain"), saw
-        )
-
-    def _submit(self) -> Job:
+    def _submit(self) -> None:
         rng = self.rng
         orchestrators = (0, 1) if rng.random() < 0.3 else (0,)
         replicas, shards = rng.choice(((1, 1), (1, 1), (2, 1), (3, 4)))
-        return self.swarm.submit(
+        self.job = self.swarm.submit(
             steps=rng.randint(3, round(self.options["steps"])),
             vnodes=rng.randint(2, 4),
             cut_every=rng.randint(1, 3),
@@ -71,29 +49,26 @@ class _Storm(TrainingSimulation):
             shards=shards,
         )
 
-    def _drain(self, node: SimulatedPNode) -> None:
-        """Drains a node, which then restarts."""
-        self.say(f"{node.machine.number} drains")
-        node.leave()
-
     def play(self, report: Report) -> None:
         """Injects faults, then stops them and waits for the job to finish."""
-        self.job = self._submit()
+        from p2pnet.features.sim.byzantine_orchestrator import ByzantineOrchestrator
+
+        self._submit()
+        byzantine = None
         if self.rng.random() < self.options["villains"]:
-            self.byzantine = self._corrupt(self.rng.choice(self.swarm.nodes))
+            byzantine = ByzantineOrchestrator(self.rng.choice(self.swarm.nodes), self.job)
         end = self.world.now + self.options["storm_s"]
         while self.world.now < end:
             self.world.run_for(self.rng.expovariate(1.0 / _PAUSE_S))
             if self.rng.random() < self.options["faults"]:
                 self.faults.inject()
             elif self.rng.random() < self.options["drains"]:
-                self._drain(self.rng.choice(self.swarm.nodes))
-            elif self.byzantine is not None and self.byzantine.able:
-                self.say(f"Byzantine orchestrator: {self.byzantine.inject()}")
-        self.faults.stop_all()
-        for node in self.swarm.nodes:
-            if not node.machine.alive:
-                node.machine.restart()
+                node = self.rng.choice(self.swarm.nodes)
+                self.say(f"{node.machine.number} drains")
+                node.leave()  # and restarts
+            elif byzantine is not None and byzantine.machine.running:
+                self.say(f"Byzantine orchestrator: {byzantine.inject()}")
+        self.faults.stop_all(restart=True)
         took_s = self.finish(report, self.options["recover_s"])
         report.figures["done after s"] = -1.0 if took_s is None else took_s
 

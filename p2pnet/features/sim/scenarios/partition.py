@@ -9,15 +9,11 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 from itertools import pairwise
-from typing import TYPE_CHECKING
 
 from p2pnet.features.sim.scenario import Report, Scenario
 from p2pnet.features.sim.training_simulation import TrainingSimulation
 from p2pnet.testing.environment.links import Links
 from p2pnet.testing.environment.world import Machine, World
-
-if TYPE_CHECKING:
-    pass
 
 _BEGIN_S = 3.0
 _ONE_LEADER_S = 30.0
@@ -32,21 +28,19 @@ class _Partition(TrainingSimulation):
 
     def play(self, report: Report) -> None:
         """Partitions the swarm, heals it and finishes the job."""
-        steps = round(self.options["steps"])
+        steps, kind = round(self.options["steps"]), round(self.options["kind"])
         self.job = self.swarm.submit(steps=steps, vnodes=4, cut_every=3)
         self.world.run_for(_BEGIN_S)
-        if round(self.options["kind"]) == _PAIR:  # wait until the network has hosts
+        if kind == _PAIR:  # wait until the network has hosts
             self.world.run(self._has_one_leader, _ONE_LEADER_S, every_s=0.2)
-        sides = self._partition(round(self.options["kind"]))
+        sides = self._partition(kind)
         began_s = self.world.now
         self.world.run_for(self.options["apart_s"])
-        if round(self.options["kind"]) == _PAIR:
-            commits = [at for at, _, _ in self.committed if at > began_s + 1.0]
-            report.expect(bool(commits), "a cut between two hosts stops all commits")
-        writers = {who for at, who, _ in self.committed if at > began_s + 1.0}
-        if sides:
-            wrote = [side for side in sides if any(m.number in writers for m in side)]
-            report.expect(len(wrote) <= 1, "both sides of a partition have committed")
+        writers = {who for at, who in self.committed if at > began_s + 1.0}
+        if kind == _PAIR:
+            report.expect(bool(writers), "a cut between two hosts stops all commits")
+        wrote = [side for side in sides if any(machine.number in writers for machine in side)]
+        report.expect(len(wrote) <= 1, "both sides of a partition have committed")
         self.world.links.heal()
         self.say("healed")
         took_s = self.world.run(self._has_one_leader, _ONE_LEADER_S, every_s=0.2)
@@ -65,23 +59,20 @@ class _Partition(TrainingSimulation):
         if kind == _PAIR:
             return self._cut_one_pair()
         feeder = self.job.feeder.machine
-        first = list(self.swarm.controllers(self.job))[:1]
-        shuffled = self.rng.sample(machines, len(machines))
-        half = len(machines) // 2
-        match kind:
-            case 0 | 3:
-                one, other = shuffled[:half], [*shuffled[half:], feeder]
-            case 1:
-                one, other = first, [m for m in [*machines, feeder] if m not in first]
-            case _:
-                ring = [*shuffled, feeder]
-                for number, machine in enumerate(ring):
-                    near = (ring[number - 1], ring[(number + 1) % len(ring)])
-                    for far in ring:
-                        if far is not machine and far not in near:
-                            links.cut(machine, far)
-                self.say("a ring")
-                return []
+        shuffled = [*self.rng.sample(machines, len(machines)), feeder]
+        if kind == _ALONE:
+            one = list(self.swarm.controllers(self.job))[:1]
+            other = [machine for machine in [*machines, feeder] if machine not in one]
+        elif kind in (_HALVES, _ASYMMETRIC):
+            one, other = shuffled[: len(machines) // 2], shuffled[len(machines) // 2 :]
+        else:
+            for number, machine in enumerate(shuffled):
+                near = (shuffled[number - 1], machine, shuffled[(number + 1) % len(shuffled)])
+                for far in shuffled:
+                    if far not in near:
+                        links.cut(machine, far)
+            self.say("a ring")
+            return []
         if kind == _ASYMMETRIC:
             for receiver in one:
                 for sender in other:

@@ -7,14 +7,10 @@ consider each other dead both attempt the takeover.
 from __future__ import annotations
 
 from collections.abc import Mapping
-from typing import TYPE_CHECKING
 
 from p2pnet.features.sim.faults import random_clock, random_world
 from p2pnet.features.sim.scenario import Report, Scenario
 from p2pnet.features.sim.training_simulation import TrainingSimulation
-
-if TYPE_CHECKING:
-    pass
 
 _LEASES_S = 20.0  # two leases: one must have won by then
 _LIMIT_S = 120.0
@@ -35,14 +31,12 @@ class _Race(TrainingSimulation):
             submit_timeout_s=2.0,
         )
         self.submitted_twice = rng.random() < 0.5
-        self.racers: tuple[int, ...] = (0, 1) if self.submitted_twice else (0,)
 
     def play(self, report: Report) -> None:
         """Runs the race and finishes the job."""
         rng, machines = self.rng, [node.machine for node in self.swarm.nodes]
-        self.job = self.swarm.submit(
-            steps=round(self.options["steps"]), cut_every=2, orchestrators=self.racers
-        )
+        steps, racers = round(self.options["steps"]), (0, 1) if self.submitted_twice else (0,)
+        self.job = self.swarm.submit(steps=steps, cut_every=2, orchestrators=racers)
         if rng.random() < 0.5:  # cut the link between the two, in one or both directions
             one, other = machines[:2]
             self.world.links.cut(one, other, both_ways=rng.random() < 0.5)
@@ -63,10 +57,8 @@ class _Race(TrainingSimulation):
         )
         busy = [state.term for state in self.swarm.controllers(self.job).values() if state.ready]
         winners = busy.count(max(busy, default=0))
-        report.expect(
-            winners <= 1 and (self.job.done or bool(busy)),
-            f"{_LEASES_S:g} s later nobody has won",
-        )
+        has_winner = winners <= 1 and (self.job.done or bool(busy))
+        report.expect(has_winner, f"{_LEASES_S:g} s later nobody has won")
         self.finish(report, _LIMIT_S)
         moves_max = _MOVES_MAX + (not self.submitted_twice)  # one more if a host has died
         for vnode, times in self.job.relocated.items():

@@ -30,7 +30,6 @@ from p2pnet.records.keyspace import name_key
 from p2pnet.records.record import OpenRecord
 from p2pnet.records.validators import open_record
 from p2pnet.testing.environment.machine import Phase
-from p2pnet.testing.environment.world import World
 
 _NODES_MIN = 4
 _NODES_USUAL = 6  # the minimum, unless fewer are requested
@@ -56,17 +55,17 @@ class _Swarm:
             for _ in range(min(rng.randint(min(_NODES_USUAL, nodes), nodes) for _ in range(3)))
         ]
         if rng.random() < 0.5:
-            self.peers.append(_forger(world))
+            host = world.machine()
+            self.peers.append(Peer(host, ForgingHolder(host, save_s=_SAVE_S), ForgingMember(host)))
         self.ledger = Ledger()
         self.membership = MembershipSafety(self.peers)
         self.records = RecordSafety(world, self.peers, self.ledger)
-        machines = [peer.machine for peer in self.peers]
-        self.faults = Faults(world, machines, world.rng_of("faults"))
-        self.kept: dict[tuple[int, str], int] = {}  # renewed records, by (machine, name)
+        self.faults = Faults(world)
+        self.kept: dict[tuple[int, str], None] = {}  # renewed records, by (machine, name)
         self.operations = 0
         self.open: dict[int, tuple[Peer, int, float, str]] = {}  # pending operations
         for peer in self.peers:
-            peer.bootstrap = machines[:_BOOTSTRAP]
+            peer.bootstrap = world.machines[:_BOOTSTRAP]
             peer.machine.on_boot.insert(0, partial(self.membership.booted, peer))
             peer.machine.on_boot.append(partial(self._keep_again, peer))
             peer.machine.after(rng.uniform(0.0, 1.0), peer.join)
@@ -81,10 +80,8 @@ class _Swarm:
             self.world.run_for(self.rng.expovariate(1.0 / _PAUSE_S))
             if self.rng.random() < self.options["faults"]:
                 self.faults.inject()
-            else:
-                running = [peer for peer in self.peers if peer.machine.running]
-                if running:
-                    self.rng.choice(work)(self.rng.choice(running))
+            elif running := self._running():
+                self.rng.choice(work)(self.rng.choice(running))
             self._check()
 
     def calm(self) -> None:
@@ -136,12 +133,8 @@ class _Swarm:
                 self._keep_one(peer, name)
 
     def _keep_one(self, peer: Peer, name: str) -> None:
-        self.kept[peer.machine.number, name] = peer.machine.number
-
-        def make() -> OpenRecord:
-            return self._sign(peer, name, _KEPT_TTL_S)
-
-        peer.dht.keep(name_key(name), make)
+        self.kept[peer.machine.number, name] = None
+        peer.dht.keep(name_key(name), lambda: self._sign(peer, name, _KEPT_TTL_S))
 
     def _sign(self, peer: Peer, name: str, ttl_s: int) -> OpenRecord:
         """Signs an author's next record, which supersedes its earlier ones."""
@@ -173,15 +166,14 @@ class _Swarm:
         peer: Peer,
         make: Callable[[int], ev.Event],
         what: str,
-        check: Callable[[ev.Result], None] | None = None,
+        check: Callable[[ev.Result], None] = lambda result: None,
     ) -> None:
         self.operations += 1
         number = self.operations
 
         def then(result: ev.Result) -> None:
             self.open.pop(number, None)
-            if check is not None:
-                check(result)
+            check(result)
 
         self.open[number] = (peer, peer.machine.boots, peer.machine.now, what)
         peer.dht.start(make, then)
@@ -245,11 +237,6 @@ class _Swarm:
                 if wanted is not None and newest.get(peer.peer_id, (-1, -1, b"")) < wanted.rank:
                     return f"{requester.machine} does not find the newest record of {peer.machine}"
         return ""
-
-
-def _forger(world: World) -> Peer:
-    machine = world.machine()
-    return Peer(machine, ForgingHolder(machine, save_s=_SAVE_S), ForgingMember(machine))
 
 
 def _run(report: Report, options: Mapping[str, float]) -> None:
