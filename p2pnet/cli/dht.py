@@ -8,7 +8,8 @@ from typing import Any
 
 import click
 
-from p2pnet.cli.options import CommandGroup, CommonOptions, client_options, query
+from p2pnet.base.units import format_size
+from p2pnet.cli.options import CommandGroup, CommonOptions, client_options
 
 
 @click.group(cls=CommandGroup)
@@ -28,10 +29,9 @@ def find_peer(peer_id: str, common: CommonOptions) -> None:
 
     Exits with 1 if it is unknown. JSON: {"peer_id", "addrs"}.
     """
-    from p2pnet.client.inspection import dht as ask
+    from p2pnet.client.inspection import dht as lookups
 
-    with query(common.data_dir, common.bootstrap) as client:
-        found = client.run(ask.find_peer(client.session, peer_id))
+    found = common.ask(lookups.find_peer, peer_id)
     common.print(found, _peer_text(found))
 
 
@@ -51,10 +51,9 @@ def get(key: str, common: CommonOptions) -> None:
     allocation: network_id, vnode, host, addrs, claimant, role, lease_s, owner
     service: as in `p2pnet service show`
     """
-    from p2pnet.client.inspection import dht as ask
+    from p2pnet.client.inspection import dht as lookups
 
-    with query(common.data_dir, common.bootstrap) as client:
-        records = client.run(ask.get(client.session, key))
+    records = common.ask(lookups.get, key)
     common.print(records, _records_text(records))
 
 
@@ -78,10 +77,9 @@ def providers(key: str, common: CommonOptions) -> None:
 
     Exits with 1 if the network is unknown. JSON: a list of {"peer_id", "addrs"}, perhaps empty.
     """
-    from p2pnet.client.inspection import dht as ask
+    from p2pnet.client.inspection import dht as lookups
 
-    with query(common.data_dir, common.bootstrap) as client:
-        peers = client.run(ask.providers(client.session, key))
+    peers = common.ask(lookups.providers, key)
     lines = chain.from_iterable(map(_peer_text, peers))
     common.print(peers, lines, f"No peer provides {key}.")
 
@@ -94,10 +92,9 @@ def stats(common: CommonOptions) -> None:
     JSON: peers, holders, records, record_bytes, records_refused, round_trip_s, requests_sent and
     others.
     """
-    from p2pnet.client.inspection import dht as ask
+    from p2pnet.client.inspection import dht as lookups
 
-    with query(common.data_dir, common.bootstrap) as client:
-        counts = client.run(ask.stats(client.session))
+    counts = common.ask(lookups.stats)
     lines = (f"{_label(name):24}  {_amount(name, count)}" for name, count in counts.items())
     common.print(counts, lines)
 
@@ -115,8 +112,6 @@ def _label(name: str) -> str:
 
 
 def _amount(name: str, count: float | None) -> str:
-    from p2pnet.base.units import format_size
-
     if count is None:
         return "not known yet"
     if name.endswith("_bytes"):

@@ -7,7 +7,7 @@ from typing import Any
 
 import click
 
-from p2pnet.base.text import printable
+from p2pnet.base.text import counted, printable
 from p2pnet.cli.options import CommonOptions, client_options
 from p2pnet.cli.output import print_json
 
@@ -63,9 +63,8 @@ def _print_table(shown: dict[str, Any]) -> None:
     table = Table(title=f"{title} ({shown['network_id']})", title_justify="left")
     for head in ("Slot", "Entry", "Claim", "Decided by", "Signed"):
         table.add_column(head, no_wrap=True)
-    for head in ("Host" if of_vnode else "What", "Why", "Committed" if of_vnode else ""):
-        if head:
-            table.add_column(head)
+    for head in ("Host", "Why", "Committed") if of_vnode else ("What", "Why"):
+        table.add_column(head)
     for row in shown["history"]:
         cells = [
             str(row["slot"]),
@@ -123,7 +122,7 @@ def _what(row: dict[str, Any]) -> str:
     moved = [f"{move['vnode']} to {_peer(move['to'])}" for move in row["moved"] if move["from"]]
     if len(moved) > _MOVES_SHOWN:
         moved[_MOVES_SHOWN:] = [f"and {len(moved) - _MOVES_SHOWN} more"]
-    hosts = f"{len(row['hosts'])} host" + "s" * (len(row["hosts"]) != 1)
+    hosts = counted(len(row["hosts"]), "host")
     return hosts + (f"; moved {', '.join(moved)}" if moved else "")
 
 

@@ -30,7 +30,6 @@ from p2pnet.errors import UnreachableError, UsageError
 
 if TYPE_CHECKING:
     from p2pnet.client.api import Network
-    from p2pnet.client.inference.batched import Missing
     from p2pnet.client.training.data_sources import TrainingData
     from p2pnet.graph.compiled import CompiledGraph
     from p2pnet.hops.tensors import Array
@@ -74,6 +73,7 @@ def infer(name: str, sources: tuple[str, ...], output: Path, common: CommonOptio
 
     from p2pnet.client.inference.batched import Missing
     from p2pnet.client.training.batches import inputs_by_name
+    from p2pnet.client.training.evaluation import CLASS_LOSSES
     from p2pnet.data.fitting import fit_input
 
     as_table = output.suffix.lower() in TABLES
@@ -107,7 +107,8 @@ def infer(name: str, sources: tuple[str, ...], output: Path, common: CommonOptio
                     bar.update(advance=len(item.output))
         seconds = time.monotonic() - started
         if as_table:
-            columns = table_of(result, network.classes(), classifies=_classifies(graph))
+            classifies = graph.loss.type in CLASS_LOSSES
+            columns = table_of(result, network.classes(), classifies=classifies)
             if files:
                 columns["file"] = list(files)
             write_table(output, columns)
@@ -167,12 +168,6 @@ def _fetch(x: Any, network: Network, name: str = "") -> Any:
     if isinstance(x, dict):
         return {name: _fetch(value, network, name) for name, value in x.items()}
     return network.inputs(x, name) if isinstance(x, TrainingData) else x
-
-
-def _classifies(graph: CompiledGraph) -> bool:
-    from p2pnet.client.training.evaluation import CLASS_LOSSES
-
-    return graph.loss.type in CLASS_LOSSES
 
 
 def _check_table(graph: CompiledGraph, output: Path) -> None:

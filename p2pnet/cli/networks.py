@@ -2,14 +2,15 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping
+from functools import wraps
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 import click
 
 from p2pnet.base.units import parse_duration
-from p2pnet.cli.options import AnyPath, CommonOptions, F, Integer, Parsed, client_options, option
+from p2pnet.cli.options import AnyPath, CommonOptions, Integer, Parsed, client_options, option
 from p2pnet.errors import UsageError
 
 if TYPE_CHECKING:
@@ -19,14 +20,23 @@ if TYPE_CHECKING:
 _USES = {"train": "train it", "infer": "run inference", "export": "export its weights"}
 
 
-def access_options(command: F) -> F:
-    """Adds --train, --infer and --export, as `may_train` and so on; see `access_of`."""
+AccessLists = Mapping[str, tuple[str, ...]]  # by use, like `access` in a spec
+
+
+def access_options(command: Callable[..., Any]) -> Callable[..., Any]:
+    """Adds --train, --infer and --export. The command receives those given as `access`."""
+
+    @wraps(command)
+    def call(**given: Any) -> Any:
+        access = {use: who for use in _USES if (who := given.pop(use))}
+        return command(access=access, **given)
+
     for use, action in reversed(_USES.items()):
-        command = option(
-            f"--{use}", f"may_{use}", multiple=True, metavar="owner|anyone|PEER",
+        option(
+            f"--{use}", multiple=True, metavar="owner|anyone|PEER",
             help=f"Who may {action}; repeatable for several peers.",
-        )(command)  # fmt: skip
-    return command
+        )(call)  # fmt: skip
+    return call
 
 
 @click.command()
@@ -43,7 +53,7 @@ def access_options(command: F) -> F:
 )  # fmt: skip
 @access_options
 @option(
-    "--charter", "charter_id", default="", metavar="ID", advanced=True,
+    "--charter", default="", metavar="ID", advanced=True,
     help="Let this charter control access, and its volunteers host it (docs/governance.md).",
 )  # fmt: skip
 @option(
@@ -60,27 +70,12 @@ def access_options(command: F) -> F:
     help="Allow at most N placements over its lifetime.",
 )  # fmt: skip
 @option(
-    "--expires", type=Parsed("duration", parse_duration), default=0.0, metavar="DURATION",
+    "--expires", "expires_in_s", type=Parsed("duration", parse_duration), metavar="DURATION",
     show_default="never", advanced=True,
     help="Allow no new placements after this time, such as 30d.",
 )  # fmt: skip
 @client_options
-def submit(
-    spec: Path,
-    name: str | None,
-    orchestrator: str,
-    allow: tuple[str, ...],
-    may_train: tuple[str, ...],
-    may_infer: tuple[str, ...],
-    may_export: tuple[str, ...],
-    charter_id: str,
-    keep: int | None,
-    hosts_min: int | None,
-    hosts_max: int | None,
-    claims_max: int | None,
-    expires: float,
-    common: CommonOptions,
-) -> None:
+def submit(spec: Path, access: AccessLists, common: CommonOptions, **options: Any) -> None:
     """Submit a network and wait until it is placed.
 
     SPEC is a YAML file, or `digits`, which comes with p2pnet. The network is signed with the key
@@ -95,22 +90,10 @@ def submit(
     from p2pnet.client.auto_settings import explain
     from p2pnet.graph.spec import load_spec, with_access
 
-    access = access_of(may_train, may_infer, may_export)
+    given = {key: value for key, value in options.items() if value is not None}
     graph = with_access(load_spec(spec), access)  # reports an invalid spec before connecting
     with common.connect() as client:
-        network = client.submit(
-            spec,
-            name=name,
-            orchestrator=orchestrator,
-            allow=allow,
-            hosts_min=hosts_min or 0,
-            hosts_max=hosts_max or 0,
-            claims_max=claims_max or 0,
-            expires_in_s=expires,
-            access=access,
-            keep=keep or 0,
-            charter=charter_id,
-        )
+        network = client.submit(spec, access=access, **given)
         placed_graph = network.graph
     info = network.info
     row = {"network_id": info.network_id, "name": info.name, "vnodes": list(info.vnodes)}
@@ -119,14 +102,6 @@ def submit(
     lines += explain(graph, placed_graph)
     chosen = {"micro_batches": placed_graph.micro_batches, "batch_max": placed_graph.batch_max}
     common.print(row | {"orchestrator": info.orchestrator} | chosen, lines)
-
-
-def access_of(
-    train: tuple[str, ...], infer: tuple[str, ...], export: tuple[str, ...]
-) -> dict[str, tuple[str, ...]]:
-    """Converts --train, --infer and --export to the `access` of a spec."""
-    uses = {"train": train, "infer": infer, "export": export}
-    return {use: who for use, who in uses.items() if who}
 
 
 def _who_may(access: Mapping[str, str | list[str]]) -> Iterator[str]:
@@ -139,13 +114,7 @@ def _who_may(access: Mapping[str, str | list[str]]) -> Iterator[str]:
 @click.argument("name")
 @access_options
 @client_options
-def access(
-    name: str,
-    may_train: tuple[str, ...],
-    may_infer: tuple[str, ...],
-    may_export: tuple[str, ...],
-    common: CommonOptions,
-) -> None:
+def access(name: str, access: AccessLists, common: CommonOptions) -> None:
     """Show who may use a network, or change that if you submitted it.
 
     Hosts learn of a change within seconds. A change of --export only protects later commits, since
@@ -155,7 +124,7 @@ def access(
     JSON: {"train", "infer", "export"}, like `access` in a spec.
     """
     with common.connect() as client:
-        terms = client.network(name).access(**access_of(may_train, may_infer, may_export))
+        terms = client.network(name).access(**access)
     common.print(terms, _who_may(terms))
 
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import copy
 import csv
 import math
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Coroutine, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass
 from functools import partial, wraps
@@ -23,18 +23,13 @@ if TYPE_CHECKING:
     from p2pnet.client.query_client import QueryClient
 
 F = TypeVar("F", bound=Callable[..., Any])
+T = TypeVar("T")
 
 
 class Debug:
     """Whether --debug was given."""
 
     on = False
-
-
-class KadProtocol:
-    """The value of --kad-protocol."""
-
-    value: str | None = None
 
 
 class Parsed(click.ParamType[Any]):
@@ -332,6 +327,7 @@ class CommonOptions:
 
     data_dir: Path
     bootstrap: tuple[str, ...]
+    kad_protocol: str | None
     as_json: bool
 
     @contextmanager
@@ -339,31 +335,35 @@ class CommonOptions:
         """Opens a client, for use in a `with` statement."""
         from p2pnet.client.inspection.node_health import advising_restart
 
-        with connect(self.data_dir, self.bootstrap) as client, advising_restart(client):
+        with connect(self) as client, advising_restart(client):
             yield client
+
+    def ask(self, question: Callable[..., Coroutine[Any, Any, T]], *args: Any) -> T:
+        """Connects like `query`, and returns the result of `question(session, *args)`."""
+        with query(self.data_dir, self.bootstrap, self.kad_protocol) as client:
+            return client.run(question(client.session, *args))
 
     def print(self, value: Any, text: str | Iterable[str], none: str = "") -> None:
         """See `print_result`."""
         print_result(value, self.as_json, text, none)
 
 
-def connect(data_dir: Path, bootstrap: tuple[str, ...] = ()) -> Client:
+def connect(common: CommonOptions) -> Client:
     """Opens a client, for use in a `with` statement."""
     from p2pnet.client import Client
 
-    return Client(bootstrap, data_dir=data_dir, kad_protocol=KadProtocol.value)
+    return Client(common.bootstrap, data_dir=common.data_dir, kad_protocol=common.kad_protocol)
 
 
 @contextmanager
-def query(data_dir: Path, bootstrap: tuple[str, ...] = ()) -> Iterator[QueryClient]:
-    """Like `connect`, for commands that handle no tensors and so work in a light install."""
+def query(
+    data_dir: Path, bootstrap: tuple[str, ...] = (), kad_protocol: str | None = None
+) -> Iterator[QueryClient]:
+    """Opens a client for commands that handle no tensors, and so work in a light install."""
     from p2pnet.client.inspection.node_health import advising_restart
     from p2pnet.client.query_client import open_query_client
 
-    with (
-        open_query_client(data_dir, bootstrap, KadProtocol.value) as client,
-        advising_restart(client),
-    ):
+    with open_query_client(data_dir, bootstrap, kad_protocol) as client, advising_restart(client):
         yield client
 
 
@@ -382,7 +382,7 @@ def client_options(command: Callable[..., Any]) -> Callable[..., Any]:
     @json_option
     @wraps(command)
     def call(data_dir: Path, bootstrap: tuple[str, ...], as_json: bool, **given: Any) -> Any:
-        KadProtocol.value = given.pop("kad_protocol")
-        return command(common=CommonOptions(data_dir, bootstrap, as_json), **given)
+        common = CommonOptions(data_dir, bootstrap, given.pop("kad_protocol"), as_json)
+        return command(common=common, **given)
 
     return call

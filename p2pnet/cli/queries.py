@@ -7,19 +7,16 @@ import shlex
 from collections import Counter
 from collections.abc import Callable, Iterator
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import Any, TypeVar
 
 import click
 
 from p2pnet.base.text import counted, printable
+from p2pnet.base.units import format_size
 from p2pnet.cli.jobs import scores_of
 from p2pnet.cli.options import CommonOptions, client_options, data_dir_option, json_option, query
 from p2pnet.cli.output import print_result
 from p2pnet.errors import P2PNetError
-
-if TYPE_CHECKING:
-    from p2pnet.client.api import Client
-    from p2pnet.v1.orchestrator_pb2 import StatusReply
 
 T = TypeVar("T")
 
@@ -55,14 +52,11 @@ def members(common: CommonOptions) -> None:
     """
     from p2pnet.client.inspection.describe import member_json
 
-    with query(common.data_dir, common.bootstrap) as client:
-        rows = [member_json(row) for row in client.run(client.session.members())]
+    rows = [member_json(row) for row in common.ask(lambda session: session.members())]
     common.print(rows, _members_text(rows))
 
 
 def _members_text(rows: list[dict[str, Any]]) -> Iterator[str]:
-    from p2pnet.base.units import format_size
-
     # Plain lines rather than a table fitted to the terminal, so that ids are not truncated.
     names = [printable(row["name"]) for row in rows]
     width = max(map(len, ("Name", *names))) + 2 if any(names) else 0
@@ -121,7 +115,7 @@ def whereis(name: str, common: CommonOptions) -> None:
     from p2pnet.client.inspection.describe import where_json
 
     name, _, vnode = name.partition("/")
-    with query(common.data_dir, common.bootstrap) as client:
+    with query(common.data_dir, common.bootstrap, common.kad_protocol) as client:
         network = client.run(client.session.find(name))
         found = client.run(client.session.where_is(network, (vnode,) if vnode else ()))
     rows = [where_json(row) for row in found]
@@ -165,12 +159,15 @@ def status(name: str, common: CommonOptions) -> None:
     traffic: {"from", "to", "bytes_per_s"} between VNodes on different hosts
     """
     from p2pnet.client.inspection.describe import status_json
-    from p2pnet.client.training.jobs import job_json
+    from p2pnet.client.training.jobs import RUNNING, WAITING, job_json
 
     with common.connect() as client:
         network = client.network(name)
         reply = network.status()
-        shown = status_json(reply) | {"data": _data(client, reply), "job": job_json(reply)}
+        job = job_json(reply)
+        shown = status_json(reply) | {"data": None, "job": job}
+        if job is not None and job["dataset"] and job["state"] in (RUNNING, WAITING):
+            shown["data"] = _or_none(lambda: client.dataset(job["dataset"]))
         shown["lr"] = _or_none(network.learning_rate)
     common.print(shown, _status_text(shown))
 
@@ -238,16 +235,6 @@ def _move_lines(relocations: list[dict[str, Any]]) -> Iterator[str]:
     for (_, host, reason), vnodes in list(moves.items())[-MOVES_LISTED_MAX:]:
         what = ", ".join(vnodes) if len(vnodes) <= 3 else f"{len(vnodes)} VNodes"
         yield f"  moved: {what} to {host}: {reason}"
-
-
-def _data(client: Client, reply: StatusReply) -> dict[str, Any] | None:
-    """The running job's dataset and its holders, or None if there is none."""
-    from p2pnet.client.training.jobs import RUNNING, WAITING, job_json
-
-    job = job_json(reply)
-    if job is None or not job["dataset"] or job["state"] not in (RUNNING, WAITING):
-        return None
-    return _or_none(lambda: client.dataset(job["dataset"]))
 
 
 def _or_none(ask: Callable[[], T]) -> T | None:

@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
+from p2pnet.base.clock import wall_ms
 from p2pnet.base.datadir import read_whole
 from p2pnet.base.text import decode_text
 from p2pnet.base.units import parse_duration
@@ -85,7 +86,6 @@ def use(file: Path, data_dir: Path, as_json: bool) -> None:
     All commands with the same --data-dir then present it, as do its node and gateway. JSON:
     {"network_id", "peer_id", "uses", "until_ms"}.
     """
-    from p2pnet.base.clock import wall_ms
     from p2pnet.client import tickets
 
     try:
@@ -104,7 +104,6 @@ def list_(data_dir: Path, as_json: bool) -> None:
 
     JSON: a list of objects as in `p2pnet ticket use`.
     """
-    from p2pnet.base.clock import wall_ms
     from p2pnet.client import tickets
 
     rows = [_row(installed) for installed in tickets.kept(data_dir, wall_ms()).values()]

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping
+from dataclasses import asdict
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Unpack
 
@@ -147,13 +148,7 @@ def train(
     with common.connect() as client:
         network = client.network(name)
         if adaptation is not None:
-            network = network.adapter(
-                adaptation.rank,
-                alpha=adaptation.alpha,
-                lr=adaptation.lr,
-                name=adaptation.name,
-                rounds=adaptation.rounds,
-            )
+            network = network.adapter(**asdict(adaptation))
             name = network.name
         if detach:
             steps = network.begin_job(data, epochs=epochs, lr=lr, **options)

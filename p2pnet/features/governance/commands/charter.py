@@ -12,7 +12,7 @@ from typing import Any
 import click
 
 from p2pnet.base.units import parse_duration
-from p2pnet.cli.networks import access_of, access_options
+from p2pnet.cli.networks import AccessLists, access_options
 from p2pnet.cli.options import (
     AnyPath,
     CommandGroup,
@@ -68,9 +68,7 @@ def new(
     name: str,
     governors: tuple[str, ...],
     threshold: int,
-    may_train: tuple[str, ...],
-    may_infer: tuple[str, ...],
-    may_export: tuple[str, ...],
+    access: AccessLists,
     why: str,
     common: CommonOptions,
 ) -> None:
@@ -78,7 +76,6 @@ def new(
 
     JSON: one item of `proposals`.
     """
-    access = access_of(may_train, may_infer, may_export)
     with common.connect() as client:
         row = client.new_charter(name, governors, threshold, access=access, why=why)
     lines = [f"Charter {row['charter']}", *_proposal_text(row)]
@@ -186,9 +183,7 @@ def history(charter_id: str, common: CommonOptions) -> None:
 def propose(
     train_on: tuple[str, ...],
     any_data: bool,
-    may_train: tuple[str, ...],
-    may_infer: tuple[str, ...],
-    may_export: tuple[str, ...],
+    access: AccessLists,
     charter_id: str,
     common: CommonOptions,
     **changes: Any,
@@ -200,7 +195,6 @@ def propose(
     """
     if train_on and any_data:
         raise UsageError("--train-on-any allows all data: use either it or --train-on")
-    access = access_of(may_train, may_infer, may_export)
     datasets = train_on if train_on or any_data else None
     with common.connect() as client:
         row = client.propose(charter_id, access=access, train_on=datasets, **changes)

@@ -29,7 +29,6 @@ def api(address: str, token: str, origins: tuple[str, ...], common: CommonOption
     """
     import asyncio
 
-    from p2pnet.cli.options import KadProtocol
     from p2pnet.client.aio import AsyncClient
     from p2pnet.features.language.api.access import Access
     from p2pnet.features.language.api.server import listen, serve, url_of
@@ -40,7 +39,7 @@ def api(address: str, token: str, origins: tuple[str, ...], common: CommonOption
     async def run() -> None:
         stop = stop_event(common.as_json)
         client = AsyncClient(
-            common.bootstrap, data_dir=common.data_dir, kad_protocol=KadProtocol.value
+            common.bootstrap, data_dir=common.data_dir, kad_protocol=common.kad_protocol
         )
         async with client:
             with listen(address, token) as listener:
