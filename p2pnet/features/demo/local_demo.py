@@ -256,8 +256,10 @@ class _Demo:
         spared = (self._orchestrator.peer_id, self._swarm.nodes[-1].peer_id)
         place = {row["vnode"]: row["peer_id"] for row in reversed(network.locate())}
         linears_first = sorted(network.graph.nodes, key=lambda node: node.type != "Linear")
-        vnode = next(node.id for node in linears_first if place[node.id] not in spared)
-        return vnode, self._swarm.by_peer(place[vnode])
+        for node in linears_first:
+            if place[node.id] not in spared:
+                return node.id, self._swarm.by_peer(place[node.id])
+        raise LocalError("only the orchestrator and the client's node host VNodes: raise --nodes")
 
     def _check(
         self, accuracy: float, exact: bool, moves: list[dict[str, Any]], rows: list[dict[str, Any]]
