@@ -1,4 +1,4 @@
-"""The manual names files, sections, commands and keys that exist."""
+"""Every file, section, command and key that the documentation names exists."""
 
 from __future__ import annotations
 
@@ -12,11 +12,11 @@ from manual import (
     PAGES,
     ROOT,
     blocks,
+    command_of,
+    command_summaries,
     commands,
     inline,
-    table_of_verbs,
-    verb_of,
-    verbs,
+    table_of_commands,
 )
 
 from p2pnet.cli import cli
@@ -24,25 +24,25 @@ from p2pnet.cli.node.config_file import read_config
 from p2pnet.cli.node.join import join
 from p2pnet.graph.spec import load_spec
 
-# What the excerpts of specs leave out.
+# Defaults for the keys that excerpts of specs omit.
 REST = {
     "name": "excerpt",
     "nodes": [{"id": "fc", "type": "Linear", "config": {"in_features": 64, "out_features": 10}}],
     "optimizer": {"type": "SGD", "lr": 0.1},
 }
 VECTOR = {"inputs": {"x": {"shape": [64]}}, "loss": {"id": "loss", "type": "CrossEntropyLoss"}}
-PICTURE = {"inputs": {"x": {"shape": [16, 8, 8]}}, "loss": {"id": "loss", "type": "MSELoss"}}
+IMAGE = {"inputs": {"x": {"shape": [16, 8, 8]}}, "loss": {"id": "loss", "type": "MSELoss"}}
 
 
 def anchors(page: Path) -> set[str]:
-    """Of the page's headings, as GitHub makes them."""
+    """The anchors of a page's headings, as GitHub generates them."""
     text = re.sub(r"^```.*?^```", "", page.read_text(), flags=re.DOTALL | re.MULTILINE)
     titles = re.findall(r"^#+ (.+)$", text, flags=re.MULTILINE)
     return {re.sub(r"[^\w\- ]", "", title.lower()).strip().replace(" ", "-") for title in titles}
 
 
 @pytest.mark.parametrize("page", PAGES, ids=lambda page: page.name)
-def test_every_link_leads_somewhere(page: Path) -> None:
+def test_every_link_resolves(page: Path) -> None:
     for target, anchor in re.findall(
         r"\]\((?!https?:)([^)#\s]*)(?:#([^)\s]+))?\)", page.read_text()
     ):
@@ -60,14 +60,16 @@ def test_every_module_and_test_that_is_named_exists(page: Path) -> None:
     assert [path for path in named if not (ROOT / path).exists()] == []
 
 
-def test_the_table_of_verbs_has_each_of_them() -> None:
-    """`python tests/cluster/command_examples.py` writes it anew."""
-    rows = re.findall(r"^\| (.+?) \| `p2pnet (.+?)` \|", table_of_verbs(), flags=re.MULTILINE)
-    assert [(verb_of(example), purpose) for purpose, example in rows] == list(verbs())
+def test_the_table_of_commands_is_complete() -> None:
+    """Regenerate it with `python tests/cluster/command_examples.py`."""
+    rows = re.findall(r"^\| (.+?) \| `p2pnet (.+?)` \|", table_of_commands(), flags=re.MULTILINE)
+    assert [(command_of(example), purpose) for purpose, example in rows] == list(
+        command_summaries()
+    )
 
 
 @pytest.mark.parametrize("page", PAGES, ids=lambda page: page.name)
-def test_every_constant_in_a_table_of_files_is_there(page: Path) -> None:
+def test_every_constant_in_a_table_of_files_exists(page: Path) -> None:
     for target, constant in re.findall(
         r"\]\(([^)#\s]+\.py)\) \| `([A-Z]\w+)` \|$", page.read_text(), flags=re.MULTILINE
     ):
@@ -84,26 +86,26 @@ def test_every_test_that_is_named_exists(page: Path) -> None:
 
 
 def test_the_readme_lists_every_page() -> None:
-    """The site's table of contents is made of it."""
+    """The site's table of contents is generated from this list."""
     rows = re.findall(r"^\| \*\*.*", (ROOT / "README.md").read_text(), flags=re.MULTILINE)
     pages = {page.name for page in (ROOT / "docs").glob("*.md")}
     assert pages - {*re.findall(r"docs/(\w+\.md)", "".join(rows))} == set()
 
 
-def test_each_file_of_tests_has_a_name_of_its_own() -> None:
+def test_names_of_test_files_are_unique() -> None:
     names = [file.name for file in (ROOT / "tests").rglob("test_*.py")]
-    assert sorted(names) == sorted({*names})  # pytest imports them by it
+    assert sorted(names) == sorted({*names})  # pytest imports them by name
 
 
-def unknown(words: tuple[str, ...]) -> list[str]:
-    """What p2pnet does not know of a command: its verb, or flags."""
+def unknown_words(words: tuple[str, ...]) -> list[str]:
+    """The subcommand or flags in a command line that p2pnet does not have."""
     command: click.Command = cli
     rest = [*words[1:]]
     while isinstance(command, click.Group) and rest and rest[0] in command.commands:
         command = command.commands[rest.pop(0)]
     if isinstance(command, click.Group) and rest and rest[0][0].islower():
         return rest[:1]
-    flags = {"-h", "--help", *(flag for it in command.params for flag in it.opts)}
+    flags = {"-h", "--help", *(flag for param in command.params for flag in param.opts)}
     return [word for word in rest if word.startswith("-") and word.partition("=")[0] not in flags]
 
 
@@ -113,7 +115,7 @@ def test_every_command_exists_with_its_flags(page: Path) -> None:
     for command in (*commands(page), *inline(page)):
         match command.words:
             case ("p2pnet", *_):
-                assert unknown(command.words) == [], command
+                assert unknown_words(command.words) == [], command
             case ("make", target, *_):
                 assert target in targets
 
@@ -122,7 +124,7 @@ def test_every_command_exists_with_its_flags(page: Path) -> None:
     "text", [text for page in PAGES for text in blocks(page, "yaml") if "scrape" not in text]
 )
 def test_every_spec_is_valid(text: str) -> None:
-    load_spec({**REST, **(PICTURE if "Conv2d" in text else VECTOR), **yaml.safe_load(text)})
+    load_spec({**REST, **(IMAGE if "Conv2d" in text else VECTOR), **yaml.safe_load(text)})
 
 
 def test_the_configuration_is_valid(tmp_path: Path) -> None:

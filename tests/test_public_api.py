@@ -1,6 +1,6 @@
-"""What programs and scripts are written against: additions only.
+"""The public API and command line may only grow, so that users' programs keep working.
 
-`python tests/test_public_api.py` writes public_api.json anew, after an addition.
+After an addition, regenerate public_api.json with `python tests/test_public_api.py`.
 """
 
 from __future__ import annotations
@@ -35,19 +35,19 @@ CALLS: dict[str, Any] = {
 }
 
 
-def verbs(command: click.Command, path: tuple[str, ...] = ()) -> Iterator[tuple[str, Any]]:
-    """Every verb with its words: ("dht get", command), ..."""
-    for name, below in getattr(command, "commands", {}).items():
-        yield from verbs(below, (*path, name))
+def all_commands(command: click.Command, path: tuple[str, ...] = ()) -> Iterator[tuple[str, Any]]:
+    """Every command with its full name, such as ("dht get", command)."""
+    for name, subcommand in getattr(command, "commands", {}).items():
+        yield from all_commands(subcommand, (*path, name))
     if path:
         yield " ".join(path), command
 
 
 def parameters(call: Any) -> list[str]:
-    """Names in order, as they can be given; "x=" may be left out."""
+    """The parameter names in order, as "x=" if optional and "*, x" if keyword-only."""
     try:
         found = inspect.signature(call).parameters.values()
-    except (TypeError, ValueError):  # not a call
+    except (TypeError, ValueError):  # not callable
         return []
     stars = {inspect.Parameter.VAR_POSITIONAL: "*", inspect.Parameter.VAR_KEYWORD: "**"}
     return [
@@ -61,10 +61,10 @@ def parameters(call: Any) -> list[str]:
 
 
 def surface() -> dict[str, list[str]]:
-    """Each verb with its options and arguments, each call and method with its parameters."""
+    """Each command with its options and arguments, and each callable with its parameters."""
     out = {
-        f"p2pnet {words}": [word for p in verb.params for word in (*p.opts, *p.secondary_opts)]
-        for words, verb in verbs(cli)
+        f"p2pnet {words}": [word for p in command.params for word in (*p.opts, *p.secondary_opts)]
+        for words, command in all_commands(cli)
     }
     for name, call in CALLS.items():
         out[name] = parameters(call)
@@ -75,30 +75,30 @@ def surface() -> dict[str, list[str]]:
     return out
 
 
-def test_nothing_that_was_offered_is_gone() -> None:
-    today = surface()
-    for name, was in json.loads(FILE.read_text()).items():
-        assert name in today
-        missing = [word for word in was if word not in today[name]]
+def test_nothing_is_removed_or_changed_incompatibly() -> None:
+    current = surface()
+    for name, recorded in json.loads(FILE.read_text()).items():
+        assert name in current
+        missing = [word for word in recorded if word not in current[name]]
         assert not missing, name
         if not name.startswith("p2pnet "):
-            needed = [word for word in today[name] if word[-1] != "=" and word[0] != "*"]
-            assert all(word in was for word in needed), f"{name} needs more than it did"
-            positional = [word for word in was if not word.startswith("*")]
-            assert today[name][: len(positional)] == positional, f"{name}: another order"
+            needed = [word for word in current[name] if word[-1] != "=" and word[0] != "*"]
+            assert all(word in recorded for word in needed), f"{name} has a new required parameter"
+            positional = [word for word in recorded if not word.startswith("*")]
+            assert current[name][: len(positional)] == positional, f"{name}: the order changed"
 
 
-def test_what_is_offered_is_written_down() -> None:
+def test_every_addition_is_recorded() -> None:
     assert surface().keys() == json.loads(FILE.read_text()).keys(), (
         f"after an addition: python tests/{Path(__file__).name}"
     )
 
 
-@pytest.mark.parametrize("words", [words for words, _ in verbs(cli)])
-def test_every_option_of_a_verb_says_what_it_is(words: str) -> None:
-    verb = dict(verbs(cli))[words]
-    assert verb.get_short_help_str()
-    for parameter in verb.params:
+@pytest.mark.parametrize("words", [words for words, _ in all_commands(cli)])
+def test_every_command_and_option_has_help(words: str) -> None:
+    command = dict(all_commands(cli))[words]
+    assert command.get_short_help_str()
+    for parameter in command.params:
         if isinstance(parameter, click.Option) and not parameter.hidden:
             assert parameter.help, f"{words} {parameter.opts[0]}"
 

@@ -5,12 +5,12 @@ from __future__ import annotations
 import click
 import pytest
 from click.testing import CliRunner
-from test_public_api import verbs
+from test_public_api import all_commands
 
 from p2pnet.cli import cli
 from p2pnet.cli.options import refuse_repeats
 
-COMMANDS = dict(verbs(cli))
+COMMANDS = dict(all_commands(cli))
 
 
 @pytest.mark.parametrize("words", COMMANDS)

@@ -15,7 +15,7 @@ from pathlib import Path
 if __name__ == "__main__":
     sys.path.insert(0, str(Path(__file__).parents[1] / "support"))
 
-from manual import VERBS, VERBS_BEGIN, VERBS_END, verb_of, verbs
+from manual import CLI_PAGE, TABLE_BEGIN, TABLE_END, command_of, command_summaries
 from swarm import COMMAND, Process, Swarm, preloaded_fork_server
 from test_manual import Reader
 
@@ -174,11 +174,13 @@ def _until_shown(swarm: Swarm, words: list[str], shows: str) -> str:
 
 def table() -> str:
     """The Markdown table of all commands, each with its summary and first example."""
-    lines = {verb_of(line): line for line in (*NOT_RUN, *(ex.line for ex in reversed(EXAMPLES)))}
-    rows = [f"| {purpose} | `p2pnet {lines[command]}` |\n" for command, purpose in verbs()]
+    lines = {command_of(line): line for line in (*NOT_RUN, *(ex.line for ex in reversed(EXAMPLES)))}
+    rows = [
+        f"| {purpose} | `p2pnet {lines[command]}` |\n" for command, purpose in command_summaries()
+    ]
     return "| purpose | example |\n|---|---|\n" + "".join(rows)
 
 
 if __name__ == "__main__":
-    before, _, rest = VERBS.read_text().partition(VERBS_BEGIN)
-    VERBS.write_text(before + VERBS_BEGIN + table() + VERBS_END + rest.partition(VERBS_END)[2])
+    before, _, rest = CLI_PAGE.read_text().partition(TABLE_BEGIN)
+    CLI_PAGE.write_text(before + TABLE_BEGIN + table() + TABLE_END + rest.partition(TABLE_END)[2])

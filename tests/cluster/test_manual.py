@@ -1,7 +1,7 @@
-"""The manual's examples, typed as they stand there, on a small swarm.
+"""Runs the documentation's examples verbatim on a small swarm.
 
-What runs until it is stopped (`p2pnet join`) is not started here, and what is for a whole machine
-(`apt`, `make`) neither; `tests/test_docs.py` checks the flags of all.
+Skips commands that run until stopped (`p2pnet join`) or affect the whole machine (`apt`, `make`).
+`tests/test_docs.py` checks the flags of all commands.
 """
 
 from __future__ import annotations
@@ -9,7 +9,7 @@ from __future__ import annotations
 import re
 import sys
 from collections.abc import Iterator
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 from pathlib import Path
 
 import numpy as np
@@ -23,26 +23,25 @@ from p2pnet.data.datasets import open_data
 pytestmark = pytest.mark.more
 
 DOCS = ROOT / "docs"
-STAYING = ("join", "api", "dashboard", "gateway", "serve")
-ELSEWHERE = {  # a command, as on a machine whose directory is in the place of this one's
+LONG_RUNNING = ("join", "api", "dashboard", "gateway", "serve")
+ON_SECOND_NODE = {  # commands that run on the second node
     ("p2pnet", "ticket", "use"),
 }
-IN_FOLDER = (  # a program as `python` begins it in this folder
+IN_FOLDER = (  # a prelude that runs a program in the given folder
     "import os, runpy, sys; os.chdir(sys.argv.pop(1)); sys.path.insert(0, ''); "
 )
 
 
 @dataclass
 class Reader:
-    """Types what a page says, in a folder of its own, at the first of two nodes."""
+    """Runs a page's commands in its own folder, through the first of two nodes."""
 
     swarm: Swarm
     folder: Path
-    names: dict[str, str]  # what stands for something else in the pages
-    said: dict[str, Result] = field(default_factory=dict)
+    names: dict[str, str]  # replacements for the pages' placeholders
 
     def python(self, code: str, *arguments: str, at: int = 0) -> Result:
-        """Runs a program."""
+        """Runs a Python program, which must succeed."""
         env = {**self.swarm.env, "P2PNET_DATA_DIR": str(self.swarm.nodes[at].data_dir)}
         command = (sys.executable, "-c", IN_FOLDER + code, str(self.folder), *arguments)
         done = run(command, env, server=preloaded_fork_server())
@@ -50,7 +49,7 @@ class Reader:
         return done
 
     def p2pnet(self, *words: str, at: int = 0) -> Result:
-        """Runs a verb, and writes into a file where the words say so."""
+        """Runs a p2pnet command. `> FILE` redirects its output."""
         words, _, file = _split(words, ">")
         done = self.python("runpy.run_module('p2pnet', run_name='__main__')", *words, at=at)
         if file:
@@ -58,17 +57,17 @@ class Reader:
         return done
 
     def type(self, command: Command) -> Result | None:
-        """Does what the command says, unless that is for people alone."""
+        """Runs a command, or returns None if it must be skipped."""
         words = tuple(self.names.get(word, word) for word in command.words)
         match words:
-            case ("p2pnet", verb, *rest) if verb not in STAYING:
-                return self.p2pnet(verb, *rest, at=int(words[:3] in ELSEWHERE))
+            case ("p2pnet", name, *rest) if name not in LONG_RUNNING:
+                return self.p2pnet(name, *rest, at=int(words[:3] in ON_SECOND_NODE))
             case ("python", "-c", code):
                 return self.python(code)
         return None
 
     def read(self, page: str) -> Iterator[tuple[Command, Result]]:
-        """Types all commands of a page."""
+        """Runs all commands of a page."""
         for command in commands(DOCS / page):
             if done := self.type(command):
                 yield command, done
@@ -94,28 +93,28 @@ def reader(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Reader]:
 
 
 @pytest.fixture(scope="module")
-def lesson(reader: Reader) -> list[tuple[Command, Result]]:
+def tutorial(reader: Reader) -> list[tuple[Command, Result]]:
     """The tutorial, whose network the other pages use."""
     return list(reader.read("tutorial.md"))
 
 
-def shape(text: str) -> list[str]:
-    """Its lines, with no matter which numbers and digests."""
+def masked(text: str) -> list[str]:
+    """The text's lines, with numbers and digests masked."""
     return re.sub(r"[0-9a-f]{8,}…?|\d[\d.,]*", "#", text).splitlines()
 
 
-def test_the_tutorial_says_what_happens(
-    reader: Reader, lesson: list[tuple[Command, Result]]
+def test_the_tutorial_shows_the_real_output(
+    reader: Reader, tutorial: list[tuple[Command, Result]]
 ) -> None:
-    assert len(lesson) == 4
-    for command, done in lesson:
-        seen = shape(done.out + done.err)
-        assert [line for line in shape(command.says) if line and line not in seen] == []
+    assert len(tutorial) == 4
+    for command, done in tutorial:
+        seen = masked(done.out + done.err)
+        assert [line for line in masked(command.output) if line and line not in seen] == []
     read = np.load(reader.folder / "y.npy").argmax(axis=1)
     assert (read == open_data("digits:test")[1]).mean() > 0.85
 
 
-@pytest.mark.usefixtures("lesson")
+@pytest.mark.usefixtures("tutorial")
 def test_programs_of_the_python_page(reader: Reader) -> None:
     first, charter, second = blocks(DOCS / "python.md", "python")
     assert reader.python(first).out.startswith("[")
@@ -123,7 +122,7 @@ def test_programs_of_the_python_page(reader: Reader) -> None:
     assert "Chunk(first=0" in reader.python(second).out
 
 
-def test_a_torch_module_as_models_are_described(reader: Reader) -> None:
+def test_the_torch_module_example_runs(reader: Reader) -> None:
     [program] = blocks(DOCS / "models.md", "python")
     given = """
 import p2pnet, torch
@@ -134,7 +133,7 @@ model = nn.Sequential(nn.Conv2d(3, 4, 3), nn.ReLU(), nn.Flatten(), nn.Linear(360
     assert "Sequential" in reader.python(f"{given}{program}\nprint(type(model).__name__)").out
 
 
-@pytest.mark.usefixtures("lesson")
+@pytest.mark.usefixtures("tutorial")
 def test_hosts_are_registered_and_tickets_used(reader: Reader) -> None:
     shown = [c for c in commands(DOCS / "permissions.md") if c.words[1] in ("trust", "ticket")]
     assert len([done for command in shown if (done := reader.type(command))]) == 6
@@ -157,7 +156,7 @@ def test_a_service_is_published(reader: Reader) -> None:
     assert "digits club" in reader.p2pnet("service", "show", "club.json").out
 
 
-def test_a_language_model_is_talked_to_and_tuned(reader: Reader) -> None:
+def test_a_language_model_chats_and_is_fine_tuned(reader: Reader) -> None:
     published(reader.folder / "published")
     (reader.folder / "notes.txt").write_text("What has to be learned. " * 40)
     models = (

@@ -1,4 +1,4 @@
-"""The examples of the documentation, for the tests that try them."""
+"""Extracts the documentation's examples, for the tests that run or check them."""
 
 from __future__ import annotations
 
@@ -16,17 +16,17 @@ ROOT = Path(__file__).resolve().parents[2]
 PAGES = [*sorted(ROOT.glob("*.md")), *sorted((ROOT / "docs").glob("*.md"))]
 _BLOCK = re.compile(r"^```(\w*)\n(.*?)^```", flags=re.DOTALL | re.MULTILINE)
 SHELL = ("console", "sh", "")
-VERBS = ROOT / "docs" / "cli.md"
-VERBS_BEGIN = "<!-- verbs: written by `python tests/cluster/command_examples.py` -->\n"
-VERBS_END = "<!-- end of verbs -->"
+CLI_PAGE = ROOT / "docs" / "cli.md"
+TABLE_BEGIN = "<!-- commands: written by `python tests/cluster/command_examples.py` -->\n"
+TABLE_END = "<!-- end of commands -->"
 
 
 @dataclass(frozen=True)
 class Command:
-    """A line of a console block, without its comment; `says`: the lines below it."""
+    """A command in a console block, without its comment. `output` has the lines below it."""
 
     words: tuple[str, ...]
-    says: str = ""
+    output: str = ""
 
     def __str__(self) -> str:
         return shlex.join(self.words)
@@ -38,17 +38,17 @@ def blocks(page: Path, *languages: str) -> list[str]:
 
 
 def commands(page: Path) -> Iterator[Command]:
-    """What the page has people type into a shell."""
+    """The shell commands in a page's code blocks."""
     for text in blocks(page, *SHELL):
         prompt = "$ " if text.startswith("$ ") else ""
         for line in re.split(rf"^{re.escape(prompt)}", text, flags=re.MULTILINE)[1:]:
-            typed, _, says = line.replace("\\\n", "").partition("\n")
+            typed, _, output = line.replace("\\\n", "").partition("\n")
             if words := shlex.split(typed, comments=True):
-                yield Command(tuple(words), says)
+                yield Command(tuple(words), output)
 
 
 def inline(page: Path) -> Iterator[Command]:
-    """Commands of p2pnet within the page's sentences: `p2pnet VERB …`, or `VERB --flag …`."""
+    """The p2pnet commands in a page's prose: `p2pnet COMMAND …`, or `COMMAND --flag …`."""
     prose = _BLOCK.sub("", page.read_text()).replace("\\|", "|")
     for code in re.findall(r"`([a-z][^`]*)`", prose):
         first, *rest = code.split()
@@ -58,23 +58,25 @@ def inline(page: Path) -> Iterator[Command]:
             yield Command(("p2pnet", first, *rest))
 
 
-def verbs(group: click.Group = cli, path: tuple[str, ...] = ()) -> Iterator[tuple[str, str]]:
-    """Each verb, and how its help begins."""
+def command_summaries(
+    group: click.Group = cli, path: tuple[str, ...] = ()
+) -> Iterator[tuple[str, str]]:
+    """Each command's full name, and the first clause of its help."""
     for name, command in group.commands.items():
         if isinstance(command, click.Group):
-            yield from verbs(command, (*path, name))
+            yield from command_summaries(command, (*path, name))
         elif not command.hidden:
             help_text = command.get_short_help_str(1000).rstrip(".")
             yield " ".join((*path, name)), re.split("[,:;]", help_text)[0]
 
 
-def verb_of(example: str) -> str:
-    """The verb that an example begins with."""
+def command_of(example: str) -> str:
+    """The full name of the command that an example runs."""
     words = example.split()
-    found = (verb for verb, _ in verbs() if words[: len(verb.split())] == verb.split())
+    found = (name for name, _ in command_summaries() if words[: len(name.split())] == name.split())
     return max(found, key=len, default="")
 
 
-def table_of_verbs() -> str:
-    """What `python tests/cluster/command_examples.py` has written into the manual."""
-    return VERBS.read_text().partition(VERBS_BEGIN)[2].partition(VERBS_END)[0]
+def table_of_commands() -> str:
+    """The table of commands that `python tests/cluster/command_examples.py` has generated."""
+    return CLI_PAGE.read_text().partition(TABLE_BEGIN)[2].partition(TABLE_END)[0]

@@ -339,7 +339,7 @@ def test_missing_data(shared_swarm: Swarm, trained_network: p2pnet.Network) -> N
 
 
 USAGES = {
-    "a verb": ["frobnicate"],
+    "a subcommand": ["frobnicate"],
     "an option": ["members", "--frob"],
     "a size": ["join", "--memory", "much"],
     "a device": ["join", "--device", "gpu"],
