@@ -45,7 +45,7 @@ class SubgraphCalls:
         """Returns a subgraph's outputs, batch first, using the weights after `after_step` or later.
 
         Raises:
-            TransientError: there was no answer. The next attempt looks up the subgraph's host again.
+            TransientError: there was no answer. The next attempt looks up the host again.
             RefusedError: the owner does not allow the call, or the inputs are invalid.
             UsageError: a shape or dtype is wrong, the subgraph is unknown, or the local node has
                 stopped.
