@@ -9,7 +9,6 @@ from functools import partial
 from typing import Any
 
 from p2pnet.base.backoff import RetrySchedule
-from p2pnet.bootstrap.joining import ENOUGH_MET
 from p2pnet.dht.routing_table import Contact, K
 from p2pnet.gossip.gossip_events import GossipConfig, MemberChanged
 from p2pnet.gossip.member_ring import Roster
@@ -25,6 +24,7 @@ from p2pnet.testing.nodes.gossip_node import GossipNode, fresh_membership
 
 # The same values as in a real node.
 _POLL_S = 0.05  # minimum interval between checks for due dials
+_ENOUGH_MET = 4
 _DIAL_TIMEOUT_S = 5.0
 _REFRESH_S = 5.0
 _REFRESH_PEERS = 20
@@ -125,7 +125,7 @@ class Peer:
     def _needless(self, peer_id: str) -> bool:
         return (
             self._reached(peer_id)
-            or sum(map(self._reached, self.machine.connections)) >= ENOUGH_MET
+            or sum(map(self._reached, self.machine.connections)) >= _ENOUGH_MET
         )
 
     def _changed(self, node: GossipNode, change: MemberChanged) -> None:
