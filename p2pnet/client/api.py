@@ -116,6 +116,9 @@ class Portal:
             problem: Exception | None = None
             try:
                 value = function(*args)
+            except StopIteration as error:  # which a Future refuses; wrapped as in PEP 479
+                problem = RuntimeError("a callback raised StopIteration")
+                problem.__cause__ = error
             except Exception as error:
                 problem = error
             loop.call_soon_threadsafe(settle, value, problem)
