@@ -20,7 +20,9 @@ from p2pnet.client.network import AsyncNetwork
 from p2pnet.errors import ForgedError, UnreachableError
 from p2pnet.log import restrictions
 from p2pnet.log.cache import open_log
+from p2pnet.log.history import check_entry
 from p2pnet.log.new_entries import new_claim, new_commit
+from p2pnet.log.replication import proposer
 from p2pnet.orchestrator.controller_state import ControllerState
 from p2pnet.storage.retention import UNNAMED_KEPT_S
 from p2pnet.v1 import log_pb2, vnode_pb2
@@ -91,9 +93,8 @@ async def test_log_replicas_refuse_a_commit_of_other_weights(
         network = await imported(swarm)
         with pytest.raises(ForgedError, match="the network is frozen"):
             await take_over_and_commit(swarm, network, step)
-        monkeypatch.setattr(
-            "p2pnet.log.replication.proposer.why_refused", lambda entry, history: ""
-        )
+        monkeypatch.setattr(proposer, "check_new_entry", check_entry)
+        monkeypatch.setattr(proposer, "why_refused", lambda entry, history: "")
         with suppress(UnreachableError):  # unless a successor's claim wins the slot first
             await take_over_and_commit(swarm, network, step)
         assert (await swarm.log_of(network.info.network_id)).commit is None

@@ -34,7 +34,7 @@ def alone(tmp_path: Path) -> Iterator[Swarm]:
 
 def test_node_starts_quickly_with_little_memory(tmp_path: Path, figure: Figure) -> None:
     # compiling would add to the memory
-    compileall.compile_dir(Path(p2pnet.__file__).parent, trained_network=1)
+    compileall.compile_dir(Path(p2pnet.__file__).parent, quiet=1)
     with Swarm(tmp_path, cold=True) as swarm:
         node = swarm.join()
         figure(f"ready after {node.ready_after_s:.2f} s, {node.rss_bytes() / MIB:.0f} MiB")

@@ -99,7 +99,7 @@ def test_missing_gpu(alone: Swarm) -> None:
 def test_more_threads_than_cpus(alone: Swarm) -> None:
     data_dir = str(alone.directory / "node")
     options = ("--cpus", "1.5", "--threads", "2", "--data-dir", data_dir)
-    assert "2 threads are more than the 1.5 CPUs" in alone.cli("join", *options).sentence()
+    assert "2 threads are more than the 1.5 contributed" in alone.cli("join", *options).sentence()
 
 
 def test_node_reports_its_device(tmp_path: Path) -> None:
