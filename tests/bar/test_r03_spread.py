@@ -14,7 +14,7 @@ import pytest
 
 from p2pnet.features.sim.scenario import Report
 from p2pnet.features.sim.scenarios.spread import SCENARIO
-from p2pnet.gossip.messages import MessageBuilder
+from p2pnet.gossip import messages
 
 if TYPE_CHECKING:
     from scale import Scale
@@ -43,12 +43,12 @@ def test_r03(scale: Scale, figure: Callable[[str], None]) -> None:
 
 
 @pytest.mark.parametrize(
-    ("method", "instead"),
-    [("spread", lambda *_: None), ("_digest_matches", lambda *_: False)],
+    ("target", "name", "instead"),
+    [(messages.MessageBuilder, "spread", lambda *_: None), (messages, "_COARSE", 0)],
     ids=["no news", "no digests"],
 )
 def test_r03_mutant(
-    method: str, instead: Callable[..., object], monkeypatch: pytest.MonkeyPatch
+    target: object, name: str, instead: object, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(MessageBuilder, method, instead)
+    monkeypatch.setattr(target, name, instead)
     assert judge(SCENARIO.play(200, SEED, SHORT), SHORT_BYTES) != []

@@ -119,7 +119,7 @@ LIMITS = {
     "p2pnet.records.record.AUTHORS_MAX": "20,000 records",
     "p2pnet.net.streams._PROPOSALS_MAX": "proposals without an end",
     "p2pnet.gossip.messages.STATEMENTS_MAX": "100,000 statements",
-    "p2pnet.gossip.statements.ADDRS_MAX": "an advert with 2,000 addresses",
+    "p2pnet.gossip.statements.ADDRS_MAX": "a member record with 2,000 addresses",
 }
 
 

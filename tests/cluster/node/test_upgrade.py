@@ -39,8 +39,10 @@ def installed(tmp_path: Path) -> Iterator[Installation]:
 
 def test_node_keeps_working_and_asks_for_a_restart(installed: Installation) -> None:
     node, package = installed.node, installed.site / "p2pnet"
-    (package / "vnode" / "engine.py").write_text("from p2pnet.errors import AddedLater\n")
-    (package / "vnode" / "components.py").unlink()
+    (package / "vnode" / "hosting" / "engine.py").write_text(
+        "from p2pnet.errors import AddedLater\n"
+    )
+    (package / "vnode" / "training" / "component.py").unlink()
     assert len(node.client.submit("digits").train("digits:train", epochs=1)) == 1
     until(lambda: "p2pnet was updated" in node.process.err, START_S, "the node says so")
     output = installed.cli("doctor").out

@@ -24,10 +24,10 @@ def test_transformer_learns_and_generates(tmp_path: Path) -> None:
     assert len(losses) == 40
     assert 5 < losses[0] < 7, "about log 256: it knows nothing"
     assert losses[-1] < 3.3, "the letters' frequencies, at least"
-    bits = re.search(r"not seen: ([0-9.]+) bits a character", done.out)
+    bits = re.search(r"held-out text: ([0-9.]+) bits per character", done.out)
     assert bits is not None
     assert float(bits[1]) < 4.8
     # The text is longer than the context of 64 bytes, so the window restarts once.
-    written = re.search(r"^Ab ovo (.*?)\n\n[0-9]+ characters a second", done.out, re.M | re.S)
+    written = re.search(r"^Ab ovo (.*?)\n\n[0-9]+ characters per second", done.out, re.M | re.S)
     assert written is not None
     assert 35 <= len(written[1]) <= 70
