@@ -13,15 +13,16 @@ import pytest
 from swarm import Figure, Swarm, until
 
 from p2pnet.graph.spec import load_spec
+from p2pnet.vnode.training.step import IN_FLIGHT_MAX
 
 PARTS = 64  # micro-batches per step
 BATCH = 16 * PARTS
 WIDE = 16384  # features sent between hosts: 1 MiB per micro-batch
 PART_BYTES = WIDE * (BATCH // PARTS) * 4
 STOPPED_S = 3.0  # too short to count as a failure
-# The most of a step's 64 micro-batches that may be buffered: queued, in flight, or waiting for a
-# gradient.
-PARTS_KEPT_MAX = 20
+# Each micro-batch in flight exists several times: as an activation, encoded, and in gRPC's buffers.
+# Without backpressure, all 64 would.
+PARTS_KEPT_MAX = 4 * IN_FLIGHT_MAX
 
 SPEC: dict[str, Any] = {
     "name": "wide",
