@@ -19,7 +19,6 @@ from p2pnet.base.versioned_files import seal
 from p2pnet.dht import snapshot
 from p2pnet.dht.request_handler import LocalState
 from p2pnet.errors import LocalError, NewerError, P2PNetError, ResourceError
-from p2pnet.features.verification.reputation_file import PersistentReputation
 from p2pnet.gossip import snapshot as members
 from p2pnet.log.entries import open_stored
 from p2pnet.log.replication.replica import LogReplica
@@ -105,19 +104,6 @@ def test_each_reader_reports_that_a_newer_version_wrote_the_file(
     assert "damaged" not in str(error.value)
     assert "delete" not in str(error.value)
     assert file.exists()
-
-
-def test_newer_hint_files_are_ignored_but_not_overwritten(
-    tmp_path: Path, caplog: pytest.LogCaptureFixture
-) -> None:
-    file = tmp_path / "hosts"
-    file.write_bytes(newer := seal(b"seen", 200, b"?"))
-    known = PersistentReputation(file)
-    known.valid(KEY.peer_id)
-    assert "written by a newer p2pnet" in caplog.text
-    with pytest.raises(ResourceError, match="written by a newer p2pnet"):
-        write_whole(file, known._sealed())
-    assert file.read_bytes() == newer
 
 
 @pytest.mark.parametrize(

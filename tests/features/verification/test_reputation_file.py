@@ -12,6 +12,9 @@ from memory_swarm import MemorySwarm
 from memory_wire import keypair_of
 from small_network import submit, train
 
+from p2pnet.base.datadir import write_whole
+from p2pnet.base.versioned_files import seal
+from p2pnet.errors import ResourceError
 from p2pnet.features.verification import reputation_file
 from p2pnet.features.verification.reputation import CONTRADICTED_MAX
 from p2pnet.features.verification.reputation_file import SAVE_EVERY_S, PersistentReputation
@@ -80,3 +83,16 @@ async def test_damaged_file_is_ignored_with_a_warning(
     with caplog.at_level(logging.WARNING):
         assert PersistentReputation(file).rate(GOOD) == 1.0
     assert "all hosts are verified as if new: it is damaged" in caplog.text
+
+
+def test_newer_file_is_ignored_but_not_overwritten(
+    tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
+    file = tmp_path / "hosts"
+    file.write_bytes(newer := seal(b"seen", 200, b"?"))
+    known = PersistentReputation(file)
+    known.valid(GOOD)
+    assert "written by a newer p2pnet" in caplog.text
+    with pytest.raises(ResourceError, match="written by a newer p2pnet"):
+        write_whole(file, known._sealed())
+    assert file.read_bytes() == newer
