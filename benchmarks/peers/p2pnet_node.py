@@ -9,10 +9,12 @@ import sys
 from unittest.mock import patch
 
 from p2pnet.cli import main
+from p2pnet.gossip.gossip_shell import Gossip
 
 if __name__ == "__main__":
     advertised = (f"127.0.0.1:{sys.argv.pop(1)}",)
     sys.argv.insert(1, "join")
     # There is no option for this.
-    with patch("p2pnet.node.local_record.grpc_targets", lambda addrs, grpc: advertised):
+    update = Gossip.update_grpc_targets
+    with patch.object(Gossip, "update_grpc_targets", lambda self, _: update(self, advertised)):
         main()
