@@ -8,7 +8,7 @@ shift
 copy=$PWD/build/core
 rm -rf "$copy"
 mkdir -p "$copy"
-cp -Rp p2pnet tests docs pyproject.toml bootstrap_peers.txt "$copy"
+cp -Rp p2pnet proto tests docs pyproject.toml bootstrap_peers.txt "$copy"
 cd "$copy"
 rm -r p2pnet/features/*/
 export PYTHONPATH="$copy"
