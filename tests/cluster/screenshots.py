@@ -35,9 +35,10 @@ def take(page: Page, name: str) -> None:
 def dashboard(page: Page, swarm: Swarm) -> None:
     """A network training on five hosts."""
     memory = ("--memory", "4MiB")  # so that it needs several hosts
-    node = swarm.join("--dashboard", "127.0.0.1:0", *memory)
+    node = swarm.join("--dashboard", "127.0.0.1:0", "--name", "server", *memory)
     swarm.bootstrap.write_text(node.addr + "\n")
-    swarm.grow(4, *memory)
+    for name in ("desktop", "laptop", "old-pc", "workstation"):
+        swarm.grow(1, "--name", name, *memory)
     network = swarm.nodes[1].client.submit(DIGITS)
     page.goto(node.ready["dashboard"])
     for x, y in digits_batches(40):
