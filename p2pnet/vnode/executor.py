@@ -10,6 +10,7 @@ from __future__ import annotations
 import asyncio
 import ctypes
 import logging
+import math
 import os
 import sys
 import threading
@@ -51,6 +52,8 @@ class ComputeThread:
         now, used: the node's clock, and the calling thread's CPU time, in seconds.
 
     Attributes:
+        cores: the whole CPUs among `cpus`, at least one.
+        workers: how many functions may compute at a time, each on `threads` cores; one on a GPU.
         paused: set while this machine's owner needs it. Callers then run no training or inference,
             but still store the VNodes' states, so that other hosts can continue.
         busy_s: the total compute time so far.
@@ -61,6 +64,7 @@ class ComputeThread:
     # torch.
     make_runner: Callable[..., Any] | None = None
     paused = False
+    cores = workers = 1
 
     def __init__(
         self,
@@ -74,6 +78,8 @@ class ComputeThread:
         used: Callable[[], float] = time.thread_time,
     ) -> None:
         self.threads = threads
+        self.cores = max(1, math.floor(threads if cpus is None else cpus))
+        self.workers = max(1, self.cores // threads) if device == CPU else 1
         self.device = device
         self.fingerprint = ""  # set by `warm` or `ensure_fingerprint`
         self.shared_weights = SharedWeights()

@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Callable, Iterator, Mapping
 from dataclasses import replace
 from functools import partial
 
+from p2pnet.base.system import usable_cpus
 from p2pnet.gossip.statements import Capabilities
 from p2pnet.hops.peers import Peers
 from p2pnet.log.role import LogRole
@@ -36,11 +38,10 @@ class HostRole(Host, Role, LocalHost):
         if config.faults or config.false_updates:
             faults = _FAULTS["faults"](node.events.emit, config.false_updates or "")
         niceness = 0 if config.dedicated else NICENESS_MAX
+        cpus = min(node.record.capabilities.cpus or math.inf, max(usable_cpus(), config.threads))
         super().__init__(
             roles.find(Peers),
-            ComputeThread(
-                config.threads, device=node.device.name, cpus=config.cpus, niceness=niceness
-            ),
+            ComputeThread(config.threads, device=node.device.name, cpus=cpus, niceness=niceness),
             roles.find(StorageRole).blobs,
             faults,
             memory_bytes=node.record.capabilities.memory_bytes,
