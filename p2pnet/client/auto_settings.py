@@ -74,7 +74,12 @@ def explain(spec: CompiledGraph, made: CompiledGraph) -> Iterator[str]:
             f"There is memory for batches of {made.batch_max} samples at most, hence `batch_max: "
             f"{made.batch_max}`. A value in the spec overrides this."
         )
-    if spec.micro_batches != made.micro_batches:
+    if made.is_auto_split and made.micro_batches <= spec.micro_batches:
+        yield (
+            "Splitting each batch into micro-batches lets several cores work, hence "
+            f"`micro_batches: {made.micro_batches}`. A value in the spec overrides this."
+        )
+    elif spec.micro_batches < made.micro_batches:
         yield (
             "Splitting each batch into micro-batches keeps the pipeline's hosts busy, hence "
             f"`micro_batches: {made.micro_batches}`. A value in the spec overrides this."

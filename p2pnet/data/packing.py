@@ -6,6 +6,8 @@ a step gets the same packs. `PACK_TOKENS` and the order are therefore part of th
 
 from __future__ import annotations
 
+from collections.abc import Sequence
+
 import numpy as np
 
 from p2pnet.data.arrays import Array
@@ -28,6 +30,15 @@ def sample_lengths(y: Array) -> Array:
 def trained_tokens(y: Array) -> int:
     """The number of targets that the loss averages over."""
     return int(np.count_nonzero(y != IGNORED))
+
+
+def batch_samples(graph: CompiledGraph, targets: Sequence[Array]) -> int:
+    """What the micro-batches with these targets count their shares of the loss in."""
+    if graph.max_length:
+        return max(1, sum(map(trained_tokens, targets)))
+    if graph.is_auto_split and targets[0].dtype.kind == "i":  # fillers do not count
+        targets = [y for y in targets if trained_tokens(y)] or targets
+    return sum(map(len, targets))
 
 
 def pack(graph: CompiledGraph, x: Array, y: Array) -> list[dict[str, Array]]:

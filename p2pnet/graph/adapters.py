@@ -123,6 +123,8 @@ def with_adapters(graph: CompiledGraph, adaptation: Adaptation) -> CompiledGraph
         raise SpecError(f"{graph.name} has no linear layer that could be adapted")
     settings = {key.name: getattr(graph, key.name) for key in dataclasses.fields(Settings)}
     settings["trainable"] = True
+    if graph.is_auto_split and (adaptation.check or adaptation.replicas or adaptation.max_length):
+        settings |= {"micro_batches": 1, "round_check": OFF}
     settings["max_length"] = _max_length(graph, adaptation)
     if settings["max_length"]:
         settings["micro_batches"] = graph.lanes

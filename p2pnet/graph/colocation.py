@@ -13,7 +13,7 @@ import dataclasses
 import math
 
 from p2pnet.graph.compiled import CompiledGraph, Node
-from p2pnet.graph.draft import CHAIN, CLOSED, FORWARD
+from p2pnet.graph.draft import CHAIN, CLOSED, FORWARD, OFF
 
 CHEAP_FLOPS = 16  # per output value: a norm takes 8, a linear layer with 64 inputs 128
 
@@ -40,11 +40,13 @@ def regrouped(graph: CompiledGraph) -> CompiledGraph:
 
 
 def is_same(one: CompiledGraph, other: CompiledGraph) -> bool:
-    """Whether two networks are equal except for their groups."""
+    """Whether two networks are equal except for their groups, and who chose `micro_batches`."""
     return _ungrouped(one).digest == _ungrouped(other).digest
 
 
 def _ungrouped(graph: CompiledGraph) -> CompiledGraph:
+    if graph.is_auto_split:
+        graph = dataclasses.replace(graph, round_check=OFF)
     nodes = tuple(dataclasses.replace(node, group="") for node in graph.nodes)
     return dataclasses.replace(graph, nodes=nodes, loss=dataclasses.replace(graph.loss, group=""))
 

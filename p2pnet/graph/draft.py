@@ -41,6 +41,9 @@ EXCHANGES = ("raw", "fp16", "int8")
 REPEATED_MIN = 0.02  # share of steps sampled, besides one per snapshot interval
 UNITS_REPEATED_MIN = 0.05  # share of DiLoCo pseudo-gradients
 OFF, SOME, ALL = CHECKS = ("off", "auto", "all")
+# `round_check` of a network without rounds whose `micro_batches` are the default. Earlier versions
+# refuse graphs with new keys, but ignore this one, so they can host the network.
+AUTO_SPLIT = "auto_split"
 # What callers may do with a network's subgraphs; each level includes the previous ones.
 CLOSED, FORWARD, GRADIENTS, TRAIN = EXPERTS = ("closed", "forward", "gradients", "train")
 # Steps in progress at a time: one is applied while the next is fed.
@@ -155,6 +158,11 @@ class Settings:
     def copied(self) -> bool:
         """Whether several hosts may compute a step, or hold its result."""
         return self.lanes > 1 or self.replicas != 1 or self.is_rounded
+
+    @property
+    def is_auto_split(self) -> bool:
+        """Whether `micro_batches` is not the user's choice, so every batch must still work."""
+        return self.round_check == AUTO_SPLIT
 
     @property
     def in_rows(self) -> bool:

@@ -40,6 +40,7 @@ from p2pnet.graph.catalogue.components import LOCAL_HEAD
 from p2pnet.graph.catalogue.shapes import HEAD_POOL
 from p2pnet.graph.compiled import CompiledGraph, Node
 from p2pnet.graph.compiler import compile_graph
+from p2pnet.graph.default_split import with_default_split
 from p2pnet.graph.draft import (
     AUTO,
     DTYPE,
@@ -230,7 +231,7 @@ class _Spec(_Model):
     head: _Word | None = None  # only for learning: local
     seed: StrictInt = _DEFAULTS.seed
     lanes: StrictInt = _DEFAULTS.lanes
-    micro_batches: StrictInt | None = None  # as many as lanes
+    micro_batches: StrictInt | None = None  # as many as lanes, or see `with_default_split`
     cut_every: StrictInt = _DEFAULTS.cut_every
     keep: StrictInt = _DEFAULTS.keep
     batch_max: StrictInt = _DEFAULTS.batch_max
@@ -406,7 +407,7 @@ def _compile(content: Mapping[str, Any], chosen: Mapping[str, Any]) -> CompiledG
         for key in dataclasses.fields(Settings)
         if hasattr(spec, key.name) and key.name != "rounds"
     }
-    return compile_graph(
+    graph = compile_graph(
         name=spec.name,
         inputs=inputs,
         nodes=drafts,
@@ -427,6 +428,9 @@ def _compile(content: Mapping[str, Any], chosen: Mapping[str, Any]) -> CompiledG
             may_export=access.export,
         ),
     )
+    if content.get("micro_batches") is not None or "lanes" in spec.model_fields_set:
+        return graph
+    return with_default_split(graph, chosen.get("micro_batches", 0))
 
 
 def _draft(node: _Node, previous: str) -> Draft:

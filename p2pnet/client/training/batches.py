@@ -57,6 +57,21 @@ class StepBatch:
 
 
 @dataclass(frozen=True, slots=True)
+class UnsplitBatch(StepBatch):
+    """A batch with ignored labels, for a network whose `micro_batches` are the default.
+
+    Hosts weight micro-batches by samples, but the loss is a mean over the counted labels. So the
+    first micro-batch is the whole batch, and the others are fillers without a gradient.
+    """
+
+    def split(self, micro_batches: int) -> list[StepBatch]:
+        """Returns the batch and its fillers: one sample each, with all labels ignored."""
+        inputs = {name: array[:1] for name, array in self.inputs.items()}
+        filler = StepBatch(inputs, np.full_like(self.target[:1], IGNORED))
+        return [StepBatch(self.inputs, self.target), *[filler] * (micro_batches - 1)]
+
+
+@dataclass(frozen=True, slots=True)
 class PackedBatch(StepBatch):
     """The batch of a packed network: all its packs in a row, as arrays of shape [1, tokens]."""
 
@@ -184,7 +199,7 @@ def inputs_by_name(graph: CompiledGraph, x: Any) -> dict[str, Array]:
 
 def smallest_batch(graph: CompiledGraph) -> int:
     """Returns the fewest samples that a batch can have."""
-    return 1 if graph.max_length else graph.micro_batches
+    return 1 if graph.max_length or graph.is_auto_split else graph.micro_batches
 
 
 def validate_batch(graph: CompiledGraph, x: Any, y: Any) -> StepBatch:
@@ -203,13 +218,21 @@ def validate_batch(graph: CompiledGraph, x: Any, y: Any) -> StepBatch:
             f"a batch of {graph.name} has at most {graph.batch_max} samples, for which hosts "
             f"reserve memory, but this one has {samples}"
         )
-    if samples < parts:
+    if graph.is_auto_split and target.dtype.kind == "i":
+        counted = (target != IGNORED).reshape(samples, -1).sum(axis=1)
+        if counted.min() != counted.max():
+            return UnsplitBatch(inputs, target)
+    if samples >= parts:
+        return StepBatch(inputs, target)
+    if not (graph.is_auto_split or graph.rounds):
         raise UsageError(
             f"a batch of {samples} samples cannot be split into the {parts} micro-batches of "
             f"{graph.name}: use larger batches, leave out a smaller last one, or submit the "
             "network with fewer micro_batches"
         )
-    return StepBatch(inputs, target)
+    # Repeating all samples equally often changes neither the mean loss nor its gradient.
+    rows = np.tile(np.arange(samples), -(-parts // samples))
+    return StepBatch({name: array[rows] for name, array in inputs.items()}, target[rows])
 
 
 def _packed_batch(graph: CompiledGraph, x: Array, y: Array) -> PackedBatch:

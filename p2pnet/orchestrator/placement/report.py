@@ -13,11 +13,10 @@ from statistics import median_low
 from typing import Any
 
 from p2pnet.base.units import format_size
-from p2pnet.graph.catalogue.components import neighbour_of
-from p2pnet.graph.catalogue.losses_and_optimizers import GIVEN_GRADIENT, IGNORED
 from p2pnet.graph.community_presets import as_verified
 from p2pnet.graph.compiled import CompiledGraph
-from p2pnet.graph.draft import CHAIN, OFF, REPLICAS_MAX
+from p2pnet.graph.default_split import is_splittable
+from p2pnet.graph.draft import OFF, REPLICAS_MAX
 from p2pnet.graph.memory import host_bytes, vnode_bytes
 from p2pnet.hops.peers import MemberView
 from p2pnet.orchestrator.controller_events import MakePlan, Purpose
@@ -217,7 +216,7 @@ def _pipelined(
     Returns None also if results would change beyond rounding, or a host would lack memory.
     """
     parts = PARTS * graph.lanes
-    if graph.max_length or not _is_splittable(graph) or graph.batch_max % parts:
+    if graph.max_length or not is_splittable(graph) or graph.batch_max % parts:
         return None
     if graph.lanes == 1:
         parted, adds_ns = replace(graph, micro_batches=parts), latencies_ns(hosts, me)
@@ -229,20 +228,6 @@ def _pipelined(
     if not _is_clearly_slower(step.step_s, found.step_s):
         return None
     return {"micro_batches": parts, "step_ms": _ms(found.step_s)}
-
-
-def _is_splittable(graph: CompiledGraph) -> bool:
-    """Whether a batch's gradient equals the sum over its micro-batches."""
-    loss = graph.loss
-    return (
-        graph.learning == CHAIN
-        and loss.type != GIVEN_GRADIENT
-        and not loss.config.get("weight")
-        and loss.config.get("ignore_index", IGNORED) == IGNORED
-        and not any(
-            "running_mean" in node.buffers or neighbour_of(node.type) for node in graph.nodes
-        )
-    )
 
 
 def _warnings(

@@ -1,0 +1,65 @@
+"""Chooses `micro_batches` for a spec that leaves it open, so that several cores can share a step.
+
+The choice depends only on the spec, so the same spec gives the same bits in every swarm. Sans-I/O.
+"""
+
+from __future__ import annotations
+
+import math
+from dataclasses import replace
+
+from p2pnet.graph.catalogue.components import neighbour_of
+from p2pnet.graph.catalogue.losses_and_optimizers import GIVEN_GRADIENT, IGNORED
+from p2pnet.graph.compiled import CompiledGraph
+from p2pnet.graph.draft import AUTO_SPLIT, CHAIN, OFF, USUAL_BATCH
+from p2pnet.graph.memory import IN_FLIGHT_MAX
+
+# What one more micro-batch costs, in equivalent FLOPs: per node for Python, and per trained value
+# for reading the weights again and adding another gradient.
+NODE_FLOPS, VALUE_FLOPS = 5_000_000, 100
+OVERHEAD_MAX = 0.05  # of a step on one core
+STEP_FLOPS_MIN = 4 * 10**9  # smaller networks stay bit-identical to plain torch
+IN_ROUNDS_MAX = 4  # each peer needs a sample for every micro-batch, which limits their number
+
+
+def is_splittable(graph: CompiledGraph) -> bool:
+    """Whether a batch's gradient equals the sum over its micro-batches."""
+    loss = graph.loss
+    return (
+        graph.learning == CHAIN
+        and loss.type != GIVEN_GRADIENT
+        and not loss.config.get("weight")
+        and loss.config.get("ignore_index", IGNORED) == IGNORED
+        and not any(
+            "running_mean" in node.buffers or neighbour_of(node.type) for node in graph.nodes
+        )
+    )
+
+
+def worthwhile_split(graph: CompiledGraph, batch_size: int) -> int:
+    """The most micro-batches, a power of two, that barely slow down a step on one core."""
+    if not graph.trainable or graph.max_length or not is_splittable(graph):
+        return 1
+    work = batch_size * sum(node.flops_forward + node.flops_backward for node in graph.nodes)
+    each = NODE_FLOPS * len(graph.nodes)
+    each += VALUE_FLOPS * sum(map(graph.gradient_values, graph.vnodes()))
+    most = min(IN_FLIGHT_MAX, batch_size, 1 + int(OVERHEAD_MAX * work / each))
+    return 1 << (most.bit_length() - 1) if work >= STEP_FLOPS_MIN else 1
+
+
+def with_default_split(graph: CompiledGraph, micro_batches: int = 0) -> CompiledGraph:
+    """The graph of a spec that states neither `micro_batches` nor `lanes`.
+
+    Args:
+        micro_batches: replaces the default, as for a pipeline or for an existing network.
+    """
+    # Verifiers assume even micro-batches, and conversations have ignored labels in every batch.
+    if graph.checked != OFF or graph.tokenizer:
+        return graph
+    parts = worthwhile_split(graph, min(USUAL_BATCH, graph.batch_max))
+    parts = math.gcd(parts, graph.batch_max)  # uneven ones would need more memory
+    if parts == 1 or micro_batches == 1:
+        return graph
+    if graph.rounds:
+        return replace(graph, micro_batches=micro_batches or min(parts, IN_ROUNDS_MAX))
+    return replace(graph, micro_batches=micro_batches or parts, round_check=AUTO_SPLIT)

@@ -1,0 +1,54 @@
+"""Short batches, and batches with ignored labels, keep their gradient with default micro-batches."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+
+import numpy as np
+import pytest
+
+from p2pnet.client.training.batches import validate_batch
+from p2pnet.client.training.jobs import steps_in_epoch
+from p2pnet.data.packing import batch_samples
+from p2pnet.graph.compiled import CompiledGraph
+from p2pnet.graph.draft import AUTO_SPLIT
+from p2pnet.graph.spec import load_spec
+from p2pnet.hops.tensors import Array
+from p2pnet.vnode.state import decode_state
+from p2pnet.vnode.training.stage_runner import StageRunner
+from tests.support.split_specs import tagger
+
+WHOLE = load_spec(tagger(5, 4))
+SPLIT = replace(WHOLE, micro_batches=8, round_check=AUTO_SPLIT)
+
+
+def trained(graph: CompiledGraph, x: Array, y: Array) -> dict[str, Array]:
+    runner, batch = StageRunner(graph, graph.vnodes()), validate_batch(graph, x, y)
+    for vnode in graph.vnodes():
+        runner.do_make(vnode, None)
+    parts = batch.split(graph.micro_batches)
+    assert batch_samples(graph, [part.target for part in parts]) == batch.samples
+    for index, part in enumerate(parts):
+        given = {**part.inputs, "y": part.target}
+        inputs = [given[edge.source] for edge in runner.stages[0].inputs]
+        runner.do_forward(0, 1, index, inputs, batch.samples)
+        runner.do_backward(0, 1, index, ())
+    runner.do_apply(1, 0.0)
+    return decode_state(runner.do_save(1)["a"])[0]
+
+
+@pytest.mark.parametrize("ignores", [False, True])
+@pytest.mark.parametrize("samples", [1, 3, 8, 13])
+def test_a_step_equals_that_of_the_whole_batch(samples: int, ignores: bool) -> None:
+    rng = np.random.default_rng(0)
+    x, y = rng.normal(size=(samples, 5, 4)).astype(np.float32), rng.integers(8, size=(samples, 5))
+    if ignores:
+        y[0, 1:] = -100
+    found = trained(SPLIT, x, y)
+    for name, expected in trained(WHOLE, x, y).items():
+        np.testing.assert_allclose(found[name], expected, atol=1e-6)
+
+
+def test_a_short_last_batch_is_dropped_only_if_the_spec_states_micro_batches() -> None:
+    assert steps_in_epoch(SPLIT, 35, 32) == 2
+    assert steps_in_epoch(replace(WHOLE, micro_batches=8), 35, 32) == 1
