@@ -1,4 +1,4 @@
-"""Short batches, and batches with ignored labels, keep their gradient with default micro-batches."""
+"""Default micro-batches keep the gradient of short batches, and of those with ignored labels."""
 
 from __future__ import annotations
 
