@@ -1,8 +1,9 @@
-"""The compute thread, in which all torch code of a node runs.
+"""The compute workers: the threads in which all torch code of a node runs.
 
-With a single thread, components need no locks and results come in the order of the requests.
-torch is imported in it at first use, or earlier by `warm`. torch has a grad mode and a number of
-threads per thread, so both are set there.
+`run` gives a function the whole node, always in the first worker, so it needs no locks. `run_for`
+lets training use several workers at once, and `in_parallel` lets a function borrow idle ones.
+torch is imported at first use, or earlier by `warm`. torch has a grad mode and a number of threads
+per thread, so both are set in each worker.
 """
 
 from __future__ import annotations
@@ -15,9 +16,12 @@ import os
 import sys
 import threading
 import time
-from collections.abc import Callable
-from concurrent.futures import Future, ThreadPoolExecutor
+import weakref
+from collections.abc import Callable, Sequence
+from concurrent.futures import Future, ThreadPoolExecutor, wait
 from contextlib import suppress
+from dataclasses import dataclass, field
+from functools import partial
 from typing import Any, TypeVar
 
 from p2pnet.base import clock
@@ -29,6 +33,7 @@ from p2pnet.vnode.shared_weights import SharedWeights
 logger = logging.getLogger(__name__)
 
 T = TypeVar("T")
+Item = TypeVar("Item")
 
 QUEUE_MAX = 1024
 _SWITCH_S = 0.0005
@@ -36,19 +41,34 @@ _M_TRIM_THRESHOLD, _M_MMAP_THRESHOLD, _M_ARENA_MAX = -1, -3, -8  # malloc.h
 KEPT_BLOCK_BYTES = 32 << 20  # glibc's maximum
 KEPT_BYTES = 128 << 20
 
+_worker = (
+    threading.local()
+)  # `compute`: a weak reference to the ComputeThread that this thread works for
+
+
+@dataclass(slots=True, eq=False)
+class _Job:
+    """A call that waits or runs; see `ComputeThread.run_for`. Without an owner it runs alone."""
+
+    call: Callable[[], Any]
+    owner: object = None
+    width: int = 1
+    future: Future[Any] = field(default_factory=Future)
+    is_started: bool = False
+
 
 class ComputeThread:
-    """Runs functions one at a time, in order, off the event loop.
+    """Runs functions on a node's compute workers, off the event loop.
 
     Args:
         threads: torch's intra-op threads. The last bits of results depend on this number, so
             machines must agree on it to reproduce a run exactly. torch starts no other threads
-            on the CPU: one operation runs at a time, and a backward pass runs in this thread.
+            on the CPU: a backward pass runs in the worker that calls it.
         queue_max: how many functions may wait or run at a time.
         device: torch's name of the device that components compute on.
         cpus: how many CPUs it may use on average. If this is less than `threads`, the thread
             pauses after each function to stay within that share.
-        niceness: of the thread, on Linux; 19 gives every other program precedence.
+        niceness: of the workers, on Linux; 19 gives every other program precedence.
         now, used: the node's clock, and the calling thread's CPU time, in seconds.
 
     Attributes:
@@ -56,7 +76,7 @@ class ComputeThread:
         workers: how many functions may compute at a time, each on `threads` cores; one on a GPU.
         paused: set while this machine's owner needs it. Callers then run no training or inference,
             but still store the VNodes' states, so that other hosts can continue.
-        busy_s: the total compute time so far.
+        busy_s: for how long at least one worker has computed so far.
         steps: the number of training steps computed so far.
     """
 
@@ -89,28 +109,53 @@ class ComputeThread:
         self._stretch = max(1.0, threads / (threads if cpus is None else cpus))
         self._now = now
         self._used = used
-        self._pool = ThreadPoolExecutor(1, thread_name_prefix="p2pnet-compute")
+        # Each starts its thread at first use.
+        self._pools = [
+            ThreadPoolExecutor(1, f"p2pnet-compute-{index}") for index in range(self.workers)
+        ]
+        self._lock = threading.Lock()  # for the next four, and `busy_s`
+        self._idle = set(range(self.workers))
+        self._jobs: list[_Job] = []  # waiting or running, in order
+        self._computing = 0
+        self._busy_since = 0.0
         self._queue_max = queue_max
-        self._queued: set[Future[Any]] = set()  # including the running one
-        self._ready = False
+        self._queued: set[Future[Any]] = set()  # including the running ones
         self._closed = threading.Event()
 
     async def run(self, fn: Callable[..., T], *args: Any) -> T:
-        """Runs `fn(*args)` in the thread. If cancelled while waiting, it never runs.
+        """Runs `fn(*args)` alone: after all earlier calls, and before all later ones.
+
+        If cancelled while waiting, it never runs.
 
         Raises:
             ResourceError: the queue is full.
             CancelledByUs: the thread was closed.
         """
+        result: T = await self._submit(_Job(partial(fn, *args)))
+        return result
+
+    async def run_for(self, owner: object, fn: Callable[..., T], *args: Any, width: int = 1) -> T:
+        """Like `run`, but calls for other owners may run at the same time.
+
+        So `fn` may change only its owner's state. An owner's calls start in order, and each one
+        runs beside fewer than `width` others of that owner.
+        """
+        if self.workers == 1:
+            return await self.run(fn, *args)
+        result: T = await self._submit(_Job(partial(fn, *args), owner, width))
+        return result
+
+    async def _submit(self, job: _Job) -> Any:
         if self._closed.is_set():
             raise CancelledByUs("the node is shutting down")
         if len(self._queued) >= self._queue_max:
             raise ResourceError("this node's compute queue is full: try again later")
-        future: Future[T] = Future()
+        future = job.future
         self._queued.add(future)
         future.add_done_callback(self._queued.discard)
-        job = self._pool.submit(self._work, future, fn, args)
-        job.add_done_callback(lambda job: job.cancelled() and future.cancel())
+        with self._lock:
+            self._jobs.append(job)
+            self._dispatch()
         try:
             return await asyncio.wrap_future(future)
         except asyncio.CancelledError:
@@ -138,38 +183,83 @@ class ComputeThread:
             raise ResourceError("this peer has paused and computes nothing now")
 
     def close(self) -> None:
-        """Ends the thread: waits for the running function and cancels the waiting ones."""
-        self._closed.set()
-        self._pool.shutdown(wait=True, cancel_futures=True)
+        """Ends the workers: waits for the running functions and cancels the waiting ones."""
+        with self._lock:
+            self._closed.set()
+            self._dispatch()
+        for pool in self._pools:
+            pool.shutdown()
 
     def rest(self, seconds: float) -> None:
         """Blocks the thread for `seconds`, or until it is closed."""
         self._closed.wait(seconds)
 
-    def _work(self, future: Future[T], fn: Callable[..., T], args: tuple[Any, ...]) -> None:
+    def _borrow(self, call: Callable[[], None], count: int) -> list[Future[None]]:
+        """Has up to `count` other workers make a call as soon as they are idle."""
+        jobs = [_Job(call, object()) for _ in range(min(count, self.workers - 1))]
+        with self._lock:
+            self._jobs[:0] = jobs
+            self._dispatch()
+        return [job.future for job in jobs]
+
+    def _dispatch(self) -> None:
+        """Starts the jobs that no earlier one holds back. The caller has the lock."""
+        for job in self._jobs if self._closed.is_set() else ():
+            job.future.cancel()  # no effect on a running one
+        self._jobs = [job for job in self._jobs if job.is_started or not job.future.cancelled()]
+        widths: dict[int, list[int]] = {}  # of the jobs so far, by owner
+        for place, job in enumerate(self._jobs):
+            if not self._idle or (job.owner is None and place):
+                return
+            own = widths.setdefault(id(job.owner), [])
+            own.append(job.width)
+            if not job.is_started and len(own) <= min(own):
+                job.is_started, worker = True, min(self._idle)
+                self._idle.remove(worker)
+                self._pools[worker].submit(self._work, worker, job)
+            if job.owner is None:
+                return
+
+    def _work(self, worker: int, job: _Job) -> None:
+        try:
+            if job.future.set_running_or_notify_cancel():
+                self._compute(job)
+        finally:
+            with self._lock:
+                self._jobs.remove(job)
+                self._idle.add(worker)
+                self._dispatch()
+
+    def _compute(self, job: _Job) -> None:
         """Runs a function, delivers its result, and only then pauses to limit CPU use."""
-        if not future.set_running_or_notify_cancel():
-            return
         began, used_s = self._now(), 0.0
         try:
             self._set_up()
-            began, before_s = self._now(), self._used()
+            began, before_s = self._count_busy(1), self._used()
             try:
-                result = fn(*args)
+                result = job.call()
             finally:
                 used_s = self._used() - before_s
+                self._count_busy(-1)
         except BaseException as error:
-            future.set_exception(error)
+            job.future.set_exception(error)
         else:
-            future.set_result(result)
-        ended = self._now()
-        self.busy_s += ended - began
-        rest_s = began + used_s * self._stretch - ended
+            job.future.set_result(result)
+        rest_s = began + used_s * self._stretch - self._now()
         if self._stretch > 1.0 and rest_s > 0:
             self.rest(rest_s)
 
+    def _count_busy(self, change: int) -> float:
+        """Notes that a worker begins or ends computing; returns the time."""
+        with self._lock:
+            now = self._now()
+            if self._computing:
+                self.busy_s += now - self._busy_since
+            self._computing, self._busy_since = self._computing + change, now
+        return now
+
     def _set_up(self) -> None:
-        if self._ready:
+        if getattr(_worker, "compute", lambda: None)() is self:
             return
         if self.device != CPU:
             os.environ.update(CUDA_ENVIRONMENT)
@@ -178,6 +268,7 @@ class ComputeThread:
         os.environ.setdefault("OMP_WAIT_POLICY", "PASSIVE")
         keep_memory()
         torch = _import_torch()
+        torch.get_num_threads()  # at its first use, torch gives a thread the last number set
         torch.set_num_threads(self.threads)
         torch.set_grad_enabled(True)
         if self.device != CPU:
@@ -186,10 +277,35 @@ class ComputeThread:
         # Only after the import, which would otherwise take minutes on a busy machine.
         if self._niceness:
             lower_thread_priority(self._niceness)
-        self._ready = True
+        _worker.compute = weakref.ref(self)
         logger.debug(
             "torch %s computes on %s with %d threads", torch.__version__, self.device, self.threads
         )
+
+
+def in_parallel(fn: Callable[[Item], T], items: Sequence[Item], width: int) -> list[T]:
+    """Maps `fn` over items in this worker and in idle ones, at most `width` at a time.
+
+    Items start in order. After an error none starts, and that of the earliest item is raised.
+    """
+    compute = getattr(_worker, "compute", lambda: None)()
+    if compute is None or min(width, len(items)) < 2:
+        return [fn(item) for item in items]
+    places, results, errors = iter(range(len(items))), dict[int, T](), dict[int, BaseException]()
+
+    def take() -> None:
+        while not errors and (place := next(places, None)) is not None:
+            try:
+                results[place] = fn(items[place])
+            except BaseException as error:
+                errors[place] = error
+
+    others = compute._borrow(take, min(width, len(items)) - 1)
+    take()
+    wait([other for other in others if not other.cancel()])
+    if errors:
+        raise errors[min(errors)]
+    return [results[place] for place in range(len(items))]
 
 
 def _make_deterministic(torch: Any) -> None:

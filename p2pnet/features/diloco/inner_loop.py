@@ -120,7 +120,7 @@ class InnerLoop:
         """
         from p2pnet.features.verification.replay import Replay  # torch
 
-        run, device = self._compute.run, self._compute.device
+        run, run_for, device = self._compute.run, self._compute.run_for, self._compute.device
         graph, progress = outer_step.alone(start.graph, peer, start.step), progress or Progress()
         began = loop_time()
         batches = await asyncio.to_thread(_batches, graph, len(data[0]), assignment)
@@ -131,14 +131,15 @@ class InnerLoop:
         done: list[Metrics] = []
         for number, rows in enumerate(batches):
             terms = _terms(start, assignment, number)
-            with _refusing(), self._spare.lent_to(replay.runner) if self._spare else nullcontext():
-                micro_batches = await run(_micro_batches, graph, data, rows)
+            lent = self._spare.lent_to(replay.runner, len(rows)) if self._spare else nullcontext(1)
+            with _refusing(), lent:
+                micro_batches = await run_for(self, _micro_batches, graph, data, rows)
                 passes = replay.passes(micro_batches, terms)
                 if not await self._step(passes, len(micro_batches), progress):
                     break
             done.append(replay.metrics)
             progress.steps, progress.seconds = len(done), loop_time() - began
-        after = await run(replay.states, outer_step.trained(graph))
+        after = await run_for(self, replay.states, outer_step.trained(graph))
         try:
             update = await asyncio.to_thread(
                 outer_step.encode_pseudo_gradient, graph, start.states, after, start.step
@@ -159,13 +160,14 @@ class InnerLoop:
             unit.loss = math.fsum(each.loss * each.samples for each in done) / max(1, unit.answers)
         return update, unit
 
-    async def _step(self, passes: Iterator[None], count: int, progress: Progress) -> bool:
+    async def _step(self, passes: Iterator[int], count: int, progress: Progress) -> bool:
         """Trains a step, unless the loop ends first. Other work may run between micro-batches."""
-        for done in range(count):
+        done = 0
+        while done < count:
             if progress.is_over(done / count):
                 return False
-            await self._compute.run(next, passes, None)
-            progress.micro_batches += 1
+            before, done = done, await self._compute.run_for(self, next, passes, count)
+            progress.micro_batches += done - before
         self._compute.steps += 1
         return True
 

@@ -129,7 +129,7 @@ class DilocoWorker(RoundWorker):
                 why = f"this peer trains {NETWORKS_MAX} networks in rounds already"
                 raise RefusedError(why, code=NO_MEMORY)
             log = self._logs.open(network_id, request.manifest, request.keepers)
-            spare = SpareMemory(self._memory)  # it is released once it is idle
+            spare = SpareMemory(self._memory, self._compute.workers)  # released once idle
             inner_loop = InnerLoop(self._compute, self._faults.make_runner, spare)
             data = WorkerData(self._swarm, self._blobs, trusted)
             entry = WorkerNetwork(

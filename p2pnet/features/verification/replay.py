@@ -7,6 +7,7 @@ bit-identical on machines of one kind. So anybody can verify it, even much later
 from __future__ import annotations
 
 import math
+import threading
 from collections.abc import Callable, Iterator, Mapping, Sequence
 
 from p2pnet.base.units import CPU
@@ -18,6 +19,7 @@ from p2pnet.graph.data_parallel import ReplicaAssignment, Span, halves
 from p2pnet.graph.draft import OFF, TARGET, TRAIN
 from p2pnet.hops.tensors import Array
 from p2pnet.log.jobs import NO_TERMS, TrainingTerms
+from p2pnet.vnode.executor import in_parallel
 from p2pnet.vnode.training.all_reduce import AllReduce
 from p2pnet.vnode.training.attestations import DigestRecorder
 from p2pnet.vnode.training.stage_runner import StageRunner
@@ -65,6 +67,7 @@ class Replay:
                 self._runner.share(vnode, frozen)
             else:
                 self._runner.do_make(vnode, states.get(vnode))
+        self._summing = threading.Lock()  # guards the all-reduce
         self._numbers: dict[str, bytes] = {}
         self.metrics = Metrics(math.nan, 0, 0)  # of the last step
         self._unchanged = {
@@ -104,8 +107,11 @@ class Replay:
 
     def passes(
         self, micro_batches: Sequence[Mapping[str, Array]], terms: TrainingTerms = NO_TERMS
-    ) -> Iterator[None]:
-        """Like `step`, but yields between micro-batches. Weights change only after the last one."""
+    ) -> Iterator[int]:
+        """Like `step`, but yields how many micro-batches are done, after one for each worker.
+
+        Weights change only after the last micro-batch, which yields nothing.
+        """
         runner, number = self._runner, self._runner.step + 1
         runner.terms = terms
         runner.do_attest_all(number)
@@ -113,15 +119,20 @@ class Replay:
         samples = sum(len(batch[sources[0]]) for batch in micro_batches)
         if self._graph.max_length:
             samples = max(1, sum(trained_tokens(batch[TARGET]) for batch in micro_batches))
-        found: list[Metrics] = []
-        for index, batch in enumerate(micro_batches):
-            if index:
-                yield
-            inputs = [batch[source] for source in sources]
+
+        def train(index: int) -> Metrics:
+            inputs = [micro_batches[index][source] for source in sources]
             _, metrics = runner.do_forward(0, number, index, inputs, samples, len(micro_batches))
             assert metrics is not None  # the whole network is here
-            found.append(metrics)
             runner.do_backward(0, number, index, ())
+            return metrics
+
+        found: list[Metrics] = []
+        while waiting := range(len(found), len(micro_batches)):
+            if found:
+                yield len(found)
+            workers = runner.workers
+            found += in_parallel(train, waiting[:workers], workers)
         shards = self._shards(found)
         if self._all_reduce is not None:
             runner.do_hold(number, self._all_reduce.totals(number))
@@ -159,10 +170,11 @@ class Replay:
     def _summed(self, step: int, vnode: str, sums: Mapping[Span, Array]) -> None:
         """Adds up the shards, and records every sum that a replica may have sent to another."""
         assert self._all_reduce is not None
-        self._all_reduce.computed(step, vnode, sums)
-        if self._recorder is None:
-            return
-        parts = {part: None for part, _, _ in self._all_reduce.own(step, vnode)}
+        with self._summing:
+            self._all_reduce.computed(step, vnode, sums)
+            if self._recorder is None:
+                return
+            parts = {part: None for part, _, _ in self._all_reduce.own(step, vnode)}
         every = dict(sums)
         if not self._graph.is_rounded:  # with quantization, only single shards are sent
             _add_up(every, (0, self._graph.lanes))

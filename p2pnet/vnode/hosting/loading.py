@@ -73,7 +73,7 @@ class LoadedVNodes:
         self._hosted: StageRunner = make(net.graph, vnodes, context.compute.device)
         self._hosted.terms = net.terms
         self._hosted.kernels = reserve_kernels(context.memory, context.compute, net)
-        self.spare_memory = SpareMemory(context.memory)
+        self.spare_memory = SpareMemory(context.memory, context.compute.workers)
         self._made = False
         self._released = False
         self._loading = asyncio.Lock()
@@ -251,10 +251,14 @@ class Reporter:
         if self._statements is not None:
             held.statement.CopyFrom(await self._signed_statement(self._statements, effect))
         elif graph.clip_norm:
-            squares = await self._compute.run(self._hosted.do_squared_norms, step, vnodes)
+            squares = await self._squared_norms(step, vnodes)
             held.squares.extend(squares)
         report = orchestrator_pb2.ReportRequest(vnode=self._vnodes[0], held=held, vnodes=vnodes)
         await self._send(report, step, effect.attempt)
+
+    async def _squared_norms(self, step: int, vnodes: Sequence[str]) -> list[float]:
+        hosted = self._hosted
+        return await self._compute.run_for(hosted, hosted.do_squared_norms, step, vnodes)
 
     async def _signed_statement(
         self, statements: DigestRecorder, effect: Report
@@ -264,7 +268,7 @@ class Reporter:
         got, made = await asyncio.to_thread(statements.of, repeats, step)
         if net.graph.clip_norm:
             for vnode in self._vnodes:
-                squares = await self._compute.run(self._hosted.do_squared_norms, step, (vnode,))
+                squares = await self._squared_norms(step, (vnode,))
                 made[norms_name(vnode)] = pack_norms(squares)
         results = effect.shards or ([] if effect.metrics is None else [(0, effect.metrics)])
         for shard, found in results:

@@ -1,4 +1,4 @@
-"""Lends a node's free memory to a packed network, so that it recomputes fewer activations."""
+"""Lends a node's free memory to training: for more workers, then to recompute less."""
 
 from __future__ import annotations
 
@@ -8,6 +8,7 @@ from contextlib import contextmanager
 
 from p2pnet.vnode.executor import trim_heap
 from p2pnet.vnode.hosting.reservations import Reservations, Use
+from p2pnet.vnode.training.concurrency import useful_workers, worker_bytes
 from p2pnet.vnode.training.recomputation import Recomputation, spare_bytes_max
 from p2pnet.vnode.training.stage_runner import StageRunner
 
@@ -15,34 +16,51 @@ IDLE_S = 5.0  # without training, after which the memory goes back to the system
 
 
 class SpareMemory:
-    """One network's evictable reservation for activations. Runs on the gRPC thread.
+    """One network's evictable reservation for workers and activations. Runs on the gRPC thread.
 
     After an eviction, the packs in flight free their activations in their backward passes.
     """
 
-    def __init__(self, memory: Reservations) -> None:
-        self._memory = memory
+    def __init__(self, memory: Reservations, workers: int = 1) -> None:
+        """`workers`: those of the node."""
+        self._memory, self._workers = memory, workers
+        self._lent = 0  # computations in progress
         self._user: Recomputation | None = None
         self._timer: asyncio.TimerHandle | None = None
 
     @contextmanager
-    def lent_to(self, runner: StageRunner) -> Iterator[None]:
-        """Lets the enclosed training keep as many activations as the free memory allows."""
-        if not (isinstance(runner, StageRunner) and runner.graph.max_length):  # nor simulated
-            yield
+    def lent_to(self, runner: StageRunner, batch_samples: int = 0) -> Iterator[int]:
+        """Gives the enclosed training the workers and activations that the free memory allows.
+
+        Yields the number of workers.
+        """
+        if not isinstance(runner, StageRunner):  # simulated
+            yield 1
+            return
+        graph, vnodes, workers = runner.graph, runner.vnodes, 1
+        if self._workers > 1 and not runner.needs_order:
+            workers = min(self._workers, useful_workers(graph, vnodes, batch_samples))
+        if workers == runner.workers == 1 and not graph.max_length:
+            yield 1
             return
         self._stop_timer()
         self._user = user = runner.recomputation
-        wanted = spare_bytes_max(runner.graph, runner.vnodes)
-        size_bytes = min(wanted, self._memory.room_bytes(Use.ACTIVATIONS, self))
+        room_bytes = max(0, self._memory.room_bytes(Use.ACTIVATIONS, self))
+        each_bytes = max(1, worker_bytes(graph, vnodes)) if workers > 1 else 1
+        user.workers = workers = min(workers, 1 + room_bytes // each_bytes)
+        workers_bytes = (workers - 1) * each_bytes
+        wanted = spare_bytes_max(graph, vnodes, workers) if graph.max_length else 0
+        size_bytes = min(wanted, room_bytes - workers_bytes)
         shrinks = size_bytes < user.spare_bytes
         user.spare_bytes = size_bytes
-        self._memory.reserve(Use.ACTIVATIONS, self, size_bytes, self._evict)
+        self._memory.reserve(Use.ACTIVATIONS, self, workers_bytes + size_bytes, self._evict)
         if shrinks:
             trim_heap()
+        self._lent += 1
         try:
-            yield
+            yield workers
         finally:
+            self._lent -= 1
             self._stop_timer()
             self._timer = asyncio.get_running_loop().call_later(IDLE_S, self._idle)
 
@@ -55,11 +73,11 @@ class SpareMemory:
 
     def _evict(self) -> None:
         if self._user is not None:
-            self._user.spare_bytes = 0
+            self._user.spare_bytes, self._user.workers = 0, 1
             trim_heap()
 
     def _idle(self) -> None:
-        if self._user is None or not self._user.held_bytes:
+        if not self._lent and (self._user is None or not self._user.held_bytes):
             self.release()
 
     def _stop_timer(self) -> None:

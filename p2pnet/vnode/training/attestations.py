@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import tempfile
+import threading
 import weakref
 from collections.abc import Mapping
 from concurrent.futures import Future, ThreadPoolExecutor
@@ -64,6 +65,7 @@ class DigestRecorder:
         self.keeps = False
         self._on_disk = on_disk
         self._steps: dict[tuple[int, int], _Step] = {}
+        self._writing = threading.Lock()
         self._pool = ThreadPoolExecutor(1, "digests")
 
     def got(self, repeats: int, step: int, name: str, array: Array) -> None:
@@ -103,7 +105,8 @@ class DigestRecorder:
     def _keep(self, known: _Step, name: str, array: Array) -> None:
         # Sums are recorded by another thread, and their size does not depend on the batch.
         if self.keeps and self._on_disk and parse_name(name).micro_batch is not None:
-            known.write(name, array)
+            with self._writing:
+                known.write(name, array)
         elif self.keeps:
             known.kept[name] = array
 

@@ -10,6 +10,7 @@ Importing this module imports torch, which only the compute thread does (`p2pnet
 from __future__ import annotations
 
 import math
+import threading
 from collections import deque
 from collections.abc import Callable, Hashable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, nullcontext
@@ -37,6 +38,9 @@ from p2pnet.vnode.state import OPTIMIZER, Expected, check_state
 from p2pnet.vnode.training.optimizers import Optimizer, clip_scale
 from p2pnet.vnode.training.step_events import Metrics
 
+# Held by forward passes that use torch's one random generator, or that change their module.
+_ALONE = threading.Lock()
+
 
 @dataclass(slots=True)
 class _Pass:
@@ -49,7 +53,10 @@ class _Pass:
 
 
 class Component(InferenceComponent):
-    """A module from the catalogue with its optimizer. Not thread-safe.
+    """A module from the catalogue with its optimizer.
+
+    Passes with different keys may run in different threads at once, unless it `needs_order`. All
+    other methods must run alone.
 
     Args:
         optimizer: one of `OPTIMIZERS`; ignored by a component without parameters.
@@ -64,8 +71,6 @@ class Component(InferenceComponent):
 
     Attributes:
         is_loss: it takes "y" and returns a scalar, from which the backward pass starts.
-        bound: an upper bound on the parameter gradients of the last backward pass; infinity or
-            NaN if they must all be inspected.
     """
 
     def __init__(
@@ -86,7 +91,7 @@ class Component(InferenceComponent):
     ) -> None:
         super().__init__(vnode, type, config, seed=seed, device=device, kernels=kernels)
         self.is_loss = type in LOSSES or type == LOCAL_HEAD
-        self.bound = math.inf
+        self._last = threading.local()
         self._no_gradient = type not in LOSSES and find_component(vnode, type).stops_gradient
         self._frozen, self._packed = frozen, packed
         self._stash = 0 if frozen else stash
@@ -100,6 +105,20 @@ class Component(InferenceComponent):
     def params(self) -> Mapping[str, Tensor]:
         """The trainable parameters, in torch's order, which is also that of the gradients."""
         return {} if self._frozen else self._params
+
+    @property
+    def bound(self) -> float:
+        """An upper bound on the parameter gradients of this thread's last backward pass.
+
+        Infinity or NaN if they must all be inspected.
+        """
+        return getattr(self._last, "bound", math.inf)
+
+    @property
+    def needs_order(self) -> bool:
+        """Whether a forward pass updates running statistics, or swaps in stashed weights."""
+        updates = bool(self._buffers.own) and not (self._frozen or self._buffers.spread)
+        return updates or self._stash > 0
 
     @property
     def holds(self) -> bool:
@@ -165,6 +184,7 @@ class Component(InferenceComponent):
         params = self._older[-age] if older else self.params
         aged = self._using_stashed(params) if older else nullcontext()
         with (
+            _ALONE if self.draws or self._buffers.own else nullcontext(),
             torch.enable_grad(),
             self.translating_errors(inputs),
             self._seeded(draw),
@@ -216,7 +236,7 @@ class Component(InferenceComponent):
         if targets:
             with self._memory():
                 found = list(torch.autograd.grad(output, targets, total.to(self.device)))
-        self.bound = self._bound(done, total)
+        self._last.bound = self._bound(done, total)
         del self._passes[key]
         rest = iter([contiguous_on_cpu(tensor) for tensor in found])
         inputs = [next(rest) if leaf.requires_grad else None for leaf in done.leaves]

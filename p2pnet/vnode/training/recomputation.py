@@ -14,6 +14,7 @@ Networks that are not packed keep all activations.
 
 from __future__ import annotations
 
+import threading
 from collections import Counter
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
@@ -55,17 +56,20 @@ class _Pack:
 
 
 class Recomputation:
-    """Orders the forward passes of a runner's stages. Used in the compute thread.
+    """Orders the forward passes of a runner's stages. Workers may run different packs at once.
 
     Attributes:
         spare_bytes: the memory beyond the network's reservation that later packs may fill. Any
             thread may set it.
+        workers: how many packs of a stage have their checkpoints reserved.
         held_bytes: how much of it is in use.
         recomputed: how many forward passes of segments were repeated so far.
     """
 
     def __init__(self, graph: CompiledGraph) -> None:
         self.spare_bytes = self.held_bytes = self.recomputed = 0
+        self.workers = 1
+        self._lock = threading.RLock()  # for the packs and the counters
         self._graph = graph
         self._segments: dict[tuple[str, ...], list[_Segment]] = {}  # by a stage's nodes
         self._packs: dict[tuple[str, int, int], _Pack] = {}  # by first node, step and micro-batch
@@ -78,13 +82,19 @@ class Recomputation:
         if not self._graph.max_length:
             return _run(run.ops, {}, outside, compute, keep=True)
         stage, pack = run.ops[0].node, _Pack(outside)
-        self._forget((stage, step, micro_batch))
-        others = sum(key[0] == stage for key in self._packs)
-        self._in_flight[stage] = max(self._in_flight[stage], others + 1)
-        values = self._forward(run, pack, compute, is_oldest=not others)
-        if run.shape.learns:
-            self._packs[stage, step, micro_batch] = pack
-            self.held_bytes += pack.size_bytes
+        key = stage, step, micro_batch
+        with self._lock:
+            self._forget(key)
+            others = sum(other[0] == stage for other in self._packs)
+            self._in_flight[stage] = max(self._in_flight[stage], others + 1)
+            self._packs[key] = pack
+        try:
+            values = self._forward(run, pack, compute, is_oldest=others < self.workers)
+        except BaseException:
+            self._forget(key)
+            raise
+        if not run.shape.learns:
+            self._forget(key)
         return values
 
     def backward(
@@ -99,7 +109,6 @@ class Recomputation:
         try:
             if pack.is_dropped:
                 self._forward(run, pack, compute, is_oldest=True)
-                self.held_bytes += pack.size_bytes
                 self.recomputed += len(segments)
             for index, segment in reversed(list(enumerate(segments))):
                 if index in pack.checkpoints:
@@ -115,14 +124,17 @@ class Recomputation:
             self._forget(key)
 
     def _forget(self, key: tuple[str, int, int]) -> None:
-        if (pack := self._packs.pop(key, None)) is not None:
-            self.held_bytes -= pack.size_bytes
+        with self._lock:
+            if (pack := self._packs.pop(key, None)) is not None:
+                self.held_bytes -= pack.size_bytes
 
     def _forward(
         self, run: StagePlan, pack: _Pack, compute: Compute, *, is_oldest: bool
     ) -> dict[str, Tensor]:
         segments = self._segments_of(run)
-        kept = self._choose(run, pack, is_oldest=is_oldest)
+        with self._lock:
+            kept = self._choose(run, pack, is_oldest=is_oldest)
+            self.held_bytes += pack.size_bytes
         values: dict[str, Tensor] = {}
         for index, segment in enumerate(segments):
             if index not in kept and not pack.is_dropped:
@@ -157,9 +169,9 @@ class Recomputation:
         return self._segments[run.shape.nodes]
 
 
-def spare_bytes_max(graph: CompiledGraph, vnodes: Sequence[str]) -> int:
+def spare_bytes_max(graph: CompiledGraph, vnodes: Sequence[str], workers: int = 1) -> int:
     """The spare memory with which a host of these VNodes never recomputes."""
-    packs = 1 if len(vnodes) == len(graph.vnodes()) else IN_FLIGHT_MAX
+    packs = workers if len(vnodes) == len(graph.vnodes()) else IN_FLIGHT_MAX
     return packs * activation_bytes(graph, vnodes)
 
 

@@ -9,6 +9,7 @@ autograd. Gradients are held until the step is applied.
 from __future__ import annotations
 
 import math
+import threading
 from collections.abc import Callable, Collection, Mapping, Sequence
 from typing import TYPE_CHECKING, Self
 
@@ -23,6 +24,7 @@ from p2pnet.graph.packed import training_graph
 from p2pnet.graph.stages import stages_of
 from p2pnet.hops.tensors import Array
 from p2pnet.log.jobs import NO_TERMS
+from p2pnet.vnode.executor import in_parallel
 from p2pnet.vnode.inference.runner import InferenceRunner, as_received
 from p2pnet.vnode.quantization import plain
 from p2pnet.vnode.stage_plan import Operation, StagePlan, StagePlanner
@@ -49,7 +51,10 @@ NO_GRADIENTS: Array = np.empty(0, np.float32)  # stands in for the gradients of 
 
 
 class StageRunner(InferenceRunner):
-    """Runs one network's VNodes on this host, in one term. Used in the compute thread.
+    """Runs one network's VNodes on this host, in one term. Used by the compute workers.
+
+    `do_forward` and `do_backward` of different micro-batches may run at once, unless it
+    `needs_order`: gradients are added in micro-batch order, whichever pass ends first.
 
     It starts empty; `do_make` creates components. Its `stages` are those of `training_graph`.
     """
@@ -74,12 +79,23 @@ class StageRunner(InferenceRunner):
         self.terms = NO_TERMS  # the learning rate and schedule
         self.stopped = False  # the term has ended: a pass in progress gives up
         self.recomputation = Recomputation(graph)
+        self._summing = {vnode: threading.Lock() for vnode in self.vnodes}  # guards held gradients
         self._again = 0  # the last step that was recomputed
         self._partly_applied = False  # a step failed after it was applied to some VNodes
         self._held: dict[int, dict[str, HeldGradients]] = {}
         self._micro_batches: dict[int, int] = {}  # by step, in a packed network
         self._weights: dict[tuple[int, int, int], float] = {}  # of micro-batches in progress
         self._subgraph_plans: dict[str, StagePlan] = {}  # plans of subgraphs trained alone
+
+    @property
+    def workers(self) -> int:
+        """How many workers may compute for it at once; `SpareMemory` sets it."""
+        return self.recomputation.workers
+
+    @property
+    def needs_order(self) -> bool:
+        """Whether its passes must run one at a time."""
+        return any(component.needs_order for component in self._components.values())
 
     def beside(self, vnode: str, step: int) -> Self:
         """Returns a runner that shares a VNode's component, to recompute a step without effects."""
@@ -304,14 +320,15 @@ class StageRunner(InferenceRunner):
                 else:
                     leaving[op.node, slot] = seen
             if params:
-                held = self._holding(step, op.vnode)
                 others = [*gradients_in, *(tensor for tensor in found if tensor is not None)]
-                held.add(micro_batch, op.entry, params, others)
-                held.bound += component.bound
-                if held.complete:
-                    check_held(component, held, step)
-                if op.vnode in self.shared:
-                    self._share(step, op.vnode, held)
+                with self._summing[op.vnode]:
+                    held = self._holding(step, op.vnode)
+                    held.add(micro_batch, op.entry, params, others)
+                    held.bound += component.bound
+                    if held.complete:
+                        check_held(component, held, step)
+                    if op.vnode in self.shared:
+                        self._share(step, op.vnode, held)
         wanted = run.shape.gradients_out
         for edge in wanted:
             check_finite(leaving[edge.node, edge.slot], f"the gradient of {edge.node}", step)
@@ -418,8 +435,8 @@ class StageRunner(InferenceRunner):
                 vnode in by_vnode and by_vnode[vnode].complete
             ):
                 raise LocalError(f"{vnode} holds no gradients for step {step}")
-        self._partly_applied = True  # until all VNodes have applied it
-        for vnode in self.vnodes:
+
+        def apply(vnode: str) -> None:
             held = by_vnode.get(vnode) or HeldGradients()
             self._components[vnode].apply(
                 held.total,
@@ -429,6 +446,10 @@ class StageRunner(InferenceRunner):
                 terms=self.terms,
                 step=step,
             )
+
+        self._partly_applied = True  # until all VNodes have applied it
+        largest_first = sorted(self.vnodes, key=lambda vnode: -self.graph.node(vnode).param_bytes)
+        in_parallel(apply, largest_first, self.workers)
         self._partly_applied = False
         self._held.pop(step, None)
         self._micro_batches.pop(step, None)

@@ -21,8 +21,9 @@ kept than the pipeline needs (1F1B: Narayanan et al., "PipeDream", SOSP 2019).
 A step may instead train single subgraphs (`PartsArrived`). All stages skip it together, once the
 subgraphs on this host are computed.
 
-The shell runs `Run...` effects one at a time, in order, returns each result as a `...Done` event,
-and answers a message with a refusal if its effects include a `Refuse`.
+The shell runs `Run...` effects in order, returns each result as a `...Done` event, and answers a
+message with a refusal if its effects include a `Refuse`. Consecutive passes may run at once, but
+the results of each stage, shard and direction must come in order.
 """
 
 from __future__ import annotations
@@ -40,8 +41,8 @@ AHEAD_STEPS_MAX = 2  # messages are accepted up to this far beyond the present s
 QUEUE_MAX = 8  # waiting micro-batches per edge
 IN_FLIGHT_MAX = 8  # forward passes per stage that wait for their backward pass
 UNSENT_MAX = 4  # forward passes per stage with undelivered outputs; `ahead` if that is more
-# Computations given to the shell at a time: one runs and one is next. Stages that run on external
-# systems do not count, so that local work never waits for them.
+# Computations given to the shell at a time: one runs and one is next, or one for each worker.
+# Stages that run on external systems do not count, so that local work never waits for them.
 RUNNING_MAX = 2
 
 
@@ -54,6 +55,7 @@ class StepCore:
         applied_step, reported_step, decided_step: the last step that was applied, reported, and
             known to be decided.
         failed: why training has stopped until the next term, or "".
+        workers: how many passes the shell runs at once; the shell may change it.
     """
 
     def __init__(
@@ -74,6 +76,7 @@ class StepCore:
         self.reported_step = base_step
         self.decided_step = base_step
         self.failed = ""
+        self.workers = 1
         self._name = name
         self._applying = False
         self._running = 0
@@ -169,7 +172,7 @@ class StepCore:
             assert not works or self.reported_step <= since + 1 + pace.staleness
             assert not self._applying or self.decided_step > self.applied_step
         assert self.applied_step <= self.reported_step
-        assert 0 <= self._running <= RUNNING_MAX
+        assert 0 <= self._running <= max(RUNNING_MAX, self.workers)
         applied = self.applied_step * self._pipeline.stride
         for state in self._pipeline:
             assert applied <= state.backwarded <= state.turned <= state.forwarded <= state.begun
@@ -421,7 +424,7 @@ class StepCore:
     def _advance(self) -> list[m.Effect]:
         """The computations that may start now."""
         effects: list[m.Effect] = []
-        while not self.failed and self._running < RUNNING_MAX:
+        while not self.failed and self._running < max(RUNNING_MAX, self.workers):
             effect = self._next_apply() or self._next_parts()
             effect = effect or self._next_backward() or self._next_forward()
             if effect is None:
@@ -482,10 +485,11 @@ class StepCore:
         return None
 
     def _awaits_own_backward(self, state: ShardProgress) -> bool:
-        """Whether a packed network's last stage would hold the activations of a second pack."""
+        """Whether a packed network's last stage would hold more packs than there are workers."""
         if self.pace.micro_batches or state.stage.outputs:
             return False
-        return any(line.begun > line.turned for line in self._pipeline if not line.stage.outputs)
+        waiting = (line.begun - line.turned for line in self._pipeline if not line.stage.outputs)
+        return sum(waiting) >= self.workers
 
     @property
     def _in_flight_max(self) -> int:

@@ -1,6 +1,6 @@
 """Runs the training steps of one network's VNodes on this host.
 
-This is the shell of `StepCore`: it computes on the compute thread, sends messages, and feeds
+This is the shell of `StepCore`: it computes on the compute workers, sends messages, and feeds
 results back. Components are created, or their states fetched, at first use.
 """
 
@@ -12,7 +12,8 @@ import time
 from collections.abc import Callable, Collection, Coroutine, Iterable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, replace
-from typing import Any
+from functools import partial
+from typing import Any, TypeVar
 
 from p2pnet.base.driver import TaskSet
 from p2pnet.errors import LocalError, MalformedError, P2PNetError, RefusedError, ResourceError
@@ -36,6 +37,8 @@ from p2pnet.vnode.training.step import StepCore
 from p2pnet.vnode.training.step_sender import StepSender
 
 logger = logging.getLogger(__name__)
+
+T = TypeVar("T")
 
 SAVE_TIMEOUT_S = 20.0  # plus a slow step, which may be computed first
 ROOM_S = 3.0  # how long a message waits for a free queue before its sender is told to retry
@@ -108,6 +111,7 @@ class TrainingVNodes(LoadedVNodes):
         self._input_grads = InputGradients(tuple(net.graph.inputs))
         self._input_grads.set_stages([self._hosted.stages[index] for index in shards[0]])
         self._closed = False
+        self._batch_samples = 0  # of the last forward pass
         self._computing = 0  # effects in progress
         self._sends = TaskSet(f"messages of network {net.graph.name}")
         self._loop = asyncio.get_running_loop()
@@ -342,7 +346,7 @@ class TrainingVNodes(LoadedVNodes):
         }
 
     def _computed(self, step: int, vnode: str, sums: Mapping[Span, Array]) -> None:
-        """Called in the compute thread."""
+        """Called by a compute worker."""
         assert self._all_reduce is not None
         self._loop.call_soon_threadsafe(
             self._all_reduce.computed, self._hosted.repeats, step, vnode, sums
@@ -355,26 +359,52 @@ class TrainingVNodes(LoadedVNodes):
     # Effects
 
     async def _work(self, effects: asyncio.Queue[Work]) -> None:
+        """Performs effects in order; consecutive passes overlap if there are several workers."""
+        passes: dict[object, asyncio.Event] = {}  # the end of each stage's, shard's and kind's last
         while True:
             effect = await effects.get()
-            began_ns, problem = time.time_ns(), ""
-            self._computing += 1
+            overlaps = self._core.workers > 1 and effects is self._effects
+            if overlaps and isinstance(effect, m.RunForward | m.RunBackward):
+                shard = self.net.shard(effect.micro_batch, effect.micro_batches)
+                line, ended = (effect.stage, shard, type(effect)), asyncio.Event()
+                self._tasks.spawn(self._perform(effect, passes.get(line), ended))
+                passes[line] = ended
+                continue
+            while passes:
+                await passes.popitem()[1].wait()
+            await self._perform(effect)
+
+    async def _perform(
+        self, effect: Work, after: asyncio.Event | None = None, ended: asyncio.Event | None = None
+    ) -> None:
+        """Computes an effect. The core gets its result once `after` is set; then `ended` is set."""
+        began_ns, problem = time.time_ns(), ""
+        self._computing += 1
+        try:
             try:
-                await self._compute(effect)
-            except P2PNetError as error:
-                problem = str(error)
-                self._reporter.state_lost |= getattr(error, "code", 0) == STATE_LOST
-                bad_input = isinstance(error, MalformedError)
-                no_memory = self._made and isinstance(error, ResourceError)
-                self._failed(effect, problem, bad_input=bad_input, repeatable=no_memory)
-            except Exception as error:  # from torch, probably; the step has failed in any case
-                problem = f"{type(error).__name__}: {error}"
-                logger.exception("network %s failed here", self.net.graph.name)
-                self._failed(effect, problem, bad_input=False, repeatable=True)
-            self._computing -= 1
-            self._progressed()
-            if isinstance(effect, m.RunForward | m.RunBackward | m.RunApply):
-                self._sender.computed(effect, self._hosted.stages, began_ns, problem)
+                result = await self._compute(effect)
+            finally:
+                if after is not None and not self._closed:
+                    await after.wait()
+            if result is not None and not (after and self._core.failed):
+                self.feed(result)
+        except P2PNetError as error:
+            problem = str(error)
+            self._reporter.state_lost |= getattr(error, "code", 0) == STATE_LOST
+            bad_input = isinstance(error, MalformedError)
+            no_memory = self._made and isinstance(error, ResourceError)
+            self._failed(effect, problem, bad_input=bad_input, repeatable=no_memory)
+        except Exception as error:  # from torch, probably; the step has failed in any case
+            problem = f"{type(error).__name__}: {error}"
+            logger.exception("network %s failed here", self.net.graph.name)
+            self._failed(effect, problem, bad_input=False, repeatable=True)
+        finally:
+            if ended is not None:
+                ended.set()
+        self._computing -= 1
+        self._progressed()
+        if isinstance(effect, m.RunForward | m.RunBackward | m.RunApply):
+            self._sender.computed(effect, self._hosted.stages, began_ns, problem)
 
     def _failed(self, effect: Work, reason: str, *, bad_input: bool, repeatable: bool) -> None:
         reason, vnode = clip(reason), self.vnodes[0]
@@ -391,10 +421,12 @@ class TrainingVNodes(LoadedVNodes):
         report = self._reporter.report_trouble
         self._post(report(step, vnode, reason, sender, repeatable, bad_input=bad_input))
 
-    async def _compute(self, effect: Work) -> None:
-        run, hosted = self._context.compute.run, self._hosted
+    async def _compute(self, effect: Work) -> m.Event | None:
+        """Returns the result for the core, if there is one."""
+        hosted = self._hosted
+        run = partial(self._context.compute.run_for, hosted)
         if self._context.compute.paused and not isinstance(effect, m.RunApply | m.RunSave):
-            return  # other hosts repeat the step; decided steps are still saved for them
+            return None  # other hosts repeat the step; decided steps are still saved for them
         if not isinstance(effect, m.RunRestart):
             await self.ready()
         match effect:
@@ -403,32 +435,30 @@ class TrainingVNodes(LoadedVNodes):
                 if stage in self._elsewhere:
                     outputs = await self.elsewhere.forward(*at, [*map(m.array_of, inputs)])
                 else:
-                    sizes = batch_samples, count
-                    with self.spare_memory.lent_to(hosted):
-                        outputs, metrics = await run(hosted.do_forward, *at, inputs, *sizes)
-                self.feed(m.ForwardDone(*at, outputs, metrics, attempt, micro_batches=count))
+                    self._batch_samples, sizes = batch_samples, (batch_samples, count)
+                    outputs, metrics = await self._pass(hosted.do_forward, *at, inputs, *sizes)
+                return m.ForwardDone(*at, outputs, metrics, attempt, micro_batches=count)
             case m.RunBackward(stage, step, micro_batch, gradients, attempt):
                 at = stage, step, micro_batch
                 found: tuple[object, ...]
                 if stage in self._elsewhere:
                     found = await self.elsewhere.backward(*at, [*map(m.array_of, gradients)])
                 else:
-                    with self.spare_memory.lent_to(hosted):
-                        found = await run(hosted.do_backward, *at, gradients)
+                    found = await self._pass(hosted.do_backward, *at, gradients)
                 await self._reach_backward(hosted.stages[stage].nodes, step)
-                self.feed(m.BackwardDone(*at, found, attempt, micro_batches=effect.micro_batches))
+                return m.BackwardDone(*at, found, attempt, micro_batches=effect.micro_batches)
             case m.RunRestart(shards, from_step):
                 repeats = self.net.assignment.repeats
                 await run(hosted.do_restart, shards, from_step, self._shards_here(), repeats)
             case HoldSums(step, number, totals):
                 await run(hosted.do_hold, step, totals)
-                self.feed(m.AllReduceDone(step, number))
+                return m.AllReduceDone(step, number)
             case m.RunParts(step, payload):
                 parts = m.batches_of(payload)
                 self._input_grads.put_parts(step, await run(hosted.do_parts, step, parts))
                 nodes = (node for part, _ in parts for node in part.nodes)
                 await self._reach_backward(dict.fromkeys(map(self.net.graph.home, nodes)), step)
-                self.feed(m.PartsDone(step))
+                return m.PartsDone(step)
             case m.RunApply(step, norm):
                 await run(hosted.do_apply, step, norm)
                 self._context.compute.steps += 1
@@ -436,10 +466,17 @@ class TrainingVNodes(LoadedVNodes):
                     self._all_reduce.applied(step)
                 if self._statements is not None:
                     self._statements.forget(step)
-                self.feed(m.ApplyDone(step))
+                return m.ApplyDone(step)
             case m.RunSave(step):
                 states = await run(hosted.do_save, step, self._saved.wanted(step))
                 self._saved.put(step, states)
+        return None
+
+    async def _pass(self, fn: Callable[..., T], *args: Any) -> T:
+        """Runs a forward or backward pass, beside as many others as the memory allows."""
+        with self.spare_memory.lent_to(self._hosted, self._batch_samples) as workers:
+            self._core.workers = workers
+            return await self._context.compute.run_for(self._hosted, fn, *args, width=workers)
 
     async def _reach_backward(self, vnodes: Iterable[str], step: int) -> None:
         for vnode in vnodes:

@@ -8,6 +8,7 @@ splits vectors across registers, and never reorders or fuses floating-point oper
 from __future__ import annotations
 
 import math
+import threading
 from collections.abc import Callable, Hashable, Iterator, Sequence
 from dataclasses import dataclass
 from functools import cache, lru_cache, partialmethod
@@ -21,6 +22,7 @@ F16, F32 = ir.HalfType(), ir.FloatType()
 _NAMES = {I8: "i8", I16: "i16", I32: "i32", I64: "i64", F16: "f16", F32: "f32"}
 _ADDRESS = ir.PointerType()
 _KERNELS_MAX = 64  # compiled kernels that are cached
+_COMPILING = threading.RLock()  # compute workers share LLVM's context
 
 
 @dataclass(frozen=True, slots=True)
@@ -378,7 +380,8 @@ class Kernel:
 
 def compiled(write: Callable[..., None], *settings: Hashable) -> Kernel:
     """Traces `write` with a `Code` and the settings, and compiles it; results are cached."""
-    return _compiled(this_cpu(), write, *settings)
+    with _COMPILING:
+        return _compiled(this_cpu(), write, *settings)
 
 
 @lru_cache(_KERNELS_MAX)
