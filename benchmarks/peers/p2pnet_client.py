@@ -163,6 +163,11 @@ class _Peer:
         )
         return {"decided_s": decided}
 
+    def trained(self, name: str) -> dict[str, Any]:
+        """Returns a network's digest, and its number of micro-batches."""
+        network = self._networks[name]
+        return {"digest": network.digest(), "micro_batches": network.graph.micro_batches}
+
     def train_in_rounds(self, name: str, samples: int, steps: int) -> dict[str, Any]:
         """Trains in rounds on a text; returns when each round was committed."""
         decided: list[float] = []

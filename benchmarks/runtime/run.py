@@ -14,6 +14,7 @@ from benchmarks.outcomes import Outcomes
 from benchmarks.runtime import (
     bulk,
     chats,
+    cores,
     data_parallel,
     delays,
     depth,
@@ -42,6 +43,7 @@ ROWS: dict[str, tuple[str, Measure]] = {
     "bulk": ("A large tensor", bulk.measure),
     "experts": ("Eight experts on one host", experts.measure),
     "gateway": ("hivemind's client, a gateway and hivemind's server", gateway.measure),
+    "cores": ("Training on all cores of one node", cores.measure),
     "pipeline": ("A pipeline of four nodes", pipeline.measure),
     "copies": ("Data parallelism on two nodes", data_parallel.measure),
     "checks": ("The cost of verification", verification.measure),
