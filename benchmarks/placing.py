@@ -32,6 +32,7 @@ class Placed:
     again_far_s: float  # the same after losing one PNode
     moved: int  # VNodes moved after that loss
     step_s: float  # forecast, with coordinates
+    forecast_s: float  # CPU time to compute that forecast
 
 
 def place_all(sizes: Sequence[tuple[int, int]]) -> list[Placed]:
@@ -57,7 +58,8 @@ def _measure(vnodes: int, pnodes: int) -> Placed:
     again_s, after = _median_s(again), again()
     moved = sum(before[vnode] != after[vnode] for vnode in before)
     step_s = predict(graph, far, before, batch_size=_BATCH).step_s
-    return Placed(vnodes, pnodes, place_s, place_far_s, again_s, moved, step_s)
+    forecast_s = _median_s(lambda: predict(graph, far, before, batch_size=_BATCH))
+    return Placed(vnodes, pnodes, place_s, place_far_s, again_s, moved, step_s, forecast_s)
 
 
 def _median_s(work: Callable[[], object]) -> float:

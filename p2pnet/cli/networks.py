@@ -87,9 +87,8 @@ def submit(spec: Path, access: AccessLists, common: CommonOptions, **options: An
     SPEC is a YAML file, or `digits`, which comes with p2pnet. The network is signed with the key
     `owner` in --data-dir. In a community only governors submit, and its charter decides access.
 
-    Unless the spec sets them, `micro_batches` is chosen to pipeline a network that spans several
-    machines if that is faster, and `batch_max` is lowered to 32 or less if 1024 does not fit in
-    memory.
+    Unless the spec sets them, `micro_batches` is chosen so that several cores, or a pipeline of
+    machines, share a step, and `batch_max` is lowered to 32 or less if 1024 does not fit in memory.
 
     JSON: {"network_id", "name", "vnodes", "orchestrator", "micro_batches", "batch_max"}.
     """

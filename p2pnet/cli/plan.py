@@ -66,6 +66,8 @@ def plan(
         slowest_edge: {"from", "to", "ms"} or null;
         pipelined: {"micro_batches", "step_ms"} if pipelining saves 20 %, else null
     micro_batches, batch_max: as `submit` would choose them, unless the spec does
+    workers: {"used", "offered", "advice"}: how many compute workers of its largest host
+        a step keeps busy; advice: how to use more, or ""; null if it is not trainable
     copies: predictions for 1, 2, 4, ... replicas, up to the number of shards:
         {"copies", "step_ms", "exchange_ms", "samples_per_s"};
         exchange_ms: the all-reduce's share of the step
@@ -144,6 +146,8 @@ def _adapter_text(found: dict[str, Any]) -> Iterator[str]:
 
     yield f"{found['name']} fits{'' if found['imported'] else ', once the model is imported'}."
     yield from _training_text(found) if "training" in found else _text(found)
+    if "training" in found:
+        yield from _workers_text(found)
     if epoch := found.get("epoch"):
         yield (
             f"An epoch of {_samples(epoch['samples'])} ({epoch['tokens']:,} tokens) takes about "
@@ -178,6 +182,13 @@ def _training_text(found: dict[str, Any]) -> Iterator[str]:
         f"{_samples(found['batch_size'])} of {training['sample_tokens']:,} tokens takes "
         f"{format_duration(training['step_s'])}."
     )
+
+
+def _workers_text(found: dict[str, Any]) -> Iterator[str]:
+    workers = found.get("workers")  # older nodes do not report this
+    if workers and workers["offered"] > 1:
+        advice = f": {workers['advice']}" if workers["advice"] else ""
+        yield f"A step uses {workers['used']} of a host's {workers['offered']} cores{advice}."
 
 
 def _samples(count: int) -> str:
@@ -231,6 +242,7 @@ def _text(found: dict[str, Any]) -> Iterator[str]:
                 f"With `micro_batches: {better['micro_batches']}` in its spec: about "
                 f"{better['step_ms']:.0f} ms."
             )
+    yield from _workers_text(found)
     for row in found.get("copies", ())[1:]:
         yield (
             f"With {row['copies']} replicas of each VNode: about {row['step_ms']:.0f} ms "

@@ -42,7 +42,8 @@ def members(common: CommonOptions) -> None:
     \b
     In capabilities:
     cpus, memory_bytes, memory_used_bytes, arch, devices, device, threads, hosting
-    matmul_gflops: 0 until measured
+    workers: micro-batches that it trains at a time; 0 for old versions, which train one
+    matmul_gflops: of one worker; 0 until measured
     neighbours: "hivemind" if it has a gateway
     serving: ids of the networks that it serves, see `p2pnet serve`
     reach: direct, or relayed through the members in relays
@@ -67,7 +68,7 @@ def _members_text(rows: list[dict[str, Any]]) -> Iterator[str]:
     for row, name in zip(rows, names, strict=True):
         capabilities = row["capabilities"]
         gflops = capabilities["matmul_gflops"]
-        speed = f"{gflops:.0f} GFLOP/s" if gflops else ""
+        speed = f"{gflops * max(1, capabilities['workers']):.0f} GFLOP/s" if gflops else ""
         cpus, memory = f"{capabilities['cpus']:g}", format_size(capabilities["memory_bytes"])
         addr = row["addrs"][0] if row["addrs"] else ""
         state = "paused" if row["state"] == "alive" and capabilities["paused"] else row["state"]

@@ -68,6 +68,7 @@ class Capabilities:
         community: the id of the community that it claims to have joined; "" if none.
         charter_version: the newest version of that community's charter that it claims to know.
         user: shows its user's key; see `p2pnet.records.member_keys`.
+        workers: its compute workers; 0 from old versions, which have one.
         name: the machine's name, which is only its own claim.
     """
 
@@ -101,6 +102,7 @@ class Capabilities:
     community: str = field(default="", repr=False)
     charter_version: int = field(default=0, repr=False)
     user: bytes = field(default=b"", repr=False)
+    workers: int = field(default=0, repr=False)
     name: str = field(default="", repr=False)
 
 

@@ -53,6 +53,7 @@ class MemberView:
     packs: bool = field(default=True, repr=False)  # its version supports packed networks
     credentials: tuple[bytes, ...] = field(default=(), repr=False)  # for `Community.may_compute`
     community: str = field(default="", repr=False)  # that it claims to have joined; only a hint
+    workers: int = field(default=1, repr=False)  # compute workers, each with `gflops`
 
     @property
     def memory_free_bytes(self) -> int:

@@ -70,8 +70,10 @@ async def detect_resources(config: NodeConfig) -> tuple[Capabilities, Device]:
     usable_bytes, why = usable_memory(device, found.memory_bytes)
     if config.memory_bytes is not None and usable_bytes < config.memory_bytes:
         log.warning("contributing only %s of memory: %s", format_size(usable_bytes), why)
+    cores = math.floor(min(found.cpus, usable_cpus()))
     return replace(
         found,
+        workers=max(1, cores // config.threads) if device.name == CPU else 1,
         memory_bytes=usable_bytes,
         matmul_gflops=device.gflops,
         device=device.title,

@@ -28,7 +28,8 @@ def member_json(row: control_pb2.MemberRow) -> dict[str, Any]:
     authorities = authorities_of(offered.credentials, record.peer_id, wall_ms())
     capabilities = (
         "cpus memory_bytes memory_used_bytes arch devices device threads matmul_gflops hosting "
-        "neighbours serving reach relays paused up_bytes_per_s down_bytes_per_s near_bytes_per_s"
+        "neighbours serving reach relays paused up_bytes_per_s down_bytes_per_s near_bytes_per_s "
+        "workers"
     )
     return {
         "peer_id": record.peer_id,

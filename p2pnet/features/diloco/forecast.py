@@ -13,6 +13,8 @@ from p2pnet.orchestrator.placement.cost_model import (
     UNMEASURED_BYTES_PER_S,
     HostView,
     compute_ns,
+    micro_batches_of,
+    speedup,
     work_of,
 )
 from p2pnet.orchestrator.placement.packed_report import trains_alone
@@ -26,18 +28,21 @@ def forecast(
     """The value of `rounds` in `p2pnet plan --json`; None if no peer has enough memory.
 
     Args:
-        step_s: the measured step time on `me`; 0 uses the cost model's estimate.
+        step_s: the step time measured on one worker of `me`; 0 uses the cost model's estimate.
     """
     work = [work_of(graph, vnode, batch_size) for vnode in graph.vnodes()]
+    parts = micro_batches_of(graph, batch_size)
+    one_worker_s = {h.peer_id: sum(compute_ns(flops, h) for flops in work) / 1e9 for h in hosts}
     took_s = {
-        host.peer_id: sum(compute_ns(flops, host) for flops in work) / 1e9
+        host.peer_id: one_worker_s[host.peer_id] / speedup(host, parts)
         for host in hosts
         if trains_alone(graph, host) or host.peer_id == me
     }
     if not took_s:
         return None
     here_s = took_s.get(me, min(took_s.values()))
-    scale = step_s / here_s if step_s else 1.0  # assume the same model error on all hosts
+    # Assume the same model error on all hosts.
+    scale = step_s / one_worker_s.get(me, min(map(one_worker_s.__getitem__, took_s))) or 1.0
     speeds = {peer: batch_size / (seconds * scale) for peer, seconds in took_s.items()}
     shares: Mapping[str, float]
     if graph.max_length:  # the batch size is that of a peer of median speed

@@ -10,7 +10,7 @@ from __future__ import annotations
 import math
 from collections import Counter
 from collections.abc import Iterable, Mapping, Sequence
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from itertools import pairwise
 
 from p2pnet.gossip.vivaldi import Coordinate
@@ -77,6 +77,7 @@ class HostView:
     memory_bytes: int = 0  # its memory limit
     machine: str = ""  # hosts on one machine share its CPUs; "" if unknown
     shared: frozenset[str] = frozenset()  # VNodes whose frozen weights it has for another network
+    workers: int = field(default=1, repr=False)  # micro-batches at a time, each at `gflops`
 
 
 @dataclass(frozen=True, slots=True)
@@ -91,10 +92,27 @@ USUAL_SAMPLES = Samples()
 
 
 def speed_of(host: HostView) -> float:
-    """Speed in GFLOP/s (FLOPs per nanosecond)."""
-    gflops = host.gflops if host.gflops > 0 else GFLOPS_PER_CPU * host.cpus
+    """One worker's speed in GFLOP/s (FLOPs per nanosecond)."""
+    gflops = host.gflops if host.gflops > 0 else GFLOPS_PER_CPU * host.cpus / host.workers
     # With the arguments in this order, a NaN from a peer becomes the minimum.
     return max(GFLOPS_MIN, min(gflops, GFLOPS_MAX))
+
+
+def waves(host: HostView, parts: int) -> int:
+    """How many of `parts` micro-batches the host's busiest worker computes."""
+    return -(-parts // host.workers)
+
+
+def speedup(host: HostView, parts: int) -> float:
+    """How much faster than one of its workers a host computes `parts` micro-batches."""
+    return parts / waves(host, parts)
+
+
+def micro_batches_of(graph: CompiledGraph, batch_size: int, stated: int = 0) -> int:
+    """The number of micro-batches in a step; `stated` overrides the graph's setting."""
+    if graph.max_length:
+        return -(-batch_size // min(PACK_TOKENS, graph.max_length))
+    return max(1, min(stated or graph.micro_batches, batch_size))
 
 
 def work_of(graph: CompiledGraph, vnode: str, batch_size: int) -> int:
@@ -160,7 +178,7 @@ def sources_of(graph: CompiledGraph, vnode: str) -> tuple[str, ...]:
 
 
 def slowed(loads: Iterable[tuple[HostView, int]]) -> int:
-    """The time of the slowest machine, when its single-threaded hosts share its CPUs."""
+    """The time of the slowest machine, when the workers of its hosts share its CPUs."""
     total, cpus = Counter[str](), Counter[str]()
     for host, load in loads:
         if load:
@@ -272,7 +290,7 @@ def _apart_ns(here: _Place, there: _Place) -> int:
 # to each host that needs it, and costs nothing within a host.
 #
 # With micro-batches, that is the latency of the first. The others follow at the pace of the busiest
-# host or link (Huang et al., "GPipe", 2019).
+# host or link (Huang et al., "GPipe", 2019). A host computes as many at a time as it has workers.
 
 
 @dataclass(frozen=True, slots=True)
@@ -343,9 +361,7 @@ class Forecast:
         self.distances = Distances(hosts)
         self.index = self.distances.index
         self.counted = Counter((current or {}).values())
-        self.parts = max(1, min(micro_batches or graph.micro_batches, batch_size))
-        if graph.max_length:
-            self.parts = -(-batch_size // min(PACK_TOKENS, graph.max_length))
+        self.parts = micro_batches_of(graph, batch_size, micro_batches)
         self.sources = {vnode: sources_of(graph, vnode) for vnode in self.vnodes}
         tokens = next(iter(graph.inputs.values())).shape[0] if for_token else 1
         self.work = {vnode: work_of(graph, vnode, batch_size) // tokens for vnode in self.vnodes}
@@ -367,12 +383,18 @@ class Forecast:
         for vnode in path:
             on_path[assignments[vnode]] += step.spent[vnode]
         slowest = max(sorted(on_path), key=lambda peer_id: on_path[peer_id])
-        busy = {p: before + self.parts * step.load[p] for p, before in step.load_before.items()}
+        used = {peer: self.hosts[self.index[peer]] for peer in step.load}
+        turns = {peer: waves(host, self.parts) for peer, host in used.items()}
+        busy = {p: before + turns[p] * step.load[p] for p, before in step.load_before.items()}
         busiest = max(sorted(busy), key=lambda peer_id: busy[peer_id])
-        loads = ((self.hosts[self.index[peer]], ns) for peer, ns in step.load.items())
-        pace_ns = max(*step.load.values(), *step.link_load.values(), slowed(loads), 0)
+        first_wave = min(self.parts, max(host.workers for host in used.values()))
+        rest_ns = max(
+            *((turns[peer] - 1) * ns for peer, ns in step.load.items()),
+            (self.parts - 1) * max(step.link_load.values(), default=0),
+            (self.parts - first_wave) * slowed((used[p], ns) for p, ns in step.load.items()),
+        )
         return Prediction(
-            (step.done_at[path[-1]] + (self.parts - 1) * pace_ns) / 1e9,
+            (step.done_at[path[-1]] + rest_ns) / 1e9,
             path,
             slowest,
             on_path[slowest] / 1e9,

@@ -24,6 +24,7 @@ from p2pnet.orchestrator.placement.cost_model import (
     HostView,
     reaches,
     speed_of,
+    speedup,
     usual_batch,
 )
 from p2pnet.orchestrator.placement.host_memory import (
@@ -156,8 +157,8 @@ class _Search:
             turns = [(turn, at) for at, (turn, _) in enumerate(turns)]
         # Each host's step time if it ran everything, with a tie-breaker for similar hosts.
         self._alone = [
-            ((self._busy_ns(at) + added + int(work / speed_of(host))) // _NEGLIGIBLE_NS, turns[at])
-            for at, (host, added) in enumerate(zip(hosts, self._adds_ns, strict=True))
+            ((self._busy_ns(at) + added + int(work / self._speed(at))) // _NEGLIGIBLE_NS, turns[at])
+            for at, added in enumerate(self._adds_ns)
         ]
         for unit in self.units:
             homes = [self.forecast.index.get(current.get(vnode, ""), -1) for vnode in unit.vnodes]
@@ -315,8 +316,12 @@ class _Search:
         host = self._hosts[at]
         return max(0, host.vnodes - self.forecast.counted[host.peer_id]) * OTHERS_NS
 
+    def _speed(self, at: int) -> float:
+        """The speed of all of a host's workers that the network can use."""
+        return speed_of(self._hosts[at]) * speedup(self._hosts[at], self.forecast.parts)
+
     def _seat(self, at: int) -> ChainHost:
-        return ChainHost(at, self._busy_ns(at), speed_of(self._hosts[at]), self._free[at])
+        return ChainHost(at, self._busy_ns(at), self._speed(at), self._free[at])
 
 
 def _tie_breakers(salt: str, hosts: Sequence[HostView]) -> list[tuple[int, int]]:

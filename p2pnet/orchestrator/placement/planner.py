@@ -264,5 +264,5 @@ def hosts_for(graph: CompiledGraph, members: Sequence[MemberView]) -> tuple[list
 def host_view(member: MemberView) -> HostView:
     """Converts a member to the cost model's view."""
     return HostView(
-        *(getattr(member, key.name) for key in fields(HostView) if key.name != "shared")
+        **{key.name: getattr(member, key.name) for key in fields(HostView) if key.name != "shared"}
     )

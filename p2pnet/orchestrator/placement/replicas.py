@@ -24,6 +24,7 @@ from p2pnet.orchestrator.placement.cost_model import (
     gradient_bytes,
     reaches,
     slowed,
+    speedup,
     usual_batch,
     without_vnodes,
 )
@@ -225,8 +226,9 @@ def predict_replicated(
     forecast = Forecast(graph, free, batch_size=size, micro_batches=parts)
     rows_s = [forecast.step(row).step_s for row in all_rows]
     there, first = {host.peer_id: host for host in hosts}, graph.vnodes()[0]
-    loads = (
-        (there[row[first]], int(step_s * 1e9)) for row, step_s in zip(all_rows, rows_s, strict=True)
+    loads = (  # CPU time
+        (host, int(step_s * 1e9 * speedup(host, forecast.parts)))
+        for host, step_s in zip((there[row[first]] for row in all_rows), rows_s, strict=True)
     )
     compute_s = max(*rows_s, slowed(loads) / 1e9)
     exchange_s = 0.0

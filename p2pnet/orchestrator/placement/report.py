@@ -15,9 +15,11 @@ from typing import Any
 from p2pnet.base.units import format_size
 from p2pnet.graph.community_presets import as_verified
 from p2pnet.graph.compiled import CompiledGraph
-from p2pnet.graph.default_split import is_splittable
+from p2pnet.graph.data_parallel import Copies
+from p2pnet.graph.default_split import is_splittable, worthwhile_split
 from p2pnet.graph.draft import OFF, REPLICAS_MAX
-from p2pnet.graph.memory import host_bytes, vnode_bytes
+from p2pnet.graph.memory import IN_FLIGHT_MAX, host_bytes, vnode_bytes
+from p2pnet.graph.packed import PACK_TOKENS
 from p2pnet.hops.peers import MemberView
 from p2pnet.orchestrator.controller_events import MakePlan, Purpose
 from p2pnet.orchestrator.controller_state import primaries
@@ -27,6 +29,7 @@ from p2pnet.orchestrator.placement.cost_model import (
     Prediction,
     Samples,
     compute_ns,
+    micro_batches_of,
     predict,
     speed_of,
     work_of,
@@ -38,9 +41,11 @@ from p2pnet.orchestrator.placement.packed_report import after_import, training_j
 from p2pnet.orchestrator.placement.placer import kernel_warning, place, rejected
 from p2pnet.orchestrator.placement.planner import PlacementPlanner, hosts_for
 from p2pnet.orchestrator.placement.replicas import (
+    full_replicas,
     latencies_ns,
     predict_replicated,
     predict_with_replicas,
+    vnodes_per_host,
 )
 from p2pnet.orchestrator.training.strategy import strategy_for
 from p2pnet.records.community import Community
@@ -71,7 +76,7 @@ def plan_json(
     Args:
         batch_size: the samples per step for the prediction.
         me: the node that would orchestrate the network.
-        step_s: a measured step time on `me`, for the forecast of rounds; 0 if there is none.
+        step_s: a step time measured on one worker of `me`, for the forecast of rounds; or 0.
         hosts: the members that can host it, if more is known of them than their records say.
         base: an adapter's base model, which is placed first.
         samples: of a packed network.
@@ -122,8 +127,12 @@ def plan_json(
         }
         for vnode, (peer_id, *further) in copies.items()
     ]
+    # What decides the network's shape must not depend on the swarm's cores.
+    serial = [replace(host, gflops=speed_of(host), workers=1) for host in hosts]
+    if graph.rounds and not step_s:
+        step_s = predict(graph, serial, placed, batch_size=size).step_s
     rounds = strategy_for(graph).forecast(
-        graph, [*hosts, *volunteers], batch_size=size, step_s=step_s or predicted_s, me=me
+        graph, [*hosts, *volunteers], batch_size=size, step_s=step_s, me=me
     )
     training = {}
     if graph.max_length:
@@ -140,13 +149,38 @@ def plan_json(
         "placements": placements,
         "rejected": out,
         "predicted": _predicted(step, predicted_s, batch_size)
-        | {"pipelined": _pipelined(graph, hosts, placed, step, batch_size, me)},
+        | {"pipelined": _pipelined(graph, serial, placed, batch_size, me)},
+        "workers": _workers(graph, hosts, copies, size),
         "copies": list(_with_copies(graph, hosts, size, batch_size, me)),
         "rounds": rounds,
         "checks": checks_json(as_verified(community, graph)),
         "warnings": _warnings(graph, hosts, placed, size),
         "kernel_warning": kernel_warning(graph, hosts, placed),
     }
+
+
+def _workers(
+    graph: CompiledGraph, hosts: Sequence[HostView], copies: Copies, size: int
+) -> dict[str, Any] | None:
+    """How many workers of the largest host a training step keeps busy, and how to use more."""
+    if not graph.trainable:
+        return None
+    placed_on = vnodes_per_host(copies)
+    offered = max(host.workers for host in hosts if graph.rounds or host.peer_id in placed_on)
+    sharing = min(graph.lanes, full_replicas(copies))
+    used, advice = min(offered, IN_FLIGHT_MAX, -(-micro_batches_of(graph, size) // sharing)), ""
+    if used < min(offered, IN_FLIGHT_MAX):
+        better = worthwhile_split(graph, size)
+        if graph.max_length:
+            tokens = min(PACK_TOKENS, graph.max_length)
+            advice = f"a larger --batch-size uses one for every {tokens:,} tokens"
+        elif not is_splittable(graph):
+            advice = "more `micro_batches` in its spec would use more, but change its results"
+        elif better > graph.micro_batches and not better % graph.lanes:
+            advice = f"write `micro_batches: {better}` in its spec to use more"
+        else:
+            advice = "more `micro_batches` in its spec pay off only with a larger --batch-size"
+    return {"used": used, "offered": offered, "advice": advice}
 
 
 def _too_large_for_rounds(
@@ -207,7 +241,6 @@ def _pipelined(
     graph: CompiledGraph,
     hosts: Sequence[HostView],
     placed: Mapping[str, str],
-    step: Prediction,
     batch_size: int,
     me: str,
 ) -> dict[str, Any] | None:
@@ -218,6 +251,9 @@ def _pipelined(
     parts = PARTS * graph.lanes
     if graph.max_length or not is_splittable(graph) or graph.batch_max % parts:
         return None
+    if graph.micro_batches >= parts:
+        return None
+    step = predict(graph, hosts, placed, batch_size=batch_size)
     if graph.lanes == 1:
         parted, adds_ns = replace(graph, micro_batches=parts), latencies_ns(hosts, me)
         try:
