@@ -5,10 +5,12 @@ Roles add further methods to the same service.
 
 from __future__ import annotations
 
+import asyncio
 import dataclasses
 import functools
 import json
 import math
+import sys
 from collections.abc import AsyncGenerator, Awaitable, Callable, Iterable, Mapping
 from typing import Any
 
@@ -268,16 +270,19 @@ class Control:
 
     async def _figures(self, request: pb.FiguresRequest, caller: Caller) -> pb.FiguresReply:
         events, decided = self.node.events.figures()
-        dht, today = await self.node.on_trio(self._dht_and_today)
+        dht, today, trio_tasks = await self.node.on_trio(self._trio_figures)
         known = {name: value for name, value in dht.items() if value is not None}
         figures = pb.FiguresReply(events=events, decided=decided, dht=known, today=today)
+        figures.tasks = trio_tasks + len(asyncio.all_tasks())
+        figures.allocated_blocks = sys.getallocatedblocks()
         self.contribution.report(figures)
         for role in self.roles:
             role.report(figures)
         return figures
 
-    async def _dht_and_today(self) -> tuple[Mapping[str, float | None], Mapping[str, float]]:
-        return self.node.dht.stats(), self.today.figures()
+    async def _trio_figures(self) -> tuple[Mapping[str, float | None], Mapping[str, float], int]:
+        tasks = trio.lowlevel.current_statistics().tasks_living
+        return self.node.dht.stats(), self.today.figures(), tasks
 
 
 def _to_message(peer: PeerInfo) -> pb.PeerAddrs:
