@@ -5,6 +5,7 @@
 # make s3        the object-store tests against compose.yaml's S3 server, from conda-forge (micromamba)
 # make pythons   `make test` with every supported Python, from conda-forge (micromamba)
 # make bar       every test at full size, including docs/reliability.md: hours; ARGS='-k r18'
+# make soak      six nodes under load and faults must not leak; ARGS='--for 2h --seed 1'
 # make bench     the benchmarks of docs/performance.md; ARGS=--quick or --smoke
 # make programs  quickstarts of openai, langchain and others against two nodes (docs/api.md)
 # make gpu       compares this machine's GPU, or else its CPU, with plain torch
@@ -35,7 +36,7 @@ marked = $(sort $(shell grep -rlE --include='test_*.py' '$(1)' tests))
 NUMERIC = $(filter-out tests/cluster/% tests/features/hivemind/% tests/packaging/%, \
   $(call marked,torch|plain_|three_models|in_process_network|scripted_model))
 
-.PHONY: demo test more core other-cpus s3 pythons lint bar bench programs gpu dist docs clean setup
+.PHONY: demo test more core other-cpus s3 pythons lint bar soak bench programs gpu dist docs clean setup
 
 demo: $(READY)
 	@$(BIN)/p2pnet demo $(ARGS)
@@ -84,6 +85,9 @@ lint: $(READY)
 
 bar: $(READY)
 	$(BIN)/pytest --as-written -s $(ARGS)
+
+soak: $(READY)
+	@PYTHONPATH=tests:tests/cluster:tests/support $(BIN)/python -m soak $(ARGS)
 
 bench: $(READY) $(NEIGHBOUR)
 	@$(BIN)/python -m benchmarks $(ARGS)
