@@ -6,6 +6,7 @@ The choice depends only on the spec, so the same spec gives the same bits in eve
 from __future__ import annotations
 
 import math
+from collections.abc import Sequence
 from dataclasses import replace
 
 from p2pnet.graph.catalogue.components import neighbour_of
@@ -19,6 +20,8 @@ from p2pnet.graph.memory import IN_FLIGHT_MAX
 NODE_FLOPS, VALUE_FLOPS = 5_000_000, 100
 OVERHEAD_MAX = 0.05  # of a step on one core
 STEP_FLOPS_MIN = 4 * 10**9  # smaller networks stay bit-identical to plain torch
+# Of the average node's forward pass. With less, workers mostly wait for Python's global lock.
+CALL_FLOPS_MIN = 4_000_000
 IN_ROUNDS_MAX = 4  # each peer needs a sample for every micro-batch, which limits their number
 
 
@@ -36,9 +39,19 @@ def is_splittable(graph: CompiledGraph) -> bool:
     )
 
 
+def useful_workers(graph: CompiledGraph, vnodes: Sequence[str], batch_samples: int) -> int:
+    """The most workers that speed up these VNodes."""
+    nodes = [graph.node(entry) for vnode in vnodes for entry in graph.entries(vnode)]
+    samples = batch_samples / graph.micro_batches
+    if graph.max_length:
+        samples = graph.max_length / graph.part_tokens
+    flops = samples * sum(node.flops_forward for node in nodes)
+    return IN_FLIGHT_MAX if flops >= CALL_FLOPS_MIN * len(nodes) else 1
+
+
 def worthwhile_split(graph: CompiledGraph, batch_size: int) -> int:
     """The most micro-batches, a power of two, that barely slow down a step on one core."""
-    if not graph.trainable or graph.max_length or not is_splittable(graph):
+    if not graph.trainable or graph.max_length or graph.staleness or not is_splittable(graph):
         return 1
     work = batch_size * sum(node.flops_forward + node.flops_backward for node in graph.nodes)
     each = NODE_FLOPS * len(graph.nodes)

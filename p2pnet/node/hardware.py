@@ -70,10 +70,9 @@ async def detect_resources(config: NodeConfig) -> tuple[Capabilities, Device]:
     usable_bytes, why = usable_memory(device, found.memory_bytes)
     if config.memory_bytes is not None and usable_bytes < config.memory_bytes:
         log.warning("contributing only %s of memory: %s", format_size(usable_bytes), why)
-    cores = math.floor(min(found.cpus, usable_cpus()))
     return replace(
         found,
-        workers=max(1, cores // config.threads) if device.name == CPU else 1,
+        workers=max(1, offered_cores(found.cpus) // config.threads) if device.name == CPU else 1,
         memory_bytes=usable_bytes,
         matmul_gflops=device.gflops,
         device=device.title,
@@ -81,6 +80,11 @@ async def detect_resources(config: NodeConfig) -> tuple[Capabilities, Device]:
         credentials=config.credentials,
         name=config.name,
     ), device
+
+
+def offered_cores(cpus: float | None) -> int:
+    """The cores that a node computes on with this `--cpus`."""
+    return max(1, math.floor(min(usable_cpus(), cpus or own_limits().cpus or math.inf)))
 
 
 def local_capabilities(

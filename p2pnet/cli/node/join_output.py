@@ -21,7 +21,7 @@ from p2pnet.cli.output import print_result
 from p2pnet.cli.terminal import print_last
 from p2pnet.errors import P2PNetError
 from p2pnet.net.multiaddr import is_loopback, is_private, parse
-from p2pnet.node.hardware import NEEDS_TORCH, can_compute
+from p2pnet.node.hardware import NEEDS_TORCH, can_compute, offered_cores
 from p2pnet.node.node_config import NodeConfig, NodeInfo, NodeListener
 from p2pnet.records.community import Community
 from p2pnet.wiring import Slot
@@ -177,6 +177,9 @@ class JoinOutput(NodeListener):
             yield "There are no bootstrap peers, so this is the first node of a new swarm."
         if info.device != CPU:
             yield f"It computes on {info.device}."
+        elif can_compute() and self._config.memory_bytes != 0:
+            cores = offered_cores(self._config.cpus)
+            yield f"It computes on {f'up to {cores} cores' if cores > 1 else 'one core'}."
         if not can_compute():
             yield f"It hosts nothing, since {NEEDS_TORCH}."
         elif info.community is None:

@@ -117,7 +117,7 @@ def _memory() -> Iterable[Finding]:
     found, limits = local_capabilities(), own_limits()
     offered = found.memory_bytes
     advice = "" if offered >= MEMORY_BYTES_MIN else "close other programs, or raise --memory"
-    detail = f"can contribute {format_size(offered)} and {found.cpus:g} CPUs"
+    detail = f"can contribute {format_size(offered)} and {found.cpus:g} CPUs, all used by default"
     yield Finding("memory", detail, advice)
     if limits.cpus is not None or limits.memory_bytes is not None:
         cpus = "all" if limits.cpus is None else f"{limits.cpus:g}"

@@ -11,7 +11,7 @@ import threading
 from collections.abc import Callable, Iterator, Mapping, Sequence
 
 from p2pnet.base.units import CPU
-from p2pnet.data.packing import trained_tokens
+from p2pnet.data.packing import batch_samples
 from p2pnet.errors import UsageError
 from p2pnet.graph.attestations import norms_name, pack_norms, pack_result, result_name, sum_name
 from p2pnet.graph.compiled import CompiledGraph
@@ -116,9 +116,7 @@ class Replay:
         runner.terms = terms
         runner.do_attest_all(number)
         sources = [edge.source for edge in runner.stages[0].inputs]
-        samples = sum(len(batch[sources[0]]) for batch in micro_batches)
-        if self._graph.max_length:
-            samples = max(1, sum(trained_tokens(batch[TARGET]) for batch in micro_batches))
+        samples = batch_samples(self._graph, [batch[TARGET] for batch in micro_batches])
 
         def train(index: int) -> Metrics:
             inputs = [micro_batches[index][source] for source in sources]

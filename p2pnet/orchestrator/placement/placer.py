@@ -318,7 +318,8 @@ class _Search:
 
     def _speed(self, at: int) -> float:
         """The speed of all of a host's workers that the network can use."""
-        return speed_of(self._hosts[at]) * speedup(self._hosts[at], self.forecast.parts)
+        host, forecast = self._hosts[at], self.forecast
+        return speed_of(host) * speedup(host, forecast.parts, forecast.workers_max)
 
     def _seat(self, at: int) -> ChainHost:
         return ChainHost(at, self._busy_ns(at), self._speed(at), self._free[at])

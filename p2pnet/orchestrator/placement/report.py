@@ -33,6 +33,7 @@ from p2pnet.orchestrator.placement.cost_model import (
     predict,
     speed_of,
     work_of,
+    workers_max,
 )
 from p2pnet.orchestrator.placement.eligibility import eligibility_note
 from p2pnet.orchestrator.placement.host_memory import shared_bytes
@@ -167,15 +168,19 @@ def _workers(
         return None
     placed_on = vnodes_per_host(copies)
     offered = max(host.workers for host in hosts if graph.rounds or host.peer_id in placed_on)
-    sharing = min(graph.lanes, full_replicas(copies))
-    used, advice = min(offered, IN_FLIGHT_MAX, -(-micro_batches_of(graph, size) // sharing)), ""
+    parts, sharing = micro_batches_of(graph, size), min(graph.lanes, full_replicas(copies))
+    used, advice = min(offered, workers_max(graph, size), -(-parts // sharing)), ""
     if used < min(offered, IN_FLIGHT_MAX):
         better = worthwhile_split(graph, size)
-        if graph.max_length:
+        if graph.staleness:
+            advice = "it would use more without `staleness`"
+        elif workers_max(graph, size) == 1 and is_splittable(graph):
+            advice = "its layers are too small for more at this --batch-size"
+        elif graph.max_length:
             tokens = min(PACK_TOKENS, graph.max_length)
             advice = f"a larger --batch-size uses one for every {tokens:,} tokens"
         elif not is_splittable(graph):
-            advice = "more `micro_batches` in its spec would use more, but change its results"
+            advice = "splitting its batches would change its results"
         elif better > graph.micro_batches and not better % graph.lanes:
             advice = f"write `micro_batches: {better}` in its spec to use more"
         else:

@@ -1,6 +1,6 @@
-"""Decides how many compute workers a network's training can use, and what each costs in memory.
+"""The memory that a network's further compute workers need.
 
-Results never depend on this choice.
+Results never depend on their number.
 """
 
 from __future__ import annotations
@@ -9,21 +9,8 @@ from collections.abc import Sequence
 
 from p2pnet.graph import packed_memory
 from p2pnet.graph.compiled import CompiledGraph
-from p2pnet.graph.memory import IN_FLIGHT_MAX
 
-# Of the average node's forward pass. With less, workers mostly wait for Python's global lock.
-CALL_FLOPS_MIN = 4_000_000
 _PASSING_TENSORS = 3  # a node's output gradient, its input gradient, and a temporary
-
-
-def useful_workers(graph: CompiledGraph, vnodes: Sequence[str], batch_samples: int) -> int:
-    """The most workers that speed up these VNodes."""
-    nodes = [graph.node(entry) for vnode in vnodes for entry in graph.entries(vnode)]
-    samples = batch_samples / graph.micro_batches
-    if graph.max_length:
-        samples = graph.max_length / graph.part_tokens
-    flops = samples * sum(node.flops_forward for node in nodes)
-    return IN_FLIGHT_MAX if flops >= CALL_FLOPS_MIN * len(nodes) else 1
 
 
 def worker_bytes(graph: CompiledGraph, vnodes: Sequence[str]) -> int:

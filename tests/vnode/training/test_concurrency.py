@@ -22,6 +22,7 @@ from small_network import SMALL, small_graph
 from virtual_time import InlineCompute
 
 from p2pnet.data.packing import pack, trained_tokens
+from p2pnet.graph import default_split
 from p2pnet.graph.compiled import CompiledGraph
 from p2pnet.graph.draft import TARGET
 from p2pnet.vnode.executor import ComputeThread, in_parallel
@@ -44,7 +45,7 @@ DROPOUT, BATCH_NORM = with_layer("Dropout", p=0.3), with_layer("BatchNorm1d", nu
 
 @pytest.fixture
 def tiny_layers_pay(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(concurrency, "CALL_FLOPS_MIN", 0)
+    monkeypatch.setattr(default_split, "CALL_FLOPS_MIN", 0)
 
 
 def loaded(graph: CompiledGraph) -> StageRunner:
@@ -198,5 +199,5 @@ async def test_further_workers_need_spare_memory_and_yield_it() -> None:
 
 def test_small_layers_get_one_worker() -> None:
     graph = small_graph(micro_batches=2)
-    assert concurrency.useful_workers(graph, graph.vnodes(), SAMPLES) == 1
-    assert concurrency.useful_workers(graph, graph.vnodes(), 10**6) > 1
+    assert default_split.useful_workers(graph, graph.vnodes(), SAMPLES) == 1
+    assert default_split.useful_workers(graph, graph.vnodes(), 10**6) > 1
