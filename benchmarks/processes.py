@@ -1,6 +1,6 @@
 """Starts, commands, signals and measures the benchmark's processes, and always stops them.
 
-Each runs in its own session, so that its children (such as hivemind's p2pd) are signalled and
+Each has its own process group, so that its children (such as hivemind's p2pd) are signalled and
 measured with it.
 """
 
@@ -45,7 +45,7 @@ class Process:
                 stdin=subprocess.PIPE,
                 stdout=subprocess.PIPE,
                 stderr=stderr,
-                start_new_session=True,
+                process_group=0,
             )
         assert self._popen.stdout is not None
         self._out = self._popen.stdout.fileno()
@@ -139,7 +139,7 @@ class Process:
                     pass
 
     def pids(self) -> list[int]:
-        """The processes of its session, and their descendants in other sessions."""
+        """The processes of its group, and their descendants in other groups."""
         parents: dict[int, int] = {}
         mine: dict[int, None] = {}
         for entry in filter(str.isdigit, os.listdir("/proc")):
