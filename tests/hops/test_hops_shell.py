@@ -1,4 +1,4 @@
-"""Hops over real gRPC with TLS: one stream per host, under failures and misbehaviour."""
+"""Hops over gRPC and the local transport: one stream per host, under failures and misbehaviour."""
 
 from __future__ import annotations
 
@@ -34,6 +34,7 @@ from p2pnet.hops.frames import (
 from p2pnet.hops.hops_shell import UNSENT_BYTES_MAX, Handler, Hops, HopsServer
 from p2pnet.hops.protocol import Requester, Responder
 from p2pnet.net.identity import make_certificate
+from p2pnet.net.rpc import local
 from p2pnet.net.rpc.dialer import PeerContact, TcpDialer
 from p2pnet.net.rpc.server import Caller, Method, RawRequests, RpcServer
 from p2pnet.v1 import common_pb2, vnode_pb2
@@ -45,6 +46,11 @@ CALLER = KeyPair.from_seed(sha256(b"caller"))
 LIMIT_S = 30.0
 
 Answered = tuple[vnode_pb2.HopReply, Buffer | None]
+
+
+@pytest.fixture(autouse=True, params=["0", "1"], ids=["grpc", "local"])
+def transport(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv(local.SWITCH, request.param)
 
 
 async def echo(request: Request, payload: memoryview | None, caller: Caller) -> Answered:

@@ -67,7 +67,7 @@ class Bandwidth:
                 await self.send(len(reply))
             return reply
 
-        return replace(method, run=run)
+        return replace(method, run=run, is_limited=True)
 
 
 async def _wait(rate: Rate, size_bytes: int) -> None:

@@ -10,12 +10,13 @@ import asyncio
 import ipaddress
 import os
 import re
+import socket
 from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine
 from contextlib import asynccontextmanager
 from dataclasses import KW_ONLY, dataclass
 from functools import cache
 from pathlib import Path
-from typing import Any, Generic, TypeVar, cast
+from typing import TYPE_CHECKING, Any, Generic, TypeVar, cast
 from urllib.parse import quote
 
 import grpc
@@ -43,12 +44,17 @@ from p2pnet.errors import (
 )
 from p2pnet.v1 import Asks
 
+if TYPE_CHECKING:
+    from p2pnet.net.rpc.local import LocalSocket, Offer
+
 M = TypeVar("M", bound=Message)
 T = TypeVar("T")
 Metadata = tuple[tuple[str, str | bytes], ...]
 
 OPEN_METADATA = "p2pnet-open"  # sent by a server as soon as it accepts a stream
 HLC_METADATA = "p2pnet-hlc"  # the sender's timestamp: with each call, reply and error
+LOCAL_METADATA = "p2pnet-local-bin"  # an offer of the local transport, and its acceptance
+LOCAL_METHOD = "VNode/Hops"  # the method that may use it
 MESSAGE_BYTES_MAX = 64 << 20
 DETAIL_CHARS_MAX = 500
 TARGET_CHARS_MAX = 255
@@ -101,7 +107,13 @@ class Stream(Generic[M]):
         self._channel = channel
         # The call's final status, from the peer or from gRPC's core.
         self._end: grpc.aio.AioRpcError | None = None
+        self._local: LocalSocket | None = None
         call.add_done_callback(self._note_end)
+
+    def use(self, local: LocalSocket) -> None:
+        """Moves the messages to the local transport, for as long as the call lasts."""
+        self._local = local
+        self._call.add_done_callback(lambda _: local.shut_down())
 
     async def write(self, message: Message) -> None:
         """Sends one message, waiting for flow control if necessary."""
@@ -115,6 +127,8 @@ class Stream(Generic[M]):
 
     async def done_writing(self) -> None:
         """Ends our side of the stream; replies may still come."""
+        if self._local is not None:
+            self._local.shut_down(socket.SHUT_WR)
         await self._channel.guard(self._call.done_writing())
 
     async def read(self, *, timeout_s: float | None = None) -> M | None:
@@ -154,12 +168,20 @@ class Stream(Generic[M]):
     def cancel(self) -> None:
         """Ends the stream on both sides; no effect if it has ended."""
         self._call.cancel()
+        if self._local is not None:
+            self._local.close()
 
     async def __aiter__(self) -> AsyncIterator[M]:
         while (reply := await self.read()) is not None:
             yield reply
 
     async def _written(self, message: bytes) -> None:
+        if self._local is not None:
+            try:
+                return await self._local.write(message)
+            except OSError:
+                await self._call.read()  # raises the reason, if the call has failed
+                raise asyncio.InvalidStateError from None
         try:
             await self._call.write(message)
         except grpc.aio.AioRpcError as error:
@@ -167,6 +189,8 @@ class Stream(Generic[M]):
             raise asyncio.InvalidStateError from None  # gRPC raises this for all later writes too
 
     async def _next(self) -> object:
+        if self._local is not None and (message := await self._local.read()) is not None:
+            return message
         try:
             reply = await self._call.read()
         except grpc.aio.AioRpcError as error:
@@ -211,6 +235,9 @@ class Channel:
         local: whether it is this user's own node.
         causality: the clock for the timestamps of calls and replies; None for clients.
         peer_id: the server's, for its timestamps.
+
+    Attributes:
+        target: the "host:port" that was dialled; "" for a relay's or a punched route.
     """
 
     channel: grpc.aio.Channel
@@ -223,6 +250,7 @@ class Channel:
     def __post_init__(self) -> None:
         self.lost = False  # a call could not reach the server, or timed out
         self.surpassed = False  # a better connection to the server exists
+        self.target = ""
 
     async def call(
         self,
@@ -253,14 +281,22 @@ class Channel:
         return parse_message(reply_type, reply)
 
     async def open(
-        self, method: str, reply_type: type[M], *, timeout_s: float, metadata: Metadata = ()
+        self,
+        method: str,
+        reply_type: type[M],
+        *,
+        timeout_s: float,
+        metadata: Metadata = (),
+        offer: Offer | None = None,
     ) -> Stream[M]:
         """Opens a stream, for methods that stream requests, replies or both.
 
         Returns once the server has accepted the caller. For a single request, write it, then
         call `done_writing`; for a single reply, `read` it. Cancel the stream at the end.
-        Raises as `call` does.
+        With an `offer`, the server may choose the local transport. Raises as `call` does.
         """
+        if offer is not None:
+            metadata = (*metadata, (LOCAL_METADATA, offer.metadata))
         open_stream: grpc.aio.StreamStreamMultiCallable[bytes, bytes]
         open_stream = self.channel.stream_stream(_path(method))
         stamped = self._stamped(metadata)
@@ -272,6 +308,8 @@ class Channel:
                 await stream.read()  # raises, with the reason
                 raise MalformedError(f"{self.who} ended a stream without accepting it")
             self.advance_clock(metadata_back)
+            if offer is not None and metadata_back.get(LOCAL_METADATA) is not None:
+                stream.use(offer.accept())
         except BaseException:
             stream.cancel()
             raise

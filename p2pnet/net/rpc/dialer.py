@@ -10,7 +10,13 @@ import asyncio
 import logging
 from collections import OrderedDict
 from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Coroutine, Sequence
-from contextlib import AbstractAsyncContextManager, aclosing, asynccontextmanager
+from contextlib import (
+    AbstractAsyncContextManager,
+    aclosing,
+    asynccontextmanager,
+    closing,
+    nullcontext,
+)
 from dataclasses import KW_ONLY, dataclass
 from typing import TYPE_CHECKING, Any, Protocol, TypeVar
 
@@ -34,6 +40,7 @@ from p2pnet.net.rpc.authentication import (
 )
 from p2pnet.net.rpc.channel import (
     CHANNEL_OPTIONS,
+    LOCAL_METHOD,
     Channel,
     Metadata,
     NoSessionError,
@@ -176,7 +183,15 @@ class TcpDialer:
         """See `Dialer`."""
 
         async def ask(channel: Channel, metadata: Metadata, left_s: float) -> Stream[M]:
-            return await channel.open(method, reply_type, timeout_s=left_s, metadata=metadata)
+            offer = None
+            if method == LOCAL_METHOD and self.bandwidth is None:
+                from p2pnet.net.rpc import local
+
+                offer = local.offer(channel.target, sha256(contact.certificate_der))
+            with closing(offer) if offer else nullcontext():
+                return await channel.open(
+                    method, reply_type, timeout_s=left_s, metadata=metadata, offer=offer
+                )
 
         until = clock.now() + timeout_s
         async with self._linked(contact) as link:
@@ -326,7 +341,9 @@ class TcpDialer:
         except MalformedError as error:  # the other targets may be valid
             raise UnreachableError(str(error)) from None
         if address == target:
-            return await self._reach(contact, uri, f"at {target}")
+            channel, session = await self._reach(contact, uri, f"at {target}")
+            channel.target = target
+            return channel, session
         uri = f"dns:{tunnel.authority(contact.peer_id, tunnel.GRPC)}"  # only the proxy resolves it
         return await self._reach(contact, uri, f"through the relay at {address}", proxy=address)
 

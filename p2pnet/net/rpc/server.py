@@ -15,11 +15,11 @@ import logging
 import os
 import secrets
 from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Iterator, Mapping
-from contextlib import aclosing, contextmanager
+from contextlib import aclosing, closing, contextmanager
 from dataclasses import dataclass
 from functools import lru_cache
 from pathlib import Path
-from typing import Any, NamedTuple, TypeVar, get_args, get_type_hints
+from typing import TYPE_CHECKING, Any, NamedTuple, TypeVar, get_args, get_type_hints
 
 import grpc
 import grpc.aio
@@ -55,12 +55,17 @@ from p2pnet.net.rpc.channel import (
     DETAIL_CHARS_MAX,
     HLC_METADATA,
     KEEPALIVE_S,
+    LOCAL_METADATA,
+    LOCAL_METHOD,
     OPEN_METADATA,
     socket_uri,
 )
 from p2pnet.net.rpc.connection_gate import ConnectionGate, multiaddr_of
 from p2pnet.net.rpc.throttle import CallThrottle
 from p2pnet.v1 import common_pb2, session_pb2
+
+if TYPE_CHECKING:
+    from p2pnet.net.rpc.local import LocalSocket
 
 RequestT = TypeVar("RequestT", bound=Message)
 
@@ -109,6 +114,7 @@ class Method:
     run: Callable[[RawRequests, Caller, Write], Awaitable[bytes | None]]
     is_unary: bool
     timeout_s: float
+    is_limited: bool = False  # in bandwidth, which rules out the local transport
 
 
 Handler = Callable[[Any, Caller], Any]
@@ -293,6 +299,7 @@ class RpcServer:
             raise ValueError("a server on a network needs a certificate")
         pair = (self._certificate.key_pem, self._certificate.cert_pem)
         credentials = grpc.ssl_server_credentials([pair])
+        hosts = (address.rpartition(":")[0], *other_hosts)
         server = self._make()
         try:
             port = server.add_secure_port(address, credentials)
@@ -307,6 +314,7 @@ class RpcServer:
                 "this machine; choose another, or port 0 for a free port"
             ) from None
         await server.start()
+        self._dispatcher.addresses = {f"{host}:{port}" for host in hosts}
         self._dispatcher.gate = ConnectionGate(port)
         self._watching = asyncio.create_task(self._dispatcher.gate.run())
         return f"{address.rpartition(':')[0]}:{port}"
@@ -368,6 +376,7 @@ class _Dispatcher(grpc.GenericRpcHandler):
         self._calls: dict[str, int] = {}  # in progress, by peer
         self._throttle = CallThrottle()
         self.gate: ConnectionGate | None = None
+        self.addresses: set[str] = set()  # where the server listens
 
     def service(
         self, handler_call_details: grpc.HandlerCallDetails
@@ -376,31 +385,51 @@ class _Dispatcher(grpc.GenericRpcHandler):
         path = str(handler_call_details.method)
         peer_ids: tuple[str, ...] = ("",)
         tickets: tuple[bytes, ...] = ()
+        offer: object = None
         if self.sessions is not None and path not in _OPEN_TO_ALL:
             metadata = dict(handler_call_details.invocation_metadata or ())
             token = metadata.get(SESSION_METADATA)
             known = token if isinstance(token, bytes) else b""
             peer_ids = self.sessions.caller(known, clock.now())
             tickets = self.sessions.tickets(known)
+            offer = metadata.get(LOCAL_METADATA) if path == _LOCAL_PATH else None
             if peer_ids and self._causality is not None:
                 self._causality.incoming(metadata.get(HLC_METADATA), peer_ids[0])
         if not peer_ids:
             # All kinds of call look alike on the wire; this handler reads nothing.
             return grpc.stream_stream_rpc_method_handler(_refuse_unauthenticated)
         method = self.methods.get(path)
-        return None if method is None else self._handler(method, _Proven(peer_ids, tickets))
+        return None if method is None else self._handler(method, _Proven(peer_ids, tickets), offer)
 
-    def _handler(self, method: Method, who: _Proven) -> grpc.RpcMethodHandler[Any, Any]:
+    def _handler(
+        self, method: Method, who: _Proven, offer: object
+    ) -> grpc.RpcMethodHandler[Any, Any]:
         async def answer_one(request: bytes, context: Context) -> bytes | None:
-            return await self._answer(method, who, _single(request), context)
+            return await self._answer(method, who, _single(request), context.write, context)
 
         async def answer_stream(requests: RawRequests, context: Context) -> None:
-            await context.send_initial_metadata(((OPEN_METADATA, "1"), *self._stamp()))
-            await self._answer(method, who, self._while_admitted(who, requests), context)
+            accepted = ((OPEN_METADATA, "1"), *self._stamp())
+            if method.is_limited or (local := self._connect(offer)) is None:
+                await context.send_initial_metadata(accepted)
+                requests = self._while_admitted(who, requests)
+                await self._answer(method, who, requests, context.write, context)
+                return
+            with closing(local):
+                await context.send_initial_metadata((*accepted, (LOCAL_METADATA, b"1")))
+                requests = self._while_admitted(who, local)
+                await self._answer(method, who, requests, local.write, context)
 
         if method.is_unary:
             return grpc.unary_unary_rpc_method_handler(answer_one)
         return grpc.stream_stream_rpc_method_handler(answer_stream)
+
+    def _connect(self, offer: object) -> LocalSocket | None:
+        """Takes up an offer of the local transport, if the caller has made one and is local."""
+        if self.sessions is None or not isinstance(offer, bytes):
+            return None
+        from p2pnet.net.rpc import local
+
+        return local.connect(offer, self.addresses, self.sessions.certificate_digest)
 
     async def _while_admitted(self, who: _Proven, requests: RawRequests) -> AsyncIterator[bytes]:
         async for request in requests:
@@ -413,13 +442,13 @@ class _Dispatcher(grpc.GenericRpcHandler):
             raise RefusedError("the caller is no longer a member of this closed swarm")
 
     async def _answer(
-        self, method: Method, who: _Proven, requests: RawRequests, context: Context
+        self, method: Method, who: _Proven, requests: RawRequests, send: Write, context: Context
     ) -> bytes | None:
         (peer_id, *also), tickets = who
 
         async def write(reply: bytes) -> None:
             self._check_admitted(who)
-            await context.write(reply)
+            await send(reply)
 
         left_s = context.time_remaining()
         timeout_s = method.timeout_s if left_s is None else min(left_s, method.timeout_s)
@@ -468,6 +497,7 @@ class _Dispatcher(grpc.GenericRpcHandler):
             add_count(self._calls, peer_id, -1)
 
 
+_LOCAL_PATH = f"/p2pnet.v1.{LOCAL_METHOD}"
 _OPEN_TO_ALL = ("/p2pnet.v1.Session/Challenge", "/p2pnet.v1.Session/Open")
 
 
