@@ -7,6 +7,7 @@ python -m benchmarks.peers.bulk_hops send PEER_ID TARGET CERTIFICATE_HEX
 from __future__ import annotations
 
 import asyncio
+import os
 import secrets
 import sys
 
@@ -15,6 +16,7 @@ from p2pnet.base.keys import KeyPair
 from p2pnet.hops.frames import Request
 from p2pnet.hops.hops_shell import Hops, HopsServer
 from p2pnet.net.identity import make_certificate
+from p2pnet.net.rpc import local
 from p2pnet.net.rpc.dialer import PeerContact, TcpDialer
 from p2pnet.net.rpc.server import Caller, RpcServer
 from p2pnet.v1 import vnode_pb2
@@ -63,4 +65,5 @@ async def send(peer_id: str, target: str, certificate: str) -> None:
 
 
 if __name__ == "__main__":
+    os.environ[local.SWITCH] = "0"  # TLS, as between machines
     asyncio.run(serve() if sys.argv[1] == "serve" else send(*sys.argv[2:]))
