@@ -34,4 +34,5 @@ def test_r02(scale: Scale, figure: Callable[[str], None]) -> None:
 
 
 def test_r02_mutant() -> None:
-    assert SCENARIO.play(24, SEED, SHORT | WITHOUT).failures != []
+    failures = SCENARIO.play(24, SEED, SHORT | WITHOUT).failures
+    assert any("healthy members were declared failed" in failure for failure in failures), failures

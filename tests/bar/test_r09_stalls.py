@@ -88,4 +88,4 @@ def test_r15_mutant_that_mistakes_a_duplicate_report_for_the_next(
 
     monkeypatch.setattr(StepLedger, "_reported", believes)
     report = SCENARIO.play(10, 0, {"steps": 20.0, "repeats": 0.5, "share": 0.0})
-    assert report.failures
+    assert any("has the loss" in failure for failure in report.failures), report.failures

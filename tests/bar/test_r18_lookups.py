@@ -70,7 +70,8 @@ def test_r18_mutant_that_stops_at_the_first_replies(
     monkeypatch: pytest.MonkeyPatch, figure: Figure
 ) -> None:
     monkeypatch.setattr("p2pnet.dht.operations.K", 3)
-    assert play(200, 30, CLEAN, figure).failures
+    failures = play(200, 30, CLEAN, figure).failures
+    assert any("were right" in failure for failure in failures), failures
 
 
 @pytest.mark.parametrize(

@@ -34,4 +34,5 @@ def test_r20(scale: Scale, figure: Callable[[str], None]) -> None:
 
 def test_r20_mutant(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(Judge, "window_s", lambda _: 0.0)
-    assert SCENARIO.play(40, SEED, SHORT).failures != []
+    failures = SCENARIO.play(40, SEED, SHORT).failures
+    assert any("live members were evicted" in failure for failure in failures), failures

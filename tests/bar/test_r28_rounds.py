@@ -37,7 +37,8 @@ def test_r28_faulty_workers(seeds: range, figure: Callable[[str], None]) -> None
 
 def test_r28_mutant_that_verifies_nothing(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(RoundVerification, "sample", lambda *unit: False)
-    assert SCENARIO.play(100, 0, FAULTY_HOSTS).failures
+    failures = SCENARIO.play(100, 0, FAULTY_HOSTS).failures
+    assert any("committed updates are wrong" in failure for failure in failures), failures
 
 
 def test_r28_mutant_that_divides_a_batch_equally(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -47,12 +48,14 @@ def test_r28_mutant_that_divides_a_batch_equally(monkeypatch: pytest.MonkeyPatch
         return divide_batch(size, dict.fromkeys(speeds, 1.0), **more)
 
     monkeypatch.setattr(rounds, "divide_batch", equal)
-    assert SCENARIO.play(100, 0).failures
+    failures = SCENARIO.play(100, 0).failures
+    assert any("a round takes" in failure for failure in failures), failures
 
 
 def test_r28_mutant_that_waits_for_stragglers(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(rounds, "PATIENCE", 1e6)
-    assert SCENARIO.play(100, 0).failures
+    failures = SCENARIO.play(100, 0).failures
+    assert any("a round takes" in failure for failure in failures), failures
 
 
 def test_r28_mutant_that_needs_every_update(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -64,4 +67,5 @@ def test_r28_mutant_that_needs_every_update(monkeypatch: pytest.MonkeyPatch) -> 
         return handle(self, event, now)
 
     monkeypatch.setattr(rounds.Round, "handle", never_without)
-    assert SCENARIO.play(100, 0).failures
+    failures = SCENARIO.play(100, 0).failures
+    assert any("of the computed samples count" in failure for failure in failures), failures
