@@ -73,6 +73,7 @@ class LoadedVNodes:
         self._hosted: StageRunner = make(net.graph, vnodes, context.compute.device)
         self._hosted.terms = net.terms
         self._hosted.kernels = reserve_kernels(context.memory, context.compute, net)
+        self._hosted.cores = context.compute.cores
         self.spare_memory = SpareMemory(context.memory, context.compute.workers)
         self._made = False
         self._released = False

@@ -38,6 +38,7 @@ class InferenceRunner:
 
     Attributes:
         kernels: whether components that are created from now on may use compiled CPU kernels.
+        cores: how many threads those kernels may use in inference.
     """
 
     def __init__(self, graph: CompiledGraph, vnodes: Sequence[str], device: str) -> None:
@@ -54,6 +55,7 @@ class InferenceRunner:
         frozen_sequences = graph.context and not graph.trainable and "language" in DECODERS
         self._fast_decoder = self.decoder if frozen_sequences else None
         self.kernels = True
+        self.cores = 1
 
     @cached_property
     def decoder(self) -> Decoder:

@@ -22,6 +22,7 @@ from p2pnet.errors import MalformedError, UsageError
 from p2pnet.features.language.generation.sampling import Sampler
 from p2pnet.features.language.inference import graph_capture
 from p2pnet.features.language.inference.graph_capture import Caches, CapturedGraph, Dispatch
+from p2pnet.features.language.kernels.threads import on_cores
 from p2pnet.graph.catalogue.losses_and_optimizers import IGNORED
 from p2pnet.graph.compiled import BY_TOKEN
 from p2pnet.graph.stages import Stage
@@ -143,7 +144,7 @@ class LanguageDecoder(Decoder):
         import torch
 
         graph, places, scores = self._graph, np.flatnonzero(targets != IGNORED), []
-        with torch.no_grad(), np.errstate(all="ignore"):
+        with torch.no_grad(), np.errstate(all="ignore"), on_cores(self._runner.cores):
             for begin in range(0, len(places), _SCORED_AT_ONCE):
                 some = places[begin : begin + _SCORED_AT_ONCE]
                 values = np.ascontiguousarray(hidden[:, some])
@@ -200,7 +201,7 @@ class LanguageDecoder(Decoder):
 
         query = _Query(tuple(nodes), tuple(inputs), tuple(outputs), last, hidden)
         arrays = [np.require(array, requirements="W") for array in inputs.values()]
-        with torch.no_grad(), np.errstate(all="ignore"):
+        with torch.no_grad(), np.errstate(all="ignore"), on_cores(self._runner.cores):
             if caches is not None and not self._graph.trainable and arrays[0].shape[1:2] == (1,):
                 return self._decode(query, arrays, caches)
             return self._forward(graph_capture.run_eagerly, query, arrays, caches or {})

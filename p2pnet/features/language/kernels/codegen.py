@@ -325,6 +325,13 @@ class Code:
         """A context whose code runs only if the condition holds."""
         return self.builder.if_then(condition.llvm)
 
+    def pause(self) -> None:
+        """The CPU's hint for a spin loop, which takes some tens of nanoseconds."""
+        if self.cpu.has("neon"):
+            self.call("llvm.aarch64.isb", None, self.value(15, I32))
+        else:
+            self.call("llvm.x86.sse2.pause", None)
+
     def share(self, count: Value) -> Iterator[Value]:
         """Loops over this part's contiguous share of `count` items."""
         return self.range(*(count * (self.part + offset) // self.parts for offset in (0, 1)))

@@ -1,54 +1,32 @@
-"""Launches a sequence of kernels in one native call, on torch's OpenMP threads."""
+"""Launches a sequence of kernels in one native call per thread."""
 
 from __future__ import annotations
 
 import ctypes
-import logging
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
-from functools import cache, cached_property
-from typing import Any
+from functools import cache, cached_property, partial
 
 import numpy as np
 
-from p2pnet.features.language.kernels.codegen import I8, Code, Kernel, compiled
+from p2pnet.features.language.kernels.codegen import I8, I32, I64, Code, Kernel, Variable, compiled
+from p2pnet.features.language.kernels.threads import share
 from p2pnet.hops.tensors import Array
 
-logger = logging.getLogger(__name__)
-
 _SHARED = 1 << 20  # the work from which waking threads pays off
+_PART = 1 << 23  # the work from which a thread's share is split, so that faster threads take more
+_PARTS_MAX = 8  # per thread and task
+_SPINS = 1 << 13  # about 0.2 ms; a thread that waits longer sleeps, which frees its CPU
+_SLEEP_US = 50
 _LINE = 64  # the cache line size in bytes
 _WIDTH = 8  # integers per task: a kernel's address and its arguments
-# A serialized plan: the parts per task, the task count and the scratch address; then, in separate
-# cache lines, the counters of taken and finished parts; then the tasks.
-_TAKEN, _DONE, _TASKS = 8, 16, 24
+# A launch: the parts per task, the task count, and the addresses of the tasks and the scratch;
+# then, in separate cache lines, the counters of taken and finished parts.
+_TAKEN, _DONE = 12, 20
+_Launch = ctypes.c_int64 * (_DONE + 8)
 
 Task = tuple[Kernel, Sequence[Array | int]]
-
-
-@dataclass(frozen=True, slots=True)
-class _Team:
-    """An OpenMP thread team: its size, and the function that starts a parallel region."""
-
-    size: Callable[[], int] = lambda: 1
-    start: Any = None
-
-
-_team = _Team()
-
-
-def use_threads(library: str, size: Callable[[], int]) -> None:
-    """Runs kernels on a library's OpenMP threads, since a second pool would compete with them."""
-    global _team
-    try:
-        start = ctypes.CDLL(library).GOMP_parallel
-    except (OSError, AttributeError) as error:
-        if size() > 1:
-            logger.warning("language models run on a single thread (%s)", error)
-        return
-    start.argtypes = (ctypes.c_int64, ctypes.c_int64, ctypes.c_uint, ctypes.c_uint)
-    _team = _Team(size, start)
 
 
 @dataclass(frozen=True)
@@ -67,21 +45,24 @@ class Plan:
         return Plan(self.tasks + other.tasks, self.work + other.work, scratch_bytes)
 
     def __call__(self) -> None:
-        (words, address), (worker, call) = self._serialized, _worker()
-        threads = _team.size() if self.work >= _SHARED else 1
-        words[0], words[_TAKEN], words[_DONE] = threads, 0, 0
-        if threads > 1:
-            _team.start(worker.address, address, threads, 0)
+        if self.work >= _SHARED:
+            share(self._launch)
         else:
-            call(address)
+            self._launch(1)()
+
+    def _launch(self, threads: int) -> Callable[[], None]:
+        """Each launch has its own counters, which are all that a late helper reads."""
+        count, (words, address) = len(self.tasks), self._serialized
+        each = min(_PARTS_MAX, 1 + self.work // (count * threads * _PART)) if threads > 1 else 1
+        launch = _Launch(threads * each, count, address, address + words.nbytes)
+        return partial(_worker()[1], launch)
 
     @cached_property
     def _serialized(self) -> tuple[Array, int]:
-        """The serialized plan that `_work` reads, followed by the scratch; and its address."""
-        size = _TASKS + _WIDTH * len(self.tasks)
+        """The tasks as `_work` reads them, followed by the scratch; and their address."""
+        size = _WIDTH * len(self.tasks)
         serialized = aligned(8 * size + self.scratch_bytes)[: 8 * size].view(np.int64)
-        address = serialized.ctypes.data
-        words = [0, len(self.tasks), address + 8 * size] + [0] * (_TASKS - 3)
+        words = []
         for kernel, given in self.tasks:
             words.append(kernel.address)
             words += [
@@ -90,29 +71,36 @@ class Plan:
             ]
             words += [0] * (_WIDTH - 1 - len(given))
         serialized[:] = words
-        return serialized, address
+        return serialized, serialized.ctypes.data
 
 
 @cache
-def _worker() -> tuple[Kernel, Callable[[int], None]]:
+def _worker() -> tuple[Kernel, Callable[[object], None]]:
     kernel = compiled(_work)
-    return kernel, ctypes.CFUNCTYPE(None, ctypes.c_int64)(kernel.address)
+    return kernel, ctypes.CFUNCTYPE(None, ctypes.c_void_p)(kernel.address)
 
 
 def _work(code: Code) -> None:
     """Each thread's loop: takes the next part of a task once all earlier tasks are finished.
 
-    A thread that is descheduled therefore delays the others by at most one part.
+    No part belongs to a thread, so a descheduled one delays the others only if it has begun a part.
     """
-    plan, (parts, count), (scratch,) = code.rest, code.arguments(2), code.arrays(I8)
-    for number in code.while_below((plan + _TAKEN).shared, count * parts):
-        part, task = number % parts, plan + (number // parts * _WIDTH + _TASKS)
-        waits = (plan + _DONE).shared() < number - part
-        with code.when(waits):
-            code.call("sched_yield", None)
-        with code.when(waits ^ 1), code.when((plan + _TAKEN).count_from(number)):
+    taken, finished = code.rest + _TAKEN, code.rest + _DONE
+    (parts, count), (tasks, scratch) = code.arguments(2), code.arrays(I64, I8)
+    spins = Variable(code.value(0))
+    for done in code.while_below(finished.shared, count * parts):
+        number = taken.shared()
+        part, task = number % parts, tasks + number // parts * _WIDTH
+        is_ready = (number - part < done + 1) & (number < count * parts)
+        with code.when(is_ready), code.when(taken.count_from(number)):
             code.call(task.load(), None, task + 1, scratch, part, parts)
-            (plan + _DONE).count()
+            finished.count()
+            spins.set(code.value(0))
+        with code.when(is_ready ^ 1):
+            code.pause()
+            spins.set(spins.get() + 1)
+            with code.when(spins.get() > _SPINS):
+                code.call("usleep", None, code.value(_SLEEP_US, I32))
 
 
 class Operation(ABC):

@@ -99,7 +99,7 @@ def _product(parts: Mapping[str, Array], bias: Array | None, scores: bool, exact
 def has_kernels() -> bool:
     """Whether the compiled kernels work in this process."""
     try:
-        from p2pnet.features.language.kernels import codegen, launch
+        from p2pnet.features.language.kernels import codegen
 
         codegen.this_cpu()
     except (ImportError, OSError) as error:
@@ -109,5 +109,4 @@ def has_kernels() -> bool:
             error,
         )
         return False
-    launch.use_threads(torch._C.__file__, torch.get_num_threads)
     return True

@@ -15,6 +15,7 @@ from model_families import MODELS, TOKENS, outputs, runner, saved
 from p2pnet.errors import MalformedError
 from p2pnet.features.language.inference.graph_capture import CapturedGraph, run_eagerly
 from p2pnet.features.language.kernels import launch
+from p2pnet.features.language.kernels.threads import ThreadGovernor
 from p2pnet.features.language.layers import quantized_kernels
 from p2pnet.features.language.layers.kv_cache import KVCache, KVCacheBatch
 from p2pnet.vnode.training.stage_runner import StageRunner
@@ -157,21 +158,19 @@ def test_captured_graph_validates_tokens_and_keeps_no_cache_alive(tmp_path: Path
     assert cache() is None
 
 
+@pytest.mark.parametrize("weights", ["float32", "bfloat16", "int8", "int4"])
 def test_any_number_of_threads_gives_the_same_bits(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    weights: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(launch, "_SHARED", 0)
+    monkeypatch.setattr(launch, "_PART", 1 << 12)
+    used: set[int] = set()
+    monkeypatch.setattr(ThreadGovernor, "threads", lambda _, cores: used.add(cores) or cores)
     saved(tmp_path, *MODELS["qwen3.5, a mixture"])
-    lm, found, before = runner(tmp_path, "int4"), [], torch.get_num_threads()
-    assert launch._team.start is not None
-    try:
-        for threads in (1, 2, 5):
-            torch.set_num_threads(threads)
-            caches = together(session(lm))
-            found.append(
-                [outputs(lm, chunk, caches) for chunk in TOKENS.split([9, 1, 1, 1, 1], dim=1)]
-            )
-    finally:
-        torch.set_num_threads(before)
+    lm, found = runner(tmp_path, weights), []
+    for cores in (1, 2, 3, 8):
+        lm.cores, caches = cores, together(session(lm))
+        found.append([outputs(lm, chunk, caches) for chunk in TOKENS.split([9, 1, 1, 1, 1], dim=1)])
+    assert used == {2, 3, 8}
     for one, *others in zip(*found, strict=True):
-        np.testing.assert_array_equal(others, [one, one])
+        np.testing.assert_array_equal(others, [one] * 3)
