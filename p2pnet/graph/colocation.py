@@ -13,7 +13,7 @@ import dataclasses
 import math
 
 from p2pnet.graph.compiled import CompiledGraph, Node
-from p2pnet.graph.draft import CHAIN, CLOSED, FORWARD, OFF
+from p2pnet.graph.draft import CHAIN, CLOSED, FORWARD, Settings
 
 CHEAP_FLOPS = 16  # per output value: a norm takes 8, a linear layer with 64 inputs 128
 
@@ -46,7 +46,7 @@ def is_same(one: CompiledGraph, other: CompiledGraph) -> bool:
 
 def _ungrouped(graph: CompiledGraph) -> CompiledGraph:
     if graph.is_auto_split:
-        graph = dataclasses.replace(graph, round_check=OFF)
+        graph = dataclasses.replace(graph, round_rate=Settings().round_rate)
     nodes = tuple(dataclasses.replace(node, group="") for node in graph.nodes)
     return dataclasses.replace(graph, nodes=nodes, loss=dataclasses.replace(graph.loss, group=""))
 

@@ -12,7 +12,7 @@ from dataclasses import replace
 from p2pnet.graph.catalogue.components import neighbour_of
 from p2pnet.graph.catalogue.losses_and_optimizers import GIVEN_GRADIENT, IGNORED
 from p2pnet.graph.compiled import CompiledGraph
-from p2pnet.graph.draft import AUTO_SPLIT, CHAIN, OFF, USUAL_BATCH
+from p2pnet.graph.draft import AUTO_SPLIT_RATE, CHAIN, OFF, USUAL_BATCH
 from p2pnet.graph.memory import IN_FLIGHT_MAX
 
 # What one more micro-batch costs, in equivalent FLOPs: per node for Python, and per trained value
@@ -75,4 +75,4 @@ def with_default_split(graph: CompiledGraph, micro_batches: int = 0) -> Compiled
         return graph
     if graph.rounds:
         return replace(graph, micro_batches=micro_batches or min(parts, IN_ROUNDS_MAX))
-    return replace(graph, micro_batches=micro_batches or parts, round_check=AUTO_SPLIT)
+    return replace(graph, micro_batches=micro_batches or parts, round_rate=AUTO_SPLIT_RATE)

@@ -41,9 +41,9 @@ EXCHANGES = ("raw", "fp16", "int8")
 REPEATED_MIN = 0.02  # share of steps sampled, besides one per snapshot interval
 UNITS_REPEATED_MIN = 0.05  # share of DiLoCo pseudo-gradients
 OFF, SOME, ALL = CHECKS = ("off", "auto", "all")
-# `round_check` of a network without rounds whose `micro_batches` are the default. Earlier versions
-# refuse graphs with new keys, but ignore this one, so they can host the network.
-AUTO_SPLIT = "auto_split"
+# Marks a network without rounds whose `micro_batches` are the default, as its unused `round_rate`.
+# Earlier versions refuse graphs with new keys. In float32 this equals the usual rate.
+AUTO_SPLIT_RATE = 1.000000001
 # What callers may do with a network's subgraphs; each level includes the previous ones.
 CLOSED, FORWARD, GRADIENTS, TRAIN = EXPERTS = ("closed", "forward", "gradients", "train")
 # Steps in progress at a time: one is applied while the next is fed.
@@ -162,7 +162,7 @@ class Settings:
     @property
     def is_auto_split(self) -> bool:
         """Whether `micro_batches` is not the user's choice, so every batch must still work."""
-        return self.round_check == AUTO_SPLIT
+        return not self.rounds and self.round_rate == AUTO_SPLIT_RATE
 
     @property
     def in_rows(self) -> bool:

@@ -17,7 +17,7 @@ def test_a_large_network_is_split_without_a_new_key_or_more_memory() -> None:
     graph, plain = load_spec(tagger()), load_spec(tagger(micro_batches=1))
     assert (graph.micro_batches, graph.is_auto_split) == (8, True)
     assert from_json(graph.to_json()) == graph
-    assert graph.check_mode == "off"
+    assert graph.checked == graph.round_check == "off"  # earlier orchestrators read both
     assert host_bytes(graph) <= host_bytes(plain)
 
 

@@ -11,7 +11,7 @@ from p2pnet.client.training.batches import validate_batch
 from p2pnet.client.training.jobs import steps_in_epoch
 from p2pnet.data.packing import batch_samples
 from p2pnet.graph.compiled import CompiledGraph
-from p2pnet.graph.draft import AUTO_SPLIT
+from p2pnet.graph.draft import AUTO_SPLIT_RATE
 from p2pnet.graph.spec import load_spec
 from p2pnet.hops.tensors import Array
 from p2pnet.vnode.state import decode_state
@@ -19,7 +19,7 @@ from p2pnet.vnode.training.stage_runner import StageRunner
 from tests.support.split_specs import tagger
 
 WHOLE = load_spec(tagger(5, 4))
-SPLIT = replace(WHOLE, micro_batches=8, round_check=AUTO_SPLIT)
+SPLIT = replace(WHOLE, micro_batches=8, round_rate=AUTO_SPLIT_RATE)
 
 
 def trained(graph: CompiledGraph, x: Array, y: Array) -> dict[str, Array]:
