@@ -34,31 +34,51 @@ from p2pnet.net.varint import frame
 from p2pnet.v1.session_pb2 import Credentials
 
 
-@contextmanager
-def _deferred_init(name: str) -> Iterator[None]:
-    """Lets a package's submodules be imported without running its `__init__`.
+# Their `__init__` files import transports, metrics and a resolver that no node uses. Parents first.
+DEFERRED = (
+    "libp2p",
+    "libp2p.identity",
+    "libp2p.identity.identify",
+    "libp2p.network",
+    "libp2p.security",
+    "libp2p.transport",
+)
 
-    The `__init__` is deferred until someone accesses an attribute of the package itself.
+
+@contextmanager
+def _deferred_inits(names: Sequence[str]) -> Iterator[None]:
+    """Lets packages' submodules be imported without running the packages' `__init__`.
+
+    An `__init__` is deferred until someone accesses an attribute of the package itself.
     tests/net/test_libp2p_import.py fails if libp2p changes in a way that makes this unsafe.
     """
-    spec = importlib.util.find_spec(name)
-    if name not in sys.modules and spec is not None and spec.loader is not None:
-        loader, package = spec.loader, importlib.util.module_from_spec(spec)
-
-        def load_all(attribute: str) -> Any:
-            if attribute.startswith("__"):
-                raise AttributeError(attribute)
-            del package.__getattr__
-            loader.exec_module(package)
-            return getattr(package, attribute)
-
-        package.__getattr__ = load_all  # type: ignore[method-assign]
-        sys.modules[name] = package
+    for name in names:
+        if name not in sys.modules:
+            _defer_init(name)
     yield
 
 
-with _deferred_init("libp2p"):  # its `__init__` would cost every node 26 MiB and 0.25 s
-    import libp2p.transport  # noqa: F401  # first, to resolve an import cycle
+def _defer_init(name: str) -> None:
+    spec = importlib.util.find_spec(name)
+    if spec is None or (loader := spec.loader) is None:
+        return
+    package = importlib.util.module_from_spec(spec)
+
+    def load_all(attribute: str) -> Any:
+        if attribute.startswith("__"):
+            raise AttributeError(attribute)
+        del package.__getattr__
+        loader.exec_module(package)
+        return getattr(package, attribute)
+
+    package.__getattr__ = load_all  # type: ignore[method-assign]
+    sys.modules[name] = package
+    parent, _, child = name.rpartition(".")
+    if parent:
+        setattr(sys.modules[parent], child, package)
+
+
+with _deferred_inits(DEFERRED):
     from libp2p.crypto.ed25519 import create_new_key_pair
     from libp2p.crypto.x25519 import create_new_key_pair as create_x25519
     from libp2p.identity.identify.pb.identify_pb2 import Identify
