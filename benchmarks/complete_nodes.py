@@ -8,7 +8,7 @@ from __future__ import annotations
 import json
 import statistics
 import time
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 
 from benchmarks.processes import START_S, Failed, Process, Processes
@@ -25,10 +25,11 @@ class NodeFootprint:
     nodes: int
     pss_bytes: float
     ready_s: float  # from the last node's spawn until it reports that it is ready
+    idle_bytes: int | None = None  # the larger resident memory in a swarm of only two
 
 
-def p2pnet_nodes(count: int, directory: Path) -> NodeFootprint:
-    """Starts `count` nodes with `p2pnet join`. Raises `processes.Failed`."""
+def p2pnet_nodes(count: int, directory: Path, idle_s: float) -> NodeFootprint:
+    """Starts `count` nodes with `p2pnet join`, two of them `idle_s` earlier. Raises `Failed`."""
     bootstrap = directory / "bootstrap.txt"
     with Processes(directory) as processes:
         nodes: list[Process] = []
@@ -43,12 +44,15 @@ def p2pnet_nodes(count: int, directory: Path) -> NodeFootprint:
 
         ready = json.loads(start().line())
         bootstrap.write_text(ready["addrs"][0] + "\n")
-        for node in [start() for _ in range(count - 2)]:
+        start().line()
+        time.sleep(idle_s)
+        idle_bytes = max(node.resident_bytes() for node in nodes)
+        for node in [start() for _ in range(count - 3)]:
             node.line()
         last = start()
         last.line()
         ready_s = time.perf_counter() - last.spawned
-        return _measure_memory(nodes, ready_s)
+        return replace(_measure_memory(nodes, ready_s), idle_bytes=idle_bytes)
 
 
 def hivemind_nodes(count: int, directory: Path) -> NodeFootprint:
@@ -62,7 +66,8 @@ def hivemind_nodes(count: int, directory: Path) -> NodeFootprint:
             return nodes[-1]
 
         through = ("--initial_peers", _announced(start()))
-        for node in [start(*through) for _ in range(count - 2)]:
+        _announced(start(*through))
+        for node in [start(*through) for _ in range(count - 3)]:
             _announced(node)
         last = start(*through)
         _announced(last)

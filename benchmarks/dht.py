@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import dataclasses
 from collections.abc import Sequence
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -15,6 +16,7 @@ from benchmarks.outcomes import Outcomes
 from benchmarks.rounds import Round, Size, measure
 from benchmarks.systems import HIVEMIND, P2PNET, System
 
+IDLE_S = 20.0  # a node's first bandwidth probes are over by then
 QUICK = Size(keys=48, survivors=4, later=1, phase_s=6.0, hung_s=15.0)
 SMOKE = Size(peers=4, keys=4, hung=1, killed=1, survivors=1, later=1, phase_s=1.0, hung_s=1.0)
 
@@ -37,7 +39,7 @@ def run(
     rows = table.figures(measured)
     table.show_swarms(console, rows, size.peers)
     if size is not QUICK:
-        nodes = _complete_nodes(wanted, size.peers, directory, outcomes)
+        nodes = _complete_nodes(wanted, size, directory, outcomes)
         table.show_complete_nodes(console, nodes)
     if P2PNET in wanted:
         with outcomes.measuring("the simulator"):
@@ -74,11 +76,11 @@ def _rounds(
 
 
 def _complete_nodes(
-    wanted: Sequence[System], count: int, temporary: Path, outcomes: Outcomes
+    wanted: Sequence[System], size: Size, temporary: Path, outcomes: Outcomes
 ) -> dict[str, complete_nodes.NodeFootprint]:
     nodes: dict[str, complete_nodes.NodeFootprint] = {}
     for system, start in (
-        (P2PNET, complete_nodes.p2pnet_nodes),
+        (P2PNET, partial(complete_nodes.p2pnet_nodes, idle_s=0.0 if size is SMOKE else IDLE_S)),
         (HIVEMIND, complete_nodes.hivemind_nodes),
     ):
         if system not in wanted:
@@ -86,7 +88,7 @@ def _complete_nodes(
         directory = temporary / system.name[0]
         directory.mkdir()
         with outcomes.measuring(f"{system.name}, the shipped command"):
-            nodes[system.name] = start(count, directory)
+            nodes[system.name] = start(size.peers, directory)
     return nodes
 
 

@@ -102,7 +102,7 @@ ROWS = (
     Row("get, 25 % hung, first, p95", "ms", _took("hung", 0.95), _SIXTH),
     Row("get, 25 % hung, first, max", "ms", _took("hung", 1.0)),
     Row("  correct value found", "%", _found("hung")),
-    Row("get, 25 % hung, later, p95", "ms", _took("hung later", 0.95)),
+    Row("get, 25 % hung, later, p95", "ms", _took("hung later", 0.95), Goal(1.0)),
     Row("memory per peer (PSS)", "MiB", lambda one: one.pss_bytes / MIB, Goal(1.0)),
     Row("start-up to the first get", "s", lambda one: one.start_s),
 )

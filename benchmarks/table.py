@@ -50,7 +50,12 @@ def show_complete_nodes(console: Console, nodes: Mapping[str, NodeFootprint]) ->
     table.add_row("memory per node (PSS)", _ratio(*memory), goal, *cells)
     ready_s = [one.ready_s if one else None for one in both]
     cells = [f"{_number(seconds)} s" if seconds else "" for seconds in ready_s]
-    table.add_row("start-up until ready", _ratio(*ready_s), "", *cells)
+    goal = coloured(verdict(Goal(0.5), *ready_s))
+    table.add_row("start-up until ready", _ratio(*ready_s), goal, *cells)
+    if both[0] and both[0].idle_bytes:
+        idle_mib = both[0].idle_bytes / MIB
+        goal = coloured(f"≤ 100: {'met' if idle_mib <= 100 else 'missed'}")
+        table.add_row("idle in a swarm of two (RSS)", "", goal, f"{_number(idle_mib)} MiB", "")
     console.print(table)
 
 

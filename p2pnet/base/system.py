@@ -5,6 +5,7 @@ All other code behaves the same on every system. Tests simulate macOS by patchin
 
 from __future__ import annotations
 
+import ctypes
 import os
 import sys
 import threading
@@ -34,6 +35,12 @@ def other_programs_cpu_s(cpu_times: Any) -> float:
     """The user CPU seconds of other programs, from psutil's times, without low-priority ones."""
     # macOS reports 0 as `nice` and counts those as `user`, so at least subtract this process.
     return float(cpu_times.user - (0.0 if IS_LINUX else os.times().user))
+
+
+def trim_heap() -> None:
+    """Returns the free pages of glibc's heap to the kernel, also those between used blocks."""
+    with suppress(AttributeError, OSError):  # not glibc
+        ctypes.CDLL(None).malloc_trim(0)
 
 
 def lower_io_priority() -> None:

@@ -33,7 +33,6 @@ from p2pnet.net.swarm import Swarm
 from p2pnet.net.varint import frame
 from p2pnet.v1.session_pb2 import Credentials
 
-
 # Their `__init__` files import transports, metrics and a resolver that no node uses. Parents first.
 DEFERRED = (
     "libp2p",

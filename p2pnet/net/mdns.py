@@ -1,7 +1,8 @@
 """Peer discovery on the local network by libp2p's mDNS, over IPv4 and IPv6.
 
 See github.com/libp2p/specs/blob/master/discovery/mdns.md. This is the only module that uses
-zeroconf, which bounds its cache and has its own threads. Runs on trio.
+zeroconf, which bounds its cache and has its own threads. It takes 5 MiB, so it is imported only
+on a local network. Runs on trio.
 """
 
 from __future__ import annotations
@@ -11,13 +12,16 @@ import logging
 import secrets
 from collections.abc import AsyncIterator, Callable, Iterable, Sequence
 from contextlib import asynccontextmanager, suppress
+from typing import TYPE_CHECKING, cast
 
 import trio
-from zeroconf import Error, ServiceBrowser, ServiceInfo, ServiceListener, Zeroconf
 
 from p2pnet.errors import MalformedError, ResourceError
 from p2pnet.net.multiaddr import parse
 from p2pnet.net.network import PeerInfo
+
+if TYPE_CHECKING:
+    from zeroconf import ServiceListener, Zeroconf
 
 SERVICE = "_p2p._udp.local."
 ADDRS_MAX = 8  # per peer
@@ -71,8 +75,8 @@ def from_text(text: bytes) -> PeerInfo:
     return PeerInfo(peers.pop(), tuple(found))
 
 
-class _Listener(ServiceListener):
-    """Receives zeroconf's results, on zeroconf's thread."""
+class _Listener:
+    """A `ServiceListener`, which receives zeroconf's results on zeroconf's thread."""
 
     def __init__(self, found: Callable[[PeerInfo], None]) -> None:
         self._found = found
@@ -82,6 +86,8 @@ class _Listener(ServiceListener):
 
         The TXT record is usually in zeroconf's cache by now.
         """
+        from zeroconf import Error, ServiceInfo
+
         info = ServiceInfo(type_, name)
         try:
             if info.load_from_cache(zc) or info.request(zc, ASK_MS):
@@ -148,6 +154,8 @@ async def open_lan(
     Raises:
         ResourceError: multicast is not available.
     """
+    from zeroconf import Error, ServiceBrowser, ServiceInfo, Zeroconf
+
     token = trio.lowlevel.current_trio_token()
     logging.getLogger("zeroconf").setLevel(logging.CRITICAL)  # it logs other hosts' errors
 
@@ -160,7 +168,7 @@ async def open_lan(
         hosts = [parse(addr).host for addr in addrs]
         zeroconf = Zeroconf(interfaces=hosts, use_asyncio=False)
         try:
-            ServiceBrowser(zeroconf, SERVICE, _Listener(report))
+            ServiceBrowser(zeroconf, SERVICE, cast("ServiceListener", _Listener(report)))
             name = secrets.token_hex(16)  # random, so it reveals nothing and cannot collide
             port = parse(addrs[0]).port
             info = ServiceInfo(

@@ -8,6 +8,7 @@ of the last few.
 
 from __future__ import annotations
 
+import asyncio
 import logging
 import random
 import time
@@ -17,6 +18,7 @@ from dataclasses import dataclass, replace
 
 import trio
 
+from p2pnet.base.system import trim_heap
 from p2pnet.errors import MalformedError, P2PNetError
 from p2pnet.gossip.statements import Capabilities
 from p2pnet.net.rpc.server import Caller, Method, served
@@ -31,6 +33,7 @@ NEAR_S = 0.01  # a shorter round trip means the same site; placement uses the sa
 CALL_S = 20.0
 AT_FIRST = 3  # initial probes, seconds apart, in case other peers probe at the same time
 SOON_S, POLL_S, LATER_S = 2.0, 30.0, 3600.0
+TRIM_AFTER_S = 0.5
 _WINDOW = 4
 
 
@@ -85,6 +88,7 @@ class BandwidthProbe:
 
     def __init__(self, node: NodeContext) -> None:
         self._node = node
+        self._trimming: asyncio.TimerHandle | None = None
 
     def services(self) -> Mapping[str, Mapping[str, Method]]:
         """The methods for the gRPC server."""
@@ -123,6 +127,7 @@ class BandwidthProbe:
     async def _echo(self, request: line_pb2.EchoRequest, caller: Caller) -> line_pb2.EchoReply:
         if len(request.data) > SIZES[-1]:
             raise MalformedError(f"an echo may have at most {SIZES[-1]} bytes")
+        self._trim_soon()
         return line_pb2.EchoReply(data=request.data if request.back else b"")
 
     async def _measure(self, peer_id: str) -> Measurement:
@@ -141,7 +146,14 @@ class BandwidthProbe:
         request = line_pb2.EchoRequest(data=random.randbytes(size), back=back)
         began = time.perf_counter()
         await self._node.peers.call(peer_id, request, timeout_s=CALL_S)
+        self._trim_soon()
         return time.perf_counter() - began
+
+    def _trim_soon(self) -> None:
+        """Releases the messages' buffers once a probe is over; malloc would keep 25 MiB of them."""
+        if self._trimming is not None:
+            self._trimming.cancel()
+        self._trimming = asyncio.get_running_loop().call_later(TRIM_AFTER_S, trim_heap)
 
 
 class ProbeTargets:

@@ -1,4 +1,4 @@
-"""`p2pnet.net.libp2p` defers libp2p's `__init__`; these tests fail if that becomes unsafe."""
+"""`p2pnet.net.libp2p` defers libp2p's `__init__` files; these tests fail if that becomes unsafe."""
 
 from __future__ import annotations
 
@@ -10,21 +10,28 @@ from pathlib import Path
 
 import pytest
 
+from p2pnet.net.libp2p import DEFERRED
+
 IN_A_FRESH_PROCESS = """
 import sys
-import p2pnet.net.libp2p
+import p2pnet.node.pnode
 
-for unwanted in ("libp2p.host.basic_host", "libp2p.kad_dht", "httpx", "zeroconf", "fastecdsa"):
+for unwanted in (
+    "libp2p.host.basic_host", "libp2p.kad_dht", "libp2p.rcmgr", "httpx", "zeroconf", "fastecdsa",
+    "dns", "prometheus_client", "trio_websocket", "numpy",
+):
     assert unwanted not in sys.modules, f"{unwanted} is loaded by every node"
 from libp2p import new_host  # runs the deferred __init__
 
 assert callable(new_host) and "libp2p.host.basic_host" in sys.modules
 assert sys.modules["libp2p"].peer.id.ID
+assert sys.modules["libp2p"].transport.TransportUpgrader and new_host().get_id()
 """
 
 
-def test_the_deferred_init_has_no_unknown_side_effects() -> None:
-    spec = find_spec("libp2p")
+@pytest.mark.parametrize("package", DEFERRED)
+def test_a_deferred_init_has_no_unknown_side_effects(package: str) -> None:
+    spec = find_spec(package)
     assert spec is not None
     assert spec.origin is not None
     inert = (ast.Import, ast.ImportFrom, ast.FunctionDef, ast.AsyncFunctionDef, ast.ClassDef)
@@ -35,7 +42,8 @@ def test_the_deferred_init_has_no_unknown_side_effects() -> None:
         for node in ast.walk(statement)
         if isinstance(node, ast.Call)
     ]
-    assert calls == ["setup_logging", "logging.getLogger", "__version"]
+    known = ["setup_logging", "logging.getLogger", "__version"] if package == "libp2p" else []
+    assert calls == known
 
 
 @pytest.mark.more

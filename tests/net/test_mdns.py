@@ -70,7 +70,7 @@ def test_peer_with_a_new_name_per_response_hides_no_other_peer(
     texts: dict[str, bytes] = {}
     known = SimpleNamespace(load_from_cache=lambda zc: True)
     monkeypatch.setattr(
-        mdns, "ServiceInfo", lambda kind, name: SimpleNamespace(**vars(known), text=texts[name])
+        "zeroconf.ServiceInfo", lambda kind, name: SimpleNamespace(**vars(known), text=texts[name])
     )
     found: list[PeerInfo] = []
     listener = mdns._Listener(found.append)

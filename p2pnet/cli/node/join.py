@@ -2,9 +2,12 @@
 
 from __future__ import annotations
 
+import gc
 import logging
 import math
 import os
+from collections.abc import Iterator
+from contextlib import contextmanager
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
@@ -250,19 +253,20 @@ def join(
     With a community's LINK, it works only for that. Without it or bootstrap peers, it joins a swarm
     on the local network or starts one. A later plain `p2pnet join` runs it as before.
     """
-    import trio
+    with _gc_paused():
+        import trio
 
-    from p2pnet.base.clock import wall_ms
-    from p2pnet.cli.node.join_flags import JoinFlags, is_authority
-    from p2pnet.cli.node.join_output import JoinOutput
-    from p2pnet.client import tickets
-    from p2pnet.dht.wire import KAD_PROTOCOL
-    from p2pnet.hops.otlp import begin_tracing
-    from p2pnet.net.interfaces import wildcard_addrs
-    from p2pnet.node.node_config import NodeConfig
-    from p2pnet.node.system_load import lower_priority
-    from p2pnet.records.credentials import read_credential
-    from p2pnet.vnode.executor import share_heap
+        from p2pnet.base.clock import wall_ms
+        from p2pnet.cli.node.join_flags import JoinFlags, is_authority
+        from p2pnet.cli.node.join_output import JoinOutput
+        from p2pnet.client import tickets
+        from p2pnet.dht.wire import KAD_PROTOCOL
+        from p2pnet.hops.otlp import begin_tracing
+        from p2pnet.net.interfaces import wildcard_addrs
+        from p2pnet.node.node_config import NodeConfig
+        from p2pnet.node.system_load import lower_priority
+        from p2pnet.records.credentials import read_credential
+        from p2pnet.vnode.executor import share_heap
 
     log_event = begin_log(log_level, log_format)
     begin_tracing(traces)
@@ -312,6 +316,16 @@ def join(
     print_last('{"event": "left"}' if as_json else "Left.")
 
 
+@contextmanager
+def _gc_paused() -> Iterator[None]:
+    """Pauses the cycle collector for imports, which create many objects and little garbage."""
+    gc.disable()
+    try:
+        yield
+    finally:
+        gc.enable()
+
+
 def _check(config: NodeConfig) -> None:
     """Rejects combinations of flags that would only fail later."""
     if config.announce and not config.grpc_port:
@@ -344,7 +358,8 @@ async def _run(config: NodeConfig, output: JoinOutput, as_json: bool, until_eof:
     """Runs the node until a signal, or the end of standard input, stops it."""
     import trio
 
-    from p2pnet.node.pnode import run_node
+    with _gc_paused():
+        from p2pnet.node.pnode import run_node
 
     stop = trio.Event()
 
