@@ -2,17 +2,24 @@
 
 from __future__ import annotations
 
+import asyncio
 import math
 import random
+from typing import Any
+
+import pytest
 
 from p2pnet.gossip.statements import Capabilities
+from p2pnet.node import bandwidth_probe
 from p2pnet.node.bandwidth_probe import (
     AT_FIRST,
     SIZES,
     BandwidthEstimate,
+    BandwidthProbe,
     Measurement,
     ProbeTargets,
 )
+from p2pnet.v1.line_pb2 import EchoRequest
 
 MBIT = 125_000
 
@@ -72,3 +79,18 @@ def test_the_first_distant_peer_is_probed_soon() -> None:
         *["far"] * AT_FIRST, "",
     ]  # fmt: skip
     assert choice.peer(near, is_due=True) in near
+
+
+def test_the_heap_is_trimmed_once_after_a_series_of_echoes(monkeypatch: pytest.MonkeyPatch) -> None:
+    async def count_trims() -> int:
+        trims = asyncio.Queue[None]()
+        monkeypatch.setattr(bandwidth_probe, "TRIM_AFTER_S", 0.0)
+        monkeypatch.setattr(bandwidth_probe, "trim_heap", lambda: trims.put_nowait(None))
+        unused: Any = None
+        probe = BandwidthProbe(unused)
+        for size in SIZES:
+            await probe._echo(EchoRequest(data=bytes(size)), unused)
+        await asyncio.wait_for(trims.get(), 10.0)
+        return 1 + trims.qsize()
+
+    assert asyncio.run(count_trims()) == 1

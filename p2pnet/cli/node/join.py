@@ -361,6 +361,8 @@ async def _run(config: NodeConfig, output: JoinOutput, as_json: bool, until_eof:
     with _gc_paused():
         from p2pnet.node.pnode import run_node
 
+        gc.freeze()  # full collections stop the node, and need not scan the modules
+
     stop = trio.Event()
 
     async def stop_at_signal() -> None:
