@@ -179,9 +179,8 @@ class Stream(Generic[M]):
         if self._local is not None:
             try:
                 return await self._local.write(message)
-            except OSError:
-                await self._call.read()  # raises the reason, if the call has failed
-                raise asyncio.InvalidStateError from None
+            except OSError:  # `read` reports the call's status
+                raise UnreachableError(f"the stream to {self._channel.who} has ended") from None
         try:
             await self._call.write(message)
         except grpc.aio.AioRpcError as error:

@@ -15,7 +15,7 @@ import pytest
 
 from p2pnet.base import system
 from p2pnet.base.keys import KeyPair, sha256
-from p2pnet.errors import ForgedError, MalformedError, RefusedError
+from p2pnet.errors import ForgedError, MalformedError, RefusedError, UnreachableError
 from p2pnet.net.allowlist import Admits, admit_all
 from p2pnet.net.identity import make_certificate
 from p2pnet.net.rpc import local
@@ -97,6 +97,8 @@ async def test_expelled_caller_loses_its_stream() -> None:
         await stream.write(HopFrame(id=1))
         with pytest.raises(RefusedError, match="no longer a member"):
             await stream.read()
+        with pytest.raises(UnreachableError, match="has ended"):
+            await stream.write(HopFrame(id=2))
 
 
 async def test_socket_ends_with_its_call() -> None:
