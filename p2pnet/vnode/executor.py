@@ -337,12 +337,6 @@ def share_heap() -> None:
     _set_malloc(_M_ARENA_MAX, 1)
 
 
-def trim_heap() -> None:
-    """Returns the free pages of glibc's heap to the kernel, also those between used blocks."""
-    with suppress(AttributeError, OSError):  # not glibc
-        ctypes.CDLL(None).malloc_trim(0)
-
-
 def _set_malloc(parameter: int, value: int) -> None:
     with suppress(AttributeError, OSError):  # not glibc
         ctypes.CDLL(None).mallopt(parameter, value)
