@@ -230,7 +230,7 @@ def _text(found: dict[str, Any]) -> Iterator[str]:
         )
     else:
         predicted, edge = found["predicted"], found["predicted"]["slowest_edge"]
-        host = predicted["slowest_host"]
+        host = predicted["slowest_host" if edge else "busiest_host"]
         transfer = f", {edge['ms']:.0f} ms between {edge['from']} and {edge['to']}" if edge else ""
         yield (
             f"A step of {found['batch_size']} samples would take about "

@@ -36,7 +36,7 @@ def batch_samples(graph: CompiledGraph, targets: Sequence[Array]) -> int:
     """What the micro-batches with these targets count their shares of the loss in."""
     if graph.max_length:
         return max(1, sum(map(trained_tokens, targets)))
-    if graph.is_auto_split and targets[0].dtype.kind == "i":  # fillers do not count
+    if graph.has_fillers:  # which do not count
         targets = [y for y in targets if trained_tokens(y)] or targets
     return sum(map(len, targets))
 

@@ -218,7 +218,7 @@ def validate_batch(graph: CompiledGraph, x: Any, y: Any) -> StepBatch:
             f"a batch of {graph.name} has at most {graph.batch_max} samples, for which hosts "
             f"reserve memory, but this one has {samples}"
         )
-    if graph.is_auto_split and target.dtype.kind == "i":
+    if graph.has_fillers:
         counted = (target != IGNORED).reshape(samples, -1).sum(axis=1)
         if counted.min() != counted.max():
             return UnsplitBatch(inputs, target)

@@ -13,12 +13,10 @@ from p2pnet.orchestrator.placement.cost_model import (
     UNMEASURED_BYTES_PER_S,
     HostView,
     compute_ns,
-    micro_batches_of,
-    speedup,
     work_of,
-    workers_max,
 )
 from p2pnet.orchestrator.placement.packed_report import trains_alone
+from p2pnet.orchestrator.placement.parallelism import parallelism_of
 
 VALUE_BYTES = 0.5  # per value of a compressed pseudo-gradient
 
@@ -32,10 +30,10 @@ def forecast(
         step_s: the step time measured on one worker of `me`; 0 uses the cost model's estimate.
     """
     work = [work_of(graph, vnode, batch_size) for vnode in graph.vnodes()]
-    parts, most = micro_batches_of(graph, batch_size), workers_max(graph, batch_size)
+    parallelism = parallelism_of(graph, batch_size)
     one_worker_s = {h.peer_id: sum(compute_ns(flops, h) for flops in work) / 1e9 for h in hosts}
     took_s = {
-        host.peer_id: one_worker_s[host.peer_id] / speedup(host, parts, most)
+        host.peer_id: one_worker_s[host.peer_id] / parallelism.speedup(host.workers)
         for host in hosts
         if trains_alone(graph, host) or host.peer_id == me
     }

@@ -17,9 +17,8 @@ from p2pnet.gossip.vivaldi import Coordinate
 from p2pnet.graph.catalogue.components import neighbour_of
 from p2pnet.graph.compiled import CompiledGraph
 from p2pnet.graph.compiler import at_length
-from p2pnet.graph.default_split import useful_workers
 from p2pnet.graph.draft import TARGET
-from p2pnet.graph.packed import PACK_TOKENS
+from p2pnet.orchestrator.placement.parallelism import parallelism_of
 
 # Fixed overhead per VNode and micro-batch: Python, and kernel launches.
 VNODE_NS = 800_000
@@ -97,31 +96,6 @@ def speed_of(host: HostView) -> float:
     gflops = host.gflops if host.gflops > 0 else GFLOPS_PER_CPU * host.cpus / host.workers
     # With the arguments in this order, a NaN from a peer becomes the minimum.
     return max(GFLOPS_MIN, min(gflops, GFLOPS_MAX))
-
-
-def workers_max(graph: CompiledGraph, batch_size: int) -> int:
-    """The most workers that a host uses for a network."""
-    keeps_order = not graph.copied and any("running_mean" in n.buffers for n in graph.nodes)
-    if keeps_order or graph.staleness or not graph.trainable:
-        return 1
-    return useful_workers(graph, graph.vnodes(), batch_size)
-
-
-def waves(host: HostView, parts: int, most: int) -> int:
-    """How many of `parts` micro-batches the busiest of at most `most` workers computes."""
-    return -(-parts // min(most, host.workers))
-
-
-def speedup(host: HostView, parts: int, most: int) -> float:
-    """How much faster than one of its workers a host computes `parts` micro-batches."""
-    return parts / waves(host, parts, most)
-
-
-def micro_batches_of(graph: CompiledGraph, batch_size: int, stated: int = 0) -> int:
-    """The number of micro-batches in a step; `stated` overrides the graph's setting."""
-    if graph.max_length:
-        return -(-batch_size // min(PACK_TOKENS, graph.max_length))
-    return max(1, min(stated or graph.micro_batches, batch_size))
 
 
 def work_of(graph: CompiledGraph, vnode: str, batch_size: int) -> int:
@@ -352,7 +326,6 @@ class Forecast:
         work: by VNode, in FLOPs.
         sizes: by VNode, its output's bytes for one micro-batch.
         parts: the number of micro-batches.
-        workers_max: see the function of this name.
         counted: by host, how many of its VNodes belong to this network.
     """
 
@@ -371,8 +344,8 @@ class Forecast:
         self.distances = Distances(hosts)
         self.index = self.distances.index
         self.counted = Counter((current or {}).values())
-        self.parts = micro_batches_of(graph, batch_size, micro_batches)
-        self.workers_max = workers_max(graph, batch_size * graph.micro_batches // self.parts)
+        self.parallelism = parallelism_of(graph, batch_size, micro_batches)
+        self.parts = self.parallelism.parts
         self.sources = {vnode: sources_of(graph, vnode) for vnode in self.vnodes}
         tokens = next(iter(graph.inputs.values())).shape[0] if for_token else 1
         self.work = {vnode: work_of(graph, vnode, batch_size) // tokens for vnode in self.vnodes}
@@ -395,10 +368,10 @@ class Forecast:
             on_path[assignments[vnode]] += step.spent[vnode]
         slowest = max(sorted(on_path), key=lambda peer_id: on_path[peer_id])
         used = {peer: self.hosts[self.index[peer]] for peer in step.load}
-        turns = {peer: waves(host, self.parts, self.workers_max) for peer, host in used.items()}
+        turns = {peer: self.parallelism.waves(host.workers) for peer, host in used.items()}
         busy = {p: before + turns[p] * step.load[p] for p, before in step.load_before.items()}
         busiest = max(sorted(busy), key=lambda peer_id: busy[peer_id])
-        first_wave = min(self.parts, self.workers_max, max(host.workers for host in used.values()))
+        first_wave = self.parallelism.used(max(host.workers for host in used.values()))
         rest_ns = max(
             *((turns[peer] - 1) * ns for peer, ns in step.load.items()),
             (self.parts - 1) * max(step.link_load.values(), default=0),

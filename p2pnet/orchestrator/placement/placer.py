@@ -24,7 +24,6 @@ from p2pnet.orchestrator.placement.cost_model import (
     HostView,
     reaches,
     speed_of,
-    speedup,
     usual_batch,
 )
 from p2pnet.orchestrator.placement.host_memory import (
@@ -45,6 +44,8 @@ FAR_FACTOR = 1.25
 ADAPTER_SHARE = 1 / 3
 _STARTS_MAX = 8  # hosts to start the search from
 _LARGE = 50_000  # above this many VNodes times unplaced stretches, the first option is taken
+# Default micro-batches are for cores: they justify a pipeline only if that is clearly faster.
+_PIPELINE_MARGIN = 1.25
 _NEGLIGIBLE_NS = 1_000_000  # smaller differences count as ties
 
 
@@ -245,6 +246,8 @@ class _Search:
         Copying weights that a host has already is worth it only if that halves the step time.
         """
         hosts, step_s = len({*option, *self._used()}), self._step_s(chain, option)
+        if hosts > 1 and self.forecast.graph.is_auto_split:
+            step_s *= _PIPELINE_MARGIN
         if self._shared_bytes:
             saved = chain.memory[-1] - sum(map(self._need, chain.units, option))
             step_s *= 3 - saved / self._shared_bytes if saved < self._shared_bytes else 1
@@ -318,8 +321,8 @@ class _Search:
 
     def _speed(self, at: int) -> float:
         """The speed of all of a host's workers that the network can use."""
-        host, forecast = self._hosts[at], self.forecast
-        return speed_of(host) * speedup(host, forecast.parts, forecast.workers_max)
+        host = self._hosts[at]
+        return speed_of(host) * self.forecast.parallelism.speedup(host.workers)
 
     def _seat(self, at: int) -> ChainHost:
         return ChainHost(at, self._busy_ns(at), self._speed(at), self._free[at])

@@ -24,7 +24,6 @@ from p2pnet.orchestrator.placement.cost_model import (
     gradient_bytes,
     reaches,
     slowed,
-    speedup,
     usual_batch,
     without_vnodes,
 )
@@ -227,7 +226,7 @@ def predict_replicated(
     rows_s = [forecast.step(row).step_s for row in all_rows]
     there, first = {host.peer_id: host for host in hosts}, graph.vnodes()[0]
     loads = (  # CPU time
-        (host, int(step_s * 1e9 * speedup(host, forecast.parts, forecast.workers_max)))
+        (host, int(step_s * 1e9 * forecast.parallelism.speedup(host.workers)))
         for host, step_s in zip((there[row[first]] for row in all_rows), rows_s, strict=True)
     )
     compute_s = max(*rows_s, slowed(loads) / 1e9)

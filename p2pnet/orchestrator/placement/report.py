@@ -16,7 +16,7 @@ from p2pnet.base.units import format_size
 from p2pnet.graph.community_presets import as_verified
 from p2pnet.graph.compiled import CompiledGraph
 from p2pnet.graph.data_parallel import Copies
-from p2pnet.graph.default_split import is_splittable, worthwhile_split
+from p2pnet.graph.default_split import is_splittable, useful_workers, worthwhile_split
 from p2pnet.graph.draft import OFF, REPLICAS_MAX
 from p2pnet.graph.memory import IN_FLIGHT_MAX, host_bytes, vnode_bytes
 from p2pnet.graph.packed import PACK_TOKENS
@@ -29,16 +29,15 @@ from p2pnet.orchestrator.placement.cost_model import (
     Prediction,
     Samples,
     compute_ns,
-    micro_batches_of,
     predict,
     speed_of,
     work_of,
-    workers_max,
 )
 from p2pnet.orchestrator.placement.eligibility import eligibility_note
 from p2pnet.orchestrator.placement.host_memory import shared_bytes
 from p2pnet.orchestrator.placement.out_of_memory import Shortage, SwarmTooSmallError
 from p2pnet.orchestrator.placement.packed_report import after_import, training_json, trains_alone
+from p2pnet.orchestrator.placement.parallelism import parallelism_of
 from p2pnet.orchestrator.placement.placer import kernel_warning, place, rejected
 from p2pnet.orchestrator.placement.planner import PlacementPlanner, hosts_for
 from p2pnet.orchestrator.placement.replicas import (
@@ -168,24 +167,27 @@ def _workers(
         return None
     placed_on = vnodes_per_host(copies)
     offered = max(host.workers for host in hosts if graph.rounds or host.peer_id in placed_on)
-    parts, sharing = micro_batches_of(graph, size), min(graph.lanes, full_replicas(copies))
-    used, advice = min(offered, workers_max(graph, size), -(-parts // sharing)), ""
-    if used < min(offered, IN_FLIGHT_MAX):
-        better = worthwhile_split(graph, size)
-        if graph.staleness:
-            advice = "it would use more without `staleness`"
-        elif workers_max(graph, size) == 1 and is_splittable(graph):
-            advice = "its layers are too small for more at this --batch-size"
-        elif graph.max_length:
-            tokens = min(PACK_TOKENS, graph.max_length)
-            advice = f"a larger --batch-size uses one for every {tokens:,} tokens"
-        elif not is_splittable(graph):
-            advice = "splitting its batches would change its results"
-        elif better > graph.micro_batches and not better % graph.lanes:
-            advice = f"write `micro_batches: {better}` in its spec to use more"
-        else:
-            advice = "more `micro_batches` in its spec pay off only with a larger --batch-size"
+    sharing = min(graph.lanes, full_replicas(copies))
+    step = parallelism_of(graph, max(1, size // sharing), graph.micro_batches // sharing)
+    used = step.used(offered)
+    advice = _how_to_use_more(graph, size) if used < min(offered, IN_FLIGHT_MAX) else ""
     return {"used": used, "offered": offered, "advice": advice}
+
+
+def _how_to_use_more(graph: CompiledGraph, size: int) -> str:
+    if graph.staleness:
+        return "it would use more without `staleness`"
+    if not is_splittable(graph):
+        return "splitting its batches would change its results"
+    if useful_workers(graph, graph.vnodes(), size) == 1:
+        return "its layers are too small for more"
+    if graph.max_length:
+        tokens = min(PACK_TOKENS, graph.max_length)
+        return f"a larger --batch-size uses one for every {tokens:,} tokens"
+    better = worthwhile_split(graph, size)
+    if better > graph.micro_batches and not better % graph.lanes:
+        return f"write `micro_batches: {better}` in its spec to use more"
+    return "more `micro_batches` in its spec would use more, with more overhead"
 
 
 def _too_large_for_rounds(

@@ -48,6 +48,7 @@ if TYPE_CHECKING:
     from p2pnet.vnode.training.component import Component
 
 NO_GRADIENTS: Array = np.empty(0, np.float32)  # stands in for the gradients of an idle VNode
+_NO_LABELS = Metrics(0.0, 0, 1)  # of a micro-batch whose labels are all ignored
 
 
 class StageRunner(InferenceRunner):
@@ -192,6 +193,8 @@ class StageRunner(InferenceRunner):
             self._micro_batches[step] = micro_batches
         run, last = self._runs[stage], micro_batch == self._micro_batches_in(step) - 1
         values, metrics = self._forward(run, step, micro_batch, inputs, last=last)
+        if micro_batch and metrics == _NO_LABELS and self.graph.has_fillers:
+            metrics = Metrics(0.0, 0, 0)  # a filler
         # The loss is a mean over the batch: each micro-batch's gradient counts by its share.
         samples = metrics.samples if metrics and self.graph.max_length else len(inputs[0])
         if samples > batch_samples:

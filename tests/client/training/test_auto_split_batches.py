@@ -16,6 +16,7 @@ from p2pnet.graph.spec import load_spec
 from p2pnet.hops.tensors import Array
 from p2pnet.vnode.state import decode_state
 from p2pnet.vnode.training.stage_runner import StageRunner
+from p2pnet.vnode.training.step_events import combined
 from tests.support.split_specs import tagger
 
 WHOLE = load_spec(tagger(5, 4))
@@ -26,15 +27,17 @@ def trained(graph: CompiledGraph, x: Array, y: Array) -> dict[str, Array]:
     runner, batch = StageRunner(graph, graph.vnodes()), validate_batch(graph, x, y)
     for vnode in graph.vnodes():
         runner.do_make(vnode, None)
-    parts = batch.split(graph.micro_batches)
+    parts, found = batch.split(graph.micro_batches), []
     assert batch_samples(graph, [part.target for part in parts]) == batch.samples
     for index, part in enumerate(parts):
         given = {**part.inputs, "y": part.target}
         inputs = [given[edge.source] for edge in runner.stages[0].inputs]
-        runner.do_forward(0, 1, index, inputs, batch.samples)
+        _, metrics = runner.do_forward(0, 1, index, inputs, batch.samples)
+        assert metrics is not None
+        found.append(metrics)
         runner.do_backward(0, 1, index, ())
     runner.do_apply(1, 0.0)
-    return decode_state(runner.do_save(1)["a"])[0]
+    return {**decode_state(runner.do_save(1)["a"])[0], "loss": np.array(combined(found).loss)}
 
 
 @pytest.mark.parametrize("ignores", [False, True])
