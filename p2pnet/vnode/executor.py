@@ -1,7 +1,7 @@
 """The compute workers: the threads in which all torch code of a node runs.
 
 `run` gives a function the whole node, always in the first worker, so it needs no locks. `run_for`
-lets training use several workers at once, and `in_parallel` lets a function borrow idle ones.
+lets training use several workers at once, and `p2pnet.vnode.parallel` borrows idle ones.
 torch is imported at first use, or earlier by `warm`. torch has a grad mode and a number of threads
 per thread, so both are set in each worker.
 """
@@ -16,9 +16,8 @@ import os
 import sys
 import threading
 import time
-import weakref
-from collections.abc import Callable, Sequence
-from concurrent.futures import Future, ThreadPoolExecutor, wait
+from collections.abc import Callable
+from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import suppress
 from dataclasses import dataclass, field
 from functools import partial
@@ -28,22 +27,18 @@ from p2pnet.base import clock
 from p2pnet.base.system import lower_thread_priority
 from p2pnet.base.units import CPU, CUDA_ENVIRONMENT
 from p2pnet.errors import CancelledByUs, ResourceError
+from p2pnet.vnode.parallel import BORROW
 from p2pnet.vnode.shared_weights import SharedWeights
 
 logger = logging.getLogger(__name__)
 
 T = TypeVar("T")
-Item = TypeVar("Item")
 
 QUEUE_MAX = 1024
 _SWITCH_S = 0.0005
 _M_TRIM_THRESHOLD, _M_MMAP_THRESHOLD, _M_ARENA_MAX = -1, -3, -8  # malloc.h
 KEPT_BLOCK_BYTES = 32 << 20  # glibc's maximum
 KEPT_BYTES = 128 << 20
-
-_worker = (
-    threading.local()
-)  # `compute`: a weak reference to the ComputeThread that this thread works for
 
 
 @dataclass(slots=True, eq=False)
@@ -120,6 +115,7 @@ class ComputeThread:
         self._busy_since = 0.0
         self._queue_max = queue_max
         self._queued: set[Future[Any]] = set()  # including the running ones
+        self._ready: set[int] = set()  # the threads that are set up
         self._closed = threading.Event()
 
     async def run(self, fn: Callable[..., T], *args: Any) -> T:
@@ -221,10 +217,12 @@ class ComputeThread:
                 return
 
     def _work(self, worker: int, job: _Job) -> None:
+        token = BORROW.set(self._borrow)
         try:
             if job.future.set_running_or_notify_cancel():
                 self._compute(job)
         finally:
+            BORROW.reset(token)
             with self._lock:
                 self._jobs.remove(job)
                 self._idle.add(worker)
@@ -259,7 +257,7 @@ class ComputeThread:
         return now
 
     def _set_up(self) -> None:
-        if getattr(_worker, "compute", lambda: None)() is self:
+        if threading.get_ident() in self._ready:
             return
         if self.device != CPU:
             os.environ.update(CUDA_ENVIRONMENT)
@@ -277,35 +275,10 @@ class ComputeThread:
         # Only after the import, which would otherwise take minutes on a busy machine.
         if self._niceness:
             lower_thread_priority(self._niceness)
-        _worker.compute = weakref.ref(self)
+        self._ready.add(threading.get_ident())
         logger.debug(
             "torch %s computes on %s with %d threads", torch.__version__, self.device, self.threads
         )
-
-
-def in_parallel(fn: Callable[[Item], T], items: Sequence[Item], width: int) -> list[T]:
-    """Maps `fn` over items in this worker and in idle ones, at most `width` at a time.
-
-    Items start in order. After an error none starts, and that of the earliest item is raised.
-    """
-    compute = getattr(_worker, "compute", lambda: None)()
-    if compute is None or min(width, len(items)) < 2:
-        return [fn(item) for item in items]
-    places, results, errors = iter(range(len(items))), dict[int, T](), dict[int, BaseException]()
-
-    def take() -> None:
-        while not errors and (place := next(places, None)) is not None:
-            try:
-                results[place] = fn(items[place])
-            except BaseException as error:
-                errors[place] = error
-
-    others = compute._borrow(take, min(width, len(items)) - 1)
-    take()
-    wait([other for other in others if not other.cancel()])
-    if errors:
-        raise errors[min(errors)]
-    return [results[place] for place in range(len(items))]
 
 
 def _make_deterministic(torch: Any) -> None:

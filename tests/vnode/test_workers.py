@@ -10,7 +10,8 @@ from contextlib import closing
 import pytest
 
 from p2pnet.errors import CancelledByUs
-from p2pnet.vnode.executor import ComputeThread, in_parallel
+from p2pnet.vnode.executor import ComputeThread
+from p2pnet.vnode.parallel import in_parallel
 
 pytestmark = pytest.mark.runs_on("asyncio")
 

@@ -19,7 +19,7 @@ from p2pnet.graph.data_parallel import ReplicaAssignment, Span, halves
 from p2pnet.graph.draft import OFF, TARGET, TRAIN
 from p2pnet.hops.tensors import Array
 from p2pnet.log.jobs import NO_TERMS, TrainingTerms
-from p2pnet.vnode.executor import in_parallel
+from p2pnet.vnode.parallel import in_parallel
 from p2pnet.vnode.training.all_reduce import AllReduce
 from p2pnet.vnode.training.attestations import DigestRecorder
 from p2pnet.vnode.training.stage_runner import StageRunner

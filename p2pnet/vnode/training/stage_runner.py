@@ -24,8 +24,8 @@ from p2pnet.graph.packed import training_graph
 from p2pnet.graph.stages import stages_of
 from p2pnet.hops.tensors import Array
 from p2pnet.log.jobs import NO_TERMS
-from p2pnet.vnode.executor import in_parallel
 from p2pnet.vnode.inference.runner import InferenceRunner, as_received
+from p2pnet.vnode.parallel import in_parallel
 from p2pnet.vnode.quantization import plain
 from p2pnet.vnode.stage_plan import Operation, StagePlan, StagePlanner
 from p2pnet.vnode.state import HeldGradients, encode_state, flat, to_array, to_tensor, view_state

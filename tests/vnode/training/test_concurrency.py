@@ -25,9 +25,10 @@ from p2pnet.data.packing import pack, trained_tokens
 from p2pnet.graph import default_split
 from p2pnet.graph.compiled import CompiledGraph
 from p2pnet.graph.draft import TARGET
-from p2pnet.vnode.executor import ComputeThread, in_parallel
+from p2pnet.vnode.executor import ComputeThread
 from p2pnet.vnode.hosting.reservations import Reservations, Use
 from p2pnet.vnode.hosting.spare_memory import SpareMemory
+from p2pnet.vnode.parallel import in_parallel
 from p2pnet.vnode.training import concurrency
 from p2pnet.vnode.training.component import Component
 from p2pnet.vnode.training.stage_runner import StageRunner
