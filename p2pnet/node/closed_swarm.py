@@ -26,6 +26,8 @@ logger = logging.getLogger(__name__)
 PEERS_MAX = 10_000
 WARNED_MAX = 1000
 REVOCATIONS_EVERY_S = 5.0
+_DAY_MS = 86_400_000
+NOTICE_MS = 14 * _DAY_MS  # before this node's credential expires
 
 
 class ClosedSwarm:
@@ -82,6 +84,23 @@ class ClosedSwarm:
                 "other nodes will refuse this one, as %s; `p2pnet trust issue %s` makes one", why,
                 self._me,
             )  # fmt: skip
+
+    async def watch_own(self) -> None:
+        """Warns daily when this node's last credential for this closed swarm is about to expire,
+        and once when it has.
+        """
+        if not self._expiries.get(self._me) or any(each.admits(self._me) for each in self._lists):
+            return
+        until_ms = max(self._expiries[self._me].values())
+        renew = f"ask for a new one (`p2pnet trust issue {self._me}`), and join with --credential"
+        if self._now_ms() >= until_ms:
+            return  # `check_own` has warned
+        while (left_ms := until_ms - self._now_ms()) > 0:
+            if left_ms <= NOTICE_MS:
+                days = left_ms / _DAY_MS
+                logger.warning("this node's credential expires in %.1f days: %s", days, renew)
+            await trio.sleep(min(left_ms, _DAY_MS) / 1000)
+        logger.warning("this node's credential has expired, so other nodes refuse it: %s", renew)
 
     def refusal(self, peer_id: str, credentials: Sequence[bytes]) -> str:
         """Returns why a peer that presents these credentials may not connect, or "" if it may."""

@@ -246,6 +246,7 @@ class PNode:
         ):
             nursery.start_soon(part.run)
         nursery.start_soon(self._maintain)
+        nursery.start_soon(self._closed.watch_own)
 
     # Running
 

@@ -7,6 +7,7 @@ from pathlib import Path
 
 import pytest
 import trio
+import trio.testing
 
 from p2pnet.base.keys import KeyPair
 from p2pnet.errors import UnreachableError
@@ -66,6 +67,23 @@ def test_a_node_that_others_will_refuse_is_warned_at_startup(
     assert why in caplog.text
     assert bool(caplog.records) == bool(why)
     assert closed.admits(ME.peer_id)
+
+
+def test_a_node_that_runs_for_a_year_is_warned_before_its_credential_expires(
+    caplog: pytest.LogCaptureFixture,
+) -> None:
+    clock = trio.testing.MockClock(autojump_threshold=0)
+    closed = swarm(now_ms=lambda: NOW_MS + round(1000 * clock.current_time()))
+    year_ms = 365 * 24 * HOUR_MS
+    closed.check_own([credential(ME, valid_ms=year_ms)])
+    assert closed.refusal(ALICE.peer_id, [credential(ALICE, valid_ms=year_ms)]) == ""
+    trio.run(closed.watch_own, clock=clock)
+    first, *_, last = caplog.messages
+    assert len(caplog.messages) == 15
+    assert "expires in 14.0 days" in first
+    assert "has expired" in last
+    assert not closed.admits(ALICE.peer_id)  # although it is connected already
+    assert closed.refusal(ALICE.peer_id, [credential(ALICE, valid_ms=2 * year_ms)]) == ""
 
 
 def test_allowlists_and_authorities_can_be_combined(tmp_path: Path) -> None:
