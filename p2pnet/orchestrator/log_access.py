@@ -73,8 +73,14 @@ class LogAccess:
         length = len(history.entries)
         self._tried = history.next_slot - length, length, history.size_bytes
         if {*network.hosts.outdated} & {*history.log_replicas, *network.required_hosts}:
-            return None
-        return new_checkpoint(history, network.key)
+            reason = "one of its hosts or log replicas needs an update of p2pnet"
+        else:
+            entry = new_checkpoint(history, network.key)
+            if entry is not None or history.checkpoint() is None:  # or it is tried again later
+                return entry
+            reason = "its checkpoint is too large; `p2pnet state copy` continues it with a new log"
+        network.emit("uncompacted", size_bytes=history.size_bytes, reason=reason)
+        return None
 
     def verdict(self) -> common_pb2.Signed | None:
         """The entry for the next verdict that is not in the log yet, if any."""

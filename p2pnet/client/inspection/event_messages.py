@@ -50,6 +50,7 @@ _SENTENCES = {
     "standing_gained": "{peer} has gained standing: a trusted node reproduced its update",
     "committed": "step {step} is committed",
     "cut_dropped": "the snapshot of step {step} was not needed",
+    "uncompacted": "the log cannot be compacted",
     "rolled_back": "rolled back to step {step}",
     "lanes_moved": "a slow replica gets fewer shards from step {step} on",
     "copy_lost": "{peer} is gone: the other replicas continue from step {step}",
