@@ -24,7 +24,7 @@ from p2pnet.net.rpc.dialer import PeerContact
 from p2pnet.net.rpc.server import Caller, Method, refusal_for, refusal_of
 from p2pnet.testing.environment import streams
 from p2pnet.testing.environment.event_loop import ProcessLoop, current, running
-from p2pnet.testing.environment.machine import WALL_MS, Program
+from p2pnet.testing.environment.machine import Clock, Program
 from p2pnet.testing.environment.replies import DeferredReply
 from p2pnet.testing.environment.streams import End
 from p2pnet.testing.environment.world import Machine, World
@@ -368,7 +368,7 @@ class Clocks(clock.Clocks):
     def wall_ms(self) -> int:
         """See `clock.wall_ms`."""
         loop = current()
-        return loop.machine.wall_ms if loop is not None else WALL_MS
+        return loop.machine.wall_ms if loop is not None else Clock().wall_ms(self._world.now)
 
 
 @contextmanager
