@@ -274,6 +274,16 @@ class SimulatedPNode(Process):
 
         self.begin(keep())
 
+    def collect_garbage(self, owners: Path) -> None:
+        """Runs the garbage collector from now on. Later processes keep its file at `owners`."""
+
+        def start() -> None:
+            self.loop.enter(self.blobs.reclaimer.start)
+
+        self._disk.blob_owners = owners
+        self.machine.on_boot.append(start)
+        start()
+
     def leave(self, then: Callable[[], None] | None = None) -> None:
         """Drains the node like `p2pnet drain`, then calls `then`, or else restarts it."""
 

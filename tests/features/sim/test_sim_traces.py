@@ -37,6 +37,7 @@ RUNS: dict[str, tuple[int, dict[str, float]]] = {
     "standing": (50, {"false": 10, "rounds": 10}),
     "swarm": (8, {}),
     "takeover": (5, {"point": 3}),
+    "year": (3, {"days": 2, "steps": 2, "last_day_s": 1}),
 }
 
 

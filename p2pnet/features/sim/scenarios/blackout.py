@@ -33,7 +33,9 @@ _LOOK_S = 0.25
 _CALL_TIMEOUT_S = 5.0
 
 
-class _Blackout(TrainingSimulation):
+class Blackout(TrainingSimulation):
+    """A swarm with the real DHT and membership, whose machines are switched off and on."""
+
     def __init__(self, nodes: int, seed: int, options: Mapping[str, float]) -> None:
         world = World(seed, Links(loss=0.01))
         self.rng = world.rng_of("nights")
@@ -53,7 +55,7 @@ class _Blackout(TrainingSimulation):
         self.job = self.swarm.submit(steps=steps, vnodes=3, cut_every=2)
         for _ in range(nights):
             self.world.run_for(self.rng.uniform(0.5, 2.0) + self.rng.choice((0.0, 5.0)))
-            self._stop()
+            self._stop(self.peers)
             self.world.run_for(self.options["off_s"])
             away = self._away()
             self._start([peer for peer in self.peers if peer not in away])
@@ -83,15 +85,15 @@ class _Blackout(TrainingSimulation):
         node.register(dataset, part)
         self.world.run_for(_CALL_TIMEOUT_S)
 
-    def _stop(self) -> None:
+    def _stop(self, peers: list[Peer]) -> None:
         at_once = self.rng.random() < self.options["power_cuts"]
         self.say("the power fails" if at_once else "all are switched off")
         self.job.feeder.machine.kill()
         if not at_once:
-            for peer, node in zip(self.peers, self.swarm.nodes, strict=True):
-                node.leave(partial(self._leave, peer))
+            for peer in peers:
+                self.swarm.nodes[peer.machine.number].leave(partial(self._leave, peer))
             self.world.run_for(_LEAVE_S)
-        for peer in self.peers:
+        for peer in peers:
             peer.machine.kill()
 
     def _leave(self, peer: Peer) -> None:
@@ -162,7 +164,7 @@ def _blobs(peer: Peer) -> tuple[str, ...]:
 SCENARIO = Scenario(
     "blackout",
     "all machines are switched off and on again: does everything recover?",
-    _Blackout.run,
+    Blackout.run,
     alias="nights",
     nodes=5,
     nodes_min=1,
