@@ -76,6 +76,10 @@ _PURPOSES = {
 }
 
 
+class LocalNodeError(UsageError):
+    """The local node has stopped or is too busy to answer. The request itself may be valid."""
+
+
 class Session(Transfers):
     """A connection to a node's control socket, and through it to the swarm.
 
@@ -116,7 +120,7 @@ class Session(Transfers):
             with waiting(f"the local node to {_purpose_of(method)}"):
                 return await self._control.call(method, request, reply_type, timeout_s=timeout_s)
         except UnreachableError as error:
-            raise UsageError(f"the local node does not answer: {error}") from None
+            raise LocalNodeError(f"the local node does not answer: {error}") from None
 
     async def info(self) -> control_pb2.InfoReply:
         """Returns the local node's identity and health."""

@@ -8,6 +8,7 @@ from typing import Any
 
 from pydantic import ValidationError
 
+from p2pnet.client.session import LocalNodeError
 from p2pnet.errors import NotFoundError, P2PNetError, TooLongError, UsageError
 
 logger = logging.getLogger(__name__)
@@ -55,7 +56,7 @@ def failure_of(error: Exception) -> Failure:
             return Failure(400, str(error), code=TOO_LONG)
         case NotFoundError():
             return Failure(404, str(error), "model", "model_not_found")
-        case UsageError():
+        case UsageError() if not isinstance(error, LocalNodeError):
             return Failure(400, str(error))
         case RecursionError():
             return Failure(400, "the request is nested too deeply: simplify its schemas")
