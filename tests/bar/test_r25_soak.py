@@ -38,6 +38,7 @@ def _soak(directory: Path, duration: str) -> Iterator[subprocess.Popen[str]]:
 
 
 @pytest.mark.more
+@pytest.mark.alone  # its schedule is in real time
 def test_r25_soak(tmp_path: Path, scale: Any, figure: Callable[[str], None]) -> None:
     with _soak(tmp_path, "30m" if scale.as_written else "5m") as process:
         said, _ = process.communicate(timeout=HOURS_2)
