@@ -68,6 +68,11 @@ class Search(ABC):
         self.answers = 0
         self._question = Message(self.kind, key)
 
+    @property
+    def hedges_early(self) -> bool:
+        """Whether the next requests are hedged after `RoundTrips.early_hedge_s`."""
+        return False
+
     def start(self, now: float) -> list[Ask]:
         """Starts the lookup; returns the first requests."""
         self.lookup.start(self.local.seeds(self.key))
@@ -188,6 +193,11 @@ class RecordSearch(Search):
         self._records: list[OpenRecord] = []
         self._copies: dict[str, dict[str, tuple[int, int, bytes]]] = {}
         self._started_at = now
+
+    @property
+    def hedges_early(self) -> bool:
+        """Only until REPLICAS peers were queried, so that reads do not flood a busy swarm."""
+        return self.lookup.requests < REPLICAS
 
     def holders_of(self, record: OpenRecord) -> int:
         """How many of the holders that replied have this record or a newer one."""

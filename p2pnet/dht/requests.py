@@ -68,6 +68,8 @@ class Requests:
         timeout_s = min(busy * trips.timeout_s(peer.peer_id), TIMEOUT_S_MAX)
         hedge_s = trips.hedge_s(peer.peer_id)
         if operation is not None:
+            if operation.hedges_early:
+                hedge_s = trips.early_hedge_s(peer.peer_id)
             hedge_s = min(hedge_s, operation.hedge_s_max)
         last = probe == "last chance"
         self._last_id += 1

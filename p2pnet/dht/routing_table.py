@@ -12,9 +12,9 @@ Peers behind NAT that are reachable only through relays get the slots that no ot
 count towards their relays' IP groups, which fill up quickly. A group's slots therefore go to its
 peers closest to us; other nodes know the distant ones.
 
-Round-trip times are estimated as in RFC 6298. A slow request is hedged after at most 0.1 s for
-reads and 0.4 s otherwise. It times out after 2 to 8 s, the later values applying to new or busy
-peers.
+Round-trip times are estimated as in RFC 6298. A slow request is hedged after 4 ms to 0.1 s for
+reads and at most 0.4 s otherwise. It times out after 2 to 8 s, the later values applying to new or
+busy peers.
 """
 
 from __future__ import annotations
@@ -290,6 +290,10 @@ class RoutingTable:
 # for the reply but still accepts it. After the *timeout*, the peer counts as failed. The last two
 # differ because a busy volunteer often stalls for a second, and a failure costs a connection.
 HEDGE_S_MAX = 0.4
+# A read's first requests are hedged sooner, after a few times the peer's unloaded RTT. One burst of
+# requests raises SRTT + 4 RTTVAR for a long time, and an unnecessary hedge costs only one request.
+EARLY_HEDGE_S_MIN = 0.004
+_EARLY_HEDGE_RTTS = 3
 PATIENCE_S_MIN = 0.03
 PATIENCE_S_MAX = 1.0  # RFC 6298's first timeout
 TIMEOUT_S_MIN = 2.0
@@ -306,6 +310,7 @@ _UNKNOWN_PEER_FACTOR = 2
 class _Estimate:
     smoothed_s: float
     variation_s: float
+    unloaded_s: float  # the minimum, which slowly follows a route that has become longer
 
     def limit_s(self) -> float:
         return self.smoothed_s + 4 * self.variation_s
@@ -313,9 +318,10 @@ class _Estimate:
 
 def _updated(old: _Estimate | None, sample_s: float) -> _Estimate:
     if old is None:
-        return _Estimate(sample_s, sample_s / 2)
+        return _Estimate(sample_s, sample_s / 2, sample_s)
     variation_s = old.variation_s + (abs(old.smoothed_s - sample_s) - old.variation_s) / 4
-    return _Estimate(old.smoothed_s + (sample_s - old.smoothed_s) / 8, variation_s)
+    unloaded_s = min(sample_s, old.unloaded_s * 17 / 16)
+    return _Estimate(old.smoothed_s + (sample_s - old.smoothed_s) / 8, variation_s, unloaded_s)
 
 
 class RoundTrips:
@@ -341,6 +347,13 @@ class RoundTrips:
     def hedge_s(self, peer_id: str) -> float:
         """Seconds after which a request to this peer is hedged."""
         return min(self.patience_s(peer_id), HEDGE_S_MAX)
+
+    def early_hedge_s(self, peer_id: str) -> float:
+        """Like `hedge_s`, for the first requests of a read."""
+        if (estimate := self._peers.get(peer_id)) is None:
+            return self.hedge_s(peer_id)
+        early_s = max(_EARLY_HEDGE_RTTS * estimate.unloaded_s, EARLY_HEDGE_S_MIN)
+        return min(early_s, self.hedge_s(peer_id))
 
     def patience_s(self, peer_id: str) -> float:
         """Seconds after which a reply from this peer is overdue."""

@@ -28,7 +28,7 @@ def addrs_of(peer_id: str) -> tuple[str, ...]:
 
 
 class Swarm:
-    """`count` peers, 5 to 50 ms apart, with up to 20% of jitter.
+    """`count` peers, `apart_s` (5 to 50 ms) apart, with up to 20% of jitter.
 
     The first `stock` of them store no records. Without `upkeep`, only peers that started an
     operation get ticks, which keeps tests of big swarms fast. With `wire`, messages pass through
@@ -44,6 +44,7 @@ class Swarm:
         self.rng = random.Random(seed)
         self.now = 0.0
         self.requests = 0
+        self.apart_s = 0.005, 0.05
         self.ids = [keypair(n).peer_id for n in range(count)]
         self.holders = set(self.ids[stock:])
         self.silent: set[str] = set()
@@ -192,7 +193,7 @@ class Swarm:
         self._at(self.now + delay, lambda: self._reply(asker, core, request, reply))
 
     def _delay_s(self, a: str, b: str) -> float:
-        separate = random.Random(f"{min(a, b)} {max(a, b)}").uniform(0.005, 0.05)
+        separate = random.Random(f"{min(a, b)} {max(a, b)}").uniform(*self.apart_s)
         return separate * self.rng.uniform(1.0, 1.2)
 
     def _pass(self, message: Message) -> Message:

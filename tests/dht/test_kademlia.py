@@ -14,6 +14,7 @@ from p2pnet.base.keys import KeyPair, peer_id_bytes
 from p2pnet.dht import dht_events as ev
 from p2pnet.dht.kademlia import Kademlia
 from p2pnet.dht.request_handler import REPLICAS
+from p2pnet.dht.routing_table import EARLY_HEDGE_S_MIN, PATIENCE_S_MIN
 from p2pnet.dht.store import PROVIDER_LIFE_S
 from p2pnet.dht.wire import Kind, Message
 from p2pnet.errors import MalformedError
@@ -97,6 +98,46 @@ def test_a_fifth_of_the_peers_silent(seed: int) -> None:
     swarm.run_for(10.0)
     assert {peer for who, peer in swarm.forgotten if who == asker} <= swarm.silent
     assert swarm.forgotten
+
+
+def nearby_swarm() -> tuple[Swarm, str]:
+    """16 peers with a record and an RTT of about 1 ms, and a reader that has measured it."""
+    swarm = swarm_of(16, seed=1)
+    swarm.apart_s = 0.0005, 0.0005
+    reader = swarm.nearest(VNODE_KEY, 16)[-1]
+    swarm.ask(swarm.nearest(VNODE_KEY, 1)[0], lambda op: ev.Put(op, opened(), TIMEOUT_S))
+    swarm.ask(reader, lambda op: ev.FindNode(op, STRANGER.peer_id, TIMEOUT_S))
+    return swarm, reader
+
+
+def timed_read(swarm: Swarm, reader: str) -> tuple[float, int]:
+    """The duration and the requests of a read, which must reach its quorum."""
+    began, requests = swarm.now, swarm.requests
+    read = swarm.ask(reader, get)
+    assert isinstance(read, ev.Records)
+    assert (len(read.records), read.answers) == (1, 3)
+    return swarm.now - began, swarm.requests - requests
+
+
+def test_reads_hedge_hung_holders_early_and_then_skip_them() -> None:
+    swarm, reader = nearby_swarm()
+    assert timed_read(swarm, reader)[1] == 3
+    swarm.silent = set(swarm.nearest(VNODE_KEY, 2))
+    took_s, requests = timed_read(swarm, reader)
+    assert took_s < 2 * EARLY_HEDGE_S_MIN
+    assert requests == 5
+    swarm.run_for(PATIENCE_S_MIN)
+    took_s, requests = timed_read(swarm, reader)
+    assert took_s < EARLY_HEDGE_S_MIN
+    assert requests == 3
+
+
+def test_a_stalled_swarm_gets_few_early_hedges() -> None:
+    swarm, reader = nearby_swarm()
+    swarm.apart_s = 0.012, 0.012  # just within the patience
+    requests = swarm.requests
+    swarm.ask(reader, get)
+    assert swarm.requests - requests <= REPLICAS + 2
 
 
 def test_lookup_ends_in_bounded_time_when_all_peers_are_silent() -> None:

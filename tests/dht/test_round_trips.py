@@ -58,3 +58,14 @@ def test_only_the_most_recent_peers_are_remembered() -> None:
         trips.sample(f"peer {n}", 0.001)
     assert trips.patience_s("peer 5") == PATIENCE_S_MIN
     assert trips.patience_s("first") < 0.2, "evicted, so treated as unknown"
+
+
+def test_the_early_hedge_ignores_a_burst_and_follows_a_longer_route() -> None:
+    trips = RoundTrips()
+    assert trips.early_hedge_s("a") == trips.hedge_s("a")
+    for sample_s in (0.002, 0.3):
+        trips.sample("a", sample_s)
+    assert trips.early_hedge_s("a") < 0.007 < 0.3 < trips.hedge_s("a")
+    for _ in range(60):
+        trips.sample("a", 0.05)
+    assert trips.early_hedge_s("a") == trips.hedge_s("a")
