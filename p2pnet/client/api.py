@@ -21,7 +21,7 @@ from collections.abc import (
     Sequence,
 )
 from concurrent.futures import CancelledError
-from contextlib import ExitStack
+from contextlib import ExitStack, suppress
 from dataclasses import replace
 from functools import update_wrapper, wraps
 from pathlib import Path
@@ -221,7 +221,8 @@ def _iterate(owner: _Blocking[Any], items: AsyncGenerator[T, None]) -> Generator
         while (item := owner._wait(next_item())) is not _END:
             yield item
     finally:
-        owner._wait(close())
+        with suppress(CancelledByUs):  # a client that was closed first has closed `items` too
+            owner._wait(close())
 
 
 class Client:

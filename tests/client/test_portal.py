@@ -3,12 +3,13 @@
 from __future__ import annotations
 
 import asyncio
+from collections.abc import AsyncGenerator
 from types import SimpleNamespace
 from unittest.mock import AsyncMock, Mock
 
 import pytest
 
-from p2pnet.client.api import Network, Portal
+from p2pnet.client.api import Network, Portal, streaming
 from p2pnet.net.bridge import AsyncioThread
 from p2pnet.v1.records_pb2 import Manifest
 
@@ -18,6 +19,23 @@ def test_stop_iteration_in_a_callback_is_an_error_not_a_hang() -> None:
         portal = Portal(thread)
         with pytest.raises(RuntimeError, match="a callback raised StopIteration"):
             portal.run(portal.call, next, iter(()))
+
+
+def test_an_unfinished_stream_ends_quietly_after_its_client() -> None:
+    """As in `p2pnet chat | head`, where an error keeps the stream until the client is closed."""
+    ended = []
+
+    async def count(_: object) -> AsyncGenerator[int, None]:
+        try:
+            yield 1
+        finally:
+            ended.append(True)
+
+    with AsyncioThread() as thread:
+        stream = streaming(count)(Mock(_wait=lambda coro: thread.run(coro, None)))
+        assert next(stream) == 1
+    stream.close()
+    assert ended
 
 
 @pytest.mark.parametrize(
