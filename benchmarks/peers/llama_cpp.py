@@ -1,4 +1,4 @@
-"""llama.cpp's server with one thread; driven over a pipe.
+"""llama.cpp's server, at its defaults and with one thread; driven over a pipe.
 
     python -m benchmarks.peers.llama_cpp MODEL FILE.gguf
 
@@ -14,7 +14,8 @@ import socket
 import subprocess
 import sys
 import time
-from contextlib import closing, suppress
+from collections.abc import Iterator
+from contextlib import closing, contextmanager, suppress
 from pathlib import Path
 from typing import Any
 
@@ -76,44 +77,47 @@ def write_file(model: str, path: Path) -> None:
     writer.close()
 
 
-def _ask(port: int, prompt: list[int], tokens: int) -> int:
-    """Requests a greedy completion; returns the HTTP status."""
+def _write(port: int, prompt: list[int], tokens: int) -> dict[str, Any]:
+    """Times a greedy completion; raises ConnectionError."""
     asked = {"prompt": prompt, "n_predict": tokens, "temperature": 0}
+    began = time.perf_counter()
     with closing(http.client.HTTPConnection("127.0.0.1", port, timeout=240)) as connection:
         body = json.dumps({**asked, "ignore_eos": True, "cache_prompt": False})
         connection.request("POST", "/completion", body)
         answer = connection.getresponse()
         answer.read()
-        return answer.status
+    if answer.status != http.HTTPStatus.OK:
+        raise ConnectionError(f"{SERVER} answers with {answer.status}")
+    return {"took_s": time.perf_counter() - began}
+
+
+@contextmanager
+def _server(path: str, *options: str) -> Iterator[int]:
+    """Runs a server; yields its port once it answers."""
+    with socket.create_server(("127.0.0.1", 0)) as free:
+        port = free.getsockname()[1]
+    address = ["--host", "127.0.0.1", "--port", str(port)]
+    server = subprocess.Popen([SERVER, "--model", path, *address, *options])
+    try:
+        until = time.monotonic() + _START_S
+        while time.monotonic() < until:
+            with suppress(ConnectionError):
+                _write(port, [1], 1)
+                break
+            time.sleep(0.2)
+        yield port
+    finally:
+        server.kill()
 
 
 def main(model: str, path: str) -> None:
     """Executes commands until stdin closes."""
     write_file(model, Path(path))
-    with socket.create_server(("127.0.0.1", 0)) as free:
-        port = free.getsockname()[1]
-    options = ["--threads", "1", "--ctx-size", "2048", "--parallel", "1", "--port", str(port)]
-    server = subprocess.Popen([SERVER, "--model", path, "--host", "127.0.0.1", *options])
-
-    def write(prompt: list[int], tokens: int) -> dict[str, Any]:
-        began = time.perf_counter()
-        if (status := _ask(port, prompt, tokens)) != http.HTTPStatus.OK:
-            raise ConnectionError(f"{SERVER} answers with {status}")
-        return {"took_s": time.perf_counter() - began}
-
-    try:
-        until = time.monotonic() + _START_S
-        while time.monotonic() < until:
-            with suppress(ConnectionError):
-                write([1], 1)
-                break
-            time.sleep(0.2)
+    with _server(path) as default, _server(path, "--threads", "1") as single:
         control.write_reply(ready=True)
         while command := control.listen():
-            command.pop("do")
-            control.write_reply(**write(**command))
-    finally:
-        server.kill()
+            port = single if command.get("one_thread") else default
+            control.write_reply(**_write(port, command["prompt"], command["tokens"]))
 
 
 if __name__ == "__main__":

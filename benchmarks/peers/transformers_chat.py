@@ -17,7 +17,6 @@ from benchmarks.peers import control
 
 def main(name: str, dtype: str) -> None:
     """Executes commands until stdin closes."""
-    torch.set_num_threads(1)
     model = AutoModelForCausalLM.from_pretrained(name, dtype=getattr(torch, dtype))
 
     def write(prompt: list[int], tokens: int) -> dict[str, Any]:
