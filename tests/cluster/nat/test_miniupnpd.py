@@ -1,6 +1,6 @@
 """Port mapping by PCP, NAT-PMP and UPnP against a real router daemon, miniupnpd.
 
-Needs `apt install miniupnpd`, or its binary's path in P2PNET_TEST_MINIUPNPD.
+Needs `apt install miniupnpd-nftables`, or its binary's path in P2PNET_TEST_MINIUPNPD.
 """
 
 from __future__ import annotations
