@@ -115,11 +115,11 @@ def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
 
 
 def pytest_collection_finish(session: pytest.Session) -> None:
-    """In an xdist worker, excludes the loaded modules from garbage collection."""
+    """Excludes the loaded modules from garbage collection, which they stretch to 0.15 s or more."""
+    importlib.import_module("hypothesis")  # it warns if it is imported later
     if hasattr(session.config, "workerinput"):
-        for name in ("hypothesis", "torch._dynamo"):  # parts of them are imported lazily
-            importlib.import_module(name)
-        gc.freeze()
+        importlib.import_module("torch._dynamo")  # torch imports it lazily
+    gc.freeze()
 
 
 def _forking(nodeid: str) -> str:

@@ -3,13 +3,16 @@
 Attackers hold 10,000 connections to each port, half of them in mid-handshake. One attacker keeps
 100 times as many calls in flight as the honest caller. Meanwhile the honest p99 latency must stay
 below three times its baseline; latencies under 0.1 s always pass, since the processes share this
-machine's cores. The short form has fewer connections and calls.
+machine's cores. The short form has fewer connections, and too few calls for a percentile: their p99
+would be the slowest one, which any pause of either process decides. It compares medians.
 """
 
 from __future__ import annotations
 
+import statistics
 import time
 from collections.abc import Callable
+from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import TYPE_CHECKING
 
@@ -22,8 +25,17 @@ if TYPE_CHECKING:
 
 pytestmark = pytest.mark.alone
 
-IDLE, IDLE_AS_WRITTEN = 4500, 10_000  # gRPC itself accepts 4,096
-CALLS, CALLS_AS_WRITTEN = 60, 2000
+
+@dataclass(frozen=True)
+class Form:
+    idle: int  # connections; gRPC itself accepts 4,096
+    newcomers: int
+    calls: int
+    latency: Callable[[list[float]], float]
+
+
+SHORT = Form(idle=4500, newcomers=10, calls=60, latency=statistics.median)
+FULL = Form(idle=10_000, newcomers=200, calls=2000, latency=p99)
 AT_ONCE = 4
 FLOOD = 100 * AT_ONCE
 SLOWER_MAX = 3
@@ -43,14 +55,14 @@ NO_TURNS = "import p2pnet.net.rpc.throttle as it; it.BURST = 1 << 40"
 def judge_idle(
     node: AttackedNode,
     kind: str,
-    count: int,
+    form: Form,
     figure: Callable[[str], None],
     settles_s: float = SETTLES_S,
 ) -> None:
     """Checks that newcomers are served despite many idle connections."""
-    before = [node.newcomer_s() for _ in range(10)]
+    before = form.latency([node.newcomer_s() for _ in range(form.newcomers)])
     files = node.files() + KEPT_MAX
-    node.stranger(kind, count).next_event("done")
+    node.stranger(kind, form.idle).next_event("done")
     began = time.monotonic()
     until(
         lambda: node.files() <= files and node.lets_in(),
@@ -58,23 +70,23 @@ def judge_idle(
         "few strangers are left, and a newcomer is let in",
     )
     settled_s = time.monotonic() - began
-    meanwhile = [node.newcomer_s() for _ in range(10)]
+    meanwhile = form.latency([node.newcomer_s() for _ in range(form.newcomers)])
     figure(
-        f"R16 {kind}, {count}: let in after {settled_s:.2f} s; newcomers before "
-        f"{p99(before):.3f} s, then {p99(meanwhile):.3f} s"
+        f"R16 {kind}, {form.idle}: let in after {settled_s:.2f} s; newcomers before "
+        f"{before:.3f} s, then {meanwhile:.3f} s"
     )
-    assert p99(meanwhile) < max(SLOWER_MAX * p99(before), NOISE_S)
+    assert meanwhile < max(SLOWER_MAX * before, NOISE_S)
 
 
-def judge_flood(node: AttackedNode, calls: int, figure: Callable[[str], None]) -> None:
+def judge_flood(node: AttackedNode, form: Form, figure: Callable[[str], None]) -> None:
     """Checks honest calls during one attacker's flood."""
-    before = p99(node.calls_s(calls, AT_ONCE))
+    before = form.latency(node.calls_s(form.calls, AT_ONCE))
     node.stranger("flood_grpc", FLOOD).next_event("flooding")
     first = max(node.calls_s(AT_ONCE))  # these queue behind hundreds of simultaneous calls
-    meanwhile = p99(node.calls_s(calls, AT_ONCE))
+    meanwhile = form.latency(node.calls_s(form.calls, AT_ONCE))
     figure(
-        f"R16 {FLOOD} calls at a time: p99 {before:.4f} s, then {first:.4f} s for the first, "
-        f"p99 {meanwhile:.4f} s"
+        f"R16 {FLOOD} calls at a time: {before:.4f} s, then {first:.4f} s for the first, "
+        f"then {meanwhile:.4f} s"
     )
     assert meanwhile < max(SLOWER_MAX * before, NOISE_S), "honest calls wait"
 
@@ -84,12 +96,12 @@ def test_r16_idle_connections(
     tmp_path: Path, kind: str, scale: Scale, figure: Callable[[str], None]
 ) -> None:
     with AttackedNode(tmp_path) as node:
-        judge_idle(node, kind, IDLE_AS_WRITTEN if scale.as_written else IDLE, figure)
+        judge_idle(node, kind, FULL if scale.as_written else SHORT, figure)
 
 
 def test_r16_a_flood_of_calls(tmp_path: Path, scale: Scale, figure: Callable[[str], None]) -> None:
     with AttackedNode(tmp_path) as node:
-        judge_flood(node, CALLS_AS_WRITTEN if scale.as_written else CALLS, figure)
+        judge_flood(node, FULL if scale.as_written else SHORT, figure)
 
 
 @pytest.mark.parametrize("kind", MUTANTS)
@@ -100,7 +112,7 @@ def test_r16_mutant_that_never_evicts_idle_connections(
         AttackedNode(tmp_path, MUTANTS[kind]) as node,
         pytest.raises(AssertionError, match="let in"),
     ):
-        judge_idle(node, kind, IDLE, figure, settles_s=3.0)
+        judge_idle(node, kind, SHORT, figure, settles_s=3.0)
 
 
 def test_r16_mutant_without_fair_queuing(tmp_path: Path, figure: Callable[[str], None]) -> None:
@@ -108,4 +120,4 @@ def test_r16_mutant_without_fair_queuing(tmp_path: Path, figure: Callable[[str],
         AttackedNode(tmp_path, NO_TURNS) as node,
         pytest.raises(AssertionError, match="calls wait"),
     ):
-        judge_flood(node, 2 * AT_ONCE, figure)
+        judge_flood(node, replace(SHORT, calls=2 * AT_ONCE), figure)
