@@ -79,6 +79,7 @@ class _Side:
         self._arguments = arguments
 
     def one_by_one(self, do: str) -> None:
+        self._client.ask(do, limit_s=0.0, **self._arguments)  # first calls import modules
         cpu_s = cpu_s_of(self._everybody)
         took_ms: list[float] = self._client.ask(do, limit_s=_LIMIT_S, **self._arguments)["took_ms"]
         self.values[do].append(statistics.median(took_ms))
