@@ -11,6 +11,7 @@ import asyncio
 import contextlib
 import itertools
 import json
+import math
 import socket
 import ssl
 import sys
@@ -27,6 +28,7 @@ from p2pnet.errors import P2PNetError
 from p2pnet.hops.frames import first_frame
 from p2pnet.net.libp2p import Libp2pNetwork, open_network
 from p2pnet.net.multiaddr import parse
+from p2pnet.net.rpc.bandwidth_limit import Bandwidth
 from p2pnet.net.rpc.dialer import PeerContact, TcpDialer
 from p2pnet.net.streams import propose
 from p2pnet.net.varint import encode_varint, frame
@@ -179,7 +181,7 @@ class Stranger:
         """Sends garbage to the gRPC methods, as authenticated callers."""
 
         async def some(number: int, numbers: Any) -> None:
-            dialer = TcpDialer(key(number))
+            dialer = _dialer(key(number))
             for each in numbers:
                 rng = Random(each)
                 request: Any = Raw(mutated(rng, [HEARTBEAT, HOP.SerializeToString()]))
@@ -228,7 +230,7 @@ class Stranger:
         """Keeps `count` calls in flight until the node is gone."""
 
         async def main() -> None:
-            dialer = TcpDialer(key(0))
+            dialer = _dialer(key(0))
 
             async def call() -> None:
                 request, reply = pnode_pb2.DescribeRequest(), pnode_pb2.DescribeReply
@@ -303,7 +305,7 @@ class Stranger:
         )
 
         async def main() -> None:
-            dialer = TcpDialer(key(0))
+            dialer = _dialer(key(0))
             for tensor, payload in ((huge, bytes(1000)), (bomb, packed)) * self.count:
                 head = vnode_pb2.HopFrame(
                     id=1,
@@ -364,3 +366,8 @@ def main() -> None:
     getattr(stranger, kind)()
     report("done")
     sys.stdin.read()
+
+
+def _dialer(keypair: KeyPair) -> TcpDialer:
+    """Calls as from another machine: any bandwidth limit rules out the local transport."""
+    return TcpDialer(keypair, bandwidth=Bandwidth(math.inf, math.inf))
