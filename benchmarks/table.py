@@ -90,7 +90,8 @@ def show_placed(console: Console, placed: Sequence[Placed]) -> None:
         ("without coordinates", [one.place_s for one in placed]),
         ("in twenty regions", [one.place_far_s for one in placed]),
         ("the same after a loss", [one.again_far_s for one in placed]),
-        ("forecast step time", [one.step_s for one in placed]),
+        ("computing a forecast", [one.forecast_s for one in placed]),
+        ("the step time that it predicts", [one.step_s for one in placed]),
     )
     for name, row in seconds:
         table.add_row(name, *(f"{_number(one)} s" for one in row))
