@@ -82,7 +82,7 @@ def share(prepare: Callable[[int], Callable[[], None]]) -> None:
         return
     threads = _governor.threads(_offered.cores)
     while len(_helpers) < threads - 1:
-        helper = threading.Thread(target=_help, name="p2pnet-kernels", daemon=True)
+        helper = threading.Thread(target=_help, args=(_calls,), name="p2pnet-kernels", daemon=True)
         helper.start()
         _helpers.append(helper)
     call, began_s, used_s = prepare(threads), time.perf_counter(), time.thread_time()
@@ -92,6 +92,6 @@ def share(prepare: Callable[[int], Callable[[], None]]) -> None:
     _governor.record(threads, time.perf_counter() - began_s, time.thread_time() - used_s)
 
 
-def _help() -> None:
+def _help(calls: SimpleQueue[Callable[[], None]]) -> None:
     while True:
-        _calls.get()()
+        calls.get()()

@@ -1,16 +1,20 @@
 """Launches never wait for a helper to start, and use fewer threads while the CPUs are busy."""
 
+import os
 import threading
 from collections import Counter
 from collections.abc import Callable
+from contextlib import closing
 from queue import SimpleQueue
 
 import numpy as np
 import pytest
 
+from p2pnet.base.system import IS_LINUX
 from p2pnet.features.language.kernels import threads
 from p2pnet.features.language.kernels.matmul import PlainProduct
 from p2pnet.features.language.kernels.threads import ThreadGovernor, on_cores, share
+from p2pnet.vnode.executor import ComputeThread
 
 LAUNCH_S = 0.005
 
@@ -71,3 +75,22 @@ def test_a_launch_finishes_without_helpers_and_late_ones_do_nothing(
     found[...] = 0
     late.get()()
     assert not found.any()
+
+
+@pytest.mark.runs_on("asyncio")
+@pytest.mark.skipif(not IS_LINUX, reason="only Linux has a niceness per thread")
+async def test_helpers_have_the_niceness_of_the_compute_worker(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr(threads, "_calls", SimpleQueue())  # or they would serve later tests
+    monkeypatch.setattr(threads, "_helpers", [])
+    monkeypatch.setattr(threads, "_governor", ThreadGovernor())
+
+    def launch() -> None:
+        with on_cores(3):
+            share(lambda size: lambda: None)
+
+    with closing(ComputeThread(niceness=19)) as compute:
+        await compute.run(launch)
+    ids = [helper.native_id or 0 for helper in threads._helpers]
+    assert [os.getpriority(os.PRIO_PROCESS, one) for one in ids] == [19, 19]
