@@ -56,7 +56,7 @@ def training_options(
         click.option(
             "--batch-size", type=Integer(1, 1024), default=None,
             show_default="32, or as many as the network takes",
-            help="Samples per step. A last batch below a spec's `micro_batches` is dropped.",
+            help="Samples per step. A last batch with fewer than `micro_batches` is dropped.",
         ),
         click.option(
             "--epochs", type=Integer(1), default=1, show_default=True, help="Passes over the data."

@@ -8,6 +8,7 @@ from typing import Any
 
 from p2pnet.client.session import Session
 from p2pnet.graph.compiled import CompiledGraph
+from p2pnet.graph.default_split import has_default_split
 from p2pnet.graph.draft import USUAL_BATCH
 from p2pnet.v1 import control_pb2
 
@@ -74,7 +75,7 @@ def explain(spec: CompiledGraph, made: CompiledGraph) -> Iterator[str]:
             f"There is memory for batches of {made.batch_max} samples at most, hence `batch_max: "
             f"{made.batch_max}`. A value in the spec overrides this."
         )
-    if made.is_auto_split and made.micro_batches <= spec.micro_batches:
+    if has_default_split(made) and made.micro_batches <= spec.micro_batches:
         yield (
             "Splitting each batch into micro-batches lets several cores work, hence "
             f"`micro_batches: {made.micro_batches}`. A value in the spec overrides this."

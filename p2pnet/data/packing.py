@@ -14,6 +14,7 @@ from p2pnet.data.arrays import Array
 from p2pnet.errors import UsageError
 from p2pnet.graph.catalogue.losses_and_optimizers import IGNORED
 from p2pnet.graph.compiled import CompiledGraph
+from p2pnet.graph.default_split import has_fillers
 from p2pnet.graph.draft import TARGET
 from p2pnet.graph.packed import PACK_TOKENS, POSITIONS
 
@@ -36,7 +37,7 @@ def batch_samples(graph: CompiledGraph, targets: Sequence[Array]) -> int:
     """What the micro-batches with these targets count their shares of the loss in."""
     if graph.max_length:
         return max(1, sum(map(trained_tokens, targets)))
-    if graph.has_fillers:  # which do not count
+    if has_fillers(graph):  # which do not count
         targets = [y for y in targets if trained_tokens(y)] or targets
     return sum(map(len, targets))
 

@@ -123,9 +123,6 @@ def with_adapters(graph: CompiledGraph, adaptation: Adaptation) -> CompiledGraph
         raise SpecError(f"{graph.name} has no linear layer that could be adapted")
     settings = {key.name: getattr(graph, key.name) for key in dataclasses.fields(Settings)}
     settings["trainable"] = True
-    reshapes = adaptation.check or adaptation.replicas or adaptation.rounds or adaptation.max_length
-    if graph.is_auto_split and reshapes:
-        settings |= {"micro_batches": 1, "round_rate": Settings().round_rate}
     settings["max_length"] = _max_length(graph, adaptation)
     if settings["max_length"]:
         settings["micro_batches"] = graph.lanes

@@ -13,7 +13,7 @@ import dataclasses
 import math
 
 from p2pnet.graph.compiled import CompiledGraph, Node
-from p2pnet.graph.draft import CHAIN, CLOSED, FORWARD, Settings
+from p2pnet.graph.draft import CHAIN, CLOSED, FORWARD
 
 CHEAP_FLOPS = 16  # per output value: a norm takes 8, a linear layer with 64 inputs 128
 
@@ -40,13 +40,11 @@ def regrouped(graph: CompiledGraph) -> CompiledGraph:
 
 
 def is_same(one: CompiledGraph, other: CompiledGraph) -> bool:
-    """Whether two networks are equal except for their groups, and who chose `micro_batches`."""
+    """Whether two networks are equal except for their groups."""
     return _ungrouped(one).digest == _ungrouped(other).digest
 
 
 def _ungrouped(graph: CompiledGraph) -> CompiledGraph:
-    if graph.is_auto_split:
-        graph = dataclasses.replace(graph, round_rate=Settings().round_rate)
     nodes = tuple(dataclasses.replace(node, group="") for node in graph.nodes)
     return dataclasses.replace(graph, nodes=nodes, loss=dataclasses.replace(graph.loss, group=""))
 

@@ -118,11 +118,6 @@ class CompiledGraph(Settings):
         return last.inputs[0] if by_token and last.inputs[0] in self._by_id else ""
 
     @property
-    def has_fillers(self) -> bool:
-        """Whether a batch with ignored labels stays whole, beside micro-batches without labels."""
-        return self.is_auto_split and self.target.dtype != DTYPE
-
-    @property
     def kept_optimizer(self) -> Optimizer:
         """The optimizer whose state is committed: with `rounds`, DiLoCo's outer optimizer."""
         if not self.rounds:

@@ -1,18 +1,17 @@
 """Chooses `micro_batches` for a spec that leaves it open, so that several cores can share a step.
 
-The choice depends only on the spec, so the same spec gives the same bits in every swarm. Sans-I/O.
+The choice depends only on the spec, so the same spec gives the same bits in every swarm. Feeders,
+hosts and auditors all derive `has_fillers` from it, so it is part of the protocol. Sans-I/O.
 """
 
 from __future__ import annotations
 
-import math
 from collections.abc import Sequence
-from dataclasses import replace
 
 from p2pnet.graph.catalogue.components import neighbour_of
 from p2pnet.graph.catalogue.losses_and_optimizers import GIVEN_GRADIENT, IGNORED
-from p2pnet.graph.compiled import CompiledGraph
-from p2pnet.graph.draft import AUTO_SPLIT_RATE, CHAIN, OFF, USUAL_BATCH
+from p2pnet.graph.compiled import CompiledGraph, per_graph
+from p2pnet.graph.draft import CHAIN, INTEGER_DTYPE, USUAL_BATCH
 from p2pnet.graph.memory import IN_FLIGHT_MAX
 
 # What one more micro-batch costs, in equivalent FLOPs: per node for Python, and per trained value
@@ -60,19 +59,24 @@ def worthwhile_split(graph: CompiledGraph, batch_size: int) -> int:
     return 1 << (most.bit_length() - 1) if work >= STEP_FLOPS_MIN else 1
 
 
-def with_default_split(graph: CompiledGraph, micro_batches: int = 0) -> CompiledGraph:
-    """The graph of a spec that states neither `micro_batches` nor `lanes`.
-
-    Args:
-        micro_batches: replaces the default, as for a pipeline or for an existing network.
-    """
+@per_graph
+def default_micro_batches(graph: CompiledGraph) -> int:
+    """The micro-batches of a spec that states neither them nor `lanes`."""
     # Verifiers assume even micro-batches, and conversations have ignored labels in every batch.
-    if graph.checked != OFF or graph.tokenizer:
-        return graph
+    if graph.in_rows or graph.tokenizer:
+        return 1
     parts = worthwhile_split(graph, min(USUAL_BATCH, graph.batch_max))
-    parts = math.gcd(parts, graph.batch_max)  # uneven ones would need more memory
-    if parts == 1 or micro_batches == 1:
-        return graph
-    if graph.rounds:
-        return replace(graph, micro_batches=micro_batches or min(parts, IN_ROUNDS_MAX))
-    return replace(graph, micro_batches=micro_batches or parts, round_rate=AUTO_SPLIT_RATE)
+    most = IN_ROUNDS_MAX if graph.rounds else parts
+    while parts > 1 and (parts > most or graph.batch_max % (2 * parts)):
+        parts //= 2  # uneven micro-batches, or a repeated short batch, would need more memory
+    return parts
+
+
+def has_default_split(graph: CompiledGraph) -> bool:
+    """Whether a network has several micro-batches, as many as it would get by default."""
+    return 1 < graph.micro_batches == default_micro_batches(graph)
+
+
+def has_fillers(graph: CompiledGraph) -> bool:
+    """Whether a batch with ignored labels stays whole, beside micro-batches without labels."""
+    return graph.target.dtype == INTEGER_DTYPE and not graph.rounds and has_default_split(graph)

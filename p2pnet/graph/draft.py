@@ -41,9 +41,6 @@ EXCHANGES = ("raw", "fp16", "int8")
 REPEATED_MIN = 0.02  # share of steps sampled, besides one per snapshot interval
 UNITS_REPEATED_MIN = 0.05  # share of DiLoCo pseudo-gradients
 OFF, SOME, ALL = CHECKS = ("off", "auto", "all")
-# Marks a network without rounds whose `micro_batches` are the default, as its unused `round_rate`.
-# Earlier versions refuse graphs with new keys. In float32 this equals the usual rate.
-AUTO_SPLIT_RATE = 1.000000001
 # What callers may do with a network's subgraphs; each level includes the previous ones.
 CLOSED, FORWARD, GRADIENTS, TRAIN = EXPERTS = ("closed", "forward", "gradients", "train")
 # Steps in progress at a time: one is applied while the next is fed.
@@ -158,11 +155,6 @@ class Settings:
     def copied(self) -> bool:
         """Whether several hosts may compute a step, or hold its result."""
         return self.lanes > 1 or self.replicas != 1 or self.is_rounded
-
-    @property
-    def is_auto_split(self) -> bool:
-        """Whether `micro_batches` is not the user's choice, so every batch must still work."""
-        return not self.rounds and self.round_rate == AUTO_SPLIT_RATE
 
     @property
     def in_rows(self) -> bool:

@@ -40,7 +40,7 @@ from p2pnet.graph.catalogue.components import LOCAL_HEAD
 from p2pnet.graph.catalogue.shapes import HEAD_POOL
 from p2pnet.graph.compiled import CompiledGraph, Node
 from p2pnet.graph.compiler import compile_graph
-from p2pnet.graph.default_split import with_default_split
+from p2pnet.graph.default_split import default_micro_batches
 from p2pnet.graph.draft import (
     AUTO,
     DTYPE,
@@ -231,7 +231,7 @@ class _Spec(_Model):
     head: _Word | None = None  # only for learning: local
     seed: StrictInt = _DEFAULTS.seed
     lanes: StrictInt = _DEFAULTS.lanes
-    micro_batches: StrictInt | None = None  # as many as lanes, or see `with_default_split`
+    micro_batches: StrictInt | None = None  # as many as lanes, or `default_micro_batches`
     cut_every: StrictInt = _DEFAULTS.cut_every
     keep: StrictInt = _DEFAULTS.keep
     batch_max: StrictInt = _DEFAULTS.batch_max
@@ -386,6 +386,7 @@ def _compile(content: Mapping[str, Any], chosen: Mapping[str, Any]) -> CompiledG
         drafts, loss = with_heads(inputs, drafts, loss, head=spec.head or HEADS[0])
     elif spec.head is not None:
         raise SpecError("head needs learning: local")
+    is_open = spec.micro_batches is None and "lanes" not in spec.model_fields_set
     if spec.micro_batches is None:
         spec.micro_batches = spec.lanes
     if spec.max_length and "batch_max" not in content:
@@ -428,9 +429,8 @@ def _compile(content: Mapping[str, Any], chosen: Mapping[str, Any]) -> CompiledG
             may_export=access.export,
         ),
     )
-    if content.get("micro_batches") is not None or "lanes" in spec.model_fields_set:
-        return graph
-    return with_default_split(graph, chosen.get("micro_batches", 0))
+    parts = default_micro_batches(graph) if is_open else 1
+    return graph if parts == 1 else dataclasses.replace(graph, micro_batches=parts)
 
 
 def _draft(node: _Node, previous: str) -> Draft:

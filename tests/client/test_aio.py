@@ -130,10 +130,10 @@ async def test_invalid_calls_fail_immediately(tmp_path: Path) -> None:
                 await client.network("small")
             with pytest.raises(UsageError, match="micro_batches is for torch models"):
                 await client.submit(SMALL, micro_batches=2)
-            net = await client.submit({**SMALL, "micro_batches": 3})
+            net = await client.submit({**SMALL, "micro_batches": 3, "batch_max": 5})
             with pytest.raises(UsageError, match="cannot be split into the 3 micro-batches"):
                 await net.train_step(*(array[:2] for array in batch(1)))
-            assert await net.train_step(*batch(1)) > 0  # the network still works
+            assert await net.train_step(*(array[:3] for array in batch(1))) > 0  # it still works
 
 
 @pytest.mark.runs_on("asyncio")

@@ -15,9 +15,8 @@ from tests.support.split_specs import tagger
 
 def test_a_large_network_is_split_without_a_new_key_or_more_memory() -> None:
     graph, plain = load_spec(tagger()), load_spec(tagger(micro_batches=1))
-    assert (graph.micro_batches, graph.is_auto_split) == (8, True)
+    assert graph == load_spec(tagger(micro_batches=8))
     assert from_json(graph.to_json()) == graph
-    assert graph.checked == graph.round_check == "off"  # earlier orchestrators read both
     assert host_bytes(graph) <= host_bytes(plain)
 
 
@@ -29,13 +28,13 @@ def test_a_large_network_is_split_without_a_new_key_or_more_memory() -> None:
         ({"lanes": 2}, 2),
         ({"check": "auto"}, 1),
         ({"batch_max": 33}, 1),
+        ({"batch_max": 8}, 4),
         ({"trainable": False}, 1),
         ({"rounds": {}}, 4),
     ],
 )
 def test_settings_of_the_spec_are_obeyed(settings: dict[str, Any], expected: int) -> None:
-    graph = load_spec(tagger(**settings))
-    assert (graph.micro_batches, graph.is_auto_split) == (expected, False)
+    assert load_spec(tagger(**settings)).micro_batches == expected
 
 
 def test_a_small_network_is_not_split() -> None:

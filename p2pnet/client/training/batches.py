@@ -16,6 +16,7 @@ from p2pnet.errors import UsageError
 from p2pnet.graph.attestations import PACKS_MAX, output_name
 from p2pnet.graph.catalogue.losses_and_optimizers import IGNORED
 from p2pnet.graph.compiled import CompiledGraph
+from p2pnet.graph.default_split import has_fillers, is_splittable
 from p2pnet.graph.draft import OFF, TARGET
 from p2pnet.hops.tensors import LOSSY, Array, short_digest, through
 
@@ -58,7 +59,7 @@ class StepBatch:
 
 @dataclass(frozen=True, slots=True)
 class UnsplitBatch(StepBatch):
-    """A batch with ignored labels, for a network whose `micro_batches` are the default.
+    """A batch with ignored labels, for a network whose `micro_batches` equal the default.
 
     Hosts weight micro-batches by samples, but the loss is a mean over the counted labels. So the
     first micro-batch is the whole batch, and the others are fillers without a gradient.
@@ -197,9 +198,16 @@ def inputs_by_name(graph: CompiledGraph, x: Any) -> dict[str, Array]:
     return given
 
 
-def smallest_batch(graph: CompiledGraph) -> int:
-    """Returns the fewest samples that a batch can have."""
-    return 1 if graph.max_length or graph.is_auto_split else graph.micro_batches
+def smallest_batch(graph: CompiledGraph, batch_size: int) -> int:
+    """Returns the fewest samples in the last batch of an epoch, if the first has `batch_size`."""
+    if graph.max_length or (batch_size < graph.micro_batches and _may_repeat(graph)):
+        return 1
+    return graph.micro_batches
+
+
+def _may_repeat(graph: CompiledGraph) -> bool:
+    """Whether repeating a batch's samples leaves its gradient as it is, and fits in memory."""
+    return is_splittable(graph) and 2 * graph.micro_batches <= graph.batch_max
 
 
 def validate_batch(graph: CompiledGraph, x: Any, y: Any) -> StepBatch:
@@ -218,13 +226,13 @@ def validate_batch(graph: CompiledGraph, x: Any, y: Any) -> StepBatch:
             f"a batch of {graph.name} has at most {graph.batch_max} samples, for which hosts "
             f"reserve memory, but this one has {samples}"
         )
-    if graph.has_fillers:
+    if has_fillers(graph):
         counted = (target != IGNORED).reshape(samples, -1).sum(axis=1)
         if counted.min() != counted.max():
             return UnsplitBatch(inputs, target)
     if samples >= parts:
         return StepBatch(inputs, target)
-    if not (graph.is_auto_split or graph.rounds):
+    if not _may_repeat(graph):
         raise UsageError(
             f"a batch of {samples} samples cannot be split into the {parts} micro-batches of "
             f"{graph.name}: use larger batches, leave out a smaller last one, or submit the "

@@ -58,11 +58,11 @@ async def epochs_of(
         return given
     given = await from_hugging_face(data, given)
     graph = await data.network.graph()
-    smallest = smallest_batch(graph)
     if is_data(given):
         x, y = await data.samples(given)
         check_learnable(y)
         number, order = size or default_batch_size(graph), seed or 0
+        smallest = smallest_batch(graph, min(number, len(y)))
         return EpochBatches(
             lambda epoch: batches(x, y, number, order, epoch, smallest=smallest),
             steps_in_epoch(graph, len(y), number),
@@ -76,8 +76,9 @@ async def epochs_of(
     if callable(given) and not is_dataset(given):
         return EpochBatches(given)
     size = size or default_batch_size(graph)
-    of = by_epoch(given, epochs, size, smallest, seed or 0)
     count = _length(given)
+    smallest = smallest_batch(graph, min(size, count or size))
+    of = by_epoch(given, epochs, size, smallest, seed or 0)
     return EpochBatches(of, steps_of(count, size, smallest) if is_dataset(given) else count)
 
 

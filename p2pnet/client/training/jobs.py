@@ -39,9 +39,8 @@ def default_batch_size(graph: CompiledGraph) -> int:
 
 def steps_in_epoch(graph: CompiledGraph, samples: int, batch_size: int) -> int:
     """Returns the number of batches per epoch. Raises UsageError for an unusable batch size."""
-    size, least = min(batch_size, samples), smallest_batch(graph)
-    if graph.rounds and 0 < size < least:
-        least = 1  # a peer fills its batch up to one sample per micro-batch
+    size = min(batch_size, samples)
+    least = smallest_batch(graph, size)
     if size < least:
         cause = "the data has" if samples < least else "the batch size is"
         raise UsageError(

@@ -75,7 +75,7 @@ class _JobBatchDriver(StepDriver):
         self, graph: CompiledGraph, terms: log_pb2.JobBegin, done: int
     ) -> Iterator[tuple[Array, Array]]:
         x, y = fit_job_data(graph, self._data, terms.batch_size)
-        least = smallest_batch(graph)
+        least = smallest_batch(graph, min(terms.batch_size, len(y)))
         epochs_done, skip = divmod(done, int(terms.steps // terms.epochs))
         for epoch in range(epochs_done + 1, int(terms.epochs) + 1):
             yield from batches(x, y, terms.batch_size, terms.seed, epoch, smallest=least, skip=skip)

@@ -9,7 +9,7 @@ from p2pnet.base.units import format_size
 from p2pnet.errors import UsageError
 from p2pnet.graph.catalogue.components import needs_gateway, neighbour_of
 from p2pnet.graph.compiled import CompiledGraph
-from p2pnet.graph.default_split import with_default_split
+from p2pnet.graph.default_split import default_micro_batches, has_default_split
 from p2pnet.graph.draft import USUAL_BATCH
 from p2pnet.graph.memory import host_bytes, weight_bytes, working_bytes
 from p2pnet.orchestrator.placement.cost_model import HostView, reaches
@@ -94,11 +94,11 @@ def too_small(
 def _smaller_batch(graph: CompiledGraph, free_bytes: int, largest_bytes: int) -> int:
     """The largest batch size, up to the usual one, that fits into memory; 0 if none does."""
     size = USUAL_BATCH
-    while size >= (1 if graph.is_auto_split else graph.micro_batches):
+    while size >= (1 if has_default_split(graph) else graph.micro_batches):
         if size < graph.batch_max:
             smaller = replace(graph, batch_max=size)
-            if graph.is_auto_split:  # as the spec would be compiled with this `batch_max`
-                smaller = with_default_split(replace(smaller, micro_batches=1))
+            if has_default_split(graph):  # as the spec would be compiled with this `batch_max`
+                smaller = replace(smaller, micro_batches=default_micro_batches(smaller))
             needs = [unit.memory_bytes for unit in units_of(smaller)]
             if sum(needs) <= free_bytes and max(needs) <= largest_bytes:
                 return size

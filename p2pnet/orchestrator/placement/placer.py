@@ -17,6 +17,7 @@ from itertools import groupby
 from p2pnet.base.keys import short
 from p2pnet.base.units import format_size
 from p2pnet.graph.compiled import CompiledGraph
+from p2pnet.graph.default_split import has_default_split
 from p2pnet.graph.memory import KERNEL_BYTES, headroom_bytes, host_bytes, uses_kernels, weight_bytes
 from p2pnet.orchestrator.placement.cost_model import (
     OTHERS_NS,
@@ -246,7 +247,7 @@ class _Search:
         Copying weights that a host has already is worth it only if that halves the step time.
         """
         hosts, step_s = len({*option, *self._used()}), self._step_s(chain, option)
-        if hosts > 1 and self.forecast.graph.is_auto_split:
+        if hosts > 1 and has_default_split(self.forecast.graph):
             step_s *= _PIPELINE_MARGIN
         if self._shared_bytes:
             saved = chain.memory[-1] - sum(map(self._need, chain.units, option))

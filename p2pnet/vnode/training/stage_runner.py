@@ -19,6 +19,7 @@ from p2pnet.errors import CancelledByUs, LocalError, MalformedError, UsageError
 from p2pnet.graph.attestations import gradient_name, output_name
 from p2pnet.graph.compiled import CompiledGraph
 from p2pnet.graph.data_parallel import Span
+from p2pnet.graph.default_split import has_fillers
 from p2pnet.graph.draft import TRAIN
 from p2pnet.graph.packed import training_graph
 from p2pnet.graph.stages import stages_of
@@ -193,7 +194,7 @@ class StageRunner(InferenceRunner):
             self._micro_batches[step] = micro_batches
         run, last = self._runs[stage], micro_batch == self._micro_batches_in(step) - 1
         values, metrics = self._forward(run, step, micro_batch, inputs, last=last)
-        if micro_batch and metrics == _NO_LABELS and self.graph.has_fillers:
+        if micro_batch and metrics == _NO_LABELS and has_fillers(self.graph):
             metrics = Metrics(0.0, 0, 0)  # a filler
         # The loss is a mean over the batch: each micro-batch's gradient counts by its share.
         samples = metrics.samples if metrics and self.graph.max_length else len(inputs[0])

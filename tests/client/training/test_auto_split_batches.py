@@ -10,8 +10,8 @@ import pytest
 from p2pnet.client.training.batches import validate_batch
 from p2pnet.client.training.jobs import steps_in_epoch
 from p2pnet.data.packing import batch_samples
+from p2pnet.graph import default_split
 from p2pnet.graph.compiled import CompiledGraph
-from p2pnet.graph.draft import AUTO_SPLIT_RATE
 from p2pnet.graph.spec import load_spec
 from p2pnet.hops.tensors import Array
 from p2pnet.vnode.state import decode_state
@@ -20,7 +20,12 @@ from p2pnet.vnode.training.step_events import combined
 from tests.support.split_specs import tagger
 
 WHOLE = load_spec(tagger(5, 4))
-SPLIT = replace(WHOLE, micro_batches=8, round_rate=AUTO_SPLIT_RATE)
+SPLIT = replace(WHOLE, micro_batches=8)
+
+
+@pytest.fixture(autouse=True)
+def _tiny_networks_are_split(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(default_split, "default_micro_batches", lambda graph: 8)
 
 
 def trained(graph: CompiledGraph, x: Array, y: Array) -> dict[str, Array]:
@@ -52,6 +57,8 @@ def test_a_step_equals_that_of_the_whole_batch(samples: int, ignores: bool) -> N
         np.testing.assert_allclose(found[name], expected, atol=1e-6)
 
 
-def test_a_short_last_batch_is_dropped_only_if_the_spec_states_micro_batches() -> None:
-    assert steps_in_epoch(SPLIT, 35, 32) == 2
-    assert steps_in_epoch(replace(WHOLE, micro_batches=8), 35, 32) == 1
+@pytest.mark.parametrize(("samples", "size", "steps"), [(35, 32, 1), (35, 2, 18), (3, 32, 1)])
+def test_only_the_remainder_of_larger_batches_is_dropped(
+    samples: int, size: int, steps: int
+) -> None:
+    assert steps_in_epoch(SPLIT, samples, size) == steps

@@ -49,8 +49,10 @@ def test_micro_batches_match_numpy_array_split(parts: int, more: int) -> None:
     assert all(micro_batch.inputs["x"].base is not None for micro_batch in micro)  # not copied
 
 
-def test_batch_smaller_than_its_micro_batch_count_is_refused() -> None:
-    graph = small_graph(micro_batches=4)
+def test_batch_smaller_than_its_micro_batch_count_is_repeated_or_refused() -> None:
+    repeated = validate_batch(small_graph(micro_batches=4), {"x": X[:3]}, Y[:3])
+    assert repeated.target.tolist() == 2 * Y[:3].tolist()
+    graph = small_graph(micro_batches=4, batch_max=4)
     assert len(validate_batch(graph, {"x": X[:4]}, Y[:4]).target) == 4
     with pytest.raises(UsageError, match="3 samples cannot be split into the 4 micro-batches"):
         validate_batch(graph, {"x": X[:3]}, Y[:3])
