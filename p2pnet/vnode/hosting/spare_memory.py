@@ -25,6 +25,7 @@ class SpareMemory:
     def __init__(self, memory: Reservations, workers: int = 1) -> None:
         """`workers`: those of the node."""
         self._memory, self._workers = memory, workers
+        self._known: dict[int, tuple[int, int]] = {}  # the last result of `_wanted`
         self._lent = 0  # computations in progress
         self._user: Recomputation | None = None
         self._timer: asyncio.TimerHandle | None = None
@@ -38,16 +39,14 @@ class SpareMemory:
         if not isinstance(runner, StageRunner):  # simulated
             yield 1
             return
-        graph, vnodes, workers = runner.graph, runner.vnodes, 1
-        if self._workers > 1 and not runner.needs_order:
-            workers = min(self._workers, useful_workers(graph, vnodes, batch_samples))
+        graph, vnodes = runner.graph, runner.vnodes
+        workers, each_bytes = self._wanted(runner, batch_samples)
         if workers == runner.workers == 1 and not graph.max_length:
             yield 1
             return
         self._stop_timer()
         self._user = user = runner.recomputation
         room_bytes = max(0, self._memory.room_bytes(Use.ACTIVATIONS, self))
-        each_bytes = max(1, worker_bytes(graph, vnodes)) if workers > 1 else 1
         user.workers = workers = min(workers, 1 + room_bytes // each_bytes)
         workers_bytes = (workers - 1) * each_bytes
         wanted = spare_bytes_max(graph, vnodes, workers) if graph.max_length else 0
@@ -71,6 +70,16 @@ class SpareMemory:
         self._memory.release(Use.ACTIVATIONS, self)
         self._evict()
         self._user = None
+
+    def _wanted(self, runner: StageRunner, batch_samples: int) -> tuple[int, int]:
+        """How many workers the network can use, and the memory of each further one."""
+        if batch_samples not in self._known:  # a host may have as many stages as VNodes
+            graph, vnodes, workers = runner.graph, runner.vnodes, 1
+            if self._workers > 1 and not runner.needs_order:
+                workers = min(self._workers, useful_workers(graph, vnodes, batch_samples))
+            each_bytes = worker_bytes(graph, vnodes) if workers > 1 else 0
+            self._known = {batch_samples: (workers, max(1, each_bytes))}
+        return self._known[batch_samples]
 
     def _evict(self) -> None:
         if self._user is not None:
