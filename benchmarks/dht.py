@@ -16,7 +16,7 @@ from benchmarks.outcomes import Outcomes
 from benchmarks.rounds import Round, Size, measure
 from benchmarks.systems import HIVEMIND, P2PNET, System
 
-IDLE_S = 20.0  # a node's first bandwidth probes are over by then
+IDLE_S = 25.0  # a node's first bandwidth probes are over by then
 QUICK = Size(keys=48, survivors=4, later=1, phase_s=6.0, hung_s=15.0)
 SMOKE = Size(peers=4, keys=4, hung=1, killed=1, survivors=1, later=1, phase_s=1.0, hung_s=1.0)
 

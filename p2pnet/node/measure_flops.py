@@ -18,16 +18,20 @@ from typing import Any
 # On the CPU one product takes under a millisecond, so that some fit into a single time slice. With
 # size 512, a node that started on a busy machine measured 60 times too slow.
 CPU_SIZE, GPU_SIZE = 256, 4096
-SECONDS = 0.4
+SECONDS, REPETITIONS = 0.4, 100  # the measurement ends at either limit
 
 
 def best_gflops(multiply: Callable[[], object], size: int, seconds: float) -> float:
     """Returns the fastest repetition within `seconds`, as other programs only add delay."""
     best_s = float("inf")
     end = time.perf_counter() + seconds
-    while (start := time.perf_counter()) < end or best_s == float("inf"):
+    for _ in range(REPETITIONS):
+        start = time.perf_counter()
         multiply()
-        best_s = min(best_s, time.perf_counter() - start)
+        now = time.perf_counter()
+        best_s = min(best_s, now - start)
+        if now >= end:
+            break
     return round(2.0 * size**3 / best_s / 1e9, 3)
 
 

@@ -7,6 +7,7 @@ import sys
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
+from unittest.mock import Mock
 
 import memory_swarm
 import pytest
@@ -19,7 +20,7 @@ from p2pnet.base.units import Device, parse_device
 from p2pnet.errors import ResourceError, UsageError
 from p2pnet.graph.compiled import CompiledGraph
 from p2pnet.node.hardware import choose_device
-from p2pnet.node.measure_flops import measure_gpu
+from p2pnet.node.measure_flops import REPETITIONS, best_gflops, measure_gpu
 from p2pnet.vnode.training import stage_runner
 
 pytestmark = pytest.mark.runs_on("virtual asyncio")
@@ -192,3 +193,10 @@ async def test_components_are_created_on_the_chosen_device(
         network = await submit(session, swarm["a"].peer_id)
         assert (await train(session, network, 2)).digest == plain(2)[0]
         assert sorted(made) == [(vnode, "cuda:7") for vnode in sorted(network.vnodes)]
+
+
+def test_a_measurement_ends_at_either_limit() -> None:
+    for seconds, repetitions in ((0.0, 1), (3600.0, REPETITIONS)):
+        multiply = Mock()
+        assert best_gflops(multiply, 256, seconds) > 0
+        assert multiply.call_count == repetitions
