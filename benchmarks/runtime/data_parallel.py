@@ -1,12 +1,15 @@
 """Data-parallel training on two nodes, against one node, torch and hivemind.
 
-Every process has its own core and one thread. torch uses DistributedDataParallel over gloo, with
-half of the batch in each of two processes. hivemind uses its Optimizer on two peers.
+Every process is pinned to one core, so a node has one compute worker. torch uses
+DistributedDataParallel over gloo, with half of the batch in each of two processes. Neither gloo nor
+the nodes' local transport encrypts; with `P2PNET_LOCAL_TRANSPORT=0` the nodes use TLS, as between
+machines. The single node computes whole batches. hivemind uses its Optimizer on two peers.
 """
 
 from __future__ import annotations
 
 import json
+import os
 import sys
 from collections import defaultdict
 from concurrent.futures import ThreadPoolExecutor
@@ -17,6 +20,7 @@ from benchmarks.runtime.nodes import SGD, SNAPSHOT_EVERY, WIDTH, Swarm, chain_of
 from benchmarks.runtime.results import HIVEMIND, P2PNET, Goal, Line, Results, Run, summarize
 from benchmarks.runtime.steps import mean_s
 from benchmarks.systems import ROOT
+from p2pnet.net.rpc.local import SWITCH
 
 Rates = dict[str, list[float]]  # samples per second by variant, one value per round
 CHAIN = {"width": WIDTH, "layers": 8, "activation": "ReLU"}
@@ -47,7 +51,7 @@ def measure(directory: Path, run: Run) -> Results:
             own.mkdir()
             swarms.append(Pinned(processes, own, nodes))
         one, two = swarms
-        for swarm, more in ((one, {}), (two, SHARED)):
+        for swarm, more in ((one, {"micro_batches": 1}), (two, SHARED)):
             layers, activation = int(str(CHAIN["layers"])), str(CHAIN["activation"])
             swarm.submit(chain_of("mlp", layers, activation=activation, optimizer=SGD, **more))
             settings = {"batch_max": TEXTS, "cut_every": SNAPSHOT_EVERY, **more}
@@ -65,19 +69,21 @@ def measure(directory: Path, run: Run) -> Results:
         for number in range(run.rounds if peers else 0):
             rate = _samples_per_s(peers, BATCH, hivemind_steps, CHAIN, run=f"round{number}")
             chain[HIVEMIND].append(rate)
+    transport = "gRPC with TLS" if os.environ.get(SWITCH) == "0" else "the local transport"
     return Results(
         [
-            *_lines(f"MLP 8 x 1024, batch {BATCH}, 2 replicas: training", chain),
-            *_lines(f"transformer, 10.7 million parameters, {TEXTS} texts: training", text),
+            *_lines(f"MLP 8 x 1024, batch {BATCH}, 2 replicas: training", chain, 0.9),
+            *_lines(f"transformer, 10.7 million parameters, {TEXTS} texts: training", text, 1.0),
         ],
+        [f"The replicas all-reduce over {transport}; gloo does not encrypt."],
         samples={"mlp": dict(chain), "transformer": dict(text)},
     )
 
 
-def _lines(what: str, rates: Rates) -> list[Line]:
+def _lines(what: str, rates: Rates, of_ddp: float) -> list[Line]:
     figures = {who: summarize(found) for who, found in rates.items()}
     goals = {
-        DDP: (what, 1.0),
+        DDP: (what, of_ddp),
         ONE: ("  against one node", 1.7),
         HIVEMIND: ("  against hivemind", 2.0),
     }

@@ -1,13 +1,13 @@
 """Pipeline-parallel training of an 8 x 1024 MLP on four nodes, against torch on the same cores.
 
-Each node has two layers and one thread; the batch is 256. Plain torch runs the same micro-batches
-in one process, with one thread and with all cores, and the faster is the baseline. It is also
-measured on whole batches, which are more efficient.
+Each node has two layers and default flags, so all share the machine's cores and use the local
+transport; the batch is 256. Plain torch runs the same micro-batches in one process, with one thread
+and with all those cores, and the faster is the baseline. It is also measured on whole batches,
+which are more efficient.
 """
 
 from __future__ import annotations
 
-import os
 import statistics
 import sys
 from collections import defaultdict
@@ -18,6 +18,7 @@ from benchmarks.runtime.nodes import SGD, WIDTH, Swarm, chain_of
 from benchmarks.runtime.results import P2PNET, Goal, Line, Results, Run, summarize
 from benchmarks.runtime.steps import mean_s
 from benchmarks.systems import ROOT
+from p2pnet.base.system import usable_cpus
 
 NODES = 4
 LAYERS = 8
@@ -55,7 +56,7 @@ def measure(directory: Path, run: Run) -> Results:
     what = f"MLP 8 x 1024, batch {BATCH}, {MICRO_BATCHES} micro-batches: training"
     return Results(
         [
-            _line(what, parts, Goal(ratio_min=0.7)),
+            _line(what, parts, Goal(ratio_min=0.8)),
             _line("  torch on the full batch", whole, None),
         ],
         [f"{len(set(hosts.values()))} of {NODES} nodes hold a part of it"],
@@ -71,7 +72,7 @@ def _line(name: str, rates: Rates, goal: Goal | None) -> Line:
 
 
 def _threads() -> list[int]:
-    return list(dict.fromkeys((1, os.cpu_count() or 1)))
+    return list(dict.fromkeys((1, usable_cpus())))
 
 
 def _torch(processes: Processes, threads: int) -> Process:
