@@ -16,6 +16,7 @@ from typing import Any
 import psutil
 
 IS_LINUX = sys.platform == "linux"
+_M_ARENA_MAX = -8  # malloc.h
 
 
 def read_kernel(path: Path) -> str:
@@ -41,6 +42,24 @@ def trim_heap() -> None:
     """Returns the free pages of glibc's heap to the kernel, also those between used blocks."""
     with suppress(AttributeError, OSError):  # not glibc
         ctypes.CDLL(None).malloc_trim(0)
+
+
+def share_heap() -> None:
+    """Makes all threads of this process share one malloc arena. Call it before starting any thread.
+
+    Only for a process that runs nothing but a node.
+
+    By default each thread has its own heaps of 64 MiB, which glibc returns to the kernel as soon as
+    they are empty, despite `keep_memory`. With layers of 1024 x 4096 that happened once per step in
+    every other run (measured: 34 ms of compute instead of 13).
+    """
+    set_malloc(_M_ARENA_MAX, 1)
+
+
+def set_malloc(parameter: int, value: int) -> None:
+    """Sets a parameter of glibc's malloc; see mallopt(3)."""
+    with suppress(AttributeError, OSError):  # not glibc
+        ctypes.CDLL(None).mallopt(parameter, value)
 
 
 def lower_io_priority() -> None:

@@ -9,7 +9,6 @@ per thread, so both are set in each worker.
 from __future__ import annotations
 
 import asyncio
-import ctypes
 import logging
 import math
 import os
@@ -18,13 +17,12 @@ import threading
 import time
 from collections.abc import Callable
 from concurrent.futures import Future, ThreadPoolExecutor
-from contextlib import suppress
 from dataclasses import dataclass, field
 from functools import partial
 from typing import Any, TypeVar
 
 from p2pnet.base import clock
-from p2pnet.base.system import lower_thread_priority
+from p2pnet.base.system import lower_thread_priority, set_malloc
 from p2pnet.base.units import CPU, CUDA_ENVIRONMENT
 from p2pnet.errors import CancelledByUs, ResourceError
 from p2pnet.vnode.parallel import BORROW
@@ -36,7 +34,7 @@ T = TypeVar("T")
 
 QUEUE_MAX = 1024
 _SWITCH_S = 0.0005
-_M_TRIM_THRESHOLD, _M_MMAP_THRESHOLD, _M_ARENA_MAX = -1, -3, -8  # malloc.h
+_M_TRIM_THRESHOLD, _M_MMAP_THRESHOLD = -1, -3  # malloc.h
 KEPT_BLOCK_BYTES = 32 << 20  # glibc's maximum
 KEPT_BYTES = 128 << 20  # of free memory at the heap's end, unless `keep_memory_for` asks for more
 _KEPT_BYTES_MAX = 2**31 - 1  # mallopt takes an int
@@ -296,9 +294,9 @@ def keep_memory() -> None:
     By default it returns them to the kernel and requests zeroed pages again in every step
     (measured: 8 % of the CPU of a step of 8 layers of 1024 x 1024).
     """
-    _set_malloc(_M_MMAP_THRESHOLD, KEPT_BLOCK_BYTES)
+    set_malloc(_M_MMAP_THRESHOLD, KEPT_BLOCK_BYTES)
     wanted = max(KEPT_BYTES, sum(_kept_bytes.values()))
-    _set_malloc(_M_TRIM_THRESHOLD, min(wanted, _KEPT_BYTES_MAX))
+    set_malloc(_M_TRIM_THRESHOLD, min(wanted, _KEPT_BYTES_MAX))
 
 
 def keep_memory_for(user: object, size_bytes: int) -> None:
@@ -310,23 +308,6 @@ def keep_memory_for(user: object, size_bytes: int) -> None:
     else:
         del _kept_bytes[user]
     keep_memory()
-
-
-def share_heap() -> None:
-    """Makes all threads of this process share one malloc arena. Call it before starting any thread.
-
-    Only for a process that runs nothing but a node.
-
-    By default each thread has its own heaps of 64 MiB, which glibc returns to the kernel as soon as
-    they are empty, despite `keep_memory`. With layers of 1024 x 4096 that happened once per step in
-    every other run (measured: 34 ms of compute instead of 13).
-    """
-    _set_malloc(_M_ARENA_MAX, 1)
-
-
-def _set_malloc(parameter: int, value: int) -> None:
-    with suppress(AttributeError, OSError):  # not glibc
-        ctypes.CDLL(None).mallopt(parameter, value)
 
 
 def _import_torch() -> Any:

@@ -14,6 +14,7 @@ import pytest
 import trio
 from click.testing import CliRunner, Result
 
+from p2pnet.base import system
 from p2pnet.base.keys import KeyPair
 from p2pnet.base.owned_files import find_owned_files
 from p2pnet.bootstrap.link import Link
@@ -23,7 +24,6 @@ from p2pnet.cli.node.join_output import JoinOutput
 from p2pnet.errors import P2PNetError
 from p2pnet.node import system_load
 from p2pnet.node.node_config import NodeConfig, NodeInfo
-from p2pnet.vnode import executor
 
 PEER_ID = KeyPair.from_seed(bytes(32)).peer_id
 PEER = f"/ip4/192.0.2.1/tcp/4001/p2p/{PEER_ID}"
@@ -73,7 +73,7 @@ def join(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Join:
     # These would change the process that runs the tests.
     monkeypatch.setattr(join_module, "begin_log", lambda *_: None)
     monkeypatch.setattr(system_load, "lower_priority", lambda: None)
-    monkeypatch.setattr(executor, "share_heap", lambda: None)
+    monkeypatch.setattr(system, "share_heap", lambda: None)
 
     def join(*flags: str) -> tuple[NodeConfig, str]:
         output = invoke("join", *flags).output

@@ -210,7 +210,7 @@ async def test_heap_keeps_a_large_steps_memory_until_training_stops(
     reserved = host_bytes(runner.graph, runner.vnodes)
     for module in (executor, spare_memory):
         monkeypatch.setattr(module, "KEPT_BYTES", usual)
-    monkeypatch.setattr(executor, "_set_malloc", settings.__setitem__)
+    monkeypatch.setattr(executor, "set_malloc", settings.__setitem__)
     monkeypatch.setattr(executor, "_kept_bytes", {})
     spare = SpareMemory(Reservations(1 << 30))
     with spare.lent_to(runner, SAMPLES):
