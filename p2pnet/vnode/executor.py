@@ -108,7 +108,8 @@ class ComputeThread:
         self._pools = [
             ThreadPoolExecutor(1, f"p2pnet-compute-{index}") for index in range(self.workers)
         ]
-        self._lock = threading.Lock()  # for the next four, and `busy_s`
+        # For the next four, and `busy_s`. Reentrant, as pools run jobs inline in virtual time.
+        self._lock = threading.RLock()
         self._idle = set(range(self.workers))
         self._jobs: list[_Job] = []  # waiting or running, in order
         self._computing = 0
