@@ -52,8 +52,8 @@ def measure_training(directory: Path, run: Run) -> Results:
         narrow = HomeSwarm(processes, directory / "narrow", internet, [Speed()] * 2, memory=_NARROW)
         for turn in range(run.rounds):
             by_shards = {
-                shards: _train(one, f"text{turn}-{shards}", {"lanes": shards}, texts)[0]
-                for shards in (1, 2)
+                shards: _train(one, f"text{turn}-{shards}", settings, texts)[0]
+                for shards, settings in ((1, {}), (2, {"lanes": 2}))
             }
             for number, (name, has_room, settings, _) in enumerate(_TRAININGS):
                 alone[name].append(by_shards[settings.get("lanes", 1)])
