@@ -58,7 +58,7 @@ def _forecast(speedup: float, micro_batches: int) -> list[str]:
     most = min(micro_batches, IN_FLIGHT_MAX)
     if (used := min(usable_cpus(), most)) < 2:
         return [f"No forecast: {usable_cpus()} core(s) and {micro_batches} micro-batch(es)."]
-    serial = max(0.0, (1 / speedup - 1 / used) / (1 - 1 / used))
+    serial = min(1.0, max(0.0, (1 / speedup - 1 / used) / (1 - 1 / used)))
     at_8, at_16 = (1 / (serial + (1 - serial) / min(cores, most)) for cores in (8, 16))
     return [
         f"Serial fraction on {used} cores: {serial:.1%}. With {most} micro-batches at a time, "
