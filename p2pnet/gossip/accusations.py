@@ -8,11 +8,12 @@ the wanted position, but IP addresses are scarce.
 from __future__ import annotations
 
 import math
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 
 from p2pnet.base.core import keep_latest
 from p2pnet.gossip.gossip_events import GossipConfig, State
 from p2pnet.gossip.member_ring import Entry, Roster, position
+from p2pnet.gossip.statements import OpenAccusation
 from p2pnet.net.multiaddr import GroupOf
 
 _REACH = 4  # look for different IP groups among up to this many times K members
@@ -182,20 +183,32 @@ class Judge:
 
     def verdict(self, subject: str, entry: Entry, now: float) -> tuple[State, float | None]:
         """An accused member's state and, if it is convicted, its deadline for refuting."""
-        eligible = self._watchers.may_accuse(subject)
-        counted = [a for a in entry.accusations if a.accuser in eligible]
-        groups = {self._watchers.group(a.accuser) for a in counted if a.failed}
-        if len(groups) < self._quorum(subject):
+        counted = self._eligible(subject, entry.accusations)
+        if not self._is_quorum(subject, counted):
             return (State.SUSPECT if counted else State.ALIVE), None
         until = now + self.window_s() if entry.refutes_until is None else entry.refutes_until
         if self._seen_gone(subject, now) or now >= until:
             return State.FAILED, None
         return State.SUSPECT, until
 
+    def convicts(self, subject: str, accusations: Iterable[OpenAccusation]) -> bool:
+        """Whether these accusations convict a member, for a node that has muted no accuser."""
+        return self._is_quorum(subject, self._eligible(subject, accusations))
+
     def window_s(self) -> float:
         """How long a convicted member has to refute."""
         # Gossip reaches all n members in O(log n) rounds (Demers et al., PODC 1987).
         return self._config.refutation_s * math.log2(self._roster.live + 1)
+
+    def _eligible(
+        self, subject: str, accusations: Iterable[OpenAccusation]
+    ) -> list[OpenAccusation]:
+        accusers = self._watchers.may_accuse(subject)
+        return [a for a in accusations if a.accuser in accusers]
+
+    def _is_quorum(self, subject: str, accusations: Iterable[OpenAccusation]) -> bool:
+        groups = {self._watchers.group(a.accuser) for a in accusations if a.failed}
+        return len(groups) >= self._quorum(subject)
 
     def _quorum(self, subject: str) -> int:
         # Do not wait for observers that we consider failed. Otherwise the last of three members

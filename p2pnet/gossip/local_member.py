@@ -112,12 +112,19 @@ class LocalMember(Sender):
         self._incarnation, self._sequence = record.incarnation + 1, 0
         return [*self._spread(now), *copied]
 
-    def accused(self, accusation: OpenAccusation, now: float) -> list[Effect]:
+    def is_convicted_by(self, accusations: list[OpenAccusation]) -> bool:
+        """Whether a message's accusations suffice to convict our current incarnation."""
+        me = self._table.me
+        ours = [a for a in accusations if (a.subject, a.incarnation) == (me, self._incarnation)]
+        return bool(ours) and self._table.judge.convicts(me, ours)
+
+    def accused(self, accusation: OpenAccusation, now: float, convicted: bool) -> list[Effect]:
         """Refutes an accusation against us: immediately, so that the reply carries it, or soon.
 
         Refutations are rate-limited, more strictly if we think that nobody counts the accusation.
         Even those are refuted, because views may differ, but an attacker must not make us flood the
-        swarm.
+        swarm. If the sender has `convicted` us, we refute before its deadline in any case: each
+        node mutes only the accusers that it saw refuted, so it may count those that we have muted.
         """
         if not self.active or accusation.incarnation != self._incarnation:
             return []
@@ -127,7 +134,10 @@ class LocalMember(Sender):
             # Double the pause each time, or one attacker could make all members spread refutations.
             quiet = now - self._refuted_at > 2 * self._ineligible_pause_s
             pause_s = _PAUSE_S if quiet else min(2 * self._ineligible_pause_s, _PAUSE_S_MAX)
-        refute_at = max(now, self._refuted_at + pause_s)
+        wait_s = pause_s
+        if convicted and not counts:
+            wait_s = min(pause_s, self._table.judge.window_s() / 2)
+        refute_at = max(now, self._refuted_at + wait_s)
         if self.refute_at is not None and self.refute_at <= refute_at:
             return []
         self.refute_at = refute_at

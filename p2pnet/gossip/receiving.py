@@ -78,9 +78,10 @@ class Receiver(Sender):
                     older.append(record.peer_id)
             else:
                 effects += self._apply_record(record, now, news=news)
+        convicted = self._local.is_convicted_by(accusations)
         for accusation in accusations:
             if accusation.subject == self._table.me:
-                effects += self._local.accused(accusation, now)
+                effects += self._local.accused(accusation, now, convicted)
             else:
                 effects += self._apply_accusation(accusation, now)
         return older, effects

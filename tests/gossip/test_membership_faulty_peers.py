@@ -316,6 +316,26 @@ def test_refutations_are_rate_limited() -> None:
     assert member.member_record.incarnation == 102
 
 
+@pytest.mark.parametrize(("accusers", "refutes"), [((3,), False), ((3, 4), True)])
+def test_muted_accusers_are_refuted_in_time_only_if_they_convict(
+    accusers: tuple[int, ...], refutes: bool
+) -> None:
+    """Other members may not have muted them, and would then declare this node failed."""
+    node = acquainted(5)
+
+    def incarnation_after(now: float, *accusations: OpenAccusation) -> int:
+        node.handle(Request(keypair(2).peer_id, message(*accusations)), now)
+        member = node.member(keypair(1).peer_id)
+        assert member is not None
+        return member.member_record.incarnation
+
+    assert incarnation_after(NOW, accusation(3, 1, 100)) == 101
+    assert incarnation_after(NOW + 1, accusation(4, 1, 101)) == 102
+    again = [accusation(accuser, 1, 102) for accuser in accusers]
+    assert incarnation_after(NOW + 1, *again) == 102  # still rate-limited
+    assert incarnation_after(NOW + 1.6) == 102 + refutes
+
+
 def test_member_that_we_consider_failed_learns_it_from_our_reply() -> None:
     node = acquainted(6)
     convict(node, 5, 3, 4)
