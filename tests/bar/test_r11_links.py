@@ -24,7 +24,7 @@ from typing import Any
 import pytest
 import trio
 from dht_samples import CLAIMANT, WALL_MS, allocation_record, keypair, manifest
-from fault_proxy import PERFECT, Proxy, Quality
+from fault_proxy import PERFECT, Proxy, Quality, link
 
 from p2pnet.dht import routing_table
 from p2pnet.dht.dht_shell import TIMEOUT_S, Dht
@@ -52,14 +52,6 @@ class Profile:
     cut: int = 0  # the number of half-open links
     short: bool = False
     timeout_s: float = TIMEOUT_S  # per operation
-
-
-def link(
-    round_trip_s: float, loss: float, *, burst_s: float = 0.0, every_s: float = math.inf
-) -> Quality:
-    """A link with this round-trip time, 20 % jitter and 1 Mbit/s."""
-    one_way_s = round_trip_s / 2
-    return Quality(one_way_s, one_way_s / 5, loss, burst_s, every_s, 125_000.0)
 
 
 PROFILES = (

@@ -46,6 +46,14 @@ class Quality:
 PERFECT = Quality()
 
 
+def link(
+    round_trip_s: float, loss: float, *, burst_s: float = 0.0, every_s: float = math.inf
+) -> Quality:
+    """A link with this round-trip time, 20 % jitter and 1 Mbit/s."""
+    one_way_s = round_trip_s / 2
+    return Quality(one_way_s, one_way_s / 5, loss, burst_s, every_s, 125_000.0)
+
+
 class Proxy:
     """Listens on loopback and forwards to a target over an emulated link.
 
@@ -58,28 +66,29 @@ class Proxy:
         self.cut = False
         self.stalls = 0
         self.bytes = 0
+        self.port = 0
         self.addr = ""
         self._nursery = nursery
         self._rng = rng
-        self._target = 0
+        self._target = "127.0.0.1", 0
         self._bursts = _Bursts(rng)
         self._listeners: list[trio.SocketListener] = []
 
-    async def open(self) -> Self:
-        """Starts listening; `addr` is then its multiaddr."""
-        self._listeners = await trio.open_tcp_listeners(0, host="127.0.0.1")
-        port = self._listeners[0].socket.getsockname()[1]
-        self.addr = f"/ip4/127.0.0.1/tcp/{port}"
+    async def open(self, host: str = "127.0.0.1") -> Self:
+        """Starts listening on a loopback address, and sets `port` and `addr`, its multiaddr."""
+        self._listeners = await trio.open_tcp_listeners(0, host=host)
+        self.port = self._listeners[0].socket.getsockname()[1]
+        self.addr = f"/ip4/{host}/tcp/{self.port}"
         self._nursery.start_soon(trio.serve_listeners, self._serve, self._listeners)
         return self
 
-    def to(self, port: int) -> None:
-        """Sets the target port of new connections."""
-        self._target = port
+    def to(self, port: int, host: str = "127.0.0.1") -> None:
+        """Sets the target of new connections."""
+        self._target = host, port
 
     async def _serve(self, near: trio.SocketStream) -> None:
         try:
-            far = await trio.open_tcp_stream("127.0.0.1", self._target)
+            far = await trio.open_tcp_stream(*self._target)
         except OSError:
             return
         # Emulate the three-way handshake's delay, which the kernel's handshake did not have.
