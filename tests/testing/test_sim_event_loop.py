@@ -88,3 +88,15 @@ def test_a_stream_that_broke_before_it_was_served_starts_no_task(is_open: bool) 
         end.reset("hung up")
     server.serve(caller.peer_id, ("Blob/Put", end, 1.0))
     assert (end.on_message is not None) == is_open
+
+
+def test_closing_a_stream_does_not_overtake_a_lost_message() -> None:
+    world, seen = World(), list[str]()
+    sender, receiver = streams.pair(world.machine(), world.machine())
+    receiver.on_message = receiver.ended = seen.append
+    world.links.loss = 1.0
+    sender.send("reply")
+    sender.close("done")
+    world.links.loss = 0.0
+    world.run_for(1.0)
+    assert seen == ["reply", "done"]

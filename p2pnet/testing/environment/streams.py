@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Callable
+from functools import partial
 from typing import Any
 
 from p2pnet.testing.environment.machine import BaseMachine, Connection, Phase
@@ -33,6 +34,7 @@ class End:
         self.ended: OnEnd = lambda reason: None
         self.other_end: End = self
         self._waiting: deque[Any] = deque()  # the first is in flight
+        self._close_remote: Callable[[], None] | None = None  # due once nothing is waiting
         self._free_at = 0.0  # arrival time of the last delivered message
         self._relay: tuple[BaseMachine, int] | None = None  # the relay and its process number
         machine.after(SILENCE_S, self._ping)
@@ -60,18 +62,27 @@ class End:
         """Closes this end now, and the other once earlier messages have arrived."""
         if self.open:
             self.open = False
-            self._send_close(reason)
+            self._close_remote = partial(self._send_close, reason)
+            if not self._waiting:
+                self._stop_sending()
 
     def reset(self, reason: Any) -> None:
         """Breaks the stream, and notifies this end's owner and the other end."""
         if self.open:
             self.open = False
             self.ended(reason)
-            self._send_close(reason)
+            self._close_remote = partial(self._send_close, reason)
+        self._stop_sending()
+
+    def _stop_sending(self) -> None:
+        self._waiting.clear()
+        close_remote, self._close_remote = self._close_remote, None
+        if close_remote is not None:
+            close_remote()
 
     def _transmit(self, since: float, repeat_s: float) -> None:
         world, machine, remote = self.machine.world, self.machine, self.other_end
-        while self.open and self._waiting:
+        while self._waiting:
             if self._is_reset():
                 back_s = world.links.base_s(machine, remote.machine)
                 world.after(back_s, machine.dispatch, self.boots, self.reset, "it was reset")
@@ -90,6 +101,8 @@ class End:
             self._free_at = max(world.now + delay_s, self._free_at)
             world.at(self._free_at, remote.machine.dispatch, remote.boots, remote._arrive, message)
             since, repeat_s = world.now, _RETRANSMIT_S
+        if not self.open:
+            self._stop_sending()
 
     def _is_reset(self) -> bool:
         """Whether the process at the other end, or that of a relay, has ended."""
