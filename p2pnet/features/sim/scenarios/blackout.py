@@ -55,6 +55,8 @@ class Blackout(TrainingSimulation):
         self.job = self.swarm.submit(steps=steps, vnodes=3, cut_every=2)
         for _ in range(nights):
             self.world.run_for(self.rng.uniform(0.5, 2.0) + self.rng.choice((0.0, 5.0)))
+            # A lost message may delay the submission, and only a network that exists can return.
+            self.world.run(lambda: self.job.claims > 0, _LIMIT_S, every_s=_LOOK_S)
             self._stop(self.peers)
             self.world.run_for(self.options["off_s"])
             away = self._away()
