@@ -117,16 +117,17 @@ class Rig:
             raise CommandError(Result(done.rc, "", done.err.splitlines()[-1]).sentence())
         return done.lines[-1]
 
-    def train(self, job: str, quality: Quality) -> float:
-        """Submits and trains a network over such links, checks it, and returns the time taken."""
+    def train(self, job: str, name: str) -> float:
+        """Submits and trains a network over a link, checks it, and returns the time taken."""
         additions, options = JOBS[job]
         directory = self.swarm.directory
         spec = directory / "spec.json"
         spec.write_text(json.dumps({**SPEC, **additions, "name": job}))
         data = "--data", f"file://{directory}/data.npz", "--batch-size", str(BATCH)
-        self.set_links(quality)
+        self.set_links(LINKS.get(name, PERFECT))  # on worse links, no job would get to train
         began = time.monotonic()
         self.cli("submit", str(spec), *options)
+        self.set_links((LINKS | WORSE_LINKS)[name])
         assert self.cli("train", job, *data)["steps"] == STEPS
         took_s = time.monotonic() - began
         assert all(proxy.bytes > STEPS * BATCH * WIDTH * 4 for proxy in self.grpc)
@@ -163,7 +164,7 @@ def rig(tmp_path: Path) -> Iterator[Rig]:
 @pytest.mark.parametrize("name", LINKS | WORSE_LINKS if SCALE.as_written else [GOOD])
 def test_r11_training(rig: Rig, name: str, job: str, figure: Callable[[str], None]) -> None:
     try:
-        took_s = rig.train(job, (LINKS | WORSE_LINKS)[name])
+        took_s = rig.train(job, name)
     except CommandError as error:
         if name in LINKS:
             raise
@@ -179,4 +180,4 @@ def test_r11_mutant_whose_dial_timeout_only_suits_loopback(rig: Rig) -> None:
     )
     rig.command = sys.executable, "-c", mutant
     with pytest.raises(CommandError, match="did not answer in time"):
-        rig.train("pipeline", LINKS[GOOD])
+        rig.train("pipeline", GOOD)
