@@ -36,9 +36,7 @@ QUEUE_MAX = 1024
 _SWITCH_S = 0.0005
 _M_TRIM_THRESHOLD, _M_MMAP_THRESHOLD = -1, -3  # malloc.h
 KEPT_BLOCK_BYTES = 32 << 20  # glibc's maximum
-KEPT_BYTES = 128 << 20  # of free memory at the heap's end, unless `keep_memory_for` asks for more
-_KEPT_BYTES_MAX = 2**31 - 1  # mallopt takes an int
-_kept_bytes: dict[object, int] = {}  # by user; malloc's settings are those of the process
+KEPT_BYTES = 128 << 20
 
 
 @dataclass(slots=True, eq=False)
@@ -296,19 +294,7 @@ def keep_memory() -> None:
     (measured: 8 % of the CPU of a step of 8 layers of 1024 x 1024).
     """
     set_malloc(_M_MMAP_THRESHOLD, KEPT_BLOCK_BYTES)
-    wanted = max(KEPT_BYTES, sum(_kept_bytes.values()))
-    set_malloc(_M_TRIM_THRESHOLD, min(wanted, _KEPT_BYTES_MAX))
-
-
-def keep_memory_for(user: object, size_bytes: int) -> None:
-    """Lets glibc keep up to `size_bytes` that one step frees for the next step; 0 ends that."""
-    if size_bytes == _kept_bytes.get(user, 0):
-        return
-    if size_bytes:
-        _kept_bytes[user] = size_bytes
-    else:
-        del _kept_bytes[user]
-    keep_memory()
+    set_malloc(_M_TRIM_THRESHOLD, KEPT_BYTES)
 
 
 def _import_torch() -> Any:

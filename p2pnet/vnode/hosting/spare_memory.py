@@ -8,8 +8,6 @@ from contextlib import contextmanager
 
 from p2pnet.base.system import trim_heap
 from p2pnet.graph.default_split import useful_workers
-from p2pnet.graph.memory import host_bytes
-from p2pnet.vnode.executor import KEPT_BYTES, keep_memory_for
 from p2pnet.vnode.hosting.reservations import Reservations, Use
 from p2pnet.vnode.training.concurrency import worker_bytes
 from p2pnet.vnode.training.recomputation import Recomputation, spare_bytes_max
@@ -22,22 +20,18 @@ class SpareMemory:
     """One network's evictable reservation for workers and activations. Runs on the gRPC thread.
 
     After an eviction, the packs in flight free their activations in their backward passes.
-
-    While a network trains, the memory that a step frees stays in the heap for the next step, up to
-    the network's reservation. Not so for a packed network, whose packs differ in size.
     """
 
     def __init__(self, memory: Reservations, workers: int = 1) -> None:
         """`workers`: those of the node."""
         self._memory, self._workers = memory, workers
         self._known: dict[int, tuple[int, int]] = {}  # the last result of `_wanted`
-        self._reserved_bytes = 0  # for the network's VNodes, once known
         self._lent = 0  # computations in progress
         self._user: Recomputation | None = None
         self._timer: asyncio.TimerHandle | None = None
 
     @contextmanager
-    def lent_to(self, runner: StageRunner, batch_samples: int = 0) -> Iterator[int]:
+    def lent_to(self, runner: object, batch_samples: int = 0) -> Iterator[int]:
         """Gives the enclosed training the workers and activations that the free memory allows.
 
         Yields the number of workers.
@@ -47,13 +41,9 @@ class SpareMemory:
             return
         graph, vnodes = runner.graph, runner.vnodes
         workers, each_bytes = self._wanted(runner, batch_samples)
-        if not graph.max_length:
-            self._reserved_bytes = self._reserved_bytes or host_bytes(graph, vnodes)
-            if self._reserved_bytes > KEPT_BYTES:
-                keep_memory_for(self, self._reserved_bytes)
-            elif workers == runner.workers == 1:
-                yield 1
-                return
+        if workers == runner.workers == 1 and not graph.max_length:
+            yield 1
+            return
         self._stop_timer()
         self._user = user = runner.recomputation
         room_bytes = max(0, self._memory.room_bytes(Use.ACTIVATIONS, self))
@@ -78,7 +68,6 @@ class SpareMemory:
         """Ends the reservation, and returns the memory that is free by now to the system."""
         self._stop_timer()
         self._memory.release(Use.ACTIVATIONS, self)
-        keep_memory_for(self, 0)
         self._evict()
         self._user = None
 

@@ -25,10 +25,7 @@ from p2pnet.data.packing import pack, trained_tokens
 from p2pnet.graph import default_split
 from p2pnet.graph.compiled import CompiledGraph
 from p2pnet.graph.draft import TARGET
-from p2pnet.graph.memory import host_bytes
-from p2pnet.vnode import executor
 from p2pnet.vnode.executor import ComputeThread
-from p2pnet.vnode.hosting import spare_memory
 from p2pnet.vnode.hosting.reservations import Reservations, Use
 from p2pnet.vnode.hosting.spare_memory import SpareMemory
 from p2pnet.vnode.parallel import in_parallel
@@ -199,25 +196,6 @@ async def test_further_workers_need_spare_memory_and_yield_it() -> None:
     with spare.lent_to(runner, SAMPLES) as workers:
         assert (workers, memory.used_bytes) == (1, 2 * each)
     spare.release()
-
-
-@pytest.mark.runs_on("asyncio")
-@pytest.mark.parametrize("usual", [1, 1 << 30])
-async def test_heap_keeps_a_large_steps_memory_until_training_stops(
-    usual: int, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    runner, settings = loaded(small_graph()), dict[int, int]()
-    reserved = host_bytes(runner.graph, runner.vnodes)
-    for module in (executor, spare_memory):
-        monkeypatch.setattr(module, "KEPT_BYTES", usual)
-    monkeypatch.setattr(executor, "set_malloc", settings.__setitem__)
-    monkeypatch.setattr(executor, "_kept_bytes", {})
-    spare = SpareMemory(Reservations(1 << 30))
-    with spare.lent_to(runner, SAMPLES):
-        executor.keep_memory()  # as a worker does when it starts
-    assert settings[executor._M_TRIM_THRESHOLD] == max(reserved, usual)
-    spare.release()
-    assert settings[executor._M_TRIM_THRESHOLD] == usual
 
 
 def test_small_layers_get_one_worker() -> None:
