@@ -12,10 +12,9 @@ from collections import defaultdict
 from pathlib import Path
 
 from benchmarks.processes import Failed, Process, Processes, Skipped
-from benchmarks.runtime.cores import OneCpu
 from benchmarks.runtime.data_parallel import Rates
 from benchmarks.runtime.models import SMOL, checkpoint
-from benchmarks.runtime.nodes import Swarm, on_core
+from benchmarks.runtime.nodes import OneCpu, Swarm, on_core
 from benchmarks.runtime.results import P2PNET, Goal, Line, Results, Run, summarize
 from benchmarks.systems import ROOT
 from p2pnet.base.system import usable_cpus

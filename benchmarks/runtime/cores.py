@@ -10,7 +10,7 @@ from collections import defaultdict
 from pathlib import Path
 
 from benchmarks.processes import Failed, Processes
-from benchmarks.runtime.nodes import SNAPSHOT_EVERY, Swarm
+from benchmarks.runtime.nodes import SNAPSHOT_EVERY, OneCpu, Swarm
 from benchmarks.runtime.results import P2PNET, Goal, Line, Results, Run, summarize
 from benchmarks.runtime.steps import mean_s
 from p2pnet.base.system import usable_cpus
@@ -18,13 +18,6 @@ from p2pnet.graph.memory import IN_FLIGHT_MAX
 
 TEXTS, STEPS = 32, 4
 ONE = "--cpus 1"
-
-
-class OneCpu(Swarm):
-    """Nodes that offer one CPU."""
-
-    def options(self, number: int) -> list[str]:
-        return [*super().options(number), "--cpus", "1"]
 
 
 def measure(directory: Path, run: Run) -> Results:

@@ -13,7 +13,7 @@ from typing import Any
 from benchmarks.figures import MIB
 from benchmarks.processes import Processes
 from benchmarks.runtime.data_parallel import SHARED
-from benchmarks.runtime.nodes import Swarm
+from benchmarks.runtime.nodes import OneCpu
 from benchmarks.runtime.results import Goal, Line, Results, Run, summarize
 from benchmarks.systems import ROOT
 from p2pnet.base.units import CPU
@@ -24,7 +24,7 @@ _RUN_S = 500.0  # only reached if something hangs
 _TEXTS, _IMAGES = 8, 64
 
 
-class Mixed(Swarm):
+class Mixed(OneCpu):
     """Two nodes, each with its own compute device."""
 
     def __init__(self, processes: Processes, directory: Path, devices: tuple[str, str]) -> None:

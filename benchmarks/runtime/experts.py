@@ -14,7 +14,7 @@ from pathlib import Path
 
 from benchmarks.figures import MIB, Figure
 from benchmarks.processes import Process, Processes
-from benchmarks.runtime.nodes import ADAM, SAMPLES, Experts, Swarm, chain_of
+from benchmarks.runtime.nodes import ADAM, SAMPLES, Experts, OneCpu, chain_of
 from benchmarks.runtime.results import HIVEMIND, P2PNET, Goal, Line, Results, Run, summarize
 
 EXPERTS = 8
@@ -57,7 +57,7 @@ def measure_memory(
 
 
 def _nodes(processes: Processes, directory: Path) -> list[Process]:
-    swarm = Swarm(processes, directory, 1)
+    swarm = OneCpu(processes, directory, 1)
     for uid in UIDS:
         swarm.submit(chain_of(uid, 1, optimizer=ADAM))
         swarm.client.ask("train", name=uid, samples=SAMPLES, limit_s=_TRAIN_S)

@@ -21,7 +21,7 @@ import numpy as np
 from benchmarks.figures import Figure
 from benchmarks.processes import Failed, Process, Processes, Skipped, cpu_s_of
 from benchmarks.runtime import models
-from benchmarks.runtime.nodes import Swarm
+from benchmarks.runtime.nodes import OneCpu
 from benchmarks.runtime.results import P2PNET, Goal, Line, Results, Run, summarize
 from benchmarks.systems import ROOT
 from p2pnet.graph.catalogue.losses_and_optimizers import IGNORED
@@ -62,7 +62,7 @@ class _Measured:
         return summarize([self.peak_bytes / _GIB])
 
 
-class _Trainers(Swarm):
+class _Trainers(OneCpu):
     """Nodes that each contribute `gib` of memory, and the commands that a user types."""
 
     def __init__(self, processes: Processes, directory: Path, nodes: int, gib: float) -> None:

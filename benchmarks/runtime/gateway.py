@@ -31,7 +31,7 @@ from benchmarks.runtime.nodes import (
     SNAPSHOT_EVERY,
     WIDTH,
     Experts,
-    Swarm,
+    OneCpu,
     ask_experts,
 )
 from benchmarks.runtime.results import HIVEMIND, P2PNET, Goal, Line, Results, Run, summarize
@@ -128,7 +128,7 @@ def _gateway(
     processes: Processes, directory: Path, networks: Sequence[dict[str, Any]]
 ) -> tuple[Process, list[Process]]:
     """Starts a node with these networks and a gateway; returns a hivemind client, and both."""
-    swarm = Swarm(processes, directory, 1)
+    swarm = OneCpu(processes, directory, 1)
     for spec in networks:
         swarm.submit(spec)
     swarm.client.end()

@@ -20,7 +20,7 @@ from typing import Any
 
 from benchmarks.figures import Figure
 from benchmarks.processes import Process, Processes, cpu_s_of
-from benchmarks.runtime.nodes import SAMPLES, SGD, WIDTH, Experts, Swarm, chain_of
+from benchmarks.runtime.nodes import SAMPLES, SGD, WIDTH, Experts, OneCpu, chain_of
 from benchmarks.runtime.results import HIVEMIND, P2PNET, Goal, Line, Results, Run, summarize
 from benchmarks.systems import ROOT
 from p2pnet.net.rpc.local import SWITCH
@@ -40,7 +40,7 @@ Values = dict[str, list[float]]  # by measurement, one value per round
 def measure(directory: Path, run: Run) -> Results:
     """Measures the systems in alternating rounds. Raises `processes.Failed`."""
     with Processes(directory) as processes:
-        swarm = Swarm(processes, directory, 1)
+        swarm = OneCpu(processes, directory, 1)
         swarm.submit(chain_of("linear", 1, optimizer=SGD))
         remote = _remote_client(processes, swarm.data_dir(0))
         remote.ask("submit", _SUBMIT_S, spec=chain_of("remote", 1, optimizer=SGD))

@@ -79,6 +79,13 @@ class Swarm:
         return self._directory / f"n{number}"
 
 
+class OneCpu(Swarm):
+    """Nodes that offer one CPU, like a rival with one torch thread."""
+
+    def options(self, number: int) -> list[str]:
+        return [*super().options(number), "--cpus", "1"]
+
+
 def on_core(number: int) -> list[str]:
     """A command prefix that pins a process to one core."""
     cores = sorted(os.sched_getaffinity(0))
