@@ -24,7 +24,7 @@ from p2pnet.features.diloco import outer_step
 from p2pnet.features.diloco.assignments import Assignment
 from p2pnet.features.diloco.inner_loop import InnerLoop, RoundStart
 from p2pnet.graph.compiled import CompiledGraph
-from p2pnet.vnode.executor import ComputeThread
+from p2pnet.vnode.executor import ComputePool
 from p2pnet.vnode.state import PARAM, decode_state
 
 THIS_CPU, OTHER_SAMPLES = "this", "other-samples"
@@ -53,7 +53,7 @@ def train(options: argparse.Namespace) -> None:
     order = np.random.default_rng(options.cpu == [OTHER_SAMPLES]).permutation(len(x))
     rows = np.resize(order, count)
     assignment = Assignment.of((range(count),), options.steps[0], options.steps[0])
-    compute = ComputeThread()
+    compute = ComputePool()
     start = RoundStart(graph, 0, states)
     work = InnerLoop(compute).train(start, "", (x[rows], y[rows]), assignment)
     update, _ = asyncio.run(work)

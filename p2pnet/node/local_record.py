@@ -82,7 +82,7 @@ class LocalRecord:
         """Measures and publishes this machine's speed; the subprocess takes about a second."""
         limits = self.capabilities
         gflops = await measure_matmul_gflops(data_dir, threads=limits.threads)
-        # with fewer CPUs than threads, the compute thread throttles itself
+        # with fewer CPUs than threads, a compute worker throttles itself
         share = min(1.0, limits.cpus / limits.threads)
         self.change(replace(self.capabilities, matmul_gflops=gflops * share))
 

@@ -5,7 +5,7 @@
     asyncio thread   gRPC                            calls between nodes
                        Roles                         host VNodes, orchestrate networks, store data
                        Control (a Unix socket)       serves this machine's user
-    compute thread   torch                           loaded only with a VNode
+    compute workers  torch                           loaded only with a VNode
 
 `run_node` is a node's life cycle. `node.context` builds the components that every node has, and
 `node.roles` loads the rest. From here, read `gossip.membership` for failure detection,

@@ -22,7 +22,7 @@ _ASK_S = 2
 _ASK_AGAIN_S = 60.0
 
 NICENESS_MAX = 19  # the lowest priority
-# For all threads except the compute thread. Not the lowest, because peers declare a node failed if
+# For all threads except compute workers. Not the lowest, because peers declare a node failed if
 # it does not answer for seconds.
 NICENESS = 10
 

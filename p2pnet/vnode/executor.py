@@ -41,7 +41,7 @@ KEPT_BYTES = 128 << 20
 
 @dataclass(slots=True, eq=False)
 class _Job:
-    """A call that waits or runs; see `ComputeThread.run_for`. Without an owner it runs alone."""
+    """A call that waits or runs; see `ComputePool.run_for`. Without an owner it runs alone."""
 
     call: Callable[[], Any]
     owner: object = None
@@ -50,7 +50,7 @@ class _Job:
     is_started: bool = False
 
 
-class ComputeThread:
+class ComputePool:
     """Runs functions on a node's compute workers, off the event loop.
 
     Args:

@@ -13,7 +13,7 @@ if TYPE_CHECKING:
 
 
 class SharedWeights:
-    """The loaded components by `sharing_key`; it keeps none alive. Used in the compute thread."""
+    """The loaded components by `sharing_key`; it keeps none alive. Used in a compute worker."""
 
     def __init__(self) -> None:
         self._users: dict[bytes, _Users] = {}

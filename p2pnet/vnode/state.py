@@ -208,7 +208,7 @@ def _step_of(data: bytes | mmap) -> int:
     raise MalformedError("a state has no valid step in its metadata")
 
 
-# Gradient accumulation, in the compute thread
+# Gradient accumulation, in a compute worker
 
 
 @dataclass(slots=True)

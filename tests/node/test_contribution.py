@@ -278,13 +278,13 @@ def test_the_monitor_samples_this_machine() -> None:
 _PRIORITIES = """
 import asyncio, os, threading, psutil, torch
 from p2pnet.node.system_load import NICENESS_MAX, lower_priority
-from p2pnet.vnode.executor import ComputeThread
+from p2pnet.vnode.executor import ComputePool
 
 def own() -> int:
     return os.getpriority(os.PRIO_PROCESS, threading.get_native_id())
 
 lower_priority()
-compute = ComputeThread(niceness=NICENESS_MAX)
+compute = ComputePool(niceness=NICENESS_MAX)
 print(own(), asyncio.run(compute.run(own)), int(psutil.Process().ionice().ioclass))
 compute.close()
 """

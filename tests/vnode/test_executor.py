@@ -1,4 +1,4 @@
-"""`ComputeThread`: ordering, errors, its bounded queue, shutdown, and lazy imports."""
+"""`ComputePool`: ordering, errors, its bounded queue, shutdown, and lazy imports."""
 
 from __future__ import annotations
 
@@ -11,19 +11,19 @@ from collections.abc import Iterator
 import pytest
 
 from p2pnet.errors import CancelledByUs, ResourceError
-from p2pnet.vnode.executor import ComputeThread
+from p2pnet.vnode.executor import ComputePool
 
 pytestmark = pytest.mark.runs_on("asyncio")
 
 
 @pytest.fixture
-def compute() -> Iterator[ComputeThread]:
-    thread = ComputeThread(threads=1, queue_max=3)
+def compute() -> Iterator[ComputePool]:
+    thread = ComputePool(threads=1, queue_max=3)
     yield thread
     thread.close()
 
 
-async def test_results_errors_and_order(compute: ComputeThread) -> None:
+async def test_results_errors_and_order(compute: ComputePool) -> None:
     seen: list[int] = []
     await asyncio.gather(*(compute.run(seen.append, number) for number in range(3)))
     assert seen == [0, 1, 2]
@@ -42,13 +42,13 @@ async def test_torch_is_set_up_in_the_thread() -> None:
         return torch.get_num_threads(), torch.is_grad_enabled()
 
     for threads in (1, 2):
-        compute = ComputeThread(threads)
+        compute = ComputePool(threads)
         await compute.warm()
         assert await compute.run(settings) == (threads, True)
         compute.close()
 
 
-async def test_the_queue_is_bounded(compute: ComputeThread) -> None:
+async def test_the_queue_is_bounded(compute: ComputePool) -> None:
     gate = threading.Event()
     waiting = [asyncio.ensure_future(compute.run(gate.wait, 10)) for _ in range(3)]
     await asyncio.sleep(0)  # lets them enqueue
@@ -59,7 +59,7 @@ async def test_the_queue_is_bounded(compute: ComputeThread) -> None:
     assert await compute.run(divmod, 7, 2) == (3, 1)  # there is room again
 
 
-async def test_cancelled_queued_work_never_runs(compute: ComputeThread) -> None:
+async def test_cancelled_queued_work_never_runs(compute: ComputePool) -> None:
     gate, ran = threading.Event(), threading.Event()
     first = asyncio.ensure_future(compute.run(gate.wait, 10))
     second = asyncio.ensure_future(compute.run(ran.set))
@@ -74,7 +74,7 @@ async def test_cancelled_queued_work_never_runs(compute: ComputeThread) -> None:
 
 
 async def test_close_cancels_queued_work() -> None:
-    compute = ComputeThread()
+    compute = ComputePool()
     gate, begun, ran = threading.Event(), threading.Event(), threading.Event()
 
     def busy() -> str:
@@ -114,7 +114,7 @@ assert "torch._dynamo" not in sys.modules
     subprocess.run([sys.executable, "-c", code], check=True, timeout=120)
 
 
-async def test_running_function_sees_that_another_is_queued(compute: ComputeThread) -> None:
+async def test_running_function_sees_that_another_is_queued(compute: ComputePool) -> None:
     assert not await compute.run(lambda: compute.is_wanted)
     asked = threading.Event()
     first = asyncio.ensure_future(compute.run(lambda: asked.wait(30) and compute.is_wanted))

@@ -18,7 +18,7 @@ from small_network import small_graph
 
 from p2pnet.errors import ResourceError
 from p2pnet.v1 import pnode_pb2, vnode_pb2
-from p2pnet.vnode.executor import ComputeThread
+from p2pnet.vnode.executor import ComputePool
 
 pytestmark = pytest.mark.runs_on("asyncio")
 
@@ -31,7 +31,7 @@ class Machine:
     def __init__(self, threads: int, cpus: float | None) -> None:
         self.time_s = self.used_s = 0.0
         self.rests: list[float] = []
-        self.compute = ComputeThread(
+        self.compute = ComputePool(
             threads, cpus=cpus, now=lambda: self.time_s, used=lambda: self.used_s
         )
         self.compute.rest = self.rest  # type: ignore[method-assign]
@@ -104,7 +104,7 @@ async def test_result_is_delivered_before_the_pause() -> None:
 
 async def test_close_interrupts_a_pause() -> None:
     used = iter([0.0, 1e6])
-    compute = ComputeThread(1, cpus=0.5, used=lambda: next(used))
+    compute = ComputePool(1, cpus=0.5, used=lambda: next(used))
     await compute.run(int)
     await asyncio.wait_for(asyncio.to_thread(compute.close), DEADLINE_S)
 
@@ -114,7 +114,7 @@ def test_torch_has_no_more_threads_than_it_was_given(threads: int) -> None:
     """Runs a large matrix product and its backward pass in an otherwise idle process."""
     code = f"""
 import asyncio, psutil
-from p2pnet.vnode.executor import ComputeThread
+from p2pnet.vnode.executor import ComputePool
 
 def work():
     import torch
@@ -122,7 +122,7 @@ def work():
     (torch.softmax(x @ x, 1) * x).sum().backward()
 
 async def main():
-    compute = ComputeThread({threads}, cpus={threads})
+    compute = ComputePool({threads}, cpus={threads})
     await compute.run(int)
     before = psutil.Process().num_threads()
     await compute.run(work)
@@ -140,7 +140,7 @@ asyncio.run(main())
 
 
 @contextmanager
-def occupied(compute: ComputeThread) -> Iterator[threading.Event]:
+def occupied(compute: ComputePool) -> Iterator[threading.Event]:
     """Blocks the compute thread until the context exits. Yields an event for the work's end."""
     begun, end, ended = threading.Event(), threading.Event(), threading.Event()
 
@@ -181,7 +181,7 @@ async def test_a_node_answers_while_it_computes(
 
 
 async def test_full_compute_queue_is_reported_and_the_node_continues() -> None:
-    compute = ComputeThread(1, queue_max=2)
+    compute = ComputePool(1, queue_max=2)
     with occupied(compute) as ended:
         waits = asyncio.ensure_future(compute.run(int))
         await asyncio.sleep(0)

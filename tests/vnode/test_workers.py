@@ -10,7 +10,7 @@ from contextlib import closing
 import pytest
 
 from p2pnet.errors import CancelledByUs
-from p2pnet.vnode.executor import ComputeThread
+from p2pnet.vnode.executor import ComputePool
 from p2pnet.vnode.parallel import in_parallel
 
 pytestmark = pytest.mark.runs_on("asyncio")
@@ -19,8 +19,8 @@ DEADLINE_S = 60.0  # only reached by a bug
 
 
 @pytest.fixture
-def compute() -> Iterator[ComputeThread]:
-    with closing(ComputeThread(cpus=3)) as made:
+def compute() -> Iterator[ComputePool]:
+    with closing(ComputePool(cpus=3)) as made:
         yield made
 
 
@@ -37,11 +37,11 @@ def compute() -> Iterator[ComputeThread]:
 def test_workers_fit_into_the_cpus(
     threads: int, cpus: float | None, device: str, cores: int, workers: int
 ) -> None:
-    compute = ComputeThread(threads, cpus=cpus, device=device)
+    compute = ComputePool(threads, cpus=cpus, device=device)
     assert (compute.cores, compute.workers) == (cores, workers)
 
 
-async def test_owners_overlap_and_each_worker_has_one_thread(compute: ComputeThread) -> None:
+async def test_owners_overlap_and_each_worker_has_one_thread(compute: ComputePool) -> None:
     barrier = threading.Barrier(3, timeout=DEADLINE_S)
 
     def meet() -> int:
@@ -55,7 +55,7 @@ async def test_owners_overlap_and_each_worker_has_one_thread(compute: ComputeThr
 
 
 async def test_calls_wait_for_their_owner_and_for_those_that_run_alone(
-    compute: ComputeThread,
+    compute: ComputePool,
 ) -> None:
     gate, seen = threading.Event(), list[str]()
     calls = [
@@ -75,13 +75,13 @@ async def test_calls_wait_for_their_owner_and_for_those_that_run_alone(
 async def test_busy_time_counts_overlapping_work_once() -> None:
     now = [0.0]
     barrier = threading.Barrier(2, lambda: now.__setitem__(0, 5.0), DEADLINE_S)
-    with closing(ComputeThread(cpus=2, now=lambda: now[0])) as compute:
+    with closing(ComputePool(cpus=2, now=lambda: now[0])) as compute:
         await asyncio.gather(*(compute.run_for(owner, barrier.wait) for owner in "ab"))
     assert compute.busy_s == 5.0
 
 
 async def test_idle_workers_are_borrowed_and_the_earliest_error_wins(
-    compute: ComputeThread,
+    compute: ComputePool,
 ) -> None:
     barrier = threading.Barrier(3, timeout=DEADLINE_S)
 
@@ -94,7 +94,7 @@ async def test_idle_workers_are_borrowed_and_the_earliest_error_wins(
         await compute.run(in_parallel, share, [1, 7, 8], 3)
 
 
-async def test_borrowing_never_waits_for_busy_workers(compute: ComputeThread) -> None:
+async def test_borrowing_never_waits_for_busy_workers(compute: ComputePool) -> None:
     gate = threading.Event()
     busy = asyncio.gather(*(compute.run_for(owner, gate.wait, DEADLINE_S) for owner in "ab"))
     await asyncio.sleep(0)
@@ -103,7 +103,7 @@ async def test_borrowing_never_waits_for_busy_workers(compute: ComputeThread) ->
     assert await busy == [True, True]
 
 
-async def test_close_waits_for_all_workers_and_cancels_the_rest(compute: ComputeThread) -> None:
+async def test_close_waits_for_all_workers_and_cancels_the_rest(compute: ComputePool) -> None:
     begun, gate = threading.Barrier(4, timeout=DEADLINE_S), threading.Event()
 
     def work() -> bool:

@@ -23,7 +23,7 @@ from p2pnet.graph.draft import TARGET
 from p2pnet.graph.packed import scores_whole_samples
 from p2pnet.hops.tensors import Array
 from p2pnet.v1 import log_pb2
-from p2pnet.vnode.executor import ComputeThread
+from p2pnet.vnode.executor import ComputePool
 from p2pnet.vnode.training.step_events import Metrics
 
 CLASS_LOSSES = ("CrossEntropyLoss", "NLLLoss")
@@ -95,7 +95,7 @@ async def _score_batches(
     """Like `_score_samples`, by batch. The hosts compute the outputs, and this machine the loss."""
     graph = passes.graph
     inputs, size = inputs_by_name(graph, x), samples_per_request(graph)
-    with closing(ComputeThread()) as compute:
+    with closing(ComputePool()) as compute:
         from p2pnet.vnode.training.stage_runner import StageRunner  # torch
 
         runner = StageRunner(graph, (graph.loss.id,))

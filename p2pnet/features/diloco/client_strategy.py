@@ -15,7 +15,7 @@ from p2pnet.graph.compiled import CompiledGraph
 from p2pnet.hops.refusals import BAD_REQUEST
 from p2pnet.v1 import log_pb2
 from p2pnet.v1 import orchestrator_pb2 as pb
-from p2pnet.vnode.executor import ComputeThread
+from p2pnet.vnode.executor import ComputePool
 
 
 class DilocoStrategy(TrainingStrategy):
@@ -30,7 +30,7 @@ class DilocoStrategy(TrainingStrategy):
 
     def measure_step_s(self, graph: CompiledGraph, batch_size: int) -> float:
         """Times an inner step with one thread, which is the default of nodes."""
-        with closing(ComputeThread()) as compute:
+        with closing(ComputePool()) as compute:
             return asyncio.run(compute.run(time_inner_step, graph, batch_size))
 
 

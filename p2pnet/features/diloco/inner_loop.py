@@ -30,7 +30,7 @@ from p2pnet.hops.refusals import BAD_REQUEST, clip
 from p2pnet.hops.tensors import Array
 from p2pnet.log.jobs import NO_TERMS, TrainingTerms
 from p2pnet.v1 import pnode_pb2
-from p2pnet.vnode.executor import ComputeThread
+from p2pnet.vnode.executor import ComputePool
 from p2pnet.vnode.hosting.spare_memory import SpareMemory
 from p2pnet.vnode.state import OPTIMIZER, decode_state, encode_state
 from p2pnet.vnode.training.stage_runner import StageRunner
@@ -82,7 +82,7 @@ class InnerLoop:
 
     def __init__(
         self,
-        compute: ComputeThread,
+        compute: ComputePool,
         make_runner: Callable[..., Any] | None = None,
         spare: SpareMemory | None = None,
     ) -> None:

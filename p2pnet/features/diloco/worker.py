@@ -50,7 +50,7 @@ from p2pnet.log.trusted_nodes import trusted_nodes
 from p2pnet.records.manifest import network_id_of, open_manifest
 from p2pnet.storage.blob_service import BlobService
 from p2pnet.v1 import common_pb2, log_pb2, pnode_pb2
-from p2pnet.vnode.executor import ComputeThread
+from p2pnet.vnode.executor import ComputePool
 from p2pnet.vnode.hosting.admission import Limits, reserve_or_refuse, validate_history
 from p2pnet.vnode.hosting.breakpoints import Breakpoints
 from p2pnet.vnode.hosting.extensions import RoundWorker
@@ -80,7 +80,7 @@ class DilocoWorker(RoundWorker):
         swarm: Peers,
         blobs: BlobService,
         limits: Limits,
-        compute: ComputeThread,
+        compute: ComputePool,
         memory: Reservations,
         faults: Breakpoints,
     ) -> None:

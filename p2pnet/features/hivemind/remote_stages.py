@@ -20,7 +20,7 @@ from p2pnet.errors import MalformedError, RefusedError, ResourceError, Unreachab
 from p2pnet.graph.compiled import CompiledGraph, Node
 from p2pnet.graph.stages import Stage
 from p2pnet.hops.tensors import LOSSY, Array, through
-from p2pnet.vnode.executor import ComputeThread
+from p2pnet.vnode.executor import ComputePool
 from p2pnet.vnode.hosting.extensions import Gateways, RemoteLayers
 from p2pnet.vnode.inference.batch_runner import Failure, Result
 from p2pnet.vnode.inference.batching import BatchItem
@@ -39,7 +39,7 @@ class RemoteStages(RemoteLayers):
         self,
         graph: CompiledGraph,
         stages: Sequence[Stage],
-        compute: ComputeThread,
+        compute: ComputePool,
         neighbours: Gateways,
     ) -> None:
         self._graph = graph
@@ -141,7 +141,7 @@ def _one(found: Sequence[Array], shape: tuple[int, ...]) -> Array:
     return found[0]
 
 
-# In the compute thread
+# In a compute worker
 
 
 def do_check(array: Array, what: str) -> None:

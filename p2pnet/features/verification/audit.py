@@ -24,7 +24,7 @@ from p2pnet.errors import NotFoundError, UnreachableError, UsageError
 from p2pnet.graph.compiled import CompiledGraph
 from p2pnet.log.jobs import NO_TERMS, TrainingTerms
 from p2pnet.v1 import common_pb2, log_pb2
-from p2pnet.vnode.executor import ComputeThread
+from p2pnet.vnode.executor import ComputePool
 from p2pnet.vnode.state import decode_state
 from p2pnet.wiring import Slot
 
@@ -47,7 +47,7 @@ class Commit:
 class Replayer(ABC):
     """Replays the unit of training of one strategy, from one commit to the next."""
 
-    def __init__(self, run: AuditedRun, graph: CompiledGraph, compute: ComputeThread) -> None:
+    def __init__(self, run: AuditedRun, graph: CompiledGraph, compute: ComputePool) -> None:
         self.run, self.graph, self.compute = run, graph, compute
         self.session, self.network = run.data.network.session, run.data.network.info
 
@@ -101,7 +101,7 @@ class ReplayAuditor(Auditor):
         """
         graph = await run.data.network.graph()
         async with AsyncExitStack() as resources:
-            compute = resources.enter_context(closing(ComputeThread()))  # one thread, like hosts
+            compute = resources.enter_context(closing(ComputePool()))  # one thread, like hosts
             replayer = Slot[type[Replayer]]("replayer")[strategy_of(graph).name](
                 run, graph, compute
             )

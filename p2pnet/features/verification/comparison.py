@@ -113,7 +113,7 @@ def _gradients(stage: Stage, micro_batch: int) -> list[str]:
 
 
 def do_recompute(runner: StageRunner, task: Task, given: Mapping[str, Array]) -> Recomputed:
-    """Recomputes a task from its host's inputs; runs on the compute thread.
+    """Recomputes a task from its host's inputs; runs on a compute worker.
 
     Raises:
         MalformedError: the inputs have the wrong shape, or lead to NaN or infinity.

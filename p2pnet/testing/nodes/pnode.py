@@ -45,7 +45,7 @@ from p2pnet.testing.nodes.dht_model import Records
 from p2pnet.testing.nodes.membership_model import View
 from p2pnet.testing.nodes.rpc import Dialer, Server
 from p2pnet.v1 import Asks, common_pb2, data_pb2, pnode_pb2
-from p2pnet.vnode.executor import ComputeThread
+from p2pnet.vnode.executor import ComputePool
 from p2pnet.vnode.hosting.breakpoints import Breakpoints
 from p2pnet.vnode.hosting.draining import Draining
 from p2pnet.vnode.hosting.extensions import Gateways
@@ -224,7 +224,7 @@ class SimulatedPNode(Process):
 
     Args:
         nodes: all nodes, by peer id; this one adds itself.
-        compute: creates each process's executor: `HashingCompute`, or a `ComputeThread`.
+        compute: creates each process's executor: `HashingCompute`, or a `ComputePool`.
         disk: its persistent storage; in memory by default.
     """
 
@@ -237,7 +237,7 @@ class SimulatedPNode(Process):
         view: View,
         nodes: dict[str, SimulatedPNode],
         *,
-        compute: Callable[[], ComputeThread],
+        compute: Callable[[], ComputePool],
         disk: Disk | None = None,
         memory_bytes: int = MEMORY_BYTES,
         gflops: float = 1.0,
@@ -379,7 +379,7 @@ class _Orchestrator(Orchestrator):
         return None if network is None else network.state
 
 
-class HashingCompute(ComputeThread):
+class HashingCompute(ComputePool):
     """An executor that computes hashes instead of tensors, each in a fixed time."""
 
     make_runner = HashingRunner

@@ -17,7 +17,7 @@ from p2pnet.hops.frames import Request
 from p2pnet.hops.refusals import NOT_GRANTED, bad_request, raise_refusal
 from p2pnet.hops.tensors import RAW, Buffer, decode_all, encode, encode_all, packed_bytes
 from p2pnet.v1 import common_pb2, vnode_pb2
-from p2pnet.vnode.executor import ComputeThread
+from p2pnet.vnode.executor import ComputePool
 from p2pnet.vnode.hosting.hosted_network import HostedNetwork, StateOf
 from p2pnet.vnode.hosting.loading import HostContext, LoadedVNodes
 from p2pnet.vnode.inference.inference_shell import Inference
@@ -31,7 +31,7 @@ from p2pnet.vnode.training.step_shell import TrainingVNodes
 
 
 async def answer_part(
-    compute: ComputeThread,
+    compute: ComputePool,
     hosted: LoadedVNodes,
     request: vnode_pb2.PartRequest,
     payload: Buffer | None,

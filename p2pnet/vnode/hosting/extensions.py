@@ -15,7 +15,7 @@ if TYPE_CHECKING:  # some of these need numpy, which a node loads only with its 
     from p2pnet.hops.peers import Peers
     from p2pnet.hops.tensors import Array
     from p2pnet.v1 import pnode_pb2, vnode_pb2
-    from p2pnet.vnode.executor import ComputeThread
+    from p2pnet.vnode.executor import ComputePool
     from p2pnet.vnode.inference.batch_runner import Result
     from p2pnet.vnode.inference.batching import BatchItem
     from p2pnet.vnode.training.stage_runner import StageRunner
@@ -48,7 +48,7 @@ class ResultComparison(ABC):
     runner: StageRunner
     parts: Callable[[str], Sequence[tuple[int, int]]]
     kept: Callable[[str], Array | None]
-    compute: ComputeThread
+    compute: ComputePool
     swarm: Peers
 
     @abstractmethod
@@ -93,5 +93,5 @@ class RemoteLayers(Protocol):
 ROUND_WORKERS: Slot[Callable[..., RoundWorker]] = Slot("round worker")
 COMPARISONS: Slot[type[ResultComparison]] = Slot("result comparison")
 REMOTE_LAYERS: Slot[
-    Callable[[CompiledGraph, Sequence[Stage], ComputeThread, Gateways], RemoteLayers]
+    Callable[[CompiledGraph, Sequence[Stage], ComputePool, Gateways], RemoteLayers]
 ] = Slot("remote layer")

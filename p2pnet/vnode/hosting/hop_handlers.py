@@ -1,6 +1,6 @@
 """Handles hops from VNodes, feeders and inference clients: the hot path.
 
-It uses only the gRPC thread and the compute thread. Each request's term and lease are checked here,
+It uses only the gRPC thread and compute workers. Each request's term and lease are checked here,
 and its sender is checked against the claim.
 """
 
@@ -19,7 +19,7 @@ from p2pnet.log.permissions import FEED
 from p2pnet.net.rpc.server import Caller
 from p2pnet.records import access
 from p2pnet.v1 import common_pb2, vnode_pb2
-from p2pnet.vnode.executor import ComputeThread
+from p2pnet.vnode.executor import ComputePool
 from p2pnet.vnode.hosting.hosted_network import SERVED_TERM, HostedNetwork, answer
 from p2pnet.vnode.hosting.hosted_vnodes import Hosting
 from p2pnet.vnode.inference.serving import Serving
@@ -46,7 +46,7 @@ class HopHandlers:
         self,
         hosted: Hosting,
         serving: Serving,
-        compute: ComputeThread,
+        compute: ComputePool,
         engine: Callable[[], Engine],
     ) -> None:
         self._hosted = hosted

@@ -25,7 +25,7 @@ from p2pnet.records.service import Serves, serves_all
 from p2pnet.storage.blob_service import BLOB_BYTES_MAX, BlobService
 from p2pnet.v1 import common_pb2, pnode_pb2, records_pb2, vnode_pb2
 from p2pnet.v1.control_pb2 import HostedHere
-from p2pnet.vnode.executor import ComputeThread
+from p2pnet.vnode.executor import ComputePool
 from p2pnet.vnode.hosting.admission import Limits
 from p2pnet.vnode.hosting.breakpoints import Breakpoints
 from p2pnet.vnode.hosting.claims import leaving
@@ -62,7 +62,7 @@ class Host:
     def __init__(
         self,
         swarm: Peers,
-        compute: ComputeThread,
+        compute: ComputePool,
         blobs: BlobService,
         faults: Breakpoints,
         *,

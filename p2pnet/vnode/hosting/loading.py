@@ -22,7 +22,7 @@ from p2pnet.hops.peers import Peers
 from p2pnet.hops.refusals import clip
 from p2pnet.storage.blob_service import BlobService
 from p2pnet.v1 import common_pb2, orchestrator_pb2
-from p2pnet.vnode.executor import ComputeThread
+from p2pnet.vnode.executor import ComputePool
 from p2pnet.vnode.hosting.breakpoints import Breakpoints
 from p2pnet.vnode.hosting.extensions import REMOTE_LAYERS, Gateways, RemoteLayers
 from p2pnet.vnode.hosting.hosted_network import SERVED_TERM, HostedNetwork, StateOf
@@ -45,7 +45,7 @@ class HostContext:
     """What all networks on a host share."""
 
     swarm: Peers
-    compute: ComputeThread
+    compute: ComputePool
     router: HopRouter
     faults: Breakpoints
     blobs: BlobService
@@ -154,7 +154,7 @@ class LoadedVNodes:
         self._context.memory.release(Use.CAPTURED_GRAPHS, self)
 
 
-def reserve_kernels(memory: Reservations, compute: ComputeThread, net: HostedNetwork) -> bool:
+def reserve_kernels(memory: Reservations, compute: ComputePool, net: HostedNetwork) -> bool:
     """Reserves memory for the compiled CPU kernels; returns whether the network uses them."""
     if compute.device != CPU or not uses_kernels(net.graph):
         return False
@@ -182,7 +182,7 @@ def loading_order(graph: CompiledGraph, vnodes: Sequence[str]) -> Sequence[str]:
 
 
 async def load_vnode(
-    compute: ComputeThread,
+    compute: ComputePool,
     blobs: BlobService,
     runner: StageRunner,
     net: HostedNetwork,

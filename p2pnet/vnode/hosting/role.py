@@ -17,7 +17,7 @@ from p2pnet.node.roles import ROLES, LocalHost, LocalOrchestrator, Role, Roles
 from p2pnet.node.system_load import NICENESS_MAX
 from p2pnet.storage.role import StorageRole
 from p2pnet.v1.control_pb2 import BreakReply, BreakRequest, FiguresReply
-from p2pnet.vnode.executor import ComputeThread
+from p2pnet.vnode.executor import ComputePool
 from p2pnet.vnode.hosting.breakpoints import Breakpoints
 from p2pnet.vnode.hosting.draining import Draining
 from p2pnet.vnode.hosting.extensions import Gateways
@@ -30,7 +30,7 @@ _FAULTS: Slot[Callable[[Callable[..., None], str], Breakpoints]] = Slot("fault i
 
 
 class HostRole(Host, Role, LocalHost):
-    """Serves `PNode`, `VNode` and `Control.Break`, and owns the compute thread."""
+    """Serves `PNode`, `VNode` and `Control.Break`, and owns the compute workers."""
 
     def __init__(self, node: NodeContext, roles: Roles) -> None:
         config = node.config
@@ -41,7 +41,7 @@ class HostRole(Host, Role, LocalHost):
         cpus = min(node.record.capabilities.cpus or math.inf, max(usable_cpus(), config.threads))
         super().__init__(
             roles.find(Peers),
-            ComputeThread(config.threads, device=node.device.name, cpus=cpus, niceness=niceness),
+            ComputePool(config.threads, device=node.device.name, cpus=cpus, niceness=niceness),
             roles.find(StorageRole).blobs,
             faults,
             memory_bytes=node.record.capabilities.memory_bytes,

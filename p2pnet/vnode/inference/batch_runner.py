@@ -1,4 +1,4 @@
-"""Runs a batch of inference requests, in the compute thread.
+"""Runs a batch of inference requests, in a compute worker.
 
 Requests are concatenated along dimension 0 and the outputs are split again. That can change the
 last bits (a matrix product with more rows may sum in another order), so it is done only for

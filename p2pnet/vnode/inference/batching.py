@@ -1,6 +1,6 @@
 """Continuous batching of inference requests (Yu et al., "Orca", OSDI 2022). Sans-I/O.
 
-A request waits for all inputs of its stage, then for the compute thread. When that is free, the
+A request waits for all inputs of its stage, then for a compute worker. When that is free, the
 callers' IP groups take turns (fair queueing): the group's request that has been ready longest runs,
 batched with others for the same stage up to the maximum batch size. Ordinary requests are never
 delayed: batches form only while the thread is busy.
@@ -23,7 +23,7 @@ from p2pnet.base.fair_table import fair_victim
 REQUESTS_MAX = 1024  # waiting requests
 INPUT_BYTES_MAX = 256 << 20  # total input size of the waiting requests
 BATCH_WAIT_S = 0.1  # the longest wait for another session's next token
-WAIT_MAX_S = 60.0  # for the inputs, and for the compute thread
+WAIT_MAX_S = 60.0  # for the inputs, and for a compute worker
 
 
 @dataclass(frozen=True, slots=True)
@@ -65,7 +65,7 @@ class VNodesDropped:
 
 @dataclass(frozen=True, slots=True)
 class BatchDone:
-    """The compute thread has finished a `RunBatch`, which ran the stage this many `times`."""
+    """A compute worker has finished a `RunBatch`, which ran the stage this many `times`."""
 
     times: int = 1
 
@@ -158,7 +158,7 @@ class BatchScheduler:
 
     @property
     def is_wanted(self) -> bool:
-        """Whether a request waits for the compute thread. May be read from that thread."""
+        """Whether a request waits for a compute worker. May be read from that thread."""
         return bool(self._complete)
 
     def deadline(self) -> float | None:

@@ -50,7 +50,7 @@ class SessionChunk:
 
 
 class Decoder(ABC):
-    """Runs the VNodes of a sequence model on one host. `do_...` methods run in the compute thread.
+    """Runs the VNodes of a sequence model on one host. `do_...` methods run in a compute worker.
 
     Attributes:
         captured_bytes, captured_bytes_max: the memory of its captured graphs, and its limit.
@@ -93,7 +93,7 @@ class Decoder(ABC):
 
     @abstractmethod
     def drop_captured(self) -> None:
-        """Frees the captured graphs. May be called outside the compute thread."""
+        """Frees the captured graphs. May be called outside a compute worker."""
 
 
 def evicted(stage: Stage, position: int) -> Failure:

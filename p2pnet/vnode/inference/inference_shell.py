@@ -24,7 +24,7 @@ from p2pnet.hops.refusals import clip, refusal
 from p2pnet.hops.spans import Fields, SpanContext, Tracing, named
 from p2pnet.hops.tensors import Array, Buffer, codec_of
 from p2pnet.v1 import common_pb2, vnode_pb2
-from p2pnet.vnode.executor import ComputeThread
+from p2pnet.vnode.executor import ComputePool
 from p2pnet.vnode.hosting.hosted_network import HostedNetwork, answer
 from p2pnet.vnode.hosting.reservations import Reservations
 from p2pnet.vnode.inference.batch_runner import Failure, Result, run_batch
@@ -95,7 +95,7 @@ class Inference:
     def __init__(
         self,
         me: str,
-        compute: ComputeThread,
+        compute: ComputePool,
         router: HopRouter,
         memory: Reservations,
         deliver: Deliver,
@@ -324,7 +324,7 @@ class Inference:
         first = _pass_of(run.parts[0])
         if chunks:
             last = all(_pass_of(chunk.item).common.last for chunk in chunks)
-            now = asyncio.get_running_loop().time  # the compute thread has no loop
+            now = asyncio.get_running_loop().time  # a compute worker has no loop
             until = now() + GENERATION_S
 
             def has_time() -> bool:

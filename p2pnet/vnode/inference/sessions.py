@@ -28,7 +28,7 @@ EVICTED = "the session was evicted"  # clients match this text
 
 @dataclass(slots=True)
 class Session:
-    """One sequence in one stage. `caches` is opaque here; only the compute thread uses it.
+    """One sequence in one stage. `caches` is opaque here; only compute workers use it.
 
     Its next chunk must start between `earliest` and `tokens`.
 

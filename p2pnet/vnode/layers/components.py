@@ -1,6 +1,6 @@
 """A VNode's component in torch, for inference. `vnode.training.component` adds training.
 
-Importing this module imports torch, which only the compute thread does (`p2pnet.vnode.executor`).
+Importing this module imports torch, which only compute workers do (`p2pnet.vnode.executor`).
 """
 
 from __future__ import annotations

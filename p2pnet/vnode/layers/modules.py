@@ -1,6 +1,6 @@
 """The torch module for each type in the component catalogue.
 
-Importing this module imports torch, which only the compute thread does (`p2pnet.vnode.executor`).
+Importing this module imports torch, which only compute workers do (`p2pnet.vnode.executor`).
 """
 
 from __future__ import annotations

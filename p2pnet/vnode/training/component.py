@@ -4,7 +4,7 @@ A backward pass uses only the component's own parameters, its cached inputs and 
 gradients. Inputs are detached, so no autograd graph spans several components. Parameter gradients
 are *held* and change nothing until `apply` (architecture.md, D11).
 
-Importing this module imports torch, which only the compute thread does (`p2pnet.vnode.executor`).
+Importing this module imports torch, which only compute workers do (`p2pnet.vnode.executor`).
 """
 
 from __future__ import annotations

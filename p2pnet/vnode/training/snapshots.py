@@ -1,4 +1,4 @@
-"""Hands snapshots of VNode states from the compute thread to the tasks that request them."""
+"""Hands snapshots of VNode states from a compute worker to the tasks that request them."""
 
 from __future__ import annotations
 

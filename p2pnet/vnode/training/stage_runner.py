@@ -1,6 +1,6 @@
 """Runs the components of a network on this host, stage by stage, on numpy arrays.
 
-The `do_...` methods run in the compute thread, the only one that imports torch. Results do not
+The `do_...` methods run in compute workers, the only threads that import torch. Results do not
 depend on which VNodes share a stage, to the bit: each has its own forward and backward pass, and
 the gradients of an output are summed from the last consumer to the first, like in torch's
 autograd. Gradients are held until the step is applied.
@@ -112,7 +112,7 @@ class StageRunner(InferenceRunner):
     def open(self, vnodes: Sequence[str]) -> tuple[int, ...]:
         """Returns the indexes of the stages for exactly these VNodes, and adds any new stages.
 
-        May be called outside the compute thread.
+        May be called outside a compute worker.
         """
         found = stages_of(training_graph(self.graph), vnodes)
         for stage in found:

@@ -25,7 +25,7 @@ from p2pnet.features.verification.replay import Replay
 from p2pnet.graph.draft import TARGET
 from p2pnet.hops.tensors import Array
 from p2pnet.log.jobs import TrainingTerms
-from p2pnet.vnode.executor import ComputeThread
+from p2pnet.vnode.executor import ComputePool
 from p2pnet.vnode.state import OPTIMIZER, PARAM, decode_state, encode_state
 from p2pnet.vnode.training.optimizers import COUPLED_STEP_MAX, Optimizer
 
@@ -168,7 +168,7 @@ def test_inner_loop_warms_up_adam_in_each_round(
     monkeypatch.setattr(
         inner_loop.outer_step, "encode_pseudo_gradient", lambda *given: made.append(given[2])
     )
-    compute = ComputeThread()
+    compute = ComputePool()
     try:
         trains = inner_loop.InnerLoop(compute)
         start = inner_loop.RoundStart(graph, 0, here)

@@ -82,7 +82,7 @@ def committed(monkeypatch: pytest.MonkeyPatch) -> Rounds:
         finished(self, step, units)
 
     monkeypatch.setattr(Journal, "round_finished", noted)
-    monkeypatch.setattr(audit, "ComputeThread", InlineCompute)
+    monkeypatch.setattr(audit, "ComputePool", InlineCompute)
     monkeypatch.setattr(planners, "SEQUENTIAL_STEPS_MIN", 1)
     return found
 

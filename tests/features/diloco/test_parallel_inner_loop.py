@@ -15,7 +15,7 @@ from p2pnet.features.diloco.outer_step import alone
 from p2pnet.features.verification.replay import Replay
 from p2pnet.graph import default_split
 from p2pnet.graph.compiled import CompiledGraph
-from p2pnet.vnode.executor import ComputeThread
+from p2pnet.vnode.executor import ComputePool
 from p2pnet.vnode.hosting.reservations import Reservations
 from p2pnet.vnode.hosting.spare_memory import SpareMemory
 from p2pnet.vnode.training.stage_runner import StageRunner
@@ -36,7 +36,7 @@ async def update(graph: CompiledGraph, workers: int) -> tuple[bytes, Any]:
 
     start = RoundStart(graph, 0, Replay(alone(graph, "", 0), {}, 0).states())
     spare, progress = SpareMemory(Reservations(1 << 30), workers), Progress()
-    with closing(ComputeThread(cpus=workers)) as compute:
+    with closing(ComputePool(cpus=workers)) as compute:
         loop = InnerLoop(compute, Meeting, spare)
         found = await loop.train(start, "a", batch(1, 24), Assignment(STEPS, 12), progress)
     spare.release()

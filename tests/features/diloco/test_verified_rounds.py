@@ -88,7 +88,7 @@ async def test_peer_with_a_unique_fingerprint_is_verified_too(tmp_path: Path) ->
 async def test_audit_names_the_first_wrong_update(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("p2pnet.features.verification.audit.ComputeThread", InlineCompute)
+    monkeypatch.setattr("p2pnet.features.verification.audit.ComputePool", InlineCompute)
     async with FedSwarm(tmp_path, "abc") as swarm:
         await emulate_rounding(swarm)
         swarm["c"].host.faults.make_runner = faulty_runner(lambda: ("state", STEPS - 2))

@@ -16,7 +16,7 @@ from p2pnet.graph.catalogue.components import COMPONENTS
 from p2pnet.graph.compiled import CompiledGraph, Node
 from p2pnet.graph.compiler import packed_as
 from p2pnet.graph.spec import load_spec
-from p2pnet.vnode.executor import ComputeThread
+from p2pnet.vnode.executor import ComputePool
 from p2pnet.vnode.quantization import can_quantize, quantize
 from p2pnet.vnode.state import PARAM, encode_state
 from p2pnet.vnode.training.stage_runner import StageRunner
@@ -59,7 +59,7 @@ async def two_adapters(graph: CompiledGraph, workers: int) -> list[dict[str, byt
             replay.step(pack(graph, x, y))
         return replay.states([vnode for vnode in graph.vnodes() if not graph.is_frozen(vnode)])
 
-    with closing(ComputeThread(cpus=workers)) as compute:
+    with closing(ComputePool(cpus=workers)) as compute:
         runs = (compute.run_for(each, train, each, seed) for seed, each in enumerate(replays))
         return await asyncio.gather(*runs)
 

@@ -33,7 +33,7 @@ STEPS = 2 * SNAPSHOT_EVERY + 2  # committed: 3, 6, 8
 
 @pytest.fixture(autouse=True)
 def inline(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(audit, "ComputeThread", InlineCompute)
+    monkeypatch.setattr(audit, "ComputePool", InlineCompute)
     alike = property(lambda self: "alike", lambda self, value: None)
     monkeypatch.setattr(InlineCompute, "fingerprint", alike, raising=False)
 
@@ -247,7 +247,7 @@ async def test_rounding_differences_are_not_blamed_on_hosts(
         fingerprint = property(lambda self: "another", lambda self, value: None)  # type: ignore[assignment]
 
     monkeypatch.setattr(InlineCompute, "make_runner", Rounder)
-    monkeypatch.setattr(audit, "ComputeThread", Here)
+    monkeypatch.setattr(audit, "ComputePool", Here)
     async with MemorySwarm(tmp_path) as swarm:
         session = MemorySession(swarm)
         optimizer = {"type": "SGD", "lr": 0.1}

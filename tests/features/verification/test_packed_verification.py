@@ -87,7 +87,7 @@ async def audited(session: Any, network: Any, steps: list[int], **settings: Any)
 @virtual
 @pytest.mark.parametrize("corruption", ["", *CORRUPTIONS])
 async def test_audit(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, corruption: str) -> None:
-    monkeypatch.setattr(audit, "ComputeThread", InlineCompute)
+    monkeypatch.setattr(audit, "ComputePool", InlineCompute)
     alike = property(lambda self: "alike", lambda self, value: None)
     monkeypatch.setattr(InlineCompute, "fingerprint", alike, raising=False)
     monkeypatch.setattr(StepVerification, "_is_due", lambda *args, **named: False)

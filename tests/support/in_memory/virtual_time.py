@@ -19,7 +19,7 @@ from p2pnet.testing.environment.links import Links
 from p2pnet.testing.environment.world import World
 from p2pnet.testing.nodes.rpc import clocks_of
 from p2pnet.vnode import executor
-from p2pnet.vnode.executor import ComputeThread
+from p2pnet.vnode.executor import ComputePool
 
 T = TypeVar("T")
 
@@ -64,7 +64,7 @@ def run_in_virtual_time(main: Coroutine[Any, Any, T], *, limit_s: float) -> T:
     return result
 
 
-class InlineCompute(ComputeThread):
+class InlineCompute(ComputePool):
     """Computes inline, one loop iteration later.
 
     `within` changes this machine's rounding; see `rounding_emulation`.

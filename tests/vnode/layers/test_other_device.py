@@ -24,7 +24,7 @@ from p2pnet.errors import MalformedError, ResourceError
 from p2pnet.graph.catalogue.components import COMPONENTS
 from p2pnet.graph.catalogue.shapes import HEAD_POOL
 from p2pnet.vnode import fingerprint
-from p2pnet.vnode.executor import ComputeThread
+from p2pnet.vnode.executor import ComputePool
 from p2pnet.vnode.layers import attention
 
 
@@ -124,7 +124,7 @@ def torch_settings(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
 @pytest.mark.usefixtures("torch_settings")
 @pytest.mark.parametrize("device", ["cpu", "cuda:0"])
 async def test_a_gpu_is_made_deterministic(device: str) -> None:
-    compute = ComputeThread(device=device)
+    compute = ComputePool(device=device)
     try:
         found = await compute.run(torch.get_deterministic_debug_mode)
     finally:

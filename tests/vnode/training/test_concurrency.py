@@ -25,7 +25,7 @@ from p2pnet.data.packing import pack, trained_tokens
 from p2pnet.graph import default_split
 from p2pnet.graph.compiled import CompiledGraph
 from p2pnet.graph.draft import TARGET
-from p2pnet.vnode.executor import ComputeThread
+from p2pnet.vnode.executor import ComputePool
 from p2pnet.vnode.hosting.reservations import Reservations, Use
 from p2pnet.vnode.hosting.spare_memory import SpareMemory
 from p2pnet.vnode.parallel import in_parallel
@@ -77,7 +77,7 @@ def train_step(runner: StageRunner, step: int) -> None:
 
 async def trained(graph: CompiledGraph, workers: int, steps: int = 3) -> dict[str, bytes]:
     spare = SpareMemory(Reservations(1 << 30), workers)
-    with closing(ComputeThread(cpus=workers)) as compute:
+    with closing(ComputePool(cpus=workers)) as compute:
         runner = await compute.run(loaded, graph)
         for step in range(1, steps + 1):
             with spare.lent_to(runner, SAMPLES):

@@ -3,7 +3,7 @@
 A host that has the whole model also samples, and keeps decoding while no other request is waiting.
 That saves a round trip per token, and the logits never cross the network.
 
-The `do_...` methods run in the compute thread, the only one that imports torch.
+The `do_...` methods run in compute workers, the only threads that import torch.
 """
 
 from __future__ import annotations

@@ -31,7 +31,7 @@ from p2pnet.testing.nodes.dht_node import DhtNode
 from p2pnet.testing.nodes.membership_model import Changed
 from p2pnet.testing.nodes.pnode import MEMORY_BYTES, SimulatedPNode
 from p2pnet.v1 import common_pb2
-from p2pnet.vnode.executor import ComputeThread
+from p2pnet.vnode.executor import ComputePool
 
 T = TypeVar("T")
 
@@ -240,7 +240,7 @@ class _Records:
         self.find, self.keep, self.drop = dht.get, dht.publish, dht.stop_renewing
 
 
-class _Compute(ComputeThread):
+class _Compute(ComputePool):
     """Computes inline. Only training takes virtual time, in proportion to its samples."""
 
     def __init__(self, speed: float) -> None:

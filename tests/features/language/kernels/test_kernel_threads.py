@@ -14,7 +14,7 @@ from p2pnet.base.system import IS_LINUX
 from p2pnet.features.language.kernels import threads
 from p2pnet.features.language.kernels.matmul import PlainProduct
 from p2pnet.features.language.kernels.threads import ThreadGovernor, on_cores, share
-from p2pnet.vnode.executor import ComputeThread
+from p2pnet.vnode.executor import ComputePool
 
 LAUNCH_S = 0.005
 
@@ -90,7 +90,7 @@ async def test_helpers_have_the_niceness_of_the_compute_worker(
         with on_cores(3):
             share(lambda size: lambda: None)
 
-    with closing(ComputeThread(niceness=19)) as compute:
+    with closing(ComputePool(niceness=19)) as compute:
         await compute.run(launch)
     ids = [helper.native_id or 0 for helper in threads._helpers]
     assert [os.getpriority(os.PRIO_PROCESS, one) for one in ids] == [19, 19]
