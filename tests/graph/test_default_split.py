@@ -5,12 +5,12 @@ from __future__ import annotations
 from typing import Any
 
 import pytest
+from split_specs import tagger
 
 from p2pnet.graph.colocation import is_same
 from p2pnet.graph.compiler import from_json
 from p2pnet.graph.memory import host_bytes
 from p2pnet.graph.spec import load_spec
-from tests.support.split_specs import tagger
 
 
 def test_a_large_network_is_split_without_a_new_key_or_more_memory() -> None:

@@ -6,6 +6,7 @@ from dataclasses import replace
 
 import numpy as np
 import pytest
+from split_specs import tagger
 
 from p2pnet.client.training.batches import validate_batch
 from p2pnet.client.training.jobs import steps_in_epoch
@@ -17,7 +18,6 @@ from p2pnet.hops.tensors import Array
 from p2pnet.vnode.state import decode_state
 from p2pnet.vnode.training.stage_runner import StageRunner
 from p2pnet.vnode.training.step_events import combined
-from tests.support.split_specs import tagger
 
 WHOLE = load_spec(tagger(5, 4))
 SPLIT = replace(WHOLE, micro_batches=8)

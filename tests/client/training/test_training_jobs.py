@@ -281,8 +281,8 @@ async def test_dataset_outlives_its_holders_until_its_owner_drops_it(
     ("samples", "batch_size", "message"),
     [
         (SAMPLES, 3, "at least 4, but the batch size is 3"),
-        (3, 8, "at least 4, but the data has 3"),
-        (SAMPLES, 17, "at most 16 samples"),
+        (3, 6, "at least 4, but the data has 3"),
+        (SAMPLES, 8, "at most 7 samples"),
     ],
 )
 async def test_batches_that_cannot_be_trained_are_refused_at_once(
@@ -290,7 +290,8 @@ async def test_batches_that_cannot_be_trained_are_refused_at_once(
 ) -> None:
     x, _ = data()
     async with MemorySwarm(tmp_path, "a") as swarm:
-        network = await submitted(swarm, micro_batches=4, batch_max=16)
+        # There is no room to repeat the samples of a small batch.
+        network = await submitted(swarm, micro_batches=4, batch_max=7)
         for train in (network.train, network.begin_job):
             with pytest.raises(UsageError, match=message):
                 await train((x[:samples], np.arange(samples) % 3), batch_size=batch_size)

@@ -5,13 +5,13 @@ from __future__ import annotations
 from dataclasses import replace
 
 import pytest
+from split_specs import tagger
 
 from p2pnet.graph.spec import load_spec
 from p2pnet.hops.peers import MemberView
 from p2pnet.orchestrator.placement.cost_model import HostView, predict
 from p2pnet.orchestrator.placement.placer import place
 from p2pnet.orchestrator.placement.report import plan_json
-from tests.support.split_specs import tagger
 
 SPLIT, WHOLE = load_spec(tagger(batch_max=32)), load_spec(tagger(batch_max=32, micro_batches=1))
 
