@@ -87,7 +87,8 @@ class Offer:
             with suppress(OSError):
                 found.setblocking(False)
                 if hmac.compare_digest(found.recv(SECRET_BYTES), self._theirs):
-                    found.send(self._ours)
+                    with suppress(OSError):  # it has ended the call already; the status says why
+                        found.send(self._ours, socket.MSG_NOSIGNAL)
                     return LocalSocket(found)
             found.close()
         raise MalformedError("a peer claimed to be on this machine, but has not connected")

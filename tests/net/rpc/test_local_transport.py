@@ -134,6 +134,17 @@ async def test_caller_accepts_no_connection_without_the_token() -> None:
         assert stranger.recv(1) == b""
 
 
+async def test_caller_accepts_a_server_that_has_already_ended_the_call() -> None:
+    """Otherwise a quick refusal would look like a protocol violation."""
+    with an_offer() as offer:
+        served = local.connect(offer.metadata, {TARGET}, DIGEST)
+        assert served is not None
+        with closing(served):
+            await served.write(b"last")
+        with closing(offer.accept()) as accepted:
+            assert [message async for message in accepted] == [b"last"]
+
+
 async def test_server_reads_nothing_from_a_listener_without_the_token() -> None:
     with an_offer() as offer, socket.socket(socket.AF_UNIX) as stranger:
         offer.close()
