@@ -2,17 +2,24 @@
 
 A checkpoint is an ordinary log entry, which replicas accept only if it matches their own history.
 It embeds the earlier entries that the current state depends on, and new readers start from it.
+
+It also embeds the reconfigurations, since only their chain proves which replicas may decide the
+next slot. A checkpoint that would be too large omits each cycle in that chain: the reconfigurations
+from a replica set back to the same set. Version 0.1.0 does not compact such a log at all, and
+refuses that checkpoint as its next entry. But it can skip ahead, so a second checkpoint follows.
 """
 
 from __future__ import annotations
 
 from collections.abc import Iterator, Mapping, Sequence
 
+from p2pnet.log.entries import ENTRY_BYTES_MAX
 from p2pnet.log.jobs import Job, TrainingTerms
 from p2pnet.v1 import common_pb2, log_pb2
 
 ENTRIES_MAX = 1000  # since the last checkpoint; a reader verifies about this many per second
 BYTES_MAX = 4 << 20  # of those entries
+CHECKPOINT_BYTES_MAX = ENTRY_BYTES_MAX // 2
 
 ParsedEntries = Sequence[tuple[common_pb2.Signed, log_pb2.LogEntry]]
 
@@ -25,11 +32,9 @@ def still_needed(
     verdicts: Sequence[log_pb2.Verdict],
     job: Job | None,
     terms: TrainingTerms,
+    omit_cycles: bool,
 ) -> list[common_pb2.Signed]:
-    """Selects the valid entries that the log's current state depends on.
-
-    Reconfigurations are always included, because only they prove which replicas may decide the next
-    slot.
+    """Selects the valid entries that the log's current state depends on, and the reconfigurations.
 
     Args:
         entries: the valid entries, in order.
@@ -43,13 +48,12 @@ def still_needed(
         elif entry.HasField("commit") and commits.get(entry.commit.step) == entry.commit:
             last[f"commit {entry.commit.step}"] = entry.slot
     slots = dict.fromkeys(last.values())
-    log_replicas: Sequence[str] = ()
     needed: list[common_pb2.Signed] = []
+    chain: list[Sequence[str]] = []  # the replica sets named by the last entries in `needed`
     for signed, entry in entries:
-        named = list(entry.keepers)
+        named = tuple(entry.keepers)
         if (
             not needed
-            or named != log_replicas
             or entry.slot in slots
             or (entry.HasField("access") and entry.access.terms == access)
             or (entry.HasField("verdict") and entry.verdict in verdicts)
@@ -57,7 +61,13 @@ def still_needed(
             or (entry.HasField("job") and entry.job.terms in terms.signed)
         ):
             needed.append(signed)
-        log_replicas = named
+            chain = [named]  # no cycle may span this entry
+        elif omit_cycles and named in chain:
+            while chain[-1] != named:
+                del chain[-1], needed[-1]
+        elif named != chain[-1]:
+            needed.append(signed)
+            chain.append(named)
     return needed
 
 

@@ -116,6 +116,7 @@ class History:
         self.is_complete = True  # False if it started mid-log, without the earlier state
         # cached `checkpoint`, with its slot
         self._made: tuple[int, log_pb2.Checkpoint | None] = (0, None)
+        self._without_cycles = 0  # the last slot whose checkpoint had to omit cycles
         self.verdicts: tuple[log_pb2.Verdict, ...] = ()  # against hosts that are not pardoned
         self.log_replicas: tuple[str, ...] = ()  # the acceptors of the next slot
         self.deciders: tuple[str, ...] = ()  # the acceptors of the last slot
@@ -287,7 +288,9 @@ class History:
 
     @property
     def is_long(self) -> bool:
-        """Whether the log has grown enough to need a checkpoint."""
+        """Whether the log needs a checkpoint: it has grown, or its last one omits cycles."""
+        if self._without_cycles == self.next_slot - len(self.entries):
+            return True
         size_bytes = self.size_bytes - self.entries[0].ByteSize() if self.entries else 0
         return len(self.entries) > compaction.ENTRIES_MAX or size_bytes > compaction.BYTES_MAX
 
@@ -299,10 +302,14 @@ class History:
     def checkpoint(self) -> log_pb2.Checkpoint | None:
         """A checkpoint of all entries so far; None if the log cannot be compacted now."""
         if self._made[0] != self.next_slot:
-            self._made = self.next_slot, self._checkpoint()
+            made = self._checkpoint(omit_cycles=False)
+            if made is not None and made.ByteSize() > compaction.CHECKPOINT_BYTES_MAX:
+                made = self._checkpoint(omit_cycles=True) or made
+                self._without_cycles = self.next_slot
+            self._made = self.next_slot, made
         return self._made[1]
 
-    def _checkpoint(self) -> log_pb2.Checkpoint | None:
+    def _checkpoint(self, *, omit_cycles: bool) -> log_pb2.Checkpoint | None:
         first = self.next_slot - len(self.entries)
         valid = [
             (signed, log_pb2.LogEntry.FromString(signed.payload))
@@ -317,6 +324,7 @@ class History:
             verdicts=self.verdicts,
             job=self.job,
             terms=self.terms,
+            omit_cycles=omit_cycles,
         )
         steps: list[int] = []  # with only two retained commits, the entries imply them
         if self.commits.most > KEEP_MIN:

@@ -10,7 +10,7 @@ from collections.abc import Mapping, Sequence
 from p2pnet.base import keys
 from p2pnet.base.keys import KeyPair
 from p2pnet.hops.refusals import REASON_CHARS_MAX
-from p2pnet.log.entries import ENTRY_BYTES_MAX
+from p2pnet.log import compaction
 from p2pnet.log.history import History
 from p2pnet.log.jobs import job_entry
 from p2pnet.records.access import ANYONE, Access
@@ -127,7 +127,7 @@ def new_verdict(history: History, key: KeyPair, verdict: log_pb2.Verdict) -> com
 def new_checkpoint(history: History, key: KeyPair) -> common_pb2.Signed | None:
     """The entry that compacts the log; None if it cannot be compacted now."""
     checkpoint = history.checkpoint()
-    if checkpoint is None or checkpoint.ByteSize() > ENTRY_BYTES_MAX // 2:
+    if checkpoint is None or checkpoint.ByteSize() > compaction.CHECKPOINT_BYTES_MAX:
         return None
     return _sign(history, key, log_pb2.LogEntry(checkpoint=checkpoint))
 

@@ -1,7 +1,7 @@
 """R25 in virtual time: after a year with nightly shutdowns all works, and nothing has piled up.
 
-Short form: 12 working days with month-long nights, and logs that compact early. Full form: 365
-working days, and two hours without a break on the last.
+Short form: 12 working days with month-long nights, and logs that compact early, into small
+checkpoints. Full form: 365 working days, and two hours without a break on the last.
 """
 
 from __future__ import annotations
@@ -24,10 +24,12 @@ def test_r25_year(
 ) -> None:
     if not scale.as_written:
         monkeypatch.setattr(compaction, "ENTRIES_MAX", 15)
+        monkeypatch.setattr(compaction, "CHECKPOINT_BYTES_MAX", 20_000)
     report = SCENARIO.play(6, 0, {} if scale.as_written else SHORT)
     figure(report.text())
     assert report.failures == []
     assert float(report.figures["log entries written"]) > 2 * compaction.ENTRIES_MAX
+    assert float(report.figures["log entries kept"]) < 2 * compaction.ENTRIES_MAX
 
 
 def test_r25_mutant_that_keeps_old_states(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -15,7 +15,7 @@ from small_network import SNAPSHOT_EVERY, plain, submit, train
 
 from p2pnet.client import ownership
 from p2pnet.errors import LocalError
-from p2pnet.log import compaction, new_entries
+from p2pnet.log import compaction
 from p2pnet.log.entries import parse_entry
 from p2pnet.log.stores import open_store
 from p2pnet.storage.blob_store import open_state
@@ -100,7 +100,7 @@ async def test_log_whose_checkpoint_is_too_large_says_so(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(compaction, "ENTRIES_MAX", 4)
-    monkeypatch.setattr(new_entries, "ENTRY_BYTES_MAX", 100)
+    monkeypatch.setattr(compaction, "CHECKPOINT_BYTES_MAX", 50)
     async with MemorySwarm(tmp_path, "abc") as swarm:
         session = MemorySession(swarm)
         await train(session, await submit(session, swarm["a"].peer_id), STEPS)

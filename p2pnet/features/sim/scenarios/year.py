@@ -26,10 +26,12 @@ _LIMIT_S = 200.0
 _CANCEL_S = 10.0
 _EVENING_S = 6.0  # idle time after the day's work
 _NOISE_SHARE, _NOISE_ITEMS = 0.25, 20
-# These have limits that a year does not reach: the DHT's tombstones, and the last relocations.
-_CAPPED = ("FairTable._items", "FairTable._of", "_Version.rank", "Recovery.relocations")
-# These have none: a checkpoint keeps every reconfiguration of the log's replicas, with its proof.
-_RECONFIGURATIONS = ("History._kept", "History.claims", "AcceptorLog.proofs", "LogOnPeers._proofs")
+# These have limits that a year does not reach: the DHT's tombstones, the last relocations, and the
+# reconfigurations in a checkpoint, with their proofs.
+_CAPPED = (
+    *("FairTable._items", "FairTable._of", "_Version.rank", "Recovery.relocations"),
+    *("History._kept", "History.claims", "AcceptorLog.proofs", "LogOnPeers._proofs"),
+)
 
 
 class _Year(Blackout):
@@ -102,7 +104,7 @@ class _Year(Blackout):
     def _judge(self, report: Report) -> None:
         """Compares the peaks of the year's two halves, since logs grow between compactions."""
         half = len(self.evenings) // 2
-        for name in sorted(self.evenings[-1].keys() - {*_CAPPED, *_RECONFIGURATIONS}):
+        for name in sorted(self.evenings[-1].keys() - {*_CAPPED}):
             early = max(evening[name] for evening in self.evenings[:half])
             late = max(evening[name] for evening in self.evenings[half:])
             report.expect(
