@@ -322,7 +322,8 @@ class Kademlia:
             self._failed(request, now)
             return
         self.requests.close(request)
-        self.local.round_trips.sample(peer_id, now - request.sent_at)
+        is_busy = len(self.requests) > REPLICAS
+        self.local.round_trips.sample(peer_id, now - request.sent_at, is_busy=is_busy)
         self.local.alive(peer_id)
         # ADD_PROVIDER has no answer, so it proves nothing.
         if event.message is not None:

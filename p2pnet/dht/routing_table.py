@@ -316,11 +316,11 @@ class _Estimate:
         return self.smoothed_s + 4 * self.variation_s
 
 
-def _updated(old: _Estimate | None, sample_s: float) -> _Estimate:
+def _updated(old: _Estimate | None, sample_s: float, *, is_busy: bool) -> _Estimate:
     if old is None:
         return _Estimate(sample_s, sample_s / 2, sample_s)
     variation_s = old.variation_s + (abs(old.smoothed_s - sample_s) - old.variation_s) / 4
-    unloaded_s = min(sample_s, old.unloaded_s * 17 / 16)
+    unloaded_s = min(sample_s, old.unloaded_s * (1 if is_busy else 17 / 16))
     return _Estimate(old.smoothed_s + (sample_s - old.smoothed_s) / 8, variation_s, unloaded_s)
 
 
@@ -337,11 +337,11 @@ class RoundTrips:
         """The smoothed RTT over all peers; None before the first sample."""
         return self._swarm.smoothed_s if self._swarm else None
 
-    def sample(self, peer_id: str, round_trip_s: float) -> None:
-        """Adds the duration of an answered request."""
-        estimate = _updated(self._peers.get(peer_id), round_trip_s)
+    def sample(self, peer_id: str, round_trip_s: float, *, is_busy: bool = False) -> None:
+        """Adds the duration of an answered request. `is_busy`: many others are still pending."""
+        estimate = _updated(self._peers.get(peer_id), round_trip_s, is_busy=is_busy)
         keep_latest(self._peers, peer_id, estimate, _PEERS_MAX)
-        self._swarm = _updated(self._swarm, round_trip_s)
+        self._swarm = _updated(self._swarm, round_trip_s, is_busy=is_busy)
         self._samples += 1
 
     def hedge_s(self, peer_id: str) -> float:

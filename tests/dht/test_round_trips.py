@@ -66,6 +66,9 @@ def test_the_early_hedge_ignores_a_burst_and_follows_a_longer_route() -> None:
     for sample_s in (0.002, 0.3):
         trips.sample("a", sample_s)
     assert trips.early_hedge_s("a") < 0.007 < 0.3 < trips.hedge_s("a")
+    for _ in range(200):
+        trips.sample("a", 0.3, is_busy=True)
+    assert trips.early_hedge_s("a") < 0.007
     for _ in range(60):
         trips.sample("a", 0.05)
     assert trips.early_hedge_s("a") == trips.hedge_s("a")
