@@ -31,7 +31,8 @@ from p2pnet.net.nat.hole_punching import HolePuncher
 from p2pnet.net.nat.relay import Pace, Relay, RelayClient
 from p2pnet.net.rpc.channel import socket_uri
 from p2pnet.net.rpc.dialer import PeerContact, TcpDialer
-from p2pnet.net.rpc.server import Caller, RpcServer
+from p2pnet.net.rpc.methods import Caller
+from p2pnet.net.rpc.server import RpcServer
 from p2pnet.v1 import vnode_pb2
 
 LOOPBACK = "127.0.0.1"

@@ -18,7 +18,8 @@ from p2pnet.hops.hops_shell import Hops, HopsServer
 from p2pnet.net.identity import make_certificate
 from p2pnet.net.rpc import local
 from p2pnet.net.rpc.dialer import PeerContact, TcpDialer
-from p2pnet.net.rpc.server import Caller, RpcServer
+from p2pnet.net.rpc.methods import Caller
+from p2pnet.net.rpc.server import RpcServer
 from p2pnet.v1 import vnode_pb2
 
 _TIMEOUT_S = 30.0

@@ -29,7 +29,7 @@ from p2pnet.hops.frames import (
 from p2pnet.hops.protocol import UNKNOWN_BYTES_MAX, Cancelled, Requested, Requester, Responder
 from p2pnet.net.rpc.channel import Stream
 from p2pnet.net.rpc.dialer import Dialer, PeerContact
-from p2pnet.net.rpc.server import Caller, Method, RawRequests, refusal_for
+from p2pnet.net.rpc.methods import Caller, Method, RawRequests, refusal_for
 from p2pnet.v1 import vnode_pb2
 
 logger = logging.getLogger(__name__)

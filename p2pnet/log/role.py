@@ -7,7 +7,7 @@ from p2pnet.errors import NotFoundError, ResourceError
 from p2pnet.hops.peers import Peers, network_record_in
 from p2pnet.log.cache import open_log
 from p2pnet.log.replication.replica_shell import LogReplicaService
-from p2pnet.net.rpc.server import Caller, served
+from p2pnet.net.rpc.methods import Caller, served
 from p2pnet.node.context import NodeContext
 from p2pnet.node.roles import Role, Roles, Services
 from p2pnet.records.keyspace import network_key

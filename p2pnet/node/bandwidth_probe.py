@@ -21,7 +21,7 @@ import trio
 from p2pnet.base.system import trim_heap
 from p2pnet.errors import MalformedError, P2PNetError
 from p2pnet.gossip.statements import Capabilities
-from p2pnet.net.rpc.server import Caller, Method, served
+from p2pnet.net.rpc.methods import Caller, Method, served
 from p2pnet.node.context import NodeContext
 from p2pnet.v1 import line_pb2
 

@@ -22,7 +22,7 @@ from p2pnet.errors import CancelledByUs, MalformedError, P2PNetError, RemoteErro
 from p2pnet.gossip.gossip_events import State
 from p2pnet.net.multiaddr import named, parse
 from p2pnet.net.network import PeerInfo
-from p2pnet.net.rpc.server import Caller, Method, served
+from p2pnet.net.rpc.methods import Caller, Method, served
 from p2pnet.node.context import NodeContext
 from p2pnet.node.contribution_shell import ContributionShell
 from p2pnet.node.daily_totals import DailyTotals

@@ -13,7 +13,7 @@ from p2pnet.errors import P2PNetError, RefusedError, RemoteError, UnreachableErr
 from p2pnet.gossip.gossip_events import Member
 from p2pnet.net.rpc.channel import method_of
 from p2pnet.net.rpc.dialer import Dialer, PeerContact
-from p2pnet.net.rpc.server import Caller, Method
+from p2pnet.net.rpc.methods import Caller, Method
 from p2pnet.v1 import Asks, ReplyT
 
 

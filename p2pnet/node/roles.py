@@ -18,7 +18,7 @@ from typing import Protocol, TypeVar, cast
 
 from p2pnet.errors import CancelledByUs, UsageError
 from p2pnet.gossip.statements import Capabilities
-from p2pnet.net.rpc.server import Caller, Method, RawRequests, Write
+from p2pnet.net.rpc.methods import Caller, Method, RawRequests, Write
 from p2pnet.node.context import NodeContext
 from p2pnet.node.contribution import DrainResult
 from p2pnet.v1 import (

@@ -14,7 +14,7 @@ from p2pnet.errors import RefusedError
 from p2pnet.hops.peers import Peers
 from p2pnet.hops.refusals import BAD_REQUEST, BUSY, NO_ACCESS, STALE_TERM
 from p2pnet.log.permissions import FEED
-from p2pnet.net.rpc.server import Caller, Method, refusal_for, served
+from p2pnet.net.rpc.methods import Caller, Method, refusal_for, served
 from p2pnet.orchestrator import controller_events as m
 from p2pnet.orchestrator.controller_shell import ControllerShell
 from p2pnet.orchestrator.controller_state import ControllerState

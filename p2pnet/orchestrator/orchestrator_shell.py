@@ -38,7 +38,7 @@ from p2pnet.log.cache import LogCache
 from p2pnet.log.history import History
 from p2pnet.log.jobs import OpenJob
 from p2pnet.log.trusted_nodes import why_not_run
-from p2pnet.net.rpc.server import Caller, Method, served
+from p2pnet.net.rpc.methods import Caller, Method, served
 from p2pnet.orchestrator import controller_events as m
 from p2pnet.orchestrator.controller import Controller
 from p2pnet.orchestrator.controller_shell import ControllerShell, call_host

@@ -7,7 +7,7 @@ from functools import partial
 
 from p2pnet.hops.peers import MemberView, Peers
 from p2pnet.log.role import LogRole
-from p2pnet.net.rpc.server import Caller, Method, served
+from p2pnet.net.rpc.methods import Caller, Method, served
 from p2pnet.node.context import NodeContext
 from p2pnet.node.roles import LocalHost, LocalOrchestrator, Role, Roles
 from p2pnet.orchestrator.leader_takeover import known_networks

@@ -19,7 +19,7 @@ from p2pnet.base.versioned_files import HEAD_BYTES, seal, unseal_message
 from p2pnet.errors import LocalError, P2PNetError, RefusedError, RemoteError, ResourceError
 from p2pnet.hops.peers import Peers
 from p2pnet.hops.refusals import NO_MEMORY
-from p2pnet.net.rpc.server import Caller, Method, served
+from p2pnet.net.rpc.methods import Caller, Method, served
 from p2pnet.records.manifest import check_network_id
 from p2pnet.storage.blob_service import BLOB_BYTES_MAX, BlobService
 from p2pnet.v1 import common_pb2, data_pb2

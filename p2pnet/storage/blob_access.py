@@ -30,7 +30,7 @@ from p2pnet.log.cache import LOGS_MAX, LogCache
 from p2pnet.log.history import History, open_manifest_of
 from p2pnet.log.permissions import Permissions
 from p2pnet.log.trusted_nodes import trusted_nodes
-from p2pnet.net.rpc.server import Caller
+from p2pnet.net.rpc.methods import Caller
 from p2pnet.records.access import EXPORT
 from p2pnet.records.community import Community
 from p2pnet.records.keyspace import network_key

@@ -32,7 +32,7 @@ from p2pnet.hops.peers import Peers
 from p2pnet.hops.refusals import BAD_REQUEST, NO_ACCESS, NO_MEMORY, NOT_GRANTED, STATE_LOST
 from p2pnet.log.entries import HOLDERS_MAX
 from p2pnet.log.history import open_manifest_of
-from p2pnet.net.rpc.server import Caller, Method, served
+from p2pnet.net.rpc.methods import Caller, Method, served
 from p2pnet.records.manifest import check_network_id, network_id_of
 from p2pnet.storage.blob_access import BlobAccess
 from p2pnet.storage.blob_store import BlobStore, NoRoomError, StateStore, open_state

@@ -22,7 +22,7 @@ from p2pnet.base.versioned_files import seal, unseal_message, unusable
 from p2pnet.errors import LocalError, NotFoundError, P2PNetError, RefusedError, ResourceError
 from p2pnet.hops.peers import Peers
 from p2pnet.hops.refusals import BAD_REQUEST, BUSY, CLOSED, NO_ACCESS, NO_MEMORY, NOT_GRANTED
-from p2pnet.net.rpc.server import Caller, Method, served
+from p2pnet.net.rpc.methods import Caller, Method, served
 from p2pnet.records.charter import LAPSE_MS_MAX
 from p2pnet.records.community import Community
 from p2pnet.records.datasets import PART_BYTES_MAX, OpenDataset, open_dataset, open_drop

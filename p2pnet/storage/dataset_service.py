@@ -23,7 +23,7 @@ from p2pnet.base.versioned_files import unusable
 from p2pnet.errors import NotFoundError, P2PNetError, RefusedError, RemoteError, ResourceError
 from p2pnet.hops.peers import Peers
 from p2pnet.hops.refusals import CLOSED, NO_MEMORY, NOT_GRANTED, STATE_LOST, refusal
-from p2pnet.net.rpc.server import Caller, Method, served
+from p2pnet.net.rpc.methods import Caller, Method, served
 from p2pnet.records.datasets import OpenDataset, open_dataset, open_drop
 from p2pnet.records.keyspace import by_distance, dataset_key
 from p2pnet.records.record import DATASET, OwnRecords

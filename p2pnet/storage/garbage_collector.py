@@ -35,7 +35,7 @@ from p2pnet.hops.peers import Peers, network_record_in
 from p2pnet.hops.refusals import BUSY
 from p2pnet.log.history import History
 from p2pnet.log.replication.single_replica import CALL_TIMEOUT_S, read_from_any
-from p2pnet.net.rpc.server import Caller, Method, served
+from p2pnet.net.rpc.methods import Caller, Method, served
 from p2pnet.records.keyspace import dataset_key, network_key
 from p2pnet.records.manifest import check_network_id
 from p2pnet.storage.referenced_states import needed_states

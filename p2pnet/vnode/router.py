@@ -25,7 +25,7 @@ from p2pnet.hops.peers import Peers, find_allocations, may_compute
 from p2pnet.hops.refusals import LEASE_EXPIRED, NOT_HOSTED, Meaning, meaning
 from p2pnet.hops.tensors import CodecChooser
 from p2pnet.hops.traffic import Traffic
-from p2pnet.net.rpc.server import refusal_for
+from p2pnet.net.rpc.methods import refusal_for
 from p2pnet.v1 import common_pb2, vnode_pb2
 from p2pnet.vnode.hosting.hosted_network import LOOKUP_TIMEOUT_S, HostedNetwork
 

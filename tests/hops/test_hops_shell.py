@@ -36,7 +36,8 @@ from p2pnet.hops.protocol import Requester, Responder
 from p2pnet.net.identity import make_certificate
 from p2pnet.net.rpc import local
 from p2pnet.net.rpc.dialer import PeerContact, TcpDialer
-from p2pnet.net.rpc.server import Caller, Method, RawRequests, RpcServer
+from p2pnet.net.rpc.methods import Caller, Method, RawRequests
+from p2pnet.net.rpc.server import RpcServer
 from p2pnet.v1 import common_pb2, vnode_pb2
 
 pytestmark = pytest.mark.runs_on("asyncio")

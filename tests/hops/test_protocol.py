@@ -43,7 +43,7 @@ from p2pnet.hops.protocol import (
     Requester,
     Responder,
 )
-from p2pnet.net.rpc.server import Caller
+from p2pnet.net.rpc.methods import Caller
 from p2pnet.v1 import common_pb2, vnode_pb2
 
 CHUNK = 1000

@@ -13,7 +13,7 @@ from p2pnet.hops.refusals import NO_ACCESS
 from p2pnet.log.new_entries import new_access
 from p2pnet.log.permissions import FEED, Permissions
 from p2pnet.log.tickets import UNTIL_MS_MAX, new_ticket
-from p2pnet.net.rpc.server import Caller
+from p2pnet.net.rpc.methods import Caller
 from p2pnet.records.access import EXPORT, INFER, TRAIN, USES, Access
 
 NETWORK = "0" * 32

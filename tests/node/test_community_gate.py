@@ -11,7 +11,7 @@ from dht_samples import keypair
 from p2pnet.base.clock import wall_ms
 from p2pnet.errors import RefusedError
 from p2pnet.hops.refusals import NOT_HOSTED
-from p2pnet.net.rpc.server import Caller
+from p2pnet.net.rpc.methods import Caller
 from p2pnet.node.community.gate import CALLS, READS, ROUTES, CommunityGate, Who
 from p2pnet.records.community import Community
 from p2pnet.records.credentials import issue

@@ -26,7 +26,7 @@ from p2pnet.errors import (
 )
 from p2pnet.net import object_store
 from p2pnet.net.rpc.dialer import PeerContact
-from p2pnet.net.rpc.server import Caller
+from p2pnet.net.rpc.methods import Caller
 from p2pnet.storage import blob_service, blob_store, transfers
 from p2pnet.storage import blob_service as keeping
 from p2pnet.storage.blob_service import BlobService

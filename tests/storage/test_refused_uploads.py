@@ -9,7 +9,8 @@ from p2pnet.errors import RefusedError
 from p2pnet.hops.refusals import NO_MEMORY
 from p2pnet.net.identity import make_certificate
 from p2pnet.net.rpc.dialer import PeerContact, TcpDialer
-from p2pnet.net.rpc.server import Caller, RpcServer, served
+from p2pnet.net.rpc.methods import Caller, served
+from p2pnet.net.rpc.server import RpcServer
 from p2pnet.storage.transfers import Transfers
 from p2pnet.v1.vnode_pb2 import BlobChunk, BlobPutReply
 

@@ -21,7 +21,7 @@ from p2pnet.hops.frames import Buffer, Request
 from p2pnet.hops.refusals import refusal
 from p2pnet.hops.tensors import AUTO, RAW, ZSTD, decode
 from p2pnet.hops.traffic import Traffic
-from p2pnet.net.rpc.server import Caller
+from p2pnet.net.rpc.methods import Caller
 from p2pnet.v1 import common_pb2, vnode_pb2
 from p2pnet.vnode.hosting.hosted_network import HostedNetwork
 from p2pnet.vnode.router import UNDER_WAY_MAX, HopFailed, HopRouter, TermEnded

@@ -16,7 +16,7 @@ from p2pnet.client.inspection.timeline import (
 )
 from p2pnet.errors import MalformedError, P2PNetError, ResourceError
 from p2pnet.hops.peers import Peers
-from p2pnet.net.rpc.server import Caller, served
+from p2pnet.net.rpc.methods import Caller, served
 from p2pnet.node.context import NodeContext
 from p2pnet.node.roles import Role, Roles, Services
 from p2pnet.records.manifest import check_network_id

@@ -19,7 +19,7 @@ from p2pnet.errors import RemoteError, UsageError
 from p2pnet.features.governance.charter_hints import CharterHints
 from p2pnet.features.governance.service_file import Pin, read_pin
 from p2pnet.gossip.statements import Capabilities
-from p2pnet.net.rpc.server import Caller, served
+from p2pnet.net.rpc.methods import Caller, served
 from p2pnet.node.context import NodeContext
 from p2pnet.node.event_bus import EventBus
 from p2pnet.node.host_policy import LIST_TIMEOUT_S, HostPolicy, MakePolicy, refresh_list

@@ -6,7 +6,7 @@ from collections.abc import AsyncGenerator
 from contextlib import aclosing
 
 from p2pnet.features.hivemind.gateway_calls import AttachedGateways
-from p2pnet.net.rpc.server import Caller, served
+from p2pnet.net.rpc.methods import Caller, served
 from p2pnet.node.context import NodeContext
 from p2pnet.node.roles import Role, Roles, Services
 from p2pnet.v1 import control_pb2 as pb

@@ -19,7 +19,7 @@ from p2pnet.log.entries import first_claim, parse_entry
 from p2pnet.log.history import History, open_manifest_of
 from p2pnet.log.replication.replica import Forget, LogReplica, Persist, Reply, Requested
 from p2pnet.log.trusted_nodes import why_not_run
-from p2pnet.net.rpc.server import Caller, Method, served
+from p2pnet.net.rpc.methods import Caller, Method, served
 from p2pnet.records.community import Community
 from p2pnet.v1 import ReplyT, common_pb2, log_pb2
 

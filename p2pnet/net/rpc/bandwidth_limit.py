@@ -13,7 +13,7 @@ from contextlib import aclosing
 from dataclasses import replace
 
 from p2pnet.base import clock
-from p2pnet.net.rpc.server import Caller, Method, RawRequests
+from p2pnet.net.rpc.methods import Caller, Method, RawRequests
 
 SMALL_BYTES = 8 << 10  # heartbeats and reports are counted, but never wait behind tensors
 BURST_S = 0.1

@@ -8,7 +8,7 @@ import trio
 
 from p2pnet.bootstrap.link import parse_link
 from p2pnet.errors import UnreachableError, UsageError
-from p2pnet.net.rpc.server import Caller, served
+from p2pnet.net.rpc.methods import Caller, served
 from p2pnet.node.context import NodeContext
 from p2pnet.node.host_policy import load_policy
 from p2pnet.node.node_config import NO_STATE_URL, NodeListener

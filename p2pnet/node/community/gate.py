@@ -20,7 +20,7 @@ from google.protobuf.message_factory import GetMessageClass
 
 from p2pnet.base.keys import parse_message
 from p2pnet.errors import RefusedError
-from p2pnet.net.rpc.server import Caller, Method, RawRequests, Write, refusal_for
+from p2pnet.net.rpc.methods import Caller, Method, RawRequests, Write, refusal_for
 from p2pnet.records.community import Community
 from p2pnet.records.manifest import open_manifest
 from p2pnet.v1.common_pb2 import REFUSAL_CODE_NOT_HOSTED, REFUSAL_CODE_NOT_IN_SERVICE

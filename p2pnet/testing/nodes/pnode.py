@@ -23,7 +23,7 @@ from p2pnet.log.replication.replica import Forget, LogReplica, Persist
 from p2pnet.log.replication.replica_shell import LogReplicaService
 from p2pnet.net.rpc.channel import method_of
 from p2pnet.net.rpc.dialer import PeerContact
-from p2pnet.net.rpc.server import Caller
+from p2pnet.net.rpc.methods import Caller
 from p2pnet.node.community.gate import CommunityGate
 from p2pnet.orchestrator.controller_state import ControllerState
 from p2pnet.orchestrator.leader_takeover import known_networks

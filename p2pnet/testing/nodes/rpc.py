@@ -21,7 +21,7 @@ from p2pnet.errors import P2PNetError, RefusedError, RemoteError, UnreachableErr
 from p2pnet.hops.frames import Buffer, Request
 from p2pnet.hops.hops_shell import Answer, Handler
 from p2pnet.net.rpc.dialer import PeerContact
-from p2pnet.net.rpc.server import Caller, Method, refusal_for, refusal_of
+from p2pnet.net.rpc.methods import Caller, Method, refusal_for, refusal_of
 from p2pnet.testing.environment import streams
 from p2pnet.testing.environment.event_loop import ProcessLoop, current, running
 from p2pnet.testing.environment.machine import Clock, Program

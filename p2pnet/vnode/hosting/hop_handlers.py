@@ -16,7 +16,7 @@ from p2pnet.hops.frames import Request
 from p2pnet.hops.hops_shell import ServedAnswer
 from p2pnet.hops.refusals import BUSY, bad_request
 from p2pnet.log.permissions import FEED
-from p2pnet.net.rpc.server import Caller
+from p2pnet.net.rpc.methods import Caller
 from p2pnet.records import access
 from p2pnet.v1 import common_pb2, vnode_pb2
 from p2pnet.vnode.executor import ComputePool

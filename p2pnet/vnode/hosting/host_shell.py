@@ -18,7 +18,7 @@ from p2pnet.hops.peers import Peers, may_compute
 from p2pnet.hops.refusals import BUSY, FAILED, NO_MEMORY, STATE_LOST, bad_request, refused
 from p2pnet.hops.traffic import Traffic
 from p2pnet.log.entries import HOLDERS_MAX
-from p2pnet.net.rpc.server import Caller, Method, served
+from p2pnet.net.rpc.methods import Caller, Method, served
 from p2pnet.records.keyspace import vnode_key
 from p2pnet.records.manifest import open_manifest
 from p2pnet.records.service import Serves, serves_all

@@ -11,7 +11,7 @@ from p2pnet.base.system import usable_cpus
 from p2pnet.gossip.statements import Capabilities
 from p2pnet.hops.peers import Peers
 from p2pnet.log.role import LogRole
-from p2pnet.net.rpc.server import Caller, Method, served
+from p2pnet.net.rpc.methods import Caller, Method, served
 from p2pnet.node.context import NodeContext
 from p2pnet.node.roles import ROLES, LocalHost, LocalOrchestrator, Role, Roles
 from p2pnet.node.system_load import NICENESS_MAX

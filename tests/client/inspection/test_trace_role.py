@@ -19,7 +19,7 @@ from p2pnet.client.inspection import trace_role
 from p2pnet.client.inspection.timeline import parse_event, timeline_of
 from p2pnet.client.inspection.trace_role import PAGE_EVENTS_MAX, TraceRole
 from p2pnet.errors import MalformedError, UnreachableError
-from p2pnet.net.rpc.server import Caller
+from p2pnet.net.rpc.methods import Caller
 from p2pnet.node.event_bus import EventBus
 from p2pnet.v1 import control_pb2, pnode_pb2
 

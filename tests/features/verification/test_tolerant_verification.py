@@ -19,7 +19,7 @@ from p2pnet.client.weights import fetch_weights
 from p2pnet.features.demo.faulty_hosts import CORRUPTIONS, faulty_runner
 from p2pnet.hops.frames import Request
 from p2pnet.hops.tensors import Array
-from p2pnet.net.rpc.server import Caller
+from p2pnet.net.rpc.methods import Caller
 from p2pnet.v1 import common_pb2, vnode_pb2
 from p2pnet.vnode.training.stage_runner import StageRunner
 from p2pnet.vnode.training.step_events import Metrics

@@ -18,7 +18,7 @@ from p2pnet.log.history import History
 from p2pnet.log.new_entries import new_checkpoint
 from p2pnet.log.replication import replica_shell, replica_store
 from p2pnet.log.replication.replica_shell import LogReplicaService
-from p2pnet.net.rpc.server import Caller
+from p2pnet.net.rpc.methods import Caller
 from p2pnet.v1 import common_pb2, log_pb2
 
 pytestmark = pytest.mark.runs_on("virtual asyncio")

@@ -13,7 +13,8 @@ from p2pnet.base.keys import KeyPair
 from p2pnet.net.identity import make_certificate
 from p2pnet.net.rpc.bandwidth_limit import BURST_S, SMALL_BYTES, Bandwidth, Rate
 from p2pnet.net.rpc.dialer import PeerContact, TcpDialer
-from p2pnet.net.rpc.server import Caller, RpcServer, method_for
+from p2pnet.net.rpc.methods import Caller, method_for
+from p2pnet.net.rpc.server import RpcServer
 from p2pnet.v1 import common_pb2 as pb
 
 HOST, ALICE = KeyPair.from_seed(b"h" * 32), KeyPair.from_seed(b"a" * 32)

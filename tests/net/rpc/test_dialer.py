@@ -23,7 +23,8 @@ from p2pnet.net.nat import tunnel
 from p2pnet.net.rpc.authentication import SESSIONS_PER_PEER_MAX
 from p2pnet.net.rpc.channel import target_uri
 from p2pnet.net.rpc.dialer import PeerContact, TcpDialer
-from p2pnet.net.rpc.server import Caller, RpcServer, method_for
+from p2pnet.net.rpc.methods import Caller, method_for
+from p2pnet.net.rpc.server import RpcServer
 from p2pnet.v1 import common_pb2 as pb
 
 pytestmark = pytest.mark.runs_on("asyncio")
@@ -344,7 +345,7 @@ def test_invalid_targets_are_malformed(target: str) -> None:
 _SERVER = """
 import asyncio, sys
 from pathlib import Path
-from p2pnet.net.rpc.server import method_for
+from p2pnet.net.rpc.methods import method_for
 from p2pnet.net.rpc.server import RpcServer
 from p2pnet.net.identity import load_or_create_certificate
 from p2pnet.v1 import common_pb2 as pb

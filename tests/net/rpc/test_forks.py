@@ -11,7 +11,8 @@ FORKING = """
 import asyncio, multiprocessing, sys, threading
 from pathlib import Path
 from p2pnet.net.rpc.channel import unix_channel
-from p2pnet.net.rpc.server import RpcServer, method_for
+from p2pnet.net.rpc.methods import method_for
+from p2pnet.net.rpc.server import RpcServer
 from p2pnet.v1 import common_pb2 as pb
 
 async def answer(request: pb.Refusal, caller: object) -> pb.Refusal:

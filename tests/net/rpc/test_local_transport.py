@@ -22,7 +22,8 @@ from p2pnet.net.rpc import local
 from p2pnet.net.rpc.bandwidth_limit import Bandwidth
 from p2pnet.net.rpc.channel import LOCAL_METHOD, Stream
 from p2pnet.net.rpc.dialer import PeerContact, TcpDialer
-from p2pnet.net.rpc.server import Caller, RpcServer, method_for
+from p2pnet.net.rpc.methods import Caller, method_for
+from p2pnet.net.rpc.server import RpcServer
 from p2pnet.v1.vnode_pb2 import HopFrame
 
 pytestmark = [

@@ -35,13 +35,8 @@ from p2pnet.net.identity import SERVER_NAME, ServerCertificate, make_certificate
 from p2pnet.net.rpc.authentication import SESSION_METADATA, make_proof, version_range
 from p2pnet.net.rpc.channel import CHANNEL_OPTIONS, Channel, NoSessionError, unix_channel
 from p2pnet.net.rpc.dialer import PeerContact, TcpDialer
-from p2pnet.net.rpc.server import (
-    Caller,
-    Method,
-    RpcServer,
-    method_for,
-    served,
-)
+from p2pnet.net.rpc.methods import Caller, Method, method_for, served
+from p2pnet.net.rpc.server import RpcServer
 from p2pnet.v1 import common_pb2 as pb
 from p2pnet.v1 import session_pb2, vnode_pb2
 

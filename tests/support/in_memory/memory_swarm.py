@@ -30,7 +30,7 @@ from p2pnet.hops.peers import MemberView
 from p2pnet.log.entries import parse_entry
 from p2pnet.log.history import History
 from p2pnet.net.rpc.channel import method_of
-from p2pnet.net.rpc.server import Method
+from p2pnet.net.rpc.methods import Method
 from p2pnet.records.community import Community
 from p2pnet.records.credentials import authorities_of
 from p2pnet.records.member_keys import sign_node

@@ -19,7 +19,7 @@ from p2pnet.hops.frames import Buffer, Request
 from p2pnet.hops.hops_shell import Answer
 from p2pnet.net.multiaddr import ip_group
 from p2pnet.net.rpc.dialer import PeerContact
-from p2pnet.net.rpc.server import Caller
+from p2pnet.net.rpc.methods import Caller
 from p2pnet.testing.environment.event_loop import running
 from p2pnet.testing.environment.world import Machine
 from p2pnet.testing.nodes.pnode import contact_of

@@ -21,7 +21,7 @@ from p2pnet.features.sim.community.members import MemberNode
 from p2pnet.features.sim.community.observer import Observer
 from p2pnet.gossip.statements import SERVING_MAX, Capabilities
 from p2pnet.hops.tensors import INT8, pack, packed_bytes, unpack
-from p2pnet.net.rpc.server import Caller, Method, Write
+from p2pnet.net.rpc.methods import Caller, Method, Write
 from p2pnet.v1 import common_pb2
 from p2pnet.v1.pnode_pb2 import RoundReply, RoundRequest, Unit
 from p2pnet.vnode.state import decode_state, encode_state

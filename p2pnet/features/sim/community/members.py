@@ -20,7 +20,7 @@ from p2pnet.gossip.gossip_events import Member, State
 from p2pnet.gossip.statements import Capabilities, build_member_record
 from p2pnet.hops.peers import MemberView
 from p2pnet.net.origins import observed_group
-from p2pnet.net.rpc.server import Caller
+from p2pnet.net.rpc.methods import Caller
 from p2pnet.node.list_store_shell import NodeDht
 from p2pnet.records.community import Community
 from p2pnet.records.record import OpenRecord
