@@ -143,7 +143,9 @@ class BandwidthProbe:
     async def _took_s(self, peer_id: str, size: int, *, back: bool) -> float:
         if self._node.bandwidth is not None:
             await self._node.bandwidth.send(size)
-        request = line_pb2.EchoRequest(data=random.randbytes(size), back=back)
+        # The block is too long for a link to compress; new random bytes take as long as sending.
+        data = random.randbytes(min(size, SIZES[0])) * max(1, size // SIZES[0])
+        request = line_pb2.EchoRequest(data=data, back=back)
         began = time.perf_counter()
         await self._node.peers.call(peer_id, request, timeout_s=CALL_S)
         self._trim_soon()
