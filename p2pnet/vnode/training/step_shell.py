@@ -9,7 +9,7 @@ from __future__ import annotations
 import asyncio
 import logging
 import time
-from collections.abc import Callable, Collection, Coroutine, Iterable, Mapping, Sequence
+from collections.abc import Callable, Collection, Coroutine, Hashable, Iterable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, replace
 from functools import partial
@@ -35,6 +35,7 @@ from p2pnet.vnode.training.attestations import DigestRecorder
 from p2pnet.vnode.training.snapshots import StateSnapshots
 from p2pnet.vnode.training.step import StepCore
 from p2pnet.vnode.training.step_sender import StepSender
+from p2pnet.vnode.training.work_queue import WorkQueue
 
 logger = logging.getLogger(__name__)
 
@@ -97,11 +98,11 @@ class TrainingVNodes(LoadedVNodes):
             deliver=self._deliver_locally,
             on_failed=self._reporter.report_trouble,
         )
-        # Unbounded in type only: the core limits the effects that it emits.
-        self._effects: asyncio.Queue[Work] = asyncio.Queue()
+        self._tasks = TaskSet(f"network {net.graph.name}")
+        self._effects = WorkQueue[Work](self._tasks, self._perform, self._series_of)
         # Calls to external systems are slow, so each stage that makes them has its own queue.
-        self._elsewhere: dict[int, asyncio.Queue[Work]] = {
-            index: asyncio.Queue()
+        self._elsewhere = {
+            index: WorkQueue[Work](self._tasks, self._perform)
             for index, stage in enumerate(self._hosted.stages)
             if stage.elsewhere
         }
@@ -115,9 +116,6 @@ class TrainingVNodes(LoadedVNodes):
         self._computing = 0  # effects in progress
         self._sends = TaskSet(f"messages of network {net.graph.name}")
         self._loop = asyncio.get_running_loop()
-        self._tasks = TaskSet(f"network {net.graph.name}")
-        for effects in (self._effects, *self._elsewhere.values()):
-            self._tasks.spawn(self._work(effects))
         if not net.graph.trainable:  # so that the first request does not wait for the weights
             self._tasks.spawn(self._load_early())
 
@@ -226,9 +224,9 @@ class TrainingVNodes(LoadedVNodes):
                 case m.Send() | m.Report():
                     self._post(self._send(effect))
                 case m.RunForward() | m.RunBackward():
-                    self._elsewhere.get(effect.stage, self._effects).put_nowait(effect)
+                    self._elsewhere.get(effect.stage, self._effects).put(effect)
                 case _:
-                    self._effects.put_nowait(effect)
+                    self._effects.put(effect)
         if refused is not None:
             raise refused
 
@@ -354,30 +352,18 @@ class TrainingVNodes(LoadedVNodes):
 
     def _gathered(self, step: int, number: int, totals: Mapping[str, Array]) -> None:
         # keeps its order with `RunRestart`
-        self._effects.put_nowait(HoldSums(step, number, totals))
+        self._effects.put(HoldSums(step, number, totals))
 
     # Effects
 
-    async def _work(self, effects: asyncio.Queue[Work]) -> None:
-        """Performs effects in order; consecutive passes overlap if there are several workers."""
-        passes: dict[object, asyncio.Event] = {}  # the end of each stage's, shard's and kind's last
-        while True:
-            effect = await effects.get()
-            overlaps = self._core.workers > 1 and effects is self._effects
-            if overlaps and isinstance(effect, m.RunForward | m.RunBackward):
-                shard = self.net.shard(effect.micro_batch, effect.micro_batches)
-                line, ended = (effect.stage, shard, type(effect)), asyncio.Event()
-                self._tasks.spawn(self._perform(effect, passes.get(line), ended))
-                passes[line] = ended
-                continue
-            while passes:
-                await passes.popitem()[1].wait()
-            await self._perform(effect)
+    def _series_of(self, effect: Work) -> Hashable | None:
+        """With several workers, passes overlap. Those of one stage, shard and kind end in order."""
+        if self._core.workers == 1 or not isinstance(effect, m.RunForward | m.RunBackward):
+            return None
+        return effect.stage, self.net.shard(effect.micro_batch, effect.micro_batches), type(effect)
 
-    async def _perform(
-        self, effect: Work, after: asyncio.Event | None = None, ended: asyncio.Event | None = None
-    ) -> None:
-        """Computes an effect. The core gets its result once `after` is set; then `ended` is set."""
+    async def _perform(self, effect: Work, after: asyncio.Event | None) -> None:
+        """Computes an effect. The core gets its result once `after` is set."""
         began_ns, problem = time.time_ns(), ""
         self._computing += 1
         try:
@@ -398,9 +384,6 @@ class TrainingVNodes(LoadedVNodes):
             problem = f"{type(error).__name__}: {error}"
             logger.exception("network %s failed here", self.net.graph.name)
             self._failed(effect, problem, bad_input=False, repeatable=True)
-        finally:
-            if ended is not None:
-                ended.set()
         self._computing -= 1
         self._progressed()
         if isinstance(effect, m.RunForward | m.RunBackward | m.RunApply):
