@@ -2,11 +2,8 @@
 
 from __future__ import annotations
 
-import asyncio
 import math
-import random
 import threading
-from collections.abc import Callable
 from contextlib import closing
 from pathlib import Path
 from typing import Any
@@ -19,7 +16,7 @@ import small_network
 from memory_client import MemorySession
 from memory_swarm import MemorySwarm
 from small_network import SMALL, small_graph
-from virtual_time import InlineCompute
+from unordered_compute import Unordered
 
 from p2pnet.data.packing import pack, trained_tokens
 from p2pnet.graph import default_split
@@ -119,23 +116,6 @@ async def test_work_overlaps(method: str, monkeypatch: pytest.MonkeyPatch) -> No
 
     monkeypatch.setattr(Component, method, meet)
     await trained(small_graph(micro_batches=3), 3, steps=1)
-
-
-class Unordered(InlineCompute):
-    """Computes inline, but passes that may overlap take random virtual times."""
-
-    def __init__(self, workers: int) -> None:
-        super().__init__(cpus=workers)
-        self._random = random.Random(workers)
-        self.running = self.running_max = 0
-
-    async def run_for(self, _: object, fn: Callable[..., Any], *args: Any, width: int = 1) -> Any:
-        self.running += 1
-        self.running_max = max(self.running_max, self.running)
-        if width > 1:
-            await asyncio.sleep(self._random.random() / 100)
-        self.running -= 1
-        return await self.run(fn, *args)
 
 
 @pytest.mark.runs_on("virtual asyncio")
