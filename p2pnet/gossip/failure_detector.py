@@ -71,9 +71,9 @@ class Watch:
         if self.suspected_at is not None:
             self.suspected_at += lateness_s
 
-    def silent(self, now: float, config: GossipConfig, factor: float) -> bool:
+    def silent(self, now: float, config: GossipConfig, factor: float, extra: int = 0) -> bool:
         """Whether the member has missed enough probes, for long enough, to be suspected."""
-        scaled = config.misses << self.backoff
+        scaled = (config.misses << self.backoff) + extra
         lasting_s = scaled * config.probe_interval_s * factor
         return self.misses >= scaled and now - self.missing_since >= lasting_s
 
@@ -131,6 +131,15 @@ def suspicion_s(
         return min_s * scale
     share = math.log(confirmations + 1) / math.log(possible + 1)
     return scale * max(min_s, max_s - (max_s - min_s) * share)
+
+
+def extra_misses(members: int) -> int:
+    """How many more probes must be missed in a large swarm: one for each tenfold above 100.
+
+    Every member receives every refutation, so false suspicions must not grow with the swarm. With
+    5 % loss each further probe makes them ten times rarer. The suspicion is shorter by as much.
+    """
+    return max(0, round(math.log10(max(1, members))) - 2)
 
 
 _CONFIRMATIONS = 3  # Lifeguard's K: more confirmations do not shorten a suspicion further
@@ -224,8 +233,9 @@ class FailureDetector:
         # If all monitored members refuse at once, our own connectivity is probably lost.
         if watch.refusing(self._config) and not self.cut_off:
             return True
-        if watch.suspected_at is None and watch.silent(now, self._config, self._factor(now)):
-            watch.suspected_at = now
+        factor, extra = self._factor(now), extra_misses(self._table.roster.live)
+        if watch.suspected_at is None and watch.silent(now, self._config, factor, extra):
+            watch.suspected_at = now - extra * self._config.probe_interval_s
             return False
         return None
 

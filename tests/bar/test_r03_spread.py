@@ -14,7 +14,7 @@ import pytest
 
 from p2pnet.features.sim.scenario import Report
 from p2pnet.features.sim.scenarios.spread import SCENARIO
-from p2pnet.gossip import messages
+from p2pnet.gossip import failure_detector, messages
 
 if TYPE_CHECKING:
     from scale import Scale
@@ -40,6 +40,15 @@ def test_r03(scale: Scale, figure: Callable[[str], None]) -> None:
     report = SCENARIO.play(nodes, SEED, options)
     figure(report.text())
     assert judge(report, BYTES if scale.as_written else SHORT_BYTES) == []
+
+
+@pytest.mark.more
+def test_r03_false_suspicions_do_not_grow_with_the_swarm(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Every member receives the refutation of each one."""
+    assert judge(SCENARIO.play(1000, SEED, SHORT), SHORT_BYTES) == []
+    monkeypatch.setattr(failure_detector, "extra_misses", lambda _: 0)
+    (failure,) = judge(SCENARIO.play(1000, SEED, SHORT), SHORT_BYTES)
+    assert "bytes a second" in failure
 
 
 @pytest.mark.parametrize(
