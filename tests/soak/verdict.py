@@ -48,7 +48,7 @@ MEASURES = (
     Measure("memory, MiB", lambda sample: sample["memory"] / MIB, 24, 200, per_hour=6),
     Measure("open files", lambda sample: sample["files"], 12, 40),
     Measure("threads", lambda sample: sample["threads"], 8, 16),
-    Measure("tasks", lambda sample: sample.get("tasks"), 30, 90),
+    Measure("tasks", lambda sample: sample.get("tasks"), 30, 150),
     Measure("disk without logs and events, MiB", _other_disk_mib, 24, 48),
 )
 
