@@ -20,6 +20,7 @@ from aiohttp import web
 from aiohttp.typedefs import Handler
 from pydantic import BaseModel
 
+from p2pnet.base.core import keep_latest
 from p2pnet.base.tasks import all_of
 from p2pnet.client.aio import AsyncClient, AsyncNetwork
 from p2pnet.client.http_server import listen, run_app, url_of
@@ -47,6 +48,7 @@ logger = logging.getLogger(__name__)
 BODY_BYTES_MAX = 16 << 20
 LIST_S = 10.0  # how long the model list is cached
 NETWORKS_MAX = 256
+UNUSED_S = 300.0  # after this long, a model and its tokenizer are dropped when another is loaded
 NOTICES_MAX = 256  # distinct warnings about unused hints that are remembered
 NOTICE_CHARACTERS_MAX = 500
 
@@ -60,6 +62,7 @@ class Api:
         self._client = client
         self._access = access
         self._networks: dict[str, AsyncNetwork] = {}
+        self._used_at: dict[str, float] = {}  # of `_networks`, least recent first
         self._listed: tuple[float, list[dict[str, Any]]] = (-LIST_S, [])
         self._notices: list[str] = []
 
@@ -135,7 +138,7 @@ class Api:
             if community.release_named(name):
                 return await self._release(name, community)
         if name in self._networks:
-            return self._networks[name]
+            return self._use(name)
         try:
             found = await self._client.network(name)
         except NotFoundError:  # clients default to other providers' model names
@@ -148,17 +151,22 @@ class Api:
     async def _release(self, name: str, community: Community) -> AsyncNetwork:
         """The release that a community's name means now. The latest is looked up only once."""
         if community.release and community.release_named(name) == community.community_id:
-            for network in self._networks.values():
+            for key, network in self._networks.items():
                 if network.info.release == community.release:
-                    return network
+                    return self._use(key)
         found = await self._client.network(name)
         return self._remember(f"{community.name}@{found.info.network_id}", found)
 
     def _remember(self, name: str, found: AsyncNetwork) -> AsyncNetwork:
-        found = self._networks.setdefault(name, found)
-        while len(self._networks) > NETWORKS_MAX:
-            del self._networks[next(iter(self._networks))]
+        self._networks.setdefault(name, found)
+        found, since = self._use(name), time.monotonic() - UNUSED_S
+        recent = {key for key, at in self._used_at.items() if at >= since} | {name}
+        self._networks = {key: net for key, net in self._networks.items() if key in recent}
         return found
+
+    def _use(self, name: str) -> AsyncNetwork:
+        keep_latest(self._used_at, name, time.monotonic(), NETWORKS_MAX)
+        return self._networks[name]
 
     async def _writer(self, name: str) -> TextGenerator:
         network = await self._network(name)
