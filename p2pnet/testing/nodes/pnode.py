@@ -255,7 +255,7 @@ class SimulatedPNode(Process):
         self._gflops = gflops
         self._hosting = hosting
         self._state_url = state_url
-        self._cached_view: tuple[Usage, MemberView] | None = None
+        self._cached_view: tuple[float, MemberView] | None = None
         nodes[machine.peer_id] = self
         view.watchers.append(self._member_changed)
         self.boot()
@@ -341,10 +341,10 @@ class SimulatedPNode(Process):
         return [self._nodes[peer_id].member() for peer_id in self._view.alive()]
 
     def member(self) -> MemberView:
-        """This node as others see it."""
-        usage = self.host.usage
-        if self._cached_view is None or self._cached_view[0] is not usage:
-            self._cached_view = usage, self._member(usage)
+        """This node as others see it. Cached per instant, since all nodes poll at once."""
+        now = self.machine.world.now
+        if self._cached_view is None or self._cached_view[0] != now:
+            self._cached_view = now, self._member(self.host.usage)
         return self._cached_view[1]
 
     def _member(self, usage: Usage) -> MemberView:
