@@ -14,6 +14,7 @@ from many_seeds import failed, play, total
 from scale import parts
 
 from p2pnet.features.sim.scenarios.log import SCENARIO as LOG
+from p2pnet.features.sim.scenarios.race import SCENARIO as RACE
 from p2pnet.log.replication.proposer import Proposer
 from p2pnet.log.replication.replica import LogReplica
 from p2pnet.v1 import log_pb2
@@ -31,6 +32,12 @@ def test_r07(seeds: range, figure: Callable[[str], None]) -> None:
         f"{total(reports, 'relocations'):,.0f} relocations"
     )
     assert total(reports, "claims") > 1.2 * len(reports), "hardly anybody raced"
+
+
+@pytest.mark.parametrize("seed", [115, 317, 707])
+def test_r07_while_no_node_sees_enough_hosts(seed: int) -> None:
+    """All refuse the network at first; one must win once the suspicions are refuted."""
+    assert RACE.play(RACE.nodes, seed).failures == []
 
 
 @pytest.mark.parametrize("seeds", parts(120, as_written=5_000), ids=str)

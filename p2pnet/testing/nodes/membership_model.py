@@ -48,6 +48,11 @@ class MembershipOracle:
         self._any_cut = False
         world.after(_POLL_S, self._poll)
 
+    def suspect(self, observer: Machine, other: Machine, for_s: float) -> None:
+        """Makes `observer` consider `other` failed, until that is refuted after `for_s`."""
+        self.views[observer.number].set(other.peer_id, False)
+        self.world.after(for_s, self._notify, (observer.number, other.number), other.peer_id)
+
     def _poll(self) -> None:
         links = self.world.links
         up_now = [machine.phase is Phase.UP for machine in self.machines]
@@ -77,9 +82,7 @@ class MembershipOracle:
             if self.rng.random() < self.wrong * _POLL_S:
                 other = self.rng.choice(self.machines)
                 if other is not observer:
-                    self.views[observer.number].set(other.peer_id, False)
-                    at, late_s = (observer.number, other.number), self.rng.uniform(*self.late_s)
-                    self.world.after(late_s, self._notify, at, other.peer_id)
+                    self.suspect(observer, other, self.rng.uniform(*self.late_s))
 
     def _notify(self, at: tuple[int, int], peer_id: str) -> None:
         self.views[at[0]].set(peer_id, self._last.get(at, True))

@@ -13,6 +13,7 @@ from p2pnet.features.sim.scenario import Report, Scenario
 from p2pnet.features.sim.training_simulation import TrainingSimulation
 
 _LEASES_S = 20.0  # two leases: one must have won by then
+_SUSPECTED_S = (5.0, 10.0)  # must end: a node that sees too few hosts cannot place the network
 _LIMIT_S = 120.0
 _MOVES_MAX = 2  # per VNode
 
@@ -44,11 +45,10 @@ class _Race(TrainingSimulation):
         if not self.submitted_twice:
             self.world.run_for(rng.uniform(0.5, 4.0))
             assert self.swarm.oracle is not None
-            views = self.swarm.oracle.views
             for machine in machines:  # most nodes suspect most others, so many attempt a takeover
                 for other in machines:
                     if other is not machine and rng.random() < 0.6:
-                        views[machine.number].set(other.peer_id, False)
+                        self.swarm.oracle.suspect(machine, other, rng.uniform(*_SUSPECTED_S))
             if rng.random() < 0.7:
                 self.kill(machines[0])
         began_s = self.world.now
