@@ -337,7 +337,7 @@ class SimulatedPNode(Process):
         self.loop.enter(self.orchestrator.member_changed, peer_id, alive, "has failed")
 
     def members(self) -> Sequence[MemberView]:
-        """See `Peers`. Liveness comes from the view; capabilities are always current."""
+        """See `Peers`. Liveness comes from the view; capabilities are of this instant."""
         return [self._nodes[peer_id].member() for peer_id in self._view.alive()]
 
     def member(self) -> MemberView:
