@@ -20,6 +20,7 @@ from cryptography.exceptions import InvalidSignature
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey, Ed25519PublicKey
 from google.protobuf.message import DecodeError, Message
 
+from p2pnet.base.checked_messages import CheckedMessages
 from p2pnet.errors import ForgedError, MalformedError, NewerError
 from p2pnet.v1 import common_pb2 as pb
 
@@ -215,11 +216,16 @@ def _public(seed: bytes) -> bytes:
     return _private(seed).public_key().public_bytes_raw()
 
 
-@lru_cache(maxsize=8192)
+# The same record arrives many times: from several holders, and republished.
+_verified = CheckedMessages(8192)
+
+
 def _is_valid_signature(public_key: bytes, signature: bytes, message: bytes) -> bool:
-    # Cached, because the same record arrives many times: from several holders, and republished.
     try:
-        Ed25519PublicKey.from_public_bytes(public_key).verify(signature, message)
+        _verified.check(
+            public_key + signature + message,  # unambiguous: `verify` has checked two lengths
+            lambda: Ed25519PublicKey.from_public_bytes(public_key).verify(signature, message),
+        )
     except (InvalidSignature, ValueError):
         return False
     return True

@@ -9,12 +9,12 @@ from __future__ import annotations
 import json
 from collections.abc import Iterable, Mapping
 from dataclasses import replace
-from functools import lru_cache
 from math import isfinite
 
 from google.protobuf.message import DecodeError
 
 from p2pnet.base import keys
+from p2pnet.base.checked_messages import CheckedMessages
 from p2pnet.base.keys import parse_canonical
 from p2pnet.base.versioned_files import unusable
 from p2pnet.errors import ForgedError, LocalError, MalformedError, RemoteError, SpecError
@@ -36,8 +36,10 @@ NUMBER_MAX = 2**53  # for terms, steps and slots
 _CANCELLATION_BYTES_MAX = 2 << 10
 _ACCESS_BYTES_MAX = 256 << 10
 STATEMENTS_MAX = 16  # per verdict
-_SHORT_BYTES = 16 << 10
 QUARANTINE_STEPS = 1000  # quarantine of a faulty host; quadruples with each further verdict
+
+# The same entry arrives from several replicas, and again with later entries.
+_checked = CheckedMessages(1024)
 
 
 def parse_entry(signed: common_pb2.Signed) -> log_pb2.LogEntry:
@@ -47,19 +49,11 @@ def parse_entry(signed: common_pb2.Signed) -> log_pb2.LogEntry:
         MalformedError: too large, not an entry, or beyond its limits.
     """
     payload = signed.payload
-    if len(payload) > _SHORT_BYTES:
-        return _parse(payload)
-    _check_short(payload)
+    _checked.check(payload, lambda: _check_entry(payload))
     return log_pb2.LogEntry.FromString(payload)
 
 
-@lru_cache(maxsize=512)
-def _check_short(payload: bytes) -> None:
-    # Cached, because the same entry arrives from several replicas, and again with later entries.
-    _parse(payload)
-
-
-def _parse(payload: bytes) -> log_pb2.LogEntry:
+def _check_entry(payload: bytes) -> None:
     if len(payload) > ENTRY_BYTES_MAX:
         raise MalformedError(f"a log entry has at most {ENTRY_BYTES_MAX >> 20} MiB")
     entry = parse_canonical(log_pb2.LogEntry, payload, ENTRY_BYTES_MAX)
@@ -81,7 +75,6 @@ def _parse(payload: bytes) -> log_pb2.LogEntry:
             raise MalformedError("a checkpoint has too many entries or hosts")
     elif what not in ("closing", "access", "job"):
         raise MalformedError("a log entry is neither a claim nor of another known kind")
-    return entry
 
 
 def open_cancellation(
