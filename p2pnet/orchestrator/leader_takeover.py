@@ -14,11 +14,11 @@ from __future__ import annotations
 import math
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, replace
-from functools import cached_property, lru_cache
+from functools import cached_property
 from typing import Protocol
 
-from p2pnet.base.core import Tick
-from p2pnet.base.keys import short
+from p2pnet.base.core import Tick, keep_latest
+from p2pnet.base.keys import bare, short
 from p2pnet.errors import RemoteError
 from p2pnet.log.history import History
 from p2pnet.orchestrator.controller_events import CallHost, HostFailed, HostReplied
@@ -33,7 +33,12 @@ SILENT_MAX = 3  # consecutive unanswered lease requests
 DENIED_MAX = 2  # consecutive refused lease requests
 TURN_S = 1.5  # delay per rank
 TRY_S = 20.0  # how long a takeover may take before it is retried
-UNSEEN_GRACE_S = 10.0  # grace period for an orchestrator that was never seen alive
+# A claim may arrive before the news that its author has joined. That is less likely if the author
+# has just left: then the claim is probably its last one, which reached this node late.
+UNSEEN_GRACE_S = 10.0
+DEPARTED_GRACE_S = 3.0
+DEPARTED_S = 60.0  # how long a peer counts as having just left
+DEPARTED_MAX = 1024
 NETWORKS_MAX = 1024
 _GONE = "is gone"
 UNRANKED = 16  # the rank of a node that is not a candidate
@@ -76,7 +81,7 @@ class Alive:
 
 @dataclass(frozen=True, slots=True)
 class Failed:
-    """This node's takeover failed: the owner does not allow it, or the log is unreadable."""
+    """This node's takeover failed: it is not allowed, or the log is unreadable or has moved on."""
 
     network_id: str
 
@@ -116,6 +121,7 @@ class LeaderTakeover:
     def __init__(self, me: str) -> None:
         self._me = me
         self._alive: dict[str, None] = {me: None}
+        self._left_at: dict[str, float] = {}  # by peer id
         self._networks: dict[str, _Watched] = {}
         self._wakes_at = math.inf  # the next deadline, or earlier
 
@@ -123,7 +129,7 @@ class LeaderTakeover:
         """See `p2pnet.base.core.Core`."""
         match event:
             case Alive(peers):
-                self._alive = dict.fromkeys((*peers, self._me))
+                self._members_known(peers, now)
                 return self._update_all(now)
             case Tick():
                 return self._update_all(now)
@@ -154,8 +160,14 @@ class LeaderTakeover:
         if not watched.asking and self._asks(watched):
             return watched.ask_at
         if watched.known.orchestrator not in self._alive:
-            return watched.since + UNSEEN_GRACE_S
+            return self._grace_ends(watched)
         return math.inf
+
+    def _grace_ends(self, watched: _Watched) -> float:
+        """Until when to wait for an orchestrator that has not been seen alive since its claim."""
+        left_at = self._left_at.get(watched.known.orchestrator, -math.inf)
+        has_just_left = watched.since < left_at + DEPARTED_S
+        return watched.since + (DEPARTED_GRACE_S if has_just_left else UNSEEN_GRACE_S)
 
     def check(self) -> None:
         """See `p2pnet.base.core.Core`."""
@@ -169,6 +181,11 @@ class LeaderTakeover:
         return None if watched is None else watched.known
 
     # Events
+
+    def _members_known(self, peers: Sequence[str], now: float) -> None:
+        before, self._alive = self._alive, dict.fromkeys((*peers, self._me))
+        for peer in sorted(before.keys() - self._alive.keys()):
+            keep_latest(self._left_at, peer, now, DEPARTED_MAX)
 
     def _network_known(self, known: KnownNetwork, now: float) -> None:
         watched = self._networks.get(known.network_id)
@@ -226,7 +243,7 @@ class LeaderTakeover:
             if watched.reason.endswith(_GONE):  # it is back, and may resume
                 watched.lapsed_at, watched.reason = None, ""
                 watched.ask_at = min(watched.ask_at, now)
-        elif watched.met or now >= watched.since + UNSEEN_GRACE_S:
+        elif watched.met or now >= self._grace_ends(watched):
             self._lapse(watched, _GONE, now)
         if watched.lapsed_at is not None:
             if now >= max(self._turn(watched), watched.trying_until):
@@ -283,15 +300,25 @@ def closed_by_owner(name: str, why: str) -> str:
     return f"its owner has closed {name}" + (f": {why}" if why else "")
 
 
-def known_networks(log_replica: LogSource, host: ClaimSource) -> list[KnownNetwork]:
-    """The networks with a log or VNodes here; listed twice if the host's view is newer."""
-    seen = list(filter(None, map(of_history, log_replica.histories())))
-    kept = {known.network_id: (known.term, known.closed) for known in seen}
-    for signed, closed in host.claims():
-        hosted = _of_claim(signed.payload, closed)
-        if hosted is not None and (hosted.term, closed) > kept.get(hosted.network_id, (-1, False)):
-            seen.append(hosted)
-    return seen
+class LocalNetworks:
+    """Lists the networks with a log or VNodes on this node. It is called every second."""
+
+    def __init__(self, log_replica: LogSource, host: ClaimSource) -> None:
+        self._log_replica = log_replica
+        self._host = host
+        self._hosted: dict[tuple[bytes, bool], KnownNetwork | None] = {}  # by the claim's signature
+
+    def __call__(self) -> list[KnownNetwork]:
+        """The networks; one is listed twice if the host's view of it is newer than the log's."""
+        seen = list(filter(None, map(of_history, self._log_replica.histories())))
+        kept = {known.network_id: (known.term, known.closed) for known in seen}
+        before, self._hosted = self._hosted, {}
+        for signed, closed in self._host.claims():
+            key = signed.signature, closed
+            self._hosted[key] = known = before.get(key) or _of_claim(signed.payload, closed)
+            if known is not None and (known.term, closed) > kept.get(known.network_id, (-1, False)):
+                seen.append(known)
+        return seen
 
 
 def of_history(history: History) -> KnownNetwork | None:
@@ -311,12 +338,12 @@ def of_history(history: History) -> KnownNetwork | None:
     )
 
 
-@lru_cache(maxsize=256)  # called for every claim, every second
 def _of_claim(payload: bytes, closed: bool) -> KnownNetwork | None:
     """Describes a network from a validated claim; None if its manifest is invalid."""
     entry = log_pb2.LogEntry.FromString(payload)
     claim = entry.claim
-    known = of_manifest(claim.manifest, claim.epoch, claim.orchestrator, entry.keepers)
+    manifest = bare(claim.manifest)  # a copy, which does not keep the whole entry in memory
+    known = of_manifest(manifest, claim.epoch, claim.orchestrator, entry.keepers)
     return known and replace(known, hosts=tuple(claim.hosts), closed=closed)
 
 

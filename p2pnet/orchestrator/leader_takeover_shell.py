@@ -79,11 +79,13 @@ class LeaderTakeoverShell:
         alive = tuple(member.peer_id for member in self._swarm.members() if member.alive)
         self._driver.feed(leader_takeover.Alive(alive))
 
-    def over(self, history: History) -> None:
-        """Watches a network that this node has stopped orchestrating."""
+    def over(self, history: History, *, superseded: bool) -> None:
+        """Watches a network that this node has stopped orchestrating, or has lost the race for."""
         network = leader_takeover.of_history(history)
         if network is not None:
             self._network_seen(network)
+        if superseded:  # perhaps by a node that is dead by now
+            self._driver.feed(leader_takeover.Failed(history.network_id))
 
     def successors(self, history: History) -> list[str]:
         """The peers that may take a network over from this node, by rank."""

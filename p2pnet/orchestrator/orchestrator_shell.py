@@ -32,6 +32,7 @@ from p2pnet.hops.refusals import (
     FAILED,
     NOT_GRANTED,
     NOT_IN_SERVICE,
+    STALE_TERM,
     UNKNOWN_NETWORK,
 )
 from p2pnet.log.cache import LogCache
@@ -77,7 +78,7 @@ SUCCEED_TIMEOUT_S = 6.0
 
 
 # Returns the networks that this node hosts or whose logs it replicates.
-LocalNetworks = Callable[[], Iterable[KnownNetwork]]
+ListNetworks = Callable[[], Iterable[KnownNetwork]]
 
 
 class Orchestrator:
@@ -88,7 +89,7 @@ class Orchestrator:
         swarm: Peers,
         state_url: str = "",
         *,
-        local_networks: LocalNetworks = tuple,
+        local_networks: ListNetworks = tuple,
         serves: Serves = serves_all,
         draw: Callable[[], float] = secret_random,
         records: Path | None = None,
@@ -183,7 +184,7 @@ class Orchestrator:
             network.feed(event)
         self._takeover.members_changed()
 
-    def _follow_charter(self, local_networks: LocalNetworks) -> Iterable[KnownNetwork]:
+    def _follow_charter(self, local_networks: ListNetworks) -> Iterable[KnownNetwork]:
         """Applies changes of the community, every second; returns the networks to watch."""
         community = self._swarm.community()
         if community is None:
@@ -336,7 +337,7 @@ class Orchestrator:
         if self._networks.get(state.network_id) is network:
             del self._networks[state.network_id]
             keep_latest(self._former, state.network_id, over, FORMER_MAX)
-        self._takeover.over(state.history)
+        self._takeover.over(state.history, superseded=over.code == STALE_TERM)
         self._tasks.spawn(self._stop_later(network))
 
     async def _stop_later(self, network: ControllerShell) -> None:

@@ -3,14 +3,13 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
-from functools import partial
 
 from p2pnet.hops.peers import MemberView, Peers
 from p2pnet.log.role import LogRole
 from p2pnet.net.rpc.methods import Caller, Method, served
 from p2pnet.node.context import NodeContext
 from p2pnet.node.roles import LocalHost, LocalOrchestrator, Role, Roles
-from p2pnet.orchestrator.leader_takeover import known_networks
+from p2pnet.orchestrator.leader_takeover import LocalNetworks
 from p2pnet.orchestrator.orchestrator_shell import Orchestrator
 from p2pnet.orchestrator.placement.plan_requests import answer_plan
 from p2pnet.storage.peers_role import view_of
@@ -22,7 +21,7 @@ class OrchestratorRole(Orchestrator, Role, LocalOrchestrator):
 
     def __init__(self, node: NodeContext, roles: Roles) -> None:
         self._node, self._peers = node, roles.find(Peers)
-        local = partial(known_networks, roles.find(LogRole).replica, roles.find(LocalHost))
+        local = LocalNetworks(roles.find(LogRole).replica, roles.find(LocalHost))
         super().__init__(
             self._peers,
             node.config.state_url,

@@ -40,6 +40,12 @@ def test_r07_while_no_node_sees_enough_hosts(seed: int) -> None:
     assert RACE.play(RACE.nodes, seed).failures == []
 
 
+@pytest.mark.parametrize("seed", [156, 691, 780])
+def test_r07_when_a_claim_outlives_its_author(seed: int) -> None:
+    """The others learn of the first orchestrator's last claim only after its death."""
+    assert RACE.play(RACE.nodes, seed).failures == []
+
+
 @pytest.mark.parametrize("seeds", parts(120, as_written=5_000), ids=str)
 def test_r07_failing_log_replicas(seeds: range, figure: Callable[[str], None]) -> None:
     """The log alone, while its replicas crash, restart and are replaced."""

@@ -14,6 +14,8 @@ from p2pnet.orchestrator.controller_events import CallHost, HostFailed, HostRepl
 from p2pnet.orchestrator.leader_takeover import (
     ASK_EVERY_S,
     DENIED_MAX,
+    DEPARTED_GRACE_S,
+    DEPARTED_S,
     SILENT_MAX,
     TRY_S,
     TURN_S,
@@ -169,6 +171,19 @@ def test_unseen_orchestrator_gets_a_grace_period() -> None:
     alone = LeaderTakeover(HEIRS[0])
     alone.handle(known(3, OLD, tuple(PEERS)), 0.0)
     assert any(isinstance(effect, TakeOver) for effect in alone.handle(Tick(), UNSEEN_GRACE_S))
+
+
+@pytest.mark.parametrize(
+    ("late_s", "grace_s"), [(1.0, DEPARTED_GRACE_S), (DEPARTED_S, UNSEEN_GRACE_S)]
+)
+def test_late_claim_of_a_departed_orchestrator(late_s: float, grace_s: float) -> None:
+    """After a long absence, it has more probably come back than claimed before it left."""
+    one = TakeoverDriver(HEIRS[0])
+    one.feed(Alive(tuple(HEIRS)))
+    one.now = late_s
+    one.feed(known(4, OLD, tuple(PEERS)))
+    one.run(late_s + UNSEEN_GRACE_S)
+    assert one.taken_at() == [0.0, late_s + grace_s]
 
 
 def test_failed_takeover_is_retried() -> None:

@@ -26,7 +26,7 @@ from p2pnet.net.rpc.dialer import PeerContact
 from p2pnet.net.rpc.methods import Caller
 from p2pnet.node.community.gate import CommunityGate
 from p2pnet.orchestrator.controller_state import ControllerState
-from p2pnet.orchestrator.leader_takeover import known_networks
+from p2pnet.orchestrator.leader_takeover import LocalNetworks
 from p2pnet.orchestrator.orchestrator_shell import Orchestrator
 from p2pnet.records.community import Community
 from p2pnet.records.datasets import OpenDataset
@@ -317,7 +317,7 @@ class SimulatedPNode(Process):
         self.orchestrator = _Orchestrator(
             self,
             self._state_url,
-            local_networks=lambda: known_networks(self.log_replica, self.host),
+            local_networks=LocalNetworks(self.log_replica, self.host),
             serves=self.serves,
             draw=machine.world.rng_of("checks", machine.number, machine.boots).random,
             records=disk.hosts,
