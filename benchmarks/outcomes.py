@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import time
 import traceback
 from collections.abc import Iterator
 from contextlib import contextmanager
@@ -27,8 +28,10 @@ class Outcomes:
     def measuring(self, name: str) -> Iterator[None]:
         """Announces a measurement, and records its error if it fails."""
         self._print(f"{name} ...", "dim")
+        began = time.perf_counter()
         try:
             yield
+            self._print(f"{name} took {time.perf_counter() - began:.0f} s", "dim")
         except Skipped as error:
             self.skip(name, str(error))
         except Exception as error:
