@@ -51,7 +51,7 @@ class InferenceRunner:
         self._runs = tuple(map(self._made.of_stage, self.stages))
         self._op_of = {op.node: op for run in self._runs for op in run.ops}
         self._done: dict[tuple[tuple[str, ...], tuple[str, ...]], _Sources] = {}
-        # Created here, as both the gRPC and a compute worker would otherwise race to do so.
+        # Created here, as the gRPC thread and a compute worker would otherwise race to do so.
         frozen_sequences = graph.context and not graph.trainable and "language" in DECODERS
         self._fast_decoder = self.decoder if frozen_sequences else None
         self.kernels = True
