@@ -50,10 +50,11 @@ more: $(NEIGHBOUR)
 	$(MAKE) other-cpus
 
 # No test may depend on one CPU's rounding: torch, MKL and oneDNN take other CPUs' code paths.
+# Without AVX-512, `make test` has taken those for AVX2.
 other-cpus: $(READY)
 	ATEN_CPU_CAPABILITY=default MKL_CBWR=COMPATIBLE MKL_ENABLE_INSTRUCTIONS=SSE4_2 \
 	  ONEDNN_MAX_CPU_ISA=SSE41 $(TOGETHER) -q -m 'not more' $(NUMERIC)
-	if grep -q avx2 /proc/cpuinfo; then \
+	if grep -q avx512f /proc/cpuinfo; then \
 	  ATEN_CPU_CAPABILITY=avx2 MKL_CBWR=AVX2,STRICT MKL_ENABLE_INSTRUCTIONS=AVX2 \
 	  ONEDNN_MAX_CPU_ISA=AVX2 $(TOGETHER) -q -m 'not more' $(NUMERIC); fi
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import argparse
 import json
+import math
 import os
 import platform
 import signal
@@ -56,8 +57,10 @@ def main() -> None:
             how = Run(
                 rounds, HIVEMIND.name not in outcomes.skipped, options.smoke, options.random_weights
             )
-            figures[_RUNTIME] = runtime.run(console, rows, how, directory, outcomes)
-    if options.plot and _PLOTTED in rows and _PLOTTED not in outcomes.failed:
+            until = began + 60 * options.time_limit
+            figures[_RUNTIME] = runtime.run(console, rows, how, directory, outcomes, until)
+    notes = outcomes.skipped | outcomes.failed
+    if options.plot and _PLOTTED in rows and _PLOTTED not in notes:
         plot.plot(figures[_RUNTIME][_PLOTTED], options.plot)
     machine = (
         f"{os.cpu_count()} CPUs, {platform.system()} {platform.machine()}, "
@@ -65,7 +68,6 @@ def main() -> None:
     )
     console.print(f"{machine}; {time.perf_counter() - began:.0f} s in all", style="dim")
     if options.json:
-        notes = outcomes.skipped | outcomes.failed
         _write(options.json, {"machine": machine, "notes": notes, **figures})
     if outcomes.failed:
         sys.exit(f"failed, with the errors above: {'; '.join(outcomes.failed)}")
@@ -88,6 +90,13 @@ def _options() -> argparse.Namespace:
         action="append",
         metavar="NAME",
         help=f"a system's DHT, {_RUNTIME}, or one of its rows; repeatable: {', '.join(names)}",
+    )
+    add(
+        "--time-limit",
+        type=float,
+        default=math.inf,
+        metavar="MINUTES",
+        help="skip the runtime's rows that would begin later",
     )
     add("--json", type=Path, metavar="FILE", help="every figure and sample; - for stdout")
     add("--plot", type=Path, metavar="FILE", help="plot step time against link delay")

@@ -14,7 +14,7 @@ from typing import Any
 from benchmarks.processes import Process, Processes
 from benchmarks.runtime.data_parallel import TEXTS, Rates
 from benchmarks.runtime.home_links import HomeLinks, HomeSwarm, Speed
-from benchmarks.runtime.models import DISTILGPT2, GPT2, SMOL, checkpoint
+from benchmarks.runtime.models import DISTILGPT2, GPT2, LLAMA_20M, SMOL, checkpoint
 from benchmarks.runtime.nodes import SNAPSHOT_EVERY
 from benchmarks.runtime.results import Goal, Line, Results, Run, summarize
 from benchmarks.runtime.steps import mean_s
@@ -91,7 +91,7 @@ def measure_chats(directory: Path, run: Run) -> Results:
     tokens = run.size(TOKENS, 4)
     rates: Rates = defaultdict(list)
     first: Rates = defaultdict(list)
-    path = checkpoint(SMOL, directory, run)  # the namespaces have no internet access
+    path = checkpoint(run.size(SMOL, LLAMA_20M), directory, run)  # the namespaces are offline
     with (
         Processes(directory) as processes,
         HomeLinks(processes, directory, fast=run.smoke) as internet,

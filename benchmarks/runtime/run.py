@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import dataclasses
+import math
+import time
 from collections.abc import Callable, Sequence
 from functools import partial
 from pathlib import Path
@@ -11,6 +13,7 @@ from typing import Any
 from rich.console import Console
 
 from benchmarks.outcomes import Outcomes
+from benchmarks.processes import Skipped
 from benchmarks.runtime import (
     bulk,
     chats,
@@ -69,15 +72,25 @@ ROWS: dict[str, tuple[str, Measure]] = {
 
 
 def run(
-    console: Console, names: Sequence[str], how: Run, directory: Path, outcomes: Outcomes
+    console: Console,
+    names: Sequence[str],
+    how: Run,
+    directory: Path,
+    outcomes: Outcomes,
+    until: float = math.inf,
 ) -> dict[str, Any]:
-    """Runs and prints rows; returns their JSON by name, with the reason if one has no figures."""
+    """Runs and prints rows; returns their JSON by name, with the reason if one has no figures.
+
+    No row begins after `until`, a time of `time.perf_counter`.
+    """
     out: dict[str, Any] = {}
     for name in names:
         title, measure = ROWS[name]
         own = directory / name
         own.mkdir()
         with outcomes.measuring(name):
+            if time.perf_counter() > until:
+                raise Skipped("the time limit has passed")
             found = measure(own, how)
             table.show(console, title, found)
             out[name] = _as_json(found)
