@@ -81,7 +81,7 @@ def test_r01_of_real_processes(scale: Scale, figure: Callable[[str], None], tmp_
 
 def test_r01_mutant(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(Watch, "silent", lambda *_: False)
-    assert judge(SCENARIO.play(32, SEED, {"limit_s": 16})) != []
+    assert "detections are missing" in str(judge(SCENARIO.play(32, SEED, {"limit_s": 16})))
 
 
 @pytest.mark.more
@@ -101,4 +101,4 @@ def test_r01_mutant_whose_members_do_not_agree_on_observers(
         return watchers._group_of(peer_id, watchers._seen_at.get(peer_id, next(iter(addrs), "")))
 
     monkeypatch.setattr(Observers, "group", group)
-    assert judge(SCENARIO.play(32, 10, AT_HOME | {"limit_s": 16})) != []
+    assert "detections are missing" in str(judge(SCENARIO.play(32, 10, AT_HOME | {"limit_s": 16})))

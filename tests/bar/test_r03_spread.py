@@ -52,12 +52,15 @@ def test_r03_false_suspicions_do_not_grow_with_the_swarm(monkeypatch: pytest.Mon
 
 
 @pytest.mark.parametrize(
-    ("target", "name", "instead"),
-    [(messages.MessageBuilder, "spread", lambda *_: None), (messages, "_COARSE", 0)],
+    ("target", "name", "instead", "failure"),
+    [
+        (messages.MessageBuilder, "spread", lambda *_: None, "never received the update"),
+        (messages, "_COARSE", 0, "bytes a second"),
+    ],
     ids=["no news", "no digests"],
 )
 def test_r03_mutant(
-    target: object, name: str, instead: object, monkeypatch: pytest.MonkeyPatch
+    target: object, name: str, instead: object, failure: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(target, name, instead)
-    assert judge(SCENARIO.play(200, SEED, SHORT), SHORT_BYTES) != []
+    assert failure in str(judge(SCENARIO.play(200, SEED, SHORT), SHORT_BYTES))

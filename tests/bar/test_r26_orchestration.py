@@ -96,13 +96,13 @@ def test_r26_mutant_ledger_that_decides_with_a_report_missing(
 
     def hasty(ledger: StepLedger, now: float) -> Any:
         held = ledger._held.get(ledger.decided + 1, {})
-        if ledger.loss in held:
+        for report in [report for report in held.values() if report.samples]:  # it has the loss
             for vnode in ledger.vnodes:
-                held.setdefault(vnode, held[ledger.loss])
+                held.setdefault(vnode, report)
         return advance(ledger, now)
 
     monkeypatch.setattr(StepLedger, "_advance", hasty)
-    assert _caught() != "nothing"
+    assert "so it cannot be decided" in _caught()
 
 
 def test_r26_mutant_that_delivers_a_result_twice(monkeypatch: pytest.MonkeyPatch) -> None:

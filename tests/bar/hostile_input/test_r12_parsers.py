@@ -127,5 +127,5 @@ LIMITS = {
 def test_r12_mutant_without_a_limit(monkeypatch: pytest.MonkeyPatch, limit: str) -> None:
     check_oversize(LIMITS[limit])
     monkeypatch.setattr(limit, 1 << 40)
-    with pytest.raises(AssertionError):
+    with pytest.raises(AssertionError, match=r": taken$"):
         check_oversize(LIMITS[limit])

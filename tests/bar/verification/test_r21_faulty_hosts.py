@@ -72,8 +72,8 @@ def always(rng: random.Random) -> dict[str, Behaviour]:
 
 def judge_all(runs: list[Outcome]) -> None:
     """R21."""
-    assert sum(run.wrong for run in runs) == 0
-    assert honest_ones(runs) == []
+    assert sum(run.wrong for run in runs) == 0, "wrong results were committed"
+    assert honest_ones(runs) == [], "honest hosts were quarantined"
     faults = [run.faults.get(host, 0) for run in runs for host in run.quarantined]
     assert len(faults) > 2 * len(runs)  # nearly all of them
     assert quantiles(faults, n=100)[98] <= 3
@@ -99,7 +99,7 @@ class Blaming(TensorOrder):
 
 
 def test_r21_mutant_without_comparison_commits_wrong_results() -> None:
-    with pytest.raises(AssertionError):
+    with pytest.raises(AssertionError, match="wrong results were committed"):
         judge_all(played("all", SHORT, always, Trusting))
 
 
@@ -107,7 +107,7 @@ def test_r21_mutant_that_ignores_inputs_quarantines_honest_hosts(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(step_verification, "TensorOrder", Blaming)
-    with pytest.raises(AssertionError):
+    with pytest.raises(AssertionError, match="honest hosts were quarantined"):
         judge_all(played("all", SHORT, always))
 
 
@@ -132,7 +132,8 @@ def judge_some(runs: list[Outcome]) -> None:
     """R22."""
     faults = [run.faults[host] for run in runs for host in run.quarantined if host in run.faults]
     assert honest_ones(runs) == []
-    assert len(faults) > len(runs)  # a rarely chosen host may not have had enough faults
+    # A rarely chosen host may not have had enough faults.
+    assert len(faults) > len(runs), "too few were quarantined"
     assert median(faults) <= 20
     assert extra(runs) <= 0.15
 
@@ -172,7 +173,7 @@ def test_r22_mutant_with_predictable_sampling_detects_nothing() -> None:
             graph, Arbiter(arbiter.mode, PredictableSampling(), lambda: 1 - 1e-9)
         )
 
-    with pytest.raises(AssertionError):
+    with pytest.raises(AssertionError, match="too few were quarantined"):
         judge_some(played("auto", 2 * SHORT, intermittent, make))
 
 
