@@ -8,6 +8,7 @@ until the checker catches it.
 
 from __future__ import annotations
 
+import gc
 from collections.abc import Callable, Sequence
 from dataclasses import replace
 from typing import Any
@@ -58,6 +59,18 @@ def test_r26_with_constant_log_compaction(seeds: range, monkeypatch: pytest.Monk
     options = {"storm_s": 4.0, "steps": 12.0}
     for seed in seeds:
         assert not SCENARIO.play(5, seed, options).failures, f"seed {seed}"
+
+
+def test_r26_does_not_depend_on_the_garbage_collector() -> None:
+    """In this seed a feeder dies with a stream open, and only the server can keep its handler."""
+    before = gc.get_threshold()
+    gc.freeze()  # so that full collections are cheap
+    gc.set_threshold(1000, 1, 1)
+    try:
+        assert SCENARIO.play(SCENARIO.nodes, 594).failures == []
+    finally:
+        gc.set_threshold(*before)
+        gc.unfreeze()
 
 
 def _caught(options: dict[str, float] | None = None) -> str:

@@ -92,6 +92,8 @@ class Server(Program):
         self.replays = 0.0
         self.replay_s = 5.0
         self._rng: random.Random = machine.world.rng_of("replays", machine.number)
+        # Otherwise the handler of a dead caller's stream would be garbage, collected at any time.
+        self._streams: set[asyncio.Task[None]] = set()
         machine.install(self)
 
     # As a `Program`
@@ -166,6 +168,8 @@ class Server(Program):
 
         loop = self.loop
         task = loop.create_task(run())
+        self._streams.add(task)
+        task.add_done_callback(self._streams.discard)
         end.on_message = lambda raw: loop.enter(received.put_nowait, raw)
         end.ended = lambda why: loop.enter(task.cancel)
 
