@@ -61,6 +61,11 @@ def test_r26_with_constant_log_compaction(seeds: range, monkeypatch: pytest.Monk
         assert not SCENARIO.play(5, seed, options).failures, f"seed {seed}"
 
 
+@pytest.mark.parametrize("seed", [10_061, 10_157])
+def test_r26_with_real_membership_after_all_nodes_restarted(seed: int) -> None:
+    assert SCENARIO.play(SCENARIO.nodes, seed, {"gossip": 1.0}).failures == []
+
+
 def test_r26_does_not_depend_on_the_garbage_collector() -> None:
     """In this seed a feeder dies with a stream open, and only the server can keep its handler."""
     before = gc.get_threshold()

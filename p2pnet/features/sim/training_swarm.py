@@ -119,6 +119,9 @@ class TrainingSwarm:
         if gossip:
             gossips = [GossipNode(machine) for machine in self._machines]
             share_roster(gossips)
+            bootstrap = [self._machines[0], self._machines[nodes // 2]]
+            for node in gossips:
+                Peer(node.machine, None, node, bootstrap)  # which dials them after each restart
             self._views = [GossipView(node) for node in gossips]
         else:
             self.oracle = MembershipOracle(world, late_s, wrong)
