@@ -60,6 +60,11 @@ def test_r26_swarm(shares: range, scale: Any, figure: Callable[[str], None]) -> 
     )
 
 
+def test_r26_reader_whose_clock_jumped_while_it_was_off() -> None:
+    """Its stored copy of a record has expired by its clock, so it refuses the others' copies."""
+    assert SCENARIO.play(SCENARIO.nodes, 1476).failures == []
+
+
 def _caught() -> str:
     """The first failure of the first seed that fails."""
     nodes, options = (SCENARIO.nodes, {}) if SCALE.as_written else (5, {"storm_s": 5.0})

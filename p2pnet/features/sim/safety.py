@@ -159,10 +159,19 @@ class RecordSafety:
                         raise SafetyViolation(f"{machine} went back to an older record")
                     self._ranks[at] = record.rank
 
-    def before(self, key: bytes) -> list[OpenRecord]:
-        """The records that a read starting now must not miss."""
+    def before(self, key: bytes, reader: Peer) -> list[OpenRecord]:
+        """The records that a read starting now must not miss.
+
+        Excepted are those that the reader saw expire, as when its clock jumped while it was off.
+        """
+        marks = reader.dht.core.local.store.marks(reader.machine.now)
+        ages_s = {(m.key, m.author, m.term, m.sequence): m.age_s for m in marks}
         held = (self._held_by_most(key, author) for author in self._ledger.authors(key))
-        return [record for record in held if record is not None]
+        return [
+            record
+            for record in filter(None, held)
+            if ages_s.get((key, record.author, record.term, record.sequence), 0.0) < record.ttl_s
+        ]
 
     def after(
         self,

@@ -147,7 +147,7 @@ class _Swarm:
 
     def _get(self, peer: Peer) -> None:
         key = name_key(self.rng.choice(_NAMES))
-        due = self.records.before(key)
+        due = self.records.before(key, peer)
         boots = [(other.machine.boots, other.machine.phase) for other in self.peers]
 
         def check(result: ev.Result) -> None:
@@ -219,7 +219,7 @@ class _Swarm:
         requester = self.rng.choice(self._running())
         for name in _NAMES:
             key, since = name_key(name), self.world.now - _FRESH_S
-            due = self.records.before(key)
+            due = self.records.before(key, requester)
             result = requester.dht.ask(
                 partial(ev.Get, key=key, timeout_s=_TIMEOUT_S), limit_s=_HUNG_S
             )
