@@ -32,7 +32,7 @@ _TRAININGS: tuple[tuple[str, bool, dict[str, Any], float], ...] = (
     ("  too large for either node", False, {}, 0.6),
 )
 _NARROW = "1000MiB"  # the network needs 1.8 GiB
-_STEPS, _WARM = 2, 1  # each step takes seconds
+_STEPS, _WARM = 6, 2  # each takes seconds, but two vary too much for a ratio
 TOKENS, PROMPT = 60, 300
 _IMPORT_S = 600.0
 
@@ -42,7 +42,7 @@ def measure_training(directory: Path, run: Run) -> Results:
     alone, others = (defaultdict[str, list[float]](list) for _ in range(2))
     forecast = defaultdict[str, list[float]](list)
     placed: dict[str, int] = {}
-    texts = run.size(TEXTS, 8)
+    size = run.size((TEXTS, _STEPS, _WARM), (8, 1, 1))
     with (
         Processes(directory) as processes,
         HomeLinks(processes, directory, fast=run.smoke) as internet,
@@ -52,14 +52,14 @@ def measure_training(directory: Path, run: Run) -> Results:
         narrow = HomeSwarm(processes, directory / "narrow", internet, [Speed()] * 2, memory=_NARROW)
         for turn in range(run.rounds):
             by_shards = {
-                shards: _train(one, f"text{turn}-{shards}", settings, texts)[0]
+                shards: _train(one, f"text{turn}-{shards}", settings, *size)[0]
                 for shards, settings in ((1, {}), (2, {"lanes": 2}))
             }
             for number, (name, has_room, settings, _) in enumerate(_TRAININGS):
                 alone[name].append(by_shards[settings.get("lanes", 1)])
                 swarm = wide if has_room else narrow
                 rate, predicted, placed[name] = _train(
-                    swarm, f"text{turn}-{number}", settings, texts
+                    swarm, f"text{turn}-{number}", settings, *size
                 )
                 others[name].append(rate)
                 forecast[name].append(predicted)
@@ -214,12 +214,12 @@ def _line(name: str, unit: str, figures: Any, goal: Goal) -> Line:
 
 
 def _train(
-    swarm: HomeSwarm, name: str, settings: dict[str, Any], texts: int
+    swarm: HomeSwarm, name: str, settings: dict[str, Any], texts: int, steps: int, warm: int
 ) -> tuple[float, float, int]:
     """Returns measured and forecast samples per second, and the number of hosts."""
     settings = {"batch_max": TEXTS, "cut_every": SNAPSHOT_EVERY, **settings}
     made = swarm.client.ask("submit_language", 120.0, name=name, settings=settings)
-    rate = texts / mean_s(swarm.client, name, texts, _STEPS, _WARM)
+    rate = texts / mean_s(swarm.client, name, texts, steps, warm)
     used: int = swarm.client.ask("used", name=name)["hosts"]
     swarm.client.ask("cancel", name=name)
     forecast = made["predicted"]["pipelined"] or made["predicted"]  # which `submit` chooses
