@@ -252,7 +252,7 @@ class MakePlan:
     Attributes:
         probe: hosts to ask for their free memory first.
         disputed: two hosts contradict each other, so this node should get a replica to decide.
-        pace: measured seconds and samples per step; zeros if unknown.
+        pace: measured seconds and predictions per step; zeros if unknown.
     """
 
     purpose: Purpose

@@ -17,7 +17,7 @@ from p2pnet.gossip.vivaldi import Coordinate
 from p2pnet.graph.catalogue.components import neighbour_of
 from p2pnet.graph.compiled import CompiledGraph
 from p2pnet.graph.compiler import at_length
-from p2pnet.graph.draft import TARGET
+from p2pnet.graph.draft import DTYPE, TARGET
 from p2pnet.orchestrator.placement.parallelism import parallelism_of
 
 # Fixed overhead per VNode and micro-batch: Python, and kernel launches.
@@ -129,6 +129,17 @@ def packed_work(
 def usual_batch(graph: CompiledGraph) -> int:
     """The batch size that a placement is optimized for."""
     return 8 * min(USUAL_SAMPLES.tokens, graph.max_length) if graph.max_length else graph.batch_max
+
+
+def batch_size_of(graph: CompiledGraph, predictions: int) -> int:
+    """The batch size of a step whose metrics count that many predictions.
+
+    A classifier makes one per label, such as each token of a sample. Ignored labels do not count,
+    so the result may be too small, which errs towards fewer replicas.
+    """
+    if graph.max_length or graph.target.dtype == DTYPE:
+        return predictions
+    return -(-predictions // math.prod(graph.target.shape))
 
 
 def compute_ns(work: int, host: HostView, parts: int = 1) -> int:

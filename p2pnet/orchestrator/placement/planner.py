@@ -14,7 +14,7 @@ from p2pnet.graph.draft import ALL, AUTO, OFF
 from p2pnet.hops.peers import MemberView
 from p2pnet.orchestrator.controller_events import MakePlan, Planned, Purpose
 from p2pnet.orchestrator.controller_state import primaries
-from p2pnet.orchestrator.placement.cost_model import HostView, usual_batch
+from p2pnet.orchestrator.placement.cost_model import HostView, batch_size_of, usual_batch
 from p2pnet.orchestrator.placement.host_memory import memory_by_host, with_memory_freed
 from p2pnet.orchestrator.placement.out_of_memory import SwarmTooSmallError
 from p2pnet.orchestrator.placement.placer import place
@@ -56,8 +56,8 @@ class PlacementPlanner:
         Raises:
             UsageError: the network does not fit; the message says why.
         """
-        step_s, samples = request.pace
-        if samples:
+        step_s, predictions = request.pace
+        if samples := batch_size_of(self._graph, predictions):
             self._measured[full_replicas(request.current)] = now, step_s / samples
         self._measured = {n: at for n, at in self._measured.items() if now - at[0] < MEASURED_S}
         if request.purpose is Purpose.IMPROVE:
@@ -164,7 +164,7 @@ class PlacementPlanner:
         graph, current, limits, me = self._graph, request.current, self._limits, self._me
         if graph.replicas != AUTO:
             return place_replicas(graph, able, current=current, limits=limits, me=me)
-        size = request.pace[1]
+        size = batch_size_of(graph, request.pace[1])
         steps_s = {count: each_s * size for count, (_, each_s) in self._measured.items() if size}
         return fastest_replication(
             graph, able, current=current, limits=limits, me=me, batch_size=size, measured_s=steps_s

@@ -28,23 +28,23 @@ class Pace:
 
     def __init__(self) -> None:
         self._decided = deque[float](maxlen=PACE_STEPS + 1)
-        self._samples = 0
+        self._predictions = 0
 
-    def decided(self, now: float, samples: int) -> None:
+    def decided(self, now: float, predictions: int) -> None:
         """Records a decided step."""
         self._decided.append(now)
-        self._samples = samples
+        self._predictions = predictions
 
     @property
     def measured(self) -> tuple[float, int]:
-        """Seconds and samples per step; zeros until enough steps are decided.
+        """Seconds and predictions per step; zeros until enough steps are decided.
 
         The longest interval is ignored, because the feeder may have paused.
         """
         pauses = sorted(b - a for a, b in pairwise(self._decided))
-        if len(pauses) < PACE_STEPS // 2 or not self._samples:
+        if len(pauses) < PACE_STEPS // 2 or not self._predictions:
             return 0.0, 0
-        return sum(pauses[:-1]) / (len(pauses) - 1), self._samples
+        return sum(pauses[:-1]) / (len(pauses) - 1), self._predictions
 
 
 class ShardBalance:

@@ -5,13 +5,15 @@ from __future__ import annotations
 from dataclasses import replace
 
 import pytest
+from split_specs import tagger
 
 from p2pnet.gossip.vivaldi import Coordinate
 from p2pnet.graph.compiled import CompiledGraph
 from p2pnet.graph.compiler import compile_graph
 from p2pnet.graph.draft import AUTO, Draft, Settings, TensorSpec
+from p2pnet.graph.spec import load_spec
 from p2pnet.orchestrator.controller_events import MakePlan, Planned, Purpose
-from p2pnet.orchestrator.placement.cost_model import HostView
+from p2pnet.orchestrator.placement.cost_model import HostView, batch_size_of
 from p2pnet.orchestrator.placement.planner import PlacementPlanner
 from p2pnet.orchestrator.placement.replicas import (
     ReplicatedStep,
@@ -111,3 +113,19 @@ def test_small_batches_get_no_replicas() -> None:
     planning = PlacementPlanner(wide())
     one = planning.plan(MakePlan(Purpose.PLACE, {}, ()), hosts(LAN)[:1], 0.0)
     assert planned(planning, one, (0.3, 8), 30.0).copies is None
+
+
+def test_tokens_of_a_step_are_not_taken_for_its_batch_size() -> None:
+    """With 64 times the samples, the all-reduce would be worth its time."""
+    graph = load_spec(tagger(tokens=64, width=2048, batch_max=4, lanes=2, replicas="auto"))
+    planning = PlacementPlanner(graph)
+    one = planning.plan(MakePlan(Purpose.PLACE, {}, ()), hosts(HOME), 0.0)
+    assert copies_in(one) == 1
+    again = MakePlan(Purpose.IMPROVE, one.copies or {}, (), pace=(2.5, 4 * 64))
+    assert planning.plan(again, hosts(HOME), 30.0).copies is None
+
+
+@pytest.mark.parametrize(("predictions", "samples"), [(0, 0), (1, 1), (256, 4), (250, 4)])
+def test_batch_size_follows_from_the_predictions(predictions: int, samples: int) -> None:
+    assert batch_size_of(load_spec(tagger(tokens=64)), predictions) == samples
+    assert batch_size_of(wide(), predictions) == predictions
