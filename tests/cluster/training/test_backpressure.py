@@ -16,14 +16,14 @@ from p2pnet.graph.memory import vnode_bytes
 from p2pnet.graph.spec import load_spec
 from p2pnet.vnode.training.step import IN_FLIGHT_MAX
 
-PARTS = 64  # micro-batches per step
-BATCH = 16 * PARTS
-WIDE = 16384  # features sent between hosts: 1 MiB per micro-batch
+PARTS = 32  # micro-batches per step
+BATCH = 32 * PARTS
+WIDE = 65536  # features sent between hosts: 8 MiB per micro-batch
 PART_BYTES = WIDE * (BATCH // PARTS) * 4
 STOPPED_S = 3.0  # too short to count as a failure
-# Each micro-batch in flight exists several times: as an activation, encoded, and in gRPC's buffers.
-# Without backpressure, all 64 would.
-PARTS_KEPT_MAX = 4 * IN_FLIGHT_MAX
+# Without backpressure, the producer would keep all 32. Micro-batches are this large because
+# bandwidth probes, which run at random times, take another 30 MiB each.
+PARTS_KEPT_MAX = 2 * IN_FLIGHT_MAX
 
 SPEC: dict[str, Any] = {
     "name": "wide",
@@ -56,7 +56,7 @@ def test_buffering_for_a_stopped_consumer_is_bounded(tmp_path: Path, figure: Fig
         by_id = {node.peer_id: node for node in swarm.nodes}
         producer, consumer = by_id[host_of["up"]], by_id[host_of["down"]]
         assert producer is not consumer
-        for _ in range(3):  # warm up with one sample (64 KiB) per micro-batch
+        for _ in range(3):  # warm up with one sample (256 KiB) per micro-batch
             network.train_step(x[:PARTS], y[:PARTS])
         before = producer.rss_bytes()
 
