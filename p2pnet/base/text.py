@@ -61,7 +61,7 @@ def not_utf8(line: int) -> MalformedError:
 
 def printable(text: str) -> str:
     """Replaces control characters and line breaks, so that untrusted text is safe to print."""
-    return "".join(c if c.isprintable() else " " for c in text)
+    return text if text.isprintable() else "".join(c if c.isprintable() else " " for c in text)
 
 
 def cell(text: str) -> str:

@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING, Any, Unpack
 
 import click
 
+from p2pnet.base.redaction import public_name
 from p2pnet.base.units import format_duration
 from p2pnet.cli.options import (
     AnyPath,
@@ -232,7 +233,8 @@ def train(
 
 def _import_base(client: Client, path: Path, quiet: bool) -> Network:
     """Imports a checkpoint under the last part of its path, or finds that import."""
-    name = re.sub(r"[^a-z0-9_.-]+", "-", path.name.lower()).lstrip(".-")[:_BASE_NAME_CHARS_MAX]
+    name = re.sub(r"[^a-z0-9_.-]+", "-", public_name(str(path)).lower())
+    name = name.lstrip(".-")[:_BASE_NAME_CHARS_MAX]
     with ProgressBar(not quiet, "Sending weights (MiB)") as bar:
         network = client.import_model(path.expanduser(), name=name or "model", stored=bar.show_mib)
     click.echo(f"The base model is imported as {network.name}.", err=True)

@@ -20,6 +20,7 @@ from p2pnet.client.session import Session
 from p2pnet.data import token_shards
 from p2pnet.data.arrays import Samples
 from p2pnet.data.labels import NAMELESS, Names
+from p2pnet.data.references import public_source
 from p2pnet.data.shards import assemble, encode_shards, part_samples
 from p2pnet.data.token_samples import samples_of
 from p2pnet.data.token_shards import holds_tokens, token_info
@@ -115,6 +116,7 @@ async def sign(
     owner: KeyPair, name: str, samples: Samples, source: str, tokenizer: str = ""
 ) -> OpenDataset:
     """Signs a dataset's description, which fixes its id. Raises UsageError if it is too large."""
+    source = public_source(source)
     with waiting("the data to be divided into shards"):
         fields, now_ms = await cancellable(_describe, samples, source, tokenizer), wall_ms()
     expires_at_ms = 0 if name else now_ms + NAMELESS_KEPT_MS

@@ -107,6 +107,8 @@ def write_onnx(
     finally:
         logger.setLevel(level)
     assert program is not None
+    for node in program.model.graph.all_nodes():
+        node.metadata_props.clear()  # torch's stack traces, with this machine's paths
     file = program.model_proto
     for key, known in names._asdict().items():
         if known:

@@ -18,6 +18,7 @@ from fractions import Fraction
 from pathlib import Path
 from urllib.parse import quote, unquote
 
+from p2pnet.base.redaction import public_place
 from p2pnet.data.column_selection import ALL, Selection
 from p2pnet.errors import UsageError
 from p2pnet.net.object_store import open_bucket
@@ -26,6 +27,12 @@ FILES_MAX = 10_000
 _ROWS = re.compile(r"(.+)\[(\d*):(\d*)\]", re.DOTALL)
 _SHARE = re.compile(r"(.+)\[(?:(\d+(?:\.\d+)?)%|0?):(?:(\d+(?:\.\d+)?)%)?\]", re.DOTALL)
 _WANTED = re.compile(r"(.+?)#((?:(?:sha256|label|columns)=[^#&]*&?)+)", re.DOTALL)
+# A dataset's `source`: the format of stored records, or "text:"; a place; and a selection.
+_SOURCE = re.compile(
+    r"(records/\d+ count=\d+ |text:|)(.*?)"
+    r"((?:#(?:(?:sha256|label|columns|weight)=[^#&/]*&?)+)*(?:\[[\d.%]*:[\d.%]*\])?)",
+    re.DOTALL,
+)
 _PATTERN = re.compile(r"[*?]|\[[^\]]+\]")
 
 
@@ -79,6 +86,16 @@ def share_of(ref: str) -> tuple[str, tuple[Fraction, Fraction] | None]:
     if match is None or not (match[2] or match[3]) or os.path.exists(ref):
         return ref, None
     return match[1], (Fraction(match[2] or 0) / 100, Fraction(match[3] or 100) / 100)
+
+
+def public_source(source: str) -> str:
+    """A reference, or several joined by " + ", without directories and without URLs' secrets."""
+
+    def public(part: str) -> str:
+        kind, place, selection = _SOURCE.fullmatch(part).groups()  # type: ignore[union-attr]
+        return f"{kind}{place and public_place(place)}{selection}"
+
+    return " + ".join(map(public, source.split(" + ")))
 
 
 def is_pattern(place: str) -> bool:

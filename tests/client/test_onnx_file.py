@@ -55,6 +55,7 @@ def test_onnx_runtime_gives_the_same_outputs(name: str, tmp_path: Path) -> None:
     in_process = InProcessNetwork(graph, states_of(model, graph))
     path = tmp_path / "model.onnx"
     write_onnx(path, graph, in_process.weights(), Names(("é", "b")))
+    assert b".py" not in path.read_bytes()  # no stack trace, which would have local paths
     session = runtime.InferenceSession(str(path))
     assert [node.name for node in session.get_inputs()] == list(graph.inputs)
     assert session.get_modelmeta().custom_metadata_map["classes"] == '["é", "b"]'

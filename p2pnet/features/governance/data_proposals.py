@@ -11,6 +11,7 @@ from typing import Any
 
 from p2pnet.base.clock import wall_ms
 from p2pnet.base.keys import KeyPair
+from p2pnet.base.redaction import public_name
 from p2pnet.base.units import format_size
 from p2pnet.client import datasets
 from p2pnet.client.inspection.dataset_json import dataset_json
@@ -105,7 +106,7 @@ async def _stored(session: Session, governor: KeyPair, ref: str) -> OpenDataset:
     """Looks up a dataset; a governor's file is first registered, under the file's name."""
     data = await asyncio.to_thread(TrainingData, ref)
     if data.stored_name is None:
-        name = PurePath(parse_reference(ref).place.removeprefix(TEXT)).stem
+        name = PurePath(public_name(parse_reference(ref).place.removeprefix(TEXT))).stem
         logger.warning("registering %s as the dataset %s", ref, name)
         return await data.register(session, governor, name)
     if data.is_sliced:

@@ -133,7 +133,8 @@ class CheckpointImporter(ModelImporter):
         files = checkpoint.files | ({TEMPLATE: chat_template} if chat_template else {})
         # Once it is trained, its adapters no longer fit the model that it came from.
         origin = (name, "") if train else base_model.name_of_checkpoint(found, files)
-        files = base_model.named(with_draft_model(files, draft_model), *origin)
+        files = base_model.without_paths(with_draft_model(files, draft_model))
+        files = base_model.named(files, *origin)
         parsed = await asyncio.to_thread(PretrainedTokenizer, files)
         parsed.check()
         if draft_model:

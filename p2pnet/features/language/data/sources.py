@@ -25,6 +25,7 @@ from typing import IO, Any, cast
 
 import numpy as np
 
+from p2pnet.base.redaction import public_name
 from p2pnet.base.text import printable
 from p2pnet.client import datasets
 from p2pnet.client.session import Session
@@ -95,7 +96,7 @@ class RecordSource(ABC):
                     _check(row)
                     if row.place[:2] != origin:
                         origin = row.place[:2]
-                        _write(file, {"file": Path(origin[0]).name, "unit": origin[1]})
+                        _write(file, {"file": public_name(origin[0]), "unit": origin[1]})
                     _write(file, [row.place.number, json.loads(row.text)])
                     count += 1
                 file.write(b"\n" * (-file.tell() % SAMPLE_BYTES))

@@ -12,12 +12,15 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import Any
 
-from p2pnet.features.language.models.config_json import CONFIG, parse_object
+from p2pnet.base.redaction import public_name
+from p2pnet.features.language.models.config_json import CONFIG, SETTINGS, parse_object
 
 _NAME, _REVISION = "_name_or_path", "p2pnet_revision"
 ADAPTER_KEY = "p2pnet_adapter"  # see `released_adapter`
 _HUB_ID = re.compile(r"\w[\w.-]*/\w[\w.-]*", re.ASCII)
 _CACHED = re.compile(r".*/models--([\w.-]+?)--([\w.-]+)/snapshots/([0-9a-f]{40})/?", re.ASCII)
+_PLACE_KEY = re.compile(r".*(name_or_path|_file|_path|_dir)")
+_LOCAL_PATH = re.compile(r"(~?/|[A-Z]:\\)\w[^\n]*[/\\][^\n]*")
 
 
 def name_of_checkpoint(path: Path, files: Mapping[str, str]) -> tuple[str, str]:
@@ -28,7 +31,7 @@ def name_of_checkpoint(path: Path, files: Mapping[str, str]) -> tuple[str, str]:
         return f"{cached[1]}/{cached[2]}", cached[3]
     if _HUB_ID.fullmatch(given):
         return given, ""
-    return path.name.removesuffix(".gguf"), ""
+    return public_name(str(path)).removesuffix(".gguf"), ""
 
 
 def named(files: Mapping[str, str], name: str, revision: str = "") -> dict[str, str]:
@@ -38,6 +41,30 @@ def named(files: Mapping[str, str], name: str, revision: str = "") -> dict[str, 
     config = without_name(parse_object(CONFIG, files[CONFIG]))
     config |= {key: value for key, value in ((_NAME, name), (_REVISION, revision)) if value}
     return {**files, CONFIG: json.dumps(config, indent=2)}
+
+
+def without_paths(files: Mapping[str, str]) -> dict[str, str]:
+    """A checkpoint's text files without the paths that transformers saves in its settings."""
+    public = dict(files)
+    for name in (name for name in SETTINGS if name in files):
+        settings = parse_object(name, files[name])
+        if (kept := _without_paths(settings)) != settings:
+            public[name] = json.dumps(kept, indent=2)
+    return public
+
+
+def _without_paths(settings: Mapping[str, Any]) -> dict[str, Any]:
+    def is_path(key: str, value: Any) -> bool:
+        if not isinstance(value, str) or key == "content" or key.endswith("_token"):
+            return False
+        is_place = _PLACE_KEY.fullmatch(key) and re.search(r"[/\\]", value)
+        return bool(_LOCAL_PATH.fullmatch(value) or (is_place and not _HUB_ID.fullmatch(value)))
+
+    return {
+        key: _without_paths(value) if isinstance(value, dict) else value
+        for key, value in settings.items()
+        if not is_path(key, value)
+    }
 
 
 def without_name(config: Mapping[str, Any]) -> dict[str, Any]:
