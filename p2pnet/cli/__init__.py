@@ -6,6 +6,7 @@ is instant.
 
 from __future__ import annotations
 
+import errno
 import logging
 import sys
 from collections.abc import Mapping, Sequence
@@ -16,7 +17,7 @@ import click
 from p2pnet import __version__
 from p2pnet.cli.log import TextLines, dated, plain, print_error
 from p2pnet.cli.options import CommandGroup, Debug, help_all_option, shows_all
-from p2pnet.cli.terminal import accept_any_locale
+from p2pnet.cli.terminal import accept_any_locale, print_last
 from p2pnet.errors import P2PNetError
 from p2pnet.wiring import Slot
 
@@ -99,6 +100,7 @@ def main() -> None:
     except Exception as error:
         if Debug.on:
             raise
+        print_last("", end="")  # discards output that cannot be written
         print_error(_message(error))
         sys.exit(1)
 
@@ -106,6 +108,10 @@ def main() -> None:
 def _message(error: Exception) -> str:
     if isinstance(error, P2PNetError):
         return str(error)
+    if isinstance(error, OSError) and error.errno in (errno.ENOSPC, errno.EDQUOT):
+        return (
+            f"cannot write {error.filename or 'the output'}: the disk is full, so free some space"
+        )
     library = (error.name or "").split(".")[0] if isinstance(error, ModuleNotFoundError) else ""
     if library not in ("", "p2pnet"):  # as in a light install
         return f"this command needs {library}: run `pip install .` in the p2pnet clone"

@@ -38,14 +38,14 @@ def accept_any_locale() -> None:
                 stream.reconfigure(errors="substitute")
 
 
-def print_last(text: str) -> None:
+def print_last(text: str, end: str = "\n") -> None:
     """Prints a line. If standard output is closed, discards this and all later output.
 
     Ctrl-C in `p2pnet join | tee log` ends `tee` first, and closing a window closes the terminal,
     while the node still has to relocate its VNodes.
     """
     try:
-        click.echo(text)
+        click.echo(text + end, nl=False)
     except (OSError, ValueError):  # redirected, so that the buffered rest does not fail at exit
         os.dup2(os.open(os.devnull, os.O_WRONLY), 1)
 

@@ -1,4 +1,4 @@
-"""Output on terminals with a limited encoding, and on closed terminals."""
+"""Output on terminals with a limited encoding, on closed terminals, and on a full disk."""
 
 from __future__ import annotations
 
@@ -33,6 +33,16 @@ def test_missing_characters_get_ascii_substitutes(encoding: str, expected: str) 
         [sys.executable, "-c", PRINT_PROGRAM], env=env, capture_output=True, check=True
     )
     assert done.stdout.decode(encoding) == f"{expected}\n"
+
+
+@pytest.mark.skipif(not os.path.exists("/dev/full"), reason="needs /dev/full")
+def test_output_to_a_full_disk_is_no_internal_error() -> None:
+    with open("/dev/full", "w") as full:
+        command = [sys.executable, "-m", "p2pnet", "--version"]
+        env = os.environ | {"PYTHONUNBUFFERED": ""}
+        done = subprocess.run(command, env=env, stdout=full, stderr=subprocess.PIPE, text=True)
+    expected = "p2pnet: cannot write the output: the disk is full, so free some space\n"
+    assert (done.returncode, done.stderr) == (1, expected)
 
 
 def test_sighup_stops_a_node_except_under_nohup() -> None:
