@@ -326,7 +326,7 @@ class Session(Transfers):
                 await patience.wait(error)
 
     async def fetch(self, ref: common_pb2.BlobRef, state_url: str) -> bytes:
-        """Downloads a VNode's state from one of its holders, or from the network's store.
+        """Gets a VNode's state from the local node, one of its holders, or the network's store.
 
         Raises:
             UnreachableError: no holder has the state.
@@ -345,9 +345,11 @@ class Session(Transfers):
             store = open_state(state_url, BLOBS_BYTES_MAX)
             return await append(into, await asyncio.to_thread(store.get, ref.digest.hex()))
         me = (await self.info()).peer_id
-        holders = sorted(ref.holders, key=lambda holder: holder != me)  # the local node first
+        others = [holder for holder in ref.holders if holder != me]
         denied: RefusedError | None = None
-        for holder in (*holders, *holders):  # twice: there may be one holder, whose link may break
+        # The local node may have a copy without being a holder, such as a release that it runs.
+        # Holders are asked twice: there may be only one, whose link may break.
+        for holder in (me, *others, *ref.holders):
             try:
                 timeout_s = transfer_s(ref.size_bytes)
                 return await self.download_blob(holder, ref.digest, into, timeout_s=timeout_s)

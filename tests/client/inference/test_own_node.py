@@ -11,6 +11,8 @@ from memory_client import MemorySession
 
 from p2pnet.client.inference.own_node import RETRY_S
 from p2pnet.client.inference.routing import InferenceRouter, TransientError
+from p2pnet.client.release_checks import committed
+from p2pnet.client.weights import fetch_weights
 from p2pnet.errors import ForgedError
 from p2pnet.graph.memory import host_bytes
 from p2pnet.vnode.hosting.hosted_network import SERVED_TERM
@@ -57,6 +59,20 @@ async def test_prompts_stay_on_a_member_that_answers_nobody_else(tmp_path: Path)
         club.swarm.kill(club.swarm["a"].peer_id)
         await asyncio.sleep(2 * LEASE_S_MAX)
         assert await factor(passes) == 2, "it needs no trusted node any more"
+
+
+async def test_export_reads_a_release_from_the_local_node_if_it_has_it(tmp_path: Path) -> None:
+    async with a_club(tmp_path) as club:
+        await club.release(2)
+        await factor(await asking(club, "x"))
+        for member, asked in (("x", {"x"}), ("y", {"y", "a"})):
+            session = MemorySession(club.swarm, member)
+            network = await session.find("club")
+            _, states = await committed(session, network, graph_of(network.name))
+            del club.swarm.sent_calls[:]
+            assert (await fetch_weights(session, network, states))["one.weight"][0, 0] == 2
+            sources = [call.to for call in club.swarm.sent_calls if call.method == "Blob/Get"]
+            assert set(club.swarm.names(sources)) == asked
 
 
 async def test_trusted_node_that_hosts_the_release_does_not_load_it_again(tmp_path: Path) -> None:
