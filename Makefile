@@ -1,6 +1,8 @@
 # make demo      a local swarm trains a network and survives three kills
 # make test      lint, types, import rules and the fast tests
-# make more      the other tests: mutants, more seeds, more processes, other CPUs' code paths
+# make more      the other tests: mutants, more seeds and cases, more processes
+# make release-check  what is too slow for CI: released versions, soak, other-cpus, core, benchmarks
+# make other-cpus     the numeric tests on other CPUs' code paths
 # make core      the core's tests, with every feature package deleted
 # make s3        the object-store tests against compose.yaml's S3 server, from conda-forge (micromamba)
 # make pythons   `make test` with every supported Python, from conda-forge (micromamba)
@@ -29,25 +31,30 @@ unexport PYTHONDONTWRITEBYTECODE
 # The tests of a file often share a swarm, so they run in one worker. Tests on real processes mostly
 # wait, hence more workers than cores.
 TOGETHER := $(BIN)/pytest -n 3 --dist loadfile --no-loadscope-reorder
-# The test files that match a pattern, so that other files need not be collected.
-marked = $(sort $(shell grep -rlE --include='test_*.py' '$(1)' tests))
 
 # Tests that compute with torch or compare with it, except those on real processes.
 NUMERIC = $(filter-out tests/cluster/% tests/features/hivemind/% tests/packaging/%, \
-  $(call marked,torch|plain_|three_models|in_process_network|scripted_model))
+  $(sort $(shell grep -rlE --include='test_*.py' \
+    'torch|plain_|three_models|in_process_network|scripted_model' tests)))
 
-.PHONY: demo test more core other-cpus s3 pythons lint bar soak bench programs gpu dist docs clean setup
+.PHONY: demo test more release-check core other-cpus s3 pythons lint bar soak bench programs gpu \
+  dist docs clean setup
 
 demo: $(READY)
 	@$(BIN)/p2pnet demo $(ARGS)
 
+# These three targets select by marker alone, so that each test is in one (tests/test_targets.py).
 test: $(NEIGHBOUR) lint
 	$(TOGETHER) -m 'not more'
 
 more: $(NEIGHBOUR)
-	$(TOGETHER) -m 'more and not alone' $(call marked,mark\.more|mutant)
-	$(BIN)/pytest -m alone $(call marked,mark\.alone)
-	$(MAKE) other-cpus
+	$(TOGETHER) -m 'more and not alone and not release'
+	$(BIN)/pytest -m 'alone and not release'
+
+release-check: $(NEIGHBOUR) $(PROGRAMS)/.ready
+	$(BIN)/pytest -m release
+	$(MAKE) other-cpus core
+	$(MAKE) bench ARGS=--smoke
 
 # No test may depend on one CPU's rounding: torch, MKL and oneDNN take other CPUs' code paths.
 # Without AVX-512, `make test` has taken those for AVX2.
@@ -59,7 +66,7 @@ other-cpus: $(READY)
 	  ONEDNN_MAX_CPU_ISA=AVX2 $(TOGETHER) -q -m 'not more' $(NUMERIC); fi
 
 core: $(READY)
-	sh tools/test-core.sh $(VENV) -n 3 --dist loadfile
+	sh tools/test-core.sh $(VENV) -n 3 --dist loadfile $(ARGS)
 
 s3: $(READY)
 	test -x $(S3)/bin/weed || micromamba create --yes --quiet --prefix $(CURDIR)/$(S3) \
@@ -93,12 +100,7 @@ soak: $(READY)
 bench: $(READY) $(NEIGHBOUR)
 	@$(BIN)/python -m benchmarks $(ARGS)
 
-# In a separate environment, as they need other versions of p2pnet's dependencies.
-programs: $(READY)
-	test -x $(PROGRAMS)/bin/python || $(BIN)/python -m venv $(PROGRAMS)
-	$(PROGRAMS)/bin/pip install --quiet openai anthropic instructor langchain langchain-openai \
-	  'litellm[proxy]' llama-index-embeddings-openai-like llama-index-llms-openai-like llm \
-	  openai-agents 'pydantic-ai-slim[openai]'
+programs: $(PROGRAMS)/.ready
 	$(BIN)/pytest -s tests/cluster/features/test_programs.py
 
 gpu: $(READY)
@@ -127,6 +129,14 @@ $(READY): pyproject.toml constraints.txt setup.py bootstrap_peers.txt $(wildcard
 $(NEIGHBOUR): $(READY) tools/install-hivemind.sh
 	sh tools/install-hivemind.sh $(VENV)
 	@touch $(NEIGHBOUR)
+
+# In a separate environment, as they need other versions of p2pnet's dependencies.
+$(PROGRAMS)/.ready: $(READY)
+	test -x $(PROGRAMS)/bin/python || $(BIN)/python -m venv $(PROGRAMS)
+	$(PROGRAMS)/bin/pip install --quiet openai anthropic instructor langchain langchain-openai \
+	  'litellm[proxy]' llama-index-embeddings-openai-like llama-index-llms-openai-like llm \
+	  openai-agents 'pydantic-ai-slim[openai]'
+	@touch $@
 
 # Sphinx and its extensions.
 $(SPHINX): $(READY)

@@ -30,6 +30,7 @@ import trio.testing
 from scale import SCALE, Scale
 
 _FIGURE = "figure"
+_COLLECTED = pytest.StashKey[list[pytest.Item]]()
 _FORKING = ("tests/cluster/", "tests/features/hivemind/processes/")
 
 Test = Callable[[], Coroutine[Any, Any, None]]
@@ -128,12 +129,16 @@ def _forking(nodeid: str) -> str:
 
 
 def pytest_itemcollected(item: pytest.Item) -> None:
-    """Marks mutant tests `more`, since they test the tests rather than p2pnet.
-
-    Tests that need the machine to themselves are marked too, since they leave other cores idle.
-    """
-    if "mutant" in item.name or item.get_closest_marker("alone"):
+    """Keeps mutants and the tests marked `alone` or `release` out of `make test`."""
+    if "mutant" in item.name or any(map(item.get_closest_marker, ("alone", "release"))):
         item.add_marker("more")
+    item.config.stash.setdefault(_COLLECTED, []).append(item)
+
+
+@pytest.fixture
+def collected(pytestconfig: pytest.Config) -> list[pytest.Item]:
+    """All tests that this session has collected, also those that it has deselected."""
+    return pytestconfig.stash[_COLLECTED]
 
 
 @pytest.fixture(scope="session")
@@ -154,6 +159,7 @@ def pytest_configure(config: pytest.Config) -> None:
     )
     config.addinivalue_line("markers", "alone: measures time, and needs the machine for itself")
     config.addinivalue_line("markers", "more: for `make more`, not for `make test`")
+    config.addinivalue_line("markers", "release: for `make release-check` only")
     # Tests write thousands of small files: use a RAM disk if it has room.
     in_memory = Path("/dev/shm")
     if in_memory.is_dir() and shutil.disk_usage(in_memory).free > _ROOM_BYTES:

@@ -37,7 +37,7 @@ def _soak(directory: Path, duration: str) -> Iterator[subprocess.Popen[str]]:
             process.terminate()
 
 
-@pytest.mark.more
+@pytest.mark.release
 @pytest.mark.alone  # its schedule is in real time
 def test_r25_soak(tmp_path: Path, scale: Any, figure: Callable[[str], None]) -> None:
     with _soak(tmp_path, "30m" if scale.as_written else "5m") as process:

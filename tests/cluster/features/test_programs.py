@@ -35,7 +35,7 @@ def greedy(model: Path, path: Path) -> Path:
     return path
 
 
-@pytest.mark.more
+@pytest.mark.release
 def test_quickstarts(tmp_path: Path) -> None:
     if not PYTHON.exists():
         pytest.skip("the programs are not installed: `make programs` installs them, and runs this")
