@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import json
 import math
+import re
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from typing import Any
@@ -35,6 +36,7 @@ _TEXT_PARTS = ("text", "input_text", "output_text", "refusal")
 _REASONING = ("reasoning_content", "reasoning", "thinking")
 _FLAGS = ("weight", "label", "train", "training", "loss")
 _FLAG_VALUES = {"true": True, "1": True, "1.0": True, "false": False, "0": False, "0.0": False}
+_PRINTED_MESSAGES = re.compile(r"(?=.*'role': '(?:user|assistant)')\[\{'.*\}\]", re.DOTALL)
 
 
 class SkippedError(Exception):
@@ -60,6 +62,26 @@ def is_null(value: Any) -> bool:
 def flag_of(value: Any) -> bool | None:
     """Reads true or 1, and false or 0, also as text; None for any other value."""
     return _FLAG_VALUES.get(str(value).strip().lower())
+
+
+def messages_in(key: str, value: Any, *, is_reply: bool) -> Any:
+    """Parses a cell that holds a list of messages as JSON text; returns any other value unchanged.
+
+    A reply that is a whole conversation stays text: the model is to write that JSON.
+
+    Raises:
+        UsageError: the list is in Python's notation, as pandas writes it to CSV.
+    """
+    if not isinstance(value, str) or not value.lstrip().startswith("["):
+        return value
+    if _PRINTED_MESSAGES.fullmatch(value.strip()):
+        raise UsageError(f"{key} has messages as Python prints them: save the data as .jsonl")
+    found = decoded(value)
+    first = found[0] if isinstance(found, list) and found else None
+    if not isinstance(first, dict) or not first.keys() & {"content", "value", "tool_calls"}:
+        return value
+    role = _ROLES.get(str(first.get("role") or first.get("from")).lower())
+    return found if role and (not is_reply or role in ("assistant", _CALL)) else value
 
 
 def read_tools(given: Any) -> list[Message]:
@@ -94,7 +116,7 @@ def read_messages(prompt: Sequence[Any], rest: Sequence[Any]) -> tuple[list[Mess
     found: list[dict[str, Any]] = []
     trained: list[int] = []
     for place, given in enumerate((*prompt, *rest)):
-        message, is_trained = _translated(given)
+        message, is_trained = _translated(decoded(given))
         is_trained = is_trained and place >= len(prompt) and message["role"] == "assistant"
         follows_reply = found and found[-1]["role"] == message["role"] == "assistant"
         is_call = message["tool_calls"] and not message["content"]
@@ -167,7 +189,8 @@ def _content(given: Any) -> tuple[str, str]:
 
 
 def _call(given: Any) -> dict[str, Any]:
-    function = given.get("function", given) if isinstance(given, dict) else None
+    given = decoded(given)
+    function = decoded(given.get("function", given)) if isinstance(given, dict) else None
     if not isinstance(function, dict) or not function.get("name"):
         raise UsageError(f"a tool call needs name and arguments, not {repr(given)[:60]}")
     arguments = decoded(function.get("arguments") or function.get("parameters") or {})

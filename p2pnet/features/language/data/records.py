@@ -18,6 +18,7 @@ from p2pnet.features.language.data.messages import (
     decoded,
     flag_of,
     is_null,
+    messages_in,
     read_messages,
     read_tools,
 )
@@ -60,6 +61,12 @@ class Conversation:
     tools: Sequence[Message] = ()
     settings: Mapping[str, Any] = field(default_factory=dict)
     is_instruction: bool = False
+
+    @property
+    def has_empty_question(self) -> bool:
+        """Whether a user's message before a reply to train on has no text."""
+        read = self.messages[: max(self.trained, default=0)]
+        return any(each["role"] == "user" and not each["content"].strip() for each in read)
 
     def as_pair(self, separator: str) -> Pair:
         """The texts of an instruction as paragraphs, then `separator`, and its answer."""
@@ -149,6 +156,7 @@ def _record(form: tuple[str, ...], row: dict[str, Any]) -> Record:
     if form in _CONVERSATIONS:
         return _conversation(row, [], decoded(row.pop(form[0])))
     before, after = form
+    row |= {key: messages_in(key, row[key], is_reply=key == after) for key in form}
     if isinstance(row[before], list) or isinstance(row[after], list):
         prompt, answer = _turns(row, before, "user"), _turns(row, after, "assistant")
         return _conversation(row, prompt, answer)

@@ -11,16 +11,17 @@ from __future__ import annotations
 import os
 import re
 from collections.abc import Callable, Iterator, Sequence
+from dataclasses import replace
 from datetime import datetime
+from functools import cached_property
 from itertools import zip_longest
 
 from p2pnet.errors import TooLongError, UsageError
 from p2pnet.features.language.data.messages import Message, SkippedError
 from p2pnet.features.language.data.records import Conversation
 from p2pnet.features.language.data.report import CHANGED, SKIPPED, Remark
-from p2pnet.features.language.text import channels
+from p2pnet.features.language.text import channels, roles
 from p2pnet.features.language.text.reasoning import THINK, THINK_END, with_reasoning_apart
-from p2pnet.features.language.text.roles import leading_system_messages
 from p2pnet.features.language.text.tokenizer import Tokenizer
 
 FEW_REPLIES = 6  # up to here, each is rendered with all messages before it
@@ -33,6 +34,12 @@ _REASONING_LOST = Remark(
     "chat_template_kwargs",
 )
 _REPLY_LOST = Remark(SKIPPED, "the chat template does not write a reply as it is given")
+_TEXT_LOST = Remark(
+    CHANGED, "the text beside a tool call is left out, because the chat template does not write it"
+)
+_CALLS_APART = Remark(
+    CHANGED, "the chat template takes one call a turn, so parallel calls follow each other"
+)
 
 Run = list[tuple[int, str, str]]
 """Replies that continue each other: each one's index, the text before it, and its own text."""
@@ -86,6 +93,32 @@ class ReplyEncoder:
             return False
         return True
 
+    def with_calls_apart(self, conversation: Conversation) -> Conversation:
+        """Makes each of several calls in a message a reply of its own, if the template does."""
+        messages = conversation.messages
+        if all(len(each.get("tool_calls", ())) < 2 for each in messages) or self._joins_calls:
+            return conversation
+        self.remarks[_CALLS_APART] = None
+        apart, wanted = list(roles.one_call_a_turn(messages)), set(conversation.trained)
+        origins = [
+            place
+            for place, message in enumerate(messages)
+            if message["role"] == "assistant"
+            for _ in message.get("tool_calls") or [None]
+        ]
+        replies = [at for at, message in enumerate(apart) if message["role"] == "assistant"]
+        trained = [at for at, origin in zip(replies, origins, strict=True) if origin in wanted]
+        return replace(conversation, messages=apart, trained=trained)
+
+    @cached_property
+    def _joins_calls(self) -> bool:
+        """Whether parallel calls are rendered before their first result."""
+        messages, (_, _, second_call, result, _) = roles.probe(
+            ("user", roles.TWO_CALLS, "tool", "tool")
+        )
+        text = self._render(Conversation(messages, (), [roles.PROBE_TOOL]), messages)
+        return second_call in text.partition(result)[0]
+
     # Texts
 
     def _runs(
@@ -122,7 +155,7 @@ class ReplyEncoder:
         messages, places = conversation.messages, conversation.trained
         if len(places) <= FEW_REPLIES:
             return []
-        system = list(messages[: leading_system_messages(messages)])
+        system = list(messages[: roles.leading_system_messages(messages)])
         questions: list[list[Message]] = [[]]
         for message in messages:
             questions.append([message] if message["role"] == "user" else questions[-1])
@@ -166,12 +199,17 @@ class ReplyEncoder:
                 reply = self._reply(conversation, context, prompt, plain)
         if reasoning not in reply:
             self.remarks[_REASONING_LOST] = None
-        names = [call["function"]["name"] for call in calls]
-        if not all(text in reply for text in names or [apart["content"].strip()]):
-            raise SkippedError(_REPLY_LOST)
         own = len(self._end.findall(apart["content"]))
         ends = list(self._end.finditer(reply))[own:]
-        return reply[: ends[0].end()] if ends else reply + "".join(self._ends[:1])
+        reply = reply[: ends[0].end()] if ends else reply + "".join(self._ends[:1])
+        names = [call["function"]["name"] for call in calls]
+        if any(reply.count(name) < names.count(name) for name in names):
+            raise SkippedError(_REPLY_LOST)
+        if apart["content"].strip() not in reply:
+            if not calls:
+                raise SkippedError(_REPLY_LOST)
+            self.remarks[_TEXT_LOST] = None
+        return reply
 
     def _align(
         self, conversation: Conversation, context: Sequence[Message], message: Message

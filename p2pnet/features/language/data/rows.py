@@ -26,6 +26,7 @@ from p2pnet.data.record_files import (
     plain_suffix,
 )
 from p2pnet.errors import MalformedError, UsageError
+from p2pnet.features.language.data.messages import decoded
 from p2pnet.features.language.data.records import TEXT, form_of
 from p2pnet.features.language.data.report import Place
 
@@ -89,26 +90,40 @@ def are_record_columns(names: Collection[str], numeric: Collection[str]) -> bool
 
 
 def _parquet_rows(path: Path, raw: IO[bytes], name: str) -> Iterator[Numbered]:
+    schema = None
     for number, row in enumerate(parquet_records(raw, name), start=1):
-        yield ROW, number, table_row_json(row)
+        if schema is None:  # by now it is known to be Parquet
+            from pyarrow import parquet
+
+            schema = parquet.read_schema(raw)
+        yield ROW, number, table_row_json(row, schema)
 
 
-def table_row_json(row: Mapping[str, Any]) -> str:
-    """Serializes a row of an Arrow table."""
-    values = {key: _without_nulls(value) for key, value in row.items()}
+def table_row_json(row: Mapping[str, Any], schema: Any = None) -> str:
+    """Serializes a row of an Arrow table. With its schema, values of the JSON type are decoded."""
+    values = {key: _plain(value, _type_of(schema, key)) for key, value in row.items()}
     return json.dumps(values, ensure_ascii=False)
 
 
-def _without_nulls(value: Any) -> Any:
-    """Converts a Parquet value to JSON's types.
+def _type_of(fields: Any, name: str) -> Any:
+    """The type of a field of an Arrow schema or struct; None if it is unknown."""
+    at = fields.get_field_index(name) if hasattr(fields, "get_field_index") else -1
+    return fields.field(at).type if at >= 0 else None
+
+
+def _plain(value: Any, kind: Any) -> Any:
+    """Converts a value of the Arrow type `kind` to JSON's types, without nulls in its objects.
 
     All objects of a column have the same fields there, so each tool and each call has gained the
     parameters of all others, as nulls.
     """
+    if getattr(kind, "extension_name", "") == "arrow.json":
+        return decoded(value)
     if isinstance(value, dict):
-        return {key: _without_nulls(item) for key, item in value.items() if item is not None}
+        items = ((key, item) for key, item in value.items() if item is not None)
+        return {key: _plain(item, _type_of(kind, key)) for key, item in items}
     if isinstance(value, list | tuple):
-        return [_without_nulls(item) for item in value]
+        return [_plain(item, getattr(kind, "value_type", None)) for item in value]
     if isinstance(value, bytes):
         return {"bytes": len(value)}
     return value if value is None or isinstance(value, str | int | float) else str(value)

@@ -13,11 +13,12 @@ from p2pnet.features.language.data.replies import ReplyEncoder, Sample
 from p2pnet.features.language.data.report import CHANGED, SHORTENED, SKIPPED, Remark, Report
 from p2pnet.features.language.data.rows import Row
 from p2pnet.features.language.text.roles import leading_system_messages
-from p2pnet.features.language.text.tokenizer import Tokenizer
+from p2pnet.features.language.text.tokenizer import PretrainedTokenizer, Tokenizer
 
 _NO_REPLY = Remark(SKIPPED, "there is no reply to train on")
 _EMPTY_TEXT = Remark(SKIPPED, "the text is empty")
 _NO_QUESTION = Remark(SKIPPED, "the question is empty")
+EMPTY_QUESTION = Remark(CHANGED, "an answer is trained after an empty question")
 _EMPTY_REPLY = Remark(CHANGED, "an empty reply is not trained on")
 _GREETING = Remark(CHANGED, "a reply before the first question is not trained on")
 _AS_TEXT = Remark(
@@ -46,7 +47,7 @@ class RecordEncoder:
 
     def __init__(self, tokenizer: Tokenizer, length: int, date: datetime) -> None:
         self.tokenizer, self.length, self.report = tokenizer, length, Report()
-        self._replies, self._eos = ReplyEncoder(tokenizer, date), sorted(tokenizer.ends)[:1]
+        self._replies = ReplyEncoder(tokenizer, date)
         self._remarks = self._replies.remarks  # on the current record
         limit = f"longer than {length:,} tokens"
         self._too_long = Remark(SKIPPED, f"the last question and its answer alone are {limit}")
@@ -93,16 +94,30 @@ class RecordEncoder:
             self.tokenizer.encode(pair.completion, 2 * self.length)  # bounds the next one's cost
         except TooLongError:
             raise SkippedError(self._too_long) from None
-        sample = Sample().add(
-            prompt, self.tokenizer.encode_continuation(pair.completion) + self._eos
-        )
+        start = self.tokenizer.text_prefix
+        if pair.prompt and prompt[: 2 * len(start)] == 2 * start:  # its template is applied already
+            prompt = prompt[len(start) :]
+        sample = Sample().add(prompt, self._completion(pair.completion))
         if not self._fits(sample):
             raise SkippedError(self._too_long)
+        if not pair.prompt.strip():
+            self._remarks[EMPTY_QUESTION] = None
         return [sample]
+
+    def _completion(self, text: str) -> list[int]:
+        """Tokenizes a completion. As in TRL, `eos_token` is added unless it has its end already."""
+        tokenizer = self.tokenizer
+        tokens = tokenizer.encode_continuation(text.rstrip())
+        if tokens and tokens[-1] in tokenizer.ends:
+            return tokens
+        if text != text.rstrip():
+            tokens = tokenizer.encode_continuation(text)
+        eos = tokenizer.special_id("eos") if isinstance(tokenizer, PretrainedTokenizer) else None
+        return tokens + ([eos] if eos in tokenizer.ends else sorted(tokenizer.ends)[:1])
 
     def _conversation(self, conversation: Conversation) -> list[Sample]:
         conversation = self._with_usable_replies(conversation)
-        if conversation.is_instruction and not conversation.messages[-2]["content"].strip():
+        if conversation.has_empty_question:
             raise SkippedError(_NO_QUESTION)
         if conversation.is_instruction and not self.tokenizer.converses:
             self._remarks[_AS_TEXT] = None
@@ -133,7 +148,7 @@ class RecordEncoder:
                 trained.append(place)
         if not trained:
             raise SkippedError(_NO_REPLY)
-        return replace(conversation, trained=trained)
+        return self._replies.with_calls_apart(replace(conversation, trained=trained))
 
     def _whole(self, conversation: Conversation) -> list[Sample]:
         """Encodes as many of the last turns as fit."""

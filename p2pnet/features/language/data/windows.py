@@ -12,7 +12,7 @@ from functools import cached_property
 from p2pnet.features.language.data.records import CONTEXT_KEYS, Conversation, Pair
 from p2pnet.features.language.data.replies import Sample
 from p2pnet.features.language.data.report import CHANGED, Remark
-from p2pnet.features.language.data.whole_samples import RecordEncoder
+from p2pnet.features.language.data.whole_samples import EMPTY_QUESTION, RecordEncoder
 
 
 class WindowEncoder(RecordEncoder):
@@ -32,6 +32,8 @@ class WindowEncoder(RecordEncoder):
         return self._windows([Sample().add(self.tokenizer.encode(pair.prompt), answer)])
 
     def _conversation(self, conversation: Conversation) -> list[Sample]:
+        if conversation.has_empty_question:
+            self._remarks[EMPTY_QUESTION] = None
         if conversation.is_instruction:
             return self._pair(conversation.as_pair(""))
         extras = {"tool_calls", "reasoning_content"}
@@ -53,6 +55,10 @@ class WindowEncoder(RecordEncoder):
                 window.tokens, window.mask = sample.tokens[part], sample.mask[part]
                 found += [window] if any(window.mask[1:]) else []
         return found
+
+    @cached_property
+    def _eos(self) -> list[int]:
+        return sorted(self.tokenizer.ends)[:1]
 
     @cached_property
     def _cut(self) -> Remark:

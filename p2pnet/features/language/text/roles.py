@@ -67,7 +67,7 @@ def rearranged(messages: Sequence[Message], renders: Callable[[Order], bool]) ->
     messages = _with_system_placed(messages, renders)
     parallel = any(len(message.get("tool_calls") or ()) > 1 for message in messages)
     if parallel and not renders(("user", TWO_CALLS, "tool", "tool")):
-        messages = list(_one_call_a_turn(messages))
+        messages = list(one_call_a_turn(messages))
     roles = [message.get("role") for message in messages]
     if ("tool", "user") in pairwise(roles) and not renders(("user", CALL, "tool", "user")):
         messages = _merged(messages, {("tool", "user")})
@@ -110,7 +110,7 @@ def _with_system_placed(
     return first + _merged(as_user, {("user", "user")})
 
 
-def _one_call_a_turn(messages: Sequence[Message]) -> Iterator[Message]:
+def one_call_a_turn(messages: Sequence[Message]) -> Iterator[Message]:
     """Splits parallel tool calls into separate turns, each followed by its result."""
     place = 0
     while place < len(messages):

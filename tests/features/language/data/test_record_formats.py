@@ -234,3 +234,45 @@ def test_a_files_date_is_the_same_in_every_time_zone(tmp_path: Path) -> None:
         time.tzset()
     assert source is not None
     assert source.date.strftime("%F") == "1970-01-01"
+
+
+@pytest.mark.parametrize("keys", [("prompt", "completion"), ("question", "answer")])
+def test_messages_in_a_tables_cells_are_decoded(keys: tuple[str, str]) -> None:
+    prompt, answer = json.dumps(PLAIN[:4]), json.dumps(PLAIN[4:])
+    for cells in ((prompt, answer), (prompt, "B")):
+        found = parsed(dict(zip(keys, cells, strict=True)))
+        assert (found.messages, found.trained) == (PLAIN, [4])
+    assert parsed(dict(zip(keys, ("Q", answer), strict=True))).messages == [user("Q"), PLAIN[4]]
+    with pytest.raises(UsageError, match=f"{keys[0]} has messages as Python prints them"):
+        parsed(dict(zip(keys, (repr(PLAIN[:4]), repr(PLAIN[4:])), strict=True)))
+
+
+@pytest.mark.parametrize("answer", ["[]", "[1]", '[{"role": "cook"}]', json.dumps(PLAIN)])
+def test_other_json_in_a_completion_stays_text(answer: str) -> None:
+    assert parsed({"prompt": "As JSON:", "completion": answer}) == Pair("As JSON:", answer)
+
+
+def test_messages_and_calls_may_each_be_json_text() -> None:
+    messages = [user("Q"), assistant("", tool_calls=[json.dumps({"function": json.dumps(CALL)})])]
+    found = parsed({"messages": list(map(json.dumps, messages))})
+    assert found.messages[1]["tool_calls"][0]["function"] == CALL
+
+
+def test_parquet_values_of_the_json_type_are_decoded(tmp_path: Path) -> None:
+    import pyarrow as pa
+    from pyarrow import parquet
+
+    call = {"name": "weather", "arguments": {"city": None}}
+    plain = pa.array([[
+        {"role": "user", "content": '"Q"', "tool_calls": None},
+        {"role": "user", "content": json.dumps(parts("R")), "tool_calls": None},
+        {"role": "assistant", "content": None, "tool_calls": [json.dumps(call)]},
+    ]])  # fmt: skip
+    fields = {"role": pa.string(), "content": pa.json_(), "tool_calls": pa.list_(pa.json_())}
+    table = pa.table({"messages": plain.cast(pa.list_(pa.struct(fields)))})
+    parquet.write_table(table, tmp_path / "a.parquet")
+    source = open_records(str(tmp_path / "a.parquet"))
+    assert source is not None
+    *questions, reply = parsed(json.loads(next(source.rows()).text)).messages
+    assert questions == [user("Q"), user("R")]
+    assert reply["tool_calls"][0]["function"] == call

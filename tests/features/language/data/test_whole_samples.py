@@ -220,3 +220,63 @@ def test_a_text_with_its_template_applied_is_reported() -> None:
     _, said = encoded(tokenizer_with(CHATML), {"text": "plain"}, {"text": "<|im_start|>user\nQ"})
     (line,) = said
     assert line.startswith("in 1 record (line 2): special tokens in text are read as plain text")
+
+
+@pytest.mark.parametrize("kind", tokenizer_files.KINDS)
+@pytest.mark.parametrize(
+    ("prompt", "completion", "end"),
+    [
+        ("<s><u>Q<a>", "a</a>", "</a>"),
+        ("<u>Q<a>", "a</a>\n", "</a>"),
+        ("<u>Q<a>", "a</s>", "</s>"),
+        ("<s><u>Q<a>", "a", "</a>"),
+    ],
+)
+def test_a_completion_has_one_start_and_one_end(
+    kind: str, prompt: str, completion: str, end: str
+) -> None:
+    model = tokenizer_files.KINDS[kind]()
+    tokenizer = PretrainedTokenizer(tokenizer_files.files(model, eos_token="</a>"))
+    (sample,), _ = encoded(tokenizer, {"prompt": prompt, "completion": completion})
+    assert sample.tokens[:2] == [model.token_to_id("<s>"), model.token_to_id("<u>")]
+    trained = sample.tokens[sample.mask.index(True) :]
+    assert trained == [model.token_to_id("a"), model.token_to_id(end)]
+
+
+ONE_CALL = CHATML.replace(
+    "{{ m.content }}",
+    "{% if m.tool_calls %}{{ m.tool_calls[0].function | tojson }}{% else %}{{ m.content }}"
+    "{% endif %}",
+).replace("{% for m", "{{ tools | tojson }}{% for m")
+
+
+@pytest.mark.parametrize("name", ["weather", "time"])
+def test_parallel_calls_are_all_trained_if_the_template_takes_one_a_turn(name: str) -> None:
+    calls = [CALL, {"name": name, "arguments": {"city": "Rome"}}]
+    calling = [assistant("Wait.", tool_calls=calls), RESULT, RESULT]
+    untrained = [{**calling[0], "weight": 0}, RESULT, RESULT]
+    row = {"messages": [user("Q"), *untrained, *calling, assistant("A")], "tools": TOOLS}
+    (texts,), remarks = learned(ONE_CALL, row)
+    assert texts == [f"{text}<|im_end|>" for text in (*map(json.dumps, calls), "A")]
+    assert "takes one call a turn" in remarks[0]
+    assert "the text beside a tool call is left out" in remarks[1]
+
+
+@pytest.mark.parametrize(
+    "question", [user(None), user(""), user(" \n"), user([]), {"role": "user"}]
+)
+def test_a_conversation_with_an_empty_question_is_skipped(question: Any) -> None:
+    rows = [
+        [question, assistant("A")],
+        [*turns(1), question, assistant("A")],
+        [*turns(1), question],
+    ]
+    assert learned(CHATML, *({"messages": row} for row in rows)) == (
+        [["A0<|im_end|>"]],
+        ["skipped 2 records (lines 1, 2): the question is empty"],
+    )
+
+
+def test_an_empty_prompt_is_reported() -> None:
+    _, (remark,) = learned(CHATML, {"prompt": "", "completion": "A"})
+    assert remark == "in 1 record (line 1): an answer is trained after an empty question"
