@@ -15,6 +15,7 @@ from p2pnet.base.keys import short
 from p2pnet.base.text import counted, printable
 from p2pnet.base.units import format_size
 from p2pnet.cli.options import CommandGroup, CommonOptions, Integer, client_options
+from p2pnet.cli.output import Styled
 
 
 @click.group(cls=CommandGroup)
@@ -226,11 +227,11 @@ def _preview_lines(found: dict[str, Any]) -> Iterator[str]:
     for sample in found["shown"]:
         origin = f"{printable(sample['file'])}:{sample['line']}: " if sample["file"] else ""
         tokens = counted(len(sample["tokens"]) - 1, "token")
-        yield click.style(f"{origin}{tokens}, {sum(sample['mask']):,} learned", bold=True)
+        yield Styled(f"{origin}{tokens}, {sum(sample['mask']):,} learned", bold=True)
         for segment in sample["segments"]:
             label, color = ("learns", "green") if segment["trained"] else ("reads ", None)
             for line in filter(None, re.split(r"(?<=\n)", segment["text"])):
-                yield click.style(f"  {label} | {_escaped(line)}", fg=color)
+                yield Styled(f"  {label} | {_escaped(line)}", fg=color)
         yield ""
     kind = "window" if found["windows"] else "sample"
     records = "" if found["records"] is None else f"{counted(found['records'], 'record')}, "

@@ -8,6 +8,7 @@ from pathlib import Path
 
 import click
 
+from p2pnet.base.text import printable
 from p2pnet.cli.options import CommonOptions, NewFile, client_options, data_dir_option, query
 from p2pnet.cli.output import print_json
 from p2pnet.errors import UsageError
@@ -61,7 +62,7 @@ def events(data_dir: Path, follow: bool, since: str, network: str, as_json: bool
                     if name := fields.pop("peer_name", ""):
                         names[short(fields["peer"])] = name
                     words = with_names(ask.fields_text(fields), names)
-                    click.echo(f"{when}  {event.event:14}  {words}".rstrip())
+                    click.echo(printable(f"{when}  {event.event:14}  {words}").rstrip())
 
     with query(data_dir) as client:
         client.run(show(), ask.FOLLOW_TIMEOUT_S)

@@ -71,7 +71,8 @@ def print_error(text: str) -> None:
     if any(isinstance(handler, LogWriter) for handler in logging.getLogger().handlers):
         logging.getLogger("p2pnet").error("%s", text)
     else:
-        click.echo("\n".join(map(printable, f"p2pnet: {text}".splitlines())), err=True)
+        # Further lines are indented, so that a quoted peer cannot imitate a message.
+        click.echo("\n  ".join(map(printable, f"p2pnet: {text}".splitlines())), err=True)
 
 
 class TextLines(logging.Formatter):

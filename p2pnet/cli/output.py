@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import logging
 import math
+import re
 import sys
 from collections.abc import Callable, Iterable
 from pathlib import Path
@@ -12,17 +13,37 @@ from typing import Any, Self
 
 import click
 
+from p2pnet.base.text import printable
+
+_CONTROLS = re.compile(r"[\x00-\x08\x0b-\x1f\x7f-\x9f]")  # all but tab and line feed
+
+
+class Styled(str):
+    """A line in colour or bold; see `click.style`. No other line may have escape sequences."""
+
+    def __new__(cls, text: str, **style: Any) -> Self:
+        """Styles a text that may come from a peer."""
+        return super().__new__(cls, click.style(printable(text), **style))
+
 
 def print_result(value: Any, as_json: bool, text: str | Iterable[str], none: str = "") -> None:
-    """Prints a command's result as JSON or as text. `none` is printed if the text is empty."""
+    """Prints a command's result as JSON or as text. `none` is printed if the text is empty.
+
+    Control characters are replaced, so what peers supply cannot add lines to an iterable `text`.
+    """
     if as_json:
         print_json(value)
         return
-    for line in [text] if isinstance(text, str) else text:
-        click.echo(line)
+    for line in text.split("\n") if isinstance(text, str) else text:
+        click.echo(line if isinstance(line, Styled) else printable(line))
         none = ""
     if none:
         click.echo(none)
+
+
+def print_generated(text: str) -> None:
+    """Prints a piece of a model's output, which hosts choose. A terminal gets no controls."""
+    click.echo(_CONTROLS.sub("", text) if sys.stdout.isatty() else text, nl=False)
 
 
 def print_json(value: Any) -> None:

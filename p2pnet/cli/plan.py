@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING, Any
 import click
 
 from p2pnet.cli.options import AnyPath, CommonOptions, Integer, client_options
+from p2pnet.cli.output import Styled
 from p2pnet.errors import UsageError
 
 if TYPE_CHECKING:
@@ -264,6 +265,6 @@ def _text(found: dict[str, Any]) -> Iterator[str]:
     if len(found["rejected"]) > _ROWS_MAX:
         yield f"... and {len(found['rejected']) - _ROWS_MAX} more; --json shows all"
     for warning in found["warnings"]:
-        yield click.style(f"Warning: {warning['text']}.", fg="yellow")
+        yield Styled(f"Warning: {warning['text']}.", fg="yellow")
     if warning := found.get("kernel_warning"):  # older nodes do not report this
-        yield click.style(f"Warning: {warning}.", fg="yellow")
+        yield Styled(f"Warning: {warning}.", fg="yellow")

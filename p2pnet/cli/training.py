@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING, Any, Unpack
 import click
 
 from p2pnet.base.redaction import public_name
+from p2pnet.base.text import printable
 from p2pnet.base.units import format_duration
 from p2pnet.cli.options import (
     AnyPath,
@@ -295,6 +296,7 @@ class Progress(ProgressBar, Callback):
 
     def notice(self, text: str) -> None:
         """Prints a message for the user."""
+        text = printable(text)
         if self._bar is None:
             click.echo(f"p2pnet: {text}", err=True)
         else:

@@ -13,6 +13,7 @@ from google.protobuf.message import Message
 
 from p2pnet.base.keys import parse_message
 from p2pnet.errors import MalformedError
+from p2pnet.net.rpc.free_text import sanitized
 from p2pnet.net.varint import encode_varint
 from p2pnet.v1 import vnode_pb2
 
@@ -92,7 +93,7 @@ def read_frame(raw: bytes) -> tuple[vnode_pb2.HopFrame, memoryview]:
     at, size = _find_data(raw)
     if at > HEAD_BYTES_MAX or size > DATA_BYTES_MAX:
         raise MalformedError(f"a hop frame is too large: {at} bytes of header, {size} of data")
-    frame = parse_message(vnode_pb2.HopFrame, raw[:at])
+    frame = sanitized(parse_message(vnode_pb2.HopFrame, raw[:at]))
     return frame, memoryview(raw)[len(raw) - size :] if size else NOTHING
 
 

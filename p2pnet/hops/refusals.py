@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from enum import Enum, auto
 
+from p2pnet.base.redaction import redacted
 from p2pnet.errors import RefusedError
 from p2pnet.v1 import common_pb2
 
@@ -56,7 +57,7 @@ def refusal(
     code: common_pb2.RefusalCode | str, detail: str, *, term: int = 0, host: str = ""
 ) -> common_pb2.Refusal:
     """Builds a refusal for a reply; `code` may also be the name of a code."""
-    return common_pb2.Refusal(code=code, detail=detail, epoch=term, host=host)
+    return common_pb2.Refusal(code=code, detail=redacted(detail), epoch=term, host=host)
 
 
 def raise_refusal(no: common_pb2.Refusal | None) -> None:
@@ -79,5 +80,5 @@ def bad_request(detail: str) -> RefusedError:
 
 
 def clip(reason: str) -> str:
-    """Truncates a reason before it is forwarded, because it may quote a peer or a spec."""
-    return reason[:REASON_CHARS_MAX]
+    """Redacts and truncates a reason for peers, since it may quote a peer, a spec or a path."""
+    return redacted(reason)[:REASON_CHARS_MAX]

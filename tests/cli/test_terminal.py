@@ -10,6 +10,8 @@ import threading
 
 import pytest
 
+from p2pnet.cli.log import print_error
+from p2pnet.cli.output import Styled, print_generated, print_result
 from p2pnet.cli.terminal import stop_requested, stop_signals
 
 PRINT_PROGRAM = """
@@ -65,3 +67,16 @@ def test_only_a_second_interrupt_exits_immediately(monkeypatch: pytest.MonkeyPat
     assert ended == []
     stop_requested(stop, signal.SIGTERM, as_json=True)
     assert ended == [128 + signal.SIGTERM]
+
+
+def test_a_peers_text_adds_no_lines_or_escape_sequences(
+    capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(sys.stdout, "isatty", lambda: True)
+    text = "a\nb\x1b[2J\r"
+    print_result(None, False, [text, Styled(text, bold=True)])
+    print_generated(text)
+    print_error(text)
+    out, err = capsys.readouterr()
+    assert out == "a b [2J \n\x1b[1ma b [2J \x1b[0m\na\nb[2J"
+    assert err == "p2pnet: a\n  b [2J\n"

@@ -25,3 +25,9 @@ def test_every_code_is_classified() -> None:
 )
 def test_meaning_of_each_code(code: int, expected: Meaning) -> None:
     assert meaning(code) is expected
+
+
+def test_reasons_for_peers_have_no_paths_or_control_characters() -> None:
+    error = OSError(28, "No space\n", "/home/ann/blob")
+    texts = str(refusals.refused(error)), refusals.refusal(refusals.FAILED, str(error)).detail
+    assert set(texts) == {"[Errno 28] No space : '<path>'"}

@@ -106,7 +106,7 @@ class JoinOutput(NodeListener):
                 logger.info("could not describe the community: %s", error)
                 return
             if not self._is_closed:
-                print_result({"event": "community", **row}, self._as_json, "\n".join(lines))
+                print_result({"event": "community", **row}, self._as_json, lines)
 
         threading.Thread(target=introduce, name="p2pnet-introduction", daemon=True).start()
 

@@ -7,6 +7,7 @@ import json
 from itertools import islice, pairwise
 
 from p2pnet.base import clock
+from p2pnet.base.redaction import redacted
 from p2pnet.client.inspection.timeline import (
     CLOCK_READ,
     NodeEvent,
@@ -148,7 +149,17 @@ class TraceRole(Role):
             size += len(kept.line)
             if reply.json and size > PAGE_BYTES_MAX:
                 break
-            reply.json.append(kept.line)
+            reply.json.append(_for_peers(kept.line))
         reply.more = len(reply.json) < len(found)
         reply.json.append(self._bus.marker(CLOCK_READ))
         return reply
+
+
+def _for_peers(line: str) -> str:
+    """An event without the local paths that its reason may quote."""
+    if "/" not in line:
+        return line
+    fields = json.loads(line).items()
+    return json.dumps(
+        {k: redacted(value) if isinstance(value, str) else value for k, value in fields}
+    )

@@ -116,7 +116,8 @@ def _community_demo(
 
 
 def _text(result: dict[str, Any], phases: list[tuple[str, float]]) -> Iterator[str]:
-    yield "\nVNodes and their hosts, from the DHT:"
+    yield ""
+    yield "VNodes and their hosts, from the DHT:"
     for row in result["vnodes"]:
         yield f"  {row['vnode']:6} {row['peer_id']}  claim {row['epoch']}"
     if result["relocations"]:

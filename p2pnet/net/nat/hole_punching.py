@@ -28,6 +28,7 @@ import trio
 
 from p2pnet.base.core import add_count
 from p2pnet.base.keys import parse_message, short
+from p2pnet.base.redaction import redacted
 from p2pnet.errors import MalformedError, UnreachableError
 from p2pnet.net.multiaddr import Endpoint, of_socket, parse
 from p2pnet.net.nat import tunnel
@@ -240,7 +241,7 @@ class HolePuncher:
             try:
                 reply.outside = await self.nursery.start(self._serve, peer_id, request)
             except UnreachableError as error:
-                reply.refusal = str(error)
+                reply.refusal = redacted(str(error))
         return reply.SerializeToString()
 
     async def _resolve_callback(self, addr: str) -> Endpoint:

@@ -42,6 +42,7 @@ from p2pnet.errors import (
     UsageError,
     VersionError,
 )
+from p2pnet.net.rpc.free_text import sanitized
 from p2pnet.v1 import Asks
 
 if TYPE_CHECKING:
@@ -117,7 +118,7 @@ class Stream(Generic[M]):
 
     async def write(self, message: Message) -> None:
         """Sends one message, waiting for flow control if necessary."""
-        await self.write_raw(message.SerializeToString())
+        await self.write_raw(sanitized(message).SerializeToString())
 
     async def write_raw(self, message: bytes) -> None:
         """Like `write`, for an already serialised message."""
@@ -143,7 +144,7 @@ class Stream(Generic[M]):
         except TimeoutError:
             self._channel.lost = True
             raise UnreachableError(f"{self._channel.who} sent nothing in time") from None
-        return parse_message(self._reply_type, reply)
+        return sanitized(parse_message(self._reply_type, reply))
 
     async def read_raw(self) -> bytes | None:
         """Like `read`, but returns the serialised message and has no timeout."""
@@ -271,13 +272,13 @@ class Channel:
         """
         unary: grpc.aio.UnaryUnaryMultiCallable[bytes, bytes]
         unary = self.channel.unary_unary(_path(method))
-        data = request.SerializeToString()
+        data = sanitized(request).SerializeToString()
         stamped = self._stamped(metadata)
         call = self._started(lambda: unary(data, timeout=timeout_s, metadata=stamped))
         reply = await self.guard(call)
         if self.causality is not None:
             self.advance_clock(await self.guard(call.trailing_metadata()))
-        return parse_message(reply_type, reply)
+        return sanitized(parse_message(reply_type, reply))
 
     async def open(
         self,

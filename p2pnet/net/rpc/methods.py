@@ -19,6 +19,7 @@ from google.protobuf.message import Message
 from p2pnet.base import clock
 from p2pnet.base.clock import Causality
 from p2pnet.base.keys import parse_message
+from p2pnet.base.redaction import redacted
 from p2pnet.errors import (
     CancelledByUs,
     ForgedError,
@@ -34,6 +35,7 @@ from p2pnet.errors import (
 from p2pnet.net.rpc.channel import (
     DETAIL_CHARS_MAX,
 )
+from p2pnet.net.rpc.free_text import sanitized
 from p2pnet.v1 import common_pb2
 
 RequestT = TypeVar("RequestT", bound=Message)
@@ -164,7 +166,7 @@ def refusal_for(error: Exception) -> common_pb2.Refusal:
         code, term, host = error.code or code, error.epoch, error.host
     return common_pb2.Refusal(
         code=common_pb2.RefusalCode.Name(code),
-        detail=refusal_of(error)[1],
+        detail=redacted(refusal_of(error)[1]),
         epoch=term,
         host=host,
     )
@@ -191,16 +193,16 @@ async def _each(
     message_type: type[RequestT], requests: RawRequests
 ) -> AsyncGenerator[RequestT, None]:
     async for request in requests:
-        yield parse_message(message_type, request)
+        yield sanitized(parse_message(message_type, request))
 
 
 async def _only(message_type: type[RequestT], requests: RawRequests) -> RequestT:
     async for request in requests:
-        return parse_message(message_type, request)
+        return sanitized(parse_message(message_type, request))
     raise MalformedError("a call without a request")
 
 
 def _dump(reply: Message, reply_type: type[Message]) -> bytes:
     if not isinstance(reply, reply_type):
         raise TypeError(f"a handler returned {type(reply).__name__}, not {reply_type.__name__}")
-    return reply.SerializeToString()
+    return sanitized(reply).SerializeToString()

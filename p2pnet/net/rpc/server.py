@@ -22,6 +22,7 @@ import grpc.aio
 from p2pnet.base import clock
 from p2pnet.base.clock import Causality
 from p2pnet.base.core import add_count
+from p2pnet.base.redaction import redacted
 from p2pnet.errors import (
     RefusedError,
     ResourceError,
@@ -295,7 +296,8 @@ class _Dispatcher(grpc.GenericRpcHandler):
             code, detail = refusal_of(error)
             if code is grpc.StatusCode.INTERNAL:
                 logger.exception("a handler failed, called by %s", peer_id or "this user")
-        await context.abort(code, detail, self._stamp())
+        is_for_user = self.sessions is None  # on the control socket
+        await context.abort(code, detail if is_for_user else redacted(detail), self._stamp())
 
     def _stamp(self) -> tuple[tuple[str, str], ...]:
         """An answer's timestamp, which must follow everything that the handler did."""

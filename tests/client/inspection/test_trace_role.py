@@ -109,6 +109,12 @@ async def test_all_members_events_are_merged() -> None:
     assert all(abs(ahead) < 1000 for ahead in timeline.ahead_ms.values())
 
 
+async def test_peers_get_events_without_local_paths() -> None:
+    world = World("ab")
+    world.emit("b", "cut_dropped", reason="cannot write /home/ann/blob: full")
+    assert "cannot write <path>: full" in "".join((await world.gather()).json)
+
+
 async def test_many_events_arrive_in_pages(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(trace_role, "PAGE_BYTES_MAX", 5000)
     world = World("ab")

@@ -9,6 +9,7 @@ import socket
 import stat
 from collections.abc import AsyncGenerator, AsyncIterator, Sequence
 from contextlib import asynccontextmanager, suppress
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -39,6 +40,7 @@ from p2pnet.net.rpc.methods import Caller, Method, method_for, served
 from p2pnet.net.rpc.server import RpcServer
 from p2pnet.v1 import common_pb2 as pb
 from p2pnet.v1 import session_pb2, vnode_pb2
+from p2pnet.v1.orchestrator_pb2 import StatusReply
 
 pytestmark = pytest.mark.runs_on("asyncio")
 
@@ -149,6 +151,30 @@ async def test_the_handler_sees_the_callers_proven_peer_id() -> None:
     async with a_bench() as bench:
         reply = await bench.whoami("hello")
         assert (reply.host, reply.detail) == (ALICE.peer_id, "hello")
+
+
+async def test_texts_cross_without_paths_and_control_characters() -> None:
+    private, public = "no /home/ann/x:\n\x1b[2J", "no <path>:  [2J"
+    request, seen = pb.Refusal(detail=private), []
+
+    async def status(request: pb.Refusal, caller: Caller) -> StatusReply:
+        seen.append(request.detail)
+        return StatusReply(detail=private, volunteers={"peers": [{"why": private}]})
+
+    async def old_status(requests: Any, caller: Caller, write: Any) -> bytes:
+        return StatusReply(detail=private).SerializeToString()
+
+    async with a_bench() as bench:
+        ask = partial(bench.dialer.call, bench.contact, "Test/WhoAmI", request, timeout_s=LONG_S)
+        bench.server.add("Test", {"WhoAmI": method_for(status)})
+        sent = await ask(vnode_pb2.ReclaimReply)  # keeps the reply's fields unparsed
+        assert sent.SerializeToString().count(public.encode()) == 2
+        assert (seen, request.detail) == ([public], private)
+        bench.server.add("Test", {"WhoAmI": Method(old_status, True, LONG_S)})
+        assert (await ask(StatusReply)).detail == public
+        bench.server.add("Test", {"WhoAmI": raising(ResourceError(private))})
+        with pytest.raises(RefusedError, match="refused: no <path>:"):
+            await ask(StatusReply)
 
 
 async def test_the_handler_sees_the_callers_ip_group() -> None:

@@ -9,7 +9,7 @@ from typing import Any
 
 import click
 
-from p2pnet.base.text import counted
+from p2pnet.base.text import counted, printable
 from p2pnet.cli.options import CommandGroup, CommonOptions, Integer, client_options, query
 
 TRUSTED_ENOUGH = 3  # the fewest that keep a majority when one fails
@@ -125,7 +125,7 @@ def introduce(data_dir: Path) -> tuple[dict[str, Any], list[str]]:
 def _warn_beside_json(common: CommonOptions, *lines: str) -> None:
     if common.as_json:
         for line in lines:
-            click.echo(line, err=True)
+            click.echo(printable(line), err=True)
 
 
 def _risks(trusted: int) -> Iterator[str]:

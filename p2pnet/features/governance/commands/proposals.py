@@ -11,6 +11,7 @@ from typing import Any
 
 import click
 
+from p2pnet.base.text import printable
 from p2pnet.base.units import parse_duration, parse_size
 from p2pnet.cli.fingerprints import confirmed, fingerprint_option
 from p2pnet.cli.networks import AccessLists, access_options
@@ -152,7 +153,7 @@ def sign(
         rows = [row for row in client.proposals(charter_id) if row["decision"].startswith(proposal)]
         if len(rows) == 1:
             proposal = rows[0]["decision"]  # what is shown is what gets signed
-            click.echo("\n".join(proposal_text(rows[0])), err=True)
+            click.echo("\n".join(map(printable, proposal_text(rows[0]))), err=True)
 
     with common.connect() as client:
         row = confirmed(act, fingerprints, as_json=common.as_json, before_asking=show)

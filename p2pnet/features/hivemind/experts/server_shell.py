@@ -23,6 +23,7 @@ from hivemind.utils import MSGPackSerializer
 from hivemind.utils.streaming import split_for_streaming
 from hivemind.utils.tensor_descr import BatchTensorDescriptor
 
+from p2pnet.base.redaction import redacted
 from p2pnet.base.units import format_size
 from p2pnet.features.hivemind.experts.calls_shell import pack, unpack
 from p2pnet.features.hivemind.experts.incoming_calls import (
@@ -101,7 +102,7 @@ async def _write(
 
 async def _refuse(writer: asyncio.StreamWriter, error: CallError) -> None:
     async with asyncio.timeout(DRAIN_S):
-        await P2P.send_protobuf(RPCError(message=str(error)), writer)
+        await P2P.send_protobuf(RPCError(message=redacted(str(error))), writer)
 
 
 async def _discard(reader: asyncio.StreamReader) -> None:

@@ -8,6 +8,7 @@ from typing import Any
 
 from pydantic import ValidationError
 
+from p2pnet.base.redaction import redacted
 from p2pnet.client.session import LocalNodeError
 from p2pnet.errors import NotFoundError, P2PNetError, TooLongError, UsageError
 
@@ -61,7 +62,7 @@ def failure_of(error: Exception) -> Failure:
         case RecursionError():
             return Failure(400, "the request is nested too deeply: simplify its schemas")
         case P2PNetError():
-            return Failure(503, str(error))
+            return Failure(503, redacted(str(error)))
     logger.error("a request to the HTTP API failed: %r", error, exc_info=error)
     return Failure(500, "p2pnet has a bug: please report it with the server's log")
 

@@ -14,7 +14,7 @@ from p2pnet.cli.options import (
     release_option,
     traced,
 )
-from p2pnet.cli.output import print_json
+from p2pnet.cli.output import print_generated, print_json
 
 
 @click.command()
@@ -64,7 +64,7 @@ def generate(
                 prompt, tokens=tokens, temperature=temperature, top_k=top_k, seed=seed
             ):
                 if not common.as_json:
-                    click.echo(piece if pieces else prompt + piece, nl=False)
+                    print_generated(piece if pieces else prompt + piece)
                 pieces.append(piece)
         finally:
             if pieces and not common.as_json:

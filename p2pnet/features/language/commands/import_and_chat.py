@@ -24,7 +24,7 @@ from p2pnet.cli.options import (
     option,
     release_option,
 )
-from p2pnet.cli.output import ProgressBar, print_json
+from p2pnet.cli.output import ProgressBar, print_generated, print_json
 from p2pnet.errors import NotFoundError, RemoteError, ResourceError, TooLongError, UsageError
 
 if TYPE_CHECKING:
@@ -267,7 +267,7 @@ def chat(
             click.echo(f"Chatting with {name}. Ctrl-D ends the conversation.", err=True)
             for previous in history[-2:] if resume else ():
                 mark = "> " if previous["role"] == "user" else ""
-                click.echo(f"{mark}{previous['content']}")
+                print_generated(f"{mark}{previous['content']}\n")
         while True:
             try:
                 text = message if message is not None else _read_line(terminal)
@@ -376,7 +376,7 @@ def _stream_reply(reply: Iterable[str], *, shown: bool) -> str:
         for piece in reply:
             pieces.append(piece)
             if shown:
-                click.echo(piece, nl=False)
+                print_generated(piece)
     except KeyboardInterrupt:
         if not pieces:
             raise
