@@ -21,6 +21,7 @@ from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey,
 from google.protobuf.message import DecodeError, Message
 
 from p2pnet.base.checked_messages import CheckedMessages
+from p2pnet.base.text import unwrapped
 from p2pnet.errors import ForgedError, MalformedError, NewerError
 from p2pnet.v1 import common_pb2 as pb
 
@@ -117,6 +118,11 @@ def peer_id_from_bytes(multihash: bytes) -> str:
     if not 0 < len(multihash) <= 64:
         raise MalformedError("a peer id has between 1 and 64 bytes")
     return base58.b58encode(multihash).decode()
+
+
+def pasted_peer_id(text: str) -> str:
+    """A peer id without what was copied along with it. Other text, such as a name, stays."""
+    return bare if is_peer_id(bare := unwrapped(text)) else text
 
 
 def is_peer_id(text: str) -> bool:

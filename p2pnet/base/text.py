@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import codecs
+import unicodedata
 from datetime import datetime
 
 from p2pnet.errors import MalformedError
@@ -16,6 +17,7 @@ _MARKS = {
     codecs.BOM_UTF16_LE: "utf-16",
     codecs.BOM_UTF16_BE: "utf-16",
 }
+_AROUND_PASTED = "\"'`<>()[].,;!?*“”„‘’‚«»‹›。"
 
 
 def counted(number: int, one: str) -> str:
@@ -62,6 +64,16 @@ def not_utf8(line: int) -> MalformedError:
 def printable(text: str) -> str:
     """Replaces control characters and line breaks, so that untrusted text is safe to print."""
     return text if text.isprintable() else "".join(c if c.isprintable() else " " for c in text)
+
+
+def unwrapped(pasted: str) -> str:
+    """A link, address or id without what mail and chat programs add to it.
+
+    That is quotes and punctuation around it, a final slash, and spaces, line breaks, a reply's ">"
+    and invisible characters anywhere.
+    """
+    kept = (c for c in pasted if not (c.isspace() or c == ">" or unicodedata.category(c) == "Cf"))
+    return "".join(kept).lstrip(_AROUND_PASTED).rstrip(f"{_AROUND_PASTED}/")
 
 
 def cell(text: str) -> str:

@@ -14,6 +14,7 @@ from collections.abc import Collection, Iterable, Iterator, Sequence
 from dataclasses import dataclass
 
 from p2pnet.base.keys import is_peer_id, sha256
+from p2pnet.base.text import unwrapped
 from p2pnet.errors import MalformedError
 from p2pnet.net.multiaddr import can_dial, encode, is_loopback, is_private, named, parse
 from p2pnet.v1.gossip_pb2 import Advert
@@ -32,7 +33,7 @@ _LINK = re.compile(
     r"/needs-(?P<version>[0-9.]{1,12})-or-newer)/(?P<checksum>[0-9a-f]{6})"
 )
 _HINT = re.compile(r"/dnsaddr/[^/]+|/[^/]+/[^/]+/tcp/[^/]+/p2p/[^/]+")
-_PUNCTUATION = " \t\r\n\u00a0\"'`<>().,;"  # which is often copied along with a link
+_DASHES = re.compile("[\u2010-\u2015\u2212]")  # which word processors put for hyphens
 
 
 @dataclass(frozen=True, slots=True)
@@ -68,7 +69,7 @@ class Link:
 
 def is_link(text: str) -> bool:
     """Whether the text is meant as a link, though it may be damaged."""
-    return text.lstrip(_PUNCTUATION).lower().startswith(SCHEME)
+    return unwrapped(text[:_CHARS_MAX]).lower().startswith(SCHEME)
 
 
 def parse_link(text: str) -> Link:
@@ -78,7 +79,8 @@ def parse_link(text: str) -> Link:
             f"a community's link begins with {SCHEME}//, and `p2pnet invite` on a member prints "
             "one; the address of a peer belongs after --bootstrap"
         )
-    found = _LINK.fullmatch(text.strip(_PUNCTUATION)) if len(text) <= _CHARS_MAX else None
+    rest = _DASHES.sub("-", unwrapped(text[:_CHARS_MAX]))[len(SCHEME) :]
+    found = _LINK.fullmatch(SCHEME + rest.partition("](")[0])  # Markdown: [LINK](LINK)
     if found is None or _checksum(found["body"]) != found["checksum"]:
         raise MalformedError("this link is truncated or mistyped: copy all of it once more")
     if found["version"] != _VERSION:

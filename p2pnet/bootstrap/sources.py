@@ -13,7 +13,7 @@ from pathlib import Path
 from typing import Literal
 
 from p2pnet.base.keys import peer_id_bytes
-from p2pnet.base.text import decode_text
+from p2pnet.base.text import decode_text, unwrapped
 from p2pnet.bootstrap import introduction, remote
 from p2pnet.bootstrap.link import DNSADDR, Link, is_link, parse_link
 from p2pnet.errors import MalformedError, UnreachableError, UsageError
@@ -33,7 +33,8 @@ _STRIPPED = " \t\r\n\u00a0\"',[]"  # whitespace, and the punctuation of JSON and
 _COMMENT = re.compile(r"(^|\s)#.*")  # does not match in "hivemind:ADDR#NAME"
 _COMMAND = re.compile(r"(?:^|[\s/`])p2pnet\s+join(?=\s|$)([^`\n]*)")
 _REMOTE = (*remote.URLS, DNSADDR)
-_NO_FILE = ("/ip4/", "/ip6/", "/dns/", "/dns4/", "/dns6/", HIVEMIND, *_REMOTE)
+_MULTIADDRS = ("/ip4/", "/ip6/", "/dns/", "/dns4/", "/dns6/")
+_NO_FILE = (*_MULTIADDRS, HIVEMIND, *_REMOTE)
 
 
 @dataclass(frozen=True, slots=True)
@@ -110,7 +111,7 @@ def split_command(source: str) -> tuple[list[str], tuple[str, ...]]:
     """
     commands = _COMMAND.findall(source.replace("\\\n", " "))
     if not commands:
-        return [source], ()
+        return [_as_meant(source)], ()
     sources: list[str] = []
     flags: list[str] = []
     for command in commands:
@@ -128,7 +129,13 @@ def split_command(source: str) -> tuple[list[str], tuple[str, ...]]:
                 flags.append(flag)
     if not sources or not all(sources):
         raise MalformedError("this command has no --bootstrap with a value: copy it once more")
-    return sources, tuple(flags)
+    return list(map(_as_meant, sources)), tuple(flags)
+
+
+def _as_meant(source: str) -> str:
+    """Cleans up a pasted multiaddr. A path or URL may end in any character, and stays as it is."""
+    addr = unwrapped(source)
+    return addr if addr.startswith(_MULTIADDRS) else source
 
 
 def durable(sources: Sequence[str], found: Bootstrap) -> list[str]:

@@ -9,7 +9,7 @@ from typing import Any
 import click
 
 from p2pnet.base.units import format_size
-from p2pnet.cli.options import CommandGroup, CommonOptions, client_options
+from p2pnet.cli.options import PEER, CommandGroup, CommonOptions, client_options
 
 
 @click.group(cls=CommandGroup)
@@ -22,7 +22,7 @@ def dht() -> None:
 
 
 @dht.command("find-peer")
-@click.argument("peer_id")
+@click.argument("peer_id", type=PEER)
 @client_options
 def find_peer(peer_id: str, common: CommonOptions) -> None:
     """Show the addresses of a peer.

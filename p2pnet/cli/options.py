@@ -49,6 +49,13 @@ class Parsed(click.ParamType[Any]):
             self.fail(str(error), param, context)
 
 
+def _peer(text: str) -> str:
+    from p2pnet.base.keys import pasted_peer_id
+
+    return pasted_peer_id(text)
+
+
+PEER = Parsed("peer", _peer)
 _SHOW_ALL = "p2pnet.help_all"
 
 

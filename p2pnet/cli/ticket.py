@@ -13,6 +13,7 @@ from p2pnet.base.datadir import read_whole
 from p2pnet.base.text import decode_text
 from p2pnet.base.units import parse_duration
 from p2pnet.cli.options import (
+    PEER,
     AnyPath,
     CommandGroup,
     CommonOptions,
@@ -37,7 +38,7 @@ def ticket() -> None:
 
 @ticket.command()
 @click.argument("name")
-@click.argument("peer_id", metavar="PEER")
+@click.argument("peer_id", type=PEER, metavar="PEER")
 @click.option(
     "--may", "uses", multiple=True, required=True, metavar="train|infer|export",
     help="What it may do; repeatable.",
@@ -63,7 +64,7 @@ def issue(
 
 @ticket.command()
 @click.argument("name")
-@click.argument("peer_id", metavar="PEER")
+@click.argument("peer_id", type=PEER, metavar="PEER")
 @client_options
 def revoke(name: str, peer_id: str, common: CommonOptions) -> None:
     """Revoke all of a peer's tickets for a network.

@@ -12,6 +12,7 @@ from dataclasses import dataclass
 
 from p2pnet.base import keys
 from p2pnet.base.keys import KeyPair, short
+from p2pnet.base.text import unwrapped
 from p2pnet.errors import NotFoundError, RemoteError, UsageError
 from p2pnet.v1 import common_pb2
 
@@ -77,7 +78,7 @@ def resolve(text: str, known: Iterable[NamedKey], what: str) -> NamedKey:
         NotFoundError: none does.
         UsageError: several do; the message lists them.
     """
-    part = text.lstrip("….")
+    part = unwrapped(text).lstrip("…")
 
     def matches(key: NamedKey) -> bool:
         is_part = any(each.startswith(part) or each.endswith(part) for each in key.ids)

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from p2pnet.base.keys import KeyPair
+from p2pnet.base.keys import KeyPair, pasted_peer_id
 from p2pnet.bootstrap import link as links
 from p2pnet.bootstrap.link import Link, choose_addrs, dnsaddr_of, parse_link
 from p2pnet.bootstrap.sources import read_all
@@ -26,6 +26,33 @@ def test_the_format_is_fixed_and_needs_no_quotes() -> None:
     assert str(link) == text == shlex.quote(text)
     assert parse_link(text) == parse_link(f" <{text}>.\n") == link
     assert parse_link(str(Link(ID))) == Link(ID)
+
+
+@pytest.mark.parametrize(
+    "form",
+    [
+        "{}{}\u200b",
+        "\ufeff{}\u00ad{}",
+        "{}\r\n{}",
+        "> {}\n> {}",
+        "“{}{}”!",
+        "«{}{}»",
+        "{}{}/",
+        "*{}{}*",
+    ],
+)
+def test_links_addresses_and_ids_are_read_as_people_paste_them(form: str) -> None:
+    link, addr, peer_id = (form.format(text[:30], text[30:]) for text in (str(LINK), ADDRS[0], A))
+    assert parse_link(link) == read_all([link]).link() == LINK
+    assert read_all([addr]).addrs == ADDRS[:1]
+    assert pasted_peer_id(peer_id) == A
+    assert pasted_peer_id(form) == form
+
+
+def test_a_link_survives_autocorrection_and_markdown() -> None:
+    text = str(LINK)
+    for pasted in ("P" + text[1:], text.replace("-", "\u2011"), f"[{text}]({text})"):
+        assert parse_link(pasted) == LINK
 
 
 def test_every_truncation_and_typo_is_noticed() -> None:

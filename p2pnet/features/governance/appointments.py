@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, replace
 
-from p2pnet.base.keys import is_peer_id, peer_id_of, public_key_of
+from p2pnet.base.keys import is_peer_id, pasted_peer_id, peer_id_of, public_key_of
 from p2pnet.errors import NotFoundError, UsageError
 from p2pnet.gossip.statements import name_in
 from p2pnet.log.replication.quorum import majority
@@ -149,4 +149,4 @@ class Directory:
 
 def as_id(text: str) -> str:
     """Converts a key in hexadecimal to a peer id; leaves any other text as it is."""
-    return peer_id_of(parse_public_key(text)) if len(text) == 64 else text
+    return peer_id_of(parse_public_key(text)) if len(text) == 64 else pasted_peer_id(text)

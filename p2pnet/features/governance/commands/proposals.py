@@ -16,6 +16,7 @@ from p2pnet.base.units import parse_duration, parse_size
 from p2pnet.cli.fingerprints import confirmed, fingerprint_option
 from p2pnet.cli.networks import AccessLists, access_options
 from p2pnet.cli.options import (
+    PEER,
     AnyPath,
     CommonOptions,
     Integer,
@@ -42,7 +43,7 @@ def _parse_step(text: str) -> int | str:
               help="The network for --release and --train-on. Default: as last time.")  # fmt: skip
 @click.option("--as", "name", default="", metavar="NAME",
               help="With --release: its name. Default: NETWORK-STEP.")  # fmt: skip
-@click.option("--allow", multiple=True, metavar="PEER",
+@click.option("--allow", multiple=True, type=PEER, metavar="PEER",
               help="With --release: only this peer may orchestrate it; repeatable. Default: as for "
               "NETWORK.")  # fmt: skip
 @click.option("--add-trusted", multiple=True, metavar="NODE",

@@ -16,6 +16,7 @@ import click
 from p2pnet.base.datadir import read_whole, write_whole
 from p2pnet.base.text import decode_text
 from p2pnet.cli.options import (
+    PEER,
     AnyPath,
     CommonOptions,
     FiniteFloat,
@@ -96,7 +97,14 @@ _HISTORY_BYTES_MAX = 64 << 20
     help='With --json, first print lines such as {"event": "stored", "bytes": 1, "total": 4, '
     '"share": 0.25, "seconds_left": 3.0}; for a download, "downloaded".',
 )  # fmt: skip
-@option("--orchestrator", default="", metavar="PEER", advanced=True, help="The first orchestrator.")
+@option(
+    "--orchestrator",
+    default="",
+    type=PEER,
+    metavar="PEER",
+    advanced=True,
+    help="The first orchestrator.",
+)
 @client_options
 def import_model(
     path: Path,

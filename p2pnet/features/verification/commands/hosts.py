@@ -7,7 +7,7 @@ from typing import Any
 
 import click
 
-from p2pnet.cli.options import CommandGroup, CommonOptions, client_options
+from p2pnet.cli.options import PEER, CommandGroup, CommonOptions, client_options
 
 
 @click.group(cls=CommandGroup)
@@ -43,7 +43,7 @@ def _penalty(row: dict[str, Any]) -> str:
 
 @quarantine.command()
 @click.argument("name")
-@click.argument("peer_id")
+@click.argument("peer_id", type=PEER)
 @client_options
 def show(name: str, peer_id: str, common: CommonOptions) -> None:
     """Show a host's wrong results, and which hosts contradict them.
@@ -62,7 +62,7 @@ def show(name: str, peer_id: str, common: CommonOptions) -> None:
 
 @quarantine.command()
 @click.argument("name")
-@click.argument("peer_id")
+@click.argument("peer_id", type=PEER)
 @client_options
 def lift(name: str, peer_id: str, common: CommonOptions) -> None:
     """End a host's quarantine; only the network's owner can do this.

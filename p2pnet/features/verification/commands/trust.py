@@ -12,6 +12,7 @@ import click
 
 from p2pnet.cli.fingerprints import confirmed, fingerprint_option
 from p2pnet.cli.options import (
+    PEER,
     AnyPath,
     CommandGroup,
     CommonOptions,
@@ -58,7 +59,7 @@ def keygen(file: Path | None, data_dir: Path, as_json: bool) -> None:
 
 
 @trust.command()
-@click.argument("peer_id", metavar="PEER")
+@click.argument("peer_id", type=PEER, metavar="PEER")
 @click.option("--days", type=Integer(1, 3650), default=365, show_default=True, help="Validity.")
 @fingerprint_option
 @key_option
@@ -110,7 +111,7 @@ def issue(
 
 
 @trust.command()
-@click.argument("peer_id", metavar="PEER")
+@click.argument("peer_id", type=PEER, metavar="PEER")
 @key_option
 @client_options
 def revoke(peer_id: str, file: Path | None, common: CommonOptions) -> None:
