@@ -100,7 +100,7 @@ def attach(name: str, log: Path | None, common: CommonOptions) -> None:
 def stop(name: str, common: CommonOptions) -> None:
     """Stop a training job, and keep the steps trained so far.
 
-    Only the user who started it and the network's owner may. JSON: {"network"}.
+    The user who started it, the network's owner and any governor may. JSON: {"network"}.
     """
     with common.connect() as client:
         client.network(name).stop_job()

@@ -190,6 +190,17 @@ class History:
         """The entries from a slot on. If it was compacted, they start with the checkpoint."""
         return self.entries[max(0, len(self.entries) + slot - self.next_slot) :]
 
+    def contains(self, statement: common_pb2.Signed) -> bool:
+        """Whether a user's statement is in a valid entry that compaction has not dropped."""
+        wanted = statement.SerializeToString(deterministic=True)
+        found = (parse_entry(each) for each in self._valid_entries() if wanted in each.payload)
+        return bool(wanted) and any(statement in (e.job.terms, e.access.terms) for e in found)
+
+    def _valid_entries(self) -> list[common_pb2.Signed]:
+        """The entries that the last checkpoint embeds, then the valid ones from it on."""
+        since = enumerate(self.entries, self.next_slot - len(self.entries))
+        return [signed for slot, signed in (*self._kept.items(), *since) if slot not in self._void]
+
     def add(self, signed: common_pb2.Signed) -> str:
         """Adds the decided entry of the next slot; returns why it is void, or "".
 
@@ -310,11 +321,9 @@ class History:
         return self._made[1]
 
     def _checkpoint(self, *, omit_cycles: bool) -> log_pb2.Checkpoint | None:
-        first = self.next_slot - len(self.entries)
         valid = [
             (signed, log_pb2.LogEntry.FromString(signed.payload))
-            for slot, signed in (*self._kept.items(), *enumerate(self.entries, first))
-            if slot not in self._void
+            for signed in self._valid_entries()
         ]
         entries = [entry for _, entry in valid]
         kept = compaction.still_needed(

@@ -263,6 +263,14 @@ def sign_job(
     return key.sign(keys.JOB, terms.SerializeToString(deterministic=True))
 
 
+def sign_end(
+    key: KeyPair, network_id: str, now_ms: int, start: common_pb2.Signed, end: log_pb2.JobEnd
+) -> common_pb2.Signed:
+    """Signs the end of the job that `start` began, even if the signer's clock is behind."""
+    begun_ms = log_pb2.JobTerms.FromString(start.payload).issued_at_ms
+    return sign_job(key, network_id, max(now_ms, begun_ms), end=end)
+
+
 def job_entry(signed: common_pb2.Signed) -> log_pb2.Job:
     """Wraps a statement for the log, and marks it if it has fields that older nodes lack."""
     terms = log_pb2.JobTerms.FromString(signed.payload)
@@ -308,7 +316,7 @@ def void_job(
     if terms.issued_at_ms < log_pb2.JobTerms.FromString(last.signed.payload).issued_at_ms:
         return "the request to stop is for an earlier job"
     if author not in (last.signer, *others):
-        return "only a job's submitter, the network's owner or its orchestrator can end it"
+        return "only a job's submitter, the network's owner or a governor can end it"
     if terms.end.state == DONE and here < last.last_step < STEPS_MAX:
         return f"a job is done with step {last.last_step}, but the network is at {here}"
     return ""

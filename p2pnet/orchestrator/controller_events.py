@@ -210,12 +210,14 @@ class StatementRequested(Request):
     """Append a user's signed statement to the log.
 
     `what` is "access" for the owner's new access terms, or "job" for the start or end of a job.
-    `may_train` means that the signer has proved its permission to train the network.
+    `may_train` means that the signer has proved its permission to train the network, and
+    `by_governor` that it is one of the network's governors.
     """
 
     what: str
     signed: common_pb2.Signed
     may_train: bool = False
+    by_governor: bool = False
 
 
 Event = (

@@ -107,15 +107,28 @@ class NetworkCalls:
 
     async def _job(self, request: pb.JobRequest, caller: Caller) -> pb.JobReply:
         network = self._find(_network_id_in(log_pb2.JobTerms, request.terms))
-        signer = request.terms.public_key
-        may = False
-        if len(signer) == 32 and peer_id_of(signer) in caller.peer_ids:
-            with suppress(RefusedError):  # the controller then checks the signer itself
-                network.state.permissions.authorize(caller, TRAIN)
-                may = True
-        statement = partial(m.StatementRequested, what="job", signed=request.terms, may_train=may)
+        key = request.terms.public_key
+        # The log is public, and a start or a score would be valid again later.
+        if len(key) != 32 or (signer := peer_id_of(key)) not in caller.peer_ids:
+            raise RefusedError("only its signer may send a job statement", code=NO_ACCESS)
+        may_train = False
+        with suppress(RefusedError):  # the controller then checks the signer itself
+            network.state.permissions.authorize(caller, TRAIN)
+            may_train = True
+        statement = partial(
+            m.StatementRequested,
+            what="job",
+            signed=request.terms,
+            may_train=may_train,
+            by_governor=signer in self._governors(network.state),
+        )
         await network.ask(statement, CANCEL_TIMEOUT_S)
         return pb.JobReply()
+
+    def _governors(self, state: ControllerState) -> tuple[str, ...]:
+        """A network's governors. A community's charter may be newer than its copy in the log."""
+        community = self._swarm.community()
+        return state.access.governors if community is None else community.governors
 
     # Training
 

@@ -9,7 +9,7 @@ from typing import TypeVar
 
 from p2pnet.errors import RefusedError, RemoteError
 from p2pnet.hops.refusals import BAD_REQUEST, BUSY, NOT_GRANTED, STILL_STORING
-from p2pnet.log.jobs import open_job
+from p2pnet.log.jobs import STOPPED, open_job, sign_job
 from p2pnet.log.new_entries import new_access_entry, new_closing, new_job_entry
 from p2pnet.log.permissions import Signer
 from p2pnet.log.restrictions import check_new_entry
@@ -19,7 +19,7 @@ from p2pnet.orchestrator.log_access import Entry
 from p2pnet.orchestrator.training.feeder_state import why_busy
 from p2pnet.orchestrator.training.strategy import TrainingStrategy
 from p2pnet.records.access import TRAIN
-from p2pnet.v1 import common_pb2
+from p2pnet.v1 import common_pb2, log_pb2
 
 SNAPSHOT_S = 30.0
 
@@ -111,16 +111,35 @@ class PendingRequests:
                 self._answer(closing, NOT_GRANTED, str(error))
         for request in self._all(m.StatementRequested) if network.term else ():
             try:
-                return Entry.STATEMENT, self._statement(request)
+                signed = self._as_logged(request)
+                if not network.history.contains(signed):
+                    return Entry.STATEMENT, self._statement(request, signed)
+                self._answer(request)  # a retry, whose first answer was lost
             except RemoteError as error:
                 self._answer(request, BAD_REQUEST, str(error))
         return None
 
-    def _statement(self, request: m.StatementRequested) -> common_pb2.Signed:
+    def _as_logged(self, request: m.StatementRequested) -> common_pb2.Signed:
+        """A user's statement, or for a governor who stops another's job, one of this node.
+
+        Replicas and readers of all versions accept the orchestrator's, but not the governor's.
+        """
+        network, job = self._network, self._network.history.job
+        if not request.by_governor or job is None:
+            return request.signed
+        signer, terms = open_job(request.signed, network.network_id)
+        if terms.end.state != STOPPED or signer in (job.signer, network.key.peer_id):
+            return request.signed
+        end = log_pb2.JobEnd(state=STOPPED, detail=f"stopped by the governor {signer}")
+        return sign_job(network.key, network.network_id, terms.issued_at_ms, end=end)
+
+    def _statement(
+        self, request: m.StatementRequested, signed: common_pb2.Signed
+    ) -> common_pb2.Signed:
         """Builds the entry for a user's statement; raises RemoteError if it would be void."""
         network = self._network
         new = new_job_entry if request.what == "job" else new_access_entry
-        entry = new(network.history, network.key, request.signed)
+        entry = new(network.history, network.key, signed)
         if request.what == "job":
             self._check_job(request)
         check_new_entry(entry, network.history)

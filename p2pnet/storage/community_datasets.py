@@ -84,6 +84,7 @@ class CommunityDatasets(DatasetService):
         self._copying: dict[str, asyncio.Task[None]] = {}
         self._announced: dict[str, None] = {}
         self._warned: dict[str, None] = {}
+        self._were_trusted: set[tuple[str, str]] = set()  # (community, node), since the start
 
     def services(self) -> dict[str, Mapping[str, Method]]:
         """The gRPC methods."""
@@ -122,6 +123,20 @@ class CommunityDatasets(DatasetService):
         elif why := contributions.why_over_total(pending, status, self._blobs.bytes_max):
             raise RefusedError(why, code=NO_MEMORY)
         self._statuses[name] = status
+
+    def _may_bring(self, community: Community, dataset: OpenDataset, caller: Caller) -> bool:
+        """Whether a caller may have a dataset stored that no trusted node holds.
+
+        A governor's signature is not enough: it may be on a dataset that was deleted long ago, or
+        that belongs to another community.
+        """
+        proven = caller.peer_ids
+        hands_over = any((community.community_id, peer) in self._were_trusted for peer in proven)
+        return (
+            peer_id_of(dataset.about.owner) in proven
+            or dataset.dataset_id in training_mix(community)
+            or (hands_over and is_accepted(community, dataset))
+        )
 
     def _is_pending(self, community: Community, name: str) -> bool:
         status = self._statuses.get(name)
@@ -162,7 +177,7 @@ class CommunityDatasets(DatasetService):
     async def _begin(self, community: Community, dataset: OpenDataset, caller: Caller) -> _Upload:
         """Admits an upload. If space is short, it replaces its owner's interrupted ones."""
         status = contributions.new_status(community, dataset, caller.ip_group, wall_ms())
-        if not (is_accepted(community, dataset) or status.owner in caller.peer_ids):
+        if not self._may_bring(community, dataset, caller):
             raise RefusedError("only its owner can upload a dataset", code=NOT_GRANTED)
         if dataset.dataset_id in self._copying:
             raise RefusedError("this peer is fetching the dataset", code=BUSY)
@@ -246,7 +261,7 @@ class CommunityDatasets(DatasetService):
             # A governor recovers it from nodes that are no longer trusted.
             status.by_governor |= not is_accepted(community, dataset)
             holders = request.holders[:TRUSTED_MAX]
-        elif not is_accepted(community, dataset):
+        elif not (is_accepted(community, dataset) and self._may_bring(community, dataset, caller)):
             raise RefusedError("the dataset's shards were not uploaded", code=BAD_REQUEST)
         return await self._fetch(community, dataset, status, holders)
 
@@ -371,6 +386,7 @@ class CommunityDatasets(DatasetService):
             return await super()._maintain()
         if community.charter is None:
             return None
+        self._were_trusted.update((community.community_id, peer) for peer in community.trusted)
         try:
             await self._expire(community)
             if self._swarm.keypair.peer_id not in community.trusted:

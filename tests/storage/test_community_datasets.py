@@ -85,6 +85,7 @@ async def test_a_replaced_trusted_node_hands_its_datasets_over(tmp_path: Path) -
         swarm.found("a")
         listed, own = await register(swarm, "ann", "facts"), await register(swarm, "owner", "x", 1)
         decide(swarm, datasets=(listed.dataset_id,))
+        await asyncio.sleep(SETTLED_S)
         decide(swarm, trust=(swarm["b"].peer_id,), distrust=(swarm["a"].peer_id,))
         await asyncio.sleep(SETTLED_S)
         assert disks_with(swarm, listed) == disks_with(swarm, own) == "b"

@@ -15,6 +15,7 @@ from dataclasses import dataclass
 from functools import partial
 
 from p2pnet.base.backoff import Backoff
+from p2pnet.base.clock import wall_ms
 from p2pnet.base.driver import TaskSet
 from p2pnet.base.keys import KeyPair
 from p2pnet.client.inference.routing import InferenceRouter
@@ -37,7 +38,7 @@ from p2pnet.errors import (
     UsageError,
 )
 from p2pnet.graph.packed import scores_whole_samples
-from p2pnet.log.jobs import DONE, FAILED, STOPPED, OpenJob
+from p2pnet.log.jobs import DONE, FAILED, STOPPED, OpenJob, sign_end
 from p2pnet.records.manifest import open_manifest
 from p2pnet.v1 import log_pb2
 
@@ -116,7 +117,8 @@ async def feed_job(session: Session, key: KeyPair, opened: OpenJob) -> None:
                 continue
             end = _failed(f"every retry fails: {type(error).__name__}: {error}")
         try:
-            await jobs.append(network, end=end)
+            signed = sign_end(key, opened.network_id, wall_ms(), opened.job.signed, end)
+            await jobs.write(session, info, signed)
             return
         except P2PNetError as error:  # if somebody else has ended the job, this task is cancelled
             logger.info("the end of a job is not in the log yet: %s", error)

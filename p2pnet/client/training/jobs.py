@@ -25,7 +25,7 @@ from p2pnet.graph.compiled import CompiledGraph
 from p2pnet.graph.compiler import from_json
 from p2pnet.graph.draft import USUAL_BATCH
 from p2pnet.graph.lr_schedule import CONSTANT, parse_schedule
-from p2pnet.log.jobs import BY_PROGRAM, KEPT_MAX, STEPS_MAX, STOPPED, begun, sign_job
+from p2pnet.log.jobs import BY_PROGRAM, KEPT_MAX, STEPS_MAX, STOPPED, begun, sign_end, sign_job
 from p2pnet.v1 import common_pb2, log_pb2, orchestrator_pb2
 
 RUNNING, WAITING, INTERRUPTED = "running", "waiting", "interrupted"
@@ -170,8 +170,8 @@ async def _as_listed(session: Session, dataset_id: str, listed: Sequence[str]) -
 
 async def stop(session: Session, network: NetworkInfo, key: KeyPair) -> None:
     """Stops a network's job, and keeps the steps trained so far. Raises as `begin`."""
-    end = log_pb2.JobEnd(state=STOPPED)
-    await write(session, network, sign_job(key, network.network_id, wall_ms(), end=end))
+    start, end = (await session.status(network)).job.begin, log_pb2.JobEnd(state=STOPPED)
+    await write(session, network, sign_end(key, network.network_id, wall_ms(), start, end))
 
 
 async def all_jobs(session: Session) -> list[dict[str, Any]]:

@@ -30,7 +30,7 @@ async def partly_online(
     await train(session, network, 4)
     begin = log_pb2.JobBegin(dataset="ab" * 16, epochs=1, batch_size=4, steps=10, after_step=4)
     terms = sign_job(keypair_of("owner"), network.network_id, 1, begin=begin)
-    await jobs.write(session, network, terms)
+    await jobs.write(MemorySession(swarm, "owner"), network, terms)
     holders = (await swarm.log_of(network.network_id)).log_replicas
     assert len(holders) == 5
     here = [holder for holder in holders if holder != swarm["a"].peer_id][:back]
