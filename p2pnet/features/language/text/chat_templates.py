@@ -13,14 +13,15 @@ from collections.abc import Mapping, Sequence
 from functools import cached_property
 from typing import Any
 
-from jinja2 import Environment, TemplateError, meta, nodes
+from jinja2 import Environment, TemplateError, nodes
 from jinja2.ext import Extension, loopcontrols
 from jinja2.parser import Parser
-from jinja2.sandbox import ImmutableSandboxedEnvironment
 
+from p2pnet.base.text import printable
 from p2pnet.errors import SpecError, UsageError
 from p2pnet.features.language.text import roles
 from p2pnet.features.language.text.roles import Message, Order
+from p2pnet.features.language.text.template_sandbox import Sandbox, TemplateLimitError
 from p2pnet.features.language.text.tool_calls import PROMPTED, format_of
 
 Messages = Sequence[Message]
@@ -31,6 +32,7 @@ _MARKED = re.compile(f"{_BEGIN}(.*?){_END}", re.DOTALL)
 _CUT = "\ufdd2"  # marks the end of a message to continue
 _QUESTION = ({"role": "user", "content": "question"},)
 _ANSWER = "answer"  # a placeholder reply for probing
+_REASON_CHARS_MAX = 500
 
 
 class Template:
@@ -47,12 +49,11 @@ class Template:
         self._special = special
         self._orders: dict[Order, bool] = {}
         try:
-            self._program = _SANDBOX.from_string(source)
-            self._variables = meta.find_undeclared_variables(_SANDBOX.parse(source))
+            self._program, self._variables = _SANDBOX.load(source)
             self.takes_tools = "tools" in self._variables
             self.calls = format_of(source) if self.takes_tools else PROMPTED
         except Exception as error:  # untrusted code can raise anything
-            raise SpecError(f"the chat template cannot be used: {error}") from None
+            raise SpecError(f"the chat template cannot be used: {_reason(error)}") from None
 
     def write(
         self,
@@ -105,16 +106,20 @@ class Template:
     def _try(self, messages: Messages, tools: Messages, settings: Settings) -> str | None:
         try:
             return self._render(messages, tools, {**settings, "add_generation_prompt": True})
+        except TemplateLimitError:
+            raise
         except UsageError:
             return None
 
     def _render(self, messages: Messages, tools: Messages, settings: Settings) -> str:
         given = {"messages": messages, "tools": list(tools) or None, "documents": None}
         try:
-            return self._program.render({**settings, **self._special, **given})
+            return _SANDBOX.render(self._program, {**settings, **self._special, **given})
+        except TemplateLimitError:
+            raise
         except Exception as error:  # untrusted code can raise anything
             raise UsageError(
-                f"the model's chat template rejects this conversation: {error}"
+                f"the model's chat template rejects this conversation: {_reason(error)}"
             ) from None
 
     @cached_property
@@ -123,9 +128,16 @@ class Template:
         conversation = [*_QUESTION, {"role": "assistant", "content": _ANSWER}]
         try:
             _, found, rest = self.write(conversation, prompt=False).rpartition(_ANSWER)
+        except TemplateLimitError:
+            raise
         except UsageError:
             return ""
         return rest.lstrip() if found else ""
+
+
+def _reason(error: Exception) -> str:
+    """An error's message, which the template may have chosen."""
+    return printable(str(error)[:_REASON_CHARS_MAX])
 
 
 def _complete_tool(tool: Message) -> Message:
@@ -189,6 +201,11 @@ def _refuse(message: str) -> None:
     raise TemplateError(message)
 
 
+def strftime_now(pattern: str, /) -> str:
+    """The local time, for templates."""
+    return datetime.datetime.now().strftime(pattern)
+
+
 def _to_json(
     value: Any,
     ensure_ascii: bool = False,
@@ -201,9 +218,8 @@ def _to_json(
     )
 
 
-_SANDBOX = ImmutableSandboxedEnvironment(
-    trim_blocks=True, lstrip_blocks=True, extensions=[_Generation, loopcontrols]
+_SANDBOX = Sandbox(
+    _to_json, trim_blocks=True, lstrip_blocks=True, extensions=[_Generation, loopcontrols]
 )
-_SANDBOX.filters["tojson"] = _to_json
 _SANDBOX.globals["raise_exception"] = _refuse
-_SANDBOX.globals["strftime_now"] = lambda pattern: datetime.datetime.now().strftime(pattern)
+_SANDBOX.globals["strftime_now"] = strftime_now
