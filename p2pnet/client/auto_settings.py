@@ -3,16 +3,21 @@
 from __future__ import annotations
 
 import json
+import logging
+import math
 from collections.abc import Callable, Iterator, Mapping
 from typing import Any
 
 from p2pnet.client.session import Session
+from p2pnet.errors import SpecError
 from p2pnet.graph.compiled import CompiledGraph
-from p2pnet.graph.default_split import has_default_split
-from p2pnet.graph.draft import USUAL_BATCH
+from p2pnet.graph.default_split import has_default_split, is_splittable
+from p2pnet.graph.draft import AUTO, DTYPE, OFF, USUAL_BATCH
 from p2pnet.v1 import control_pb2
 
-OPEN = ("micro_batches", "batch_max")
+logger = logging.getLogger(__name__)
+
+OPEN = ("lanes", "micro_batches", "batch_max")
 TIMEOUT_S = 60.0
 
 
@@ -56,7 +61,8 @@ async def choose(
         load: compiles the spec, using the given values for the settings that it leaves open.
         step_s: the duration of one step on this machine, for a network that trains in rounds.
     """
-    graph, chosen = load({}), dict[str, int]()
+    chosen = _shards(load)
+    graph = load(chosen)
     while True:
         size = batch_size if graph.max_length else min(batch_size, graph.batch_max)
         found = await plan(session, graph, size, step_s)
@@ -68,6 +74,31 @@ async def choose(
         graph = load(chosen)
 
 
+def _shards(load: Callable[[Mapping[str, int]], CompiledGraph]) -> dict[str, int]:
+    """For `replicas` without `lanes`: gives each replica a data-parallel shard, or logs why not."""
+    graph = load({})
+    if graph.replicas == 1 or graph.lanes > 1 or graph.checked != OFF or not graph.trainable:
+        return {}  # with `check`, the other replicas verify
+    count = 2 if graph.replicas == AUTO else graph.replicas
+    chosen = {"lanes": count, "micro_batches": math.lcm(count, graph.micro_batches)}
+    # Micro-batches of sequences may have different numbers of ignored labels.
+    is_even = graph.max_length or graph.target.dtype == DTYPE or not graph.target.shape
+    try:
+        if load(chosen).lanes == 1:
+            return {}  # the spec says so
+        if graph.replicas == AUTO:
+            why = "`replicas: auto` adds at most as many replicas as there are `lanes`"
+        elif is_splittable(graph) and is_even:
+            return chosen
+        else:
+            why = "splitting its batches may change its results"
+        why += f": set `lanes: {count}` to share each step, or `lanes: 1` to keep it so"
+    except SpecError as error:
+        why = str(error)
+    logger.warning("only one replica of %s will compute each step, since %s", graph.name, why)
+    return {}
+
+
 def explain(spec: CompiledGraph, made: CompiledGraph) -> Iterator[str]:
     """Explains to the user which settings were chosen, and why."""
     if spec.batch_max != made.batch_max:
@@ -75,7 +106,12 @@ def explain(spec: CompiledGraph, made: CompiledGraph) -> Iterator[str]:
             f"There is memory for batches of {made.batch_max} samples at most, hence `batch_max: "
             f"{made.batch_max}`. A value in the spec overrides this."
         )
-    if has_default_split(made) and made.micro_batches <= spec.micro_batches:
+    if spec.lanes != made.lanes:
+        yield (
+            f"The replicas share each step, hence `lanes: {made.lanes}` and `micro_batches: "
+            f"{made.micro_batches}`. With `lanes: 1` in the spec, one computes and others stand by."
+        )
+    elif has_default_split(made) and made.micro_batches <= spec.micro_batches:
         yield (
             "Splitting each batch into micro-batches lets several cores work, hence "
             f"`micro_batches: {made.micro_batches}`. A value in the spec overrides this."
