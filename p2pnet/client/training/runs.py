@@ -47,6 +47,7 @@ class ResumeFile:
 
     def __init__(self, network: NetworkHandle) -> None:
         # A run outlasts a change of a community's trusted nodes.
+        self._name = network.name
         self._path = network.runs and network.runs / network.info.lineage[-1]
 
     def read(self) -> Mapping[str, Any]:
@@ -64,6 +65,18 @@ class ResumeFile:
         if self._path is not None:
             self._path.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
             write_whole(self._path, json.dumps({"what": digest, "after_step": after_step}).encode())
+
+    def report_new_run(self, digest: str, step: int, notify: Callable[[str], object]) -> None:
+        """Tells the user if a run that starts after `step` abandons an interrupted one."""
+        saved = self.read()
+        if saved.get("after_step", step) < step:
+            is_same = saved.get("what") == digest
+            why = "it was trained otherwise since" if is_same else "the data or options differ"
+            notify(
+                f"{self._name} cannot continue its interrupted run, as {why}: all epochs start "
+                f"over, from the weights after step {step}. `p2pnet revert {self._name} --list` "
+                "shows earlier weights"
+            )
 
     def delete(self) -> None:
         """Deletes the record, so that no run is resumed."""
@@ -123,11 +136,13 @@ class AttachedRun:
     async def _begin(self, *, resume: bool) -> None:
         queue, network = self._queue, self._network
         await queue.finish()
-        if resume and (done := await self._steps_done(await queue.last_step())):
-            notify = queue.on_notice or logger.warning
-            notify(f"{network.name} resumes an interrupted run after step {done}")
-            self._progress.done = done
-            return
+        if resume:
+            notify, last_step = queue.on_notice or logger.warning, await queue.last_step()
+            if done := await self._steps_done(last_step):
+                notify(f"{network.name} resumes an interrupted run after step {done}")
+                self._progress.done = done
+                return
+            self._file.report_new_run(await self._digest(), last_step, notify)
         self._is_logged = self._needs_statement(await network.status())
         if self._is_logged or resume:
             await queue.last_step()  # opens a run, so that `finish` commits all decided steps
@@ -218,6 +233,8 @@ async def begin_or_resume_job(
     if is_interrupted and (not status.job.HasField("end") or status.job.end.state == DONE):
         notify(f"the same run of {network.name} was interrupted or is under way: following its job")
         return epochs - int(last.epochs)
+    if not is_interrupted and status.job.HasField("end") and status.job.end.state != DONE:
+        file.report_new_run(digest, status.committed_step, notify)
     done = done if is_interrupted and 0 < done < epochs * in_epoch else 0
     epochs_done = 0 if graph.max_length else done // in_epoch
     if graph.max_length and done:

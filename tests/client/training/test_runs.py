@@ -92,7 +92,12 @@ async def test_other_options_or_data_start_a_new_run(tmp_path: Path) -> None:
         net = await client.submit(SMALL)
         await interrupted(net, 4)
         x, y = data()
-        assert len(await net.train((x * 2, y), resume=True, **OPTIONS)) == EPOCHS
+        said: list[str] = []
+        for _ in range(2):  # the second follows a finished run
+            history = await net.train((x * 2, y), resume=True, on_notice=said.append, **OPTIONS)
+            assert len(history) == EPOCHS
+        [notice] = said
+        assert "the data or options differ: all epochs start over, from the weights" in notice
         await interrupted(net, 4)
         assert len(await net.train((x, y), **OPTIONS)) == EPOCHS
         assert len(await net.train((x, y), resume=True, **OPTIONS)) == EPOCHS
