@@ -18,7 +18,7 @@ from p2pnet.base.units import format_size
 from p2pnet.client.session import NetworkInfo, Session
 from p2pnet.client.training.batches import PartsBatch, StepBatch
 from p2pnet.client.training.feeder import STALL_MAX_S
-from p2pnet.client.training.feeder_events import FeedFailed, FeedStep, SendDecision
+from p2pnet.client.training.feeder_events import FeedFailed, FeedStep, SendDecision, with_cure
 from p2pnet.errors import BatchError, LocalError, RemoteError
 from p2pnet.graph.compiled import CompiledGraph
 from p2pnet.graph.draft import TARGET, TRAIN
@@ -399,6 +399,7 @@ class BatchSender:
                 await asyncio.wait([before])
         # Any other host would refuse too. If the network is closed, the orchestrator reports why.
         if means is Meaning.NEVER and refusal.code != common_pb2.REFUSAL_CODE_CLOSED:
-            raise BatchError(f"network {self._network.name}: {refusal.detail}")
+            name = self._network.name
+            raise BatchError(f"network {name}: {with_cure(name, refusal.detail)}")
         stale = refusal.code == common_pb2.REFUSAL_CODE_STALE_EPOCH
         failed(f"{what} refused a batch: {refusal.detail}", refusal.epoch if stale else 0)

@@ -268,7 +268,7 @@ class FeederCore:
         elif refusal.code == common_pb2.REFUSAL_CODE_CLOSED:
             raise UsageError(detail)
         elif refusal.code == common_pb2.REFUSAL_CODE_BAD_REQUEST:
-            raise BatchError(f"network {self._name}: {detail}")
+            raise BatchError(f"network {self._name}: {ev.with_cure(self._name, detail)}")
         else:
             raise RefusedError(detail, code=refusal.code)
 

@@ -252,3 +252,14 @@ Effect = (
     FindOrchestrator | OpenStream | CloseStream | Send | FeedStep | SendDecision | SendDigests
     | Started | Deliver | Recovery | Notice | Finished | GiveUp
 )  # fmt: skip
+
+
+def with_cure(name: str, detail: str) -> str:
+    """A host's reason for refusing a step of network `name`; if it has diverged, what to do."""
+    is_non_finite = any(text in detail for text in ("NaN or infinity", "not finite", "no finite"))
+    if not is_non_finite or "the input " in detail:  # the data has it
+        return detail
+    return (
+        f"{detail}. If training has diverged, the steps before it have damaged the weights too: "
+        f"run `p2pnet revert {name}`, then train with a lower --lr"
+    )

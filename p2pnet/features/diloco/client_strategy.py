@@ -7,6 +7,7 @@ from contextlib import closing
 
 from p2pnet.client.network_handle import NetworkHandle
 from p2pnet.client.training.drivers import RunProgress, StepDriver
+from p2pnet.client.training.feeder_events import with_cure
 from p2pnet.client.training.feeder_shell import STREAM_TIMEOUT_S
 from p2pnet.client.training.strategy import TrainingStrategy
 from p2pnet.errors import BatchError, RefusedError, UnreachableError
@@ -57,7 +58,7 @@ class _RoundsDriver(StepDriver):
             await stream.write(pb.TrainCommand(end=pb.TrainEnd(last_step=step)))
             while (event := await stream.read()) is not None:
                 if event.refused.code == BAD_REQUEST:
-                    raise BatchError(event.refused.detail)
+                    raise BatchError(with_cure(self._network.name, event.refused.detail))
                 if event.HasField("refused"):
                     raise RefusedError(event.refused.detail, code=event.refused.code)
                 if event.HasField("done"):

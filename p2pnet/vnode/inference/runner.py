@@ -186,7 +186,10 @@ def finite_outputs(
     if not all(np.isfinite(values[node]).all() for node in outputs):
         known = (node for node in nodes if node in values)
         culprit = next(node for node in known if not np.isfinite(values[node]).all())
-        raise MalformedError(f"the output of {culprit} has NaN or infinity")
+        raise MalformedError(
+            f"the output of {culprit} has NaN or infinity: check the input, or if training has "
+            "diverged, undo it with `p2pnet revert`"
+        )
     return [values[node] for node in outputs]
 
 

@@ -74,3 +74,10 @@ async def test_validation_that_keeps_failing_ends_the_job(tmp_path: Path) -> Non
         error = await outcome(network, "detached", validation=(x * 0 + 3e38, y))
         assert "every retry of the validation fails" in error
         assert "NaN or infinity" in error
+
+
+@pytest.mark.parametrize("mode", ["attached", "detached"])
+async def test_a_diverged_run_says_how_to_restore_the_weights(tmp_path: Path, mode: str) -> None:
+    async with FedSwarm(tmp_path, "ab") as swarm:
+        network = await network_for(swarm, mode, optimizer={"type": "SGD", "lr": 1e30})
+        assert f"`p2pnet revert {network.name}`, then train" in await outcome(network, mode)

@@ -52,7 +52,9 @@ async def test_faulty_host_does_not_end_rounds_while_others_pause(tmp_path: Path
 async def test_diverged_rounds_end_and_a_lower_rate_trains(tmp_path: Path) -> None:
     async with FedSwarm(tmp_path, "ab") as swarm:
         network = await network_for(swarm, "rounds", optimizer={"type": "SGD", "lr": 0.1})
-        assert "NaN or infinity" in await outcome(network, "rounds", lr=1e30)
+        error = await outcome(network, "rounds", lr=1e30)
+        assert "NaN or infinity" in error
+        assert f"`p2pnet revert {network.name}`, then train with a lower --lr" in error
         async with asyncio.timeout(20):  # no peer is still sitting out its failure
             assert await outcome(network, "rounds", lr=0.1) == DONE
 
