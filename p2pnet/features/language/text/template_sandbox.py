@@ -169,9 +169,9 @@ def _indented(text: Any, width: Any = 4, first: Any = False, blank: Any = False)
     return len(str(text).splitlines()) * _padded(text, width)
 
 
-def _formatted(text: Any, *values: Any, **named: Any) -> int:
+def _formatted(pattern: Any, *values: Any, **named: Any) -> int:
     """For `%`. Its widths have three digits at most."""
-    if re.search(r"[%)][-+ #\d.]*?(\*|\d{4})", text := str(text)):
+    if re.search(r"[%)][-+ #\d.]*?(\*|\d{4})", text := str(pattern)):
         raise TemplateLimitError("formats a value too wide")
     return text.count("%") * (_size((values, named)) + 1000)
 
@@ -269,11 +269,12 @@ _FILTERS: _Bounds = {
 def _bounded(function: Callable[..., Any], bound: Callable[..., float] | None) -> Any:
     """Wraps a filter or a test. Jinja cannot evaluate it while compiling, without a budget."""
     first = int(hasattr(function, "jinja_pass_arg"))  # it is first given a context
+    is_search = bound is _scanned  # which is linear without a text to search for
 
     @wraps(function)
     def call(*args: Any, **named: Any) -> Any:
         budget = _budget.get()
-        if bound is not None and (bound is not _scanned or len(args) + len(named) > 1):
+        if bound is not None and (not is_search or len(args) + len(named) > 1):
             args = _listed(args)
             budget.allow(bound(*args[first:], **named))
         result = function(*args, **named)
