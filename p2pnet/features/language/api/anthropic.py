@@ -157,7 +157,7 @@ class CountTokensRequest(RequestModel):
 class MessagesRequest(CountTokensRequest):
     """A request for /v1/messages."""
 
-    max_tokens: Annotated[int, Field(ge=1)]
+    max_tokens: Annotated[int, Field(ge=0)]
     stream: bool = False
     stop_sequences: list[str] = []
     temperature: Annotated[float, Field(ge=0, le=1)] | None = None
@@ -279,6 +279,14 @@ class Message(BlockEncoder):
     def _usage(self) -> dict[str, int]:
         written = self.ending.tokens if self.ending else 0
         return {"input_tokens": self.prompt_tokens, "output_tokens": written}
+
+
+def model_info(model: dict[str, Any]) -> dict[str, Any]:
+    """Translates an entry of OpenAI's /v1/models. Anthropic's `capabilities` are other ones."""
+    return model | {
+        "type": "model", "display_name": model["id"], "created_at": "1970-01-01T00:00:00Z",
+        "lifecycle": "active", "capabilities": None,
+    }  # fmt: skip
 
 
 def _arguments(text: str) -> Any:

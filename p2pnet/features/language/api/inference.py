@@ -133,6 +133,8 @@ class Generation:
 
 def count_tokens(writer: TextGenerator, params: ChatRequest) -> int:
     """A prompt's length, even beyond the context: agents ask in order to detect that."""
+    if params.truncation == "auto":
+        return len(Generation(writer, params).replies[0].prompt)
     limit = max(writer.context, COUNTED_TOKENS_MAX)
     messages = [message.plain() for message in params.messages]
     settings, _ = params.settings_for(writer.tokenizer)

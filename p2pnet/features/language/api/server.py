@@ -28,7 +28,12 @@ from p2pnet.client.networks import runs_in
 from p2pnet.errors import NotFoundError, P2PNetError, UsageError
 from p2pnet.features.language.api import inference, sse
 from p2pnet.features.language.api.access import Access, is_preflight
-from p2pnet.features.language.api.anthropic import CountTokensRequest, Message, MessagesRequest
+from p2pnet.features.language.api.anthropic import (
+    CountTokensRequest,
+    Message,
+    MessagesRequest,
+    model_info,
+)
 from p2pnet.features.language.api.completions import ChatCompletion, Completion, TextCompletion
 from p2pnet.features.language.api.content_blocks import BlockEncoder
 from p2pnet.features.language.api.embeddings import EmbeddingRequest
@@ -78,6 +83,7 @@ class Api:
             app.router.add_post(f"{base}/chat/completions", self.chat)
             app.router.add_post(f"{base}/completions", self.complete)
             app.router.add_post(f"{base}/responses", self.respond)
+            app.router.add_post(f"{base}/responses/input_tokens", self.count_input_tokens)
             app.router.add_post(f"{base}/messages", self.message)
             app.router.add_post(f"{base}/messages/count_tokens", self.count_tokens)
             app.router.add_post(f"{base}/embeddings", self.embed)
@@ -105,12 +111,17 @@ class Api:
 
     async def models(self, request: web.Request) -> web.Response:
         """GET /v1/models."""
-        return web.json_response({"object": "list", "data": await self._models()})
+        rows, page = await self._models(), dict[str, Any]()
+        if _is_anthropic(request):
+            rows, ids = list(map(model_info, rows)), [row["id"] for row in rows] or [None]
+            page = {"has_more": False, "first_id": ids[0], "last_id": ids[-1]}
+        return web.json_response({"object": "list", "data": rows, **page})
 
     async def model(self, request: web.Request) -> web.Response:
         """GET /v1/models/{name}."""
         name = request.match_info["name"]
-        return web.json_response(_model(name, (await self._writer(name)).tokenizer))
+        row = _model(name, (await self._writer(name)).tokenizer)
+        return web.json_response(model_info(row) if _is_anthropic(request) else row)
 
     async def _models(self) -> list[dict[str, Any]]:
         read_at, rows = self._listed
@@ -218,10 +229,17 @@ class Api:
 
     async def count_tokens(self, request: web.Request) -> web.Response:
         """POST /v1/messages/count_tokens."""
-        params = await _read(request, CountTokensRequest)
-        writer = await self._writer(params.model)
-        count = await asyncio.to_thread(lambda: inference.count_tokens(writer, params.chat()))
+        count = await self._count(await _read(request, CountTokensRequest))
         return web.json_response({"input_tokens": count})
+
+    async def count_input_tokens(self, request: web.Request) -> web.Response:
+        """POST /v1/responses/input_tokens."""
+        count = await self._count(await _read(request, ResponsesRequest))
+        return web.json_response({"object": "response.input_tokens", "input_tokens": count})
+
+    async def _count(self, params: CountTokensRequest | ResponsesRequest) -> int:
+        writer = await self._writer(params.model)
+        return await asyncio.to_thread(lambda: inference.count_tokens(writer, params.chat()))
 
     async def _reply_in_blocks(
         self, request: web.Request, translate: Callable[[], ChatRequest], protocol: BlockEncoder
@@ -283,9 +301,12 @@ def _model(name: str, tokenizer: Tokenizer) -> dict[str, Any]:
     }  # fmt: skip
 
 
+def _is_anthropic(request: web.Request) -> bool:
+    return "anthropic-version" in request.headers or "messages" in request.path.split("/")
+
+
 def _failed(request: web.Request, failure: Failure) -> web.Response:
-    anthropic = "anthropic-version" in request.headers or "messages" in request.path.split("/")
-    body = failure.for_anthropic() if anthropic else failure.for_openai()
+    body = failure.for_anthropic() if _is_anthropic(request) else failure.for_openai()
     return web.json_response(body, status=failure.status)
 
 

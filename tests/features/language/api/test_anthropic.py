@@ -51,6 +51,31 @@ def test_streamed_reply_matches_complete_reply() -> None:
     run(ask())
 
 
+def test_zero_max_tokens_gives_an_empty_reply() -> None:
+    async def ask() -> None:
+        async with talking() as (client, _):
+            given: Any = {"model": "lm", "messages": user_message("Hi"), "max_tokens": 0}
+            async with client.messages.stream(**given) as stream:
+                replies = [await stream.get_final_message(), await client.messages.create(**given)]
+            for reply in replies:
+                assert (reply.content, reply.stop_reason) == ([], "max_tokens")
+                assert reply.usage.output_tokens == 0 < reply.usage.input_tokens
+
+    run(ask())
+
+
+def test_models_have_the_fields_of_the_client_s_type() -> None:
+    async def ask() -> None:
+        async with talking() as (client, _):
+            listed = [model async for model in client.models.list()]
+            model = await client.models.retrieve("lm")
+            assert model in listed
+            valid = anthropic.types.ModelInfo.model_validate(model.to_dict())
+            assert valid.display_name == "lm"
+
+    run(ask())
+
+
 def test_conversation_with_a_tool() -> None:
     async def ask() -> None:
         async with talking() as (client, swarm):

@@ -37,6 +37,24 @@ def test_streamed_reply_matches_complete_reply() -> None:
     run(ask())
 
 
+@pytest.mark.parametrize("turns", [0, 200])
+def test_counted_input_tokens_are_those_of_a_response(turns: int) -> None:
+    async def ask() -> None:
+        async with talking() as (client, swarm):
+            swarm.script.free = True
+            roles = ["user", "assistant"] * turns + ["user"]
+            messages = [{"role": role, "content": "Hi, how are you?"} for role in roles]
+            given: Any = {"model": "lm", "input": messages, "tools": [TOOL], "truncation": "auto"}
+            counted = await client.responses.input_tokens.count(**given)
+            usage = (await client.responses.create(**given, max_output_tokens=0)).usage
+            assert usage
+            assert counted.to_dict() == {
+                "object": "response.input_tokens", "input_tokens": usage.input_tokens,
+            }  # fmt: skip
+
+    run(ask())
+
+
 def test_conversation_with_a_tool() -> None:
     async def ask() -> None:
         async with talking() as (client, swarm):
