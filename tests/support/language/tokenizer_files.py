@@ -6,6 +6,7 @@ import json
 from typing import Any
 
 from tokenizers import (
+    AddedToken,
     Regex,
     Tokenizer,
     decoders,
@@ -84,6 +85,21 @@ def _bytes(*, whole: bool) -> Tokenizer:
         else pre_tokenizers.ByteLevel(add_prefix_space=False)
     )
     made.decoder = decoders.ByteLevel()
+    return made
+
+
+def gemma3_tokenizer() -> Tokenizer:
+    """Like Gemma 3's, where runs of spaces are both added tokens and results of merges."""
+    model = json.loads(_sentence_pieces(old=True).to_str())["model"]
+    runs = [SPACE * length for length in range(2, 5)]
+    words = model["vocab"] | {run: len(model["vocab"]) + at for at, run in enumerate(runs)}
+    merges = [(run[1:], SPACE) for run in reversed(runs)] + list(map(tuple, model["merges"]))
+    made = Tokenizer(models.BPE(words, merges, unk_token="<unk>", byte_fallback=True))
+    made.normalizer = normalizers.Replace(" ", SPACE)
+    made.decoder = decoders.Sequence(
+        [decoders.Replace(SPACE, " "), decoders.ByteFallback(), decoders.Fuse()]
+    )
+    made.add_tokens([AddedToken(token, normalized=False) for token in (*runs, f"<a{SPACE}b>")])
     return made
 
 

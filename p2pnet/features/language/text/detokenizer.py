@@ -42,15 +42,19 @@ class Detokenizer:
         return sorted({step["type"] for step in self._steps} - _SPELLINGS)
 
     def spell(self, token: int) -> bytes:
-        piece: str | None = self._added.get(token) or self._model.id_to_token(token)
+        if token in self._hidden:
+            return self._added[token].encode()
+        piece: str | None = self._model.id_to_token(token)
         if piece is None:  # some models pad their logits beyond the vocabulary
             return b""
-        if token in self._added:
-            return piece.encode()
         if self._steps and self._steps[0]["type"] == "ByteLevel":
             letters = _byte_alphabet()
-            known = all(letter in letters for letter in piece)
-            return bytes(letters[letter] for letter in piece) if known else piece.encode()
+            if not all(letter in letters for letter in piece):
+                return piece.encode()
+            spelled = bytes(letters[letter] for letter in piece)
+            # An added token such as "süß" is plain text that happens to use only these letters.
+            is_text = token in self._added and "\ufffd" in spelled.decode(errors="replace")
+            return piece.encode() if is_text else spelled
         byte = _BYTE.fullmatch(piece)
         return bytes([int(byte[1], 16)]) if byte else piece.replace(_SPACE, " ").encode()
 

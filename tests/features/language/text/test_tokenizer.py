@@ -15,6 +15,7 @@ from tokenizer_files import (
     _bytes,
     _sentence_pieces,
     files,
+    gemma3_tokenizer,
 )
 
 from p2pnet.errors import SpecError
@@ -136,6 +137,20 @@ def test_added_tokens_from_tokenizer_config(tmp_path: Path) -> None:
     tokens = theirs("fox  <new><u>").input_ids
     assert ours.encode("fox  <new><u>") == tokens
     assert decoded(ours, tokens, begins=True) == theirs.decode(tokens, skip_special_tokens=True)
+
+
+def test_added_tokens_for_spaces_are_decoded() -> None:
+    ours, text = PretrainedTokenizer(files(gemma3_tokenizer())), "fox:\n    return  7"
+    tokens = ours.encode(text)
+    assert decoded(ours, tokens) == text
+    assert b"    " in [ours.words()[token] for token in tokens]  # grammars use these
+
+
+def test_added_tokens_of_a_byte_level_tokenizer_are_decoded() -> None:
+    model = _bytes(whole=False)
+    model.add_tokens(["Ġfox", "süß", "a b"])
+    ours = PretrainedTokenizer(files(model))
+    assert decoded(ours, ours.encode("a foxsüßa b")) == "a foxsüßa b"
 
 
 def test_long_texts_are_split_into_pieces() -> None:
