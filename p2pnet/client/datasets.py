@@ -53,7 +53,8 @@ logger = logging.getLogger(__name__)
 
 TRANSFER_TIMEOUT_S = 120.0
 LIST_TIMEOUT_S = 5.0
-NAMELESS_KEPT_MS = 30 * 24 * 3600 * 1000  # enough for a job
+DROP_TIMEOUT_S = 15.0  # a holder first reads the networks' logs
+NAMELESS_KEPT_MS = 30 * 24 * 3600 * 1000  # and then as long as a job uses it
 CANDIDATES_SHOWN = 8
 
 Held = dict[str, tuple[OpenDataset, list[str]]]
@@ -465,7 +466,7 @@ async def drop(session: Session, owner: KeyPair, name: str) -> OpenDataset:
 
     Raises:
         NotFoundError: no peer stores it.
-        UsageError: somebody else registered it, or a community needs it.
+        UsageError: somebody else registered it, or a community, network or job needs it.
         UnreachableError: none of its holders can be reached.
     """
     community = await session.community()
@@ -479,10 +480,10 @@ async def drop(session: Session, owner: KeyPair, name: str) -> OpenDataset:
         holders += (await kept(session)).get(dataset.dataset_id, (dataset, []))[1]
     for peer_id in dict.fromkeys(holders):
         try:
-            raise_refusal(await session.call(peer_id, request, timeout_s=LIST_TIMEOUT_S))
+            raise_refusal(await session.call(peer_id, request, timeout_s=DROP_TIMEOUT_S))
             dropped += 1
         except RemoteError as error:
-            if community and isinstance(error, RefusedError) and error.code == NOT_GRANTED:
+            if isinstance(error, RefusedError) and error.code == NOT_GRANTED:
                 raise UsageError(f"{name} cannot be dropped: {error}") from None
             logger.info("peer %s did not drop the dataset: %s", short(peer_id), error)
     if not dropped:

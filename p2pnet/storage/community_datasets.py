@@ -74,9 +74,12 @@ class CommunityDatasets(DatasetService):
         *,
         enabled: bool = True,
         serves: Serves = serves_all,
+        state_url: str = "",
     ) -> None:
         """Raises LocalError if a file is damaged."""
-        super().__init__(swarm, blobs, directory, enabled=enabled, serves=serves)
+        super().__init__(
+            swarm, blobs, directory, enabled=enabled, serves=serves, state_url=state_url
+        )
         self._file, self._saving = file, asyncio.Lock()
         self._statuses = {} if file is None else _load(file)
         self._saved = self._serialized()
@@ -110,7 +113,7 @@ class CommunityDatasets(DatasetService):
         name = status.dataset_id
         if name in self._dropped and name not in training_mix(community):
             raise RefusedError("this dataset was deleted", code=CLOSED)
-        if 0 < contributions.deleted_at_ms(status) < wall_ms():
+        if is_upload and 0 < contributions.deleted_at_ms(status) < wall_ms():
             raise RefusedError("this dataset has expired: check the clock", code=CLOSED)
         others = [each for each in self._statuses.values() if each.dataset_id != name]
         pending = contributions.pending(community, others)
@@ -276,6 +279,7 @@ class CommunityDatasets(DatasetService):
             return await super()._give_up(drop)
         if why := contributions.why_not_dropped(community, status, peer_id_of(signer), wall_ms()):
             raise RefusedError(why)
+        await self._check_unused(dataset)
         await self._bury(dataset, drop)
         by_members = [
             name
@@ -310,6 +314,8 @@ class CommunityDatasets(DatasetService):
         """Admits a dataset that other peers hold, and copies it."""
         if dataset.dataset_id not in self._statuses:
             contributions.review(community, status, dataset, wall_ms())
+            if await self._has_expired(dataset, contributions.deleted_at_ms(status)):
+                raise RefusedError("this dataset has expired: check the clock", code=CLOSED)
             self._admit(community, status, is_upload=False)
         await self._copy(dataset, holders)
 
@@ -406,7 +412,7 @@ class CommunityDatasets(DatasetService):
                 at_ms = (
                     contributions.deleted_at_ms(status) if status else dataset.about.expires_at_ms
                 )
-                if 0 < at_ms < wall_ms():
+                if await self._has_expired(dataset, at_ms):
                     await self._delete(dataset)
                 elif self._holds(name):
                     await self._announce(dataset)

@@ -3,13 +3,14 @@
 Each holder announces its datasets in the DHT. If a dataset has too few holders, the first of them
 asks another member to store it, so data outlives its source and its original holders. A node that
 feeds a job also stores that job's data; if there are too many holders for a long time, those
-farthest from the dataset's key drop it.
+farthest from the dataset's key drop it. A dataset that is in use is neither expired nor dropped.
 """
 
 from __future__ import annotations
 
 import asyncio
 import logging
+import math
 from collections.abc import Callable, Mapping, Sequence
 from functools import partial
 from pathlib import Path
@@ -19,6 +20,7 @@ from google.protobuf.message import DecodeError
 from p2pnet.base.clock import wall_ms
 from p2pnet.base.datadir import finished_files, write_private
 from p2pnet.base.driver import TaskSet
+from p2pnet.base.keys import peer_id_of
 from p2pnet.base.versioned_files import unusable
 from p2pnet.errors import NotFoundError, P2PNetError, RefusedError, RemoteError, ResourceError
 from p2pnet.hops.peers import Peers
@@ -30,6 +32,7 @@ from p2pnet.records.record import DATASET, OwnRecords
 from p2pnet.records.service import Serves, serves_all
 from p2pnet.storage.background_fetch import BackgroundFetcher
 from p2pnet.storage.blob_service import BlobService
+from p2pnet.storage.datasets_in_use import DatasetsInUse, Use
 from p2pnet.v1 import common_pb2, data_pb2
 
 logger = logging.getLogger(__name__)
@@ -39,6 +42,7 @@ DATASETS_MAX = 256
 KEPT_BYTES_MAX = 32 << 30  # of all datasets, on this disk
 UPKEEP_S = 20.0
 SPARE_S = 3600.0  # how long a surplus holder keeps its copy
+RECHECK_S = 24 * 3600.0  # an expired dataset stays this long after it was found to be in use
 LOOKUP_TIMEOUT_S = 5.0
 KEEP_TIMEOUT_S = 600.0
 TTL_S = 120
@@ -54,6 +58,7 @@ class DatasetService:
 
     Args:
         enabled: whether this node contributes storage.
+        state_url: see `DatasetsInUse`.
     """
 
     def __init__(
@@ -64,6 +69,7 @@ class DatasetService:
         *,
         enabled: bool = True,
         serves: Serves = serves_all,
+        state_url: str = "",
     ) -> None:
         """Loads the stored datasets; raises LocalError if a file is damaged."""
         self._swarm = swarm
@@ -77,6 +83,9 @@ class DatasetService:
         self._dropped: dict[str, common_pb2.Signed] = {}
         self._busy: dict[str, None] = {}
         self._asked_at: dict[str, float] = {}  # when a peer last asked this node to hold it
+        self._in_use = DatasetsInUse(swarm, state_url)
+        self._used_at: dict[str, float] = {}  # when an expired dataset was last known to be in use
+        self._started_ms = wall_ms()
         self._records = OwnRecords(swarm.keypair)
         self._tasks = TaskSet("kept datasets")
         self._states = BackgroundFetcher(
@@ -181,7 +190,7 @@ class DatasetService:
         """Deletes a dataset at its owner's request; ignores one that is not stored here.
 
         Raises:
-            RefusedError: the request is not signed by the owner.
+            RefusedError: the request is not signed by the owner, or see `_check_unused`.
         """
         name, owner = open_drop(drop)
         known = self._kept.get(name)
@@ -189,7 +198,51 @@ class DatasetService:
             return
         if known.about.owner != owner:
             raise RefusedError("only its owner can delete a dataset")
+        await self._check_unused(known, by=peer_id_of(owner))  # strangers cannot prevent deletion
         await self._bury(known, drop)
+
+    async def _uses(self, dataset: OpenDataset) -> list[Use]:
+        """The open networks and running jobs that need a dataset. Raises P2PNetError."""
+        name, found = dataset.dataset_id, []
+        for use in await self._in_use.find():
+            files = None if use.is_job else self._kept.get(use.dataset_id)
+            if use.dataset_id == name or (files and await self._refers_to(files, dataset)):
+                found.append(use)
+        return found
+
+    async def _refers_to(self, files: OpenDataset, dataset: OpenDataset) -> bool:
+        """Whether a network's text files name a dataset, as a release's config.json its adapter."""
+        if files.about.owner != dataset.about.owner or files.dataset_id in self._suspect:
+            return False
+        first = common_pb2.BlobRef(digest=files.about.parts[0])  # has the config
+        return dataset.dataset_id.encode() in await self._blobs.fetch(first, files.dataset_id, "")
+
+    async def _check_unused(self, dataset: OpenDataset, by: str = "") -> None:
+        """Raises RefusedError if a dataset may be in use: by this user, or else by anybody."""
+        try:
+            uses = await self._uses(dataset)
+        except P2PNetError as error:
+            raise RefusedError(f"a network may need it, and {error}: try again later") from None
+        for use in uses:
+            if by in ("", use.user):
+                raise RefusedError(str(use))
+
+    async def _has_expired(self, dataset: OpenDataset, at_ms: int) -> bool:
+        """Whether a dataset that expires at this time (0: never) can be deleted now."""
+        if not 0 < at_ms < wall_ms():
+            return False
+        name, now = dataset.dataset_id, self._swarm.now()
+        if at_ms < self._started_ms and name in self._kept:
+            self._used_at.setdefault(name, now)  # after an outage, its job's log may return later
+        if now < self._used_at.get(name, -math.inf) + RECHECK_S:
+            return False
+        try:
+            if not await self._uses(dataset):
+                return True
+            self._used_at[name] = now
+        except P2PNetError as error:
+            logger.info("the expired dataset %s stays, since it may be in use: %s", name, error)
+        return False
 
     async def _bury(self, dataset: OpenDataset, drop: common_pb2.Signed) -> None:
         """Replaces a dataset by its tombstone."""
@@ -207,6 +260,7 @@ class DatasetService:
         self._kept.pop(name, None)
         self._suspect.pop(name, None)
         self._asked_at.pop(name, None)
+        self._used_at.pop(name, None)
         await self._blobs.keep_all(name, (), ())
         for key in dataset.keys:
             await self._swarm.drop_record(key)
@@ -229,7 +283,7 @@ class DatasetService:
     async def _maintain(self) -> None:
         for dataset in list(self._kept.values()):
             try:
-                if 0 < dataset.about.expires_at_ms < wall_ms():
+                if await self._has_expired(dataset, dataset.about.expires_at_ms):
                     await self._delete(dataset)
                 elif dataset.dataset_id not in self._suspect:
                     await self._repair(dataset)

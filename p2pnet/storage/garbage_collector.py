@@ -148,7 +148,7 @@ class GarbageCollector:
         records = await self._swarm.find_records(network_key(owner), timeout_s=LOOKUP_TIMEOUT_S)
         if (record := network_record_in(records)) is not None:
             self._needs.submitted(owner)
-            replies = await self._list_logs(record.keepers, owner)
+            replies = await _list_logs(self._swarm, record.keepers, owner)
             return not any(log.closed for reply in replies.values() for log in reply.logs)
         return bool(await self._swarm.find_records(dataset_key(owner), timeout_s=LOOKUP_TIMEOUT_S))
 
@@ -161,7 +161,7 @@ class GarbageCollector:
         """
         async with self._one_at_a_time:
             needs, began = self._needs, self._swarm.now()
-            logs = await self._all_logs()
+            logs = await all_logs(self._swarm)
             for network_id in logs:
                 needs.submitted(network_id)
             continued = await self._continued(logs)
@@ -177,32 +177,6 @@ class GarbageCollector:
                 await self._delete(digest)
             if gone:
                 logger.info("deleted %d states that no network needs any more", len(gone))
-
-    async def _all_logs(self) -> dict[str, Listings]:
-        """Lists all members' logs, by network; raises UnreachableError without a majority.
-
-        In a community only the trusted nodes count, and this node.
-        """
-        members = [member.peer_id for member in self._swarm.members() if member.alive]
-        if (community := self._swarm.community()) is not None:
-            counted = {*community.trusted, self._swarm.keypair.peer_id}
-            members = [peer_id for peer_id in members if peer_id in counted]
-        replies = await self._list_logs(members)
-        if 2 * len(replies) <= len(members):
-            raise UnreachableError(f"only {len(replies)} of {len(members)} members answer")
-        logs: dict[str, list[tuple[str, log_pb2.LogSummary]]] = {}
-        for replica, reply in replies.items():
-            for log in reply.logs:
-                logs.setdefault(log.network_id, []).append((replica, log))
-        return {key: sorted(rows, key=lambda row: -row[1].next_slot) for key, rows in logs.items()}
-
-    async def _list_logs(
-        self, peers: Collection[str], network_id: str = ""
-    ) -> dict[str, log_pb2.ListLogsReply]:
-        request = log_pb2.ListLogsRequest(name=network_id)
-        return await ask_each(
-            peers, lambda peer: self._swarm.call(peer, request, timeout_s=CALL_TIMEOUT_S)
-        )
 
     async def _continued(self, logs: Mapping[str, Listings]) -> dict[str, None]:
         """The community's networks that have a successor, and so have ended for good."""
@@ -279,6 +253,32 @@ class GarbageCollector:
             await asyncio.to_thread(write_whole, self._file, data)
         except LocalError as error:  # a full disk is reported where states are stored
             logger.info("cannot save which networks need the states here: %s", error)
+
+
+async def all_logs(swarm: Peers) -> dict[str, Listings]:
+    """Lists all members' logs, by network; raises UnreachableError without a majority.
+
+    In a community only the trusted nodes count, and this node.
+    """
+    members = [member.peer_id for member in swarm.members() if member.alive]
+    if (community := swarm.community()) is not None:
+        counted = {*community.trusted, swarm.keypair.peer_id}
+        members = [peer_id for peer_id in members if peer_id in counted]
+    replies = await _list_logs(swarm, members)
+    if 2 * len(replies) <= len(members):
+        raise UnreachableError(f"only {len(replies)} of {len(members)} members answer")
+    logs: dict[str, list[tuple[str, log_pb2.LogSummary]]] = {}
+    for replica, reply in replies.items():
+        for log in reply.logs:
+            logs.setdefault(log.network_id, []).append((replica, log))
+    return {key: sorted(rows, key=lambda row: -row[1].next_slot) for key, rows in logs.items()}
+
+
+async def _list_logs(
+    swarm: Peers, peers: Collection[str], network_id: str = ""
+) -> dict[str, log_pb2.ListLogsReply]:
+    request = log_pb2.ListLogsRequest(name=network_id)
+    return await ask_each(peers, lambda peer: swarm.call(peer, request, timeout_s=CALL_TIMEOUT_S))
 
 
 def _load(file: Path) -> dict[str, Owner]:

@@ -41,13 +41,20 @@ class StoredNetwork:
 
 def stored_networks(url: str) -> list[StoredNetwork]:
     """The networks in a store; raises LocalError if a log is damaged or cannot be read."""
+    return list(map(_stored, stored_logs(url)))
+
+
+def stored_logs(url: str) -> list[History]:
+    """The logs in a store. Raises as `stored_networks`."""
     logs = open_store(url)
-    return [_stored(network_id, logs.read(network_id)) for network_id in logs.networks()]
+    histories = list(map(History, logs.networks()))
+    for history in histories:
+        history.extend(logs.read(history.network_id))
+    return histories
 
 
-def _stored(network_id: str, entries: list[common_pb2.Signed]) -> StoredNetwork:
-    history = History(network_id)
-    history.extend(entries)
+def _stored(history: History) -> StoredNetwork:
+    network_id = history.network_id
     name = history.parsed_manifest.name if history.parsed_manifest else ""
     if history.closing is not None:
         return StoredNetwork(network_id, name, True, {})

@@ -26,6 +26,7 @@ class StorageRole(Role):
             directory / "dataset_statuses",
             enabled=not config.client and config.memory_bytes != 0,
             serves=lambda network_id, owner: node.policy.hosts(network_id, owner),
+            state_url=config.state_url,
         )
 
     def services(self) -> Services:

@@ -20,8 +20,8 @@ from p2pnet.vnode.hosting.tenancy_shell import TenancyFiles
 class DirectoryDisk(Disk):
     """Persistent storage in a real directory."""
 
-    def __init__(self, path: Path) -> None:
-        self._path = path
+    def __init__(self, path: Path, state_url: str = "") -> None:
+        self._path, self._state_url = path, state_url
         self.guards, self.hosts = path / "guards", path / "hosts"
         self.blob_owners = path / "blob_owners"
 
@@ -43,4 +43,4 @@ class DirectoryDisk(Disk):
     def datasets(self, swarm: Peers, blobs: BlobService, serves: Serves) -> DatasetService:
         """See `Disk`."""
         paths = self._path / "datasets", self._path / "dataset_statuses"
-        return CommunityDatasets(swarm, blobs, *paths, serves=serves)
+        return CommunityDatasets(swarm, blobs, *paths, serves=serves, state_url=self._state_url)

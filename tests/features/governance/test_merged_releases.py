@@ -73,6 +73,9 @@ async def test_a_merged_release_still_exports_its_adapter(model: Path, tmp_path:
         wanted = await adapter.export(tmp_path / "trained")
         await club.decide(release=STEP, of=adapter.name)
         await adapter.cancel()
+        for name in [row["name"] for row in await club.ann.datasets()]:  # tokenizers, the adapter
+            with pytest.raises(UsageError, match="needs it, until `p2pnet cancel"):
+                await club.ann.drop_data(name)
         release = await club.eve.network(club.charter)
         found = await release.export(tmp_path / "released")
         assert (found.model_digest, found.keys()) == (wanted.model_digest, wanted.keys())

@@ -75,7 +75,7 @@ class Node(SimulatedPNode):
             self.seen,
             swarm.nodes,  # type: ignore[arg-type]
             compute=lambda: InlineCompute(),
-            disk=DirectoryDisk(self.directory),
+            disk=DirectoryDisk(self.directory, swarm.state_url),
             memory_bytes=memory_limit_bytes,
             hosting=hosting,
             state_url=swarm.state_url,
