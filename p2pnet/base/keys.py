@@ -122,7 +122,8 @@ def peer_id_from_bytes(multihash: bytes) -> str:
 
 def pasted_peer_id(text: str) -> str:
     """A peer id without what was copied along with it. Other text, such as a name, stays."""
-    return bare if is_peer_id(bare := unwrapped(text)) else text
+    peer_id = unwrapped(text)
+    return peer_id if is_peer_id(peer_id) else text
 
 
 def is_peer_id(text: str) -> bool:
