@@ -284,6 +284,7 @@ class AsyncNetwork:
         max_length: int | None = None,
         check: str = "",
         replicas: int = 0,
+        chat_template: str = "",
     ) -> AsyncNetwork:
         """Creates a network that fine-tunes this one with LoRA. This one stays unchanged.
 
@@ -304,14 +305,15 @@ class AsyncNetwork:
             check: `auto` or `all` to have other hosts recompute steps, as in a spec.
             replicas: how many hosts have each layer, and share each step; with `check`, 2 by
                 default. Both settings are otherwise those of this network.
+            chat_template: a Jinja template; by default the one in `path`, or else this network's.
 
         Raises:
             SpecError: the network has no layers to adapt, or a setting is invalid.
             UsageError: a different network has that name, or the swarm is too small.
         """
         settings = Adaptation(rank, alpha, lr, name, rounds, max_length, check, replicas)
-        info = await self._language.submit_adapter(settings, path)
-        return AsyncNetwork(self._client, info, self._tokenizer)
+        info = await self._language.submit_adapter(settings, path, chat_template)
+        return AsyncNetwork(self._client, info, None if path or chat_template else self._tokenizer)
 
     # Hosts
 

@@ -114,5 +114,7 @@ class LanguageModel(ABC):
         """Submits a frozen network with the merged weights; see `AsyncNetwork.merge`."""
 
     @abstractmethod
-    async def submit_adapter(self, settings: Adaptation, path: str | Path) -> NetworkInfo:
+    async def submit_adapter(
+        self, settings: Adaptation, path: str | Path, chat_template: str = ""
+    ) -> NetworkInfo:
         """Finds or submits a LoRA adapter of the network; see `AsyncNetwork.adapter`."""

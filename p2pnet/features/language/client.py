@@ -29,7 +29,8 @@ from p2pnet.features.language.checkpoints.checkpoint import (
     checkpoint_path,
     open_checkpoint,
 )
-from p2pnet.features.language.checkpoints.model_files import TEMPLATE
+from p2pnet.features.language.checkpoints.model_files import TEMPLATE, with_templates_of
+from p2pnet.features.language.end_tokens import warn_of_missing_end, warn_of_untrained_end
 from p2pnet.features.language.export import base_model
 from p2pnet.features.language.export.frozen_network import merge_network
 from p2pnet.features.language.export.released_adapter import ReleasedAdapter
@@ -137,6 +138,8 @@ class CheckpointImporter(ModelImporter):
         files = base_model.named(files, *origin)
         parsed = await asyncio.to_thread(PretrainedTokenizer, files)
         parsed.check()
+        warn_of_missing_end(parsed)
+        await asyncio.to_thread(warn_of_untrained_end, parsed, checkpoint, graph, plan)
         if draft_model:
             await with_timeout(find_draft_model(session, draft_model, parsed))
         sizes = {node.id: node.param_bytes for node in graph.nodes if node.id in states}
@@ -293,18 +296,37 @@ class NetworkLanguageModel(LanguageModel):
             network.session, network.owner(), network.info, name, step, weights, progress
         )
 
-    async def submit_adapter(self, settings: Adaptation, path: str | Path) -> NetworkInfo:
+    async def submit_adapter(
+        self, settings: Adaptation, path: str | Path, chat_template: str = ""
+    ) -> NetworkInfo:
         await self._steps.finish()
         network, graph, file, files = self._network, await self._network.graph(), None, {}
-        if path:
-            file = await asyncio.to_thread(AdapterFile, Path(path))
-            files = await self._checkpoint_files()
-            settings = replace(settings, rank=file.rank, alpha=file.alpha)
+        if path or chat_template:
+            files = own = await self._checkpoint_files()
+            if path:
+                file = await asyncio.to_thread(AdapterFile, Path(path))
+                settings = replace(settings, rank=file.rank, alpha=file.alpha)
+                own = await asyncio.to_thread(with_templates_of, files, Path(path))
+            own = files | {TEMPLATE: chat_template} if chat_template else own
+            if own != files:
+                graph = replace(graph, tokenizer=await self._store_files(own))
 
         def states(adapted: CompiledGraph) -> Mapping[str, bytes]:
             return {} if file is None else file.states(adapted, files)
 
         return await adapt(network.session, network.owner(), network.info, graph, settings, states)
+
+    async def _store_files(self, files: Mapping[str, str]) -> str:
+        """Checks and stores text files with another chat template. Returns their dataset's id."""
+        session, owner = self._network.session, self._network.owner()
+        await with_timeout(submission.governed_by(session, owner))
+        parsed = await asyncio.to_thread(PretrainedTokenizer, files)
+        parsed.check()
+        warn_of_missing_end(parsed)
+        dataset, upload = await import_export.prepare_files(session, owner, files)
+        if upload is not None:
+            await upload()
+        return dataset
 
     async def _checkpoint_files(self) -> dict[str, str]:
         """Downloads the config and tokenizer files; raises UsageError unless it was imported."""

@@ -56,6 +56,20 @@ def read_stored_files(path: Path) -> dict[str, str]:
     return found
 
 
+def with_templates_of(files: Mapping[str, str], path: Path) -> dict[str, str]:
+    """A model's text files with the chat templates of a directory, if that has other ones."""
+
+    def templates(files: Mapping[str, str]) -> object:
+        settings = parse_object(_TOKENIZER_CONFIG, files.get(_TOKENIZER_CONFIG, "{}"))
+        return files.get(TEMPLATE) or settings.get("chat_template")
+
+    if not (found := templates(read_stored_files(path))) or found == templates(files):
+        return dict(files)
+    settings = parse_object(_TOKENIZER_CONFIG, files.get(_TOKENIZER_CONFIG, "{}"))
+    kept = {name: text for name, text in files.items() if name != TEMPLATE}
+    return kept | {_TOKENIZER_CONFIG: json.dumps({**settings, "chat_template": found}, indent=2)}
+
+
 def listed_weights(path: Path) -> set[str]:
     """The weight files of a sharded checkpoint, according to its index."""
     index = read_text(path / _INDEX)

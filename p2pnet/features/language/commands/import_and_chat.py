@@ -146,6 +146,11 @@ def import_model(
         raise UsageError(f"{chat_template} is empty: it must contain a Jinja template")
     if base_model and (from_scratch or tokenizer or seed):
         raise UsageError("--base-model imports an adapter: leave out the options for pre-training")
+    if base_model and (context or weights or train or draft_model or orchestrator):
+        raise UsageError(
+            "an adapter takes these from its base model: leave out --context, --weights, --train, "
+            "--draft-model and --orchestrator, or import the base model with them"
+        )
     if hub.is_name(path) and not from_scratch:  # before joining the swarm
         path = hub.download(path.as_posix(), _progress_events("downloaded") if events else None)
     with (
@@ -160,6 +165,7 @@ def import_model(
                 rounds=rounds,
                 max_length=max_length,
                 check=check or "",
+                chat_template=template,
             )
         else:
             network = client.import_model(

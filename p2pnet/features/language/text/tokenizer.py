@@ -271,6 +271,15 @@ class PretrainedTokenizer(Tokenizer):
         return frozenset(self._ends())
 
     @cached_property
+    def reply_end(self) -> tuple[str, int | None]:
+        """The chat template's text after a reply, and the special token that it begins with."""
+        suffix = self._templates["default"].reply_suffix if self.converses else ""
+        known = {text: id for id, text in self._added.items()}
+        if eos := self._special_tokens.get("eos_token"):
+            known.setdefault(eos, self._model.token_to_id(eos))
+        return suffix, known.get(max(filter(suffix.startswith, known), key=len, default=""))
+
+    @cached_property
     def size(self) -> int:
         """The size of the vocabulary: the highest token id, plus 1."""
         return int(max(self._model.get_vocab().values(), default=-1)) + 1
@@ -425,11 +434,8 @@ class PretrainedTokenizer(Tokenizer):
             if found is not None:
                 yield from (int(token) for token in (found if isinstance(found, list) else [found]))
                 break
-        ends = {self._special_tokens.get("eos_token")}
-        if self.converses:
-            behind = self._templates["default"].reply_suffix
-            ends.add(max(filter(behind.startswith, self._added.values()), key=len, default=None))
-        yield from (number for number, text in self._added.items() if text in ends)
+        eos, (_, last) = self._special_tokens.get("eos_token"), self.reply_end
+        yield from (id for id, text in self._added.items() if text == eos or id == last)
 
     @cached_property
     def _special_tokens(self) -> dict[str, str]:
