@@ -61,9 +61,25 @@ def check(found: Difference) -> None:
 
 
 @pytest.mark.parametrize("name", first(NAMES, 3))
-def test_adapter_gradients_of_long_and_short_samples(name: str, tmp_path: Path) -> None:
-    pair = AdapterPair(model(tmp_path, name), tmp_path, context=CONTEXT)
-    check(pair.gradients(batch_of(TOKENS, LONG)))
+def test_adapter_gradients_of_long_and_short_samples(
+    name: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Among so many tokens, two experts may tie within rounding. Then either choice is right."""
+    path, ties = model(tmp_path, name), []
+
+    def references_choice(scores: torch.Tensor, k: int, dim: int = -1, **how: bool) -> Any:
+        last, runner_up = scores.topk(k + 1, dim).values[..., -2:].unbind(dim)
+        ties.append(torch.isclose(last, runner_up, rtol=5e-6, atol=0).any())
+        return scores.topk(k, dim, **how)
+
+    monkeypatch.setattr(torch, "topk", references_choice)
+    for seed in range(5):
+        pair = AdapterPair(path, tmp_path / str(seed), context=CONTEXT)
+        found = pair.gradients(batch_of(TOKENS, LONG, seed))
+        if not any(ties):
+            break
+        ties.clear()
+    check(found)
 
 
 @pytest.mark.parametrize("name", first(ONE_PER_TYPE, 0))
