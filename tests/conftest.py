@@ -160,6 +160,8 @@ def pytest_configure(config: pytest.Config) -> None:
     config.addinivalue_line("markers", "alone: measures time, and needs the machine for itself")
     config.addinivalue_line("markers", "more: for `make more`, not for `make test`")
     config.addinivalue_line("markers", "release: for `make release-check` only")
+    # As in a node: torch's threads must not spin on cores that other tests need.
+    os.environ.setdefault("OMP_WAIT_POLICY", "PASSIVE")
     # Tests write thousands of small files: use a RAM disk if it has room.
     in_memory = Path("/dev/shm")
     if in_memory.is_dir() and shutil.disk_usage(in_memory).free > _ROOM_BYTES:
