@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import argparse
 import json
-import math
 import os
 import platform
 import signal
@@ -57,8 +56,7 @@ def main() -> None:
             how = Run(
                 rounds, HIVEMIND.name not in outcomes.skipped, options.smoke, options.random_weights
             )
-            until = began + 60 * options.time_limit
-            figures[_RUNTIME] = runtime.run(console, rows, how, directory, outcomes, until)
+            figures[_RUNTIME] = runtime.run(console, rows, how, directory, outcomes)
     notes = outcomes.skipped | outcomes.failed
     if options.plot and _PLOTTED in rows and _PLOTTED not in notes:
         plot.plot(figures[_RUNTIME][_PLOTTED], options.plot)
@@ -90,13 +88,6 @@ def _options() -> argparse.Namespace:
         action="append",
         metavar="NAME",
         help=f"a system's DHT, {_RUNTIME}, or one of its rows; repeatable: {', '.join(names)}",
-    )
-    add(
-        "--time-limit",
-        type=float,
-        default=math.inf,
-        metavar="MINUTES",
-        help="skip the runtime's rows that would begin later",
     )
     add("--json", type=Path, metavar="FILE", help="every figure and sample; - for stdout")
     add("--plot", type=Path, metavar="FILE", help="plot step time against link delay")

@@ -136,18 +136,6 @@ def test_a_failed_row_shows_its_error_and_fails_the_command(
         assert text in shown
 
 
-def test_rows_after_the_time_limit_are_named_and_skipped(
-    runtime: Any, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
-) -> None:
-    from benchmarks import __main__ as command
-
-    monkeypatch.setattr(runtime, "ROWS", {"late": ("late", lambda *_: 1 / 0)})
-    monkeypatch.setattr(sys, "argv", ["bench", "--only", "runtime", "--time-limit", "0"])
-    monkeypatch.setattr(command.signal, "signal", lambda *_: None)
-    command.main()
-    assert "late is skipped: the time limit has passed" in capsys.readouterr().out
-
-
 @pytest.mark.more
 @pytest.mark.parametrize(
     ("program", "result"),

@@ -3,8 +3,6 @@
 from __future__ import annotations
 
 import dataclasses
-import math
-import time
 from collections.abc import Callable, Sequence
 from functools import partial
 from pathlib import Path
@@ -13,7 +11,6 @@ from typing import Any
 from rich.console import Console
 
 from benchmarks.outcomes import Outcomes
-from benchmarks.processes import Skipped
 from benchmarks.runtime import (
     bulk,
     chats,
@@ -72,25 +69,15 @@ ROWS: dict[str, tuple[str, Measure]] = {
 
 
 def run(
-    console: Console,
-    names: Sequence[str],
-    how: Run,
-    directory: Path,
-    outcomes: Outcomes,
-    until: float = math.inf,
+    console: Console, names: Sequence[str], how: Run, directory: Path, outcomes: Outcomes
 ) -> dict[str, Any]:
-    """Runs and prints rows; returns their JSON by name, with the reason if one has no figures.
-
-    No row begins after `until`, a time of `time.perf_counter`.
-    """
+    """Runs and prints rows; returns their JSON by name, with the reason if one has no figures."""
     out: dict[str, Any] = {}
     for name in names:
         title, measure = ROWS[name]
         own = directory / name
         own.mkdir()
         with outcomes.measuring(name):
-            if time.perf_counter() > until:
-                raise Skipped("the time limit has passed")
             found = measure(own, how)
             table.show(console, title, found)
             out[name] = _as_json(found)
