@@ -23,7 +23,7 @@ Array = np.ndarray[Any, np.dtype[Any]]
 SUFFIXES = (".npz", ".npy", ".safetensors", *tables.SUFFIXES)
 BY_ROWS = (*ROW_SUFFIXES, ".parquet")
 """Formats from which a range of samples can be read without reading the whole file."""
-_ARCHIVES = (".zip", ".tar", ".gz", ".tgz", ".bz2", ".xz", ".7z", ".rar", ".zst")
+_ARCHIVES = (".zip", ".tar", ".gz", ".tgz", ".bz2", ".xz", ".7z", ".rar", ".zst", ".zstd")
 _SAMPLES = ("x", "x_train", "features", "inputs", "data", "images")
 
 log = logging.getLogger(__name__)

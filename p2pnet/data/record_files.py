@@ -1,17 +1,19 @@
-"""Streams text, and the records of JSON and Parquet files. Text and JSON may be compressed."""
+"""Streams text, and the records of JSON, CSV and Parquet files. Any text may be compressed."""
 
 from __future__ import annotations
 
+import csv
 import gzip
 import io
 import json
 import re
 import zlib
-from collections.abc import Iterator
-from contextlib import ExitStack, contextmanager
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack, contextmanager, suppress
 from functools import partial
+from itertools import chain, islice
 from pathlib import Path
-from typing import IO, Any, TextIO, cast
+from typing import IO, Any, NamedTuple, TextIO, cast
 
 from p2pnet.base.text import encoding_of, not_utf8
 from p2pnet.data.files import needs_package
@@ -20,11 +22,13 @@ from p2pnet.errors import MalformedError, UsageError
 Numbered = tuple[str, int, str]
 """A record's unit (LINE, or ROW in a file without lines), its number, and its JSON text."""
 
-COMPRESSED = (".gz", ".zst")
+COMPRESSED = (".gz", ".zst", ".zstd")
 LINE, ROW = "line", "row"
 RECORD_CHARS_MAX = 64 << 20
 _BUFFER_CHARS = 1 << 18
 _PARQUET_ROWS = 64
+_TITLE_LINES_MAX = 10
+_HEADER_CHARS = 1 << 16
 _BETWEEN = re.compile(r"[\s,]*")
 _UNDECODED = re.compile("[\udc80-\udcff]")
 
@@ -48,7 +52,7 @@ def open_binary(path: Path, raw: IO[bytes] | None = None) -> Iterator[IO[bytes]]
         file: Any = raw or stack.enter_context(path.open("rb"))
         if path.suffix.lower() == ".gz":
             file = gzip.GzipFile(fileobj=file)
-        elif path.suffix.lower() == ".zst":
+        elif path.suffix.lower() in COMPRESSED:
             file = io.BufferedReader(_Zstandard(file))
         try:
             yield file
@@ -224,17 +228,79 @@ class _JsonValues:
             raise UsageError(f"{self._name}, line {line}, is not JSON: {why}")
 
 
+# CSV
+
+
+class Header(NamedTuple):
+    """The line with a CSV file's column names. Unless `is_spaced`, a space in a cell is text."""
+
+    line: int
+    separator: str
+    names: list[str]
+    is_spaced: bool
+
+
+def csv_header(
+    path: Path, raw: IO[bytes], is_header: Callable[[list[str], list[str]], bool]
+) -> Header | None:
+    """Finds the header, below any title. `is_header` gets lowercase names, and the row below."""
+    with open_decoded(path, raw) as file:
+        lines = file.read(_HEADER_CHARS).split("\n")[: _TITLE_LINES_MAX + 1]
+    for number, line in enumerate(lines, start=1):
+        separator = max(",;\t|", key=line.count)
+        with suppress(csv.Error):
+            rows = csv.reader(chain([line.lstrip("# ")], lines[number:]), delimiter=separator)
+            names = [cell.strip() for cell in next(rows, [])]
+            if is_header([name.lower() for name in names], next(rows, [])):
+                return Header(number, separator, names, f"{separator} " in line)
+    return None
+
+
+def csv_records(
+    path: Path, raw: IO[bytes], name: str, header: Header
+) -> Iterator[tuple[int, dict[str, str]]]:
+    """Yields the rows below the header, with their lines. Raises UsageError or MalformedError."""
+    csv.field_size_limit(max(csv.field_size_limit(), RECORD_CHARS_MAX))
+    above, separator, names, is_spaced = header
+    if len({column.lower() for column in names if column}) < sum(map(bool, names)):
+        raise UsageError(f"{name} has two columns of one name: rename one")
+    with open_decoded(path, raw) as file:
+        below = islice((check_line(text, at) for at, text in lines_of(file)), above, None)
+        reader = csv.reader(below, delimiter=separator, skipinitialspace=is_spaced, strict=True)
+        line = above + 1
+        try:
+            for cells in reader:
+                if any(cell.strip() for cell in cells):
+                    yield line, _csv_row(f"{name}, line {line}", names, cells, separator)
+                line = above + reader.line_num + 1
+        except csv.Error as error:
+            raise UsageError(f"{name}, line {line}, is not CSV: {error}") from None
+
+
+def _csv_row(where: str, names: list[str], cells: list[str], separator: str) -> dict[str, str]:
+    named = max(at for at, name in enumerate(names) if name) + 1
+    if any(cells[named:]) or len(cells) < named:
+        raise UsageError(
+            f"{where}, has {len(cells)} columns, not {named} as their names: put texts that "
+            f"contain {separator!r} or a line break in double quotes"
+        )
+    row = {name: cell for name, cell in zip(names, cells, strict=False) if name}
+    if list(row.values()) == [name for name in names if name]:
+        raise UsageError(f"{where}, repeats the columns' names: leave it out")
+    return row
+
+
 # Parquet
 
 
 def parquet_records(raw: IO[bytes], name: str, column: str = "") -> Iterator[dict[str, Any]]:
-    """Yields the rows, or only their `column`. Raises MalformedError, or KeyError without it."""
+    """Yields the rows, or only their `column`. Raises MalformedError, or KeyError(*columns)."""
     with needs_package(name, "pyarrow", "'p2pnet[parquet]'"):
         from pyarrow import ArrowException, parquet
     try:
         table = parquet.ParquetFile(raw, buffer_size=1 << 20, pre_buffer=False)
         if column and column not in table.schema_arrow.names:
-            raise KeyError(column)
+            raise KeyError(*table.schema_arrow.names)
         columns = [column] if column else None
         for batch in table.iter_batches(_PARQUET_ROWS, columns=columns, use_threads=False):
             yield from batch.to_pylist()

@@ -2,12 +2,10 @@
 
 from __future__ import annotations
 
-import csv
 import json
 import re
 from collections.abc import Collection, Iterator, Mapping
 from contextlib import suppress
-from itertools import chain, islice
 from pathlib import Path
 from typing import IO, Any, NamedTuple
 
@@ -15,13 +13,12 @@ from p2pnet.data.datasets import JSON_SUFFIXES
 from p2pnet.data.files import read_errors
 from p2pnet.data.record_files import (
     LINE,
-    RECORD_CHARS_MAX,
     ROW,
     Numbered,
     check_line,
+    csv_header,
+    csv_records,
     json_records,
-    lines_of,
-    open_decoded,
     parquet_records,
     plain_suffix,
 )
@@ -32,8 +29,6 @@ from p2pnet.features.language.data.report import Place
 
 JSON, CSV, PARQUET = JSON_SUFFIXES, (".csv", ".tsv"), ".parquet"
 SUFFIXES = (*JSON, *CSV, PARQUET)
-_TITLE_LINES_MAX = 10
-_HEADER_CHARS = 1 << 16
 
 
 class Row(NamedTuple):
@@ -60,7 +55,7 @@ def has_records(path: Path) -> bool:
     if suffix in CSV:
         # The table reader reports any error.
         with suppress(OSError, MalformedError, UsageError), path.open("rb") as raw:
-            return bool(_csv_header(path, raw, str(path)))
+            return csv_header(path, raw, _is_record_header) is not None
     if suffix != PARQUET:
         return suffix in JSON
     return has_record_columns(path)
@@ -130,59 +125,19 @@ def _plain(value: Any, kind: Any) -> Any:
 
 
 def _csv_rows(path: Path, raw: IO[bytes], name: str) -> Iterator[Numbered]:
-    csv.field_size_limit(max(csv.field_size_limit(), RECORD_CHARS_MAX))
-    above, separator, names, is_spaced = _csv_header(path, raw, name)
-    if len({column.lower() for column in names if column}) < sum(map(bool, names)):
-        raise UsageError(f"{name} has two columns of one name: rename one")
-    with open_decoded(path, raw) as file:
-        below = islice((check_line(text, at) for at, text in lines_of(file)), above, None)
-        reader = csv.reader(below, delimiter=separator, skipinitialspace=is_spaced, strict=True)
-        line = above + 1
-        try:
-            for cells in reader:
-                if any(cell.strip() for cell in cells):
-                    yield LINE, line, _csv_row(f"{name}, line {line}", names, cells, separator)
-                line = above + reader.line_num + 1
-        except csv.Error as error:
-            raise UsageError(f"{name}, line {line}, is not CSV: {error}") from None
-
-
-def _csv_row(where: str, names: list[str], cells: list[str], separator: str) -> str:
-    named = max(at for at, name in enumerate(names) if name) + 1
-    if any(cells[named:]) or len(cells) < named:
+    if (header := csv_header(path, raw, _is_record_header)) is None:
         raise UsageError(
-            f"{where}, has {len(cells)} columns, not {named} as their names: put texts that "
-            f"contain {separator!r} or a line break in double quotes"
+            f"{name} needs a first line with the columns' names, such as prompt,completion"
         )
-    row = {name: cell for name, cell in zip(names, cells, strict=False) if name}
-    if list(row.values()) == [name for name in names if name]:
-        raise UsageError(f"{where}, repeats the columns' names: leave it out")
-    return json.dumps(row, ensure_ascii=False)
+    for line, row in csv_records(path, raw, name, header):
+        yield LINE, line, json.dumps(row, ensure_ascii=False)
 
 
-def _csv_header(path: Path, raw: IO[bytes], name: str) -> tuple[int, str, list[str], bool]:
-    """Finds the header, below any title. Returns its line, the separator and the column names.
-
-    Also returns whether a space follows the separator there; if not, such a space is text.
-
-    Raises:
-        UsageError: there is none, or the table may as well be one of numbers.
-    """
-    with open_decoded(path, raw) as file:
-        lines = file.read(_HEADER_CHARS).split("\n")[: _TITLE_LINES_MAX + 1]
-    for number, line in enumerate(lines, start=1):
-        separator = max(",;\t|", key=line.count)
-        with suppress(csv.Error):
-            rows = csv.reader(chain([line.lstrip("# ")], lines[number:]), delimiter=separator)
-            names = [cell.strip() for cell in next(rows, [])]
-            lower = [name.lower() for name in names]
-            form, first = form_of(lower), dict(zip(lower, next(rows, []), strict=False))
-            is_table = form == TEXT and not {*lower} <= {*TEXT, "id", ""}
-            if form and not is_table and not _is_number(first.get(form[0], "")):
-                return number, separator, names, f"{separator} " in line
-    raise UsageError(
-        f"{name} needs a first line with the columns' names, such as prompt,completion"
-    )
+def _is_record_header(names: list[str], below: list[str]) -> bool:
+    """Whether these are the keys of records, unless the table may as well be one of numbers."""
+    form, first = form_of(names), dict(zip(names, below, strict=False))
+    is_table = form == TEXT and not {*names} <= {*TEXT, "id", ""}
+    return bool(form) and not is_table and not _is_number(first.get(form[0], ""))
 
 
 def _is_number(cell: str) -> bool:
