@@ -7,6 +7,7 @@ import re
 import shlex
 import time
 from collections.abc import Iterator
+from contextlib import ExitStack
 from typing import Any
 
 import click
@@ -121,10 +122,11 @@ def show(name: str, common: CommonOptions) -> None:
     """Show a stored dataset and its holders, or local data named as for `train --data`."""
     from p2pnet.client.training.data_sources import TrainingData
 
-    row = TrainingData(name).about()
-    if row is None:
+    found = TrainingData(name)
+    if (row := found.about()) is None:
         with common.connect() as client:
-            row = client.dataset(name)
+            client.run(found.locate(client.session))
+            row = found.about() or client.dataset(name)
     lines = [_line(row), f"digest {row['digest']}"]
     if "records" in row:
         lines.append("conversations or texts, for any language model: see `p2pnet data preview`")
@@ -205,18 +207,27 @@ def preview(
     import asyncio
 
     from p2pnet.client.extensions.language_data import LANGUAGE_DATA, is_checkpoint
+    from p2pnet.data import hub
     from p2pnet.data.corpora import is_text
     from p2pnet.data.datasets import is_local
-    from p2pnet.data.references import share_of
+    from p2pnet.data.references import rows_of, share_of
+    from p2pnet.errors import UsageError
 
     if lines and samples is not None:
         raise click.UsageError("--line and --samples both choose what is shown: give one of them")
     count = 3 if samples is None else samples
-    if is_checkpoint(model) and (is_text(ref) or is_local(share_of(ref)[0])):
-        work = LANGUAGE_DATA["language"]().preview(None, model, ref, max_length, count, lines)
-        found = asyncio.run(work)
-    else:
-        with common.connect() as client:
+    whole, client = share_of(ref)[0], None
+    with ExitStack() as stack:
+        if not (is_checkpoint(model) and (is_text(ref) or is_local(whole))):
+            try:
+                client = stack.enter_context(common.connect())
+            except UsageError:  # without a node, owner/name can only be the hub's
+                if not (is_checkpoint(model) and hub.is_name(rows_of(whole)[0])):
+                    raise
+        if client is None:
+            work = LANGUAGE_DATA["language"]().preview(None, model, ref, max_length, count, lines)
+            found = asyncio.run(work)
+        else:
             found = client.preview_data(
                 model, ref, max_length=max_length, samples=count, lines=lines
             )

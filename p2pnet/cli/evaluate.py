@@ -25,7 +25,7 @@ PAIRS_SHOWN = 20
 @click.argument("name")
 @click.option(
     "--data", "refs", required=True, multiple=True, metavar="REF", callback=apply_table_options,
-    help="Samples and labels, as for `train`.",
+    help="Samples and labels, as for `train --validate`.",
 )  # fmt: skip
 @max_length_option
 @table_options
@@ -49,7 +49,7 @@ def evaluate(
     """
     from p2pnet.client.training.data_sources import TrainingData
 
-    data = TrainingData(refs, max_length=max_length)
+    data = TrainingData(refs, max_length=max_length, held_out=True)
     with common.connect() as client, ProgressBar(not common.as_json, "evaluating") as bar:
         found = client.network(name).evaluate(
             data, progress=lambda done, total: bar.update(completed=done, total=total)

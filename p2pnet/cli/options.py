@@ -264,7 +264,7 @@ def table_options(command: F) -> F:
     )(command)  # fmt: skip
     return click.option(
         "--columns", default="", metavar="A,B,...", **hidden,
-        help="The table columns to use as features. Default: all others.",
+        help="The table columns to use as features, or the one with texts. Default: all others.",
     )(command)  # fmt: skip
 
 

@@ -67,7 +67,8 @@ def training_options(
             "--data", "refs", required=needs_data, multiple=True, metavar="REF",
             callback=apply_table_options,
             help="digits:train or :test; an .npz, .csv, .parquet or .safetensors file, its URL, or "
-            "several by a 'pattern*'; a folder with an image folder per class; a dataset of "
+            "several by a 'pattern*'; a folder with an image folder per class; OWNER/NAME on the "
+            "Hugging Face hub, or 'OWNER/NAME#config=C&split=S'; a dataset of "
             "`p2pnet data`; for a language model a .jsonl file of conversations, text:FILE, "
             "python-reference:train or :test; repeat it to mix them, as 'REF#weight=2'. "
             "docs/cli.md has all forms." + ("" if needs_data else " Default: a community's mix."),
@@ -106,7 +107,8 @@ def training_options(
 )  # fmt: skip
 @click.option(
     "--validate", "validation_refs", multiple=True, metavar="REF", callback=apply_table_options,
-    help="Validation data. Training pauses to evaluate it after every epoch.",
+    help="Validation data; of a dataset with splits, by default validation or test. Training "
+    "pauses to evaluate it after every epoch.",
 )  # fmt: skip
 @click.option(
     "--validate-every", type=Integer(1), metavar="STEPS", help="Validate by steps, not epochs."
@@ -163,7 +165,7 @@ def train(
     from p2pnet.graph.adapters import parse_adaptation
 
     if validation_refs:
-        options["validation"] = TrainingData(validation_refs, max_length=max_length)
+        options["validation"] = TrainingData(validation_refs, max_length=max_length, held_out=True)
     terms_of(epochs=epochs, lr=lr, **options)  # reports invalid ones before connecting
     if detach and log:
         raise UsageError(

@@ -1,7 +1,8 @@
 """Reads the documents of a `text:` reference as a stream: a file, directory, pattern or URL.
 
-A text file is one document. In JSON and Parquet files, each record's `text` is one. Files may
-be compressed with gzip or Zstandard. What is not text is skipped, counted and named.
+A text file is one document. In JSON and Parquet files, each record's `text` is one, or the column
+that is named. Files may be compressed with gzip or Zstandard. What is not text is skipped, counted
+and named.
 """
 
 from __future__ import annotations
@@ -11,10 +12,11 @@ import glob
 import hashlib
 import json
 import os
+import re
 import shutil
 import tempfile
-from collections.abc import Iterable, Iterator
-from contextlib import contextmanager, nullcontext, suppress
+from collections.abc import Generator, Iterable, Iterator, Mapping
+from contextlib import closing, contextmanager, nullcontext, suppress
 from functools import partial
 from pathlib import Path
 from typing import IO, Any
@@ -24,13 +26,16 @@ import numpy as np
 from p2pnet.base.tasks import check_cancelled
 from p2pnet.base.text import counted, printable
 from p2pnet.base.waits import waiting
-from p2pnet.data.downloads import PINNED, URLS, RemoteFile, downloaded, name_in
+from p2pnet.data.downloads import PINNED, URLS, RemoteFile, check_digest, downloaded, name_in
 from p2pnet.data.files import read_errors
 from p2pnet.data.record_files import (
     COMPRESSED,
+    LINE,
     RECORD_CHARS_MAX,
     ROW,
     Numbered,
+    csv_header,
+    csv_records,
     invalid_at,
     json_lines,
     json_records,
@@ -38,7 +43,9 @@ from p2pnet.data.record_files import (
     parquet_records,
     plain_suffix,
 )
-from p2pnet.data.references import glob_bucket, is_pattern
+from p2pnet.data.references import Reference, glob_bucket, is_pattern, parse_reference
+from p2pnet.data.split_files import with_files
+from p2pnet.data.splits import listed
 from p2pnet.data.token_cache import file_identity
 from p2pnet.data.token_samples import Array
 from p2pnet.errors import MalformedError, UsageError
@@ -48,9 +55,11 @@ Document = Iterable[str]  # in pieces
 FILES_MAX = 1_000_000
 PIECE_CHARS = 1 << 16
 NAMED_MAX = 5  # of the skipped files or records, per reason
+REASONS_MAX = 8
 COLUMN = "text"
-_LINES = (".jsonl", ".ndjson")
+_LINES, _TABLES = (".jsonl", ".ndjson"), (".csv", ".tsv")
 _QUICK_BYTES = 16 << 20
+_NUMBER = re.compile(r"[\W\d]*(e[-+]?\d+)?|true|false|nan|n/?a|null", re.IGNORECASE)
 _NOT_UTF8 = "not UTF-8; convert with iconv"
 
 
@@ -60,6 +69,11 @@ class Corpus:
     Files are read in a fixed pseudo-random order, so that any range of samples is representative.
     Hidden files are left out, unless they are named.
 
+    Args:
+        column: the records' text, if it is not `text`. CSV files have records only with it, or in
+            a dataset.
+        files: those of a dataset's split, as in `Reference`.
+
     Attributes:
         count: how many documents have been read.
 
@@ -67,9 +81,10 @@ class Corpus:
         UsageError: there are no such files, or too many.
     """
 
-    def __init__(self, place: str) -> None:
-        self.place = place
-        self.files = _list(place)
+    def __init__(self, place: str, column: str = "", files: Mapping[str, Path] = {}) -> None:
+        self.place, self._column, self._has_tables = place, column or COLUMN, bool(column or files)
+        self._titles = {str(path): title for title, path in files.items()}
+        self.files = _shuffled(list(self._titles)) if files else _list(place)
         self.count = 0
         self._skipped: dict[tuple[str, str, str], tuple[int, list[str]]] = {}
         self._done = self._size = self._total = 0
@@ -78,12 +93,12 @@ class Corpus:
     @property
     def is_one_text(self) -> bool:
         """Whether `place` names a single uncompressed file."""
-        is_named = self.files == [os.path.expanduser(self.place)]
+        is_named = self.files == [os.path.expanduser(self.place)] and not self._has_tables
         return is_named and _name(self.files[0]).suffix.lower() not in (*COMPRESSED, ".parquet")
 
     def identity(self) -> str | None:
         """Returns a digest that changes with the files; None if that cannot be told in advance."""
-        digest = hashlib.sha256()
+        digest = hashlib.sha256(json.dumps([self._column, self._has_tables]).encode())
         for file in self.files:
             found: object = file.partition(PINNED)[2]
             if not file.startswith(URLS):
@@ -105,7 +120,7 @@ class Corpus:
             inside = raw.tell() / max(1, os.fstat(raw.fileno()).st_size)
         return min(1.0, (self._done + inside * self._size) / max(1, self._total))
 
-    def documents(self) -> Iterator[Document]:
+    def documents(self) -> Generator[Document]:
         """Yields the documents. Each must be read before the next one is requested.
 
         Raises:
@@ -115,14 +130,14 @@ class Corpus:
         self.count, self._skipped, self._done = 0, {}, 0
         self._total = sum(map(_weight, self.files))
         for file in self.files:
-            self._size = _weight(file)
+            self._size, title = _weight(file), self._titles.get(file, file)
             with _local(file) as path, read_errors(path), path.open("rb") as self._raw:
                 try:
-                    for document in self._read(file, self._raw):
+                    for document in self._read(_name(file), title, self._raw):
                         self.count += 1
                         yield document
                 except _NotTextError as error:
-                    self._skip("file", error.reason, f"{file}{error.where}")
+                    self._skip("file", error.reason, f"{title}{error.where}")
             self._done += self._size
         if not self.count:
             raise UsageError("; ".join([f"{self.place} has no text", *self.skipped()]))
@@ -137,25 +152,33 @@ class Corpus:
 
     def _skip(self, kind: str, reason: str, name: str, verb: str = "skipped") -> None:
         check_cancelled()
+        if len(self._skipped) >= REASONS_MAX and (verb, kind, reason) not in self._skipped:
+            reason = reason.partition(";")[0]  # without the columns, which may differ each time
         count, names = self._skipped.get((verb, kind, reason), (0, []))
         self._skipped[verb, kind, reason] = count + 1, [*names, printable(name)][:NAMED_MAX]
 
-    def _read(self, file: str, raw: IO[bytes]) -> Iterator[Document]:
-        name = _name(file)
+    def _read(self, name: Path, file: str, raw: IO[bytes]) -> Iterator[Document]:
+        column = self._column
+        text_of = partial(_json_text, column)
         if name.suffix.lower() == ".parquet":
-            yield from self._texts(file, _parquet_texts(file, raw))
+            yield from self._texts(file, _parquet_texts(file, raw, column))
             return
         if (suffix := plain_suffix(name)) in _LINES:
-            yield from self._texts(file, map(_json_text, json_lines(name, raw)))
+            yield from self._texts(file, map(text_of, json_lines(name, raw)))
             return
         is_large = os.fstat(raw.fileno()).st_size > _QUICK_BYTES
         with waiting(f"the check that {name} is text") if is_large else nullcontext():
             _check_text(name, raw)  # first, so that no part of a bad file is used
+        if suffix in _TABLES and self._has_tables:
+            yield from self._texts(file, _csv_texts(name, raw, file, column))
+            return
         if suffix == ".json":
-            if _begins_with_record(name, raw):
-                yield from self._texts(file, map(_json_text, json_records(name, raw, file)))
+            if self._has_tables or _begins_with_record(name, raw):
+                yield from self._texts(file, map(text_of, json_records(name, raw, file)))
                 return
             self._skip("file", f'as plain text: JSON without a "{COLUMN}"', file, "read")
+        elif column != COLUMN:
+            raise _NotTextError("plain text has no columns")
         yield _pieces(name, raw)
 
     def _texts(self, file: str, records: Iterable[tuple[str, int, Any]]) -> Iterator[Document]:
@@ -163,8 +186,40 @@ class Corpus:
             if isinstance(text, str) and text:
                 yield (text[at : at + PIECE_CHARS] for at in range(0, len(text), PIECE_CHARS))
             else:
-                reason = text.reason if isinstance(text, _NotTextError) else f'no "{COLUMN}"'
+                reason = text.reason if isinstance(text, _NotTextError) else f'no "{self._column}"'
                 self._skip("record", reason, f"{file} {unit} {number}")
+
+
+def open_corpus(ref: str, *, held_out: bool = False) -> Corpus:
+    """Opens what follows `text:` in a reference, without a range. Raises UsageError."""
+    return corpus_of(with_files(parse_reference(ref), held_out=held_out, is_corpus=True))
+
+
+def corpus_of(named: Reference) -> Corpus:
+    """Like `open_corpus`, for the result of `with_files`."""
+    place, columns = named.place, named.choice.columns
+    if named.choice.label or len(columns) > 1:
+        raise UsageError(f"{place} is read as texts: give no --label, and one name as --columns")
+    if named.sha256 and place.startswith(URLS) and not named.files:
+        place += PINNED + named.sha256
+    elif named.sha256:
+        with read_errors(path := next(iter(named.files.values()), Path(place).expanduser())):
+            check_digest(path, named.sha256, place)
+    return Corpus(place, "".join(columns), named.files)
+
+
+def names_text_column(named: Reference) -> bool:
+    """Whether the one column that a reference selects has texts, which cannot be features."""
+    if named.choice.label or len(named.choice.columns) != 1:
+        return False
+    if plain_suffix(_name(named.place)) in (*_LINES, ".json"):
+        return True
+    with suppress(UsageError):  # the table's reader says what is wrong
+        corpus = corpus_of(named)
+        if not corpus.files[0].startswith(URLS):
+            with closing(corpus.documents()) as documents:
+                return not _NUMBER.fullmatch("".join(next(documents)))
+    return False
 
 
 class _NotTextError(Exception):
@@ -188,6 +243,10 @@ def _list(place: str) -> list[str]:
         return [path]
     if not files:
         raise UsageError(f"there are no files {place}: check the name, and put a pattern in quotes")
+    return _shuffled(files)
+
+
+def _shuffled(files: list[str]) -> list[str]:
     root = os.path.commonpath(files) or "."  # so that a copy elsewhere has the same order
     return sorted(
         files, key=lambda file: hashlib.sha256(os.fsencode(os.path.relpath(file, root))).digest()
@@ -269,11 +328,11 @@ def _check_text(name: Path, raw: IO[bytes]) -> None:
 def _begins_with_record(name: Path, raw: IO[bytes]) -> bool:
     with suppress(UsageError):  # it is not JSON
         for record in json_records(name, raw, str(name)):
-            return isinstance(_json_text(record)[2], str)
+            return isinstance(_json_text(COLUMN, record)[2], str)
     return False
 
 
-def _json_text(record: Numbered) -> tuple[str, int, Any]:
+def _json_text(column: str, record: Numbered) -> tuple[str, int, Any]:
     """Replaces a record's JSON by its text, or by why it has none."""
     unit, number, text = record
     if len(text) > RECORD_CHARS_MAX:
@@ -284,15 +343,36 @@ def _json_text(record: Numbered) -> tuple[str, int, Any]:
         found = json.loads(text)
     except (ValueError, RecursionError):
         return unit, number, _NotTextError("not JSON")
-    return unit, number, found.get(COLUMN) if isinstance(found, dict) else None
+    if isinstance(found, dict) and found and column not in found:
+        return unit, number, _no_column(column, found)
+    return unit, number, found.get(column) if isinstance(found, dict) else None
 
 
-def _parquet_texts(file: str, raw: IO[bytes]) -> Iterator[tuple[str, int, Any]]:
+def _no_column(column: str, names: Iterable[str]) -> _NotTextError:
+    others = printable(listed([name[:40] for name in names]))
+    return _NotTextError(f'no "{column}"; --columns chooses among {others}')
+
+
+def _csv_texts(
+    name: Path, raw: IO[bytes], file: str, column: str
+) -> Iterator[tuple[str, int, Any]]:
+    def names_column(header: list[str], _: list[str]) -> bool:
+        return column.lower() in header
+
+    if (header := csv_header(name, raw, names_column)) is None:
+        first = csv_header(name, raw, lambda *_: True)
+        raise _no_column(column, first.names if first else ())
+    key = next(each for each in header.names if each.lower() == column.lower())
+    for line, row in csv_records(name, raw, file, header):
+        yield LINE, line, row[key]
+
+
+def _parquet_texts(file: str, raw: IO[bytes], column: str) -> Iterator[tuple[str, int, Any]]:
     try:
-        for number, row in enumerate(parquet_records(raw, file, COLUMN), start=1):
-            yield ROW, number, row[COLUMN]
-    except KeyError:
-        raise _NotTextError(f'no column "{COLUMN}"') from None
+        for number, row in enumerate(parquet_records(raw, file, column), start=1):
+            yield ROW, number, row[column]
+    except KeyError as error:
+        raise _no_column(column, error.args) from None
 
 
 class TextInMemory(Corpus):
@@ -310,7 +390,7 @@ class TextInMemory(Corpus):
             digest.update(np.ascontiguousarray(part).data)
         return digest.hexdigest()
 
-    def documents(self) -> Iterator[Document]:
+    def documents(self) -> Generator[Document]:
         """See `Corpus`."""
         yield codecs.iterdecode(self._pieces(), "utf-8", "replace")
 

@@ -20,12 +20,15 @@ from typing import Any
 import numpy as np
 
 from p2pnet.base.text import counted
+from p2pnet.data import hub, images
 from p2pnet.data.arrays import BY_ROWS, SUFFIXES, Samples, read_samples
 from p2pnet.data.column_selection import Selection
 from p2pnet.data.downloads import PINNED, URLS, RemoteFile, check_digest, downloaded, name_in
 from p2pnet.data.labels import Names, numbering, places, remap_labels, reorder_columns
-from p2pnet.data.references import files_of, is_pattern, parse_reference
+from p2pnet.data.record_files import plain_suffix
+from p2pnet.data.references import Reference, files_of, is_pattern, parse_reference
 from p2pnet.data.references import rows_of as rows_of
+from p2pnet.data.split_files import with_files
 from p2pnet.errors import UsageError
 from p2pnet.net.object_store import path_of
 
@@ -62,23 +65,30 @@ def open_samples(ref: str, *, needs_labels: bool = True) -> Samples:
 
     Without `needs_labels`, labels are not read, and `y` has zero columns.
     """
-    named = parse_reference(ref)
+    return read_reference(with_files(parse_reference(ref)), needs_labels=needs_labels)
+
+
+def read_reference(named: Reference, *, needs_labels: bool = True) -> Samples:
+    """Like `open_samples`, for the result of `with_files`."""
     place, rows = named.place, named.rows
     choice = replace(named.choice, needs_labels=needs_labels)
     if place in (DIGITS_TRAIN, DIGITS_TEST):
         x, y = _digits(place)
         return Samples(x[rows or slice(None)], y[rows or slice(None)])
-    if not is_local(place):
+    if not named.files and not is_local(place):
         raise UsageError(
-            f"{ref!r} is not training data: use digits:train, digits:test, a text (text:FILE, "
+            f"{place!r} is not training data: use digits:train, digits:test, a text (text:FILE, "
             "python-reference:train, python-reference:test) or a file such as data.npz"
         )
-    if os.path.isdir(os.path.expanduser(place)):
+    if len(named.files) == 1:
+        place = str(*named.files.values())
+    elif os.path.isdir(os.path.expanduser(place)):
         place = f"{glob.escape(place)}/*"
-    if is_pattern(place):
+    if len(named.files) > 1 or is_pattern(place):
         if named.sha256:
-            raise UsageError(f"{ref}: a SHA-256 can only pin a single file")
-        found = _read_files(place, choice)
+            raise UsageError(f"{named.place}: a SHA-256 can only pin a single file")
+        files = list(map(str, named.files.values())) or files_of(place, SUFFIXES)
+        found = _read_files(place, files, choice)
         found = found._replace(x=found.x[rows or slice(None)], y=found.y[rows or slice(None)])
     else:
         pinned = f"{place}{PINNED}{named.sha256}" if named.sha256 else place
@@ -97,9 +107,8 @@ def _read_file(ref: str, rows: slice | None, choice: Selection) -> Samples:
     return read_samples(path, rows, choice=choice)
 
 
-def _read_files(pattern: str, choice: Selection) -> Samples:
+def _read_files(pattern: str, files: list[str], choice: Selection) -> Samples:
     """Concatenates several files, matching their columns and classes by name."""
-    files = files_of(pattern, SUFFIXES)
     parts = [_read_file(file, None, choice) for file in files]
     log.warning(
         "%s is %s with %s", pattern, counted(len(files), "file"),
@@ -143,13 +152,16 @@ def _from_url(url: str, rows: slice | None, choice: Selection) -> Samples:
 
 def is_local(ref: str) -> bool:
     """Whether `ref` is for `open_data`, as opposed to a dataset stored on peers."""
-    place = parse_reference(ref).place
-    if place in (DIGITS_TRAIN, DIGITS_TEST) or place.startswith(("file:", *URLS)):
+    named = parse_reference(ref)
+    place = named.place
+    if place in (DIGITS_TRAIN, DIGITS_TEST) or place.startswith(("file:", "hf://", *URLS)):
         return True
-    if is_pattern(place):
+    has_options = place != rows_of(ref)[0]  # which a stored dataset does not take
+    if is_pattern(place) or named.split or named.config or (has_options and hub.is_name(place)):
         return True
-    is_named_so = Path(place).suffix.lower() in (*SUFFIXES, *JSON_SUFFIXES)
-    return is_named_so or os.path.exists(Path(place).expanduser())
+    is_named_so = Path(place).suffix.lower() in (*SUFFIXES, *images.SUFFIXES)
+    is_json = plain_suffix(Path(place)) in JSON_SUFFIXES
+    return is_named_so or is_json or os.path.exists(Path(place).expanduser())
 
 
 def sample_order(samples: int, seed: int, epoch: int) -> Array:

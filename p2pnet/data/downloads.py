@@ -131,8 +131,25 @@ def _decode(url: str, path: Path, coding: str) -> None:
 
 def _request(url: str, headers: Mapping[str, str]) -> http.client.HTTPResponse:
     request = urllib.request.Request(_escaped(url), headers={"User-Agent": "p2pnet", **headers})
-    response: http.client.HTTPResponse = urllib.request.urlopen(request, timeout=TIMEOUT_S)
+    opener = urllib.request.build_opener(_HubToken)
+    response: http.client.HTTPResponse = opener.open(request, timeout=TIMEOUT_S)
     return response
+
+
+class _HubToken(urllib.request.BaseHandler):
+    """Sends the user's token to the Hugging Face hub, and not to where it redirects."""
+
+    def http_request(self, request: urllib.request.Request) -> urllib.request.Request:
+        from huggingface_hub import constants
+
+        if request.full_url.startswith(f"{constants.ENDPOINT}/"):
+            from huggingface_hub.utils import build_hf_headers  # type: ignore[attr-defined]
+
+            if token := build_hf_headers().get("authorization"):
+                request.add_unredirected_header("Authorization", token)
+        return request
+
+    https_request = http_request
 
 
 def _escaped(url: str) -> str:

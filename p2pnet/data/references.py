@@ -2,8 +2,10 @@
 
     houses.csv#label=price&columns=rooms,area[0:1000]
     s3://bucket/sales/year=2026/*
+    hf://datasets/owner/name#config=en&split=test
 
-After `#` come the label column, the feature columns, and the file's SHA-256.
+After `#` come the label column, the feature or text columns, the file's SHA-256, and a dataset's
+config and split.
 """
 
 from __future__ import annotations
@@ -11,8 +13,8 @@ from __future__ import annotations
 import glob
 import os
 import re
-from collections.abc import Sequence
-from dataclasses import dataclass
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, field
 from fnmatch import fnmatchcase
 from fractions import Fraction
 from pathlib import Path
@@ -26,11 +28,12 @@ from p2pnet.net.object_store import open_bucket
 FILES_MAX = 10_000
 _ROWS = re.compile(r"(.+)\[(\d*):(\d*)\]", re.DOTALL)
 _SHARE = re.compile(r"(.+)\[(?:(\d+(?:\.\d+)?)%|0?):(?:(\d+(?:\.\d+)?)%)?\]", re.DOTALL)
-_WANTED = re.compile(r"(.+?)#((?:(?:sha256|label|columns)=[^#&]*&?)+)", re.DOTALL)
+_KEYS = "sha256|label|columns|config|split"
+_WANTED = re.compile(rf"(.+?)#((?:(?:{_KEYS})=[^#&]*&?)+)", re.DOTALL)
 # A dataset's `source`: the format of stored records, or "text:"; a place; and a selection.
 _SOURCE = re.compile(
     r"(records/\d+ count=\d+ |text:|)(.*?)"
-    r"((?:#(?:(?:sha256|label|columns|weight)=[^#&/]*&?)+)*(?:\[[\d.%]*:[\d.%]*\])?)",
+    rf"((?:#(?:(?:{_KEYS}|weight)=[^#&/]*&?)+)*(?:\[[\d.%]*:[\d.%]*\])?)",
     re.DOTALL,
 )
 _PATTERN = re.compile(r"[*?]|\[[^\]]+\]")
@@ -38,12 +41,22 @@ _PATTERN = re.compile(r"[*?]|\[[^\]]+\]")
 
 @dataclass(frozen=True, slots=True)
 class Reference:
-    """A parsed data reference. `rows` is None for all samples, and `sha256` is "" for any file."""
+    """A parsed data reference. `rows` is None for all samples, and `sha256` is "" for any file.
+
+    Attributes:
+        files: if `with_files` has found a dataset's split, its local files, by their names in
+            messages. `place` then only names it.
+        is_download: these files are copies, whose times mean nothing.
+    """
 
     place: str
     rows: slice | None = None
     sha256: str = ""
     choice: Selection = ALL
+    config: str = ""
+    split: str = ""
+    files: Mapping[str, Path] = field(default_factory=dict)
+    is_download: bool = False
 
 
 def parse_reference(ref: str) -> Reference:
@@ -55,7 +68,8 @@ def parse_reference(ref: str) -> Reference:
     wanted = dict(part.split("=", 1) for part in match[2].split("&") if part)
     columns = tuple(unquote(name) for name in wanted.get("columns", "").split(",") if name)
     choice = Selection(unquote(wanted.get("label", "")), columns)
-    return Reference(match[1], rows, wanted.get("sha256", ""), choice)
+    config, split = (unquote(wanted.get(key, "")) for key in ("config", "split"))
+    return Reference(match[1], rows, wanted.get("sha256", ""), choice, config, split)
 
 
 def with_choice(ref: str, label: str = "", columns: Sequence[str] = ()) -> str:
@@ -143,16 +157,16 @@ def glob_bucket(pattern: str) -> list[str]:
         raise UsageError(f"{pattern} has no bucket: it cannot be a pattern")
     wanted = pattern[len(folder) + 1 :].split("/")
     keys = open_bucket(folder).list("")
-    return [f"{folder}/{key}" for key in keys if _matches(key.split("/"), wanted)]
+    return [f"{folder}/{key}" for key in keys if path_matches(key.split("/"), wanted)]
 
 
-def _matches(parts: Sequence[str], wanted: Sequence[str]) -> bool:
+def path_matches(parts: Sequence[str], wanted: Sequence[str]) -> bool:
     """Whether a path's components match a pattern's."""
     if not wanted or not parts:
         return not parts and all(component == "**" for component in wanted)
     if wanted[0] == "**":
-        return _matches(parts, wanted[1:]) or _matches(parts[1:], wanted)
-    return fnmatchcase(parts[0], wanted[0]) and _matches(parts[1:], wanted[1:])
+        return path_matches(parts, wanted[1:]) or path_matches(parts[1:], wanted)
+    return fnmatchcase(parts[0], wanted[0]) and path_matches(parts[1:], wanted[1:])
 
 
 def _is_hidden(path: str) -> bool:

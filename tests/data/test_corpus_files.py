@@ -84,7 +84,7 @@ def test_what_is_not_text_is_counted_and_named(tmp_path, monkeypatch):
         "skipped 1 file (binary): image.png",
         "skipped 1 file (empty): empty.txt",
         "skipped 1 file (not UTF-8; convert with iconv): latin.txt line 2",
-        'skipped 1 record (no "text"): good.jsonl line 3',
+        'skipped 1 record (no "text"; --columns chooses among prompt): good.jsonl line 3',
         "skipped 1 record (not JSON): good.jsonl line 2",
         "skipped 2 files (its compressed data is damaged or incomplete): cut.gz, cut.zst",
     ]

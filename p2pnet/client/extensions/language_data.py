@@ -12,6 +12,7 @@ from p2pnet.client.session import Session
 from p2pnet.data.arrays import Samples
 from p2pnet.data.corpus_files import Corpus
 from p2pnet.data.fitting import check_tokens
+from p2pnet.data.references import Reference
 from p2pnet.data.token_samples import TokenSamples
 from p2pnet.data.token_shards import TokenInfo
 from p2pnet.errors import UsageError
@@ -47,8 +48,8 @@ class LanguageData(ABC):
     """Reads the data that needs a model's own tokenizer. The language feature implements it."""
 
     @abstractmethod
-    def open_records(self, place: str, sha256: str) -> Records | None:
-        """Opens the records in a file, folder, pattern or URL; None if it has other data."""
+    def open_records(self, named: Reference) -> Records | None:
+        """Opens the records in a file, folder, pattern, URL or split; None if it has other data."""
 
     @abstractmethod
     def program_records(self, records: Iterable[Any]) -> Records | None:

@@ -1,10 +1,11 @@
-"""Opens the training data that a user names: a file, a URL, or a dataset stored on peers."""
+"""Opens the training data that a user names: a file, a URL, or a dataset on the hub or on peers."""
 
 from __future__ import annotations
 
 import asyncio
 import logging
 from collections.abc import Mapping, Sequence
+from functools import partial
 from pathlib import Path
 from typing import Any, TypeGuard
 
@@ -16,12 +17,12 @@ from p2pnet.client import datasets
 from p2pnet.client.extensions.language_data import LANGUAGE_DATA, Records, records_in
 from p2pnet.client.session import Session
 from p2pnet.client.training.batches import as_array, table_of
-from p2pnet.data import corpora
+from p2pnet.data import corpora, hub
 from p2pnet.data.arrays import Samples, as_numbers
 from p2pnet.data.column_selection import ALL, ColumnsError
 from p2pnet.data.corpora import TEXT, is_text
-from p2pnet.data.corpus_files import Corpus, TextInMemory
-from p2pnet.data.datasets import JSON_SUFFIXES, is_local, open_samples
+from p2pnet.data.corpus_files import Corpus, TextInMemory, corpus_of, names_text_column, open_corpus
+from p2pnet.data.datasets import JSON_SUFFIXES, is_local, read_reference
 from p2pnet.data.downloads import URLS
 from p2pnet.data.fitting import (
     check_learnable,
@@ -46,12 +47,13 @@ from p2pnet.data.labels import (
 )
 from p2pnet.data.mixtures import mix, split_weight
 from p2pnet.data.record_files import plain_suffix
-from p2pnet.data.references import parse_reference, rows_of, share_of, with_choice
+from p2pnet.data.references import Reference, parse_reference, rows_of, share_of, with_choice
+from p2pnet.data.split_files import with_files
 from p2pnet.data.stored_records import holds_records
 from p2pnet.data.text_bytes import corpus_bytes, text_samples
 from p2pnet.data.token_samples import samples_of
 from p2pnet.data.token_shards import holds_tokens, token_info
-from p2pnet.errors import UsageError
+from p2pnet.errors import NotFoundError, UsageError
 from p2pnet.graph.compiled import CompiledGraph
 from p2pnet.hops.tensors import Array
 from p2pnet.records.datasets import OpenDataset
@@ -64,6 +66,7 @@ KEPT = "mem://"  # optional prefix of a stored dataset's id
 class TrainingData:
     """The data that `ref` names. Local data is opened immediately; a text is only looked for.
 
+    A bare `owner/name` is taken for a stored dataset, until `locate` finds that it is the hub's.
     Several references are mixed, each by its `#weight=W`: see `p2pnet.data.mixtures`.
 
     Attributes:
@@ -78,6 +81,7 @@ class TrainingData:
         needs_labels: False if only the samples are needed.
         max_length: the most tokens in a language model's sample: by default, and at most, the
             network's.
+        held_out: of a dataset with splits, the default is the one for validation.
 
     Raises:
         UsageError: the data does not exist, or has an unsupported form.
@@ -90,6 +94,7 @@ class TrainingData:
         *,
         needs_labels: bool = True,
         max_length: int | None = None,
+        held_out: bool = False,
     ) -> None:
         refs = [ref] if isinstance(ref, str) else list(ref)
         ref, parts = " + ".join(refs), list(map(split_weight, refs))
@@ -102,6 +107,7 @@ class TrainingData:
         self.unread: ColumnsError | None = None
         self.files: tuple[str, ...] = ()
         self._title = self._given  # for messages
+        self._held_out, self._may_be_on_hub = held_out, False
         self._raw: Records | _Mixture | ImageFolder | Corpus | None = None
         self._whole: dict[tuple[str, int], tuple[Array, Array]] = {}  # by tokenizer and length
         if isinstance(samples, Records):
@@ -109,22 +115,15 @@ class TrainingData:
         elif samples is not None:
             self._use(samples)
         elif is_mixture:
-            self._raw = _Mixture(parts, max_length)
+            self._raw = _Mixture(parts, max_length, held_out)
         elif self.ref.startswith(TEXT):
-            self._raw = Corpus(self.ref.removeprefix(TEXT))
+            self._raw = open_corpus(self.ref.removeprefix(TEXT), held_out=held_out)
         elif is_text(self.ref):
             self.arrays = text_samples(self.ref)
-        elif raw := _raw(ref, needs_labels=needs_labels):
-            self._raw = raw
-            if isinstance(raw, ImageFolder):
-                self.names = Names(raw.classes)
-                self.files = tuple(map(str, raw.files[self._rows or slice(None)]))
         elif is_local(ref):
-            self._rows = None  # `open_samples` selects them
-            try:
-                self._use(open_samples(ref, needs_labels=needs_labels))
-            except ColumnsError as error:
-                self.unread = error
+            self._open(ref)
+        elif hub.is_name(self.ref):
+            self._may_be_on_hub = True
         elif (parsed := parse_reference(ref)).choice != ALL:
             raise UsageError(
                 f"{parsed.place} is not a file, so its columns are already chosen: leave out "
@@ -133,6 +132,33 @@ class TrainingData:
             )
         self._is_stored = self.arrays is None and self._raw is None and self.unread is None
         self._parts = self._raw.parts if isinstance(self._raw, _Mixture) else None
+
+    def _open(self, ref: str) -> None:
+        """Opens files, on this machine or elsewhere."""
+        named = with_files(parse_reference(ref), held_out=self._held_out)
+        self._raw = raw = _raw(named, needs_labels=self._needs_labels)
+        if isinstance(raw, ImageFolder):
+            self.names = Names(raw.classes)
+            self.files = tuple(map(str, raw.files[self._rows or slice(None)]))
+        elif raw is None:
+            self._rows = None  # `read_reference` selects them
+            try:
+                self._use(read_reference(named, needs_labels=self._needs_labels))
+            except ColumnsError as error:
+                self.unread = error
+
+    async def locate(self, session: Session) -> None:
+        """Downloads `owner/name` from the hub, unless peers store a dataset of that name."""
+        for part, _ in self._parts or ():
+            await part.locate(session)
+        if self._may_be_on_hub and (await datasets.look_up(session, self.ref))[0] is None:
+            try:
+                await cancellable(self._open, share_of(self._given)[0])
+            except NotFoundError as error:
+                raise NotFoundError(f"no peer stores {self.ref}, and {error}") from None
+            self._given, self.ref = hub.PREFIX + self._given, hub.PREFIX + self.ref
+            self._is_stored = False
+        self._may_be_on_hub = False
 
     @property
     def parts(self) -> Sequence[tuple[TrainingData, float]]:
@@ -143,6 +169,11 @@ class TrainingData:
     def stored_name(self) -> str | None:
         """The name or id of its dataset on peers; None for local data or a mixture."""
         return self.ref.removeprefix(KEPT) if self._is_stored else None
+
+    @property
+    def is_loaded(self) -> bool:
+        """Whether `samples` has read it already."""
+        return bool(self._whole) or self.arrays is not None
 
     @property
     def is_sliced(self) -> bool:
@@ -156,7 +187,7 @@ class TrainingData:
         if not columns or parse_reference(self._given).choice.columns:
             raise self.unread
         ref = with_choice(self._given, columns=columns)
-        return TrainingData(ref, needs_labels=self._needs_labels)
+        return TrainingData(ref, needs_labels=self._needs_labels, held_out=self._held_out)
 
     async def inputs(self, session: Session, graph: CompiledGraph) -> Array:
         """Returns only the samples, before `fit_input`. Raises the same errors as `samples`."""
@@ -191,6 +222,7 @@ class TrainingData:
             UsageError: they do not fit the network.
             NotFoundError: no peer stores a dataset of that name.
         """
+        await self.locate(session)
         if graph is not None and (length := sample_limit(graph, self.max_length)):
             if (key := (graph.tokenizer, length)) not in self._whole:
                 self._whole = {key: await self._whole_samples(session, graph, length)}
@@ -202,7 +234,11 @@ class TrainingData:
         self, session: Session, graph: CompiledGraph, length: int
     ) -> tuple[Array, Array]:
         """Returns the selected samples of up to `length` tokens."""
-        self.with_columns(())
+        if self.unread is not None:
+            raise UsageError(
+                f"{self.ref} is a table, but {graph.name} is a language model: name the column "
+                "with the texts, as in --columns text"
+            )
         await self._fetch_records(session)
         source: Any = self._raw or self.arrays
         if isinstance(source, ImageFolder):
@@ -382,6 +418,7 @@ class TrainingData:
 
         `name` may be empty. Raises as `datasets.register`.
         """
+        await self.locate(session)
         if graph is not None:
             sequence_length(graph)  # raises unless it is a language model
             await datasets.check_name_free(session, owner, name)  # before hours of tokenization
@@ -445,10 +482,15 @@ class TrainingData:
 class _Mixture:
     """Several datasets for a language model, each with its weight."""
 
-    def __init__(self, parts: Sequence[tuple[str, float | None]], max_length: int | None) -> None:
+    def __init__(
+        self, parts: Sequence[tuple[str, float | None]], max_length: int | None, held_out: bool
+    ) -> None:
         if not parts:
             raise UsageError("there is no data: name at least one dataset")
-        self.parts = [(TrainingData(ref, max_length=max_length), w or 1.0) for ref, w in parts]
+        self.parts = [
+            (TrainingData(ref, max_length=max_length, held_out=held_out), w or 1.0)
+            for ref, w in parts
+        ]
 
     async def samples(self, session: Session, graph: CompiledGraph, max_length: int) -> Samples:
         """Like `Records.samples`."""
@@ -473,10 +515,10 @@ def is_references(data: object) -> TypeGuard[Sequence[str]]:
     return isinstance(data, tuple | list) and {type(ref) for ref in data} == {str}
 
 
-async def opened(data: Data) -> TrainingData:
-    """Opens training data; raises as `TrainingData`."""
-    if is_references(data):
-        return await asyncio.to_thread(TrainingData, data)
+async def opened(data: Data, *, held_out: bool = False) -> TrainingData:
+    """Opens training data; see `TrainingData`."""
+    if isinstance(data, str) or is_references(data):
+        return await cancellable(partial(TrainingData, data, held_out=held_out))
     if records := await records_in(data):
         return TrainingData("the data", records)
     if isinstance(data, tuple | list):
@@ -498,19 +540,20 @@ async def opened(data: Data) -> TrainingData:
             for key, array in (("x", x), ("y", y))
         )
         return TrainingData("", Samples(x, y, Names(classes, columns)))
-    return await asyncio.to_thread(TrainingData, data) if isinstance(data, str) else data
+    return data
 
 
-def _raw(ref: str, *, needs_labels: bool) -> Records | ImageFolder | None:
-    """Opens images or conversations, whose samples depend on the network; None for other data."""
-    named = parse_reference(ref)
-    if not named.place.startswith(URLS) and has_images(named.place):
+def _raw(named: Reference, *, needs_labels: bool) -> Records | ImageFolder | Corpus | None:
+    """Opens the data whose samples depend on the network; None for arrays and tables."""
+    if not named.files and not named.place.startswith(URLS) and has_images(named.place):
         return ImageFolder(named.place, needs_labels=needs_labels)
+    if names_text_column(named):
+        return corpus_of(named)
     if named.choice != ALL and plain_suffix(Path(named.place)) in JSON_SUFFIXES:
         raise UsageError(f"{named.place} is not a table: leave out --label and --columns")
     if named.choice != ALL or "language" not in LANGUAGE_DATA:
         return None
-    return LANGUAGE_DATA["language"]().open_records(named.place, named.sha256)
+    return LANGUAGE_DATA["language"]().open_records(named)
 
 
 def _network_needed_error(ref: str) -> UsageError:

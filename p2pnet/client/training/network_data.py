@@ -51,7 +51,7 @@ class NetworkData:
 
     async def inputs(self, data: str | TrainingData, name: str = "") -> Array:
         """Returns only the samples, for the input `name` if there are several. See `samples`."""
-        graph, source = await self.network.graph(), await self._open(data)
+        graph, source = await self.network.graph(), await self.open(data)
         x = await source.inputs(self.network.session, graph)
         if source.names.columns:
             wanted = (await self.names()).columns
@@ -84,16 +84,17 @@ class NetworkData:
         """
         network, graph = self.network, await self.network.graph()
         if (community := await network.session.community()) is not None:
-            data = await opened(data)
+            data = await self.open(data, held_out=held_out)
             await check_sources(network.session, community, network.owner(), data, graph)
             if data.parts[0][0] is not data and not reads_tokens(graph):
                 data = await mixed_tables(network.session, data.parts)
         source = await self._aligned(data, held_out)
         return await source.upload(network.session, network.owner(), graph, held_out=held_out)
 
-    async def _open(self, data: Data) -> TrainingData:
+    async def open(self, data: Data, *, held_out: bool = False) -> TrainingData:
         """Opens data. Of a table with text columns, it selects the columns that the network has."""
-        source = await opened(data)
+        source = await opened(data, held_out=held_out)
+        await source.locate(self.network.session)
         if source.unread is None:
             return source
         return await asyncio.to_thread(source.with_columns, (await self.names()).columns)
@@ -101,7 +102,7 @@ class NetworkData:
     async def _aligned(self, data: Data, held_out: bool) -> TrainingData:
         """Opens data, and numbers its classes and columns as the network does."""
         network, session = self.network, self.network.session
-        graph, source = await network.graph(), await self._open(data)
+        graph, source = await network.graph(), await self.open(data, held_out=held_out)
         if (given := await source.find_names(session)) == NAMELESS:
             return source
         if given.classes and graph.target.dtype != "int64":

@@ -105,6 +105,7 @@ async def _listed_id(
 async def _stored(session: Session, governor: KeyPair, ref: str) -> OpenDataset:
     """Looks up a dataset; a governor's file is first registered, under the file's name."""
     data = await asyncio.to_thread(TrainingData, ref)
+    await data.locate(session)
     if data.stored_name is None:
         name = PurePath(public_name(parse_reference(ref).place.removeprefix(TEXT))).stem
         logger.warning("registering %s as the dataset %s", ref, name)

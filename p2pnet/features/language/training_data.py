@@ -15,6 +15,7 @@ from p2pnet.client.session import Session
 from p2pnet.data.arrays import Samples
 from p2pnet.data.corpus_files import Corpus
 from p2pnet.data.fitting import sequence_length
+from p2pnet.data.references import Reference
 from p2pnet.data.token_samples import TokenSamples
 from p2pnet.features.language.data.records import fields_of
 from p2pnet.features.language.data.samples import (
@@ -71,9 +72,9 @@ class _Records(Records):
 class TokenizedData(LanguageData):
     """Uses the tokenizer that was imported with the model."""
 
-    def open_records(self, place: str, sha256: str) -> Records | None:
+    def open_records(self, named: Reference) -> Records | None:
         """See `LanguageData`."""
-        source = open_records(place, sha256)
+        source = open_records(named)
         return None if source is None else _Records(source)
 
     def program_records(self, records: Iterable[Any]) -> Records | None:

@@ -11,17 +11,20 @@ from typing import Any
 
 import numpy as np
 
+from p2pnet.base.tasks import cancellable
 from p2pnet.client import datasets
 from p2pnet.client.session import Session
 from p2pnet.client.training.data_sources import KEPT, TrainingData
+from p2pnet.data import hub as dataset_hub
 from p2pnet.data.arrays import Array
 from p2pnet.data.column_selection import ALL
 from p2pnet.data.corpora import TEXT, is_text
-from p2pnet.data.corpus_files import Corpus
+from p2pnet.data.corpus_files import Corpus, corpus_of, names_text_column, open_corpus
 from p2pnet.data.datasets import is_local
 from p2pnet.data.fitting import sample_limit, sequence_length
 from p2pnet.data.mixtures import split_weight
 from p2pnet.data.references import parse_reference, rows_of, share_of
+from p2pnet.data.split_files import with_files
 from p2pnet.data.stored_records import holds_records
 from p2pnet.data.token_samples import IGNORED, TokenSamples, samples_of, write_samples
 from p2pnet.errors import UsageError
@@ -68,23 +71,24 @@ async def preview(
     rules = Rules(tokenizer, length or sequence_length(graph), windows=not length)
     cache = None if session is None else session.token_cache
     whole, share = share_of(ref)
-    named, source = parse_reference(whole), await _records(session, whole)
+    named, opened = parse_reference(whole), await _open(session, whole)
+    source = opened if isinstance(opened, RecordSource) else None
     if source is not None:
         found = await tokenize(source, rules, cache)
     elif lines:
         raise UsageError(f"{ref} has no records: choose samples by [START:STOP] after its name")
+    elif isinstance(opened, Corpus) and (length or isinstance(model, str)):
+        found = _plain(await tokenize_corpus(opened, tokenizer, rules.length, cache))
     elif not isinstance(model, str):
         assert session is not None
         x, y = await TrainingData(ref, max_length=max_length).samples(session, graph)
         samples = samples_of(x, y) or write_samples(map(_sample_of, x, y), 1 << 32)
         return await _describe(_plain(samples), rules, None, range(len(samples)), count, ())
-    elif whole.startswith(TEXT):
-        corpus = Corpus(rows_of(whole)[0].removeprefix(TEXT))
-        found = _plain(await tokenize_corpus(corpus, tokenizer, rules.length, cache))
     else:
         raise UsageError(
             f"{ref} has no conversations or texts: give a .jsonl, .json, .parquet or .csv file "
-            f"with {NEEDED_KEYS}; or text:FILE. Other data needs a network as MODEL"
+            f"with {NEEDED_KEYS}; or text:FILE; or name a column of texts by #columns=NAME. "
+            "Other data needs a network as MODEL"
         )
     total = len(found.samples)
     chosen = slice(*(int(end * total) for end in share)) if share else named.rows or slice(None)
@@ -93,17 +97,26 @@ async def preview(
     return await _describe(found, rules, source, range(total)[chosen], count, lines)
 
 
-async def _records(session: Session | None, ref: str) -> RecordSource | None:
-    """The records that a reference names; None for other data."""
-    named = parse_reference(ref)
-    if is_text(ref):
-        return None
-    if is_local(ref) or session is None:
-        if named.choice != ALL:
-            raise UsageError(f"{ref}: conversations have no columns to choose: leave them out")
-        return await asyncio.to_thread(open_records, named.place, named.sha256)
-    dataset, holders = await datasets.existing(session, named.place.removeprefix(KEPT))
+async def _open(session: Session | None, ref: str) -> RecordSource | Corpus | None:
+    """The records or documents that a reference names; None for other data."""
+    name = parse_reference(ref).place.removeprefix(KEPT)
+    if is_text(ref) or is_local(ref) or session is None:
+        return await cancellable(_open_files, ref)
+    if dataset_hub.is_name(rows_of(ref)[0]) and not (await datasets.look_up(session, name))[0]:
+        return await cancellable(_open_files, ref)
+    dataset, holders = await datasets.existing(session, name)
     return await fetch_records(session, dataset, holders) if holds_records(dataset.about) else None
+
+
+def _open_files(ref: str) -> RecordSource | Corpus | None:
+    if is_text(ref):
+        return open_corpus(rows_of(ref)[0].removeprefix(TEXT)) if ref.startswith(TEXT) else None
+    named = with_files(parse_reference(ref))
+    if names_text_column(named):
+        return corpus_of(named)
+    if named.choice != ALL:
+        raise UsageError(f"{ref}: choose one column, which has texts; for conversations, none")
+    return open_records(named)
 
 
 def _plain(samples: TokenSamples) -> Tokenized:

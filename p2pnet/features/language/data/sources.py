@@ -34,7 +34,7 @@ from p2pnet.data.arrays import Array, Samples
 from p2pnet.data.downloads import URLS, RemoteFile, check_digest, downloaded, name_in
 from p2pnet.data.files import read_errors
 from p2pnet.data.record_files import COMPRESSED, LINE, RECORD_CHARS_MAX, ROW, plain_suffix
-from p2pnet.data.references import files_of, is_pattern
+from p2pnet.data.references import Reference, files_of, is_pattern
 from p2pnet.data.stored_records import SAMPLE_BYTES, records_info, records_source
 from p2pnet.data.token_cache import file_identity
 from p2pnet.errors import ForgedError, ResourceError, UsageError
@@ -121,17 +121,20 @@ def _write(file: IO[bytes], value: Any) -> None:
 
 
 class RecordFiles(RecordSource):
-    """The records of local files. Raises UsageError if one of the first is invalid."""
+    """The records of local files, by their names in messages.
 
-    def __init__(self, name: str, paths: Sequence[Path]) -> None:
-        self.name, self._paths = name, paths
+    Raises UsageError if one of the first is invalid.
+    """
+
+    def __init__(self, name: str, files: Mapping[str, Path], *, is_download: bool = False) -> None:
+        self.name, self._names, self._paths = name, list(files), list(files.values())
         self._sizes, changed = [], 0.0
-        for path in paths:
+        for path in self._paths:
             with read_errors(path):
                 status = path.stat()
             self._sizes.append(status.st_size)
             changed = max(changed, status.st_mtime)
-        self.date = datetime.fromtimestamp(changed, UTC)
+        self.date = _NO_DATE if is_download else datetime.fromtimestamp(changed, UTC)
         for row in islice(self.rows(), _ROWS_CHECKED):
             _check(row, CONTEXT_KEYS)  # the model may not read them
 
@@ -142,8 +145,7 @@ class RecordFiles(RecordSource):
 
     def _all_rows(self) -> Iterator[Row]:
         done, total = 0, max(1, sum(self._sizes))
-        for path, size in zip(self._paths, self._sizes, strict=True):
-            name = self.name if len(self._paths) == 1 and not is_pattern(self.name) else str(path)
+        for name, path, size in zip(self._names, self._paths, self._sizes, strict=True):
             with read_errors(path), path.open("rb") as raw:
                 for row in read_rows(path, raw, name):
                     self.share_read = min(1.0, (done + raw.tell()) / total)
@@ -156,20 +158,25 @@ class _Download(RecordFiles):
 
     def __init__(self, url: str, path: Path, cleanup: ExitStack) -> None:
         weakref.finalize(self, cleanup.close)
-        super().__init__(url, [path])
-        self.date = _NO_DATE
+        super().__init__(url, {url: path}, is_download=True)
 
     def identity(self) -> Any:
         with self._paths[0].open("rb") as file:
             return [self.name, hashlib.file_digest(file, "sha256").hexdigest()]
 
 
-def open_records(place: str, sha256: str = "") -> RecordSource | None:
-    """Opens the records in a file, folder, pattern or URL; None if it has other data.
+def open_records(named: Reference) -> RecordSource | None:
+    """Opens the records in a file, folder, pattern, URL or split; None if it has other data.
 
     Raises:
         UsageError: they cannot be read, or the file does not have this SHA-256.
     """
+    place, sha256 = named.place, named.sha256
+    if named.files:
+        if not has_records(first := next(iter(named.files.values()))):
+            return None
+        check_digest(first, sha256, place)
+        return RecordFiles(place, named.files, is_download=named.is_download)
     if place.startswith(URLS) and not is_pattern(place):
         # A table's reader downloads only the rows that it needs.
         if plain_suffix(name_in(place)) not in JSON and not _is_remote_table_of_records(place):
@@ -188,12 +195,12 @@ def open_records(place: str, sha256: str = "") -> RecordSource | None:
         paths = _record_files(pattern)
         if paths and sha256:
             raise UsageError(f"{place}: a SHA-256 can only pin a single file")
-        return RecordFiles(pattern, paths) if paths else None
+        return RecordFiles(pattern, {str(path): path for path in paths}) if paths else None
     if not has_records(path):
         return None
     with read_errors(path):
         check_digest(path, sha256, place)
-    return RecordFiles(place, [path])
+    return RecordFiles(place, {place: path})
 
 
 def _is_remote_table_of_records(url: str) -> bool:

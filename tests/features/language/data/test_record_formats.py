@@ -13,6 +13,7 @@ import pytest
 from record_samples import CALL, FUNCTION, TOOLS, assistant, system, user, written
 
 from p2pnet.data import record_files
+from p2pnet.data.references import Reference
 from p2pnet.errors import UsageError
 from p2pnet.features.language.data.messages import SkippedError
 from p2pnet.features.language.data.records import Conversation, Pair, parse_record
@@ -151,11 +152,11 @@ def test_errors_name_the_line(tmp_path: Path, text: str, words: str) -> None:
     path = tmp_path / "a.jsonl"
     path.write_text(text, errors="surrogateescape")
     with pytest.raises(UsageError, match=words):
-        open_records(str(path))
+        open_records(Reference(str(path)))
 
 
 def read(place: Path | str) -> list[tuple[int, Any]]:
-    source = open_records(str(place))
+    source = open_records(Reference(str(place)))
     assert source is not None
     return [(row.place.number, parse_record(row.text)[0]) for row in source.rows()]
 
@@ -201,15 +202,15 @@ def test_parquet_does_not_add_other_calls_arguments(tmp_path: Path) -> None:
     assert read(tmp_path / "0.parquet") == read(written(tmp_path / ".a.jsonl", *given))
     assert read(tmp_path) == read(f"{tmp_path}/*.parquet") == 2 * read(tmp_path / "0.parquet")
     parquet.write_table(arrow.table({"text": ["a"], "label": [1]}), tmp_path / "c.parquet")
-    assert open_records(str(tmp_path / "c.parquet")) is None
+    assert open_records(Reference(str(tmp_path / "c.parquet"))) is None
     parquet.write_table(arrow.table({"query": [1], "response": [0.5]}), tmp_path / "c.parquet")
-    assert open_records(str(tmp_path / "c.parquet")) is None
+    assert open_records(Reference(str(tmp_path / "c.parquet"))) is None
 
 
 @pytest.mark.parametrize("text", ["text,label\na,1", "question,answer,y\n1,2.5,0", "a,b\n1,2"])
 def test_other_tables_stay_tables(tmp_path: Path, text: str) -> None:
     (tmp_path / "a.csv").write_text(text)
-    assert open_records(str(tmp_path / "a.csv")) is None
+    assert open_records(Reference(str(tmp_path / "a.csv"))) is None
 
 
 def test_spaces_after_commas_are_text_unless_the_header_has_them(tmp_path: Path) -> None:
@@ -229,7 +230,7 @@ def test_a_files_date_is_the_same_in_every_time_zone(tmp_path: Path) -> None:
         with pytest.MonkeyPatch.context() as patch:
             patch.setenv("TZ", "EAST-9")
             time.tzset()
-            source = open_records(str(path))
+            source = open_records(Reference(str(path)))
     finally:
         time.tzset()
     assert source is not None
@@ -271,7 +272,7 @@ def test_parquet_values_of_the_json_type_are_decoded(tmp_path: Path) -> None:
     fields = {"role": pa.string(), "content": pa.json_(), "tool_calls": pa.list_(pa.json_())}
     table = pa.table({"messages": plain.cast(pa.list_(pa.struct(fields)))})
     parquet.write_table(table, tmp_path / "a.parquet")
-    source = open_records(str(tmp_path / "a.parquet"))
+    source = open_records(Reference(str(tmp_path / "a.parquet")))
     assert source is not None
     *questions, reply = parsed(json.loads(next(source.rows()).text)).messages
     assert questions == [user("Q"), user("R")]

@@ -1,0 +1,271 @@
+"""Lists and downloads datasets of the Hugging Face hub, and explains the hub's errors.
+
+Files go into the hub's standard cache. Its library sends the user's token, and only to the hub.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import json
+import logging
+import os
+import re
+import shutil
+import sys
+import time
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import AbstractContextManager, contextmanager, suppress
+from functools import wraps
+from itertools import islice
+from pathlib import Path
+from typing import Any, NamedTuple, ParamSpec, TypeVar
+from urllib.parse import unquote
+
+from p2pnet.base.datadir import write_whole
+from p2pnet.base.redaction import redacted
+from p2pnet.base.tasks import check_cancelled
+from p2pnet.base.units import format_size
+from p2pnet.base.waits import waiting
+from p2pnet.data.downloads import BYTES_MAX, TIMEOUT_S, TRIES
+from p2pnet.errors import NotFoundError, P2PNetError, ResourceError, UsageError
+
+P = ParamSpec("P")
+T = TypeVar("T")
+
+log = logging.getLogger(__name__)
+
+PREFIX = "hf://datasets/"
+LISTED_MAX = 200_000
+WAIT_MAX_S = 300  # the hub counts requests in windows of five minutes
+_REPO = r"(\w[\w.-]*/\w[\w.-]*)"
+_REVISION = r"(refs/convert/[\w-]+|refs/pr/\d+|[^/#]+)"
+_NAME = re.compile(rf"{_REPO}(?:@{_REVISION})?", re.ASCII)
+_URI = re.compile(rf"{PREFIX}{_NAME.pattern}(?:/([^#]*))?", re.ASCII)
+_PAGE = re.compile(
+    rf"https://(?:huggingface\.co|hf\.co)/datasets/{_REPO}"
+    rf"(?:/(?:tree|blob)/{_REVISION}(?:/([^#?]*))?)?/?",
+    re.ASCII,
+)
+
+
+class Location(NamedTuple):
+    """A dataset, its revision or "", and a file, folder or pattern in it or ""."""
+
+    repo: str
+    revision: str
+    path: str
+
+
+class Listing(NamedTuple):
+    """The commit that a revision stands for, and its files' sizes by their paths."""
+
+    commit: str
+    sizes: dict[str, int]
+
+
+def is_name(place: str) -> bool:
+    """Whether `place` looks like `owner/name`, and not like a local file, even a mistyped one."""
+    match = _NAME.fullmatch(place)
+    if match is None or os.path.isdir(place.partition("/")[0]):
+        return False
+    return re.search(r"\.([a-z]+|mp3|h5)\Z", match[1], re.IGNORECASE) is None
+
+
+def location_of(place: str) -> Location | None:
+    """Parses `owner/name`, an hf:// URI, or a dataset's page; None for any other place."""
+    match = _URI.fullmatch(PREFIX + place if is_name(place) else place)
+    if page := _PAGE.fullmatch(place):
+        return Location(page[1], unquote(page[2] or ""), unquote(page[3] or "").strip("/"))
+    if match is None and place.startswith("hf://"):
+        raise UsageError(
+            f"{place} is not a dataset's address: write {PREFIX}OWNER/NAME[@REVISION][/FILES], "
+            "and after # only config=, split= and columns="
+        )
+    return match and Location(match[1], unquote(match[2] or ""), (match[3] or "").strip("/"))
+
+
+# Errors
+
+
+class _UnreachableError(UsageError):
+    """The hub did not answer. `wait_s` is how long it asks us to wait, if it limits our rate."""
+
+    wait_s: float | None = None
+
+
+@contextmanager
+def hub_errors(repo: str, missing: str, failed: str) -> Iterator[None]:
+    """Converts the library's errors to UsageError.
+
+    Args:
+        missing: the message if there is no such repository.
+        failed: begins the message for failures without one of their own.
+    """
+    from huggingface_hub import errors
+    from huggingface_hub.utils.tqdm import disable_progress_bars
+
+    if not sys.stderr.isatty():
+        disable_progress_bars()
+    try:
+        yield
+    except P2PNetError:
+        raise
+    except errors.GatedRepoError:
+        raise UsageError(
+            f"{repo} is gated: accept its terms on its page of the Hugging Face "
+            "hub, then log in here with `hf auth login`"
+        ) from None
+    except (errors.RepositoryNotFoundError, errors.HFValidationError):
+        raise NotFoundError(missing) from None
+    except errors.RevisionNotFoundError:
+        raise UsageError(
+            f"{repo} has no such revision on the Hugging Face hub: give a branch, tag or commit"
+        ) from None
+    except Exception as error:  # the HTTP library, and so its error types, vary by version
+        raise _explained(repo, failed, error) from None
+
+
+def _explained(repo: str, failed: str, error: BaseException) -> UsageError:
+    """The library wraps most failures in advice to check the connection, so look at the cause."""
+    while getattr(error, "response", None) is None and error.__cause__ is not None:
+        error = error.__cause__
+    response: Any = getattr(error, "response", None)
+    if response is None:
+        lines = str(error).strip().splitlines() or [type(error).__name__]
+        return _UnreachableError(f"{failed}: {redacted(lines[0])}")
+    status, headers = response.status_code, response.headers
+    said = redacted(headers.get("X-Error-Message", ""))[:300].rstrip(".")
+    answer = f"{status} {said or response.reason_phrase}"
+    if status in (401, 403):
+        return UsageError(
+            f"the Hugging Face hub denies access to {repo} ({answer}): give your token access to "
+            "it, or log in with another one by `hf auth login`"
+        )
+    if status != 429:
+        kind = _UnreachableError if status >= 500 else UsageError
+        return kind(f"{failed}: the hub says {answer}")
+    found = _UnreachableError(
+        f"the Hugging Face hub limits your requests ({answer}): try again in a few minutes, or log "
+        "in with `hf auth login` for a higher limit"
+    )
+    asked = f"{headers.get('RateLimit', '')};t={headers.get('Retry-After', '')};t=10"
+    found.wait_s = float(re.findall(r"\bt=(\d+)", asked)[0])
+    return found
+
+
+def patient(request: Callable[P, T]) -> Callable[P, T]:
+    """Repeats a function that uses `hub_errors` if the hub's rate limit asks for a short wait."""
+
+    @wraps(request)
+    def repeat(*args: P.args, **options: P.kwargs) -> T:
+        for _ in range(TRIES - 1):
+            try:
+                return request(*args, **options)
+            except _UnreachableError as error:
+                if (wait_s := error.wait_s) is None or wait_s > WAIT_MAX_S:
+                    raise
+            log.warning("the Hugging Face hub limits your requests: trying again in %d s", wait_s)
+            for _ in range(int(wait_s)):
+                check_cancelled()
+                time.sleep(1)
+        return request(*args, **options)
+
+    return repeat
+
+
+def _dataset_errors(repo: str) -> AbstractContextManager[None]:
+    return hub_errors(
+        repo,
+        f"there is no {repo} here, and no dataset of that name on the Hugging Face hub: check the "
+        "name, and for a private one log in with `hf auth login`",
+        f"there is no {repo} here, and it could not be downloaded from the Hugging Face hub",
+    )
+
+
+# Datasets
+
+
+def list_files(location: Location) -> Listing:
+    """Lists a dataset, or the folder that its path begins with. Raises UsageError.
+
+    The listing is kept, because the cache alone cannot tell whether it has all files of a split.
+    """
+    from huggingface_hub import constants
+
+    repo, revision, path = location
+    folder = re.split(r"[*?\[]", path)[0].rpartition("/")[0]
+    key = json.dumps([constants.ENDPOINT, repo, revision, folder]).encode()
+    kept = Path(constants.HF_ASSETS_CACHE, "p2pnet", hashlib.sha256(key).hexdigest())
+    known = None
+    with suppress(OSError, ValueError, TypeError):
+        known = Listing(*json.loads(kept.read_bytes()))
+    try:
+        found = _list_files(repo, revision, folder, known)
+    except _UnreachableError:
+        if known is None:
+            raise
+        log.warning("the Hugging Face hub cannot be reached: reading %s from its cache", repo)
+        return known
+    with suppress(OSError, ResourceError):  # it is only needed offline
+        kept.parent.mkdir(parents=True, exist_ok=True)
+        write_whole(kept, json.dumps(found).encode())
+    return found
+
+
+@patient
+def _list_files(repo: str, revision: str, folder: str, known: Listing | None) -> Listing:
+    from huggingface_hub import HfApi, errors
+    from huggingface_hub.hf_api import RepoFile
+
+    api, sizes = HfApi(), {}
+    with _dataset_errors(repo), waiting(f"the Hugging Face hub to list {repo}"):
+        about = api.dataset_info(repo, revision=revision or None, timeout=TIMEOUT_S, expand=["sha"])
+        if known is not None and known.commit == about.sha:
+            return known
+        tree = api.list_repo_tree(
+            repo, folder or None, recursive=True, revision=about.sha, repo_type="dataset"
+        )
+        with suppress(errors.RemoteEntryNotFoundError):  # there is no such folder
+            for entry in islice((it for it in tree if isinstance(it, RepoFile)), LISTED_MAX + 1):
+                check_cancelled()
+                sizes[entry.path] = entry.size
+    if len(sizes) > LISTED_MAX:
+        raise UsageError(
+            f"{repo} has over {LISTED_MAX:,} files: name some, as in '{PREFIX}{repo}/FOLDER/*'"
+        )
+    return Listing(str(about.sha), sizes)
+
+
+def download(repo: str, listing: Listing, names: Sequence[str]) -> list[Path]:
+    """Downloads the files that are not cached, and returns all paths. Raises UsageError."""
+    from huggingface_hub import constants, try_to_load_from_cache
+
+    def is_cached(name: str) -> bool:
+        found = try_to_load_from_cache(repo, name, revision=listing.commit, repo_type="dataset")
+        return isinstance(found, str)
+
+    cache = Path(constants.HF_HUB_CACHE).absolute()
+    free_bytes = shutil.disk_usage(next(filter(Path.exists, (cache, *cache.parents)))).free
+    size_bytes = sum(listing.sizes[name] for name in names if not is_cached(name))
+    if size_bytes > min(BYTES_MAX, free_bytes):
+        limit = f"the limit is {format_size(BYTES_MAX)}"
+        raise UsageError(
+            f"these files of {repo} have {format_size(size_bytes)}, but "
+            f"{limit if size_bytes > BYTES_MAX else f'{cache} has {format_size(free_bytes)} free'}"
+            f": choose a smaller config, or some files, such as '{PREFIX}{repo}/{names[0]}'"
+        )
+    paths = []
+    with waiting(f"the download of {repo} ({format_size(size_bytes)})") as wait:
+        for number, name in enumerate(names, start=1):
+            check_cancelled()
+            wait.why = f"file {number} of {len(names)}"
+            paths.append(_download(repo, listing.commit, name))
+    return paths
+
+
+@patient
+def _download(repo: str, commit: str, name: str) -> Path:
+    from huggingface_hub import hf_hub_download
+
+    with _dataset_errors(repo):
+        return Path(hf_hub_download(repo, name, repo_type="dataset", revision=commit))
