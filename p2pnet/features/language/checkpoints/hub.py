@@ -5,14 +5,14 @@ from __future__ import annotations
 import fnmatch
 import io
 import re
-import sys
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from functools import partial
 from pathlib import Path
 from typing import Any
 
-from p2pnet.errors import P2PNetError, UsageError
+from p2pnet.data.hub import hub_errors, patient
+from p2pnet.errors import UsageError
 from p2pnet.features.language.checkpoints import model_files
 from p2pnet.features.language.checkpoints.gguf import check_headers, names_of_parts
 from p2pnet.features.language.checkpoints.gguf_header import Header, read_header
@@ -26,6 +26,7 @@ def is_name(path: Path) -> bool:
     return _NAME.fullmatch(path.as_posix()) is not None and not path.exists()
 
 
+@patient
 def download(name: str, on_progress: Callable[[int, int], object] | None = None) -> Path:
     """Downloads a model unless it is cached; returns its directory or its GGUF file.
 
@@ -67,6 +68,7 @@ def download(name: str, on_progress: Callable[[int, int], object] | None = None)
         return path
 
 
+@patient
 def download_text_files(name: str) -> Path:
     """Downloads a model's config and tokenizer, and no weights; returns their directory.
 
@@ -82,6 +84,7 @@ def download_text_files(name: str) -> Path:
         return Path(snapshot_download(repo, revision=revision, allow_patterns=patterns))
 
 
+@patient
 def describe_gguf(name: str) -> tuple[dict[str, str], str]:
     """Downloads only the headers of a GGUF model; see `check_headers`."""
     with _request(name) as (repo, file, revision):
@@ -93,37 +96,22 @@ def describe_gguf(name: str) -> tuple[dict[str, str], str]:
 def _request(name: str) -> Iterator[tuple[str, str | None, str | None]]:
     """Yields a name's repository, file and revision, and translates errors to UsageError."""
     from huggingface_hub import errors
-    from huggingface_hub.utils.tqdm import disable_progress_bars
 
     match = _NAME.fullmatch(name)
     if match is None:
         raise UsageError(f"{name!r} is not a model name: write owner/name")
     repo, file, revision = match.groups()
-    if not sys.stderr.isatty():
-        disable_progress_bars()
-    try:
-        yield repo, file, revision
-    except P2PNetError:
-        raise
-    except errors.GatedRepoError:
-        raise UsageError(
-            f"{repo} is gated: accept its terms on its page of the Hugging Face "
-            "hub, then log in here with `hf auth login`"
-        ) from None
-    except (errors.RepositoryNotFoundError, errors.HFValidationError):
-        raise UsageError(
-            f"there is no {name} here, and no model of that name on the Hugging Face hub: give the "
-            "directory of a checkpoint (with config.json and *.safetensors), or a .gguf file"
-        ) from None
-    except (errors.RevisionNotFoundError, errors.RemoteEntryNotFoundError):
-        missing = f"file {file}" if file else f"revision {revision}"
-        raise UsageError(f"{repo} has no {missing} on the Hugging Face hub") from None
-    except Exception as error:  # the HTTP library, and so its error types, vary by version
-        reason = str(error).strip().splitlines()[0]
-        raise UsageError(
-            f"there is no {name} here, and it could not be downloaded from the Hugging Face hub: "
-            f"{reason}"
-        ) from None
+    missing = (
+        f"there is no {name} here, and no model of that name on the Hugging Face hub: give the "
+        "directory of a checkpoint (with config.json and *.safetensors), or a .gguf file"
+    )
+    failed = f"there is no {name} here, and it could not be downloaded from the Hugging Face hub"
+    with hub_errors(repo, missing, failed):
+        try:
+            yield repo, file, revision
+        except errors.RemoteEntryNotFoundError:
+            what = f"file {file}" if file else f"revision {revision}"
+            raise UsageError(f"{repo} has no {what} on the Hugging Face hub") from None
 
 
 def _progress_class(on_progress: Callable[[int, int], object]) -> type[Any]:

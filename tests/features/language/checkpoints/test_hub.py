@@ -14,6 +14,8 @@ from typing import Any
 import huggingface_hub
 import pytest
 from huggingface_hub.utils import filter_repo_objects
+from mock_hub import MockHub
+from mock_hub import mock_hub as mock_hub
 from model_families import MODELS, saved
 from scripted_model import config, tokenizer_files
 from test_gguf import trained, written
@@ -167,3 +169,13 @@ def test_repository_without_safetensors_is_refused(get: Get) -> None:
     files = {name: text for name, text in CHECKPOINT.items() if name != "model.safetensors"}
     with pytest.raises(UsageError, match=r"no weights as \*.safetensors"):
         get(files | {"pytorch_model.bin": ""}, "owner/name")
+
+
+def test_a_models_download_names_a_denial_and_waits_for_a_rate_limit(mock_hub: MockHub) -> None:
+    mock_hub.push("ann/model", {"config.json": "{}"})
+    mock_hub.file_refusal = 403, {"X-Error-Message": "Enable access in your token settings"}, b""
+    with pytest.raises(UsageError, match=r"\(403 Enable access in your token settings\): give"):
+        hub.download_text_files("ann/model")
+    mock_hub.push("ann/busy", {"config.json": "{}"})
+    mock_hub.file_refusal, mock_hub.refusals = None, [(429, {"Retry-After": "0"}, b"")]
+    assert (hub.download_text_files("ann/busy") / "config.json").exists()
