@@ -34,6 +34,7 @@ from p2pnet.client.training.epochs import (
 from p2pnet.client.training.followed_jobs import follow
 from p2pnet.client.training.jobs import JobOptions, TrainingOptions
 from p2pnet.client.training.network_data import NetworkData
+from p2pnet.client.training.overlap import overlap_message, overlap_warning
 from p2pnet.client.training.runs import AttachedRun, ResumeFile, begin_or_resume_job
 from p2pnet.client.training.step_queue import QueuedBatch, StepQueue
 from p2pnet.client.training.strategy import strategy_of
@@ -122,6 +123,8 @@ class NetworkTrainer:
         by_epoch = await epochs_of(self.data, batches, epochs, size, seed)
         if (validation := options.get("validation")) is not None:
             validation = await all_samples(self.data, validation)
+            if by_epoch.samples is not None:
+                await self._warn_of_overlap(by_epoch.samples, validation)
         run = AttachedRun(self.steps, terms, by_epoch, validation)
         callbacks = all_callbacks(callbacks, log, progress)
         try:
@@ -175,10 +178,21 @@ class NetworkTrainer:
         await self.steps.finish()
         if batch_size is None:
             terms.batch_size = jobs.default_batch_size(await self.network.graph())
+        data = await self.data.open(data)
         terms.dataset, samples = await self.data.upload(data)
         if validation is not None:
-            terms.validation, _ = await self.data.upload(validation, held_out=True)
+            validation = await self.data.open(validation, held_out=True)
+            terms.validation, count = await self.data.upload(validation, held_out=True)
+            if terms.validation == terms.dataset:
+                logger.warning(overlap_message(count, count))
+            elif data.is_loaded and validation.is_loaded:  # nothing is downloaded for this
+                held_out = await self.data.samples(validation, held_out=True)
+                await self._warn_of_overlap(await self.data.samples(data), held_out)
         return samples
+
+    async def _warn_of_overlap(self, train: tuple[Any, Array], held_out: tuple[Any, Array]) -> None:
+        if warning := await asyncio.to_thread(overlap_warning, train, held_out):
+            logger.warning(warning)
 
     async def begin_job(self, data: Data | None = None, **options: Unpack[JobOptions]) -> int:
         """Starts a detached job, which continues without this program. Returns its number of steps.
