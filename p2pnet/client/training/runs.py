@@ -71,7 +71,8 @@ class ResumeFile:
         saved = self.read()
         if saved.get("after_step", step) < step:
             is_same = saved.get("what") == digest
-            why = "it was trained otherwise since" if is_same else "the data or options differ"
+            differs = "the data or options differ (an upgrade may also change how data is read)"
+            why = "it was trained otherwise since" if is_same else differs
             notify(
                 f"{self._name} cannot continue its interrupted run, as {why}: all epochs start "
                 f"over, from the weights after step {step}. `p2pnet revert {self._name} --list` "

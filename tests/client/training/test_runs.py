@@ -97,7 +97,8 @@ async def test_other_options_or_data_start_a_new_run(tmp_path: Path) -> None:
             history = await net.train((x * 2, y), resume=True, on_notice=said.append, **OPTIONS)
             assert len(history) == EPOCHS
         [notice] = said
-        assert "the data or options differ: all epochs start over, from the weights" in notice
+        assert "the data or options differ" in notice
+        assert "all epochs start over, from the weights" in notice
         await interrupted(net, 4)
         assert len(await net.train((x, y), **OPTIONS)) == EPOCHS
         assert len(await net.train((x, y), resume=True, **OPTIONS)) == EPOCHS
