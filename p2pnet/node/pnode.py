@@ -34,6 +34,7 @@ from p2pnet.net.libp2p import open_network
 from p2pnet.net.multiaddr import named, parse
 from p2pnet.net.rpc.server import RpcServer
 from p2pnet.node.bandwidth_probe import BandwidthProbe
+from p2pnet.node.clock_check import watch_clock
 from p2pnet.node.closed_swarm import ClosedSwarm, Revocations
 from p2pnet.node.community.community_shell import CommunityShell
 from p2pnet.node.context import NodeContext
@@ -246,6 +247,7 @@ class PNode:
         ):
             nursery.start_soon(part.run)
         nursery.start_soon(self._maintain)
+        nursery.start_soon(watch_clock, node)
         nursery.start_soon(self._closed.watch_own)
 
     # Running

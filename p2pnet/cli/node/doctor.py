@@ -16,10 +16,10 @@ def doctor(common: CommonOptions) -> None:
     """Check this machine, its bootstrap peers and the running node.
 
     Checks the clock, disk, memory, ports and compute device, and suggests fixes. If a node is
-    running, members dial its ports, and it sends test connections through its relays and to the
-    peers that it relays for. The bootstrap peers checked are those of --bootstrap, else the running
-    node's, else those that `join` would use. Exits with 1 if a problem prevents a node from
-    working.
+    running, the clock is compared with members', members dial its ports, and it sends test
+    connections through its relays and to the peers that it relays for. The bootstrap peers checked
+    are those of --bootstrap, else the running node's, else those that `join` would use. Exits with
+    1 if a problem prevents a node from working.
 
     JSON: a list of {"check", "ok", "fatal", "detail", "advice"}.
     """
@@ -27,14 +27,15 @@ def doctor(common: CommonOptions) -> None:
     from p2pnet.client.inspection.describe import member_json
     from p2pnet.v1.control_pb2 import CheckReachReply, CheckReachRequest
 
-    found = examine.of_machine(common.data_dir)
-    sources, alive = None, []
+    found: list[examine.Finding] = []
+    sources, alive, clocks = None, [], None
     try:
         with query(common.data_dir) as client:
             info = client.run(client.session.info())
             members = [member_json(row) for row in client.run(client.session.members())]
             found += examine.of_program(info)
             alive = [row["peer_id"] for row in members if row["state"] == "alive"]
+            clocks = client.run(examine.compare_clocks(client.session))
             try:
                 checked = client.run(client.session.ask_node(CheckReachRequest()))
                 sources, tests = list(checked.bootstrap), list(examine.of_reach(checked))
@@ -45,6 +46,7 @@ def doctor(common: CommonOptions) -> None:
         found.append(examine.Finding("node", "none runs here", "start one with `p2pnet join`"))
     except P2PNetError as error:
         found.append(examine.unreachable(error))
+    found[:0] = examine.of_machine(common.data_dir, clocks)
     try:
         if common.bootstrap or sources is None:
             sources = list(common.bootstrap or _sources_of_join(common.data_dir))

@@ -22,10 +22,12 @@ from p2pnet.base.units import AUTO, format_size
 from p2pnet.bootstrap.probe import probe
 from p2pnet.bootstrap.sources import read_all
 from p2pnet.client.inspection.node_health import RESTART, why_restart
+from p2pnet.client.session import Session
 from p2pnet.errors import P2PNetError, RemoteError, ResourceError
 from p2pnet.net.interfaces import machine_ips
 from p2pnet.net.multiaddr import Endpoint, is_loopback, parse
 from p2pnet.node.cgroups import own_limits
+from p2pnet.node.clock_check import ClockReport, compare, read_clocks
 from p2pnet.node.hardware import choose_device, local_capabilities
 from p2pnet.node.nat.dial_back import accepts
 from p2pnet.v1.control_pb2 import CheckReachReply, InfoReply
@@ -59,12 +61,16 @@ class Finding:
         }
 
 
-def of_machine(data_dir: Path) -> list[Finding]:
-    """Checks the system, clock, disk, memory, container limits, ports, network and device."""
+def of_machine(data_dir: Path, clocks: ClockReport | None = None) -> list[Finding]:
+    """Checks the system, clock, disk, memory, container limits, ports, network and device.
+
+    Args:
+        clocks: the comparison with members' clocks, if a node is running.
+    """
     return [
         Finding("version", f"p2pnet {__version__}, Python {platform.python_version()}"),
         _system(platform.system(), platform.release()),
-        _clock(wall_ms()),
+        _clock(wall_ms(), clocks),
         _disk(data_dir.expanduser()),
         *_memory(),
         _port(),
@@ -85,12 +91,21 @@ def _system(name: str, release: str) -> Finding:
     return Finding("system", name, advice)
 
 
-def _clock(now_ms: int) -> Finding:
+async def compare_clocks(session: Session) -> ClockReport:
+    """Compares this machine's clock with those of the running node's fellow members."""
+    me, community = (await session.info()).peer_id, await session.community()
+    trusted = community.trusted if community else ()
+    hosts = [peer for peer in await session.hosting() if peer != me]
+    return compare(await read_clocks(session.call, hosts, trusted), wall_ms(), me, trusted)
+
+
+def _clock(now_ms: int, clocks: ClockReport | None) -> Finding:
     if now_ms < PLAUSIBLE_MS_MIN:
         return Finding(
             "clock", "this machine's clock is years behind", "run `timedatectl set-ntp true`", True
         )
-    return Finding("clock", "plausible; nodes tolerate an hour's error")
+    report = clocks or compare({}, now_ms)
+    return Finding("clock", report.detail, report.advice, fatal=report.is_outvoted)
 
 
 def _disk(path: Path) -> Finding:

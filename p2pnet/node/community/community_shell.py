@@ -57,7 +57,7 @@ class CommunityShell:
         if node.config.client and (community := node.community()) and community.charter is None:
             raise UnreachableError(
                 f"no member of the community {community.community_id} answers at the link's "
-                "addresses: check this machine's connection, or ask a member for a new link"
+                "addresses: check the connection and the clock, or ask a member for a new link"
             )
 
     async def run(self) -> None:
