@@ -12,10 +12,11 @@ from p2pnet.base.text import printable
 
 HIDDEN_PATH = "<path>"
 _URL = re.compile(r"(?!file:)([a-z][a-z0-9+]{0,15}://)(?:[^/?#]*@)?([^?#]*).*", re.I | re.DOTALL)
-_URL_IN_TEXT = re.compile(r"\b(?:https?|s3|hf)://\S*[^\s:;,.'\")]", re.I)
+_URL_IN_TEXT = re.compile(r"\b[a-z][a-z0-9+]{0,15}://\S*[^\s:;,.'\")]", re.I)
 # A folder's name may have spaces. Multiaddrs and libp2p's protocols only look like paths.
 _PATH_IN_TEXT = re.compile(
-    r"(?:\bfile://|\bunix:|(?<![^\s'\"`(\[=])~?)/(?!(?:ip[46]|dns\w*|p2p|ipfs|p2pnet[\w.]*)/)"
+    r"(?:\bfile://|\bunix:|(?<![^\s'\"`(\[{<=:,])(?:~|\.\.?)?)/"
+    r"(?!(?:ip[46]|dns\w*|p2p|ipfs|p2pnet[\w.]*)/)"
     r"(?:[^/:]{0,254}[^/:\s'\"`(\[=]/)+(?:[^\s'\"`]*[^\s:;,.'\"`)\]])?"
 )
 

@@ -16,6 +16,9 @@ from p2pnet.base.redaction import public_place, redacted
         ("/home/Ann Lee is full", "<path> is full"),
         ("no ~/ann/a.so (file:///home/ann/b)", "no <path> (<path>)"),
         ("https://ann:pw@host/a.csv?key=1/2: 404", "https://host/a.csv: 404"),
+        ("by socks5://ann:pw@proxy:1080", "by socks5://proxy:1080"),
+        ("at:/home/ann/a: {../ann/b", "at:<path>: {<path>"),
+        ("no ./ann/a.csv", "no <path>"),
         ("one\n\x1b[2Jtwo\u202e", "one  [2Jtwo "),
     ],
 )  # fmt: skip

@@ -12,6 +12,7 @@ from dataclasses import replace
 from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
+from urllib.parse import unquote
 
 import click
 from click.core import ParameterSource
@@ -339,6 +340,11 @@ def _check(config: NodeConfig) -> None:
         from p2pnet.storage.blob_store import check_state
 
         check_state(config.state_url)
+        if unquote(config.state_url).startswith(f"file://{os.path.expanduser('~')}/"):
+            logging.getLogger(__name__).warning(
+                "all members can read the URL %s, and the user name in it: to keep that private, "
+                "give --state a directory outside your home", config.state_url,
+            )  # fmt: skip
     source = click.get_current_context().get_parameter_source("origins")
     if config.api_origins and not config.api and source is not ParameterSource.ENVIRONMENT:
         raise UsageError("--allow-origin is for the HTTP API: add --api")

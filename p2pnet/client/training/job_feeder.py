@@ -38,6 +38,7 @@ from p2pnet.errors import (
     UsageError,
 )
 from p2pnet.graph.packed import scores_whole_samples
+from p2pnet.hops.refusals import clip
 from p2pnet.log.jobs import DONE, FAILED, STOPPED, OpenJob, sign_end
 from p2pnet.records.manifest import open_manifest
 from p2pnet.v1 import log_pb2
@@ -126,7 +127,7 @@ async def feed_job(session: Session, key: KeyPair, opened: OpenJob) -> None:
 
 
 def _failed(reason: str) -> log_pb2.JobEnd:
-    return log_pb2.JobEnd(state=FAILED, detail=reason[:200])
+    return log_pb2.JobEnd(state=FAILED, detail=clip(reason))
 
 
 async def _feed(network: NetworkHandle, opened: OpenJob) -> log_pb2.JobEnd:

@@ -11,16 +11,20 @@ from contextlib import suppress
 from functools import partial
 from http.server import HTTPServer, SimpleHTTPRequestHandler
 from pathlib import Path
+from typing import NoReturn
 
 import numpy as np
 import pytest
 import zstandard
-from job_swarm import data
+from failing_hosts import Broken, break_hosts, outcome
+from job_swarm import FedSwarm, data, submitted
 from record_samples import written
 from test_charter_client import STEP, founded
 from test_data_proposals import community
 from test_merged_releases import model as model
 from test_merged_releases import trained
+
+from p2pnet.client.training import job_feeder
 
 pytestmark = pytest.mark.runs_on("virtual asyncio")
 
@@ -74,6 +78,20 @@ async def test_datasets_and_proposals(tmp_path: Path, home: Path, url: str) -> N
             assert (await club.eve.register_data(f"data{number}", ref))["source"] == source
         await club.propose(add_data=[url, f"text:{home}"])
         assert [await club.eve.dataset(name) for name in ("web", "home")]
+    assert not files_with_marker(tmp_path / "swarm")
+
+
+@pytest.mark.parametrize("failing", [(Broken, "do_forward"), (job_feeder, "strategy_of")])
+async def test_reasons_in_the_log(
+    tmp_path: Path, home: Path, monkeypatch: pytest.MonkeyPatch, failing: tuple[object, str]
+) -> None:
+    def fail(*given: object) -> NoReturn:
+        raise RuntimeError(f"cannot read {home}/kernel.so")
+
+    async with FedSwarm(tmp_path / "swarm", "ab", state_url=(tmp_path / "swarm").as_uri()) as swarm:
+        monkeypatch.setattr(*failing, fail)
+        break_hosts(swarm, "ab")
+        assert "cannot read <path>" in await outcome(await submitted(swarm), "detached")
     assert not files_with_marker(tmp_path / "swarm")
 
 
