@@ -32,6 +32,7 @@ from p2pnet.client.training.loop import TrainingLoop
 from p2pnet.client.training.step_queue import StepQueue
 from p2pnet.data.token_samples import samples_of
 from p2pnet.errors import UsageError
+from p2pnet.graph.compiled import CompiledGraph
 from p2pnet.graph.lr_schedule import COSINE
 from p2pnet.hops.tensors import Array
 from p2pnet.log.jobs import BY_PROGRAM, DONE, STEPS_MAX, STOPPED, begun, schedule_of
@@ -252,6 +253,26 @@ async def begin_or_resume_job(
     await jobs.begin(network.session, network.info, key, terms, samples)
     file.write(digest, int(terms.after_step) - epochs_done * in_epoch)
     return int(epochs_done)
+
+
+def how_to_resume(graph: CompiledGraph, job: log_pb2.JobBegin | None, *, resume: bool) -> str:
+    """Says what follows an interruption of a run that is attached, or trains through `job`."""
+    command = "run the same command" + ("" if resume else " without --again")
+    if job is None and not resume:
+        return (
+            f"{graph.name} keeps the steps trained so far, but a run with --again cannot be "
+            "resumed: the next one starts all epochs over, from these weights"
+        )
+    if job is None:
+        return f"to resume at the sample where {graph.name} stopped, {command}"
+    if graph.max_length:
+        return f"to resume after the last commit of {graph.name}, {command}"
+    if schedule_of(job).changes:
+        return (
+            f"{graph.name} keeps its last commit, but a job's learning rate schedule cannot be "
+            "resumed: with --again, the same command starts all epochs over, from these weights"
+        )
+    return f"to resume {graph.name} with the interrupted epoch, {command}"
 
 
 async def _job_digest(session: Session, terms: log_pb2.JobBegin) -> str:

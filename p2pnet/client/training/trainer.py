@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections.abc import Awaitable, Callable, Mapping, Sequence
-from contextlib import suppress
 from pathlib import Path
 from typing import Any, TypeVar, Unpack
 
@@ -35,7 +34,7 @@ from p2pnet.client.training.followed_jobs import follow
 from p2pnet.client.training.jobs import JobOptions, TrainingOptions
 from p2pnet.client.training.network_data import NetworkData
 from p2pnet.client.training.overlap import overlap_message, overlap_warning
-from p2pnet.client.training.runs import AttachedRun, ResumeFile, begin_or_resume_job
+from p2pnet.client.training.runs import AttachedRun, ResumeFile, begin_or_resume_job, how_to_resume
 from p2pnet.client.training.step_queue import QueuedBatch, StepQueue
 from p2pnet.client.training.strategy import strategy_of
 from p2pnet.errors import RefusedError, RemoteError, UnreachableError, UsageError
@@ -50,6 +49,7 @@ T = TypeVar("T")
 logger = logging.getLogger(__name__)
 
 GRADIENTS_S = 5.0  # to fetch gradients after a step; after that, their host has probably failed
+STOP_S = 8.0  # to stop a job after Ctrl-C, which the blocking API awaits for `CANCEL_S`
 
 
 class NetworkTrainer:
@@ -129,7 +129,9 @@ class NetworkTrainer:
         callbacks = all_callbacks(callbacks, log, progress)
         try:
             return await run.train(callbacks, resume=resume)
-        except BaseException:
+        except BaseException as error:
+            if on_notice and isinstance(error, asyncio.CancelledError):
+                on_notice(how_to_resume(graph, None, resume=resume))
             await self.steps.abandon()
             raise
         finally:
@@ -154,7 +156,9 @@ class NetworkTrainer:
         samples = await self._upload(terms, data, validation, options.get("batch_size"))
         if not resume:
             file.delete()
+        advice = how_to_resume(await network.graph(), terms, resume=resume)
         done = await with_timeout(begin_or_resume_job(network, terms, samples, notify))
+        is_interrupted = False
         try:
             tokens = await tokens_per_sample(network.session, terms.dataset)
             rows = await follow(
@@ -165,9 +169,20 @@ class NetworkTrainer:
                 epochs_before=done,
                 sample_tokens=tokens,
             )
+        except asyncio.CancelledError:
+            is_interrupted = True
+            if self.steps.on_notice:
+                self.steps.on_notice(advice)
+            raise
         finally:
-            with suppress(UsageError, RemoteError):  # it has usually ended already
-                await self.stop_job()
+            try:
+                async with asyncio.timeout(STOP_S if is_interrupted else None):
+                    await self.stop_job()
+            except UsageError:  # it has usually ended already
+                pass
+            except (RemoteError, TimeoutError):
+                if is_interrupted:
+                    notify(f"its job may still be running: `p2pnet stop {network.name}` ends it")
         file.delete()
         return rows
 

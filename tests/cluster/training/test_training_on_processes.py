@@ -117,7 +117,10 @@ def test_training_is_exclusive_and_survives_ctrl_c(
 
     training.signal(signal.SIGINT)
     assert training.wait() == 130
-    assert training.err.strip() == "p2pnet: interrupted"
+    assert [line for line in training.err.splitlines() if line] == [
+        "p2pnet: to resume at the sample where busy stopped, run the same command",
+        "p2pnet: interrupted",
+    ]
     # Decided steps are kept: the orchestrator commits them when the feeder disconnects.
     until(lambda: _all_is_committed(network), START_S, "what was decided is committed")
     before = network.status().committed_step
