@@ -12,6 +12,7 @@ from dataclasses import dataclass
 from typing import Any
 
 from p2pnet.errors import SpecError
+from p2pnet.features.language.text.model_defaults import GENERATION_KEYS
 
 Value = Callable[..., Any]  # returns a metadata field's value, or the given default
 
@@ -19,6 +20,10 @@ _NORMAL, _UNKNOWN, _CONTROL, _USER_DEFINED = 1, 2, 3, 4  # token types
 SPECIAL_KEYS = {
     "bos": "bos", "eos": "eos", "eot": "eot", "eom": "eom", "unk": "unknown", "sep": "seperator",
     "pad": "padding",
+}  # fmt: skip
+# By `Sampling`'s fields: the keys below `general.sampling`.
+SAMPLING_KEYS = {
+    "temperature": "temp", "top_p": "top_p", "top_k": "top_k", "repetition": "penalty_repeat",
 }  # fmt: skip
 _TURN_ENDS = ("eot", "eom")  # these have no variable in chat templates
 _SPACE = "\u2581"
@@ -160,7 +165,8 @@ def _files(value: Value, kind: str, embeds: bool, more_ends: Sequence[str]) -> d
         settings["chat_template"] = templates
     ends = [numbers[name] for name in ("eos", *_TURN_ENDS) if name in numbers]
     ends += sorted({tokens.index(token) for token in more_ends if token in tokens} - {*ends})
-    generation = {"eos_token_id": ends}
+    ends += [id for id in of("eos_token_ids", ()) if id not in ends and 0 <= id < len(tokens)]
+    generation = {"eos_token_id": ends, **_sampling(value)}
     if of("suppress_tokens"):
         generation["suppress_tokens"] = of("suppress_tokens")
     return {
@@ -168,6 +174,15 @@ def _files(value: Value, kind: str, embeds: bool, more_ends: Sequence[str]) -> d
         "tokenizer_config.json": json.dumps(settings, indent=2, ensure_ascii=False),
         "generation_config.json": json.dumps(generation),
     }
+
+
+def _sampling(value: Value) -> dict[str, Any]:
+    """The file's sampling defaults, by their keys in a generation config."""
+    found = {}
+    for key, field in GENERATION_KEYS.items():
+        if type(number := value(f"general.sampling.{SAMPLING_KEYS[field]}")) in (int, float):
+            found[key] = round(number, 6)  # it is stored as float32
+    return found | {"do_sample": found.get("temperature") != 0} if found else {}
 
 
 def _byte_pairs(of: Value, tokens: Sequence[str], types: Sequence[int]) -> tuple[Any, bool]:

@@ -20,7 +20,7 @@ POOLINGS = {
     "lasttoken": LAST,
     "cls": FIRST,
 }
-_SAMPLING_KEYS = {  # generation_config.json's keys and `Sampling`'s fields
+GENERATION_KEYS = {  # generation_config.json's keys and `Sampling`'s fields
     "temperature": "temperature", "top_p": "top_p", "top_k": "top_k",
     "repetition_penalty": "repetition",
 }  # fmt: skip
@@ -34,7 +34,7 @@ def sampling_defaults(given: Mapping[str, Any]) -> Mapping[str, float]:
     """A generation config's default sampling parameters, as fields of `Sampling`."""
     found = {
         field: given[key]
-        for key, field in _SAMPLING_KEYS.items()
+        for key, field in GENERATION_KEYS.items()
         if type(given.get(key)) in (int, float)
     }
     return found | ({"temperature": 0.0} if given.get("do_sample") is False else {})
