@@ -266,6 +266,8 @@ def export(
             else f"They are the adapter of the release {network.name}. With its base model they "
             f"have the digest that {whose}: {signed}."
         ]
+    if written.modelfile:
+        lines += [f"For Ollama: ollama create NAME --file {written.modelfile}"]
     row = {"tensors": written.tensors, "model_digest": digest, "release_digest": signed or None}
     common.print(row, lines)
 

@@ -49,7 +49,10 @@ class Exported(dict[str, Array]):
     Attributes:
         tensors: their number.
         model_digest: of the weights that they were made from, before merging or rounding.
+        modelfile: for `ollama create`; it is written beside the GGUF file of a chat model.
     """
+
+    modelfile: Path | None = None
 
     def __init__(self, weights: Mapping[str, Array], tensors: int, model_digest: str) -> None:
         super().__init__(weights)

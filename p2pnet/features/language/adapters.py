@@ -31,6 +31,7 @@ from p2pnet.features.language.checkpoints.lora_config import LoraConfig
 from p2pnet.features.language.checkpoints.model_files import ADAPTER_CONFIG
 from p2pnet.features.language.export.base_model import base_model_of
 from p2pnet.features.language.export.staging import staged
+from p2pnet.features.language.export.text_files import adapter_files
 from p2pnet.features.language.import_export import check_imported, has_states
 from p2pnet.features.language.models.config_json import CONFIG, ENCODERS, parse_object
 from p2pnet.features.language.models.families import design
@@ -212,22 +213,22 @@ def write_adapter(
     adaptation = next(iter(adapters_of(graph).values())).config
     rank, alpha = as_int(adaptation["rank"]), float(adaptation["alpha"])  # type: ignore[arg-type]
     tensors: dict[str, Array] = {}
-    layers: dict[str, int] = {}  # by name within a block: the number of fused parts
     config = parse_object(CONFIG, files[CONFIG])
-    prefixes = _prefixes(config)
-    for layer, places in _layers(graph, config).items():
-        layers[re.sub(r".*\.\d+\.", "", layer)] = len(places)
-        # Each part of a fused layer has its own update, so their ranks add up.
-        up = np.zeros((sum(place.rows for place in places), rank * len(places)), np.float32)
+    prefixes, layers = _prefixes(config), _layers(graph, config)
+    # Each part of a fused layer has its own update, so their ranks add up. Other layers are padded
+    # to that rank, since vLLM and llama.cpp ignore PEFT's rank_pattern and alpha_pattern.
+    parts = max(map(len, layers.values()))
+    for layer, places in layers.items():
+        up = np.zeros((sum(place.rows for place in places), rank * parts), np.float32)
+        down = np.zeros((rank * parts, places[0].columns), np.float32)
         for number, place in enumerate(places):
-            columns = slice(number * rank, (number + 1) * rank)
-            up[place.begin : place.begin + place.rows, columns] = weights[place.name("lora_B")]
-        down = np.concatenate([weights[place.name("lora_A")] for place in places])
+            ranks = slice(number * rank, (number + 1) * rank)
+            up[place.begin : place.begin + place.rows, ranks] = weights[place.name("lora_B")]
+            down[ranks] = weights[place.name("lora_A")]
         for prefix in prefixes:
             tensors[f"{_PEFT}{prefix}{layer}.lora_A.weight"] = down
             tensors[f"{_PEFT}{prefix}{layer}.lora_B.weight"] = up
-    joined = {layer: parts for layer, parts in layers.items() if parts > 1}
-    targets: str | list[str] = sorted(layers)
+    targets: str | list[str] = sorted({re.sub(r".*\.\d+\.", "", layer) for layer in layers})
     if _MULTIMODAL in prefixes:  # its vision model has layers of the same names
         paths, names = ("|".join(map(re.escape, each)) for each in (prefixes, targets))
         targets = rf"({paths})(layers\.\d+\.)?({names})"
@@ -237,20 +238,23 @@ def write_adapter(
         "task_type": "CAUSAL_LM" if any(prefixes) else "FEATURE_EXTRACTION",
         "base_model_name_or_path": base,
         **({"revision": revision} if revision else {}),
-        "r": rank,
-        "lora_alpha": alpha,
-        "rank_pattern": {layer: rank * parts for layer, parts in joined.items()},
-        "alpha_pattern": {layer: alpha * parts for layer, parts in joined.items()},
+        "r": rank * parts,
+        "lora_alpha": alpha * parts,
+        "rank_pattern": {},
+        "alpha_pattern": {},
         "lora_dropout": 0.0,
         "bias": "none",
         "fan_in_fan_out": config["model_type"] == "gpt2",  # whose weights are (inputs, outputs)
         "target_modules": targets,
         "inference_mode": True,
     }
+    texts = {**adapter_files(files), ADAPTER_CONFIG: json.dumps(settings, indent=2)}
     with staged(directory) as temporary:
         temporary.mkdir()
         (temporary / _WEIGHTS).write_bytes(save(tensors, {"format": "pt"}))
-        (temporary / ADAPTER_CONFIG).write_bytes(json.dumps(settings, indent=2).encode())
+        for name, text in texts.items():
+            (temporary / name).parent.mkdir(exist_ok=True)
+            (temporary / name).write_bytes(text.encode())
 
 
 class AdapterFile:

@@ -13,6 +13,7 @@ from p2pnet.client.weights import GGUF, Exported
 from p2pnet.features.language.export.directory import DirectoryWriter
 from p2pnet.features.language.export.gguf_writer import GgufWriter
 from p2pnet.features.language.export.lora_merge import MergedWeight, merged_format, merged_weights
+from p2pnet.features.language.export.modelfile import write_modelfile
 from p2pnet.features.language.export.staging import staged
 from p2pnet.features.language.export.tensor_layout import Tensor
 from p2pnet.features.language.export.weight_stream import WeightStream
@@ -54,7 +55,7 @@ async def write_checkpoint(
     verify: Callable[[str], object] = lambda digest: None,
     progress: Callable[[int, int], object] = lambda done, total: None,
 ) -> Exported:
-    """Writes a GGUF file if the path ends in .gguf, and otherwise a transformers directory.
+    """Writes a GGUF file and its Modelfile for a .gguf path, and otherwise a directory.
 
     Args:
         files: the network's text files.
@@ -73,7 +74,7 @@ async def write_checkpoint(
         wider = await _in_int8(stream.again()) if is_int4 else ()
         writer = await asyncio.to_thread(GgufWriter, graph, stream.groups, files, weights, wider)
     else:
-        writer = DirectoryWriter(graph, stream.groups, files, weights)
+        writer = await asyncio.to_thread(DirectoryWriter, graph, stream.groups, files, weights)
     waiting, arrived = deque(writer.tensors), dict[str, MergedWeight]()
     with staged(path, writer.size_bytes, is_file=is_file) as temporary, closing(writer):
         writer.begin(temporary)  # not in a thread, which could create files after a cancellation
@@ -86,7 +87,10 @@ async def write_checkpoint(
             else:
                 arrived |= merged_weights(graph, await anext(stream))
         verify(digest := await stream.digest())
-    return Exported(writer.mapped(path), len(writer.tensors), digest)
+    exported = Exported(writer.mapped(path), len(writer.tensors), digest)
+    if is_file:
+        exported.modelfile = await asyncio.to_thread(write_modelfile, path, files)
+    return exported
 
 
 async def _in_int8(stream: WeightStream) -> set[str]:

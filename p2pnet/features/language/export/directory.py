@@ -10,12 +10,16 @@ from pathlib import Path
 import numpy as np
 
 from p2pnet.errors import UsageError
-from p2pnet.features.language.checkpoints import dequantization
-from p2pnet.features.language.export.base_model import without_name
 from p2pnet.features.language.export.lora_merge import MergedWeight
+from p2pnet.features.language.export.sentencepiece_model import (
+    SENTENCEPIECE_MODEL,
+    sentencepiece_model,
+)
 from p2pnet.features.language.export.tensor_layout import Tensor, tensors_of
+from p2pnet.features.language.export.text_files import TOKENIZER, exported_config, with_end_tokens
 from p2pnet.features.language.models.config_json import CONFIG, parse_object
 from p2pnet.features.language.models.families import design
+from p2pnet.features.language.text.tokenizer import PretrainedTokenizer
 from p2pnet.graph.compiled import CompiledGraph
 from p2pnet.hops.tensors import Array
 from p2pnet.vnode.quantization import BFLOAT16
@@ -45,11 +49,14 @@ class DirectoryWriter:
             raise UsageError(
                 f"a directory has weights in float32 or bfloat16: for {weights}, write a .gguf file"
             )
-        config = without_name(parse_object(CONFIG, files[CONFIG]))
+        config = parse_object(CONFIG, files[CONFIG])
         self.tensors = tensors_of(graph, groups, design(config).sources.__getitem__)
-        config = {key: config[key] for key in config if key not in dequantization.KEYS}
-        config["dtype" if "dtype" in config else "torch_dtype"] = self._kind
+        config, self._sentencepiece = exported_config(config, self._kind), None
         self._texts = {**files, CONFIG: json.dumps(config, indent=2)}
+        if TOKENIZER in files:
+            tokenizer = PretrainedTokenizer(files)
+            self._texts = with_end_tokens(self._texts, tokenizer)
+            self._sentencepiece = sentencepiece_model(files, tokenizer, config)
         self._label, self._dtype = _DTYPES[self._kind]
         self._places: dict[str, tuple[str, int]] = {}  # each tensor's file and offset
         self.size_bytes = sum(map(self._size, self.tensors))
@@ -68,6 +75,8 @@ class DirectoryWriter:
         for name, text in self._texts.items():
             (path / name).parent.mkdir(exist_ok=True)
             (path / name).write_bytes(text.encode())
+        if self._sentencepiece:
+            (path / SENTENCEPIECE_MODEL).write_bytes(self._sentencepiece)
 
     def write(self, tensor: Tensor, weights: Mapping[str, MergedWeight]) -> None:
         name, offset = self._places[tensor.name]

@@ -66,11 +66,10 @@ class GgufWriter:
         self.tensors = laid_out(design(self._config))
         self._types = {tensor.name: self._type_of(tensor, wider) for tensor in self.tensors}
         self._file = gguf.GGUFWriter(None, architecture)
-        self._file.add_name(graph.name)
         self._file.add_file_type(FILE_TYPES[self._kind])
         self._file.add_quantization_version(gguf.GGML_QUANT_VERSION)
         values = {f"{architecture}.{key}": value for key, value in self._model.values.items()}
-        values |= vocabulary_of(files, architecture, shapes["token_embd.weight"][0])
+        values |= vocabulary_of(files, architecture, shapes["token_embd.weight"][0], graph.name)
         for key, value in values.items():
             kind = gguf.GGUFValueType.get_type(value)
             unsigned = gguf.GGUFValueType.UINT32  # llama.cpp insists on it, except in arrays

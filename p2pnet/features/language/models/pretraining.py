@@ -9,6 +9,7 @@ from typing import Any
 from p2pnet.errors import SpecError
 from p2pnet.features.language.checkpoints import dequantization
 from p2pnet.features.language.models.config_json import (
+    CAUSAL_LM_CLASSES,
     CONFIG,
     GENERATION,
     POOLING,
@@ -21,23 +22,6 @@ from p2pnet.features.language.text.tokenizer import PretrainedTokenizer
 CLIP_NORM = 1.0
 PADDING_MAX = 1024  # unused tokens, with which a vocabulary is rounded up for faster products
 
-# transformers' class for each family that can be pre-trained. Other programs select by it.
-_CLASSES = {
-    "llama": "LlamaForCausalLM",
-    "mistral": "MistralForCausalLM",
-    "gpt_oss": "GptOssForCausalLM",
-    "smollm3": "SmolLM3ForCausalLM",
-    "phi3": "Phi3ForCausalLM",
-    "qwen2": "Qwen2ForCausalLM",
-    "qwen3": "Qwen3ForCausalLM",
-    "qwen3_moe": "Qwen3MoeForCausalLM",
-    "qwen3_5_text": "Qwen3_5ForCausalLM",
-    "qwen3_5_moe_text": "Qwen3_5MoeForCausalLM",
-    "gemma3_text": "Gemma3ForCausalLM",
-    "gemma4_text": "Gemma4ForCausalLM",
-    "gemma4_unified_text": "Gemma4UnifiedForCausalLM",
-    "gpt2": "GPT2LMHeadModel",
-}
 # These describe the weights or the code of the model that the config came from.
 _NOT_INHERITED = (*dequantization.KEYS, "_name_or_path", "auto_map", "transformers.js_config")
 
@@ -54,10 +38,10 @@ def pretraining_files(config: Mapping[str, Any], tokenizer: Mapping[str, str]) -
     """
     config = {key: value for key, value in text_part(config).items() if key not in _NOT_INHERITED}
     family = config.get("model_type")
-    if not isinstance(family, str) or family not in _CLASSES:
+    if not isinstance(family, str) or family not in CAUSAL_LM_CLASSES:
         raise SpecError(
             f"the model type {family!r} cannot be pre-trained: set the config's model_type to one "
-            f"of {', '.join(sorted(_CLASSES))}"
+            f"of {', '.join(sorted(CAUSAL_LM_CLASSES))}"
         )
     files = {name: text for name, text in tokenizer.items() if name != POOLING}
     origin = parse_object(CONFIG, files.get(CONFIG, "{}"))
@@ -69,7 +53,7 @@ def pretraining_files(config: Mapping[str, Any], tokenizer: Mapping[str, str]) -
         f"{kind}_token_id": _special_token(kind, config, origin, parsed)
         for kind in ("bos", "eos", "pad")
     }
-    config |= special | {"architectures": [_CLASSES[family]]}
+    config |= special | {"architectures": [CAUSAL_LM_CLASSES[family]]}
     # The other model's sampling defaults do not apply, but its end-of-generation tokens do.
     generation = {key: id for key, id in special.items() if id is not None}
     if len(parsed.ends) > 1:

@@ -19,8 +19,8 @@ from click.testing import CliRunner
 from exports import export
 from model_families import ENCODERS, LLAMA3, LONGROPE, MODELS, TOKENS, outputs, runner, saved
 from scale import first
-from tokenizer_files import KINDS, LLAMA_3, TEMPLATE, TEXT, files
-from tokenizers import Regex, Tokenizer, normalizers, pre_tokenizers
+from tokenizer_files import KINDS, LLAMA_3, TEMPLATE, TEXT, files, gemma3_tokenizer
+from tokenizers import AddedToken, Regex, Tokenizer, normalizers, pre_tokenizers
 
 from p2pnet.cli import cli
 from p2pnet.errors import UsageError
@@ -175,13 +175,77 @@ def test_each_pre_tokenizer_is_recognized(name: str) -> None:
     assert (found["tokenizer.ggml.pre"], found["tokenizer.chat_template"]) == (name, TEMPLATE)
 
 
+def phi3_tokenizer() -> Tokenizer:
+    tokenizer = KINDS["Llama 2"]()
+    tokenizer.add_special_tokens([AddedToken("<|user|>", rstrip=True), "<|endoftext|>"])
+    return tokenizer
+
+
+def entries(tokenizer: Tokenizer, architecture: str) -> dict[str, str]:
+    """Each token's type in the file."""
+    found = vocabulary_of(files(tokenizer), architecture, 384)
+    types = (gguf.TokenType(type).name for type in found["tokenizer.ggml.token_type"])
+    return dict(zip(found["tokenizer.ggml.tokens"], types, strict=True))
+
+
+def test_added_tokens_print_spaces() -> None:
+    found = entries(gemma3_tokenizer(), "gemma3")
+    assert (found["\u2581" * 4], found["<a b>"]) == ("NORMAL", "USER_DEFINED")
+
+
+def test_gemma4_s_delimiters_are_visible() -> None:
+    tokenizer = gemma3_tokenizer()
+    tokenizer.add_special_tokens(["<|tool_call>", "<|turn>"])
+    found = entries(tokenizer, "gemma4")
+    assert (found["<|tool_call>"], found["<|turn>"]) == ("USER_DEFINED", "CONTROL")
+
+
+def test_normalized_special_tokens_keep_their_text() -> None:
+    tokenizer = KINDS["Llama 2"]()
+    tokenizer.add_special_tokens([AddedToken("<new>", normalized=True)])
+    assert entries(tokenizer, "llama")["<new>"] == "CONTROL"
+
+
+@pytest.mark.parametrize(
+    ("is_phi3", "name", "wanted"),
+    [
+        (True, "tuned", "tuned (Phi-3)"),
+        (True, "my-phi3", "my-phi3"),
+        (False, "tuned", "tuned"),
+        (False, "delphi-3", "delphi 3"),
+    ],
+)
+def test_the_name_says_phi3_only_for_its_tokenizer(is_phi3: bool, name: str, wanted: str) -> None:
+    tokenizer = phi3_tokenizer() if is_phi3 else KINDS["Llama 2"]()
+    assert vocabulary_of(files(tokenizer), "phi3", 384, name)["general.name"] == wanted
+
+
+def test_the_file_has_sampling_defaults_and_all_end_tokens(tmp_path: Path) -> None:
+    model = checkpoint(tmp_path / "model", *FAMILIES["llama"])
+    given = {"temperature": 1, "top_k": 20, "repetition_penalty": 1.1, "eos_token_id": [0, 2, 3]}
+    (model / "generation_config.json").write_text(json.dumps(given))
+    fields = gguf.GGUFReader(file := as_gguf(model)).fields
+    sampling = {key: repr(fields[key].contents())[:3] for key in fields if "sampling" in key}
+    assert sampling == {
+        "general.sampling.temp": "1.0",
+        "general.sampling.top_k": "20",
+        "general.sampling.penalty_repeat": "1.1",
+    }
+    assert fields["tokenizer.ggml.eot_token_id"].contents() == 5  # the template's </a>
+    assert fields["tokenizer.ggml.eos_token_ids"].contents() == [5, 0, 2, 3]
+    again = PretrainedTokenizer(open_checkpoint(file).files)
+    assert again.advice == {"temperature": 1, "top_k": 20, "repetition": 1.1}
+    assert again.ends == {0, 2, 3, 5}
+
+
 @pytest.mark.more
 @needs_llama_cpp
-@pytest.mark.parametrize("name", [*NAMES, "Llama 2", "gemma3", "gemma4 26B"])
+@pytest.mark.parametrize("name", [*NAMES, "Llama 2", "gemma3", "gemma4 26B", "phi3"])
 def test_llama_cpp_tokenizes_like_the_original(name: str, tmp_path: Path) -> None:
-    given = with_pre_tokenizer(name) if name in NAMES else KINDS.get(name, lambda: None)()
+    others = KINDS | {"gemma3": gemma3_tokenizer, "phi3": phi3_tokenizer}
+    given = with_pre_tokenizer(name) if name in NAMES else others.get(name, lambda: None)()
     model = checkpoint(tmp_path / "model", *FAMILIES.get(name, FAMILIES["llama"]), given)
-    text = "<u>".join(TEXTS) + "</a>"
+    text = "<u>".join(TEXTS) + "</a><|user|>\n      7"
     if name == "gemma4 26B":  # unlike this tiny tokenizer, Gemma's has no word with a line break
         text = text.replace("!\n", ".\n")
     (tmp_path / "text").write_bytes(text.encode())

@@ -1,0 +1,91 @@
+"""Writes the Modelfile with which Ollama gives a GGUF file the prompts that it was trained with.
+
+Without one, Ollama takes a similar template of its own, or none. Its templates are written in Go,
+so the text between messages is taken from sample conversations that the chat template renders.
+"""
+
+from __future__ import annotations
+
+import json
+import logging
+import re
+from collections.abc import Mapping
+from pathlib import Path
+
+from p2pnet.errors import UsageError
+from p2pnet.features.language.text.tokenizer import PretrainedTokenizer, Tokenizer
+
+logger = logging.getLogger(__name__)
+
+_PARAMETERS = {
+    "temperature": "temperature", "top_p": "top_p", "top_k": "top_k",
+    "repetition": "repeat_penalty",
+}  # fmt: skip
+_MESSAGE = re.compile("p2pnetmessage[0-9]")
+_TEMPLATE = """\
+{{- if .System }}{{ %(before_system)s }}{{ .System }}{{ %(after_system)s }}
+{{- else }}{{ %(start)s }}
+{{- end }}
+{{- $last := "" }}
+{{- range .Messages }}{{ if ne .Role "system" }}
+  {{- if eq .Role "assistant" }}{{ %(before_reply)s }}
+  {{- else if eq $last "assistant" }}{{ %(after_reply)s }}
+  {{- else if $last }}{{ "\\n\\n" }}
+  {{- end }}
+  {{- .Content }}{{ $last = .Role }}
+{{- end }}{{ end }}
+{{- if ne $last "assistant" }}{{ %(end)s }}{{ end }}"""
+
+
+def write_modelfile(model: Path, files: Mapping[str, str]) -> Path | None:
+    """Writes MODEL.Modelfile beside a chat model's GGUF file; warns if that is impossible."""
+    tokenizer, path = PretrainedTokenizer(files), model.with_name(f"{model.name}.Modelfile")
+    if not tokenizer.converses:
+        return None
+    try:
+        lines = [f'FROM "./{model.name}"', f'TEMPLATE """{_go_template(tokenizer)}"""']
+        lines += [f"PARAMETER {_PARAMETERS[key]} {to:g}" for key, to in tokenizer.advice.items()]
+        content = "\n".join([*lines, ""]).encode()
+        if not path.exists():
+            path.write_bytes(content)
+        elif path.read_bytes() != content:
+            raise UsageError("another file has that name; delete both files, and export again")
+    except (UsageError, OSError) as error:
+        logger.warning("%s is not written, so Ollama may use other prompts: %s", path, error)
+        return None
+    return path
+
+
+def _go_template(tokenizer: Tokenizer) -> str:
+    """Raises UsageError unless it gives the chat template's prompts."""
+    bos = b"".join(map(tokenizer.spell, tokenizer.text_prefix)).decode(errors="replace")
+
+    def around(*roles: str) -> list[str]:
+        """The texts before, between and after the messages. Ollama adds the BOS token itself."""
+        texts = [f"p2pnetmessage{number}" for number in range(len(roles))]
+        messages = [{"role": role, "content": texts[at]} for at, role in enumerate(roles)]
+        prompt = tokenizer.render(messages).removeprefix(bos)
+        if _MESSAGE.findall(prompt) != texts:
+            raise UsageError("the chat template omits, repeats or reorders messages")
+        return _MESSAGE.split(prompt)
+
+    turn = ("user", "assistant")
+    start, end = around("user")
+    before_system, after_system, before_reply, after_reply, _ = around("system", *turn, "user")
+    later = [before_reply, after_reply, before_reply, after_reply, end]
+    if (around(*turn, *turn, "user"), around("system", "user")) != (
+        [start, *later],
+        [before_system, after_system, end],
+    ):
+        raise UsageError("the chat template formats a message differently in a longer conversation")
+    texts = {
+        "start": start, "before_system": before_system, "after_system": after_system,
+        "before_reply": before_reply, "after_reply": after_reply, "end": end,
+    }  # fmt: skip
+    return _TEMPLATE % {name: _go_string(text) for name, text in texts.items()}
+
+
+def _go_string(text: str) -> str:
+    """A literal on one line. Ollama drops unprintable characters from a Modelfile."""
+    quoted = json.dumps(text, ensure_ascii=False)
+    return "".join(char if char.isprintable() else f"\\U{ord(char):08x}" for char in quoted)
