@@ -445,13 +445,16 @@ async def who_serves(connection: Connection, network: NetworkInfo) -> Sequence[s
     return list(reply.serving)
 
 
-def check_owner(network: NetworkInfo, owner: KeyPair, what: str) -> None:
-    """Raises UsageError unless `owner` is the network's owner. `what` names the action."""
+def check_owner(network: NetworkInfo, owner: KeyPair, what: str, more: str = "") -> None:
+    """Raises UsageError unless `owner` is the network's owner.
+
+    `what` names the action, and `more` ends the message.
+    """
     manifest = network.manifest
     if manifest is not None and manifest.public_key != owner.public_key:
         raise UsageError(
             f"{network.name} was submitted with another key than this data directory's, "
-            f"and only its owner can {what}: use the --data-dir that it was submitted from"
+            f"and only its owner can {what}: use the --data-dir that it was submitted from{more}"
         )
 
 

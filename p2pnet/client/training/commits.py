@@ -20,6 +20,7 @@ from p2pnet.client.training import jobs
 from p2pnet.errors import NotFoundError, RemoteError, UnreachableError, UsageError
 from p2pnet.graph.compiled import CompiledGraph
 from p2pnet.graph.compiler import from_json
+from p2pnet.log.governed import governed
 from p2pnet.log.history import History
 from p2pnet.log.jobs import NO_TERMS, TrainingTerms, sign_job
 from p2pnet.storage.blob_service import BLOBS_BYTES_MAX
@@ -58,8 +59,8 @@ async def revert(
         NotFoundError: its states are not kept.
         RemoteError: there is no orchestrator, or the log cannot be written.
     """
-    check_owner(network, owner, "undo its commits")
     history = await history_of(session, network)
+    check_owner(network, owner, "undo its commits", _for_governors(network.name, history))
     step = _chosen(network.name, history, step)
     states = history.restorable[step].states
     if lost := await _lost(session, states, network.state_url):
@@ -86,6 +87,16 @@ async def revert(
             except UsageError as error:  # a feeder has not noticed the revert yet
                 await patience.wait(error)
     return step
+
+
+def _for_governors(name: str, history: History) -> str:
+    """What governors can do instead of a revert; "" if the network has none."""
+    if governed(history.access) is None:
+        return ""
+    return (
+        f". Other governors can `p2pnet stop {name}`, and keep an earlier commit with "
+        f"`p2pnet propose --release STEP --of {name}` or `p2pnet export {name} --step STEP`"
+    )
 
 
 def rate_of(terms: TrainingTerms, graph: CompiledGraph) -> float:

@@ -9,6 +9,7 @@ import asyncio
 import random
 import re
 from collections.abc import Callable
+from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
@@ -56,7 +57,7 @@ from p2pnet.log.tickets import new_ticket, ticket_grants
 from p2pnet.net.rpc.authentication import SessionTable, make_proof, version_range
 from p2pnet.orchestrator.allocation import check_accepted
 from p2pnet.orchestrator.training.journal import open_statement
-from p2pnet.records import credentials, service
+from p2pnet.records import credentials, display_names, service
 from p2pnet.records.access import Access
 from p2pnet.records.community import Community
 from p2pnet.records.datasets import sign_drop
@@ -441,6 +442,17 @@ def test_old_decisions_signatures_and_objections_change_no_charter() -> None:
     )  # fmt: skip
     with pytest.raises(ForgedError, match="differs from its version"):
         open_record(outranking, key, START_MS)
+
+
+def test_an_old_display_name_does_not_replace_a_newer_one() -> None:
+    old, new = (display_names.choose(A, name, at) for at, name in ((1, "Ann"), (2, "")))
+    tracker, other = (service.ServiceTracker(display_names.list_id(k.peer_id)) for k in (A, B))
+    for signed in (old, new, old):
+        tracker.offer(signed)
+    assert tracker.service.version == 2
+    with suppress(ForgedError):
+        other.offer(old)
+    assert other.service is None
 
 
 # Datasets
