@@ -37,6 +37,7 @@ def explain(name: str, common: CommonOptions) -> None:
         whether `p2pnet revert` can return to it, and whether it was reverted
     hosts, moved: for a claim: its hosts and relocations {"vnode", "from", "to"}
     step: the step of a commit or verdict
+    lifted: only in a verdict that ends its host's quarantine
 
     `now` is {"host", "epoch", "expires_in_s", "committed_step", "state_digest"}; unknown values are
     null.
@@ -113,6 +114,8 @@ def _what(row: dict[str, Any]) -> str:
         return f"step {row['step']}{feeder}{now}"
     if row["kind"] == "access":
         return "access changed"
+    if row.get("lifted"):
+        return f"the quarantine of {_peer(row['host'])} was lifted"
     if row["kind"] == "verdict":
         return f"{_peer(row['host'])} returned a wrong result in step {row['step']}"
     if row["kind"] == "job":

@@ -5,23 +5,79 @@ It embeds the earlier entries that the current state depends on, and new readers
 
 It also embeds the reconfigurations, since only their chain proves which replicas may decide the
 next slot. A checkpoint that would be too large omits each cycle in that chain: the reconfigurations
-from a replica set back to the same set. Version 0.1.0 does not compact such a log at all, and
-refuses that checkpoint as its next entry. But it can skip ahead, so a second checkpoint follows.
+from a replica set back to the same set.
+
+A *trimmed* checkpoint omits lifted and expired verdicts, and all job statements that the state does
+not depend on, so its size is bounded however long the network trains. Earlier versions refuse a
+checkpoint that omits more than they would as their next entry. So it is trimmed only if its
+replicas support that, and a second checkpoint follows, to which other readers can skip ahead.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Container, Iterator, Mapping, Sequence
 
 from p2pnet.log.entries import ENTRY_BYTES_MAX
-from p2pnet.log.jobs import Job, TrainingTerms
+from p2pnet.log.jobs import SCORES_KEPT, Job, TrainingTerms
 from p2pnet.v1 import common_pb2, log_pb2
 
 ENTRIES_MAX = 1000  # since the last checkpoint; a reader verifies about this many per second
 BYTES_MAX = 4 << 20  # of those entries
-CHECKPOINT_BYTES_MAX = ENTRY_BYTES_MAX // 2
+CHECKPOINT_BYTES_MAX = ENTRY_BYTES_MAX // 2  # with its cycles; all versions must agree on this
+# Replicas store it with the proofs of its reconfigurations, which may be as large, in 8 MiB.
+WRITTEN_BYTES_MAX = ENTRY_BYTES_MAX * 7 // 8
 
 ParsedEntries = Sequence[tuple[common_pb2.Signed, log_pb2.LogEntry]]
+
+
+def untrimmed_statements(
+    entries: ParsedEntries,
+    verdicts: Sequence[log_pb2.Verdict],
+    job: Job | None,
+    terms: TrainingTerms,
+) -> frozenset[int]:
+    """The slots of the verdicts and job statements that earlier versions keep."""
+    kept = {verdict.SerializeToString() for verdict in verdicts}
+    return frozenset(
+        entry.slot
+        for _, entry in entries
+        if (entry.HasField("verdict") and entry.verdict.SerializeToString() in kept)
+        or (entry.HasField("job") and job is not None and job.follows_from(entry.job.terms))
+        or (entry.HasField("job") and entry.job.terms in terms.signed)
+    )
+
+
+def trimmed_statements(
+    entries: ParsedEntries,
+    verdicts: Sequence[log_pb2.Verdict],
+    job: Job | None,
+    terms: TrainingTerms,
+) -> frozenset[int]:
+    """The slots of exactly these verdicts, and of the statements that `job` and `terms` need."""
+    slots, wanted = set[int](), list(verdicts)
+    for _, entry in reversed(entries):
+        if wanted and entry.HasField("verdict") and entry.verdict == wanted[-1]:
+            slots.add(entry.slot)
+            wanted.pop()
+    logged = [entry for _, entry in entries if entry.HasField("job")]
+    last = {entry.job.terms.signature: entry.slot for entry in logged}
+    slots.update(last[signed.signature] for signed in terms.signed if signed.signature in last)
+    if job is None:
+        return frozenset(slots)
+    start = last.get(job.signed.signature, 0)
+    since = [
+        (entry.slot, log_pb2.JobTerms.FromString(entry.job.terms.payload))
+        for entry in logged
+        if entry.slot > start
+    ]
+    scores = [(slot, each.score) for slot, each in since if each.HasField("score")]
+    slots.update((start, *(slot for slot, each in since if each.HasField("end"))))
+    slots.update(slot for slot, _ in scores[-SCORES_KEPT:])
+    if job.best is not None:
+        loss, commit = job.best
+        best = [slot for slot, score in scores if (score.step, score.loss) == (commit.step, loss)]
+        slots.update(best[-1:])
+    return frozenset(slots)
 
 
 def still_needed(
@@ -29,9 +85,7 @@ def still_needed(
     *,
     commits: Mapping[int, log_pb2.Commit],
     access: common_pb2.Signed | None,
-    verdicts: Sequence[log_pb2.Verdict],
-    job: Job | None,
-    terms: TrainingTerms,
+    statements: Container[int],
     omit_cycles: bool,
 ) -> list[common_pb2.Signed]:
     """Selects the valid entries that the log's current state depends on, and the reconfigurations.
@@ -39,7 +93,8 @@ def still_needed(
     Args:
         entries: the valid entries, in order.
         commits: the commits whose states are retained, by step.
-        access, verdicts, job, terms: the current values in the history.
+        access: the current access terms.
+        statements: the slots of the verdicts and job statements to keep.
     """
     last: dict[str, int] = {}  # slots of the last claim and of each step's last commit
     for _, entry in entries:
@@ -56,9 +111,7 @@ def still_needed(
             not needed
             or entry.slot in slots
             or (entry.HasField("access") and entry.access.terms == access)
-            or (entry.HasField("verdict") and entry.verdict in verdicts)
-            or (entry.HasField("job") and job is not None and job.follows_from(entry.job.terms))
-            or (entry.HasField("job") and entry.job.terms in terms.signed)
+            or entry.slot in statements
         ):
             needed.append(signed)
             chain = [named]  # no cycle may span this entry

@@ -36,7 +36,6 @@ NUMBER_MAX = 2**53  # for terms, steps and slots
 _CANCELLATION_BYTES_MAX = 2 << 10
 _ACCESS_BYTES_MAX = 256 << 10
 STATEMENTS_MAX = 16  # per verdict
-QUARANTINE_STEPS = 1000  # quarantine of a faulty host; quadruples with each further verdict
 
 # The same entry arrives from several replicas, and again with later entries.
 _checked = CheckedMessages(1024)
@@ -230,17 +229,6 @@ def peek(graph: bytes, key: str) -> object:
     except (ValueError, RecursionError):
         return None
     return content.get(key) if isinstance(content, dict) else None
-
-
-def quarantine_ends(verdicts: Iterable[log_pb2.Verdict]) -> dict[str, int]:
-    """Maps each faulty host to the step at which its quarantine ends."""
-    times: dict[str, int] = {}
-    until: dict[str, int] = {}
-    for verdict in verdicts:
-        times[verdict.host] = min(times.get(verdict.host, 0) + 1, 16)
-        steps = QUARANTINE_STEPS * 4 ** (times[verdict.host] - 1)
-        until[verdict.host] = max(until.get(verdict.host, 0), verdict.step + steps)
-    return until
 
 
 def placement_of(claim: log_pb2.Claim) -> dict[str, str]:

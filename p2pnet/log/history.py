@@ -44,7 +44,7 @@ from __future__ import annotations
 import copy
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
-from typing import Self
+from typing import NamedTuple, Self
 
 from p2pnet.base import keys
 from p2pnet.base.keys import sha256
@@ -65,6 +65,7 @@ from p2pnet.log.governed import why_not_closed, why_void
 from p2pnet.log.jobs import BY_PROGRAM, NO_TERMS, Job, open_job, void_job
 from p2pnet.log.retained_commits import RetainedCommits, retention_of
 from p2pnet.log.trusted_nodes import why_untrusted
+from p2pnet.log.verdicts import last_unexpired_ms, unexpired
 from p2pnet.records.manifest import check_network_id, grants, network_id_of, open_manifest
 from p2pnet.v1 import common_pb2, log_pb2, records_pb2
 
@@ -86,6 +87,15 @@ def open_manifest_of(network_id: str, signed: common_pb2.Signed) -> records_pb2.
     if network_id_of(signed) != network_id:
         raise ForgedError(f"a manifest is not that of network {network_id}")
     return open_manifest(signed)
+
+
+class _Made(NamedTuple):
+    """The checkpoint that was last built for a slot. `is_unusual`: earlier versions differ."""
+
+    slot: int = 0
+    statements: frozenset[int] = frozenset()
+    checkpoint: log_pb2.Checkpoint | None = None
+    is_unusual: bool = False
 
 
 class History:
@@ -114,10 +124,9 @@ class History:
         self.job: Job | None = None  # the last job
         self.terms = NO_TERMS  # training settings for hosts, from the next claim on
         self.is_complete = True  # False if it started mid-log, without the earlier state
-        # cached `checkpoint`, with its slot
-        self._made: tuple[int, log_pb2.Checkpoint | None] = (0, None)
-        self._without_cycles = 0  # the last slot whose checkpoint had to omit cycles
-        self.verdicts: tuple[log_pb2.Verdict, ...] = ()  # against hosts that are not pardoned
+        self._made = _Made()
+        self._needs_second = False  # readers of earlier versions cannot follow the last checkpoint
+        self.verdicts: tuple[log_pb2.Verdict, ...] = ()  # not pardoned; with lifts, see `unlifted`
         self.log_replicas: tuple[str, ...] = ()  # the acceptors of the next slot
         self.deciders: tuple[str, ...] = ()  # the acceptors of the last slot
         self.previous = b""  # SHA-256 of the last entry's payload
@@ -299,8 +308,8 @@ class History:
 
     @property
     def is_long(self) -> bool:
-        """Whether the log needs a checkpoint: it has grown, or its last one omits cycles."""
-        if self._without_cycles == self.next_slot - len(self.entries):
+        """Whether the log needs a checkpoint: it has grown, or its last one needs a second."""
+        if self._needs_second:
             return True
         size_bytes = self.size_bytes - self.entries[0].ByteSize() if self.entries else 0
         return len(self.entries) > compaction.ENTRIES_MAX or size_bytes > compaction.BYTES_MAX
@@ -310,29 +319,38 @@ class History:
         is_next = self.is_complete and entry.slot == self.next_slot
         return entry.HasField("checkpoint") and entry.slot >= self.next_slot and not is_next
 
-    def checkpoint(self) -> log_pb2.Checkpoint | None:
-        """A checkpoint of all entries so far; None if the log cannot be compacted now."""
-        if self._made[0] != self.next_slot:
-            made = self._checkpoint(omit_cycles=False)
-            if made is not None and made.ByteSize() > compaction.CHECKPOINT_BYTES_MAX:
-                made = self._checkpoint(omit_cycles=True) or made
-                self._without_cycles = self.next_slot
-            self._made = self.next_slot, made
-        return self._made[1]
+    def checkpoint(self, now_ms: int | None = None) -> log_pb2.Checkpoint | None:
+        """A checkpoint of all entries so far; None if the log cannot be compacted now.
 
-    def _checkpoint(self, *, omit_cycles: bool) -> log_pb2.Checkpoint | None:
+        Given the time, at which verdicts expire, it is trimmed; see `p2pnet.log.compaction`.
+        """
         valid = [
-            (signed, log_pb2.LogEntry.FromString(signed.payload))
-            for signed in self._valid_entries()
+            (each, log_pb2.LogEntry.FromString(each.payload)) for each in self._valid_entries()
         ]
+        usual = compaction.untrimmed_statements(valid, self.verdicts, self.job, self.terms)
+        after, statements = copy.copy(self), usual
+        if now_ms is not None:
+            after.verdicts = unexpired(
+                self.verdicts, self.commit.step if self.commit else 0, now_ms
+            )
+            statements = compaction.trimmed_statements(valid, after.verdicts, self.job, self.terms)
+        if (self._made.slot, self._made.statements) != (self.next_slot, statements):
+            made = whole = after._checkpoint(valid, statements, omit_cycles=False)
+            if made is not None and made.ByteSize() > compaction.CHECKPOINT_BYTES_MAX:
+                made = after._checkpoint(valid, statements, omit_cycles=True) or made
+            is_unusual = statements != usual or made != whole
+            self._made = _Made(self.next_slot, statements, made, is_unusual)
+        return self._made.checkpoint
+
+    def _checkpoint(
+        self, valid: compaction.ParsedEntries, statements: frozenset[int], *, omit_cycles: bool
+    ) -> log_pb2.Checkpoint | None:
         entries = [entry for _, entry in valid]
         kept = compaction.still_needed(
             [(signed, entry) for signed, entry in valid if not entry.HasField("checkpoint")],
             commits=self.restorable,
             access=self.access,
-            verdicts=self.verdicts,
-            job=self.job,
-            terms=self.terms,
+            statements=statements,
             omit_cycles=omit_cycles,
         )
         steps: list[int] = []  # with only two retained commits, the entries imply them
@@ -406,6 +424,10 @@ class History:
 
     def _compact(self, signed: common_pb2.Signed, checkpoint: log_pb2.Checkpoint) -> None:
         kept = {parse_entry(earlier).slot: earlier for earlier in checkpoint.entries}
+        if len(verdicts := _verdicts_in(checkpoint)) < len(self.verdicts):  # it is trimmed
+            self.verdicts = verdicts
+        is_unusual = self._made.slot == self._last and self._made.is_unusual
+        self._needs_second = is_unusual and len(self.entries) > 2  # otherwise this is the second
         self.claims = [(slot, claim) for slot, claim in self.claims if slot in kept]
         self.entries, self._kept, self._void = [signed], kept, {}
         self.size_bytes = signed.ByteSize()
@@ -463,6 +485,11 @@ def _commits_in(entries: Sequence[common_pb2.Signed]) -> dict[int, log_pb2.Commi
         elif entry.HasField("commit"):
             found[int(entry.commit.step)] = entry.commit
     return found
+
+
+def _verdicts_in(checkpoint: log_pb2.Checkpoint) -> tuple[log_pb2.Verdict, ...]:
+    entries = map(parse_entry, checkpoint.entries)
+    return tuple(entry.verdict for entry in entries if entry.HasField("verdict"))
 
 
 def claims_left(history: History, limits: records_pb2.Limits) -> bool:
@@ -526,7 +553,9 @@ def _void(signer: str, entry: log_pb2.LogEntry, history: History) -> str:
         return _void_verdict(entry.verdict)
     if what == "checkpoint":
         same_replicas = tuple(entry.keepers) == history.log_replicas
-        matches = entry.checkpoint == history.checkpoint() and same_replicas
+        # Its author's clock decides which verdicts have expired, so replicas agree whatever theirs.
+        times = last_unexpired_ms(_verdicts_in(entry.checkpoint)), None
+        matches = same_replicas and any(entry.checkpoint == history.checkpoint(at) for at in times)
         return "" if matches else "a checkpoint does not match the log"
     if what == "job":
         return _void_job(signer, entry.job, history)

@@ -209,7 +209,8 @@ class LogOnPeers(Log):
         reply: Message | None = None
         try:
             for request in send.requests:
-                reply = await self._swarm.call(send.log_replica, request, timeout_s=CALL_TIMEOUT_S)
+                timeout_s = CALL_TIMEOUT_S + writing.transfer_s(request.ByteSize())
+                reply = await self._swarm.call(send.log_replica, request, timeout_s=timeout_s)
         except RemoteError as error:
             if not isinstance(send.requests[-1], log_pb2.LearnRequest):
                 driver.feed(writing.Missed(send.log_replica, send.requests[-1], str(error)))

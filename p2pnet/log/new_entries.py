@@ -11,6 +11,7 @@ from p2pnet.base import keys
 from p2pnet.base.keys import KeyPair
 from p2pnet.hops.refusals import REASON_CHARS_MAX
 from p2pnet.log import compaction
+from p2pnet.log.entries import HOSTS_MAX
 from p2pnet.log.history import History
 from p2pnet.log.jobs import job_entry
 from p2pnet.records.access import ANYONE, Access
@@ -124,10 +125,14 @@ def new_verdict(history: History, key: KeyPair, verdict: log_pb2.Verdict) -> com
     return _sign(history, key, log_pb2.LogEntry(verdict=verdict))
 
 
-def new_checkpoint(history: History, key: KeyPair) -> common_pb2.Signed | None:
-    """The entry that compacts the log; None if it cannot be compacted now."""
-    checkpoint = history.checkpoint()
-    if checkpoint is None or checkpoint.ByteSize() > compaction.CHECKPOINT_BYTES_MAX:
+def new_checkpoint(
+    history: History, key: KeyPair, now_ms: int | None = None
+) -> common_pb2.Signed | None:
+    """The entry with `History.checkpoint`; None if there is none now, or it is too large."""
+    checkpoint = history.checkpoint(now_ms)
+    if checkpoint is None or checkpoint.ByteSize() > compaction.WRITTEN_BYTES_MAX:
+        return None
+    if len(checkpoint.entries) > HOSTS_MAX:
         return None
     return _sign(history, key, log_pb2.LogEntry(checkpoint=checkpoint))
 

@@ -107,6 +107,7 @@ def local_capabilities(
         copies=True,
         guards=True,
         packs=True,
+        trims_logs=True,
     )
 
 

@@ -19,7 +19,7 @@ training, `Migrations` planned moves of VNodes, and `Heartbeats` the hosts' leas
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 
 from p2pnet.base.core import Tick
 from p2pnet.base.keys import KeyPair, short
@@ -53,6 +53,7 @@ class Controller:
         inherited: what a new network takes over from the one that it continues, in a community.
         access: the first access terms of a new network, if it belongs to a community.
         verifier: required if the network is verified.
+        wall_ms: the wall clock, by which a community's verdicts expire.
 
     Attributes:
         network: the state that the controller's parts share; read-only for other code.
@@ -73,6 +74,7 @@ class Controller:
         inherited: log_pb2.Inheritance | None = None,
         access: common_pb2.Signed | None = None,
         verifier: Verifier | None = None,
+        wall_ms: Callable[[], int] = lambda: 0,
     ) -> None:
         network = ControllerState(
             key,
@@ -92,7 +94,7 @@ class Controller:
             )
             network.verdicts += inherited.verdicts
         self.network = network
-        self._log = LogAccess(network)
+        self._log = LogAccess(network, wall_ms)
         self._heartbeats = Heartbeats(network)
         self.training = strategy_for(graph, network.parsed_manifest.community)(network, verifier)
         self._recovery = Recovery(network, self.training, self._placed, self._stop)
@@ -163,7 +165,7 @@ class Controller:
             states=network.states,
             steps_decided=training.steps_decided,
             step_bytes=training.step_bytes,
-            detail=network.detail or training.detail,
+            detail="; ".join(filter(None, (network.detail or training.detail, network.warning))),
             graph=network.graph.to_json(),
             taken_over=network.taken_over,
             access=network.history.access,
@@ -369,7 +371,7 @@ class Controller:
                 self._recovery.recover("its charter no longer allows the dataset")
 
     def _not_appended(self, reason: str) -> None:
-        what, why = self._log.was_not_appended(), f"the log cannot be written: {reason}"
+        what, why = self._log.was_not_appended(reason), f"the log cannot be written: {reason}"
         if what is Entry.CLOSING:
             self._requests.answer_all(m.CancelRequested, FAILED, why)
         if what is Entry.STATEMENT:

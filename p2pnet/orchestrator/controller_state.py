@@ -10,13 +10,13 @@ from itertools import product
 from p2pnet.base.keys import KeyPair, short
 from p2pnet.graph.compiled import CompiledGraph
 from p2pnet.graph.data_parallel import Copies, ReplicaAssignment
-from p2pnet.log.entries import quarantine_ends
 from p2pnet.log.history import History
 from p2pnet.log.jobs import Job
 from p2pnet.log.permissions import Permissions
 from p2pnet.log.replication.quorum import next_log_replicas
 from p2pnet.log.restrictions import why_data_denied
 from p2pnet.log.trusted_nodes import trusted_nodes
+from p2pnet.log.verdicts import quarantine_ends
 from p2pnet.orchestrator import controller_events as m
 from p2pnet.orchestrator.host_health import RELEASE_TIMEOUT_S, HostHealth
 from p2pnet.orchestrator.lost_states import LostStates
@@ -70,6 +70,7 @@ class ControllerState:
         blocked: the last attempt to place the network failed.
         why: the human-readable reason for the current phase; see `detail`.
         uncommitted: why steps cannot be committed; "" if they can.
+        uncompacted: why the log cannot be compacted, and what to do; "" if it can.
         working: the hosts whose heartbeats have shown work; the training strategy clears it.
         assignment: the replicas of all VNodes, and the data-parallel shards that each computes.
         lost: reports of states that no peer has.
@@ -95,6 +96,7 @@ class ControllerState:
     blocked: bool = False
     why: str = ""
     uncommitted: str = ""
+    uncompacted: str = ""
     working: dict[str, None] = field(default_factory=dict)
     assignment: ReplicaAssignment = field(default_factory=lambda: ReplicaAssignment(1, {}))
     lost: LostStates = field(default_factory=LostStates)
@@ -156,6 +158,12 @@ class ControllerState:
             back = f"; `p2pnet revert {self.graph.name}` returns to an earlier one"
             return why + (back if self.history.before is not None else "")
         return self.why
+
+    @property
+    def warning(self) -> str:
+        """What will stop the network unless somebody acts; may be empty."""
+        why = self.uncompacted
+        return why and f"its log is not compacted, and commits will fail once it is full: {why}"
 
     @property
     def waits_for(self) -> tuple[str, ...]:

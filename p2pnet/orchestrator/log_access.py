@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Callable, Iterable, Sequence
 from enum import Enum, auto
 
+from p2pnet.base.keys import short
 from p2pnet.errors import RemoteError
 from p2pnet.log import compaction
 from p2pnet.log.history import check_entry
@@ -30,8 +31,8 @@ class Entry(Enum):
 class LogAccess:
     """Tracks the pending read and append of a network's log."""
 
-    def __init__(self, network: ControllerState) -> None:
-        self._network = network
+    def __init__(self, network: ControllerState, wall_ms: Callable[[], int]) -> None:
+        self._network, self._wall_ms = network, wall_ms
         self._reading = False
         self._waits_since: float | None = None  # when appends began to fail
         self._appending: tuple[Entry, common_pb2.Signed] | None = None
@@ -61,6 +62,7 @@ class LogAccess:
         """An entry that compacts the log, if the log is long and all peers support that."""
         network, history = self._network, self._network.history
         if not history.is_long:
+            network.uncompacted = ""
             return None
         first_slot, length, size_bytes = self._tried
         has_failed = first_slot == history.next_slot - len(history.entries)
@@ -72,15 +74,27 @@ class LogAccess:
             return None
         length = len(history.entries)
         self._tried = history.next_slot - length, length, history.size_bytes
-        if {*network.hosts.outdated} & {*history.log_replicas, *network.required_hosts}:
-            reason = "one of its hosts or log replicas needs an update of p2pnet"
-        else:
-            entry = new_checkpoint(history, network.key)
-            if entry is not None or history.checkpoint() is None:  # or it is tried again later
+        hosts = network.hosts
+        if outdated := {*hosts.outdated} & {*history.log_replicas, *network.required_hosts}:
+            self._uncompacted(_needs_update(outdated))
+            return None
+        # A log in a store has no replicas, so its readers must be able to follow it on their own.
+        readers = {*(history.log_replicas or hosts.members), *network.required_hosts}
+        old = [p for p in readers if p in hosts.members and not hosts.members[p].trims_logs]
+        for now_ms in (None,) if old else (self._wall_ms(), None):
+            if (entry := new_checkpoint(history, network.key, now_ms)) is not None:
                 return entry
-            reason = "its checkpoint is too large; `p2pnet state copy` continues it with a new log"
-        network.emit("uncompacted", size_bytes=history.size_bytes, reason=reason)
+        is_too_large = history.checkpoint() is not None
+        if is_too_large or has_failed:  # otherwise a commit was just undone, for example
+            what = "is too large" if is_too_large else "cannot be built"
+            copy = f"`p2pnet state copy {network.graph.name} peers` continues it with a new log"
+            self._uncompacted(f"its checkpoint {what}; {_needs_update(old) if old else copy}")
         return None
+
+    def _uncompacted(self, reason: str) -> None:
+        network = self._network
+        network.uncompacted = reason
+        network.emit("uncompacted", size_bytes=network.history.size_bytes, reason=reason)
 
     def verdict(self) -> common_pb2.Signed | None:
         """The entry for the next verdict that is not in the log yet, if any."""
@@ -138,10 +152,12 @@ class LogAccess:
         self._appending = self._waits_since = None
         return (what if winner.payload == sent.payload else None), void
 
-    def was_not_appended(self) -> Entry | None:
+    def was_not_appended(self, reason: str) -> Entry | None:
         """Ends a failed append, whose entry may still be in the log; returns its kind."""
         what = None if self._appending is None else self._appending[0]
         self._appending = None
+        if what is Entry.CHECKPOINT:
+            self._uncompacted(f"its checkpoint was not written: {reason}")
         if what in (Entry.CLOSING, Entry.STATEMENT, Entry.VERDICT, Entry.CHECKPOINT):
             self._waits_since = None  # these are not retried
         else:
@@ -151,3 +167,7 @@ class LogAccess:
     def forget(self) -> None:
         """Ignores the result of the pending append."""
         self._appending = None
+
+
+def _needs_update(peers: Iterable[str]) -> str:
+    return f"update p2pnet on {', '.join(map(short, sorted(peers)))}"

@@ -312,7 +312,7 @@ class Orchestrator:
         given = submitted or pb.SubmitRequest()
         core = Controller(
             key, history, signed, graph, states=given.states, step=given.step,
-            inherited=given.inherited, verifier=verifier,
+            inherited=given.inherited, verifier=verifier, wall_ms=wall_ms,
             access=given.access if given.HasField("access") else None,
         )  # fmt: skip
         log = self._logs.take(network_id, signed)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import time
 from collections.abc import Iterator
+from dataclasses import replace
 from pathlib import Path
 
 import pytest
@@ -20,6 +21,7 @@ from p2pnet.log.entries import parse_entry
 from p2pnet.log.stores import open_store
 from p2pnet.storage.blob_store import open_state
 from p2pnet.storage.referenced_states import GRACE_S, clean, damaged, stored_networks
+from p2pnet.v1 import log_pb2
 
 pytestmark = pytest.mark.runs_on("virtual asyncio")
 
@@ -100,11 +102,31 @@ async def test_log_whose_checkpoint_is_too_large_says_so(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(compaction, "ENTRIES_MAX", 4)
-    monkeypatch.setattr(compaction, "CHECKPOINT_BYTES_MAX", 50)
+    monkeypatch.setattr(compaction, "WRITTEN_BYTES_MAX", 50)
     async with MemorySwarm(tmp_path, "abc") as swarm:
         session = MemorySession(swarm)
-        await train(session, await submit(session, swarm["a"].peer_id), STEPS)
+        network = await submit(session, swarm["a"].peer_id)
+        await train(session, network, STEPS)
         assert "its checkpoint is too large" in swarm.emitted("uncompacted")[0]["reason"]
+        assert "p2pnet state copy" in (await session.status(network)).detail
+
+
+@pytest.mark.parametrize("is_updated", [True, False])
+async def test_log_is_trimmed_only_if_all_replicas_can_check_that(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, *, is_updated: bool
+) -> None:
+    monkeypatch.setattr(compaction, "ENTRIES_MAX", 4)
+    async with MemorySwarm(tmp_path, "abc") as swarm:
+        view, session = swarm["c"].view, MemorySession(swarm)
+        swarm["c"].view = lambda **given: replace(view(**given), trims_logs=is_updated)
+        network = await submit(session, swarm["a"].peer_id)
+        expired = log_pb2.Verdict(host=keypair_of("x").peer_id, ip_group="home", version=1)
+        swarm["a"].orchestrator._find(network.network_id).state.verdicts.append(expired)
+        await train(session, network, 2 * STEPS)
+        (history,) = swarm["c"].log_replica.histories()
+        assert parse_entry(history.entries[0]).HasField("checkpoint")
+        assert history.verdicts == (() if is_updated else (expired,))
+        assert not swarm.emitted("uncompacted")
 
 
 async def test_damaged_log_is_reported_and_nothing_is_deleted(tmp_path: Path) -> None:

@@ -25,8 +25,14 @@ from p2pnet.log.cache import open_log
 from p2pnet.log.entries import parse_entry
 from p2pnet.log.history import History
 from p2pnet.log.network_log import Log
-from p2pnet.log.new_entries import new_cancellation, new_checkpoint, new_closing, new_commit
-from p2pnet.v1 import common_pb2
+from p2pnet.log.new_entries import (
+    new_cancellation,
+    new_checkpoint,
+    new_closing,
+    new_commit,
+    new_verdict,
+)
+from p2pnet.v1 import common_pb2, log_pb2
 
 pytestmark = pytest.mark.runs_on("virtual asyncio")
 
@@ -187,6 +193,20 @@ class Writer:
 def steps_of(history: History) -> list[int]:
     entries = [parse_entry(signed) for signed in history.entries]
     return [entry.commit.step for entry in entries if entry.HasField("commit")]
+
+
+async def test_checkpoint_over_two_mib_is_written_and_read(on: Scene) -> None:
+    async with on() as place:
+        a = Writer(place, "a")
+        assert await a.claim()
+        evidence = common_pb2.Signed(payload=bytes(3 << 20))
+        verdict = log_pb2.Verdict(host=B.peer_id, units=[evidence])
+        assert await a.append(new_verdict(a.history, A, verdict))
+        await a.forget()
+        assert await a.commit(20)
+        b = Writer(place, "b")
+        await b.catch_up()
+        assert (b.history.entries, b.history.verdicts) == (a.history.entries, (verdict,))
 
 
 async def test_appended_entries_are_read_back_in_order(on: Scene) -> None:

@@ -18,6 +18,7 @@ from p2pnet.client.session import NetworkInfo, Session
 from p2pnet.errors import ForgedError, MalformedError, NotFoundError
 from p2pnet.log.entries import parse_entry, placement_of
 from p2pnet.log.history import History
+from p2pnet.log.verdicts import is_lift
 from p2pnet.v1 import common_pb2, control_pb2, log_pb2
 
 
@@ -117,6 +118,7 @@ def network_history(
             row |= {"kept": row["counts"] and commit.step in kept}
         elif row["kind"] == "verdict":
             row |= {"step": item.entry.verdict.step, "host": item.entry.verdict.host}
+            row |= {"lifted": True} if is_lift(item.entry.verdict) else {}
         elif row["kind"] == "job":
             terms = log_pb2.JobTerms.FromString(item.entry.job.terms.payload)
             said = {"begin": "begun", "end": terms.end.state, "score": "judged"}

@@ -6,6 +6,7 @@ import logging
 from functools import partial
 from typing import Any
 
+from p2pnet.base.clock import wall_ms
 from p2pnet.base.keys import KeyPair, sha256
 from p2pnet.client import names, submission
 from p2pnet.client.inspection.explain import history_of
@@ -48,7 +49,7 @@ async def fork(
     if states:  # find out whether the user may export, while that can still change the outcome
         await session.fetch(min(states.values(), key=lambda ref: ref.size_bytes), "")
     labels = await names.find(session, trained, graph)
-    inherited = succession.inheritance(await history_of(session, trained), graph, step)
+    inherited = succession.inheritance(await history_of(session, trained), graph, step, wall_ms())
     inherited.ClearField("verdicts")  # they are the judgement of other trusted nodes
     mix, terms = training_mix(original), original.terms
     access = charter_access(original).shown()

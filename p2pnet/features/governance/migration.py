@@ -188,7 +188,7 @@ class _Migration:
             terms=succession.terms_of_successor(ended, len(self.trusted), wall_ms()),
             step=step,
             like=states,
-            inherited=succession.inheritance(ended, graph, step),
+            inherited=succession.inheritance(ended, graph, step, wall_ms()),
             after_upload=partial(self._check_not_continued, ended),
         )
 

@@ -18,6 +18,7 @@ from p2pnet.log.history import History
 from p2pnet.log.jobs import begun
 from p2pnet.log.replication.quorum import majority
 from p2pnet.log.scores import known_entries, score_of
+from p2pnet.log.verdicts import unexpired
 from p2pnet.records.community import Community
 from p2pnet.records.datasets import OpenDataset
 from p2pnet.records.manifest import PREDECESSORS_MAX, Terms
@@ -122,12 +123,14 @@ def terms_of_successor(ended: History, hosts: int, now_ms: int) -> Terms:
     )
 
 
-def inheritance(ended: History, graph: CompiledGraph, step: int) -> log_pb2.Inheritance:
+def inheritance(
+    ended: History, graph: CompiledGraph, step: int, now_ms: int
+) -> log_pb2.Inheritance:
     """What a successor that starts from a step takes over."""
     return log_pb2.Inheritance(
         credits=credits(known_entries(ended), graph),
         score=score_of(ended, step),
-        verdicts=ended.verdicts,
+        verdicts=unexpired(ended.verdicts, step, now_ms),
     )
 
 

@@ -8,15 +8,17 @@ was granted without knowing of it.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Sequence
 
 from p2pnet.base.keys import PEER_ID_CHARS_MAX, sha256
 from p2pnet.errors import MalformedError
+from p2pnet.log.verdicts import QUARANTINE_MS as QUARANTINE_MS
+from p2pnet.log.verdicts import lift_of, unlifted
 from p2pnet.v1.log_pb2 import Verdict
 from p2pnet.v1.orchestrator_pb2 import Standing
 
 HOUR_MS = 3_600_000
-QUARANTINE_MS = 30 * 24 * HOUR_MS  # also the longest probation, and how long one is remembered
+# QUARANTINE_MS is also the longest probation, and how long one is remembered.
 PROBATION_MS, PROBATION_FACTOR = HOUR_MS, 8  # the first one, and the growth of further ones
 GROUPS_MAX = 10_000
 _TIME_MS_MAX = 2**47
@@ -88,7 +90,7 @@ class Standings:
         self._penalize(old, peer, group, QUARANTINE_MS, quarantined=True)
         return self._by_group[group].version
 
-    def restore(self, verdicts: Iterable[Verdict]) -> None:
+    def restore(self, verdicts: Sequence[Verdict]) -> None:
         """Adopts the quarantines in a log that this replica has not heard of."""
         self.merge(
             Standing(
@@ -99,10 +101,22 @@ class Standings:
                 until_ms=each.version + QUARANTINE_MS,
                 quarantined=True,
             )  # without `at_ms`, so that the original entry outranks it
-            for each in verdicts
+            for each in unlifted(verdicts)
             if 0 < len(each.ip_group) <= PEER_ID_CHARS_MAX
             and each.version < _TIME_MS_MAX - QUARANTINE_MS
         )
+
+    def lifts(self, verdicts: Sequence[Verdict]) -> list[Verdict]:
+        """The lifts that a log with these verdicts lacks."""
+        now_ms = self._now_ms()
+        return [
+            lift_of(each)
+            for each in unlifted(verdicts)
+            if (entry := self._by_group.get(each.ip_group)) is not None
+            and each.version < entry.version
+            and now_ms < each.version + QUARANTINE_MS
+            and not self.bars(each.host, each.ip_group)
+        ]
 
     def put_on_probation(self, peer: str, group: str) -> None:
         """Takes a group's standing for a while, after a wrong result that proves no fault.

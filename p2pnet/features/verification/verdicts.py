@@ -15,7 +15,7 @@ from p2pnet.client.inspection.explain import VerifiedEntry
 from p2pnet.errors import NotFoundError
 from p2pnet.graph.compiled import CompiledGraph
 from p2pnet.log.credits import credits as log_credits
-from p2pnet.log.entries import quarantine_ends
+from p2pnet.log.verdicts import quarantine_ends, unlifted
 from p2pnet.v1 import log_pb2
 from p2pnet.v1.orchestrator_pb2 import StepStatement, VolunteersStatus
 
@@ -59,7 +59,7 @@ def lies(log: Sequence[VerifiedEntry], peer_id: str) -> list[dict[str, Any]]:
 
 
 def _verdicts(log: Sequence[VerifiedEntry]) -> tuple[list[log_pb2.Verdict], int]:
-    """The verdicts that are valid and not pardoned, and the last committed step."""
+    """The verdicts that are valid and neither pardoned nor lifted, and the last committed step."""
     verdicts: list[log_pb2.Verdict] = []
     step = 0
     for each in log:
@@ -71,7 +71,7 @@ def _verdicts(log: Sequence[VerifiedEntry]) -> tuple[list[log_pb2.Verdict], int]
                 verdicts = [v for v in verdicts if v.host not in terms.pardoned]
             case "commit" if not each.void:
                 step = each.entry.commit.step
-    return verdicts, step
+    return unlifted(verdicts), step
 
 
 def _differences(verdict: log_pb2.Verdict) -> tuple[list[str], list[str]]:

@@ -35,6 +35,7 @@ BACKOFF_S = 0.05  # the mean wait after the first round; doubles each round
 BACKOFF_MAX_S = 2.0
 ROUNDS_MAX = 12
 LEARN_BYTES_MAX = 2 << 20
+SLOW_BYTES_PER_S = 256 << 10  # a share of a home uplink, for large entries
 
 PhaseRequest = log_pb2.PrepareRequest | log_pb2.AcceptRequest
 PhaseReply = log_pb2.PrepareReply | log_pb2.AcceptReply
@@ -93,6 +94,11 @@ class Failed:
 
 Event = Begin | Answered | Missed | Tick
 Effect = Send | Decided | Failed
+
+
+def transfer_s(size_bytes: int) -> int:
+    """The additional time that a large request gets, such as one with a checkpoint."""
+    return size_bytes // SLOW_BYTES_PER_S
 
 
 class Proposer:
@@ -243,6 +249,8 @@ class Proposer:
         highest = max(accepted, key=lambda promise: to_key(promise.accepted), default=None)
         self._value = self._entry if highest is None else highest.entry
         self._yes, self._no = {}, {}
+        if self._deadline is not None:
+            self._deadline += transfer_s(self._value.ByteSize())
         proposal = log_pb2.AcceptRequest(
             network_id=self._network_id,
             slot=self._slot,

@@ -9,15 +9,18 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from job_swarm import FedSwarm, data, ended
+from job_swarm import FedSwarm, data, ended, submitted
 from memory_swarm import MemorySwarm
 from memory_wire import keypair_of
+from round_jobs import BATCH, EPOCHS, ROUNDS
+from round_jobs import data as round_data
 from small_network import SMALL
 from test_charter_client import STEP, User
 from test_merged_releases import TOKENS, model  # noqa: F401
 
 from p2pnet.client import AsyncNetwork
 from p2pnet.errors import ForgedError, NotFoundError, RemoteError, UnreachableError, UsageError
+from p2pnet.features.demo.faults import Faults
 from p2pnet.features.governance import charters, migration, releases
 from p2pnet.features.governance.overview import overview
 from p2pnet.records.charter import Changes
@@ -214,6 +217,44 @@ async def test_governors_are_added_by_name_and_a_removed_one_owns_nothing(tmp_pa
         assert (await overview(bob.session, club.id))["governors"] == [
             {"peer_id": key, "name": "z"}
         ]
+
+
+async def test_another_governor_stops_a_job_and_releases_an_earlier_commit(tmp_path: Path) -> None:
+    async with founded(tmp_path, "a") as club:
+        await club.train()
+        await club.train(resume=False)
+        await club.network.begin_job(data(), epochs=1000, batch_size=8)
+        seen, key = await club.bob.network("small"), club.bob.owner().peer_id
+        with pytest.raises(UsageError, match="or a governor can end it"):
+            await seen.stop_job()
+        await club.founder.propose(add_governors=key)
+        await seen.stop_job()
+        job = await seen.job()
+        assert (job["state"], job["detail"]) == ("stopped", f"stopped by the governor {key}")
+        with pytest.raises(UsageError, match=r"only its owner.*propose --release STEP --of small"):
+            await seen.revert()
+        step = (await seen.commits())[0]["step"]
+        assert step < (await seen.status()).committed_step
+        row = await club.bob.propose(release=step, of="small")
+        assert (row["stage"], row["changes"]["release"]["would_be"]["step"]) == ("decided", step)
+
+
+async def test_a_lift_survives_the_replacement_of_all_trusted_nodes(tmp_path: Path) -> None:
+    async with FedSwarm(tmp_path, "axyz") as swarm:
+        club = Club(swarm, "a")
+        for name in "xy":
+            node = swarm[name]
+            node.host.faults.pseudo_gradient = Faults(node.emit, "always").pseudo_gradient
+        network = await submitted(swarm, **ROUNDS, hosts_min=1)
+        await network.begin_job(round_data(), epochs=EPOCHS, batch_size=BATCH)
+        await ended(network)
+        assert len(await network.quarantined()) == 2
+        await network.pardon(swarm["x"].peer_id)
+        await asyncio.sleep(5)
+        await club.replace(add="z", remove="a")
+        await club.kill("a")
+        moved = await club.founder.network("small")
+        assert [row["peer_id"] for row in await moved.quarantined()] == club.ids("y")
 
 
 async def test_removing_a_governor_names_the_hosts_whose_revocation_lapses(

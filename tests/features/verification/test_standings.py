@@ -85,6 +85,23 @@ def test_a_verdict_restores_a_quarantine_unless_it_was_lifted() -> None:
     assert not one.bars("ann")
 
 
+def test_only_a_lifted_quarantine_gets_a_lift_and_only_one() -> None:
+    table, fresh = Standings(clock := Clock()), Standings(clock)
+    verdicts = [
+        Verdict(host=peer, ip_group=group, version=table.quarantine(peer, group))
+        for peer, group in (("ann", "home"), ("bob", "office"), ("cy", "office"))
+    ]
+    assert table.lifts(verdicts) == fresh.lifts(verdicts) == []
+    table.lift("ann")
+    verdicts += table.lifts(verdicts)
+    assert (len(verdicts), table.lifts(verdicts)) == (4, [])
+    fresh.restore(verdicts)
+    assert (fresh.bars("ann", "home"), fresh.bars("bob", "office")) == (False, True)
+    clock.ms += 2 * QUARANTINE_MS
+    table.grant("dee", "office")
+    assert table.lifts(verdicts) == []
+
+
 def test_newcomers_do_not_push_out_penalties(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(standings, "GROUPS_MAX", 3)
     table = Standings(clock := Clock())

@@ -145,6 +145,7 @@ class CommunityTraining(RoundStrategy):
     def tick(self) -> None:
         """Does what is due; the network is ready."""
         self.commits.tick()
+        self._roster.log_lifts()
         if self._network.job is None and self._job and not self.commits.busy:
             self._wrap_up(() if self._round is None else self._round.working)
             self._job, self._round = b"", None

@@ -57,6 +57,13 @@ class Roster(Participants):
         """Adopts the log's verdicts, in case all trusted nodes that knew of them are gone."""
         self._standings.restore((*self._network.history.verdicts, *self._network.verdicts))
 
+    def log_lifts(self) -> None:
+        """Logs that governors have lifted quarantines, or the log would restore them one day."""
+        network = self._network
+        if lifts := self._standings.lifts((*network.history.verdicts, *network.verdicts)):
+            network.verdicts += lifts
+            network.flush_log()
+
     def follow_members(self) -> None:
         """Adds the members that have joined, and forgets those that are gone or leaving."""
         hosts, now = self._network.hosts, self._network.now
