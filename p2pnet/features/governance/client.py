@@ -227,7 +227,7 @@ class CharterGovernance(Governance):
         info = await self._find(f"{charter_id}@{step}" if step else charter_id)
         assert info.release is not None
         if path:
-            await check_export(AsyncNetwork(self._client, info), Path(path))
+            await check_export(self._session, AsyncNetwork(self._client, info), Path(path))
         else:
             await with_timeout(releases.verify(self._session, info), WEIGHTS_TIMEOUT_S)
         return release_shown(info.release)

@@ -6,6 +6,7 @@ import asyncio
 import filecmp
 import hashlib
 import os
+from collections.abc import Mapping
 from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import Any
@@ -15,13 +16,18 @@ from safetensors import SafetensorError, safe_open
 from p2pnet.client.extensions.release_signing import SIGNATURE_FILE
 from p2pnet.client.network import AsyncNetwork
 from p2pnet.client.release_checks import signed_digest
+from p2pnet.client.session import Session
 from p2pnet.client.weights import GGUF
 from p2pnet.errors import UsageError
 from p2pnet.features.language.checkpoints.gguf_header import read_header
-from p2pnet.features.language.checkpoints.model_files import ADAPTER_CONFIG
-from p2pnet.features.language.export.base_model import without_name
 from p2pnet.features.language.export.directory import INDEX
+from p2pnet.features.language.export.earlier_versions import (
+    is_earlier_file,
+    is_earlier_gguf,
+    later_files,
+)
 from p2pnet.features.language.export.gguf_writer import FILE_TYPES
+from p2pnet.features.language.import_export import files_of
 from p2pnet.features.language.models.config_json import CONFIG, parse_object
 from p2pnet.vnode.quantization import BFLOAT16
 from p2pnet.vnode.state import hash_weights
@@ -29,7 +35,7 @@ from p2pnet.vnode.state import hash_weights
 _UNSHARDED = "model.safetensors"
 
 
-async def check_export(release: AsyncNetwork, path: Path) -> None:
+async def check_export(session: Session, release: AsyncNetwork, path: Path) -> None:
     """Raises UsageError unless a file or directory is what `export` writes for a release.
 
     A .safetensors file hashes to the signed digest, so nothing is downloaded. A directory or a GGUF
@@ -41,7 +47,9 @@ async def check_export(release: AsyncNetwork, path: Path) -> None:
         with TemporaryDirectory(prefix=".p2pnet-", dir=folder) as directory:
             fresh = Path(directory) / f"release{path.suffix}"
             await release.export(fresh, **await asyncio.to_thread(_options_of, path))
-            why = await asyncio.to_thread(_difference, path, fresh)
+            graph = await release.graph()
+            stored = await files_of(session, graph)
+            why = await asyncio.to_thread(difference, path, fresh, graph.name, stored)
     else:
         digest, signed = await asyncio.to_thread(file_digest, path), signed_digest(release.info)
         why = "" if digest == signed else f"its model digest is {digest}, but {signed} was signed"
@@ -81,11 +89,17 @@ def _options_of(path: Path) -> dict[str, Any]:
     return {"merge": True, "weights": BFLOAT16 if halved else ""}
 
 
-def _difference(given: Path, exported: Path) -> str:
-    """Describes how a checkpoint differs from an export, ignoring its signature; "" if equal."""
+def difference(given: Path, exported: Path, network: str, stored: Mapping[str, str]) -> str:
+    """Describes how a checkpoint differs from an export, ignoring its signature; "" if equal.
+
+    Args:
+        network, stored: the name and the text files of the exported network.
+    """
     if exported.is_file():
-        return "" if filecmp.cmp(given, exported, shallow=False) else "its contents differ"
+        is_same = filecmp.cmp(given, exported, shallow=False)
+        return "" if is_same or is_earlier_gguf(given, exported, network) else "its contents differ"
     found, expected = _files(given) - {SIGNATURE_FILE}, _files(exported)
+    expected -= later_files(found, expected, stored)
     if INDEX in expected and _UNSHARDED in found:  # as earlier versions wrote every model
         shards = {name for name in expected if name.endswith(".safetensors")}
         if file_digest(given / _UNSHARDED) != file_digest(*(exported / name for name in shards)):
@@ -97,23 +111,12 @@ def _difference(given: Path, exported: Path) -> str:
         if name not in expected:
             return f"{name} does not belong to it"
         try:
-            if not _is_same(given / name, exported / name):
+            paths = given / name, exported / name
+            if not (filecmp.cmp(*paths, shallow=False) or is_earlier_file(*paths, stored)):
                 return f"{name} differs"
         except OSError as error:
             return f"{name} cannot be read ({error.strerror})"
     return ""
-
-
-def _is_same(given: Path, exported: Path) -> bool:
-    if filecmp.cmp(given, exported, shallow=False):
-        return True
-    if given.name not in (CONFIG, ADAPTER_CONFIG):
-        return False
-    theirs, ours = (
-        parse_object(given.name, path.read_text(errors="replace")) for path in (given, exported)
-    )
-    # Earlier versions kept a checkpoint's name, and did not name an adapter's base model.
-    return ours == without_name(theirs) or theirs == ours | {"base_model_name_or_path": None}
 
 
 def _files(directory: Path) -> set[str]:
