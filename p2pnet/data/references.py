@@ -29,7 +29,7 @@ FILES_MAX = 10_000
 _ROWS = re.compile(r"(.+)\[(\d*):(\d*)\]", re.DOTALL)
 _SHARE = re.compile(r"(.+)\[(?:(\d+(?:\.\d+)?)%|0?):(?:(\d+(?:\.\d+)?)%)?\]", re.DOTALL)
 _KEYS = "sha256|label|columns|config|split"
-_WANTED = re.compile(rf"(.+?)#((?:(?:{_KEYS})=[^#&]*&?)+)", re.DOTALL)
+_WANTED = re.compile(rf"(.+?)#((?:(?:{_KEYS})=[^#&]*[#&]?)+)", re.DOTALL)
 # A dataset's `source`: the format of stored records, or "text:"; a place; and a selection.
 _SOURCE = re.compile(
     r"(records/\d+ count=\d+ |text:|)(.*?)"
@@ -65,7 +65,7 @@ def parse_reference(ref: str) -> Reference:
     match = None if os.path.exists(ref) else _WANTED.fullmatch(ref)
     if match is None:
         return Reference(ref, rows)
-    wanted = dict(part.split("=", 1) for part in match[2].split("&") if part)
+    wanted = dict(part.split("=", 1) for part in re.split("[#&]", match[2]) if part)
     columns = tuple(unquote(name) for name in wanted.get("columns", "").split(",") if name)
     choice = Selection(unquote(wanted.get("label", "")), columns)
     config, split = (unquote(wanted.get(key, "")) for key in ("config", "split"))
@@ -74,8 +74,8 @@ def parse_reference(ref: str) -> Reference:
 
 def with_choice(ref: str, label: str = "", columns: Sequence[str] = ()) -> str:
     """Adds a selection of table columns to a reference."""
-    place, _ = rows_of(ref)
-    known = parse_reference(place)
+    place, _ = rows_of(share_of(ref)[0])
+    known = parse_reference(re.sub("[#&]weight=[^#&]*", "", place))
     if (label and known.choice.label) or (columns and known.choice.columns):
         raise UsageError(f"{ref} names columns already: leave out --columns and --label")
     wanted = [f"label={quote(label)}"] if label else []

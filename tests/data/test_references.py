@@ -11,6 +11,7 @@ import pytest
 from p2pnet.data import references
 from p2pnet.data.column_selection import Selection
 from p2pnet.data.datasets import is_local, open_samples
+from p2pnet.data.mixtures import split_weight
 from p2pnet.data.references import Reference, files_of, parse_reference, with_choice
 from p2pnet.errors import UsageError
 
@@ -44,6 +45,16 @@ def test_options_become_a_part_of_the_reference() -> None:
     assert with_choice("a.csv#label=y[1:]", columns=["b"]) == "a.csv#label=y&columns=b[1:]"
     with pytest.raises(UsageError, match="names columns already"):
         with_choice("a.csv#label=y", "z")
+
+
+@pytest.mark.parametrize("options", ["split=a&weight=2", "split=a#weight=2", "weight=2&split=a"])
+def test_a_column_is_added_to_a_weight_and_a_share(options: str) -> None:
+    ref, weight = split_weight(with_choice(f"d#{options}[:50%]", columns=["b"]))
+    whole, share = references.share_of(ref)
+    assert (weight, share) == (2, (0, 0.5))
+    assert parse_reference(whole) == Reference("d", choice=Selection("", ("b",)), split="a")
+    with pytest.raises(UsageError, match="names columns already"):
+        with_choice(f"d#columns=c&{options}", columns=["b"])
 
 
 def test_columns_are_chosen_by_name(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
