@@ -18,6 +18,7 @@ import tempfile
 from collections.abc import Generator, Iterable, Iterator, Mapping
 from contextlib import closing, contextmanager, nullcontext, suppress
 from functools import partial
+from itertools import islice
 from pathlib import Path
 from typing import IO, Any
 
@@ -59,6 +60,7 @@ REASONS_MAX = 8
 COLUMN = "text"
 _LINES, _TABLES = (".jsonl", ".ndjson"), (".csv", ".tsv")
 _QUICK_BYTES = 16 << 20
+_CELLS_CHECKED = 32
 _NUMBER = re.compile(r"[\W\d]*(e[-+]?\d+)?|true|false|nan|n/?a|null", re.IGNORECASE)
 _NOT_UTF8 = "not UTF-8; convert with iconv"
 
@@ -218,7 +220,8 @@ def names_text_column(named: Reference) -> bool:
         corpus = corpus_of(named)
         if not corpus.files[0].startswith(URLS):
             with closing(corpus.documents()) as documents:
-                return not _NUMBER.fullmatch("".join(next(documents)))
+                cells = ["".join(document) for document in islice(documents, _CELLS_CHECKED)]
+            return 2 * sum(_NUMBER.fullmatch(cell) is None for cell in cells) > len(cells)
     return False
 
 

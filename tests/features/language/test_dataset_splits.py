@@ -77,6 +77,11 @@ def test_any_column_can_be_the_text(session: Any, prefix: str, name: str) -> Non
     assert targets(session, f"{prefix}{name}#columns=content", WINDOWED) == [b"ef f(): "]
 
 
+def test_a_text_column_may_begin_with_a_number(session: Any) -> None:
+    Path("a.csv").write_text("id,body\n1,1984\n2,Emma\n3,Dune\n")
+    assert targets(session, "a.csv#columns=body") == [b"984\n", b"mma\n", b"une\n"]
+
+
 def test_a_table_needs_its_text_column_named(session: Any) -> None:
     Path("a.csv").write_text("text,label\nfine,1\n")
     with pytest.raises(UsageError, match="name the column with the texts"):
