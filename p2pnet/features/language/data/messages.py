@@ -36,6 +36,7 @@ _TEXT_PARTS = ("text", "input_text", "output_text", "refusal")
 _REASONING = ("reasoning_content", "reasoning", "thinking")
 _FLAGS = ("weight", "label", "train", "training", "loss")
 _FLAG_VALUES = {"true": True, "1": True, "1.0": True, "false": False, "0": False, "0.0": False}
+_JSON_MESSAGES = re.compile(r'\s*\[\s*\{\s*"role":\s*"(?:system|user|assistant)"')
 _PRINTED_MESSAGES = re.compile(r"(?=.*'role': '(?:user|assistant)')\[\{'.*\}\]", re.DOTALL)
 
 
@@ -70,12 +71,17 @@ def messages_in(key: str, value: Any, *, is_reply: bool) -> Any:
     A reply that is a whole conversation stays text: the model is to write that JSON.
 
     Raises:
-        UsageError: the list is in Python's notation, as pandas writes it to CSV.
+        UsageError: the list is in Python's notation, as pandas writes it to CSV, or is damaged.
     """
     if not isinstance(value, str) or not value.lstrip().startswith("["):
         return value
     if _PRINTED_MESSAGES.fullmatch(value.strip()):
         raise UsageError(f"{key} has messages as Python prints them: save the data as .jsonl")
+    if _JSON_MESSAGES.match(value):
+        try:
+            json.JSONDecoder().raw_decode(value.lstrip())  # a question about it may follow
+        except (ValueError, RecursionError) as error:
+            raise UsageError(f"{key} has messages that are not valid JSON: {error}") from None
     found = decoded(value)
     first = found[0] if isinstance(found, list) and found else None
     if not isinstance(first, dict) or not first.keys() & {"content", "value", "tool_calls"}:

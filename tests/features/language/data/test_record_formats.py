@@ -246,6 +246,9 @@ def test_messages_in_a_tables_cells_are_decoded(keys: tuple[str, str]) -> None:
     assert parsed(dict(zip(keys, ("Q", answer), strict=True))).messages == [user("Q"), PLAIN[4]]
     with pytest.raises(UsageError, match=f"{keys[0]} has messages as Python prints them"):
         parsed(dict(zip(keys, (repr(PLAIN[:4]), repr(PLAIN[4:])), strict=True)))
+    with pytest.raises(UsageError, match=f"{keys[1]} has messages that are not valid JSON"):
+        parsed(dict(zip(keys, (prompt, answer[:-3]), strict=True)))
+    assert parsed({"prompt": f"{prompt} Who?", "completion": "B"}) == Pair(f"{prompt} Who?", "B")
 
 
 @pytest.mark.parametrize("answer", ["[]", "[1]", '[{"role": "cook"}]', json.dumps(PLAIN)])
