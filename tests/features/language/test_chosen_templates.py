@@ -63,6 +63,7 @@ async def test_an_imported_adapter_has_its_own_template(model: Path, tmp_path: P
             return tokenizer.render([user("Hi")]).partition("<")[0]
 
         assert await prompt("a") == "base"
+        (folder / "chat_template.jinja").unlink()
         settings = {"chat_template": "config" + CHATML}
         (folder / "tokenizer_config.json").write_text(json.dumps(settings))
         assert await prompt("b") == await prompt("b") == "config"

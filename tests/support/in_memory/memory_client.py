@@ -46,6 +46,8 @@ class InMemory(AsyncClient):
 
     async def open(self) -> None:
         self._session = MemorySession(self._swarm)
+        me, also = keypair_of("client").peer_id, self._swarm.also
+        also[me] = (*also.get(me, ()), self.owner().peer_id)  # a real session proves this key too
 
     async def close(self) -> None:
         self._session = None
