@@ -65,6 +65,7 @@ class ModelSettings(TypedDict, total=False):
     lanes: int
     batch_max: int
     clip_norm: float
+    decay: str
     staleness: int
     replicas: int | str
     codec: str

@@ -23,6 +23,7 @@ from p2pnet.client.training.orchestrator_link import is_not_orchestrator
 from p2pnet.errors import P2PNetError, RefusedError, RemoteError, UnreachableError, UsageError
 from p2pnet.graph import community_presets as presets
 from p2pnet.graph.compiled import CompiledGraph
+from p2pnet.graph.draft import MATRICES
 from p2pnet.log.new_entries import first_access
 from p2pnet.log.replication.quorum import first_log_replicas, majority
 from p2pnet.log.trusted_nodes import TRUSTED_HOLDERS, on_trusted_nodes
@@ -253,11 +254,12 @@ async def needs_windows(session: Session, graph: CompiledGraph) -> bool:
 
 def _new_enough(graph: CompiledGraph, members: Sequence[gossip_pb2.Advert]) -> list[str]:
     """The members whose version can orchestrate a network. Raises UsageError if all are too old."""
-    able = [each.peer_id for each in members if each.capabilities.packs or not graph.max_length]
+    able = [each.peer_id for each in members if graph.is_known_to(each.capabilities)]
     if members and not able:
+        missing = "use decay: matrices" if graph.decay == MATRICES else "train on whole samples"
         raise UsageError(
             f"{graph.name} cannot be placed: all {len(members)} hosting peer(s) run an earlier "
-            "version, which cannot train on whole samples: update p2pnet on them"
+            f"version, which cannot {missing}: update p2pnet on them"
         )
     return able
 

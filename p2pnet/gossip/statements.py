@@ -69,6 +69,7 @@ class Capabilities:
         charter_version: the newest version of that community's charter that it claims to know.
         user: shows its user's key; see `p2pnet.records.member_keys`.
         workers: its compute workers; 0 from old versions, which have one.
+        exempts: whether it can exempt parameters from weight decay; old versions cannot.
         trims_logs: whether it accepts trimmed checkpoints; see `p2pnet.log.compaction`.
         name: the machine's name, which is only its own claim.
     """
@@ -104,6 +105,7 @@ class Capabilities:
     charter_version: int = field(default=0, repr=False)
     user: bytes = field(default=b"", repr=False)
     workers: int = field(default=0, repr=False)
+    exempts: bool = field(default=False, repr=False)
     trims_logs: bool = field(default=False, repr=False)
     name: str = field(default="", repr=False)
 

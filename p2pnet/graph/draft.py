@@ -9,6 +9,7 @@ import re
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from graphlib import CycleError, TopologicalSorter
+from typing import Protocol
 
 from p2pnet.errors import SpecError
 from p2pnet.graph.catalogue.components import LOCAL_HEAD
@@ -37,6 +38,8 @@ AUTO = 0  # for `replicas`: as many as speed up a step
 CHAIN, LOCAL = "chain", "local"
 CODECS = ("auto", "raw", "zstd", "fp16", "int8")
 EXCHANGES = ("raw", "fp16", "int8")
+EVERYTHING, MATRICES = DECAYS = ("all", "matrices")  # the parameters that get weight decay
+USUAL_CLIP_NORM = 1.0  # for language models and adapters, as in transformers' Trainer
 # Verification: other replicas recompute none, a random sample, or all of the steps.
 REPEATED_MIN = 0.02  # share of steps sampled, besides one per snapshot interval
 UNITS_REPEATED_MIN = 0.05  # share of DiLoCo pseudo-gradients
@@ -81,6 +84,18 @@ class Draft:
     frozen: bool = False  # its weights never change
 
 
+class Version(Protocol):
+    """The later settings that a peer supports, as its member record states."""
+
+    @property
+    def packs(self) -> bool:
+        """It supports `max_length`."""
+
+    @property
+    def exempts(self) -> bool:
+        """It supports `decay`."""
+
+
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Settings:
     """How a network is trained.
@@ -94,6 +109,8 @@ class Settings:
         keep: how many commits are retained, including the last.
         batch_max: the largest batch, in samples, for which hosts reserve memory.
         clip_norm: the limit of the gradients' global norm; 0: no clipping.
+        decay: the parameters that get weight decay: "all", or "matrices", which exempts those with
+            one dimension, such as biases and the weights of norms.
         staleness: by how many steps the weights of a forward pass may lag.
         replicas: the number of hosts for each VNode; 0 ("auto"): as many as speed up a step.
         codec: for tensors on the wire.
@@ -130,6 +147,7 @@ class Settings:
     keep: int = KEEP_MIN
     batch_max: int = BATCH_MAX
     clip_norm: float = 0.0
+    decay: str = EVERYTHING
     staleness: int = 0
     replicas: int = 1
     codec: str = CODECS[0]
@@ -197,6 +215,10 @@ class Settings:
             return min(LOCAL_WINDOW, self.cut_every)  # hosts keep two snapshots
         return CHAIN_WINDOW + self.staleness
 
+    def is_known_to(self, peer: Version) -> bool:
+        """Whether a peer's version supports these settings. Otherwise it refuses the network."""
+        return (peer.packs or not self.max_length) and (peer.exempts or self.decay == EVERYTHING)
+
     def why_frozen(self, name: str) -> str:
         """Why network `name` cannot be trained; "" if it can."""
         if self.trainable:
@@ -223,6 +245,7 @@ class Settings:
             raise SpecError(f"clip_norm must be a number of at least 0, not {self.clip_norm!r}")
         for name, chosen, choices in (
             ("codec", self.codec, CODECS),
+            ("decay", self.decay, DECAYS),
             ("exchange", self.exchange, EXCHANGES),
             ("experts", self.experts, EXPERTS),
             ("check", self.check_mode, CHECKS),

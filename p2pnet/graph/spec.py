@@ -236,6 +236,7 @@ class _Spec(_Model):
     keep: StrictInt = _DEFAULTS.keep
     batch_max: StrictInt = _DEFAULTS.batch_max
     clip_norm: StrictFloat = _DEFAULTS.clip_norm
+    decay: _Word = _DEFAULTS.decay
     staleness: StrictInt = _DEFAULTS.staleness
     replicas: Annotated[StrictInt, BeforeValidator(_number)] = _DEFAULTS.replicas
     codec: StrictStr = _DEFAULTS.codec

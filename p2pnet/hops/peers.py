@@ -51,6 +51,7 @@ class MemberView:
     down_bytes_per_s: int = 0
     near_bytes_per_s: int = 0  # to peers at its own site
     packs: bool = field(default=True, repr=False)  # its version supports packed networks
+    exempts: bool = field(default=True, repr=False)  # its version supports `Settings.decay`
     trims_logs: bool = field(default=True, repr=False)  # its version accepts trimmed checkpoints
     credentials: tuple[bytes, ...] = field(default=(), repr=False)  # for `Community.may_compute`
     community: str = field(default="", repr=False)  # that it claims to have joined; only a hint

@@ -107,6 +107,7 @@ def local_capabilities(
         copies=True,
         guards=True,
         packs=True,
+        exempts=True,
         trims_logs=True,
     )
 

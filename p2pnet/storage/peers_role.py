@@ -137,6 +137,7 @@ def view_of(member: Member) -> MemberView:
         copies=offer.copies,
         guards=offer.guards,
         packs=offer.packs,
+        exempts=offer.exempts,
         trims_logs=offer.trims_logs,
         workers=max(1, min(offer.workers, int(offer.cpus))),
         fingerprint=offer.fingerprint,

@@ -40,6 +40,7 @@ from p2pnet.graph.adapters import Adaptation, adapter_name, adapters_of, with_ad
 from p2pnet.graph.catalogue.shapes import as_int, matrices
 from p2pnet.graph.compiled import CompiledGraph
 from p2pnet.graph.compiler import from_json
+from p2pnet.graph.draft import USUAL_CLIP_NORM
 from p2pnet.graph.spec import with_access
 from p2pnet.hops.tensors import Array
 from p2pnet.records.access import ANYONE
@@ -83,18 +84,21 @@ async def adapt(
     elif community is not None and theirs is not None and is_preset:
         adaptation = replace(adaptation, rounds=0 if graph.rounds else theirs.rounds)
     adaptation = presets.preset_adaptation(community, graph, adaptation)
-    wanted = with_access(with_adapters(graph, adaptation), access.shown())
+    clip_norm = (graph.clip_norm or USUAL_CLIP_NORM) if theirs is None else theirs.clip_norm
+
+    def adapted(settings: Adaptation) -> CompiledGraph:
+        made = replace(with_adapters(graph, settings), clip_norm=clip_norm)
+        return with_access(made, access.shown())
+
+    wanted = adapted(adaptation)
     is_open = known is None and adaptation.max_length is None
     if is_open and await submission.needs_windows(session, wanted):
-        wanted = with_access(
-            with_adapters(graph, replace(adaptation, max_length=0)), access.shown()
-        )
+        wanted = adapted(replace(adaptation, max_length=0))
     initial = learned(wanted)
     if known is not None and theirs is not None:
         if theirs.max_length != wanted.max_length and adaptation.max_length is None:
-            as_theirs = replace(adaptation, max_length=theirs.max_length)
             with suppress(SpecError):  # it belongs to another model
-                wanted = with_access(with_adapters(graph, as_theirs), access.shown())
+                wanted = adapted(replace(adaptation, max_length=theirs.max_length))
         if with_access(theirs, access.shown()) != wanted or not await has_states(
             session, known, initial
         ):

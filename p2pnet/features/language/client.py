@@ -44,7 +44,7 @@ from p2pnet.features.language.generation.draft_model import (
     serve_locally,
 )
 from p2pnet.features.language.generation.sampling import Sampling
-from p2pnet.features.language.models.pretraining import CLIP_NORM, pretraining_optimizer
+from p2pnet.features.language.models.pretraining import pretraining_optimizer
 from p2pnet.features.language.text.tokenizer import PretrainedTokenizer, Tokenizer, with_draft_model
 from p2pnet.graph import community_presets as presets
 from p2pnet.graph.adapters import Adaptation, adapters_of
@@ -110,7 +110,7 @@ class CheckpointImporter(ModelImporter):
         if from_scratch:
             checkpoint: Checkpoint = await new_model(session, Path(path), str(tokenizer), seed)
             train, optimizer = ["*"], pretraining_optimizer(checkpoint.config, optimizer)
-            settings |= {"seed": seed, "clip_norm": CLIP_NORM}
+            settings["seed"] = seed
         else:
             found = await asyncio.to_thread(checkpoint_path, Path(path))
             checkpoint = await asyncio.to_thread(open_checkpoint, found)
@@ -130,6 +130,8 @@ class CheckpointImporter(ModelImporter):
         is_open = taken is None and max_length is None and not (from_scratch or settings)
         if is_open and await submission.needs_windows(session, graph):
             graph, plan = compiled(0)
+        if train:
+            graph = await import_export.with_usual_training(session, graph, theirs)
         states = import_export.States(graph, checkpoint, plan)
         files = checkpoint.files | ({TEMPLATE: chat_template} if chat_template else {})
         # Once it is trained, its adapters no longer fit the model that it came from.

@@ -255,7 +255,7 @@ def unplanned(purpose: Purpose, error: UsageError, hosts: int, usable: int, note
 def hosts_for(graph: CompiledGraph, members: Sequence[MemberView]) -> tuple[list[HostView], str]:
     """The live members that can host a network, and a note on outdated ones to append to errors."""
     willing = [member for member in members if member.alive and member.hosting]
-    hosts = [host_view(member) for member in willing if member.packs or not graph.max_length]
+    hosts = [host_view(member) for member in willing if graph.is_known_to(member)]
     if outdated := len(willing) - len(hosts):
         return hosts, f"; or update p2pnet on the {outdated} peer(s) too old to host this network"
     return hosts, ""

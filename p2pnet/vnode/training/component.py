@@ -25,6 +25,7 @@ from p2pnet.errors import MalformedError
 from p2pnet.graph.catalogue.components import LOCAL_HEAD, find_component
 from p2pnet.graph.catalogue.losses_and_optimizers import IGNORED, LOSSES
 from p2pnet.graph.catalogue.shapes import as_int
+from p2pnet.graph.draft import EVERYTHING
 from p2pnet.graph.packed import POSITIONS
 from p2pnet.hops.tensors import Array
 from p2pnet.log.jobs import NO_TERMS, TrainingTerms
@@ -61,6 +62,7 @@ class Component(InferenceComponent):
     Args:
         optimizer: one of `OPTIMIZERS`; ignored by a component without parameters.
         optimizer_config: torch's keyword arguments; omitted ones have torch's defaults.
+        decay: see `Settings`.
         stash: weight stashing: how many steps' weights are kept for later forward passes. Those of
             a forward pass are also kept until its backward pass.
         spread: the number of micro-batches per step, if several hosts compute them. Batch
@@ -82,6 +84,7 @@ class Component(InferenceComponent):
         seed: int | None,
         optimizer: str = "SGD",
         optimizer_config: Mapping[str, object] | None = None,
+        decay: str = EVERYTHING,
         device: str = "cpu",
         stash: int = 0,
         spread: int = 0,
@@ -98,7 +101,7 @@ class Component(InferenceComponent):
         self._older: deque[dict[str, Tensor]] = deque(maxlen=self._stash)  # newest last
         self.module.requires_grad_(not frozen)
         self._buffers = Buffers(self.module, 0 if frozen else spread)
-        self._optimizer = Optimizer(optimizer, optimizer_config or {})
+        self._optimizer = Optimizer(optimizer, optimizer_config or {}, decay)
         self._passes: dict[Hashable, _Pass] = {}
 
     @property

@@ -32,6 +32,7 @@ def make_component(
         seed=None if empty else graph.seed,
         optimizer=graph.kept_optimizer.type,
         optimizer_config=graph.kept_optimizer.config,
+        decay=graph.decay,
         device=device,
         stash=graph.staleness,
         spread=graph.micro_batches if graph.copied else 0,

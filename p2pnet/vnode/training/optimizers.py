@@ -18,6 +18,7 @@ from torch.optim.sgd import sgd
 
 from p2pnet.graph.catalogue.config import fill
 from p2pnet.graph.catalogue.losses_and_optimizers import find_optimizer
+from p2pnet.graph.draft import EVERYTHING, MATRICES
 from p2pnet.log.jobs import NO_TERMS, TrainingTerms
 
 COUPLED_STEP_MAX = 4  # times Adam's step
@@ -29,10 +30,14 @@ _KINDS: dict[str, tuple[Callable[..., None], Sequence[str]]] = {
     "Adam": (adam, _ADAM),
     "AdamW": (adamw, _ADAM),
 }
+_Param = tuple[dict[str, Tensor], Tensor, Tensor]  # its optimizer state, its value, its gradient
 
 
 class Optimizer:
     """An optimizer for the parameters of one component.
+
+    Args:
+        decay: see `Settings`.
 
     Attributes:
         state: its tensors by parameter and torch's key; empty before the first step.
@@ -41,8 +46,8 @@ class Optimizer:
         SpecError: an unknown type, or a config that it does not take.
     """
 
-    def __init__(self, type: str, config: Mapping[str, object]) -> None:
-        self.type = type
+    def __init__(self, type: str, config: Mapping[str, object], decay: str = EVERYTHING) -> None:
+        self.type, self._decay = type, decay
         # numbers and booleans, as in torch's signatures
         self._config: dict[str, Any] = dict(fill("optimizer", find_optimizer(type).keys, config))
         self.state: dict[str, dict[str, Tensor]] = {}
@@ -73,24 +78,30 @@ class Optimizer:
         Gradients are in the order of the parameters.
         """
         config = terms.optimizer(self._config, step)
-        if terms.vocabulary and self.type in ("Adam", "AdamW"):
-            others = []
-            for (name, param), gradient in zip(params.items(), gradients, strict=True):
-                if param.dim() == 2 and len(param) == terms.vocabulary:
-                    self._coupled_step(self.state.setdefault(name, {}), param, gradient, config)
-                else:
-                    others.append((name, gradient))
-            params = {name: params[name] for name, _ in others}
-            gradients = [gradient for _, gradient in others]
-        states = [self.state.setdefault(name, {}) for name in params]
-        given = list(params.values()), list(gradients)
+        is_coupled = terms.vocabulary and self.type in ("Adam", "AdamW")
+        groups: dict[float, list[_Param]] = {}  # by weight decay
+        for (name, param), gradient in zip(params.items(), gradients, strict=True):
+            state = self.state.setdefault(name, {})
+            if is_coupled and param.dim() == 2 and len(param) == terms.vocabulary:
+                self._coupled_step(state, param, gradient, config)
+            else:
+                is_exempt = self._decay == MATRICES and param.dim() < 2
+                decay = 0.0 if is_exempt else config["weight_decay"]
+                groups.setdefault(decay, []).append((state, param, gradient))
+        for decay, group in groups.items():
+            self._group_step(group, config | {"weight_decay": decay})
+
+    def _group_step(self, group: Sequence[_Param], config: dict[str, Any]) -> None:
+        """Updates one of torch's parameter groups."""
+        states = [state for state, _, _ in group]
+        given = [param for _, param, _ in group], [gradient for _, _, gradient in group]
         if self.type == "SGD":  # the first gradient becomes the momentum
             momenta = [state.get("momentum_buffer") for state in states]
             sgd(*given, momenta, foreach=False, maximize=False, **config)
             for state, momentum in zip(states, momenta, strict=True):
                 state |= {} if momentum is None else {"momentum_buffer": momentum}
             return
-        for param, state in zip(params.values(), states, strict=True):
+        for state, param, _ in group:
             for key in () if state else self.kept(param.shape):
                 state[key] = torch.zeros_like(param) if key != "step" else torch.tensor(0.0)
         if self.type != "RMSprop":

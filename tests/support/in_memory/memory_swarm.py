@@ -64,7 +64,7 @@ class Node(SimulatedPNode):
         self.authorities: tuple[str, ...] = ()
         self.credentials: tuple[bytes, ...] = ()
         self.joined = swarm.community
-        self.packs = True  # false: it advertises an earlier version
+        self.packs = self.exempts = True  # false: it advertises an earlier version
         self.directory = swarm.directory / name
         self._swarm = swarm
         machine = swarm.machine(name)
@@ -127,6 +127,7 @@ class Node(SimulatedPNode):
                 memory_bytes=self.advertised_bytes,
                 guards=True,
                 packs=self.packs,
+                exempts=self.packs and self.exempts,
                 vnodes=self.host.usage.vnodes,
                 serving=self.host.serving,
                 credentials=self.credentials,
@@ -161,6 +162,7 @@ class Node(SimulatedPNode):
             credentials=self.credentials,
             community=self.joined.community_id if self.joined else "",
             packs=self.packs,
+            exempts=self.packs and self.exempts,
         )
 
     async def provide(self, key: bytes) -> None:

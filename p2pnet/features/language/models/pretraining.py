@@ -19,7 +19,6 @@ from p2pnet.features.language.models.config_json import (
 from p2pnet.features.language.models.families import text_part
 from p2pnet.features.language.text.tokenizer import PretrainedTokenizer
 
-CLIP_NORM = 1.0
 PADDING_MAX = 1024  # unused tokens, with which a vocabulary is rounded up for faster products
 
 # These describe the weights or the code of the model that the config came from.

@@ -156,6 +156,7 @@ class MemberNode(SimulatedPNode):
             copies=True,
             guards=True,
             packs=True,
+            exempts=True,
             serving=self.host.serving,
             fingerprint=FINGERPRINT,
             community=community.community_id,
