@@ -1,0 +1,168 @@
+"""What a released version stored opens in the working tree, and both versions work together.
+
+Each story makes its data with the release, cuts the power, and upgrades one machine at a time.
+"""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Iterator, Sequence
+from pathlib import Path
+from typing import Any
+
+import pytest
+from digits import DIGITS
+from scripted_model import published
+from swarm import COMMAND, START_S, Swarm, run, until
+from versions import (
+    RELEASES,
+    SLOW_S,
+    WITH_COMMUNITIES,
+    WITH_LANGUAGE_MODELS,
+    WORKING_TREE,
+    Machine,
+    git,
+    installed,
+)
+
+pytestmark = pytest.mark.release
+
+GREEDY = ("--prompt", "Colour 3?", "--tokens", "8", "--temperature", "0")
+
+
+@pytest.fixture
+def swarm(tmp_path: Path) -> Iterator[Swarm]:
+    with Swarm(tmp_path, cold=True) as made:
+        yield made
+
+
+def three_machines(swarm: Swarm, release: str) -> list[Machine]:
+    first = Machine(swarm, "a", release)
+    swarm.bootstrap.write_text(first.node.addr)
+    machines = [first, Machine(swarm, "b", release), Machine(swarm, "c", release)]
+    wait_for_each_other(machines)
+    return machines
+
+
+def power_cut(machines: Sequence[Machine], versions: Sequence[str]) -> None:
+    for machine in machines:
+        machine.node.kill()
+    for machine, version in zip(machines, versions, strict=True):
+        machine.restart(version)
+    wait_for_each_other(machines)
+
+
+def wait_for_each_other(machines: Sequence[Machine]) -> None:
+    def alive(machine: Machine) -> int:
+        return sum(row["state"] == "alive" for row in machine.ask("members"))
+
+    until(lambda: all(alive(one) == len(machines) for one in machines), 2 * START_S, "they meet")
+
+
+def exported(machine: Machine, name: str, folder: Path) -> bytes:
+    file = folder / "exported.safetensors"
+    machine.ask_when_back("export", name, "--output", file)
+    return file.read_bytes()
+
+
+@pytest.mark.parametrize("release", RELEASES)
+def test_release_runs_its_own_code(release: str, swarm: Swarm) -> None:
+    env = swarm.env | {"PYTHONPATH": str(installed(release))}
+    found = run([COMMAND[0], "-P", "-c", "import p2pnet; print(p2pnet.__file__)"], env)
+    assert Path(found.out.strip()).is_relative_to(installed(release))
+
+
+@pytest.mark.parametrize("release", RELEASES)
+@pytest.mark.parametrize("file", ["tests/wire/v1.json", "tests/public_api.json"])
+def test_recorded_interface_has_only_grown(release: str, file: str) -> None:
+    """Other tests compare the code with these files, but a change could rewrite both."""
+    if not git("ls-tree", release, file):
+        assert release == RELEASES[0], "only the first release lacks a record"
+        return
+    now = json.loads((installed(WORKING_TREE) / file).read_text())
+    for name, was in json.loads(git("show", f"{release}:{file}")).items():
+        if isinstance(was, str):
+            assert was == now[name], name
+        else:  # a required parameter may become optional, which is recorded as "x="
+            assert all(word in now[name] or f"{word}=" in now[name] for word in was), name
+
+
+@pytest.mark.parametrize("release", RELEASES)
+def test_network_trains_on_during_and_after_an_upgrade(release: str, swarm: Swarm) -> None:
+    machines = three_machines(swarm, release)
+    owner, folder = machines[0], swarm.directory
+    for name in ("upgraded", "reference"):
+        (folder / "spec.json").write_text(json.dumps({**DIGITS, "name": name}))
+        owner.ask("submit", folder / "spec.json", "--hosts-min", "3")
+
+    def train(name: str, seed: int, **how: str) -> bytes:
+        owner.ask("train", name, "--data", "digits:train", "--seed", str(seed), **how)
+        return exported(owner, name, folder)
+
+    expected = [train("reference", seed) for seed in range(4)]
+    assert train("upgraded", 0) == expected[0]
+    assert train("upgraded", 1, version=WORKING_TREE) == expected[1], "a new client, an old node"
+
+    power_cut(machines, [release, release, WORKING_TREE])
+    assert exported(machines[2], "upgraded", folder) == expected[1]
+    assert train("upgraded", 2) == expected[2]
+
+    power_cut(machines, [WORKING_TREE] * 3)
+    assert exported(owner, "upgraded", folder) == expected[2]
+    assert train("upgraded", 3, version=release) == expected[3], "an old client, a new node"
+
+
+@pytest.mark.parametrize("release", WITH_LANGUAGE_MODELS)
+def test_models_and_datasets_are_unchanged_by_an_upgrade(release: str, swarm: Swarm) -> None:
+    machines = three_machines(swarm, release)
+    owner, folder = machines[0], swarm.directory
+    published(folder / "model", scale=4.0)
+    (folder / "text").write_text("Goodbye. " * 60)
+    owner.ask("data", "register", "mine", "digits:test")
+    owner.ask("import", folder / "model", "--name", "lm")
+    owner.ask("train", "lm", "--adapter", "r=2,lr=0.1", "--data", f"text:{folder / 'text'}")
+
+    def seen_by(machine: Machine) -> list[Any]:
+        texts = [machine.ask_when_back("generate", n, *GREEDY) for n in ("lm", "lm-adapter")]
+        dataset = machine.ask_when_back("data", "show", "mine")
+        return [dataset["digest"], *(text["text"] for text in texts)]
+
+    expected = seen_by(owner)
+    power_cut(machines, [WORKING_TREE, release, release])
+    assert seen_by(owner) == seen_by(machines[1]) == expected
+    power_cut(machines, [WORKING_TREE] * 3)
+    assert seen_by(machines[1]) == expected
+
+
+@pytest.mark.parametrize("release", WITH_COMMUNITIES)
+@pytest.mark.parametrize("upgraded", ["trusted node", "volunteer"])
+def test_community_works_with_both_versions(release: str, upgraded: str, swarm: Swarm) -> None:
+    folder, ann = swarm.directory, Machine(swarm, "ann", release)
+    bob = Machine(swarm, "bob", release, ann.ask("community", "create", "club")["link"])
+    published(folder / "model", scale=4.0)
+    turns = ([("user", f"Colour {n}?"), ("assistant", f"No {n % 3}")] for n in range(240))
+    rows = ({"messages": [{"role": r, "content": c} for r, c in turn]} for turn in turns)
+    (folder / "colours.jsonl").write_text("\n".join(map(json.dumps, rows)))
+    bob.ask_when_back("data", "register", folder / "colours.jsonl", "--name", "colours")
+    ann.ask("propose", "--add-data", "colours")
+    adapter = ("train", folder / "model", "--adapter", "r=4,lr=0.001", "--name")
+    steps = ann.ask(*adapter, "tuned", "--epochs", "2")["steps"]
+    ann.ask("propose", "--release", "latest", "--of", "tuned")
+    weights, text = exported(bob, "club", folder), bob.ask("generate", "club", *GREEDY)["text"]
+
+    def job() -> dict[str, Any]:
+        return ann.ask_when_back("status", "tuned")
+
+    ann.ask("train", "tuned", "--epochs", "10", "--detach")
+    until(lambda: job()["committed_step"] > steps, SLOW_S, "the second job commits")
+    versions = [WORKING_TREE, release] if upgraded == "trusted node" else [release, WORKING_TREE]
+    power_cut([ann, bob], versions)
+
+    assert exported(ann, "club", folder) == exported(bob, "club", folder) == weights
+    assert bob.ask("generate", "club", *GREEDY)["text"] == text
+    until(lambda: job()["job"]["state"] == "done", SLOW_S, "the interrupted job ends")
+    assert job()["committed_step"] == 6 * steps
+    ann.ask(*adapter, "later", "--epochs", "4")
+    for name in ("tuned", "later"):
+        assert not ann.ask("quarantine", "list", name), "no honest node is penalized"
+    assert bob.node.peer_id in json.dumps(ann.ask("credits", "tuned"))

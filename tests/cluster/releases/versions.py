@@ -1,0 +1,98 @@
+"""Released versions of p2pnet, installed from git history, and machines that run one of them."""
+
+from __future__ import annotations
+
+import functools
+import io
+import os
+import shutil
+import subprocess
+import sys
+import tempfile
+import zipfile
+from pathlib import Path
+from typing import Any
+
+from swarm import COMMAND, LOOPBACK, Node, Result, Swarm, run, until
+
+ROOT = Path(__file__).parents[3]
+#: The commits that were released, oldest first. Append each new release.
+RELEASES = ("f45e14a", "2bd5272", "f3f23dc", "3b91e207")
+WITH_LANGUAGE_MODELS, WITH_COMMUNITIES = RELEASES[2:], RELEASES[3:]
+WORKING_TREE = "working tree"
+SLOW_S = 600.0  # only reached if something hangs
+
+
+def git(*args: str) -> bytes:
+    done = subprocess.run(["git", "-C", str(ROOT), *args], capture_output=True, check=False)
+    assert done.returncode == 0, (
+        f"{done.stderr.decode()}: in a shallow clone, `git fetch --unshallow`"
+    )
+    return done.stdout
+
+
+@functools.cache
+def installed(version: str) -> Path:
+    """The directory with a version's package. All versions share this environment's libraries."""
+    if version == WORKING_TREE:
+        return ROOT
+    site = ROOT / "build" / "releases" / version
+    if not site.exists():
+        site.parent.mkdir(parents=True, exist_ok=True)
+        with tempfile.TemporaryDirectory(dir=site.parent) as scratch:
+            source, target = Path(scratch, "source"), Path(scratch, "site")
+            with zipfile.ZipFile(io.BytesIO(git("archive", "--format=zip", version))) as archive:
+                archive.extractall(source)
+            install = ["pip", "install", "--quiet", "--no-deps", "--no-build-isolation"]
+            command = [sys.executable, "-m", *install, "--target", str(target), str(source)]
+            done = run(command, {**os.environ, "PYTHONPATH": ""}, SLOW_S)
+            assert done.rc == 0, done.err
+            shutil.move(target, site)
+    return site
+
+
+class Machine:
+    """A data directory and a port, on which any version can run."""
+
+    def __init__(self, swarm: Swarm, name: str, version: str, *options: str) -> None:
+        self._swarm, self._data_dir, self._listen = swarm, swarm.directory / name, LOOPBACK
+        self.version = version
+        self.node = self._join(*options)
+        self._listen = self.node.addr.partition("/p2p/")[0]
+
+    def restart(self, version: str) -> None:
+        """Kills the node unless it is off, and starts a version of it with the same identity."""
+        self.node.kill()
+        before, self.version = self.node.peer_id, version
+        self.node = self._join()
+        assert self.node.peer_id == before
+
+    def attempt(self, *args: str | Path, version: str = "") -> Result:
+        """Runs a command against the node, by default of the node's version."""
+        command = [*COMMAND, *map(str, args), "--json", "--data-dir", str(self._data_dir)]
+        return run(command, self._environment(version or self.version), SLOW_S)
+
+    def ask(self, *args: str | Path, version: str = "") -> Any:
+        """The last JSON value of a command that must succeed."""
+        done = self.attempt(*args, version=version)
+        assert done.rc == 0, done
+        return done.lines[-1]
+
+    def ask_when_back(self, *args: str | Path) -> Any:
+        """Like `ask`, but repeats the command while the swarm recovers from a restart."""
+        attempts = []
+
+        def succeeded() -> bool:
+            attempts.append(self.attempt(*args))
+            print(attempts[-1].err, end="")  # noqa: T201  shown if the test fails
+            return attempts[-1].rc == 0
+
+        until(succeeded, 180, f"{args} succeeds")
+        return attempts[-1].lines[-1]
+
+    def _environment(self, version: str) -> dict[str, str]:
+        return self._swarm.env | {"PYTHONPATH": str(installed(version)), "PYTHONSAFEPATH": "1"}
+
+    def _join(self, *options: str) -> Node:
+        self._swarm.env = self._environment(self.version)
+        return self._swarm.join(*options, "--listen", self._listen, data_dir=self._data_dir)
