@@ -14,6 +14,7 @@ from gguf import TokenType
 from p2pnet.errors import UsageError
 from p2pnet.features.language.export.gguf_vocabulary import vocabulary_of
 from p2pnet.features.language.text.tokenizer import PretrainedTokenizer
+from p2pnet.net.varint import encode_varint
 
 SENTENCEPIECE_MODEL = "tokenizer.model"
 _BPE = 2
@@ -58,11 +59,7 @@ def sentencepiece_model(
 def _field(number: int, value: bytes | float) -> bytes:
     """A field in protobuf's wire format."""
     if isinstance(value, bytes):
-        return _varint(number << 3 | 2) + _varint(len(value)) + value
+        return encode_varint(number << 3 | 2) + encode_varint(len(value)) + value
     if isinstance(value, int):
-        return _varint(number << 3) + _varint(value)
-    return _varint(number << 3 | 5) + struct.pack("<f", value)
-
-
-def _varint(value: int) -> bytes:
-    return bytes([value]) if value < 128 else bytes([value & 127 | 128]) + _varint(value >> 7)
+        return encode_varint(number << 3) + encode_varint(value)
+    return encode_varint(number << 3 | 5) + struct.pack("<f", value)
