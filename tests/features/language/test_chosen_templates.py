@@ -75,6 +75,6 @@ async def test_an_imported_adapter_has_its_own_template(model: Path, tmp_path: P
 
 
 @pytest.mark.parametrize("option", ["--context=8", "--weights=int8", "--train=norm"])
-def test_options_that_an_adapter_cannot_follow_are_refused(option: str) -> None:
-    result = CliRunner().invoke(import_model, ["saved", "--name=a", "--base-model=lm", option])
-    assert "an adapter takes these from its base model" in str(result.exception)
+def test_options_that_an_adapter_cannot_follow_are_named(option: str, tmp_path: Path) -> None:
+    arguments = ["saved", "--name=a", "--base-model=lm", option, f"--data-dir={tmp_path}"]
+    assert "no effect with --base-model" in CliRunner().invoke(import_model, arguments).stderr

@@ -147,9 +147,10 @@ def import_model(
     if base_model and (from_scratch or tokenizer or seed):
         raise UsageError("--base-model imports an adapter: leave out the options for pre-training")
     if base_model and (context or weights or train or draft_model or orchestrator):
-        raise UsageError(
-            "an adapter takes these from its base model: leave out --context, --weights, --train, "
-            "--draft-model and --orchestrator, or import the base model with them"
+        click.echo(
+            "p2pnet: --context, --weights, --train, --draft-model and --orchestrator have no "
+            "effect with --base-model: to change these, import the base model with them",
+            err=True,
         )
     if hub.is_name(path) and not from_scratch:  # before joining the swarm
         path = hub.download(path.as_posix(), _progress_events("downloaded") if events else None)
