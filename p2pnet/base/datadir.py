@@ -24,6 +24,7 @@ hosting/       the newest known claim of each network, one file per network
 services/      the service lists and revocation lists that this node has seen
 today          this machine's contribution since midnight
 runs/          the starting points of this user's unfinished training runs
+downloads/     large states that a command of this user has partly downloaded
 tokens/        the cache of this user's tokenized training data
 tickets/       temporary permissions that networks' owners granted to this user
 governor       the private key of a service's governor, mode 0600, if the user is one
@@ -43,6 +44,7 @@ import shlex
 import tempfile
 from collections.abc import Iterator
 from pathlib import Path
+from typing import IO
 
 from p2pnet.base.file_systems import keeps_permissions
 from p2pnet.errors import NewerError, ResourceError, UsageError
@@ -84,6 +86,18 @@ def lock_file(file: int, directory: Path) -> None:
             f"{directory} is on a file system that cannot lock files ({error.strerror}): choose "
             "a directory on a local disk with --data-dir"
         ) from error
+
+
+def open_locked(path: Path) -> IO[bytes] | None:
+    """Opens or creates a partial file for appending, and locks it; None if another has the lock."""
+    file = open(path, "a+b", opener=lambda name, flags: os.open(name, flags, 0o600))  # noqa: SIM115
+    # The previous holder may have renamed or deleted the file since we opened it.
+    with contextlib.suppress(BlockingIOError, FileNotFoundError):
+        fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
+        if os.path.samestat(os.fstat(file.fileno()), path.stat()):
+            return file
+    file.close()
+    return None
 
 
 class DataDir:

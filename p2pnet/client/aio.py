@@ -131,6 +131,7 @@ class AsyncClient:
         shown = tickets.kept(self._data_dir, wall_ms())
         self._session = Session(path, self._keys(), tuple(shown))
         self._session.token_cache = self._data_dir / "tokens"
+        self._session.downloads = self._data_dir / "downloads"
         self._ticket_task = asyncio.create_task(self._reload_tickets(self._session, tuple(shown)))
 
     async def close(self) -> None:

@@ -28,6 +28,7 @@ from p2pnet.errors import (
     P2PNetError,
     RefusedError,
     RemoteError,
+    ResourceError,
     UnreachableError,
     UsageError,
 )
@@ -38,8 +39,15 @@ from p2pnet.net.rpc.channel import Stream, method_of, unix_channel
 from p2pnet.net.rpc.dialer import PeerContact, TcpDialer
 from p2pnet.records.community import Community, open_community
 from p2pnet.storage.blob_service import BLOBS_BYTES_MAX
-from p2pnet.storage.blob_store import open_state, store_exists
-from p2pnet.storage.transfers import Transfers, append, transfer_s
+from p2pnet.storage.blob_store import BlobStore, open_state, store_exists
+from p2pnet.storage.transfers import (
+    LARGE_BYTES,
+    Transfers,
+    append,
+    content_of,
+    transfer_s,
+    while_progressing,
+)
 from p2pnet.v1 import (
     Asks,
     common_pb2,
@@ -58,6 +66,7 @@ ASK_TIMEOUT_S = 10.0
 ASK_LIMIT_S = 60.0  # the total time to get an answer from any orchestrator
 SNAPSHOT_TIMEOUT_S = 65.0
 NETWORKS_MAX = 256
+_DOWNLOADS_BYTES_MAX = 8 << 30
 
 _STALLED_STATES = ("waiting", "uncommitted")  # network states that a log without a quorum can cause
 # What slow calls are doing, by method, for messages about long waits.
@@ -85,9 +94,11 @@ class Session(Transfers):
 
     Attributes:
         token_cache: the directory in which tokenized training data is kept, if there is one.
+        downloads: likewise for the interrupted downloads of large states.
     """
 
     token_cache: Path | None = None
+    downloads: Path | None = None
 
     def __init__(
         self, socket: Path, keys: Sequence[KeyPair] = (), tickets: Sequence[bytes] = ()
@@ -333,12 +344,19 @@ class Session(Transfers):
             RefusedError: the network's owner does not allow this user to export (code NO_ACCESS).
             UsageError: the store cannot be read from this machine.
         """
+        is_remote = not state_url and (await self.info()).peer_id not in ref.holders
+        if self.downloads and is_remote and ref.size_bytes > LARGE_BYTES:
+            with suppress(ResourceError):  # without disk space, it cannot be resumed
+                store = BlobStore(self.downloads, _DOWNLOADS_BYTES_MAX)
+                with store.receiving(ref.size_bytes, ref.digest.hex()) as file:
+                    await self.download(ref, state_url, file)
+                    return await content_of(file)
         data = io.BytesIO()
         await self.download(ref, state_url, data)
         return data.getvalue()  # not a copy
 
     async def download(self, ref: common_pb2.BlobRef, state_url: str, into: IO[bytes]) -> None:
-        """Like `fetch`, into an empty file; also raises ResourceError."""
+        """Like `fetch`, into a file; also raises ResourceError."""
         if state_url:
             if not store_exists(state_url):  # the URL comes from a peer, so never create a store
                 raise UsageError(f"the states are in {state_url}, which cannot be read from here")
@@ -347,20 +365,21 @@ class Session(Transfers):
         me = (await self.info()).peer_id
         others = [holder for holder in ref.holders if holder != me]
         denied: RefusedError | None = None
+        failed = UnreachableError(
+            f"none of the {len(ref.holders)} peers that held a state still has it"
+        )
         # The local node may have a copy without being a holder, such as a release that it runs.
         # Holders are asked twice: there may be only one, whose link may break.
-        for holder in (me, *others, *ref.holders):
+        for holder in while_progressing((me, *others, *ref.holders), into):
             try:
                 timeout_s = transfer_s(ref.size_bytes)
                 return await self.download_blob(holder, ref.digest, into, timeout_s=timeout_s)
             except RemoteError as error:
                 if isinstance(error, RefusedError) and error.code == NO_ACCESS:
                     denied = error
-        if denied is not None:
-            raise denied
-        raise UnreachableError(
-            f"none of the {len(ref.holders)} peers that held a state still has it"
-        )
+                elif isinstance(error, UnreachableError) and holder in ref.holders:
+                    failed = UnreachableError(f"cannot download a state now: {error}; try again")
+        raise denied or failed
 
 
 def _purpose_of(method: str) -> str:

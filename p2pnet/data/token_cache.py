@@ -7,7 +7,6 @@ entry is always safe: runs that use it have it open.
 
 from __future__ import annotations
 
-import fcntl
 import hashlib
 import json
 import logging
@@ -22,6 +21,7 @@ from pathlib import Path
 from typing import IO, Any
 
 from p2pnet.base import clock
+from p2pnet.base.datadir import open_locked
 from p2pnet.base.source_code import installed_build
 from p2pnet.base.tasks import cancellable, check_cancelled
 from p2pnet.base.units import format_size
@@ -133,7 +133,7 @@ def _entry(path: Path, write: Callable[[IO[bytes]], TokenFile], what: str) -> To
     with waiting(f"another run to tokenize {what}") as wait:
         while (found := _open(path)) is None:
             path.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
-            if (file := _lock(partial)) is not None:
+            if (file := open_locked(partial)) is not None:
                 wait.end()
                 return _write(path, file, write)
             time.sleep(_POLL_S)
@@ -168,18 +168,6 @@ def _open(path: Path) -> TokenFile | None:
     return found
 
 
-def _lock(partial: Path) -> IO[bytes] | None:
-    """Opens and locks an entry's temporary file; None if another run has it."""
-    file = partial.open("a+b")
-    # The previous holder may have renamed or deleted the file since we opened it.
-    with suppress(BlockingIOError, FileNotFoundError):
-        fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
-        if os.path.samestat(os.fstat(file.fileno()), partial.stat()):
-            return file
-    file.close()
-    return None
-
-
 def _discard(file: IO[bytes]) -> None:
     with suppress(OSError):  # closing flushes, which fails again on a full disk
         try:
@@ -195,7 +183,7 @@ def _evict(folder: Path) -> None:
         with suppress(OSError):  # another run is evicting too
             if len(path.name) == 64:
                 entries.append((path.stat().st_mtime_ns, path.stat().st_size, path))
-            elif path.name.startswith(".") and len(path.name) == 65 and (file := _lock(path)):
+            elif path.name.startswith(".") and len(path.name) == 65 and (file := open_locked(path)):
                 _discard(file)
     kept_bytes = sum(size for _, size, _ in entries)
     room_bytes = min(KEPT_BYTES_MAX, (shutil.disk_usage(folder).free + kept_bytes) // 2)

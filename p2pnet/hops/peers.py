@@ -146,7 +146,7 @@ class Peers(Protocol):
         network_id: str = "",
         bytes_max: int = 0,
     ) -> None:
-        """Like `get_blob`, but replaces a file's content; also raises ResourceError.
+        """Like `get_blob`, but continues a file; see `Transfers.download_blob`.
 
         `bytes_max`, unless it is 0, replaces the general limit on a blob's size.
         """

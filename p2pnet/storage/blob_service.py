@@ -40,11 +40,15 @@ from p2pnet.storage.garbage_collector import GarbageCollector
 from p2pnet.storage.retention import BlobRetention
 from p2pnet.storage.transfers import BLOB_BYTES_MAX as BLOB_BYTES_MAX
 from p2pnet.storage.transfers import (
+    CALL_S_MAX,
     CHUNK_BYTES,
     TRANSFER_TIMEOUT_S,
     chunks_of_file,
+    content_of,
+    next_chunk,
     receive,
     transfer_s,
+    while_progressing,
 )
 from p2pnet.v1 import common_pb2, vnode_pb2
 
@@ -97,7 +101,8 @@ class BlobService:
 
     def services(self) -> dict[str, Mapping[str, Method]]:
         """The gRPC services."""
-        transfers = served(self._put, self._get, timeout_s=300)
+        transfers = served(self._put, timeout_s=transfer_s(BLOB_BYTES_MAX))
+        transfers |= served(self._get, timeout_s=CALL_S_MAX)
         return {"Blob": transfers | served(self._retain) | self.reclaimer.methods()}
 
     async def store(
@@ -221,9 +226,16 @@ class BlobService:
             except NotFoundError as error:
                 if not ref.holders:  # only submitted states also have holders
                     raise _lost(str(error)) from error
-        data = io.BytesIO()
-        found = await self._find(ref, network_id, guard, uploader, self._store.get, data)
-        return data.getvalue() if found is None else found
+
+        async def read_through(file: IO[bytes]) -> bytes:
+            found = await self._find(ref, network_id, guard, uploader, self._store.get, file)
+            return await content_of(file) if found is None else found
+
+        try:
+            with self._store.receiving(ref.size_bytes, ref.digest.hex()) as file:
+                return await read_through(file)
+        except ResourceError:  # the disk filled up during the download
+            return await read_through(io.BytesIO())
 
     async def adopt(self, ref: common_pb2.BlobRef, network_id: str) -> bool:
         """Whether a state is on this disk and the network may use it; it is then kept for it."""
@@ -251,7 +263,7 @@ class BlobService:
             self._store.open(digest).close()
 
         try:
-            with self._store.receiving(ref.size_bytes) as file:
+            with self._store.receiving(ref.size_bytes, ref.digest.hex()) as file:
                 await self._find(ref, network_id, guard, uploader, verify, file, bytes_max)
         except ResourceError as error:  # the disk filled up during the download
             self._log_not_kept(error)
@@ -267,7 +279,7 @@ class BlobService:
         bytes_max: int = 0,
     ) -> bytes | None:
         """Returns the result of `read` for a state on this disk; else downloads and stores it."""
-        unsure = 0  # holders that may still have it
+        me, unsure = self._swarm.keypair.peer_id, set[str]()  # holders that may still have it
         denied: RemoteError | None = None
         try:
             if self._guards.is_for(ref.digest, network_id):
@@ -277,11 +289,9 @@ class BlobService:
             pass
         except ResourceError as error:
             logger.warning("cannot read a state from this disk: %s", error)
-            unsure += 1
+            unsure.add(me)
         here = dict.fromkeys(m.peer_id for m in self._swarm.members() if m.alive)
-        for holder in ref.holders:
-            if holder == self._swarm.keypair.peer_id:
-                continue
+        for holder in while_progressing([peer for peer in ref.holders if peer != me], into):
             timeout_s = transfer_s(ref.size_bytes)
             try:
                 await self._swarm.download_blob(
@@ -296,7 +306,8 @@ class BlobService:
                 logger.info("cannot fetch a state from peer %s: %s", short(holder), error)
                 if isinstance(error, RefusedError) and error.code == NO_ACCESS:
                     denied = error
-                unsure += holder in here and not _is_missing(error)
+                if holder in here and not _is_missing(error):
+                    unsure.add(holder)
                 continue
             try:
                 await self._keep(network_id, into, ref.digest, guard, uploader)
@@ -307,8 +318,8 @@ class BlobService:
             raise denied
         if unsure:
             raise UnreachableError(
-                f"a state cannot be fetched now: {unsure} of the peers that may have it do not "
-                "answer"
+                f"a state cannot be fetched now: {len(unsure)} of the peers that may have it do "
+                "not answer"
             )
         raise _lost(
             f"a state is lost: none of the {len(ref.holders)} peers that held it still has it"
@@ -454,7 +465,7 @@ class BlobService:
     async def _put(
         self, chunks: AsyncIterator[vnode_pb2.BlobChunk], caller: Caller
     ) -> vnode_pb2.BlobPutReply:
-        first = await anext(chunks, None)
+        first = await next_chunk(chunks)
         if first is None:
             raise RefusedError("the bytes do not match the digest", code=BAD_REQUEST)
         check_network_id(first.network_id)
@@ -498,7 +509,7 @@ class BlobService:
             raise _lost(str(error)) from None
 
         with file:
-            async for chunk in chunks_of_file(file, request.digest, request.unpacks):
+            async for chunk in chunks_of_file(file, request, caller.timeout_s):
                 yield chunk
 
     async def _retain(

@@ -18,13 +18,14 @@ import re
 import shutil
 import tempfile
 import threading
+import time
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager, suppress
 from functools import partial
 from pathlib import Path
 from typing import IO, Protocol
 
-from p2pnet.base.datadir import sync_folder
+from p2pnet.base.datadir import open_locked, sync_folder
 from p2pnet.base.units import format_size
 from p2pnet.errors import MalformedError, NotFoundError, ResourceError
 from p2pnet.net.object_store import Bucket, check_bucket_url, open_bucket, path_of
@@ -34,6 +35,8 @@ logger = logging.getLogger(__name__)
 
 _DIGEST = re.compile(r"[0-9a-f]{64}")
 _TEMPORARY = ".put-"
+_DOWNLOAD = re.compile(re.escape(_TEMPORARY) + _DIGEST.pattern)  # one that can be resumed
+DOWNLOADS_KEPT_S = 7 * 86400.0
 _DISK_FULL = (errno.ENOSPC, errno.EDQUOT)
 AS_NEW_S = 900.0  # an older object is rewritten, because cleanup may be about to delete it
 _WRITERS_MAX = 8  # assumed number of equally busy processes that share a directory
@@ -78,20 +81,44 @@ class BlobStore:
         return digest
 
     @contextmanager
-    def receiving(self, size_bytes: int) -> Iterator[IO[bytes]]:
-        """A temporary file for an incoming blob; in memory if it is small, or the disk is full."""
-        file: IO[bytes] = io.BytesIO()
+    def receiving(self, size_bytes: int, digest: str = "") -> Iterator[IO[bytes]]:
+        """A temporary file for an incoming blob; in memory if it is small, or the disk is full.
+
+        With a `digest`, the file outlasts a failed download or a crash, and the next one gets it.
+        """
+        file, resumes = None, _DIGEST.fullmatch(digest) is not None
         with suppress(OSError):
             if LARGE_BYTES < size_bytes < shutil.disk_usage(self.path).free:
-                name = self.path / f"{_TEMPORARY}{os.urandom(8).hex()}"
-                file = open(name, "x+b", opener=partial(os.open, mode=0o600))  # noqa: SIM115
+                file = open_locked(self.path / f"{_TEMPORARY}{digest}") if resumes else None
+                resumes = file is not None  # not if another download is using it
+                file = file or open_locked(self.path / f"{_TEMPORARY}{os.urandom(8).hex()}")
+        if file is None:
+            yield io.BytesIO()
+            return
+        keep = False
         try:
             yield file
+        except BaseException as error:
+            keep = resumes and not isinstance(error, ResourceError)
+            raise
         finally:
-            if not isinstance(file, io.BytesIO):
-                with suppress(OSError):
-                    file.close()
-                Path(file.name).unlink(missing_ok=True)
+            with suppress(OSError), file:
+                stat = os.fstat(file.fileno())
+                # Once it is stored, the name may be that of another download.
+                if not (keep and stat.st_size) and os.path.samestat(stat, os.stat(file.name)):
+                    os.unlink(file.name)
+            with suppress(OSError):
+                self._drop_downloads(self.bytes_max - self.used_bytes())
+
+    def _drop_downloads(self, room_bytes: int) -> None:
+        """Deletes the interrupted downloads that are stale, and the oldest of those beyond room."""
+        found = [(stat, name) for name, stat in self._files() if _DOWNLOAD.fullmatch(name)]
+        for stat, name in sorted(found, key=lambda each: -each[0].st_mtime):
+            if stat.st_size <= room_bytes and time.time() - stat.st_mtime < DOWNLOADS_KEPT_S:
+                room_bytes -= stat.st_size
+            elif file := open_locked(self.path / name):
+                with file:
+                    os.unlink(file.name)
 
     def put_received(self, file: IO[bytes], digest: str) -> None:
         """Like `put`, for a file of `receiving` whose digest is verified."""
@@ -173,11 +200,12 @@ class BlobStore:
         return {name: stat.st_mtime for name, stat in self._files() if _DIGEST.fullmatch(name)}
 
     def tidy(self) -> None:
-        """Deletes partial files left by a crash. Only if no other process uses the directory."""
+        """Deletes what a crash left and cannot be resumed. No other process may be writing."""
         with self._lock:
             for name in sorted(os.listdir(self.path)):
-                if name.startswith(_TEMPORARY):
+                if name.startswith(_TEMPORARY) and not _DOWNLOAD.fullmatch(name):
                     (self.path / name).unlink(missing_ok=True)
+            self._drop_downloads(self.bytes_max - self.used_bytes())
 
     def used_bytes(self) -> int:
         """The size of all blobs together, without those that are still arriving."""
@@ -190,7 +218,7 @@ class BlobStore:
                     yield entry.name, entry.stat()
 
     def _check_room(self, size_bytes: int) -> None:
-        """Raises an error if the quota is full.
+        """Raises an error if the quota is full. Interrupted downloads give way.
 
         A directory may hold the states of every commit since training began, so it is recounted
         only when the quota could have filled up since the last count.
@@ -204,6 +232,7 @@ class BlobStore:
                     f"no space for a state of {format_size(size_bytes)} in {self.path}: "
                     f"{format_size(used_bytes)} of {format_size(self.bytes_max)} are used"
                 )
+            self._drop_downloads(self._free_bytes - size_bytes)
         self._written_bytes += size_bytes
 
     def _file(self, digest: str) -> Path:

@@ -1,4 +1,8 @@
-"""Transfers of states and data between peers, over gRPC."""
+"""Transfers of states and data between peers, over gRPC.
+
+A download consists of as many calls as it needs. Each continues where the last one ended, also with
+another peer, and the whole blob is then verified by its digest.
+"""
 
 from __future__ import annotations
 
@@ -13,8 +17,10 @@ from typing import IO, Any, TypeVar, cast
 
 from google.protobuf.message import Message
 
+from p2pnet.base import clock
 from p2pnet.base.keys import sha256, short
-from p2pnet.base.waits import waiting
+from p2pnet.base.units import format_size
+from p2pnet.base.waits import Wait, waiting
 from p2pnet.errors import ForgedError, P2PNetError, RefusedError, ResourceError, UnreachableError
 from p2pnet.hops.refusals import BAD_REQUEST, NO_MEMORY, clip
 from p2pnet.net.rpc.channel import MESSAGE_BYTES_MAX, Stream
@@ -28,11 +34,20 @@ LARGE_BYTES = 16 << 20  # larger blobs are streamed from and to files
 TRANSFER_TIMEOUT_S = 20.0  # plus the transfer time at SLOWEST_BYTES_S
 CAN_COMPRESS = all(map(find_spec, ("numpy", "zstandard")))  # not in a light install
 SLOWEST_BYTES_S = 64 << 10
+CALL_S_MAX = 300.0  # for one call of a download, and for one chunk of an upload
 
 
 def transfer_s(size_bytes: int) -> float:
     """The timeout for transferring a blob of this size."""
     return TRANSFER_TIMEOUT_S + size_bytes / SLOWEST_BYTES_S
+
+
+def while_progressing(holders: Sequence[str], into: IO[bytes]) -> Iterator[str]:
+    """A blob's holders in turn, and all again whenever they have added a chunk to its download."""
+    most = -CHUNK_BYTES
+    while (size_bytes := into.seek(0, io.SEEK_END)) >= most + CHUNK_BYTES:
+        most = size_bytes
+        yield from holders
 
 
 def chunks_of(
@@ -57,19 +72,26 @@ def chunks_of(
 
 
 async def chunks_of_file(
-    file: IO[bytes], digest: bytes, compress: bool
+    file: IO[bytes], request: vnode_pb2.BlobGetRequest, timeout_s: float
 ) -> AsyncIterator[vnode_pb2.BlobChunk]:
-    """Like `chunks_of`, but reads one chunk at a time; `compress`: the receiver allows that."""
+    """Answers a Get from a file. For a caller that resumes, it ends well before `timeout_s`."""
 
     def read(chunk: vnode_pb2.BlobChunk) -> vnode_pb2.BlobChunk:
         chunk.data = file.read(CHUNK_BYTES)
-        return packed(chunk) if compress and CAN_COMPRESS else chunk
+        return packed(chunk) if request.unpacks and CAN_COMPRESS else chunk
 
-    size_bytes = file.seek(0, io.SEEK_END)
-    file.seek(0)
-    yield await asyncio.to_thread(read, vnode_pb2.BlobChunk(digest=digest, size_bytes=size_bytes))
-    for _ in range(CHUNK_BYTES, size_bytes, CHUNK_BYTES):
+    size_bytes, end_at = file.seek(0, io.SEEK_END), clock.now() + timeout_s / 2
+    offset = file.seek(min(request.offset, size_bytes))
+    first = vnode_pb2.BlobChunk(digest=request.digest, size_bytes=size_bytes, offset=offset)
+    yield await asyncio.to_thread(read, first)
+    while file.tell() < size_bytes and not (request.HasField("offset") and clock.now() > end_at):
         yield await asyncio.to_thread(read, vnode_pb2.BlobChunk())
+
+
+async def next_chunk(upload: AsyncIterator[vnode_pb2.BlobChunk]) -> vnode_pb2.BlobChunk | None:
+    """The next chunk of an upload, or None at its end. Raises TimeoutError if it has stalled."""
+    async with asyncio.timeout(CALL_S_MAX):
+        return await anext(upload, None)
 
 
 async def receive(
@@ -86,7 +108,7 @@ async def receive(
         if not into.tell() + len(chunk.data) <= first.size_bytes <= BLOB_BYTES_MAX:
             raise RefusedError("received more bytes than announced", code=BAD_REQUEST)
         await append(into, chunk.data)
-        chunk = await anext(rest, None)
+        chunk = await next_chunk(rest)
     if first.size_bytes and not into.tell():
         return False
     if await asyncio.to_thread(digest_of_file, into) != first.digest:
@@ -124,6 +146,14 @@ async def append(file: IO[bytes], data: bytes | bytearray) -> None:
         raise ResourceError(f"a state cannot be written to disk: {error.strerror}") from error
 
 
+async def content_of(file: IO[bytes]) -> bytes:
+    """All of a downloaded file."""
+    if isinstance(file, io.BytesIO):
+        return file.getvalue()  # not a copy
+    file.seek(0)
+    return await asyncio.to_thread(file.read)
+
+
 def _write(file: IO[bytes], data: bytes | bytearray) -> None:
     file.write(data)
     file.flush()
@@ -149,12 +179,12 @@ class Transfers(ABC):
     @asynccontextmanager
     async def _transfer(
         self, peer_id: str, method: str, reply_type: type[M], timeout_s: float
-    ) -> AsyncIterator[Stream[M]]:
+    ) -> AsyncIterator[tuple[Stream[M], Wait]]:
         """A `stream` that is reported if it takes long."""
         direction = "from" if method == "Blob/Get" else "to"
-        with waiting(f"the transfer of weights or data {direction} peer {short(peer_id)}"):
+        with waiting(f"the transfer of weights or data {direction} peer {short(peer_id)}") as wait:
             async with self.stream(peer_id, method, reply_type, timeout_s=timeout_s) as stream:
-                yield stream
+                yield stream, wait
 
     async def put_blob(
         self,
@@ -232,7 +262,10 @@ class Transfers(ABC):
     async def _put_chunks(
         self, peer_id: str, chunks: Iterable[Message], timeout_s: float, method: str = "Blob/Put"
     ) -> None:
-        async with self._transfer(peer_id, method, vnode_pb2.BlobPutReply, timeout_s) as stream:
+        async with self._transfer(peer_id, method, vnode_pb2.BlobPutReply, timeout_s) as (
+            stream,
+            _,
+        ):
             # The peer may refuse at once. gRPC drops an unread reply when a later write fails.
             reading = asyncio.ensure_future(stream.read(timeout_s=timeout_s))
             try:
@@ -279,21 +312,55 @@ class Transfers(ABC):
         network_id: str = "",
         bytes_max: int = 0,
     ) -> None:
-        """Like `get_blob`, but replaces a file's content; also raises ResourceError."""
-        bytes_max = bytes_max or BLOB_BYTES_MAX
-        into.seek(0)
-        into.truncate()
-        async with self._transfer(peer_id, "Blob/Get", vnode_pb2.BlobChunk, timeout_s) as stream:
-            request = vnode_pb2.BlobGetRequest(
-                digest=digest, network_id=network_id, unpacks=CAN_COMPRESS
-            )
+        """Like `get_blob`, but into a file, which may have the blob's beginning already.
+
+        `timeout_s` is for each call, and further ones follow while the peer is fast enough. After
+        an UnreachableError, the file keeps what has arrived. Also raises ResourceError.
+        """
+        request = vnode_pb2.BlobGetRequest(
+            digest=digest, network_id=network_id, unpacks=CAN_COMPRESS
+        )
+        is_resumed = bool(into.seek(0, io.SEEK_END))
+        try:
+            while True:
+                request.offset, began = into.tell(), clock.now()
+                if await self._get(peer_id, request, into, timeout_s, bytes_max or BLOB_BYTES_MAX):
+                    if await asyncio.to_thread(digest_of_file, into) == digest:
+                        return
+                    if not is_resumed:
+                        raise ForgedError("a peer sent a state that does not match its digest")
+                    is_resumed = False  # the wrong bytes may be another peer's
+                    into.truncate(into.seek(0))
+                elif into.tell() - request.offset < max(
+                    CHUNK_BYTES, SLOWEST_BYTES_S * (clock.now() - began)
+                ):
+                    raise UnreachableError(f"peer {short(peer_id)} sends a state too slowly")
+        except ForgedError:
+            into.truncate(into.seek(0))
+            raise
+
+    async def _get(
+        self,
+        peer_id: str,
+        request: vnode_pb2.BlobGetRequest,
+        into: IO[bytes],
+        timeout_s: float,
+        bytes_max: int,
+    ) -> bool:
+        """One call of a download; returns whether the file now has the blob's size."""
+        size_bytes, timeout_s = None, min(timeout_s, CALL_S_MAX)
+        transfer = self._transfer(peer_id, "Blob/Get", vnode_pb2.BlobChunk, timeout_s)
+        async with transfer as (stream, wait):
             await stream.write(request)
             await stream.done_writing()
             while (chunk := await stream.read(timeout_s=timeout_s)) is not None:
                 if chunk.HasField("refusal"):
                     raise RefusedError(clip(chunk.refusal.detail), code=chunk.refusal.code)
+                if size_bytes is None:
+                    size_bytes = chunk.size_bytes
+                    into.truncate(into.seek(min(chunk.offset, request.offset)))
                 await append(into, _data_of(chunk))
                 if into.tell() > bytes_max:
                     raise ForgedError(f"a peer sent a state of over {bytes_max} bytes, the limit")
-        if await asyncio.to_thread(digest_of_file, into) != digest:
-            raise ForgedError("a peer sent a state that does not match its digest")
+                wait.why = f"{format_size(into.tell())} of {format_size(size_bytes)} have arrived"
+        return into.tell() >= (size_bytes or 0)

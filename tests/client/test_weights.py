@@ -21,6 +21,7 @@ from p2pnet.client.weights import fetch_weights, write_weights
 from p2pnet.errors import ForgedError, ResourceError, UnreachableError, UsageError
 from p2pnet.orchestrator.requests import SNAPSHOT_S
 from p2pnet.orchestrator.training import commits
+from p2pnet.v1.common_pb2 import BlobRef
 from p2pnet.vnode.hosting.loading import LoadedVNodes
 from p2pnet.vnode.state import model_digest
 
@@ -54,13 +55,15 @@ async def test_weights_come_from_any_remaining_holder(tmp_path: Path) -> None:
         states = trained.done.states
         *others, last = states["fc1"].holders
         assert len(others) >= 2
+        with pytest.raises(UnreachableError, match="that held a state still has it"):
+            await session.fetch(BlobRef(digest=bytes(32), holders=others), "")
         for vnode in states:  # only one VNode's holders matter here
             states[vnode].holders[:] = [*dict.fromkeys([*states[vnode].holders, last])]
         for holder in others:
             swarm.kill(holder)
         assert model_digest(await fetch_weights(session, network, states)) == plain(3)[0]
         swarm.kill(last)
-        with pytest.raises(UnreachableError, match="that held a state still has it"):
+        with pytest.raises(UnreachableError, match="a state now: cannot reach peer"):
             await fetch_weights(session, network, states)
 
 

@@ -448,7 +448,7 @@ class _Blobs(BlobStore):
     def open(self, digest: str) -> IO[bytes]:
         return io.BytesIO(self.get(digest))
 
-    def receiving(self, size_bytes: int) -> Any:
+    def receiving(self, size_bytes: int, digest: str = "") -> Any:
         return io.BytesIO()
 
     def has(self, digest: str) -> bool:
