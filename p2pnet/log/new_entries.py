@@ -9,7 +9,7 @@ from collections.abc import Mapping, Sequence
 
 from p2pnet.base import keys
 from p2pnet.base.keys import KeyPair
-from p2pnet.hops.refusals import REASON_CHARS_MAX
+from p2pnet.hops.refusals import REASON_CHARS_MAX, clip
 from p2pnet.log import compaction
 from p2pnet.log.entries import HOSTS_MAX
 from p2pnet.log.history import History
@@ -50,7 +50,7 @@ def new_claim(
         epoch=history.term + 1,
         orchestrator=key.peer_id,
         manifest=manifest,
-        reason=reason[:REASON_CHARS_MAX],
+        reason=clip(reason),
         hosts=hosts,
         placement={vnode: index[placement[vnode]] for vnode in sorted(placement)},
         genesis=genesis,

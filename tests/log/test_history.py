@@ -204,6 +204,11 @@ def test_the_first_claim_holds_the_graph_that_the_manifest_names(graph: bytes) -
             check_entry(claim, history)
 
 
+def test_a_claims_reason_has_no_local_path() -> None:
+    claim = given.claim(History(given.NETWORK), A, reason="cannot write /home/ann/blobs/0a")
+    assert parse_entry(claim).claim.reason == "cannot write <path>"
+
+
 def test_first_replicas_come_from_the_manifest() -> None:
     signed = on_peers()
     history = History(given.network_of(signed))
