@@ -89,7 +89,7 @@ def trace(name: str, output: Path | None, common: CommonOptions) -> None:
     from p2pnet.base.datadir import write_whole
     from p2pnet.base.keys import short
     from p2pnet.client.inspection import trace as ask
-    from p2pnet.client.inspection.timeline import chrome_trace
+    from p2pnet.client.inspection.chrome_trace import chrome_trace
 
     with common.connect() as client:
         shown, timeline = client.run(ask.trace(client.session, name))

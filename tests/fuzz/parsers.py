@@ -37,8 +37,8 @@ from p2pnet.base.keys import parse_canonical, parse_message
 from p2pnet.base.versioned_files import seal, unseal
 from p2pnet.bootstrap.link import Link, parse_link
 from p2pnet.bootstrap.sources import parse_list
+from p2pnet.client.inspection.chrome_trace import chrome_trace
 from p2pnet.client.inspection.timeline import (
-    chrome_trace,
     mentioned,
     out_of_order,
     parse_event,

@@ -263,14 +263,16 @@ def join(
         from p2pnet.cli.node.join_output import JoinOutput
         from p2pnet.client import tickets
         from p2pnet.dht.wire import KAD_PROTOCOL
-        from p2pnet.hops.otlp import begin_tracing
         from p2pnet.net.interfaces import wildcard_addrs
         from p2pnet.node.node_config import NodeConfig
         from p2pnet.node.system_load import lower_priority
         from p2pnet.records.credentials import read_credential
 
     log_event = begin_log(log_level, log_format)
-    begin_tracing(traces)
+    if traces or any(name.startswith("OTEL_") for name in os.environ):
+        from p2pnet.hops.otlp import begin_tracing
+
+        begin_tracing(traces)
     share_heap()
     context = click.get_current_context()
     flags = JoinFlags(settings_of(context), last_run_of(context), bootstrap, community, data_dir)

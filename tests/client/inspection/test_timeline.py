@@ -14,12 +14,11 @@ from hypothesis import strategies as st
 
 from p2pnet.base.clock import Causality
 from p2pnet.base.hlc import Timestamp
+from p2pnet.client.inspection.chrome_trace import TRACKS, chrome_trace
 from p2pnet.client.inspection.timeline import (
     LINE_CHARS_MAX,
-    TRACKS,
     NodeEvent,
     Timeline,
-    chrome_trace,
     mentioned,
     out_of_order,
     parse_event,
