@@ -26,7 +26,7 @@ _OURS = re.compile(
     r"|\.(peers|ports|records|hosts|today|blob_owners)\.\w+"
     r"|\.(control\.path|dashboard\.url|owner|identity|charter)\.\w+"
     r"|tls/(grpc\.pem|\.grpc\.pem\.\w+|tmp\w{8})"
-    r"|blobs/([0-9a-f]{64}|\.put-\w+)"
+    r"|(blobs|downloads)/([0-9a-f]{64}|\.put-\w+)"
     r"|tokens/\.?[0-9a-f]{64}"
     r"|guards/([0-9a-f]{64}|\.[0-9a-f]{64}\.\d+)"
     r"|tickets/([0-9a-f]{16}|\.[0-9a-f]{16}\.\d+)"
@@ -37,7 +37,7 @@ _OURS = re.compile(
 )
 _FOLDERS = (
     "tls", "blobs", "guards", "hosting", "datasets", "promised", "services", "tickets", "runs",
-    "keeper", "gateway", "tokens",
+    "keeper", "gateway", "tokens", "downloads",
 )  # fmt: skip
 _KEYS, _KEY_BYTES = ("identity", "owner", "governor", "authority"), 32
 _IN_TEMPORARY = re.compile(r"p2pnet-\d+-[0-9a-f]{16}")
