@@ -109,7 +109,9 @@ def public_source(source: str) -> str:
         kind, place, selection = _SOURCE.fullmatch(part).groups()  # type: ignore[union-attr]
         return f"{kind}{place and public_place(place)}{selection}"
 
-    return " + ".join(map(public, source.split(" + ")))
+    whole = _SOURCE.fullmatch(source)  # a directory's name may have " + " in it too
+    is_one = whole is not None and os.path.exists(os.path.expanduser(whole[2]))
+    return " + ".join(map(public, [source] if is_one else source.split(" + ")))
 
 
 def is_pattern(place: str) -> bool:

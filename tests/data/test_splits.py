@@ -165,3 +165,9 @@ def test_tables_and_texts_leave_out_the_test_split() -> None:
     assert texts == ["train-0, all", "train-1, all"]
     with pytest.raises(UsageError, match='no "text"; --columns chooses among id, y, Body'):
         list(open_corpus("d").documents())
+
+
+def test_public_source_omits_a_directory_with_a_plus(tmp_path: Path) -> None:
+    (file := tmp_path / "Ann + Bob" / "a.jsonl").parent.mkdir()
+    file.touch()
+    assert public_source(f"text:{file}[0:5]") == "text:a.jsonl[0:5]"
