@@ -37,7 +37,7 @@ def test_data_is_tokenized_once_unless_its_entry_is_damaged(tmp_path):
 
 def test_second_run_waits_for_the_first(tmp_path, monkeypatch):
     is_writing, is_waiting = threading.Event(), threading.Event()
-    lock = token_cache._lock
+    lock = token_cache.open_locked
 
     def watched_lock(path):
         if (file := lock(path)) is None and is_writing.is_set():
@@ -54,7 +54,7 @@ def test_second_run_waits_for_the_first(tmp_path, monkeypatch):
         await asyncio.to_thread(is_writing.wait, 30)
         return await asyncio.gather(first, cached(tmp_path, "a", 10, never, "data"))
 
-    monkeypatch.setattr(token_cache, "_lock", watched_lock)
+    monkeypatch.setattr(token_cache, "open_locked", watched_lock)
     assert [len(found) for found in asyncio.run(both())] == [1, 1]
 
 

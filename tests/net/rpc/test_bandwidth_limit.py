@@ -40,8 +40,8 @@ async def test_a_limit_holds_over_a_connection(whose: str) -> None:
     callers, hosts = (slow, free) if whose.startswith("caller") else (free, slow)
 
     async def echo(
-        requests: AsyncIterator[pb.Refusal], caller: Caller
-    ) -> AsyncGenerator[pb.Refusal, None]:
+        requests: AsyncIterator[pb.Signed], caller: Caller
+    ) -> AsyncGenerator[pb.Signed, None]:
         async for request in requests:
             yield request
 
@@ -50,9 +50,9 @@ async def test_a_limit_holds_over_a_connection(whose: str) -> None:
     server.add("Test", {"Echo": hosts.served(method_for(echo, timeout_s=20))})
     contact = PeerContact(HOST.peer_id, (await server.start("127.0.0.1:0"),), certificate.cert_der)
     dialer = TcpDialer(ALICE, bandwidth=callers)
-    message = pb.Refusal(detail="x" * MESSAGE_BYTES)
+    message = pb.Signed(payload=bytes(MESSAGE_BYTES))
     try:
-        async with dialer.stream(contact, "Test/Echo", pb.Refusal, timeout_s=20) as stream:
+        async with dialer.stream(contact, "Test/Echo", pb.Signed, timeout_s=20) as stream:
             began = time.monotonic()
 
             async def send() -> None:

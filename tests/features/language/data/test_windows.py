@@ -44,7 +44,9 @@ class ChatTokenizer(ByteTokenizer):
 
 
 def windows(path: Path, tokenizer: Tokenizer, length: int) -> tuple[np.ndarray, np.ndarray]:
-    return window_arrays(RecordFiles(str(path), [path]), Rules(tokenizer, length, True))[:2]
+    return window_arrays(RecordFiles(str(path), {path.name: path}), Rules(tokenizer, length, True))[
+        :2
+    ]
 
 
 def targets(x: np.ndarray, y: np.ndarray) -> list[str]:
@@ -122,7 +124,7 @@ def test_texts_are_concatenated_and_not_masked(tmp_path: Path) -> None:
 
 def test_long_conversations_are_split_with_a_warning(tmp_path: Path) -> None:
     path = written(tmp_path / "a.jsonl", {"prompt": "0123456789", "completion": "abcdef"})
-    x, y, said = window_arrays(RecordFiles("a", [path]), Rules(ByteTokenizer(), 4, True))
+    x, y, said = window_arrays(RecordFiles("a", {"a": path}), Rules(ByteTokenizer(), 4, True))
     assert targets(x, y) == ["_abc", "def"], "the first eight have nothing to learn"
     assert bytes(x[0].tolist()) == b"89ab"
     assert "a: in 1 record (line 1): the text is cut into windows of 4 tokens" in said[1]
@@ -149,6 +151,6 @@ def test_what_was_misread_is_now_read(tmp_path: Path) -> None:
 )
 def test_keys_that_were_never_read_are_only_named(tmp_path: Path, more: dict[str, Any]) -> None:
     path = written(tmp_path / "a.jsonl", {"instruction": "2+2=", "response": "4"} | more)
-    x, _, said = window_arrays(RecordFiles("a", [path]), Rules(ChatTokenizer(), 8, True))
+    x, _, said = window_arrays(RecordFiles("a", {"a": path}), Rules(ChatTokenizer(), 8, True))
     assert x.tolist() == [[*b"2+2=4", 0, 0, 0]]
     assert said[1:] == [f"a: keys that are not read: {next(iter(more))}"]
