@@ -11,6 +11,8 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import TYPE_CHECKING
 
+import pytest
+
 from p2pnet.features.sim.scenarios.pauses import SCENARIO
 
 if TYPE_CHECKING:
@@ -22,6 +24,7 @@ SHORT = {"pausing": 0.5, "pause_s": 5.0, "awake_s": 0.01, "lasts_s": 40.0, **ALO
 WITHOUT = {"local_health": 0.0}
 
 
+@pytest.mark.more
 def test_r02(scale: Scale, figure: Callable[[str], None]) -> None:
     if not scale.as_written:
         assert SCENARIO.play(24, SEED, SHORT).failures == []

@@ -35,6 +35,7 @@ def judge(report: Report, bytes_max: int) -> list[str]:
     return failures
 
 
+@pytest.mark.more
 def test_r03(scale: Scale, figure: Callable[[str], None]) -> None:
     nodes, options = (10_000, {}) if scale.as_written else (200, SHORT)
     report = SCENARIO.play(nodes, SEED, options)

@@ -22,6 +22,7 @@ SHORT = ["--option", "steps=40"]
 
 
 @pytest.mark.parametrize("seeds", parts(4, as_written=20), ids=str)
+@pytest.mark.more
 def test_r04(seeds: range, scale: Any, figure: Callable[[str], None]) -> None:
     reports = play("relocation", seeds, [] if scale.as_written else SHORT)
     if scale.as_written and seeds[0] == 0:

@@ -28,6 +28,7 @@ def lookups_found(report: Report) -> float:
     return float(report.figures["which found it"])
 
 
+@pytest.mark.more
 def test_r05(scale: Any, figure: Figure) -> None:
     nodes, options = (200, AS_WRITTEN) if scale.as_written else (30, SHORT)
     report = SCENARIO.play(nodes, SEED, options)

@@ -29,6 +29,7 @@ AT_HOME = ["--option", "homes=0.7", "--nodes", "6"]
 
 
 @pytest.mark.parametrize("seeds", parts(2, as_written=20), ids=str)
+@pytest.mark.more
 def test_r06(seeds: range, scale: Any, figure: Callable[[str], None]) -> None:
     reports = play("takeover", seeds, [] if scale.as_written else SHORT)
     if scale.as_written and seeds[0] == 0:

@@ -25,6 +25,7 @@ SHORT = ["--nodes", "16", "--option", "apart_s=30", "--option", "steps=30"]
 
 @pytest.mark.parametrize("kind", range(len(KINDS)), ids=KINDS)
 @pytest.mark.parametrize("seeds", parts(2, as_written=20), ids=str)
+@pytest.mark.more
 def test_r08(kind: int, seeds: range, scale: Any, figure: Callable[[str], None]) -> None:
     options = [] if scale.as_written else SHORT
     reports = play("partition", seeds, [*options, "--option", f"kind={kind}"])

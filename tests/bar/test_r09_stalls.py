@@ -61,6 +61,7 @@ def test_r10_clocks(seeds: range, figure: Callable[[str], None]) -> None:
 
 
 @SEEDS
+@pytest.mark.more
 def test_r15_duplicates_and_replays(seeds: range, figure: Callable[[str], None]) -> None:
     reports = _play(seeds, REPEATS)
     figure(f"{len(reports)} seeds, {total(reports, 'events'):,.0f} events, golden digests")

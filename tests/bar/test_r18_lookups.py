@@ -42,6 +42,7 @@ def play(nodes: int, lookups: int, faulty_hosts: Mapping[str, float], figure: Fi
         pytest.param(INVENTORS, id="inventors", marks=pytest.mark.more),
     ],
 )
+@pytest.mark.more
 def test_r18(faulty_hosts: Mapping[str, float], scale: Any, figure: Figure) -> None:
     sizes = [(1000, 500), (10_000, 500)] if scale.as_written else [(1000, 40)]
     for nodes, lookups in sizes:
@@ -81,6 +82,7 @@ def test_r18_mutant_that_stops_at_the_first_replies(
         pytest.param(MIXED, id="mixed"),
     ],
 )
+@pytest.mark.more
 def test_r18_behind_nat(faulty_hosts: Mapping[str, float], scale: Any, figure: Figure) -> None:
     sizes = [(1000, 500), (10_000, 500)] if scale.as_written else [(400, 40)]
     for nodes, lookups in sizes:

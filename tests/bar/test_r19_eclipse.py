@@ -26,6 +26,7 @@ def play(nodes: int, reads: int, figure: Figure) -> Report:
     return report
 
 
+@pytest.mark.more
 def test_r19(scale: Any, figure: Figure) -> None:
     report = play(1000, 200, figure) if scale.as_written else play(150, 30, figure)
     assert report.failures == []

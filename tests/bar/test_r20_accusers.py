@@ -22,6 +22,7 @@ SEED = 7
 SHORT = {"lasts_s": 3.0}
 
 
+@pytest.mark.more
 def test_r20(scale: Scale, figure: Callable[[str], None]) -> None:
     if not scale.as_written:
         assert SCENARIO.play(40, SEED, SHORT).failures == []

@@ -82,7 +82,8 @@ async def outlived(path: Path, writes: Writes) -> str:
         return (await train(session, network, STEPS)).digest
 
 
-@pytest.mark.parametrize("half", first([0, 1]))
+@pytest.mark.parametrize("half", [0, 1])
+@pytest.mark.more
 async def test_r24_crash_at_every_write_of_a_commit(
     tmp_path: Path,
     monkeypatch: pytest.MonkeyPatch,

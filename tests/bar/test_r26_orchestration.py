@@ -34,6 +34,7 @@ MUTANT_SEEDS_MAX = 60
 
 
 @pytest.mark.parametrize("seeds", parts(100, as_written=10_000), ids=str)
+@pytest.mark.more
 def test_r26_orchestration(seeds: range, scale: Any, figure: Callable[[str], None]) -> None:
     options = [] if scale.as_written else SHORT
     reports = play("orchestration", seeds, options)

@@ -32,6 +32,7 @@ MUTANT_SEEDS_MAX = 60
 
 
 @pytest.mark.parametrize("shares", parts(SHARES, as_written=SHARES), ids=str)
+@pytest.mark.more
 def test_r26_swarm(shares: range, scale: Any, figure: Callable[[str], None]) -> None:
     short = [(SMALL_SEEDS, SMALL), (LARGER_SEEDS, LARGER)]
     reports, again = [], []

@@ -39,6 +39,7 @@ def _nights(nodes: int, off_s: int, seeds: range, nights: int) -> list[dict[str,
 
 
 @pytest.mark.parametrize("seeds", parts(3, as_written=20), ids=str)
+@pytest.mark.more
 def test_r27_blackouts(seeds: range, figure: Callable[[str], None]) -> None:
     runs = [_nights(nodes, off_s, seeds, 2) for nodes, off_s in cases((1, 2, 5), OFF_S)]
     _judge([report for reports in runs for report in reports], figure)

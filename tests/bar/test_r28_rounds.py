@@ -22,6 +22,7 @@ FAULTY_HOSTS = {"liars": 0.1}
 
 
 @pytest.mark.parametrize("seeds", parts(10, as_written=50), ids=str)
+@pytest.mark.more
 def test_r28(seeds: range, figure: Callable[[str], None]) -> None:
     reports = [SCENARIO.play(100, seed) for seed in seeds]
     assert [failure for report in reports for failure in report.failures] == []
@@ -29,6 +30,7 @@ def test_r28(seeds: range, figure: Callable[[str], None]) -> None:
 
 
 @pytest.mark.parametrize("seeds", parts(10, as_written=50), ids=str)
+@pytest.mark.more
 def test_r28_faulty_workers(seeds: range, figure: Callable[[str], None]) -> None:
     reports = [SCENARIO.play(100, seed, FAULTY_HOSTS) for seed in seeds]
     assert [failure for report in reports for failure in report.failures] == []

@@ -130,6 +130,7 @@ def played(seeds: range, threshold: int) -> tuple[list[str], int]:
     return wrong, clashes
 
 
+@pytest.mark.more
 def test_r29_decisions(scale: Scale, figure: Callable[[str], None]) -> None:
     seeds = range(1000 if scale.as_written else 15)
     assert played(seeds, 4) == ([], 0)

@@ -17,7 +17,7 @@ from dataclasses import dataclass, replace
 from typing import Any
 
 import pytest
-from scale import Scale, first
+from scale import Scale
 
 from p2pnet.client.inference.recipients import Recipients
 from p2pnet.features.diloco.community import cases, places
@@ -40,7 +40,8 @@ SEED = 7
 FEW_ODDS = {"false": 300, "rounds": 10}
 
 
-@pytest.mark.parametrize(("verifiers", "nodes", "rounds"), first([(1, 15, 1), (3, 29, 2)]))
+@pytest.mark.parametrize(("verifiers", "nodes", "rounds"), [(1, 15, 1), (3, 29, 2)])
+@pytest.mark.more
 def test_r30(verifiers: int, nodes: int, rounds: int, scale: Scale, figure: Figure) -> None:
     if scale.as_written:
         nodes, rounds = 205, 20

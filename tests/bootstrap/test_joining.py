@@ -187,6 +187,7 @@ async def all_find(world: World, stored: Sequence[common_pb2.Signed], provided: 
         assert [p.peer_id for p in await node.dht.providers(provided)] == [keypair(2).peer_id]
 
 
+@pytest.mark.more
 async def test_two_partitioned_swarms_merge() -> None:
     async with a_world() as world:
         world.split(LEFT, RIGHT)
@@ -208,6 +209,7 @@ async def test_two_partitioned_swarms_merge() -> None:
         await all_find(world, stored, key)
 
 
+@pytest.mark.more
 async def test_swarms_merge_after_they_have_forgotten_each_other() -> None:
     async with a_world() as world:
         for n in (*LEFT, *RIGHT):
@@ -442,6 +444,7 @@ async def test_node_joins_through_introductions(
         assert node.joining.progress.reached == 1
 
 
+@pytest.mark.more
 async def test_introductions_are_looked_up_only_when_needed() -> None:
     async with a_world() as world:
         swarm = Elsewhere([0])

@@ -131,6 +131,7 @@ async def test_any_two_of_five_trusted_nodes_may_fail(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("back", ["abc", "cde"])
+@pytest.mark.more
 async def test_any_majority_continues_after_all_have_left_in_turn(
     tmp_path: Path, back: str
 ) -> None:

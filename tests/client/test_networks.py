@@ -146,6 +146,7 @@ async def test_only_the_owner_cancels_and_only_once(tmp_path: Path) -> None:
                 await command
 
 
+@pytest.mark.more
 async def test_name_of_a_cancelled_network_is_soon_free(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -89,6 +89,7 @@ async def derive(session: MemorySession, swarm: MemorySwarm, base: NetworkInfo) 
     return await submission.submit(session, graph, OWNER, new, swarm["a"].peer_id, kept=kept)
 
 
+@pytest.mark.more
 async def test_cancel_deletes_every_state_of_a_trained_network(tmp_path: Path) -> None:
     async with MemorySwarm(tmp_path) as swarm:
         session = MemorySession(swarm)

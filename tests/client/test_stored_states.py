@@ -41,6 +41,7 @@ def url(request: pytest.FixtureRequest, tmp_path: Path) -> str:
     return f"file://{tmp_path}/shared"
 
 
+@pytest.mark.more
 async def test_unused_states_are_deleted_after_a_grace_period(url: str, tmp_path: Path) -> None:
     async with MemorySwarm(tmp_path / "nodes", state_url=url) as swarm:
         session = MemorySession(swarm)
@@ -78,6 +79,7 @@ async def test_states_of_a_cancelled_network_are_deleted(url: str, tmp_path: Pat
         assert not open_state(url, 1 << 30).written_at()
 
 
+@pytest.mark.more
 async def test_network_with_a_compacted_log_survives_a_takeover(
     url: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -292,6 +292,7 @@ def test_only_the_record_of_the_newest_term_is_read() -> None:
     assert [record.author for record in read.records] == [STRANGER.peer_id]
 
 
+@pytest.mark.more
 def test_providers_are_found_renewed_and_expire() -> None:
     swarm = swarm_of(3, seed=14)
     provider, reader = swarm.ids[0], swarm.ids[2]

@@ -68,6 +68,7 @@ def test_samples_are_valid(name: str) -> None:
 
 
 @pytest.mark.parametrize("parser", PARSERS, ids=lambda parser: parser.name)
+@pytest.mark.more
 def test_frames_depend_only_on_the_seed(parser: Parser) -> None:
     def frames(seed: int) -> list[bytes]:
         rng = Random(seed)

@@ -6,6 +6,7 @@ import signal
 from functools import partial
 from pathlib import Path
 
+import pytest
 from digits import DIGITS
 from p2pd import KAD, Daemon
 from swarm import START_S, Node, Swarm, until
@@ -21,6 +22,7 @@ def where(node: Node) -> PeerInfo:
     return PeerInfo(node.peer_id, (node.addr.removesuffix(f"/p2p/{node.peer_id}"),))
 
 
+@pytest.mark.more
 def test_nodes_that_know_only_a_go_daemon_find_each_other_and_are_found(
     go: Daemon, second_go: Daemon, tmp_path: Path
 ) -> None:

@@ -195,6 +195,7 @@ def steps_of(history: History) -> list[int]:
     return [entry.commit.step for entry in entries if entry.HasField("commit")]
 
 
+@pytest.mark.more
 async def test_checkpoint_over_two_mib_is_written_and_read(on: Scene) -> None:
     async with on() as place:
         a = Writer(place, "a")

@@ -187,6 +187,7 @@ def test_missing_credentials_are_reported(s3: S3Server, monkeypatch: pytest.Monk
 
 @WITH_MOTO
 @pytest.mark.parametrize("folder", ["year=2026/month=1", "my data", "a+b", "v1@2", "Öl", "50%"])
+@pytest.mark.more
 def test_prefixes_may_have_unusual_characters(s3: S3Server, folder: str) -> None:
     bucket = open_bucket(f"s3://states/{folder}")
     bucket.put("k", b"data")
@@ -196,6 +197,7 @@ def test_prefixes_may_have_unusual_characters(s3: S3Server, folder: str) -> None
 
 
 @WITH_MOTO
+@pytest.mark.more
 def test_object_replaced_during_a_read_is_not_mixed_up(s3: S3Server) -> None:
     old, new = (bytes([byte]) * (2 * PART_BYTES) for byte in (1, 2))
     s3.objects["k"] = old

@@ -122,6 +122,7 @@ def kill_once(swarm: MemorySwarm, hooks: list[Hook], where: Where, who: str) -> 
 
 
 @pytest.mark.parametrize(("death", "when"), cases(DEATHS, ["before", "after"]))
+@pytest.mark.more
 async def test_host_failure_does_not_change_the_result(
     tmp_path: Path, death: str, when: str
 ) -> None:
@@ -137,6 +138,7 @@ async def test_host_failure_does_not_change_the_result(
 
 
 @pytest.mark.parametrize("death", ["report", "save", "accept", "learn"])
+@pytest.mark.more
 async def test_host_failure_in_the_last_step_does_not_change_the_result(
     tmp_path: Path, death: str
 ) -> None:
@@ -217,6 +219,7 @@ async def test_lost_messages_do_not_change_the_result(tmp_path: Path, seed: int)
         await check_trained(swarm, network, trained)
 
 
+@pytest.mark.more
 async def test_lost_report_is_detected_and_the_step_repeated(tmp_path: Path) -> None:
     async with MemorySwarm(tmp_path, "abcd") as swarm:
         lost: list[PendingCall] = []

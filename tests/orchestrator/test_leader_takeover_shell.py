@@ -79,6 +79,7 @@ async def check(swarm: MemorySwarm, network: NetworkInfo, trained: Trained) -> N
 
 
 @pytest.mark.parametrize(("death", "moment"), cases(DEATHS, ["before", "after"]))
+@pytest.mark.more
 async def test_dead_orchestrator_is_replaced(tmp_path: Path, death: str, moment: str) -> None:
     where, who = DEATHS[death]
 
@@ -230,6 +231,7 @@ async def test_only_a_granted_peer_takes_over(tmp_path: Path) -> None:
         assert {claim.orchestrator for _, claim in history.claims} < {*allowed}
 
 
+@pytest.mark.more
 async def test_idle_network_replaces_lost_log_replicas(tmp_path: Path) -> None:
     """Even without new entries, the log outlives all of its initial replicas."""
 

@@ -110,6 +110,7 @@ async def test_close_interrupts_a_pause() -> None:
 
 
 @pytest.mark.parametrize("threads", [1, 2])
+@pytest.mark.more
 def test_torch_has_no_more_threads_than_it_was_given(threads: int) -> None:
     """Runs a large matrix product and its backward pass in an otherwise idle process."""
     code = f"""

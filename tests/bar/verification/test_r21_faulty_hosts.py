@@ -139,6 +139,7 @@ def judge_some(runs: list[Outcome]) -> None:
 
 
 @pytest.mark.parametrize("judges", [True, False], ids=["judges", "has no room"])
+@pytest.mark.more
 def test_intermittent_faults_are_detected_quickly(
     judges: bool, scale: Scale, figure: Callable[[str], None]
 ) -> None:

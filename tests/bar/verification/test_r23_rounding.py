@@ -57,6 +57,7 @@ def machine(kind: str) -> InlineCompute:
     return compute
 
 
+@pytest.mark.more
 async def test_honest_results_verify_on_all_machines(
     tmp_path: Path, scale: Scale, figure: Callable[[str], None]
 ) -> None:
@@ -83,6 +84,7 @@ def larger(array: Array) -> Array:
     return np.asarray(array * array.dtype.type(1.01)) if array.dtype.kind == "f" else array
 
 
+@pytest.mark.more
 async def test_an_error_of_one_percent_is_detected(
     scale: Scale, figure: Callable[[str], None]
 ) -> None:

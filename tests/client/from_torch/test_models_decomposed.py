@@ -104,6 +104,7 @@ def train_in_torch(
 
 @pytest.mark.parametrize(("parts", "clip"), [(4, 0.0), (3, 0.3)])
 @pytest.mark.parametrize("name", list(EXAMPLES))
+@pytest.mark.more
 def test_every_step_matches_torch(name: str, parts: int, clip: float, scale: Scale) -> None:
     steps = STEPS if scale.as_written else SHORT_STEPS
     example = EXAMPLES[name]

@@ -108,6 +108,7 @@ def test_one_shot_iterator_is_refused_for_several_epochs() -> None:
 
 
 @pytest.mark.runs_on("virtual asyncio")
+@pytest.mark.more
 async def test_samples_and_targets_train_a_network(tmp_path: Path) -> None:
     async with MemorySwarm(tmp_path, "abc") as swarm, InMemory(swarm, tmp_path) as client:
         digests = []

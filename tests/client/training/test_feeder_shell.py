@@ -94,6 +94,7 @@ def check(trained: Trained) -> None:
 @pytest.mark.parametrize(
     ("report", "when", "cut_every"), cases([1, 3, 4], ["after", "before"], [1, 3])
 )
+@pytest.mark.more
 async def test_broken_connection_is_reopened(
     tmp_path: Path, report: int, when: str, cut_every: int
 ) -> None:
@@ -134,6 +135,7 @@ async def test_run_fails_when_no_peer_is_left(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize(("decided", "cut_every"), cases([1, 3, 4, 5], [1, 3]))
+@pytest.mark.more
 async def test_dead_orchestrator_is_replaced(tmp_path: Path, decided: int, cut_every: int) -> None:
     """The takeover is automatic. A commit of the step may be in progress when it dies."""
 
@@ -166,6 +168,7 @@ async def test_closing_the_network_ends_the_run(tmp_path: Path) -> None:
             await TrainingRun(session, network).start()
 
 
+@pytest.mark.more
 async def test_run_waits_for_the_only_permitted_orchestrator(tmp_path: Path) -> None:
     async with MemorySwarm(tmp_path, "abcd") as swarm:
         session, a = MemorySession(swarm), swarm["a"].peer_id
@@ -182,6 +185,7 @@ async def test_run_waits_for_the_only_permitted_orchestrator(tmp_path: Path) -> 
         check(await running)
 
 
+@pytest.mark.more
 async def test_frozen_orchestrator_is_replaced(tmp_path: Path) -> None:
     """Its lease expires meanwhile, and it is fenced when it resumes."""
 
@@ -349,6 +353,7 @@ async def test_other_refusals_raise_an_error_with_their_code(tmp_path: Path) -> 
             await first.step(*fed(3))
 
 
+@pytest.mark.more
 async def test_wait_is_reported_with_its_reason(tmp_path: Path) -> None:
     async with MemorySwarm(tmp_path, "abcd") as swarm:
         session, network = await started(swarm)
@@ -367,6 +372,7 @@ async def test_wait_is_reported_with_its_reason(tmp_path: Path) -> None:
         await run.close()
 
 
+@pytest.mark.more
 async def test_uncommitted_batches_are_bounded(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -400,6 +406,7 @@ async def digest_of_run(session: MemorySession, network: NetworkInfo, run: Train
     return model_digest(await fetch_weights(session, network, done.states))
 
 
+@pytest.mark.more
 async def test_next_batch_is_sent_before_a_step_is_decided(tmp_path: Path) -> None:
     async with MemorySwarm(tmp_path, "abcd") as swarm:
         session, network = await started(swarm)
@@ -444,6 +451,7 @@ SETTINGS: dict[str, dict[str, Any]] = {
 
 
 @pytest.mark.parametrize("settings", SETTINGS.values(), ids=list(SETTINGS))
+@pytest.mark.more
 async def test_host_failure_keeps_results_bit_identical(
     tmp_path: Path, settings: dict[str, Any]
 ) -> None:

@@ -112,6 +112,7 @@ SETTINGS: dict[str, dict[str, Any]] = {
 
 @pytest.mark.runs_on("virtual asyncio", limit_s=300)
 @pytest.mark.parametrize("settings", SETTINGS.values(), ids=list(SETTINGS))
+@pytest.mark.more
 async def test_replica_failure_keeps_results_bit_identical(
     tmp_path: Path, settings: dict[str, Any]
 ) -> None:

@@ -53,6 +53,7 @@ async def trained(swarm: MemorySwarm, learning: str) -> TrainingRun:
 
 @pytest.mark.parametrize("hosts", ["a", "abc"])
 @pytest.mark.parametrize("learning", ["chain", "local"])
+@pytest.mark.more
 async def test_slow_steps_are_committed_without_restarts(
     tmp_path: Path, slow: None, learning: str, hosts: str
 ) -> None:

@@ -264,6 +264,7 @@ def resumes(case: Case) -> str:
     ("mode", "kind", "option"),
     [pytest.param(*case, marks=() if case in QUICK else pytest.mark.more) for case in CASES],
 )
+@pytest.mark.more
 def test_combination(
     swarm: Swarm, kinds: dict[str, Data], mode: str, kind: str, option: str
 ) -> None:

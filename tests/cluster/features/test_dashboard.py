@@ -54,6 +54,7 @@ def watched(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Watched]:
         yield Watched(swarm, node, network)
 
 
+@pytest.mark.more
 def test_metrics_and_health_endpoints(watched: Watched) -> None:
     ready = watched.node.ready
     assert ready["metrics"] == f"{ready['dashboard']}/metrics"

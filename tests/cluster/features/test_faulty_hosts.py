@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import pytest
 from digits import DIGITS, digits_batches, torch_reference
 from swarm import Swarm
 
@@ -11,6 +12,7 @@ FAULTY_FROM = 3
 STEPS = 7
 
 
+@pytest.mark.more
 def test_faulty_host_is_quarantined_and_result_is_unchanged(shared_swarm: Swarm) -> None:
     owner = shared_swarm.nodes[1]
     network = owner.client.submit({**DIGITS, "name": "checked", "check": "all"})

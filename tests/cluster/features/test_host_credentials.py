@@ -4,9 +4,11 @@ from __future__ import annotations
 
 from pathlib import Path
 
+import pytest
 from swarm import START_S, Swarm, until
 
 
+@pytest.mark.more
 def test_a_host_is_registered_until_its_authority_revokes_that(
     shared_swarm: Swarm, tmp_path: Path
 ) -> None:

@@ -24,6 +24,7 @@ def first(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Terminal]:
     terminal.close()
 
 
+@pytest.mark.more
 def test_live_rows_show_the_nodes_work(
     first: Terminal, tmp_path_factory: pytest.TempPathFactory
 ) -> None:

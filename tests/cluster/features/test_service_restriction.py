@@ -115,12 +115,14 @@ def all_are_hosting(node: Node) -> bool:
     return all(row["capabilities"]["hosting"] for row in node.client.members())
 
 
+@pytest.mark.more
 def test_ready_event_names_the_service(club: ServiceSwarm) -> None:
     service = [node.ready["service"] for node in club.swarm.nodes]
     assert service == [None, *2 * [{"id": club.service_id, "version": 0}]]
     assert "--service" in club.swarm.cli("service", "show", node=club.swarm.nodes[0]).sentence()
 
 
+@pytest.mark.more
 def test_service_is_published_enforced_and_updated(club: ServiceSwarm) -> None:
     swarm = club.swarm
     unlisted = chain("unlisted", 0)

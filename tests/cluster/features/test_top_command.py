@@ -26,6 +26,7 @@ def swarm(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Swarm]:
         yield swarm
 
 
+@pytest.mark.more
 def test_json_has_the_whole_view(shared_swarm: Swarm) -> None:
     trained = shared_swarm.nodes[1].client.submit({**DIGITS, "name": "seen"})
     for x, y in digits_batches(STEPS):

@@ -68,6 +68,7 @@ CALL = "import socket, sys; socket.create_connection((sys.argv[1], int(sys.argv[
 
 
 @pytest.mark.parametrize("protocol", ["PCP", "NAT-PMP", "UPnP"])
+@pytest.mark.more
 def test_mapped_ports_are_reachable(protocol: str, tmp_path: Path) -> None:
     assert DAEMON is not None
     upnp = protocol == "UPnP"

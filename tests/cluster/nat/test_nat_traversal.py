@@ -84,6 +84,7 @@ def test_nodes_behind_nat_train_by_direct_routes_while_a_relay_dies(tmp_path: Pa
             homes.end()
 
 
+@pytest.mark.more
 def test_machines_on_one_lan_need_no_bootstrap_address(tmp_path: Path) -> None:
     with Internet() as internet:
         homes = Homes(internet, tmp_path)

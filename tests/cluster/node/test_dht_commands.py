@@ -74,6 +74,7 @@ def test_invalid_peer_id_is_an_error(shared_swarm: Swarm, text: str) -> None:
     assert "is not a peer id" in run_in_process(shared_swarm, "find-peer", text).sentence()
 
 
+@pytest.mark.more
 def test_get_finds_a_network_record_by_name_id_or_cid(
     shared_swarm: Swarm, trained_network: p2pnet.Network
 ) -> None:
@@ -180,6 +181,7 @@ def test_wrong_usage(shared_swarm: Swarm, args: list[str]) -> None:
     assert "Usage: p2pnet dht" in done.err
 
 
+@pytest.mark.more
 def test_client_queries_a_dht_with_another_protocol_id(tmp_path: Path) -> None:
     other = ("--kad-protocol", "/test/kad/1")
     with Swarm(tmp_path) as swarm:

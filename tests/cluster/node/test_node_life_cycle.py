@@ -144,6 +144,7 @@ def test_every_node_shows_the_same_members(shared_swarm: Swarm) -> None:
 
 
 @pytest.mark.parametrize("memory", ["1MiB", "8GiB"])
+@pytest.mark.more
 def test_memory_limit_bounds_hosted_layers(alone: Swarm, memory: str, figure: Figure) -> None:
     """The other node can hold 12.5 layers, so 24 layers need a node with enough memory."""
     alone.grow(1, "--memory", str(wide(18)[1]))

@@ -29,6 +29,7 @@ def paused(swarm: Swarm) -> list[str]:
     return [row["peer_id"] for row in rows if row["capabilities"]["paused"]]
 
 
+@pytest.mark.more
 def test_pausing_hosts_does_not_change_training(
     swarm: Swarm, reference_digest: str, figure: Figure
 ) -> None:

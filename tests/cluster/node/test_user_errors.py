@@ -260,6 +260,7 @@ def test_peers_that_cannot_orchestrate(shared_swarm: Swarm) -> None:
     assert f"the chosen orchestrator {other}" in sentence
 
 
+@pytest.mark.more
 def test_only_the_owner_cancels_and_cancelling_is_final(shared_swarm: Swarm) -> None:
     owner, stranger = shared_swarm.nodes[2], shared_swarm.nodes[3]
     file = shared_swarm.directory / "doomed.yaml"

@@ -6,6 +6,7 @@ import csv
 from pathlib import Path
 
 import numpy as np
+import pytest
 import yaml
 from swarm import Swarm
 
@@ -34,6 +35,7 @@ def table(path: Path, flowers: list[int], *, turned: bool = False) -> str:
     return str(path)
 
 
+@pytest.mark.more
 def test_class_names_are_the_same_on_every_node(shared_swarm: Swarm, tmp_path: Path) -> None:
     spec, answers = tmp_path / "flowers.yaml", tmp_path / "answers.csv"
     spec.write_text(yaml.safe_dump(SPEC))

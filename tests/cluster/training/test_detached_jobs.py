@@ -7,6 +7,7 @@ from contextlib import suppress
 from itertools import pairwise
 from pathlib import Path
 
+import pytest
 from digits import BATCH, DIGITS, SEED, torch_reference
 from swarm import START_S, Figure, Swarm, until
 
@@ -18,6 +19,7 @@ EPOCHS = 6
 STEPS = EPOCHS * steps_of(len(open_data("digits:train")[0]), BATCH, 1)
 
 
+@pytest.mark.more
 def test_job_survives_its_user_and_its_feeder(tmp_path: Path, figure: Figure) -> None:
     spec = tmp_path / "digits.json"
     spec.write_text(json.dumps(DIGITS))

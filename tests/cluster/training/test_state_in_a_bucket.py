@@ -14,6 +14,7 @@ URL = f"s3://{BUCKET}/shared"
 DIES_AFTER = 12  # between two snapshots
 
 
+@pytest.mark.more
 def test_a_run_with_its_state_in_a_bucket_outlives_orchestrator_and_hosts(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, reference_digest: str, figure: Figure
 ) -> None:

@@ -142,6 +142,7 @@ async def test_slow_peer_contributes_the_steps_that_it_has_done(
 
 
 @pytest.mark.parametrize("who", ["orchestrator", "trainer", "suspended"])
+@pytest.mark.more
 async def test_failure_loses_no_other_peers_work(
     tmp_path: Path, committed: Rounds, who: str
 ) -> None:
@@ -295,6 +296,7 @@ async def test_peers_train_on_while_the_job_is_validated(
         assert swarm["b"].host.compute.steps == 3 * ROUND, "no step was lost"
 
 
+@pytest.mark.more
 async def test_only_adapters_travel_once_a_peer_has_the_base(
     tmp_path: Path, committed: Rounds, monkeypatch: pytest.MonkeyPatch
 ) -> None:

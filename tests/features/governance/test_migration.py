@@ -127,6 +127,7 @@ async def test_founder_adds_two_nodes_and_can_then_be_lost(
 @pytest.mark.parametrize(
     ("trusted", "dead"), [("abc", "bc"), pytest.param("abcde", "abc", marks=pytest.mark.more)]
 )
+@pytest.mark.more
 async def test_one_proposal_revives_a_job_without_a_majority(
     tmp_path: Path, trusted: str, dead: str
 ) -> None:

@@ -177,6 +177,7 @@ async def test_an_old_manifest_is_refused_even_after_a_restart(tmp_path: Path) -
         assert again.hosts(ONE, OWNER) != ""
 
 
+@pytest.mark.more
 async def test_a_node_republishes_its_services_manifest(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -239,6 +240,7 @@ async def test_conflicting_manifests_are_reported_once(
     ],
     ids=["damaged", "newer"],
 )
+@pytest.mark.more
 async def test_an_unreadable_saved_manifest_is_reported_and_kept(
     tmp_path: Path, change: Callable[[bytes], bytes], message: str
 ) -> None:

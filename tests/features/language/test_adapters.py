@@ -214,6 +214,7 @@ def test_unadaptable_networks_are_refused(tmp_path: Path) -> None:
 
 @pytest.mark.runs_on("virtual asyncio")
 @pytest.mark.parametrize("trained", [(), ("norm",)])
+@pytest.mark.more
 async def test_base_weights_are_not_uploaded_again(trained: Sequence[str], tmp_path: Path) -> None:
     saved(tmp_path / "model", *MODELS["llama"])
     checkpoint = open_checkpoint(tmp_path / "model")

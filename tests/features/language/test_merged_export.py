@@ -113,6 +113,7 @@ def test_result_has_the_weights_and_the_file_has_the_library_s_bytes(tmp_path: P
 
 
 @pytest.mark.parametrize("name", ["model", "model.gguf"])
+@pytest.mark.more
 def test_memory_does_not_grow_with_depth(name: str, tmp_path: Path) -> None:
     sizes = {"hidden_size": 256, "intermediate_size": 512, "num_hidden_layers": 12}
     saved(tmp_path / "in", "llama", sizes | {"vocab_size": 512})

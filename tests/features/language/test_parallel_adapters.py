@@ -64,6 +64,7 @@ async def two_adapters(graph: CompiledGraph, workers: int) -> list[dict[str, byt
         return await asyncio.gather(*runs)
 
 
+@pytest.mark.more
 async def test_states_do_not_depend_on_workers() -> None:
     base = load_spec({**design(LLAMA).spec, "name": "m", "weights": "int4"})
     graph = with_adapters(base, Adaptation(max_length=TOKENS))

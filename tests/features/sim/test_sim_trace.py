@@ -8,6 +8,8 @@ import subprocess
 import sys
 from pathlib import Path
 
+import pytest
+
 from p2pnet.features.sim.scenarios import SCENARIOS
 
 # The R26 tests do the same for the scenarios swarm and orchestration.
@@ -26,10 +28,12 @@ def _trace(arguments: list[str], hash_seed: str) -> str:
     return trace
 
 
+@pytest.mark.more
 def test_the_trace_does_not_depend_on_the_hash_seed() -> None:
     assert _trace(CHURN, "1") == _trace(CHURN, "2")
 
 
+@pytest.mark.more
 def test_the_trace_depends_on_the_seed_and_not_on_what_ran_before() -> None:
     swarm = SCENARIOS["swarm"]
     first, other, again = (swarm.play(8, seed).trace for seed in (1, 2, 1))

@@ -83,6 +83,7 @@ async def test_faulty_host_is_found_by_a_machine_that_rounds_differently(
     ],
     ids=lambda settings: " ".join(f"{key}: {value}" for key, value in settings.items()),
 )
+@pytest.mark.more
 async def test_honest_hosts_never_disagree(tmp_path: Path, settings: dict[str, Any]) -> None:
     async with MemorySwarm(tmp_path, "abc") as swarm:
         await emulate_rounding(swarm, b="exact", c="twice")
@@ -136,6 +137,7 @@ async def test_host_that_withholds_its_tensors_is_replaced(tmp_path: Path) -> No
         assert sorted(swarm.names(list(hosts))) == ["a", "d"]
 
 
+@pytest.mark.more
 async def test_orchestrator_settles_a_dispute_between_two_hosts(tmp_path: Path) -> None:
     async with MemorySwarm(tmp_path, "acd") as swarm:
         await emulate_rounding(swarm, c="exact", d="twice")

@@ -95,6 +95,7 @@ async def test_three_hosts_are_enough_to_settle_a_dispute(tmp_path: Path) -> Non
 
 
 @pytest.mark.parametrize(("corruption", "since", "seed"), [("gradients", 4, 132), ("held", 6, 112)])
+@pytest.mark.more
 async def test_single_host_settles_a_dispute_without_blaming_an_honest_one(
     tmp_path: Path, corruption: str, since: int, seed: int
 ) -> None:

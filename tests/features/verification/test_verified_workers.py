@@ -24,6 +24,7 @@ STEPS = 3
 @pytest.mark.parametrize(
     "settings", [{}, {"lanes": 2, "replicas": 2}], ids=["pipeline", "replicas"]
 )
+@pytest.mark.more
 async def test_no_step_is_disputed(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, packed: bool, settings: dict[str, Any]
 ) -> None:

@@ -131,6 +131,7 @@ async def test_work_overlaps(method: str, monkeypatch: pytest.MonkeyPatch) -> No
     ],
     ids=["one-host", "pipeline", "replicas", "batch-norm", "staleness"],
 )
+@pytest.mark.more
 async def test_hosts_reach_the_same_digest_whichever_pass_ends_first(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, hosts: str, settings: dict[str, Any]
 ) -> None:

@@ -176,6 +176,7 @@ def test_placement_does_not_change_results(name: str, scale: Scale) -> None:
         ("transformer", "Adam", 4, 4, 0.5),
     ],
 )
+@pytest.mark.more
 def test_shards_equal_torch_with_the_same_summation_order(
     name: str, optimizer: str, micro_batches: int, shards: int, clip_norm: float, scale: Scale
 ) -> None:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 import sys
 
+import pytest
 from swarm import run
 from world import preloaded_fork_server
 
@@ -50,6 +51,7 @@ ERROR_MAX = {
 }  # fmt: skip
 
 
+@pytest.mark.more
 def test_every_codec_carries_a_tensor_both_ways() -> None:
     done = run([sys.executable, "-c", _TRIED], dict(os.environ), server=preloaded_fork_server())
     assert done.rc == 0, done.err

@@ -264,6 +264,7 @@ def test_hiveminds_ffn_expert_matches_torch(served: Served) -> None:
             np.testing.assert_allclose(back, x.grad.numpy(), rtol=1e-5, atol=1e-5)
 
 
+@pytest.mark.more
 def test_outputs_gradients_and_training_match_torch(served: Served) -> None:
     client = served.client
     network = served.node.client.submit(NETWORK)

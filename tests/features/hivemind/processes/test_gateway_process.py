@@ -100,6 +100,7 @@ def last_line(process: Process) -> dict[str, str]:
     return event
 
 
+@pytest.mark.more
 def test_gateway_prints_its_addresses_and_cleans_up(world: World, node: Node) -> None:
     gateway = world.gateway(node, *LOOPBACK, cold=True)
     assert gateway.ready["node"] == node.peer_id
@@ -125,6 +126,7 @@ def test_only_one_gateway_per_data_dir(world: World, node: Node, gateway: Gatewa
     assert str(node.data_dir) in output
 
 
+@pytest.mark.more
 def test_a_killed_daemon_restarts_with_its_identity_and_storage(
     world: World, gateway: Gateway
 ) -> None:
@@ -254,6 +256,7 @@ def test_libp2p_is_not_in_its_process(world: World) -> None:
 # These tests stop the node, so they come last.
 
 
+@pytest.mark.more
 def test_a_node_that_comes_back_is_found_again(world: World, node: Node) -> None:
     gateway = world.gateway(node, *LOOPBACK)
     node.hang_up()

@@ -118,6 +118,7 @@ def serve(world: World, peer: Stock) -> Stock:
     return world.server(EXPERTS, peer.addrs, hidden=WIDTH, lr=SERVERS_LR)
 
 
+@pytest.mark.more
 def test_a_stock_servers_expert_is_trained_in_the_middle(mixing: Mixing, figure: Figure) -> None:
     uid, server = EXPERTS[0], mixing.server
     expert = module_of(server.weights(uid))

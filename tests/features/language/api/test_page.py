@@ -109,6 +109,7 @@ def test_unanswered_message_can_be_resent() -> None:
     run(use())
 
 
+@pytest.mark.more
 def test_long_conversation_is_truncated_with_a_note() -> None:
     async def use() -> None:
         async with opened() as (page, _):

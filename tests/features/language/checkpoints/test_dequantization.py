@@ -57,6 +57,7 @@ def in_fp8(weight: torch.Tensor, rows: int, columns: int) -> tuple[torch.Tensor,
         ("gemma4 26B", BLOCKS, (20, 12), "_scale_inv", False),  # all experts in one tensor
     ],
 )
+@pytest.mark.more
 def test_fp8_gives_the_logits_of_the_dequantized_model(
     name: str,
     settings: dict[str, Any],

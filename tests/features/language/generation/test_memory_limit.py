@@ -49,6 +49,7 @@ async def check_answer(writer: TextGenerator, prompt: str) -> None:
     assert found == decode(np.array(plain_greedy(encode(prompt), 6)))
 
 
+@pytest.mark.more
 async def test_kernels_stay_reserved_and_captured_graphs_do_not(tmp_path: Path) -> None:
     async with MemorySwarm(tmp_path, "") as swarm:
         await check_answer(await hosting_the_model(swarm, 200 * MIB), "Ab ovo")
@@ -60,6 +61,7 @@ async def test_kernels_stay_reserved_and_captured_graphs_do_not(tmp_path: Path) 
         assert host._memory.used_bytes == host.usage.memory_bytes == 100 * MIB
 
 
+@pytest.mark.more
 async def test_full_host_serves_without_kernels_and_warns(
     tmp_path: Path, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -77,6 +79,7 @@ async def test_full_host_serves_without_kernels_and_warns(
     assert "raise --memory by 100.0 MiB" in caplog.text
 
 
+@pytest.mark.more
 async def test_long_prompts_on_a_full_host_do_not_evict_each_other_forever(tmp_path: Path) -> None:
     in_parts = {"tokens": {"shape": [2], "dtype": "int64"}}
     graph = language_graph(trainable=False, context=CONTEXT, inputs=in_parts)
@@ -103,6 +106,7 @@ async def test_after_an_eviction_newer_sequences_wait_for_older_ones() -> None:
 
 
 @pytest.mark.parametrize("spare_bytes", [0, MIB])
+@pytest.mark.more
 async def test_packed_network_takes_free_memory_for_a_long_text_or_says_why_not(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, spare_bytes: int
 ) -> None:

@@ -33,6 +33,7 @@ def together(*sessions: dict[str, KVCache]) -> dict[str, KVCacheBatch]:
 
 
 @pytest.mark.parametrize("name", NAMES)
+@pytest.mark.more
 def test_logits_with_bfloat16_are_near_those_of_transformers(name: str, tmp_path: Path) -> None:
     """transformers computes with the same weights in float32."""
     model = saved(tmp_path, *MODELS[name])
@@ -50,6 +51,7 @@ def test_logits_with_bfloat16_are_near_those_of_transformers(name: str, tmp_path
 
 @pytest.mark.parametrize("weights", ["float32", "bfloat16", "int8", "int4"])
 @pytest.mark.parametrize("name", NAMES)
+@pytest.mark.more
 def test_logits_are_batch_invariant(name: str, weights: str, tmp_path: Path) -> None:
     """A text in one prefill, in chunks as for drafts, and batched with another text."""
     saved(tmp_path, *MODELS[name])
@@ -117,6 +119,7 @@ def test_a_session_of_several_samples_gives_each_its_own(tmp_path: Path) -> None
 
 
 @pytest.mark.parametrize("name", NAMES)
+@pytest.mark.more
 def test_captured_graph_replays_bit_identically(
     name: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -231,6 +231,7 @@ def test_every_cpu_gives_the_same_bits(name: str, monkeypatch: pytest.MonkeyPatc
     assert digest() == DIGEST
 
 
+@pytest.mark.more
 def test_cpu_without_fma_gives_close_results(monkeypatch: pytest.MonkeyPatch) -> None:
     if not codegen.this_cpu().has("sse2"):
         pytest.skip("this CPU cannot stand for that one")

@@ -22,6 +22,7 @@ def weights(kind, rows=112):
 
 @pytest.mark.parametrize("kind", KINDS)
 @pytest.mark.parametrize("is_tied", [False, True])
+@pytest.mark.more
 def test_product_and_gradient_equal_float32_and_nothing_is_saved(kind, is_tied, monkeypatch):
     monkeypatch.setattr(projections, "_BLOCK_VALUES", 4000)
     torch.manual_seed(0)
@@ -48,6 +49,7 @@ def test_product_and_gradient_equal_float32_and_nothing_is_saved(kind, is_tied, 
 
 
 @pytest.mark.parametrize("kind", [*KINDS, "centred"])
+@pytest.mark.more
 def test_tiles_give_back_the_stored_rows(kind):
     parts = weights(INT4 if kind == "centred" else kind)
     if kind == "centred":  # as in GGUF's Q4_0, for which the tiles hold no minima

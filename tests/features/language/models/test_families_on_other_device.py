@@ -58,6 +58,7 @@ def test_families_with_every_kind_of_layer(name: str, tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("weights", KINDS)
+@pytest.mark.more
 def test_quantized_weights_take_what_is_reserved(
     weights: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

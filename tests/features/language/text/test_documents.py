@@ -21,6 +21,7 @@ def small_chunks(monkeypatch):
 
 
 @pytest.mark.parametrize("kind", KINDS)
+@pytest.mark.more
 def test_chunks_give_the_tokens_of_the_whole_text(kind):
     tokenizer, rng = PretrainedTokenizer(files(KINDS[kind]())), random.Random(0)
     words = [*TEXT.split(" "), TEXT, " ", " ", "\n", " " * 150, "1234567" * 50, "東" * 700, "'s"]
