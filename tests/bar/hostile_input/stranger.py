@@ -89,6 +89,8 @@ HOP = vnode_pb2.HopFrame(id=1, forward=vnode_pb2.ForwardRequest(vnode="fc1"), si
 class Raw:
     """Raw bytes posing as a protobuf message."""
 
+    DESCRIPTOR = common_pb2.Signed.DESCRIPTOR  # it has no texts, so it is sent as it is
+
     def __init__(self, data: bytes) -> None:
         self._data = data
 
