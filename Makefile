@@ -1,7 +1,7 @@
 # make demo      a local swarm trains a network and survives three kills
 # make test      lint, types, import rules and the fast tests
-# make more      the other tests: mutants, more seeds and cases, more processes
-# make release-check  what is too slow for CI: released versions, soak, other-cpus, core, benchmarks
+# make more      the slower tests: more cases, more processes
+# make release-check  what is too slow for CI: releases, mutants, more seeds, soak, other-cpus, core, bench
 # make other-cpus     the numeric tests on other CPUs' code paths
 # make core      the core's tests, with every feature package deleted
 # make s3        the object-store tests against compose.yaml's S3 server, from conda-forge (micromamba)
@@ -52,7 +52,8 @@ more: $(NEIGHBOUR)
 	$(BIN)/pytest -m 'alone and not release'
 
 release-check: $(NEIGHBOUR) $(PROGRAMS)/.ready
-	$(BIN)/pytest -m release
+	$(TOGETHER) -m 'release and not alone'
+	$(BIN)/pytest -m 'release and alone'
 	$(MAKE) other-cpus core
 	$(MAKE) bench ARGS=--smoke
 

@@ -31,7 +31,7 @@ from scale import SCALE, Scale
 
 _FIGURE = "figure"
 _COLLECTED = pytest.StashKey[list[pytest.Item]]()
-_FORKING = ("tests/cluster/", "tests/features/hivemind/processes/")
+_FORKING = ("tests/cluster/features/", "tests/cluster/", "tests/features/hivemind/processes/")
 
 Test = Callable[[], Coroutine[Any, Any, None]]
 
@@ -129,8 +129,10 @@ def _forking(nodeid: str) -> str:
 
 
 def pytest_itemcollected(item: pytest.Item) -> None:
-    """Keeps mutants and the tests marked `alone` or `release` out of `make test`."""
-    if "mutant" in item.name or any(map(item.get_closest_marker, ("alone", "release"))):
+    """Marks mutants `release`, and keeps tests marked `alone` or `release` out of `make test`."""
+    if "mutant" in item.name:
+        item.add_marker("release")
+    if any(map(item.get_closest_marker, ("alone", "release"))):
         item.add_marker("more")
     item.config.stash.setdefault(_COLLECTED, []).append(item)
 

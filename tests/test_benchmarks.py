@@ -136,7 +136,6 @@ def test_a_failed_row_shows_its_error_and_fails_the_command(
         assert text in shown
 
 
-@pytest.mark.more
 @pytest.mark.parametrize(
     ("program", "result"),
     [
@@ -145,6 +144,7 @@ def test_a_failed_row_shows_its_error_and_fails_the_command(
         ("nat_routes", '"of_direct"'),
     ],
 )
+@pytest.mark.release
 def test_the_separate_benchmarks_run(program: str, result: str) -> None:
     command = [sys.executable, "-m", *f"benchmarks.{program}".split()]
     root = Path(__file__).parents[1]

@@ -1,4 +1,4 @@
-"""Reliability tests R1 to R30: `make test` runs their short form, `make bar` the full one."""
+"""Reliability tests R1 to R30: they have a short form, and `make bar` runs the full one."""
 
 from __future__ import annotations
 

@@ -43,7 +43,7 @@ def test_r03(scale: Scale, figure: Callable[[str], None]) -> None:
     assert judge(report, BYTES if scale.as_written else SHORT_BYTES) == []
 
 
-@pytest.mark.more
+@pytest.mark.release
 def test_r03_false_suspicions_do_not_grow_with_the_swarm(monkeypatch: pytest.MonkeyPatch) -> None:
     """Every member receives the refutation of each one."""
     assert judge(SCENARIO.play(1000, SEED, SHORT), SHORT_BYTES) == []

@@ -18,7 +18,7 @@ from p2pnet.storage.retention import BlobRetention
 SHORT = {"days": 12.0, "last_day_s": 1.0}
 
 
-@pytest.mark.more
+@pytest.mark.release
 def test_r25_year(
     scale: Any, monkeypatch: pytest.MonkeyPatch, figure: Callable[[str], None]
 ) -> None:

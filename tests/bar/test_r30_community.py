@@ -40,7 +40,10 @@ SEED = 7
 FEW_ODDS = {"false": 300, "rounds": 10}
 
 
-@pytest.mark.parametrize(("verifiers", "nodes", "rounds"), [(1, 15, 1), (3, 29, 2)])
+@pytest.mark.parametrize(
+    ("verifiers", "nodes", "rounds"),
+    [(1, 15, 1), pytest.param(3, 29, 2, marks=pytest.mark.release)],
+)
 @pytest.mark.more
 def test_r30(verifiers: int, nodes: int, rounds: int, scale: Scale, figure: Figure) -> None:
     if scale.as_written:

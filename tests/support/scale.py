@@ -30,12 +30,12 @@ def examples(short: int, *, as_written: int) -> settings:
 
 
 def parts(short: int, *, as_written: int) -> list[Any]:
-    """Seeds to parametrize with: a few for `make test`, the rest for `make more`."""
+    """Seeds to parametrize with: a few for CI, the rest for `make release-check`."""
     import pytest
 
     count = as_written if SCALE.as_written else short
     few = -(-count // 20)
-    return [range(few), pytest.param(range(few, count), marks=pytest.mark.more)]
+    return [range(few), pytest.param(range(few, count), marks=pytest.mark.release)]
 
 
 def first(cases: Iterable[Any], count: int = 1) -> list[Any]:

@@ -181,8 +181,8 @@ async def use_corpus(folder, megabytes):
     assert sum((y >= 0).sum() for _, y in batches(x, y, 64, 0, 1)) == megabytes * 10**6
 
 
-@pytest.mark.more
 @pytest.mark.skipif(sys.platform != "linux", reason="reads /proc")
+@pytest.mark.release
 def test_ten_times_the_corpus_takes_the_same_memory(tmp_path):
     """The peak includes mapped pages. The larger corpus has 72 MB more of tokens."""
     program = f"""

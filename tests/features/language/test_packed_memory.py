@@ -115,7 +115,14 @@ def measure(folder: Path, config: dict[str, Any], weights: str, tokens: int) -> 
 @pytest.mark.alone  # memory pressure from other tests changes the page sizes
 @pytest.mark.parametrize(
     ("weights", "tokens"),
-    [("float32", 1024), ("bfloat16", 1024), ("int8", 1024), ("int4", 2048), ("all", 512)],
+    [
+        ("int4", 2048),
+        ("all", 512),
+        *(
+            pytest.param(kind, 1024, marks=pytest.mark.release)
+            for kind in ("float32", "bfloat16", "int8")
+        ),
+    ],
 )
 def test_reservation_is_close_above_the_peak(tmp_path: Path, weights: str, tokens: int) -> None:
     peak, reserved = measure(tmp_path, LLAMA, weights, tokens)
