@@ -167,6 +167,7 @@ def test_service_is_published_enforced_and_updated(club: ServiceSwarm) -> None:
     until(lambda: hosted_count(swarm.nodes[1]) == 0, 60, "node 1 has dropped its VNodes")
 
 
+@pytest.mark.more  # it needs the manifest that the test above has signed
 def test_misuse_is_reported_in_one_sentence(club: ServiceSwarm, tmp_path: Path) -> None:
     swarm = club.swarm
     joined = swarm.cli("join", "--service", "nonsense", "--data-dir", str(tmp_path / "n"))

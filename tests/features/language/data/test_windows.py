@@ -44,7 +44,7 @@ class ChatTokenizer(ByteTokenizer):
 
 
 def windows(path: Path, tokenizer: Tokenizer, length: int) -> tuple[np.ndarray, np.ndarray]:
-    return window_arrays(RecordFiles(str(path), {path.name: path}), Rules(tokenizer, length, True))[
+    return window_arrays(RecordFiles(str(path), {str(path): path}), Rules(tokenizer, length, True))[
         :2
     ]
 
