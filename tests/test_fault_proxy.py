@@ -49,6 +49,7 @@ async def round_trip(stream: trio.SocketStream, data: bytes) -> float:
     return trio.current_time() - began
 
 
+@pytest.mark.more
 async def test_data_arrives_in_order_on_a_bad_link() -> None:
     async with proxied(Quality(delay_s=0.005, jitter_s=0.02, loss=0.3)) as (proxy, stream):
         async with trio.open_nursery() as nursery:

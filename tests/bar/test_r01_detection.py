@@ -47,6 +47,7 @@ def failed(node: Node) -> set[str]:
     return {row["peer_id"] for row in node.client.members() if row["state"] == "failed"}
 
 
+@pytest.mark.more
 def test_r01(scale: Scale, figure: Callable[[str], None]) -> None:
     for nodes in LIMITS if scale.as_written else (32,):
         report = SCENARIO.play(nodes, SEED)

@@ -23,6 +23,7 @@ MUTANT_SEEDS_MAX = 60
 
 
 @pytest.mark.parametrize("seeds", parts(100, as_written=10_000), ids=str)
+@pytest.mark.more
 def test_r07(seeds: range, figure: Callable[[str], None]) -> None:
     reports = play("race", seeds)
     assert not failed(reports), failed(reports)

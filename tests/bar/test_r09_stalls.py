@@ -38,6 +38,7 @@ def _play(seeds: range, options: list[str]) -> list[dict[str, Any]]:
 
 
 @SEEDS
+@pytest.mark.more
 def test_r09_resumed_hosts_drop_reassigned_vnodes(
     seeds: range, figure: Callable[[str], None]
 ) -> None:
@@ -55,6 +56,7 @@ def test_r09_resumed_hosts_drop_reassigned_vnodes(
 
 
 @SEEDS
+@pytest.mark.more
 def test_r10_clocks(seeds: range, figure: Callable[[str], None]) -> None:
     reports = _play(seeds, CLOCKS)
     figure(f"{len(reports)} seeds, {total(reports, 'commits'):.0f} commits, none stale")

@@ -45,7 +45,7 @@ def test_r27_blackouts(seeds: range, figure: Callable[[str], None]) -> None:
     _judge([report for reports in runs for report in reports], figure)
 
 
-@pytest.mark.more
+@pytest.mark.release
 def test_r27_blackout_of_many_nodes(scale: Any, figure: Callable[[str], None]) -> None:
     _judge(_nights(32, OFF_S[1], range(20 if scale.as_written else 1), 1), figure)
 

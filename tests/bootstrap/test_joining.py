@@ -300,6 +300,7 @@ async def test_node_rejoins_through_former_members_when_all_bootstrap_peers_are_
         assert back.dht.stats()["peers"] == 4
 
 
+@pytest.mark.more
 async def test_each_dead_former_member_costs_one_bounded_attempt() -> None:
     async with a_world() as world:
         for n in (0, 1, 2):
@@ -326,6 +327,7 @@ async def test_each_dead_former_member_costs_one_bounded_attempt() -> None:
         assert len(world.nodes[1].gossip.members()) == 4, "remembered members are not gossiped"
 
 
+@pytest.mark.more
 async def test_restored_records_are_soon_republished() -> None:
     async with a_world() as world:
         for n in range(10):

@@ -125,6 +125,7 @@ def test_input_may_be_a_slice_of_training_data(network: FakeNetwork, tmp_path: P
 
 @pytest.mark.parametrize("labels", [False, True])
 @pytest.mark.parametrize("suffix", ["csv", "npz", "npy", "parquet", "safetensors"])
+@pytest.mark.more
 def test_every_input_file_format_is_accepted(
     network: FakeNetwork, tmp_path: Path, suffix: str, labels: bool
 ) -> None:

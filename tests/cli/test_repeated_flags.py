@@ -14,6 +14,7 @@ COMMANDS = dict(all_commands(cli))
 
 
 @pytest.mark.parametrize("words", COMMANDS)
+@pytest.mark.more
 def test_two_values_are_a_usage_error_unless_repeatable(words: str) -> None:
     command = COMMANDS[words]
     for option in command.params:

@@ -212,6 +212,7 @@ async def test_manifest_names_the_store(tmp_path: Path) -> None:
 
 @pytest.mark.parametrize("when", ["before", "after"])
 @pytest.mark.parametrize("method", ["Orchestrator/Submit", "PNode/Allocate", "Keeper/Accept"])
+@pytest.mark.more
 async def test_orchestrator_failure_during_submission_leaves_one_network(
     tmp_path: Path, method: str, when: str
 ) -> None:

@@ -230,6 +230,7 @@ async def test_the_calls_succeed_outside_a_community(tmp_path):
 
 @pytest.mark.parametrize("trusted", ["t", "v"], ids=["volunteer", "trusted node"])
 @pytest.mark.parametrize("by", ["program", "x"], ids=["outsider", "untrusted member"])
+@pytest.mark.more
 async def test_a_stranger_changes_nothing_on_a_member(tmp_path, trusted, by):
     async with new_swarm(tmp_path) as swarm:
         calls = await all_calls(swarm)

@@ -104,6 +104,7 @@ async def test_cancel_deletes_every_state_of_a_trained_network(tmp_path: Path) -
 
 
 @pytest.mark.parametrize("second", ["derived", "imported again"])
+@pytest.mark.more
 async def test_shared_states_are_deleted_with_their_last_network(
     tmp_path: Path, second: str
 ) -> None:
@@ -127,6 +128,7 @@ async def test_shared_states_are_deleted_with_their_last_network(
 
 
 @pytest.mark.parametrize("owners_file", ["saved", "missing", "damaged"])
+@pytest.mark.more
 async def test_node_that_was_off_deletes_only_what_no_open_network_needs(
     tmp_path: Path, owners_file: str
 ) -> None:

@@ -63,6 +63,7 @@ async def test_unused_states_are_deleted_after_a_grace_period(url: str, tmp_path
         ]
 
 
+@pytest.mark.more
 async def test_states_of_a_cancelled_network_are_deleted(url: str, tmp_path: Path) -> None:
     async with MemorySwarm(tmp_path / "nodes", state_url=url) as swarm:
         session = MemorySession(swarm)
@@ -114,6 +115,7 @@ async def test_log_whose_checkpoint_is_too_large_says_so(
 
 
 @pytest.mark.parametrize("is_updated", [True, False])
+@pytest.mark.more
 async def test_log_is_trimmed_only_if_all_replicas_can_check_that(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, *, is_updated: bool
 ) -> None:
@@ -147,6 +149,7 @@ async def test_damaged_log_is_reported_and_nothing_is_deleted(tmp_path: Path) ->
         clean(url, now=time.time() + 2 * GRACE_S)
 
 
+@pytest.mark.more
 async def test_log_with_large_entries_is_compacted_every_time(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -105,6 +105,7 @@ async def a_world(others: int = 3) -> AsyncIterator[World]:
 
 @pytest.mark.parametrize("minutes", [5, 119], ids="ahead-{}-min".format)
 @pytest.mark.parametrize("pause_s", [1, 600], ids=["held", "expired"])
+@pytest.mark.more
 async def test_peers_accept_its_records_within_seconds(minutes: int, pause_s: float) -> None:
     async with a_world() as world:
         ahead_ms = minutes * 60_000

@@ -31,6 +31,7 @@ def settled(count: int, seed: int) -> World:
 
 
 @pytest.mark.parametrize("seed", range(2))
+@pytest.mark.more
 def test_a_join_reaches_all_of_32_within_a_few_seconds(seed: int) -> None:
     world = World(32, seed=seed)
     world.join_all()
@@ -133,6 +134,7 @@ def test_node_stopped_for_20_s_recovers_and_accuses_nobody(seed: int) -> None:
 
 
 @pytest.mark.parametrize(("off_s", "on_s"), [(0.8, 0.05), (1.2, 0.3), (3.0, 0.5)])
+@pytest.mark.more
 def test_a_starved_node_gets_nobody_declared_failed(off_s: float, on_s: float) -> None:
     world = settled(8, 4)
     starved = world.list()[3]

@@ -72,6 +72,7 @@ STEPS = st.lists(
 
 @examples(30, as_written=60)
 @given(STEPS)
+@pytest.mark.more
 def test_copy_on_write_roster_behaves_like_a_plain_one(
     steps: list[tuple[int, State | None, int]],
 ) -> None:
@@ -143,6 +144,7 @@ def test_ring_has_more_buckets_with_more_members(members: int, depth: int) -> No
     assert depth_for(members) == depth
 
 
+@pytest.mark.more
 def test_sync_sends_only_differences_and_repairs_both_sides() -> None:
     world = World(40)
     world.join_all()

@@ -250,6 +250,7 @@ async def silent(
     await asyncio.Event().wait()
 
 
+@pytest.mark.more
 async def test_silent_host_costs_bounded_time_and_memory() -> None:
     """It reads no frames: unsent data stays bounded, and further requests wait."""
 
@@ -314,6 +315,7 @@ def test_one_subnet_cannot_use_up_a_hosts_requests_with_many_keys() -> None:
     assert other.take(EXCHANGES_MAX, QUOTA_BYTES)
 
 
+@pytest.mark.more
 async def test_a_stream_that_is_idle_closes(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(hops_shell, "IDLE_S", 0.05)
 
@@ -371,6 +373,7 @@ async def test_payload_over_the_global_limit_is_not_sent() -> None:
         assert host.begun == 0
 
 
+@pytest.mark.more
 async def test_a_caller_that_reads_nothing_costs_a_host_bounded_memory() -> None:
     """It keeps sending and reads no replies, so the host stops reading (backpressure)."""
     handled: list[int] = []

@@ -58,6 +58,7 @@ async def test_stock_peer_that_only_dials_us_can_be_found_through_us() -> None:
         assert await until(partial(second.dht.find_peer, stock.info.peer_id)) == stock.info
 
 
+@pytest.mark.more
 async def test_stock_peers_value_is_refused_without_a_penalty() -> None:
     async with peers_and_a_stock_one(1) as (ours, stock):
         (peer,) = ours

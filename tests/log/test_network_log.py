@@ -325,6 +325,7 @@ async def test_writer_crash_during_an_append_leaves_the_log_consistent(on: Scene
         assert steps_of(b.history) == sorted(set(steps_of(b.history)))
 
 
+@pytest.mark.more
 async def test_reader_of_a_compacted_log_reaches_the_same_state(on: Scene) -> None:
     async with on() as place:
         a, slow = Writer(place, "a"), Writer(place, "b")

@@ -110,6 +110,7 @@ def test_an_earlier_versions_checkpoint_is_accepted_as_it_is() -> None:
 
 
 @pytest.mark.parametrize("seed", range(4))
+@pytest.mark.more
 def test_trimming_preserves_the_state(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
     for module in (jobs, compaction):
         monkeypatch.setattr(module, "SCORES_KEPT", 2)

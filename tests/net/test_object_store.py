@@ -104,6 +104,7 @@ FAULTS = {
         if fault != "short" or deed in ("get", "list")  # the other replies have no body
     ],
 )
+@pytest.mark.more
 def test_store_failure_is_reported_in_one_sentence(s3: S3Server, fault: str, deed: str) -> None:
     s3.objects["there"] = b"some data"
     s3.fault = lambda method, key: fault
@@ -135,6 +136,7 @@ def test_store_without_exclusive_creation_is_refused_for_logs(s3: S3Server) -> N
 
 
 @WITH_MOTO
+@pytest.mark.more
 def test_large_objects_are_sent_in_parts_and_only_a_lost_part_is_retried(s3: S3Server) -> None:
     data = random.Random(1).randbytes(2 * PART_BYTES + 7)
     faults = {("PUT", 2): "503", ("GET", 3): "lost"}  # at the second part, and at the third

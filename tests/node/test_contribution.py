@@ -291,6 +291,7 @@ compute.close()
 
 
 @pytest.mark.skipif(sys.platform != "linux", reason="only there threads have priorities")
+@pytest.mark.more
 def test_the_node_runs_at_low_priority() -> None:
     command = [sys.executable, "-c", _PRIORITIES]
     done = subprocess.run(command, capture_output=True, text=True, check=True, timeout=60)

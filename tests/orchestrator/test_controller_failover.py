@@ -48,6 +48,7 @@ FOLLOWED = ["in forward", "fed", "in backward", "given a gradient", "between hel
 
 
 @pytest.mark.parametrize("death", FOLLOWED)
+@pytest.mark.more
 async def test_failover_repeats_no_decided_step(tmp_path: Path, death: str) -> None:
     """Step 5 is in progress, step 4 is decided, and step 3 is committed."""
 
@@ -85,6 +86,7 @@ async def test_failure_of_a_secondary_replica_delays_nothing(tmp_path: Path) -> 
 
 
 @pytest.mark.parametrize("seed", range(3))
+@pytest.mark.more
 async def test_hosts_fail_one_after_another(tmp_path: Path, seed: int) -> None:
     """There may or may not be time to add new replicas between two failures."""
 

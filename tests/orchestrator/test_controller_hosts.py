@@ -138,6 +138,7 @@ def test_acceptance_of_a_different_allocation_is_rejected(forgery: str) -> None:
 
 
 @pytest.mark.parametrize("forgery", FORGERIES)
+@pytest.mark.more
 async def test_placement_avoids_a_host_with_a_forged_acceptance(
     tmp_path: Path, forgery: str
 ) -> None:

@@ -29,6 +29,7 @@ def lose(swarm: MemorySwarm, digests: list[bytes]) -> int:
 
 
 @pytest.mark.parametrize("which", ["one VNode's", "all"])
+@pytest.mark.more
 async def test_network_rolls_back_one_commit_and_reaches_the_same_bits(
     tmp_path: Path, which: str
 ) -> None:

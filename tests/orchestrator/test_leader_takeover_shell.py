@@ -104,6 +104,7 @@ async def test_dead_orchestrator_is_replaced(tmp_path: Path, death: str, moment:
 
 
 @pytest.mark.parametrize("point", ["PNode/Allocate", "Keeper/Prepare", "Keeper/Accept"])
+@pytest.mark.more
 async def test_successor_that_dies_during_takeover_is_replaced(tmp_path: Path, point: str) -> None:
     async with MemorySwarm(tmp_path, "abcdefg") as swarm:
         session = MemorySession(swarm)

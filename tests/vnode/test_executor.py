@@ -96,6 +96,7 @@ async def test_close_cancels_queued_work() -> None:
         await compute.run(print)
 
 
+@pytest.mark.more
 def test_torch_is_imported_lazily() -> None:
     """torch is imported only when needed, and its compiler (2.4 s of CPU, 72 MiB) never."""
     code = """

@@ -163,6 +163,7 @@ def judge_core(count: int, only: tuple[str, ...] = ()) -> Taken:
     return +taken
 
 
+@pytest.mark.more
 def test_r17_core_rejects_bad_records(scale: Scale, figure: Callable[[str], None]) -> None:
     count = AS_WRITTEN if scale.as_written else SHORT
     taken = judge_core(count)

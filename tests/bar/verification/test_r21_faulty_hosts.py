@@ -80,6 +80,7 @@ def judge_all(runs: list[Outcome]) -> None:
     assert extra(runs) <= 1.2
 
 
+@pytest.mark.more
 def test_nothing_wrong_is_committed_with_full_verification(scale: Scale) -> None:
     judge_all(played("all", STEPS if scale.as_written else SHORT, always))
 
@@ -178,6 +179,7 @@ def test_r22_mutant_with_predictable_sampling_detects_nothing() -> None:
         judge_some(played("auto", 2 * SHORT, intermittent, make))
 
 
+@pytest.mark.more
 def test_registered_hosts_cost_little() -> None:
     def make(graph: CompiledGraph, arbiter: Arbiter) -> StepVerification:
         return StepVerification(
@@ -196,6 +198,7 @@ def unlike(rng: random.Random) -> dict[str, Behaviour]:
     return {f"honest{n}": Behaviour(rounds="abc"[n % 3]) for n in range(HOSTS)}
 
 
+@pytest.mark.more
 def test_honest_hosts_are_never_quarantined(scale: Scale) -> None:
     runs = played("all", 10_000 if scale.as_written else 2_000, unlike)
     assert honest_ones(runs) == []

@@ -196,6 +196,7 @@ async def test_several_inputs_each_with_its_dtype(tmp_path: Path) -> None:
         assert [(lost.first, lost.last) for lost in outcome.missing] == [(17, 17)]
 
 
+@pytest.mark.more
 async def test_latency_stays_low_while_vnodes_move(tmp_path: Path) -> None:
     """One input of `skip` may be at its old host, and the other at its new one."""
     async with MemorySwarm(tmp_path, "abcde") as swarm:

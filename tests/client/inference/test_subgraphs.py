@@ -337,6 +337,7 @@ async def test_subgraph_is_found_after_it_moves(tmp_path: Path) -> None:
         ("abcd", {"replicas": 2}),
     ],
 )
+@pytest.mark.more
 async def test_callers_train_a_network_like_torch(
     tmp_path: Path, hosts: str, changes: dict[str, Any]
 ) -> None:
@@ -385,6 +386,7 @@ async def test_callers_train_a_network_like_torch(
         ("abcd", {"replicas": 2, "optimizer": {"type": "Adam", "lr": 0.01}}),
     ],
 )
+@pytest.mark.more
 async def test_subgraphs_are_trained_separately_like_torch(
     tmp_path: Path, hosts: str, changes: dict[str, Any]
 ) -> None:

@@ -156,6 +156,7 @@ class Pairs(Dataset[Any]):
 
 
 @pytest.mark.runs_on("virtual asyncio")
+@pytest.mark.more
 async def test_all_forms_of_data_may_have_several_inputs(tmp_path: Path) -> None:
     rng = np.random.default_rng(0)
     words, facts = rng.integers(0, 9, (24, 4)), rng.normal(size=(24, 2)).astype(np.float32)

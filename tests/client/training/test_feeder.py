@@ -686,6 +686,7 @@ EVENTS: dict[str, Event | pb.TrainEvent] = {
 
 @pytest.mark.parametrize("event", EVENTS)
 @pytest.mark.parametrize("state", list(states()))
+@pytest.mark.more
 def test_no_event_breaks_any_state(state: str, event: str) -> None:
     run = states()[state]
     run.take(EVENTS[event])

@@ -119,6 +119,7 @@ async def test_broken_connection_is_reopened(
         assert commits == sorted(set(commits))
 
 
+@pytest.mark.more
 async def test_run_fails_when_no_peer_is_left(tmp_path: Path) -> None:
     async with MemorySwarm(tmp_path, "abcd") as swarm:
         run = TrainingRun(*await started(swarm))
@@ -302,6 +303,7 @@ async def test_slow_replication_is_reported(tmp_path: Path) -> None:
     assert messages == [COPYING]
 
 
+@pytest.mark.more
 async def test_concurrent_steps_run_in_order(tmp_path: Path) -> None:
     async with MemorySwarm(tmp_path, "abc") as swarm:
         session, network = await started(swarm)
@@ -328,6 +330,7 @@ async def test_unknown_network_is_an_error(tmp_path: Path) -> None:
             await session.where_is(network, ["fc9"])
 
 
+@pytest.mark.more
 async def test_wrong_orchestrator_does_not_end_the_run(tmp_path: Path) -> None:
     async with MemorySwarm(tmp_path, "abc") as swarm:
         session, network = await started(swarm)
@@ -475,6 +478,7 @@ async def test_host_failure_keeps_results_bit_identical(
     assert await trained(tmp_path / "not calm", True) == fault_free
 
 
+@pytest.mark.more
 async def test_decided_steps_are_not_refed_after_a_failure_with_replicas(tmp_path: Path) -> None:
     async with MemorySwarm(tmp_path, "abcdef") as swarm:
         session, network = await started(swarm, cut_every=1000, replicas=2)

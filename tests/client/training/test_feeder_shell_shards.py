@@ -90,6 +90,7 @@ async def test_stale_weights_do_not_depend_on_the_replica_count(
         assert await trained(path, "abcd", staleness=2, replicas=copies) == alone
 
 
+@pytest.mark.more
 async def test_quantized_gradients_do_not_depend_on_the_replica_count(tmp_path: Path) -> None:
     exact = await trained(tmp_path / "exact", "a")
     for exchange in ("fp16", "int8"):
@@ -131,6 +132,7 @@ async def test_replica_failure_keeps_results_bit_identical(
         assert await digest_of_run(session, network, run) == fault_free[0]
 
 
+@pytest.mark.more
 async def test_slow_replica_gets_fewer_shards(tmp_path: Path) -> None:
     shards = {"lanes": 3, "micro_batches": 3, "replicas": 2, "cut_every": 1000}
     async with MemorySwarm(tmp_path, "abc") as swarm:

@@ -87,6 +87,7 @@ async def test_cancelled_network_is_not_found(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("corruption", ["no proofs", "nothing new", "another log"])
+@pytest.mark.more
 async def test_faulty_log_replica_neither_hides_a_network_nor_blocks_clients(
     tmp_path: Path, corruption: str
 ) -> None:

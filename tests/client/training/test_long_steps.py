@@ -47,6 +47,7 @@ def heavy(monkeypatch: pytest.MonkeyPatch) -> None:
     [("ab", {}), pytest.param("ab", {"lanes": 2, "check": "all"}, marks=pytest.mark.more)],
     ids=["pipeline", "verified"],
 )
+@pytest.mark.more
 async def test_long_steps_are_committed_by_age_without_restarts(
     tmp_path: Path, heavy: None, monkeypatch: pytest.MonkeyPatch, hosts: str, settings: Any
 ) -> None:

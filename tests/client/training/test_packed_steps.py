@@ -44,6 +44,7 @@ async def test_digest_does_not_depend_on_hosts(
 
 @virtual
 @pytest.mark.parametrize("replicas", [1, 2])
+@pytest.mark.more
 async def test_host_is_killed_between_two_packs(tmp_path: Path, replicas: int) -> None:
     async with MemorySwarm(tmp_path, "abc") as swarm:
         session, killed = MemorySession(swarm), list[str]()

@@ -67,6 +67,7 @@ async def interrupted(net: AsyncNetwork, after: int, **options: Any) -> None:
     ],
     ids=["constant", "cosine"],
 )
+@pytest.mark.more
 async def test_resumed_run_equals_an_uninterrupted_one(
     tmp_path: Path, schedule: dict[str, Any], rates: list[float]
 ) -> None:
@@ -87,6 +88,7 @@ async def test_resumed_run_equals_an_uninterrupted_one(
         assert await net.digest() == trained_by_torch(fed() * 2, [*rates, *[1.0] * STEPS])
 
 
+@pytest.mark.more
 async def test_other_options_or_data_start_a_new_run(tmp_path: Path) -> None:
     async with MemorySwarm(tmp_path, "abcd") as swarm, InMemory(swarm, tmp_path) as client:
         net = await client.submit(SMALL)
@@ -104,6 +106,7 @@ async def test_other_options_or_data_start_a_new_run(tmp_path: Path) -> None:
         assert len(await net.train((x, y), resume=True, **OPTIONS)) == EPOCHS
 
 
+@pytest.mark.more
 async def test_run_is_validated_and_keeps_its_best_state(tmp_path: Path) -> None:
     x, y = data()
     seen: list[dict[str, Any]] = []
@@ -149,6 +152,7 @@ async def test_a_run_ends_early(tmp_path: Path) -> None:
             await net.train(lambda epoch: [(x, y)], schedule="cosine")
 
 
+@pytest.mark.more
 async def test_a_job_ends_early(tmp_path: Path) -> None:
     x, y = data()
     async with FedSwarm(tmp_path) as swarm:

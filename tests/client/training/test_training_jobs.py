@@ -54,6 +54,7 @@ async def test_job_equals_attached_training(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("step", [1, 4, 9])
+@pytest.mark.more
 async def test_job_survives_the_failure_of_its_feeder(tmp_path: Path, step: int) -> None:
     async with FedSwarm(tmp_path) as swarm:
         network = await submitted(swarm)
@@ -72,6 +73,7 @@ RATES = {
 
 
 @pytest.mark.parametrize(("schedule", "warmup"), RATES)
+@pytest.mark.more
 async def test_learning_rate_schedule_of_a_job_matches_torch(
     tmp_path: Path, schedule: str, warmup: int
 ) -> None:
@@ -115,6 +117,7 @@ async def test_a_job_waits_until_nobody_else_trains_the_network(tmp_path: Path) 
         assert (await network.status()).step == 2 + SAMPLES // BATCH + 1
 
 
+@pytest.mark.more
 async def test_best_state_by_validation_loss_is_kept(tmp_path: Path) -> None:
     """Neither validation nor a leader takeover changes the result."""
     x, y = data()

@@ -113,7 +113,7 @@ def test_steps_continue_on_full_disks_and_commit_later(alone: Swarm) -> None:
     assert network.digest() == plain_digest(STEPS)
 
 
-@pytest.mark.parametrize("where", ["a directory", "peers"])
+@pytest.mark.parametrize("where", [pytest.param("a directory", marks=pytest.mark.release), "peers"])
 def test_state_truncated_everywhere_rolls_back_one_commit(alone: Swarm, where: str) -> None:
     shared = alone.directory / "shared"
     options = ("--state", f"file://{shared}") if where == "a directory" else ()

@@ -116,6 +116,7 @@ async def train(network: AsyncNetwork, rounds: int = 5) -> None:
     assert (await ended(network))["state"] == DONE
 
 
+@pytest.mark.more
 async def test_volunteers_gain_standing_and_talk_only_to_trusted_nodes(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

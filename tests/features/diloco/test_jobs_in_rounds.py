@@ -120,6 +120,7 @@ async def test_partitioned_peer_rejoins(tmp_path: Path) -> None:
         await assert_job_succeeds(swarm, network)
 
 
+@pytest.mark.more
 async def test_a_newcomer_takes_part_from_the_next_round_on(tmp_path: Path) -> None:
     async with FedSwarm(tmp_path) as swarm:
         late = swarm["d"].peer_id
@@ -272,6 +273,7 @@ async def test_adapters_learn_in_rounds(tmp_path: Path) -> None:
         assert all((after[name] == array).all() for name, array in before.items())
 
 
+@pytest.mark.more
 async def test_job_resumes_after_all_machines_were_offline(tmp_path: Path) -> None:
     async with FedSwarm(tmp_path) as swarm:
         network = await start_job(swarm)

@@ -93,6 +93,7 @@ def positions_in(committed: Rounds) -> list[int]:
     return sorted(at for positions in trained for each in positions for at in each)
 
 
+@pytest.mark.more
 async def test_more_peers_finish_sooner(tmp_path: Path, committed: Rounds) -> None:
     seconds = []
     for names in ("a", "abc"):
@@ -112,7 +113,7 @@ async def test_more_peers_finish_sooner(tmp_path: Path, committed: Rounds) -> No
     assert seconds == pytest.approx([2.0 * SAMPLES, 2.0 * SAMPLES / 3], rel=0.02), "no idle time"
 
 
-@pytest.mark.more
+@pytest.mark.release
 async def test_64_peers_train_a_batch_each(tmp_path: Path, committed: Rounds) -> None:
     async with FedSwarm(tmp_path, "".join(map(chr, range(97, 97 + 64)))) as swarm:
         network = await packed(swarm, rounds={"steps": 2}, cut_every=2)
@@ -180,6 +181,7 @@ async def test_user_is_told_that_a_short_job_divides_its_batch(tmp_path: Path) -
     assert notices == ["the job is short, so the peers share 2 samples per step"]
 
 
+@pytest.mark.more
 async def test_pause_takes_effect_after_a_pack(tmp_path: Path) -> None:
     async with FedSwarm(tmp_path, "a") as swarm:
         host, network = swarm["a"].host, await packed(swarm)

@@ -34,6 +34,7 @@ def counted(swarm: FedSwarm) -> list[list[str]]:
     return [sorted(swarm.names(event["counted"])) for event in swarm.emitted("round_over")]
 
 
+@pytest.mark.more
 async def test_wrong_update_of_a_newcomer_is_never_committed(tmp_path: Path) -> None:
     async with FedSwarm(tmp_path) as swarm:
         swarm["d"].host.faults.make_runner = faulty_runner(lambda: CORRUPTION)
@@ -42,6 +43,7 @@ async def test_wrong_update_of_a_newcomer_is_never_committed(tmp_path: Path) -> 
         assert not any("d" in names for names in counted(swarm))
 
 
+@pytest.mark.more
 async def test_wrong_update_in_the_last_round_is_found_afterwards(tmp_path: Path) -> None:
     async with FedSwarm(tmp_path) as swarm:
         for node in swarm.nodes.values():
@@ -52,6 +54,7 @@ async def test_wrong_update_in_the_last_round_is_found_afterwards(tmp_path: Path
         await swarm.until(lambda: quarantined(swarm) == ["d"])
 
 
+@pytest.mark.more
 async def test_false_accuser_is_quarantined(tmp_path: Path) -> None:
     async with FedSwarm(tmp_path) as swarm:
         faulty, honest = swarm["d"], StageRunner
@@ -67,6 +70,7 @@ async def test_false_accuser_is_quarantined(tmp_path: Path) -> None:
         assert quarantined(swarm) == ["d"]
 
 
+@pytest.mark.more
 async def test_machines_that_round_differently_are_not_accused(tmp_path: Path) -> None:
     async with FedSwarm(tmp_path) as swarm:
         await emulate_rounding(swarm, c="exact", d="bfloat16")
@@ -76,6 +80,7 @@ async def test_machines_that_round_differently_are_not_accused(tmp_path: Path) -
         assert not any(event["reason"] for event in swarm.emitted("repeated"))
 
 
+@pytest.mark.more
 async def test_peer_with_a_unique_fingerprint_is_verified_too(tmp_path: Path) -> None:
     async with FedSwarm(tmp_path) as swarm:
         await emulate_rounding(swarm, d="exact")
@@ -85,6 +90,7 @@ async def test_peer_with_a_unique_fingerprint_is_verified_too(tmp_path: Path) ->
         assert not any("d" in names for names in counted(swarm))
 
 
+@pytest.mark.more
 async def test_audit_names_the_first_wrong_update(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -216,6 +216,7 @@ async def test_a_decision_reaches_a_network_that_was_never_released(tmp_path: Pa
 
 
 @pytest.mark.parametrize("mode", [{}, {"rounds": {"steps": STEP}, "cut_every": STEP}], ids=str)
+@pytest.mark.more
 async def test_only_listed_data_trains_a_model(tmp_path: Path, mode: dict[str, Any]) -> None:
     async with founded(tmp_path, SMALL | mode) as club:
         x, y = data()

@@ -67,6 +67,7 @@ async def test_an_adapter_is_released_merged(model: Path, tmp_path: Path) -> Non
             await club.eve.verify_release(tmp_path / "base.gguf", club.charter)
 
 
+@pytest.mark.more
 async def test_a_merged_release_still_exports_its_adapter(model: Path, tmp_path: Path) -> None:
     async with founded(tmp_path) as club:
         adapter = await trained(club, model, weights="int4")

@@ -88,6 +88,7 @@ async def founded(path: Path, trusted: str, **terms: Any) -> AsyncIterator[Club]
         yield club
 
 
+@pytest.mark.more
 async def test_founder_adds_two_nodes_and_can_then_be_lost(
     tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -220,6 +221,7 @@ async def test_governors_are_added_by_name_and_a_removed_one_owns_nothing(tmp_pa
         ]
 
 
+@pytest.mark.more
 async def test_another_governor_stops_a_job_and_releases_an_earlier_commit(tmp_path: Path) -> None:
     async with founded(tmp_path, "a") as club:
         await club.train()

@@ -72,6 +72,7 @@ class Tuned:
         return outputs(runner, TOKENS)
 
 
+@pytest.mark.more
 def test_adapters_train_as_in_peft(tmp_path: Path) -> None:
     import peft  # takes seconds, and not all tests need it
     from transformers import AutoModelForCausalLM
@@ -253,6 +254,7 @@ async def test_base_weights_are_not_uploaded_again(trained: Sequence[str], tmp_p
 
 
 @pytest.mark.runs_on("virtual asyncio")
+@pytest.mark.more
 async def test_adapter_of_a_network_with_restricted_weights(tmp_path: Path) -> None:
     saved(tmp_path / "model", *MODELS["llama"])
     checkpoint = open_checkpoint(tmp_path / "model")

@@ -82,6 +82,7 @@ def test_an_unpadded_adapter_without_a_tokenizer(tuned: Tuned, tmp_path: Path) -
         (lambda values: values["tokenizer.ggml.tokens"].reverse(), False),
     ],
 )
+@pytest.mark.more
 def test_a_gguf_file_with_less_metadata(
     alter: Callable[[Any], None], is_same: bool, tuned: Tuned, tmp_path: Path
 ) -> None:

@@ -91,6 +91,7 @@ def test_every_key_of_peft_is_applied_ignored_or_refused() -> None:
     ],
     ids=str,
 )
+@pytest.mark.more
 def test_settings_that_are_applied(settings: dict[str, Any], llama: Path, tmp_path: Path) -> None:
     save_adapter(loaded(llama), tmp_path, **settings)
     check_import(llama, tmp_path)
@@ -276,6 +277,7 @@ def save_multimodal(path: Path, kind: str, text: str, **settings: Any) -> None:
     ],
     ids=["gemma3", "mistral3", "qwen3.5", "gemma4", "qwen3-vl"],
 )
+@pytest.mark.more
 def test_adapters_of_a_multimodal_model(
     kind: str, text: str, settings: dict[str, Any], autos: list[str], tmp_path: Path
 ) -> None:

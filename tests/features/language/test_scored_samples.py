@@ -52,6 +52,7 @@ def expected(model, x, y):
 
 
 @pytest.mark.parametrize(("family", "adapter"), [("llama", False), ("gemma4 E2B", True)])
+@pytest.mark.more
 async def test_loss_equals_transformers_and_no_logits_are_sent(tmp_path, family, adapter):
     x, y = samples()
     async with MemorySwarm(tmp_path / "swarm", "ab") as swarm:

@@ -58,6 +58,7 @@ def hosted(swarm: MemorySwarm, name: str, network: NetworkInfo) -> Any:
     return swarm[name].host._hosted._present[network.network_id]
 
 
+@pytest.mark.more
 async def test_adapters_join_their_model_and_share_its_weights(tmp_path: Path) -> None:
     saved(tmp_path / "model", *MODELS["llama"])
     checkpoint, owner = open_checkpoint(tmp_path / "model"), keypair_of("owner")

@@ -70,6 +70,7 @@ async def audited(
     ],
     ids=lambda changes: "-".join(changes) or "plain",
 )
+@pytest.mark.more
 async def test_correct_commit_is_reproduced_from_the_previous_one(
     tmp_path: Path, changes: dict[str, Any]
 ) -> None:
@@ -136,6 +137,7 @@ async def forget(swarm: MemorySwarm, network: Any) -> None:
 
 
 @pytest.mark.parametrize("at", [2 * SNAPSHOT_EVERY, 2 * SNAPSHOT_EVERY - 1])
+@pytest.mark.more
 async def test_the_first_wrong_commit_is_found_long_after(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, at: int
 ) -> None:

@@ -61,6 +61,7 @@ async def test_correct_hosts_agree(
 @virtual
 @pytest.mark.parametrize("corruption", CORRUPTIONS)
 @pytest.mark.parametrize("rounds_alike", [True, False])
+@pytest.mark.more
 async def test_faulty_host_is_quarantined(
     tmp_path: Path, corruption: str, rounds_alike: bool
 ) -> None:

@@ -43,6 +43,7 @@ def quarantined(swarm: MemorySwarm) -> list[str]:
 
 
 @pytest.mark.parametrize("check", ["auto", "all"])
+@pytest.mark.more
 async def test_machines_that_round_differently_verify_each_other(
     tmp_path: Path, check: str
 ) -> None:
@@ -118,6 +119,7 @@ async def test_host_that_trains_with_other_labels_is_excluded(tmp_path: Path) ->
         assert swarm.names(swarm.emitted("disputed")[0]["hosts"]) == ["d"]
 
 
+@pytest.mark.more
 async def test_host_that_withholds_its_tensors_is_replaced(tmp_path: Path) -> None:
     async with MemorySwarm(tmp_path, "acd") as swarm:
         await emulate_rounding(swarm, c="exact", d="twice")

@@ -85,6 +85,7 @@ async def test_verification_does_not_change_the_result(
     assert await digest("abcdef", **settings) == await digest("a", **alone)
 
 
+@pytest.mark.more
 async def test_three_hosts_are_enough_to_settle_a_dispute(tmp_path: Path) -> None:
     async with MemorySwarm(tmp_path, "abc") as swarm:
         session = MemorySession(swarm)

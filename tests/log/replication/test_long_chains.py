@@ -48,6 +48,7 @@ class Log:
 
 
 @pytest.mark.parametrize("seed", range(3))
+@pytest.mark.more
 def test_checkpoints_stay_small_and_prove_their_replicas(
     seed: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -287,6 +287,7 @@ def test_unsolicited_replies_are_ignored() -> None:
         History("x")
 
 
+@pytest.mark.more
 def test_long_log_is_read_in_pages_and_only_once() -> None:
     """1,600 entries at 1.9 s per page: a read does not time out while it makes progress."""
     source_log, history = long(1_599), History(NETWORK)

@@ -317,6 +317,7 @@ CROWDED = [range(start, start + 10) for start in range(0 if SCALE.as_written els
 
 
 @pytest.mark.parametrize("seeds", SEEDS, ids=str)
+@pytest.mark.more
 def test_each_slot_has_one_entry_under_any_reconfiguration(seeds: range) -> None:
     slots = short = 0
     for seed in seeds:
@@ -355,6 +356,7 @@ def tight(monkeypatch: pytest.MonkeyPatch) -> None:
 
 @pytest.mark.usefixtures("tight")
 @pytest.mark.parametrize("seeds", CROWDED, ids=str)
+@pytest.mark.more
 def test_each_slot_has_one_entry_under_eviction(seeds: range) -> None:
     slots = went = 0
     for seed in seeds:
@@ -368,6 +370,7 @@ def test_each_slot_has_one_entry_under_eviction(seeds: range) -> None:
 
 @pytest.mark.usefixtures("tight")
 @pytest.mark.parametrize("mutant", [WithoutFloor, WithoutTombstones])
+@pytest.mark.more
 def test_the_same_schedules_catch_unsafe_eviction(mutant: type[LogReplica]) -> None:
     assert any(
         run(seed, kind=mutant, crowded=True).is_torn() for seeds in CROWDED for seed in seeds

@@ -186,6 +186,7 @@ async def test_a_silent_listener_costs_its_deadline_and_no_more() -> None:
                     await ask(dialer, contact, timeout_s=0.05)
 
 
+@pytest.mark.more
 async def test_black_holed_addresses_do_not_delay_a_call() -> None:
     """Like addresses in another network, which neither accept nor refuse connections."""
     async with a_dialer(TcpDialer(ALICE, target_s=LONG_S)) as dialer, serving() as contact:

@@ -276,6 +276,7 @@ async def test_streams_of_each_shape() -> None:
 
 
 @pytest.mark.parametrize("size_bytes", [0, 128 << 10, 32 << 20])
+@pytest.mark.more
 async def test_tensor_round_trip(size_bytes: int) -> None:
     async with a_bench() as bench:
         tensor = pb.Tensor(payload=bytes(size_bytes), shape=[size_bytes])

@@ -224,6 +224,7 @@ def test_gain_must_persist() -> None:
 @pytest.mark.parametrize(
     ("period_s", "moves_max"), [(60, 0), (150, 0), (480, 4), (1500, 4), (2400, 4)]
 )
+@pytest.mark.more
 def test_oscillating_load_does_not_cause_thrashing(period_s: int, moves_max: int) -> None:
     """Two hosts are overloaded alternately for 90 minutes.
 

@@ -119,6 +119,7 @@ async def test_failed_host_gets_no_copies(tmp_path: Path) -> None:
         assert (await train(session, network, 9, first=9)).digest == plain(9)[0]
 
 
+@pytest.mark.more
 async def test_last_two_snapshots_are_retained_and_older_ones_deleted(tmp_path: Path) -> None:
     async with MemorySwarm(tmp_path, "abc") as swarm:
         session = MemorySession(swarm)

@@ -79,6 +79,7 @@ def pages(swarm: MemorySwarm) -> int:
     return sum(call.method == "Keeper/ReadLog" for call in swarm.sent_calls)
 
 
+@pytest.mark.more
 async def test_host_is_busy_during_a_long_read_and_reads_each_entry_once(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, long_log: tuple[Log, list[log_pb2.Proof]]
 ) -> None:

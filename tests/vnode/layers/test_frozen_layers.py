@@ -24,6 +24,7 @@ CASES: dict[str, tuple[tuple[int, ...], dict[str, Any]]] = {
 
 
 @pytest.mark.parametrize("name", CASES)
+@pytest.mark.more
 async def test_the_rest_trains_as_in_torch(name: str, tmp_path: Path) -> None:
     frozen, settings = CASES[name]
     await check_training(tmp_path, frozen, settings)

@@ -97,6 +97,7 @@ async def trained(graph: CompiledGraph, workers: int, steps: int = 3) -> dict[st
     ],
     ids=["dropout", "shards", "batch-norm", "batch-norm-replicas", "packed"],
 )
+@pytest.mark.more
 async def test_states_do_not_depend_on_threads(graph: CompiledGraph) -> None:
     expected = await trained(graph, 1)
     for workers in (2, 3, 8):

@@ -46,6 +46,7 @@ WRONG: dict[str, tuple[Array, str]] = {
 
 @pytest.mark.parametrize("what", WRONG)
 @pytest.mark.parametrize("nodes", ["abc", "a"])
+@pytest.mark.more
 async def test_non_finite_input_is_refused_and_the_next_batch_trains(
     tmp_path: Path, nodes: str, what: str
 ) -> None:

@@ -156,6 +156,7 @@ def test_chain_equals_torch(
 
 
 @pytest.mark.parametrize("name", MODELS)
+@pytest.mark.more
 def test_placement_does_not_change_results(name: str, scale: Scale) -> None:
     steps = RAGGED_STEP if scale.as_written else 3
     graph = graph_of(name, "Adam", micro_batches=3, clip_norm=0.5)

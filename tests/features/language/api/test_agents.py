@@ -109,6 +109,7 @@ def test_claude_code_session(caplog: pytest.LogCaptureFixture) -> None:
     assert "image in a tool's result" in second
 
 
+@pytest.mark.more
 def test_codex_session(caplog: pytest.LogCaptureFixture) -> None:
     grammar = {"type": "grammar", "syntax": "lark", "definition": 'start: "*** Begin"'}
     read = {"type": "function", "name": "read", "parameters": READ, "strict": False}

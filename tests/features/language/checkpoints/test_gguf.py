@@ -117,6 +117,7 @@ def _blocks(shape: tuple[int, int], type: Type) -> Any:
 
 
 @pytest.mark.parametrize("kind", ["llama", "smollm3"])
+@pytest.mark.more
 def test_logits_and_tokens_match_the_model(kind: str, tmp_path: Path) -> None:
     tokenizer = trained()
     settings = {"tie_word_embeddings": True, "num_hidden_layers": 4, "rope_parameters": ROPE}

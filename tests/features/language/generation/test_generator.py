@@ -362,6 +362,7 @@ def test_sampling() -> None:
 
 
 @pytest.mark.parametrize(("top_k", "top_p"), [(0, 1.0), (3, 1.0), (0, 0.7), (2, 0.9), (9000, 1.0)])
+@pytest.mark.more
 def test_large_vocabularies_are_sampled_as_small_ones(top_k: int, top_p: float) -> None:
     few = np.log(np.array([0.5, 0.3, 0.15, 0.05], np.float32))
     places = np.array([77, 3000, 5, 9999])

@@ -66,6 +66,7 @@ def test_logits_are_batch_invariant(name: str, weights: str, tmp_path: Path) -> 
 
 @pytest.mark.parametrize("kernels", [True, False])
 @pytest.mark.parametrize("name", ["qwen3", "mistral", "gpt-oss", "gpt2"])
+@pytest.mark.more
 def test_sequences_join_grow_rewind_and_leave(
     name: str, kernels: bool, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -84,6 +84,7 @@ def attended(heads: Heads, x: Any, sizes: list[int]) -> Any:
 
 @pytest.mark.parametrize("columns", [32, 81, 160])
 @pytest.mark.parametrize("kind", ["float32", "bfloat16", "int8", "int4", "Q4_0"])
+@pytest.mark.more
 def test_product_is_correct_and_rows_are_independent(
     kind: str, columns: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:

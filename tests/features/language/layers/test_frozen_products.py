@@ -62,6 +62,7 @@ def test_tiles_give_back_the_stored_rows(kind):
 
 
 @pytest.mark.parametrize("tokens", [1, 7])
+@pytest.mark.more
 def test_exact_bfloat16_infers_with_the_same_bits_and_only_it_trains(tokens):
     exact, rounded = (KernelLinear(weights(BFLOAT16), None, exact=flag) for flag in (True, False))
     x = torch.randn(tokens, exact.columns, generator=torch.Generator().manual_seed(0))

@@ -96,6 +96,7 @@ def frozen(kind, config, weights, *, kernels):
 
 @pytest.mark.parametrize("weights", KINDS)
 @pytest.mark.parametrize(("kind", "config"), [CASES[1], CASES[-2]])
+@pytest.mark.more
 def test_bits_do_not_depend_on_the_kernels_and_their_fused_layers(kind, config, weights):
     inputs = inputs_of(InferenceComponent("layer", kind, config, seed=0).module)
     modules = [frozen(kind, config, weights, kernels=kernels) for kernels in (True, False)]

@@ -37,6 +37,7 @@ from p2pnet.graph.incremental_decoding import first_noncausal_node
 
 
 @pytest.mark.parametrize("name", MODELS)
+@pytest.mark.more
 def test_logits_match_transformers(name: str, tmp_path: Path) -> None:
     model = saved(tmp_path, *MODELS[name])
     with torch.no_grad():

@@ -31,6 +31,7 @@ def test_chunks_give_the_tokens_of_the_whole_text(kind):
 
 
 @pytest.mark.parametrize("max_length", [1, 7, 64, 5000])
+@pytest.mark.more
 def test_samples_lose_no_target_and_never_span_documents(max_length):
     tokenizer = PretrainedTokenizer(files(KINDS["GPT-2"]()))
     encoder, writer = DocumentEncoder(tokenizer), TokenWriter(tokenizer.size)
