@@ -1,7 +1,7 @@
 # make demo      a local swarm trains a network and survives three kills
 # make test      lint, types, import rules and the fast tests
 # make more      the slower tests: more cases, more processes
-# make release-check  what is too slow for CI: releases, mutants, more seeds, soak, other-cpus, core, bench
+# make release-check  what is too slow for CI: releases, mutants, more seeds, soak, other-cpus, core, s3, bench
 # make other-cpus     the numeric tests on other CPUs' code paths
 # make core      the core's tests, with every feature package deleted
 # make s3        the object-store tests against compose.yaml's S3 server, from conda-forge (micromamba)
@@ -37,6 +37,9 @@ NUMERIC = $(filter-out tests/cluster/% tests/features/hivemind/% tests/packaging
   $(sort $(shell grep -rlE --include='test_*.py' \
     'torch|plain_|three_models|in_process_network|scripted_model' tests)))
 
+S3_TESTS = tests/net/test_object_store.py tests/log/test_network_log.py \
+  tests/bar/test_r24_stores.py tests/cluster/training/test_state_in_a_bucket.py
+
 .PHONY: demo test more release-check core other-cpus s3 pythons lint bar soak bench programs gpu \
   dist docs clean setup
 
@@ -54,7 +57,7 @@ more: $(NEIGHBOUR)
 release-check: $(NEIGHBOUR) $(PROGRAMS)/.ready
 	$(TOGETHER) -m 'release and not alone'
 	$(BIN)/pytest -m 'release and alone'
-	$(MAKE) other-cpus core
+	$(MAKE) other-cpus core s3
 	$(MAKE) bench ARGS=--smoke
 
 # No test may depend on one CPU's rounding: torch, MKL and oneDNN take other CPUs' code paths.
@@ -74,8 +77,7 @@ s3: $(READY)
 	  --channel conda-forge seaweedfs=4.18 docker-compose
 	$(S3)/bin/docker-compose config --quiet
 	PATH="$$PATH:$(CURDIR)/$(S3)/bin" $(BIN)/python tests/support/compose_s3.py $(BIN)/pytest \
-	  tests/net/test_object_store.py tests/log/test_network_log.py tests/bar/test_r24_stores.py \
-	  tests/cluster/training/test_state_in_a_bucket.py
+	  $(S3_TESTS)
 
 pythons:
 	set -e; for version in $(PYTHONS); do \
