@@ -91,9 +91,10 @@ def test_recorded_interface_has_only_grown(release: str, file: str) -> None:
 def test_network_trains_on_during_and_after_an_upgrade(release: str, swarm: Swarm) -> None:
     machines = three_machines(swarm, release)
     owner, folder = machines[0], swarm.directory
+    spread = () if release == RELEASES[0] else ("--hosts-min", "3")  # the first has no such flag
     for name in ("upgraded", "reference"):
         (folder / "spec.json").write_text(json.dumps({**DIGITS, "name": name}))
-        owner.ask("submit", folder / "spec.json", "--hosts-min", "3")
+        owner.ask("submit", folder / "spec.json", *spread)
 
     def train(name: str, seed: int, **how: str) -> bytes:
         owner.ask("train", name, "--data", "digits:train", "--seed", str(seed), **how)
