@@ -47,11 +47,17 @@ def test_r25_soak(tmp_path: Path, scale: Any, figure: Callable[[str], None]) -> 
 
 
 @pytest.mark.more
-def test_r25_interrupted_soak_leaves_no_process(tmp_path: Path) -> None:
-    with _soak(tmp_path, "5m") as process:
-        driver = psutil.Process(process.pid)
-        until(lambda: len(driver.children()) == NODES, 3 * START_S, "the nodes start")
-        nodes = driver.children()
+def test_r25_soak_starts_its_load_and_leaves_no_process_if_interrupted(tmp_path: Path) -> None:
+    """CI's sample of the soak. A run of a minute is too short to tell a leak from a warm-up."""
+
+    def is_working() -> bool:
+        text = "".join(file.read_text() for file in tmp_path.glob("*/recording.jsonl"))
+        return '"name": "chat"' in text and '"kind": "commit"' in text
+
+    with _soak(tmp_path, "2h") as process:  # whose first fault comes late
+        until(is_working, 10 * START_S, "the nodes train and answer")
+        nodes = psutil.Process(process.pid).children()
+        assert len(nodes) == NODES
         nodes[-1].suspend()
         process.send_signal(signal.SIGINT)
         said, _ = process.communicate(timeout=START_S)
