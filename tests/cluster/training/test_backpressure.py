@@ -38,7 +38,7 @@ SPEC: dict[str, Any] = {
 }
 
 
-@pytest.mark.more
+@pytest.mark.alone  # other tests would stretch the stop until it counts as a failure
 def test_buffering_for_a_stopped_consumer_is_bounded(tmp_path: Path, figure: Figure) -> None:
     graph = load_spec(SPEC)
     needs = {vnode: vnode_bytes(graph, vnode) for vnode in graph.vnodes()}
