@@ -10,6 +10,7 @@ from collections.abc import Iterator, Sequence
 from pathlib import Path
 from typing import Any
 
+import numpy as np
 import pytest
 from digits import DIGITS
 from scripted_model import published
@@ -24,6 +25,8 @@ from versions import (
     git,
     installed,
 )
+
+from p2pnet.data.datasets import open_data
 
 pytestmark = pytest.mark.release
 
@@ -91,13 +94,15 @@ def test_recorded_interface_has_only_grown(release: str, file: str) -> None:
 def test_network_trains_on_during_and_after_an_upgrade(release: str, swarm: Swarm) -> None:
     machines = three_machines(swarm, release)
     owner, folder = machines[0], swarm.directory
-    spread = () if release == RELEASES[0] else ("--hosts-min", "3")  # the first has no such flag
+    spread = () if release in RELEASES[:2] else ("--hosts-min", "3")  # these have no such flag
+    x, y = open_data("digits:train")  # for which the first release needs another library
+    np.savez(data := folder / "digits.npz", x=x, y=y)
     for name in ("upgraded", "reference"):
         (folder / "spec.json").write_text(json.dumps({**DIGITS, "name": name}))
         owner.ask("submit", folder / "spec.json", *spread)
 
     def train(name: str, seed: int, **how: str) -> bytes:
-        owner.ask("train", name, "--data", "digits:train", "--seed", str(seed), **how)
+        owner.ask("train", name, "--data", data.as_uri(), "--seed", str(seed), **how)
         return exported(owner, name, folder)
 
     expected = [train("reference", seed) for seed in range(4)]
