@@ -344,8 +344,8 @@ class Session(Transfers):
             RefusedError: the network's owner does not allow this user to export (code NO_ACCESS).
             UsageError: the store cannot be read from this machine.
         """
-        is_remote = not state_url and (await self.info()).peer_id not in ref.holders
-        if self.downloads and is_remote and ref.size_bytes > LARGE_BYTES:
+        is_large = not state_url and ref.size_bytes > LARGE_BYTES
+        if self.downloads and is_large and (await self.info()).peer_id not in ref.holders:
             with suppress(ResourceError):  # without disk space, it cannot be resumed
                 store = BlobStore(self.downloads, _DOWNLOADS_BYTES_MAX)
                 with store.receiving(ref.size_bytes, ref.digest.hex()) as file:
