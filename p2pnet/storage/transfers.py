@@ -262,10 +262,8 @@ class Transfers(ABC):
     async def _put_chunks(
         self, peer_id: str, chunks: Iterable[Message], timeout_s: float, method: str = "Blob/Put"
     ) -> None:
-        async with self._transfer(peer_id, method, vnode_pb2.BlobPutReply, timeout_s) as (
-            stream,
-            _,
-        ):
+        transfer = self._transfer(peer_id, method, vnode_pb2.BlobPutReply, timeout_s)
+        async with transfer as (stream, _):
             # The peer may refuse at once. gRPC drops an unread reply when a later write fails.
             reading = asyncio.ensure_future(stream.read(timeout_s=timeout_s))
             try:

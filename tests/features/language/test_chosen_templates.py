@@ -1,4 +1,4 @@
-"""A chat template that is chosen at import is used, and an end that cannot be learnt is named."""
+"""A chat template chosen at import is used, and an end token that cannot be learned is named."""
 
 from __future__ import annotations
 
