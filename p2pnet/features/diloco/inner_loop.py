@@ -118,7 +118,7 @@ class InnerLoop:
         Raises:
             RefusedError: a step fails, or the weights are no longer finite (code BAD_REQUEST).
         """
-        from p2pnet.features.verification.replay import Replay  # torch
+        from p2pnet.vnode.training.replay import Replay  # torch
 
         run, run_for, device = self._compute.run, self._compute.run_for, self._compute.device
         graph, progress = outer_step.alone(start.graph, peer, start.step), progress or Progress()
@@ -215,7 +215,7 @@ def _refusing() -> Iterator[None]:
 
 def time_inner_step(graph: CompiledGraph, batch_size: int) -> float:
     """Measures how long one inner step takes on this machine, in seconds."""
-    from p2pnet.features.verification.replay import Replay  # torch
+    from p2pnet.vnode.training.replay import Replay  # torch
 
     size = max(1, batch_size // graph.micro_batches)
     tensors = {**graph.inputs, TARGET: graph.target}

@@ -125,7 +125,7 @@ class StepReplayer(Replayer):
                     yield validate_batch(self.graph, x, y)
 
     async def _restart(self, states: Mapping[str, bytes], step: int) -> None:
-        from p2pnet.features.verification.replay import Replay  # imports torch
+        from p2pnet.vnode.training.replay import Replay  # imports torch
 
         self._first_step = step + 1
         self._local = await self.compute.run(Replay, self.graph, states, step)

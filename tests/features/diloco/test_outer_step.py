@@ -21,13 +21,13 @@ from p2pnet.features.diloco.outer_step import (
     trained,
     weights_of,
 )
-from p2pnet.features.verification.replay import Replay
 from p2pnet.graph.draft import TARGET
 from p2pnet.hops.tensors import Array
 from p2pnet.log.jobs import TrainingTerms
 from p2pnet.vnode.executor import ComputePool
 from p2pnet.vnode.state import OPTIMIZER, PARAM, decode_state, encode_state
 from p2pnet.vnode.training.optimizers import COUPLED_STEP_MAX, Optimizer
+from p2pnet.vnode.training.replay import Replay
 
 GRAPH = small_graph(rounds={"steps": 3}, cut_every=3)
 

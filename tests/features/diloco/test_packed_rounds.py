@@ -28,13 +28,13 @@ from p2pnet.features.diloco.assignments import assignment_of, first, samples_of
 from p2pnet.features.diloco.inner_loop import InnerLoop
 from p2pnet.features.diloco.outer_step import peers_factor
 from p2pnet.features.verification import audit
-from p2pnet.features.verification.replay import Replay
 from p2pnet.graph.memory import host_bytes
 from p2pnet.log.jobs import DONE, STOPPED
 from p2pnet.orchestrator.training.journal import Journal
 from p2pnet.storage.blob_service import BlobService
 from p2pnet.v1 import common_pb2, pnode_pb2
 from p2pnet.vnode.state import decode_state
+from p2pnet.vnode.training.replay import Replay
 from p2pnet.vnode.training.stage_runner import StageRunner
 
 pytestmark = pytest.mark.runs_on("virtual asyncio")

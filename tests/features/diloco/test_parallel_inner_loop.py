@@ -12,12 +12,12 @@ from small_network import SMALL, batch, small_graph
 from p2pnet.features.diloco.assignments import Assignment
 from p2pnet.features.diloco.inner_loop import InnerLoop, Progress, RoundStart
 from p2pnet.features.diloco.outer_step import alone
-from p2pnet.features.verification.replay import Replay
 from p2pnet.graph import default_split
 from p2pnet.graph.compiled import CompiledGraph
 from p2pnet.vnode.executor import ComputePool
 from p2pnet.vnode.hosting.reservations import Reservations
 from p2pnet.vnode.hosting.spare_memory import SpareMemory
+from p2pnet.vnode.training.replay import Replay
 from p2pnet.vnode.training.stage_runner import StageRunner
 
 pytestmark = pytest.mark.runs_on("asyncio")

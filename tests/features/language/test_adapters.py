@@ -24,12 +24,12 @@ from p2pnet.errors import RefusedError, SpecError, UsageError
 from p2pnet.features.language.adapters import AdapterFile, adapt, write_adapter
 from p2pnet.features.language.checkpoints.checkpoint import Checkpoint, open_checkpoint
 from p2pnet.features.language.import_export import States, network_of
-from p2pnet.features.verification.replay import Replay
 from p2pnet.graph.adapters import Adaptation, adapters_of, parse_adaptation, with_adapters
 from p2pnet.graph.compiler import from_json
 from p2pnet.graph.spec import with_access
 from p2pnet.v1 import common_pb2
 from p2pnet.vnode.state import decode_state, weights_of
+from p2pnet.vnode.training.replay import Replay
 from p2pnet.vnode.training.stage_runner import StageRunner
 
 LR, STEPS = 0.01, 3

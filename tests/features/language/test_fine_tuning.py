@@ -20,11 +20,11 @@ from p2pnet.features.language.checkpoints.checkpoint import open_checkpoint
 from p2pnet.features.language.import_export import States, network_of
 from p2pnet.features.language.models.families import design, with_trainable_nodes
 from p2pnet.features.language.text.tokenizer import PretrainedTokenizer
-from p2pnet.features.verification.replay import Replay
 from p2pnet.graph.compiled import CompiledGraph
 from p2pnet.graph.spec import load_spec
 from p2pnet.hops.tensors import Array
 from p2pnet.vnode.state import decode_state, weights_of
+from p2pnet.vnode.training.replay import Replay
 
 SGD = {"type": "SGD", "lr": 0.1}
 

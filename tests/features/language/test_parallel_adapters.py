@@ -10,7 +10,6 @@ import pytest
 
 from p2pnet.data.packing import pack
 from p2pnet.features.language.models.families import design
-from p2pnet.features.verification.replay import Replay
 from p2pnet.graph.adapters import Adaptation, with_adapters
 from p2pnet.graph.catalogue.components import COMPONENTS
 from p2pnet.graph.compiled import CompiledGraph, Node
@@ -19,6 +18,7 @@ from p2pnet.graph.spec import load_spec
 from p2pnet.vnode.executor import ComputePool
 from p2pnet.vnode.quantization import can_quantize, quantize
 from p2pnet.vnode.state import PARAM, encode_state
+from p2pnet.vnode.training.replay import Replay
 from p2pnet.vnode.training.stage_runner import StageRunner
 
 pytestmark = pytest.mark.runs_on("asyncio")

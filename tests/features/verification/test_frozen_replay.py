@@ -12,10 +12,10 @@ from frozen_specs import check_training, graph_of, spec
 from torch import nn
 
 from p2pnet.client.from_torch.models import states_of
-from p2pnet.features.verification.replay import Replay
 from p2pnet.graph.spec import load_spec
 from p2pnet.vnode.quantization import dequantize, quantize
 from p2pnet.vnode.state import decode_state, encode_state, weights_of
+from p2pnet.vnode.training.replay import Replay
 
 
 class Speaker(nn.Module):

@@ -20,7 +20,6 @@ from p2pnet.data.packing import pack, sample_lengths, trained_tokens
 from p2pnet.features.language.adapters import write_adapter
 from p2pnet.features.language.checkpoints.checkpoint import open_checkpoint
 from p2pnet.features.language.import_export import States, network_of
-from p2pnet.features.verification.replay import Replay
 from p2pnet.graph.adapters import Adaptation, adapters_of, with_adapters
 from p2pnet.graph.catalogue.losses_and_optimizers import IGNORED
 from p2pnet.graph.compiled import CompiledGraph, Optimizer
@@ -28,6 +27,7 @@ from p2pnet.graph.compiler import changed
 from p2pnet.hops.tensors import Array
 from p2pnet.vnode.quantization import plain
 from p2pnet.vnode.state import PARAM, decode_state, encode_state, weights_of
+from p2pnet.vnode.training.replay import Replay
 
 Batch = tuple[Array, Array]
 Tensors = dict[str, Array]
