@@ -340,7 +340,7 @@ LATER_SETTINGS = (
     "batch_max", "clip_norm", "staleness", "replicas", "codec", "experts", "lanes", "exchange",
     "checked", "trusted", "may_train", "may_infer", "trainable", "context", "weights", "tokenizer",
     "may_export", "keep", "rounds", "round_rate", "round_momentum",
-    "round_warmup", "round_check", "max_length", "decay",
+    "round_warmup", "round_check", "max_length", "decay", "plans_steps", "training_version",
 )  # fmt: skip
 _LATER_KEYS = ("group", "tied", "codec", "buffers", "frozen")
 _LATER_CONFIG = {

@@ -11,6 +11,7 @@ from dataclasses import dataclass
 from graphlib import CycleError, TopologicalSorter
 from typing import Protocol
 
+from p2pnet.base.versions import TRAINING_VERSION
 from p2pnet.errors import SpecError
 from p2pnet.graph.catalogue.components import LOCAL_HEAD
 from p2pnet.graph.catalogue.config import DIMS_MAX, LENGTH_MAX
@@ -95,6 +96,10 @@ class Version(Protocol):
     def exempts(self) -> bool:
         """It supports `decay`."""
 
+    @property
+    def training_version(self) -> int:
+        """The latest `training_version` that it supports; 0 stands for 1."""
+
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Settings:
@@ -134,6 +139,10 @@ class Settings:
         round_warmup: warm-up steps of the inner optimizer in each round: its learning rate rises,
             and Adam's momentum averages over about half as many steps; 0: no warm-up.
         round_check: which pseudo-gradients other peers recompute; replaces `checked`.
+        plans_steps: the planner chooses each round's inner steps and warm-up; `rounds` is then only
+            what estimates assume.
+        training_version: the rules of training, which never change for a network. Version 2 has
+            Muon, `plans_steps`, a quantized outer step, and in a community overlapping rounds.
         max_length: above 0, the network is a *packed* language model: it trains on whole samples of
             up to this many tokens, in batches of any size, and its frozen weights stay in the
             format `weights`. `batch_max` then only limits inference. See `p2pnet.graph.packed`.
@@ -167,6 +176,8 @@ class Settings:
     round_momentum: float = 0.8
     round_warmup: int = 0
     round_check: str = OFF
+    plans_steps: bool = False
+    training_version: int = 1
     max_length: int = 0
 
     @property
@@ -217,7 +228,11 @@ class Settings:
 
     def is_known_to(self, peer: Version) -> bool:
         """Whether a peer's version supports these settings. Otherwise it refuses the network."""
-        return (peer.packs or not self.max_length) and (peer.exempts or self.decay == EVERYTHING)
+        return (
+            (peer.packs or not self.max_length)
+            and (peer.exempts or self.decay == EVERYTHING)
+            and self.training_version <= max(1, peer.training_version)
+        )
 
     def why_frozen(self, name: str) -> str:
         """Why network `name` cannot be trained; "" if it can."""
@@ -348,6 +363,7 @@ _RANGES = (
     ("context", 0, CONTEXT_MAX, "a number of tokens"),
     ("max_length", 0, MAX_LENGTH_MAX, "a number of tokens"),
     ("rounds", 0, SNAPSHOT_EVERY_MAX, "a number of steps"),
+    ("training_version", 1, TRAINING_VERSION, "a version"),
 )
 
 

@@ -13,6 +13,7 @@ from typing import IO, Any, Protocol, TypeVar
 from google.protobuf.message import Message
 
 from p2pnet.base.keys import KeyPair
+from p2pnet.base.versions import TRAINING_VERSION
 from p2pnet.errors import MalformedError
 from p2pnet.gossip.vivaldi import Coordinate
 from p2pnet.hops.frames import Buffer, Request
@@ -53,6 +54,7 @@ class MemberView:
     packs: bool = field(default=True, repr=False)  # its version supports packed networks
     exempts: bool = field(default=True, repr=False)  # its version supports `Settings.decay`
     trims_logs: bool = field(default=True, repr=False)  # its version accepts trimmed checkpoints
+    training_version: int = field(default=TRAINING_VERSION, repr=False)  # the latest that it knows
     credentials: tuple[bytes, ...] = field(default=(), repr=False)  # for `Community.may_compute`
     community: str = field(default="", repr=False)  # that it claims to have joined; only a hint
     workers: int = field(default=1, repr=False)  # compute workers, each with `gflops`

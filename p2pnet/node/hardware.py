@@ -25,6 +25,7 @@ import trio
 from p2pnet.base.datadir import write_whole
 from p2pnet.base.system import read_kernel, usable_cpus
 from p2pnet.base.units import AUTO, CPU, CUDA, CUDA_ENVIRONMENT, Device, format_size
+from p2pnet.base.versions import TRAINING_VERSION
 from p2pnet.errors import ResourceError, UsageError
 from p2pnet.gossip.statements import ARCH_CHARS_MAX, DEVICE_CHARS_MAX, DEVICES_MAX, Capabilities
 from p2pnet.node.cgroups import own_limits
@@ -109,6 +110,7 @@ def local_capabilities(
         packs=True,
         exempts=True,
         trims_logs=True,
+        training_version=TRAINING_VERSION,
     )
 
 

@@ -139,6 +139,7 @@ def view_of(member: Member) -> MemberView:
         packs=offer.packs,
         exempts=offer.exempts,
         trims_logs=offer.trims_logs,
+        training_version=offer.training_version,
         workers=max(1, min(offer.workers, int(offer.cpus))),
         fingerprint=offer.fingerprint,
         authorities=authorities_of(offer.credentials, member.peer_id, clock.wall_ms()),

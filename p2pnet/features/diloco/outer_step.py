@@ -4,6 +4,9 @@ A peer's pseudo-gradient (`update` in the protocol) is the change of its weights
 It is quantized with stochastic rounding, so that errors cancel out without error feedback. The
 outer step is SGD with Nesterov momentum on the weighted mean of all pseudo-gradients. It uses only
 elementwise operations in a fixed order, so all machines get the same bits.
+
+From training version 2 on, the outer step's change of the weights, the *delta*, is quantized to
+int8 before it is applied. So a peer with the old weights needs only the delta for the new ones.
 """
 
 from __future__ import annotations
@@ -125,10 +128,12 @@ class OuterStep:
 
     Attributes:
         invalid: the reason for each pseudo-gradient that is left out.
+        delta: after `finish`, from training version 2 on; encoded like a pseudo-gradient.
     """
 
     def __init__(self, graph: CompiledGraph, states: States, after: int) -> None:
         self.invalid: dict[str, str] = {}
+        self.delta = b""
         self._graph, self._after = graph, after
         self._before = {vnode: view_state(states[vnode])[0] for vnode in trained(graph)}
         self._samples: dict[str, int] = {}
@@ -178,21 +183,44 @@ class OuterStep:
         rate = np.float32(graph.round_rate)
         momentum = np.float32(outer_momentum(graph.round_momentum, steps, step))
         after: dict[str, bytes] = {}
+        delta: dict[str, Array] = {}
         for vnode, old in self._before.items():
             new: dict[str, Array] = {}
             for name, array in old.items():
+                key = f"{vnode}/{name}"
                 if name.startswith(BUFFER):
-                    new[name] = self._totals.pop(f"{vnode}/{name}")
+                    new[name] = delta[key] = self._totals.pop(key)
                 elif not name.startswith(OPTIMIZER):
-                    total = self._totals.pop(f"{vnode}/{name}")
+                    total = self._totals.pop(key)
                     if graph.round_momentum:
                         kept = f"{OPTIMIZER}{name.removeprefix(PARAM)}.momentum_buffer"
                         velocity = total if kept not in old else old[kept] * momentum + total
                         new[kept] = velocity
                         total = total + velocity * momentum
-                    new[name] = array - total * rate
+                    change = total * rate
+                    if graph.training_version > 1:
+                        delta[key] = np.frombuffer(pack(flat(change), INT8), np.uint8)
+                        change = _dequantize(delta[key], array)
+                    new[name] = array - change
             after[vnode] = encode_state(new, step)
+        if graph.training_version > 1:
+            self.delta = encode_state(delta, step)
         return after
+
+
+def apply_delta(weights: _Tensors, delta: bytes) -> dict[str, Array]:
+    """Returns some weights, named `VNODE/NAME`, after the outer step that has made `delta`.
+
+    Raises:
+        MalformedError: it is the delta of another network.
+    """
+    changes = view_state(delta)[0]
+    if not weights.keys() <= changes.keys():
+        raise MalformedError("a delta is for other weights")
+    return {
+        key: array - _dequantize(changes[key], array) if f"/{PARAM}" in key else changes[key]
+        for key, array in weights.items()
+    }
 
 
 def apply_outer_step(

@@ -6,6 +6,7 @@ import math
 import statistics
 from abc import ABC, abstractmethod
 from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
 from itertools import chain
 
 from p2pnet.features.diloco.assignments import (
@@ -31,8 +32,32 @@ Speeds = Mapping[str, float]  # of the peers that can train now; 0 means unknown
 Plan = dict[str, Assignment]  # by peer
 
 
+@dataclass(frozen=True, slots=True)
+class Conditions:
+    """What an orchestrator knows before a round. A 0 means unknown.
+
+    Attributes:
+        machines: how many peers could work on the job, including those that would verify.
+        trainers: how many of them could train in a round, on average.
+        speed: the median trainer's samples per second.
+        overhead_s: by how much recent rounds took longer than their inner loops.
+        overhead_trainers: how many peers trained in those rounds.
+        up_bytes_per_s, down_bytes_per_s: of the aggregator, or without one of the slowest peer.
+        has_aggregator: one peer applies the outer step for all, as in a community.
+    """
+
+    machines: int = 1
+    trainers: float = 1.0
+    speed: float = 0.0
+    overhead_s: float = 0.0
+    overhead_trainers: float = 0.0
+    up_bytes_per_s: float = 0.0
+    down_bytes_per_s: float = 0.0
+    has_aggregator: bool = False
+
+
 class RoundPlanner(ABC):
-    """Plans one job's rounds.
+    """Plans one job's rounds. A shallow copy continues independently, as overlapping rounds need.
 
     Args:
         keeps_work: inner loops count that began under an earlier plan or orchestrator. That lets
@@ -48,7 +73,7 @@ class RoundPlanner(ABC):
     def __init__(self, graph: CompiledGraph, job: Job, *, keeps_work: bool = True) -> None:
         self._graph, self._job, self._batch_size = graph, job, int(job.begin.batch_size)
         self._keeps_work = keeps_work
-        self._after = -1
+        self._after, self._conditions = -1, Conditions()
         self.steps = 0
         self.patience: float | None = None
         self.is_last = False
@@ -58,6 +83,15 @@ class RoundPlanner(ABC):
     @abstractmethod
     def places(self) -> int:
         """The most peers that can have a share of a round."""
+
+    @property
+    def untrained(self) -> Positions:
+        """After `conclude`: what the round's commit must record for a later orchestrator."""
+        return ()
+
+    def adapt(self, conditions: Conditions) -> None:
+        """Takes the conditions of the next round, before `places` and `begin`."""
+        self._conditions = conditions
 
     def note_for(self, peers: int) -> str:
         """The value of `note` if this many peers could train."""

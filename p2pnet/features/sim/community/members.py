@@ -10,6 +10,7 @@ from collections.abc import Callable, Sequence
 from functools import partial
 from typing import Any, TypeVar, cast
 
+from p2pnet.base.versions import TRAINING_VERSION
 from p2pnet.client.training.job_feeder import Feeding
 from p2pnet.dht import dht_events as ev
 from p2pnet.features.diloco.inner_loop import _micro_batches
@@ -157,6 +158,7 @@ class MemberNode(SimulatedPNode):
             guards=True,
             packs=True,
             exempts=True,
+            training_version=TRAINING_VERSION,
             serving=self.host.serving,
             fingerprint=FINGERPRINT,
             community=community.community_id,

@@ -1,0 +1,3 @@
+"""Versions that nodes advertise. Idle nodes import this, but not the code that they describe."""
+
+TRAINING_VERSION = 2  # the latest `training_version` of a graph; see `p2pnet.graph.draft.Settings`
