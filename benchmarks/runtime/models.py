@@ -132,7 +132,12 @@ def _write_stand_in(config: dict[str, Any], path: Path) -> None:
     AutoModelForCausalLM.from_config(AutoConfig.for_model(**config)).save_pretrained(path)
     saved = json.loads((path / "config.json").read_text())
     (path / "config.json").write_text(json.dumps(saved | config))
-    _tokenizer(config["vocab_size"]).save(str(path / "tokenizer.json"))
+    write_tokenizer(config["vocab_size"], path)
+
+
+def write_tokenizer(size: int, path: Path) -> None:
+    """Writes a tokenizer into a model's directory. With 257 tokens, each byte is one."""
+    _tokenizer(size).save(str(path / "tokenizer.json"))
     template = "{% for message in messages %}{{ message['content'] }}{% endfor %}"
     settings = {"eos_token": _END, "chat_template": template}
     (path / "tokenizer_config.json").write_text(json.dumps(settings))

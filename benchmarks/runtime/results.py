@@ -22,12 +22,14 @@ class Run:
         hivemind: it is installed, and is measured too.
         smoke: only check that the rows run; the figures are meaningless.
         random_weights: download no model, and use random weights in its shape.
+        quick: long measurements are shortened.
     """
 
     rounds: int
     hivemind: bool
     smoke: bool = False
     random_weights: bool = False
+    quick: bool = False
 
     def size(self, full: T, smallest: T) -> T:
         """Chooses between a row's full size and its smoke-test size."""
