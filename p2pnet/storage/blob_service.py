@@ -11,7 +11,15 @@ import asyncio
 import io
 import logging
 import math
-from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Mapping, Sequence
+from collections.abc import (
+    AsyncGenerator,
+    AsyncIterator,
+    Awaitable,
+    Callable,
+    Iterable,
+    Mapping,
+    Sequence,
+)
 from contextlib import nullcontext, suppress
 from pathlib import Path
 from typing import IO
@@ -34,6 +42,7 @@ from p2pnet.log.entries import HOLDERS_MAX
 from p2pnet.log.history import open_manifest_of
 from p2pnet.net.rpc.methods import Caller, Method, served
 from p2pnet.records.manifest import check_network_id, network_id_of
+from p2pnet.storage import transfers
 from p2pnet.storage.blob_access import BlobAccess
 from p2pnet.storage.blob_store import BlobStore, NoRoomError, StateStore, open_state
 from p2pnet.storage.garbage_collector import GarbageCollector
@@ -41,7 +50,6 @@ from p2pnet.storage.retention import BlobRetention
 from p2pnet.storage.transfers import BLOB_BYTES_MAX as BLOB_BYTES_MAX
 from p2pnet.storage.transfers import (
     CALL_S_MAX,
-    CHUNK_BYTES,
     TRANSFER_TIMEOUT_S,
     chunks_of_file,
     content_of,
@@ -101,9 +109,9 @@ class BlobService:
 
     def services(self) -> dict[str, Mapping[str, Method]]:
         """The gRPC services."""
-        transfers = served(self._put, timeout_s=transfer_s(BLOB_BYTES_MAX))
-        transfers |= served(self._get, timeout_s=CALL_S_MAX)
-        return {"Blob": transfers | served(self._retain) | self.reclaimer.methods()}
+        methods = served(self._put, timeout_s=transfer_s(BLOB_BYTES_MAX))
+        methods |= served(self._get, timeout_s=CALL_S_MAX)
+        return {"Blob": methods | served(self._retain) | self.reclaimer.methods()}
 
     async def store(
         self,
@@ -160,7 +168,7 @@ class BlobService:
         with suppress(TimeoutError):
             async with late:
                 # A large state is uploaded only once: the other peers fetch it from the first.
-                first = copy_to[: len(data) > CHUNK_BYTES]
+                first = copy_to[: len(data) > transfers.CHUNK_BYTES]
                 await asyncio.gather(*(copy(peer, ()) for peer in first))
                 await asyncio.gather(*(copy(peer, tuple(copies)) for peer in copy_to[len(first) :]))
         ref.holders.extend(peer for peer in copy_to if peer in copies)
@@ -190,7 +198,7 @@ class BlobService:
         if state_url or len(left) >= wanted:
             return ref
         others = [peer for peer in copy_to if peer not in left][: wanted - len({*left, me})]
-        async with self._copying if ref.size_bytes > CHUNK_BYTES else nullcontext():
+        async with self._copying if ref.size_bytes > transfers.CHUNK_BYTES else nullcontext():
             data = await self.fetch(ref, network_id, state_url, guard)
             try:
                 more = await self.store(data, network_id, others, state_url, guard)
@@ -353,6 +361,16 @@ class BlobService:
         for digest in digests:
             if self._needs.release(network_id, digest):
                 await self._delete(digest)
+
+    async def pin(self, network_id: str, digests: Iterable[bytes]) -> None:
+        """Replaces the set of a network's blobs that neither `Retain` nor eviction may delete.
+
+        They need not be stored yet, and a restart empties the set. A blob that leaves it is deleted
+        at once, unless another network needs it, or the last `Retain` has named it: keep a commit's
+        states pinned until the `Retain` that follows the commit.
+        """
+        for digest in self._needs.pin(network_id, digests):
+            await self._delete(digest)
 
     @property
     def bytes_max(self) -> int:

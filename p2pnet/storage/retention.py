@@ -74,6 +74,7 @@ class BlobRetention:
         self._began = now
         self._blobs = {digest: _Blob(since) for digest, since in found.items()}
         self._uploads: dict[str, tuple[str, float]] = {}  # by network: uploader, time of last blob
+        self._pinned: dict[str, dict[bytes, None]] = {}  # by network
 
     def __contains__(self, digest: bytes) -> bool:
         return digest in self._blobs
@@ -89,6 +90,23 @@ class BlobRetention:
         blob = self._blobs.setdefault(digest, _Blob(now))
         blob.since = now
         blob.note(network_id, Need.UNNAMED)
+        for pinning, digests in self._pinned.items():
+            if digest in digests:
+                blob.networks.setdefault(pinning, Need.UNNAMED)
+
+    def pin(self, network_id: str, digests: Iterable[bytes]) -> list[bytes]:
+        """Replaces the blobs that a network needs besides its commits'; returns those to delete."""
+        before, pinned = self._pinned.pop(network_id, {}), dict.fromkeys(digests)
+        if pinned:
+            self._pinned[network_id] = pinned
+        for digest in pinned:
+            if (blob := self._blobs.get(digest)) is not None:
+                need = Need.UNKNOWN if blob.is_unknown else Need.UNNAMED
+                blob.networks.setdefault(network_id, need)
+        return [digest for digest in before if self.release(network_id, digest)]
+
+    def _is_pinned(self, digest: bytes) -> bool:
+        return any(digest in digests for digests in self._pinned.values())
 
     def adopt(self, network_id: str, digest: bytes, *, is_holder: bool = False) -> None:
         """Records that a network uses a stored blob; `is_holder`: it relies on this copy."""
@@ -112,16 +130,16 @@ class BlobRetention:
         for digest, need in named.items():
             if digest in self._blobs:
                 self._blobs[digest].networks[network_id] = need
-        gone = []
+        gone, pinned = [], self._pinned.get(network_id, {})
         for digest, blob in self._blobs.items():
             if network_id in blob.networks and digest not in named:
                 blob.networks[network_id] = Need.UNNAMED
-                if blob.since < now - UNNAMED_KEPT_S:
+                if blob.since < now - UNNAMED_KEPT_S and digest not in pinned:
                     del blob.networks[network_id]
                     if not blob.networks:
                         gone.append(digest)
             elif blob.is_unknown and self._began < now - UNKNOWN_KEPT_S:
-                gone.append(digest)
+                gone += () if self._is_pinned(digest) else (digest,)
         for digest in gone:
             del self._blobs[digest]
         return gone
@@ -130,6 +148,8 @@ class BlobRetention:
         """Releases a blob that no commit of the network references; True if it can be deleted."""
         blob = self._blobs.get(digest)
         if blob is None or blob.networks.get(network_id) != Need.UNNAMED:
+            return False
+        if digest in self._pinned.get(network_id, ()):
             return False
         del blob.networks[network_id]
         if blob.networks:
@@ -148,6 +168,7 @@ class BlobRetention:
             for digest, blob in self._blobs.items()
             if blob.is_evictable(now)
             and upload not in blob.networks
+            and not self._is_pinned(digest)
             and (not blob.is_unknown or now >= self._began + SETTLING_S)
         ]
         if not least:
@@ -186,6 +207,7 @@ class BlobRetention:
         gone = []
         for network_id in network_ids:
             self._uploads.pop(network_id, None)
+            self._pinned.pop(network_id, None)
             for digest, blob in self._blobs.items():
                 if blob.networks.pop(network_id, None) is not None and not blob.networks:
                     gone.append(digest)
