@@ -8,6 +8,7 @@ from enum import Enum, auto
 from typing import Any
 
 from p2pnet.base.keys import KeyPair
+from p2pnet.testing.environment.bandwidth import SharedLink
 from p2pnet.testing.environment.scheduler import Scheduler
 
 # The reading of a correct wall clock at virtual time 0, in ms since 1970.
@@ -112,6 +113,8 @@ class BaseMachine:
         self.relayed: dict[Connection, None] = {}  # connections that it relays for others
         self.remembered: dict[str, str] = {}  # the last working address of each peer
         self.sent_bytes = 0
+        self.uplink: SharedLink | None = None  # None: unlimited
+        self.downlink: SharedLink | None = None
         self._held: list[tuple[Callable[..., object], tuple[Any, ...]]] = []
         self._overdue: list[tuple[Callable[..., object], tuple[Any, ...]]] = []
         self.on_boot: list[Callable[[], None]] = []  # called after the programs restart
@@ -150,6 +153,17 @@ class BaseMachine:
     def speaks(self, protocol: str) -> bool:
         """Whether it supports a protocol, as libp2p's identify would report."""
         return protocol in self.programs or protocol in self.announces
+
+    def limit_bandwidth(self, up_bytes_per_s: float, down_bytes_per_s: float) -> None:
+        """Limits its gRPC traffic, including what it relays. Gossip and the DHT are free."""
+        self.uplink = SharedLink(self._scheduler, up_bytes_per_s)
+        self.downlink = SharedLink(self._scheduler, down_bytes_per_s)
+
+    def path_to(self, peer: BaseMachine, relay: BaseMachine | None) -> list[SharedLink]:
+        """The limited links that a message to a peer crosses."""
+        between = () if relay is None else (relay.downlink, relay.uplink)
+        links = () if peer is self else (self.uplink, *between, peer.downlink)
+        return [link for link in links if link is not None]
 
     # Actions
 

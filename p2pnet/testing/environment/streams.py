@@ -1,7 +1,8 @@
 """A reliable, ordered, bidirectional message stream, like a gRPC call. Sans-I/O.
 
 As in TCP, a lost message is retransmitted and blocks later ones. After SILENCE_S without success
-the sender considers the stream broken. Each end sends keepalives at that interval.
+the sender considers the stream broken. Each end sends keepalives at that interval. On links of
+limited bandwidth, messages leave one after the other.
 """
 
 from __future__ import annotations
@@ -11,6 +12,7 @@ from collections.abc import Callable
 from functools import partial
 from typing import Any
 
+from p2pnet.testing.environment.bandwidth import SharedLink, carry
 from p2pnet.testing.environment.machine import BaseMachine, Connection, Phase
 from p2pnet.testing.environment.world import Machine
 
@@ -23,7 +25,12 @@ OnEnd = Callable[[Any], None]
 
 
 class End:
-    """One end of a stream. Its callbacks run in the process that owns it."""
+    """One end of a stream. Its callbacks run in the process that owns it.
+
+    Attributes:
+        size_of: the bytes that a message from this end takes on a limited link.
+        drained: called when `is_congested` may have ended.
+    """
 
     def __init__(self, machine: Machine) -> None:
         self.machine = machine
@@ -37,7 +44,17 @@ class End:
         self._close_remote: Callable[[], None] | None = None  # due once nothing is waiting
         self._free_at = 0.0  # arrival time of the last delivered message
         self._relay: tuple[BaseMachine, int] | None = None  # the relay and its process number
+        self._connection: Connection | None = None
+        self.size_of: Callable[[Any], int] = lambda message: 0
+        self.drained: Callable[[], None] = lambda: None
+        self._is_crossing = False  # the first message is on the limited links
+        self._has_crossed = False
         machine.after(SILENCE_S, self._ping)
+
+    @property
+    def is_congested(self) -> bool:
+        """Whether a writer must wait. One message fits into the socket's buffer."""
+        return self.open and self._is_crossing and len(self._waiting) > 1
 
     @property
     def on_message(self) -> OnMessage | None:
@@ -76,6 +93,7 @@ class End:
 
     def _stop_sending(self) -> None:
         self._waiting.clear()
+        self.drained()
         close_remote, self._close_remote = self._close_remote, None
         if close_remote is not None:
             close_remote()
@@ -87,6 +105,8 @@ class End:
                 back_s = world.links.base_s(machine, remote.machine)
                 world.after(back_s, machine.dispatch, self.boots, self.reset, "it was reset")
                 return
+            if not self._has_crossed and (path := self._path()) and self._cross(path):
+                return
             delay_s = self._delay_s()
             if delay_s is None:
                 if world.now - since >= SILENCE_S:
@@ -97,12 +117,30 @@ class End:
                         again, machine.dispatch, self.boots, self._transmit, since, 2 * repeat_s
                     )
                 return
-            message = self._waiting.popleft()
+            message, self._has_crossed = self._waiting.popleft(), False
             self._free_at = max(world.now + delay_s, self._free_at)
             world.at(self._free_at, remote.machine.dispatch, remote.boots, remote._arrive, message)
             since, repeat_s = world.now, _RETRANSMIT_S
         if not self.open:
             self._stop_sending()
+
+    def _path(self) -> list[SharedLink]:
+        relay = None if self._connection is None else self._connection.relay
+        return self.machine.path_to(self.other_end.machine, relay)
+
+    def _cross(self, path: list[SharedLink]) -> bool:
+        """Starts the first message's way over limited links, unless it has no size."""
+        message = self._waiting[0]
+        if message is _PING or not (size_bytes := self.size_of(message)):
+            return False
+        self._is_crossing = True
+        carry(path, size_bytes, partial(self.machine.dispatch, self.boots, self._crossed))
+        return True
+
+    def _crossed(self) -> None:
+        self._is_crossing, self._has_crossed = False, True
+        self._transmit(self.machine.world.now, _RETRANSMIT_S)
+        self.drained()
 
     def _is_reset(self) -> bool:
         """Whether the process at the other end, or that of a relay, has ended."""
@@ -123,6 +161,7 @@ class End:
 
     def route_via(self, connection: Connection) -> None:
         """Routes the stream through the relay of this connection, if it has one."""
+        self._connection = self.other_end._connection = connection  # it may become direct
         if connection.relay is not None:
             self._relay = self.other_end._relay = (connection.relay, connection.relay_boots)
 

@@ -12,6 +12,7 @@ from functools import partial
 from typing import Any
 
 from p2pnet.errors import RemoteError
+from p2pnet.testing.environment.bandwidth import carry
 from p2pnet.testing.environment.links import Links
 from p2pnet.testing.environment.machine import HERE, BaseMachine, Connection, Done, Phase, Request
 from p2pnet.testing.environment.replies import DeferredReply, NoReply
@@ -157,11 +158,14 @@ class Wire:
             connection.upgrading = connection.other_end.upgrading = True
             scheduler.after(_UPGRADE_S, self._upgrade, connection)
         self._count(request.requester, request.protocol, request.payload)
-        self._send_message(request, connection, partial(self._arrive, request, connection))
+        arrive = partial(self._arrive, request, connection)
+        self._send_message(request, connection, request.payload, arrive)
         if not request.wants_reply:
             self.soon(request, connection)
 
-    def _send_message(self, request: Request, connection: Connection, arrive: Arrival) -> None:
+    def _send_message(
+        self, request: Request, connection: Connection, payload: Any, arrive: Arrival
+    ) -> None:
         """Sends a request or its reply, which the link may duplicate or lose."""
 
         def attempt(timeout_s: float) -> None:
@@ -169,8 +173,17 @@ class Wire:
             if is_lost and request.protocol in self.repeated and request.done is not None:
                 self.scheduler.after(timeout_s, attempt, 2 * timeout_s)
 
-        for _ in range(2 if self.links.duplicates() else 1):
-            attempt(_RETRANSMIT_S)
+        def send() -> None:
+            for _ in range(2 if self.links.duplicates() else 1):
+                attempt(_RETRANSMIT_S)
+
+        sender = connection.owner
+        if request.protocol in self.repeated and (
+            path := sender.path_to(connection.peer, connection.relay)
+        ):
+            carry(path, sender.programs[request.protocol].size_bytes(payload), send)
+        else:
+            send()
 
     def _transmit(self, connection: Connection, arrive: Arrival) -> bool:
         """Schedules a message's arrival. Returns False if the message is lost."""
@@ -236,7 +249,7 @@ class Wire:
             self._count(connection.peer, request.protocol, reply)
         replied = partial(self._replied, request, connection, reply, ok)
         arrive = partial(connection.owner.dispatch, request.boots, replied)
-        self._send_message(request, connection.other_end, arrive)
+        self._send_message(request, connection.other_end, reply, arrive)
 
     def _replied(self, request: Request, connection: Connection, reply: Any, ok: bool) -> None:
         connection.heard_at = self.scheduler.now

@@ -79,6 +79,7 @@ class World(Scheduler):
         self.machines: list[Machine] = []
         self.by_id: dict[str, Machine] = {}
         self.wire = Wire(self, self.links, lambda wire: Connector(wire).dial, count_bytes)
+        self.blob_scale = 1  # see `nodes.rpc.scaled_blobs`
         self.events = 0  # the number of events passed to cores
         self._trace = hashlib.blake2b(digest_size=16)
 

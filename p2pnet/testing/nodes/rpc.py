@@ -11,6 +11,7 @@ import random
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Sequence
 from contextlib import asynccontextmanager, contextmanager
 from dataclasses import dataclass
+from functools import partial
 from typing import Any, Generic, TypeVar
 
 from google.protobuf.message import Message
@@ -22,6 +23,7 @@ from p2pnet.hops.frames import Buffer, Request
 from p2pnet.hops.hops_shell import Answer, Handler
 from p2pnet.net.rpc.dialer import PeerContact
 from p2pnet.net.rpc.methods import Caller, Method, refusal_for, refusal_of
+from p2pnet.storage import transfers
 from p2pnet.testing.environment import streams
 from p2pnet.testing.environment.event_loop import ProcessLoop, current, running
 from p2pnet.testing.environment.machine import Clock, Program
@@ -154,6 +156,7 @@ class Server(Program):
 
         async def write(reply: bytes) -> None:
             end.send(reply)
+            await _drain(loop, end)
 
         async def run() -> None:
             over: Refused | None = None
@@ -207,6 +210,38 @@ class Server(Program):
         return Refused(refusal_of(error)[1])
 
 
+async def _drain(loop: ProcessLoop, end: End) -> None:
+    """Waits while a stream's link is busy: backpressure."""
+    while end.is_congested:
+        drained = asyncio.Event()
+        end.drained = partial(loop.enter, drained.set)
+        await drained.wait()
+
+
+def _size_on_link(scale: int, has_chunks: bool, raw: bytes | None) -> int:
+    """The size of a stream's message, in which only a blob's own bytes are scaled."""
+    if not (raw and has_chunks and scale > 1):
+        return len(raw or b"")
+    return len(raw) + (scale - 1) * len(vnode_pb2.BlobChunk.FromString(raw).data)
+
+
+@contextmanager
+def scaled_blobs(world: World, scale: int) -> Iterator[None]:
+    """Makes each byte of a blob count as `scale` bytes on links, within the `with` block.
+
+    The sizes and rates by which transfers decide shrink to match, so that they behave as with the
+    large blobs. Other messages count as they are.
+    """
+    usual = {name: getattr(transfers, name) for name in ("CHUNK_BYTES", "SLOWEST_BYTES_S")}
+    vars(transfers).update({name: max(1, round(value / scale)) for name, value in usual.items()})
+    world.blob_scale = scale
+    try:
+        yield
+    finally:
+        vars(transfers).update(usual)
+        world.blob_scale = 1
+
+
 def _bytes(message: Any) -> bytes:
     if isinstance(message, Packet):
         return message.message + (message.payload or b"")
@@ -253,6 +288,9 @@ class Dialer:
         if (other := machine.world.by_id.get(peer_id)) is None:
             raise UnreachableError(f"peer {short(peer_id)} is unknown")
         mine, theirs = streams.pair(machine, other)
+        scale = machine.world.blob_scale
+        mine.size_of = partial(_size_on_link, scale, method == "Blob/Put")
+        theirs.size_of = partial(_size_on_link, scale, reply_type is vnode_pb2.BlobChunk)
         loop = running()
         stream = MessageStream(loop, mine, reply_type)
         try:
@@ -319,6 +357,7 @@ class MessageStream(Generic[M]):
     """The subset of a gRPC stream that callers of `Dialer.stream` use."""
 
     def __init__(self, loop: ProcessLoop, end: End, reply_type: type[M]) -> None:
+        self._loop = loop
         self._end = end
         self._reply_type = reply_type
         self._received: asyncio.Queue[bytes | P2PNetError | None] = asyncio.Queue()
@@ -332,6 +371,7 @@ class MessageStream(Generic[M]):
     async def write(self, message: Message) -> None:
         """Sends a message."""
         self._end.send(message.SerializeToString(deterministic=True))
+        await _drain(self._loop, self._end)
 
     async def done_writing(self) -> None:
         """Half-closes the stream."""
