@@ -38,7 +38,13 @@ def described_optimizer(given: object) -> dict[str, Any]:
             "the optimizer has several parameter groups, but a network supports only one: "
             "pass for example optimizer={'type': 'Adam', 'lr': 0.001}"
         )
-    return _described(given, groups[0] if groups else {})
+    found = _described(given, groups[0] if groups else {})
+    if found.get("type") == "Muon" and not isinstance(given, str | Mapping):
+        raise SpecError(
+            "p2pnet's Muon has AdamW's settings, unlike torch's: pass for example "
+            "optimizer={'type': 'Muon', 'lr': 0.001}"
+        )
+    return found
 
 
 def _described(given: Any, settings: Mapping[str, Any]) -> dict[str, Any]:

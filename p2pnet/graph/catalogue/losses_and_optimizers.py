@@ -11,6 +11,7 @@ from p2pnet.graph.catalogue.config import Config, Key, betas, choice, flag, inte
 from p2pnet.graph.catalogue.shapes import Shape, class_target, same_target
 
 GIVEN_GRADIENT = "GivenGradient"  # the loss whose target is the gradient of the output
+MUON = "Muon"  # see `p2pnet.graph.muon`
 IGNORED = -100  # torch's usual `ignore_index`
 CLASSES_MAX = 1 << 16  # for per-class weights
 _LISTED_MAX = 8
@@ -66,11 +67,11 @@ def _sgd_conflict(config: Config) -> str:
     return ""
 
 
-def _adam(weight_decay: float) -> OptimizerType:
+def _adam(weight_decay: float, beta2: float = 0.999) -> OptimizerType:
     return OptimizerType(
         keys=(
             number("lr", 1e-3),
-            betas("betas", 0.9, 0.999),
+            betas("betas", 0.9, beta2),
             number("eps", 1e-8),
             number("weight_decay", weight_decay),
         ),
@@ -94,6 +95,8 @@ OPTIMIZERS: dict[str, OptimizerType] = {
     ),
     "Adam": _adam(weight_decay=0.0),
     "AdamW": _adam(weight_decay=0.01),
+    # A hidden matrix has one copy; the second is working memory for its orthogonalization.
+    MUON: _adam(weight_decay=0.01, beta2=0.95),
     "RMSprop": OptimizerType(
         keys=(
             number("lr", 1e-2),

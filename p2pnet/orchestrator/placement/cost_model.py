@@ -18,6 +18,7 @@ from p2pnet.graph.catalogue.components import neighbour_of
 from p2pnet.graph.compiled import CompiledGraph
 from p2pnet.graph.compiler import at_length
 from p2pnet.graph.draft import DTYPE, TARGET
+from p2pnet.graph.muon import muon_flops
 from p2pnet.orchestrator.placement.parallelism import parallelism_of
 
 # Fixed overhead per VNode and micro-batch: Python, and kernel launches.
@@ -108,7 +109,12 @@ def work_of(graph: CompiledGraph, vnode: str, batch_size: int) -> int:
     nodes = [graph.node(entry) for entry in graph.entries(vnode)]
     each = sum(node.flops_forward + node.flops_backward for node in nodes)
     each += FLOPS_PER_BYTE * sum(node.output.size_bytes for node in nodes)
-    return each * batch_size + FLOPS_PER_VALUE * graph.held_values(vnode)
+    return each * batch_size + optimizer_work(graph, vnode)
+
+
+def optimizer_work(graph: CompiledGraph, vnode: str) -> int:
+    """The part of `work_of` that does not depend on the batch size."""
+    return FLOPS_PER_VALUE * graph.held_values(vnode) + muon_flops(graph, vnode)
 
 
 def packed_work(
@@ -123,7 +129,7 @@ def packed_work(
         elif node.id not in (graph.output, graph.loss.id):  # the head does their work
             once = node.flops_forward + FLOPS_PER_BYTE * node.output.size_bytes / 2
             each += once * (1 + recomputed) + node.flops_backward + once - node.flops_forward
-    return int(each * tokens / length) + FLOPS_PER_VALUE * graph.held_values(vnode)
+    return int(each * tokens / length) + optimizer_work(graph, vnode)
 
 
 def usual_batch(graph: CompiledGraph) -> int:

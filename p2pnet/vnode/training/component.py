@@ -63,6 +63,7 @@ class Component(InferenceComponent):
         optimizer: one of `OPTIMIZERS`; ignored by a component without parameters.
         optimizer_config: torch's keyword arguments; omitted ones have torch's defaults.
         decay: see `Settings`.
+        hidden, exact: see `Optimizer`.
         stash: weight stashing: how many steps' weights are kept for later forward passes. Those of
             a forward pass are also kept until its backward pass.
         spread: the number of micro-batches per step, if several hosts compute them. Batch
@@ -85,6 +86,8 @@ class Component(InferenceComponent):
         optimizer: str = "SGD",
         optimizer_config: Mapping[str, object] | None = None,
         decay: str = EVERYTHING,
+        hidden: Sequence[str] = (),
+        exact: bool = False,
         device: str = "cpu",
         stash: int = 0,
         spread: int = 0,
@@ -101,7 +104,7 @@ class Component(InferenceComponent):
         self._older: deque[dict[str, Tensor]] = deque(maxlen=self._stash)  # newest last
         self.module.requires_grad_(not frozen)
         self._buffers = Buffers(self.module, 0 if frozen else spread)
-        self._optimizer = Optimizer(optimizer, optimizer_config or {}, decay)
+        self._optimizer = Optimizer(optimizer, optimizer_config or {}, decay, hidden, exact=exact)
         self._passes: dict[Hashable, _Pass] = {}
 
     @property
@@ -355,7 +358,7 @@ class Component(InferenceComponent):
         return [
             (param, key, f"{OPTIMIZER}{param}.{key}", shape)
             for param, tensor in self._params.items()
-            for key, shape in self._optimizer.kept(tensor.shape).items()
+            for key, shape in self._optimizer.kept(tensor.shape, param).items()
         ]
 
     def _loss(self, given: Tensor, target: Tensor) -> tuple[Tensor, Metrics]:

@@ -5,6 +5,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 from p2pnet.graph.compiled import CompiledGraph
+from p2pnet.graph.muon import hidden_matrices, needs_equal_bits
 
 if TYPE_CHECKING:
     from p2pnet.vnode.training.component import Component
@@ -33,6 +34,8 @@ def make_component(
         optimizer=graph.kept_optimizer.type,
         optimizer_config=graph.kept_optimizer.config,
         decay=graph.decay,
+        hidden=hidden_matrices(graph, vnode),
+        exact=needs_equal_bits(graph),
         device=device,
         stash=graph.staleness,
         spread=graph.micro_batches if graph.copied else 0,

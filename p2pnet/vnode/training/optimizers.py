@@ -1,4 +1,4 @@
-"""Optimizers whose results are bit-identical to torch's, and Coupled Adam for DiLoCo's inner loop.
+"""Optimizers whose results are bit-identical to torch's, Muon, and Coupled Adam for DiLoCo.
 
 They call torch's functional API, because its optimizer classes import its compiler at first use,
 which a node never needs (measured: 2.4 s of CPU and 72 MiB).
@@ -6,7 +6,8 @@ which a node never needs (measured: 2.4 s of CPU and 72 MiB).
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping, Sequence
+import math
+from collections.abc import Callable, Collection, Mapping, Sequence
 from typing import Any
 
 import torch
@@ -17,11 +18,13 @@ from torch.optim.rmsprop import rmsprop
 from torch.optim.sgd import sgd
 
 from p2pnet.graph.catalogue.config import fill
-from p2pnet.graph.catalogue.losses_and_optimizers import find_optimizer
+from p2pnet.graph.catalogue.losses_and_optimizers import MUON, find_optimizer
 from p2pnet.graph.draft import EVERYTHING, MATRICES
 from p2pnet.log.jobs import NO_TERMS, TrainingTerms
+from p2pnet.vnode.training.newton_schulz import orthogonalize
 
 COUPLED_STEP_MAX = 4  # times Adam's step
+ADAMW_RMS = 0.2  # of a typical update, to which Muon's are scaled (Liu et al., arXiv 2502.16982)
 
 # torch's functions, with the keys of their per-parameter state in the order of their arguments.
 _ADAM = ("exp_avg", "exp_avg_sq", "max_exp_avg_sq", "step")
@@ -29,6 +32,7 @@ _KINDS: dict[str, tuple[Callable[..., None], Sequence[str]]] = {
     "RMSprop": (rmsprop, ("square_avg", "grad_avg", "momentum_buffer", "step")),
     "Adam": (adam, _ADAM),
     "AdamW": (adamw, _ADAM),
+    MUON: (adamw, _ADAM),  # for all but the hidden matrices
 }
 _Param = tuple[dict[str, Tensor], Tensor, Tensor]  # its optimizer state, its value, its gradient
 
@@ -38,6 +42,8 @@ class Optimizer:
 
     Args:
         decay: see `Settings`.
+        hidden: the parameters that Muon orthogonalizes.
+        exact: see `orthogonalize`.
 
     Attributes:
         state: its tensors by parameter and torch's key; empty before the first step.
@@ -46,15 +52,26 @@ class Optimizer:
         SpecError: an unknown type, or a config that it does not take.
     """
 
-    def __init__(self, type: str, config: Mapping[str, object], decay: str = EVERYTHING) -> None:
+    def __init__(
+        self,
+        type: str,
+        config: Mapping[str, object],
+        decay: str = EVERYTHING,
+        hidden: Collection[str] = (),
+        *,
+        exact: bool = False,
+    ) -> None:
         self.type, self._decay = type, decay
+        self._hidden, self._exact = frozenset(hidden if type == MUON else ()), exact
         # numbers and booleans, as in torch's signatures
         self._config: dict[str, Any] = dict(fill("optimizer", find_optimizer(type).keys, config))
         self.state: dict[str, dict[str, Tensor]] = {}
 
-    def kept(self, shape: Sequence[int]) -> dict[str, tuple[int, ...]]:
+    def kept(self, shape: Sequence[int], name: str = "") -> dict[str, tuple[int, ...]]:
         """Returns the shapes of a parameter's float32 optimizer state after the first step."""
         config, full_shape = self._config, tuple(shape)
+        if name in self._hidden:
+            return {"momentum_buffer": full_shape}
         match self.type:
             case "SGD":
                 names = ["momentum_buffer"] if config["momentum"] else []
@@ -78,11 +95,13 @@ class Optimizer:
         Gradients are in the order of the parameters.
         """
         config = terms.optimizer(self._config, step)
-        is_coupled = terms.vocabulary and self.type in ("Adam", "AdamW")
+        is_coupled = terms.vocabulary and self.type in ("Adam", "AdamW", MUON)
         groups: dict[float, list[_Param]] = {}  # by weight decay
         for (name, param), gradient in zip(params.items(), gradients, strict=True):
             state = self.state.setdefault(name, {})
-            if is_coupled and param.dim() == 2 and len(param) == terms.vocabulary:
+            if name in self._hidden:
+                self._muon_step(state, param, gradient, config)
+            elif is_coupled and param.dim() == 2 and len(param) == terms.vocabulary:
                 self._coupled_step(state, param, gradient, config)
             else:
                 is_exempt = self._decay == MATRICES and param.dim() < 2
@@ -111,6 +130,19 @@ class Optimizer:
         columns = [[state[key] for state in states if key in state] for key in keys]
         function(*given, *columns, foreach=False, **config)
 
+    def _muon_step(
+        self, state: dict[str, Tensor], param: Tensor, gradient: Tensor, config: Mapping[str, Any]
+    ) -> None:
+        """Orthogonalized Nesterov momentum, as torch.optim.Muon with `match_rms_adamw`."""
+        beta, lr = config["betas"][0], config["lr"]
+        if not state:
+            state["momentum_buffer"] = torch.zeros_like(param)
+        momentum = state["momentum_buffer"].lerp_(gradient, 1 - beta)
+        update = orthogonalize(gradient.lerp(momentum, beta).flatten(1), exact=self._exact)
+        param.mul_(1 - lr * config["weight_decay"])
+        scale = ADAMW_RMS * math.sqrt(max(update.shape))
+        param.sub_(update.reshape(param.shape), alpha=lr * scale)
+
     def _coupled_step(
         self, state: dict[str, Tensor], param: Tensor, gradient: Tensor, config: Mapping[str, Any]
     ) -> None:
@@ -124,7 +156,7 @@ class Optimizer:
         if not state:
             state["exp_avg"], state["step"] = torch.zeros_like(param), torch.tensor(0.0)
             state["exp_avg_sq"] = torch.zeros_like(param)
-        if self.type == "AdamW":
+        if self.type != "Adam":
             param.mul_(1 - lr * config["weight_decay"])
         elif config["weight_decay"]:
             gradient = gradient.add(param, alpha=config["weight_decay"])

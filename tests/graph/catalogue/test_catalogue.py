@@ -295,7 +295,7 @@ def test_given_gradient_is_passed_on_exactly() -> None:
     assert torch.equal(prediction.grad, gradient)
 
 
-@pytest.mark.parametrize("name", list(OPTIMIZERS))
+@pytest.mark.parametrize("name", [name for name in OPTIMIZERS if name != "Muon"])
 def test_optimizer_defaults_and_state_match_torch(name: str) -> None:
     kind = OPTIMIZERS[name]
     signature = inspect.signature(getattr(torch.optim, name)).parameters

@@ -28,6 +28,7 @@ OPTIMIZERS: dict[str, dict[str, Any]] = {
     "SGD": {"type": "SGD", "lr": 0.02, "momentum": 0.9, "weight_decay": 1e-4},
     "Adam": {"type": "Adam", "lr": 2e-3},
     "AdamW": {"type": "AdamW", "lr": 2e-3, "weight_decay": 0.05},
+    "Muon": {"type": "Muon", "lr": 2e-3},
 }
 Batch = tuple[Array, Array]
 

@@ -155,11 +155,13 @@ def test_chain_equals_torch(
         assert not np.array_equal(ours[key], first.numpy()), f"{key} has not moved"
 
 
-@pytest.mark.parametrize("name", MODELS)
+@pytest.mark.parametrize(
+    ("name", "optimizer"), [*((name, "Adam") for name in MODELS), ("transformer", "Muon")]
+)
 @pytest.mark.more
-def test_placement_does_not_change_results(name: str, scale: Scale) -> None:
+def test_placement_does_not_change_results(name: str, optimizer: str, scale: Scale) -> None:
     steps = RAGGED_STEP if scale.as_written else 3
-    graph = graph_of(name, "Adam", micro_batches=3, clip_norm=0.5)
+    graph = graph_of(name, optimizer, micro_batches=3, clip_norm=0.5)
     alone, _ = trained(name, graph, {"host0": graph.vnodes()}, None, steps)
     for hosts in (2, 3, 4):
         for seed in range(2 if scale.as_written else 1):
