@@ -86,7 +86,7 @@ def training_options(
 @click.option(
     "--adapter", default="", metavar="r=N,...",
     help="Train a LoRA adapter NAME-adapter for NAME, which may be a hub model or ./PATH: r=8, "
-    "or r=8,alpha=16,lr=0.0002,name=OTHER,rounds=30,check=auto,replicas=2.",
+    "or r=8,alpha=16,lr=0.0002,name=OTHER,rounds=auto,check=auto,replicas=2.",
 )  # fmt: skip
 @click.option("--name", "adapter_name", default="", metavar="NEW", help="The adapter's name.")
 @click.option(

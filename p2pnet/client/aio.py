@@ -221,6 +221,7 @@ class AsyncClient:
             SpecError: the network is invalid. The message says where.
             UsageError: the name is taken, or the swarm is too small for the network.
         """
+        from p2pnet.client.training_version import with_usual_version
         from p2pnet.graph import community_presets as presets
         from p2pnet.graph.colocation import is_same, regrouped
         from p2pnet.graph.draft import OFF, check_id
@@ -263,9 +264,19 @@ class AsyncClient:
 
         name = graph.name if name is None else name
         check_id("name", name)
+        known = await with_timeout(self.session.look_up(name)) if exist_ok else None
+        theirs = None if known is None else await AsyncNetwork(self, known).graph()
+        version = graph.training_version
+        if (
+            graph.rounds
+            and load_spec(spec, {"training_version": 2}, overrides).training_version > 1
+        ):
+            usual = with_usual_version(self.session, replace(graph, name=name), theirs)
+            version = (await with_timeout(usual)).training_version  # as the spec does not name 1
 
         def compile_with(chosen: Mapping[str, int]) -> CompiledGraph:
-            made = load_spec(spec, {**chosen, "access": preset}, overrides)
+            given = {**chosen, "access": preset, "training_version": version}
+            made = load_spec(spec, given, overrides)
             made = with_access(made, access or {})
             made = replace(made, name=name, keep=keep or made.keep)
             made.check()
@@ -275,9 +286,8 @@ class AsyncClient:
                     presets.check_round_check(community, made.round_check)
             return regrouped(made)
 
-        if exist_ok and (known := await with_timeout(self.session.look_up(name))) is not None:
-            network = AsyncNetwork(self, known)
-            existing = with_access(await network.graph(), preset)
+        if known is not None and theirs is not None:
+            network, existing = AsyncNetwork(self, known), with_access(theirs, preset)
             if not is_same(existing, compile_with({key: getattr(existing, key) for key in OPEN})):
                 raise UsageError(f"another network is named {name!r}: use another name")
         else:

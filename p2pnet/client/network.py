@@ -279,12 +279,13 @@ class AsyncNetwork:
         alpha: float = 0.0,
         lr: float = 2e-4,
         name: str = "",
-        rounds: int | None = None,
+        rounds: int | str | None = None,
         path: str | Path = "",
         max_length: int | None = None,
         check: str = "",
         replicas: int = 0,
         chat_template: str = "",
+        training_version: int | None = None,
     ) -> AsyncNetwork:
         """Creates a network that fine-tunes this one with LoRA. This one stays unchanged.
 
@@ -296,8 +297,8 @@ class AsyncNetwork:
             alpha: the adapters' output is scaled by alpha / rank; by default twice the rank.
             lr: the learning rate for AdamW.
             name: by default this network's name plus `-adapter`.
-            rounds: train in rounds (DiLoCo) of this many local steps, for slow links; by default
-                as this network does, and in a community in rounds of 30 steps unless this is 0.
+            rounds: train in rounds (DiLoCo) of this many local steps, or `auto`, for slow links; by
+                default as this network does, and in a community `auto` unless this is 0.
             path: an adapter's directory, written by `export` or peft, to start from. It also
                 determines rank and alpha.
             max_length: the most tokens in a sample, for a language model; by default its context,
@@ -306,12 +307,15 @@ class AsyncNetwork:
             replicas: how many hosts have each layer, and share each step; with `check`, 2 by
                 default. Both settings are otherwise those of this network.
             chat_template: a Jinja template; by default the one in `path`, or else this network's.
+            training_version: as in a spec; 1 lets peers with earlier versions take part.
 
         Raises:
             SpecError: the network has no layers to adapt, or a setting is invalid.
             UsageError: a different network has that name, or the swarm is too small.
         """
-        settings = Adaptation(rank, alpha, lr, name, rounds, max_length, check, replicas)
+        settings = Adaptation(
+            rank, alpha, lr, name, rounds, max_length, check, replicas, training_version
+        )
         info = await self._language.submit_adapter(settings, path, chat_template)
         return AsyncNetwork(self._client, info, None if path or chat_template else self._tokenizer)
 

@@ -20,6 +20,7 @@ from p2pnet.client.networks import DESCRIBE_TIMEOUT_S, NetworkInfo, check_not_en
 from p2pnet.client.ownership import reclaim
 from p2pnet.client.session import Session
 from p2pnet.client.training.orchestrator_link import is_not_orchestrator
+from p2pnet.client.training_version import check_trusted_nodes
 from p2pnet.errors import P2PNetError, RefusedError, RemoteError, UnreachableError, UsageError
 from p2pnet.graph import community_presets as presets
 from p2pnet.graph.compiled import CompiledGraph
@@ -116,6 +117,8 @@ async def submit(
     if (taken := await session.look_up(graph.name)) is not None:
         raise name_taken(taken)
     members = await _members_for(session, community)
+    if community is not None:
+        await check_trusted_nodes(session, graph)
     alive = _new_enough(graph, [m for m in members if m.capabilities.hosting] or members)
     relayed = [member.peer_id for member in members if member.capabilities.relays]
     candidates = await _candidates(session, graph.name, alive, orchestrator, terms)
@@ -257,6 +260,8 @@ def _new_enough(graph: CompiledGraph, members: Sequence[gossip_pb2.Advert]) -> l
     able = [each.peer_id for each in members if graph.is_known_to(each.capabilities)]
     if members and not able:
         missing = "use decay: matrices" if graph.decay == MATRICES else "train on whole samples"
+        if graph.training_version > 1:
+            missing = f"use training version {graph.training_version} (Muon, rounds of auto steps)"
         raise UsageError(
             f"{graph.name} cannot be placed: all {len(members)} hosting peer(s) run an earlier "
             f"version, which cannot {missing}: update p2pnet on them"

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import dataclasses
 import math
+from collections.abc import Callable
 from dataclasses import dataclass
 
 from p2pnet.errors import SpecError
@@ -19,10 +20,13 @@ from p2pnet.graph.draft import (
     EVERYTHING,
     FORWARD,
     OFF,
+    PLANNED,
     REPLICAS_MAX,
+    ROUND_STEPS,
     TRAIN,
     Draft,
     Settings,
+    least_version,
     usual_warmup,
 )
 from p2pnet.graph.packable import usual_max_length, why_not_packable
@@ -40,26 +44,29 @@ class Adaptation:
         alpha: the updates are scaled by alpha / rank; 0: twice the rank.
         lr: the learning rate.
         name: of the new network; "": NAME-adapter.
-        rounds: inner steps per DiLoCo round; 0: as in the base network. None: likewise, but a
-            community presets rounds.
+        rounds: inner steps per DiLoCo round, or "auto"; 0: as in the base network. None: likewise,
+            but a community presets rounds.
         max_length: see `Settings`. None: as in a base network that is trainable; for a frozen
             language model, its context up to 2,048 tokens.
         check: see `Settings.checked`; "": as in the base network.
         replicas: the hosts of each VNode, which share each step; 0: as in the base network.
+        training_version: see `Settings`; None: the earliest that has the adapter's features.
     """
 
     rank: int = 8
     alpha: float = 0.0
     lr: float = 2e-4
     name: str = ""
-    rounds: int | None = None
+    rounds: int | str | None = None
     max_length: int | None = None
     check: str = ""
     replicas: int = 0
+    training_version: int | None = None
 
 
-_KEYS = {
-    "r": int, "alpha": float, "lr": float, "name": str, "rounds": int, "check": str, "replicas": int
+_KEYS: dict[str, Callable[[str], str | int | float]] = {
+    "r": int, "alpha": float, "lr": float, "name": str, "check": str, "replicas": int,
+    "rounds": lambda text: text if text == PLANNED else int(text), "training_version": int,
 }  # fmt: skip
 
 
@@ -73,7 +80,7 @@ def parse_adaptation(text: str) -> Adaptation:
         except (KeyError, ValueError):
             raise SpecError(
                 "an adapter looks like r=8 or r=8,alpha=16,lr=0.0002,name=NAME,rounds=30, and may "
-                f"have check=auto or replicas=2, but is not {text[:80]!r}"
+                f"have rounds=auto, check=auto or replicas=2, but is not {text[:80]!r}"
             ) from None
     return Adaptation(**given)  # type: ignore[arg-type]
 
@@ -135,12 +142,19 @@ def with_adapters(graph: CompiledGraph, adaptation: Adaptation) -> CompiledGraph
         defaults = Settings()
         shared = ("lanes", "micro_batches", "replicas", "exchange", "checked", "staleness")
         settings |= {name: getattr(defaults, name) for name in shared}
-        settings |= {"rounds": adaptation.rounds, "cut_every": adaptation.rounds}
+        settings["plans_steps"] = adaptation.rounds == PLANNED
+        steps = ROUND_STEPS if settings["plans_steps"] else adaptation.rounds
+        settings |= {"rounds": steps, "cut_every": steps}
         settings["round_check"] = graph.round_check if graph.rounds else graph.checked
     settings |= _replication(Settings(**settings), adaptation)
     name = adapter_name(graph, adaptation)
     optimizer = Optimizer("AdamW", {"lr": adaptation.lr})
+    if isinstance(settings["rounds"], str):
+        raise SpecError(f"rounds must be a number of steps or auto, not {adaptation.rounds!r}")
     settings["round_warmup"] = usual_warmup(settings["rounds"], optimizer.type)
+    least = least_version(optimizer.type, plans_steps=settings["plans_steps"])
+    named = adaptation.training_version
+    settings["training_version"] = least if named is None else named
     return changed(graph, Settings(**settings), name=name, nodes=drafts, optimizer=optimizer)
 
 

@@ -106,9 +106,10 @@ def preset_adaptation(
 
 def report_rounds(community: Community, graph: CompiledGraph, otherwise: str) -> None:
     """Tells the user that a new network trains in rounds, and the option that prevents it."""
+    length = "" if graph.plans_steps else f" of {graph.rounds} steps"
     logger.warning(
-        "%s trains in rounds of %d steps, so that the volunteers of %s take part; with %s only "
-        "trusted nodes would train it", graph.name, graph.rounds, community.name, otherwise,
+        "%s trains in rounds%s, so that the volunteers of %s take part; with %s only "
+        "trusted nodes would train it", graph.name, length, community.name, otherwise,
     )  # fmt: skip
 
 

@@ -42,6 +42,7 @@ from p2pnet.graph.draft import (
     check_names,
     check_tensor,
     in_order,
+    least_version,
 )
 from p2pnet.graph.validation import check_graph
 
@@ -77,6 +78,8 @@ def compile_graph(
     chosen = Optimizer(optimizer, fill("optimizer", kind.keys, optimizer_config))
     if conflict := kind.conflict(chosen.config):
         raise SpecError(f"optimizer: {conflict}")
+    if settings.training_version < (needed := least_version(optimizer)):
+        raise SpecError(f"the optimizer {optimizer} needs training_version {needed}: use AdamW")
 
     _check_constants(nodes)
     drafts = {draft.id: draft for draft in nodes}

@@ -28,6 +28,8 @@ WEIGHTS = {"float32": 32, "bfloat16": 16, "int8": 8, "int4": 5}
 SNAPSHOT_EVERY = 20  # steps
 SNAPSHOT_EVERY_MAX = 10_000
 ROUND_STEPS = 30
+PLANNED = "auto"  # instead of a round's steps: see `Settings.plans_steps`
+MUON = "Muon"  # the optimizer that needs training version 2
 KEEP_MIN, KEEP_MAX = 2, 16  # commits
 SEED_MAX = 2**63 - 1
 MICRO_BATCHES_MAX = 64
@@ -334,6 +336,20 @@ class Settings:
                 f"rounds: warmup must be 0 to the {self.rounds} steps of a round, not "
                 f"{self.round_warmup!r}"
             )
+        if self.plans_steps and not (self.rounds and self.max_length):
+            raise SpecError(
+                "the steps of a round can be auto only in a language model with a max_length: give "
+                f"a number, such as {ROUND_STEPS}"
+            )
+        if self.plans_steps and self.training_version < 2:
+            raise SpecError(
+                "rounds with auto steps need training_version 2: give a number of steps"
+            )
+        if self.training_version > 1 and not self.trainable:
+            raise SpecError(
+                "a network with trainable: false has no training_version and no optimizer Muon, so "
+                "that earlier versions can run it too"
+            )
         if not self.rounds:
             return
         for setting, conflicts, why in (
@@ -348,8 +364,13 @@ class Settings:
 
 
 def usual_warmup(steps: int, optimizer: str) -> int:
-    """The default of `Settings.round_warmup`. Only Adam was observed to benefit from it."""
-    return min(steps // 5, 20) if optimizer in ("Adam", "AdamW") else 0
+    """The default of `Settings.round_warmup`. Adam benefits from it, also as part of Muon."""
+    return min(steps // 5, 20) if optimizer in ("Adam", "AdamW", MUON) else 0
+
+
+def least_version(optimizer: str, *, plans_steps: bool = False) -> int:
+    """The earliest `Settings.training_version` that has these features."""
+    return 2 if plans_steps or optimizer == MUON else 1
 
 
 _RANGES = (

@@ -46,12 +46,14 @@ from p2pnet.graph.draft import (
     DTYPE,
     LOCAL,
     OFF,
+    PLANNED,
     ROUND_STEPS,
     SOME,
     TARGET,
     Draft,
     Settings,
     TensorSpec,
+    least_version,
     usual_warmup,
 )
 from p2pnet.records.access import Access
@@ -189,6 +191,12 @@ def _number(given: object) -> object:
     return AUTO if isinstance(given, str) and given.lower() == "auto" else given
 
 
+def _steps(given: object) -> object:
+    if given is None:
+        return ""  # which is refused like any other text
+    return None if isinstance(given, str) and given.lower() == PLANNED else given
+
+
 class _Model(BaseModel):
     model_config = ConfigDict(extra="forbid")
 
@@ -215,7 +223,7 @@ class _Optimizer(BaseModel):
 
 
 class _Rounds(_Model):
-    steps: StrictInt = ROUND_STEPS
+    steps: Annotated[StrictInt | None, BeforeValidator(_steps)] = ROUND_STEPS  # None: auto
     rate: StrictFloat = _DEFAULTS.round_rate
     momentum: StrictFloat = _DEFAULTS.round_momentum
     warmup: StrictInt | None = None
@@ -250,6 +258,7 @@ class _Spec(_Model):
     trust: Annotated[list[StrictStr], BeforeValidator(_several)] = Field(default_factory=list)
     access: dict[StrictStr, Any] = Field(default_factory=dict)
     rounds: _Rounds | None = None
+    training_version: StrictInt | None = None  # the earliest that has the spec's features
     max_length: StrictInt = _DEFAULTS.max_length
 
 
@@ -395,6 +404,13 @@ def _compile(content: Mapping[str, Any], chosen: Mapping[str, Any]) -> CompiledG
     if spec.check != OFF and spec.rounds is None and "replicas" not in spec.model_fields_set:
         spec.replicas = 2
     rounds = spec.rounds or _Rounds(steps=0)
+    plans_steps = rounds.steps is None
+    if rounds.steps is None:
+        if rounds.warmup is not None:
+            raise SpecError("rounds: auto steps have their own warmup: leave it out, or give steps")
+        rounds.steps = ROUND_STEPS
+    if spec.training_version is None:
+        spec.training_version = least_version(spec.optimizer.type, plans_steps=plans_steps)
     if spec.rounds is not None:
         if rounds.steps < 1:
             raise SpecError("rounds: a round has at least 1 step (DiLoCo's inner steps)")
@@ -419,6 +435,7 @@ def _compile(content: Mapping[str, Any], chosen: Mapping[str, Any]) -> CompiledG
         settings=Settings(
             **settings,
             rounds=rounds.steps,
+            plans_steps=plans_steps,
             round_rate=rounds.rate,
             round_momentum=rounds.momentum,
             round_warmup=rounds.warmup,

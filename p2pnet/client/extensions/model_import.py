@@ -33,9 +33,10 @@ class ModelImporter(ABC):
         from_scratch: bool = False,
         tokenizer: str | Path = "",
         max_length: int | None = None,
-        rounds: int | Mapping[str, Any] | None = None,
+        rounds: int | str | Mapping[str, Any] | None = None,
         seed: int = 0,
         check: str = "",
+        training_version: int | None = None,
     ) -> AsyncNetwork:
         """Creates a network from a published language model, and waits until it is placed.
 
@@ -62,10 +63,11 @@ class ModelImporter(ABC):
             tokenizer: with `from_scratch`, the model whose tokenizer and chat template are used: a
                 directory, a model on the hub or an imported network. By default that at `path`.
             max_length: the most tokens in a training sample; by default the context, up to 2,048.
-            rounds: train in rounds (DiLoCo) of this many inner steps; or a spec's `rounds`.
-                In a community the default is 30, and 0 trains without rounds.
+            rounds: train in rounds (DiLoCo) of this many inner steps, or `auto`; or a spec's
+                `rounds`. In a community the default is `auto`, and 0 trains without rounds.
             seed: of the random weights.
             check: `auto` or `all` to have other peers verify the training, as in a spec.
+            training_version: as in a spec; 1 lets peers with earlier versions take part.
 
         Raises:
             SpecError: the model is not supported. This is raised before anything is uploaded.

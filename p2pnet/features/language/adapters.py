@@ -26,6 +26,7 @@ from p2pnet.client.networks import access_of
 from p2pnet.client.release_checks import check_states, committed
 from p2pnet.client.session import NetworkInfo, Session
 from p2pnet.client.submission import States
+from p2pnet.client.training_version import with_usual_version
 from p2pnet.errors import MalformedError, SpecError, UsageError
 from p2pnet.features.language.checkpoints.lora_config import LoraConfig
 from p2pnet.features.language.checkpoints.model_files import ADAPTER_CONFIG
@@ -94,11 +95,14 @@ async def adapt(
     is_open = known is None and adaptation.max_length is None
     if is_open and await submission.needs_windows(session, wanted):
         wanted = adapted(replace(adaptation, max_length=0))
+    if theirs and theirs.max_length != wanted.max_length and adaptation.max_length is None:
+        with suppress(SpecError):  # it belongs to another model
+            wanted = adapted(replace(adaptation, max_length=theirs.max_length))
+    if adaptation.training_version != 1:
+        is_planned = is_preset and community is not None and not graph.rounds
+        wanted = await with_usual_version(session, wanted, theirs, is_preset=is_planned)
     initial = learned(wanted)
     if known is not None and theirs is not None:
-        if theirs.max_length != wanted.max_length and adaptation.max_length is None:
-            with suppress(SpecError):  # it belongs to another model
-                wanted = adapted(replace(adaptation, max_length=theirs.max_length))
         if with_access(theirs, access.shown()) != wanted or not await has_states(
             session, known, initial
         ):

@@ -20,6 +20,7 @@ from p2pnet.client.network_handle import Connected
 from p2pnet.client.networks import NetworkInfo
 from p2pnet.client.release_checks import check_digest, signed_digest
 from p2pnet.client.training.trainer import NetworkTrainer
+from p2pnet.client.training_version import with_usual_version
 from p2pnet.client.weights import GGUF, Exported, NetworkWeights
 from p2pnet.errors import UsageError
 from p2pnet.features.language import import_export
@@ -80,9 +81,10 @@ class CheckpointImporter(ModelImporter):
         from_scratch: bool = False,
         tokenizer: str | Path = "",
         max_length: int | None = None,
-        rounds: int | Mapping[str, Any] | None = None,
+        rounds: int | str | Mapping[str, Any] | None = None,
         seed: int = 0,
         check: str = "",
+        training_version: int | None = None,
     ) -> AsyncNetwork:
         if draft_model and guesser:
             raise UsageError("guesser is an alias of draft_model: pass only one of them")
@@ -98,6 +100,8 @@ class CheckpointImporter(ModelImporter):
                 "--check, --max-length and --rounds are for training: add --train or "
                 "--from-scratch, or give them to `p2pnet train --adapter`"
             )
+        elif not train and training_version is not None:
+            raise UsageError("--training-version is for training: add --train or --from-scratch")
         session, draft_model = self._client.session, draft_model or guesser
         community = await with_timeout(submission.governed_by(session, self._client.owner()))
         if community is not None:
@@ -107,6 +111,8 @@ class CheckpointImporter(ModelImporter):
             settings["rounds"] = dict(rounds) if isinstance(rounds, Mapping) else {"steps": rounds}
         if check:
             settings["check"] = check
+        if training_version is not None:
+            settings["training_version"] = training_version
         if from_scratch:
             checkpoint: Checkpoint = await new_model(session, Path(path), str(tokenizer), seed)
             train, optimizer = ["*"], pretraining_optimizer(checkpoint.config, optimizer)
@@ -132,6 +138,8 @@ class CheckpointImporter(ModelImporter):
             graph, plan = compiled(0)
         if train:
             graph = await import_export.with_usual_training(session, graph, theirs)
+        if training_version != 1:
+            graph = await with_usual_version(session, graph, theirs, is_preset=is_preset)
         states = import_export.States(graph, checkpoint, plan)
         files = checkpoint.files | ({TEMPLATE: chat_template} if chat_template else {})
         # Once it is trained, its adapters no longer fit the model that it came from.

@@ -23,6 +23,7 @@ from virtual_time import InlineCompute
 
 from p2pnet.base import keys
 from p2pnet.base.clock import wall_ms
+from p2pnet.base.versions import TRAINING_VERSION
 from p2pnet.errors import UnreachableError
 from p2pnet.hops.frames import Buffer, Request
 from p2pnet.hops.hops_shell import Answer, Handler
@@ -65,6 +66,7 @@ class Node(SimulatedPNode):
         self.credentials: tuple[bytes, ...] = ()
         self.joined = swarm.community
         self.packs = self.exempts = True  # false: it advertises an earlier version
+        self.training_version = TRAINING_VERSION
         self.directory = swarm.directory / name
         self._swarm = swarm
         machine = swarm.machine(name)
@@ -128,6 +130,7 @@ class Node(SimulatedPNode):
                 guards=True,
                 packs=self.packs,
                 exempts=self.packs and self.exempts,
+                training_version=self.training_version * (self.packs and self.exempts),
                 vnodes=self.host.usage.vnodes,
                 serving=self.host.serving,
                 credentials=self.credentials,
@@ -163,6 +166,7 @@ class Node(SimulatedPNode):
             community=self.joined.community_id if self.joined else "",
             packs=self.packs,
             exempts=self.packs and self.exempts,
+            training_version=self.training_version * (self.packs and self.exempts),
         )
 
     async def provide(self, key: bytes) -> None:

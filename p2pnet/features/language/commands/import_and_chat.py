@@ -9,12 +9,13 @@ import time
 from collections.abc import Callable, Iterable, Mapping
 from contextlib import suppress
 from pathlib import Path
-from typing import TYPE_CHECKING, cast
+from typing import TYPE_CHECKING, Any, cast
 
 import click
 
 from p2pnet.base.datadir import read_whole, write_whole
 from p2pnet.base.text import decode_text
+from p2pnet.base.versions import TRAINING_VERSION
 from p2pnet.cli.options import (
     PEER,
     AnyPath,
@@ -34,6 +35,17 @@ if TYPE_CHECKING:
 
 _History = list[Mapping[str, str]]
 _HISTORY_BYTES_MAX = 64 << 20
+
+
+class _Steps(Integer):
+    """A round's number of steps, or `auto`."""
+
+    name = "whole number or `auto`"
+
+    def convert(
+        self, value: Any, param: click.Parameter | None, context: click.Context | None
+    ) -> Any:
+        return value if value == "auto" else super().convert(value, param, context)
 
 
 @click.command("import")
@@ -63,8 +75,12 @@ _HISTORY_BYTES_MAX = 64 << 20
     show_default="the context, up to 2048", help="The longest training sample.",
 )  # fmt: skip
 @click.option(
-    "--rounds", type=Integer(0), default=None, metavar="STEPS",
-    help="Train in rounds (DiLoCo) of this many steps; in a community 30, unless 0.",
+    "--rounds", type=_Steps(0), default=None, metavar="STEPS",
+    help="Train in rounds (DiLoCo) of this many steps, or auto; in a community auto, unless 0.",
+)  # fmt: skip
+@option(
+    "--training-version", type=Integer(1, TRAINING_VERSION), default=None, metavar="N",
+    advanced=True, help="1 lets peers with earlier versions take part, but trains more slowly.",
 )  # fmt: skip
 @option(
     "--check", type=click.Choice(["auto", "all"]), default=None, advanced=True,
@@ -115,7 +131,8 @@ def import_model(
     from_scratch: bool,
     tokenizer: str,
     max_length: int | None,
-    rounds: int | None,
+    rounds: int | str | None,
+    training_version: int | None,
     check: str | None,
     lr: float | None,
     seed: int,
@@ -167,6 +184,7 @@ def import_model(
                 max_length=max_length,
                 check=check or "",
                 chat_template=template,
+                training_version=training_version,
             )
         else:
             network = client.import_model(
@@ -186,6 +204,7 @@ def import_model(
                 rounds=rounds,
                 seed=seed,
                 check=check or "",
+                training_version=training_version,
             )
         graph = network.graph
         text = cast("Tokenizer", network.tokenizer())

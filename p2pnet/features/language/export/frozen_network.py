@@ -24,9 +24,9 @@ from p2pnet.features.language.export.lora_merge import (
 from p2pnet.features.language.export.weight_stream import WeightStream
 from p2pnet.features.language.import_export import files_of, prepare_files
 from p2pnet.graph.adapters import adapters_of
-from p2pnet.graph.compiled import CompiledGraph
+from p2pnet.graph.compiled import CompiledGraph, Optimizer
 from p2pnet.graph.compiler import changed, draft_of, from_json
-from p2pnet.graph.draft import FORWARD, TRAIN, Settings
+from p2pnet.graph.draft import FORWARD, TRAIN, Settings, least_version
 from p2pnet.graph.spec import with_access
 from p2pnet.hops.tensors import Array
 from p2pnet.log.frozen import Pin, States, states_digest
@@ -45,7 +45,7 @@ _KEPT = (  # the settings that a frozen network keeps; the others only concern t
 def frozen(graph: CompiledGraph, name: str) -> CompiledGraph:
     """Returns the same graph under another name, made untrainable. Raises SpecError."""
     nodes = [replace(draft_of(node), frozen=False) for node in graph.nodes]
-    return changed(graph, _settings(graph), name=name, nodes=nodes)
+    return changed(graph, _settings(graph), name=name, nodes=nodes, optimizer=_optimizer(graph))
 
 
 def merged_graph(graph: CompiledGraph, name: str, weights: str = "") -> CompiledGraph:
@@ -63,7 +63,12 @@ def merged_graph(graph: CompiledGraph, name: str, weights: str = "") -> Compiled
     settings = replace(_settings(graph), weights=merged_format(graph, weights))
     if graph.context:  # like an imported model, it reserves memory for one sequence at a time
         settings = replace(settings, batch_max=1, micro_batches=1)
-    return changed(graph, settings, name=name, nodes=nodes)
+    return changed(graph, settings, name=name, nodes=nodes, optimizer=_optimizer(graph))
+
+
+def _optimizer(graph: CompiledGraph) -> Optimizer:
+    """A frozen network's optimizer is unused, but earlier versions must be able to parse it."""
+    return graph.optimizer if least_version(graph.optimizer.type) == 1 else Optimizer("SGD", {})
 
 
 def _settings(graph: CompiledGraph) -> Settings:

@@ -1,0 +1,75 @@
+"""Chooses a network's training version, so that the peers that must know it do."""
+
+from __future__ import annotations
+
+import logging
+from dataclasses import replace
+
+from p2pnet.base.keys import short
+from p2pnet.base.versions import TRAINING_VERSION
+from p2pnet.client.session import Session
+from p2pnet.errors import UsageError
+from p2pnet.graph.compiled import CompiledGraph
+
+logger = logging.getLogger(__name__)
+
+NAMED_MAX = 3  # peers in a message
+
+
+async def outdated_peers(session: Session) -> list[str]:
+    """The live trusted nodes, or in an open swarm the hosts, without the latest version."""
+    if (community := await session.community()) is None:
+        members = [
+            m for m in await session.hosting_member_records() if not m.capabilities.community
+        ]
+    else:
+        members = [m for m in await session.live_member_records() if m.peer_id in community.trusted]
+    return [m.peer_id for m in members if m.capabilities.training_version < TRAINING_VERSION]
+
+
+async def with_usual_version(
+    session: Session,
+    graph: CompiledGraph,
+    existing: CompiledGraph | None = None,
+    *,
+    is_preset: bool = False,
+) -> CompiledGraph:
+    """Sets the training version of a network whose user has named none.
+
+    A network that exists keeps its settings. A new one gets the latest version if it trains in
+    rounds, and is packed or a community's, unless that would exclude the `outdated_peers`.
+
+    Args:
+        is_preset: a community has preset its rounds, so the planner chooses their steps if it can.
+    """
+    may_plan = is_preset and bool(graph.rounds and graph.max_length)
+    if existing is not None:
+        version = max(graph.training_version, existing.training_version)
+        plans_steps = graph.plans_steps or (may_plan and existing.plans_steps)
+        return replace(graph, training_version=version, plans_steps=plans_steps)
+    community = await session.community()
+    if not graph.rounds or not (graph.max_length or community):
+        return graph
+    if graph.training_version < TRAINING_VERSION and (outdated := await outdated_peers(session)):
+        logger.warning(
+            "%d %s run an earlier version, so %s will train by the slower rules of training "
+            "version 1: for the latest, update p2pnet on %s and start anew",
+            len(outdated), "trusted node(s)" if community else "hosting peer(s)", graph.name,
+            _named(outdated),
+        )  # fmt: skip
+        return graph
+    plans_steps = graph.plans_steps or may_plan
+    return replace(graph, training_version=TRAINING_VERSION, plans_steps=plans_steps)
+
+
+async def check_trusted_nodes(session: Session, graph: CompiledGraph) -> None:
+    """In a community: raises UsageError if a trusted node could not replicate a network's log."""
+    if graph.training_version > 1 and (outdated := await outdated_peers(session)):
+        raise UsageError(
+            f"{graph.name} needs training version {graph.training_version}, which {len(outdated)} "
+            f"trusted node(s) lack: update p2pnet on {_named(outdated)}"
+        )
+
+
+def _named(peers: list[str]) -> str:
+    return ", ".join(map(short, sorted(peers)[:NAMED_MAX])) + ", ..." * (len(peers) > NAMED_MAX)
