@@ -9,7 +9,7 @@ from collections.abc import Mapping, Sequence
 
 from p2pnet.base import keys
 from p2pnet.base.keys import KeyPair
-from p2pnet.hops.refusals import REASON_CHARS_MAX, clip
+from p2pnet.hops.refusals import clip
 from p2pnet.log import compaction
 from p2pnet.log.entries import HOSTS_MAX
 from p2pnet.log.history import History
@@ -176,7 +176,7 @@ def new_cancellation(
 ) -> common_pb2.Signed:
     """Signs the statement by which an owner closes a network."""
     body = log_pb2.Cancellation(
-        network_id=network_id, reason=reason[:REASON_CHARS_MAX], issued_at_ms=issued_at_ms
+        network_id=network_id, reason=clip(reason), issued_at_ms=issued_at_ms
     )
     return owner.sign(keys.CANCELLATION, body.SerializeToString(deterministic=True))
 

@@ -230,6 +230,15 @@ def test_owners_limits_are_enforced() -> None:
         check_entry(given.claim(history, A, signed), history)
 
 
+def test_reason_for_closing_has_no_local_path() -> None:
+    history = given.claimed(A, commits=1)
+    word = new_cancellation(given.OWNER, given.NETWORK, "cannot read /home/ann/notes.txt", 5)
+    assert history.add(new_closing(history, B, word)) == ""
+    assert history.closing is not None
+    assert history.closing.reason.startswith("cannot read ")
+    assert "/home/ann" not in history.closing.reason
+
+
 def test_no_entry_is_valid_after_closing() -> None:
     history = given.claimed(A, commits=1)
     word = new_cancellation(given.OWNER, given.NETWORK, "it is trained", 5)
