@@ -15,6 +15,7 @@ from p2pnet.base.versions import TRAINING_VERSION
 from p2pnet.errors import SpecError
 from p2pnet.graph.catalogue.components import LOCAL_HEAD
 from p2pnet.graph.catalogue.config import DIMS_MAX, LENGTH_MAX
+from p2pnet.graph.catalogue.losses_and_optimizers import MUON
 from p2pnet.graph.catalogue.shapes import Shape, show
 from p2pnet.records.access import ANYONE, Access, check_authorities
 
@@ -29,7 +30,6 @@ SNAPSHOT_EVERY = 20  # steps
 SNAPSHOT_EVERY_MAX = 10_000
 ROUND_STEPS = 30
 PLANNED = "auto"  # instead of a round's steps: see `Settings.plans_steps`
-MUON = "Muon"  # the optimizer that needs training version 2
 KEEP_MIN, KEEP_MAX = 2, 16  # commits
 SEED_MAX = 2**63 - 1
 MICRO_BATCHES_MAX = 64

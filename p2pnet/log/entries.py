@@ -29,6 +29,7 @@ STATES_MAX = 10_000  # one per VNode of a network
 HOSTS_MAX = 10_000
 HOLDERS_MAX = 16
 LOSSES_MAX = 128  # per commit
+UNTRAINED_MAX = 512  # ranges of positions per commit
 FINGERPRINT_CHARS_MAX = 64
 STANDBYS_MAX = 15  # further replicas per VNode
 VNODE_CHARS_MAX = 64
@@ -195,6 +196,9 @@ def _check_commit(commit: log_pb2.Commit) -> None:
         raise MalformedError("a commit has too many losses, or one that is not finite")
     if len(commit.losses.fingerprint) > FINGERPRINT_CHARS_MAX:
         raise MalformedError("a commit has too long a fingerprint")
+    bounds = list(commit.untrained)
+    if len(bounds) % 2 or len(bounds) > 2 * UNTRAINED_MAX or bounds != sorted(bounds):
+        raise MalformedError("a commit has invalid ranges of untrained samples")
 
 
 def _check_states(states: Mapping[str, common_pb2.BlobRef]) -> None:

@@ -76,6 +76,7 @@ def new_commit(
     losses: log_pb2.Losses | None = None,
     journal: common_pb2.BlobRef | None = None,
     contributions: Sequence[log_pb2.Credit] = (),
+    untrained: Sequence[range] = (),
 ) -> common_pb2.Signed:
     """A commit of a snapshot, in the current term.
 
@@ -85,6 +86,7 @@ def new_commit(
         losses, journal: records for audits. Replicas of earlier versions refuse a commit that
             has a feeder, losses or a journal.
         contributions: the peers' work in a community's round.
+        untrained: the positions of the job that are left; only from training version 2 on.
     """
     loss, correct, samples = result or (0.0, 0, 0)
     commit = log_pb2.Commit(
@@ -98,6 +100,7 @@ def new_commit(
         losses=losses,
         journal=journal,
         contributions=contributions,
+        untrained=[bound for each in untrained for bound in (each.start, each.stop)],
     )
     named = None if log_replicas is None else sorted(log_replicas)
     return _sign(history, key, log_pb2.LogEntry(commit=commit), named)

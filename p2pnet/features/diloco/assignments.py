@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 from dataclasses import dataclass
+from itertools import pairwise
 
 from p2pnet.errors import MalformedError
 from p2pnet.v1 import pnode_pb2
@@ -47,6 +48,14 @@ def without(positions: Positions, others: Iterable[range]) -> Positions:
             if part
         )
     return positions
+
+
+def merged(positions: Positions, most: int) -> Positions:
+    """Sorted positions as at most `most` ranges, by filling the smallest gaps between them."""
+    gaps = [range(before.stop, after.start) for before, after in pairwise(positions)]
+    widest = sorted(gaps, key=len, reverse=True)[: most - 1]
+    whole = (range(positions[0].start, positions[-1].stop),) if positions else ()
+    return without(whole, widest) if len(positions) > most else positions
 
 
 @dataclass(frozen=True, slots=True)

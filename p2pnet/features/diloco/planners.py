@@ -6,54 +6,33 @@ import math
 import statistics
 from abc import ABC, abstractmethod
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import replace
 from itertools import chain
 
 from p2pnet.features.diloco.assignments import (
     RANGES_MAX,
+    STEPS_MAX,
     TRAINERS_MAX,
     Assignment,
     Positions,
     assignment_of,
     count,
     first,
+    merged,
     samples_of,
     without,
 )
+from p2pnet.features.diloco.round_sizes import LIMITS, Choice, Conditions, Workload, choose
 from p2pnet.features.diloco.rounds import divide_batch
 from p2pnet.graph.compiled import CompiledGraph
+from p2pnet.log.entries import UNTRAINED_MAX
 from p2pnet.log.jobs import Job
-from p2pnet.v1 import pnode_pb2
+from p2pnet.v1 import log_pb2, pnode_pb2
 
 BATCH_FACTOR_MAX = 2  # a fast peer's batch, relative to the job's batch size
-SEQUENTIAL_STEPS_MIN = 1000  # batches grow with the peers only while a job keeps this many steps
 
 Speeds = Mapping[str, float]  # of the peers that can train now; 0 means unknown
 Plan = dict[str, Assignment]  # by peer
-
-
-@dataclass(frozen=True, slots=True)
-class Conditions:
-    """What an orchestrator knows before a round. A 0 means unknown.
-
-    Attributes:
-        machines: how many peers could work on the job, including those that would verify.
-        trainers: how many of them could train in a round, on average.
-        speed: the median trainer's samples per second.
-        overhead_s: by how much recent rounds took longer than their inner loops.
-        overhead_trainers: how many peers trained in those rounds.
-        up_bytes_per_s, down_bytes_per_s: of the aggregator, or without one of the slowest peer.
-        has_aggregator: one peer applies the outer step for all, as in a community.
-    """
-
-    machines: int = 1
-    trainers: float = 1.0
-    speed: float = 0.0
-    overhead_s: float = 0.0
-    overhead_trainers: float = 0.0
-    up_bytes_per_s: float = 0.0
-    down_bytes_per_s: float = 0.0
-    has_aggregator: bool = False
 
 
 class RoundPlanner(ABC):
@@ -68,21 +47,31 @@ class RoundPlanner(ABC):
         patience: see `Round`.
         is_last: the current round would end the job.
         note: why the current round gains less from its peers than it could; may be empty.
+        seconds_left: until the job ends, from the start of the current round; 0 if unknown.
+        outlook: with `seconds_left`: how many machines help, and what limits the job.
     """
 
     def __init__(self, graph: CompiledGraph, job: Job, *, keeps_work: bool = True) -> None:
         self._graph, self._job, self._batch_size = graph, job, int(job.begin.batch_size)
         self._keeps_work = keeps_work
         self._after, self._conditions = -1, Conditions()
+        self._work = Workload.of(graph, self._batch_size, int(job.begin.steps) * self._batch_size)
+        self._measured_batch = 0.0  # of the last round that has ended
+        self.seconds_left, self.outlook = 0.0, ""
         self.steps = 0
         self.patience: float | None = None
         self.is_last = False
         self.note = ""
 
     @property
-    @abstractmethod
     def places(self) -> int:
-        """The most peers that can have a share of a round."""
+        """The most peers that can have a share of a round, or with `plans_steps` that help."""
+        if (
+            self._graph.plans_steps
+            and (best := self._choice().trainers) < self._conditions.trainers
+        ):
+            return math.ceil(best)
+        return self._work.places
 
     @property
     def untrained(self) -> Positions:
@@ -117,19 +106,30 @@ class RoundPlanner(ABC):
     def request(self, own: Assignment | None, ahead: Assignment | None) -> pnode_pb2.RoundRequest:
         """The fields of a request that assign a peer's inner loop, and its next one."""
 
+    def _choice(self, trainers: float = 0.0) -> Choice:
+        """The best rounds under the current conditions, or with this many trainers at most."""
+        given = self._conditions
+        if trainers:
+            machines = round(trainers * max(1.0, given.machines / max(1.0, given.trainers)))
+            given = replace(given, machines=machines, trainers=trainers)
+        return choose(self._work, given, self._measured_batch)
+
+    def _look_ahead(self) -> None:
+        """Sets `seconds_left` and `outlook`, once a speed is known."""
+        if self._conditions.speed:
+            choice, left = self._choice(), self._job.last_step - self._after
+            self.seconds_left = choice.seconds * left / int(self._job.begin.steps)
+            self.outlook = choice.outlook(self._conditions.machines)
+
 
 class DividedBatches(RoundPlanner):
     """Each inner step is a step of the job, whose batch is divided among the peers."""
-
-    @property
-    def places(self) -> int:
-        """See `RoundPlanner`."""
-        return min(TRAINERS_MAX, max(1, self._batch_size // self._graph.micro_batches))
 
     def begin(self, after: int, speeds: Speeds) -> Plan:
         """See `RoundPlanner`."""
         self._after, self.steps = after, min(self._graph.rounds, self._job.last_step - after)
         self.is_last = after + self.steps >= self._job.last_step
+        self._look_ahead()
         return self._divided(speeds)
 
     def accepts(self, assigned: Assignment, unit: pnode_pb2.Unit) -> bool:
@@ -140,6 +140,7 @@ class DividedBatches(RoundPlanner):
 
     def conclude(self, units: Sequence[pnode_pb2.Unit], speeds: Speeds) -> int:
         """See `RoundPlanner`."""
+        self._measured_batch = _usual_batch(units)
         return self._after + self.steps
 
     def ahead(self, speeds: Speeds) -> Plan:
@@ -162,27 +163,46 @@ class DividedBatches(RoundPlanner):
 class WholeBatches(RoundPlanner):
     """Each peer trains batches of its own, and the job's steps count all of them.
 
-    Samples that a peer did not train are assigned again. Only this orchestrator knows them: after
-    a takeover they are skipped, and equally many are trained twice.
+    Samples that a peer did not train are assigned again. Commits record them, except in training
+    version 1: there a takeover skips them, and trains equally many twice.
+
+    Args:
+        commit: the network's last one.
     """
 
-    def __init__(self, graph: CompiledGraph, job: Job, *, keeps_work: bool = True) -> None:
+    def __init__(
+        self,
+        graph: CompiledGraph,
+        job: Job,
+        commit: log_pb2.Commit | None = None,
+        *,
+        keeps_work: bool = True,
+    ) -> None:
         super().__init__(graph, job, keeps_work=keeps_work)
         self._end = int(job.begin.steps) * self._batch_size
         self._untrained: Positions = ()
         self._plan: Plan = {}
         self._adopts = False  # inner loops that an earlier orchestrator has assigned count
         self._next: tuple[int, Positions, Plan] = -1, (), {}  # the same three, after `conclude`
+        self._adopted: Mapping[Assignment, Positions] = {}  # what was trained instead of each
+        # A commit at the job's first step is an earlier job's, and a later one has the same terms.
+        if commit is not None and commit.untrained and commit.step > job.begin.after_step:
+            recorded = map(range, commit.untrained[::2], commit.untrained[1::2])
+            everything = (range(self._end),)
+            if untrained := without(everything, without(everything, recorded)):
+                self._next = int(commit.step), untrained, {}
 
     @property
-    def places(self) -> int:
+    def untrained(self) -> Positions:
         """See `RoundPlanner`."""
-        return min(TRAINERS_MAX, int(self._in_step_max))
+        step, left, _ = self._next
+        is_recorded = self._graph.training_version > 1 and step < self._job.last_step
+        return merged(left, UNTRAINED_MAX) if is_recorded else ()
 
     def begin(self, after: int, speeds: Speeds) -> Plan:
         """See `RoundPlanner`. Peers keep the inner loops that they may have started."""
         is_first = self._after < 0 or (self._adopts and after == self._after)
-        self._adopts = is_first and self._keeps_work
+        self._adopts, self._adopted = is_first and self._keeps_work, {}
         if after == self._next[0]:
             self._after, self._untrained, self._plan = self._next
         elif after != self._after:
@@ -198,23 +218,33 @@ class WholeBatches(RoundPlanner):
         self.is_last = assigned == count(self._untrained)
         self.patience = float(self.is_last)
         self.note = self.note_for(len(speeds))
+        self._look_ahead()
         return self._plan
 
     def accepts(self, assigned: Assignment, unit: pnode_pb2.Unit) -> bool:
-        """See `RoundPlanner`."""
+        """See `RoundPlanner`. Of two orchestrators' inner loops that overlap, the first counts."""
         stated = assignment_of(unit)
         is_possible = (
             0 < max((each.stop for each in stated.positions), default=0) <= self._end
-            and stated.steps <= self._graph.rounds
+            and stated.steps <= (self._work.steps or STEPS_MAX)
             and stated.samples <= BATCH_FACTOR_MAX * self._batch_size + 1  # rounded up
         )
-        return stated == assigned or (self._adopts and is_possible)
+        is_valid = stated == assigned or (self._adopts and is_possible)
+        if not (is_valid and self._adopts and self._graph.training_version > 1):
+            return is_valid
+        trained = first(stated.positions, samples_of(unit))
+        others = (positions for each, positions in self._adopted.items() if each != assigned)
+        if without(trained, without(self._untrained, chain.from_iterable(others))):
+            return False
+        self._adopted = {**self._adopted, assigned: trained}
+        return True
 
     def conclude(self, units: Sequence[pnode_pb2.Unit], speeds: Speeds) -> int:
         """See `RoundPlanner`."""
         trained = (first(assignment_of(unit).positions, samples_of(unit)) for unit in units)
         left = without(self._untrained, chain.from_iterable(trained))
         step = max(self._after + 1, self._job.last_step - math.ceil(count(left) / self._batch_size))
+        self._measured_batch = _usual_batch(units)
         has_next = step < self._job.last_step and speeds
         self._next = step, left, self._planned(step, left, speeds, {}) if has_next else {}
         return step
@@ -255,17 +285,20 @@ class WholeBatches(RoundPlanner):
                 )
         return plan
 
-    @property
-    def _in_step_max(self) -> float:
-        """The most samples in one inner step of all peers together."""
-        return max(self._batch_size, self._end / SEQUENTIAL_STEPS_MIN)
-
     def note_for(self, peers: int) -> str:
         """See `RoundPlanner`."""
-        peers = min(peers, TRAINERS_MAX)
-        if peers * self._batch_size <= self._in_step_max:
+        if self._graph.plans_steps:
+            machines = max(peers, self._conditions.machines)
+            choice = self._choice(0 if machines == self._conditions.machines else peers)
+            if (idle := machines - choice.machines) <= 0:
+                return ""
+            stay = "machine stays" if idle == 1 else "machines stay"
+            why = f"the limit is {LIMITS[choice.limit]}"
+            return f"{idle} {stay} idle, as more would not end the job sooner: {why}"
+        peers, samples = min(peers, TRAINERS_MAX), int(self._work.in_step_max)
+        if peers * self._batch_size <= self._work.in_step_max:
             return ""
-        samples, idle = int(self._in_step_max), peers - int(self._in_step_max)
+        idle = peers - samples
         text = f"the job is short, so the peers share {samples} samples per step"
         return f"{text}, and --batch-size leaves {idle} of them idle" if idle > 0 else text
 
@@ -274,22 +307,41 @@ class WholeBatches(RoundPlanner):
 
         The `left` samples are divided into rounds of equal length.
         """
-        sizes = batch_sizes(self._batch_size, speeds)
-        in_step = max(1.0, min(math.fsum(sizes.values()), self._in_step_max))
+        steps, in_step_max = self._work.steps, self._work.in_step_max
+        if steps:
+            sizes = batch_sizes(self._batch_size, speeds)
+        else:
+            choice = self._choice()
+            # Rounds that alternate between two numbers of trainers keep the same length.
+            if not choice.trainers - 1 < len(speeds) < self._conditions.trainers + 1:
+                choice = self._choice(len(speeds))
+            sizes = batch_sizes(choice.batch, speeds, math.ceil(choice.trainers))
+            steps, in_step_max = choice.steps, math.inf
+        in_step = max(1.0, min(math.fsum(sizes.values()), in_step_max))
         steps_left = math.ceil(left / in_step)
-        rounds_left = math.ceil(steps_left / self._graph.rounds)
+        rounds_left = math.ceil(steps_left / steps)
+        if not self._work.steps:  # a round that trained less than a batch would skip the rest
+            rounds_left = max(1, min(rounds_left, left // self._batch_size))
         shares = divide_batch(math.ceil(left / rounds_left), sizes, most=int(in_step))
         return math.ceil(steps_left / rounds_left), shares
 
 
-def batch_sizes(batch_size: int, speeds: Speeds) -> dict[str, float]:
+def _usual_batch(units: Sequence[pnode_pb2.Unit]) -> float:
+    return statistics.median([samples_of(unit) / unit.steps for unit in units] or [0.0])
+
+
+def batch_sizes(batch_size: float, speeds: Speeds, most: int = TRAINERS_MAX) -> dict[str, float]:
     """Each peer's samples per step in a long job of a packed network: the median has a batch."""
     usual = statistics.median([speed for speed in speeds.values() if speed > 0] or [1.0])
     factors = {peer: min(BATCH_FACTOR_MAX, (speeds[peer] or usual) / usual) for peer in speeds}
-    fastest = sorted(sorted(factors), key=lambda peer: -factors[peer])[:TRAINERS_MAX]
+    fastest = sorted(sorted(factors), key=lambda peer: -factors[peer])[:most]
     return {peer: batch_size * factors[peer] for peer in fastest}
 
 
-def planner_for(graph: CompiledGraph, job: Job, *, keeps_work: bool = True) -> RoundPlanner:
-    """The planner for a network's job."""
-    return (WholeBatches if graph.max_length else DividedBatches)(graph, job, keeps_work=keeps_work)
+def planner_for(
+    graph: CompiledGraph, job: Job, commit: log_pb2.Commit | None = None, *, keeps_work: bool = True
+) -> RoundPlanner:
+    """The planner for a network's job, which continues from its last commit."""
+    if graph.max_length:
+        return WholeBatches(graph, job, commit, keeps_work=keeps_work)
+    return DividedBatches(graph, job, keeps_work=keeps_work)

@@ -86,6 +86,7 @@ class Commits:
         states: States,
         units: Sequence[common_pb2.Signed],
         contributions: Sequence[log_pb2.Credit] = (),
+        untrained: Sequence[range] = (),
     ) -> None:
         """Commits states that peers already store: the result of a round with these `units`."""
         network = self._network
@@ -97,6 +98,7 @@ class Commits:
             result,
             network.trainer,
             contributions,
+            untrained,
         )
         network.flush_log()
 
@@ -144,6 +146,7 @@ class Commits:
             and member.hosting
             and not member.community  # it would refuse
             and (member.guards or for_all)
+            and network.can_read_log(peer)
         ]
         at = sum(host.encode()) % max(1, len(others))
         turned = others[at:] + others[:at]
@@ -222,6 +225,7 @@ class Commits:
             losses=losses,
             journal=journal,
             contributions=snapshot.contributions,
+            untrained=snapshot.untrained,
         )
         try:
             check_new_entry(entry, network.history)

@@ -32,6 +32,7 @@ class StoredSnapshot:
     result: Decide | None
     feeder: str = ""  # the trainer that the commit names, if any
     contributions: Sequence[log_pb2.Credit] = ()  # to a round in a community
+    untrained: Sequence[range] = ()  # see `Commit` in log.proto
 
 
 def copies_of(size_bytes: int) -> int:

@@ -23,7 +23,7 @@ from p2pnet.client.training import job_feeder
 from p2pnet.client.training.jobs import epochs_json
 from p2pnet.data.token_samples import write_samples
 from p2pnet.errors import UsageError
-from p2pnet.features.diloco import planners, round_commits, rounds, worker
+from p2pnet.features.diloco import round_commits, round_sizes, rounds, worker
 from p2pnet.features.diloco.assignments import assignment_of, first, samples_of
 from p2pnet.features.diloco.inner_loop import InnerLoop
 from p2pnet.features.diloco.outer_step import peers_factor
@@ -83,7 +83,7 @@ def committed(monkeypatch: pytest.MonkeyPatch) -> Rounds:
 
     monkeypatch.setattr(Journal, "round_finished", noted)
     monkeypatch.setattr(audit, "ComputePool", InlineCompute)
-    monkeypatch.setattr(planners, "SEQUENTIAL_STEPS_MIN", 1)
+    monkeypatch.setattr(round_sizes, "SEQUENTIAL_STEPS_MIN", 1)
     return found
 
 

@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+import copy
 import random
 from collections import Counter
 from collections.abc import Iterator, Mapping
+from dataclasses import replace
 
 import numpy as np
 import pytest
@@ -12,18 +14,28 @@ from tiny_language import CONTEXT, language_graph
 
 from p2pnet.errors import MalformedError
 from p2pnet.features.diloco.assigned_samples import locate
-from p2pnet.features.diloco.assignments import Assignment, count, first
-from p2pnet.features.diloco.planners import SEQUENTIAL_STEPS_MIN, Plan, WholeBatches
+from p2pnet.features.diloco.assignments import Assignment, count, first, merged
+from p2pnet.features.diloco.planners import Plan, WholeBatches
+from p2pnet.features.diloco.round_sizes import SEQUENTIAL_STEPS_MIN, Conditions
+from p2pnet.graph.compiled import CompiledGraph
 from p2pnet.log.jobs import Job
 from p2pnet.v1 import common_pb2, log_pb2, pnode_pb2
 
 GRAPH = language_graph(max_length=CONTEXT, rounds={"steps": 30})
+SECOND = replace(GRAPH, training_version=2)
+AUTO = language_graph(max_length=CONTEXT, rounds={"steps": "auto"})
 BATCH, AFTER = 8, 7
 
 
-def planner(steps: int) -> WholeBatches:
+def planner(
+    steps: int,
+    graph: CompiledGraph = GRAPH,
+    commit: log_pb2.Commit | None = None,
+    *,
+    keeps_work: bool = True,
+) -> WholeBatches:
     begin = log_pb2.JobBegin(epochs=1, batch_size=BATCH, after_step=AFTER, steps=steps)
-    return WholeBatches(GRAPH, Job("", common_pb2.Signed(), begin))
+    return WholeBatches(graph, Job("", common_pb2.Signed(), begin), commit, keeps_work=keeps_work)
 
 
 def peers(number: int) -> dict[str, float]:
@@ -90,6 +102,95 @@ def test_samples_that_were_not_trained_are_assigned_again(seed: int) -> None:
             step, ahead = rounds.conclude(units, speeds), rounds.ahead(speeds)
     assert set(trained.values()) == {1}
     assert len(trained) > (steps - 3) * BATCH  # a round advances a step even with fewer samples
+
+
+def commit_of(rounds: WholeBatches, step: int) -> log_pb2.Commit:
+    bounds = [bound for each in rounds.untrained for bound in (each.start, each.stop)]
+    return log_pb2.Commit(step=step, untrained=bounds)
+
+
+@pytest.mark.parametrize("graph", [SECOND, AUTO], ids=["fixed", "auto"])
+@pytest.mark.parametrize("seed", range(2))
+def test_takeovers_neither_skip_nor_repeat_samples(graph: CompiledGraph, seed: int) -> None:
+    rng, steps = random.Random(seed), 3000
+    rounds, step, trained = planner(steps, graph), AFTER, Counter[int]()
+    kept: Plan = {}  # what peers have started under the previous orchestrator
+    while step < AFTER + steps:
+        speeds = {peer: rng.uniform(1, 9) for peer in peers(8) if rng.random() < 0.8}
+        rounds.adapt(Conditions(len(speeds), len(speeds), speed=5.0))
+        plan, units = rounds.begin(step, speeds), []
+        for peer in rng.sample(sorted(plan), len(plan)):
+            loop = kept.get(peer, plan[peer])
+            done = loop.steps if rounds.is_last else rng.randint(loop.steps // 2 + 1, loop.steps)
+            if rounds.accepts(plan[peer], unit(loop, done)):
+                units.append(unit(loop, done))
+                trained.update(at for r in first(loop.positions, loop.samples_in(done)) for at in r)
+        step, kept = rounds.conclude(units, speeds), {}
+        if rng.random() < 0.5:
+            rounds, kept = planner(steps, graph, commit_of(rounds, step)), rounds.ahead(speeds)
+    assert trained == Counter(range(steps * BATCH))
+
+
+def test_only_a_commit_of_this_job_in_version_2_has_untrained_samples() -> None:
+    rounds = planner(100)
+    plan = rounds.begin(AFTER, peers(2))
+    rounds.conclude([unit(plan["p1"])], peers(2))
+    assert rounds.untrained == ()
+    earlier = log_pb2.Commit(step=AFTER, untrained=[400, 800])
+    assert planner(100, SECOND, earlier).begin(AFTER, peers(2)) == plan
+
+
+def test_too_many_ranges_are_recorded_without_their_smallest_gaps() -> None:
+    positions = (range(2), range(3, 4), range(9, 10), range(12, 20))
+    assert merged(positions, 4) == positions
+    assert merged(positions, 2) == (range(4), range(9, 20))
+
+
+def test_copy_of_a_planner_continues_independently() -> None:
+    rounds = planner(5000, AUTO)
+    rounds.adapt(Conditions(3, 3, speed=5.0))
+    units = list(map(unit, rounds.begin(AFTER, peers(3)).values()))
+    alone = copy.deepcopy(rounds)
+    step = rounds.conclude(units, peers(3))
+    following = copy.copy(rounds)
+    following.adapt(Conditions(2, 2, speed=1.0))
+    following.conclude(list(map(unit, following.begin(step, peers(2)).values())), peers(2))
+    assert rounds.conclude(units[1:], peers(3)) == alone.conclude(units[1:], peers(3)) < step
+    assert (rounds.untrained, rounds.ahead({})) == (alone.untrained, alone.ahead({}))
+
+
+def test_planned_rounds_keep_their_length_while_trainers_alternate() -> None:
+    rounds = planner(100_000, AUTO, keeps_work=False)
+    rounds.adapt(Conditions(8, 4.25, has_aggregator=True))
+    assert {each.steps for each in rounds.begin(AFTER, peers(4)).values()} == {10}, "speed unknown"
+    assert not rounds.seconds_left
+    rounds.adapt(Conditions(8, 4.25, 40.0, 2.0, 4.25, has_aggregator=True))
+    four, five = (copy.copy(rounds).begin(AFTER, peers(number)) for number in (4, 5))
+    assert (len(four), len(five), rounds.note_for(8)) == (4, 5, "")
+    assert four["p0"].steps == pytest.approx(five["p0"].steps, abs=1)
+    assert four["p0"].steps * BATCH / 40.0 > 9 * 2.0
+    rounds.begin(AFTER, peers(4))
+    assert rounds.seconds_left == pytest.approx(100_000 * BATCH / 40 / 4.25, rel=0.1)
+    assert rounds.outlook == "all 8 machines help; the limit is verification"
+
+
+@pytest.mark.parametrize("has_aggregator", [False, True])
+def test_machines_behind_slow_links_stay_idle(has_aggregator: bool) -> None:
+    rounds = planner(1000, AUTO)
+    rounds.adapt(Conditions(5, 5, 40.0, 0.0, 0.0, 100.0, 100.0, has_aggregator))
+    assert rounds.places == 1
+    assert list(rounds.begin(AFTER, {**peers(4), "fast": 9.0, "slow": 1.0})) == ["fast"]
+    assert rounds.note.startswith("5 machines stay idle, as more would not end the job sooner")
+    assert rounds.note.endswith("the limit is bandwidth")
+
+
+def test_planned_round_of_a_slow_model_still_trains_a_batch() -> None:
+    rounds, step, samples = planner(5, AUTO), AFTER, 0
+    rounds.adapt(Conditions(speed=1e-4))
+    while step < AFTER + 5:
+        (own,) = rounds.begin(step, peers(1)).values()
+        step, samples = rounds.conclude([unit(own)], peers(1)), samples + count(own.positions)
+    assert (own.samples, samples) == (1, 5 * BATCH)
 
 
 def test_no_inner_step_is_beyond_the_schedule() -> None:

@@ -1,0 +1,239 @@
+"""Chooses the trainers, batch and inner steps with which a job ends soonest. Sans-I/O.
+
+The orchestrator's planner and `p2pnet plan` both use `choose`. Larger batches and longer rounds
+learn less per sample, so a job keeps a minimum of sequential steps and of rounds. Within those
+limits the choice maximizes throughput.
+"""
+
+from __future__ import annotations
+
+import math
+from dataclasses import dataclass, replace
+
+from p2pnet.features.diloco.assignments import TRAINERS_MAX
+from p2pnet.graph.compiled import CompiledGraph
+from p2pnet.orchestrator.placement.cost_model import (
+    USUAL_SAMPLES,
+    VNODE_NS,
+    Samples,
+    packed_work,
+)
+
+SEQUENTIAL_STEPS_MIN = 1000  # batches grow with the peers only while a job keeps this many steps
+ROUNDS_MIN = 20  # of a job, as long as each has INNER_STEPS_MIN
+INNER_STEPS_MIN, INNER_STEPS_MAX = 10, 500
+ROUND_S_MAX = 1800.0  # for the fewest inner steps; only overhead makes a round longer
+# A round wastes its length divided by the smaller of these: the trainers' weights drift apart, and
+# the work of one that leaves is lost.
+DRIFT_STEPS, UPTIME_S = 2000, 4 * 3600.0
+GAIN_MIN = 0.1  # 1 % more trainers must add this many percent of throughput
+OVERHEAD_MAX = 0.15  # of a round; more is reported as the limit
+UPDATE_BYTES, DELTA_BYTES = 0.5, 1.0  # per trained value
+DELTA_COPIES = 2  # that the aggregator uploads; volunteers serve the rest
+# Assumed until they are measured: a slow machine, a home link, and a round's calls and commit.
+USUAL_GFLOPS, UP_BYTES_PER_S, DOWN_BYTES_PER_S, OVERHEAD_S = 20.0, 2.5e6, 12.5e6, 1.0
+
+LIMITS = {
+    "machines": "the number of machines",
+    "length": "the job's length",
+    "batch": "the batch size",
+    "bandwidth": "bandwidth",
+    "verification": "verification",
+    "slots": f"a round's {TRAINERS_MAX} trainer slots",
+}
+
+
+@dataclass(frozen=True, slots=True)
+class Conditions:
+    """What an orchestrator knows before a round. A 0 means unknown.
+
+    Attributes:
+        machines: how many peers could work on the job, including those that would verify.
+        trainers: how many of them could train in a round, on average, given enough trainer slots.
+        speed: the median trainer's samples per second.
+        overhead_s: by how much recent rounds took longer than their inner loops.
+        overhead_trainers: how many peers trained in those rounds.
+        up_bytes_per_s, down_bytes_per_s: of the aggregator, or without one of the slowest peer.
+        has_aggregator: one peer applies the outer step for all, as in a community.
+    """
+
+    machines: int = 1
+    trainers: float = 1.0
+    speed: float = 0.0
+    overhead_s: float = 0.0
+    overhead_trainers: float = 0.0
+    up_bytes_per_s: float = 0.0
+    down_bytes_per_s: float = 0.0
+    has_aggregator: bool = False
+
+
+@dataclass(frozen=True, slots=True)
+class Workload:
+    """A job, as far as it determines its rounds.
+
+    Attributes:
+        samples: of all epochs.
+        in_step_max: the most samples in one inner step of all peers together.
+        places: the most trainers.
+        steps: a round's inner steps; 0 if they are to be chosen.
+        values: the number of trained values.
+        step_cost: the part of a step's time that does not depend on its batch, in samples.
+        usual_speed: samples per second at `batch_size`, until a speed is measured.
+        is_divided: the trainers share one batch, however long the job is.
+    """
+
+    samples: int
+    batch_size: int
+    in_step_max: float
+    places: int
+    steps: int
+    values: int
+    step_cost: float = 0.0
+    usual_speed: float = 1.0
+    is_divided: bool = False
+
+    @classmethod
+    def of(
+        cls, graph: CompiledGraph, batch_size: int, samples: int, kind: Samples = USUAL_SAMPLES
+    ) -> Workload:
+        """The workload of a network's job; `kind` describes a packed network's samples."""
+        vnodes = graph.vnodes()
+        steps, values = (
+            graph.rounds * (not graph.plans_steps),
+            sum(map(graph.gradient_values, vnodes)),
+        )
+        if not graph.max_length:
+            places = min(TRAINERS_MAX, max(1, batch_size // graph.micro_batches))
+            return cls(samples, batch_size, batch_size, places, steps, values, is_divided=True)
+        fixed_ns, one_ns = (
+            sum(VNODE_NS + packed_work(graph, v, tokens, kind) / USUAL_GFLOPS for v in vnodes)
+            for tokens in (0, min(kind.tokens, graph.max_length))
+        )
+        each_ns = max(1.0, one_ns - fixed_ns)
+        speed = 1e9 * batch_size / (fixed_ns + batch_size * each_ns)
+        in_step_max = max(batch_size, samples / SEQUENTIAL_STEPS_MIN)
+        places = min(TRAINERS_MAX, int(in_step_max))
+        return cls(
+            samples, batch_size, in_step_max, places, steps, values, fixed_ns / each_ns, speed
+        )
+
+
+@dataclass(frozen=True, slots=True)
+class Choice:
+    """The size of a job's rounds, and its expected speed.
+
+    Attributes:
+        trainers, batch: averages: of a round, and of the median trainer's samples per inner step.
+        train_s, overhead_s: the two parts of a round; `transfer_s` is a part of the overhead.
+        seconds: of the whole job.
+        speedup: over one trainer without rounds.
+        machines: how many of them help, as trainers or verifiers.
+        limit: what keeps the job from ending sooner; a key of `LIMITS`.
+    """
+
+    trainers: float
+    batch: float
+    steps: int
+    train_s: float
+    overhead_s: float
+    transfer_s: float
+    seconds: float
+    speedup: float
+    machines: int = 1
+    limit: str = "machines"
+
+    def outlook(self, machines: int) -> str:
+        """A sentence on how many of that many machines help, and why not more."""
+        limit = LIMITS[self.limit]
+        if self.trainers == 1:
+            return f"one machine trains alone; the limit is {limit}"
+        if self.speedup <= 1:
+            return f"rounds are no faster than one machine; the limit is {limit}"
+        some = f"{self.machines} of {machines}" if self.machines < machines else f"all {machines}"
+        return f"{some} machines help; the limit is {limit}"
+
+
+def choose(work: Workload, given: Conditions, measured_batch: float = 0.0) -> Choice:
+    """The rounds with which a job ends soonest. With fixed steps, all peers train that can.
+
+    Args:
+        measured_batch: the batch at which `given.speed` was measured; 0: the job's.
+    """
+    batch = (given.speed and measured_batch) or work.batch_size
+    sample_s = batch / (batch + work.step_cost) / (given.speed or work.usual_speed)
+    most = max(1.0, min(given.trainers, work.places))
+    counts = [most] if work.steps else [*range(1, math.ceil(most)), most]
+    options = [_option(work, given, sample_s, trainers) for trainers in counts]
+    best = min(options, key=lambda each: _cost(each) * each.trainers**GAIN_MIN)
+    fullest, each_needs = options[-1], max(1.0, given.machines / max(1.0, given.trainers))
+    overhead_s_max = OVERHEAD_MAX * (fullest.train_s + fullest.overhead_s)
+    is_shared = min(given.trainers, TRAINERS_MAX) * fullest.batch > work.in_step_max
+    is_shared |= work.in_step_max / most == fullest.batch < work.batch_size
+    if fullest.transfer_s > max(overhead_s_max, fullest.overhead_s / 2):
+        limit = "bandwidth"
+    elif work.is_divided and work.places < min(given.trainers, TRAINERS_MAX):
+        limit = "batch"
+    elif not work.is_divided and (is_shared or best is not fullest):
+        limit = "length"
+    elif given.trainers >= TRAINERS_MAX:
+        limit = "slots"
+    else:
+        limit = "verification" if each_needs > 1 else "machines"
+    machines = 1 if best.trainers == 1 else round(best.trainers * each_needs)
+    return replace(best, machines=machines, limit=limit)
+
+
+def _option(work: Workload, given: Conditions, sample_s: float, trainers: float) -> Choice:
+    """The best rounds for a number of trainers."""
+    overhead_s, transfer_s = _overhead(work, given, trainers)
+    batch, steps = min(work.batch_size, work.in_step_max / trainers), work.steps
+    if not steps:
+        batch = max(1.0, min(batch, ROUND_S_MAX / INNER_STEPS_MIN / sample_s - work.step_cost))
+    step_s, in_step = (batch + work.step_cost) * sample_s, trainers * batch
+    if not steps:
+        # The interval that balances overhead against waste (Young, 1974).
+        wanted = math.sqrt(overhead_s * _horizon_s(step_s)) / step_s if given.speed else 0.0
+        most = min(INNER_STEPS_MAX, work.samples / in_step / ROUNDS_MIN)
+        least = min(INNER_STEPS_MIN, round(ROUND_S_MAX / step_s))
+        # A round advances the job by a step, so it must train a batch.
+        steps = max(round(min(wanted, most)), least, math.ceil(work.batch_size / in_step))
+    train_s = steps * step_s
+    seconds = work.samples / in_step * step_s
+    seconds += overhead_s * max(1.0, work.samples / in_step / steps)
+    if given.has_aggregator and trainers > 1 and given.machines > given.trainers:
+        seconds += min(seconds, train_s)  # no round overlaps the last one's verification
+    alone_s = work.samples * sample_s * (1 + work.step_cost / work.batch_size)
+    return Choice(
+        trainers, batch, steps, train_s, overhead_s, transfer_s, seconds, alone_s / seconds
+    )
+
+
+def _cost(option: Choice) -> float:
+    """The job's time, including what its rounds waste."""
+    return option.seconds * (1 + option.train_s / _horizon_s(option.train_s / option.steps))
+
+
+def _horizon_s(step_s: float) -> float:
+    return min(UPTIME_S, DRIFT_STEPS * step_s)
+
+
+def _overhead(work: Workload, given: Conditions, trainers: float) -> tuple[float, float]:
+    """A round's overhead and the transfers in it, fitted to the overhead that was observed."""
+    transfer_s = _transfer_s(work, given, trainers)
+    if not given.overhead_s:
+        return transfer_s + (0.0 if work.steps else OVERHEAD_S), transfer_s
+    expected_s = _transfer_s(work, given, given.overhead_trainers or trainers)
+    if expected_s > given.overhead_s:  # the links are faster than assumed
+        return (transfer_s * given.overhead_s / expected_s,) * 2
+    return given.overhead_s - expected_s + transfer_s, transfer_s
+
+
+def _transfer_s(work: Workload, given: Conditions, trainers: float) -> float:
+    up, down = given.up_bytes_per_s or UP_BYTES_PER_S, given.down_bytes_per_s or DOWN_BYTES_PER_S
+    update, others = UPDATE_BYTES * work.values, max(0.0, trainers - 1)
+    if not given.has_aggregator:
+        return update * others / min(up, down)
+    once_s = (
+        max(update / up, update * others / down) + DELTA_COPIES * DELTA_BYTES * work.values / up
+    )
+    return once_s * min(1.0, others)
