@@ -286,6 +286,7 @@ class AsyncNetwork:
         replicas: int = 0,
         chat_template: str = "",
         training_version: int | None = None,
+        optimizer: str = "",
     ) -> AsyncNetwork:
         """Creates a network that fine-tunes this one with LoRA. This one stays unchanged.
 
@@ -295,7 +296,7 @@ class AsyncNetwork:
         Args:
             rank: the adapters' rank. A higher rank can learn more.
             alpha: the adapters' output is scaled by alpha / rank; by default twice the rank.
-            lr: the learning rate for AdamW.
+            lr: the learning rate.
             name: by default this network's name plus `-adapter`.
             rounds: train in rounds (DiLoCo) of this many local steps, or `auto`, for slow links; by
                 default as this network does, and in a community `auto` unless this is 0.
@@ -308,13 +309,14 @@ class AsyncNetwork:
                 default. Both settings are otherwise those of this network.
             chat_template: a Jinja template; by default the one in `path`, or else this network's.
             training_version: as in a spec; 1 lets peers with earlier versions take part.
+            optimizer: `AdamW`, the default for a new network, or `Muon`.
 
         Raises:
             SpecError: the network has no layers to adapt, or a setting is invalid.
             UsageError: a different network has that name, or the swarm is too small.
         """
         settings = Adaptation(
-            rank, alpha, lr, name, rounds, max_length, check, replicas, training_version
+            rank, alpha, lr, name, rounds, max_length, check, replicas, training_version, optimizer
         )
         info = await self._language.submit_adapter(settings, path, chat_template)
         return AsyncNetwork(self._client, info, None if path or chat_template else self._tokenizer)

@@ -32,6 +32,7 @@ from p2pnet.graph.draft import (
 from p2pnet.graph.packable import usual_max_length, why_not_packable
 
 RANK_MAX = 1024
+OPTIMIZERS = {"adamw": "AdamW", "muon": "Muon"}
 BATCH_MAX = 8  # samples, if the base network is not trainable and the adapter's is not packed
 
 
@@ -51,6 +52,7 @@ class Adaptation:
         check: see `Settings.checked`; "": as in the base network.
         replicas: the hosts of each VNode, which share each step; 0: as in the base network.
         training_version: see `Settings`; None: the earliest that has the adapter's features.
+        optimizer: one of `OPTIMIZERS`, in any case; "": AdamW.
     """
 
     rank: int = 8
@@ -62,11 +64,13 @@ class Adaptation:
     check: str = ""
     replicas: int = 0
     training_version: int | None = None
+    optimizer: str = ""
 
 
 _KEYS: dict[str, Callable[[str], str | int | float]] = {
     "r": int, "alpha": float, "lr": float, "name": str, "check": str, "replicas": int,
     "rounds": lambda text: text if text == PLANNED else int(text), "training_version": int,
+    "optimizer": str,
 }  # fmt: skip
 
 
@@ -148,7 +152,11 @@ def with_adapters(graph: CompiledGraph, adaptation: Adaptation) -> CompiledGraph
         settings["round_check"] = graph.round_check if graph.rounds else graph.checked
     settings |= _replication(Settings(**settings), adaptation)
     name = adapter_name(graph, adaptation)
-    optimizer = Optimizer("AdamW", {"lr": adaptation.lr})
+    if (kind := OPTIMIZERS.get(adaptation.optimizer.lower() or "adamw")) is None:
+        raise SpecError(
+            f"an adapter's optimizer is AdamW or Muon, not {adaptation.optimizer[:80]!r}"
+        )
+    optimizer = Optimizer(kind, {"lr": adaptation.lr})
     if isinstance(settings["rounds"], str):
         raise SpecError(f"rounds must be a number of steps or auto, not {adaptation.rounds!r}")
     settings["round_warmup"] = usual_warmup(settings["rounds"], optimizer.type)

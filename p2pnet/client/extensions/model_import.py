@@ -51,7 +51,8 @@ class ModelImporter(ABC):
                 time, and are less accurate. Defaults to the checkpoint's format.
             train: the nodes to fine-tune, such as `layers.29` and `norm`. The others are frozen.
             optimizer: for the nodes in `train`; by default AdamW with a learning rate of 0.0001.
-                With `from_scratch`, settings of AdamW replace pre-training's defaults one by one.
+                With `from_scratch` it is Muon, and settings of Muon or AdamW replace pre-training's
+                defaults one by one. Without a `type`, the default one stays.
             orchestrator, access: as for `submit`.
             progress: called with the number of VNodes uploaded so far, and the total.
             chat_template: a Jinja template that replaces the model's own.

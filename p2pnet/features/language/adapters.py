@@ -84,6 +84,8 @@ async def adapt(
         presets.check_submitter(community, owner.peer_id)
     elif community is not None and theirs is not None and is_preset:
         adaptation = replace(adaptation, rounds=0 if graph.rounds else theirs.rounds)
+    if theirs is not None and adapters_of(theirs) and not adaptation.optimizer:
+        adaptation = replace(adaptation, optimizer=theirs.optimizer.type)
     adaptation = presets.preset_adaptation(community, graph, adaptation)
     clip_norm = (graph.clip_norm or USUAL_CLIP_NORM) if theirs is None else theirs.clip_norm
 

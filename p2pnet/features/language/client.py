@@ -45,10 +45,12 @@ from p2pnet.features.language.generation.draft_model import (
     serve_locally,
 )
 from p2pnet.features.language.generation.sampling import Sampling
+from p2pnet.features.language.models.families import FINE_TUNING_LR
 from p2pnet.features.language.models.pretraining import pretraining_optimizer
 from p2pnet.features.language.text.tokenizer import PretrainedTokenizer, Tokenizer, with_draft_model
 from p2pnet.graph import community_presets as presets
 from p2pnet.graph.adapters import Adaptation, adapters_of
+from p2pnet.graph.catalogue.losses_and_optimizers import MUON
 from p2pnet.graph.compiled import CompiledGraph
 from p2pnet.graph.compiler import from_json
 from p2pnet.graph.draft import ROUND_STEPS
@@ -115,13 +117,22 @@ class CheckpointImporter(ModelImporter):
             settings["training_version"] = training_version
         if from_scratch:
             checkpoint: Checkpoint = await new_model(session, Path(path), str(tokenizer), seed)
-            train, optimizer = ["*"], pretraining_optimizer(checkpoint.config, optimizer)
-            settings["seed"] = seed
+            train, settings["seed"] = ["*"], seed
         else:
             found = await asyncio.to_thread(checkpoint_path, Path(path))
             checkpoint = await asyncio.to_thread(open_checkpoint, found)
         taken = await with_timeout(session.look_up(name))
         theirs = None if taken is None else from_json((await session.status(taken)).graph)
+        optimizer = dict(optimizer or {})
+        if from_scratch:
+            if "type" not in optimizer:
+                optimizer["type"] = await import_export.usual_optimizer(
+                    session, name, theirs, training_version
+                )
+            optimizer = pretraining_optimizer(checkpoint.config, optimizer)
+        elif optimizer.get("type", MUON) == MUON:  # others have torch's default rates
+            kind = theirs.optimizer.type if theirs and theirs.trainable else "AdamW"
+            optimizer = {"type": kind, "lr": FINE_TUNING_LR, **optimizer}
         if theirs is not None and max_length is None:  # earlier versions had another default
             max_length = None if theirs.max_length else 0
         is_preset = community is not None and bool(train) and rounds is None

@@ -20,6 +20,7 @@ from p2pnet.base.core import keep_latest
 from p2pnet.base.keys import KeyPair, sha256
 from p2pnet.client import datasets
 from p2pnet.client.session import NetworkInfo, Session
+from p2pnet.client.training_version import outdated_peers
 from p2pnet.data.arrays import Samples
 from p2pnet.errors import ForgedError, SpecError, UsageError
 from p2pnet.features.language.checkpoints.checkpoint import Checkpoint
@@ -31,6 +32,7 @@ from p2pnet.features.language.models.families import design, with_trainable_node
 from p2pnet.features.language.text.tokenizer import ByteTokenizer, PretrainedTokenizer, Tokenizer
 from p2pnet.graph.adapters import adapters_of
 from p2pnet.graph.catalogue.components import find_component
+from p2pnet.graph.catalogue.losses_and_optimizers import MUON
 from p2pnet.graph.compiled import CompiledGraph
 from p2pnet.graph.compiler import packed_as
 from p2pnet.graph.draft import MATRICES, USUAL_CLIP_NORM
@@ -155,6 +157,24 @@ def network_of(
     if max_length:
         spec = {**spec, "max_length": max_length, "batch_max": 1}
     return load_spec({"name": name, "weights": kept, **spec, **settings}), plan
+
+
+async def usual_optimizer(
+    session: Session, name: str, existing: CompiledGraph | None, training_version: int | None
+) -> str:
+    """The optimizer's type for pre-training: Muon, if the peers that must know it do."""
+    if existing is not None:
+        return existing.optimizer.type
+    if training_version == 1:
+        return "AdamW"
+    if outdated := await outdated_peers(session):
+        logger.warning(
+            "%d peer(s) run an earlier version, so %s will train with AdamW, which learns more "
+            "slowly than Muon: for Muon, update p2pnet on those peers and start anew",
+            len(outdated), name,
+        )  # fmt: skip
+        return "AdamW"
+    return MUON
 
 
 async def with_usual_training(

@@ -107,8 +107,12 @@ def test_conflicts_are_refused(changes: dict[str, Any], message: str) -> None:
 
 def test_optimizer_settings_replace_the_defaults_one_by_one() -> None:
     usual = {"type": "AdamW", "lr": 0.001, "betas": [0.9, 0.95], "weight_decay": 0.1}
-    assert pretraining_optimizer(config(), None) == usual
-    assert pretraining_optimizer(config(hidden_size=2000), None) == usual | {"lr": 0.00025}
+    adamw = {"type": "AdamW"}
+    assert pretraining_optimizer(config(), adamw) == usual
+    assert pretraining_optimizer(config(hidden_size=2000), adamw) == usual | {"lr": 0.00025}
+    muon = pretraining_optimizer(config(), None)
+    assert muon["type"] == "Muon"
+    assert pretraining_optimizer(config(), {"lr": 0.5}) == muon | {"lr": 0.5}
     assert pretraining_optimizer(config(), {"type": "AdamW", "lr": 0.5}) == usual | {"lr": 0.5}
     assert pretraining_optimizer(config(), {"type": "SGD"}) == {"type": "SGD"}
 

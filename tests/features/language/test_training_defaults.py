@@ -13,8 +13,9 @@ from model_families import saved
 from scripted_model import tokenizer_files
 from small_network import SMALL
 
-from p2pnet.errors import UsageError
+from p2pnet.errors import SpecError, UsageError
 from p2pnet.features.language import adapters, import_export
+from p2pnet.features.language.export.frozen_network import frozen
 from p2pnet.graph.compiler import from_json
 from p2pnet.graph.spec import load_spec
 from p2pnet.orchestrator.placement.planner import hosts_for
@@ -100,3 +101,35 @@ async def test_older_peers_get_no_network_that_they_would_refuse(
         swarm["a"].exempts = False
         with pytest.raises(UsageError, match="cannot use decay: matrices: update p2pnet"):
             await client.submit(spec)
+
+
+async def test_only_pretraining_defaults_to_muon(model: Path, tmp_path: Path) -> None:
+    async with MemorySwarm(tmp_path, "a") as swarm, InMemory(swarm, tmp_path) as client:
+        new = await client.import_model(model, name="new", from_scratch=True, optimizer={"lr": 0.5})
+        tuned = await client.import_model(model, name="a", train=["norm"], optimizer={"lr": 0.5})
+        chosen = await new.adapter(2, lr=0.5, name="chosen", optimizer="muon")
+        for network, expected in (
+            (new, ("Muon", 2)),
+            (tuned, ("AdamW", 1)),
+            (await new.adapter(2, lr=0.5), ("AdamW", 1)),
+            (chosen, ("Muon", 2)),
+            (await new.adapter(2, lr=0.5, name="chosen"), ("Muon", 2)),
+        ):
+            graph = await network.graph()
+            assert (graph.optimizer.type, graph.training_version) == expected
+            assert graph.optimizer.config["lr"] == 0.5
+        assert frozen(await new.graph(), "release").training_version == 1
+        with pytest.raises(SpecError, match="optimizer is AdamW or Muon, not 'sgd'"):
+            await new.adapter(2, name="other", optimizer="sgd")
+
+
+async def test_pretraining_with_older_peers_gets_and_keeps_adamw(
+    model: Path, tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
+    async with MemorySwarm(tmp_path, "ab") as swarm, InMemory(swarm, tmp_path) as client:
+        for version in (1, 2):
+            swarm["b"].training_version = version
+            graph = await (await client.import_model(model, name="lm", from_scratch=True)).graph()
+            assert (graph.optimizer.type, graph.optimizer.config["lr"]) == ("AdamW", 0.001)
+            assert graph.training_version == 1
+        assert caplog.text.count("1 peer(s) run an earlier version, so lm will train with Ad") == 1

@@ -87,8 +87,12 @@ class _Steps(Integer):
     help="Have other peers verify a sample of the training (auto), or all of it.",
 )  # fmt: skip
 @click.option(
+    "--optimizer", type=click.Choice(["AdamW", "Muon"], case_sensitive=False), default=None,
+    show_default="AdamW; with --from-scratch Muon", help="The optimizer for training.",
+)  # fmt: skip
+@click.option(
     "--lr", type=FiniteFloat(0), default=None, metavar="RATE",
-    show_default="0.0001; with --from-scratch 0.5 / hidden size, up to 0.001",
+    show_default="0.0001; with --from-scratch by the optimizer and the hidden size",
     help="The learning rate.",
 )  # fmt: skip
 @option(
@@ -134,6 +138,7 @@ def import_model(
     rounds: int | str | None,
     training_version: int | None,
     check: str | None,
+    optimizer: str | None,
     lr: float | None,
     seed: int,
     chat_template: Path | None,
@@ -163,6 +168,14 @@ def import_model(
         raise UsageError(f"{chat_template} is empty: it must contain a Jinja template")
     if base_model and (from_scratch or tokenizer or seed):
         raise UsageError("--base-model imports an adapter: leave out the options for pre-training")
+    if optimizer and not (train or from_scratch or base_model):
+        raise UsageError(
+            "--optimizer is for training: add --train or --from-scratch, or use "
+            "`p2pnet train --adapter r=8,optimizer=Muon`"
+        )
+    chosen: dict[str, Any] = {} if optimizer is None else {"type": optimizer}
+    if lr is not None or (optimizer and not from_scratch):
+        chosen["lr"] = FINE_TUNING_LR if lr is None else lr
     if base_model and (context or weights or train or draft_model or orchestrator):
         click.echo(
             "p2pnet: --context, --weights, --train, --draft-model and --orchestrator have no "
@@ -184,6 +197,7 @@ def import_model(
                 max_length=max_length,
                 check=check or "",
                 chat_template=template,
+                optimizer=optimizer or "",
                 training_version=training_version,
             )
         else:
@@ -193,7 +207,7 @@ def import_model(
                 context=context or 0,
                 weights=weights or "",
                 train=train,
-                optimizer=None if lr is None else {"type": "AdamW", "lr": lr},
+                optimizer=chosen or None,
                 orchestrator=orchestrator,
                 chat_template=template,
                 draft_model=draft_model,

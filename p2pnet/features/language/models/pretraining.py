@@ -18,6 +18,7 @@ from p2pnet.features.language.models.config_json import (
 )
 from p2pnet.features.language.models.families import text_part
 from p2pnet.features.language.text.tokenizer import PretrainedTokenizer
+from p2pnet.graph.catalogue.losses_and_optimizers import MUON
 
 PADDING_MAX = 1024  # unused tokens, with which a vocabulary is rounded up for faster products
 
@@ -100,14 +101,20 @@ def _special_token(
 def pretraining_optimizer(
     config: Mapping[str, Any], given: Mapping[str, Any] | None
 ) -> dict[str, Any]:
-    """The optimizer for pre-training: AdamW, for which `given` overrides single settings.
+    """The optimizer for pre-training: Muon or AdamW, for which `given` overrides single settings.
 
-    The settings are GPT-3's (Brown et al., "Language Models are Few-Shot Learners", 2020), whose
-    learning rate falls about inversely with the model's width.
+    AdamW's settings are GPT-3's (Brown et al., "Language Models are Few-Shot Learners", 2020),
+    whose learning rate falls about inversely with the model's width. Muon's were tuned with
+    `benchmarks.community.loss`.
     """
-    if given and given.get("type", "AdamW") != "AdamW":
-        return dict(given)
+    given = {"type": MUON, **(given or {})}
+    if given["type"] not in (MUON, "AdamW"):
+        return given
     family = config["model_type"]
     width = Config(config, family).whole("n_embd" if family == "gpt2" else "hidden_size")
-    lr = min(1e-3, round(0.5 / width, 6))
-    return {"type": "AdamW", "lr": lr, "betas": [0.9, 0.95], "weight_decay": 0.1, **(given or {})}
+    lr = (
+        min(0.01, round(0.8 / width, 6))
+        if given["type"] == MUON
+        else min(1e-3, round(0.5 / width, 6))
+    )
+    return {"lr": lr, "betas": [0.9, 0.95], "weight_decay": 0.1, **given}
