@@ -16,6 +16,7 @@ from collections.abc import (
     AsyncIterator,
     Awaitable,
     Callable,
+    Collection,
     Iterable,
     Mapping,
     Sequence,
@@ -362,14 +363,16 @@ class BlobService:
             if self._needs.release(network_id, digest):
                 await self._delete(digest)
 
-    async def pin(self, network_id: str, digests: Iterable[bytes]) -> None:
+    async def pin(
+        self, network_id: str, digests: Iterable[bytes], spared: Collection[bytes] = ()
+    ) -> None:
         """Replaces the set of a network's blobs that neither `Retain` nor eviction may delete.
 
         They need not be stored yet, and a restart empties the set. A blob that leaves it is deleted
         at once, unless another network needs it, or the last `Retain` has named it: keep a commit's
         states pinned until the `Retain` that follows the commit.
         """
-        for digest in self._needs.pin(network_id, digests):
+        for digest in self._needs.pin(network_id, digests, spared):
             await self._delete(digest)
 
     @property

@@ -7,7 +7,7 @@ them. Datasets own blobs in the same way as networks.
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterable, Mapping
+from collections.abc import Collection, Container, Iterable, Mapping
 from dataclasses import dataclass, field
 from enum import IntEnum
 from math import inf
@@ -94,7 +94,9 @@ class BlobRetention:
             if digest in digests:
                 blob.networks.setdefault(pinning, Need.UNNAMED)
 
-    def pin(self, network_id: str, digests: Iterable[bytes]) -> list[bytes]:
+    def pin(
+        self, network_id: str, digests: Iterable[bytes], spared: Container[bytes] = ()
+    ) -> list[bytes]:
         """Replaces the blobs that a network needs besides its commits'; returns those to delete."""
         before, pinned = self._pinned.pop(network_id, {}), dict.fromkeys(digests)
         if pinned:
@@ -103,7 +105,9 @@ class BlobRetention:
             if (blob := self._blobs.get(digest)) is not None:
                 need = Need.UNKNOWN if blob.is_unknown else Need.UNNAMED
                 blob.networks.setdefault(network_id, need)
-        return [digest for digest in before if self.release(network_id, digest)]
+        return [
+            digest for digest in before if digest not in spared and self.release(network_id, digest)
+        ]
 
     def _is_pinned(self, digest: bytes) -> bool:
         return any(digest in digests for digests in self._pinned.values())

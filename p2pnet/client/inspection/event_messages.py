@@ -20,7 +20,7 @@ ROUTINE = frozenset(
 
 TROUBLE = frozenset(
     {"clock_apart", "clock_went_back", "condemned", "disputed", "rolled_back", "uncommitted"}
-    | {"waiting"}
+    | {"unstable", "waiting"}
 )
 """Events that may need an operator's attention."""
 
@@ -48,6 +48,7 @@ _SENTENCES = {
     "disputed": "{hosts} disagree on the result of step {step}",
     "condemned": "{peer} is quarantined for a wrong result in step {step}",
     "standing_gained": "{peer} has gained standing: a trusted node reproduced its update",
+    "unstable": "the job is unstable: rounding alone changes its updates, so use a lower --lr",
     "committed": "step {step} is committed",
     "cut_dropped": "the snapshot of step {step} was not needed",
     "uncompacted": "the log cannot be compacted",

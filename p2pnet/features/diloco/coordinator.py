@@ -16,27 +16,16 @@ from p2pnet.base.keys import short
 from p2pnet.errors import RemoteError
 from p2pnet.features.diloco import rounds
 from p2pnet.features.diloco.assignments import TRAINERS_MAX, assignment_in, samples_of
-from p2pnet.features.diloco.participants import Participant, Participants
-from p2pnet.features.diloco.planners import Plan, RoundPlanner, planner_for
+from p2pnet.features.diloco.participants import IDLE_EVERY_S, Participant, Participants
+from p2pnet.features.diloco.planners import Plan
 from p2pnet.features.diloco.round_commits import with_holders
-from p2pnet.features.diloco.round_status import report_end, round_detail, round_status
-from p2pnet.features.diloco.round_strategy import (
-    ASK_TIMEOUT_S,
-    EVERY_S,
-    GATHER_S,
-    IDLE_EVERY_S,
-    RETRY_S,
-    SILENT_S,
-    RoundStrategy,
-    opened,
-)
+from p2pnet.features.diloco.round_status import round_detail, round_status
+from p2pnet.features.diloco.round_strategy import RoundStrategy, opened
 from p2pnet.features.diloco.verified_rounds import Finding, RoundVerification, SignedUpdate
 from p2pnet.features.verification.verifier_shell import NodeVerifier
 from p2pnet.graph.deadlines import slow_step_s
-from p2pnet.hops.refusals import BAD_REQUEST, BUSY
 from p2pnet.orchestrator import controller_events as m
 from p2pnet.orchestrator.controller_state import ControllerState
-from p2pnet.orchestrator.training.feeder_state import refused
 from p2pnet.orchestrator.training.verifier import Verifier
 from p2pnet.v1 import common_pb2, log_pb2, orchestrator_pb2, pnode_pb2
 
@@ -48,6 +37,8 @@ WAITING_EVERY_S = 2.0  # for a peer that has finished its inner loop
 class DilocoTraining(RoundStrategy):
     """Trains a network in rounds among equal peers, which all apply the outer step."""
 
+    _keeps_work = True
+
     def __init__(self, network: ControllerState, verifier: Verifier | None) -> None:
         super().__init__(network, verifier)
         self._verifier = None
@@ -57,15 +48,11 @@ class DilocoTraining(RoundStrategy):
         self._workers = Participants(network)
         self._round: rounds.Round | None = None
         self._base = b""
-        self._planner: RoundPlanner  # of the job; set before its first round
         self._plan: Plan = {}
         self._after = self._new_step = 0  # the steps before and after the round
         self._made: dict[str, common_pb2.Signed] = {}  # signed pseudo-gradients, by peer
         self._units: tuple[common_pb2.Signed, ...] = ()  # the accepted ones, once that is decided
-        self._job = b""
-        self._abort_reason = ""  # why the last round failed
-        self._gather_until: float | None = None
-        self._waits_until = self._began = 0.0
+        self._began = self._concluded_at = 0.0
         self._ahead_since = math.inf  # when peers were told to start the next round
 
     def round_status(self) -> orchestrator_pb2.RoundStatus | None:
@@ -112,22 +99,17 @@ class DilocoTraining(RoundStrategy):
         network = self._network
         if network.job is None and self._job and network.graph.max_length and not self.commits.busy:
             self._job = b""  # it may have been stopped, and peers would train on for a lease
-            self._wrap_up(() if self._round is None else self._round.peers)
+            self._wrap_up(() if self._round is None else self._round.peers, network.committed_step)
         self._advance()
 
     def _advance(self) -> None:
         if not self._wanted:
             for peer in self._still_polled():
                 if self._network.now >= self._workers.by_peer[peer].at:
-                    self._ask(peer, self._workers.by_peer[peer])
+                    self._ask(peer)
             return
         network, now = self._network, self._network.now
-        assert network.job is not None
-        if network.job.signed.payload != self._job:
-            self._job, self._round = network.job.signed.payload, None
-            self._gather_until, self._abort_reason = None, ""
-            self._planner, self._ahead_since = planner_for(network.graph, network.job), math.inf
-            self._workers.job_begins()
+        self._follow_job()
         if self._open and self._after != network.committed_step:
             self._round = None  # the network was rolled back
         if self._open:
@@ -154,46 +136,40 @@ class DilocoTraining(RoundStrategy):
                 continue
             if network.hosts.may_host(peer, now) and (worker.ready or count < TRAINERS_MAX):
                 count += not worker.ready
-                self._ask(peer, worker)
+                self._ask(peer)
             else:
                 worker.at = now + IDLE_EVERY_S
 
-    def _polled(self, event: m.HostReplied | m.HostFailed, request: pnode_pb2.RoundRequest) -> None:
-        host, now = event.call.host, self._network.now
-        worker = self._workers.by_peer.get(host)
-        if worker is None:
-            return
-        worker.is_polled, is_now = (
-            False,
-            request.after_step == self._after and self._open is not None,
-        )
-        if isinstance(event, m.HostFailed):
-            may_wait = event.code in (0, BUSY)
-            if may_wait and now < worker.heard_at + SILENT_S:
-                worker.at = now + EVERY_S
-            else:
-                self._workers.refused(host, event.code, event.reason, int(request.after_step))
-                if is_now:
-                    self._feed_round(rounds.Failed(host, event.reason))
-                if error := self._workers.final_error():
-                    self._network.send_to_feeder(refused(BAD_REQUEST, error))
-            self._advance()
-            return
-        reply: pnode_pb2.RoundReply = event.reply
-        worker.heard_at, worker.ready, worker.why = now, reply.ready or worker.ready, ""
-        worker.kind, worker.invited, worker.code = reply.fingerprint, True, 0
+    def _forget_rounds(self) -> None:
+        self._round, self._ahead_since = None, math.inf
+
+    def _after_poll(self, peer: str, event: m.HostReplied | m.HostFailed) -> None:
+        self._advance()
+
+    def _drop(self, peer: str, request: pnode_pb2.RoundRequest, why: str) -> None:
+        if self._open and request.after_step == self._after:
+            self._feed_round(rounds.Failed(peer, why))
+
+    def _take_reply(
+        self,
+        peer: str,
+        worker: Participant,
+        request: pnode_pb2.RoundRequest,
+        reply: pnode_pb2.RoundReply,
+    ) -> None:
+        now, is_now = self._network.now, request.after_step == self._after and bool(self._open)
+        worker.ready |= reply.ready
         if reply.HasField("repeated"):
-            self._recomputed(host, request, reply)
-        takes_part = self._round is not None and host in self._round.peers
+            self._recomputed(peer, request, reply)
+        takes_part = self._round is not None and peer in self._round.peers
         if is_now and takes_part:
-            if not self._units and (host in self._made or host not in self._plan):
+            if not self._units and (peer in self._made or peer not in self._plan):
                 worker.at = now + WAITING_EVERY_S
-            self._take_reply(host, worker, request, reply)
+            self._take_progress(peer, worker, request, reply)
         elif takes_part and self._open:
             worker.at = now  # that poll was about the previous round
         elif reply.ready:
             worker.at = now + IDLE_EVERY_S
-        self._advance()
 
     @property
     def _open(self) -> rounds.Round | None:
@@ -204,14 +180,12 @@ class DilocoTraining(RoundStrategy):
         """Starts a round once all candidates are ready, or `GATHER_S` has passed."""
         network, now = self._network, self._network.now
         speeds = self._speeds()
-        if not speeds or now < self._waits_until:
+        if not speeds or not self._may_begin(self._is_anybody_coming):
             return
-        if self._gather_until is None:
-            self._gather_until = now + GATHER_S
-        late = [p for p in self._workers.present().values() if not p.ready and not p.why]
-        unknown = len(self._workers.by_peer) < len(network.hosts.alive)
-        if (late or unknown) and now < self._gather_until:
-            return
+        if network.committed_step not in (self._after, self._new_step):  # by a rollback
+            self._plan_afresh()
+        links = [network.hosts.members.get(peer) for peer in speeds]
+        self._planner.adapt(self._times.conditions(len(speeds), len(speeds), links))
         self._after = network.committed_step
         self._plan = self._planner.begin(self._after, speeds)
         shares = {peer: each.samples for peer, each in self._plan.items()}
@@ -230,8 +204,13 @@ class DilocoTraining(RoundStrategy):
         )
         for peer in self._round.peers:
             self._workers.by_peer[peer].states, self._workers.by_peer[peer].at = None, now
-        steps = self._planner.steps
-        network.emit("round_begun", step=self._after, steps=steps, hosts=sorted(shares))
+        self._begun(self._after, list(shares))
+
+    def _is_anybody_coming(self) -> bool:
+        is_unknown = len(self._workers.by_peer) < len(self._network.hosts.alive)
+        return is_unknown or any(
+            not p.ready and not p.why for p in self._workers.present().values()
+        )
 
     def _speeds(self) -> dict[str, float]:
         """The speeds of the peers that could train in a round that started now."""
@@ -241,7 +220,7 @@ class DilocoTraining(RoundStrategy):
             if worker.ready and not self._is_verifying(peer)
         }
 
-    def _ask(self, peer: str, worker: Participant) -> None:
+    def _ask(self, peer: str) -> None:
         network = self._network
         part, takes_part = None, False
         if self._open:
@@ -251,8 +230,6 @@ class DilocoTraining(RoundStrategy):
         if self._verifier is not None and (part is None or part.update or part.why):
             case = self._verifier.next_case(peer, network.now)
         request = pnode_pb2.RoundRequest(
-            manifest=network.manifest,
-            keepers=network.history.log_replicas,
             after_step=self._after if takes_part or not self._wanted else network.committed_step,
             units=(self._units or self._made.values()) if takes_part else (),
             over=over,
@@ -262,10 +239,9 @@ class DilocoTraining(RoundStrategy):
         if takes_part:
             ahead = self._planner.ahead(self._speeds()) if over else {}
             request.MergeFrom(self._planner.request(self._plan.get(peer), ahead.get(peer)))
-        worker.is_polled, worker.invited, worker.at = True, not worker.why, network.now + EVERY_S
-        network.out.append(m.CallHost(peer, request, ASK_TIMEOUT_S))
+        self._workers.poll(peer, request)
 
-    def _take_reply(
+    def _take_progress(
         self,
         host: str,
         worker: Participant,
@@ -283,15 +259,13 @@ class DilocoTraining(RoundStrategy):
             return
         elif reply.HasField("unit") and host not in self._made:
             try:
-                peer, unit = rounds.open_unit(reply.unit, network.network_id, (self._base,))
-            except RemoteError as error:
+                unit = self._open_update(host, reply.unit, self._base, self._plan[host])
+            except RemoteError as error:  # it still votes on the outer step
                 self._feed_round(rounds.Failed(host, str(error)))
-                return
-            if peer != host or not self._planner.accepts(self._plan[host], unit):
-                self._feed_round(rounds.Failed(host, "sent an update for the wrong share"))
                 return
             self._made[host], count = reply.unit, samples_of(unit)
             seconds = self._workers.trained(host, count, reply.seconds, network.now - self._began)
+            self._times.reported(count, seconds, network.now - self._began)
             made = SignedUpdate(host, unit.update.digest, unit.fingerprint, reply.unit)
             waits = self._verifier is not None and self._verifier.sample(
                 made, self._after, seconds, self._workers.verifiers()
@@ -367,7 +341,7 @@ class DilocoTraining(RoundStrategy):
         for effect in self._round.handle(event, now):
             match effect:
                 case rounds.WrapUp(peers):
-                    self._wrap_up(peers)
+                    self._wrap_up(peers, self._after)
                 case rounds.RequestOuterStep(peers):
                     self._conclude(peers)
                     for peer in self._round.peers:
@@ -376,13 +350,13 @@ class DilocoTraining(RoundStrategy):
                 case rounds.Commit(holders):
                     self._commit(holders)
                 case rounds.GiveUp(why):
-                    report_end(self._network, self._round, self._after, why)
-                    self._abort_reason, self._waits_until = why, now + RETRY_S
+                    self._ended(self._round, self._after, why)
 
     def _conclude(self, peers: tuple[str, ...]) -> None:
         """Fixes the units that count, and with them the round's last step and the next round."""
         assert self._round is not None
         now, self._units = self._network.now, tuple(self._made[peer] for peer in peers)
+        self._concluded_at = now
         if self._network.graph.max_length:
             self._ahead_since = now
             for peer, part in self._round.parts.items():
@@ -393,11 +367,12 @@ class DilocoTraining(RoundStrategy):
     def _commit(self, holders: tuple[str, ...]) -> None:
         network, done = self._network, self._round
         assert done is not None
-        self._abort_reason = ""
-        report_end(network, done, self._after, "")
+        self._times.ended(network.now - self._concluded_at)
+        self._ended(done, self._after)
         made = self._workers.by_peer[holders[0]].states
         assert made is not None
-        self._commit_round(self._new_step, with_holders(network, made, holders), self._units)
+        states = with_holders(network, made, holders)
+        self._commit_round(self._planner, self._new_step, states, self._units)
 
 
 def _has_outer_step(reply: pnode_pb2.RoundReply) -> bool:

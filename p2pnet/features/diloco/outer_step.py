@@ -45,6 +45,9 @@ APART_MAX = 0.15
 # Strangers may use all of it for manipulation, so it is only twice the largest distance that
 # `benchmarks.cpu_tolerance` has found; see docs/rounds.md.
 COMMUNITY_APART_MAX = 0.05
+STABLE_APART_MAX = (
+    COMMUNITY_APART_MAX / 2
+)  # from `perturbed` weights, which is less than a CPU changes
 _FLOAT32 = np.dtype("<f4")
 
 States = Mapping[str, bytes]  # by VNode, as safetensors
@@ -278,6 +281,18 @@ def is_near(
     return all(
         is_within(tensors(ours, kind), tensors(others, kind), tolerance) for kind in (PARAM, BUFFER)
     )
+
+
+def perturbed(states: States) -> dict[str, bytes]:
+    """Flips the last bit of all parameters, which stands for a machine that rounds differently."""
+    found = {}
+    for vnode, state in states.items():
+        tensors, step = decode_state(state)
+        for name, array in tensors.items():
+            if name.startswith(PARAM) and array.dtype == _FLOAT32:
+                tensors[name] = np.asarray(array.view("<u4") ^ np.uint32(1)).view(_FLOAT32)
+        found[vnode] = encode_state(tensors, step)
+    return found
 
 
 def weights_of(samples: Mapping[str, int], norms: Mapping[str, float]) -> dict[str, float]:

@@ -6,11 +6,15 @@ from dataclasses import dataclass
 
 from p2pnet.base.core import keep_latest
 from p2pnet.hops.refusals import BAD_REQUEST, NO_MEMORY, NOT_GRANTED, NOT_IN_SERVICE
+from p2pnet.orchestrator.controller_events import CallHost
 from p2pnet.orchestrator.controller_state import ControllerState
 from p2pnet.orchestrator.training.repeated_failures import RepeatedFailures
 from p2pnet.orchestrator.training.snapshots import States
+from p2pnet.v1.pnode_pb2 import RoundRequest
 
-RETRY_S = 0.5  # after a peer's first failure to train
+ASK_TIMEOUT_S = 20.0  # a long poll: the peer waits briefly for news before it replies
+EVERY_S, IDLE_EVERY_S = 0.5, 5.0  # between the polls of a peer with work, and of one without
+FIRST_RETRY_S = 0.5  # after a peer's first failure to train
 REFUSED_S = 30.0  # before a peer that refused is polled again
 FASTER_MAX = 4.0  # a claimed speed counts up to this multiple of the observed one
 SPEEDS_MAX = 1024
@@ -65,6 +69,18 @@ class Participants:
             if worker.invited and hosts.may_host(peer, now)
         }
 
+    def poll(self, peer: str, request: RoundRequest) -> None:
+        """Sends a request, whose reply the peer's next poll waits for."""
+        worker, network = self.by_peer[peer], self._network
+        worker.is_polled, worker.invited, worker.at = True, not worker.why, network.now + EVERY_S
+        request.keepers.extend(network.history.log_replicas)
+        self.tell(peer, request)
+
+    def tell(self, peer: str, request: RoundRequest) -> None:
+        """Sends a request besides the polls."""
+        request.manifest.CopyFrom(self._network.manifest)
+        self._network.out.append(CallHost(peer, request, ASK_TIMEOUT_S))
+
     def job_begins(self) -> None:
         """Polls all peers again, since earlier refusals and failures may not apply to this job."""
         self._failures.forget()
@@ -94,7 +110,7 @@ class Participants:
         if code == BAD_REQUEST:
             self._failures.failed(peer, after_step, reason)
             if not worker.has_failed:
-                worker.at, worker.has_failed = now + RETRY_S, True
+                worker.at, worker.has_failed = now + FIRST_RETRY_S, True
 
     def decides(self, peer: str) -> bool:
         """Whether a peer's failures, or its efforts, determine if the job can continue."""

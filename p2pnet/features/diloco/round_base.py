@@ -14,23 +14,28 @@ from p2pnet.vnode.hosting.hosted_network import HostedNetwork
 
 @dataclass(frozen=True, slots=True)
 class RoundBase:
-    """The starting point of a round. For `refs` and `statements`, see `rounds.base_of`."""
+    """The starting point of a round. For `refs`, `statements` and `digest`, see `rounds.base_of`.
+
+    Attributes:
+        refs: the states of all VNodes. If only the weights are known, those of an earlier commit.
+    """
 
     net: HostedNetwork
     start: RoundStart
     job: log_pb2.JobBegin
     refs: Mapping[str, common_pb2.BlobRef]
     statements: tuple[common_pb2.Signed, ...]
-
-    @property
-    def digest(self) -> bytes:
-        """Identifies this starting point."""
-        return rounds.base_of(self.start.step, self.refs, self.statements)
+    digest: bytes
 
     def next_base(self, step: int, states: Mapping[str, bytes]) -> RoundBase:
         """Predicts the next round's starting point, if the terms stay. Hashes all states."""
         made = {
             vnode: common_pb2.BlobRef(digest=keys.sha256(data)) for vnode, data in states.items()
         }
-        start = replace(self.start, step=step, states={**self.start.states, **states})
-        return replace(self, start=start, refs={**self.refs, **made})
+        refs = {**self.refs, **made}
+        digest = rounds.base_of(step, refs, self.statements)
+        return replace(self.at(step, digest, states), refs=refs)
+
+    def at(self, step: int, digest: bytes, states: Mapping[str, bytes]) -> RoundBase:
+        """Another starting point of the same job."""
+        return replace(self, start=replace(self.start, step=step, states=states), digest=digest)

@@ -29,6 +29,7 @@ def round_status(
 ) -> orchestrator_pb2.RoundStatus:
     """The status of the round after a step."""
     status = orchestrator_pb2.RoundStatus(after_step=after, steps=planner.steps, note=planner.note)
+    status.seconds_left, status.detail = planner.seconds_left, planner.outlook
     for peer, part in current.parts.items():
         status.trainers.add(
             host=peer,

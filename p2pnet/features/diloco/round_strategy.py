@@ -1,38 +1,56 @@
-"""What the coordinators of rounds share: the job's run, and the commit of each round. Sans-I/O."""
+"""The round engine: jobs, polls and commits, whoever is trusted. Sans-I/O.
+
+Its two coordinators differ in whose word counts: `p2pnet.features.diloco.coordinator` has equal
+peers, and `p2pnet.features.diloco.community.coordinator` has trusted nodes and volunteers.
+"""
 
 from __future__ import annotations
 
 from abc import abstractmethod
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import replace
 
+from p2pnet.errors import MalformedError, RemoteError
+from p2pnet.features.diloco import rounds
+from p2pnet.features.diloco.assignments import Assignment
 from p2pnet.features.diloco.forecast import forecast
+from p2pnet.features.diloco.participants import EVERY_S, Participant, Participants
+from p2pnet.features.diloco.planners import RoundPlanner, planner_for
 from p2pnet.features.diloco.round_commits import serve_commit
-from p2pnet.features.diloco.round_status import mean_step
+from p2pnet.features.diloco.round_status import RoundView, mean_step, report_end
+from p2pnet.features.diloco.round_times import RoundTimes
+from p2pnet.hops.refusals import BAD_REQUEST, BUSY
+from p2pnet.log.entries import FINGERPRINT_CHARS_MAX
 from p2pnet.orchestrator import controller_events as m
 from p2pnet.orchestrator.controller_state import ControllerState
+from p2pnet.orchestrator.training.feeder_state import refused
 from p2pnet.orchestrator.training.snapshots import States
 from p2pnet.orchestrator.training.step_ledger import Saved
 from p2pnet.orchestrator.training.strategy import TrainingStrategy
 from p2pnet.orchestrator.training.verifier import Verifier
 from p2pnet.v1 import common_pb2, log_pb2, pnode_pb2, vnode_pb2
 
-ASK_TIMEOUT_S = 20.0  # a long poll: the peer waits briefly for news before it replies
-EVERY_S = 0.5
-IDLE_EVERY_S = 5.0
 GATHER_S = 20.0  # how long the first ready peer waits for others
 SILENT_S = 30.0
 RETRY_S = 5.0
 
 
 class RoundStrategy(TrainingStrategy):
-    """Trains a network in rounds, one after another; every round is committed."""
+    """Trains a network in rounds; every round is committed."""
 
     forecast = staticmethod(forecast)
+    _keeps_work: bool  # see `RoundPlanner`
+    _workers: Participants
 
     def __init__(self, network: ControllerState, verifier: Verifier | None) -> None:
         super().__init__(network, verifier)
         self._step = network.committed_step
+        self._job = b""  # the statement of the job that rounds are run for
+        self._planner: RoundPlanner  # of the job; set before its first round
+        self._times = RoundTimes()
+        self._abort_reason = ""  # why the last round failed
+        self._gather_until: float | None = None
+        self._waits_until = 0.0
 
     @property
     def step(self) -> int:
@@ -60,12 +78,107 @@ class RoundStrategy(TrainingStrategy):
             is_now = request.epoch == self._network.term
             if isinstance(event, m.HostFailed) and is_now:  # a recovery reloads the commit
                 self._network.recover(event.reason, event.call.host)
-        elif not request.wrap_up:
+        elif not (request.wrap_up or request.wake):
             self._polled(event, request)
 
+    # What coordinators define
+
     @abstractmethod
+    def _forget_rounds(self) -> None:
+        """Drops the rounds of the last job."""
+
+    @abstractmethod
+    def _take_reply(
+        self,
+        peer: str,
+        worker: Participant,
+        request: pnode_pb2.RoundRequest,
+        reply: pnode_pb2.RoundReply,
+    ) -> None:
+        """Handles a peer's answer to a poll. Raises RemoteError if it is invalid."""
+
+    @abstractmethod
+    def _drop(self, peer: str, request: pnode_pb2.RoundRequest, why: str) -> None:
+        """Does without a peer that has refused a poll, or has long been silent."""
+
+    @abstractmethod
+    def _after_poll(self, peer: str, event: m.HostReplied | m.HostFailed) -> None:
+        """Does what a poll's outcome has made due."""
+
+    # Polls
+
     def _polled(self, event: m.HostReplied | m.HostFailed, request: pnode_pb2.RoundRequest) -> None:
-        """Handles the outcome of a poll."""
+        peer, now = event.call.host, self._network.now
+        if (worker := self._workers.by_peer.get(peer)) is None:
+            return
+        worker.is_polled = False
+        if isinstance(event, m.HostReplied):
+            worker.heard_at, worker.why, worker.invited, worker.code = now, "", True, 0
+            worker.kind = event.reply.fingerprint[:FINGERPRINT_CHARS_MAX] or worker.kind
+            try:
+                self._take_reply(peer, worker, request, event.reply)
+            except RemoteError as error:
+                self._refused(peer, request, 0, str(error))
+        elif event.code in (0, BUSY) and now < worker.heard_at + SILENT_S:
+            worker.at = now + EVERY_S
+        else:
+            self._refused(peer, request, event.code, event.reason)
+        self._after_poll(peer, event)
+
+    def _refused(self, peer: str, request: pnode_pb2.RoundRequest, code: int, reason: str) -> None:
+        self._workers.refused(peer, code, reason, self._network.committed_step)
+        self._drop(peer, request, self._workers.by_peer[peer].why)
+        if error := self._workers.final_error():
+            self._network.send_to_feeder(refused(BAD_REQUEST, error))
+
+    def _open_update(
+        self, peer: str, signed: common_pb2.Signed, base: bytes, assigned: Assignment
+    ) -> pnode_pb2.Unit:
+        """A peer's unit for its assignment. Raises MalformedError, ForgedError."""
+        signer, unit = rounds.open_unit(signed, self._network.network_id, (base,))
+        if signer != peer or not self._planner.accepts(assigned, unit):
+            raise MalformedError("sent an update for the wrong share")
+        return unit
+
+    # Jobs
+
+    def _follow_job(self) -> None:
+        """Starts afresh if the running job is a new one."""
+        network = self._network
+        assert network.job is not None
+        if network.job.signed.payload != self._job:
+            self._job, self._times = network.job.signed.payload, RoundTimes()
+            self._gather_until, self._abort_reason = None, ""
+            self._plan_afresh()
+            self._workers.job_begins()
+            self._forget_rounds()
+
+    def _plan_afresh(self) -> None:
+        """Plans the rest of the job from the last commit."""
+        network = self._network
+        assert network.job is not None
+        given = network.graph, network.job, network.history.commit
+        self._planner = planner_for(*given, keeps_work=self._keeps_work)
+
+    def _may_begin(self, is_anybody_coming: Callable[[], bool]) -> bool:
+        """Whether a round may begin. A job's first waits until all are ready, or for `GATHER_S`."""
+        now = self._network.now
+        if now < self._waits_until:
+            return False
+        if self._gather_until is None:
+            self._gather_until = now + GATHER_S
+        return now >= self._gather_until or not is_anybody_coming()
+
+    def _begun(self, after: int, peers: Sequence[str]) -> None:
+        steps = self._planner.steps
+        self._network.emit("round_begun", step=after, steps=steps, hosts=sorted(peers))
+
+    def _ended(self, done: RoundView, after: int, why: str = "") -> None:
+        """Reports a round's end. `why` is set if it has no result; the next one then waits."""
+        self._abort_reason = why
+        if why:
+            self._waits_until = self._network.now + RETRY_S
+        report_end(self._network, done, after, why)
 
     def _reset(self) -> None:
         self._step = self._network.committed_step
@@ -93,16 +206,16 @@ class RoundStrategy(TrainingStrategy):
         upto = feeder.last_step if feeder.is_feeding and network.job is not None else None
         return network.ready and upto is not None and network.committed_step < upto
 
-    def _wrap_up(self, peers: Sequence[str]) -> None:
-        """Ends the inner loops that start from the last commit."""
-        network = self._network
-        request = pnode_pb2.RoundRequest(
-            manifest=network.manifest, after_step=network.committed_step, wrap_up=True
-        )
-        network.out += [m.CallHost(peer, request, ASK_TIMEOUT_S) for peer in peers]
+    def _wrap_up(self, peers: Sequence[str], after: int) -> None:
+        """Ends the inner loops of the round after a step."""
+        for peer in peers:
+            self._workers.tell(peer, pnode_pb2.RoundRequest(after_step=after, wrap_up=True))
+
+    # Commits
 
     def _commit_round(
         self,
+        planner: RoundPlanner,
         step: int,
         states: States,
         units: Sequence[common_pb2.Signed],
@@ -117,7 +230,7 @@ class RoundStrategy(TrainingStrategy):
         self._decided(result)
         if network.graph.max_length:  # a round may have several epochs
             self._metrics.spread_time()
-        self.commits.stored(result, states, units, contributions)
+        self.commits.stored(result, states, units, contributions, planner.untrained)
 
     def _after_commit(self) -> None:
         serve_commit(self._network)

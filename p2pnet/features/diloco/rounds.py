@@ -80,6 +80,11 @@ def job_statements(history: History) -> tuple[common_pb2.Signed, ...]:
     return (*job, *history.terms.signed)
 
 
+def job_digest(statements: Iterable[common_pb2.Signed]) -> bytes:
+    """Identifies the result of `job_statements`."""
+    return base_of(0, {}, statements)
+
+
 def base_in(history: History, commit: log_pb2.Commit) -> bytes:
     """Returns `base_of` for a commit in a network's log."""
     return base_of(int(commit.step), commit.states, job_statements(history))

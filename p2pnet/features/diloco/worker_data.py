@@ -49,7 +49,8 @@ class WorkerData:
         dataset = await self._open(job.dataset)
         if not graph.max_length:
             return await self._shard_of(graph, dataset, peer)
-        if assignment.steps > graph.rounds or assignment.samples > _BATCHES_MAX * job.batch_size:
+        is_long = assignment.steps > graph.rounds and not graph.plans_steps
+        if is_long or assignment.samples > _BATCHES_MAX * job.batch_size:
             raise MalformedError("an assignment has more steps or samples than the job allows")
         self._assigned = self._assigned or AssignedSamples(part_sizes(dataset))
         load = partial(load_part, graph, dataset, fetch=partial(self._fetch, dataset))

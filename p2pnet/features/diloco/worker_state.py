@@ -7,14 +7,10 @@ from dataclasses import dataclass, field
 
 from p2pnet.errors import RefusedError
 from p2pnet.features.diloco.assignments import Assignment
-from p2pnet.features.diloco.community.inspector import Inspector
-from p2pnet.features.diloco.inner_loop import InnerLoop, Progress
+from p2pnet.features.diloco.inner_loop import Progress
+from p2pnet.features.diloco.local_trainer import FETCHED_AT_ONCE, LocalTrainer
 from p2pnet.features.diloco.round_base import RoundBase
-from p2pnet.features.diloco.worker_data import WorkerData
-from p2pnet.log.network_log import Log
 from p2pnet.v1 import common_pb2, pnode_pb2
-
-FETCHED_AT_ONCE = 4
 
 
 @dataclass(slots=True)
@@ -50,11 +46,11 @@ class LocalRound:
     stored: list[bytes] = field(default_factory=list)
     problem: RefusedError | None = None
 
-    def conflicts_with(self, wanted: Assignment | None, *, keep_work: bool, is_exact: bool) -> bool:
+    def conflicts_with(self, wanted: Assignment | None, *, keep_work: bool) -> bool:
         """Whether the inner loop must start again, because the orchestrator wants another."""
         if wanted is None or self.assignment is None:
             return False
-        if wanted.positions or is_exact:
+        if wanted.positions:
             return wanted != self.assignment and not keep_work
         # A new orchestrator divides the batch again: a smaller unit still counts, a larger one does
         # not.
@@ -71,36 +67,27 @@ class WorkerNetwork:
     """A network that this host trains in rounds.
 
     Attributes:
-        caller: the network's orchestrator; "" until a caller has proven to be it.
         local: the current round. `ahead`: the next one, while the current one is committed.
-        trusted: the trusted nodes of a community's network; otherwise empty.
-        has_standing: this host has standing there, according to the orchestrator.
         replay: the task that replays another peer's inner loop.
         repeats, repeated: that peer's unit, and the result of the replay.
-        lock: held during an inner loop, since there is only memory for one.
         stored: digests of the blobs stored for earlier rounds.
     """
 
-    log: Log
-    inner_loop: InnerLoop
-    data: WorkerData
-    inspector: Inspector
-    trusted: tuple[str, ...] = ()
-    has_standing: bool = False
-    caller: str = ""
+    trainer: LocalTrainer
     until: float = 0.0
     local: LocalRound = field(default_factory=LocalRound)
     ahead: LocalRound | None = None
     replay: asyncio.Task[None] | None = None
     repeats: bytes = b""
     repeated: common_pb2.Signed | None = None
-    lock: asyncio.Lock = field(default_factory=asyncio.Lock)
     stored: list[list[bytes]] = field(default_factory=list)
 
-    def keep(self, digest: bytes) -> None:
-        """Notes that the current round needs a blob, which may be released after the next."""
-        if digest not in self.local.stored:
-            self.local.stored.append(digest)
+    def cancel(self) -> None:
+        """Cancels all tasks."""
+        self.drop_ahead()
+        self.local.cancel()
+        if self.replay is not None:
+            self.replay.cancel()
 
     def switch_to(self, after_step: int) -> LocalRound:
         """Switches to another round, and adopts the work on it that was started ahead."""

@@ -68,8 +68,8 @@ class WorkerUpdates:
 
     async def combine(
         self, local: LocalRound, base: RoundBase, peers: Sequence[str], step: int
-    ) -> tuple[dict[str, bytes], dict[str, str]]:
-        """Like `apply_outer_step`, but reads one pseudo-gradient at a time from the disk."""
+    ) -> tuple[dict[str, bytes], outer_step.OuterStep]:
+        """Applies the outer step, reading one pseudo-gradient at a time from the disk."""
         graph, states = base.start.graph, base.start.states
         outer = await asyncio.to_thread(outer_step.OuterStep, graph, states, base.start.step)
         for peer in sorted(peers):
@@ -79,7 +79,7 @@ class WorkerUpdates:
         for peer in outer.valid():
             data = await self.read(local, base, peer, local.updates[peer])
             await asyncio.to_thread(outer.add, peer, data)
-        return await asyncio.to_thread(outer.finish, step), outer.invalid
+        return await asyncio.to_thread(outer.finish, step), outer
 
     async def store(
         self,

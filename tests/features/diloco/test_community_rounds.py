@@ -28,7 +28,7 @@ from p2pnet.features.diloco.community import cases, coordinator, timed_round
 from p2pnet.features.diloco.community.polls import Polls
 from p2pnet.features.diloco.rounds import STALL_S
 from p2pnet.features.diloco.worker import LEASE_S, DilocoWorker
-from p2pnet.hops.refusals import NO_MEMORY
+from p2pnet.hops.refusals import BAD_REQUEST, NO_MEMORY
 from p2pnet.log.entries import parse_entry
 from p2pnet.log.jobs import DONE, FAILED
 from p2pnet.orchestrator.controller_events import MemberJoined
@@ -331,7 +331,7 @@ def _overflows(node: Node, request: Request, reply: Reply) -> None:
 
 def _fails(node: Node, request: Request, reply: Reply) -> None:
     if request.samples:
-        raise RefusedError("the weights are not finite", code=coordinator.BAD_REQUEST)
+        raise RefusedError("the weights are not finite", code=BAD_REQUEST)
 
 
 @pytest.mark.parametrize(

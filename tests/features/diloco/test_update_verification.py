@@ -45,6 +45,9 @@ def answer(core: UpdateVerification, *replays: Result) -> list[Ruling | DroppedO
             is_near = one.digest.startswith(other.digest) or other.digest.startswith(one.digest)
             case.outcomes[one.peer, other.peer] = Outcome.NEAR if is_near else Outcome.FAR
         effects += core.advance(READY, 0.0)
+        if case.tests_stability:
+            core.tested(case, is_unstable=False)
+            effects += core.advance(READY, 0.0)
     return effects
 
 

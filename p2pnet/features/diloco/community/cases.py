@@ -4,13 +4,16 @@ A verifier is told what to train, but not the author's result, so it cannot agre
 An update counts if all its verifiers reproduce it. In every other event (a different result, a
 refusal, a delay) a trusted node replays it as the *judge*, and all results are compared with the
 judge's. So an author that is caught cannot escape, and nobody can cause a second draw.
+
+There is one exception, since trusted nodes could not keep up with a large community's churn. If a
+verifier goes offline during its replay while all of them are busy, two are drawn in its place.
 """
 
 from __future__ import annotations
 
 import math
 import random
-from collections.abc import Collection, Container, Iterable, Mapping, Sequence
+from collections.abc import Callable, Collection, Container, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from enum import Enum, auto
 from itertools import islice
@@ -19,10 +22,12 @@ from p2pnet.graph.attestations import may_compare
 from p2pnet.v1 import common_pb2
 
 LOSS_APART_MAX, LOSS_NOISE = 0.05, 1e-3  # relative, and absolute
+SUBSTITUTES = 2  # for a verifier that has gone offline
 CORRECT_NOISE = 2  # predictions that rounding may flip in any case
 
 FALSE = "a trusted node got a different result"
 NOT_REPRODUCED = "a trusted node that rounds differently cannot reproduce it"
+UNSTABLE = "the job is unstable: rounding alone changes this update beyond the tolerance"
 UNDECIDED = "no trusted node could verify it"
 
 
@@ -68,6 +73,10 @@ class Case:
         outcomes: by peer and the peer that it was compared with.
         due: by when each awaited replay or comparison of a peer's result must be done.
         excused: the verifiers that have dropped out.
+        is_trial: the update is a newcomer's, and only decides on its standing.
+        may_redraw: a verifier that goes offline may be replaced by others, once.
+        tests_stability: the judge repeats its replay with other rounding, before it blames a
+            machine that rounds differently. `is_unstable` is the outcome.
     """
 
     update: Result
@@ -80,10 +89,16 @@ class Case:
     outcomes: dict[tuple[str, str], Outcome] = field(default_factory=dict)
     due: dict[str, float] = field(default_factory=dict)
     excused: dict[str, None] = field(default_factory=dict)
+    is_trial: bool = False
+    may_redraw: bool = False
+    tests_stability: bool = False
+    is_unstable: bool | None = None
 
     @property
     def awaited(self) -> list[str]:
         """The peers whose replays are outstanding."""
+        if self.tests_stability:
+            return [self.judge]
         asked = (*self.verifiers, self.judge) if self.judge else self.verifiers
         return [peer for peer in asked if peer not in self.results and peer not in self.excused]
 
@@ -157,11 +172,18 @@ class UpdateVerification:
     Args:
         rng: no other peer may be able to predict it.
         judge_s: the least time that a trusted node gets for a replay.
+        pool: returns all peers with standing.
     """
 
-    def __init__(self, trusted: Container[str], rng: random.Random, judge_s: float) -> None:
+    def __init__(
+        self,
+        trusted: Collection[str],
+        rng: random.Random,
+        judge_s: float,
+        pool: Callable[[], Collection[str]] = tuple,
+    ) -> None:
         self.cases: list[Case] = []
-        self._trusted, self._rng, self._judge_s = trusted, rng, judge_s
+        self._trusted, self._rng, self._judge_s, self._pool = trusted, rng, judge_s, pool
 
     def open(self, case: Case) -> None:
         """Opens a case that a trusted node decides, such as a newcomer's."""
@@ -192,11 +214,20 @@ class UpdateVerification:
             case.due.setdefault(peer, now + self._patience_s(case, peer))
         return case
 
+    def busy_s(self, case: Case, peer: str, now: float) -> float:
+        """For how long a peer has been working on a replay."""
+        until = case.due.get(peer, math.inf)
+        return max(0.0, now - until + self._patience_s(case, peer)) if until > -math.inf else 0.0
+
     def replayed(self, case: Case, result: Result, now: float) -> None:
         """Takes the result of a replay."""
         if result.peer in case.awaited:
             case.results[result.peer] = result
             case.due[result.peer] = now + self._patience_s(case, result.peer)
+
+    def tested(self, case: Case, *, is_unstable: bool) -> None:
+        """Takes the outcome of a judge's test of stability."""
+        case.tests_stability, case.is_unstable = False, is_unstable
 
     def failed(self, case: Case, peer: str) -> None:
         """Notes that a peer cannot do a replay."""
@@ -213,7 +244,7 @@ class UpdateVerification:
         return min((at for at in times if at is not None), default=math.inf)
 
     def advance(self, ready: Mapping[str, str], now: float) -> list[Ruling | DroppedOut]:
-        """Replaces verifiers by judges, and closes the cases that are decided.
+        """Hands failed or disputed replays to trusted nodes, and closes the cases that are decided.
 
         `ready` has the peers that can replay now, with their fingerprints.
         """
@@ -232,13 +263,15 @@ class UpdateVerification:
         """The peers whose replays, or the comparisons that follow them, are outstanding."""
         unknown = [result.peer for result, to in case.pairs if case.outcome(result, to) is None]
         if case.judge in case.results:
-            return [case.judge] if unknown else []
+            return [case.judge] if unknown or case.tests_stability else []
         return [*case.awaited, *unknown]
 
     def _excuse(self, case: Case, ready: Container[str], now: float) -> Iterable[DroppedOut]:
         """Gives up on the verifiers that are gone or late, or withhold their results."""
         for peer in self._outstanding(case):
             is_gone = peer not in ready and peer not in case.results
+            if is_gone and peer in case.due and self._redraw(case, peer, ready):
+                return
             if peer != case.judge and (is_gone or now >= case.due.get(peer, math.inf)):
                 case.excused[peer] = None
                 yield from () if is_gone else (DroppedOut(peer),)
@@ -247,11 +280,34 @@ class UpdateVerification:
                 case.excused[result.peer] = None
                 yield DroppedOut(result.peer)
 
+    def _redraw(self, case: Case, gone: str, ready: Container[str]) -> bool:
+        """Replaces a verifier that is gone, unless a trusted node should take its place."""
+        if not case.may_redraw or case.judge or self.needs_judge(case):
+            return False
+        if any(peer in ready and not self.is_busy(peer) for peer in self._trusted):
+            return False
+        pool = sorted({*self._pool()} - {case.update.peer, *case.verifiers})
+        drawn = self._rng.sample(pool, min(len(pool), SUBSTITUTES))
+        if len(drawn) < SUBSTITUTES or any(peer in self._trusted for peer in drawn):
+            return False
+        case.verifiers = (*(peer for peer in case.verifiers if peer != gone), *drawn)
+        case.may_redraw = False
+        return True
+
     def _ruling(self, case: Case, ready: Mapping[str, str], now: float) -> Ruling | None:
         outcomes = [case.outcome(*pair) for pair in case.pairs]
         if case.judge in case.results:
             is_late = now >= case.due[case.judge]
-            return self._judgement(case) if None not in outcomes or is_late else None
+            if is_late or (case.tests_stability and case.judge not in ready):
+                return self._judgement(case)
+            if None in outcomes or case.tests_stability:
+                return None
+            ruling = self._judgement(case)
+            if ruling.unproven and case.is_unstable is None:
+                case.tests_stability = True
+                case.due[case.judge] = now + self._patience_s(case, case.judge)
+                return None
+            return ruling
         if not case.judge and not self.needs_judge(case):
             return None if case.awaited or None in outcomes else Ruling(case)
         if now >= case.due.get(case.judge, math.inf):
@@ -284,4 +340,5 @@ class UpdateVerification:
         why = "" if case.outcome(case.update, reference) is Outcome.NEAR else UNDECIDED
         if case.update in wrong:
             why = FALSE if case.update in faulty else NOT_REPRODUCED
+            why = UNSTABLE if case.is_unstable and why != FALSE else why
         return Ruling(case, why, faulty, unproven, reference)

@@ -1,10 +1,11 @@
 """The orchestrator's side of rounds in a community. Sans-I/O.
 
     draw places ─► inner loops ─► hold the updates ─► draw verifiers ─► outer step ─► commit
+                                                                           └─► the next round
 
 A trusted node, the *aggregator*, holds the updates, compares them and applies the outer step; that
-is this node, unless it cannot train the network. Volunteers talk only to trusted nodes, and nothing
-that they store is needed later.
+is this node, unless it cannot train the network. Nothing that volunteers store is needed later.
+In training version 1 the outer step waits for the verifiers, and the next round for the commit.
 """
 
 from __future__ import annotations
@@ -12,81 +13,75 @@ from __future__ import annotations
 import math
 import random
 import statistics
+from copy import copy
 
 from p2pnet.base.keys import short
-from p2pnet.errors import MalformedError, RemoteError
+from p2pnet.errors import MalformedError
 from p2pnet.features.diloco import outer_step, rounds
 from p2pnet.features.diloco.assignments import assignment_in, samples_of
-from p2pnet.features.diloco.community import places
-from p2pnet.features.diloco.community.cases import Result
+from p2pnet.features.diloco.community.open_rounds import UNCOMMITTED_MAX, OpenRound, Starts
 from p2pnet.features.diloco.community.polls import Polls
 from p2pnet.features.diloco.community.review import Review, blind, result_of
-from p2pnet.features.diloco.community.roster import NEWCOMER, STANDING, TRUSTED, Roster
+from p2pnet.features.diloco.community.roster import Roster
+from p2pnet.features.diloco.community.scheduler import Scheduler
 from p2pnet.features.diloco.community.timed_round import WITHHELD, TimedRound
-from p2pnet.features.diloco.participants import Participant
-from p2pnet.features.diloco.planners import Plan, RoundPlanner, planner_for
+from p2pnet.features.diloco.community.trials import Trials
+from p2pnet.features.diloco.participants import IDLE_EVERY_S, Participant
+from p2pnet.features.diloco.planners import Plan
 from p2pnet.features.diloco.round_status import report_end, round_detail, round_status
-from p2pnet.features.diloco.round_strategy import (
-    EVERY_S,
-    GATHER_S,
-    IDLE_EVERY_S,
-    RETRY_S,
-    SILENT_S,
-    RoundStrategy,
-    opened,
-)
+from p2pnet.features.diloco.round_strategy import RoundStrategy, opened
 from p2pnet.features.verification.verifier_shell import NodeVerifier
 from p2pnet.graph.deadlines import slow_step_s
-from p2pnet.hops.refusals import BAD_REQUEST, BUSY
-from p2pnet.log.entries import FINGERPRINT_CHARS_MAX
+from p2pnet.hops.refusals import BUSY
 from p2pnet.orchestrator import controller_events as m
 from p2pnet.orchestrator.controller_state import ControllerState
 from p2pnet.orchestrator.training.commits import UPLOAD_BYTES_PER_S, trusted_holders
-from p2pnet.orchestrator.training.feeder_state import refused
 from p2pnet.orchestrator.training.verifier import Verifier
 from p2pnet.records.sightings import CHALLENGE_BYTES
-from p2pnet.v1 import common_pb2, orchestrator_pb2, pnode_pb2
+from p2pnet.v1 import orchestrator_pb2
+from p2pnet.v1.pnode_pb2 import Inspection, RoundReply, RoundRequest, RoundStart
 
 SLACK_S = 20.0  # for a transfer, plus its bytes
-# With more members than this, the polls of idle ones are batched, since each batch scans them all.
-UNBATCHED_MAX, BATCH_EVERY_S = 64, 0.25
+# With more members, replies without a result are batched, since each batch scans them all.
+UNBATCHED_MAX, BATCH_EVERY_S, SCANNED_PER_S = 64, 0.25, 500
+SOURCES_MAX = 6  # volunteers that are named as holders of weights
 NO_VOLUNTEERS = (
     "only trusted nodes train it: volunteers would need its weights, and `export` is restricted"
 )
+DISCARDED = "it has built on a result that was not committed"
 
 
 class CommunityTraining(RoundStrategy):
     """Trains a community's network in rounds, with trusted nodes and verified volunteers."""
 
+    _keeps_work = False
+
     def __init__(self, network: ControllerState, verifier: Verifier | None) -> None:
         super().__init__(network, verifier)
         assert isinstance(verifier, NodeVerifier)
-        self._rng: random.Random = verifier.rng()
-        self._roster = Roster(network, verifier.standings.table)
-        self._polls = Polls(network, self._roster, self._rng.randbytes(CHALLENGE_BYTES))
-        self._review = Review(network, verifier, self._roster, self._rng)
+        rng: random.Random = verifier.rng()
+        self._workers = self._roster = roster = Roster(network, verifier.standings.table)
+        self._polls = Polls(network, roster, rng.randbytes(CHALLENGE_BYTES))
+        self._review = Review(network, verifier, roster, rng)
+        self._scheduler = Scheduler(network, roster, self._review, rng)
+        self._trials = Trials(network, roster, self._review, rng)
+        self._rng, self._is_published = rng, network.graph.training_version > 1
         self._aggregator = ""
-        self._job = b""
-        self._planner: RoundPlanner  # of the job; set before its first round
-        self._last: TimedRound | None = None
-        self._round: TimedRound | None = None  # while it is open
-        self._plan: Plan = {}
-        self._base = b""
-        self._after = self._new_step = 0  # the steps before and after the round
-        self._updates: dict[str, Result] = {}
-        self._is_collecting = self._has_wrapped_up = False
-        self._outer_until = math.inf
-        self._abort_reason = ""  # why the last round failed
-        self._gather_until: float | None = None
-        self._waits_until = 0.0
-        self._batch_at = -math.inf  # until then, idle members' polls and replies wait
+        self._rounds: list[OpenRound] = []  # the earliest first
+        self._last: OpenRound | None = None  # that has begun in this job
+        self._starts = Starts()
+        self._committed = RoundStart()  # the step and base of the last commit
+        self._seen = 0, False  # the log's length and `_wanted`, as of the last `_advance`
+        self._batch_at = -math.inf  # until then, replies without a result wait
 
     # Status
 
     def round_status(self) -> orchestrator_pb2.RoundStatus | None:
         """The current or last round; None if there was none."""
         last = self._last
-        return None if last is None else round_status(last, self._plan, self._after, self._planner)
+        return (
+            None if last is None else round_status(last.clock, last.plan, last.after, last.planner)
+        )
 
     def volunteers_status(self) -> orchestrator_pb2.VolunteersStatus:
         """How updates are verified, what that costs, and each peer's standing."""
@@ -95,7 +90,7 @@ class CommunityTraining(RoundStrategy):
         return orchestrator_pb2.VolunteersStatus(
             check=check,
             verifiers=verifiers,
-            peers=self._roster.rows(),
+            peers=self._roster.rows(self._scheduler.why_idle),
             trained_samples=self._review.trained_samples,
             verified_samples=self._review.verified_samples,
             note="" if self._roster.admits_volunteers else NO_VOLUNTEERS,
@@ -106,8 +101,8 @@ class CommunityTraining(RoundStrategy):
         """A sentence about the round's progress, or why the job is blocked."""
         if not self._wanted:
             return super().detail
-        if self._round is not None:
-            return round_detail(self._round, self._planner)
+        if self._rounds:
+            return round_detail(self._rounds[-1].clock, self._planner)
         if self._abort_reason:
             return f"the last round had no result: {self._abort_reason}"
         if self._aggregator:
@@ -127,19 +122,15 @@ class CommunityTraining(RoundStrategy):
 
     def deadline(self) -> float | None:
         """When `tick` must be called next, while the network is ready."""
+        network, now = self._network, self._network.now
         times = [math.inf if self.commits.retry_at is None else self.commits.retry_at]
-        if self._is_running:
-            times.append(self._batch_at if self._is_batching else self._polls.deadline())
-            times += [self._network.now + IDLE_EVERY_S, self._review.verification.deadline()]
-            if self._round is not None:
-                times.append(self._round.deadline() if self._is_collecting else self._outer_until)
-                if self._wraps_up:
-                    times.append(self._round.wrap_up_at)
-            elif self._wanted and self._aggregator:
-                starts_at = max(self._gather_until or 0.0, self._waits_until)
-                times.append(starts_at)
-            if self._network.job is not None and self._network.job.signed.payload != self._job:
-                times.append(self._network.now)
+        if network.job is not None:
+            times.append(self._batch_at if now < self._batch_at else self._polls.deadline())
+            times += [now + IDLE_EVERY_S, self._review.verification.deadline()]
+            times += [self._trials.deadline(), *(each.deadline() for each in self._rounds)]
+            times += [at for at in (self._gather_until or 0.0, self._waits_until) if at > now]
+            if self._seen != (network.history.next_slot, self._wanted):
+                times.append(now)
         return None if min(times) == math.inf else min(times)
 
     def tick(self) -> None:
@@ -147,284 +138,394 @@ class CommunityTraining(RoundStrategy):
         self.commits.tick()
         self._roster.log_lifts()
         if self._network.job is None and self._job and not self.commits.busy:
-            self._wrap_up(() if self._round is None else self._round.working)
-            self._job, self._round = b"", None
+            for each in self._rounds:
+                self._wrap_up(each.clock.working, each.after)
+            self._job, self._rounds = b"", []
             self._review.verification.cases.clear()
         self._advance()
 
-    @property
-    def _is_running(self) -> bool:
-        """Whether peers are polled. That goes on during validation, or their leases would end."""
-        network = self._network
-        return network.ready and network.job is not None and not self.commits.busy
-
-    @property
-    def _wraps_up(self) -> bool:
-        """Whether stragglers are still to be told to end early."""
-        return self._is_collecting and not self._has_wrapped_up and self._planner.patience == 0
-
-    @property
-    def _is_batching(self) -> bool:
-        return self._network.now < self._batch_at
+    def _forget_rounds(self) -> None:
+        self._rounds, self._last, self._starts, self._committed = [], None, Starts(), RoundStart()
+        self._trials = Trials(self._network, self._roster, self._review, self._rng)
+        self._review.job_begins()
+        self._polls.start_afresh(*self._roster.by_peer)
 
     def _advance(self) -> None:
-        network = self._network
-        if not self._is_running:
+        """Peers are polled even during validation, or their leases would end."""
+        network, members = self._network, self._roster.by_peer
+        if not network.ready or network.job is None:
             return
-        assert network.job is not None
         self._roster.follow_members()
-        if network.job.signed.payload != self._job:
-            self._job, self._round, self._last = network.job.signed.payload, None, None
-            self._gather_until, self._abort_reason = None, ""
-            self._planner = planner_for(network.graph, network.job, keeps_work=False)
-            self._roster.job_begins()
-            self._review.verification.cases.clear()
-            self._polls.start_afresh(*self._roster.by_peer)
-        if self._after != network.committed_step:
-            self._round = None  # the network was rolled back
+        self._follow_job()
+        if self._seen[0] != network.history.next_slot or not self._committed.base:
+            self._follow_commits()
         self._choose_aggregator()
-        if self._round is not None and self._is_collecting:
-            self._collect(self._round)
-        for ruling in self._review.advance():
-            update = ruling.case.update
-            if self._round is not None and self._updates.get(update.peer) is update:
-                self._round.parts[update.peer].unsure = False
-                if ruling.why:
-                    self._round.leave_out(update.peer, ruling.why)
-        if self._round is not None and not self._is_collecting and not self._review.blocks():
-            self._conclude(self._round)
-        if self._round is None and self._wanted:
-            self._begin()
-        self._polls.send(self._busy(), self._task)
-        if len(self._roster.by_peer) > UNBATCHED_MAX:
-            self._batch_at = network.now + BATCH_EVERY_S
+        if self._rounds and self._rounds[-1].is_collecting:
+            self._collect(self._rounds[-1])
+        self._take_rulings()
+        for each in list(self._rounds):
+            if each in self._rounds and not (each.is_collecting or each.is_committing):
+                self._conclude(each)
+        last_s = self._last.clock.replay_s if self._last else math.inf
+        self._trials.advance(self._starts.newest, min(last_s, self._slow_s) + self._slack_s)
+        self._begin()
+        self._polls.send(self._involved(), self._task, self._add_starts)
+        self._seen = network.history.next_slot, self._wanted
+        if len(members) > UNBATCHED_MAX:
+            self._batch_at = network.now + max(BATCH_EVERY_S, len(members) / SCANNED_PER_S)
 
-    # A round
+    @property
+    def _slack_s(self) -> float:
+        """The time for one transfer of the trained states."""
+        network = self._network
+        trained = (network.states.get(vnode) for vnode in outer_step.trained(network.graph))
+        return SLACK_S + sum(ref.size_bytes for ref in trained if ref) / UPLOAD_BYTES_PER_S
+
+    @property
+    def _slow_s(self) -> float:
+        return slow_step_s(self._network.graph) if self._network.graph.max_length else 0.0
+
+    # The rounds
+
+    def _follow_commits(self) -> None:
+        """Drops the round that has been committed, and those that no longer follow the log."""
+        history = self._network.history
+        if history.commit is None:
+            return
+        before, base = self._committed, rounds.base_in(history, history.commit)
+        self._committed = RoundStart(step=history.commit.step, base=base)
+        if base == before.base:
+            return
+        first = self._rounds[0] if self._rounds else None
+        if first is not None and first.is_committing and first.new_step == history.commit.step:
+            del self._rounds[0]
+            if first.result_base in (b"", base):
+                return
+        self._discard(0)  # the network was rolled back
+        self._starts.move_to(None)
+        if before.step != history.commit.step:
+            self._plan_afresh()
 
     def _choose_aggregator(self) -> None:
         """Keeps the aggregator while it holds updates, and otherwise prefers this node."""
-        workers, me = self._roster.by_peer, self._network.key.peer_id
+        workers, me, old = self._roster.by_peer, self._network.key.peer_id, self._aggregator
         ready = [p for p in (me, *self._roster.trusted) if p in workers and workers[p].ready]
-        if self._aggregator not in ready and self._round is not None:
-            self._give_up(self._round, f"its aggregator, {short(self._aggregator)}, has failed")
-        if self._aggregator not in ready or not (self._round or self._review.verification.cases):
+        if self._rounds and self._rounds[0].is_committing and not self.commits.busy:
+            self._discard(0)  # a new term has dropped its commit
+        if old not in ready and (lost := [each for each in self._rounds if not each.is_committing]):
+            self._give_up(lost[0], f"its aggregator, {short(old)}, has failed")
+        if old not in ready or not (self._rounds or self._review.verification.cases):
             self._aggregator = next(iter(ready), "")
+        if old != self._aggregator:
+            self._starts.move_to(None)
+
+    def _next_start(self) -> RoundStart | None:
+        """What a round that began now would start from; None if none may begin."""
+        job, start = self._network.job, self._starts.newest
+        if not self._is_published:
+            return self._committed if self._wanted and not self._rounds else None
+        assert job is not None
+        if start is None or start.step >= job.last_step or not (self._wanted or self._last):
+            return None
+        has_room = len(self._rounds) < UNCOMMITTED_MAX
+        return start if has_room and all(each.result for each in self._rounds) else None
 
     def _begin(self) -> None:
-        """Starts a round once all candidates are ready, or `GATHER_S` has passed."""
-        network, roster, now = self._network, self._roster, self._network.now
-        if not self._aggregator or now < self._waits_until:
+        roster, start = self._roster, self._next_start()
+        if start is None or not self._aggregator:
             return
-        if self._gather_until is None:
-            self._gather_until = now + GATHER_S
-        if now < self._gather_until and any(map(self._is_coming, roster.by_peer)):
+        if not self._may_begin(
+            lambda: not self._last and any(map(self._is_coming, roster.by_peer))
+        ):
             return
+        planner, after = copy(self._planner), int(start.step)
         roster.round += 1
-        self._after, self._plan = network.committed_step, self._planned()
-        assert network.history.commit is not None
-        self._base = rounds.base_in(network.history, network.history.commit)
-        times = [
-            each.samples_in(each.steps) / roster.speeds[peer]
-            for peer, each in self._plan.items()
-            if peer in roster.speeds
-        ]
-        size_bytes = sum(network.states[v].size_bytes for v in outer_step.trained(network.graph))
-        self._round = self._last = TimedRound(
-            {peer: each.samples for peer, each in self._plan.items()},
-            roster.trusted,
-            now,
-            statistics.median_low(times or [0.0]),
-            SLACK_S + size_bytes / UPLOAD_BYTES_PER_S,
-            slow_step_s(network.graph) if network.graph.max_length else 0.0,
-        )
-        self._updates, self._outer_until = {}, math.inf
-        self._is_collecting, self._has_wrapped_up = True, False
-        steps = self._planner.steps
-        network.emit("round_begun", step=self._after, steps=steps, hosts=sorted(self._plan))
+        if self._is_published:
+            round_s = self._last.clock.usual_s if self._last else math.inf
+            given = self._times, self._aggregator, self._starts.recent(), round_s
+            plan = self._scheduler.plan_beside_replays(planner, after, *given)
+        else:
+            plan = self._scheduler.plan(planner, after)
+        if not plan:
+            roster.round -= 1
+            return
+        self._planner, self._last = planner, OpenRound(start, planner, plan, self._clock(plan))
+        self._rounds.append(self._last)
+        cases = (blind(case.update).base for case in self._review.verification.cases)
+        trials = (trial.start.base for trial in self._trials.running.values())
+        self._starts.keep((*cases, *trials, *(each.start.base for each in self._rounds)))
+        self._begun(after, list(plan))
 
     def _is_coming(self, peer: str) -> bool:
-        worker = self._roster.by_peer[peer]
-        is_admitted = self._roster.may_train(peer) or not self._roster.is_seen(peer)
-        return is_admitted and not worker.ready and not worker.why
+        roster, worker = self._roster, self._roster.by_peer[peer]
+        is_admitted = roster.may_train(peer) or not roster.is_seen(peer)
+        is_fetching = peer in self._scheduler.followers and not roster.bases.get(peer)
+        is_loading = not worker.ready or is_fetching or self._trials.is_pending(peer)
+        return is_admitted and is_loading and not worker.why
 
-    def _planned(self) -> Plan:
-        """Draws the round's places, and assigns each its samples."""
-        roster, after = self._roster, self._network.committed_step
-        kinds: dict[str, list[str]] = {TRUSTED: [], STANDING: [], NEWCOMER: []}
-        for peer in roster.ready():
-            is_free = not roster.rests(peer) and not self._review.verification.is_busy(peer)
-            if is_free or peer in roster.trusted:
-                kinds[roster.standing(peer)].append(peer)
-        drawn = places.draw_places(
-            kinds[TRUSTED], kinds[STANDING], kinds[NEWCOMER], self._planner.places, self._rng
+    def _clock(self, plan: Plan) -> TimedRound:
+        speeds = self._roster.speeds
+        samples = {peer: each.samples_in(each.steps) for peer, each in plan.items()}
+        times = [samples[peer] / speeds[peer] for peer in plan if peer in speeds]
+        return TimedRound(
+            {peer: each.samples for peer, each in plan.items()},
+            self._roster.trusted,
+            self._network.now,
+            statistics.median_low(times or [0.0]),
+            self._slack_s,
+            self._slow_s,
+            statistics.median_low(samples.values()) / (self._scheduler.trusted_speed or math.inf),
         )
-        speeds = {peer: roster.speeds.get(peer, 0.0) for peer in drawn}
-        plan = self._planner.begin(after, places.capped(speeds, kinds[NEWCOMER]))
-        if not any(peer in roster.trusted for peer in plan):  # the job's last few samples
-            plan = self._planner.begin(after, {drawn[0]: 1.0})
-        self._planner.note = self._planner.note_for(sum(map(len, kinds.values())))
-        return plan
 
-    def _collect(self, current: TimedRound) -> None:
+    def _collect(self, current: OpenRound) -> None:
         """Applies the round's clock, and starts the verification once all updates are held."""
-        roster, now = self._roster, self._network.now
-        for peer in (*current.working, *current.unsure):
+        roster, clock, now = self._roster, current.clock, self._network.now
+        for peer in (*clock.working, *clock.unsure):
             if peer not in roster.by_peer:
-                current.leave_out(peer, "has left or failed")
-        for peer in current.tick(now):
+                clock.leave_out(peer, "has left or failed")
+        for peer in clock.tick(now):
+            if peer not in current.asked_at:  # its replays took the whole round
+                continue
             roster.missed(roster.groups.get(peer, ""))
-            if not (part := current.parts[peer]).update:
-                done = self._plan[peer].samples_in(max(1, part.steps))
-                roster.too_slow(peer, done, now - current.began)
-        if self._wraps_up and now >= current.wrap_up_at:
-            self._has_wrapped_up = True
-            self._wrap_up(current.working)
-        if not current.working and not current.unsure:
-            self._is_collecting = False
-            held = [each for peer, each in self._updates.items() if not current.parts[peer].why]
-            self._review.begin(held, current.replay_s, is_last=self._planner.is_last)
+            if not (part := clock.parts[peer]).update:
+                done = current.plan[peer].samples_in(max(1, part.steps))
+                roster.too_slow(peer, done, now - current.asked_at[peer])
+        if current.wraps_up and now >= clock.wrap_up_at:
+            current.has_wrapped_up = True
+            for peer in set(clock.working) - current.asked_at.keys():
+                clock.leave_out(peer, "was still verifying")
+            self._wrap_up(clock.working, current.after)
+        if not clock.working and not clock.unsure:
+            current.is_collecting, current.holding_s = False, now - current.waiting_since
+            held = [each for peer, each in current.updates.items() if not clock.parts[peer].why]
+            self._review.begin(held, current.after, clock.replay_s, is_last=current.planner.is_last)
             for case in self._review.verification.cases:
                 if case.blocks and case.update in held:
-                    current.parts[case.update.peer].unsure = True
+                    clock.parts[case.update.peer].unsure = True
 
-    def _conclude(self, current: TimedRound) -> None:
+    def _take_rulings(self) -> None:
+        for ruling in self._review.advance():
+            update = ruling.case.update
+            self._scheduler.offer(update.peer)
+            for each in self._rounds:
+                if each.updates.get(update.peer) is update:
+                    each.clock.parts[update.peer].unsure = False
+                    if ruling.why:
+                        each.clock.leave_out(update.peer, ruling.why)
+                        each.has_rejection = True
+
+    def _conclude(self, current: OpenRound) -> None:
         """Fixes the updates that count, again if one is found to be wrong before the commit."""
-        now = self._network.now
-        for peer, update in self._updates.items():
-            if self._review.is_penalized(update):
-                current.leave_out(peer, "has lost its standing")
-        counted = tuple(peer for peer in sorted(self._updates) if not current.parts[peer].why)
-        if not counted:
-            self._give_up(current, next(part.why for part in current.parts.values() if part.why))
-        elif counted != current.counted:
-            current.counted, self._outer_until = counted, now + rounds.STALL_S + current.slack_s
-            self._new_step = self._planner.conclude(opened(self._units(current)), {})
-        elif now >= self._outer_until:
-            self._give_up(current, "its outer step was not stored on another trusted node in time")
-
-    def _units(self, current: TimedRound) -> list[common_pb2.Signed]:
-        return [self._updates[peer].signed for peer in current.counted]
-
-    def _commit(self, current: TimedRound, reply: pnode_pb2.RoundReply) -> None:
-        if reply.missing or reply.invalid:
-            self._give_up(current, "the aggregator has lost an update")
+        review, clock, now = self._review, current.clock, self._network.now
+        if not (self._is_published or self._is_verified(current)):
             return
-        self._end(current, "")
-        updates = [self._updates[peer] for peer in current.counted]
+        for peer, update in current.updates.items():
+            if review.is_penalized(update):
+                clock.leave_out(peer, "has lost its standing")
+        counted = tuple(peer for peer in sorted(current.updates) if not clock.parts[peer].why)
+        if not counted:
+            self._give_up(current, next(part.why for part in clock.parts.values() if part.why))
+            return
+        if clock.counted not in ((), counted):
+            self._discard(self._rounds.index(current) + 1)
+            self._starts.move_to(current.start if self._is_published else None)
+            clock.counted, current.result = (), None
+        if not clock.counted and (
+            self._is_verified(current) or self._may_build_on(current, counted)
+        ):
+            clock.counted, current.waiting_since, current.due = counted, now, math.inf
+            current.new_step = current.planner.conclude(opened(current.units), {})
+        if not (current.awaits_outer_step or self._awaits_copies(current)):
+            current.due = math.inf
+        elif now >= current.due:
+            self._give_up(current, "its outer step was not stored on another trusted node in time")
+        else:
+            current.due = min(current.due, now + rounds.STALL_S + clock.slack_s)
+
+    def _is_verified(self, current: OpenRound) -> bool:
+        return not self._review.blocks(current.after, current.updates.values())
+
+    def _may_build_on(self, current: OpenRound, peers: tuple[str, ...]) -> bool:
+        is_sure = (self._review.is_sure(current.updates[peer]) for peer in peers)
+        return self._scheduler.overlaps and all(is_sure)
+
+    def _awaits_copies(self, current: OpenRound) -> bool:
+        """Whether a round is committed as soon as other trusted nodes have its states."""
+        is_next = current is self._rounds[0] and current.result is not None
+        return is_next and not current.is_committing and self._wanted and self._is_verified(current)
+
+    def _commit(self, current: OpenRound, reply: RoundReply) -> None:
+        self._ended(current.clock, current.after)
+        self._account(current)
+        updates = [current.updates[peer] for peer in current.clock.counted]
         for update in updates:
             self._roster.delivered(update.group)
+        current.is_committing, current.due = True, math.inf
         states = {**self._network.states, **reply.states}
         credits = self._review.contributions(updates)
-        self._commit_round(self._new_step, states, self._units(current), credits)
+        self._commit_round(current.planner, current.new_step, states, current.units, credits)
 
-    def _give_up(self, current: TimedRound, why: str) -> None:
-        self._end(current, why)
-        self._waits_until = self._network.now + RETRY_S
+    def _give_up(self, current: OpenRound, why: str) -> None:
+        self._discard(self._rounds.index(current) + 1)
+        self._rounds.pop()
+        self._ended(current.clock, current.after, why)
+        self._account(current)
+        self._back_to(current)
 
-    def _end(self, current: TimedRound, why: str) -> None:
-        self._round, self._abort_reason = None, why
-        report_end(self._network, current, self._after, why)
-        for peer in current.parts.keys() & self._roster.by_peer.keys():
-            left_out = current.parts[peer].why
+    def _discard(self, index: int) -> None:
+        """Drops the rounds from this one on, without blame. Their verification continues."""
+        dropped, self._rounds = self._rounds[index:], self._rounds[:index]
+        for each in dropped:
+            if not each.is_committing:
+                report_end(self._network, each.clock, each.after, DISCARDED)
+        if dropped:
+            self._back_to(dropped[0])
+
+    def _back_to(self, dropped: OpenRound) -> None:
+        """Has the next round start where a dropped one did."""
+        self._planner = (self._rounds[-1] if self._rounds else dropped).planner
+        self._starts.move_to(dropped.start if self._is_published else None)
+
+    def _account(self, current: OpenRound) -> None:
+        self._scheduler.round_ended(has_rejection=current.has_rejection)
+        for peer in current.clock.parts.keys() & self._roster.by_peer.keys():
+            left_out = current.clock.parts[peer].why
             self._roster.rejected[peer] = left_out and f"its last update did not count: {left_out}"
 
-    # Polls
+    # Requests
 
-    def _busy(self) -> set[str]:
-        """The peers that have something to do."""
-        busy = {peer for case in self._review.verification.cases for peer in case.awaited}
-        if self._round is not None:
-            busy.update(self._round.working)
-        if self._inspections() or (self._round is not None and self._round.counted):
-            busy.add(self._aggregator)
-        return busy
+    def _working(self) -> set[str]:
+        """The peers that train or replay."""
+        working = {peer for case in self._review.verification.cases for peer in case.awaited}
+        return working.union(self._trials.running, *(each.clock.working for each in self._rounds))
 
-    def _task(self, peer: str) -> pnode_pb2.RoundRequest:
-        """What a busy peer should do now."""
-        network, current, request = self._network, self._round, pnode_pb2.RoundRequest()
-        if (case := self._review.verification.task_for(peer, network.now)) is not None:
-            request.replay.CopyFrom(blind(case.update))
+    def _involved(self) -> set[str]:
+        """The peers that have work, or weights and updates to keep."""
+        involved = self._working()
+        if self._is_published:
+            cases = self._review.verification.cases
+            involved.update(self._scheduler.followers, self._roster.trusted)
+            involved.update(peer for case in cases for peer in (case.update.peer, *case.results))
+            involved.update(peer for each in self._rounds for peer in each.clock.unsure)
+        elif self._inspections() or any(each.awaits_outer_step for each in self._rounds):
+            involved.add(self._aggregator)
+        return involved
+
+    def _task(self, peer: str) -> RoundRequest:
+        """What an involved peer should do now."""
+        newest, last = self._starts.newest, self._rounds[-1] if self._rounds else None
+        request = RoundRequest(after_step=(newest or self._committed).step)
+        if newest is not None and peer in self._scheduler.followers:
+            request.base = newest.base
+        is_replaying = self._review.ask(peer, request)
+        if peer in self._trials.running:
+            self._trials.ask(peer, request)
+        elif last is not None and peer in last.clock.working:
+            if not (is_replaying and self._is_published):
+                last.asked_at.setdefault(peer, self._network.now)
+            if peer in last.asked_at:
+                request.base = last.start.base
+                request.MergeFrom(last.planner.request(last.plan[peer], None))
+        elif last is not None and not (self._is_published or last.is_committing):
+            request.base = last.start.base
         if peer == self._aggregator:
-            request.inspect.extend(self._inspections())
-        if current is not None:
-            request.base = self._base
-            own = self._plan[peer] if peer in current.working else None
-            request.MergeFrom(self._planner.request(own, None))
-            if peer == self._aggregator and current.counted:
-                request.over = True
-                request.units.extend(self._units(current))
-                request.copy_to.extend(trusted_holders(network, peer))
+            self._ask_aggregator(request)
         return request
 
-    def _inspections(self) -> list[pnode_pb2.Inspection]:
-        current = self._round if self._is_collecting else None
-        unheld = () if current is None else current.unsure
-        holds = [pnode_pb2.Inspection(unit=self._updates[peer].signed) for peer in unheld]
+    def _ask_aggregator(self, request: RoundRequest) -> None:
+        request.inspect.extend(self._inspections())
+        if self._is_published and self._starts.newest is None and not self._rounds:
+            request.publish, request.base = bool(self._committed.base), self._committed.base
+        for each in self._rounds:
+            if each.awaits_outer_step:
+                request.MergeFrom(each.planner.request(None, None))
+                request.over = True
+                request.units.extend(each.units)
+            elif self._awaits_copies(each):
+                request.commit = each.result_base
+        if request.commit or (request.over and not self._is_published):
+            request.copy_to.extend(trusted_holders(self._network, self._aggregator))
+
+    def _inspections(self) -> list[Inspection]:
+        unheld = (each for each in self._rounds if each.is_collecting)
+        holds = [Inspection(unit=r.updates[peer].signed) for r in unheld for peer in r.clock.unsure]
         return holds + self._review.inspections()
 
-    def _polled(self, event: m.HostReplied | m.HostFailed, request: pnode_pb2.RoundRequest) -> None:
-        peer, now = event.call.host, self._network.now
-        if (worker := self._roster.by_peer.get(peer)) is None:
+    def _add_starts(self, peer: str, request: RoundRequest) -> None:
+        """Lists the starts, and for a peer that is far behind, volunteers that have them."""
+        request.starts.extend(self._starts.all())
+        bases, recent = self._roster.bases, self._starts.recent()
+        if bases.get(peer) in recent or not (request.base or request.HasField("replay")):
             return
-        worker.is_polled = False
-        can_wait = self._is_batching and peer not in (*self._roster.trusted, *self._busy())
+        for start in (each for each in request.starts if each.base in recent):
+            later = recent[: recent.index(start.base) + 1]
+            holders = [each for each in self._scheduler.followers if bases.get(each) in later]
+            holders = [each for each in holders if each != self._aggregator]
+            for ref in start.weights:
+                ref.holders.extend(self._rng.sample(holders, min(len(holders), SOURCES_MAX)))
+
+    # Replies
+
+    def _after_poll(self, peer: str, event: m.HostReplied | m.HostFailed) -> None:
+        has_result = True
         if isinstance(event, m.HostReplied):
-            try:
-                self._take_reply(peer, worker, request, event.reply)
-            except RemoteError as error:
-                self._refused(peer, 0, str(error))
-        elif event.code in (0, BUSY) and now < worker.heard_at + SILENT_S:
-            worker.at = now + EVERY_S
-            if event.code == BUSY:  # it does not know that commit
-                self._polls.start_afresh(peer)
-        else:
-            self._refused(peer, event.code, event.reason)
-        if not can_wait:
+            has_result = event.reply.HasField("unit") or event.reply.HasField("repeated")
+        elif event.code == BUSY:  # it does not know that commit
+            self._polls.start_afresh(peer)
+        is_urgent = peer in self._roster.trusted or (
+            has_result and self._has_work(event.call.request)
+        )
+        if is_urgent or self._network.now >= self._batch_at:
             self._advance()
 
-    def _refused(self, peer: str, code: int, reason: str) -> None:
+    def _has_work(self, request: RoundRequest) -> bool:
+        """Whether a request asks for a result."""
+        aggregates = request.over or request.publish or request.commit or request.inspect
+        return bool(aggregates or request.HasField("replay") or assignment_in(request))
+
+    def _drop(self, peer: str, request: RoundRequest, why: str) -> None:
         roster = self._roster
-        if peer in self._busy():
+        if peer in self._working():
             roster.missed(roster.groups.get(peer, ""))
-        roster.refused(peer, code, reason, self._network.committed_step)
+        roster.bases.pop(peer, None)
         self._polls.start_afresh(peer)
-        if self._round is not None and peer in self._round.working:
-            self._round.leave_out(peer, roster.by_peer[peer].why)
-        if error := roster.final_error():
-            self._network.send_to_feeder(refused(BAD_REQUEST, error))
+        self._trials.running.pop(peer, None)
+        for each in self._rounds:
+            if peer in each.clock.working:
+                each.clock.leave_out(peer, why)
 
     def _take_reply(
-        self,
-        peer: str,
-        worker: Participant,
-        request: pnode_pb2.RoundRequest,
-        reply: pnode_pb2.RoundReply,
+        self, peer: str, worker: Participant, request: RoundRequest, reply: RoundReply
     ) -> None:
-        """Raises MalformedError or ForgedError if the reply is invalid."""
-        roster, current, now = self._roster, self._round, self._network.now
-        worker.heard_at, worker.why, worker.invited, worker.code = now, "", True, 0
+        roster = self._roster
         if request.challenge:
             self._polls.sighted(peer, reply.sighting)
             return
         if not roster.is_seen(peer):  # it has left and returned since it was asked
             return
+        if request.job != rounds.job_digest(rounds.job_statements(self._network.history)):
+            return
         worker.ready |= reply.ready
-        worker.kind = reply.fingerprint[:FINGERPRINT_CHARS_MAX]
+        roster.bases[peer] = reply.has_base[: len(request.job)]
         if request.HasField("replay") and (reply.HasField("repeated") or reply.replay_failed):
-            self._review.replayed(peer, request.replay, reply)
+            self._review.replayed(peer, request, reply)
         if peer == self._aggregator:
             self._inspected(request, reply)
-        if current is not None and (request.after_step, request.base) == (self._after, self._base):
-            if request.over and list(request.units) == self._units(current):
-                if (reply.states or reply.missing) and self._is_running:
-                    self._commit(current, reply)
-            elif peer in current.working and assignment_in(request) == self._plan[peer]:
-                self._take_progress(peer, current, reply)
-        if worker.ready and peer not in self._busy():
-            self._polls.rest(peer)
+            self._aggregated(request, reply)
+        asked, trial = (request.base, assignment_in(request)), self._trials.running.get(peer)
+        if trial and asked == (trial.start.base, trial.assignment) and reply.HasField("unit"):
+            self._trials.reported(peer, reply.unit)
+        for each in self._rounds:
+            if peer in each.clock.working and asked == (each.start.base, each.plan[peer]):
+                self._take_progress(peer, each, reply)
+        self._scheduler.offer(peer)
+        self._trials.offer(peer)
+        is_fetching = bool(request.starts) and request.base not in (b"", reply.has_base)
+        if worker.ready and not (is_fetching or self._has_work(request)):
+            self._polls.rest(peer, is_reserve=len(roster.by_peer) > UNBATCHED_MAX)
 
-    def _inspected(self, request: pnode_pb2.RoundRequest, reply: pnode_pb2.RoundReply) -> None:
-        current = self._round if self._is_collecting else None
+    def _inspected(self, request: RoundRequest, reply: RoundReply) -> None:
+        collecting = [each for each in self._rounds if each.is_collecting]
         for found in reply.inspected:
             if found.index >= len(request.inspect):
                 raise MalformedError("it reports an inspection that nobody asked for")
@@ -432,25 +533,43 @@ class CommunityTraining(RoundStrategy):
             if asked.HasField("reference"):
                 self._review.inspected(asked, found)
                 continue
-            for peer in () if current is None else current.unsure:
-                if current is not None and self._updates[peer].signed == asked.unit:
-                    current.parts[peer].unsure = False
+            for each in collecting:
+                for peer in (p for p in each.clock.unsure if each.updates[p].signed == asked.unit):
+                    each.clock.parts[peer].unsure = False
                     if not found.held:
-                        current.leave_out(peer, WITHHELD)
-                        self._roster.missed(self._updates[peer].group)
+                        each.clock.leave_out(peer, WITHHELD)
+                        self._roster.missed(each.updates[peer].group)
 
-    def _take_progress(self, peer: str, current: TimedRound, reply: pnode_pb2.RoundReply) -> None:
-        network, assigned, now = self._network, self._plan[peer], self._network.now
+    def _aggregated(self, request: RoundRequest, reply: RoundReply) -> None:
+        """Takes the aggregator's starts, outer steps and copies."""
+        is_wanted = self._starts.newest is None and not self._rounds
+        if request.publish and is_wanted and reply.start.base == self._committed.base:
+            self._starts.move_to(reply.start)
+        for each in list(self._rounds):
+            if each.awaits_outer_step and list(request.units) == each.units:
+                if reply.missing or reply.invalid:
+                    self._give_up(each, "the aggregator has lost an update")
+                elif reply.HasField("start"):
+                    each.result = reply.start
+                    self._starts.move_to(reply.start)
+                    self._times.ended(each.holding_s + self._network.now - each.waiting_since)
+                elif reply.states and self._wanted and not self._is_published:
+                    self._commit(each, reply)
+            elif reply.states and request.commit == each.result_base and self._awaits_copies(each):
+                self._commit(each, reply)
+
+    def _take_progress(self, peer: str, current: OpenRound, reply: RoundReply) -> None:
+        assigned, clock, now = current.plan[peer], current.clock, self._network.now
         if not reply.HasField("unit"):
             passes = min(reply.micro_batches, assigned.samples_in(assigned.steps))
-            current.parts[peer].advance(min(reply.steps, assigned.steps), passes, now)
-            if self._has_wrapped_up:  # it may not have begun when it was told
-                self._wrap_up((peer,))
+            clock.parts[peer].advance(min(reply.steps, assigned.steps), passes, now)
+            if current.has_wrapped_up:  # it may not have begun when it was told
+                self._wrap_up((peer,), current.after)
             return
-        signer, unit = rounds.open_unit(reply.unit, network.network_id, (self._base,))
-        if signer != peer or not self._planner.accepts(assigned, unit):
-            raise MalformedError("sent an update for the wrong share")
-        self._updates[peer] = result_of(reply.unit, unit, peer, self._roster.groups.get(peer, ""))
-        took_s = now - current.began  # what it says about its speed is ignored
+        unit = self._open_update(peer, reply.unit, current.start.base, assigned)
+        current.updates[peer] = result_of(reply.unit, unit, peer, self._roster.groups.get(peer, ""))
+        took_s = now - current.asked_at[peer]  # its own word does not change its share
         self._roster.trained(peer, samples_of(unit), took_s, took_s)
-        current.finished(peer, samples_of(unit), unit.steps, now)
+        self._times.reported(samples_of(unit), reply.seconds, took_s)
+        clock.finished(peer, samples_of(unit), unit.steps, now)
+        current.waiting_since = now

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Callable, Container, Sequence
+from collections.abc import Awaitable, Callable, Container, Sequence
 
 from p2pnet.base import keys
 from p2pnet.base.driver import TaskSet
@@ -24,10 +24,20 @@ class Inspector:
     """Runs one network's inspections. Runs on the gRPC thread.
 
     All downloads run at once, to the disk, so that a slow peer delays no other.
+
+    Args:
+        like: for a base, a starting point with weights of the same shapes.
+        stored_for: for a base, the list that takes the digests of its updates.
     """
 
-    def __init__(self, blobs: BlobService, tasks: TaskSet) -> None:
-        self._blobs, self._tasks = blobs, tasks
+    def __init__(
+        self,
+        blobs: BlobService,
+        tasks: TaskSet,
+        like: Callable[[bytes], Awaitable[RoundBase]],
+        stored_for: Callable[[bytes], list[bytes]],
+    ) -> None:
+        self._blobs, self._tasks, self._like, self._stored_for = blobs, tasks, like, stored_for
         self._work: dict[bytes, asyncio.Task[None]] = {}
         self._found: dict[bytes, tuple[bool, bool]] = {}  # held, near
         self._reading = asyncio.Lock()  # so that at most two updates are in memory
@@ -37,18 +47,13 @@ class Inspector:
         """The tasks of the unfinished inspections."""
         return [task for task in self._work.values() if not task.done()]
 
-    def start(
-        self,
-        wanted: Sequence[pnode_pb2.Inspection],
-        base: RoundBase,
-        stored: Callable[[bytes], None],
-    ) -> None:
-        """Starts the new inspections, and forgets others. `stored` takes the updates' digests."""
+    def start(self, wanted: Sequence[pnode_pb2.Inspection]) -> None:
+        """Starts the new inspections, and forgets others."""
         asked = {_key(each): each for each in wanted}
         self.cancel(but=asked)
         for key, each in asked.items():
             if key not in self._work:
-                self._work[key] = self._tasks.spawn(self._inspect(each, base, stored))
+                self._work[key] = self._tasks.spawn(self._inspect(each))
 
     def cancel(self, but: Container[bytes] = ()) -> None:
         """Cancels inspections."""
@@ -61,13 +66,13 @@ class Inspector:
         found = ((index, self._found.get(_key(each))) for index, each in enumerate(wanted))
         return [pnode_pb2.Inspected(index=at, held=of[0], near=of[1]) for at, of in found if of]
 
-    async def _inspect(
-        self, asked: pnode_pb2.Inspection, base: RoundBase, stored: Callable[[bytes], None]
-    ) -> None:
-        graph, states = base.start.graph, base.start.states
+    async def _inspect(self, asked: pnode_pb2.Inspection) -> None:
         units = [asked.unit, asked.reference][: 1 + asked.HasField("reference")]
         try:
-            refs = [await self._hold(signed, base, stored) for signed in units]
+            async with self._reading:
+                base = await self._like(pnode_pb2.Unit.FromString(asked.unit.payload).base)
+            graph, states = base.start.graph, base.start.states
+            refs = [await self._hold(signed, base) for signed in units]
             async with self._reading:
                 theirs, *ours = [await self._read(ref, base) for ref in refs]
                 await asyncio.to_thread(outer_step.check_update, graph, states, theirs)
@@ -86,16 +91,15 @@ class Inspector:
         else:
             self._found[_key(asked)] = True, is_near
 
-    async def _hold(
-        self, signed: common_pb2.Signed, base: RoundBase, stored: Callable[[bytes], None]
-    ) -> common_pb2.BlobRef:
+    async def _hold(self, signed: common_pb2.Signed, base: RoundBase) -> common_pb2.BlobRef:
         """Fetches a unit's update from its signer, whatever size and holders the unit states."""
         net, most = base.net, sum(map(len, base.start.states.values())) + HEADER_BYTES
-        digest = pnode_pb2.Unit.FromString(signed.payload).update.digest
+        unit = pnode_pb2.Unit.FromString(signed.payload)
+        digest = unit.update.digest
         holders = [keys.peer_id_of(signed.public_key)]
         ref = common_pb2.BlobRef(digest=digest, size_bytes=most, holders=holders)
         await self._blobs.hold(ref, net.network_id, net.guard, bytes_max=most)
-        stored(digest)
+        self._stored_for(unit.base).append(digest)
         return common_pb2.BlobRef(digest=digest)
 
     async def _read(self, ref: common_pb2.BlobRef, base: RoundBase) -> bytes:

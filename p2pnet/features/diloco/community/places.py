@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 import random
 import statistics
 from collections.abc import Container, Mapping, Sequence
@@ -9,6 +10,7 @@ from collections.abc import Container, Mapping, Sequence
 NEWCOMERS_PER_TRUSTED = 2  # in one round
 NEWCOMER_SHARE = 0.5  # of the median, so that a trusted node repeats at most one share in all
 SHARE_MAX = 2.0  # times the median
+ROTATED = 1 / 8  # of the followers, in each round
 
 
 def draw_places(
@@ -24,6 +26,21 @@ def draw_places(
     room = max(places // 2, places - 1 - len(others))  # newcomers must not crowd out the others
     new = rng.sample(newcomers, min(len(newcomers), newcomers_max(len(trusted)), room))
     return [first, *new, *rng.sample(others, min(len(others), places - 1 - len(new)))]
+
+
+def draw_followers(
+    before: Sequence[str], candidates: Sequence[str], count: int, rng: random.Random
+) -> list[str]:
+    """Draws the peers that fetch every round's delta, and among which the trainers are drawn.
+
+    Most stay, since a new one must fetch all weights; some make room, so that all get their turn.
+    """
+    present = frozenset(candidates)
+    kept = [peer for peer in before if peer in present]
+    others = sorted(present.difference(kept))
+    leaving = min(len(others), math.ceil(count * ROTATED))
+    kept = rng.sample(kept, min(len(kept), count - leaving))
+    return [*kept, *rng.sample(others, min(len(others), count - len(kept)))]
 
 
 def newcomers_max(trusted: int) -> int:

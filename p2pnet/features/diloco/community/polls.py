@@ -9,13 +9,15 @@ from __future__ import annotations
 import math
 from collections.abc import Callable, Container
 
+from p2pnet.features.diloco import rounds
 from p2pnet.features.diloco.community.roster import NEWCOMER, QUARANTINED, STANDING, Roster
-from p2pnet.features.diloco.round_strategy import ASK_TIMEOUT_S, EVERY_S, IDLE_EVERY_S
-from p2pnet.orchestrator import controller_events as m
+from p2pnet.features.diloco.participants import IDLE_EVERY_S
 from p2pnet.orchestrator.controller_state import ControllerState
 from p2pnet.records.sightings import open_sighting
-from p2pnet.v1 import common_pb2, pnode_pb2
+from p2pnet.v1 import common_pb2
+from p2pnet.v1.pnode_pb2 import RoundRequest
 
+RESERVE_EVERY_S = 20.0  # for a peer that no round needs for now; a third of its lease
 STRANGERS_MAX = 64  # that are polled at once
 ASK_AGAIN_S = 90.0  # a stranger, whose address may change; longer than its lease
 
@@ -29,7 +31,8 @@ class Polls:
 
     def __init__(self, network: ControllerState, roster: Roster, challenge: bytes) -> None:
         self._network, self._roster, self._challenge = network, roster, challenge
-        self._idle: dict[str, None] = {}  # peers that had nothing to do at their last poll
+        self._asked: dict[str, RoundRequest] = {}  # the work that each peer was last told of
+        self._woken: dict[str, None] = {}  # since their last poll began
         self._commits: dict[str, int] = {}  # the step of the commit that each peer has or fetches
 
     def deadline(self) -> float:
@@ -42,29 +45,43 @@ class Polls:
         )
         return min(times, default=math.inf)
 
-    def send(self, busy: Container[str], task_of: Callable[[str], pnode_pb2.RoundRequest]) -> None:
-        """Polls the peers that are due. `task_of` says what a peer in `busy` should do."""
+    def send(
+        self,
+        busy: Container[str],
+        task_of: Callable[[str], RoundRequest],
+        complete: Callable[[str, RoundRequest], None],
+    ) -> None:
+        """Polls the peers that are due, or have new work.
+
+        `task_of` says what a peer in `busy` should do, and `complete` adds what it needs for that.
+        """
         roster, now = self._roster, self._network.now
-        self._idle = {peer: None for peer in self._idle if peer in roster.by_peer}
-        self._commits = {peer: at for peer, at in self._commits.items() if peer in roster.by_peer}
-        due = [
-            (peer, worker)
-            for peer, worker in roster.by_peer.items()
-            if not worker.is_polled and (now >= worker.at or (peer in busy and peer in self._idle))
-        ]
-        room = self._room()
-        due.sort(key=lambda each: (roster.standing(each[0]) != STANDING, each[1].at))
-        for peer, worker in due:
+        for table in (self._asked, self._woken, self._commits):
+            for peer in table.keys() - roster.by_peer.keys():
+                del table[peer]
+        due: dict[str, RoundRequest | None] = {}
+        for peer, worker in roster.by_peer.items():
+            task = task_of(peer) if peer in busy and roster.may_train(peer) else None
+            is_new = task is not None and not worker.why and task != self._asked.get(peer)
+            if not worker.is_polled and (is_new or now >= worker.at):
+                due[peer] = task
+            elif is_new and peer not in self._woken and self._network.graph.training_version > 1:
+                self._woken[peer] = None
+                roster.tell(peer, RoundRequest(wake=True))
+        room = self._room() if due else 0
+        for peer in sorted(
+            due, key=lambda p: (roster.standing(p) != STANDING, roster.by_peer[p].at)
+        ):
+            worker = roster.by_peer[peer]
             if self._is_stranger(peer) and (room := room - 1) < 0:
                 continue
-            self._idle.pop(peer, None)
             if roster.may_train(peer):
-                self._invite(peer, task_of(peer) if peer in busy else None)
+                self._invite(peer, due[peer], complete)
             elif roster.standing(peer) == QUARANTINED:
                 worker.at, worker.ready = now + IDLE_EVERY_S, False
             else:
                 worker.ready = False
-                self._call(peer, pnode_pb2.RoundRequest(challenge=self._challenge))
+                roster.poll(peer, RoundRequest(challenge=self._challenge))
 
     def sighted(self, peer: str, sighting: common_pb2.Signed) -> None:
         """Takes a stranger's answer. Raises MalformedError, ForgedError."""
@@ -72,9 +89,10 @@ class Polls:
         roster.groups[peer] = open_sighting(sighting, peer, self._challenge, roster.trusted)
         roster.by_peer[peer].at = now if roster.may_train(peer) else now + ASK_AGAIN_S
 
-    def rest(self, peer: str) -> None:
+    def rest(self, peer: str, *, is_reserve: bool) -> None:
         """Polls a ready peer seldom, until it has work."""
-        self._roster.by_peer[peer].at, self._idle[peer] = self._network.now + IDLE_EVERY_S, None
+        every_s = RESERVE_EVERY_S if is_reserve else IDLE_EVERY_S
+        self._roster.by_peer[peer].at = self._network.now + every_s
 
     def start_afresh(self, *peers: str) -> None:
         """Has these peers load the last commit, even if they have no work."""
@@ -88,18 +106,19 @@ class Polls:
         workers = self._roster.by_peer.items()
         return STRANGERS_MAX - sum(each.is_polled and self._is_stranger(p) for p, each in workers)
 
-    def _invite(self, peer: str, task: pnode_pb2.RoundRequest | None) -> None:
+    def _invite(
+        self, peer: str, task: RoundRequest | None, complete: Callable[[str, RoundRequest], None]
+    ) -> None:
         """Polls a peer that may train. Without a task it keeps its commit, or finishes fetching."""
-        if task is not None:
-            self.start_afresh(peer)
-        request = pnode_pb2.RoundRequest() if task is None else task
-        request.after_step = self._commits.setdefault(peer, self._network.committed_step)
+        network, request = self._network, RoundRequest()
+        self._asked[peer] = task or RoundRequest()
+        self._woken.pop(peer, None)
+        if task is None:
+            request.after_step = self._commits.setdefault(peer, network.committed_step)
+        else:
+            request.CopyFrom(task)
+            complete(peer, request)
+            self._commits[peer] = task.after_step
         request.has_standing = self._roster.standing(peer) != NEWCOMER
-        self._call(peer, request)
-
-    def _call(self, peer: str, request: pnode_pb2.RoundRequest) -> None:
-        network, worker = self._network, self._roster.by_peer[peer]
-        request.manifest.CopyFrom(network.manifest)
-        request.keepers.extend(network.history.log_replicas)
-        worker.is_polled, worker.invited, worker.at = True, not worker.why, network.now + EVERY_S
-        network.out.append(m.CallHost(peer, request, ASK_TIMEOUT_S))
+        request.job = rounds.job_digest(rounds.job_statements(network.history))
+        self._roster.poll(peer, request)

@@ -6,7 +6,7 @@ Connects `UpdateVerification` to the wire, the standings, the log and the credit
 from __future__ import annotations
 
 import random
-from collections.abc import Sequence
+from collections.abc import Collection, Sequence
 
 from p2pnet.errors import MalformedError
 from p2pnet.features.diloco import rounds
@@ -62,18 +62,21 @@ class Review:
 
     Attributes:
         trained_samples, verified_samples: in the updates that have counted, and in all replays.
+        is_unstable: in this job, rounding alone can change an update beyond the tolerance.
     """
 
     def __init__(
         self, network: ControllerState, verifier: NodeVerifier, roster: Roster, rng: random.Random
     ) -> None:
         judge_s = rounds.STALL_S + slow_step_s(network.graph)
-        self.verification = UpdateVerification(roster.trusted, rng, judge_s)
+        self.verification = UpdateVerification(roster.trusted, rng, judge_s, roster.pool)
+        self.is_unstable = False
         self.trained_samples = self.verified_samples = 0
         self._network, self._verifier, self._roster, self._rng = network, verifier, roster, rng
         self._standings = verifier.standings.table
         self._replays: dict[str, int] = {}  # correct ones since the last commit, by peer
         self._judged: list[Result] = []  # the round's updates that a trusted node has reproduced
+        self._excused: list[Case] = []  # were open when the job was found to be unstable
 
     @property
     def terms(self) -> tuple[str, int]:
@@ -83,16 +86,26 @@ class Review:
             return ALL, 1
         return SOME if community.terms.check == SOME else ALL, max(1, community.terms.verifiers)
 
-    def begin(self, updates: Sequence[Result], patience_s: float, *, is_last: bool) -> None:
-        """Opens the cases of a round, once all its updates are held."""
-        after, sampled, self._judged = self._network.committed_step, [], []
+    def job_begins(self) -> None:
+        """Forgets the cases of the last job, and what they have shown about it."""
+        self.verification.cases.clear()
+        self.is_unstable, self._excused = False, []
+
+    def begin(
+        self, updates: Sequence[Result], after: int, patience_s: float, *, is_last: bool
+    ) -> None:
+        """Opens the cases of the round after a step, once all its updates are held."""
+        sampled, self._judged = [], []
+        may_redraw = self._network.graph.training_version > 1
         for update in updates:
             if update.peer in self._roster.trusted:
                 continue
+            case = Case(update, after, patience_s, may_redraw=may_redraw)
             if not self._standings.has_standing(update.peer, update.group):
-                self.verification.open(Case(update, after, patience_s))
+                self.verification.open(case)
             elif self._rng.random() < (rate := self.rate(update.peer)):
-                sampled.append(Case(update, after, patience_s, blocks=rate >= 1 or is_last))
+                case.blocks = rate >= 1 or is_last
+                sampled.append(case)
         self.verification.draw(sampled, self._roster.pool(), self.terms[1])
 
     def rate(self, peer: str) -> float:
@@ -101,10 +114,19 @@ class Review:
             return 1.0
         return max(UNITS_REPEATED_MIN, self._verifier.reputation.rate(peer))
 
-    def blocks(self) -> bool:
-        """Whether the round must wait. Other cases may last until the end of the next one."""
-        after = self._network.committed_step
-        return any(case.blocks or case.after != after for case in self.verification.cases)
+    def blocks(self, after: int, updates: Collection[Result]) -> bool:
+        """Whether a round's commit must wait. Other cases may last until the end of the next."""
+        cases = (c for c in self.verification.cases if c.after <= after and not c.is_trial)
+        return any(case.blocks or case.update not in updates for case in cases)
+
+    def is_sure(self, update: Result) -> bool:
+        """Whether a round may build on an update before its ruling: nothing speaks against it."""
+        cases = (case for case in self.verification.cases if case.update is update)
+        is_disputed = any(
+            case.outcome(*pair) is Outcome.FAR for case in cases for pair in case.pairs
+        )
+        has_standing = self._standings.has_standing(update.peer, update.group)
+        return update.peer in self._roster.trusted or (has_standing and not is_disputed)
 
     def is_penalized(self, update: Result) -> bool:
         """Whether an update must not count, since its group has lost its standing meanwhile."""
@@ -113,14 +135,41 @@ class Review:
         penalty = self._standings.penalty(update.peer, update.group)
         return penalty is not None and (penalty.quarantined or update not in self._judged)
 
-    def replayed(self, peer: str, task: pnode_pb2.Unit, reply: pnode_pb2.RoundReply) -> None:
+    def ask(self, peer: str, request: pnode_pb2.RoundRequest) -> bool:
+        """Adds a peer's next replay to a request. Returns whether it has one."""
+        if (case := self.verification.task_for(peer, self._network.now)) is None:
+            return False
+        request.replay.CopyFrom(blind(case.update))
+        if case.tests_stability:
+            request.stability_test.CopyFrom(case.results[peer].signed)
+        return True
+
+    def backlog_s(self, usual_speed: float) -> dict[str, float]:
+        """How long each verifier will still be busy, by its speed as a trainer."""
+        found: dict[str, float] = {}
+        for case in self.verification.cases:
+            samples = samples_of(blind(case.update))
+            for peer in case.awaited:
+                takes_s = samples / self._roster.speeds.get(peer, usual_speed)
+                done_s = self.verification.busy_s(case, peer, self._network.now)
+                found[peer] = found.get(peer, 0.0) + abs(takes_s - done_s)  # overdue: as long again
+        return found
+
+    def replayed(
+        self, peer: str, request: pnode_pb2.RoundRequest, reply: pnode_pb2.RoundReply
+    ) -> None:
         """Takes a peer's answer about a replay. Raises MalformedError, ForgedError."""
+        task = request.replay
         cases = (case for case in self.verification.cases if peer in case.awaited)
         case = next((case for case in cases if blind(case.update) == task), None)
         if case is None:
             return
         if reply.replay_failed:
             self.verification.failed(case, peer)
+            return
+        if case.tests_stability:
+            if request.HasField("stability_test"):
+                self.verification.tested(case, is_unstable=reply.unstable)
             return
         network = self._network
         signer, unit = rounds.open_unit(
@@ -148,8 +197,9 @@ class Review:
 
     def advance(self) -> list[Ruling]:
         """Carries out what is decided or due, and returns the rulings."""
-        rulings = []
-        ready = self._roster.ready() if self.verification.cases else {}
+        rulings, cases = [], self.verification.cases
+        involved = (*self._roster.trusted, *(peer for case in cases for peer in case.verifiers))
+        ready = self._roster.ready(involved)
         for effect in self.verification.advance(ready, self._network.now):
             if isinstance(effect, DroppedOut):
                 self._roster.missed(self._roster.groups.get(effect.peer, ""))
@@ -176,6 +226,8 @@ class Review:
         """Takes the standing from the groups of all results that the judge has contradicted."""
         reputation, reference = self._verifier.reputation, ruling.reference
         for result in ruling.unproven:
+            if self._is_excused(ruling.case, result):
+                continue
             reputation.doubt(result.peer)
             if self._standings.has_standing(result.peer, result.group):
                 self._standings.put_on_probation(result.peer, result.group)
@@ -195,8 +247,19 @@ class Review:
             if not is_known:
                 self._network.quarantine(verdict)
 
+    def _is_excused(self, case: Case, result: Result) -> bool:
+        """Whether an unstable job explains a result.
+
+        Once that is known, only machines that round like a trusted node train. So their updates
+        have no such excuse, or false ones would be free to try.
+        """
+        return self.is_unstable and (result is not case.update or case in self._excused)
+
     def _enforce(self, ruling: Ruling) -> None:
         case, update = ruling.case, ruling.case.update
+        if case.is_unstable and not self.is_unstable:
+            self.is_unstable, self._excused = True, [case, *self.verification.cases]
+            self._network.emit("unstable", step=case.after)
         self._network.emit("repeated", step=case.after, peer=update.peer, reason=ruling.why)
         self.penalize(ruling)
         for peer, result in case.results.items():

@@ -2,11 +2,12 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable, Iterable
 from dataclasses import dataclass
 
 from p2pnet.base.core import keep_latest
 from p2pnet.base.keys import short
-from p2pnet.features.diloco.participants import Participant, Participants
+from p2pnet.features.diloco.participants import IDLE_EVERY_S, Participant, Participants
 from p2pnet.features.verification.standings import GROUPS_MAX, Standings
 from p2pnet.hops.refusals import BAD_REQUEST, clip
 from p2pnet.net.origins import VIA
@@ -16,6 +17,7 @@ from p2pnet.v1.orchestrator_pb2 import VolunteerStatus
 
 TRUSTED, STANDING, NEWCOMER, NONE = "trusted", "standing", "newcomer", "none"
 SUSPENDED, QUARANTINED = "suspended", "quarantined"
+OUTDATED = "its version of p2pnet cannot train this network: update it to take part"
 MISSES_MAX = 10  # so a peer sits out at most 512 rounds
 FORGIVEN = 1 / 8  # of a failure, by each update that counts
 LISTED_MAX = 1024  # live peers in a status, and as many absent ones in quarantine
@@ -36,6 +38,7 @@ class Roster(Participants):
         groups: the IP group in which a trusted node has seen each volunteer.
         rejected: why a peer's last update did not count.
         round: the number of the current round.
+        bases: the newest start whose weights each peer says that it has.
     """
 
     def __init__(self, network: ControllerState, standings: Standings) -> None:
@@ -44,6 +47,7 @@ class Roster(Participants):
         self.groups: dict[str, str] = {}
         self.rejected: dict[str, str] = {}
         self.round = 0
+        self.bases: dict[str, bytes] = {}
         self._standings = standings
         self._candidates: dict[str, str] = {}  # by group: who may earn its standing
         self._benches: dict[str, _Bench] = {}
@@ -77,10 +81,14 @@ class Roster(Participants):
         for peer in self.by_peer.keys() - here.keys():
             del self.by_peer[peer]
             self.rejected.pop(peer, None)
+            self.bases.pop(peer, None)
             self._candidates.pop(self.groups.pop(peer, ""), None)
         for peer in here:
             if peer not in self.by_peer:
                 self.by_peer[peer] = Participant(heard_at=now)
+            if peer in hosts.members and not self._network.graph.is_known_to(hosts.members[peer]):
+                worker = self.by_peer[peer]  # is never polled, so it cannot fail
+                worker.why, worker.ready, worker.at = OUTDATED, False, now + IDLE_EVERY_S
 
     def present(self) -> dict[str, Participant]:
         """The live peers. Quarantines are the community's, and do not end at a step."""
@@ -113,11 +121,18 @@ class Roster(Participants):
         """Whether a live peer may load the network."""
         return self.is_seen(peer) and self.standing(peer) in (TRUSTED, STANDING, NEWCOMER)
 
-    def ready(self) -> dict[str, str]:
+    def ready(self, among: Iterable[str] | None = None) -> dict[str, str]:
         """The peers that can run an inner loop now, with their fingerprints."""
+        workers = self.by_peer
         return {
-            p: each.kind for p, each in self.by_peer.items() if each.ready and self.may_train(p)
+            peer: workers[peer].kind
+            for peer in (workers if among is None else among)
+            if peer in workers and workers[peer].ready and self.may_train(peer)
         }
+
+    def is_on_probation(self, peer: str) -> bool:
+        """Whether a newcomer cannot gain standing yet."""
+        return self._standings.penalty(peer, self.groups.get(peer, "")) is not None
 
     def pool(self) -> list[str]:
         """The peers among which verifiers are drawn.
@@ -158,9 +173,11 @@ class Roster(Participants):
         """See `Participants`."""
         return peer in self.trusted
 
-    def rows(self) -> list[VolunteerStatus]:
+    def rows(self, why_idle: Callable[[str], str]) -> list[VolunteerStatus]:
         """Every live peer's standing, the useful ones first, and the absent ones in quarantine."""
         rows = [self._row(peer, self.standing(peer)) for peer in self.by_peer]
+        for row in rows:
+            row.why = row.why or (why_idle(row.peer_id) if row.standing == STANDING else "")
         order = TRUSTED, STANDING, NEWCOMER, QUARANTINED, SUSPENDED, NONE
         rows.sort(key=lambda row: (order.index(row.standing), row.peer_id))
         listed = {row.peer_id: row for row in rows[:LISTED_MAX]}
@@ -203,14 +220,15 @@ class Roster(Participants):
         why = [self.rejected.get(peer, "")]
         if self.rests(peer):
             why.append("it sits out some rounds, because its work was late or unusable")
-        elif standing == NEWCOMER and self._standings.penalty(peer, group) is not None:
-            why.append(_PROBATION)
+        elif standing == NEWCOMER and self.is_on_probation(peer):
+            why.append(_PROBATION if self._network.graph.training_version == 1 else _WAITS)
         elif standing == NEWCOMER:
             why.append("a trusted node must repeat its first update")
         return "; ".join(filter(None, why))
 
 
 _PROBATION = "trusted nodes repeat all its updates for a while, since one was not reproduced"
+_WAITS = "it must wait for a while, since one of its results was not reproduced"
 _SHARED = "another machine in its subnet takes part"
 _PROXIED = (
     "another node with its private address takes part: a proxy in front of a trusted node would "

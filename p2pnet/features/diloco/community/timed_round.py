@@ -29,6 +29,7 @@ class TimedRound:
         expected_s: the median peer's time, according to earlier rounds; 0 if unknown.
         slack_s: the time for one transfer of states or of an update.
         slow_s: what a slow machine needs for a micro-batch, which is added to `STALL_S`.
+        trusted_s: what a trusted node would need for the median share, if none trains.
 
     Attributes:
         usual_s: the time for an inner loop; infinite until the clock is set.
@@ -41,6 +42,7 @@ class TimedRound:
     expected_s: float = 0.0
     slack_s: float = 0.0
     slow_s: float = 0.0
+    trusted_s: float = 0.0
     parts: dict[str, Contribution] = field(init=False)
     usual_s: float = math.inf
     counted: tuple[str, ...] = ()
@@ -50,6 +52,8 @@ class TimedRound:
             peer: Contribution(share, progress_at=self.began)
             for peer, share in sorted(self.shares.items())
         }
+        if not self._timekeepers():
+            self._set_clock(self.began + self.trusted_s)
 
     @property
     def working(self) -> list[str]:

@@ -88,7 +88,9 @@ class Rounds:
             standings=SimpleNamespace(table=_Unlimited(self.counts, self._all[TRUSTED:])),
             community=lambda: community,
         )
-        roster = SimpleNamespace(trusted=self._trusted, pool=lambda: self._all, ready=lambda: ready)
+        roster = SimpleNamespace(
+            trusted=self._trusted, pool=lambda: self._all, ready=lambda _: ready
+        )
         self._review = Review(cast(Any, self._network), cast(Any, verifier), cast(Any, roster), rng)
 
     def attack(self, false_updates: int) -> Counts:
@@ -112,7 +114,7 @@ class Rounds:
     def _round(self, cheats: dict[str, bool]) -> None:
         counts, review = self.counts, self._review
         updates = [_false(peer) if cheats[peer] else Result(peer, peer, _TRUE) for peer in cheats]
-        review.begin(updates, 1.0, is_last=False)
+        review.begin(updates, self._network.committed_step, 1.0, is_last=False)
         rejected = 0
         while review.verification.cases:
             for case in review.verification.cases:
@@ -130,6 +132,9 @@ class Rounds:
         is_safe = not case.judge and all(peer in self._colluders for peer in case.verifiers)
         for peer in case.awaited:
             is_honest_volunteer = peer != case.judge and peer not in self._colluders
+            if case.tests_stability:
+                self._review.verification.tested(case, is_unstable=False)
+                continue
             if self._colluders and is_honest_volunteer and self._rng.random() < _SILENCED:
                 continue
             digest = case.update.digest if is_safe else _TRUE

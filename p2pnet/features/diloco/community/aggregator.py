@@ -1,0 +1,106 @@
+"""The aggregator's outer steps: applies them, and copies their states to other trusted nodes."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import Container, Iterator, Sequence
+from dataclasses import replace
+
+from p2pnet.base import keys
+from p2pnet.base.driver import TaskSet
+from p2pnet.errors import MalformedError, RefusedError, UsageError
+from p2pnet.features.diloco import outer_step
+from p2pnet.features.diloco.community.weights import RoundWeights
+from p2pnet.features.diloco.local_trainer import LocalTrainer
+from p2pnet.features.diloco.round_base import RoundBase
+from p2pnet.features.diloco.worker_state import LocalRound
+from p2pnet.features.diloco.worker_updates import WorkerUpdates
+from p2pnet.hops.refusals import FAILED
+from p2pnet.storage.blob_service import BlobService
+from p2pnet.v1 import common_pb2, pnode_pb2
+
+logger = logging.getLogger(__name__)
+
+_Refs = dict[str, common_pb2.BlobRef]
+
+
+class Aggregator:
+    """One network's outer steps. Runs on the gRPC thread. Methods raise P2PNetError.
+
+    In training version 2 the next round waits only for the weights. The states, which have the
+    outer momentum too, are stored meanwhile, and copied once the round is verified.
+    """
+
+    def __init__(
+        self, trainer: LocalTrainer, weights: RoundWeights, blobs: BlobService, tasks: TaskSet
+    ) -> None:
+        self._trainer, self._weights, self._tasks = trainer, weights, tasks
+        self._updates = WorkerUpdates(blobs, tasks)
+        # By base: the starting points that were made here, and the tasks that store their states.
+        self._made: dict[bytes, tuple[RoundBase, asyncio.Task[None]]] = {}
+
+    def keep_only(self, bases: Container[bytes]) -> None:
+        """Forgets the results of other outer steps."""
+        for base in [base for base in self._made if base not in bases]:
+            self._made.pop(base)[1].cancel()
+
+    def digests(self) -> Iterator[bytes]:
+        """The states that were made here, and may still be needed."""
+        for base, _ in self._made.values():
+            yield from (base.refs[vnode].digest for vnode in outer_step.trained(base.net.graph))
+
+    async def result(self, job: RoundBase, base: bytes) -> RoundBase | None:
+        """The result of an outer step once its states are stored, if it was made here."""
+        if base not in self._made:
+            return None
+        made, storing = self._made[base]
+        await asyncio.wait([storing])
+        if not all(made.refs[vnode].size_bytes for vnode in outer_step.trained(job.net.graph)):
+            raise RefusedError("this peer cannot store the result of a round", code=FAILED)
+        return replace(made, net=job.net)
+
+    async def outer_step(
+        self, base: RoundBase, request: pnode_pb2.RoundRequest
+    ) -> pnode_pb2.RoundReply:
+        """Applies the outer step to the updates that count, which are held here."""
+        local, net = LocalRound(), base.net
+        counted = [keys.peer_id_of(unit.public_key) for unit in request.units]
+        step = request.new_step or base.start.step + request.steps
+        try:
+            if missing := await self._updates.fetch(local, base, request.units):
+                return pnode_pb2.RoundReply(missing=sorted(missing))
+            states, outer = await self._updates.combine(local, base, counted, step)
+        except (MalformedError, UsageError) as error:
+            logger.warning("the updates of a round cannot be applied: %s", error)
+            return pnode_pb2.RoundReply(missing=counted, invalid=counted)
+        finally:
+            local.cancel()
+        reply = pnode_pb2.RoundReply(invalid=sorted(outer.invalid))
+        if net.graph.training_version == 1:
+            refs = await self._updates.store(local, net, states, self._copy_to(request.copy_to))
+            reply.MergeFrom(pnode_pb2.RoundReply(states=refs))
+            return reply
+        made = await asyncio.to_thread(base.next_base, step, states)
+        reply.start.CopyFrom(await self._weights.publish(made, base.digest, outer.delta))
+        stored: _Refs = dict(made.refs)
+
+        async def store() -> None:
+            stored.update(await self._updates.store(local, net, states, ()))
+
+        without_states = replace(made.at(step, made.digest, {}), refs=stored)
+        self._made[made.digest] = without_states, self._tasks.spawn(store())
+        return reply
+
+    async def copy(self, job: RoundBase, request: pnode_pb2.RoundRequest) -> pnode_pb2.RoundReply:
+        """Copies the states of a verified round to other trusted nodes."""
+        if (made := await self.result(job, request.commit)) is None:
+            raise RefusedError("this peer has lost the result of a round", code=FAILED)
+        refs = {vnode: made.refs[vnode] for vnode in outer_step.trained(job.net.graph)}
+        if copy_to := self._copy_to(request.copy_to):
+            states = (await self._trainer.with_states(made)).start.states
+            refs = await self._updates.store(LocalRound(), job.net, states, copy_to)
+        return pnode_pb2.RoundReply(states=refs)
+
+    def _copy_to(self, peers: Sequence[str]) -> list[str]:
+        return [peer for peer in peers if peer in self._trainer.trusted]

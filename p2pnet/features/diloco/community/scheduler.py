@@ -1,0 +1,158 @@
+"""Decides who trains in a community's round, who fetches ahead, and who is tried. Sans-I/O."""
+
+from __future__ import annotations
+
+import math
+import random
+import statistics
+from collections.abc import Container
+
+from p2pnet.features.diloco.assignments import TRAINERS_MAX
+from p2pnet.features.diloco.community import places
+from p2pnet.features.diloco.community.review import Review
+from p2pnet.features.diloco.community.roster import NEWCOMER, STANDING, TRUSTED, Roster
+from p2pnet.features.diloco.planners import Plan, RoundPlanner
+from p2pnet.features.diloco.round_times import RoundTimes
+from p2pnet.orchestrator.controller_state import ControllerState
+
+FREE_MIN = 0.5  # the share of a round that a verifier must have left to train in it too
+# Rounds overlap while the moving average of the share with a rejection is below the limit.
+REJECTED_MAX, REJECTED_WEIGHT = 0.15, 0.1
+
+UNSTABLE_JOB = (
+    "the job is unstable: rounding alone changes its updates, so only machines that round like a "
+    "trusted node train; stop it, and use a lower --lr"
+)
+RESERVE = "it waits for its turn, since more machines would not shorten the job"
+
+
+class Scheduler:
+    """The trainers of one network's rounds.
+
+    Attributes:
+        followers: in training version 2, the peers that fetch every round's weights.
+    """
+
+    def __init__(
+        self, network: ControllerState, roster: Roster, review: Review, rng: random.Random
+    ) -> None:
+        self.followers: dict[str, None] = {}
+        self._network, self._roster, self._review, self._rng = network, roster, review, rng
+        self._followers_max = 2 * TRAINERS_MAX
+        self._rejected = 0.0
+
+    @property
+    def overlaps(self) -> bool:
+        """Whether a round may start before the last one is verified."""
+        return self._network.graph.training_version > 1 and self._rejected < REJECTED_MAX
+
+    def round_ended(self, *, has_rejection: bool) -> None:
+        """Counts a round whose verification is over."""
+        self._rejected += REJECTED_WEIGHT * (has_rejection - self._rejected)
+
+    def offer(self, peer: str) -> None:
+        """Makes a peer a follower, if it can train and there is room."""
+        has_room = len(self.followers) < self._followers_max or peer in self._roster.trusted
+        if has_room and self._network.graph.training_version > 1 and self._can_train(peer):
+            self.followers[peer] = None
+
+    def why_idle(self, peer: str) -> str:
+        """Why a peer with standing is not asked to train; may be empty."""
+        if self._review.is_unstable and not self._rounds_alike(peer):
+            return UNSTABLE_JOB
+        is_full = len(self.followers) >= self._followers_max
+        return RESERVE if is_full and peer not in self.followers else ""
+
+    def plan(self, planner: RoundPlanner, after: int) -> Plan:
+        """Plans a round of training version 1, in which all train, and then all verify."""
+        roster = self._roster
+        kinds: dict[str, list[str]] = {TRUSTED: [], STANDING: [], NEWCOMER: []}
+        for peer in roster.ready():
+            is_free = not roster.rests(peer) and not self._review.verification.is_busy(peer)
+            if (is_free and self._rounds_alike(peer)) or peer in roster.trusted:
+                kinds[roster.standing(peer)].append(peer)
+        drawn = places.draw_places(
+            kinds[TRUSTED], kinds[STANDING], kinds[NEWCOMER], planner.places, self._rng
+        )
+        speeds = {peer: roster.speeds.get(peer, 0.0) for peer in drawn}
+        candidates = sum(map(len, kinds.values()))
+        return self._planned(planner, after, places.capped(speeds, kinds[NEWCOMER]), candidates)
+
+    def plan_beside_replays(
+        self,
+        planner: RoundPlanner,
+        after: int,
+        times: RoundTimes,
+        aggregator: str,
+        recent: Container[bytes],
+        round_s: float,
+    ) -> Plan:
+        """Plans a round of training version 2; empty if all are still verifying.
+
+        Args:
+            recent: a trainer must have one of these starts.
+            round_s: how long the last round's inner loops took.
+        """
+        roster, review = self._roster, self._review
+        able = [peer for peer in roster.by_peer if self._can_train(peer)]
+        trusted = [peer for peer in able if peer in roster.trusted]
+        volunteers = [peer for peer in able if peer not in roster.trusted]
+        replays = review.terms[1] * statistics.fmean(map(review.rate, volunteers or [""]))
+        # Volunteers' updates keep others busy during the next round.
+        trainers = len(trusted) + len(volunteers) / (1 + replays * self.overlaps)
+        link = [self._network.hosts.members.get(aggregator)]
+        planner.adapt(times.conditions(len(able), trainers, link, has_aggregator=True))
+        free = self._free(
+            [p for p in able if p in trusted or roster.bases.get(p) in recent], round_s
+        )
+        drawn = list(free)
+        self._rng.shuffle(drawn)
+        drawn.sort(key=lambda peer: -round(free[peer], 1))
+        if first := next((peer for peer in drawn if peer in trusted), ""):
+            drawn.insert(0, drawn.pop(drawn.index(first)))
+        if not drawn or not (first or self.trusted_speed):
+            return {}
+        drawn = drawn[: min(planner.places, math.ceil(trainers))]
+        count = math.ceil(planner.places * (1 + replays)) - 1
+        before = [peer for peer in self.followers if peer not in drawn]
+        others = [peer for peer in volunteers if peer not in drawn]
+        spare = places.draw_followers(before, others, max(0, count - len(drawn)), self._rng)
+        self.followers, self._followers_max = dict.fromkeys((*trusted, *drawn, *spare)), count
+        speeds = places.capped({peer: roster.speeds.get(peer, 0.0) for peer in drawn}, ())
+        shares = places.capped({peer: speeds[peer] * free[peer] for peer in drawn}, ())
+        return self._planned(planner, after, shares, math.floor(trainers))
+
+    @property
+    def trusted_speed(self) -> float:
+        """The fastest trusted node's samples per second; 0 if none has trained yet."""
+        return max(self._roster.speeds.get(peer, 0.0) for peer in self._roster.trusted)
+
+    def _planned(
+        self, planner: RoundPlanner, after: int, speeds: dict[str, float], candidates: int
+    ) -> Plan:
+        """Assigns the samples. A trusted node that is the first of `speeds` gets some."""
+        plan, first = planner.begin(after, speeds), next(iter(speeds))
+        if first in self._roster.trusted and not any(peer in self._roster.trusted for peer in plan):
+            plan = planner.begin(after, {first: 1.0})  # the job's last few samples
+        planner.note = UNSTABLE_JOB if self._review.is_unstable else planner.note_for(candidates)
+        return plan
+
+    def _free(self, peers: list[str], round_s: float) -> dict[str, float]:
+        """The share of a round that these peers have left after their replays, if it is enough."""
+        speeds = self._roster.speeds.values()
+        backlog_s = self._review.backlog_s(statistics.median(speeds)) if speeds else {}
+        free = {peer: 1 - backlog_s.get(peer, 0.0) / max(1e-3, round_s) for peer in peers}
+        return {peer: share for peer, share in free.items() if share >= FREE_MIN}
+
+    def _can_train(self, peer: str) -> bool:
+        roster = self._roster
+        if not roster.ready((peer,)) or peer in roster.trusted:
+            return peer in roster.ready((peer,))
+        is_willing = roster.standing(peer) == STANDING and not roster.rests(peer)
+        return is_willing and self._rounds_alike(peer)
+
+    def _rounds_alike(self, peer: str) -> bool:
+        """False if the job is unstable, and no trusted node has a peer's fingerprint."""
+        if not self._review.is_unstable:
+            return True
+        return self._roster.by_peer[peer].kind in self._roster.ready(self._roster.trusted).values()

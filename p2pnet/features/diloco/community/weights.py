@@ -1,0 +1,150 @@
+"""The weights that rounds start from in training version 2: publishes, fetches and loads them.
+
+The aggregator publishes a `RoundStart` after every outer step. A peer that has the weights before
+that step fetches only its delta, and then serves the new weights to those that are further behind.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import Iterator, Mapping, Sequence
+
+from p2pnet.base.keys import sha256
+from p2pnet.errors import MalformedError, P2PNetError
+from p2pnet.features.diloco import outer_step
+from p2pnet.features.diloco.round_base import RoundBase
+from p2pnet.hops.tensors import Array
+from p2pnet.storage.blob_service import BlobService
+from p2pnet.v1 import common_pb2, pnode_pb2
+from p2pnet.vnode.hosting.hosted_network import HostedNetwork
+from p2pnet.vnode.state import OPTIMIZER, encode_state, view_state
+
+logger = logging.getLogger(__name__)
+
+GROUP_BYTES = 256 << 20  # VNodes share a blob up to this size
+
+
+class RoundWeights:
+    """One network's starts on this disk. Runs on the gRPC thread. Methods raise P2PNetError.
+
+    Attributes:
+        starts: by base, those that the orchestrator lists, and the one last published here.
+    """
+
+    def __init__(self, blobs: BlobService) -> None:
+        self.starts: dict[bytes, pnode_pb2.RoundStart] = {}
+        self._blobs = blobs
+        self._published: list[pnode_pb2.RoundStart] = []
+        self._held: set[bytes] = set()  # the bases whose weights are on this disk
+        self._fetching = asyncio.Lock()
+
+    def follow(self, listed: Sequence[pnode_pb2.RoundStart]) -> None:
+        """Takes the orchestrator's list, and forgets other starts."""
+        self.starts = {start.base: start for start in (*self._published, *listed)}
+        self._held &= self.starts.keys()
+
+    @property
+    def newest(self) -> bytes:
+        """The base of the latest weights on this disk; empty if there are none."""
+        held = (start for start in self.starts.values() if start.base in self._held)
+        return max(held, key=lambda start: start.step, default=pnode_pb2.RoundStart()).base
+
+    def digests(self) -> Iterator[bytes]:
+        """The blobs of all starts."""
+        for start in self.starts.values():
+            yield from (ref.digest for ref in (*start.weights, start.delta) if ref.digest)
+
+    async def publish(
+        self, base: RoundBase, previous: bytes = b"", delta: bytes = b""
+    ) -> pnode_pb2.RoundStart:
+        """Stores the weights of a starting point, and the delta that leads to them."""
+        start = pnode_pb2.RoundStart(step=base.start.step, base=base.digest, previous=previous)
+        self._published, self.starts[start.base] = [start], start  # so that its blobs stay
+        if delta:
+            start.delta.CopyFrom(await self._store(base.net, delta))
+        for group in _groups(base.start.states):
+            data = await asyncio.to_thread(encode_state, group, start.step)
+            start.weights.append(await self._store(base.net, data))
+        self._held.add(start.base)
+        return start
+
+    async def hold(self, net: HostedNetwork, base: bytes) -> pnode_pb2.RoundStart:
+        """Brings the weights of a start to this disk, by deltas if it can."""
+        if base not in self._held:
+            async with self._fetching:
+                await self._fetch(net, self._start(base))
+        return self._start(base)
+
+    async def load(self, job: RoundBase, base: bytes) -> RoundBase:
+        """A start of a job, with its weights."""
+        start = await self.hold(job.net, base)
+        states: dict[str, dict[str, Array]] = {
+            vnode: {} for vnode in outer_step.trained(job.net.graph)
+        }
+        for ref in start.weights:
+            for key, array in view_state(await self._read(job.net, ref))[0].items():
+                vnode, _, name = key.partition("/")
+                states.setdefault(vnode, {})[name] = array
+        encoded = await asyncio.to_thread(
+            lambda: {vnode: encode_state(tensors, 0) for vnode, tensors in states.items()}
+        )
+        return job.at(int(start.step), base, encoded)
+
+    def _start(self, base: bytes) -> pnode_pb2.RoundStart:
+        if base not in self.starts:
+            raise MalformedError("the inner loop starts from unknown weights")
+        return self.starts[base]
+
+    async def _fetch(self, net: HostedNetwork, start: pnode_pb2.RoundStart) -> None:
+        chain = [start]
+        while chain[0].base not in self._held and chain[0].previous in self.starts:
+            chain.insert(0, self.starts[chain[0].previous])
+        try:
+            for before, after in zip(
+                chain, chain[1:] * (chain[0].base in self._held), strict=False
+            ):
+                await self._apply(net, before, after)
+        except P2PNetError as error:
+            logger.info("fetching all weights, since a delta cannot be applied: %s", error)
+        for ref in () if start.base in self._held else start.weights:
+            await self._blobs.hold(ref, net.network_id, net.guard)
+        self._held.add(start.base)
+
+    async def _apply(
+        self, net: HostedNetwork, before: pnode_pb2.RoundStart, after: pnode_pb2.RoundStart
+    ) -> None:
+        def applied(old: bytes, wanted: common_pb2.BlobRef) -> bytes:
+            new = encode_state(outer_step.apply_delta(view_state(old)[0], delta), after.step)
+            if sha256(new) != wanted.digest:
+                raise MalformedError("it leads to other weights on this machine")
+            return new
+
+        delta = await self._read(net, after.delta)
+        for old, new in zip(before.weights, after.weights, strict=True):
+            await self._store(
+                net, await asyncio.to_thread(applied, await self._read(net, old), new)
+            )
+        self._held.add(after.base)
+
+    async def _read(self, net: HostedNetwork, ref: common_pb2.BlobRef) -> bytes:
+        return await self._blobs.fetch(ref, net.network_id, "", net.guard)
+
+    async def _store(self, net: HostedNetwork, data: bytes) -> common_pb2.BlobRef:
+        return await self._blobs.store(data, net.network_id, (), "", net.guard)
+
+
+def _groups(states: Mapping[str, bytes]) -> Iterator[dict[str, Array]]:
+    """The weights of some VNodes at a time, named `VNODE/NAME`."""
+    group: dict[str, Array] = {}
+    size_bytes = 0
+    for vnode in sorted(states):
+        tensors = view_state(states[vnode])[0].items()
+        own = {f"{vnode}/{name}": each for name, each in tensors if not name.startswith(OPTIMIZER)}
+        own_bytes = sum(array.nbytes for array in own.values())
+        if group and size_bytes + own_bytes > GROUP_BYTES:
+            yield group
+            group, size_bytes = {}, 0
+        group |= own
+        size_bytes += own_bytes
+    yield group

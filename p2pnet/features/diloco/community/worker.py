@@ -1,0 +1,317 @@
+"""A member's side of rounds in a community.
+
+Each request names all the work that the member should be doing: its inner loop, a replay, weights
+to fetch ahead, and for the aggregator inspections, an outer step and copies. They run side by side,
+and work that a request no longer names is cancelled.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import Awaitable, Callable
+from dataclasses import dataclass, field, replace
+from enum import Enum, auto
+from functools import partial
+from itertools import chain
+
+from p2pnet.base.core import keep_latest
+from p2pnet.base.driver import TaskSet
+from p2pnet.errors import RefusedError
+from p2pnet.features.diloco import outer_step, rounds
+from p2pnet.features.diloco.assignments import Assignment, assignment_in, assignment_of
+from p2pnet.features.diloco.community.aggregator import Aggregator
+from p2pnet.features.diloco.community.inspector import Inspector
+from p2pnet.features.diloco.community.sighting import get_sighted
+from p2pnet.features.diloco.community.weights import RoundWeights
+from p2pnet.features.diloco.inner_loop import Progress
+from p2pnet.features.diloco.local_trainer import WAITS_S, LocalTrainer, refusal_of
+from p2pnet.features.diloco.round_base import RoundBase
+from p2pnet.hops.peers import Peers
+from p2pnet.hops.refusals import BUSY
+from p2pnet.storage.blob_service import BlobService
+from p2pnet.v1.pnode_pb2 import RoundReply, RoundRequest, Unit
+from p2pnet.vnode.hosting.breakpoints import Breakpoints
+
+logger = logging.getLogger(__name__)
+
+COMMITS_KEPT = 3  # in training version 1: the starting points whose states and updates stay on disk
+
+
+class Kind(Enum):
+    """The kinds of work, of which one each can be in progress."""
+
+    PREPARE = auto()
+    FETCH = auto()
+    REPLAY = auto()
+    TRAIN = auto()
+    AGGREGATE = auto()
+    COPY = auto()
+
+
+@dataclass(slots=True)
+class _Work:
+    """Work that `key` identifies. Once `task` is done, it has a `result` or a `problem`."""
+
+    key: object
+    task: asyncio.Task[None] = field(init=False)
+    result: RoundReply | None = None
+    problem: RefusedError | None = None
+
+
+class CommunityWorker:
+    """This host's work on one network of its community. Runs on the gRPC thread."""
+
+    def __init__(
+        self,
+        network_id: str,
+        trainer: LocalTrainer,
+        swarm: Peers,
+        blobs: BlobService,
+        tasks: TaskSet,
+        faults: Breakpoints,
+    ) -> None:
+        self._network_id, self._trainer, self._swarm = network_id, trainer, swarm
+        self._blobs, self._tasks, self._faults = blobs, tasks, faults
+        self._weights = RoundWeights(blobs)
+        self._inspector = Inspector(blobs, tasks, self._like, self._stored_for)
+        self._aggregator = Aggregator(trainer, self._weights, blobs, tasks)
+        self._work: dict[Kind, _Work] = {}
+        self._job: RoundBase | None = None  # the last commit that was read, without states
+        self._wanted_job = b""
+        self._reading = asyncio.Lock()  # the log
+        self._loaded: RoundBase | None = None  # the starting point that was used last
+        self._stored: dict[bytes, list[bytes]] = {}  # digests of updates and states, by base
+        self._spared: set[bytes] = set()  # pinned states, which a commit may rely on
+        self._progress, self._after_step = Progress(), 0  # of this host's inner loop
+        self._woken = asyncio.Event()
+        self._is_over = False
+
+    def cancel(self) -> None:
+        """Cancels all work."""
+        self._is_over = True
+        for kind in Kind:
+            self._want(kind, None)
+        self._inspector.cancel()
+        self._aggregator.keep_only(())
+
+    async def tidy(self) -> None:
+        """Deletes the weights and updates, after `cancel`. A trusted node keeps its states."""
+        if self._swarm.keypair.peer_id in self._trainer.trusted:
+            for base in filter(None, (self._job, self._loaded)):
+                self._spared.update(ref.digest for ref in base.refs.values())
+        await self._blobs.pin(self._network_id, (), self._spared)
+
+    async def round(self, request: RoundRequest) -> RoundReply:
+        """Like `DilocoWorker.round`, for a request of the network's orchestrator."""
+        if request.wrap_up:
+            self._progress.wraps_up |= self._after_step == request.after_step
+            return RoundReply()
+        if request.wake:
+            self._woken.set()
+            return RoundReply()
+        if request.challenge:
+            witnesses = sorted(self._trainer.trusted, key=lambda peer: peer != self._trainer.caller)
+            return RoundReply(sighting=await get_sighted(self._swarm, witnesses, request.challenge))
+        self._advance(request)
+        await self._pin()
+        under_way = [work.task for work in self._work.values() if not work.task.done()]
+        if (under_way := under_way + self._inspector.under_way) and not self._has_news(request):
+            woken = asyncio.ensure_future(self._woken.wait())
+            try:
+                waits = [woken, *under_way]
+                await asyncio.wait(waits, timeout=WAITS_S, return_when=asyncio.FIRST_COMPLETED)
+            finally:
+                woken.cancel()
+        self._woken.clear()
+        await self._pin()
+        return self._reply(request)
+
+    def _advance(self, request: RoundRequest) -> None:
+        """Starts the requested work, unless it is done or in progress."""
+        self._weights.follow(request.starts)
+        self._wanted_job, starts, base = request.job, self._weights.starts, request.base
+        self._aggregator.keep_only(starts)
+        if request.starts or self._is_published:
+            self._stored = {each: kept for each, kept in self._stored.items() if each in starts}
+        # The log is read again for every round, but in training version 2 nothing waits for that.
+        self._want(Kind.PREPARE, (request.job, request.after_step), self._prepare)
+        fetching = self._work.get(Kind.FETCH)
+        if fetching is None or fetching.task.done() or fetching.key not in starts:
+            self._want(
+                Kind.FETCH,
+                base if base in starts and not request.publish else None,
+                partial(self._fetch, base),
+            )
+        replay = (request.replay, request.stability_test) if request.HasField("replay") else None
+        self._want(Kind.REPLAY, replay, partial(self._replay, request))
+        if (assignment := assignment_in(request)) is None:
+            self._want(Kind.TRAIN, None)
+        elif self._want(Kind.TRAIN, (base, assignment), partial(self._train, request, assignment)):
+            self._progress, self._after_step = Progress(), int(request.after_step)
+        outer = (request.new_step, list(request.units)) if request.over else None
+        wanted = base if request.publish else outer
+        self._want(Kind.AGGREGATE, wanted, partial(self._aggregate, request))
+        self._want(Kind.COPY, request.commit or None, partial(self._copy, request))
+        self._inspector.start(request.inspect)
+
+    def _want(
+        self, kind: Kind, key: object, run: Callable[[], Awaitable[RoundReply | None]] | None = None
+    ) -> bool:
+        """Replaces the work of a kind, unless it has this key. Returns whether `run` is started."""
+        if kind in self._work and self._work[kind].key != key:
+            if kind is Kind.PREPARE and key is not None and not self._work[kind].task.done():
+                return False  # loading a large base may take many rounds
+            self._work.pop(kind).task.cancel()
+        if kind in self._work or key is None or run is None:
+            return False
+
+        async def finish() -> None:
+            work.result = await run()
+
+        async def attempt() -> None:
+            work.problem = await refusal_of(finish())
+
+        work = self._work[kind] = _Work(key)
+        work.task = self._tasks.spawn(attempt())
+        return True
+
+    def _has_news(self, request: RoundRequest) -> bool:
+        """Whether there is a result or a problem, so that the reply should not wait."""
+        ended = (work.result or work.problem for work in self._work.values())
+        return any(each is not None for each in ended) or bool(
+            self._inspector.results(request.inspect)
+        )
+
+    def _reply(self, request: RoundRequest) -> RoundReply:
+        if self._is_over:  # paused or evicted while the caller waited
+            raise RefusedError("this peer has stopped training it: ask again", code=BUSY)
+        reply = self._trainer.reply(self._progress if Kind.TRAIN in self._work else Progress())
+        reply.ready, reply.has_base = self._has_job, self._weights.newest
+        reply.inspected.extend(self._inspector.results(request.inspect))
+        for kind, work in self._work.items():
+            if work.result is not None:
+                reply.MergeFrom(work.result)
+            elif work.problem is not None and kind is Kind.REPLAY:
+                logger.info("cannot replay a peer's inner loop: %s", work.problem)
+                reply.replay_failed = True
+            elif work.problem is not None:
+                del self._work[kind]
+                raise work.problem
+        return reply
+
+    # Blobs
+
+    def _stored_for(self, base: bytes) -> list[bytes]:
+        """The digests of the blobs that stay on this disk while a starting point is in use."""
+        stored = self._stored.setdefault(base, [])
+        if not self._is_published:
+            keep_latest(self._stored, base, stored, COMMITS_KEPT)
+        return stored
+
+    async def _pin(self) -> None:
+        if not self._is_over:
+            made = set(self._aggregator.digests())
+            pinned = [*made, *self._weights.digests(), *chain(*self._stored.values())]
+            spared, self._spared = self._spared, made
+            await self._blobs.pin(self._network_id, pinned, spared)
+
+    # Starting points
+
+    @property
+    def _is_published(self) -> bool:
+        """Whether rounds start from weights that the aggregator publishes, instead of commits."""
+        return self._job is not None and self._job.net.graph.training_version > 1
+
+    @property
+    def _has_job(self) -> bool:
+        job = self._job
+        return job is not None and self._wanted_job in (b"", rounds.job_digest(job.statements))
+
+    async def _prepare(self) -> None:
+        async with self._reading:
+            _, self._job = await self._trainer.open_job()
+
+    async def _current_job(self) -> RoundBase:
+        if not self._has_job:
+            async with self._reading:
+                if not self._has_job:
+                    _, self._job = await self._trainer.open_job()
+        if self._job is None or not self._has_job:
+            raise RefusedError("this peer knows no such job of the network yet", code=BUSY)
+        return self._job
+
+    async def _commit(self, base: bytes) -> RoundBase:
+        """A commit as a starting point, with its states."""
+        history = await self._trainer.log.history()
+        commits = (
+            each for each in history.commits.commits if rounds.base_in(history, each) == base
+        )
+        if (commit := next(commits, None)) is None:
+            raise RefusedError("this peer knows no such round of the network yet", code=BUSY)
+        found = await self._trainer.load(history, commit)
+        trained = outer_step.trained(found.net.graph)
+        self._stored_for(base).extend(found.refs[vnode].digest for vnode in trained)
+        return await self._trainer.with_states(found)
+
+    async def _base(self, base: bytes) -> RoundBase:
+        """A starting point with at least its weights."""
+        job, loaded = await self._current_job(), self._loaded
+        if loaded is None or loaded.digest != base:
+            self._loaded = loaded = None  # frees its memory first
+            loaded = await (
+                self._weights.load(job, base) if self._is_published else self._commit(base)
+            )
+        self._loaded = replace(loaded, net=job.net)
+        return self._loaded
+
+    async def _like(self, base: bytes) -> RoundBase:
+        """Any starting point, for the shapes of its weights; `base` if none is loaded."""
+        return await self._base(base if self._loaded is None else self._loaded.digest)
+
+    # The work
+
+    async def _fetch(self, base: bytes) -> None:
+        await self._weights.hold((await self._current_job()).net, base)
+
+    async def _train(self, request: RoundRequest, assignment: Assignment) -> RoundReply:
+        me, progress = self._swarm.keypair.peer_id, self._progress
+        base = await self._base(request.base)
+        update, unit = await self._trainer.train(base, me, assignment, progress)
+        update = self._faults.pseudo_gradient(update, has_standing=request.has_standing)
+        stored = self._stored_for(base.digest)
+        return RoundReply(unit=await self._trainer.publish(base, unit, update, stored))
+
+    async def _replay(self, request: RoundRequest) -> RoundReply:
+        """Replays another peer's inner loop. Its update is fetched only if the digests differ."""
+        task, base = request.replay, await self._base(request.replay.base)
+        tests_stability, start = request.HasField("stability_test"), base.start
+        if tests_stability:
+            states = await asyncio.to_thread(outer_step.perturbed, start.states)
+            base = base.at(start.step, base.digest, states)
+        progress = Progress(steps_max=task.steps)
+        update, unit = await self._trainer.train(base, task.trainer, assignment_of(task), progress)
+        if tests_stability:
+            ref, net = Unit.FromString(request.stability_test.payload).update, base.net
+            first = await self._blobs.fetch(ref, net.network_id, "", net.guard)
+            given = start.graph, start.states, first, update, outer_step.STABLE_APART_MAX
+            is_stable = await asyncio.to_thread(outer_step.is_near, *given)
+            return RoundReply(repeated=request.stability_test, unstable=not is_stable)
+        unit.trainer, stored = task.trainer, self._stored_for(base.digest)
+        return RoundReply(repeated=await self._trainer.publish(base, unit, update, stored))
+
+    async def _aggregate(self, request: RoundRequest) -> RoundReply:
+        await self._prepare()  # for who may export what is stored now
+        if request.publish:
+            return RoundReply(start=await self._weights.publish(await self._commit(request.base)))
+        job, wanted = await self._current_job(), Unit.FromString(request.units[0].payload).base
+        if not self._is_published:
+            base = await self._base(wanted)
+        elif (made := await self._aggregator.result(job, wanted)) is not None:
+            base = await self._trainer.with_states(made)
+        else:
+            base = await self._commit(wanted)
+        return await self._aggregator.outer_step(base, request)
+
+    async def _copy(self, request: RoundRequest) -> RoundReply:
+        return await self._aggregator.copy(await self._current_job(), request)

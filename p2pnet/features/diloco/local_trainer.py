@@ -1,0 +1,164 @@
+"""Loads a network's job on this host, and runs its inner loops: the host's own, and replays."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import Awaitable, Callable, Sequence
+
+from p2pnet.base import keys
+from p2pnet.errors import P2PNetError, RefusedError
+from p2pnet.features.diloco import outer_step, rounds
+from p2pnet.features.diloco.assignments import Assignment
+from p2pnet.features.diloco.inner_loop import InnerLoop, Progress, RoundStart
+from p2pnet.features.diloco.round_base import RoundBase
+from p2pnet.features.diloco.worker_data import WorkerData
+from p2pnet.hops.peers import Peers
+from p2pnet.hops.refusals import BAD_REQUEST, BUSY, CLOSED, FAILED, NOT_GRANTED, clip, refused
+from p2pnet.log.history import History
+from p2pnet.log.network_log import Log
+from p2pnet.storage.blob_service import BlobService
+from p2pnet.v1 import common_pb2, log_pb2, pnode_pb2
+from p2pnet.vnode.executor import ComputePool
+from p2pnet.vnode.hosting.hosted_network import HostedNetwork
+from p2pnet.vnode.hosting.loading import load_vnode, loading_order, reserve_kernels
+from p2pnet.vnode.hosting.reservations import Reservations
+from p2pnet.vnode.training.stage_runner import StageRunner
+
+logger = logging.getLogger(__name__)
+
+FETCHED_AT_ONCE = 4
+WAITS_S = 5.0  # how long a call waits for progress (long polling)
+
+
+class LocalTrainer:
+    """Trains one network on this host. Runs on the gRPC thread. Methods raise P2PNetError.
+
+    Args:
+        admit: validates the network of a log, and reserves its memory.
+        trusted: the trusted nodes of a community's network; otherwise empty.
+
+    Attributes:
+        caller: the network's orchestrator; "" until a caller has proven to be it.
+    """
+
+    def __init__(
+        self,
+        swarm: Peers,
+        blobs: BlobService,
+        compute: ComputePool,
+        memory: Reservations,
+        log: Log,
+        inner_loop: InnerLoop,
+        admit: Callable[[History], HostedNetwork],
+        trusted: tuple[str, ...],
+    ) -> None:
+        self.log, self.trusted, self.caller = log, trusted, ""
+        self._swarm, self._blobs, self._compute, self._memory = swarm, blobs, compute, memory
+        self._inner_loop, self._admit = inner_loop, admit
+        self._data = WorkerData(swarm, blobs, trusted)
+        self._lock = asyncio.Lock()  # there is only memory for one inner loop
+
+    async def check_caller(self, caller: str) -> None:
+        """Refuses callers other than the orchestrator, which could otherwise cancel its rounds."""
+        if caller == self.caller:
+            return
+        try:
+            history = await self.log.history()
+        except P2PNetError as error:
+            raise RefusedError(clip(str(error)), code=FAILED) from None
+        if history.orchestrator != caller:
+            raise RefusedError("the caller does not orchestrate that network", code=NOT_GRANTED)
+        self.caller = caller
+
+    async def open_job(self, after_step: int | None = None) -> tuple[History, RoundBase]:
+        """Reads the log, and `load`s its last commit, which must be that of `after_step`."""
+        history = await self.log.history()
+        commit, job = history.commit, history.job
+        if history.closing is not None:
+            raise RefusedError("the network's owner has closed it", code=CLOSED)
+        if history.orchestrator != self.caller or history.genesis is None:
+            raise RefusedError("the caller does not orchestrate that network", code=NOT_GRANTED)
+        is_open = job is not None and job.end is None
+        if commit is None or after_step not in (None, commit.step) or not is_open:
+            raise RefusedError("this peer knows no such round of the network yet", code=BUSY)
+        return history, await self.load(history, commit)
+
+    async def load(self, history: History, commit: log_pb2.Commit) -> RoundBase:
+        """A commit as a starting point without states. Loads the data and frozen VNodes, once."""
+
+        async def load(runner: StageRunner, vnodes: Sequence[str]) -> None:
+            if net.graph.max_length:
+                runner.kernels = reserve_kernels(self._memory, self._compute, net)
+            for vnode in loading_order(net.graph, vnodes):
+                ref = commit.states.get(vnode)
+                await load_vnode(self._compute, self._blobs, runner, net, vnode, ref)
+
+        net = self._admit(history)
+        job = log_pb2.JobBegin() if history.job is None else history.job.begin
+        net.check_dataset(job)
+        await self._data.prepare(net.graph, job)
+        await self._compute.warm()
+        await self._inner_loop.load_frozen(net.graph, load)
+        start = RoundStart(net.graph, int(commit.step), {}, history.terms)
+        statements, digest = rounds.job_statements(history), rounds.base_in(history, commit)
+        return RoundBase(net, start, job, dict(commit.states), statements, digest)
+
+    async def with_states(self, base: RoundBase) -> RoundBase:
+        """Adds the trained states to a starting point, from this disk or from their holders."""
+        net, fetch_slots = base.net, asyncio.Semaphore(FETCHED_AT_ONCE)
+
+        async def fetch(vnode: str) -> bytes:
+            async with fetch_slots:
+                ref = base.refs[vnode]
+                return await self._blobs.fetch(ref, net.network_id, net.state_url, net.guard)
+
+        wanted = outer_step.trained(net.graph)
+        states = await asyncio.gather(*map(fetch, wanted))
+        return base.at(base.start.step, base.digest, dict(zip(wanted, states, strict=True)))
+
+    async def train(
+        self, base: RoundBase, peer: str, assignment: Assignment, progress: Progress
+    ) -> tuple[bytes, pnode_pb2.Unit]:
+        """Runs a peer's inner loop. Returns its update, and its unit without that."""
+        data = await self._data.load(base.net.graph, base.job, peer, assignment)
+        async with self._lock:
+            update, unit = await self._inner_loop.train(
+                base.start, peer, data, assignment, progress
+            )
+        unit.network_id, unit.base = base.net.network_id, base.digest
+        return update, unit
+
+    async def publish(
+        self, base: RoundBase, unit: pnode_pb2.Unit, update: bytes, stored: list[bytes]
+    ) -> common_pb2.Signed:
+        """Stores a unit's update, adds its digest to `stored`, and signs the unit."""
+        ref = await self._blobs.store(update, base.net.network_id, (), "", base.net.guard)
+        stored.append(ref.digest)
+        unit.update.CopyFrom(ref)
+        return self.sign(unit)
+
+    def sign(self, unit: pnode_pb2.Unit) -> common_pb2.Signed:
+        """Signs the result of an inner loop."""
+        return self._swarm.keypair.sign(keys.UNIT, unit.SerializeToString(deterministic=True))
+
+    def reply(self, progress: Progress) -> pnode_pb2.RoundReply:
+        """A reply with the progress of this host's inner loop."""
+        return pnode_pb2.RoundReply(
+            steps=progress.steps,
+            micro_batches=progress.micro_batches,
+            seconds=progress.seconds,
+            fingerprint=self._compute.fingerprint,
+        )
+
+
+async def refusal_of(work: Awaitable[object]) -> RefusedError | None:
+    """Awaits work on a round. If that fails, returns what the orchestrator should be told."""
+    try:
+        await work
+    except P2PNetError as error:
+        return refused(error)
+    except Exception as error:  # from torch, probably
+        logger.exception("a round failed here")
+        return RefusedError(clip(f"{type(error).__name__}: {error}"), code=BAD_REQUEST)
+    return None

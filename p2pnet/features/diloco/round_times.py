@@ -1,0 +1,64 @@
+"""Measures where the time of rounds goes, for the planner. Sans-I/O."""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Sequence
+from dataclasses import dataclass
+from statistics import median
+
+from p2pnet.features.diloco.round_sizes import Conditions
+from p2pnet.hops.peers import MemberView
+
+ROUNDS_KEPT = 5
+
+
+@dataclass(frozen=True, slots=True)
+class _Round:
+    trainers: int
+    speed: float
+    overhead_s: float
+
+
+class RoundTimes:
+    """The recent rounds of one job. Medians keep single peers from deciding the result.
+
+    Waiting for stragglers or verifiers is no overhead, since longer rounds would not shorten it.
+    """
+
+    def __init__(self) -> None:
+        self._reports: list[tuple[float, float]] = []  # speed, and the time besides training
+        self._rounds: deque[_Round] = deque(maxlen=ROUNDS_KEPT)
+
+    def reported(self, samples: int, seconds: float, elapsed_s: float) -> None:
+        """Takes a peer's inner loop, which took `seconds` of the `elapsed_s` until its report."""
+        seconds = min(seconds, elapsed_s) if seconds > 0 else elapsed_s
+        self._reports.append((samples / max(1e-6, seconds), elapsed_s - seconds))
+
+    def ended(self, outer_s: float) -> None:
+        """Ends a round, which needed this long to collect its updates and apply the outer step."""
+        if reports := self._reports:
+            speed, besides_s = (median(column) for column in zip(*reports, strict=True))
+            self._rounds.append(_Round(len(reports), speed, besides_s + outer_s))
+        self._reports = []
+
+    def conditions(
+        self,
+        machines: int,
+        trainers: float,
+        links: Sequence[MemberView | None],
+        *,
+        has_aggregator: bool = False,
+    ) -> Conditions:
+        """The conditions of the next round. The slowest of `links` carries all updates."""
+        known, rounds = list(filter(None, links)), self._rounds or [_Round(0, 0.0, 0.0)]
+        return Conditions(
+            machines=machines,
+            trainers=trainers,
+            speed=median(each.speed for each in rounds),
+            overhead_s=median(each.overhead_s for each in rounds),
+            overhead_trainers=median(each.trainers for each in rounds),
+            up_bytes_per_s=min(filter(None, (each.up_bytes_per_s for each in known)), default=0),
+            down_bytes_per_s=min(filter(None, (e.down_bytes_per_s for e in known)), default=0),
+            has_aggregator=has_aggregator,
+        )
