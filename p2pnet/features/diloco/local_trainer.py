@@ -7,7 +7,7 @@ import logging
 from collections.abc import Awaitable, Callable, Sequence
 
 from p2pnet.base import keys
-from p2pnet.errors import P2PNetError, RefusedError
+from p2pnet.errors import P2PNetError, RefusedError, UsageError
 from p2pnet.features.diloco import outer_step, rounds
 from p2pnet.features.diloco.assignments import Assignment
 from p2pnet.features.diloco.inner_loop import InnerLoop, Progress, RoundStart
@@ -156,6 +156,8 @@ async def refusal_of(work: Awaitable[object]) -> RefusedError | None:
     """Awaits work on a round. If that fails, returns what the orchestrator should be told."""
     try:
         await work
+    except UsageError as error:  # the job's own fault, which no retry cures
+        return RefusedError(clip(str(error)), code=BAD_REQUEST)
     except P2PNetError as error:
         return refused(error)
     except Exception as error:  # from torch, probably

@@ -69,6 +69,7 @@ def alone(graph: CompiledGraph, peer: str, step: int) -> CompiledGraph:
         graph,
         optimizer=replace(graph.optimizer, config=config),
         rounds=0,
+        plans_steps=False,
         round_warmup=0,
         round_check=OFF,
         seed=int.from_bytes(digest[:8], "big") >> 1,

@@ -12,6 +12,7 @@ import pytest
 from job_swarm import FedSwarm, ended, submitted
 from round_jobs import ROUNDS, assert_job_succeeds
 from round_jobs import data as classes
+from rounding_emulation import emulate_rounding
 from test_community_rounds import (
     Reply,
     Request,
@@ -26,6 +27,7 @@ from test_community_rounds import (
 )
 from test_packed_rounds import data as tokens
 from test_packed_rounds import packed, slow_down
+from virtual_time import InlineCompute
 
 from p2pnet.client.network import AsyncNetwork
 from p2pnet.features.diloco import outer_step
@@ -34,9 +36,11 @@ from p2pnet.features.diloco.community import cases, coordinator, roster, schedul
 from p2pnet.features.diloco.community.review import Review
 from p2pnet.features.diloco.round_strategy import RoundStrategy, opened
 from p2pnet.features.diloco.worker import LEASE_S
+from p2pnet.features.verification import audit
 from p2pnet.log.jobs import DONE, FAILED
 from p2pnet.storage.blob_access import BlobAccess
 from p2pnet.v1 import pnode_pb2
+from p2pnet.vnode.state import decode_state, encode_state
 
 pytestmark = pytest.mark.runs_on("virtual asyncio")
 
@@ -46,6 +50,7 @@ SAMPLES = EPOCHS * len(tokens()[1])
 
 async def start(swarm: FedSwarm, epochs: int = EPOCHS, **options: Any) -> AsyncNetwork:
     """Starts a language model's job on machines that need a second for a step."""
+    await emulate_rounding(swarm)
     for node in swarm.nodes.values():
         slow_down(node, 1.0)
     network = await packed(swarm, training_version=2)
@@ -70,6 +75,7 @@ def trained(monkeypatch: pytest.MonkeyPatch) -> Counter[int]:
         commit(self, planner, step, states, units, *more)
 
     monkeypatch.setattr(RoundStrategy, "_commit_round", noted)
+    monkeypatch.setattr(audit, "ComputePool", InlineCompute)
     return found
 
 
@@ -186,18 +192,23 @@ async def test_an_outdated_volunteer_is_told_to_update(
     async with community(tmp_path, "a", "xy") as swarm:
         asked: list[Request] = []
         tamper(monkeypatch, swarm["x"], lambda request, _: asked.append(request))
-        members, old = type(swarm["a"]).members, swarm["x"].peer_id
+        members, old = FedSwarm.members, swarm["x"].peer_id
 
         def with_an_old_one(self: Any) -> Any:
             return [
                 replace(m, training_version=0) if m.peer_id == old else m for m in members(self)
             ]
 
-        monkeypatch.setattr(type(swarm["a"]), "members", with_an_old_one)
+        monkeypatch.setattr(FedSwarm, "members", with_an_old_one)
         network = await start(swarm, 1)
         await succeeds(network)
         row = (await rows(swarm, network))["x"]
         assert (asked, row["why"], row["until_ms"]) == ([], roster.OUTDATED, None)
+
+
+def doubled(states: dict[str, bytes]) -> dict[str, bytes]:
+    tensors = {vnode: decode_state(state)[0] for vnode, state in states.items()}
+    return {v: encode_state({n: 2 * a for n, a in each.items()}, 0) for v, each in tensors.items()}
 
 
 @pytest.mark.more
@@ -206,7 +217,7 @@ async def test_an_unstable_job_blames_nobody(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, is_unstable: bool
 ) -> None:
     if is_unstable:  # any change of the weights leads elsewhere
-        monkeypatch.setattr(outer_step, "STABLE_APART_MAX", -1.0)
+        monkeypatch.setattr(outer_step, "perturbed", doubled)
     async with community(tmp_path) as swarm:
         x = swarm["x"]
         cheat(x, "with-standing")  # stands for a machine whose rounding diverges

@@ -213,7 +213,8 @@ class CommunityTraining(RoundStrategy):
         if self._rounds and self._rounds[0].is_committing and not self.commits.busy:
             self._discard(0)  # a new term has dropped its commit
         if old not in ready and (lost := [each for each in self._rounds if not each.is_committing]):
-            self._give_up(lost[0], f"its aggregator, {short(old)}, has failed")
+            why = workers[old].why if old in workers else "it has left"
+            self._give_up(lost[0], f"its aggregator, {short(old)}, has failed: {why}")
         if old not in ready or not (self._rounds or self._review.verification.cases):
             self._aggregator = next(iter(ready), "")
         if old != self._aggregator:
