@@ -16,6 +16,7 @@ from typing import Any
 from rich.console import Console
 
 from benchmarks import dht
+from benchmarks.community import run as community
 from benchmarks.outcomes import Outcomes
 from benchmarks.rounds import Size
 from benchmarks.runtime import plot
@@ -23,7 +24,7 @@ from benchmarks.runtime import run as runtime
 from benchmarks.runtime.results import Run
 from benchmarks.systems import ALL, HIVEMIND, P2PNET, why_no_hivemind
 
-_RUNTIME = "runtime"
+_RUNTIME, _COMMUNITY = "runtime", "community"
 _DHT_ROUNDS, _RUNTIME_ROUNDS = 2, 3  # the runtime's rounds are shorter
 _PLOTTED = "delays"  # the row that `--plot` draws
 
@@ -36,6 +37,7 @@ def main() -> None:
     signal.signal(signal.SIGTERM, lambda *_: sys.exit(1))  # so that child processes are stopped
     systems = [system for system in ALL if system.name in options.only]
     rows = [name for name in runtime.ROWS if {name, _family(name), _RUNTIME} & set(options.only)]
+    parts = [name for name in community.ROWS if {name, _COMMUNITY} & set(options.only)]
     outcomes = Outcomes(console)
     if (HIVEMIND in systems or rows) and (why := why_no_hivemind()):
         outcomes.skip(HIVEMIND.name, why)
@@ -57,6 +59,11 @@ def main() -> None:
                 rounds, HIVEMIND.name not in outcomes.skipped, options.smoke, options.random_weights
             )
             figures[_RUNTIME] = runtime.run(console, rows, how, directory, outcomes)
+        if parts:
+            how = Run(1, hivemind=False, smoke=options.smoke, quick=options.quick)
+            figures[_COMMUNITY] = community.run(console, parts, how, directory, outcomes)
+            if options.plot or not options.smoke:
+                community.draw(console, figures[_COMMUNITY], options.plot or community.PLOT)
     notes = outcomes.skipped | outcomes.failed
     if options.plot and _PLOTTED in rows and _PLOTTED not in notes:
         plot.plot(figures[_RUNTIME][_PLOTTED], options.plot)
@@ -73,7 +80,7 @@ def main() -> None:
 
 def _options() -> argparse.Namespace:
     rows = dict.fromkeys(choice for name in runtime.ROWS for choice in (_family(name), name))
-    names = [*(system.name for system in ALL), _RUNTIME, *rows]
+    names = [*(system.name for system in ALL), _RUNTIME, *rows, _COMMUNITY, *community.ROWS]
     parser = argparse.ArgumentParser(prog="make bench ARGS='...'", description=main.__doc__)
     add = parser.add_argument
     add_size = parser.add_mutually_exclusive_group().add_argument
@@ -87,14 +94,15 @@ def _options() -> argparse.Namespace:
         choices=names,
         action="append",
         metavar="NAME",
-        help=f"a system's DHT, {_RUNTIME}, or one of its rows; repeatable: {', '.join(names)}",
+        help=f"a system's DHT, {_RUNTIME}, {_COMMUNITY} or a row; repeatable: {', '.join(names)}",
     )
     add("--json", type=Path, metavar="FILE", help="every figure and sample; - for stdout")
-    add("--plot", type=Path, metavar="FILE", help="plot step time against link delay")
+    add("--plot", type=Path, metavar="FILE", help="plot the row `delays`, or `community`")
     options = parser.parse_args()
     if not options.only:
         some = (P2PNET, HIVEMIND) if options.quick else ALL
         options.only = [*(system.name for system in some), _RUNTIME]
+        options.only += [_COMMUNITY] * options.smoke  # at full size it is a run of its own
     return options
 
 

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import dataclasses
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -69,12 +69,17 @@ ROWS: dict[str, tuple[str, Measure]] = {
 
 
 def run(
-    console: Console, names: Sequence[str], how: Run, directory: Path, outcomes: Outcomes
+    console: Console,
+    names: Sequence[str],
+    how: Run,
+    directory: Path,
+    outcomes: Outcomes,
+    rows: Mapping[str, tuple[str, Measure]] | None = None,
 ) -> dict[str, Any]:
     """Runs and prints rows; returns their JSON by name, with the reason if one has no figures."""
     out: dict[str, Any] = {}
     for name in names:
-        title, measure = ROWS[name]
+        title, measure = (rows or ROWS)[name]
         own = directory / name
         own.mkdir()
         with outcomes.measuring(name):

@@ -1,0 +1,273 @@
+"""The CPU time of a community's work: measured here, and charged in the simulator.
+
+Simulated inner loops skip their arithmetic, and add noise to the weights. All other work is really
+done, on a tiny model, and takes the virtual time that it would take on the large one.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import hashlib
+import statistics
+import time
+from collections import Counter
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import ExitStack, contextmanager
+from dataclasses import dataclass
+from functools import partial
+from pathlib import Path
+from tempfile import TemporaryDirectory
+from typing import Any, TypeVar
+from unittest.mock import patch
+
+import numpy as np
+import zstandard
+
+from benchmarks.community.workload import BATCH, LENGTH, VOCABULARY, write_model
+from p2pnet.data.packing import pack
+from p2pnet.features.diloco import outer_step
+from p2pnet.features.diloco.outer_step import OuterStep
+from p2pnet.features.language.checkpoints.random_weights import RandomWeights
+from p2pnet.features.language.import_export import network_of
+from p2pnet.features.language.models.pretraining import pretraining_files, pretraining_optimizer
+from p2pnet.features.sim.community.members import FINGERPRINT
+from p2pnet.graph.compiled import CompiledGraph
+from p2pnet.graph.packed import POSITIONS
+from p2pnet.testing.environment.bandwidth import SharedLink
+from p2pnet.testing.environment.event_loop import ProcessLoop, running
+from p2pnet.testing.environment.world import World
+from p2pnet.vnode.executor import ComputePool
+from p2pnet.vnode.state import PARAM, encode_state, view_state
+from p2pnet.vnode.training import replay
+from p2pnet.vnode.training.step_events import Metrics
+
+T = TypeVar("T")
+
+TRAINING, UPDATES, BYTES, CALLS = "inner steps", "updates and outer steps", "bytes", "calls"
+CALL_S = 0.001  # of a gRPC call with TLS, at each end
+_PER_PARAMETER = {
+    "encode_pseudo_gradient": outer_step,
+    "check_update": outer_step,
+    "is_near": outer_step,
+    "apply_delta": outer_step,
+    "inspect": OuterStep,
+    "add": OuterStep,
+    "finish": OuterStep,
+}
+_NS = 1e9
+
+
+@dataclass(frozen=True)
+class Costs:
+    """Seconds of one core, except that steps and samples use all cores.
+
+    Attributes:
+        step_s, sample_s: an inner step takes the first, and the second for each sample.
+        per_parameter: by function; "load" and "save" begin and end an inner loop.
+        byte_s: hashing; compression takes about as long.
+    """
+
+    step_s: float
+    sample_s: float
+    per_parameter: Mapping[str, float]
+    byte_s: float
+
+
+def graph_of(config: Mapping[str, Any]) -> CompiledGraph:
+    """A model's network for rounds, without its weights."""
+    with TemporaryDirectory() as folder:
+        files = {file.name: file.read_text() for file in write_model(Path(folder, "m")).iterdir()}
+    model = RandomWeights(pretraining_files(config, files), 0)
+    optimizer = pretraining_optimizer(model.config, None)
+    graph, _ = network_of(
+        model, "model", 0, "", ["*"], optimizer, rounds={"steps": "auto"}, training_version=2
+    )
+    return graph
+
+
+def parameters_of(graph: CompiledGraph) -> int:
+    """The number of its float32 parameters."""
+    return sum(node.param_bytes for node in graph.nodes) // 4
+
+
+def measure(graph: CompiledGraph, repeats: int = 1) -> Costs:
+    """Times each kind of work in this thread, and returns the medians."""
+    times: dict[str, list[float]] = {}
+
+    def timed(name: str, function: Callable[..., T], *args: Any) -> T:
+        began = time.thread_time()
+        result = function(*args)
+        times.setdefault(name, []).append(time.thread_time() - began)
+        return result
+
+    inner = outer_step.alone(graph, "", 0)
+    before = replay.Replay(inner, {}, 0).states()
+    weights = {f"{v}/{k}": a for v in before for k, a in view_state(before[v])[0].items()}
+    weights = {key: array for key, array in weights.items() if f"/{PARAM}" in key}
+    x, y = np.random.default_rng(0).integers(VOCABULARY, size=(2, BATCH, LENGTH))
+    for _ in range(repeats):
+        trainer = timed("load", replay.Replay, inner, before, 0)
+        trainer.step(pack(inner, x[:1], y[:1]))  # creates the optimizer's state
+        timed("sample", trainer.step, pack(inner, x[:1], y[:1]))
+        timed("batch", trainer.step, pack(inner, x, y))
+        after = timed("save", trainer.states)
+        encode = outer_step.encode_pseudo_gradient
+        update = timed(encode.__name__, encode, inner, before, after, 0)
+        timed("check_update", outer_step.check_update, graph, before, update)
+        timed("is_near", outer_step.is_near, graph, before, update, update)
+        outer = OuterStep(graph, before, 0)
+        timed("inspect", outer.inspect, "", 1, update)
+        timed("add", outer.add, "", update)
+        timed("finish", outer.finish, 1)
+        timed("apply_delta", outer_step.apply_delta, weights, outer.delta)
+        timed("hash", hashlib.sha256, update)
+        timed("compress", zstandard.compress, update, 1)
+    took = {name: statistics.median(each) for name, each in times.items()}
+    sample_s = (took.pop("batch") - took["sample"]) / (BATCH - 1)
+    step_s = max(0.0, took.pop("sample") - sample_s)
+    byte_s = (took.pop("hash") + took.pop("compress")) / 2 / len(update)
+    return Costs(step_s, sample_s, {k: s / parameters_of(graph) for k, s in took.items()}, byte_s)
+
+
+class Cpu:
+    """A machine's processor in virtual time, which concurrent work shares.
+
+    Args:
+        cores: how many it has, or its share of one.
+
+    Attributes:
+        busy_s: by kind of work, how long it would have occupied all cores.
+    """
+
+    def __init__(self, world: World, cores: float) -> None:
+        self.busy_s: Counter[str] = Counter()
+        self._world, self._cores = world, cores
+        self._queue = SharedLink(world, _NS)
+
+    def work(self, kind: str, seconds: float, done: Callable[[], None] = lambda: None) -> None:
+        """Calls `done` after some work; see `Costs`."""
+        all_cores_s = seconds / (min(1.0, self._cores) if kind == TRAINING else self._cores)
+        self.busy_s[kind] += all_cores_s  # type: ignore[assignment]
+        ends_at = self._world.now + seconds
+        self._queue.carry(
+            round(all_cores_s * _NS), lambda: self._world.at(max(ends_at, self._world.now), done)
+        )
+
+
+class Meter:
+    """Charges work to the CPU of the simulated machine that does it.
+
+    Args:
+        parameters: of the large model. Each byte of a blob stands for `scale` of that model's.
+
+    Attributes:
+        cpus: by peer; other machines are infinitely fast.
+    """
+
+    def __init__(self, costs: Costs, parameters: int, scale: int) -> None:
+        self.costs, self.cpus = costs, dict[str, Cpu]()
+        self._parameters, self._scale = parameters, scale
+        self._owed: list[tuple[str, float]] = []
+
+    @contextmanager
+    def charging(self) -> Iterator[None]:
+        """Instruments the work of rounds, within the `with` block."""
+
+        def in_thread(loop: ProcessLoop, executor: object, call: Any) -> Any:
+            return self.run(loop, call)
+
+        with ExitStack() as stack:
+            for name, owner in _PER_PARAMETER.items():
+                stack.enter_context(patch.object(owner, name, self._metered(owner, name)))
+            stack.enter_context(patch.object(replay, "Replay", partial(_SkippedReplay, self)))
+            stack.enter_context(patch.object(ProcessLoop, "run_in_executor", in_thread))
+            yield
+
+    def owe(self, kind: str, seconds: float) -> None:
+        """Adds to the time of the call that is running."""
+        self._owed.append((kind, seconds))
+
+    def owe_per_parameter(self, name: str) -> None:
+        """Like `owe`, for a key of `Costs.per_parameter`."""
+        self.owe(UPDATES, self.costs.per_parameter[name] * self._parameters)
+
+    def run(self, loop: ProcessLoop, call: Callable[[], T]) -> asyncio.Future[T]:
+        """Makes a call now, and delivers its result once the CPU would have computed it."""
+        future: asyncio.Future[T] = loop.create_future()
+        self._owed = []
+        try:
+            result = call()
+        except Exception as error:
+            future.set_exception(error)
+            return future
+        if not self._owed and (size_bytes := _bytes_processed(call, result)):
+            self.owe(BYTES, size_bytes * self._scale * self.costs.byte_s)
+        cpu, owed = self.cpus.get(loop.machine.peer_id), self._owed
+
+        def go_on() -> None:
+            if cpu is not None and owed:
+                cpu.work(*owed.pop(), go_on)
+            elif not future.done():
+                loop.enter(future.set_result, result)
+
+        go_on()
+        return future
+
+    def _metered(self, owner: object, name: str) -> Callable[..., Any]:
+        function = getattr(owner, name)
+
+        def metered(*args: Any, **more: Any) -> Any:
+            self.owe_per_parameter(name)
+            return function(*args, **more)
+
+        return metered
+
+
+def _bytes_processed(call: Any, result: object) -> int:
+    """How much a call in a thread has hashed, compressed, read or written."""
+    arguments = (*getattr(call, "args", ()), result)
+    return max(
+        len(data) if isinstance(data := getattr(each, "data", each), bytes) else 0
+        for each in arguments
+    )
+
+
+class MeteredCompute(ComputePool):
+    """Computes inline, and waits for the virtual time that a `Meter` charges."""
+
+    def __init__(self, meter: Meter) -> None:
+        super().__init__()
+        self.fingerprint, self._meter = FINGERPRINT, meter
+
+    async def run(self, fn: Callable[..., T], *args: Any) -> T:
+        return await self._meter.run(running(), lambda: fn(*args))
+
+
+class _SkippedReplay:
+    """Stands for `Replay`. Its result follows from the seed and the steps, like the real one."""
+
+    runner = None
+
+    def __init__(
+        self, meter: Meter, graph: CompiledGraph, states: Mapping[str, bytes], step: int, *_: Any
+    ) -> None:
+        self._meter, self._seed, self._states, self._step = meter, graph.seed, states, step
+        meter.owe_per_parameter("load")
+
+    def passes(self, micro_batches: Sequence[Mapping[str, Any]], terms: object) -> Iterator[int]:
+        costs, positions = self._meter.costs, [each[POSITIONS] for each in micro_batches]
+        samples = sum(each.size - np.count_nonzero(each) for each in positions)
+        self._meter.owe(TRAINING, costs.step_s + samples * costs.sample_s)
+        self._step, self.metrics = self._step + 1, Metrics(1.0, 0, int(samples))
+        yield from ()
+
+    def states(self, vnodes: Sequence[str]) -> dict[str, bytes]:
+        self._meter.owe_per_parameter("save")
+        rng, after = np.random.default_rng((self._seed, self._step)), {}
+        for vnode in vnodes:
+            tensors = {
+                name: array + rng.standard_normal(array.shape, np.float32) / 1024
+                for name, array in view_state(self._states[vnode])[0].items()
+            }
+            after[vnode] = encode_state(tensors, self._step)
+        return after

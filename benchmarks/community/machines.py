@@ -1,0 +1,113 @@
+"""Real nodes with equal CPU shares behind home links, driven by the commands that users type."""
+
+from __future__ import annotations
+
+import json
+import os
+import shlex
+import sys
+import threading
+import time
+from collections.abc import Callable
+from contextlib import suppress
+from pathlib import Path
+from typing import Any
+
+from benchmarks.community.cpu_shares import CpuShares
+from benchmarks.processes import Failed, Process, Processes
+from benchmarks.runtime.home_links import HomeLinks, Speed
+
+Event = dict[str, Any]
+
+COMMAND_S, JOB_S = 300.0, 3600.0
+# Another version's command, such as an earlier release's, can be measured instead of this one.
+_P2PNET = shlex.split(os.environ.get("BENCH_P2PNET", "")) or [sys.executable, "-m", "p2pnet"]
+_JOIN = (
+    *("--until-eof", "--listen", "/ip4/0.0.0.0/tcp/0", "--no-lan", "--no-port-mapping"),
+    *("--device", "cpu", "--dedicated", "--cpus", "1", "--memory", "2GiB"),
+)
+
+
+class Machine:
+    """A node in its own subnet and cgroup. Client commands run outside the cgroup.
+
+    Args:
+        link: of the community that it joins.
+    """
+
+    def __init__(
+        self, processes: Processes, internet: HomeLinks, shares: CpuShares, path: Path, *link: str
+    ) -> None:
+        self._processes, self._internet, self._shares = processes, internet, shares
+        self._path, self._group = path, shares.add()
+        self._host = internet.at_line(Speed())
+        self.node = self._start(shares.command(self._group, *_P2PNET), "join", *link, *_JOIN)
+
+    def wait_for(self, event: str) -> Event:
+        """Waits until `join` prints an event."""
+        return read_until(self.node, lambda found: found["event"] == event)[-1]
+
+    def start(self, *words: object) -> Process:
+        """Starts a client command."""
+        return self._start(_P2PNET, *words)
+
+    def run(self, *words: object) -> Event:
+        """Runs a client command, and returns its first line."""
+        found: Event = json.loads(self.start(*words).line(COMMAND_S))
+        return found
+
+    def limit(self, cores: float | None) -> None:
+        """Sets the node's share of a core; None lifts the limit."""
+        self._shares.limit(self._group, cores)
+
+    def sent_bytes(self) -> int:
+        """What it has sent so far."""
+        return self._internet.sent_bytes([self._host])
+
+    def _start(self, program: list[str], *words: object) -> Process:
+        command = [*program, *map(str, words), "--json", "--data-dir", str(self._path)]
+        return self._processes.start(
+            self._internet.command(self._host, *command), self._path.parent
+        )
+
+
+def read_until(
+    process: Process, is_last: Callable[[Event], bool], timeout_s: float = COMMAND_S
+) -> list[Event]:
+    """Reads JSON lines up to a certain one. Raises `processes.Failed`."""
+    until, lines = time.monotonic() + timeout_s, list[Event]()
+    while not (lines and is_last(lines[-1])):
+        if time.monotonic() > until:
+            raise Failed(f"not finished within {timeout_s:g} s; the last line was {lines[-1:]}")
+        lines.append(json.loads(process.line(until - time.monotonic())))
+    return lines
+
+
+class EventLog:
+    """Collects a node's events in a thread, until the node ends."""
+
+    def __init__(self, machine: Machine) -> None:
+        self.events: list[Event] = []
+        self._changed = threading.Condition()
+        process = machine.start("events", "--follow")
+        read_until(process, lambda found: found["event"] == "following")
+        threading.Thread(target=self._collect, args=(process,), daemon=True).start()
+
+    def wait_for(self, event: str) -> None:
+        """Waits for the first event of a kind. Raises `processes.Failed`."""
+        with self._changed:
+            if not self._changed.wait_for(lambda: self.steps(event), COMMAND_S):
+                last = self.events[-5:]
+                raise Failed(f"no event `{event}` within {COMMAND_S:g} s; the last were {last}")
+
+    def steps(self, event: str) -> list[tuple[float, int]]:
+        """The time, as in `time.time`, and the step of each event of a kind."""
+        return [(e["wall_ms"] / 1e3, e["step"]) for e in list(self.events) if e["event"] == event]
+
+    def _collect(self, process: Process) -> None:
+        with suppress(Failed, OSError):
+            while True:
+                event = json.loads(process.line(JOB_S))
+                with self._changed:
+                    self.events.append(event)
+                    self._changed.notify_all()

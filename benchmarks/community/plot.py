@@ -1,0 +1,28 @@
+"""Plots held-out loss against time, with matplotlib (the extra `p2pnet[plot]`)."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from pathlib import Path
+
+Curves = Mapping[str, Sequence[Sequence[float]]]  # (time, loss) by label
+
+
+def plot(panels: Mapping[str, Curves], path: Path) -> None:
+    """Draws a panel for each label of a time axis. The file's suffix selects the format."""
+    from matplotlib import rc_context
+    from matplotlib.backends.backend_agg import FigureCanvasAgg
+    from matplotlib.figure import Figure
+
+    figure = Figure(figsize=(5.6 * len(panels), 3.6), layout="constrained")
+    for number, (time_axis, curves) in enumerate(panels.items(), start=1):
+        axes = figure.add_subplot(1, len(panels), number)
+        for label, points in curves.items():
+            axes.plot(*zip(*points, strict=True), marker="o", markevery=[-1], label=label)
+        axes.set_xlabel(time_axis)
+        axes.set_ylabel("held-out loss")
+        axes.set_xlim(left=0.0)
+        axes.grid(alpha=0.3)
+        axes.legend()
+    with rc_context({"svg.fonttype": "none"}):  # text as text keeps the file small
+        FigureCanvasAgg(figure).print_figure(path)

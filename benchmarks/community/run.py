@@ -1,0 +1,49 @@
+"""The rows of the community benchmark, and its table of goals."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from pathlib import Path
+from typing import Any
+
+from rich.console import Console
+from rich.table import Table
+
+from benchmarks import table
+from benchmarks.community import plot, real_nodes, simulated
+from benchmarks.outcomes import Outcomes
+from benchmarks.runtime import run as runtime
+from benchmarks.runtime.results import Run
+
+NODES, LOSS = "community-nodes", "community-loss"
+PLOT = Path("build", "community.svg")
+_TIME_AXES = {NODES: "seconds, real nodes", LOSS: "time, in steps of one machine"}
+
+ROWS: dict[str, tuple[str, runtime.Measure]] = {
+    NODES: ("A community of real nodes on 20 Mbit/s uplinks", real_nodes.measure),
+    "community-simulated": ("Large communities in the simulator", simulated.measure),
+}
+
+
+def run(
+    console: Console, names: Sequence[str], how: Run, directory: Path, outcomes: Outcomes
+) -> dict[str, Any]:
+    """Runs and prints rows, then their goals; returns their JSON by name."""
+    found = runtime.run(console, names, how, directory, outcomes, ROWS)
+    goals = Table("", "measured", "goal", title="A community against one machine")
+    for row in found.values():
+        for line in filter(lambda line: line["goal"], row.get("lines", ())):
+            first = next(iter(line["figures"].values()))["value"]
+            value = f"{line['ratio']:.2f}" if line["ratio"] else f"{first:.2f} {line['unit']}"
+            goals.add_row(line["name"], value, table.coloured(line["goal"]))
+    console.print(goals)
+    return found
+
+
+def draw(console: Console, found: Mapping[str, Any], path: Path) -> None:
+    """Plots the loss curves among the rows' JSON, if there are any."""
+    curves = {name: row.get("samples", {}).get("curves") for name, row in found.items()}
+    if panels := {_TIME_AXES[name]: each for name, each in curves.items() if each}:
+        path.parent.mkdir(parents=True, exist_ok=True)
+        plot.plot(panels, path)
+        console.print(f"held-out loss against time: {path}", style="dim")

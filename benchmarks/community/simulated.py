@@ -1,0 +1,109 @@
+"""Communities in the simulator: too large or too slow for real nodes. Times are virtual."""
+
+from __future__ import annotations
+
+import statistics
+import time
+from collections import Counter
+from collections.abc import Sequence
+from concurrent.futures import ProcessPoolExecutor
+from dataclasses import dataclass, replace
+from multiprocessing import get_context
+from pathlib import Path
+from typing import Any
+
+from benchmarks.community import costs
+from benchmarks.community.swarm import Setup, Swarm
+from benchmarks.community.workload import BATCH, llama
+from benchmarks.runtime.results import Goal, Line, Results, Run, summarize
+
+COMMUNITY, ONE = "community", "one machine"
+TOKENS, TOKENS_PER_S, CORES = 1024, 404.0, 8  # of a sample; of each machine
+LARGE = {**llama(768, 2560, 12, 12), "max_position_embeddings": TOKENS}  # 99 million parameters
+STEPS = 256_000  # 20 tokens per parameter
+_MEASURED = llama(768, 2560, 1, 12)  # one of its layers, for the time per parameter
+_WARM_ROUNDS = 3
+_DAYS_S = 3 * 86400.0
+
+
+@dataclass(frozen=True)
+class Span:
+    """Some committed rounds of a simulation, and sentences on where their time went."""
+
+    seconds: float
+    steps: int
+    remarks: Sequence[str]
+    events: Sequence[dict[str, Any]]
+
+
+def simulate(setup: Setup, skipped: int = 0, rounds: int | None = None) -> Span:
+    """Measures `rounds` rounds after the `skipped` ones, or the whole job. Raises `Failed`."""
+    swarm, began = Swarm(setup), time.process_time()
+
+    def commits() -> list[tuple[float, int]]:
+        first = [(at, 0) for at, _ in swarm.steps("round_begun")[:1]]
+        return first + [each for each in swarm.steps("committed") if each[1]]
+
+    def is_over() -> bool:
+        found = commits()
+        return found[-1][1] >= setup.steps if rounds is None else len(found) > skipped + rounds
+
+    with swarm.training():
+        swarm.run(lambda: len(commits()) > skipped, _DAYS_S, "the first rounds do not end")
+        before = _usage(swarm)
+        swarm.run(is_over, _DAYS_S, "rounds do not end")
+        used = [now - then for now, then in zip(_usage(swarm), before, strict=True)]
+    (start_s, start), *ends = commits()[skipped:]
+    seconds, steps = ends[-1][0] - start_s, ends[-1][1] - start
+    over = [e for e in swarm.events if e["event"] == "round_over"][skipped:]
+    left_out = sum(e["event"] == "left_out" and e["at"] > start_s for e in swarm.events)
+    remarks = [
+        f"{len(ends)} rounds of {seconds / len(ends):.0f} s, from {start_s:.0f} s on, with "
+        f"{statistics.mean(len(each['counted']) for each in over):.1f} updates each; {left_out} "
+        f"were left out; simulated in {time.process_time() - began:.0f} CPU seconds",
+        f"the trusted node: {_shares(used[0], seconds)}",
+        f"a volunteer: {_shares(used[1], seconds * (setup.machines - 1))}",
+    ]
+    return Span(seconds, steps, remarks, swarm.events)
+
+
+def _usage(swarm: Swarm) -> list[Counter[str]]:
+    """The seconds for which CPUs and links were busy: the trusted node's, and all volunteers'."""
+    found = [Counter[str](), Counter[str]()]
+    for node in swarm.nodes.values():
+        links = {"uplink": node.machine.uplink, "downlink": node.machine.downlink}
+        busy_s = {name: link.carried_bytes / link.bytes_per_s for name, link in links.items()}
+        found[node is not swarm.trusted].update({**node.cpu.busy_s, **busy_s})
+    return found
+
+
+def _shares(busy_s: Counter[str], seconds: float) -> str:
+    return ", ".join(f"{kind} {each / seconds:.1%}" for kind, each in busy_s.most_common())
+
+
+def measure(directory: Path, run: Run) -> Results:
+    """Pre-trains 100 million parameters on 64 and 1,000 machines. Raises `processes.Failed`."""
+    measured = costs.measure(costs.graph_of(run.size(_MEASURED, llama(80, 224, 1, 5))))
+    rates = replace(measured, step_s=0.0, sample_s=TOKENS / TOKENS_PER_S)
+    few = Setup(run.size(64, 4), LARGE, STEPS, rates, CORES, is_scaled=True, has_standing=True)
+    many = replace(few, machines=run.size(1000, 8), leaving=0.1)
+    size = run.size((_WARM_ROUNDS, 3 if run.quick else 6), (1, 1))
+    with ProcessPoolExecutor(2, get_context("spawn")) as pool:
+        started = [pool.submit(simulate, each, *size) for each in (few, many)]
+        spans = [each.result() for each in started]
+    speeds = [span.steps * BATCH * TOKENS / span.seconds for span in spans]
+    names = [f"{few.machines} machines", f"{many.machines:,} machines, a tenth leaving every hour"]
+    goals = Goal(ratio_min=24), Goal(ratio_min=speeds[0] / TOKENS_PER_S)
+    lines = [
+        Line(
+            f"simulated, 100M parameters, {name}", "tokens/s",
+            {COMMUNITY: summarize([speed]), ONE: summarize([TOKENS_PER_S])},
+            ours=COMMUNITY, rival=ONE, goal=goal,
+        )
+        for name, speed, goal in zip(names, speeds, goals, strict=True)
+    ]  # fmt: skip
+    remarks = [f"the first volunteers have standing, and the first {size[0]} rounds do not count"]
+    for name, span in zip(names, spans, strict=True):
+        remarks += [f"{name}:", *(f"  {remark}" for remark in span.remarks)]
+    events = {name: span.events for name, span in zip(names, spans, strict=True)}
+    return Results(lines, remarks, {"costs": vars(rates), "events": events})

@@ -1,0 +1,307 @@
+"""An honest community in the simulator: the shipped coordinator, workers, log and transfers.
+
+Membership and the DHT are models in which everybody knows everything. A tiny model stands for the
+large one: its blobs count as larger on links, and the planner is given the large one's graph.
+"""
+
+from __future__ import annotations
+
+import importlib
+import logging
+import os
+import sys
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import ExitStack, contextmanager
+from dataclasses import dataclass, replace
+from functools import partial
+from pathlib import Path
+from tempfile import TemporaryDirectory
+from typing import Any, cast
+from unittest.mock import patch
+
+import numpy as np
+
+from benchmarks.community import costs, workload
+from benchmarks.community.costs import CALL_S, CALLS, Costs, Cpu, Meter, MeteredCompute
+from benchmarks.processes import Failed
+from benchmarks.runtime.home_links import Speed
+from p2pnet.base.versions import TRAINING_VERSION
+from p2pnet.client.training.job_feeder import Feeding
+from p2pnet.data.token_samples import write_samples
+from p2pnet.features.diloco.planners import RoundPlanner
+from p2pnet.features.governance import charter_actions
+from p2pnet.features.sim.community.members import FINGERPRINT, NOTICE_S
+from p2pnet.features.sim.community.users import MemberSession, User
+from p2pnet.features.sim.sample_networks import OWNER
+from p2pnet.features.sim.training_swarm import ErrorCollector
+from p2pnet.gossip.gossip_events import Member, State
+from p2pnet.gossip.statements import Capabilities, build_member_record
+from p2pnet.graph.compiled import CompiledGraph
+from p2pnet.hops.peers import MemberView
+from p2pnet.net.origins import observed_group
+from p2pnet.net.rpc.methods import Caller
+from p2pnet.orchestrator import leader_takeover_shell
+from p2pnet.records.charter import Changes
+from p2pnet.records.community import Community
+from p2pnet.records.record import OpenRecord
+from p2pnet.records.service import open_service, service_id_of
+from p2pnet.records.validators import open_record
+from p2pnet.storage.peers_role import view_of
+from p2pnet.testing.environment.event_loop import ProcessLoop
+from p2pnet.testing.environment.links import Links
+from p2pnet.testing.environment.machine import WALL_MS
+from p2pnet.testing.environment.world import Machine, World
+from p2pnet.testing.nodes.pnode import MEMORY_BYTES, SimulatedPNode
+from p2pnet.testing.nodes.rpc import Server, clocks_of, scaled_blobs
+from p2pnet.v1 import common_pb2
+
+_NAME = "bench"
+_TINY = workload.llama(32, 384, 1, 2)  # 49,000 parameters in few tensors, so headers are small
+_SAMPLES_MAX = 2048  # in the dataset of a large model's job, which has many epochs instead
+_SELDOM_S = 3600.0  # no orchestrator fails, and looking for that would cost most of the CPU time
+_LINK = Speed()
+_UP, _DOWN = (round(mbit * 1e6 / 8) for mbit in (_LINK.up_mbit, _LINK.down_mbit))
+
+
+@dataclass(frozen=True)
+class Setup:
+    """A community with one trusted node, and its job of `steps` batches.
+
+    Attributes:
+        cores: of each machine, or its share of one.
+        is_scaled: a tiny model stands for that of `config`.
+        has_standing: the first volunteers need not earn it.
+        leaving: the share of the volunteers that are killed and replaced each hour.
+    """
+
+    machines: int
+    config: Mapping[str, Any]
+    steps: int
+    costs: Costs
+    cores: float
+    is_scaled: bool = False
+    has_standing: bool = False
+    leaving: float = 0.0
+    training_version: int | None = None
+
+
+class Swarm:
+    """The nodes of a `Setup`. Implements `View` and `Records`.
+
+    Attributes:
+        events: the trusted node's, with their virtual time as `at`.
+    """
+
+    def __init__(self, setup: Setup) -> None:
+        one_way_s = _LINK.round_trip_ms / 2e3
+        self.world = World(0, Links(one_way_s, one_way_s))
+        self.setup, self._graph = setup, costs.graph_of(setup.config)
+        self._config = {**setup.config, **_TINY} if setup.is_scaled else setup.config
+        parameters = costs.parameters_of(self._graph)
+        self._scale = round(parameters / costs.parameters_of(costs.graph_of(self._config)))
+        self.meter = Meter(setup.costs, parameters, self._scale)
+        self.nodes: dict[str, Any] = {}
+        self.members: dict[str, Member] = {}
+        self.watchers: list[Callable[[str, bool], None]] = []
+        self.events: list[dict[str, Any]] = []
+        self.errors: list[str] = []
+        self._views: dict[str, MemberView] = {}
+        self._sorted: Sequence[MemberView] = ()
+        self._records: dict[bytes, dict[str, OpenRecord]] = {}
+        self._rng = self.world.rng_of("churn")
+
+    @contextmanager
+    def training(self) -> Iterator[None]:
+        """Starts the nodes and the job, which ends with the `with` block."""
+        world, log = self.world, logging.getLogger("p2pnet")
+        with ExitStack() as stack:
+            directory = Path(stack.enter_context(TemporaryDirectory()))
+            for context in (
+                patch.multiple(log, handlers=[ErrorCollector(self.errors)], propagate=False),
+                patch.object(os, "urandom", world.rng_of("os").randbytes),
+                clocks_of(world),
+                scaled_blobs(world, self._scale),
+                patch.object(leader_takeover_shell, "SCAN_EVERY_S", _SELDOM_S),
+                self._planning(),
+                *self._scaled_deadlines(),
+                self.meter.charging(),
+            ):
+                stack.enter_context(context)
+            stack.callback(world.power_off)
+            self._found()
+            machine = world.machine(key=OWNER)
+            Server(machine)  # knows the sizes of its calls
+            user = User(machine, cast(Any, self.trusted), directory / "user")
+            task = ProcessLoop(machine, self.errors).create_task(self._begin(user, directory))
+            self.run(task.done, 3600.0, "the job does not begin")
+            task.result()
+            yield
+
+    def run(self, is_done: Callable[[], bool], limit_s: float, failure: str) -> None:
+        """Advances the virtual time. Raises `processes.Failed`."""
+        took_s = self.world.run(lambda: bool(self.errors) or is_done(), limit_s, every_s=1.0)
+        errors = [*self.errors, *(error for node in self.nodes.values() for error in node.errors)]
+        if errors or took_s is None:
+            raise Failed(f"{failure}: {errors[:3] or self.events[-5:]}")
+
+    def steps(self, event: str) -> list[tuple[float, int]]:
+        """The time and the step of each event of a kind."""
+        return [(each["at"], each["step"]) for each in self.events if each["event"] == event]
+
+    def _planning(self) -> Any:
+        begin, large = RoundPlanner.__init__, self._graph
+
+        def plan_large(
+            planner: RoundPlanner, graph: CompiledGraph, *args: Any, **more: Any
+        ) -> None:
+            graph = replace(graph, nodes=large.nodes, max_length=large.max_length)
+            begin(planner, graph, *args, **more)
+
+        return patch.object(RoundPlanner, "__init__", plan_large)
+
+    def _scaled_deadlines(self) -> list[Any]:
+        """Deadlines allow for a blob's size at this rate."""
+        name = "UPLOAD_BYTES_PER_S"
+        importlib.import_module("p2pnet.features.diloco.community.coordinator")
+        modules = [m for key, m in sys.modules.items() if key.startswith("p2pnet.")]
+        return [
+            patch.object(m, name, vars(m)[name] / self._scale) for m in modules if name in vars(m)
+        ]
+
+    def _found(self) -> None:
+        machine, governors = self.world.machine(), [OWNER.public_key]
+        community_id = service_id_of(_NAME, 1, governors, WALL_MS)
+        changes = Changes(
+            community=community_id, trust=(machine.peer_id,), access={"train": "owner"}
+        )
+        charter = charter_actions.begin(_NAME, governors, 1, OWNER, WALL_MS, changes=changes)
+        self.community = Community(community_id, open_service(charter))
+        self.trusted = self._add(machine)
+        for _ in range(1, self.setup.machines):
+            volunteer = self._add(self.world.machine())
+            if self.setup.has_standing:
+                self.trusted.loop.enter(self.trusted.grant_standing, volunteer.peer_id)
+        if self.setup.leaving:
+            self._replace_later()
+
+    async def _begin(self, user: User, directory: Path) -> None:
+        setup, model = self.setup, workload.write_model(directory / "model", self._config)
+        network = await user.import_model(
+            model, name="model", from_scratch=True, training_version=setup.training_version
+        )
+        samples, length = setup.steps * workload.BATCH, workload.LENGTH
+        if setup.is_scaled:  # or the scale would make the data larger than it is
+            samples, length = min(samples, _SAMPLES_MAX), 1
+        tokens = np.random.default_rng(0).integers(1, 96, (samples, length + 1))
+        data = write_samples(((each, None) for each in tokens), workload.VOCABULARY)
+        epochs = setup.steps * workload.BATCH // samples
+        await network.begin_job((data.x, data.y), epochs=epochs, batch_size=workload.BATCH)
+
+    # Membership
+
+    def views(self) -> Sequence[MemberView]:
+        """The live members, ordered by peer id."""
+        self._sorted = self._sorted or tuple(self._views[peer] for peer in sorted(self._views))
+        return self._sorted
+
+    def alive(self) -> Sequence[str]:
+        """See `View`."""
+        return [view.peer_id for view in self.views()]
+
+    def _add(self, machine: Machine) -> _Node:
+        machine.limit_bandwidth(_UP, _DOWN)
+        cpu = self.meter.cpus[machine.peer_id] = Cpu(self.world, self.setup.cores)
+        node = _Node(machine, self, cpu)
+        flops = 6 * costs.parameters_of(self._graph) * self._graph.max_length  # of a sample
+        capabilities = Capabilities(
+            cpus=1.0,
+            memory_bytes=MEMORY_BYTES,
+            matmul_gflops=flops / self.setup.costs.sample_s * min(1.0, self.setup.cores) / 1e9,
+            up_bytes_per_s=_UP,
+            down_bytes_per_s=_DOWN,
+            **dict.fromkeys(
+                ("hosting", "copies", "guards", "packs", "exempts", "trims_logs"), True
+            ),
+            training_version=TRAINING_VERSION,
+            fingerprint=FINGERPRINT,
+            community=self.community.community_id,
+            charter_version=1,
+        )
+        record = build_member_record(
+            machine.key,
+            incarnation=1,
+            sequence=1,
+            addrs=machine.addrs,
+            grpc_targets=("127.0.0.1:1",),  # never dialled: the simulator routes by peer id
+            capabilities=capabilities,
+        )
+        member = Member(node.peer_id, State.ALIVE, record, self.world.now)
+        self.members[node.peer_id], self._views[node.peer_id] = member, view_of(member)
+        self._sorted = ()
+        return node
+
+    def _replace_later(self) -> None:
+        per_s = self.setup.leaving * (self.setup.machines - 1) / 3600
+        self.world.after(self._rng.expovariate(per_s), self._replace)
+
+    def _replace(self) -> None:
+        peers = [peer for peer in self._views if self.nodes[peer].machine.alive]
+        leaving = self._rng.choice(peers[1:])
+        self.nodes[leaving].machine.kill()
+        self.world.after(NOTICE_S, self._noticed, leaving)
+        self.watchers[0](self._add(self.world.machine()).peer_id, True)
+        self._replace_later()
+
+    def _noticed(self, peer_id: str) -> None:
+        """Only the trusted node, the first watcher, acts on a member's failure."""
+        del self._views[peer_id]
+        self._sorted = ()
+        self.watchers[0](peer_id, False)
+
+    # The DHT
+
+    async def find(self, key: bytes, timeout_s: float) -> Sequence[OpenRecord]:
+        """See `Records`."""
+        return tuple(self._records.get(key, {}).values())
+
+    async def keep(self, key: bytes, make: Callable[[], common_pb2.Signed]) -> int:
+        """See `Records`."""
+        record = open_record(make(), key, self.trusted.machine.wall_ms)
+        self._records.setdefault(key, {})[record.author] = record
+        return 1
+
+    def drop(self, key: bytes) -> None:
+        """See `Records`. Records do not expire."""
+
+
+class _Node(SimulatedPNode):
+    def __init__(self, machine: Machine, swarm: Swarm, cpu: Cpu) -> None:
+        self.roster, self.joined, self.cpu = swarm, swarm.community, cpu
+        self._feeding: Feeding | None = None
+        super().__init__(
+            machine, swarm, swarm, swarm.nodes, compute=partial(MeteredCompute, swarm.meter)
+        )
+        self.server.caller = self._called
+
+    def members(self) -> Sequence[MemberView]:
+        return self.roster.views()
+
+    def member_record(self) -> common_pb2.Signed:
+        return self.roster.members[self.peer_id].member_record.signed
+
+    def emit(self, event: str, **fields: Any) -> None:
+        if self.peer_id in self.roster.community.trusted:
+            self.roster.events.append({**fields, "event": event, "at": self.machine.world.now})
+        if event == "claimed" and self._feeding is None:
+            connect = partial(MemberSession, cast(Any, self))
+            feeding = self._feeding = Feeding(connect, self.keypair)
+            self.orchestrator.feeds(lambda jobs: self.begin(feeding.feed_only(jobs)))
+
+    def grant_standing(self, peer_id: str) -> None:
+        verifier: Any = self.orchestrator._node_verifier()
+        verifier.standings.table.grant(peer_id, observed_group(self.seen_at(peer_id)))
+
+    def _called(self, peer_id: str, timeout_s: float) -> Caller:
+        for cpu in filter(None, (self.cpu, self.roster.meter.cpus.get(peer_id))):
+            cpu.work(CALLS, CALL_S)
+        return Caller(peer_id, timeout_s, ip_group=observed_group(self.seen_at(peer_id)))
