@@ -336,7 +336,7 @@ class Settings:
                 f"rounds: warmup must be 0 to the {self.rounds} steps of a round, not "
                 f"{self.round_warmup!r}"
             )
-        if self.plans_steps and not self.max_length:
+        if self.plans_steps and not (self.rounds and self.max_length):
             raise SpecError(
                 "the steps of a round can be auto only in a language model with a max_length: give "
                 f"a number, such as {ROUND_STEPS}"
