@@ -96,7 +96,9 @@ class Swarm:
         one_way_s = _LINK.round_trip_ms / 2e3
         self.world = World(0, Links(one_way_s, one_way_s))
         self.setup, self._graph = setup, costs.graph_of(setup.config)
-        self._config = {**setup.config, **_TINY} if setup.is_scaled else setup.config
+        self._config = setup.config
+        if setup.is_scaled:
+            self._config = {**_TINY, "max_position_embeddings": self._graph.max_length}
         parameters = costs.parameters_of(self._graph)
         self._scale = round(parameters / costs.parameters_of(costs.graph_of(self._config)))
         self.meter = Meter(setup.costs, parameters, self._scale)
@@ -154,7 +156,7 @@ class Swarm:
         def plan_large(
             planner: RoundPlanner, graph: CompiledGraph, *args: Any, **more: Any
         ) -> None:
-            graph = replace(graph, nodes=large.nodes, max_length=large.max_length)
+            graph = replace(graph, nodes=large.nodes)
             begin(planner, graph, *args, **more)
 
         return patch.object(RoundPlanner, "__init__", plan_large)
