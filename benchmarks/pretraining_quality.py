@@ -46,6 +46,8 @@ def main() -> None:
     with p2pnet.Client() as client, tempfile.TemporaryDirectory() as folder:
         network = client.network(options.name)
         graph, (x, y) = network.graph, network.samples(options.data, lazy=True)
+        if graph.optimizer.type == "Muon":
+            parser.error("torch's Muon has other settings: import with --optimizer AdamW")
         held_x, held_y = network.samples(options.validate, held_out=True)
         network.export(Path(folder, "model"))
         config = transformers.AutoConfig.from_pretrained(Path(folder, "model"))

@@ -186,7 +186,8 @@ def measure_full(directory: Path, run: Run) -> Results:
     with Processes(directory) as processes:
         rival = _rival(processes, model, 0)
         swarm = _Trainers(processes, directory, 1, 8)
-        swarm.import_model(model / "config.json", "--from-scratch", "--tokenizer", model)
+        options = "--from-scratch", "--optimizer", "AdamW"  # as the rival has
+        swarm.import_model(model / "config.json", *options, "--tokenizer", model)
         rival.line(_WAIT_S)
         found = {P2PNET: swarm.train(data, run.rounds), TORCH: _train(rival, data, run)}
     return Results(

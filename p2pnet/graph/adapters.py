@@ -84,7 +84,8 @@ def parse_adaptation(text: str) -> Adaptation:
         except (KeyError, ValueError):
             raise SpecError(
                 "an adapter looks like r=8 or r=8,alpha=16,lr=0.0002,name=NAME,rounds=30, and may "
-                f"have rounds=auto, check=auto or replicas=2, but is not {text[:80]!r}"
+                "have rounds=auto, check=auto, replicas=2 or optimizer=Muon, but is not "
+                f"{text[:80]!r}"
             ) from None
     return Adaptation(**given)  # type: ignore[arg-type]
 

@@ -25,7 +25,7 @@ from p2pnet.features.diloco import outer_step
 from p2pnet.features.diloco.assignments import Assignment
 from p2pnet.features.diloco.shard_data import Data as Data
 from p2pnet.graph.compiled import CompiledGraph
-from p2pnet.graph.draft import TARGET
+from p2pnet.graph.draft import TARGET, usual_warmup
 from p2pnet.hops.refusals import BAD_REQUEST, clip
 from p2pnet.hops.tensors import Array
 from p2pnet.log.jobs import NO_TERMS, TrainingTerms
@@ -121,6 +121,7 @@ class InnerLoop:
         from p2pnet.vnode.training.replay import Replay  # torch
 
         run, run_for, device = self._compute.run, self._compute.run_for, self._compute.device
+        start = replace(start, graph=_with_planned_warmup(start.graph, assignment.steps))
         graph, progress = outer_step.alone(start.graph, peer, start.step), progress or Progress()
         began = loop_time()
         batches = await asyncio.to_thread(_batches, graph, len(data[0]), assignment)
@@ -170,6 +171,13 @@ class InnerLoop:
             progress.micro_batches += done - before
         self._compute.steps += 1
         return True
+
+
+def _with_planned_warmup(graph: CompiledGraph, steps: int) -> CompiledGraph:
+    """Where the planner chooses the steps, the warm-up is the default for an inner loop's own."""
+    if not (graph.plans_steps and graph.round_warmup):
+        return graph
+    return replace(graph, round_warmup=max(1, usual_warmup(steps, graph.optimizer.type)))
 
 
 def _terms(start: RoundStart, assignment: Assignment, number: int) -> TrainingTerms:

@@ -20,6 +20,7 @@ from dataclasses import replace
 import numpy as np
 
 from p2pnet.errors import MalformedError
+from p2pnet.graph.catalogue.losses_and_optimizers import MUON
 from p2pnet.graph.compiled import CompiledGraph
 from p2pnet.graph.draft import OFF
 from p2pnet.hops.tensors import BLOCK, INT8, Array, flat, pack, packed_bytes, unpack
@@ -48,6 +49,7 @@ COMMUNITY_APART_MAX = 0.05
 STABLE_APART_MAX = (
     COMMUNITY_APART_MAX / 2
 )  # from `perturbed` weights, which is less than a CPU changes
+MUON_BETA1_MIN = 0.8  # with less, Muon orthogonalizes mostly noise
 _FLOAT32 = np.dtype("<f4")
 
 States = Mapping[str, bytes]  # by VNode, as safetensors
@@ -64,7 +66,8 @@ def alone(graph: CompiledGraph, peer: str, step: int) -> CompiledGraph:
     digest = hashlib.sha256(f"{graph.seed}\0{peer}\0{step}".encode()).digest()
     config = dict(graph.optimizer.config)
     if isinstance(betas := config.get("betas"), tuple):
-        config["betas"] = (inner_beta1(betas[0], graph.round_warmup), betas[1])
+        least = MUON_BETA1_MIN if graph.optimizer.type == MUON else 0.5
+        config["betas"] = (inner_beta1(betas[0], graph.round_warmup, least), betas[1])
     return replace(
         graph,
         optimizer=replace(graph.optimizer, config=config),
@@ -76,13 +79,13 @@ def alone(graph: CompiledGraph, peer: str, step: int) -> CompiledGraph:
     )
 
 
-def inner_beta1(given: float, warmup: int) -> float:
+def inner_beta1(given: float, warmup: int, least: float = 0.5) -> float:
     """Returns Adam's beta1 for the inner loop.
 
     With the usual 0.9, a reset optimizer weights the first of 30 gradients nearly three times and
     the last ones barely; and the outer step has its own momentum.
     """
-    return min(given, max(0.5, 1 - 2 / warmup)) if warmup else given
+    return min(given, max(least, 1 - 2 / warmup)) if warmup else given
 
 
 def warmup_factor(warmup: int, done: int) -> float:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import math
 from collections.abc import Mapping
 from typing import Any
 
@@ -105,16 +106,15 @@ def pretraining_optimizer(
 
     AdamW's settings are GPT-3's (Brown et al., "Language Models are Few-Shot Learners", 2020),
     whose learning rate falls about inversely with the model's width. Muon's were tuned with
-    `benchmarks.community.loss`.
+    `benchmarks.community.loss`; its rate keeps the spectral norm of an update constant.
     """
     given = {"type": MUON, **(given or {})}
     if given["type"] not in (MUON, "AdamW"):
         return given
     family = config["model_type"]
     width = Config(config, family).whole("n_embd" if family == "gpt2" else "hidden_size")
-    lr = (
-        min(0.01, round(0.8 / width, 6))
-        if given["type"] == MUON
-        else min(1e-3, round(0.5 / width, 6))
-    )
-    return {"lr": lr, "betas": [0.9, 0.95], "weight_decay": 0.1, **given}
+    if given["type"] == MUON:
+        usual = {"lr": min(0.01, round(0.08 / math.sqrt(width), 4)), "weight_decay": 0.01}
+    else:
+        usual = {"lr": min(1e-3, round(0.5 / width, 6)), "weight_decay": 0.1}
+    return {**usual, "betas": [0.9, 0.95], **given}

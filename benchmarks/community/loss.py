@@ -1,0 +1,233 @@
+"""How many sequential steps a community needs for a held-out loss, against one machine.
+
+The shipped planner, inner loop and outer step run in one process, without transfers. The community
+has the defaults of `import --from-scratch`; one machine has the best settings that were found for
+it. `python -m benchmarks.community.loss --help` runs single jobs, for tuning.
+"""
+
+from __future__ import annotations
+
+import argparse
+import asyncio
+import itertools
+import json
+import math
+import random
+import sysconfig
+import tempfile
+import time
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, field, replace
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+
+from benchmarks.community.workload import BATCH, LENGTH, SMALL, llama, write_corpus, write_model
+from benchmarks.processes import Skipped
+from benchmarks.runtime.results import P2PNET, Goal, Line, Results, Run, summarize
+from p2pnet.data.packing import pack
+from p2pnet.features.diloco import outer_step
+from p2pnet.features.diloco.inner_loop import Data, InnerLoop, RoundStart
+from p2pnet.features.diloco.planners import Conditions, planner_for
+from p2pnet.features.language.checkpoints.random_weights import RandomWeights
+from p2pnet.features.language.import_export import USUAL_CLIP_NORM, States, network_of
+from p2pnet.features.language.models.pretraining import pretraining_files, pretraining_optimizer
+from p2pnet.graph.compiled import CompiledGraph
+from p2pnet.graph.draft import MATRICES
+from p2pnet.graph.packed import PACK_TOKENS
+from p2pnet.log.jobs import Job, TrainingTerms
+from p2pnet.v1 import common_pb2, log_pb2
+from p2pnet.vnode.executor import ComputePool
+from p2pnet.vnode.training.replay import Replay
+
+MODELS = {"small": SMALL, "large": llama(160, 448, 3, 5)}  # 0.26 and 1 million parameters
+# With verification in the next round, the trainers of successive rounds, by the machines.
+TRAINERS = {8: (4, 4, 4, 5), 64: (32,)}
+OVERHEAD_STEPS = 10  # what a round costs besides its inner steps
+WARMUP = 0.03  # of a job's steps, before a cosine decay
+BEST_ALONE: Mapping[str, Any] = {"type": "Muon"}
+HELD_OUT = 512  # samples
+
+
+@dataclass(frozen=True)
+class Experiment:
+    """A pre-training job of `steps` batches.
+
+    Attributes:
+        optimizer, rounds: replace single defaults.
+    """
+
+    steps: int
+    machines: int = 1
+    model: str = "small"
+    corpus: str = "python"
+    batch: int = BATCH
+    seed: int = 0
+    optimizer: Mapping[str, Any] = field(default_factory=dict)
+    rounds: Mapping[str, Any] = field(default_factory=dict)
+
+
+@dataclass(frozen=True)
+class Outcome:
+    """The final loss per token, and the sequential steps and rounds that it took."""
+
+    loss: float
+    steps: int
+    rounds: int = 0
+
+
+def train(experiment: Experiment) -> Outcome:
+    """Runs a job, and evaluates its final weights."""
+    with tempfile.TemporaryDirectory() as folder:
+        graph, states = _network(experiment, Path(folder))
+        data = _samples(experiment.corpus, Path(folder), experiment.steps * experiment.batch)
+        held_out = _samples(experiment.corpus, Path(folder), HELD_OUT, held_out=True)
+    schedule = log_pb2.Schedule(kind="cosine", warmup=int(WARMUP * experiment.steps))
+    begin = log_pb2.JobBegin(batch_size=experiment.batch, steps=experiment.steps, schedule=schedule)
+    signed = common_pb2.Signed(payload=log_pb2.JobTerms(begin=begin).SerializeToString())
+    start = RoundStart(graph, 0, states, TrainingTerms((signed,)))
+    if experiment.machines == 1:
+        states, lengths = _alone(start, data, experiment.batch), []
+    else:
+        job = Job("", signed, begin)
+        states, lengths = asyncio.run(_in_rounds(start, job, data, experiment.machines))
+    return Outcome(_loss(graph, states, held_out), sum(lengths) or experiment.steps, len(lengths))
+
+
+def _network(experiment: Experiment, folder: Path) -> tuple[CompiledGraph, dict[str, bytes]]:
+    """As `import --from-scratch`, but several samples share a pack, which only saves time."""
+    config = {**MODELS[experiment.model], "max_position_embeddings": PACK_TOKENS}
+    files = {file.name: file.read_text() for file in write_model(folder / "m", config).iterdir()}
+    model = RandomWeights(pretraining_files(config, files), experiment.seed)
+    settings: dict[str, Any] = {"seed": experiment.seed, "clip_norm": USUAL_CLIP_NORM}
+    settings |= {"decay": MATRICES}
+    if experiment.machines > 1:
+        settings["rounds"] = {"steps": "auto", **experiment.rounds}
+    optimizer = pretraining_optimizer(model.config, experiment.optimizer)
+    graph, plan = network_of(model, "model", train=["*"], optimizer=optimizer, **settings)
+    graph = replace(graph, training_version=2)
+    return graph, Replay(graph, States(graph, model, plan), 0).states()
+
+
+def _samples(corpus: str, folder: Path, count: int, *, held_out: bool = False) -> Data:
+    write = write_corpus if corpus == "python" else _write_prose
+    text = write(folder / "corpus", count, held_out=held_out).read_bytes()
+    tokens = np.frombuffer(text, np.uint8).astype(np.int64).reshape(count, LENGTH)
+    return tokens[:, :-1], tokens[:, 1:]
+
+
+def _write_prose(path: Path, samples: int, *, held_out: bool) -> Path:
+    """Like `write_corpus`, with the distinct lines of the installed packages' descriptions."""
+    files = sorted(Path(sysconfig.get_path("purelib")).glob("*.dist-info/METADATA"))
+    bodies = (file.read_text("ascii", errors="ignore").partition("\n\n")[2] for file in files)
+    text = "\n".join(dict.fromkeys(line for body in bodies for line in body.splitlines()))
+    starts = range(0, len(text) - LENGTH, LENGTH)
+    chosen = [start for start in starts if (start // (32 * LENGTH) % 20 == 0) == held_out]
+    if len(chosen) < samples:
+        raise Skipped(f"packages' descriptions have only {len(chosen):,} samples, not {samples:,}")
+    random.Random(0).shuffle(chosen)
+    path.write_text("".join(text[start : start + LENGTH] for start in chosen[:samples]))
+    return path
+
+
+def _alone(start: RoundStart, data: Data, batch: int) -> dict[str, bytes]:
+    replay, (x, y) = Replay(start.graph, start.states, 0), data
+    for at in range(0, len(x), batch):
+        replay.step(pack(start.graph, x[at : at + batch], y[at : at + batch]), start.terms)
+    return replay.states()
+
+
+async def _in_rounds(
+    start: RoundStart, job: Job, data: Data, machines: int
+) -> tuple[dict[str, bytes], list[int]]:
+    """Returns the final states, and each round's inner steps. A step takes a second."""
+    compute, lengths, counts = ComputePool(), [], TRAINERS[machines]
+    loop, planner = InnerLoop(compute), planner_for(start.graph, job, keeps_work=False)
+    speed, mean = float(job.begin.batch_size), sum(counts) / len(counts)
+    planner.adapt(Conditions(machines, mean, speed, OVERHEAD_STEPS, mean, has_aggregator=True))
+    turns = itertools.cycle(counts)
+    try:
+        while start.step < job.last_step:
+            speeds = {f"peer{n}": speed for n in range(min(next(turns), planner.places))}
+            updates, units = {}, []
+            for peer, assigned in planner.begin(start.step, speeds).items():
+                rows = np.concatenate(assigned.positions)
+                update, unit = await loop.train(
+                    start, peer, (data[0][rows], data[1][rows]), assigned
+                )
+                updates[peer] = len(rows), update
+                units.append(unit)
+            lengths.append(planner.steps)
+            step = planner.conclude(units, speeds)
+            new, _ = outer_step.apply_outer_step(
+                start.graph, start.states, updates, step, start.step
+            )
+            start = replace(start, step=step, states={**start.states, **new})
+    finally:
+        compute.close()
+    return dict(start.states), lengths
+
+
+def _loss(graph: CompiledGraph, states: Mapping[str, bytes], data: Data) -> float:
+    """The loss of a step is that of the weights before it."""
+    return Replay(graph, states, 0).step(pack(graph, *data))
+
+
+def steps_alone(loss: float, alone: Sequence[Outcome]) -> float | None:
+    """The length of one machine's job that ends at `loss`; None outside the measured jobs."""
+    for short, long in itertools.pairwise(alone):
+        if long.loss <= loss < short.loss:
+            share = (short.loss - loss) / (short.loss - long.loss)
+            return float(short.steps * math.pow(long.steps / short.steps, share))
+    return None
+
+
+def measure(directory: Path, run: Run) -> Results:
+    """Compares 8 machines with one, whose jobs double in length until they reach the same loss."""
+    lines, remarks, curves = [], [], {}
+    for model, steps, goal in run.size(
+        (("small", 4000, 2), ("large", 8000, 3)), (("small", 16, 0),)
+    ):
+        many = train(Experiment(steps, 8, model))
+        alone: list[Outcome] = []
+        for share in (8, 4, 2, 1):
+            alone.append(train(Experiment(steps // share, 1, model, optimizer=BEST_ALONE)))
+            if alone[-1].loss <= many.loss:
+                break
+        took = many.steps + OVERHEAD_STEPS * many.rounds
+        curves[f"{model}, one machine"] = [[each.steps, each.loss] for each in alone]
+        curves[f"{model}, 8 machines"] = [[took, many.loss]]
+        remarks.append(f"{model}: a loss of {many.loss:.3f} after {many.rounds} rounds.")
+        same = steps_alone(many.loss, alone)
+        for name, own, wanted in (
+            ("sequential steps", many.steps, None),
+            (f"with {OVERHEAD_STEPS} more per round", took, Goal(value_min=goal) if goal else None),
+        ):
+            figures = {} if same is None else {P2PNET: summarize([same / own])}
+            lines.append(
+                Line(f"8 machines, {model} Llama: {name}", "speed-up", figures, goal=wanted)
+            )
+    return Results(lines, remarks, {"curves": curves})
+
+
+def main() -> None:
+    """Runs one job, and prints its outcome."""
+    parser = argparse.ArgumentParser(description=__doc__)
+    parser.add_argument("steps", type=int)
+    parser.add_argument("--machines", type=int, choices=[1, *TRAINERS], default=1)
+    parser.add_argument("--model", choices=list(MODELS), default="small")
+    parser.add_argument("--corpus", choices=["python", "prose"], default="python")
+    parser.add_argument("--batch", type=int, default=BATCH)
+    parser.add_argument("--seed", type=int, default=0)
+    for name in ("--optimizer", "--rounds"):
+        parser.add_argument(name, type=json.loads, default={}, help="keys of the spec, in JSON")
+    found = train(Experiment(**vars(parser.parse_args())))
+    print(
+        f"loss {found.loss:.4f} after {found.steps} sequential steps in {found.rounds} rounds "
+        f"({time.process_time():.0f} s of CPU)"
+    )
+
+
+if __name__ == "__main__":
+    main()

@@ -1,0 +1,39 @@
+"""Muon learns in rounds of planned steps, whose warm-up follows each inner loop's own length."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from typing import Any
+
+import pytest
+
+from benchmarks.community import loss
+from benchmarks.community.workload import llama
+from p2pnet.vnode.training.replay import Replay
+
+
+@pytest.mark.more
+def test_planned_rounds_learn_with_their_own_warmup(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setitem(loss.MODELS, "small", llama(16, 32, 1, 2))
+    monkeypatch.setattr(loss, "HELD_OUT", 8)
+    passes, seen = Replay.passes, []
+
+    def recorded(self: Replay, packs: Any, terms: Any) -> Iterator[int]:
+        seen.append((self.runner.graph.optimizer.config["betas"], terms.share))
+        return passes(self, packs, terms)
+
+    monkeypatch.setattr(Replay, "passes", recorded)
+    found = loss.train(loss.Experiment(30, machines=8, batch=1))
+    assert (found.steps, found.rounds) == (30, 3)
+    assert seen[:30] == 3 * [((0.8, 0.95), share) for share in (0.5, *[1.0] * 9)]
+    assert found.loss < 4.5  # from 5.5
+
+
+def test_one_machines_steps_are_interpolated_but_not_extrapolated() -> None:
+    alone = [loss.Outcome(3.0, 100), loss.Outcome(2.0, 400)]
+    assert [loss.steps_alone(each, alone) for each in (3.1, 2.5, 2.0, 1.9)] == [
+        None,
+        200,
+        400,
+        None,
+    ]
