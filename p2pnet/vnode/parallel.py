@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import Future, wait
+from contextlib import contextmanager
 from contextvars import ContextVar
 from typing import TypeVar
 
@@ -13,6 +14,17 @@ Item = TypeVar("Item")
 # Has up to this many other workers make a call once they are idle. Set only in a worker.
 Borrow = Callable[[Callable[[], None], int], Sequence[Future[None]]]
 BORROW = ContextVar[Borrow | None]("borrow", default=None)
+TILE_WORKERS = ContextVar[int]("tile_workers", default=0)  # see `tiling`
+
+
+@contextmanager
+def tiling(workers: int) -> Iterator[None]:
+    """Has this thread's layers compute in tiles, on up to this many workers; 0: without tiles."""
+    token = TILE_WORKERS.set(workers)
+    try:
+        yield
+    finally:
+        TILE_WORKERS.reset(token)
 
 
 def in_parallel(fn: Callable[[Item], T], items: Sequence[Item], width: int) -> list[T]:

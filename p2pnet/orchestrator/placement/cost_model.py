@@ -363,6 +363,7 @@ class Forecast:
         self.counted = Counter((current or {}).values())
         self.parallelism = parallelism_of(graph, batch_size, micro_batches)
         self.parts = self.parallelism.parts
+        self.tile_speedups = [self.parallelism.tile_speedup(host.workers) for host in hosts]
         self.sources = {vnode: sources_of(graph, vnode) for vnode in self.vnodes}
         tokens = next(iter(graph.inputs.values())).shape[0] if for_token else 1
         self.work = {vnode: work_of(graph, vnode, batch_size) // tokens for vnode in self.vnodes}
@@ -447,7 +448,9 @@ class _Step:
         elif (free_at := self.done_at[self._last_on[at]]) > ready:
             begin = ready = free_at
             self._after[vnode] = self._last_on[at]
-        work = compute_ns(self._of.work[vnode], host, self._of.parts)
+        work = compute_ns(
+            int(self._of.work[vnode] / self._of.tile_speedups[at]), host, self._of.parts
+        )
         self.load[host.peer_id] += work
         self.done_at[vnode] = begin + work
         self.took[vnode] = begin + work - free_at

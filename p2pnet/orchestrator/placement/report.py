@@ -20,6 +20,7 @@ from p2pnet.graph.default_split import is_splittable, useful_workers, worthwhile
 from p2pnet.graph.draft import OFF, REPLICAS_MAX
 from p2pnet.graph.memory import IN_FLIGHT_MAX, host_bytes, vnode_bytes
 from p2pnet.graph.packed import PACK_TOKENS
+from p2pnet.graph.tiles import is_tiled
 from p2pnet.hops.peers import MemberView
 from p2pnet.orchestrator.controller_events import MakePlan, Purpose
 from p2pnet.orchestrator.controller_state import primaries
@@ -169,7 +170,7 @@ def _workers(
     offered = max(host.workers for host in hosts if graph.rounds or host.peer_id in placed_on)
     sharing = min(graph.lanes, full_replicas(copies))
     step = parallelism_of(graph, max(1, size // sharing), graph.micro_batches // sharing)
-    used = step.used(offered)
+    used = step.busy(offered)
     advice = _how_to_use_more(graph, size) if used < min(offered, IN_FLIGHT_MAX) else ""
     return {"used": used, "offered": offered, "advice": advice}
 
@@ -181,6 +182,8 @@ def _how_to_use_more(graph: CompiledGraph, size: int) -> str:
         return "splitting its batches would change its results"
     if useful_workers(graph, graph.vnodes(), size) == 1:
         return "its layers are too small for more"
+    if is_tiled(graph):
+        return "a larger --batch-size would use more"
     if graph.max_length:
         tokens = min(PACK_TOKENS, graph.max_length)
         return f"a larger --batch-size uses one for every {tokens:,} tokens"

@@ -9,7 +9,7 @@ from contextlib import contextmanager
 from p2pnet.base.system import trim_heap
 from p2pnet.graph.default_split import useful_workers
 from p2pnet.vnode.hosting.reservations import Reservations, Use
-from p2pnet.vnode.training.concurrency import worker_bytes
+from p2pnet.vnode.training.concurrency import HELPER_BYTES, worker_bytes
 from p2pnet.vnode.training.recomputation import Recomputation, spare_bytes_max
 from p2pnet.vnode.training.stage_runner import StageRunner
 
@@ -47,8 +47,13 @@ class SpareMemory:
         self._stop_timer()
         self._user = user = runner.recomputation
         room_bytes = max(0, self._memory.room_bytes(Use.ACTIVATIONS, self))
-        user.workers = workers = min(workers, 1 + room_bytes // each_bytes)
-        workers_bytes = (workers - 1) * each_bytes
+        # Tiles come first: they need much less memory than another pack.
+        others = self._workers - 1 if runner.tile_workers and workers > 1 else 0
+        others = min(others, room_bytes // HELPER_BYTES)
+        further = min(workers - 1, (room_bytes - others * HELPER_BYTES) // each_bytes)
+        user.workers = workers = 1 + further
+        user.helpers = max(0, others - further)
+        workers_bytes = further * each_bytes + others * HELPER_BYTES
         wanted = spare_bytes_max(graph, vnodes, workers) if graph.max_length else 0
         size_bytes = min(wanted, room_bytes - workers_bytes)
         shrinks = size_bytes < user.spare_bytes
@@ -83,7 +88,7 @@ class SpareMemory:
 
     def _evict(self) -> None:
         if self._user is not None:
-            self._user.spare_bytes, self._user.workers = 0, 1
+            self._user.spare_bytes, self._user.workers, self._user.helpers = 0, 1, 0
             trim_heap()
 
     def _idle(self) -> None:

@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
+from functools import partial
 from typing import Any
 
 import torch
@@ -10,6 +11,7 @@ import torch.nn.functional as F
 from torch import Tensor, nn
 
 from p2pnet.vnode.layers.lora import Pair, adapted, add_lora, pairs
+from p2pnet.vnode.layers.tiles import linear
 
 
 class PositionalEmbedding(nn.Embedding):
@@ -44,14 +46,17 @@ class MultiheadAttention(nn.MultiheadAttention):
         LoRA is not merged into the weights, whose gradient would then have to be computed.
         """
         into, out = self.lora_pairs(adapter)
-        joined = add_lora(F.linear(x, self.in_proj_weight, self.in_proj_bias), x, into)
+        joined = add_lora(linear(x, self.in_proj_weight, self.in_proj_bias), x, into)
         dropout, found = self.dropout if self.training else 0.0, []
         heads = joined.view(*x.shape[:2], 3, self.num_heads, -1)
         for sample in torch.split(heads, list(lengths), 1):
             query, key, value = (each.transpose(1, 2) for each in sample.unbind(2))
             output = grouped_attention(query, key, value, is_causal=True, dropout=dropout)
             found.append(output.transpose(1, 2))
-        return adapted(self.out_proj, torch.cat(found, dim=1).flatten(2), out)
+        layer: Callable[[Tensor], Tensor] = self.out_proj
+        if isinstance(layer, nn.Linear):  # not quantized
+            layer = partial(linear, weight=layer.weight, bias=layer.bias)
+        return adapted(layer, torch.cat(found, dim=1).flatten(2), out)
 
     def lora_pairs(self, adapter: Tensor | None) -> list[Pair | None]:
         """The LoRA matrices of the input and the output projection."""

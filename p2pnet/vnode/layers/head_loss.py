@@ -13,15 +13,18 @@ Importing this module imports torch.
 from __future__ import annotations
 
 import math
+from functools import partial
 from typing import Any, Protocol, cast
 
 import torch
 from torch import Tensor, nn
 
 from p2pnet.graph.catalogue.losses_and_optimizers import IGNORED
+from p2pnet.vnode.layers.tiles import in_tiles, product, tiles
 
 _SLICE_VALUES = 1 << 20  # of a slice's logits, and of its weights
 _CHUNK_VALUES = 1 << 24  # of a chunk's logits; fewer tokens at a time make the products slower
+_TILES_MAX = 16  # of the vocabulary; each holds a gradient of the input until all are merged
 
 
 class Head(Protocol):
@@ -85,7 +88,7 @@ def head_loss(module: nn.Module, hidden: Tensor, target: Tensor, cap: float) -> 
 
 
 def _logits(x: Tensor, rows: Tensor, bias: Tensor | None, cap: float, out: Tensor) -> Tensor:
-    logits = torch.mm(x, rows.T, out=out[: len(x) * len(rows)].view(len(x), len(rows)))
+    logits = product(x, rows.T, out[: len(x) * len(rows)].view(len(x), len(rows)))
     if bias is not None:
         logits += bias
     return logits.div_(cap).tanh_().mul_(cap) if cap else logits
@@ -112,12 +115,33 @@ def _by_vocabulary(
 
     The gradient of `x` follows, if needed.
     """
+    ranges = tiles(head.vocabulary, x.numel(), _TILES_MAX)
+    found = in_tiles(partial(_online_softmax, head, x, wanted, cap, needs_gradient), ranges)
+    right, top, best, total, for_x = found[0]
+    for some, (own, highest, column, more, for_more) in zip(ranges[1:], found[1:], strict=True):
+        right = torch.where(wanted[:, None] < some.start, right, own)
+        best = torch.where(highest > top, column, best)
+        before, top = top, torch.maximum(top, highest)
+        shrink, share = (before - top).exp_(), (highest - top).exp_()
+        total.mul_(shrink).addcmul_(more, share)
+        for_x.mul_(shrink).addcmul_(for_more, share)
+    if not needs_gradient:
+        return [right, top, best, total]
+    targets = head.rows(wanted)
+    for_x.div_(total).sub_(targets * _slope(right, cap) if cap else targets)
+    return [right, top, best, total, for_x]
+
+
+def _online_softmax(
+    head: Head, x: Tensor, wanted: Tensor, cap: float, needs_gradient: bool, ids: slice
+) -> list[Tensor]:
+    """`_by_vocabulary` for a range of ids, but last the rows' sum weighted by exp(logit - top)."""
     step = max(1, _SLICE_VALUES // max(x.shape))
-    room, for_x = x.new_empty(len(x) * min(step, head.vocabulary)), torch.zeros_like(x)
+    room, for_x = x.new_empty(len(x) * min(step, ids.stop - ids.start)), torch.zeros_like(x)
     right, total = x.new_zeros(len(x), 1), x.new_zeros(len(x), 1)
     top, best = torch.full_like(total, -math.inf), torch.zeros_like(wanted[:, None])
-    for begin in range(0, head.vocabulary if len(x) else 0, step):
-        some, places = slice(begin, begin + step), wanted[:, None] - begin
+    for begin in range(ids.start, ids.stop if len(x) else 0, step):
+        some, places = slice(begin, min(begin + step, ids.stop)), wanted[:, None] - begin
         rows = head.rows(some)
         logits = _logits(x, rows, None if head.bias is None else head.bias[some], cap, room)
         right = torch.where(places < 0, right, logits.gather(1, places.clamp(0, len(rows) - 1)))
@@ -129,10 +153,6 @@ def _by_vocabulary(
         total.mul_(shrink).add_(shares.sum(1, keepdim=True))
         if needs_gradient:
             for_x.mul_(shrink).addmm_(shares if slope is None else shares.mul_(slope), rows)
-    if not needs_gradient:
-        return [right, top, best, total]
-    targets = head.rows(wanted)
-    for_x.div_(total).sub_(targets * _slope(right, cap) if cap else targets)
     return [right, top, best, total, for_x]
 
 
@@ -157,8 +177,8 @@ def _by_tokens(head: Head, x: Tensor, wanted: Tensor, cap: float) -> list[Tensor
         error[own] -= 1
         if slope is not None:
             error *= slope
-        torch.mm(error, weight, out=for_x[some])
-        for_weight.addmm_(error.T, x[some], beta=1 if chunk else 0)
+        product(error, weight, for_x[some])
+        product(error.T, x[some], for_weight, beta=1 if chunk else 0)
         if bias is not None:
             for_bias += error.sum(0)
     return [right, top, best, total, for_x, for_weight, *([] if bias is None else [for_bias])]

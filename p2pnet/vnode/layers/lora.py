@@ -15,6 +15,8 @@ import torch
 import torch.nn.functional as F
 from torch import Tensor, nn
 
+from p2pnet.vnode.layers.tiles import linear
+
 Pair = tuple[Tensor, Tensor]  # A and B
 Sizes = Sequence[tuple[int, int]]  # the input and output size of each layer
 
@@ -68,4 +70,4 @@ class Linear(nn.Linear):
 
     def forward(self, x: Tensor, adapter: Tensor | None = None) -> Tensor:
         (pair,) = pairs(adapter, [(self.in_features, self.out_features)])
-        return adapted(super().forward, x, pair)
+        return add_lora(linear(x, self.weight, self.bias), x, pair)

@@ -10,6 +10,7 @@ from collections.abc import Sequence
 from p2pnet.graph import packed_memory
 from p2pnet.graph.compiled import CompiledGraph
 
+HELPER_BYTES = 32 << 20  # of a worker that computes only tiles: weights, logits, BLAS buffers
 _PASSING_TENSORS = 3  # a node's output gradient, its input gradient, and a temporary
 
 

@@ -62,13 +62,14 @@ class Recomputation:
         spare_bytes: the memory beyond the network's reservation that later packs may fill. Any
             thread may set it.
         workers: how many packs of a stage have their checkpoints reserved.
-        held_bytes: how much of it is in use.
+        helpers: how many more workers have the memory to compute tiles.
+        held_bytes: how much of the spare memory is in use.
         recomputed: how many forward passes of segments were repeated so far.
     """
 
     def __init__(self, graph: CompiledGraph) -> None:
         self.spare_bytes = self.held_bytes = self.recomputed = 0
-        self.workers = 1
+        self.workers, self.helpers = 1, 0
         self._lock = threading.RLock()  # for the packs and the counters
         self._graph = graph
         self._segments: dict[tuple[str, ...], list[_Segment]] = {}  # by a stage's nodes

@@ -15,6 +15,7 @@ from typing import TYPE_CHECKING, Self
 
 import numpy as np
 
+from p2pnet.base.units import CPU
 from p2pnet.errors import CancelledByUs, LocalError, MalformedError, UsageError
 from p2pnet.graph.attestations import gradient_name, output_name
 from p2pnet.graph.compiled import CompiledGraph
@@ -23,10 +24,11 @@ from p2pnet.graph.default_split import has_fillers
 from p2pnet.graph.draft import TRAIN
 from p2pnet.graph.packed import training_graph
 from p2pnet.graph.stages import stages_of
+from p2pnet.graph.tiles import is_tiled
 from p2pnet.hops.tensors import Array
 from p2pnet.log.jobs import NO_TERMS
 from p2pnet.vnode.inference.runner import InferenceRunner, as_received
-from p2pnet.vnode.parallel import in_parallel
+from p2pnet.vnode.parallel import in_parallel, tiling
 from p2pnet.vnode.quantization import plain
 from p2pnet.vnode.stage_plan import Operation, StagePlan, StagePlanner
 from p2pnet.vnode.state import HeldGradients, encode_state, flat, to_array, to_tensor, view_state
@@ -93,6 +95,12 @@ class StageRunner(InferenceRunner):
     def workers(self) -> int:
         """How many workers may compute for it at once; `SpareMemory` sets it."""
         return self.recomputation.workers
+
+    @property
+    def tile_workers(self) -> int:
+        """How many workers may share the tiles of one pack; 0: it has no tiles."""
+        has_tiles = is_tiled(self.graph) and self._device == CPU
+        return self.workers + self.recomputation.helpers if has_tiles else 0
 
     @property
     def needs_order(self) -> bool:
@@ -193,7 +201,8 @@ class StageRunner(InferenceRunner):
         if micro_batches:
             self._micro_batches[step] = micro_batches
         run, last = self._runs[stage], micro_batch == self._micro_batches_in(step) - 1
-        values, metrics = self._forward(run, step, micro_batch, inputs, last=last)
+        with tiling(self.tile_workers):
+            values, metrics = self._forward(run, step, micro_batch, inputs, last=last)
         if micro_batch and metrics == _NO_LABELS and has_fillers(self.graph):
             metrics = Metrics(0.0, 0, 0)  # a filler
         # The loss is a mean over the batch: each micro-batch's gradient counts by its share.
@@ -272,7 +281,8 @@ class StageRunner(InferenceRunner):
             MalformedError: a gradient does not have its output's shape, or has NaN or infinity.
         """
         weight, run = self._weights.pop((stage, step, micro_batch)), self._runs[stage]
-        found = self._backward(run, step, micro_batch, gradients, weight)
+        with tiling(self.tile_workers):
+            found = self._backward(run, step, micro_batch, gradients, weight)
         returned: list[Array | None] = [*found]
         for first, *others in run.sums:
             total = found[first]

@@ -7,17 +7,14 @@ from contextlib import closing
 
 import numpy as np
 import pytest
+from random_states import random_state
 
 from p2pnet.data.packing import pack
 from p2pnet.features.language.models.families import design
 from p2pnet.graph.adapters import Adaptation, with_adapters
-from p2pnet.graph.catalogue.components import COMPONENTS
-from p2pnet.graph.compiled import CompiledGraph, Node
-from p2pnet.graph.compiler import packed_as
+from p2pnet.graph.compiled import CompiledGraph
 from p2pnet.graph.spec import load_spec
 from p2pnet.vnode.executor import ComputePool
-from p2pnet.vnode.quantization import can_quantize, quantize
-from p2pnet.vnode.state import PARAM, encode_state
 from p2pnet.vnode.training.replay import Replay
 from p2pnet.vnode.training.stage_runner import StageRunner
 
@@ -29,20 +26,6 @@ LLAMA = {
     "num_attention_heads": 2, "num_key_value_heads": 1, "vocab_size": 128,
     "max_position_embeddings": 64, "tie_word_embeddings": True,
 }  # fmt: skip
-
-
-def random_state(graph: CompiledGraph, node: Node) -> bytes:
-    kind, tensors = packed_as(COMPONENTS[node.type], graph.weights, node.type), {}
-    rng = np.random.default_rng(0)
-    for name, shape in node.param_shapes.items():
-        values = rng.normal(0, 0.1, shape).astype(np.float32)
-        if kind != "float32" and can_quantize(shape, kind):
-            tensors |= {
-                f"{PARAM}{name}:{end}": part for end, part in quantize(values, kind).items()
-            }
-        else:
-            tensors[PARAM + name] = values
-    return encode_state(tensors, 0)
 
 
 async def two_adapters(graph: CompiledGraph, workers: int) -> list[dict[str, bytes]]:

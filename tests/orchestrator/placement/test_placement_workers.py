@@ -6,10 +6,14 @@ from dataclasses import replace
 
 import pytest
 from split_specs import tagger
+from tiny_language import language_graph
 
+from p2pnet.graph import default_split, tiles
 from p2pnet.graph.spec import load_spec
 from p2pnet.hops.peers import MemberView
+from p2pnet.orchestrator.placement import cost_model, parallelism
 from p2pnet.orchestrator.placement.cost_model import HostView, predict
+from p2pnet.orchestrator.placement.parallelism import Parallelism
 from p2pnet.orchestrator.placement.placer import place
 from p2pnet.orchestrator.placement.report import plan_json
 
@@ -25,6 +29,30 @@ def test_workers_share_the_micro_batches(workers: int, factor: float) -> None:
     placed = dict.fromkeys(SPLIT.vnodes(), "a")
     one, many = (predict(SPLIT, [host("a", n)], placed, batch_size=32) for n in (1, workers))
     assert one.step_s / many.step_s == pytest.approx(factor)
+
+
+@pytest.mark.parametrize(
+    ("packs", "workers", "time"), [(1, 1, 1), (1, 2, 0.6), (1, 16, 0.4), (2, 2, 1), (3, 2, 1.6)]
+)
+def test_only_idle_workers_take_tiles(packs: int, workers: int, time: float) -> None:
+    step = Parallelism(packs, 8, tiles=4, serial=0.2)
+    assert step.speedup(workers) == pytest.approx(packs / time)
+
+
+def test_one_pack_uses_several_workers_from_version_2(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(default_split, "CALL_FLOPS_MIN", 0)
+    monkeypatch.setattr(tiles, "_COLUMNS", 1)
+    monkeypatch.setattr(cost_model, "VNODE_NS", 0)
+    monkeypatch.setattr(parallelism, "_SERIAL", 10**9)
+    monkeypatch.setattr(parallelism, "_SERIAL_WIDTH", 4 * 10**9)
+    member = replace(MemberView("a", True, True, (), 4.0, 1 << 34, 0, 0.01, 0), workers=4)
+    old, new = (
+        plan_json(replace(language_graph(max_length=8), training_version=v), [member], batch_size=1)
+        for v in (1, 2)
+    )
+    assert (old["workers"]["used"], new["workers"]["used"]) == (1, 4)
+    speedup = old["predicted"]["step_ms"] / new["predicted"]["step_ms"]
+    assert speedup == pytest.approx(1 / (0.25 + 0.75 / 4), rel=0.01)
 
 
 def test_many_slow_cores_win_only_if_the_shape_can_use_them() -> None:

@@ -123,18 +123,20 @@ class Product(Operation):
         self._tiles = _tiled(self._layout, values, scales, bias, self._groups)
         self._kernels = compiled(_quantize_rows, self._layout), compiled(_multiply, self._layout)
 
-    def dequantize(self, rows: Array, found: Array) -> None:
-        """Writes some rows of the matrix into `found`; raises ValueError."""
+    def dequantize(self, rows: Array, found: Array, first: int = 0) -> None:
+        """Writes some rows of the matrix, from column `first` on, to `found`; raises ValueError."""
         if not self.is_exact:
             raise ValueError("these weights were rounded for inference")
         if not len(rows):
             return
-        if floats(found) != (len(rows), self._columns) or not found.flags.c_contiguous:
+        if floats(found)[:-1] != (len(rows),) or not found.flags.c_contiguous:
             raise ValueError(f"{found.shape} does not hold {len(rows)} rows")
+        if first % GROUP or not 0 <= first <= self._columns - found.shape[1]:
+            raise ValueError("the matrix has no such groups of columns")
         if rows.min() < 0 or rows.max() >= self._outputs:
             raise ValueError("the matrix has no such row")
         given = found, self._tiles, np.ascontiguousarray(rows, np.int64), *found.shape, self._groups
-        Plan(((compiled(_dequantize, self._layout), given),), found.size)()
+        Plan(((compiled(_dequantize, self._layout), (*given, first)),), found.size)()
 
     def plan(self, found: Array, *inputs: Array) -> Plan:
         (quantize_rows, multiply), layout = self._kernels, self._layout
@@ -226,13 +228,13 @@ def _lay_out(
 
 def _dequantize(code: Code, layout: _Layout) -> None:
     """The inverse of `_lay_out` for some rows, to the values of `vnode.quantization`."""
-    (found, tiles, rows), (count, columns, groups) = code.arrays(F32, I8, I64), code.arguments(3)
-    lanes = layout.lanes
+    found, tiles, rows = code.arrays(F32, I8, I64)
+    (count, columns, groups, first), lanes = code.arguments(4), layout.lanes
     for number in code.share(count):
         row = (rows + number).load()
         own, lane = tiles + row // lanes * (groups * layout.group_bytes + 8 * lanes), row % lanes
         for at, only in code.across(columns, GROUP):
-            group = own + (at // GROUP * layout.group_bytes + 8 * lanes)
+            group = own + ((first + at) // GROUP * layout.group_bytes + 8 * lanes)
             words = [(group.of(I32) + (lane + word * lanes)).load(1) for word in range(layout.bits)]
             while len(words) > 1:
                 words = list(map(Value.beside, words[::2], words[1::2]))

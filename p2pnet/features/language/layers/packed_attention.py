@@ -4,6 +4,9 @@ On a CPU, queries are taken in blocks, each against only the keys that it can se
 pass recomputes the scores (Rabe and Staats, "Self-attention Does Not Need O(n^2) Memory", 2021).
 Query heads that share a KV head are rows of one product. torch's CPU kernel has larger blocks, much
 of which are masked at the lengths of most samples.
+
+A tile (`p2pnet.graph.tiles`) has all blocks of one sample for some KV heads, so no two tiles add to
+the same gradient.
 """
 
 from __future__ import annotations
@@ -19,9 +22,14 @@ import torch
 from torch import Tensor
 
 from p2pnet.features.language.layers.kv_cache import causal
+from p2pnet.graph.tiles import TILE_WORK_MIN
+from p2pnet.vnode.layers.tiles import in_tiles
+from p2pnet.vnode.parallel import TILE_WORKERS
 
 _QUERIES = 64  # tokens per block
 _SCORES = 1 << 19  # computed at a time, unless one KV head's block has more
+_TILE_SCORES = 1 << 18  # the same in a tile
+_ONE_HEAD_QUERIES = 96  # in a tile of one KV head, where smaller blocks are slower
 
 
 def rotate(x: Tensor, cos: Tensor, sin: Tensor) -> Tensor:
@@ -69,10 +77,16 @@ def attend(
             for q, k, v in zip(*split, strict=True)
         )
         return torch.cat([sample[0].transpose(0, 1) for sample in samples])
-    blocks = list(_blocks(lengths, window, key.shape[1], query.shape[1] // key.shape[1]))
+    shape = lengths, window, key.shape[1], query.shape[1] // key.shape[1]
+    work = sum(length**2 for length in lengths) * query.shape[1] * query.shape[2]
+    learns_sinks = sinks is not None and sinks.requires_grad  # all samples add to their gradient
+    if TILE_WORKERS.get() and work >= len(lengths) * TILE_WORK_MIN // 4 and not learns_sinks:
+        tiles = list(_tiles(*shape))
+    else:
+        tiles = [list(_blocks(*shape))]
     scale = scale or query.shape[-1] ** -0.5
     sinks = None if sinks is None else sinks.view(key.shape[1], 1, -1, 1)
-    found: Tensor = _Attend.apply(query, key, value, sinks, scale, blocks)  # type: ignore[no-untyped-call]
+    found: Tensor = _Attend.apply(query, key, value, sinks, scale, tiles)  # type: ignore[no-untyped-call]
     return found
 
 
@@ -102,7 +116,7 @@ class _Block:
         return by_token.sub_(total).exp_().flatten(1, 2)
 
 
-@lru_cache(_QUERIES)
+@lru_cache(_ONE_HEAD_QUERIES)
 def _future(tokens: int) -> Tensor:
     """The additive mask for a block's own keys, [tokens, 1, tokens]."""
     return torch.full((tokens, tokens), -math.inf).triu(1)[:, None]
@@ -113,16 +127,31 @@ def _past(tokens: int, keys: int) -> Tensor:
     return torch.full((tokens, keys), -math.inf).tril(keys - tokens)[:, None]
 
 
+def _spans(start: int, stop: int, window: int, size: int) -> Iterator[tuple[slice, slice]]:
+    """The queries of each block of a sample, and the keys that they see."""
+    for begin in range(start, stop, size):
+        end = min(begin + size, stop)
+        yield slice(begin, end), slice(max(start, begin - window + 1) if window else start, end)
+
+
 def _blocks(lengths: Sequence[int], window: int, kv_heads: int, group: int) -> Iterator[_Block]:
-    for start, stop in pairwise(accumulate(lengths, initial=0)):
-        for begin in range(start, stop, _QUERIES):
-            end = min(begin + _QUERIES, stop)
-            first = max(start, begin - window + 1) if window else start
-            heads = max(1, _SCORES // ((end - begin) * group * (end - first)))
-            for head in range(0, kv_heads, heads):
-                yield _Block(
-                    slice(begin, end), slice(first, end), slice(head, head + heads), window
-                )
+    for ends in pairwise(accumulate(lengths, initial=0)):
+        for queries, keys in _spans(*ends, window, _QUERIES):
+            scores = (queries.stop - queries.start) * group * (keys.stop - keys.start)
+            for head in range(0, kv_heads, heads := max(1, _SCORES // scores)):
+                yield _Block(queries, keys, slice(head, head + heads), window)
+
+
+def _tiles(
+    lengths: Sequence[int], window: int, kv_heads: int, group: int
+) -> Iterator[list[_Block]]:
+    """The tiles, those of the longest sample first."""
+    samples = pairwise(accumulate(lengths, initial=0))
+    for start, stop in sorted(samples, key=lambda ends: ends[0] - ends[1]):
+        scores = _QUERIES * group * min(stop - start, window or stop)
+        for head in range(0, kv_heads, heads := max(1, _TILE_SCORES // scores)):
+            spans = _spans(start, stop, window, _QUERIES if heads > 1 else _ONE_HEAD_QUERIES)
+            yield [_Block(*span, slice(head, head + heads), window) for span in spans]
 
 
 class _Attend(torch.autograd.Function):
@@ -134,16 +163,19 @@ class _Attend(torch.autograd.Function):
         value: Tensor,
         sinks: Tensor | None,
         scale: float,
-        blocks: Sequence[_Block],
+        tiles: Sequence[Sequence[_Block]],
     ) -> Tensor:
         output, count = query.new_empty(query.shape), key.shape[1]
         key, value = (each.transpose(0, 1).contiguous() for each in (key, value))
         key = key * scale
-        for block in blocks:
+
+        def compute(block: _Block) -> None:
             seen, found = (block.heads, block.keys), block.of_queries(output, count)
             shares = block.shares(block.of_queries(query, count).flatten(1, 2), key[seen], sinks)
             found.copy_(torch.bmm(shares, value[seen]).view_as(found))
-        ctx.scale, ctx.blocks = scale, blocks
+
+        in_tiles(lambda tile: [*map(compute, tile)], tiles)
+        ctx.scale, ctx.tiles = scale, tiles
         ctx.save_for_backward(query, key, value, sinks)
         return output
 
@@ -153,7 +185,8 @@ class _Attend(torch.autograd.Function):
         for_query, count = query.new_empty(query.shape), len(key)
         for_key, for_value = torch.zeros_like(key), torch.zeros_like(value)
         for_sinks = torch.zeros_like(sinks) if ctx.needs_input_grad[3] else None
-        for block in ctx.blocks:
+
+        def compute(block: _Block) -> None:
             seen, found = (block.heads, block.keys), block.of_queries(for_query, count)
             queries, gradient = (
                 block.of_queries(each, count).flatten(1, 2) for each in (query, gradients[0])
@@ -169,4 +202,6 @@ class _Attend(torch.autograd.Function):
                 by_head = torch.unflatten(for_scores, 1, found.shape[1:3])
                 for_sinks[block.heads] -= by_head.sum((1, 3), keepdim=True)
             found.copy_(torch.bmm(for_scores, key[seen]).view_as(found))
+
+        in_tiles(lambda tile: [*map(compute, tile)], ctx.tiles)
         return for_query, for_key.transpose(0, 1), for_value.transpose(0, 1), for_sinks, None, None

@@ -2,19 +2,22 @@
 
 A frozen weight stays in its stored format, and is dequantized block by block in each pass (Dettmers
 et al., "QLoRA", NeurIPS 2023). The blocks depend only on the layer's shape, so the bits are the
-same whether or not a host has fused the layer with others, or laid it out for the kernels.
+same whether or not a host has fused the layer with others, or laid it out for the kernels. Each
+tile of a product (`p2pnet.graph.tiles`) dequantizes only its own rows or columns.
 """
 
 from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
+from functools import partial
 from typing import Any
 
 import torch
 from torch import Tensor, nn
 
 from p2pnet.vnode.layers.lora import Pair, add_lora, pairs
+from p2pnet.vnode.layers.tiles import in_tiles, product, tiles
 
 _BLOCK_VALUES = 1 << 21  # smaller blocks make the products slower
 
@@ -30,8 +33,11 @@ class FrozenMatrix(nn.Module):
     columns: int
     bias: Tensor | None
 
-    def rows(self, which: Tensor | slice) -> Tensor:
-        """Some rows of the weight as float32, with the values of `vnode.quantization`."""
+    def rows(self, which: Tensor | slice, columns: slice = slice(None)) -> Tensor:
+        """Some rows of the weight as float32, with the values of `vnode.quantization`.
+
+        `columns` must begin and end with a group of the quantization.
+        """
         raise NotImplementedError
 
     def infer(self, x: Tensor) -> Tensor:
@@ -84,14 +90,19 @@ class Projection:
     def forward(self, x: Tensor) -> tuple[Tensor, Tensor | None]:
         """The output for [tokens, values], and LoRA's low-rank activations, [rank, tokens]."""
         output = x.new_empty(len(x), self.size)
-        for some, rows in self._blocks():
-            torch.mm(x, rows.T, out=output[:, some])
-        if self.bias is not None:
-            output += self.bias
-        if self.pair is None:
-            return output, None
-        low = self.pair[0] @ x.T  # thin products are up to six times faster with the rank first
-        return output.addmm_(low.T, self.pair[1].T), low
+        # Thin products are up to six times faster with the rank first.
+        low = None if self.pair is None else self.pair[0] @ x.T
+
+        def compute(tile: slice) -> None:
+            for some, rows in self._blocks(tile, slice(0, x.shape[1])):
+                product(x, rows.T, _cut(output, 1, some))
+            if self.bias is not None:
+                _cut(output, 1, tile).add_(_cut(self.bias, 0, tile))
+            if self.pair is not None and low is not None:
+                _cut(output, 1, tile).addmm_(low.T, _cut(self.pair[1], 0, tile).T)
+
+        in_tiles(compute, _tiles(self.size, x.numel()))
+        return output, low
 
     def backward(
         self, gradient: Tensor, x: Tensor | None, low: Tensor | None, for_x: Tensor | None
@@ -101,29 +112,45 @@ class Projection:
         `x` is needed only if the layer `learns`.
         """
         found: list[Tensor | None] = [None] * 4
+        for_low = None if self.pair is None else self.pair[1].T.contiguous() @ gradient.T
+
+        def add_to(total: Tensor, tile: slice) -> None:
+            total = _cut(total, 1, tile)
+            for some, rows in self._blocks(slice(0, self.size), tile):
+                product(_cut(gradient, 1, some), rows, total, beta=1)
+            if self.pair is not None and for_low is not None:
+                total.addmm_(for_low.T, _cut(self.pair[0], 1, tile))
+
         if for_x is not None:
-            for some, rows in self._blocks():
-                for_x.addmm_(gradient[:, some], rows)
+            in_tiles(partial(add_to, for_x), _tiles(for_x.shape[1], gradient.numel()))
         if x is not None and isinstance(self.weight, Tensor) and self.weight.requires_grad:
-            found[0] = gradient.T @ x
+            found[0] = product(gradient.T, x)
         if self.bias is not None and self.bias.requires_grad:
             found[1] = gradient.sum(0)
-        if self.pair is not None and low is not None:
-            for_low = self.pair[1].T.contiguous() @ gradient.T
-            if for_x is not None:
-                for_x.addmm_(for_low.T, self.pair[0])
-            if x is not None:
-                found[2:] = for_low @ x, (low @ gradient).T
+        if x is not None and low is not None and for_low is not None:
+            found[2:] = for_low @ x, (low @ gradient).T
         return found
 
-    def _blocks(self) -> Iterator[tuple[slice, Tensor]]:
+    def _blocks(self, rows: slice, columns: slice) -> Iterator[tuple[slice, Tensor]]:
         if isinstance(self.weight, Tensor):
-            yield slice(None), self.weight
+            yield rows, _cut(_cut(self.weight, 0, rows), 1, columns)
             return
-        step = max(1, _BLOCK_VALUES // self.weight.columns)
-        for begin in range(0, self.size, step):
-            end = min(begin + step, self.size)
-            yield slice(begin, end), self.weight.rows(slice(self.first + begin, self.first + end))
+        step = max(1, _BLOCK_VALUES // (columns.stop - columns.start))
+        for begin in range(rows.start, rows.stop, step):
+            end = min(begin + step, rows.stop)
+            stored = slice(self.first + begin, self.first + end)
+            yield slice(begin, end), self.weight.rows(stored, columns)
+
+
+def _tiles(columns: int, work: int) -> list[slice]:
+    """The tiles of a result. A narrow one is left to `product`, which may split its tokens."""
+    return found if len(found := tiles(columns, work)) > 2 else [slice(0, columns)]
+
+
+def _cut(tensor: Tensor, dim: int, some: slice) -> Tensor:
+    """A slice along a dimension. Small layers save the time of making a view of everything."""
+    size = some.stop - some.start
+    return tensor if size == tensor.shape[dim] else tensor.narrow(dim, some.start, size)
 
 
 def project(x: Tensor, layers: Sequence[Projection]) -> list[Tensor]:

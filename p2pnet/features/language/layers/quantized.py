@@ -7,6 +7,7 @@ holds no more than is reserved for the quantized weights.
 from __future__ import annotations
 
 from collections.abc import Mapping
+from typing import Any, TypeVar
 
 import numpy as np
 import torch
@@ -16,6 +17,8 @@ from torch import Tensor
 from p2pnet.features.language.layers.projections import FrozenMatrix
 from p2pnet.hops.tensors import Array
 from p2pnet.vnode.quantization import BFLOAT16, GROUP, INT4, INT8, KINDS, SCALES
+
+Stored = TypeVar("Stored", Tensor, Array)
 
 # Weights dequantized at a time in inference: what fits a CPU's cache; on a GPU, enough for few
 # launches.
@@ -41,6 +44,19 @@ def dequantized(parts: Mapping[str, Tensor]) -> Tensor:
     return groups.mul_(scales[..., :1]).add_(scales[..., 1:]).flatten(1)
 
 
+def selected(
+    parts: Mapping[str, Stored], rows: Any, columns: slice, width: int
+) -> dict[str, Stored]:
+    """Some rows and columns of a quantized matrix that has `width` columns."""
+    begin, end, _ = columns.indices(width)
+    return {
+        suffix: part[rows]
+        if part.ndim == 1
+        else part[rows, part.shape[1] * begin // width : part.shape[1] * end // width]
+        for suffix, part in parts.items()
+    }
+
+
 def copied(array: Array) -> Tensor:
     """A copy of an array of a state, in torch."""
     if array.dtype == np.uint16:  # numpy has no bfloat16
@@ -60,8 +76,8 @@ class _Matrix(FrozenMatrix):
         self.vocabulary, self.columns = shape_of(parts)
         self._step = max(1, (_CPU_VALUES if device.type == "cpu" else _GPU_VALUES) // self.columns)
 
-    def rows(self, which: Tensor | slice) -> Tensor:
-        return dequantized({suffix: tensor[which] for suffix, tensor in self._parts.items()})
+    def rows(self, which: Tensor | slice, columns: slice = slice(None)) -> Tensor:
+        return dequantized(selected(self._parts, which, columns, self.columns))
 
     def infer(self, x: Tensor) -> Tensor:
         found = x.new_empty(*x.shape[:-1], self.vocabulary)

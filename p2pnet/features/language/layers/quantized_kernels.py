@@ -14,7 +14,7 @@ import torch
 from torch import Tensor
 
 from p2pnet.features.language.layers.projections import FrozenMatrix
-from p2pnet.features.language.layers.quantized import copied, dequantized, shape_of
+from p2pnet.features.language.layers.quantized import copied, dequantized, selected, shape_of
 from p2pnet.hops.tensors import Array
 from p2pnet.vnode.quantization import dequantize
 
@@ -47,11 +47,12 @@ class KernelLinear(FrozenMatrix):
         self.bias = None if bias is None else copied(bias)
         self.vocabulary, self.columns = shape_of(parts)
 
-    def rows(self, which: Tensor | slice) -> Tensor:
+    def rows(self, which: Tensor | slice, columns: slice = slice(None)) -> Tensor:
         if isinstance(which, slice):
             which = torch.arange(*which.indices(self.vocabulary))
-        found = torch.empty(len(which), self.columns)  # aligned by torch, as products depend on it
-        self.on_arrays.dequantize(which.numpy(), found.numpy())
+        begin, end, _ = columns.indices(self.columns)
+        found = torch.empty(len(which), end - begin)  # aligned by torch, as products depend on it
+        self.on_arrays.dequantize(which.numpy(), found.numpy(), begin)
         return found
 
     def infer(self, x: Tensor) -> Tensor:
@@ -78,9 +79,10 @@ class KernelEmbedding(FrozenMatrix):
         taken = dequantize({suffix: array[rows] for suffix, array in self._parts.items()})
         return torch.from_numpy(taken).view(*tokens.shape, -1)
 
-    def rows(self, which: Tensor | slice) -> Tensor:
+    def rows(self, which: Tensor | slice, columns: slice = slice(None)) -> Tensor:
         some = which if isinstance(which, slice) else which.numpy()
-        return dequantized({suffix: copied(array[some]) for suffix, array in self._parts.items()})
+        parts = selected(self._parts, some, columns, self.columns)
+        return dequantized({suffix: copied(array) for suffix, array in parts.items()})
 
     def infer(self, x: Tensor) -> Tensor:
         return torch.from_numpy(self.on_arrays(x.numpy()))

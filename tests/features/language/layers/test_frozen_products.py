@@ -57,6 +57,11 @@ def test_tiles_give_back_the_stored_rows(kind):
     layer, matrix = KernelLinear(parts, None, exact=True), torch.from_numpy(dequantize(parts))
     for which in (slice(None), slice(5, 999), torch.tensor([108, 0, 7, 7]), torch.arange(0)):
         assert torch.equal(layer.rows(which), matrix[which])
+        for each in (layer, QuantizedLinear(parts, None, CPU), KernelEmbedding(parts)):
+            for columns in (slice(32, 64), slice(32, None)):
+                assert torch.equal(each.rows(which, columns), matrix[which, columns])
+    with pytest.raises(ValueError, match="no such groups"):
+        layer.rows(slice(None), slice(5, 37))
     with pytest.raises(ValueError, match="no such row"):
         layer.rows(torch.tensor([len(matrix)]))
 
