@@ -155,8 +155,8 @@ class CommunityTraining(RoundStrategy):
         network, members = self._network, self._roster.by_peer
         if not network.ready or network.job is None:
             return
-        self._roster.follow_members()
         self._follow_job()
+        self._roster.follow_members()
         if self._seen[0] != network.history.next_slot or not self._committed.base:
             self._follow_commits()
         self._choose_aggregator()

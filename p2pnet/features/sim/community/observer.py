@@ -6,7 +6,9 @@ what the orchestrator believes.
 
 from __future__ import annotations
 
+import math
 import statistics
+from collections import defaultdict
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass, field
@@ -15,6 +17,7 @@ from unittest.mock import patch
 
 from p2pnet.base.keys import sha256, short
 from p2pnet.features.diloco.outer_step import OuterStep
+from p2pnet.features.diloco.rounds import base_in
 from p2pnet.log.entries import parse_entry
 from p2pnet.log.frozen import is_frozen
 from p2pnet.log.history import History
@@ -50,17 +53,18 @@ class Forgery:
 
 
 @dataclass(slots=True)
-class _OpenRound:
-    """What has been sent since the last commit.
+class _Round:
+    """What has been sent about the inner loops from one starting point.
 
     Attributes:
         asked: by author, the peers that were asked to replay its update.
-        judged: the starting points of the updates that a trusted node has replayed, by author.
+        judged: the authors whose updates a trusted node has replayed.
     """
 
+    after: float = math.inf
     shares: dict[str, int] = field(default_factory=dict)
     asked: dict[str, dict[str, None]] = field(default_factory=dict)
-    judged: dict[str, bytes] = field(default_factory=dict)
+    judged: dict[str, None] = field(default_factory=dict)
 
 
 class Observer:
@@ -94,7 +98,8 @@ class Observer:
         self._sums: dict[frozenset[bytes], Updates] = {}  # by the digests of the new states
         self._seen: dict[tuple[str, int], None] = {}  # log entries, by network and slot
         self._admitted: dict[str, None] = {}  # a trusted node has replayed one of their updates
-        self._round = _OpenRound()
+        self._rounds: defaultdict[bytes, _Round] = defaultdict(_Round)  # by base
+        self._bases: dict[bytes, bytes] = {}  # of the updates, by digest
 
     def violated(self, rule: str, case: str) -> None:
         """Records that a rule was broken."""
@@ -140,12 +145,18 @@ class Observer:
         self, peer: str, request: pnode_pb2.RoundRequest, reply: pnode_pb2.RoundReply
     ) -> None:
         """Records what a peer was asked to do in a round."""
-        if request.samples:
-            self._round.shares[peer] = request.samples
+        is_trial = bool(request.starts) and not request.has_standing
+        if request.samples and not is_trial:
+            sent = self._rounds[request.base]
+            sent.after, sent.shares[peer] = request.after_step, request.samples
+        if reply.HasField("unit"):
+            unit = pnode_pb2.Unit.FromString(reply.unit.payload)
+            self._bases[unit.update.digest] = unit.base
         if author := request.replay.trainer:
-            self._round.asked.setdefault(author, {})[peer] = None
+            sent = self._rounds[request.replay.base]
+            sent.asked.setdefault(author, {})[peer] = None
             if peer in self.trusted and reply.HasField("repeated"):
-                self._round.judged[author], self._admitted[author] = request.replay.base, None
+                sent.judged[author] = self._admitted[author] = None
 
     def has_standing(self, peer: str) -> bool:
         """Whether one of a peer's updates has counted, and it has not been caught since."""
@@ -170,7 +181,7 @@ class Observer:
             claim = entry.claim
             trains = log.genesis is not None and not is_frozen(log.genesis)
             if trains and self.networks[log.network_id] != claim.orchestrator:
-                self._round = _OpenRound()  # the new orchestrator begins it again
+                self._rounds.clear()  # the new orchestrator begins them again
             self.networks[log.network_id] = claim.orchestrator
             self._only_trusted("an untrusted node is in a claim", claim.orchestrator, *claim.hosts)
         elif entry.HasField("verdict"):
@@ -206,24 +217,27 @@ class Observer:
             self.violated("a false sum is committed", f"step {commit.step}")
             updates = {}
         self.rounds.append(CommittedRound(log.network_id, commit.step, updates, self._world.now))
-        self._check_forgeries(updates)
-        self._check_standings([peer for peer in updates if peer not in self.trusted])
-        self._check_shares()
-        self._round = _OpenRound()
+        base = base_in(log, log.before)
+        if any(self._bases.get(digest, base) != base for digest in updates.values()):
+            self.violated("a round does not follow from the last commit", f"step {commit.step}")
+        self._check_forgeries(updates, log.before.step)
+        self._check_standings([p for p in updates if p not in self.trusted], self._rounds[base])
+        self._check_shares(self._rounds[base].shares)
 
-    def _check_forgeries(self, updates: Updates) -> None:
+    def _check_forgeries(self, updates: Updates, after: int) -> None:
         for forgery in filter(None, map(self.forgeries.get, updates.values())):
             forgery.has_counted, author = True, short(forgery.author)
-            asked = self._round.asked.get(forgery.author, {})
+            asked = self._rounds[forgery.base].asked.get(forgery.author, {})
             if any(peer not in self.colluders for peer in asked):
                 self.violated("a false update counts without an honest verifier's consent", author)
             elif len(asked) < self._verifiers:
                 self.violated("a false update counts with too few verifiers", author)
         for forgery in self.forgeries.values():
-            if self._round.judged.get(forgery.author) == forgery.base:
+            sent = self._rounds[forgery.base]
+            if forgery.author in sent.judged and sent.after <= after:
                 self._catch(forgery.author)
 
-    def _check_standings(self, authors: Sequence[str]) -> None:
+    def _check_standings(self, authors: Sequence[str], sent: _Round) -> None:
         groups: dict[str, str] = {}
         for peer in authors:
             if peer not in self._admitted:
@@ -234,16 +248,16 @@ class Observer:
             cheat, until = self._barred.get(group, ("", 0.0))
             if self._world.now >= until:
                 self.standing[group] = peer
-            elif cheat not in self.quarantined and peer in self._round.judged:
+            elif cheat not in self.quarantined and peer in sent.judged:
                 continue  # on probation, an update counts if a trusted node has replayed it
             elif cheat == peer:
                 self.violated("a cheat keeps its standing", short(peer))
             else:
                 self.violated("a cheat's IP group has standing again", group)
 
-    def _check_shares(self) -> None:
+    def _check_shares(self, shares: Mapping[str, int]) -> None:
         """Allows for the rounding of shares to whole samples."""
-        usual = statistics.median_high(self._round.shares.values() or [0])
-        for peer, samples in self._round.shares.items():
+        usual = statistics.median_high(shares.values() or [0])
+        for peer, samples in shares.items():
             if peer not in self.trusted and samples > SHARE_MAX * (usual + 1):
                 self.violated("a share is over twice the median", f"{samples} and {usual}")

@@ -49,6 +49,7 @@ class Story:
 
     def __init__(self, world: World, untrusted: int, options: Mapping[str, float]) -> None:
         self._verifiers, self._rounds = int(options["verifiers"]), int(options["rounds"])
+        self._version = int(options["version"])
         self._swarm = CommunitySwarm(
             world,
             untrusted,
@@ -90,7 +91,7 @@ class Story:
         swarm = self._swarm
         async with self._step("the governor cannot start training"):
             await user.choose_charter(swarm.community_id)
-            network = await user.submit(SPEC)
+            network = await user.submit(SPEC | {"training_version": self._version})
             await network.begin_job(self._data, epochs=10_000, batch_size=self._batch_size)
         async with self._step("an eclipsed record cannot be read"):
             key = network_key(network.info.network_id)

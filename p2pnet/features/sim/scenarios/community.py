@@ -18,6 +18,8 @@ def _run(report: Report, options: Mapping[str, float]) -> None:
         raise UsageError("colluders is a share of the untrusted nodes, from 0 to 0.5")
     if options["verifiers"] not in (1, 2, 3):
         raise UsageError("verifiers is 1, 2 or 3")
+    if options["version"] not in (1, 2):
+        raise UsageError("version is that of training: 1 or 2")
     if options["rounds"] < 1 or not 0 <= options["sybils"] <= 100:
         raise UsageError("rounds is a count from 1 on, and sybils one from 0 to 100")
     world = World(report.seed)
@@ -36,6 +38,7 @@ SCENARIO = Scenario(
         "colluders": 1 / 3,  # of the untrusted nodes
         "verifiers": 1.0,
         "sybils": 20.0,  # around each DHT key
+        "version": 2.0,  # of training
         "rounds": 20.0,  # before the deaths, between them, and after the revival
     },
 )
