@@ -6,17 +6,15 @@ a step gets the same packs. `PACK_TOKENS` and the order are therefore part of th
 
 from __future__ import annotations
 
-from collections.abc import Sequence
-
 import numpy as np
 
 from p2pnet.data.arrays import Array
 from p2pnet.errors import UsageError
 from p2pnet.graph.catalogue.losses_and_optimizers import IGNORED
 from p2pnet.graph.compiled import CompiledGraph
-from p2pnet.graph.default_split import has_fillers
 from p2pnet.graph.draft import TARGET
 from p2pnet.graph.packed import PACK_TOKENS, POSITIONS
+from p2pnet.hops.targets import trained_tokens as trained_tokens
 
 
 def sample_lengths(y: Array) -> Array:
@@ -26,20 +24,6 @@ def sample_lengths(y: Array) -> Array:
     """
     trained = y != IGNORED
     return np.where(trained.any(axis=1), y.shape[1] - trained[:, ::-1].argmax(axis=1), 0)
-
-
-def trained_tokens(y: Array) -> int:
-    """The number of targets that the loss averages over."""
-    return int(np.count_nonzero(y != IGNORED))
-
-
-def batch_samples(graph: CompiledGraph, targets: Sequence[Array]) -> int:
-    """What the micro-batches with these targets count their shares of the loss in."""
-    if graph.max_length:
-        return max(1, sum(map(trained_tokens, targets)))
-    if has_fillers(graph):  # which do not count
-        targets = [y for y in targets if trained_tokens(y)] or targets
-    return sum(map(len, targets))
 
 
 def pack(graph: CompiledGraph, x: Array, y: Array) -> list[dict[str, Array]]:

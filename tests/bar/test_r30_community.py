@@ -26,6 +26,7 @@ from p2pnet.features.diloco.community.coordinator import CommunityTraining
 from p2pnet.features.diloco.community.review import Review
 from p2pnet.features.diloco.community.roster import Roster
 from p2pnet.features.diloco.community.timed_round import TimedRound
+from p2pnet.features.diloco.community.trials import Trials
 from p2pnet.features.governance import migration, succession
 from p2pnet.features.sim.scenarios import community, standing
 from p2pnet.features.verification.standings import Standings
@@ -41,14 +42,21 @@ FEW_ODDS = {"false": 300, "rounds": 10}
 
 
 @pytest.mark.parametrize(
-    ("verifiers", "nodes", "rounds"),
-    [(1, 15, 1), pytest.param(3, 29, 2, marks=pytest.mark.release)],
+    ("version", "verifiers", "nodes", "rounds"),
+    [
+        (2, 1, 15, 1),
+        pytest.param(2, 3, 29, 2, marks=pytest.mark.release),
+        pytest.param(1, 1, 15, 1, marks=pytest.mark.release),
+    ],
 )
 @pytest.mark.more
-def test_r30(verifiers: int, nodes: int, rounds: int, scale: Scale, figure: Figure) -> None:
+def test_r30(
+    version: int, verifiers: int, nodes: int, rounds: int, scale: Scale, figure: Figure
+) -> None:
     if scale.as_written:
         nodes, rounds = 205, 20
-    report = community.SCENARIO.play(nodes, SEED, {"verifiers": verifiers, "rounds": rounds})
+    options = {"version": version, "verifiers": verifiers, "rounds": rounds}
+    report = community.SCENARIO.play(nodes, SEED, options)
     figure(report.text())
     assert report.failures == []
     assert report.figures["caught"], "nobody has attacked"
@@ -114,7 +122,7 @@ def with_a_stranger(original: Any, network: ControllerState) -> tuple[str, ...]:
 
 
 def the_fastest_aggregates(original: Any, self: CommunityTraining) -> None:
-    if self._round is None:
+    if not self._rounds:
         original(self)
         members, ready = self._network.hosts.members, self._roster.ready()
         self._aggregator = self._aggregator and max(ready, key=lambda peer: members[peer].gflops)
@@ -141,6 +149,7 @@ class Mutant:
     nodes: int = 29
     rounds: int = 10
     sybils: int = 0
+    version: int = 2
 
 
 MUTANTS = {
@@ -157,12 +166,23 @@ MUTANTS = {
         "an eclipsed record", NodeDht, "extra_holders", lambda *_: (), rounds=1, sybils=20
     ),
     "they aggregate": Mutant(
-        "false sum", CommunityTraining, "_choose_aggregator", the_fastest_aggregates
+        "false sum", CommunityTraining, "_choose_aggregator", the_fastest_aggregates, version=1
     ),
     "they settle disputes": Mutant(
         "honest node is quarantined", UpdateVerification, "_judgement", the_accuser_wins
     ),
-    "they verify first updates": Mutant("first update counts", UpdateVerification, "open", nothing),
+    "they verify first updates": Mutant(
+        "first update counts", UpdateVerification, "open", nothing, version=1
+    ),
+    "newcomers pass a trial": Mutant(
+        "first update counts",
+        Trials,
+        "reported",
+        lambda _, self, peer, unit: self._review._standings.grant(peer, self._roster.groups[peer]),
+    ),
+    "nothing provisional is committed": Mutant(
+        "honest verifier's consent", CommunityTraining, "_is_verified", anyone
+    ),
     "later ones are verified": Mutant("too few verifiers", Review, "rate", nothing),
     "verifiers must agree": Mutant(
         "honest verifier's consent",
@@ -208,7 +228,7 @@ def test_r30_mutant(rule: str, monkeypatch: pytest.MonkeyPatch, figure: Figure) 
     monkeypatch.setattr(mutant.owner, mutant.name, property(replaced) if is_property else replaced)
     if mutant.name == "next_log_replicas":  # every replica checks this rule too
         monkeypatch.setattr(history, "why_untrusted", lambda *_: "")
-    options = {"rounds": mutant.rounds, "sybils": mutant.sybils}
+    options = {"rounds": mutant.rounds, "sybils": mutant.sybils, "version": mutant.version}
     report = community.SCENARIO.play(mutant.nodes, SEED, options)
     figure(report.text())
     assert any(mutant.failure in failure for failure in report.failures), report.failures

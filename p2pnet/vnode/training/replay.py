@@ -11,12 +11,12 @@ import threading
 from collections.abc import Callable, Iterator, Mapping, Sequence
 
 from p2pnet.base.units import CPU
-from p2pnet.data.packing import batch_samples
 from p2pnet.errors import UsageError
 from p2pnet.graph.attestations import norms_name, pack_norms, pack_result, result_name, sum_name
 from p2pnet.graph.compiled import CompiledGraph
 from p2pnet.graph.data_parallel import ReplicaAssignment, Span, halves
 from p2pnet.graph.draft import OFF, TARGET, TRAIN
+from p2pnet.hops.targets import batch_samples
 from p2pnet.hops.tensors import Array
 from p2pnet.log.jobs import NO_TERMS, TrainingTerms
 from p2pnet.vnode.parallel import in_parallel

@@ -10,10 +10,10 @@ from split_specs import tagger
 
 from p2pnet.client.training.batches import validate_batch
 from p2pnet.client.training.jobs import steps_in_epoch
-from p2pnet.data.packing import batch_samples
 from p2pnet.graph import default_split
 from p2pnet.graph.compiled import CompiledGraph
 from p2pnet.graph.spec import load_spec
+from p2pnet.hops.targets import batch_samples
 from p2pnet.hops.tensors import Array
 from p2pnet.vnode.state import decode_state
 from p2pnet.vnode.training.stage_runner import StageRunner

@@ -115,6 +115,42 @@ def test_a_verifier_that_drops_out_is_replaced_by_a_trusted_node(how: str) -> No
     assert ruling.faulty == (case.update,)
 
 
+@pytest.mark.parametrize(
+    ("has_begun", "is_busy", "substitutes"), [(True, True, 2), (True, False, 0), (False, True, 0)]
+)
+def test_two_replace_a_verifier_that_leaves_while_trusted_nodes_are_busy(
+    has_begun: bool, is_busy: bool, substitutes: int
+) -> None:
+    core = UpdateVerification("T", random.Random(1), JUDGE_S, lambda: "auvw")
+    core.draw([case := Case(result("a"), 0, PATIENCE_S, may_redraw=True)], "u", 1)
+    if is_busy:
+        core.open(Case(result("b"), 0, PATIENCE_S, judge="T"))
+    if has_begun:  # or those that load faster would verify more than their share
+        core.task_for("u", 0.0)
+    assert core.advance(dict.fromkeys("Tavw", ""), 1.0) == []
+    assert sorted(case.awaited) == (["v", "w"] if substitutes else ["T"])
+    if substitutes:
+        core.task_for("v", 1.0)
+        core.advance(dict.fromkeys("Tauw", ""), 2.0)
+        assert case.judge == "T", "there is no third draw"
+
+
+def test_followers_mostly_stay_and_all_get_their_turn() -> None:
+    rng, peers, seen = random.Random(1), [str(at) for at in range(100)], set[str]()
+    followers = places.draw_followers((), peers, 32, rng)
+    for _ in range(200):
+        before, followers = followers, places.draw_followers(followers, peers, 32, rng)
+        assert (len({*followers}), len({*followers} - {*before})) == (32, 4)
+        seen.update(followers)
+    assert seen == {*peers}
+    assert sorted(places.draw_followers("ab", "bcd", 32, rng)) == [*"bcd"]
+
+
+def test_without_a_trusted_trainer_the_clock_follows_its_known_speed() -> None:
+    assert TimedRound({"a": 1}, "T", 5.0, expected_s=1.0, trusted_s=10.0).usual_s == 10.0
+    assert TimedRound({"a": 1}, "T", 5.0, 1e9, trusted_s=10.0).usual_s == SLOWER_MAX * 10.0
+
+
 def test_without_a_judgement_nothing_counts_and_nobody_is_blamed() -> None:
     core, case = opened(result("a"), "u")
     answer(core, result("u", b"false"))

@@ -1,0 +1,26 @@
+"""Counts the targets of a batch, by which feeders and hosts weight its micro-batches. Sans-I/O."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+import numpy as np
+
+from p2pnet.graph.catalogue.losses_and_optimizers import IGNORED
+from p2pnet.graph.compiled import CompiledGraph
+from p2pnet.graph.default_split import has_fillers
+from p2pnet.hops.tensors import Array
+
+
+def trained_tokens(y: Array) -> int:
+    """The number of targets that the loss averages over."""
+    return int(np.count_nonzero(y != IGNORED))
+
+
+def batch_samples(graph: CompiledGraph, targets: Sequence[Array]) -> int:
+    """What the micro-batches with these targets count their shares of the loss in."""
+    if graph.max_length:
+        return max(1, sum(map(trained_tokens, targets)))
+    if has_fillers(graph):  # which do not count
+        targets = [y for y in targets if trained_tokens(y)] or targets
+    return sum(map(len, targets))
