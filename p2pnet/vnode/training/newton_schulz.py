@@ -29,7 +29,7 @@ def orthogonalize(matrix: Tensor, *, exact: bool = False) -> Tensor:
         return orthogonalize(matrix.T, exact=exact).T
     if exact:
         return _in_fixed_point(matrix.double()).float()
-    x = matrix / matrix.norm().clamp_(min=_NORM_MIN)
+    x: Tensor = matrix / matrix.norm().clamp_(min=_NORM_MIN)
     for _ in range(NEWTON_SCHULZ_STEPS):
         gram = x @ x.T
         x = torch.addmm(x, torch.addmm(gram, gram, gram, beta=_B, alpha=_C), x, beta=_A)
