@@ -167,7 +167,8 @@ class CommunityTraining(RoundStrategy):
             if each in self._rounds and not (each.is_collecting or each.is_committing):
                 self._conclude(each)
         last_s = self._last.clock.replay_s if self._last else math.inf
-        self._trials.advance(self._starts.newest, min(last_s, self._slow_s) + self._slack_s)
+        trial_s = min(last_s, slow_step_s(network.graph)) + self._slack_s
+        self._trials.advance(self._starts.newest, trial_s)
         self._begin()
         self._polls.send(self._involved(), self._task, self._add_starts)
         self._seen = network.history.next_slot, self._wanted
@@ -180,10 +181,6 @@ class CommunityTraining(RoundStrategy):
         network = self._network
         trained = (network.states.get(vnode) for vnode in outer_step.trained(network.graph))
         return SLACK_S + sum(ref.size_bytes for ref in trained if ref) / UPLOAD_BYTES_PER_S
-
-    @property
-    def _slow_s(self) -> float:
-        return slow_step_s(self._network.graph) if self._network.graph.max_length else 0.0
 
     # The rounds
 
@@ -265,7 +262,7 @@ class CommunityTraining(RoundStrategy):
         return is_admitted and is_loading and not worker.why
 
     def _clock(self, plan: Plan) -> TimedRound:
-        speeds = self._roster.speeds
+        graph, speeds = self._network.graph, self._roster.speeds
         samples = {peer: each.samples_in(each.steps) for peer, each in plan.items()}
         times = [samples[peer] / speeds[peer] for peer in plan if peer in speeds]
         return TimedRound(
@@ -274,7 +271,7 @@ class CommunityTraining(RoundStrategy):
             self._network.now,
             statistics.median_low(times or [0.0]),
             self._slack_s,
-            self._slow_s,
+            slow_step_s(graph) if graph.max_length else 0.0,
             statistics.median_low(samples.values()) / (self._scheduler.trusted_speed or math.inf),
         )
 
@@ -536,10 +533,17 @@ class CommunityTraining(RoundStrategy):
                 continue
             for each in collecting:
                 for peer in (p for p in each.clock.unsure if each.updates[p].signed == asked.unit):
-                    each.clock.parts[peer].unsure = False
-                    if not found.held:
-                        each.clock.leave_out(peer, WITHHELD)
-                        self._roster.missed(each.updates[peer].group)
+                    self._held(peer, each, is_held=found.held)
+
+    def _held(self, peer: str, current: OpenRound, *, is_held: bool) -> None:
+        """A peer's speed includes its upload, so that one with a slow link ends its loop earlier."""
+        part, roster = current.clock.parts[peer], self._roster
+        part.unsure, took_s = False, self._network.now - current.asked_at[peer]
+        if not is_held:
+            current.clock.leave_out(peer, WITHHELD)
+            roster.missed(current.updates[peer].group)
+        elif self._is_published and peer in roster.by_peer:
+            roster.trained(peer, part.update, took_s, took_s)
 
     def _aggregated(self, request: RoundRequest, reply: RoundReply) -> None:
         """Takes the aggregator's starts, outer steps and copies."""

@@ -43,6 +43,17 @@ def draw_followers(
     return [*kept, *rng.sample(others, min(len(others), count - len(kept)))]
 
 
+def average_trainers(trusted: int, volunteers: int, replays: float) -> float:
+    """How many machines train on average, if each volunteer's update has this many replays.
+
+    Verifiers are drawn among all other machines, so trusted nodes have their share of the replays.
+    """
+    others = max(1, trusted + volunteers - 1)
+    replays = min(replays, others) / others  # for each of them
+    training = volunteers / (1 + replays * max(0, volunteers - 1))
+    return training + trusted * max(0.0, 1 - replays * training)
+
+
 def newcomers_max(trusted: int) -> int:
     """How many first updates this many trusted nodes repeat in one round."""
     return NEWCOMERS_PER_TRUSTED * trusted

@@ -15,7 +15,7 @@ from p2pnet.features.diloco.planners import Plan, RoundPlanner
 from p2pnet.features.diloco.round_times import RoundTimes
 from p2pnet.orchestrator.controller_state import ControllerState
 
-FREE_MIN = 0.5  # the share of a round that a verifier must have left to train in it too
+FREE_MIN = 0.25  # the share of a round that a verifier must have left to train in it too
 # Rounds overlap while the moving average of the share with a rejection is below the limit.
 REJECTED_MAX, REJECTED_WEIGHT = 0.15, 0.1
 
@@ -98,8 +98,7 @@ class Scheduler:
         trusted = [peer for peer in able if peer in roster.trusted]
         volunteers = [peer for peer in able if peer not in roster.trusted]
         replays = review.terms[1] * statistics.fmean(map(review.rate, volunteers or [""]))
-        # Volunteers' updates keep others busy during the next round.
-        trainers = len(trusted) + len(volunteers) / (1 + replays * self.overlaps)
+        trainers = places.average_trainers(len(trusted), len(volunteers), replays)
         link = [self._network.hosts.members.get(aggregator)]
         planner.adapt(times.conditions(len(able), trainers, link, has_aggregator=True))
         free = self._free(
@@ -112,8 +111,10 @@ class Scheduler:
             drawn.insert(0, drawn.pop(drawn.index(first)))
         if not drawn or not (first or self.trusted_speed):
             return {}
-        drawn = drawn[: min(planner.places, math.ceil(trainers))]
-        count = math.ceil(planner.places * (1 + replays)) - 1
+        # With more trainers, their verifiers would be missing from the next round.
+        most = len(trusted) + math.ceil(len(volunteers) / (1 + replays * self.overlaps))
+        slots = planner.places
+        drawn, count = drawn[: min(slots, most)], math.ceil(slots * (1 + replays)) * (slots > 1)
         before = [peer for peer in self.followers if peer not in drawn]
         others = [peer for peer in volunteers if peer not in drawn]
         spare = places.draw_followers(before, others, max(0, count - len(drawn)), self._rng)
