@@ -17,6 +17,7 @@ if TYPE_CHECKING:
     from p2pnet.graph.compiled import CompiledGraph
 
 _ROWS_MAX = 20  # rejections printed without --json
+_HELPS_MIN = 0.9  # a speed-up below this is more than the estimate's error
 
 
 @click.command()
@@ -31,7 +32,7 @@ _ROWS_MAX = 20  # rejections printed without --json
 )  # fmt: skip
 @click.option(
     "--data", "datasets", multiple=True, metavar="REF",
-    help="Show a dataset's holders; with --adapter, how long an epoch of any data takes.",
+    help="Show a dataset's holders, and how long an epoch takes in rounds or with --adapter.",
 )  # fmt: skip
 @click.option("--max-length", type=Integer(1), metavar="TOKENS", help="As for train.")
 @click.option(
@@ -73,8 +74,12 @@ def plan(
         {"copies", "step_ms", "exchange_ms", "samples_per_s"};
         exchange_ms: the all-reduce's share of the step
     rounds: with `rounds` in the spec, based on a step measured on this machine:
-        {"peers", "step_ms", "round_s", "sharing_s", "samples_per_s", "times"};
-        times: speedup over this machine; sharing_s: time to exchange updates
+        {"peers", "step_ms", "round_s", "sharing_s", "samples_per_s", "times", "steps",
+        "trainers", "batch", "machines", "speedup", "limit", "outlook", "seconds"};
+        times, speedup: over this machine, and over an average one; sharing_s: time to
+        exchange updates; trainers, batch: averages of a round; machines: how many help,
+        including verifiers; limit: machines, length, batch, bandwidth, verification or
+        slots; seconds: of an epoch of --data; without that, null, and a long job is assumed
     checks: with `check` in the spec: repeated: the minimum fraction of steps verified;
         unseen: the probability that 1, 10 or 100 wrong results go undetected
     warnings: {"peer_id", "factor", "step_ms_without", "text"} for each peer without
@@ -132,11 +137,15 @@ def _plan_spec(spec: Path, batch_size: int | None, dataset: str, common: CommonO
     batch_size = batch_size or (PACKED_BATCH if graph.max_length else USUAL_BATCH)
     step_s = 0.0 if graph.max_length else strategy_of(graph).measure_step_s(graph, batch_size)
     with common.connect() as client:
-        choosing = choose(client.session, load, batch_size=batch_size, step_s=step_s)
+        data = client.dataset(dataset) if dataset else None
+        samples = data["samples"] if data else 0
+        choosing = choose(
+            client.session, load, batch_size=batch_size, step_s=step_s, job_samples=samples
+        )
         made, found = client.run(choosing)
         found |= {key: getattr(made, key) for key in OPEN}
-        if dataset:
-            found["data"] = client.dataset(dataset)
+        if data:
+            found["data"] = data
     common.print(found, () if "error" in found else [*_text(found), *explain(graph, made)])
     if "error" in found:
         raise UsageError(f"{graph.name} cannot be placed: {found['error']}")
@@ -163,7 +172,8 @@ def _training_text(found: dict[str, Any]) -> Iterator[str]:
     training, hosts = found["training"], found["training"]["hosts"]
     how = "on one host" if len(hosts) == 1 else f"as a pipeline on {len(hosts)} hosts"
     if found["rounds"]:
-        how = f"in rounds on {len(hosts)} peer{'s' * (len(hosts) > 1)}"
+        count = found["rounds"].get("machines", len(hosts))
+        how = f"in rounds on {count} peer{'s' * (count > 1)}"
     yield (
         f"It trains {how}, with {training['weights']} weights and samples of up to "
         f"{training['max_length']:,} tokens:"
@@ -183,6 +193,29 @@ def _training_text(found: dict[str, Any]) -> Iterator[str]:
         f"{_samples(found['batch_size'])} of {training['sample_tokens']:,} tokens takes "
         f"{format_duration(training['step_s'])}."
     )
+    yield from _rounds_text(found)
+
+
+def _rounds_text(found: dict[str, Any]) -> Iterator[str]:
+    from p2pnet.base.units import format_duration
+
+    rounds = found["rounds"]
+    if not rounds or "outlook" not in rounds:  # older nodes do not report this
+        return
+    if rounds["trainers"] > 1:
+        yield (
+            f"In a round of {format_duration(rounds['round_s'])}, {rounds['trainers']:.3g} peers "
+            f"train {rounds['steps']} steps of {rounds['batch']:.2g} samples: "
+            f"{rounds['speedup']:.1f} times as fast as one machine."
+        )
+    if rounds["speedup"] < _HELPS_MIN:
+        yield "Rounds do not help here: without them, one machine would end sooner."
+    if rounds["seconds"] is None:
+        yield f"In a long job, {rounds['outlook']}. --data shows the time for a dataset."
+    else:
+        yield f"For this data, {rounds['outlook']}."
+        if "epoch" not in found:
+            yield f"An epoch takes about {format_duration(rounds['seconds'])}."
 
 
 def _workers_text(found: dict[str, Any]) -> Iterator[str]:
@@ -229,6 +262,7 @@ def _text(found: dict[str, Any]) -> Iterator[str]:
             f"{rounds['times']:.1f} times as many samples as this machine alone: a round takes "
             f"{rounds['round_s']:.1f} s, {rounds['sharing_s']:.1f} s of it to exchange updates."
         )
+        yield from _rounds_text(found)
     else:
         predicted, edge = found["predicted"], found["predicted"]["slowest_edge"]
         host = predicted["slowest_host" if edge else "busiest_host"]

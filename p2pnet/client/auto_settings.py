@@ -31,10 +31,11 @@ async def plan(
     base: CompiledGraph | None = None,
     sample_tokens: int = 0,
     trained_share: float = 0.0,
+    job_samples: int = 0,
 ) -> dict[str, Any]:
     """Has the local node plan a network's placement, as `p2pnet plan --json` prints it.
 
-    The keyword arguments are for packed networks; see `PlanRequest`.
+    For the keyword arguments, see `PlanRequest`.
     """
     request = control_pb2.PlanRequest(
         graph=graph.to_json(),
@@ -44,6 +45,7 @@ async def plan(
         base=b"" if base is None else base.to_json(),
         sample_tokens=sample_tokens,
         trained_share=trained_share,
+        job_samples=job_samples,
     )
     return dict(json.loads((await session.ask_node(request, TIMEOUT_S)).json))
 
@@ -54,18 +56,20 @@ async def choose(
     *,
     batch_size: int = USUAL_BATCH,
     step_s: float = 0.0,
+    job_samples: int = 0,
 ) -> tuple[CompiledGraph, dict[str, Any]]:
     """Returns the network as `submit` would create it, and its plan (`p2pnet plan --json`).
 
     Args:
         load: compiles the spec, using the given values for the settings that it leaves open.
         step_s: the duration of one step on this machine, for a network that trains in rounds.
+        job_samples: how many samples its job would train, if that is known.
     """
     chosen = _shards(load)
     graph = load(chosen)
     while True:
         size = batch_size if graph.max_length else min(batch_size, graph.batch_max)
-        found = await plan(session, graph, size, step_s)
+        found = await plan(session, graph, size, step_s, job_samples=job_samples)
         better = found.get("predicted", {}).get("pipelined") or found
         more = {key: better[key] for key in OPEN if better.get(key)}
         if not more.items() - chosen.items():

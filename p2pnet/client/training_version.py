@@ -71,5 +71,15 @@ async def check_trusted_nodes(session: Session, graph: CompiledGraph) -> None:
         )
 
 
+async def warn_of_outdated_trainers(session: Session, graph: CompiledGraph) -> None:
+    """Says how many members cannot take part in a network's rounds until they are updated."""
+    members = await session.hosting_member_records() if graph.training_version > 1 else ()
+    if outdated := sum(not graph.is_known_to(member.capabilities) for member in members):
+        logger.warning(
+            "%d of %d machines run an earlier version, and cannot train %s until their owners "
+            "update p2pnet", outdated, len(members), graph.name,
+        )  # fmt: skip
+
+
 def _named(peers: list[str]) -> str:
     return ", ".join(map(short, sorted(peers)[:NAMED_MAX])) + ", ..." * (len(peers) > NAMED_MAX)

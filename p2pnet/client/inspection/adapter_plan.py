@@ -15,6 +15,7 @@ from p2pnet.client.inspection.explain import history_of
 from p2pnet.client.session import Session
 from p2pnet.client.training.data_sources import TrainingData
 from p2pnet.client.training.jobs import default_batch_size
+from p2pnet.client.training_version import with_usual_version
 from p2pnet.data.packing import sample_lengths, trained_tokens
 from p2pnet.data.token_samples import samples_of
 from p2pnet.errors import NotFoundError, UsageError
@@ -22,7 +23,7 @@ from p2pnet.graph.adapters import Adaptation, with_adapters
 from p2pnet.graph.community_presets import preset_adaptation
 from p2pnet.graph.compiled import CompiledGraph
 from p2pnet.graph.compiler import changed, from_json
-from p2pnet.graph.draft import WEIGHTS, Settings
+from p2pnet.graph.draft import PLANNED, WEIGHTS, Settings
 from p2pnet.log.frozen import frozen_states
 from p2pnet.wiring import Slot
 
@@ -74,8 +75,13 @@ async def plan_adapter(
     """
     original = await _find(session, name, context)
     model = original.imported_with(weights, context)
-    adaptation = preset_adaptation(await session.community(), model.graph, adaptation)
+    given, community = adaptation, await session.community()
+    adaptation = preset_adaptation(community, model.graph, given)
     graph = with_adapters(model.graph, adaptation)
+    if given.training_version is None:
+        graph = await with_usual_version(session, graph, is_preset=adaptation != given)
+        rounds = PLANNED if graph.plans_steps else adaptation.rounds
+        adaptation = replace(adaptation, rounds=rounds, training_version=graph.training_version)
     epoch = None
     if data is not None:
         epoch = await _count(session, graph, data)
@@ -91,13 +97,16 @@ async def plan_adapter(
             base=None if model.is_imported else model.graph,
             sample_tokens=round(epoch["tokens"] / epoch["samples"]) if epoch else 0,
             trained_share=epoch["trained_tokens"] / epoch["tokens"] if epoch else 0.0,
+            job_samples=epoch["samples"] if epoch else 0,
         )
 
     found = await plan(model, graph.max_length) | {"imported": model.is_imported}
     if "error" in found:
         return found | {"alternatives": await _alternatives(model, graph.max_length, plan)}
     if epoch is not None:
-        if training := found.get("training"):
+        if (found["rounds"] or {}).get("seconds"):
+            seconds = found["rounds"]["seconds"]
+        elif training := found.get("training"):
             seconds = epoch["tokens"] / training["tokens_per_s"]
         else:
             seconds = epoch["samples"] / found["predicted"]["samples_per_s"]

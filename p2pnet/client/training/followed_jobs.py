@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 import asyncio
+import math
 from collections.abc import Awaitable, Callable, Sequence
 from typing import Any
 
+from p2pnet.base.units import format_duration
 from p2pnet.base.waits import Wait
 from p2pnet.client.callbacks import Callback, report_step, run_callbacks
 from p2pnet.client.training.jobs import RUNNING, WAITING, epochs_json, job_json
@@ -15,6 +17,7 @@ from p2pnet.v1 import log_pb2, orchestrator_pb2
 
 EVERY_S = 0.3
 SILENT_S = 600.0  # for another orchestrator to take the network over
+OUTLOOK_EVERY_S = 60.0  # at most; nothing is said about a job that ends sooner
 _USUAL_REASONS = {
     RUNNING: "its hosts compute a step",
     WAITING: "its orchestrator fetches the data, or validates",
@@ -32,8 +35,8 @@ async def follow(
 ) -> list[dict[str, Any]]:
     """Reports a job's steps, epochs and scores to callbacks. Returns a row of metrics per epoch.
 
-    `on_notice` is called with the reason whenever network `name` makes no progress, and once
-    if its rounds cannot use all peers fully.
+    `on_notice` is called with the reason whenever network `name` makes no progress, once if
+    its rounds cannot use all peers fully, and with the time left when their outlook changes.
     `epochs_before`: the epochs of the same run that earlier jobs have trained.
     `sample_tokens`: the mean length of the job's samples; 0 if they are not tokens.
 
@@ -46,7 +49,7 @@ async def follow(
     reported_scores: dict[int, None] = {}
     done, first, replied_at = -1, 0, now()
     progress: tuple[int, ...] = ()
-    is_noted = False
+    is_noted, outlook, outlook_at = False, "", now()
     wait = Wait(f"the training of {name}", on_notice)
     wait.restart()
     try:
@@ -75,6 +78,10 @@ async def follow(
             if reply.round.note and is_this_round and not is_noted:
                 is_noted = True
                 on_notice(reply.round.note)
+            is_long = is_this_round and OUTLOOK_EVERY_S <= reply.round.seconds_left < math.inf
+            if is_long and reply.round.detail != outlook and now() >= outlook_at:
+                outlook, outlook_at = reply.round.detail, now() + OUTLOOK_EVERY_S
+                on_notice(f"about {format_duration(reply.round.seconds_left)} left: {outlook}")
             if progress != before:
                 steps = min(job["step"] + _steps_in_round(reply, begin), begin.steps)
                 tokens = (steps - first) * begin.batch_size * sample_tokens

@@ -18,6 +18,7 @@ from p2pnet.client.training.batches import smallest_batch
 from p2pnet.client.training.data_sources import Data
 from p2pnet.client.training.evaluation import accuracy_of, score_json
 from p2pnet.client.training.strategy import strategy_of
+from p2pnet.client.training_version import warn_of_outdated_trainers
 from p2pnet.data.datasets import steps_of
 from p2pnet.data.stored_records import holds_records
 from p2pnet.errors import P2PNetError, RefusedError, UsageError
@@ -144,6 +145,7 @@ async def begin(
     if terms.validation and not terms.validate_every:
         terms.validate_every = in_epoch
     await write(session, network, sign_job(key, network.network_id, wall_ms(), begin=terms))
+    await warn_of_outdated_trainers(session, graph)
     return int(terms.steps)
 
 

@@ -2,12 +2,12 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
-from statistics import median
+from collections.abc import Sequence
+from statistics import fmean, median
 from typing import Any
 
-from p2pnet.features.diloco import rounds
-from p2pnet.features.diloco.assignments import TRAINERS_MAX
+from p2pnet.features.diloco.planners import batch_sizes
+from p2pnet.features.diloco.round_sizes import Conditions, Workload, choose
 from p2pnet.graph.compiled import CompiledGraph
 from p2pnet.orchestrator.placement.cost_model import (
     UNMEASURED_BYTES_PER_S,
@@ -17,54 +17,74 @@ from p2pnet.orchestrator.placement.cost_model import (
 )
 from p2pnet.orchestrator.placement.packed_report import trains_alone
 from p2pnet.orchestrator.placement.parallelism import parallelism_of
+from p2pnet.orchestrator.training.strategy import LONG_JOB, PlannedJob
 
-VALUE_BYTES = 0.5  # per value of a compressed pseudo-gradient
+LONG_STEPS = 10**7  # of a job whose length is not given
 
 
 def forecast(
-    graph: CompiledGraph, hosts: Sequence[HostView], *, batch_size: int, step_s: float, me: str
+    graph: CompiledGraph,
+    hosts: Sequence[HostView],
+    *,
+    batch_size: int,
+    step_s: float,
+    me: str,
+    job: PlannedJob = LONG_JOB,
 ) -> dict[str, Any] | None:
     """The value of `rounds` in `p2pnet plan --json`; None if no peer has enough memory.
 
     Args:
         step_s: the step time measured on one worker of `me`; 0 uses the cost model's estimate.
     """
-    work = [work_of(graph, vnode, batch_size) for vnode in graph.vnodes()]
-    parallelism = parallelism_of(graph, batch_size)
-    one_worker_s = {h.peer_id: sum(compute_ns(flops, h) for flops in work) / 1e9 for h in hosts}
-    took_s = {
-        host.peer_id: one_worker_s[host.peer_id] / parallelism.speedup(host.workers)
-        for host in hosts
-        if trains_alone(graph, host) or host.peer_id == me
-    }
-    if not took_s:
+    size = batch_size * (job.kind.tokens if graph.max_length else 1)
+    flops = [work_of(graph, vnode, size) for vnode in graph.vnodes()]
+    parallelism = parallelism_of(graph, size)
+    able = [h for h in (*hosts, *job.volunteers) if trains_alone(graph, h) or h.peer_id == me]
+    if not able:
         return None
-    here_s = took_s.get(me, min(took_s.values()))
+    one_worker_s = {h.peer_id: sum(compute_ns(each, h) for each in flops) / 1e9 for h in able}
+    took_s = {h.peer_id: one_worker_s[h.peer_id] / parallelism.speedup(h.workers) for h in able}
+    own = [host for host in hosts if host.peer_id in took_s] or able
     # Assume the same model error on all hosts.
-    scale = step_s / one_worker_s.get(me, min(map(one_worker_s.__getitem__, took_s))) or 1.0
+    scale = step_s / one_worker_s.get(me, min(one_worker_s.values())) or 1.0
+    scale = job.usual_step_s / median(took_s[host.peer_id] for host in own) or scale
+    here_s = took_s.get(me, min(took_s.values())) * scale
     speeds = {peer: batch_size / (seconds * scale) for peer, seconds in took_s.items()}
-    shares: Mapping[str, float]
-    if graph.max_length:  # the batch size is that of a peer of median speed
-        usual = median(speeds.values())
-        fastest = sorted(speeds, key=lambda peer: -speeds[peer])[:TRAINERS_MAX]
-        shares = {peer: batch_size * min(2, speeds[peer] / usual) for peer in fastest}
-    else:
-        shares = rounds.divide_batch(batch_size, speeds, graph.micro_batches)
-    train_s = graph.rounds * max(share / speeds[peer] for peer, share in shares.items())
-    update = VALUE_BYTES * sum(map(graph.gradient_values, graph.vnodes()))
-    bandwidths = [
-        min(host.up_bytes_per_s or UNMEASURED_BYTES_PER_S,
-            host.down_bytes_per_s or UNMEASURED_BYTES_PER_S)
-        for host in hosts if host.peer_id in shares
-    ]  # fmt: skip
-    share_s = update * (len(shares) - 1) / min(bandwidths)  # every peer downloads all updates
-    total = sum(shares.values()) if graph.max_length else batch_size
-    rate = total * graph.rounds / (train_s + share_s)
+
+    work = Workload.of(graph, batch_size, job.samples or LONG_STEPS * batch_size, job.kind)
+    # A community draws its trainers, and an open swarm takes the fastest.
+    chosen = batch_sizes(
+        median(speeds.values()), speeds, len(able) if job.in_community else work.places
+    )
+    linked = own[:1] if job.in_community else [host for host in able if host.peer_id in chosen]
+    unmeasured = (
+        0 if graph.plans_steps or job.in_community else UNMEASURED_BYTES_PER_S
+    )  # 0: as planned
+    # Trusted nodes' updates are not verified, but half a node's time goes into verifying others.
+    unverified = len(own) - (len(able) > len(own)) / 2 if job.in_community else 0.0
+    given = Conditions(
+        machines=len(able),
+        trainers=max(1.0, (len(able) + unverified * job.replays) / (1 + job.replays)),
+        speed=fmean(chosen.values() if graph.max_length else map(speeds.__getitem__, chosen)),
+        up_bytes_per_s=min(h.up_bytes_per_s or unmeasured for h in linked),
+        down_bytes_per_s=min(h.down_bytes_per_s or unmeasured for h in linked),
+        has_aggregator=job.in_community,
+    )
+    choice = choose(work, given)
+    rate = work.samples / choice.seconds
     return {
-        "peers": len(shares),
-        "step_ms": round(here_s * scale * 1e3, 1),
-        "round_s": round(train_s + share_s, 1),
-        "sharing_s": round(share_s, 1),
-        "samples_per_s": round(rate, 1),
-        "times": round(rate * here_s * scale / batch_size, 2),
+        "peers": min(len(able), work.places),
+        "step_ms": round(here_s * 1e3, 1),
+        "round_s": round(choice.train_s + choice.overhead_s, 1),
+        "sharing_s": round(choice.overhead_s, 1),
+        "samples_per_s": float(f"{rate:.4g}") if graph.max_length else round(rate, 1),
+        "times": round(rate * here_s / batch_size, 2),
+        "steps": choice.steps,
+        "trainers": round(choice.trainers, 2),
+        "batch": round(choice.batch, 2),
+        "machines": choice.machines,
+        "speedup": round(choice.speedup, 2),
+        "limit": choice.limit,
+        "outlook": choice.outlook(len(able)),
+        "seconds": round(choice.seconds, 1) if job.samples else None,
     }

@@ -23,11 +23,12 @@ SEQUENTIAL_STEPS_MIN = 1000  # batches grow with the peers only while a job keep
 ROUNDS_MIN = 20  # of a job, as long as each has INNER_STEPS_MIN
 INNER_STEPS_MIN, INNER_STEPS_MAX = 10, 500
 ROUND_S_MAX = 1800.0  # for the fewest inner steps; only overhead makes a round longer
-# A round wastes its length divided by the smaller of these: the trainers' weights drift apart, and
-# the work of one that leaves is lost.
-DRIFT_STEPS, UPTIME_S = 2000, 4 * 3600.0
+# The share of a job's time that long rounds waste is a round's length divided by the smallest of
+# these: the trainers' weights drift apart, a job of few rounds learns less (measured with 15 and 50
+# rounds), and the work of a trainer that leaves is lost.
+DRIFT_STEPS, JOB_SHARE, UPTIME_S = 2000, 1 / 8, 4 * 3600.0
 GAIN_MIN = 0.1  # 1 % more trainers must add this many percent of throughput
-OVERHEAD_MAX = 0.15  # of a round; more is reported as the limit
+TRANSFER_SHARE_MAX = 0.2  # of a round; beyond it, bandwidth is reported as the limit
 UPDATE_BYTES, DELTA_BYTES = 0.5, 1.0  # per trained value
 DELTA_COPIES = 2  # that the aggregator uploads; volunteers serve the rest
 # Assumed until they are measured: a slow machine, a home link, and a round's calls and commit.
@@ -164,12 +165,12 @@ def choose(work: Workload, given: Conditions, measured_batch: float = 0.0) -> Ch
     most = max(1.0, min(given.trainers, work.places))
     counts = [most] if work.steps else [*range(1, math.ceil(most)), most]
     options = [_option(work, given, sample_s, trainers) for trainers in counts]
-    best = min(options, key=lambda each: _cost(each) * each.trainers**GAIN_MIN)
+    best = min(options, key=lambda each: _cost(work, each) * each.trainers**GAIN_MIN)
     fullest, each_needs = options[-1], max(1.0, given.machines / max(1.0, given.trainers))
-    overhead_s_max = OVERHEAD_MAX * (fullest.train_s + fullest.overhead_s)
+    transfer_s_max = TRANSFER_SHARE_MAX * (fullest.train_s + fullest.overhead_s)
     is_shared = min(given.trainers, TRAINERS_MAX) * fullest.batch > work.in_step_max
     is_shared |= work.in_step_max / most == fullest.batch < work.batch_size
-    if fullest.transfer_s > max(overhead_s_max, fullest.overhead_s / 2):
+    if fullest.transfer_s > max(transfer_s_max, fullest.overhead_s / 2):
         limit = "bandwidth"
     elif work.is_divided and work.places < min(given.trainers, TRAINERS_MAX):
         limit = "batch"
@@ -192,7 +193,8 @@ def _option(work: Workload, given: Conditions, sample_s: float, trainers: float)
     step_s, in_step = (batch + work.step_cost) * sample_s, trainers * batch
     if not steps:
         # The interval that balances overhead against waste (Young, 1974).
-        wanted = math.sqrt(overhead_s * _horizon_s(step_s)) / step_s if given.speed else 0.0
+        horizon_s = _horizon_s(work, in_step, step_s)
+        wanted = math.sqrt(overhead_s * horizon_s) / step_s if given.speed else 0.0
         most = min(INNER_STEPS_MAX, work.samples / in_step / ROUNDS_MIN)
         least = min(INNER_STEPS_MIN, round(ROUND_S_MAX / step_s))
         # A round advances the job by a step, so it must train a batch.
@@ -208,13 +210,14 @@ def _option(work: Workload, given: Conditions, sample_s: float, trainers: float)
     )
 
 
-def _cost(option: Choice) -> float:
+def _cost(work: Workload, option: Choice) -> float:
     """The job's time, including what its rounds waste."""
-    return option.seconds * (1 + option.train_s / _horizon_s(option.train_s / option.steps))
+    horizon_s = _horizon_s(work, option.trainers * option.batch, option.train_s / option.steps)
+    return option.seconds * (1 + option.train_s / horizon_s)
 
 
-def _horizon_s(step_s: float) -> float:
-    return min(UPTIME_S, DRIFT_STEPS * step_s)
+def _horizon_s(work: Workload, in_step: float, step_s: float) -> float:
+    return min(UPTIME_S, min(DRIFT_STEPS, JOB_SHARE * work.samples / in_step) * step_s)
 
 
 def _overhead(work: Workload, given: Conditions, trainers: float) -> tuple[float, float]:

@@ -44,13 +44,11 @@ def training_json(
     copies: Copies,
     samples: Samples,
     batch_size: int,
-    sharing_s: float = 0.0,
 ) -> dict[str, Any]:
-    """The value of `training` in `p2pnet plan --json`.
+    """The value of `training` in `p2pnet plan --json`; the forecast of rounds replaces its rate.
 
     Args:
         batch_size: samples per step.
-        sharing_s: the time to exchange a round's updates.
     """
     tokens = batch_size * samples.tokens
     if graph.rounds:  # each peer trains the whole network
@@ -64,8 +62,6 @@ def training_json(
     rates = [tokens / step_s for step_s, _ in found]
     usual = median(rates)
     rate = sum(min(each, 2 * usual) for each in rates)  # the limit of a peer's share of a round
-    if graph.rounds:
-        rate /= 1 + sharing_s / (graph.rounds * tokens / usual)
     return {
         "max_length": graph.max_length,
         "weights": graph.weights,

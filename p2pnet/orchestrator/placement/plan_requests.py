@@ -43,6 +43,7 @@ async def answer_plan(
         step_s=request.step_s,
         me=me,
         community=community,
+        job_samples=request.job_samples,
         hosts=[
             replace(h, memory_free_bytes=rooms.get(h.peer_id, h.memory_free_bytes)) for h in hosts
         ],

@@ -48,7 +48,7 @@ from p2pnet.orchestrator.placement.replicas import (
     predict_with_replicas,
     vnodes_per_host,
 )
-from p2pnet.orchestrator.training.strategy import strategy_for
+from p2pnet.orchestrator.training.strategy import PlannedJob, strategy_for
 from p2pnet.records.community import Community
 
 REJECTED_MAX = 1_000
@@ -69,6 +69,7 @@ def plan_json(
     base: CompiledGraph | None = None,
     samples: Samples = USUAL_SAMPLES,
     community: Community | None = None,
+    job_samples: int = 0,
 ) -> dict[str, Any]:
     """The plan as `p2pnet plan --json` prints it; `--help` lists its keys.
 
@@ -82,6 +83,7 @@ def plan_json(
         base: an adapter's base model, which is placed first.
         samples: of a packed network.
         community: that the network would belong to. Its members beyond `hosts` train in rounds.
+        job_samples: how many samples a job in rounds would train; 0: very many.
     """
     able, note = hosts_for(graph, members)
     hosts = able if hosts is None else hosts
@@ -132,19 +134,28 @@ def plan_json(
     serial = [replace(host, gflops=speed_of(host), workers=1) for host in hosts]
     if graph.rounds and not step_s:
         step_s = predict(graph, serial, placed, batch_size=size).step_s
-    rounds = strategy_for(graph).forecast(
-        graph, [*hosts, *volunteers], batch_size=size, step_s=step_s, me=me
-    )
-    training = {}
+    training: dict[str, Any] = {}
     if graph.max_length:
         if graph.rounds and not any(trains_alone(graph, host) for host in hosts):
             problem = _too_large_for_rounds(graph, hosts, community)
             return {"name": graph.name, **problem, "rejected": out}
-        sharing_s = rounds["sharing_s"] if rounds else 0.0
-        training["training"] = training_json(graph, hosts, copies, samples, batch_size, sharing_s)
-        if rounds:
-            rounds["samples_per_s"] = round(rounds["samples_per_s"] / samples.tokens, 3)
-    return training | {
+        training = training_json(graph, hosts, copies, samples, batch_size)
+    verified = as_verified(community, graph)
+    replays = verified.repeated * (1 if community is None else community.terms.verifiers)
+    job = PlannedJob(
+        job_samples,
+        samples,
+        training.get("step_s", 0.0),
+        replays,
+        community is not None,
+        volunteers,
+    )
+    rounds = strategy_for(graph).forecast(
+        graph, hosts, batch_size=batch_size, step_s=step_s, me=me, job=job
+    )
+    if training and rounds:
+        training["tokens_per_s"] = round(rounds["samples_per_s"] * samples.tokens, 2)
+    return ({"training": training} if training else {}) | {
         "name": graph.name,
         "batch_size": batch_size,
         "placements": placements,
@@ -154,7 +165,7 @@ def plan_json(
         "workers": _workers(graph, hosts, copies, size),
         "copies": list(_with_copies(graph, hosts, size, batch_size, me)),
         "rounds": rounds,
-        "checks": checks_json(as_verified(community, graph)),
+        "checks": checks_json(verified),
         "warnings": _warnings(graph, hosts, placed, size),
         "kernel_warning": kernel_warning(graph, hosts, placed),
     }

@@ -140,17 +140,21 @@ def test_models_and_datasets_are_unchanged_by_an_upgrade(release: str, swarm: Sw
     assert seen_by(machines[1]) == expected
 
 
-@pytest.mark.parametrize("release", WITH_COMMUNITIES)
-@pytest.mark.parametrize("upgraded", ["trusted node", "volunteer"])
-def test_community_works_with_both_versions(release: str, upgraded: str, swarm: Swarm) -> None:
-    folder, ann = swarm.directory, Machine(swarm, "ann", release)
-    bob = Machine(swarm, "bob", release, ann.ask("community", "create", "club")["link"])
+def add_model_and_data(folder: Path, ann: Machine, bob: Machine) -> None:
     published(folder / "model", scale=4.0)
     turns = ([("user", f"Colour {n}?"), ("assistant", f"No {n % 3}")] for n in range(240))
     rows = ({"messages": [{"role": r, "content": c} for r, c in turn]} for turn in turns)
     (folder / "colours.jsonl").write_text("\n".join(map(json.dumps, rows)))
     bob.ask_when_back("data", "register", folder / "colours.jsonl", "--name", "colours")
     ann.ask("propose", "--add-data", "colours")
+
+
+@pytest.mark.parametrize("release", WITH_COMMUNITIES)
+@pytest.mark.parametrize("upgraded", ["trusted node", "volunteer"])
+def test_community_works_with_both_versions(release: str, upgraded: str, swarm: Swarm) -> None:
+    folder, ann = swarm.directory, Machine(swarm, "ann", release)
+    bob = Machine(swarm, "bob", release, ann.ask("community", "create", "club")["link"])
+    add_model_and_data(folder, ann, bob)
     adapter = ("train", folder / "model", "--adapter", "r=4,lr=0.001", "--name")
     steps = ann.ask(*adapter, "tuned", "--epochs", "2")["steps"]
     ann.ask("propose", "--release", "latest", "--of", "tuned")
@@ -172,3 +176,18 @@ def test_community_works_with_both_versions(release: str, upgraded: str, swarm: 
     for name in ("tuned", "later"):
         assert not ann.ask("quarantine", "list", name), "no honest node is penalized"
     assert bob.node.peer_id in json.dumps(ann.ask("credits", "tuned"))
+
+
+def test_outdated_volunteer_is_told_to_update_and_still_uses_releases(swarm: Swarm) -> None:
+    folder, ann = swarm.directory, Machine(swarm, "ann", WORKING_TREE)
+    bob = Machine(swarm, "bob", WITH_COMMUNITIES[0], ann.ask("community", "create", "club")["link"])
+    add_model_and_data(folder, ann, bob)
+    trained = ann.attempt("train", folder / "model", "--adapter", "r=4", "--name", "tuned")
+    assert trained.rc == 0, trained
+    assert "1 of 2 machines run an earlier version, and cannot train tuned" in trained.err
+    assert "update this one" in bob.attempt("status", "tuned").err
+    assert not ann.ask("quarantine", "list", "tuned")
+    ann.ask("propose", "--release", "latest", "--of", "tuned")
+    assert exported(bob, "club", folder) == exported(ann, "club", folder)
+    old, new = (machine.ask("generate", "club", *GREEDY)["text"] for machine in (bob, ann))
+    assert old == new

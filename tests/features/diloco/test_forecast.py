@@ -4,17 +4,21 @@ from __future__ import annotations
 
 from dataclasses import replace
 from pathlib import Path
+from typing import Any
 
+import pytest
 from small_network import SMALL
+from tiny_language import CONTEXT, language_graph
 
 import p2pnet
-from p2pnet.cli.plan import _text
+from p2pnet.cli.plan import _rounds_text, _text
 from p2pnet.features.diloco.forecast import forecast
 from p2pnet.graph.compiled import CompiledGraph
 from p2pnet.graph.spec import load_spec
 from p2pnet.hops.peers import MemberView
-from p2pnet.orchestrator.placement.cost_model import HostView
+from p2pnet.orchestrator.placement.cost_model import HostView, Samples
 from p2pnet.orchestrator.placement.report import plan_json
+from p2pnet.orchestrator.training.strategy import PlannedJob
 
 DIGITS = load_spec(Path(p2pnet.__file__).parent / "data" / "digits.yaml")
 GRAPH = replace(DIGITS, rounds=30)
@@ -45,6 +49,25 @@ def test_peer_without_enough_memory_does_not_count() -> None:
     full = replace(home(1), memory_free_bytes=1 << 20)
     assert times([home(0), full]) == 1.0
     assert forecast(GRAPH, [full], batch_size=BATCH, step_s=0, me="p0") is None
+
+
+def test_forecast_of_a_community_names_its_limit() -> None:
+    graph = language_graph(max_length=CONTEXT, rounds={"steps": "auto"})
+
+    def found(volunteers: int, samples: int, replays: float = 1.0, **link: int) -> dict[str, Any]:
+        others = [home(1 + number) for number in range(volunteers)]
+        job = PlannedJob(samples, Samples(CONTEXT), STEP_S, replays, True, others)
+        return forecast(graph, [home(0, **link)], batch_size=8, step_s=0, me="p0", job=job) or {}
+
+    eight = found(7, 10**6)
+    assert (eight["trainers"], eight["machines"], eight["limit"]) == (4.25, 8, "verification")
+    assert eight["seconds"] == pytest.approx(10**6 / 8 * STEP_S / 4.25, rel=0.05)
+    assert found(7, 10**6, replays=0.0)["limit"] == "machines"
+    assert (found(199, 0)["limit"], found(199, 0)["seconds"]) == ("slots", None)
+    assert found(7, 10**4, up_bytes_per_s=10)["outlook"].endswith("alone; the limit is bandwidth")
+    *_, outlook, time = _rounds_text({"rounds": found(99, 40_000)})
+    assert outlook.endswith("of 100 machines help; the limit is the job's length.")
+    assert time.startswith("An epoch takes about ")
 
 
 def test_plan_reports_how_many_peers_can_train_in_rounds() -> None:

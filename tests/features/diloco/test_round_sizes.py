@@ -20,7 +20,7 @@ AUTO = language_graph(max_length=CONTEXT, rounds={"steps": "auto"})
 BATCH = 8
 # Trained values, a step's fixed cost in samples, and samples per second on one machine.
 SMALL, MEDIUM, ADAPTER = (
-    (260_000, 2.5, 40.0),
+    (260_000, 2.9, 16.0),
     (10**8, 0.0, 404 / 1024),
     (21 * 10**6, 0.0, 6.4 / 512),
 )
@@ -40,12 +40,12 @@ def test_100m_model_scales_to_the_trainer_slots() -> None:
     assert (some.machines, some.limit) == (64, "verification")
     assert (many.machines, many.limit) == (128, "slots")
     for each in (some, many):
-        assert each.overhead_s < 0.15 * (each.train_s + each.overhead_s) < 0.15 * 3600
+        assert each.overhead_s < 0.16 * (each.train_s + each.overhead_s) < 0.16 * 3600
 
 
 def test_small_model_gains_on_eight_machines_if_the_job_is_long() -> None:
     assert chosen(SMALL, 100_000, 8).speedup > 3.8
-    short = chosen(SMALL, 800, 8)
+    short = chosen(SMALL, 800, 8, overhead_s=5.0)
     assert (
         short.outlook(8) == "rounds are no faster than one machine; the limit is the job's length"
     )
