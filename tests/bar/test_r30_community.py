@@ -23,6 +23,7 @@ from p2pnet.client.inference.recipients import Recipients
 from p2pnet.features.diloco.community import cases, places
 from p2pnet.features.diloco.community.cases import Case, Ruling, UpdateVerification
 from p2pnet.features.diloco.community.coordinator import CommunityTraining
+from p2pnet.features.diloco.community.open_rounds import OpenRound
 from p2pnet.features.diloco.community.review import Review
 from p2pnet.features.diloco.community.roster import Roster
 from p2pnet.features.diloco.community.timed_round import TimedRound
@@ -181,7 +182,7 @@ MUTANTS = {
         lambda _, self, peer, unit: self._review._standings.grant(peer, self._roster.groups[peer]),
     ),
     "nothing provisional is committed": Mutant(
-        "honest verifier's consent", CommunityTraining, "_is_verified", anyone
+        "honest verifier's consent", OpenRound, "is_verified", anyone
     ),
     "later ones are verified": Mutant("too few verifiers", Review, "rate", nothing),
     "verifiers must agree": Mutant(

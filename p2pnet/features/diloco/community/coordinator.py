@@ -21,10 +21,10 @@ from p2pnet.features.diloco import outer_step, rounds
 from p2pnet.features.diloco.assignments import assignment_in, samples_of
 from p2pnet.features.diloco.community.open_rounds import UNCOMMITTED_MAX, OpenRound, Starts
 from p2pnet.features.diloco.community.polls import Polls
-from p2pnet.features.diloco.community.review import Review, blind, result_of
+from p2pnet.features.diloco.community.review import Review, blind
 from p2pnet.features.diloco.community.roster import Roster
 from p2pnet.features.diloco.community.scheduler import Scheduler
-from p2pnet.features.diloco.community.timed_round import WITHHELD, TimedRound
+from p2pnet.features.diloco.community.timed_round import TimedRound
 from p2pnet.features.diloco.community.trials import Trials
 from p2pnet.features.diloco.participants import IDLE_EVERY_S, Participant
 from p2pnet.features.diloco.planners import Plan
@@ -160,9 +160,12 @@ class CommunityTraining(RoundStrategy):
         if self._seen[0] != network.history.next_slot or not self._committed.base:
             self._follow_commits()
         self._choose_aggregator()
-        if self._rounds and self._rounds[-1].is_collecting:
-            self._collect(self._rounds[-1])
-        self._take_rulings()
+        if self._rounds and (newest := self._rounds[-1]).is_collecting:
+            self._wrap_up(newest.collect(network.now), newest.after)
+        for ruling in self._review.advance():
+            self._scheduler.offer(ruling.case.update.peer)
+            for each in self._rounds:
+                each.ruled(ruling)
         for each in list(self._rounds):
             if each in self._rounds and not (each.is_collecting or each.is_committing):
                 self._conclude(each)
@@ -247,7 +250,8 @@ class CommunityTraining(RoundStrategy):
         if not plan:
             roster.round -= 1
             return
-        self._planner, self._last = planner, OpenRound(start, planner, plan, self._clock(plan))
+        self._planner = planner
+        self._last = OpenRound(start, planner, plan, self._clock(plan), roster, self._review)
         self._rounds.append(self._last)
         cases = (blind(case.update).base for case in self._review.verification.cases)
         trials = (trial.start.base for trial in self._trials.running.values())
@@ -275,52 +279,12 @@ class CommunityTraining(RoundStrategy):
             statistics.median_low(samples.values()) / (self._scheduler.trusted_speed or math.inf),
         )
 
-    def _collect(self, current: OpenRound) -> None:
-        """Applies the round's clock, and starts the verification once all updates are held."""
-        roster, clock, now = self._roster, current.clock, self._network.now
-        for peer in (*clock.working, *clock.unsure):
-            if peer not in roster.by_peer:
-                clock.leave_out(peer, "has left or failed")
-        for peer in clock.tick(now):
-            if peer not in current.asked_at:  # its replays took the whole round
-                continue
-            roster.missed(roster.groups.get(peer, ""))
-            if not (part := clock.parts[peer]).update:
-                done = current.plan[peer].samples_in(max(1, part.steps))
-                roster.too_slow(peer, done, now - current.asked_at[peer])
-        if current.wraps_up and now >= clock.wrap_up_at:
-            current.has_wrapped_up = True
-            for peer in set(clock.working) - current.asked_at.keys():
-                clock.leave_out(peer, "was still verifying")
-            self._wrap_up(clock.working, current.after)
-        if not clock.working and not clock.unsure:
-            current.is_collecting, current.holding_s = False, now - current.waiting_since
-            held = [each for peer, each in current.updates.items() if not clock.parts[peer].why]
-            self._review.begin(held, current.after, clock.replay_s, is_last=current.planner.is_last)
-            for case in self._review.verification.cases:
-                if case.blocks and case.update in held:
-                    clock.parts[case.update.peer].unsure = True
-
-    def _take_rulings(self) -> None:
-        for ruling in self._review.advance():
-            update = ruling.case.update
-            self._scheduler.offer(update.peer)
-            for each in self._rounds:
-                if each.updates.get(update.peer) is update:
-                    each.clock.parts[update.peer].unsure = False
-                    if ruling.why:
-                        each.clock.leave_out(update.peer, ruling.why)
-                        each.has_rejection = True
-
     def _conclude(self, current: OpenRound) -> None:
         """Fixes the updates that count, again if one is found to be wrong before the commit."""
-        review, clock, now = self._review, current.clock, self._network.now
-        if not (self._is_published or self._is_verified(current)):
+        clock, now = current.clock, self._network.now
+        if not (self._is_published or current.is_verified):
             return
-        for peer, update in current.updates.items():
-            if review.is_penalized(update):
-                clock.leave_out(peer, "has lost its standing")
-        counted = tuple(peer for peer in sorted(current.updates) if not clock.parts[peer].why)
+        counted = current.valid()
         if not counted:
             self._give_up(current, next(part.why for part in clock.parts.values() if part.why))
             return
@@ -328,8 +292,9 @@ class CommunityTraining(RoundStrategy):
             self._discard(self._rounds.index(current) + 1)
             self._starts.move_to(current.start if self._is_published else None)
             clock.counted, current.result = (), None
+        is_sure = (self._review.is_sure(current.updates[peer]) for peer in counted)
         if not clock.counted and (
-            self._is_verified(current) or self._may_build_on(current, counted)
+            current.is_verified or (self._scheduler.overlaps and all(is_sure))
         ):
             clock.counted, current.waiting_since, current.due = counted, now, math.inf
             current.new_step = current.planner.conclude(opened(current.units), {})
@@ -340,17 +305,10 @@ class CommunityTraining(RoundStrategy):
         else:
             current.due = min(current.due, now + rounds.STALL_S + clock.slack_s)
 
-    def _is_verified(self, current: OpenRound) -> bool:
-        return not self._review.blocks(current.after, current.updates.values())
-
-    def _may_build_on(self, current: OpenRound, peers: tuple[str, ...]) -> bool:
-        is_sure = (self._review.is_sure(current.updates[peer]) for peer in peers)
-        return self._scheduler.overlaps and all(is_sure)
-
     def _awaits_copies(self, current: OpenRound) -> bool:
         """Whether a round is committed as soon as other trusted nodes have its states."""
         is_next = current is self._rounds[0] and current.result is not None
-        return is_next and not current.is_committing and self._wanted and self._is_verified(current)
+        return is_next and not current.is_committing and self._wanted and current.is_verified
 
     def _commit(self, current: OpenRound, reply: RoundReply) -> None:
         self._ended(current.clock, current.after)
@@ -386,9 +344,7 @@ class CommunityTraining(RoundStrategy):
 
     def _account(self, current: OpenRound) -> None:
         self._scheduler.round_ended(has_rejection=current.has_rejection)
-        for peer in current.clock.parts.keys() & self._roster.by_peer.keys():
-            left_out = current.clock.parts[peer].why
-            self._roster.rejected[peer] = left_out and f"its last update did not count: {left_out}"
+        current.note_rejections()
 
     # Requests
 
@@ -523,27 +479,14 @@ class CommunityTraining(RoundStrategy):
             self._polls.rest(peer, is_reserve=len(roster.by_peer) > UNBATCHED_MAX)
 
     def _inspected(self, request: RoundRequest, reply: RoundReply) -> None:
-        collecting = [each for each in self._rounds if each.is_collecting]
         for found in reply.inspected:
             if found.index >= len(request.inspect):
                 raise MalformedError("it reports an inspection that nobody asked for")
             asked = request.inspect[found.index]
             if asked.HasField("reference"):
                 self._review.inspected(asked, found)
-                continue
-            for each in collecting:
-                for peer in (p for p in each.clock.unsure if each.updates[p].signed == asked.unit):
-                    self._held(peer, each, is_held=found.held)
-
-    def _held(self, peer: str, current: OpenRound, *, is_held: bool) -> None:
-        """A peer's speed includes its upload, so that one with a slow link ends its loop earlier."""
-        part, roster = current.clock.parts[peer], self._roster
-        part.unsure, took_s = False, self._network.now - current.asked_at[peer]
-        if not is_held:
-            current.clock.leave_out(peer, WITHHELD)
-            roster.missed(current.updates[peer].group)
-        elif self._is_published and peer in roster.by_peer:
-            roster.trained(peer, part.update, took_s, took_s)
+            elif self._rounds:
+                self._rounds[-1].inspected(asked.unit, self._network.now, is_held=found.held)
 
     def _aggregated(self, request: RoundRequest, reply: RoundReply) -> None:
         """Takes the aggregator's starts, outer steps and copies."""
@@ -572,9 +515,5 @@ class CommunityTraining(RoundStrategy):
                 self._wrap_up((peer,), current.after)
             return
         unit = self._open_update(peer, reply.unit, current.start.base, assigned)
-        current.updates[peer] = result_of(reply.unit, unit, peer, self._roster.groups.get(peer, ""))
-        took_s = now - current.asked_at[peer]  # its own word does not change its share
-        self._roster.trained(peer, samples_of(unit), took_s, took_s)
+        took_s = current.reported(peer, reply.unit, unit, now)
         self._times.reported(samples_of(unit), reply.seconds, took_s)
-        clock.finished(peer, samples_of(unit), unit.steps, now)
-        current.waiting_since = now

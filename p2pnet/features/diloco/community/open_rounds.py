@@ -11,11 +11,14 @@ import math
 from collections.abc import Container, Iterable
 from dataclasses import dataclass, field
 
-from p2pnet.features.diloco.community.cases import Result
-from p2pnet.features.diloco.community.timed_round import TimedRound
+from p2pnet.features.diloco.assignments import samples_of
+from p2pnet.features.diloco.community.cases import Result, Ruling
+from p2pnet.features.diloco.community.review import Review, result_of
+from p2pnet.features.diloco.community.roster import Roster
+from p2pnet.features.diloco.community.timed_round import WITHHELD, TimedRound
 from p2pnet.features.diloco.planners import Plan, RoundPlanner
 from p2pnet.v1 import common_pb2
-from p2pnet.v1.pnode_pb2 import RoundStart
+from p2pnet.v1.pnode_pb2 import RoundStart, Unit
 
 # Enough to replace a verifier that leaves near the end of its replay, without holding up training.
 UNCOMMITTED_MAX = 4
@@ -24,7 +27,7 @@ DELTAS_MAX = 3  # that a peer applies to catch up; more would be as large as the
 
 @dataclass(slots=True, eq=False)
 class OpenRound:
-    """A round that is not committed yet.
+    """A round that is not committed yet. Times are on the orchestrator's clock.
 
     Attributes:
         planner: has planned this round, and no later one.
@@ -39,6 +42,8 @@ class OpenRound:
     planner: RoundPlanner
     plan: Plan
     clock: TimedRound
+    roster: Roster
+    review: Review
     asked_at: dict[str, float] = field(default_factory=dict)
     updates: dict[str, Result] = field(default_factory=dict)
     is_collecting: bool = True
@@ -72,15 +77,96 @@ class OpenRound:
         return bool(self.clock.counted) and self.result is None and not self.is_committing
 
     @property
-    def wraps_up(self) -> bool:
-        """Whether stragglers are still to be told to end early."""
-        return self.is_collecting and not self.has_wrapped_up and self.planner.patience == 0
+    def is_verified(self) -> bool:
+        """Whether its commit waits for no verifier."""
+        return not self.review.blocks(self.after, self.updates.values())
 
     def deadline(self) -> float:
         """When it needs attention next."""
         if not self.is_collecting:
             return self.due
-        return min(self.clock.deadline(), self.clock.wrap_up_at if self.wraps_up else math.inf)
+        return min(self.clock.deadline(), self.clock.wrap_up_at if self._wraps_up else math.inf)
+
+    @property
+    def _wraps_up(self) -> bool:
+        return not self.has_wrapped_up and self.planner.patience == 0
+
+    # Collecting the updates
+
+    def reported(self, peer: str, signed: common_pb2.Signed, unit: Unit, now: float) -> float:
+        """Takes a trainer's valid unit, and returns how long it took. Raises MalformedError."""
+        self.updates[peer] = result_of(signed, unit, peer, self.roster.groups.get(peer, ""))
+        self.clock.finished(peer, samples_of(unit), unit.steps, now)
+        self.waiting_since = now
+        return self._timed(peer, now)
+
+    def inspected(self, signed: common_pb2.Signed, now: float, *, is_held: bool) -> None:
+        """Takes the aggregator's word on whether it has an update."""
+        for peer in self.clock.unsure:
+            if self.is_collecting and self.updates[peer].signed == signed:
+                self.clock.parts[peer].unsure = False
+                if not is_held:
+                    self.clock.leave_out(peer, WITHHELD)
+                    self.roster.missed(self.updates[peer].group)
+                elif self.start.weights and peer in self.roster.by_peer:
+                    self._timed(peer, now)  # so a peer with a slow uplink ends its loop earlier
+
+    def _timed(self, peer: str, now: float) -> float:
+        took_s = now - self.asked_at[peer]  # a peer's own word does not change its share
+        self.roster.trained(peer, self.clock.parts[peer].update, took_s, took_s)
+        return took_s
+
+    def collect(self, now: float) -> list[str]:
+        """Applies the clock, and starts the verification once all updates are held.
+
+        Returns the stragglers that should end their inner loops now.
+        """
+        roster, clock, stragglers = self.roster, self.clock, []
+        for peer in (*clock.working, *clock.unsure):
+            if peer not in roster.by_peer:
+                clock.leave_out(peer, "has left or failed")
+        for peer in filter(self.asked_at.__contains__, clock.tick(now)):
+            roster.missed(roster.groups.get(peer, ""))
+            if not (part := clock.parts[peer]).update:
+                done = self.plan[peer].samples_in(max(1, part.steps))
+                roster.too_slow(peer, done, now - self.asked_at[peer])
+        if self._wraps_up and now >= clock.wrap_up_at:
+            for peer in clock.working:
+                if peer not in self.asked_at:
+                    clock.leave_out(peer, "was still verifying")
+            self.has_wrapped_up, stragglers = True, clock.working
+        if not clock.working and not clock.unsure:
+            self.is_collecting, self.holding_s = False, now - self.waiting_since
+            held = [each for peer, each in self.updates.items() if not clock.parts[peer].why]
+            self.review.begin(held, self.after, clock.replay_s, is_last=self.planner.is_last)
+            for case in self.review.verification.cases:
+                if case.blocks and case.update in held:
+                    clock.parts[case.update.peer].unsure = True
+        return stragglers
+
+    # Deciding which of them count
+
+    def ruled(self, ruling: Ruling) -> None:
+        """Takes a ruling, which may be on another round's update."""
+        update = ruling.case.update
+        if self.updates.get(update.peer) is update:
+            self.clock.parts[update.peer].unsure = False
+            if ruling.why:
+                self.clock.leave_out(update.peer, ruling.why)
+                self.has_rejection = True
+
+    def valid(self) -> tuple[str, ...]:
+        """The peers whose updates count, as far as is known."""
+        for peer, update in self.updates.items():
+            if self.review.is_penalized(update):
+                self.clock.leave_out(peer, "has lost its standing")
+        return tuple(peer for peer in sorted(self.updates) if not self.clock.parts[peer].why)
+
+    def note_rejections(self) -> None:
+        """Records for `status` whose updates have not counted."""
+        for peer in self.clock.parts.keys() & self.roster.by_peer.keys():
+            left_out = self.clock.parts[peer].why
+            self.roster.rejected[peer] = left_out and f"its last update did not count: {left_out}"
 
 
 class Starts:
