@@ -34,7 +34,8 @@ from benchmarks.runtime.home_links import HomeLinks
 from benchmarks.runtime.results import Goal, Line, Results, Run, summarize
 
 SIMULATED = "simulated"
-BEST = ("--lr", "0.008")  # for one machine
+# Options of `import` for one machine: `loss` has found nothing better than the defaults.
+BEST: tuple[str, ...] = ()
 LENGTHS = (0.7, 0.35)  # of the single node's jobs, relative to the community's
 VALIDATIONS = 5  # per job
 _REPEATS = 15

@@ -10,7 +10,7 @@ from rich.console import Console
 from rich.table import Table
 
 from benchmarks import table
-from benchmarks.community import plot, real_nodes, simulated
+from benchmarks.community import loss, plot, real_nodes, simulated
 from benchmarks.outcomes import Outcomes
 from benchmarks.runtime import run as runtime
 from benchmarks.runtime.results import Run
@@ -22,6 +22,8 @@ _TIME_AXES = {NODES: "seconds, real nodes", LOSS: "time, in steps of one machine
 ROWS: dict[str, tuple[str, runtime.Measure]] = {
     NODES: ("A community of real nodes on 20 Mbit/s uplinks", real_nodes.measure),
     "community-simulated": ("Large communities in the simulator", simulated.measure),
+    "community-base": ("A base model's way to the volunteers", simulated.measure_base),
+    LOSS: ("Loss per step, without transfers", loss.measure),
 }
 
 
@@ -33,11 +35,15 @@ def run(
     goals = Table("", "measured", "goal", title="A community against one machine")
     for row in found.values():
         for line in filter(lambda line: line["goal"], row.get("lines", ())):
-            first = next(iter(line["figures"].values()))["value"]
-            value = f"{line['ratio']:.2f}" if line["ratio"] else f"{first:.2f} {line['unit']}"
-            goals.add_row(line["name"], value, table.coloured(line["goal"]))
+            goals.add_row(line["name"], _measured(line), table.coloured(line["goal"]))
     console.print(goals)
     return found
+
+
+def _measured(line: Mapping[str, Any]) -> str:
+    if line["ratio"]:
+        return f"{line['ratio']:.2f}"
+    return ", ".join(f"{each['value']:.2f} {line['unit']}" for each in line["figures"].values())
 
 
 def draw(console: Console, found: Mapping[str, Any], path: Path) -> None:

@@ -16,6 +16,8 @@ from benchmarks.community import costs
 from benchmarks.community.swarm import Setup, Swarm
 from benchmarks.community.workload import BATCH, llama
 from benchmarks.runtime.results import Goal, Line, Results, Run, summarize
+from benchmarks.simulated import Simulation
+from benchmarks.simulated import simulate as play
 
 COMMUNITY, ONE = "community", "one machine"
 TOKENS, TOKENS_PER_S, CORES = 1024, 404.0, 8  # of a sample; of each machine
@@ -107,3 +109,17 @@ def measure(directory: Path, run: Run) -> Results:
         remarks += [f"{name}:", *(f"  {remark}" for remark in span.remarks)]
     events = {name: span.events for name, span in zip(names, spans, strict=True)}
     return Results(lines, remarks, {"costs": vars(rates), "events": events})
+
+
+def measure_base(directory: Path, run: Run) -> Results:
+    """Sends an 8B model in int4 from one trusted node to all. Raises `processes.Failed`."""
+    volunteers, size = run.size((100, "layers=32"), (4, "mbytes=10"))
+    copies, options = "copies from trusted nodes", (size, "faulty=0", "killed=0")
+    found = play(Simulation("distribution", options, ("last s", "one copy s", copies)), volunteers)
+    hours = {COMMUNITY: summarize([found["last s"] / 3600])}
+    name = f"simulated, an 8B base reaches {volunteers} volunteers"
+    remark = (
+        f"one copy takes {found['one copy s'] / 3600:.2f} hours; the trusted node sent "
+        f"{found[copies]:.1f}"
+    )
+    return Results([Line(name, "hours", hours, ours=COMMUNITY, goal=Goal(value_max=2.5))], [remark])
