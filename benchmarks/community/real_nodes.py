@@ -38,7 +38,7 @@ SIMULATED = "simulated"
 BEST: tuple[str, ...] = ()
 LENGTHS = (0.7, 0.35)  # of the single node's jobs, relative to the community's
 VALIDATIONS = 5  # per job
-_REPEATS = 15
+_REPEATS, _IDLE_S = 15, 5.0  # for measuring costs
 _WARMUP = 0.03  # of a job
 _LOAD = 0.85  # of the cores, for all nodes; clients and the emulated links need the rest
 
@@ -120,6 +120,7 @@ def measure(directory: Path, run: Run) -> Results:
         longest = jobs.start(single, lengths[0], *BEST)
         single_log.wait_for("decided")
         single.limit(share)
+        idle = _idle_cores(members, run.size(_IDLE_S, 1.0))
         training = jobs.start(trusted, size.steps)
         log.wait_for("round_begun")
         for member in members:
@@ -161,11 +162,15 @@ def measure(directory: Path, run: Run) -> Results:
     }
     lines = _lines(size, sorted(commits.items()), step_s, curve[-1], [*curves.values()])
     remarks = _remarks(size, share, rates, log.events, before, after)
-    predicted = simulated.simulate(Setup(size.nodes, workload.SMALL, size.steps, rates, share))
+    setup = Setup(size.nodes, workload.SMALL, size.steps, rates, share - idle)
+    predicted = simulated.simulate(setup)
     times = {COMMUNITY: summarize([curve[-1][0]]), SIMULATED: summarize([predicted.seconds])}
     name, goal = "the simulator's time for that job", Goal(ratio_min=0.8, ratio_max=1.2)
     lines.append(Line(name, "s", times, ours=SIMULATED, rival=COMMUNITY, goal=goal))
-    remarks += [f"{SIMULATED}:", *(f"  {remark}" for remark in predicted.remarks)]
+    remarks += [
+        f"{SIMULATED}, with {idle:.3f} cores less for what an idle node uses:",
+        *(f"  {remark}" for remark in predicted.remarks),
+    ]
     return Results(lines, remarks, {**samples, "costs": vars(rates)})
 
 
@@ -177,6 +182,15 @@ def seconds_to(loss: float, ends: Curve) -> float:
     pairs = list(pairwise(ends))
     (short_s, high), (long_s, low) = next((p for p in pairs if p[1][1] <= loss), pairs[-1])
     return float(short_s * (long_s / short_s) ** (math.log(loss / high) / math.log(low / high)))
+
+
+def _idle_cores(machines: Sequence[Machine], seconds: float) -> float:
+    """What the median node uses without a job, for gossip and the DHT."""
+    before = _Usage.of(machines)
+    time.sleep(seconds)
+    after = _Usage.of(machines)
+    used_s = (b - a for a, b in zip(before.cpu_s, after.cpu_s, strict=True))
+    return statistics.median(used_s) / (after.at - before.at)
 
 
 def _losses(training: Process) -> list[tuple[int, float]]:
