@@ -23,7 +23,7 @@ from unittest.mock import patch
 import numpy as np
 import zstandard
 
-from benchmarks.community.workload import BATCH, LENGTH, VOCABULARY, write_model
+from benchmarks.community.workload import LENGTH, VOCABULARY, write_model
 from p2pnet.data.packing import pack
 from p2pnet.features.diloco import outer_step
 from p2pnet.features.diloco.outer_step import OuterStep
@@ -90,7 +90,7 @@ def parameters_of(graph: CompiledGraph) -> int:
     return sum(node.param_bytes for node in graph.nodes) // 4
 
 
-def measure(graph: CompiledGraph, repeats: int = 1) -> Costs:
+def measure(graph: CompiledGraph, batch: int, repeats: int = 1) -> Costs:
     """Times each kind of work in this thread, and returns the medians."""
     times: dict[str, list[float]] = {}
 
@@ -104,7 +104,7 @@ def measure(graph: CompiledGraph, repeats: int = 1) -> Costs:
     before = replay.Replay(inner, {}, 0).states()
     weights = {f"{v}/{k}": a for v in before for k, a in view_state(before[v])[0].items()}
     weights = {key: array for key, array in weights.items() if f"/{PARAM}" in key}
-    x, y = np.random.default_rng(0).integers(VOCABULARY, size=(2, BATCH, LENGTH))
+    x, y = np.random.default_rng(0).integers(VOCABULARY, size=(2, batch, LENGTH))
     for _ in range(repeats):
         trainer = timed("load", replay.Replay, inner, before, 0)
         trainer.step(pack(inner, x[:1], y[:1]))  # creates the optimizer's state
@@ -123,7 +123,7 @@ def measure(graph: CompiledGraph, repeats: int = 1) -> Costs:
         timed("hash", hashlib.sha256, update)
         timed("compress", zstandard.compress, update, 1)
     took = {name: statistics.median(each) for name, each in times.items()}
-    sample_s = (took.pop("batch") - took["sample"]) / (BATCH - 1)
+    sample_s = (took.pop("batch") - took["sample"]) / (batch - 1)
     step_s = max(0.0, took.pop("sample") - sample_s)
     byte_s = (took.pop("hash") + took.pop("compress")) / 2 / len(update)
     return Costs(step_s, sample_s, {k: s / parameters_of(graph) for k, s in took.items()}, byte_s)

@@ -28,12 +28,15 @@ from benchmarks.community.cpu_shares import CpuShares
 from benchmarks.community.machines import JOB_S, Event, EventLog, Machine, read_until
 from benchmarks.community.simulated import COMMUNITY, ONE
 from benchmarks.community.swarm import Setup
-from benchmarks.community.workload import BATCH, LENGTH
+from benchmarks.community.workload import LENGTH
 from benchmarks.processes import Process, Processes
 from benchmarks.runtime.home_links import HomeLinks
 from benchmarks.runtime.results import Goal, Line, Results, Run, summarize
 
 SIMULATED = "simulated"
+# To save time, a step's samples share a pack. The planner gives each of 8 nodes whole batches from
+# 4,250 steps on, so the batch is small.
+MODEL, BATCH = {**workload.SMALL, "max_position_embeddings": 1024}, 4
 # Options of `import` for one machine: `loss` has found nothing better than the defaults.
 BEST: tuple[str, ...] = ()
 LENGTHS = (0.7, 0.35)  # of the single node's jobs, relative to the community's
@@ -56,7 +59,7 @@ class Size:
 
 def size_for(run: Run) -> Size:
     """The size of a run."""
-    return run.size(Size(8, 2000 if run.quick else 5000, 128), Size(2, 40, 8))
+    return run.size(Size(8, 2000 if run.quick else 4500, 128), Size(2, 40, 8))
 
 
 @dataclass(frozen=True)
@@ -78,7 +81,7 @@ class _Jobs:
 
     def __init__(self, directory: Path, size: Size) -> None:
         self._directory = directory
-        self._model = workload.write_model(directory / "model")
+        self._model = workload.write_model(directory / "model", MODEL)
         self._held_out = workload.write_corpus(directory / "held.txt", size.held_out, held_out=True)
 
     def start(self, machine: Machine, steps: int, *options: str) -> Process:
@@ -87,6 +90,7 @@ class _Jobs:
         machine.run("import", self._model, "--name", name, "--from-scratch", *options)
         return machine.start(
             *("train", name, "--data", f"text:{data}", "--batch-size", BATCH),
+            *("--max-length", LENGTH),
             *("--schedule", "cosine", "--warmup", round(_WARMUP * steps)),
             *("--validate", f"text:{self._held_out}", "--validate-every", -(-steps // VALIDATIONS)),
         )
@@ -97,8 +101,8 @@ def measure(directory: Path, run: Run) -> Results:
     size = size_for(run)
     share = min(1.0, _LOAD * len(os.sched_getaffinity(0)) / (size.nodes + 1))
     lengths = [round(length * size.steps) for length in LENGTHS]
-    jobs, graph = _Jobs(directory, size), costs.graph_of(workload.SMALL)
-    costs.measure(graph)  # loads torch
+    jobs, graph = _Jobs(directory, size), costs.graph_of(MODEL)
+    costs.measure(graph, BATCH)  # loads torch
     with (
         CpuShares() as shares,
         Processes(directory) as processes,
@@ -127,7 +131,7 @@ def measure(directory: Path, run: Run) -> Results:
             member.limit(share)
         before = _Usage.of([*members, single])
         log.wait_for("standing_gained")
-        rates = costs.measure(graph, run.size(_REPEATS, 1))  # under the nodes' load
+        rates = costs.measure(graph, BATCH, run.size(_REPEATS, 1))  # under the nodes' load
         losses = _losses(training)
         after = _Usage.of([*members, single])
 
@@ -162,7 +166,7 @@ def measure(directory: Path, run: Run) -> Results:
     }
     lines = _lines(size, sorted(commits.items()), step_s, curve[-1], [*curves.values()])
     remarks = _remarks(size, share, rates, log.events, before, after)
-    setup = Setup(size.nodes, workload.SMALL, size.steps, rates, share - idle)
+    setup = Setup(size.nodes, MODEL, size.steps, BATCH, rates, share - idle)
     predicted = simulated.simulate(setup)
     times = {COMMUNITY: summarize([curve[-1][0]]), SIMULATED: summarize([predicted.seconds])}
     name, goal = "the simulator's time for that job", Goal(ratio_min=0.8, ratio_max=1.2)

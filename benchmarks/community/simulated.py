@@ -85,9 +85,11 @@ def _shares(busy_s: Counter[str], seconds: float) -> str:
 
 def measure(directory: Path, run: Run) -> Results:
     """Pre-trains 100 million parameters on 64 and 1,000 machines. Raises `processes.Failed`."""
-    measured = costs.measure(costs.graph_of(run.size(_MEASURED, llama(80, 224, 1, 5))))
+    measured = costs.measure(costs.graph_of(run.size(_MEASURED, llama(80, 224, 1, 5))), 2)
     rates = replace(measured, step_s=0.0, sample_s=TOKENS / TOKENS_PER_S)
-    few = Setup(run.size(64, 4), LARGE, STEPS, rates, CORES, is_scaled=True, has_standing=True)
+    few = Setup(
+        run.size(64, 4), LARGE, STEPS, BATCH, rates, CORES, is_scaled=True, has_standing=True
+    )
     many = replace(few, machines=run.size(1000, 8), leaving=0.1)
     size = run.size((_WARM_ROUNDS, 3 if run.quick else 6), (1, 1))
     with ProcessPoolExecutor(2, get_context("spawn")) as pool:

@@ -65,7 +65,7 @@ _UP, _DOWN = (round(mbit * 1e6 / 8) for mbit in (_LINK.up_mbit, _LINK.down_mbit)
 
 @dataclass(frozen=True)
 class Setup:
-    """A community with one trusted node, and its job of `steps` batches.
+    """A community with one trusted node, and its job of `steps` batches of `batch` samples.
 
     Attributes:
         cores: of each machine, or its share of one.
@@ -77,6 +77,7 @@ class Setup:
     machines: int
     config: Mapping[str, Any]
     steps: int
+    batch: int
     costs: Costs
     cores: float
     is_scaled: bool = False
@@ -191,13 +192,13 @@ class Swarm:
         network = await user.import_model(
             model, name="model", from_scratch=True, training_version=setup.training_version
         )
-        samples, length = setup.steps * workload.BATCH, workload.LENGTH
+        samples, length = setup.steps * setup.batch, workload.LENGTH
         if setup.is_scaled:  # or the scale would make the data larger than it is
             samples, length = min(samples, _SAMPLES_MAX), 1
         tokens = np.random.default_rng(0).integers(1, 96, (samples, length + 1))
         data = write_samples(((each, None) for each in tokens), workload.VOCABULARY)
-        epochs = setup.steps * workload.BATCH // samples
-        await network.begin_job((data.x, data.y), epochs=epochs, batch_size=workload.BATCH)
+        epochs = setup.steps * setup.batch // samples
+        await network.begin_job((data.x, data.y), epochs=epochs, batch_size=setup.batch)
 
     # Membership
 
