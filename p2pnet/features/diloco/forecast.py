@@ -6,6 +6,7 @@ from collections.abc import Sequence
 from statistics import fmean, median
 from typing import Any
 
+from p2pnet.features.diloco.community.places import average_trainers
 from p2pnet.features.diloco.planners import batch_sizes
 from p2pnet.features.diloco.round_sizes import Conditions, Workload, choose
 from p2pnet.graph.compiled import CompiledGraph
@@ -57,14 +58,14 @@ def forecast(
         median(speeds.values()), speeds, len(able) if job.in_community else work.places
     )
     linked = own[:1] if job.in_community else [host for host in able if host.peer_id in chosen]
-    unmeasured = (
-        0 if graph.plans_steps or job.in_community else UNMEASURED_BYTES_PER_S
-    )  # 0: as planned
-    # Trusted nodes' updates are not verified, but half a node's time goes into verifying others.
-    unverified = len(own) - (len(able) > len(own)) / 2 if job.in_community else 0.0
+    # For 0, `choose` assumes a home link, as it does for the orchestrator.
+    unmeasured = 0 if graph.plans_steps or job.in_community else UNMEASURED_BYTES_PER_S
+    trainers = len(able) / (1 + job.replays)
+    if job.in_community:
+        trainers = average_trainers(len(own), len(able) - len(own), job.replays)
     given = Conditions(
         machines=len(able),
-        trainers=max(1.0, (len(able) + unverified * job.replays) / (1 + job.replays)),
+        trainers=max(1.0, trainers),
         speed=fmean(chosen.values() if graph.max_length else map(speeds.__getitem__, chosen)),
         up_bytes_per_s=min(h.up_bytes_per_s or unmeasured for h in linked),
         down_bytes_per_s=min(h.down_bytes_per_s or unmeasured for h in linked),

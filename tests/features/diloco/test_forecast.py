@@ -60,7 +60,7 @@ def test_forecast_of_a_community_names_its_limit() -> None:
         return forecast(graph, [home(0, **link)], batch_size=8, step_s=0, me="p0", job=job) or {}
 
     eight = found(7, 10**6)
-    assert (eight["trainers"], eight["machines"], eight["limit"]) == (4.25, 8, "verification")
+    assert (eight["trainers"], eight["machines"], eight["limit"]) == (4.23, 8, "verification")
     assert eight["seconds"] == pytest.approx(10**6 / 8 * STEP_S / 4.25, rel=0.05)
     assert found(7, 10**6, replays=0.0)["limit"] == "machines"
     assert (found(199, 0)["limit"], found(199, 0)["seconds"]) == ("slots", None)
