@@ -93,4 +93,5 @@ class WorkerData:
         at = part % len(self._holders)
         holders = [*self._holders[at:], *self._holders[:at]]
         ref = common_pb2.BlobRef(digest=dataset.about.parts[part], holders=holders)
+        ref.size_bytes = dataset.about.size_bytes // len(dataset.about.parts)  # an estimate
         return await self._blobs.fetch(ref, dataset.dataset_id, "")

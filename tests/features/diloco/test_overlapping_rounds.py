@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections import Counter
 from dataclasses import replace
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -30,6 +31,7 @@ from test_packed_rounds import packed, slow_down
 from virtual_time import InlineCompute
 
 from p2pnet.client.network import AsyncNetwork
+from p2pnet.errors import RefusedError
 from p2pnet.features.diloco import outer_step
 from p2pnet.features.diloco.assignments import assignment_of, first, samples_of
 from p2pnet.features.diloco.community import cases, coordinator, roster, scheduler
@@ -37,6 +39,7 @@ from p2pnet.features.diloco.community.review import Review
 from p2pnet.features.diloco.round_strategy import RoundStrategy, opened
 from p2pnet.features.diloco.worker import LEASE_S
 from p2pnet.features.verification import audit
+from p2pnet.hops.refusals import BAD_REQUEST
 from p2pnet.log.jobs import DONE, FAILED
 from p2pnet.storage.blob_access import BlobAccess
 from p2pnet.v1 import pnode_pb2
@@ -158,6 +161,30 @@ async def test_nothing_that_builds_on_a_false_update_is_committed(
         assert trained == Counter(range(SAMPLES))
         assert {(await standings(swarm, network))[name] for name in "wyz"} == {"standing"}
         assert (await network.audit(tokens(), epochs=EPOCHS, batch_size=BATCH)).is_clear
+
+
+@pytest.mark.more
+async def test_a_false_update_that_ruins_the_next_round_blames_nobody_else(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async with community(tmp_path, "a", "wxyz") as swarm:
+        forged_at, failed, missed = list[int](), set[str](), set[str]()
+
+        def overflow(name: str, request: Request, reply: Reply) -> None:
+            if name == "x" and request.has_standing and reply.HasField("unit"):
+                forged_at.append(request.after_step)
+            is_ruined = forged_at and request.after_step > forged_at[0] and not quarantined(swarm)
+            if is_ruined and request.HasField("assignment"):
+                failed.add(name)
+                raise RefusedError("the weights are not finite", code=BAD_REQUEST)
+
+        cheat(swarm["x"], "with-standing")
+        for name in "awxyz":
+            tamper(monkeypatch, swarm[name], partial(overflow, name))
+        monkeypatch.setattr(roster.Roster, "missed", lambda _, group: missed.add(group))
+        await succeeds(await start(swarm, 2))
+        assert failed - {"x"}
+        assert (quarantined(swarm), missed) == (["x"], set())
 
 
 @pytest.mark.more

@@ -32,7 +32,7 @@ from p2pnet.features.diloco.round_status import report_end, round_detail, round_
 from p2pnet.features.diloco.round_strategy import RoundStrategy, opened
 from p2pnet.features.verification.verifier_shell import NodeVerifier
 from p2pnet.graph.deadlines import slow_step_s
-from p2pnet.hops.refusals import BUSY
+from p2pnet.hops.refusals import BAD_REQUEST, BUSY, clip
 from p2pnet.orchestrator import controller_events as m
 from p2pnet.orchestrator.controller_state import ControllerState
 from p2pnet.orchestrator.training.commits import UPLOAD_BYTES_PER_S, trusted_holders
@@ -316,6 +316,8 @@ class CommunityTraining(RoundStrategy):
         updates = [current.updates[peer] for peer in current.clock.counted]
         for update in updates:
             self._roster.delivered(update.group)
+        for peer in current.failed:  # its start was sound after all
+            self._roster.missed(self._roster.groups.get(peer, ""))
         current.is_committing, current.due = True, math.inf
         states = {**self._network.states, **reply.states}
         credits = self._review.contributions(updates)
@@ -436,6 +438,15 @@ class CommunityTraining(RoundStrategy):
         """Whether a request asks for a result."""
         aggregates = request.over or request.publish or request.commit or request.inspect
         return bool(aggregates or request.HasField("replay") or assignment_in(request))
+
+    def _refused(self, peer: str, request: RoundRequest, code: int, reason: str) -> None:
+        """A false update can make every inner loop fail that builds on it. That blames nobody."""
+        current = self._rounds[-1] if len(self._rounds) > 1 else None
+        if current and code == BAD_REQUEST and peer in current.clock.working:
+            current.clock.leave_out(peer, clip(reason))
+            current.failed.append(peer)
+        else:
+            super()._refused(peer, request, code, reason)
 
     def _drop(self, peer: str, request: RoundRequest, why: str) -> None:
         roster = self._roster

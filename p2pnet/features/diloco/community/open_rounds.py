@@ -32,6 +32,7 @@ class OpenRound:
     Attributes:
         planner: has planned this round, and no later one.
         asked_at: when each trainer was told of its inner loop, which its replays precede.
+        failed: the trainers whose inner loops have failed while the start was provisional.
         waiting_since: the last report of an update, or later the request for the outer step.
         holding_s: how long the aggregator needed for the updates after the last report.
         due: by when the aggregator must have done what it is asked for.
@@ -46,6 +47,7 @@ class OpenRound:
     review: Review
     asked_at: dict[str, float] = field(default_factory=dict)
     updates: dict[str, Result] = field(default_factory=dict)
+    failed: list[str] = field(default_factory=list)
     is_collecting: bool = True
     has_wrapped_up: bool = False
     waiting_since: float = 0.0

@@ -253,11 +253,18 @@ class Review:
         Once that is known, only machines that round like a trusted node train. So their updates
         have no such excuse, or false ones would be free to try.
         """
+        if case.is_unstable and not self._is_committed(case):
+            return True
         return self.is_unstable and (result is not case.update or case in self._excused)
+
+    def _is_committed(self, case: Case) -> bool:
+        """Whether a case's start is. Otherwise a false update may have made it unstable."""
+        history, base = self._network.history, blind(case.update).base
+        return any(rounds.base_in(history, each) == base for each in history.commits.commits)
 
     def _enforce(self, ruling: Ruling) -> None:
         case, update = ruling.case, ruling.case.update
-        if case.is_unstable and not self.is_unstable:
+        if case.is_unstable and not self.is_unstable and self._is_committed(case):
             self.is_unstable, self._excused = True, [case, *self.verification.cases]
             self._network.emit("unstable", step=case.after)
         self._network.emit("repeated", step=case.after, peer=update.peer, reason=ruling.why)
