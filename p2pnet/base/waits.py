@@ -45,6 +45,12 @@ class Reporter:
 _LOGGED = Reporter(logger.info)
 
 
+def report(what: str, why: str, since: float) -> None:
+    """Reports a long wait that its caller times, such as one across several downloads."""
+    if clock.now() >= since + REPORT_AFTER_S and logger.isEnabledFor(logging.INFO):
+        _LOGGED.report(f"waiting for {what}: {why}")
+
+
 class Wait:
     """A wait that is reported while it makes no progress. Use it on one event loop or thread.
 

@@ -40,6 +40,8 @@ from p2pnet.net.rpc.dialer import PeerContact, TcpDialer
 from p2pnet.records.community import Community, open_community
 from p2pnet.storage.blob_service import BLOBS_BYTES_MAX
 from p2pnet.storage.blob_store import BlobStore, open_state, store_exists
+from p2pnet.storage.chunk_download import ChunkDownload, is_shared
+from p2pnet.storage.download_history import DownloadHistory
 from p2pnet.storage.transfers import (
     LARGE_BYTES,
     Transfers,
@@ -109,6 +111,7 @@ class Session(Transfers):
         self._hops = Hops(self._dialer)
         self._contacts: dict[str, PeerContact] = {}
         self._located: dict[str, NetworkInfo] = {}  # by network id, at most NETWORKS_MAX
+        self._history = DownloadHistory()
 
     def show(self, tickets: Sequence[bytes]) -> None:
         """Presents these tickets to peers from now on."""
@@ -187,7 +190,10 @@ class Session(Transfers):
                 raise UnreachableError(f"the local node does not know peer {short(peer_id)}")
             record = gossip_pb2.Advert.FromString(reply.advert.payload)
             self._contacts[peer_id] = PeerContact(
-                peer_id, tuple(record.grpc_targets), record.grpc_certificate
+                peer_id,
+                tuple(record.grpc_targets),
+                record.grpc_certificate,
+                len(record.capabilities.relays),
             )
         return self._contacts[peer_id]
 
@@ -226,6 +232,10 @@ class Session(Transfers):
         contact = await self.contact(peer_id)
         async with self._dialer.stream(contact, method, reply_type, timeout_s=timeout_s) as stream:
             yield stream
+
+    def is_relayed(self, peer_id: str) -> bool:
+        """Whether a new call to a peer would go through a relay; True until it has been called."""
+        return peer_id not in self._contacts or self._dialer.is_relayed(self._contacts[peer_id])
 
     # Networks
 
@@ -362,7 +372,14 @@ class Session(Transfers):
                 raise UsageError(f"the states are in {state_url}, which cannot be read from here")
             store = open_state(state_url, BLOBS_BYTES_MAX)
             return await append(into, await asyncio.to_thread(store.get, ref.digest.hex()))
-        me = (await self.info()).peer_id
+        info = await self.info()
+        me, community = info.peer_id, open_community(info.community, info.charter)
+        if community is not None and is_shared(ref, community, me) and me not in ref.holders:
+            with suppress(RemoteError):
+                timeout_s = transfer_s(ref.size_bytes)
+                return await self.download_blob(me, ref.digest, into, timeout_s=timeout_s)
+            if await ChunkDownload(self, me, ref, "", community.trusted, self._history).run(into):
+                return
         others = [holder for holder in ref.holders if holder != me]
         denied: RefusedError | None = None
         failed = UnreachableError(

@@ -7,6 +7,7 @@ are immutable snapshots, and asynchronous calls cross to the trio thread at most
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
+from contextlib import AbstractAsyncContextManager
 from dataclasses import dataclass, field
 from typing import IO, Any, Protocol, TypeVar
 
@@ -116,6 +117,14 @@ class Peers(Protocol):
         The sent payload must not change meanwhile. Raises the same errors as `call`; a refusal
         by the host itself is in the reply.
         """
+
+    def stream(
+        self, peer_id: str, method: str, reply_type: type[ReplyT], *, timeout_s: float
+    ) -> AbstractAsyncContextManager[Any]:
+        """An open stream to a peer; see `net.rpc.dialer.Dialer.stream`."""
+
+    def is_relayed(self, peer_id: str) -> bool:
+        """Whether a new call to a peer would go through a relay."""
 
     async def put_blob(
         self,

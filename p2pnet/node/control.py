@@ -83,6 +83,7 @@ class Control:
             charter=charter.signed.SerializeToString(deterministic=True) if charter else b"",
             link=str(node.link or ""),
             join_flags=node.config.join_flags,
+            downloading="".join(role.downloading() for role in self.roles),
         )
 
     # On trio: membership and the DHT

@@ -76,6 +76,10 @@ class Role:
         """Counters of the work done since the node's start. Called on the trio thread."""
         return {}
 
+    def downloading(self) -> str:
+        """The progress of its downloads, for the user; "" if there are none."""
+        return ""
+
     def stored_bytes(self) -> int:
         """The disk space used for other peers. Called on a worker thread, and may block."""
         return 0

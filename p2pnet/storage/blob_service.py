@@ -12,7 +12,6 @@ import io
 import logging
 import math
 from collections.abc import (
-    AsyncGenerator,
     AsyncIterator,
     Awaitable,
     Callable,
@@ -21,7 +20,7 @@ from collections.abc import (
     Mapping,
     Sequence,
 )
-from contextlib import nullcontext, suppress
+from contextlib import nullcontext
 from pathlib import Path
 from typing import IO
 from weakref import WeakValueDictionary
@@ -30,12 +29,10 @@ from p2pnet.base import clock
 from p2pnet.base.core import keep_latest
 from p2pnet.base.keys import sha256, short
 from p2pnet.errors import (
-    ForgedError,
     NotFoundError,
     RefusedError,
     RemoteError,
     ResourceError,
-    UnreachableError,
 )
 from p2pnet.hops.peers import Peers
 from p2pnet.hops.refusals import BAD_REQUEST, NO_ACCESS, NO_MEMORY, NOT_GRANTED, STATE_LOST
@@ -45,19 +42,19 @@ from p2pnet.net.rpc.methods import Caller, Method, served
 from p2pnet.records.manifest import check_network_id, network_id_of
 from p2pnet.storage import transfers
 from p2pnet.storage.blob_access import BlobAccess
+from p2pnet.storage.blob_downloads import BlobDownloads
+from p2pnet.storage.blob_server import BlobServer
 from p2pnet.storage.blob_store import BlobStore, NoRoomError, StateStore, open_state
 from p2pnet.storage.garbage_collector import GarbageCollector
+from p2pnet.storage.replication import replicate
 from p2pnet.storage.retention import BlobRetention
 from p2pnet.storage.transfers import BLOB_BYTES_MAX as BLOB_BYTES_MAX
 from p2pnet.storage.transfers import (
-    CALL_S_MAX,
     TRANSFER_TIMEOUT_S,
-    chunks_of_file,
     content_of,
     next_chunk,
     receive,
     transfer_s,
-    while_progressing,
 )
 from p2pnet.v1 import common_pb2, vnode_pb2
 
@@ -65,8 +62,6 @@ logger = logging.getLogger(__name__)
 
 BLOBS_BYTES_MAX = 64 << 30  # on this disk; also the limit of a shared directory
 WARN_EVERY_S = 600.0
-# After the first remote copy, the others get LATE_S plus LATE_FACTOR times as long as it took.
-LATE_S, LATE_FACTOR = 1.0, 3.0
 SHARED_MAX = 64
 UNCHANGED_HOLDERS = 3  # for a state that successive commits reference
 
@@ -86,6 +81,7 @@ class BlobService:
             if unset, nobody may.
         frozen_states: a frozen network's states according to its log, known after
             `check_claimant`. No orchestrator can have them deleted.
+        server, downloads: send blobs to peers, and fetch them.
         reclaimer: once started, deletes the blobs of closed networks.
     """
 
@@ -106,12 +102,14 @@ class BlobService:
         written_at = {bytes.fromhex(digest): at - ago_s for digest, at in found.items()}
         self._needs = BlobRetention(written_at, swarm.now())
         self._guards = BlobAccess(swarm, guards, found)
+        self.server = BlobServer(store, swarm, self._guards)
+        self.downloads = BlobDownloads(swarm, self.server)
         self.reclaimer = GarbageCollector(swarm, self._needs, self._delete, owners)
 
     def services(self) -> dict[str, Mapping[str, Method]]:
         """The gRPC services."""
         methods = served(self._put, timeout_s=transfer_s(BLOB_BYTES_MAX))
-        methods |= served(self._get, timeout_s=CALL_S_MAX)
+        methods |= self.server.methods()
         return {"Blob": methods | served(self._retain) | self.reclaimer.methods()}
 
     async def store(
@@ -144,35 +142,7 @@ class BlobService:
             self._log_not_kept(error)
             full = error
 
-        copies: list[str] = []
-        now, late = asyncio.get_running_loop().time, asyncio.timeout(None)
-        began = now()
-
-        async def copy(peer_id: str, holders: Sequence[str]) -> None:
-            try:
-                await self._swarm.put_blob(
-                    peer_id,
-                    data,
-                    network_id=network_id,
-                    timeout_s=transfer_s(len(data)),
-                    digest=digest,
-                    guard=guard,
-                    holders=holders,
-                )
-            except RemoteError as error:
-                logger.info("peer %s did not store a copy of a state: %s", short(peer_id), error)
-                return
-            if not copies:  # do not hold up a commit for a suspended machine
-                late.reschedule(now() + LATE_S + LATE_FACTOR * (now() - began))
-            copies.append(peer_id)
-
-        with suppress(TimeoutError):
-            async with late:
-                # A large state is uploaded only once: the other peers fetch it from the first.
-                first = copy_to[: len(data) > transfers.CHUNK_BYTES]
-                await asyncio.gather(*(copy(peer, ()) for peer in first))
-                await asyncio.gather(*(copy(peer, tuple(copies)) for peer in copy_to[len(first) :]))
-        ref.holders.extend(peer for peer in copy_to if peer in copies)
+        ref.holders.extend(await replicate(self._swarm, data, digest, network_id, copy_to, guard))
         if not ref.holders:
             raise full or ResourceError("no peer stored the state")
         if copy_to and ref.holders == [self._swarm.keypair.peer_id]:
@@ -235,16 +205,7 @@ class BlobService:
             except NotFoundError as error:
                 if not ref.holders:  # only submitted states also have holders
                     raise _lost(str(error)) from error
-
-        async def read_through(file: IO[bytes]) -> bytes:
-            found = await self._find(ref, network_id, guard, uploader, self._store.get, file)
-            return await content_of(file) if found is None else found
-
-        try:
-            with self._store.receiving(ref.size_bytes, ref.digest.hex()) as file:
-                return await read_through(file)
-        except ResourceError:  # the disk filled up during the download
-            return await read_through(io.BytesIO())
+        return await self._find(ref, network_id, guard, uploader, returns_data=True)
 
     async def adopt(self, ref: common_pb2.BlobRef, network_id: str) -> bool:
         """Whether a state is on this disk and the network may use it; it is then kept for it."""
@@ -260,22 +221,16 @@ class BlobService:
         guard: common_pb2.Signed | None = None,
         uploader: str = "",
         bytes_max: int = 0,
+        is_public: bool = False,
     ) -> None:
         """Like `fetch` from peers, but only to this disk: a large state is never in memory.
 
-        With `bytes_max`, a larger blob counts as lost, even if it is on this disk.
+        With `bytes_max`, a larger blob counts as lost, even if it is on this disk. With
+        `is_public`, a community's members may fetch its chunks meanwhile, in spite of a `guard`.
         """
         if bytes_max and await asyncio.to_thread(self._store.size_of, ref.digest.hex()) > bytes_max:
             raise _lost(f"a blob has over {bytes_max} bytes, the limit")
-
-        def verify(digest: str) -> None:
-            self._store.open(digest).close()
-
-        try:
-            with self._store.receiving(ref.size_bytes, ref.digest.hex()) as file:
-                await self._find(ref, network_id, guard, uploader, verify, file, bytes_max)
-        except ResourceError as error:  # the disk filled up during the download
-            self._log_not_kept(error)
+        await self._find(ref, network_id, guard, uploader, bytes_max=bytes_max, is_public=is_public)
 
     async def _find(
         self,
@@ -283,72 +238,73 @@ class BlobService:
         network_id: str,
         guard: common_pb2.Signed | None,
         uploader: str,
-        read: Callable[[str], bytes | None],
-        into: IO[bytes],
+        *,
+        returns_data: bool = False,
+        is_public: bool = False,
         bytes_max: int = 0,
-    ) -> bytes | None:
-        """Returns the result of `read` for a state on this disk; else downloads and stores it."""
-        me, unsure = self._swarm.keypair.peer_id, set[str]()  # holders that may still have it
-        denied: RemoteError | None = None
-        try:
-            if self._guards.is_for(ref.digest, network_id):
-                self._needs.adopt(network_id, ref.digest)
-                return await asyncio.to_thread(read, ref.digest.hex())
-        except NotFoundError:
-            pass
-        except ResourceError as error:
-            logger.warning("cannot read a state from this disk: %s", error)
-            unsure.add(me)
-        here = dict.fromkeys(m.peer_id for m in self._swarm.members() if m.alive)
-        for holder in while_progressing([peer for peer in ref.holders if peer != me], into):
-            timeout_s = transfer_s(ref.size_bytes)
+    ) -> bytes:
+        """Verifies a state on this disk, or else downloads and stores it."""
+        digest, is_unreadable = ref.digest.hex(), False
+
+        def read() -> bytes:
+            if returns_data:
+                return self._store.get(digest)
+            self._store.open(digest).close()
+            return b""
+
+        async def download(into: IO[bytes]) -> bytes:
+            async with self.downloads.download(
+                ref,
+                network_id,
+                into,
+                is_public=is_public or guard is None,
+                is_unreadable=is_unreadable,
+                bytes_max=bytes_max,
+            ):
+                try:
+                    await self._keep(network_id, into, ref.digest, guard, uploader)
+                except ResourceError as error:  # a full disk does not stop the VNode
+                    self._log_not_kept(error)
+            return await content_of(into) if returns_data else b""
+
+        async with self.downloads.turn(ref):
             try:
-                await self._swarm.download_blob(
-                    holder,
-                    ref.digest,
-                    into,
-                    network_id=network_id,
-                    timeout_s=timeout_s,
-                    bytes_max=bytes_max,
-                )
-            except RemoteError as error:
-                logger.info("cannot fetch a state from peer %s: %s", short(holder), error)
-                if isinstance(error, RefusedError) and error.code == NO_ACCESS:
-                    denied = error
-                if holder in here and not _is_missing(error):
-                    unsure.add(holder)
-                continue
+                if self._guards.is_for(ref.digest, network_id):
+                    self._needs.adopt(network_id, ref.digest)
+                    return await asyncio.to_thread(read)
+            except NotFoundError:
+                pass
+            except ResourceError as error:
+                logger.warning("cannot read a state from this disk: %s", error)
+                is_unreadable = True
             try:
-                await self._keep(network_id, into, ref.digest, guard, uploader)
-            except ResourceError as error:  # a full disk does not stop the VNode
+                with self._store.receiving(ref.size_bytes, digest) as file:
+                    return await download(file)
+            except ResourceError as error:  # the disk filled up during the download
+                if returns_data:
+                    return await download(io.BytesIO())
                 self._log_not_kept(error)
-            return None
-        if denied is not None:
-            raise denied
-        if unsure:
-            raise UnreachableError(
-                f"a state cannot be fetched now: {len(unsure)} of the peers that may have it do "
-                "not answer"
-            )
-        raise _lost(
-            f"a state is lost: none of the {len(ref.holders)} peers that held it still has it"
-        )
+                return b""
 
     async def prefetch(
-        self, refs: Sequence[common_pb2.BlobRef], manifest: common_pb2.Signed
+        self,
+        refs: Sequence[common_pb2.BlobRef],
+        manifest: common_pb2.Signed,
+        *,
+        is_public: bool = False,
     ) -> tuple[bytes, ...]:
         """Fetches states that may be needed soon; returns the digests of those that are new here.
 
         They are stored as restricted, so the network's log decides who may fetch them from here.
         Prefetching stops early if this peer itself has no access until a claim names it.
 
-        Raises the same errors as `fetch`.
+        Raises the same errors as `fetch`; for `is_public` see `hold`.
         """
         new = []
         for ref in refs:
             is_new = not await self._has(ref.digest)
             try:
-                await self.hold(ref, network_id_of(manifest), manifest)
+                await self.hold(ref, network_id_of(manifest), manifest, is_public=is_public)
             except RefusedError as error:
                 if error.code == NO_ACCESS:
                     break
@@ -437,6 +393,7 @@ class BlobService:
             if digest not in self._needs:  # another network may have stored it in the meantime
                 await asyncio.to_thread(self._store.drop, digest.hex())
                 await self._guards.drop(digest)
+                self.server.forget(digest)
 
     def _lock(self, digest: bytes) -> asyncio.Lock:
         """The lock that stops one network from deleting a blob while another stores it."""
@@ -520,19 +477,6 @@ class BlobService:
             raise RefusedError("this disk has no room for the state", code=NO_MEMORY)
         return vnode_pb2.BlobPutReply()
 
-    async def _get(
-        self, request: vnode_pb2.BlobGetRequest, caller: Caller
-    ) -> AsyncGenerator[vnode_pb2.BlobChunk, None]:
-        await self._guards.check(request.digest, request.network_id, caller)
-        try:
-            file = await asyncio.to_thread(self._store.open, request.digest.hex())
-        except NotFoundError as error:
-            raise _lost(str(error)) from None
-
-        with file:
-            async for chunk in chunks_of_file(file, request, caller.timeout_s):
-                yield chunk
-
     async def _retain(
         self, request: vnode_pb2.RetainRequest, caller: Caller
     ) -> vnode_pb2.RetainReply:
@@ -560,9 +504,3 @@ def _guard_in(chunk: vnode_pb2.BlobChunk) -> common_pb2.Signed | None:
 
 def _lost(detail: str) -> RefusedError:
     return RefusedError(detail, code=STATE_LOST)
-
-
-def _is_missing(error: RemoteError) -> bool:
-    """Whether an error shows that a peer no longer has a state."""
-    lost = isinstance(error, RefusedError) and error.code == STATE_LOST
-    return lost or isinstance(error, ForgedError)

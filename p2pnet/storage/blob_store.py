@@ -29,6 +29,7 @@ from p2pnet.base.datadir import open_locked, sync_folder
 from p2pnet.base.units import format_size
 from p2pnet.errors import MalformedError, NotFoundError, ResourceError
 from p2pnet.net.object_store import Bucket, check_bucket_url, open_bucket, path_of
+from p2pnet.storage.chunk_file import chunk_digests
 from p2pnet.storage.transfers import LARGE_BYTES, digest_of_file
 
 logger = logging.getLogger(__name__)
@@ -36,6 +37,7 @@ logger = logging.getLogger(__name__)
 _DIGEST = re.compile(r"[0-9a-f]{64}")
 _TEMPORARY = ".put-"
 _DOWNLOAD = re.compile(re.escape(_TEMPORARY) + _DIGEST.pattern)  # one that can be resumed
+RESUMED_BYTES = 4 << 20  # a smaller download stays in memory, and a restart repeats it
 DOWNLOADS_KEPT_S = 7 * 86400.0
 _DISK_FULL = (errno.ENOSPC, errno.EDQUOT)
 AS_NEW_S = 900.0  # an older object is rewritten, because cleanup may be about to delete it
@@ -87,8 +89,9 @@ class BlobStore:
         With a `digest`, the file outlasts a failed download or a crash, and the next one gets it.
         """
         file, resumes = None, _DIGEST.fullmatch(digest) is not None
+        least_bytes = min(LARGE_BYTES, RESUMED_BYTES) if resumes else LARGE_BYTES
         with suppress(OSError):
-            if LARGE_BYTES < size_bytes < shutil.disk_usage(self.path).free:
+            if least_bytes < size_bytes < shutil.disk_usage(self.path).free:
                 file = open_locked(self.path / f"{_TEMPORARY}{digest}") if resumes else None
                 resumes = file is not None  # not if another download is using it
                 file = file or open_locked(self.path / f"{_TEMPORARY}{os.urandom(8).hex()}")
@@ -164,6 +167,19 @@ class BlobStore:
                 raise self._damaged(digest)
             stack.pop_all()
         return file
+
+    def open_unverified(self, digest: str) -> IO[bytes]:
+        """Like `open`, without the pass over the whole blob."""
+        with self._reading(digest) as path:
+            return path.open("rb")
+
+    def chunk_digests(self, digest: str) -> list[bytes]:
+        """The SHA-256 of each chunk of a blob. Verifies it and raises like `get`."""
+        with self._reading(digest), self.open_unverified(digest) as file:
+            whole, each = chunk_digests(file)
+        if whole.hex() != digest:
+            raise self._damaged(digest)
+        return each
 
     @contextmanager
     def _reading(self, digest: str) -> Iterator[Path]:

@@ -80,6 +80,12 @@ class PeersRole(Transfers, Role, Peers):
         contact = self._peers.contact(peer_id)
         return self._node.dialer.stream(contact, method, reply_type, timeout_s=timeout_s)
 
+    def is_relayed(self, peer_id: str) -> bool:
+        try:
+            return self._node.dialer.is_relayed(self._peers.contact(peer_id))
+        except UnreachableError:  # a call will say so
+            return False
+
     async def find_records(self, key: bytes, *, timeout_s: float) -> Sequence[OpenRecord]:
         return await self._on_trio(self._node.dht.get, key, timeout_s, timeout_s=timeout_s)
 

@@ -19,6 +19,7 @@ class StorageRole(Role):
         self.blobs = BlobService(
             self._store, swarm, directory / "guards", directory / "blob_owners"
         )
+        self.blobs.server.is_paused = lambda: node.record.capabilities.paused
         self._datasets = CommunityDatasets(
             swarm,
             self.blobs,
@@ -35,6 +36,9 @@ class StorageRole(Role):
     def start(self) -> None:
         self._datasets.start()
         self.blobs.reclaimer.start()
+
+    def downloading(self) -> str:
+        return self.blobs.downloads.history.progress()
 
     def stored_bytes(self) -> int:
         return self._store.used_bytes()

@@ -126,7 +126,7 @@ def packed(chunk: vnode_pb2.BlobChunk) -> vnode_pb2.BlobChunk:
     return chunk
 
 
-def _data_of(chunk: vnode_pb2.BlobChunk) -> bytes | bytearray:
+def data_of(chunk: vnode_pb2.BlobChunk) -> bytes | bytearray:
     """A chunk's data, decompressed if necessary; raises MalformedError."""
     if not chunk.unpacked_bytes:
         return chunk.data
@@ -357,7 +357,7 @@ class Transfers(ABC):
                 if size_bytes is None:
                     size_bytes = chunk.size_bytes
                     into.truncate(into.seek(min(chunk.offset, request.offset)))
-                await append(into, _data_of(chunk))
+                await append(into, data_of(chunk))
                 if into.tell() > bytes_max:
                     raise ForgedError(f"a peer sent a state of over {bytes_max} bytes, the limit")
                 wait.why = f"{format_size(into.tell())} of {format_size(size_bytes)} have arrived"

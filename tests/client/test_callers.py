@@ -211,6 +211,11 @@ MAKES: dict[str, tuple[tuple[str, ...], Make, type[Message]]] = {
         ("owner", "reader", "a", "host"), lambda w, by: vnode_pb2.BlobGetRequest(digest=w.digest),
         vnode_pb2.BlobChunk,
     ),
+    "Blob/Chunks": (
+        ("owner", "reader", "a", "host"), lambda w, by: vnode_pb2.ChunksRequest(digest=w.digest),
+        vnode_pb2.BlobChunk,
+    ),
+    "Blob/Track": ((), lambda w, by: vnode_pb2.TrackRequest(digest=w.digest), vnode_pb2.TrackReply),
     "Orchestrator/Cancel": (("owner",), cancel, orchestrator_pb2.CancelReply),
     "Orchestrator/Access": (("owner",), terms, orchestrator_pb2.AccessReply),
     "Data/Drop": (
@@ -227,8 +232,8 @@ MAKES: dict[str, tuple[tuple[str, ...], Make, type[Message]]] = {
         (), lambda w, by: orchestrator_pb2.StandingsRequest(), orchestrator_pb2.StandingsReply
     ),
 }  # fmt: skip
-STREAMS = ("Orchestrator/Train", "Blob/Get", "Data/PutShard")
-TICKETED = ("Orchestrator/Train", "VNode/Hops", "Orchestrator/Commit", "Blob/Get")
+STREAMS = ("Orchestrator/Train", "Blob/Get", "Blob/Chunks", "Data/PutShard")
+TICKETED = ("Orchestrator/Train", "VNode/Hops", "Orchestrator/Commit", "Blob/Get", "Blob/Chunks")
 
 
 async def is_refused(swarm: MemorySwarm, to: str, method: str, by: str, request: Any) -> bool:

@@ -18,7 +18,7 @@ from p2pnet.base.keys import sha256
 from p2pnet.errors import ForgedError, ResourceError, UnreachableError
 from p2pnet.net.rpc.bandwidth_limit import Bandwidth
 from p2pnet.net.rpc.methods import Caller, method_for
-from p2pnet.storage import blob_service, blob_store, transfers
+from p2pnet.storage import blob_store, transfers
 from p2pnet.storage.blob_service import BlobService
 from p2pnet.storage.blob_store import DOWNLOADS_KEPT_S, BlobStore
 from p2pnet.storage.transfers import CHUNK_BYTES, SLOWEST_BYTES_S, transfer_s
@@ -37,8 +37,7 @@ CALL_S_MAX = 60.0
 @pytest.fixture(autouse=True)
 def small_limits(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(blob_store, "LARGE_BYTES", 0)
-    for module in (transfers, blob_service):
-        monkeypatch.setattr(module, "CALL_S_MAX", CALL_S_MAX)
+    monkeypatch.setattr(transfers, "CALL_S_MAX", CALL_S_MAX)
 
 
 def held_by(swarm: MemorySwarm, names: str) -> common_pb2.BlobRef:

@@ -112,11 +112,12 @@ class LocalRelease:
         # Once prompts go elsewhere, they do not wait for the node again.
         until = loop_time() + (0.0 if self.why_not else LOADING_S)
         size = format_size(sum(node.param_bytes for node in self._graph.nodes))
-        with waiting(f"this machine to load {self._network.name} ({size}), so prompts stay here"):
+        what = f"this machine to load {self._network.name} ({size}), so prompts stay here"
+        with waiting(what) as wait:
             while not (places := await load_here(self._session, self._network, may_host=may_host)):
                 if loop_time() >= until:
                     raise RefusedError("it is still loading the release")
-                may_host = False
+                may_host, wait.why = False, (await self._session.info()).downloading
                 await asyncio.sleep(POLL_S)
         return places
 

@@ -107,6 +107,9 @@ class Dialer(Protocol):
     ) -> AbstractAsyncContextManager[Stream[M]]:
         """An open stream, for `async with`; see `Channel.stream`."""
 
+    def is_relayed(self, contact: PeerContact) -> bool:
+        """Whether a new call to the peer would go through a relay."""
+
     async def forget(self, peer_id: str) -> None:
         """Drops the peer's channels; the next call opens a new one."""
 
@@ -203,6 +206,11 @@ class TcpDialer:
             finally:
                 stream.cancel()
 
+    def is_relayed(self, contact: PeerContact) -> bool:
+        """See `Dialer`."""
+        link = self._links.get((contact.peer_id, contact.certificate_der))
+        return bool(contact.relays) and not (link is not None and link.is_direct)
+
     async def forget(self, peer_id: str) -> None:
         """See `Dialer`. Calls in progress on the old channels may still finish."""
         for link in [link for (peer, _), link in self._links.items() if peer == peer_id]:
@@ -282,6 +290,7 @@ class TcpDialer:
             return channel, session
 
         direct = _Link(relayed.contact, ready, self._open_session)
+        direct.is_direct = True
         direct.upgrade_task, relayed.upgrade_task = relayed.upgrade_task, None
         relayed.dialled.result()[0].surpassed = True
         self._retire(relayed)
@@ -439,6 +448,7 @@ class _Link:
         self.key = (contact.peer_id, contact.certificate_der)
         self.dialled = asyncio.create_task(dial(contact))
         self.users = 0
+        self.is_direct = False  # it has replaced a link through a relay
         self.retired = False  # takes no new calls
         self.disposed = False  # closed, or about to be
         self.upgrade_task: asyncio.Task[None] | None = None  # finds a direct route, or watches it

@@ -181,7 +181,9 @@ class Wire:
         if request.protocol in self.repeated and (
             path := sender.path_to(connection.peer, connection.relay)
         ):
-            carry(path, sender.programs[request.protocol].size_bytes(payload), send)
+            program = sender.programs.get(request.protocol)  # a client has none
+            program = program or connection.peer.programs.get(request.protocol)
+            carry(path, program.size_bytes(payload) if program else 0, send)
         else:
             send()
 

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import asyncio
 import io
-from collections.abc import Callable, Coroutine, Sequence
-from contextlib import AbstractAsyncContextManager
+from collections.abc import Callable, Coroutine, Iterator, Sequence
+from contextlib import AbstractAsyncContextManager, contextmanager
 from pathlib import Path
 from typing import IO, Any, TypeVar
 
@@ -34,11 +34,12 @@ from p2pnet.records.manifest import network_id_of
 from p2pnet.records.record import OpenRecord
 from p2pnet.records.service import Serves, ServiceTracker
 from p2pnet.storage.blob_service import BlobService
-from p2pnet.storage.blob_store import BlobStore
+from p2pnet.storage.blob_store import RESUMED_BYTES, BlobStore
+from p2pnet.storage.chunk_file import chunk_digests
 from p2pnet.storage.community_datasets import CommunityDatasets
 from p2pnet.storage.dataset_service import COPIES, DatasetService, nearest
 from p2pnet.storage.transfers import Transfers
-from p2pnet.testing.environment.event_loop import ProcessLoop
+from p2pnet.testing.environment.event_loop import ProcessLoop, running
 from p2pnet.testing.environment.world import Machine
 from p2pnet.testing.nodes.compute import HashingRunner
 from p2pnet.testing.nodes.dht_model import Records
@@ -170,6 +171,10 @@ class Process(Transfers):
     ) -> AbstractAsyncContextManager[Any]:
         """See `Transfers`."""
         return self.dialer.stream(contact_of(peer_id), method, reply_type, timeout_s=timeout_s)
+
+    def is_relayed(self, peer_id: str) -> bool:
+        """See `Peers`."""
+        return self.dialer.is_relayed(contact_of(peer_id))
 
     async def find_records(self, key: bytes, *, timeout_s: float) -> Sequence[OpenRecord]:
         """See `Peers`."""
@@ -414,7 +419,7 @@ class Disk:
 
     def blobs(self) -> BlobStore:
         """Opens the blob store."""
-        return _Blobs(self._files.setdefault("blobs", {}))
+        return _Blobs(self._files.setdefault("blobs", {}), self._files.setdefault("downloads", {}))
 
     @property
     def hosting(self) -> TenancyFiles | Path:
@@ -433,8 +438,8 @@ class Disk:
 
 
 class _Blobs(BlobStore):
-    def __init__(self, blobs: dict[str, bytes]) -> None:
-        self._blobs = blobs
+    def __init__(self, blobs: dict[str, bytes], downloads: dict[str, io.BytesIO]) -> None:
+        self._blobs, self._downloads = blobs, downloads
 
     def put(self, data: bytes, digest: str = "") -> str:
         self._blobs[digest] = data
@@ -448,8 +453,20 @@ class _Blobs(BlobStore):
     def open(self, digest: str) -> IO[bytes]:
         return io.BytesIO(self.get(digest))
 
-    def receiving(self, size_bytes: int, digest: str = "") -> Any:
-        return io.BytesIO()
+    open_unverified = open
+
+    def chunk_digests(self, digest: str) -> list[bytes]:
+        return chunk_digests(self.open(digest))[1]
+
+    @contextmanager
+    def receiving(self, size_bytes: int, digest: str = "") -> Iterator[IO[bytes]]:
+        file = self._downloads.pop(digest, None) or io.BytesIO()
+        try:
+            yield file
+        except BaseException:  # also when the process is killed
+            if digest and size_bytes * running().machine.world.blob_scale > RESUMED_BYTES:
+                self._downloads[digest] = file
+            raise
 
     def has(self, digest: str) -> bool:
         return digest in self._blobs

@@ -302,6 +302,13 @@ class Dialer:
             if loop.alive:
                 mine.close()
 
+    def is_relayed(self, contact: PeerContact) -> bool:
+        """See `net.rpc.dialer.Dialer`."""
+        if (connection := self._machine.connections.get(contact.peer_id)) is not None:
+            return connection.relay is not None
+        other = self._machine.world.by_id.get(contact.peer_id)
+        return other is not None and other.nat is not None
+
     async def forget(self, peer_id: str) -> None:
         """Does nothing: the machine owns the connections."""
 

@@ -15,6 +15,7 @@ from p2pnet.net.rpc.dialer import PeerContact
 from p2pnet.orchestrator.placement.plan_requests import answer_plan
 from p2pnet.records.community import Community
 from p2pnet.records.keyspace import name_key, network_key, vnode_key
+from p2pnet.storage.download_history import DownloadHistory
 from p2pnet.testing.nodes.dht_model import Records
 from p2pnet.testing.nodes.pnode import contact_of
 from p2pnet.testing.nodes.rpc import Dialer
@@ -33,7 +34,7 @@ class ClientSession(Session):
         self._dht = records
         self._dialer: Any = dialer
         self._hops: Any = dialer
-        self._contacts, self._located = {}, {}
+        self._contacts, self._located, self._history = {}, {}, DownloadHistory()
 
     async def ask_node(self, request: Asks[M], timeout_s: float = 0.0) -> M:
         await asyncio.sleep(_CONTROL_S)
@@ -45,7 +46,7 @@ class ClientSession(Session):
         return reply  # VNode locations come from the orchestrator instead
 
     async def contact(self, peer_id: str) -> PeerContact:
-        return contact_of(peer_id)
+        return self._contacts.setdefault(peer_id, contact_of(peer_id))
 
 
 class NodeSession(ClientSession):

@@ -275,7 +275,8 @@ class Serving:
     ) -> LoadedVNodes:
         fetched: tuple[bytes, ...] = ()
         if not net.state_url:
-            fetched = await self._blobs.prefetch(list(states.values()), net.manifest)
+            refs = list(states.values())
+            fetched = await self._blobs.prefetch(refs, net.manifest, is_public=net.guard is None)
 
         try:
             if _is_release(net):

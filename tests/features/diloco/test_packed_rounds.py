@@ -31,7 +31,7 @@ from p2pnet.features.verification import audit
 from p2pnet.graph.memory import host_bytes
 from p2pnet.log.jobs import DONE, STOPPED
 from p2pnet.orchestrator.training.journal import Journal
-from p2pnet.storage.blob_service import BlobService
+from p2pnet.storage.blob_server import BlobServer
 from p2pnet.v1 import common_pb2, pnode_pb2
 from p2pnet.vnode.state import decode_state
 from p2pnet.vnode.training.replay import Replay
@@ -303,10 +303,10 @@ async def test_only_adapters_travel_once_a_peer_has_the_base(
     tmp_path: Path, committed: Rounds, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     sent, loaded = Counter[tuple[str, bytes]](), Counter[InnerLoop]()
-    get, load_frozen = BlobService._get, InnerLoop.load_frozen
+    get, load_frozen = BlobServer._get, InnerLoop.load_frozen
 
     @functools.wraps(get)
-    async def counted(self: BlobService, request: Any, caller: Any) -> Any:
+    async def counted(self: BlobServer, request: Any, caller: Any) -> Any:
         async for chunk in get(self, request, caller):
             sent[caller.peer_id, request.digest] += len(chunk.data)
             yield chunk
@@ -316,7 +316,7 @@ async def test_only_adapters_travel_once_a_peer_has_the_base(
         await load_frozen(self, *given)
 
     monkeypatch.setattr(worker, "LEASE_S", 8.0)
-    monkeypatch.setattr(BlobService, "_get", counted)
+    monkeypatch.setattr(BlobServer, "_get", counted)
     monkeypatch.setattr(InnerLoop, "load_frozen", noted)
     async with FedSwarm(tmp_path, "a") as swarm:
         base = await packed(swarm, nodes=SPEC["nodes"])

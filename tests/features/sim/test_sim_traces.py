@@ -21,6 +21,7 @@ RUNS: dict[str, tuple[int, dict[str, float]]] = {
     "apart": (6, {"steps": 4, "lasts_s": 600}),
     "churn": (10, {"duration_s": 5}),
     "detection": (12, {"dead": 2}),
+    "distribution": (6, {"mbytes": 10}),
     "eclipse": (60, {"sybils": 16, "reads": 10}),
     "exchange": (6, {}),
     "jobs": (8, {"duration_s": 30, "steps": 10}),

@@ -1,0 +1,129 @@
+"""Downloads a node's blobs: in chunks from a community's members, or else from their holders."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import AsyncIterator
+from contextlib import AbstractAsyncContextManager, asynccontextmanager, nullcontext
+from typing import IO
+from weakref import WeakValueDictionary
+
+from p2pnet.base.keys import short
+from p2pnet.errors import ForgedError, RefusedError, RemoteError, UnreachableError
+from p2pnet.hops.peers import Peers
+from p2pnet.hops.refusals import NO_ACCESS, STATE_LOST
+from p2pnet.storage.blob_server import BlobServer
+from p2pnet.storage.chunk_download import ChunkDownload, is_shared
+from p2pnet.storage.download_history import DownloadHistory
+from p2pnet.storage.transfers import transfer_s, while_progressing
+from p2pnet.v1 import common_pb2
+
+logger = logging.getLogger(__name__)
+
+
+class BlobDownloads:
+    """This node's downloads. Lives on the gRPC thread."""
+
+    def __init__(self, swarm: Peers, server: BlobServer) -> None:
+        self._swarm, self._server = swarm, server
+        self.history = DownloadHistory()
+        self._locks: WeakValueDictionary[bytes, asyncio.Lock] = WeakValueDictionary()
+
+    def turn(self, ref: common_pb2.BlobRef) -> AbstractAsyncContextManager[None]:
+        """Makes a second download of a blob in chunks wait for the first."""
+        if not is_shared(ref, self._swarm.community(), self._swarm.keypair.peer_id):
+            return nullcontext()
+        return self._locks.setdefault(ref.digest, asyncio.Lock())
+
+    @asynccontextmanager
+    async def download(
+        self,
+        ref: common_pb2.BlobRef,
+        network_id: str,
+        into: IO[bytes],
+        *,
+        is_public: bool,
+        is_unreadable: bool,
+        bytes_max: int,
+    ) -> AsyncIterator[None]:
+        """Completes and verifies a file. Raises as `BlobService.fetch`.
+
+        Args:
+            is_public: others may fetch its chunks meanwhile, and within the `with` block.
+            is_unreadable: it may be on this disk, so it does not count as lost.
+            bytes_max: as for `BlobService.hold`; such a blob is fetched only from its holders.
+        """
+        community, me = self._swarm.community(), self._swarm.keypair.peer_id
+        if community is not None and is_shared(ref, community, me) and not bytes_max:
+
+            def serves() -> bool:
+                return is_public and not self._server.is_paused()
+
+            download = ChunkDownload(
+                self._swarm, me, ref, network_id, community.trusted, self.history, serves
+            )
+            if is_public:
+                self._server.downloads[ref.digest] = download
+            try:
+                if await download.run(into):
+                    self._swarm.emit(
+                        "downloaded",
+                        digest=ref.digest.hex(),
+                        trusted_bytes=download.received[True],
+                        volunteer_bytes=download.received[False],
+                    )
+                    yield
+                    return
+            finally:
+                self._server.downloads.pop(ref.digest, None)
+                if download.file is not None:
+                    download.file.detach()
+        await self._from_holders(ref, network_id, into, is_unreadable, bytes_max)
+        yield
+
+    async def _from_holders(
+        self,
+        ref: common_pb2.BlobRef,
+        network_id: str,
+        into: IO[bytes],
+        is_unreadable: bool,
+        bytes_max: int,
+    ) -> None:
+        me = self._swarm.keypair.peer_id
+        unsure = {me} if is_unreadable else set()  # holders that may still have it
+        denied: RemoteError | None = None
+        here = dict.fromkeys(m.peer_id for m in self._swarm.members() if m.alive)
+        for holder in while_progressing([peer for peer in ref.holders if peer != me], into):
+            try:
+                return await self._swarm.download_blob(
+                    holder,
+                    ref.digest,
+                    into,
+                    network_id=network_id,
+                    timeout_s=transfer_s(ref.size_bytes),
+                    bytes_max=bytes_max,
+                )
+            except RemoteError as error:
+                logger.info("cannot fetch a state from peer %s: %s", short(holder), error)
+                if isinstance(error, RefusedError) and error.code == NO_ACCESS:
+                    denied = error
+                if holder in here and not _is_missing(error):
+                    unsure.add(holder)
+        if denied is not None:
+            raise denied
+        if unsure:
+            raise UnreachableError(
+                f"a state cannot be fetched now: {len(unsure)} of the peers that may have it do "
+                "not answer"
+            )
+        raise RefusedError(
+            f"a state is lost: none of the {len(ref.holders)} peers that held it still has it",
+            code=STATE_LOST,
+        )
+
+
+def _is_missing(error: RemoteError) -> bool:
+    """Whether an error shows that a peer no longer has a state."""
+    lost = isinstance(error, RefusedError) and error.code == STATE_LOST
+    return lost or isinstance(error, ForgedError)
