@@ -46,6 +46,7 @@ from p2pnet.records.community import Community
 from p2pnet.records.record import OpenRecord
 from p2pnet.records.service import open_service, service_id_of
 from p2pnet.records.validators import open_record
+from p2pnet.storage import chunk_download, chunk_picker, transfers
 from p2pnet.storage.peers_role import view_of
 from p2pnet.testing.environment.event_loop import ProcessLoop
 from p2pnet.testing.environment.links import Links
@@ -59,6 +60,13 @@ _NAME = "bench"
 _TINY = workload.llama(32, 384, 1, 2)  # 49,000 parameters in few tensors, so headers are small
 _SAMPLES_MAX = 2048  # in the dataset of a large model's job, which has many epochs instead
 _SELDOM_S = 3600.0  # no orchestrator fails, and looking for that would cost most of the CPU time
+# Larger chunks, and timers to match, need fewer events. They spread a little more slowly.
+_COARSER = 4
+_CHUNK_CONSTANTS = {
+    transfers: ("CHUNK_BYTES",),
+    chunk_download: ("TICK_S", "USELESS_S", "BATCH_S"),
+    chunk_picker: ("PATIENCE_FIRST_S", "PATIENCE_MIN_S"),
+}
 _LINK = Speed()
 _UP, _DOWN = (round(mbit * 1e6 / 8) for mbit in (_LINK.up_mbit, _LINK.down_mbit))
 
@@ -130,6 +138,10 @@ class Swarm:
                 self.meter.charging(),
             ):
                 stack.enter_context(context)
+            if self.setup.is_scaled:
+                for module, names in _CHUNK_CONSTANTS.items():
+                    larger = {name: _COARSER * vars(module)[name] for name in names}
+                    stack.enter_context(patch.multiple(module, **larger))
             stack.callback(world.power_off)
             self._found()
             machine = world.machine(key=OWNER)
