@@ -6,7 +6,6 @@ large one: its blobs count as larger on links, and the planner is given the larg
 
 from __future__ import annotations
 
-import importlib
 import logging
 import os
 import sys
@@ -28,6 +27,7 @@ from benchmarks.runtime.home_links import Speed
 from p2pnet.base.versions import TRAINING_VERSION
 from p2pnet.client.training.job_feeder import Feeding
 from p2pnet.data.token_samples import write_samples
+from p2pnet.features.diloco.community import coordinator, worker
 from p2pnet.features.diloco.planners import RoundPlanner
 from p2pnet.features.governance import charter_actions
 from p2pnet.features.sim.community.members import FINGERPRINT, NOTICE_S
@@ -46,7 +46,7 @@ from p2pnet.records.community import Community
 from p2pnet.records.record import OpenRecord
 from p2pnet.records.service import open_service, service_id_of
 from p2pnet.records.validators import open_record
-from p2pnet.storage import chunk_download, chunk_picker, transfers
+from p2pnet.storage import blob_server, chunk_download, chunk_picker, tracker, transfers
 from p2pnet.storage.peers_role import view_of
 from p2pnet.testing.environment.event_loop import ProcessLoop
 from p2pnet.testing.environment.links import Links
@@ -60,12 +60,16 @@ _NAME = "bench"
 _TINY = workload.llama(32, 384, 1, 2)  # 49,000 parameters in few tensors, so headers are small
 _SAMPLES_MAX = 2048  # in the dataset of a large model's job, which has many epochs instead
 _SELDOM_S = 3600.0  # no orchestrator fails, and looking for that would cost most of the CPU time
-# Larger chunks, and timers to match, need fewer events. They spread a little more slowly.
-_COARSER = 4
-_CHUNK_CONSTANTS = {
-    transfers: ("CHUNK_BYTES",),
-    chunk_download: ("TICK_S", "USELESS_S", "BATCH_S"),
-    chunk_picker: ("PATIENCE_FIRST_S", "PATIENCE_MIN_S"),
+# Rounds of a large model last minutes. With larger chunks and longer timers they need far fewer
+# events, and take a little longer. These are the factors.
+_COARSER = {
+    transfers: {"CHUNK_BYTES": 4},
+    blob_server: {"POLL_S": 4},
+    chunk_download: {"TICK_S": 4, "USELESS_S": 4, "BATCH_S": 4},
+    chunk_picker: {"PATIENCE_FIRST_S": 4, "PATIENCE_MIN_S": 4},
+    tracker: {"WINDOW_S": 4, "SPREAD_S": 4, "SPREAD_S_MAX": 4, "CROWDED_S": 4},
+    coordinator: {"UNBATCHED_MAX": 0, "BATCH_EVERY_S": 8},
+    worker: {"WAITS_S": 3},
 }
 _LINK = Speed()
 _UP, _DOWN = (round(mbit * 1e6 / 8) for mbit in (_LINK.up_mbit, _LINK.down_mbit))
@@ -139,8 +143,8 @@ class Swarm:
             ):
                 stack.enter_context(context)
             if self.setup.is_scaled:
-                for module, names in _CHUNK_CONSTANTS.items():
-                    larger = {name: _COARSER * vars(module)[name] for name in names}
+                for module, factors in _COARSER.items():
+                    larger = {name: factor * vars(module)[name] for name, factor in factors.items()}
                     stack.enter_context(patch.multiple(module, **larger))
             stack.callback(world.power_off)
             self._found()
@@ -177,7 +181,6 @@ class Swarm:
     def _scaled_deadlines(self) -> list[Any]:
         """Deadlines allow for a blob's size at this rate."""
         name = "UPLOAD_BYTES_PER_S"
-        importlib.import_module("p2pnet.features.diloco.community.coordinator")
         modules = [m for key, m in sys.modules.items() if key.startswith("p2pnet.")]
         return [
             patch.object(m, name, vars(m)[name] / self._scale) for m in modules if name in vars(m)
