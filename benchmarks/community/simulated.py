@@ -16,8 +16,7 @@ from benchmarks.community import costs
 from benchmarks.community.swarm import Setup, Swarm
 from benchmarks.community.workload import BATCH, llama
 from benchmarks.runtime.results import Goal, Line, Results, Run, summarize
-from benchmarks.simulated import Simulation
-from benchmarks.simulated import simulate as play
+from p2pnet.features.sim.scenarios.distribution import LAYERS, base_seconds
 
 COMMUNITY, ONE = "community", "one machine"
 TOKENS, TOKENS_PER_S, CORES = 1024, 404.0, 8  # of a sample; of each machine
@@ -114,14 +113,9 @@ def measure(directory: Path, run: Run) -> Results:
 
 
 def measure_base(directory: Path, run: Run) -> Results:
-    """Sends an 8B model in int4 from one trusted node to all. Raises `processes.Failed`."""
-    volunteers, size = run.size((100, "layers=32"), (4, "mbytes=10"))
-    copies, options = "copies from trusted nodes", (size, "faulty=0", "killed=0")
-    found = play(Simulation("distribution", options, ("last s", "one copy s", copies)), volunteers)
-    hours = {COMMUNITY: summarize([found["last s"] / 3600])}
+    """Sends an 8B model in int4 from one trusted node to all."""
+    volunteers, layers = run.size((100, 2 if run.quick else 4), (4, 1))
+    hours = {COMMUNITY: summarize([base_seconds(volunteers, layers) / 3600])}
     name = f"simulated, an 8B base reaches {volunteers} volunteers"
-    remark = (
-        f"one copy takes {found['one copy s'] / 3600:.2f} hours; the trusted node sent "
-        f"{found[copies]:.1f}"
-    )
-    return Results([Line(name, "hours", hours, ours=COMMUNITY, goal=Goal(value_max=2.5))], [remark])
+    line = Line(name, "hours", hours, ours=COMMUNITY, goal=Goal(value_max=2.5))
+    return Results([line], [f"extrapolated from {layers} of its {LAYERS} layers"])

@@ -26,7 +26,11 @@ from benchmarks.processes import Failed
 from benchmarks.runtime.home_links import Speed
 from p2pnet.base.versions import TRAINING_VERSION
 from p2pnet.client.training.job_feeder import Feeding
+from p2pnet.data import token_shards
 from p2pnet.data.token_samples import write_samples
+from p2pnet.features.diloco import assigned_samples
+from p2pnet.features.diloco.assigned_samples import locate
+from p2pnet.features.diloco.assignments import Positions
 from p2pnet.features.diloco.community import coordinator, worker
 from p2pnet.features.diloco.planners import RoundPlanner
 from p2pnet.features.governance import charter_actions
@@ -40,6 +44,7 @@ from p2pnet.graph.compiled import CompiledGraph
 from p2pnet.hops.peers import MemberView
 from p2pnet.net.origins import observed_group
 from p2pnet.net.rpc.methods import Caller
+from p2pnet.net.rpc.server import CONNECTIONS_MAX as _GRPC_MAX
 from p2pnet.orchestrator import leader_takeover_shell
 from p2pnet.records.charter import Changes
 from p2pnet.records.community import Community
@@ -48,6 +53,7 @@ from p2pnet.records.service import open_service, service_id_of
 from p2pnet.records.validators import open_record
 from p2pnet.storage import blob_server, chunk_download, chunk_picker, tracker, transfers
 from p2pnet.storage.peers_role import view_of
+from p2pnet.testing.environment import dialing
 from p2pnet.testing.environment.event_loop import ProcessLoop
 from p2pnet.testing.environment.links import Links
 from p2pnet.testing.environment.machine import WALL_MS
@@ -58,12 +64,11 @@ from p2pnet.v1 import common_pb2
 
 _NAME = "bench"
 _TINY = workload.llama(32, 384, 1, 2)  # 49,000 parameters in few tensors, so headers are small
-_SAMPLES_MAX = 2048  # in the dataset of a large model's job, which has many epochs instead
 _SELDOM_S = 3600.0  # no orchestrator fails, and looking for that would cost most of the CPU time
 # Rounds of a large model last minutes. With larger chunks and longer timers they need far fewer
 # events, and take a little longer. These are the factors.
 _COARSER = {
-    transfers: {"CHUNK_BYTES": 4},
+    transfers: {"CHUNK_BYTES": 4, "TRANSFER_TIMEOUT_S": 4},
     blob_server: {"POLL_S": 4},
     chunk_download: {"TICK_S": 4, "USELESS_S": 4, "BATCH_S": 4},
     chunk_picker: {"PATIENCE_FIRST_S": 4, "PATIENCE_MIN_S": 4},
@@ -114,6 +119,8 @@ class Swarm:
             self._config = {**_TINY, "max_position_embeddings": self._graph.max_length}
         parameters = costs.parameters_of(self._graph)
         self._scale = round(parameters / costs.parameters_of(costs.graph_of(self._config)))
+        # Each sample of the dataset stands for this many of the job, so that shards have their size.
+        self._repeats = max(1, self._scale * workload.LENGTH // self._graph.max_length)
         self.meter = Meter(setup.costs, parameters, self._scale)
         self.nodes: dict[str, Any] = {}
         self.members: dict[str, Member] = {}
@@ -137,6 +144,11 @@ class Swarm:
                 clocks_of(world),
                 scaled_blobs(world, self._scale),
                 patch.object(leader_takeover_shell, "SCAN_EVERY_S", _SELDOM_S),
+                patch.object(token_shards, "SHARD_BYTES", token_shards.SHARD_BYTES // self._scale),
+                patch.object(assigned_samples, "locate", self._locate),
+                patch.multiple(
+                    dialing, CONNECTIONS_MAX=_GRPC_MAX, INBOUND_CONNECTIONS_MAX=_GRPC_MAX
+                ),
                 self._planning(),
                 *self._scaled_deadlines(),
                 self.meter.charging(),
@@ -178,6 +190,14 @@ class Swarm:
 
         return patch.object(RoundPlanner, "__init__", plan_large)
 
+    def _locate(self, sizes: Any, job: Any, positions: Positions) -> Iterator[tuple[int, Any]]:
+        """Like `locate`, but a sample's repetitions follow each other."""
+        for each in positions:
+            rows, counts = np.unique(np.array(each) // self._repeats, return_counts=True)
+            for shard, found in locate(sizes, job, (range(rows[0], rows[-1] + 1),)):
+                yield shard, np.repeat(found, counts[: len(found)])
+                counts = counts[len(found) :]
+
     def _scaled_deadlines(self) -> list[Any]:
         """Deadlines allow for a blob's size at this rate."""
         name = "UPLOAD_BYTES_PER_S"
@@ -207,13 +227,10 @@ class Swarm:
         network = await user.import_model(
             model, name="model", from_scratch=True, training_version=setup.training_version
         )
-        samples, length = setup.steps * setup.batch, workload.LENGTH
-        if setup.is_scaled:  # or the scale would make the data larger than it is
-            samples, length = min(samples, _SAMPLES_MAX), 1
-        tokens = np.random.default_rng(0).integers(1, 96, (samples, length + 1))
+        shape = setup.steps * setup.batch // self._repeats, workload.LENGTH + 1
+        tokens = np.random.default_rng(0).integers(workload.VOCABULARY, size=shape)
         data = write_samples(((each, None) for each in tokens), workload.VOCABULARY)
-        epochs = setup.steps * setup.batch // samples
-        await network.begin_job((data.x, data.y), epochs=epochs, batch_size=setup.batch)
+        await network.begin_job((data.x, data.y), epochs=self._repeats, batch_size=setup.batch)
 
     # Membership
 
