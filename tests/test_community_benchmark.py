@@ -1,0 +1,55 @@
+"""The community benchmark interpolates losses, and its simulated machines take the right time."""
+
+from __future__ import annotations
+
+import sys
+from collections import defaultdict
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+
+
+@pytest.fixture(autouse=True)
+def benchmarks(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
+    """Makes `benchmarks` importable, which is outside the package."""
+    monkeypatch.syspath_prepend(str(Path(__file__).parents[1]))
+    yield
+    for name in [name for name in sys.modules if name.partition(".")[0] == "benchmarks"]:
+        del sys.modules[name]
+
+
+@pytest.mark.parametrize(("loss", "seconds"), [(4.0, 10), (2 * 2**0.5, 20), (2.0, 40), (1.0, 160)])
+def test_time_to_a_loss_follows_a_power_law(loss: float, seconds: float) -> None:
+    from benchmarks.community.real_nodes import seconds_to
+
+    assert seconds_to(loss, [(10.0, 4.0), (40.0, 2.0)]) == pytest.approx(seconds)
+
+
+@pytest.mark.parametrize(("cores", "training_s", "other_s"), [(8, 10.25, 2), (0.5, 24, 8)])
+def test_other_work_delays_training_by_its_share_of_the_cores(
+    cores: float, training_s: float, other_s: float
+) -> None:
+    from benchmarks.community.costs import TRAINING, UPDATES, Cpu
+    from p2pnet.testing.environment.world import World
+
+    world, ended = World(), dict[str, float]()
+    cpu = Cpu(world, cores)
+    cpu.work(TRAINING, 10.0, lambda: ended.update(training=world.now))
+    cpu.work(UPDATES, 2.0, lambda: ended.update(other=world.now))
+    world.run_for(100.0)
+    assert ended == pytest.approx({"training": training_s, "other": other_s})
+
+
+@pytest.mark.more
+def test_simulated_volunteers_shorten_a_job() -> None:
+    from benchmarks.community.costs import Costs
+    from benchmarks.community.simulated import simulate
+    from benchmarks.community.swarm import Setup
+    from benchmarks.community.workload import llama
+
+    costs = Costs(0.0, 0.1, defaultdict(float), 0.0)
+    setup = Setup(5, llama(16, 16, 1, 1), 3000, 2, costs, 1, has_standing=True)
+    span = simulate(setup, skipped=2, rounds=4)
+    speedup = span.steps * setup.batch * costs.sample_s / span.seconds
+    assert 2 < speedup <= (setup.machines + 1) / 2
