@@ -119,7 +119,7 @@ class Swarm:
             self._config = {**_TINY, "max_position_embeddings": self._graph.max_length}
         parameters = costs.parameters_of(self._graph)
         self._scale = round(parameters / costs.parameters_of(costs.graph_of(self._config)))
-        # Each sample of the dataset stands for this many of the job, so that shards have their size.
+        # A sample of the dataset stands for this many of the job, so shards have their size.
         self._repeats = max(1, self._scale * workload.LENGTH // self._graph.max_length)
         self.meter = Meter(setup.costs, parameters, self._scale)
         self.nodes: dict[str, Any] = {}
