@@ -215,11 +215,13 @@ class ChunkDownload:
         return self._picker.unrequested(now) if is_slow else self._picker.unavailable(now)
 
     def _urgency(self, wanted: int) -> Urgency:
-        if clock.now() < self._began + SETTLE_S and (self._sources or self._candidates):
+        if not (self._sources or self._candidates):
+            return Urgency.ANY
+        if clock.now() < self._began + SETTLE_S:
             return Urgency.NEW
         if (self._picker.missing & ~wanted).bit_count() > BUSY_CHUNKS:
             return Urgency.NEW  # the others may have spread by the time it has these
-        return Urgency.RARE if self._connected else Urgency.ANY
+        return Urgency.RARE
 
     # Sources
 
@@ -251,7 +253,12 @@ class ChunkDownload:
 
     def _add_candidates(self, peers: Sequence[str]) -> None:
         for peer_id in peers:
-            if peer_id not in self._trusted and len(self._candidates) < CANDIDATES_MAX:
+            is_usable = not self._history.is_avoided(peer_id, clock.now()) and peer_id != self._me
+            if (
+                is_usable
+                and peer_id not in self._trusted
+                and len(self._candidates) < CANDIDATES_MAX
+            ):
                 self._candidates[peer_id] = None
 
     def _next_candidate(self) -> str:

@@ -227,14 +227,17 @@ async def test_calls_move_from_a_relay_to_a_direct_route_and_back_if_it_breaks()
         async with serving() as better:
             router = OneRoute(better.targets[0])
             dialer.route_finder = router
+            assert dialer.is_relayed(contact)
             async with dialer.stream(contact, "Test/Echo", pb.Refusal, timeout_s=LONG_S) as stream:
                 assert await router.taken.get() == "better"
                 assert stream.surpassed
+                assert not dialer.is_relayed(contact)
                 assert await ask(dialer, contact) == ALICE.peer_id
                 await stream.write(pb.Refusal(host="x"))
                 assert await stream.read() == pb.Refusal(host="x"), "an open stream continues"
         assert await router.taken.get() == ""
         assert await ask(dialer, contact) == "there"
+        assert dialer.is_relayed(contact)
 
 
 async def test_a_peer_with_another_address_is_dialled_there() -> None:
