@@ -90,7 +90,7 @@ def measure(directory: Path, run: Run) -> Results:
         run.size(64, 4), LARGE, STEPS, BATCH, rates, CORES, is_scaled=True, has_standing=True
     )
     many = replace(few, machines=run.size(1000, 8), leaving=0.1)
-    size = run.size((_WARM_ROUNDS, 3 if run.quick else 6), (1, 1))
+    size = run.size((_WARM_ROUNDS, 2 if run.quick else 3), (1, 1))
     with ProcessPoolExecutor(2, get_context("spawn")) as pool:
         started = [pool.submit(simulate, each, *size) for each in (few, many)]
         spans = [each.result() for each in started]

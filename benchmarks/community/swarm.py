@@ -6,6 +6,7 @@ large one: its blobs count as larger on links, and the planner is given the larg
 
 from __future__ import annotations
 
+import gc
 import logging
 import os
 import sys
@@ -15,6 +16,7 @@ from dataclasses import dataclass, replace
 from functools import partial
 from pathlib import Path
 from tempfile import TemporaryDirectory
+from types import ModuleType
 from typing import Any, cast
 from unittest.mock import patch
 
@@ -31,7 +33,7 @@ from p2pnet.data.token_samples import write_samples
 from p2pnet.features.diloco import assigned_samples
 from p2pnet.features.diloco.assigned_samples import locate
 from p2pnet.features.diloco.assignments import Positions
-from p2pnet.features.diloco.community import coordinator, worker
+from p2pnet.features.diloco.community import coordinator, polls, worker
 from p2pnet.features.diloco.planners import RoundPlanner
 from p2pnet.features.governance import charter_actions
 from p2pnet.features.sim.community.members import FINGERPRINT, NOTICE_S
@@ -67,12 +69,13 @@ _TINY = workload.llama(32, 384, 1, 2)  # 49,000 parameters in few tensors, so he
 _SELDOM_S = 3600.0  # no orchestrator fails, and looking for that would cost most of the CPU time
 # Rounds of a large model last minutes. With larger chunks and longer timers they need far fewer
 # events, and take a little longer. These are the factors.
-_COARSER = {
-    transfers: {"CHUNK_BYTES": 4, "TRANSFER_TIMEOUT_S": 4},
-    blob_server: {"POLL_S": 4},
-    chunk_download: {"TICK_S": 4, "USELESS_S": 4, "BATCH_S": 4},
-    chunk_picker: {"PATIENCE_FIRST_S": 4, "PATIENCE_MIN_S": 4},
-    tracker: {"WINDOW_S": 4, "SPREAD_S": 4, "SPREAD_S_MAX": 4, "CROWDED_S": 4},
+_COARSER: dict[ModuleType, dict[str, float]] = {
+    transfers: {"CHUNK_BYTES": 8, "TRANSFER_TIMEOUT_S": 8},
+    blob_server: {"POLL_S": 8},
+    chunk_download: {"TICK_S": 8, "USELESS_S": 8, "BATCH_S": 8},
+    chunk_picker: {"PATIENCE_FIRST_S": 8, "PATIENCE_MIN_S": 8},
+    tracker: {"WINDOW_S": 8, "SPREAD_S": 8, "SPREAD_S_MAX": 8, "CROWDED_S": 8},
+    polls: {"RESERVE_EVERY_S": 2.5},
     coordinator: {"UNBATCHED_MAX": 0, "BATCH_EVERY_S": 8},
     worker: {"WAITS_S": 3},
 }
@@ -158,6 +161,8 @@ class Swarm:
                 for module, factors in _COARSER.items():
                     larger = {name: factor * vars(module)[name] for name, factor in factors.items()}
                     stack.enter_context(patch.multiple(module, **larger))
+            stack.callback(gc.set_threshold, *gc.get_threshold())
+            gc.set_threshold(200_000)  # or collections take a quarter of the time
             stack.callback(world.power_off)
             self._found()
             machine = world.machine(key=OWNER)
