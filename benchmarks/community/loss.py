@@ -187,7 +187,7 @@ def measure(directory: Path, run: Run) -> Results:
     """Compares 8 machines with one, whose jobs double in length until they reach the same loss."""
     lines, remarks, curves = [], [], {}
     for model, steps, goal in run.size(
-        (("small", 4000, 2), ("large", 8000, 3)), (("small", 16, 0),)
+        (("small", 4250, 2), ("large", 8000, 3)), (("small", 16, 0),)
     ):
         many = train(Experiment(steps, 8, model))
         alone: list[Outcome] = []

@@ -27,6 +27,7 @@ from p2pnet.graph.draft import (
     Draft,
     Settings,
     least_version,
+    usual_momentum,
     usual_warmup,
 )
 from p2pnet.graph.packable import usual_max_length, why_not_packable
@@ -161,6 +162,8 @@ def with_adapters(graph: CompiledGraph, adaptation: Adaptation) -> CompiledGraph
     if isinstance(settings["rounds"], str):
         raise SpecError(f"rounds must be a number of steps or auto, not {adaptation.rounds!r}")
     settings["round_warmup"] = usual_warmup(settings["rounds"], optimizer.type)
+    if settings["rounds"] and settings["round_momentum"] == usual_momentum(graph.optimizer.type):
+        settings["round_momentum"] = usual_momentum(optimizer.type)
     least = least_version(optimizer.type, plans_steps=settings["plans_steps"])
     named = adaptation.training_version
     settings["training_version"] = least if named is None else named

@@ -363,6 +363,11 @@ class Settings:
                 raise SpecError(f"a network that trains in rounds has no {setting}, as {why}")
 
 
+def usual_momentum(optimizer: str) -> float:
+    """The default of `Settings.round_momentum`. Muon does better with a higher inner rate."""
+    return 0.6 if optimizer == MUON else Settings().round_momentum
+
+
 def usual_warmup(steps: int, optimizer: str) -> int:
     """The default of `Settings.round_warmup`. Adam benefits from it, also as part of Muon."""
     return min(steps // 5, 20) if optimizer in ("Adam", "AdamW", MUON) else 0

@@ -54,6 +54,7 @@ from p2pnet.graph.draft import (
     Settings,
     TensorSpec,
     least_version,
+    usual_momentum,
     usual_warmup,
 )
 from p2pnet.records.access import Access
@@ -417,6 +418,8 @@ def _compile(content: Mapping[str, Any], chosen: Mapping[str, Any]) -> CompiledG
         if spec.cut_every not in (_DEFAULTS.cut_every, rounds.steps):
             raise SpecError("every round is committed: leave out cut_every, or rounds")
         spec.cut_every = rounds.steps
+        if "momentum" not in rounds.model_fields_set:
+            rounds.momentum = usual_momentum(spec.optimizer.type)
     if rounds.warmup is None:
         rounds.warmup = usual_warmup(rounds.steps, spec.optimizer.type)
     access = Access().changed({**chosen.get("access", {}), **spec.access})

@@ -186,7 +186,7 @@ def _terms(start: RoundStart, assignment: Assignment, number: int) -> TrainingTe
     warmup = outer_step.warmup_factor(graph.round_warmup, number)
     return replace(
         start.terms,
-        share=warmup * outer_step.peers_factor(assignment.peers),
+        share=warmup * outer_step.peers_factor(assignment.peers, graph.optimizer.type),
         at_step=start.step + assignment.step_of(number),
         vocabulary=graph.node(graph.head).output.shape[-1] if graph.max_length else 0,
     )

@@ -93,12 +93,14 @@ def warmup_factor(warmup: int, done: int) -> float:
     return min(1.0, (done + 1) / max(1, warmup))
 
 
-def peers_factor(peers: int) -> float:
+def peers_factor(peers: int, optimizer: str = "") -> float:
     """Returns the factor of the inner learning rate in a packed network: the fourth root.
 
-    Averaging cancels noise like a larger batch, which allows at most the square root.
+    Averaging cancels noise like a larger batch, which allows at most the square root. Muon gets
+    that up to a factor of 2.
     """
-    return math.sqrt(math.sqrt(peers))  # unlike pow, equal on all machines
+    usual = math.sqrt(math.sqrt(peers))  # unlike pow, equal on all machines
+    return max(usual, min(2.0, math.sqrt(peers))) if optimizer == MUON else usual
 
 
 def encode_pseudo_gradient(graph: CompiledGraph, before: States, after: States, step: int) -> bytes:

@@ -9,7 +9,11 @@ import pytest
 
 from benchmarks.community import loss
 from benchmarks.community.workload import llama
+from p2pnet.features.diloco.outer_step import peers_factor
+from p2pnet.graph.spec import load_spec
 from p2pnet.vnode.training.replay import Replay
+
+LINEAR = {"in_features": 4, "out_features": 2}
 
 
 @pytest.mark.more
@@ -27,6 +31,24 @@ def test_planned_rounds_learn_with_their_own_warmup(monkeypatch: pytest.MonkeyPa
     assert (found.steps, found.rounds) == (30, 3)
     assert seen[:30] == 3 * [((0.8, 0.95), share) for share in (0.5, *[1.0] * 9)]
     assert found.loss < 4.5  # from 5.5
+
+
+def test_muon_has_a_higher_inner_rate_and_less_outer_momentum() -> None:
+    assert [peers_factor(peers, "Muon") for peers in (1, 4, 9, 81)] == [1, 2, 2, 3]
+    assert peers_factor(4, "AdamW") == 2**0.5
+    for kind, rounds, momentum in (
+        ("Muon", {"steps": 5}, 0.6),
+        ("Muon", {"steps": 5, "momentum": 0.8}, 0.8),
+        ("AdamW", {"steps": 5}, 0.8),
+    ):
+        spec = {
+            "name": "small",
+            "inputs": {"x": {"shape": [4]}},
+            "nodes": [{"id": "fc", "type": "Linear", "config": LINEAR, "inputs": ["x"]}],
+            "loss": {"id": "loss", "type": "MSELoss"},
+        }
+        graph = load_spec(spec | {"optimizer": {"type": kind}, "rounds": rounds})
+        assert graph.round_momentum == momentum
 
 
 def test_one_machines_steps_are_interpolated_but_not_extrapolated() -> None:
