@@ -44,7 +44,7 @@ from p2pnet.vnode.training.step_events import Metrics
 T = TypeVar("T")
 
 TRAINING, UPDATES, BYTES, CALLS = "inner steps", "updates and outer steps", "bytes", "calls"
-CALL_S = 0.001  # of a gRPC call with TLS, at each end
+CALL_S = 0.003  # at each end of a gRPC call, with its handler, in a node with cold caches
 _PER_PARAMETER = {
     "encode_pseudo_gradient": outer_step,
     "check_update": outer_step,
