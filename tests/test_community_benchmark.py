@@ -50,6 +50,6 @@ def test_simulated_volunteers_shorten_a_job() -> None:
 
     costs = Costs(0.0, 0.1, defaultdict(float), 0.0)
     setup = Setup(5, llama(16, 16, 1, 1), 3000, 2, costs, 1, has_standing=True)
-    span = simulate(setup, skipped=2, rounds=4)
+    span = simulate(setup, rounds=4)
     speedup = span.steps * setup.batch * costs.sample_s / span.seconds
     assert 2 < speedup <= (setup.machines + 1) / 2

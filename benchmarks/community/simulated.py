@@ -23,7 +23,6 @@ TOKENS, TOKENS_PER_S, CORES = 1024, 404.0, 8  # of a sample; of each machine
 LARGE = {**llama(768, 2560, 12, 12), "max_position_embeddings": TOKENS}  # 99 million parameters
 STEPS = 256_000  # 20 tokens per parameter
 _MEASURED = llama(768, 2560, 1, 12)  # one of its layers, for the time per parameter
-_WARM_ROUNDS = 3
 _DAYS_S = 3 * 86400.0
 
 
@@ -37,30 +36,39 @@ class Span:
     events: Sequence[dict[str, Any]]
 
 
-def simulate(setup: Setup, skipped: int = 0, rounds: int | None = None) -> Span:
-    """Measures `rounds` rounds after the `skipped` ones, or the whole job. Raises `Failed`."""
+def simulate(setup: Setup, rounds: int | None = None) -> Span:
+    """Measures the whole job, or some rounds after the first commit of volunteers' updates.
+
+    From then on, commits lag equally far behind their rounds. Raises `processes.Failed`.
+    """
     swarm, began = Swarm(setup), time.process_time()
 
     def commits() -> list[tuple[float, int]]:
         first = [(at, 0) for at, _ in swarm.steps("round_begun")[:1]]
         return first + [each for each in swarm.steps("committed") if each[1]]
 
+    def updates() -> list[int]:
+        ended = (each["counted"] for each in swarm.events if each["event"] == "round_over")
+        return [len(counted) for counted in ended if counted][: max(0, len(commits()) - 1)]
+
+    def is_warm() -> bool:
+        return bool(commits()) if rounds is None else max(updates(), default=0) > 1
+
     def is_over() -> bool:
         found = commits()
         return found[-1][1] >= setup.steps if rounds is None else len(found) > skipped + rounds
 
     with swarm.training():
-        swarm.run(lambda: len(commits()) > skipped, _DAYS_S, "the first rounds do not end")
-        before = _usage(swarm)
+        swarm.run(is_warm, _DAYS_S, "no volunteer's update is committed")
+        skipped, before = len(commits()) - 1, _usage(swarm)
         swarm.run(is_over, _DAYS_S, "rounds do not end")
         used = [now - then for now, then in zip(_usage(swarm), before, strict=True)]
     (start_s, start), *ends = commits()[skipped:]
     seconds, steps = ends[-1][0] - start_s, ends[-1][1] - start
-    over = [e for e in swarm.events if e["event"] == "round_over"][skipped:]
     left_out = sum(e["event"] == "left_out" and e["at"] > start_s for e in swarm.events)
     remarks = [
         f"{len(ends)} rounds of {seconds / len(ends):.0f} s, from {start_s:.0f} s on, with "
-        f"{statistics.mean(len(each['counted']) for each in over):.1f} updates each; {left_out} "
+        f"{statistics.mean(updates()[skipped:]):.1f} updates each; {left_out} "
         f"were left out; simulated in {time.process_time() - began:.0f} CPU seconds",
         f"the trusted node: {_shares(used[0], seconds)}",
         f"a volunteer: {_shares(used[1], seconds * (setup.machines - 1))}",
@@ -87,12 +95,19 @@ def measure(directory: Path, run: Run) -> Results:
     measured = costs.measure(costs.graph_of(run.size(_MEASURED, llama(80, 224, 1, 5))), 2)
     rates = replace(measured, step_s=0.0, sample_s=TOKENS / TOKENS_PER_S)
     few = Setup(
-        run.size(64, 4), LARGE, STEPS, BATCH, rates, CORES, is_scaled=True, has_standing=True
+        run.size(64, 4),
+        LARGE,
+        run.size(STEPS, 8000),
+        BATCH,
+        rates,
+        CORES,
+        is_scaled=True,
+        has_standing=True,
     )
     many = replace(few, machines=run.size(1000, 8), leaving=0.1)
-    size = run.size((_WARM_ROUNDS, 2 if run.quick else 3), (1, 1))
+    rounds = run.size(2 if run.quick else 3, 1)
     with ProcessPoolExecutor(2, get_context("spawn")) as pool:
-        started = [pool.submit(simulate, each, *size) for each in (few, many)]
+        started = [pool.submit(simulate, each, rounds) for each in (few, many)]
         spans = [each.result() for each in started]
     speeds = [span.steps * BATCH * TOKENS / span.seconds for span in spans]
     names = [f"{few.machines} machines", f"{many.machines:,} machines, a tenth leaving every hour"]
@@ -105,7 +120,9 @@ def measure(directory: Path, run: Run) -> Results:
         )
         for name, speed, goal in zip(names, speeds, goals, strict=True)
     ]  # fmt: skip
-    remarks = [f"the first volunteers have standing, and the first {size[0]} rounds do not count"]
+    remarks = [
+        "the first volunteers have standing from the start, and the first rounds are skipped"
+    ]
     for name, span in zip(names, spans, strict=True):
         remarks += [f"{name}:", *(f"  {remark}" for remark in span.remarks)]
     events = {name: span.events for name, span in zip(names, spans, strict=True)}
