@@ -269,14 +269,17 @@ class CommunityTraining(RoundStrategy):
         graph, speeds = self._network.graph, self._roster.speeds
         samples = {peer: each.samples_in(each.steps) for peer, each in plan.items()}
         times = [samples[peer] / speeds[peer] for peer in plan if peer in speeds]
+        expected_s = statistics.median_low(times or [0.0])
+        is_planned = self._is_published and 2 * len(times) > len(plan) > 1
         return TimedRound(
             {peer: each.samples for peer, each in plan.items()},
             self._roster.trusted,
             self._network.now,
-            statistics.median_low(times or [0.0]),
+            expected_s,
             self._slack_s,
             slow_step_s(graph) if graph.max_length else 0.0,
             statistics.median_low(samples.values()) / (self._scheduler.trusted_speed or math.inf),
+            expected_s if is_planned else math.inf,
         )
 
     def _conclude(self, current: OpenRound) -> None:

@@ -14,6 +14,7 @@ from p2pnet.features.diloco.rounds import GRACE_S, STALL_S, Contribution
 
 SLOWER_MAX = 16.0  # the most by which volunteers' usual time may exceed a trusted node's
 WRAP_UP, CLOSE, REPLAY = 1.25, 2.0, 3.0  # deadlines, as multiples of the usual time
+PLANNED_WRAP_UP = 1.1  # times the planned time; it costs nobody the steps that are done
 
 WITHHELD = "its update could not be fetched"
 
@@ -30,6 +31,7 @@ class TimedRound:
         slack_s: the time for one transfer of states or of an update.
         slow_s: what a slow machine needs for a micro-batch, which is added to `STALL_S`.
         trusted_s: what a trusted node would need for the median share, if none trains.
+        planned_s: the time that the shares are sized for, if stragglers need not be waited for.
 
     Attributes:
         usual_s: the time for an inner loop; infinite until the clock is set.
@@ -43,6 +45,7 @@ class TimedRound:
     slack_s: float = 0.0
     slow_s: float = 0.0
     trusted_s: float = 0.0
+    planned_s: float = math.inf
     parts: dict[str, Contribution] = field(init=False)
     usual_s: float = math.inf
     counted: tuple[str, ...] = ()
@@ -68,7 +71,7 @@ class TimedRound:
     @property
     def wrap_up_at(self) -> float:
         """When the peers should end their inner loops with the steps that they have done."""
-        return self.began + WRAP_UP * self.usual_s + GRACE_S
+        return self.began + min(WRAP_UP * self.usual_s + GRACE_S, PLANNED_WRAP_UP * self.planned_s)
 
     @property
     def close_at(self) -> float:

@@ -16,7 +16,7 @@ from functools import partial
 from itertools import chain
 
 from p2pnet.base.core import keep_latest
-from p2pnet.base.driver import TaskSet
+from p2pnet.base.driver import TaskSet, loop_time
 from p2pnet.errors import RefusedError
 from p2pnet.features.diloco import outer_step, rounds
 from p2pnet.features.diloco.assignments import Assignment, assignment_in, assignment_of
@@ -36,6 +36,7 @@ from p2pnet.vnode.hosting.breakpoints import Breakpoints
 logger = logging.getLogger(__name__)
 
 COMMITS_KEPT = 3  # in training version 1: the starting points whose states and updates stay on disk
+READ_EVERY_S = 60.0  # the log, in training version 2, for what may have ended this host's part
 
 
 class Kind(Enum):
@@ -115,8 +116,7 @@ class CommunityWorker:
             return RoundReply(sighting=await get_sighted(self._swarm, witnesses, request.challenge))
         self._advance(request)
         await self._pin()
-        under_way = [work.task for work in self._work.values() if not work.task.done()]
-        if (under_way := under_way + self._inspector.under_way) and not self._has_news(request):
+        if (under_way := self._awaited()) and not self._has_news(request):
             woken = asyncio.ensure_future(self._woken.wait())
             try:
                 waits = [woken, *under_way]
@@ -134,8 +134,8 @@ class CommunityWorker:
         self._aggregator.keep_only(starts)
         if request.starts or self._is_published:
             self._stored = {each: kept for each, kept in self._stored.items() if each in starts}
-        # The log is read again for every round, but in training version 2 nothing waits for that.
-        self._want(Kind.PREPARE, (request.job, request.after_step), self._prepare)
+        since = loop_time() // READ_EVERY_S if self._is_published else request.after_step
+        self._want(Kind.PREPARE, (request.job, since), self._prepare)
         fetching = self._work.get(Kind.FETCH)
         if fetching is None or fetching.task.done() or fetching.key not in starts:
             self._want(
@@ -175,6 +175,12 @@ class CommunityWorker:
         work = self._work[kind] = _Work(key)
         work.task = self._tasks.spawn(attempt())
         return True
+
+    def _awaited(self) -> list[asyncio.Task[None]]:
+        """The tasks whose end a poll waits for: those with a result, or else any."""
+        running = {kind: work.task for kind, work in self._work.items() if not work.task.done()}
+        results = [task for kind, task in running.items() if kind not in (Kind.PREPARE, Kind.FETCH)]
+        return [*results, *self._inspector.under_way] or list(running.values())
 
     def _has_news(self, request: RoundRequest) -> bool:
         """Whether there is a result or a problem, so that the reply should not wait."""
