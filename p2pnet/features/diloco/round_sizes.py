@@ -21,7 +21,7 @@ from p2pnet.orchestrator.placement.cost_model import (
 
 SEQUENTIAL_STEPS_MIN = 1000  # batches grow with the peers only while a job keeps this many steps
 ROUNDS_MIN = 20  # of a job, as long as each has INNER_STEPS_MIN
-INNER_STEPS_MIN, INNER_STEPS_MAX = 10, 500
+INNER_STEPS_MIN, INNER_STEPS_MAX = 10, 200  # honest replays drift apart with more steps
 ROUND_S_MAX = 1800.0  # for the fewest inner steps; only overhead makes a round longer
 # The share of a job's time that long rounds waste is a round's length divided by the smallest of
 # these: the trainers' weights drift apart, a job of few rounds learns less (measured with 15 and 50

@@ -18,11 +18,9 @@ from p2pnet.features.diloco.worker_state import LocalRound
 from p2pnet.features.diloco.worker_updates import WorkerUpdates
 from p2pnet.hops.refusals import FAILED
 from p2pnet.storage.blob_service import BlobService
-from p2pnet.v1 import common_pb2, pnode_pb2
+from p2pnet.v1 import pnode_pb2
 
 logger = logging.getLogger(__name__)
-
-_Refs = dict[str, common_pb2.BlobRef]
 
 
 class Aggregator:
@@ -30,6 +28,9 @@ class Aggregator:
 
     In training version 2 the next round waits only for the weights. The states, which have the
     outer momentum too, are stored meanwhile, and copied once the round is verified.
+
+    Attributes:
+        latest: the result of the last outer step with its states, which the next one needs.
     """
 
     def __init__(
@@ -39,11 +40,14 @@ class Aggregator:
         self._updates = WorkerUpdates(blobs, tasks)
         # By base: the starting points that were made here, and the tasks that store their states.
         self._made: dict[bytes, tuple[RoundBase, asyncio.Task[None]]] = {}
+        self.latest: RoundBase | None = None
 
     def keep_only(self, bases: Container[bytes]) -> None:
         """Forgets the results of other outer steps."""
         for base in [base for base in self._made if base not in bases]:
             self._made.pop(base)[1].cancel()
+        if self.latest is not None and self.latest.digest not in bases:
+            self.latest = None
 
     def digests(self) -> Iterator[bytes]:
         """The states that were made here, and may still be needed."""
@@ -83,7 +87,7 @@ class Aggregator:
             return reply
         made = await asyncio.to_thread(base.next_base, step, states)
         reply.start.CopyFrom(await self._weights.publish(made, base.digest, outer.delta))
-        stored: _Refs = dict(made.refs)
+        self.latest, stored = made, dict(made.refs)
 
         async def store() -> None:
             stored.update(await self._updates.store(local, net, states, ()))

@@ -242,7 +242,8 @@ class CommunityTraining(RoundStrategy):
         planner, after = copy(self._planner), int(start.step)
         roster.round += 1
         if self._is_published:
-            round_s = self._last.clock.usual_s if self._last else math.inf
+            clock = self._last.clock if self._last else None
+            round_s = math.inf if clock is None else clock.expected_s or clock.usual_s
             given = self._times, self._aggregator, self._starts.recent(), round_s
             plan = self._scheduler.plan_beside_replays(planner, after, *given)
         else:

@@ -91,7 +91,7 @@ class Scheduler:
 
         Args:
             recent: a trainer must have one of these starts.
-            round_s: how long the last round's inner loops took.
+            round_s: how long the last round's inner loops were to take.
         """
         roster, review = self._roster, self._review
         able = [peer for peer in roster.by_peer if self._can_train(peer)]

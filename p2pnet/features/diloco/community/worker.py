@@ -313,6 +313,8 @@ class CommunityWorker:
         job, wanted = await self._current_job(), Unit.FromString(request.units[0].payload).base
         if not self._is_published:
             base = await self._base(wanted)
+        elif (latest := self._aggregator.latest) is not None and latest.digest == wanted:
+            base = replace(latest, net=job.net)
         elif (made := await self._aggregator.result(job, wanted)) is not None:
             base = await self._trainer.with_states(made)
         else:
