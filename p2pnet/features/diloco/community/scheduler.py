@@ -131,10 +131,11 @@ class Scheduler:
     def _planned(
         self, planner: RoundPlanner, after: int, speeds: dict[str, float], candidates: int
     ) -> Plan:
-        """Assigns the samples. A trusted node that is the first of `speeds` gets some."""
-        plan, first = planner.begin(after, speeds), next(iter(speeds))
-        if first in self._roster.trusted and not any(peer in self._roster.trusted for peer in plan):
-            plan = planner.begin(after, {first: 1.0})  # the job's last few samples
+        """Assigns the samples. The first of `speeds` is a trusted node, if the clock needs one."""
+        plan = planner.begin(after, speeds)
+        has_clock = self._network.graph.training_version > 1 and self.trusted_speed
+        if not (has_clock or any(peer in self._roster.trusted for peer in plan)):
+            plan = planner.begin(after, {next(iter(speeds)): 1.0})  # the job's last few samples
         planner.note = UNSTABLE_JOB if self._review.is_unstable else planner.note_for(candidates)
         return plan
 
