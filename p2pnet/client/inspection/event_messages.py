@@ -15,6 +15,7 @@ from p2pnet.records.community import MOVING
 
 ROUTINE = frozenset(
     {"committed", "decided", "located", "log_learned", "repeated", "round_begun", "round_over"}
+    | {"downloaded"}
 )
 """Events that occur constantly in a healthy swarm."""
 
@@ -67,6 +68,7 @@ _SENTENCES = {
     "serving": "{who} serves the whole network, as of step {step}",
     "serving_over": "{who} no longer serves the whole network",
     "located": "{vnode} was found on {host}",
+    "downloaded": "{who} has downloaded weights or data",
     "data_kept": "{who} stores the dataset {name}",
     "log_learned": "entry {slot} of its log has arrived",
     "refused": "{who} has refused an allocation from {peer}",
