@@ -198,7 +198,10 @@ MUTANTS = {
         "penalty",
         lambda original, self, peer, group="": original(self, peer),
     ),
-    "one standing per IP group": Mutant("two peers of one IP group", Roster, "represents", anyone),
+    # In version 2 only the holder's updates count anyway, since trials never do.
+    "one standing per IP group": Mutant(
+        "two peers of one IP group", Roster, "represents", anyone, version=1
+    ),
     "shares are capped": Mutant(
         "over twice the median",
         places,
