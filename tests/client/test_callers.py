@@ -224,6 +224,12 @@ MAKES: dict[str, tuple[tuple[str, ...], Make, type[Message]]] = {
         data_pb2.DropDatasetReply,
     ),
     "Data/PutShard": ((), lambda w, by: data_pb2.ShardChunk(), vnode_pb2.BlobPutReply),
+    "Orchestrator/Overview": (
+        (), lambda w, by: orchestrator_pb2.OverviewRequest(), orchestrator_pb2.OverviewReply
+    ),
+    "PNode/HeldRelease": (
+        (), lambda w, by: pnode_pb2.HeldReleaseRequest(), pnode_pb2.HeldReleaseReply
+    ),
     "Orchestrator/Sight": (
         (), lambda w, by: orchestrator_pb2.SightRequest(challenge=bytes(16)),
         orchestrator_pb2.SightReply,
