@@ -251,7 +251,7 @@ def export(
 
         network = client.network(name)
         if step and network.info.charter:
-            network, step = client.network(f"{name.partition('@')[0]}@{step}"), None
+            network, step = client.network(f"{name}@{step}"), None
         written = network.export(
             output, step, sign=key_file or "", merge=merge, weights=weights or "", progress=show
         )

@@ -39,8 +39,10 @@ from p2pnet.log.entries import access_in
 from p2pnet.log.history import History
 from p2pnet.log.trusted_nodes import on_former_nodes, why_not_run
 from p2pnet.records.access import Access
+from p2pnet.records.charter import is_release
 from p2pnet.records.community import Community
 from p2pnet.records.manifest import grants, is_network_id, open_manifest
+from p2pnet.records.release_numbers import identity_of, number_in
 from p2pnet.records.service import Service
 from p2pnet.v1 import common_pb2, control_pb2, gossip_pb2, orchestrator_pb2, pnode_pb2, records_pb2
 
@@ -57,8 +59,8 @@ COMMUNITIES_ASKED = 4
 class NetworkInfo:
     """A network, as described by its newest record in the DHT.
 
-    If it was found through a charter, `charter` is the name that was used (ID or ID@STEP), and
-    `release` is what the governors signed.
+    If it was found through a charter, `charter` is ID for the current release or else ID@vNUMBER,
+    and `release` is what the governors signed.
     """
 
     network_id: str
@@ -93,12 +95,12 @@ class NetworkInfo:
 async def find(connection: Connection, name: str) -> NetworkInfo:
     """Finds a network by name or id, or a release by its charter's id or its community's name.
 
-    Those mean the latest release, or with @STEP an earlier one. The id of a network that has moved
-    to other trusted nodes means its successor.
+    Those mean the current release, or with @vNUMBER or @STEP that one. The id of a network that has
+    moved to other trusted nodes means its successor.
 
     Raises:
-        NotFoundError: there is no such network.
-        UsageError: several networks have that name.
+        NotFoundError: there is no such network, or the release was pruned.
+        UsageError: several networks have that name, or several releases that step.
         UnreachableError: no trusted node of the community is up.
     """
     community = await connection.community()
@@ -109,7 +111,7 @@ async def find(connection: Connection, name: str) -> NetworkInfo:
     if (found is None or found.network_id != name) and (
         decided := await released(connection, name)
     ):
-        found = await _running(connection, name, *decided)
+        found = await _running(connection, *decided)
     if community is None:
         await _check_namesakes(connection, name, found)
     elif found is None and is_network_id(name):
@@ -119,10 +121,10 @@ async def find(connection: Connection, name: str) -> NetworkInfo:
         if community is not None:
             await Recipients(connection, community).check_any_is_up()
         model, _, step = name.rpartition("@")
-        if step.isdecimal() and model and not is_network_id(model):
+        if (step.isdecimal() or number_in(step)) and model and not is_network_id(model):
             raise NotFoundError(
-                "--step chooses a release, so name the model by its community's name or its "
-                "charter's id"
+                f"{'@' + step if number_in(step) else '--step'} chooses a release, so name the "
+                "model by its community's name or its charter's id"
             )
         # DHT keys are exact names, so try only a few likely spellings.
         for near in dict.fromkeys((name.strip(), name.lower(), name.capitalize())):
@@ -147,17 +149,50 @@ async def _successor(connection: Connection, network_id: str) -> NetworkInfo | N
 
 
 async def _running(
-    connection: Connection, named: str, charter: Service, release: records_pb2.Release
+    connection: Connection, charter: Service, release: records_pb2.Release, named: str
 ) -> NetworkInfo | None:
-    """Finds the network of the release that ID or ID@STEP means."""
+    """Finds the network of a release, given the results of `released`."""
     found = await find_release(connection, release, Community.of(charter))
+    assert charter.charter is not None
+    if identity_of(release) != identity_of(charter.charter.release):
+        await _check_not_pruned(connection, charter, release, named, found)
     return None if found is None else replace(found, charter=named, release=release)
+
+
+async def _check_not_pruned(
+    connection: Connection,
+    charter: Service,
+    release: records_pb2.Release,
+    named: str,
+    found: NetworkInfo | None,
+) -> None:
+    """Raises NotFoundError if a superseded release is gone. Its DHT records may outlive it."""
+    title = f"{charter.name}@{named.partition('@')[2]}"
+    network_id = release.network_id if found is None else found.network_id
+    for log in (await find_logs(connection, release.name, closed=True)).values():
+        if log.network_id == network_id or (found is None and await _was(connection, log, release)):
+            raise NotFoundError(
+                f"{title} was pruned, so its weights are deleted: `p2pnet releases` lists the "
+                "releases that are kept"
+            )
+    if found is None and (community := await connection.community()) is not None:
+        await Recipients(connection, community).check_any_is_up()
+        await check_not_ended(connection, release.name)
+        raise NotFoundError(
+            f"{title} was pruned, or none of the online trusted nodes has it: `p2pnet releases` "
+            "lists the releases that are kept"
+        )
+
+
+async def _was(connection: Connection, log: ReplicatedLog, release: records_pb2.Release) -> bool:
+    manifest = (await read_replicated_log(connection, log)).manifest
+    return manifest is not None and is_release(release, manifest)
 
 
 async def _community_release(
     connection: Connection, community: Community, named: str
 ) -> NetworkInfo:
-    """Finds the release ID or ID@STEP of the user's community. Errors say what to do instead."""
+    """Finds a release of the user's community; see `released`. Errors say what to do instead."""
     check_found(community)
     try:
         decided = await released(connection, named)
@@ -170,7 +205,7 @@ async def _community_release(
             f"{community.name} means its community's latest release, and there is none yet: until "
             f"the governors decide on `p2pnet propose --release STEP`, {advice}"
         ) from None
-    if decided is None or (found := await _running(connection, named, *decided)) is None:
+    if decided is None or (found := await _running(connection, *decided)) is None:
         await Recipients(connection, community).check_any_is_up()
         raise UnreachableError(
             f"the release of {community.name} is not running on its trusted nodes: try again in a "

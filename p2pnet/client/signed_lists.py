@@ -12,13 +12,14 @@ from typing import Any
 
 from p2pnet.base.tasks import all_of
 from p2pnet.client.connection import Connection
-from p2pnet.errors import NotFoundError, P2PNetError, RemoteError
+from p2pnet.errors import P2PNetError, RemoteError
 from p2pnet.records.credentials import revocations_id
 from p2pnet.records.display_names import list_id
 from p2pnet.records.keyspace import service_key
 from p2pnet.records.list_store import ListStore
 from p2pnet.records.manifest import is_network_id
 from p2pnet.records.proposals import board_id, id_of
+from p2pnet.records.release_numbers import numbered, select
 from p2pnet.records.service import Service
 from p2pnet.v1 import control_pb2, records_pb2
 
@@ -53,34 +54,27 @@ async def find_all(connection: Connection, lists: ListStore, last: Service) -> l
 
 async def released(
     connection: Connection, named: str
-) -> tuple[Service, records_pb2.Release] | None:
+) -> tuple[Service, records_pb2.Release, str] | None:
     """Returns a charter's newest version and a release, or None if there is no such charter.
 
-    `named` is the charter's id for the latest release, or ID@STEP for the release of that step.
+    `named` is the charter's id for the current release, ID@vNUMBER or ID@STEP. The third result is
+    `named`, with a number in place of a step, which a later release may share.
 
     Raises:
-        NotFoundError: the charter has no such release.
+        NotFoundError, UsageError: see `numbered` and `select`.
     """
-    charter_id, _, step = named.partition("@")
+    charter_id, at, wanted = named.partition("@")
     if not is_network_id(charter_id):
         return None
     lists = await find(connection, charter_id)
     last = lists.newest(charter_id).service
     if last is None or last.charter is None:
         return None
-    known = await find_all(connection, lists, last) if step else [last]
-    releases = [
-        version.charter.release
-        for version in known
-        if version.charter and version.charter.HasField("release")
-    ]
-    steps = {str(release.step): release for release in reversed(releases)}
-    if found := steps.get(step or next(reversed(steps), "")):
-        return last, found
-    raise NotFoundError(
-        f"{last.name} has released {f'no step {step}, but ' if step else ''}"
-        + (f"step {', '.join(steps)}" if steps else "nothing yet: `p2pnet propose --release STEP`")
-    )
+    if not at and last.charter.HasField("release"):
+        return last, last.charter.release, named
+    releases = numbered(await find_all(connection, lists, last)) if at else []
+    found = select(releases, last.name, wanted)
+    return last, found.release, f"{charter_id}@v{found.number}"
 
 
 async def find_names(connection: Connection, peer_ids: Sequence[str]) -> dict[str, str]:

@@ -72,7 +72,7 @@ class Community:
         return charter.release if charter is not None and charter.HasField("release") else None
 
     def release_named(self, name: str) -> str:
-        """The release that NAME or NAME@STEP means, as ID or ID@STEP; "" for any other name."""
+        """Turns NAME, NAME@vNUMBER or NAME@STEP into the same with the id; "" for other names."""
         for prefix in (self.name, self.community_id):
             if name == prefix or name.startswith(f"{prefix}@"):
                 return self.community_id + name.removeprefix(prefix)

@@ -11,6 +11,7 @@ from p2pnet.features.governance import charters
 from p2pnet.features.governance.community_proposals import directory_of
 from p2pnet.records.charter import release_shown
 from p2pnet.records.community import Community
+from p2pnet.records.release_numbers import NumberedRelease, numbered
 from p2pnet.records.service import Service
 
 
@@ -41,18 +42,17 @@ async def overview(session: Session, community_id: str) -> dict[str, Any]:
 
 
 def releases_json(versions: Sequence[Service]) -> list[dict[str, Any]]:
-    """Lists the releases in a charter's versions, both newest first, back to a fork.
+    """Lists the releases in a charter's versions, both newest first; raises like `numbered`.
 
-    Each is as in `p2pnet charter show`, with the `proposed_at_ms` and `why` of its decision.
+    Each is as in `p2pnet charter show`, with its `number`, whether it is `current`, and the
+    `proposed_at_ms` and `why` of its first decision.
     """
-    rows: list[dict[str, Any]] = []
-    later = None
-    for version in versions:
-        charter = version.charter
-        if charter is None or not charter.HasField("release"):
-            break
-        if charter.release == later:
-            rows.pop()  # it was decided earlier
-        later = charter.release
-        rows.append(release_shown(later) | {"proposed_at_ms": version.version, "why": charter.why})
-    return rows
+    return list(map(release_json, reversed(numbered(versions))))
+
+
+def release_json(found: NumberedRelease) -> dict[str, Any]:
+    """One item of `releases_json`."""
+    assert found.decision.charter is not None
+    decided = {"proposed_at_ms": found.decision.version, "why": found.decision.charter.why}
+    numbers = {"number": found.number, "current": found.is_current}
+    return numbers | release_shown(found.release) | decided

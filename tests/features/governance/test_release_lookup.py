@@ -1,4 +1,4 @@
-"""A charter's id resolves to its latest release, or with @STEP to an earlier one."""
+"""A charter's id resolves to its current release, or with @vNUMBER or @STEP to that one."""
 
 from __future__ import annotations
 
@@ -12,13 +12,15 @@ import pytest
 from governors import DAY_MS, START_MS, Person, initial_charter
 from memory_client import MemorySession
 from memory_swarm import MemorySwarm
+from memory_wire import keypair_of
 from small_network import submit
 
 from p2pnet.client.inference.serving import serve
 from p2pnet.client.session import Session
 from p2pnet.client.signed_lists import released
-from p2pnet.errors import NotFoundError
+from p2pnet.errors import NotFoundError, UsageError
 from p2pnet.records.keyspace import service_key
+from p2pnet.records.release_numbers import numbered
 from p2pnet.v1 import common_pb2, control_pb2, records_pb2
 
 DIGEST, TRAINED = "0" * 64, "f" * 32
@@ -89,3 +91,43 @@ async def test_serving_a_charter_switches_to_its_next_release(
                 state = await anext(states)
                 assert state.network == "small-2"
                 assert swarm.nodes[state.peers[0]].host.serving == (second.network_id,)
+
+
+def release_of(name: str, step: int, network: str = "") -> records_pb2.Release:
+    return records_pb2.Release(
+        network_id=(network or name[-1]) * 32, name=f"{name}-{step}", step=step, of=TRAINED,
+        model_digest=name[-1] * 64, content=name[-1].encode() * 32,
+    )  # fmt: skip
+
+
+def test_numbers_outlast_equal_steps_rollbacks_moves_and_new_governors() -> None:
+    ann = Person("ann", initial_charter(("ann",), 1))
+    decisions = [
+        {"release": release_of("w1", 9)},
+        {"release": release_of("w2", 9)},
+        {"access": {"train": "owner"}},
+        {"release": release_of("w3", 5)},
+        {"release": release_of("w2", 9, network="e")},  # a rollback, on other trusted nodes
+        {"add": (keypair_of("bob").public_key,)},
+    ]
+    for day, changes in enumerate(decisions, 1):
+        ann.proposes(START_MS + day * DAY_MS, **changes)
+
+    def resolve(wanted: str) -> tuple[str, str]:
+        _, release, name = asyncio.run(released(Node(ann), ann.charter_id + wanted))  # type: ignore[arg-type,misc]
+        return release.name, name.removeprefix(ann.charter_id)
+
+    assert [resolve(f"@v{number}")[0] for number in (1, 2, 3)] == ["w1-9", "w2-9", "w3-5"]
+    assert (resolve(""), resolve("@5")) == (("w2-9", ""), ("w3-5", "@v3"))
+    with pytest.raises(UsageError, match=r"of step 9: use club@v1 \(w1-9\) or club@v2 \(w2-9"):
+        resolve("@9")
+    with pytest.raises(NotFoundError, match="no release v4, since its newest is v3"):
+        resolve("@v4")
+    for wrong in ("@", "@v0", "@v01", "@latest", "@v1@9"):
+        with pytest.raises(UsageError, match="does not name one release"):
+            resolve(wrong)
+
+    versions = ann.lists.history(ann.lists.newest(ann.charter_id).standing[0])
+    assert [each.is_current for each in numbered(versions)] == [False, True, False]
+    with pytest.raises(NotFoundError, match="no online peer has all decisions"):
+        numbered(versions[:-2])  # counting these would call w2-9 the first

@@ -160,13 +160,17 @@ class Api:
         return self._remember(found.info.network_id if is_network_id(name) else name, found)
 
     async def _release(self, name: str, community: Community) -> AsyncNetwork:
-        """The release that a community's name means now. The latest is looked up only once."""
-        if community.release and community.release_named(name) == community.community_id:
+        """The release that a community's name means now. Only a step is looked up each time."""
+        named = community.release_named(name)
+        if community.release and named == community.community_id:
             for key, network in self._networks.items():
                 if network.info.release == community.release:
                     return self._use(key)
+        elif "@v" in named and named in self._networks:
+            return self._use(named)
         found = await self._client.network(name)
-        return self._remember(f"{community.name}@{found.info.network_id}", found)
+        key = found.info.charter if "@" in named else f"{community.name}@{found.info.network_id}"
+        return self._remember(key, found)
 
     def _remember(self, name: str, found: AsyncNetwork) -> AsyncNetwork:
         self._networks.setdefault(name, found)

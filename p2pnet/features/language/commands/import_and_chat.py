@@ -354,7 +354,7 @@ def chat(
 def _latest_release(client: Client, name: str, network: Network) -> Network:
     """The release that a name means by now; `network` if that cannot be found out."""
     try:
-        found = client.network(name)
+        found = client.network(network.info.charter if "@" in name else name)
     except (NotFoundError, RemoteError):  # this machine may still run the one that it has
         return network
     if found.info.network_id == network.info.network_id:

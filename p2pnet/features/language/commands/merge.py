@@ -38,7 +38,7 @@ def merge(
 
         trained = client.network(network)
         if step and trained.info.charter:
-            trained, step = client.network(f"{network.partition('@')[0]}@{step}"), None
+            trained, step = client.network(f"{network}@{step}"), None
         merged = trained.merge(name, step, weights=weights or "", progress=show)
         weights = merged.graph.weights
     id = merged.info.network_id
