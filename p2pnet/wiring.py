@@ -77,6 +77,10 @@ TABLE: Mapping[str, Mapping[str, str]] = {
     },
     # Training data that needs a tokenizer.
     "training data": {"language": "p2pnet.features.language.training_data:TokenizedData"},
+    # Further subcommands of `p2pnet community`.
+    "community command": {
+        "leave": "p2pnet.cli.node.leave:leave_community",
+    },
     # Subcommands of `p2pnet`.
     "command": {
         "join": "p2pnet.cli.node.join:join",
@@ -126,7 +130,7 @@ TABLE: Mapping[str, Mapping[str, str]] = {
         "pause": "p2pnet.cli.node.pause:pause",
         "resume": "p2pnet.cli.node.pause:resume",
         "drain": "p2pnet.cli.queries:drain",
-        "leave": "p2pnet.cli.queries:leave",
+        "leave": "p2pnet.cli.node.leave:leave",
         "purge": "p2pnet.cli.node.purge:purge",
         "config": "p2pnet.cli.node.config:config",
         "service-file": "p2pnet.cli.node.autostart:service_file",

@@ -9,6 +9,7 @@ dashboard.url  the address of the node's dashboard, while it serves one
 peers          known members, as signed member records, for rejoining
 ports          the free ports that the node picked, to reuse them
 join.json      the flags that `join` remembers from its last run
+left_community  after `community leave`: keeps a plain `join` from starting the node
 records        the DHT's records, tombstones of expired ones, and provider hints
 blobs/         states of VNodes, by digest
 blob_owners    which networks and datasets these belong to

@@ -21,7 +21,7 @@ _OURS = re.compile(
     r"|dashboard\.url|peers(\.json)?|ports|records|hosts|today|charter|blob_owners"
     rf"|charter\.{_ID}|\.charter\.{_ID}\.\w+"
     r"|dataset_statuses|release|standings|\.(dataset_statuses|release|standings)\.\w+"
-    r"|join\.json|\.join\.json\.\d+"
+    r"|join\.json|\.join\.json\.\d+|\.?left_community(\.deleting)?(\.\d+)?"
     r"|events\.jsonl(\.1)?|capabilities\.(json|part)"
     r"|\.(peers|ports|records|hosts|today|blob_owners)\.\w+"
     r"|\.(control\.path|dashboard\.url|owner|identity|charter)\.\w+"

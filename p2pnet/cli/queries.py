@@ -1,4 +1,4 @@
-"""Small commands: members, networks, whereis, status, drain and leave."""
+"""Small commands: members, networks, whereis, status and drain."""
 
 from __future__ import annotations
 
@@ -293,17 +293,3 @@ def drain(data_dir: Path, as_json: bool) -> None:
     late = drained["left_behind"]
     lines += [f"No peer has taken over {name} yet; the next in rank will." for name in late]
     print_result(drained, as_json, lines)
-
-
-@click.command()
-@data_dir_option
-def leave(data_dir: Path) -> None:
-    """Stop the local node gracefully, after relocating its VNodes.
-
-    Returns immediately; the node exits within 30 s.
-    """
-    from p2pnet.v1 import control_pb2
-
-    with query(data_dir) as client:
-        client.run(client.session.ask_node(control_pb2.LeaveRequest()))
-    click.echo("The node is leaving.")

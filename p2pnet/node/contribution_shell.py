@@ -4,12 +4,13 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from dataclasses import replace
 from functools import cached_property
 
 from p2pnet.base.driver import Driver, TaskSet, loop_time
 from p2pnet.errors import ResourceError
+from p2pnet.gossip.gossip_events import Member
 from p2pnet.net import identity
 from p2pnet.node.context import NodeContext
 from p2pnet.node.contribution import (
@@ -24,7 +25,7 @@ from p2pnet.node.contribution import (
     ResumeRequested,
 )
 from p2pnet.node.roles import Drainer, Roles
-from p2pnet.node.system_load import MachineMonitor
+from p2pnet.node.system_load import MachineMonitor, substitutes
 from p2pnet.records.member_keys import sign_node
 from p2pnet.v1.control_pb2 import FiguresReply
 
@@ -53,9 +54,9 @@ class ContributionShell:
 
     async def start(self) -> None:
         """Starts polling the machine's state, unless that can never cause a pause."""
-        config, peers = self._node.config, self._node.peers
+        config = self._node.config
         if not (config.client or (config.dedicated and config.hours is None)):
-            self._tasks.spawn(self._poll(MachineMonitor(lambda: peers.members)))
+            self._tasks.spawn(self._poll(MachineMonitor(self._substitutes)))
 
     async def close(self) -> None:
         """Stops polling."""
@@ -119,6 +120,10 @@ class ContributionShell:
             logger.warning("other members cannot see your key as a governor: %s", error)
             return b""
         return sign_node(user, node.keypair.peer_id)
+
+    def _substitutes(self) -> Sequence[Member]:
+        node = self._node
+        return substitutes(node.keypair.peer_id, node.peers.members, node.community())
 
     async def _wait_for_transition(self) -> None:
         if self._transition is not None:

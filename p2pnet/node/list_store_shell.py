@@ -187,9 +187,7 @@ class ListStoreShell:
         for file in () if directory is None else finished_files(directory):
             service_id = file.name.partition(".")[0]
             try:
-                data = read_whole(file, _FILE_BYTES_MAX) or b""
-                known = proposals.open_list_or_proposal(parse_signed(unseal(_KIND, _VERSION, data)))
-                lists.add_at(service_id, known)
+                lists.add_at(service_id, read_list(file))
             except (LocalError, RemoteError) as error:
                 advice = "delete it to start with the list in the DHT"
                 why = unusable(file, error, f"cannot use {file}: {error}; {advice}")
@@ -348,6 +346,12 @@ class ListStoreShell:
         for file in directory.glob(f"{service_id}*"):
             if file.name not in names:
                 file.unlink()
+
+
+def read_list(file: Path) -> Service:
+    """Reads and verifies a list that a node has saved; raises LocalError or RemoteError."""
+    data = read_whole(file, _FILE_BYTES_MAX) or b""
+    return proposals.open_list_or_proposal(parse_signed(unseal(_KIND, _VERSION, data)))
 
 
 def _payload(record: OpenRecord) -> bytes:

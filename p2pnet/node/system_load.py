@@ -16,6 +16,7 @@ from p2pnet.gossip.gossip_events import Member
 from p2pnet.net import multiaddr
 from p2pnet.net.interfaces import is_our_host
 from p2pnet.node.contribution import MachineState
+from p2pnet.records.community import Community
 
 _SUPPLIES = Path("/sys/class/power_supply")
 _ASK_S = 2
@@ -41,7 +42,7 @@ class MachineMonitor:
     """Samples the machine's state. Low-priority programs, such as this one, do not count as load.
 
     Args:
-        members: returns the swarm's members.
+        members: returns the members that could take over this node's work.
     """
 
     def __init__(self, members: Callable[[], Sequence[Member]]) -> None:
@@ -62,6 +63,14 @@ class MachineMonitor:
             metered=self._connection.is_metered(),
             others=any(map(_hosts_elsewhere, self._members())),
         )
+
+
+def substitutes(
+    me: str, members: Sequence[Member], community: Community | None
+) -> Sequence[Member]:
+    """The members that could take over a node's work. Only a trusted node can replace one."""
+    trusted = community.trusted if community else ()
+    return [each for each in members if each.peer_id in trusted] if me in trusted else members
 
 
 def _hosts_elsewhere(member: Member) -> bool:

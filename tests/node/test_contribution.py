@@ -5,10 +5,12 @@ from __future__ import annotations
 import os
 import subprocess
 import sys
+from functools import partial
 from pathlib import Path
 
 import psutil
 import pytest
+from communities import new_community
 
 from p2pnet.base.core import Tick
 from p2pnet.base.keys import KeyPair
@@ -33,7 +35,7 @@ from p2pnet.node.contribution import (
     Resume,
     ResumeRequested,
 )
-from p2pnet.node.system_load import NICENESS, NICENESS_MAX, MachineMonitor
+from p2pnet.node.system_load import NICENESS, NICENESS_MAX, MachineMonitor, substitutes
 
 NOON = 12 * 60
 
@@ -273,6 +275,24 @@ def test_the_monitor_samples_this_machine() -> None:
     assert watch().others
     assert 0 <= machine.busy <= 1
     assert 0 <= machine.minute < 24 * 60
+
+
+def test_only_trusted_nodes_can_replace_a_trusted_node() -> None:
+    me, other, volunteer = (KeyPair.from_seed(bytes([n]) * 32) for n in range(3))
+
+    def would_pause(trusted: list[KeyPair]) -> bool:
+        record = partial(
+            build_member_record, incarnation=1, sequence=1, addrs=("/ip4/192.0.2.7/tcp/4001",),
+            capabilities=Capabilities(hosting=True),
+        )  # fmt: skip
+        members = [Member(key.peer_id, State.ALIVE, record(key), 0.0) for key in (other, volunteer)]
+        community = new_community([key.peer_id for key in trusted]) if trusted else None
+        return MachineMonitor(lambda: substitutes(me.peer_id, members, community))().others
+
+    assert not would_pause([me])
+    assert would_pause([me, other])
+    assert would_pause([other]), "a volunteer is not needed"
+    assert would_pause([])
 
 
 _PRIORITIES = """

@@ -143,9 +143,14 @@ def _data_dir(given: Mapping[str, Any], in_file: Mapping[str, Any]) -> Path:
 
 
 def _last_run(given: Mapping[str, Any], data_dir: Path) -> saved_flags.Flags:
-    forget = given["forget"] if isinstance(given.get("forget"), list) else []
+    forget = _several(given, "forget") + (["community"] if saved_flags.has_left(data_dir) else [])
     flags = {} if saved_flags.ALL in forget else saved_flags.read(data_dir)
     return {key: value for key, value in flags.items() if key not in forget}
+
+
+def _several(given: Mapping[str, Any], name: str) -> list[str]:
+    """The values of a repeatable flag on the command line."""
+    return given[name] if isinstance(given.get(name), list) else []
 
 
 def _how_to_forget(key: str) -> str:
@@ -250,6 +255,15 @@ def last_run_of(context: click.Context) -> saved_flags.Flags:
     """Returns the flags of the last run that are not forgotten, including overridden ones."""
     sources: _Sources = context.meta[_SOURCES]
     return sources.last_run
+
+
+def chooses_community(context: click.Context) -> bool:
+    """Whether the command line itself has a community's link, or forgets the last one."""
+    from p2pnet.bootstrap.link import is_link
+
+    given = context.meta[_SOURCES].given
+    forgets = not {saved_flags.ALL, "community"}.isdisjoint(_several(given, "forget"))
+    return forgets or "community" in given or any(map(is_link, _several(given, "bootstrap")))
 
 
 def _options(command: click.Command) -> dict[str, click.Option]:

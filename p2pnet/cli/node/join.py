@@ -19,7 +19,14 @@ from click.core import ParameterSource
 
 from p2pnet.base.units import format_size, parse_device, parse_hours, parse_rate, parse_size
 from p2pnet.cli.log import begin_log, log_options
-from p2pnet.cli.node.config_file import ConfigurableCommand, config_option, last_run_of, settings_of
+from p2pnet.cli.node import saved_flags
+from p2pnet.cli.node.config_file import (
+    ConfigurableCommand,
+    chooses_community,
+    config_option,
+    last_run_of,
+    settings_of,
+)
 from p2pnet.cli.options import (
     AnyPath,
     FiniteFloat,
@@ -30,6 +37,7 @@ from p2pnet.cli.options import (
     option,
     traces_option,
 )
+from p2pnet.cli.output import print_result
 from p2pnet.cli.terminal import print_last, stop_requested, stop_signals
 from p2pnet.errors import MalformedError, UsageError, root_of
 
@@ -55,7 +63,8 @@ from the last run are always tried too.
 
 The node remembers the flags that select its name, its swarm, whom it serves and its resource
 limits, but not --dedicated, --api, --dashboard or the output flags. `p2pnet config show` lists the
-values in effect.
+values in effect. After `p2pnet community leave`, it starts only with a link or `--forget
+community`; otherwise `join` says so, and exits with 0.
 
 Behind port forwarding or in a container, fix the ports and announce the public address:
 
@@ -254,6 +263,14 @@ def join(
     With a community's LINK, it works only for that. Without it or bootstrap peers, it joins a swarm
     on the local network or starts one. A later plain `p2pnet join` runs it as before.
     """
+    if saved_flags.has_left(data_dir.expanduser()):
+        from p2pnet.cli.node.membership import finish_leaving
+
+        how_to_return = finish_leaving(data_dir.expanduser().absolute())
+        if not chooses_community(click.get_current_context()):
+            # Not a failure, which systemd and launchd would answer with endless restarts.
+            print_result({"event": "left"}, as_json, how_to_return)
+            return
     with _gc_paused():
         import trio
 

@@ -9,6 +9,7 @@ from contextlib import suppress
 from pathlib import Path
 
 from p2pnet.base.keys import is_peer_id
+from p2pnet.base.owned_files import delete
 from p2pnet.base.text import counted
 from p2pnet.bootstrap import sources
 from p2pnet.bootstrap.link import Link, parse_link
@@ -52,6 +53,7 @@ class JoinFlags:
         self._data_dir = data_dir.expanduser()
         self._last_run = last_run
         self.link = link
+        self._has_left = saved_flags.has_left(self._data_dir)
         self._former_community = ""
         with suppress(ResourceError):  # `--forget all` replaces unreadable flags
             self._former_community = _community_in(saved_flags.read(self._data_dir))
@@ -124,6 +126,8 @@ class JoinFlags:
                 )
         try:
             self._write(service_id, self.link)
+            if self._has_left:  # otherwise `community leave` has only just written the file
+                delete(self._data_dir, [self._data_dir / saved_flags.LEFT])
         except ResourceError as error:
             logger.warning("%s; the next `p2pnet join` needs this run's flags again", error)
 

@@ -10,6 +10,7 @@ import click
 
 from p2pnet.cli.node.config_file import NAME, read_config
 from p2pnet.cli.node.join import join
+from p2pnet.cli.node.leave import confirm, membership_or_warn, warn, yes_option
 from p2pnet.cli.options import data_dir_option, json_option
 from p2pnet.cli.output import print_result
 from p2pnet.errors import UsageError
@@ -20,13 +21,14 @@ _PURGE_CHECKS: Slot[Callable[[Path], None]] = Slot("purge check")
 
 
 @click.command()
-@click.option("--yes", is_flag=True, help="Do not ask for confirmation.")
+@yes_option
 @data_dir_option
 @json_option
 def purge(yes: bool, data_dir: Path, as_json: bool) -> None:
     """Delete all of p2pnet's data on this machine, and nothing else.
 
-    The node must be stopped. Its identity and keys are deleted too.
+    The node must be stopped. Its identity and keys are deleted too; `p2pnet community leave` keeps
+    them. If a community depends on this machine or on your key, this says so first.
 
     JSON: {"deleted", "size_bytes"}.
     """
@@ -50,6 +52,8 @@ def purge(yes: bool, data_dir: Path, as_json: bool) -> None:
             if (data.path / "gateway").is_dir():
                 for check_stopped in _PURGE_CHECKS.values():
                     check_stopped(data.path)
+            if member := membership_or_warn(data.path):
+                warn(member.losses(with_keys=True))
             if not yes:
                 _confirm(data.path, files, format_size(size_bytes))
             delete(data.path, files)
@@ -70,10 +74,4 @@ def _confirm(path: Path, files: list[Path], size: str) -> None:
         question += (
             " Without the key `owner`, nobody can change or end the networks submitted from here."
         )
-    try:
-        agreed = click.confirm(question, err=True)
-    except click.Abort:  # standard input is closed
-        click.echo("", err=True)
-        agreed = False
-    if not agreed:
-        raise UsageError("nothing was deleted; --yes skips the confirmation")
+    confirm(question, "nothing was deleted")

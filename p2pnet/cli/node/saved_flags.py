@@ -7,6 +7,7 @@ or lift limits (--api, --dashboard, --dedicated), and output flags, apply to one
 from __future__ import annotations
 
 import json
+import os
 import shlex
 from collections.abc import Mapping
 from pathlib import Path
@@ -15,6 +16,7 @@ from p2pnet.base.datadir import is_newer, read_whole, why_inaccessible, write_wh
 from p2pnet.errors import NewerError, ResourceError
 
 NAME = "join.json"
+LEFT = "left_community"  # an empty file: the community in the flags has been left
 BYTES_MAX = 1 << 20
 ALL = "all"
 KEYS = (
@@ -64,6 +66,11 @@ def write(data_dir: Path, flags: Flags) -> None:
     path, data = data_dir / NAME, json.dumps(flags, indent=2).encode() + b"\n"
     if (flags or path.exists()) and read_whole(path, BYTES_MAX) != data:
         write_whole(path, data)
+
+
+def has_left(data_dir: Path) -> bool:
+    """Whether `p2pnet community leave` has run since the node last started."""
+    return os.path.exists(data_dir / LEFT)
 
 
 def texts_of(value: object) -> list[str]:

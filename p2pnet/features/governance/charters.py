@@ -22,6 +22,7 @@ from p2pnet.features.governance.community_proposals import check_fingerprints
 from p2pnet.features.governance.releases import check_proposed
 from p2pnet.records import charter as charters
 from p2pnet.records.charter import Changes
+from p2pnet.records.charter_risks import risks
 from p2pnet.records.community import Community
 from p2pnet.records.list_store import ListStore
 from p2pnet.records.manifest import is_network_id
@@ -113,6 +114,7 @@ def charter_json(state: Governed) -> dict[str, Any]:
         **_decision_json(last),
         **charters.shown(records_pb2.ServiceManifest.FromString(last.payload)),
         "contradiction": None if clash is None else _decision_json(clash),
+        "warnings": risks(last),
         **_names_json(last),
     }
 
@@ -167,6 +169,7 @@ def proposal_json(state: Governed, proposal: Service) -> dict[str, Any]:
         "missing": missing_signatures(proposal),
         "objections": {peer_id_of(key): why for key, why in proposal.objections.items()},
         "changes": changes_json(was, proposal),
+        "warnings": risks(proposal, was),
         **_names_json(proposal, was),
         **_migrates_json(was, proposal),
     }
@@ -246,7 +249,8 @@ async def begin(
     first = open_list_or_proposal(signed)
     await publish(session, signed)
     state = Governed(lists, first.service_id)
-    return proposal_json(state, first) | {"changes": changes_json(None, first)}  # even if in force
+    as_new = {"changes": changes_json(None, first), "warnings": risks(first)}  # even if in force
+    return proposal_json(state, first) | as_new
 
 
 async def propose(

@@ -21,6 +21,7 @@ from p2pnet.errors import MalformedError, NotFoundError, P2PNetError, UsageError
 from p2pnet.features.governance import charter_actions
 from p2pnet.gossip.statements import name_in
 from p2pnet.records import charter as charters
+from p2pnet.records.charter_risks import risks
 from p2pnet.records.community import Community
 from p2pnet.records.manifest import check_name
 from p2pnet.records.service import Service, service_id_of
@@ -123,6 +124,7 @@ async def describe(session: Session) -> dict[str, Any]:
         "networks": await _networks(session),
         "members": len(members) - len(_outsiders(community, members.values(), me)),
         "role": _role(community, members.get(me)),
+        "warnings": risks(charter),
     }
 
 

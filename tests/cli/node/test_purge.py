@@ -24,7 +24,7 @@ OURS = [
     *("governor", "charter", f"runs/{ID}", f"promised/{ID}", f"services/{ID}.1"),
     *("join.json", "blob_owners", "dataset_statuses", f"tokens/{DIGEST}", f"tokens/.{DIGEST}"),
     f"downloads/.put-{DIGEST}",
-    *("standings", ".standings.123", f"charter.{ID}"),
+    *("left_community", "standings", ".standings.123", f"charter.{ID}"),
 ]
 OF_A_KILLED_NODE = ["control.path", "control.sock", "way7.sock"]  # the next node removes them
 THEIRS = ["thesis.txt", "datasets/photos.zip", "blobs/README", "keeper/of/bees", "events.json"]

@@ -258,6 +258,30 @@ def test_a_member_changes_over_only_when_told_to(join: Join) -> None:
     assert join(str(OTHER_LINK), "--forget", "community")[0].community == OTHER_LINK
 
 
+@pytest.mark.parametrize(
+    ("flags", "joins"),
+    [
+        ([LINK], LINK), (["--bootstrap", LINK], LINK), ([OTHER_LINK], OTHER_LINK),
+        (["--bootstrap", OTHER_LINK], OTHER_LINK), (["--forget", "community"], None),
+    ],
+)  # fmt: skip
+def test_after_leaving_only_the_command_line_starts_the_node(
+    join: Join, tmp_path: Path, flags: list[object], joins: Link | None
+) -> None:
+    before, _ = join(str(LINK), "--name", "attic")
+    invoke("community", "leave")
+    config = tmp_path / "config.toml"
+    config.write_text(f'community = "{LINK}"')
+    for others in ([], ["--bootstrap", PEER], ["--memory", "1GiB"]):
+        last, printed = join(*others)
+        assert last is before, "no node has started"
+        assert f"To return:\n    p2pnet join {LINK}\n" in printed
+    config.unlink()
+    for started in (join(*map(str, flags))[0], join()[0]):
+        assert started is not before
+        assert (started.community, started.name) == (joins, "attic")
+
+
 def test_flags_that_contradict_a_link(join: Join, tmp_path: Path) -> None:
     with pytest.raises(P2PNetError, match="--state would have no effect"):
         join(str(LINK), "--state", tmp_path.as_uri())

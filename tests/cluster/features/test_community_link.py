@@ -30,6 +30,7 @@ def test_found_join_invite_and_return(tmp_path: Path) -> None:
         charter, link = made.json["charter"], made.json["link"]
         assert parse_link(link) == Link(charter, (founder.addr,))
         assert "With only one trusted node" in made.err
+        assert "one lost key freezes the charter" in made.err
         assert "only loopback addresses" in made.err
         assert "contributes no memory, so club cannot host a model" in made.err
         assert founder.process.next_event("community")["role"] == "trusted"
@@ -60,6 +61,35 @@ def test_found_join_invite_and_return(tmp_path: Path) -> None:
             again = swarm.join(data_dir=node.data_dir)
             assert again.ready["community"] == {"charter": charter, "name": "club"}
         swarm.wait_until_all_see_all()
+
+
+@pytest.mark.more
+def test_a_volunteer_leaves_and_returns(tmp_path: Path) -> None:
+    with Swarm(tmp_path) as swarm:
+        founder = swarm.join(*ROUTER)
+        link = founder.client.create_community("club")["link"]
+        volunteer = swarm.join(link, *ROUTER)
+        blob = volunteer.data_dir / "blobs" / ("ab" * 32)
+        blob.parent.mkdir(exist_ok=True)
+        blob.write_bytes(bytes(1 << 20))
+        left = swarm.cli("community", "leave", node=volunteer)
+        assert "has left club, and freed 1.0 MiB" in left.out
+        assert volunteer.process.wait() == 0
+        assert not blob.exists()
+        assert "This machine has left club" in swarm.cli("join", node=volunteer).out
+        again = swarm.join(link, data_dir=volunteer.data_dir)
+        assert (again.peer_id, again.ready["community"]["name"]) == (volunteer.peer_id, "club")
+
+        both = "--add-governor", again.client.owner().peer_id, "--threshold", "2"
+        frozen = "With 2 of 2 governors, one lost key"
+        assert frozen in swarm.cli("propose", *both, node=founder).out
+        assert frozen in swarm.cli("sign", node=again).out
+        assert frozen in swarm.cli("charter", "show", node=again).out
+        until(lambda: frozen in str(founder.client.community()["warnings"]), START_S, "it is known")
+        assert not founder.client.propose(verifiers=2)["warnings"]
+        assert "the only trusted node of club that is" in swarm.cli("leave", node=founder).err
+        assert founder.process.wait() == 0
+        assert "governors of club, who must all" in swarm.cli("purge", "--yes", node=founder).err
 
 
 @pytest.mark.more

@@ -136,9 +136,9 @@ def show(charter_id: str, only_key: bool, common: CommonOptions) -> None:
 
     JSON: {"id", "name", "decision", "proposed_at_ms", "proposer", "why", "signatures", "governors",
     "threshold", "train", "infer", "export", "datasets", "release", "networks", "owners",
-    "release_key", "contradiction"}. `contradiction` is a signed decision that conflicts with this
-    one, or null. A community also has "trusted", "check", "verifiers", "weights",
-    "member_data_bytes", and "names" by key.
+    "release_key", "contradiction", "warnings"}. `contradiction` is a signed decision that conflicts
+    with this one, or null. `warnings` say if one lost key or machine would stop it. A community
+    also has "trusted", "check", "verifiers", "weights", "member_data_bytes", and "names" by key.
     """
     with common.connect() as client:
         if charter_id:
@@ -156,6 +156,7 @@ def show(charter_id: str, only_key: bool, common: CommonOptions) -> None:
     ]
     lines += [f"  trusted    {key_text(node, names)}" for node in row.get("trusted", ())]
     lines += [f"  {line}" for line in terms_text(row)]
+    lines += row["warnings"]
     if clash := row["contradiction"]:
         lines += [
             f"Governors have also signed {decision_text(clash)}, which contradicts this. Ask "

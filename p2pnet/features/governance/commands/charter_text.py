@@ -20,6 +20,7 @@ def proposal_text(row: dict[str, Any]) -> Iterator[str]:
         yield "    every network then continues from its last commit; earlier commits are lost"
     for dataset_id, dataset in row.get("data", {}).items():
         yield from _dataset_text(dataset_id, dataset)
+    yield from (f"    {warning}" for warning in row.get("warnings", ()))
     if row["missing"]:
         yield f"    {row['missing']}"
     for governor, why in row["objections"].items():

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import shlex
+from collections import ChainMap
 from collections.abc import Iterator, Mapping
 from pathlib import Path
 from typing import Any
@@ -11,8 +12,7 @@ import click
 
 from p2pnet.base.text import counted, printable
 from p2pnet.cli.options import CommandGroup, CommonOptions, Integer, client_options, query
-
-TRUSTED_ENOUGH = 3  # the fewest that keep a majority when one fails
+from p2pnet.wiring import Slot
 
 _dnsaddr_option = click.option(
     "--dnsaddr", multiple=True, metavar="NAME",
@@ -36,7 +36,11 @@ _ROLES = {
 
 @click.group(cls=CommandGroup)
 def community() -> None:
-    """Found a community that strangers can join, or show yours."""
+    """Found a community, or show, publish or leave yours."""
+
+
+# Some are implemented outside of this feature.
+community.commands = ChainMap(community.commands, Slot("community command"))  # type: ignore[arg-type]
 
 
 @community.command()
@@ -61,9 +65,11 @@ def create(name: str, common: CommonOptions, **terms: Any) -> None:
     You become its governor, and the running node its first trusted node, which from now on works
     only for the community. Only governors may train; anyone may ask and export. JSON: as `invite`.
     """
+    from p2pnet.records.charter_risks import governor_risks, trusted_risks
+
     with common.connect() as client:
         row = client.create_community(name, **terms)
-    warnings = [*_risks(len(row["trusted"])), *_outsiders_text(row["outsiders"])]
+    warnings = [*governor_risks(1, 1), *trusted_risks(1), *_outsiders_text(row["outsiders"])]
     lines = [
         f"Created the community {name} ({row['charter']}). You are its governor: back up your key, "
         f"{common.data_dir / 'owner'}.",
@@ -80,15 +86,15 @@ def show(common: CommonOptions) -> None:
     """Show whose community this node is in, its model, and what this machine does for it.
 
     JSON: {"charter", "name", "governors", "threshold", "trusted", "train", "infer", "export",
-    "check", "verifiers", "release", "networks", "members", "role"}. `governors` has {"key",
-    "name"}, and `trusted` has {"peer_id", "name", "alive"}, with the names in the charter.
+    "check", "verifiers", "release", "networks", "members", "role", "warnings"}. `governors` has
+    {"key", "name"}, and `trusted` has {"peer_id", "name", "alive"}, with the names in the charter.
     `networks` has names, or is null if peers did not answer. `role` is trusted, host, trainer,
-    router or client.
+    router or client. `warnings` are as for `charter show`.
     """
     from p2pnet.features.governance.communities import describe
 
     row = common.ask(describe)
-    common.print(row, [*_community_text(row), *_risks(len(row["trusted"]))])
+    common.print(row, [*_community_text(row), *row["warnings"]])
 
 
 @click.command()
@@ -126,18 +132,6 @@ def _warn_beside_json(common: CommonOptions, *lines: str) -> None:
     if common.as_json:
         for line in lines:
             click.echo(printable(line), err=True)
-
-
-def _risks(trusted: int) -> Iterator[str]:
-    if trusted < TRUSTED_ENOUGH:
-        which = "one trusted node" if trusted == 1 else "two trusted nodes"
-        stops = "it is" if trusted == 1 else "either is"
-        loses = "its disk" if trusted == 1 else "both disks"
-        yield (
-            f"With only {which}, training stops while {stops} off, and losing {loses} loses the "
-            f"model. With {TRUSTED_ENOUGH}, any one may fail: have people whom you trust join, "
-            "then run `p2pnet propose --add-trusted MACHINE`."
-        )
 
 
 def _outsiders_text(count: int) -> Iterator[str]:

@@ -113,8 +113,9 @@ def proposals(charter_id: str, whole: bool, common: CommonOptions) -> None:
     """Show the open proposals, each with the current and the proposed terms.
 
     JSON: a list of {"id", "charter", "name", "decision", "stage", "proposed_at_ms", "lapses_at_ms",
-    "proposer", "why", "signatures", "missing", "objections", "changes"}. `stage` is open, decided,
-    rejected, overtaken or lapsed. `missing` describes the signatures that are still needed.
+    "proposer", "why", "signatures", "missing", "objections", "changes", "warnings"}. `stage` is
+    open, decided, rejected, overtaken or lapsed. `missing` describes the signatures that are still
+    needed. `warnings` are as for `charter show`, about the terms that it changes.
     `objections` has each objecting governor's reason. In a community, `data` has the datasets that
     it adds, by id, as for `p2pnet data`; null if no trusted node has one. `names` has machine
     names by key. `migrates` says whether the networks must move; the last signer then gets
