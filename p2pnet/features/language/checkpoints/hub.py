@@ -5,12 +5,15 @@ from __future__ import annotations
 import fnmatch
 import io
 import re
+import sys
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from functools import partial
 from pathlib import Path
 from typing import Any
 
+from p2pnet.base.units import format_size
+from p2pnet.base.waits import waiting
 from p2pnet.data.hub import hub_errors, patient
 from p2pnet.errors import UsageError
 from p2pnet.features.language.checkpoints import model_files
@@ -32,7 +35,8 @@ def download(name: str, on_progress: Callable[[int, int], object] | None = None)
 
     Args:
         name: `owner/name` or `owner/name/file.gguf`, optionally followed by `@revision`.
-        on_progress: called with the downloaded and total bytes. By default a terminal shows a bar.
+        on_progress: called with the downloaded and total bytes. By default a terminal shows a bar,
+            and without one a long download is reported like any wait.
 
     Raises:
         UsageError: the download failed.
@@ -40,8 +44,7 @@ def download(name: str, on_progress: Callable[[int, int], object] | None = None)
     """
     from huggingface_hub import snapshot_download
 
-    progress = None if on_progress is None else _progress_class(on_progress)
-    with _request(name) as (repo, file, revision):
+    with _request(name) as (repo, file, revision), _progress(name, on_progress) as progress:
         if file:
             return _download_gguf(repo, file, revision, progress)
         fetch = partial(snapshot_download, repo, revision=revision)
@@ -112,6 +115,22 @@ def _request(name: str) -> Iterator[tuple[str, str | None, str | None]]:
         except errors.RemoteEntryNotFoundError:
             what = f"file {file}" if file else f"revision {revision}"
             raise UsageError(f"{repo} has no {what} on the Hugging Face hub") from None
+
+
+@contextmanager
+def _progress(
+    name: str, on_progress: Callable[[int, int], object] | None
+) -> Iterator[type[Any] | None]:
+    """Yields the tqdm class for a download; None for the library's own bar."""
+    if on_progress is not None or sys.stderr.isatty():
+        yield None if on_progress is None else _progress_class(on_progress)
+        return
+    with waiting(f"the download of {name}") as wait:
+
+        def report(done: int, total: int) -> None:
+            wait.why = f"{format_size(done)} of {format_size(total)}"
+
+        yield _progress_class(report)
 
 
 def _progress_class(on_progress: Callable[[int, int], object]) -> type[Any]:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import queue
 import shutil
 import threading
 from collections.abc import Callable, Iterator, Sequence
@@ -20,6 +21,7 @@ from model_families import MODELS, saved
 from scripted_model import config, tokenizer_files
 from test_gguf import trained, written
 
+from p2pnet.base import waits
 from p2pnet.errors import SpecError, UsageError
 from p2pnet.features.language.checkpoints import hub
 
@@ -84,6 +86,29 @@ def test_progress_is_reported_with_the_arguments_of_huggingface_hub_1_1() -> Non
     with bar(unit="B", total=9, disable=True, name="huggingface_hub.http_get") as shown:
         shown.update(4)
     assert progress == [(4, 9)]
+
+
+def test_a_long_download_is_reported_without_a_terminal(
+    get: Get, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    said: queue.Queue[str] = queue.Queue()
+    fetch = huggingface_hub.snapshot_download
+
+    def slowly(repo: str, tqdm_class: Any = None, **options: Any) -> Any:
+        if tqdm_class is not None:
+            tqdm_class(unit="B", total=3 << 20).update(1 << 20)
+            expected = "waiting for the download of owner/name: 1.0 MiB of 3.0 MiB"
+            while said.get(timeout=30) != expected:
+                pass
+            reported.append(repo)
+        return fetch(repo, **options)
+
+    reported: list[str] = []
+    monkeypatch.setattr(huggingface_hub, "snapshot_download", slowly)
+    monkeypatch.setattr(hub, "waiting", partial(waits.waiting, say=said.put))
+    monkeypatch.setattr(waits, "REPORT_AFTER_S", 0.01)
+    get(CHECKPOINT, "owner/name")
+    assert reported == ["owner/name"]
 
 
 def test_adapter_is_downloaded_without_a_model(get: Get) -> None:
