@@ -17,6 +17,7 @@ from p2pnet.client.session import NetworkInfo, Session
 from p2pnet.client.training.batches import smallest_batch
 from p2pnet.client.training.data_sources import Data
 from p2pnet.client.training.evaluation import accuracy_of, score_json
+from p2pnet.client.training.small_jobs import warn_if_small
 from p2pnet.client.training.strategy import strategy_of
 from p2pnet.client.training_version import warn_of_outdated_trainers
 from p2pnet.data.datasets import steps_of
@@ -146,6 +147,8 @@ async def begin(
         terms.validate_every = in_epoch
     await write(session, network, sign_job(key, network.network_id, wall_ms(), begin=terms))
     await warn_of_outdated_trainers(session, graph)
+    if access.in_community:
+        warn_if_small(graph, terms, is_first=not status.HasField("job"))
     return int(terms.steps)
 
 

@@ -16,9 +16,11 @@ import statistics
 from copy import copy
 
 from p2pnet.base.keys import short
+from p2pnet.base.units import format_duration
 from p2pnet.errors import MalformedError
 from p2pnet.features.diloco import outer_step, rounds
 from p2pnet.features.diloco.assignments import assignment_in, samples_of
+from p2pnet.features.diloco.community import short_jobs
 from p2pnet.features.diloco.community.open_rounds import UNCOMMITTED_MAX, OpenRound, Starts
 from p2pnet.features.diloco.community.polls import Polls
 from p2pnet.features.diloco.community.review import Review, blind
@@ -105,6 +107,11 @@ class CommunityTraining(RoundStrategy):
             return round_detail(self._rounds[-1].clock, self._planner)
         if self._abort_reason:
             return f"the last round had no result: {self._abort_reason}"
+        if self._aggregator and (left_s := self._download_wait_s()):
+            return (
+                f"volunteers are still fetching the model, and so short a job would end without "
+                f"them: it starts within {format_duration(left_s)}"
+            )
         if self._aggregator:
             return "the next round is starting"
         roster = self._roster
@@ -239,6 +246,8 @@ class CommunityTraining(RoundStrategy):
             lambda: not self._last and any(map(self._is_coming, roster.by_peer))
         ):
             return
+        if self._download_wait_s():
+            return
         planner, after = copy(self._planner), int(start.step)
         roster.round += 1
         if self._is_published:
@@ -258,6 +267,13 @@ class CommunityTraining(RoundStrategy):
         trials = (trial.start.base for trial in self._trials.running.values())
         self._starts.keep((*cases, *trials, *(each.start.base for each in self._rounds)))
         self._begun(after, list(plan))
+
+    def _download_wait_s(self) -> float:
+        """How much longer the job's first round waits for volunteers, at most."""
+        if self._last or self._gather_until is None:
+            return 0.0
+        given = self._network, self._roster, self._review, self._is_coming
+        return short_jobs.wait_s(*given, since=self._gather_until)
 
     def _is_coming(self, peer: str) -> bool:
         roster, worker = self._roster, self._roster.by_peer[peer]

@@ -1,0 +1,61 @@
+"""Decides whether a short job waits for volunteers that still download its base model. Sans-I/O.
+
+Without that, a trusted node would finish it alone. A download and a step both take longer with a
+larger model, so a job is short by its number of steps. A long job never waits.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Collection
+
+from p2pnet.features.diloco.community.places import average_trainers
+from p2pnet.features.diloco.community.review import Review
+from p2pnet.features.diloco.community.roster import STANDING, Roster
+from p2pnet.features.diloco.round_sizes import (
+    DELTA_COPIES,
+    UP_BYTES_PER_S,
+    Conditions,
+    Workload,
+    choose,
+)
+from p2pnet.orchestrator.controller_state import ControllerState
+
+STEPS_MAX = 200  # about four times what a machine trains while a home link uploads the model
+WAIT_MAX_S = 600.0
+
+
+def wait_s(
+    network: ControllerState,
+    roster: Roster,
+    review: Review,
+    is_coming: Callable[[str], bool],
+    since: float,
+) -> float:
+    """How much longer a job's first round may wait; 0 once enough volunteers can train.
+
+    Args:
+        is_coming: whether a peer is getting ready to train.
+        since: from when the time for the download counts.
+    """
+    graph, job = network.graph, network.job
+    if job is None or graph.training_version == 1 or not graph.max_length:
+        return 0.0
+    if job.begin.steps > STEPS_MAX or network.committed_step > job.begin.after_step:
+        return 0.0
+    frozen = sum(ref.size_bytes for vnode, ref in network.states.items() if graph.is_frozen(vnode))
+    left_s = since + min(WAIT_MAX_S, DELTA_COPIES * frozen / UP_BYTES_PER_S) - network.now
+    if left_s <= 0:
+        return 0.0
+    coming = {peer for peer in roster.by_peer if peer not in roster.trusted and is_coming(peer)}
+    ready = roster.ready()
+    able = [peer for peer in ready if roster.standing(peer) == STANDING and peer not in coming]
+    trusted = max(1, len(roster.ready(roster.trusted)))
+    work = Workload.of(graph, job.begin.batch_size, job.begin.steps * job.begin.batch_size)
+
+    def would_train(volunteers: Collection[str]) -> bool:
+        replays = review.terms[1] * max(map(review.rate, volunteers), default=1.0)
+        trainers = average_trainers(trusted, len(volunteers), replays)
+        given = Conditions(trusted + len(volunteers), trainers, has_aggregator=True)
+        return choose(work, given).trainers > trusted
+
+    return left_s if would_train([*able, *coming]) and not would_train(able) else 0.0
