@@ -33,9 +33,11 @@ TABLE: Mapping[str, Mapping[str, str]] = {
         "api": "p2pnet.features.language.api.in_node:ApiRole",
         "dashboard": "p2pnet.features.dashboard.role:DashboardRole",
     },
-    # Smaller hooks of `join` and `purge`.
+    # Smaller hooks of `join`, `status` and `purge`.
     "bootstrap lookup": {"hivemind": "p2pnet.features.hivemind.bootstrap:look_up"},
     "introduction": {"community": "p2pnet.features.governance.commands.community:introduce"},
+    "community report": {"join": "p2pnet.features.dashboard.terminal.community_report:report"},
+    "community status": {"status": "p2pnet.features.dashboard.community_state:show"},
     "fault injector": {"faults": "p2pnet.features.demo.faults:Faults"},
     "live view": {"join": "p2pnet.features.dashboard.terminal.live:live_view"},
     "purge check": {"hivemind": "p2pnet.features.hivemind.datadir:check_stopped"},

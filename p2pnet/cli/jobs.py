@@ -2,13 +2,14 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from functools import partial
 from pathlib import Path
 from typing import Any
 
 import click
 
+from p2pnet.base.units import format_duration
 from p2pnet.cli.options import AnyPath, CommonOptions, client_options
 
 
@@ -20,12 +21,13 @@ def jobs(common: CommonOptions) -> None:
     Attached runs are listed too, if they have a schedule, a learning rate or --validate.
 
     JSON: a list of {"network", "network_id", "state", "detail", "waits_for", "feeder", "began",
-    "dataset", "epochs", "step", "steps", "model_digest", "scores", "best", "kept"}.
+    "dataset", "epochs", "step", "steps", "seconds_left", "model_digest", "scores", "best", "kept"}.
 
     \b
     state: running, waiting, interrupted, done, stopped or failed
     feeder: the peer that sends the batches
     steps: null if only the feeding program knows
+    seconds_left: an estimate; null if unknown
     scores: {"step", "loss", "accuracy"} on the --validate data; best: the best of them
     kept: steps whose weights `export --step` can read
     """
@@ -39,8 +41,20 @@ def _jobs_text(rows: list[dict[str, Any]]) -> Iterator[str]:
     for row in rows:
         detail = f": {row['detail']}" if row["detail"] else ""
         of = f"/{row['steps']}" if row["steps"] else ""
-        yield f"{row['network']}  {row['state']}  {row['step']}{of}{detail}"
+        yield f"{row['network']}  {row['state']}  {row['step']}{of}{_time_left(row)}{detail}"
         yield from (f"  {line}" for line in scores_of(row))
+
+
+def progress_text(job: Mapping[str, Any]) -> str:
+    """Describes a job in progress: "step 120 of 210 (57%), about 19 min left"."""
+    step, steps = job["step"], job["steps"]
+    of = f" of {steps:,} ({100 * step // steps}%)" if steps else ""
+    return f"step {step:,}{of}{_time_left(job)}"
+
+
+def _time_left(job: Mapping[str, Any]) -> str:
+    seconds = job["seconds_left"]
+    return f", about {format_duration(max(1, seconds))} left" if seconds else ""
 
 
 def scores_of(job: dict[str, Any]) -> Iterator[str]:

@@ -3,9 +3,10 @@
 from __future__ import annotations
 
 import json
+import re
 import shlex
 from collections import Counter
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Coroutine, Iterator, Mapping
 from pathlib import Path
 from typing import Any, TypeVar
 
@@ -13,12 +14,18 @@ import click
 
 from p2pnet.base.text import counted, printable
 from p2pnet.base.units import format_size
-from p2pnet.cli.jobs import scores_of
+from p2pnet.cli.jobs import progress_text, scores_of
 from p2pnet.cli.options import CommonOptions, client_options, data_dir_option, json_option, query
 from p2pnet.cli.output import print_result
 from p2pnet.errors import P2PNetError
+from p2pnet.wiring import Slot
 
 T = TypeVar("T")
+
+#: Given a session, returns the state of its community as JSON and as text; None outside one.
+_COMMUNITY_STATUS: Slot[Callable[..., Coroutine[Any, Any, tuple[Any, list[str]] | None]]] = Slot(
+    "community status"
+)
 
 DRAIN_TIMEOUT_S = 60.0
 VNODES_LISTED_MAX = 20  # `status` summarizes a larger network by host
@@ -129,19 +136,33 @@ def whereis(name: str, common: CommonOptions) -> None:
 
 
 @click.command()
-@click.argument("name")
+@click.argument("name", required=False)
 @client_options
-def status(name: str, common: CommonOptions) -> None:
-    """Show a network's state, progress and hosts.
+def status(name: str | None, common: CommonOptions) -> None:
+    """Show a network's state, progress and hosts, or without NAME your community's state.
 
     More than 20 VNodes are summarized by host; --json and `p2pnet whereis` list them all.
 
     \b
-    JSON:
+    JSON without NAME:
+    community, name, members, trusted, trusted_online: its id and name, and three counts
+    state: training, idle, offline (no majority of its trusted nodes is up) or unknown
+    jobs: those in progress, as {"network", "network_id", "state", "detail", "step", "steps",
+        "seconds_left", "in_rounds", "note"}; last_job: if there are none, the latest, or null
+    machine: {"activity", "network", "why"}; activity: training, verifying, aggregating,
+        loading, downloading, waiting, paused or routing
+    share: {"share", "samples", "updates", "replays"} of this machine, in all networks
+    cost: {"network", "download_bytes", "round_bytes", "disk_bytes", "memory_bytes"}
+    release: {"number", "name", "step"}; it and the three before it may be null
+    text: the sentences that are printed, by topic
+
+    \b
+    JSON with NAME:
     network_id, name, orchestrator
     state: placing, ready, training or recovering;
         waiting: for hosts or the log;
         uncommitted: training continues, but cannot be committed;
+        stored: superseded, and only on disk until it is used;
         lost: no peer has the states of a commit
     detail: the reason for the state
     waits_for: offline holders of its log or states, if it needs some to continue
@@ -166,10 +187,25 @@ def status(name: str, common: CommonOptions) -> None:
     steps_decided, orchestrator_bytes: steps and report bytes since the last takeover
     traffic: {"from", "to", "bytes_per_s"} between VNodes on different hosts
     """
+    if name is None:
+        if (found := common.ask(_COMMUNITY_STATUS["status"])) is None:
+            raise click.UsageError("Missing argument 'NAME': this node is in no community.")
+        common.print(*found)
+        return
+
     from p2pnet.client.inspection.describe import status_json
+    from p2pnet.client.machine_names import machine_names
     from p2pnet.client.training.jobs import RUNNING, WAITING, job_json
 
     with common.connect() as client:
+        session, names = client.session, {}
+        if community := client.run(session.community()):
+            is_whole = name in (community.name, community.community_id) and not common.as_json
+            if is_whole and (found := client.run(_COMMUNITY_STATUS["status"](session))):
+                common.print(*found)
+                return
+            names, me = client.run(machine_names(session)), client.run(session.info()).peer_id
+            names[me] = f"{names[me]}, you" if me in names else "you"
         network = client.network(name)
         reply = network.status()
         job = job_json(reply)
@@ -177,7 +213,12 @@ def status(name: str, common: CommonOptions) -> None:
         if job is not None and job["dataset"] and job["state"] in (RUNNING, WAITING):
             shown["data"] = _or_none(lambda: client.dataset(job["dataset"]))
         shown["lr"] = _or_none(network.learning_rate)
-    common.print(shown, _status_text(shown))
+    common.print(shown, (_with_names(line, names) for line in _status_text(shown)))
+
+
+def _with_names(line: str, names: Mapping[str, str]) -> str:
+    """Follows each peer id with its name."""
+    return re.sub(r"\w{52}", lambda m: f"{m[0]} ({names[m[0]]})" if m[0] in names else m[0], line)
 
 
 def _status_text(shown: dict[str, Any]) -> Iterator[str]:
@@ -188,6 +229,8 @@ def _status_text(shown: dict[str, Any]) -> Iterator[str]:
         f"committed {shown['committed_step']}, claim {shown['epoch']}, "
         f"orchestrator {shown['orchestrator']}"
     )
+    if (job := shown["job"]) and job["state"] in ("running", "waiting"):
+        yield f"  its job is at {progress_text(job)}"
     if shown["detail"]:
         yield f"  {shown['detail']}"
     parts, clip, late = shown["micro_batches"], shown["clip_norm"], shown["staleness"]

@@ -159,6 +159,7 @@ def train(
     {"event": "validated", "step", "loss", "accuracy"}: on the --validate data
     {"event": "done", "steps", "model_digest"}: model_digest is null if you may not read
         the weights; with --adapter also "network", the adapter's name
+    {"network", "steps", "seconds_left"}: all that --detach prints; the estimate may be null
     """
     from p2pnet.client.training.data_sources import TrainingData
     from p2pnet.client.training.jobs import terms_of
@@ -199,11 +200,7 @@ def train(
             name = network.name
         if detach:
             steps = network.begin_job(data, epochs=epochs, lr=lr, **options)
-            text = (
-                f"The swarm trains {name} for {steps} steps, and no longer needs this machine. "
-                f"`p2pnet attach {name}` shows the progress, `p2pnet stop {name}` ends it."
-            )
-            common.print({"network": name, "steps": steps}, text)
+            _print_detached(client, network, steps, common)
             return
         with Progress(not common.as_json, "training", stays=True) as progress:
             network.train(
@@ -232,6 +229,23 @@ def train(
             "and with `--merge` for transformers."
         ]
     common.print(done, lines)
+
+
+def _print_detached(client: Client, network: Network, steps: int, common: CommonOptions) -> None:
+    from p2pnet.client.training.expected_time import expected_s
+
+    session, name = client.session, network.name
+    community, me = client.run(session.community()), client.run(session.info()).peer_id
+    needs = ", and no longer needs this machine."
+    if community is not None and me in community.trusted:
+        needs = ". Keep this node running: training needs a majority of the trusted nodes."
+    seconds = client.wait(expected_s(session, network.info))
+    takes = f" That takes about {format_duration(seconds)}." if seconds and seconds >= 60 else ""
+    text = (
+        f"The swarm trains {name} for {steps} steps{needs}{takes} "
+        f"`p2pnet attach {name}` shows the progress, `p2pnet stop {name}` ends it."
+    )
+    common.print({"network": name, "steps": steps, "seconds_left": seconds}, text)
 
 
 def _import_base(client: Client, path: Path, quiet: bool) -> Network:

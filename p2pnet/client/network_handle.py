@@ -58,5 +58,5 @@ class NetworkHandle:
     async def graph(self) -> CompiledGraph:
         """Returns the network's compiled graph."""
         if self._graph is None:
-            self._graph = from_json((await self.status()).graph)
+            self._graph = from_json(self.info.held_graph or (await self.status()).graph)
         return self._graph

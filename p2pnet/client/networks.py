@@ -12,7 +12,7 @@ import logging
 from collections import Counter
 from collections.abc import Sequence
 from contextlib import suppress
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from functools import partial
 from typing import Any
 
@@ -20,6 +20,7 @@ from p2pnet.base.clock import wall_ms
 from p2pnet.base.keys import KeyPair, short
 from p2pnet.base.tasks import ask_each
 from p2pnet.client.connection import Connection
+from p2pnet.client.inference.held_release import held_log
 from p2pnet.client.inference.recipients import Recipients
 from p2pnet.client.replicated_logs import ASKED_MAX, ReplicatedLog, find_logs, read_replicated_log
 from p2pnet.client.signed_lists import find as find_lists
@@ -60,7 +61,8 @@ class NetworkInfo:
     """A network, as described by its newest record in the DHT.
 
     If it was found through a charter, `charter` is ID for the current release or else ID@vNUMBER,
-    and `release` is what the governors signed.
+    and `release` is what the governors signed. If the user's own node holds that release,
+    `held_graph` is its graph, and it runs without any other node.
     """
 
     network_id: str
@@ -73,6 +75,7 @@ class NetworkInfo:
     manifest: common_pb2.Signed | None = None
     charter: str = ""
     release: records_pb2.Release | None = None
+    held_graph: bytes = field(default=b"", repr=False, compare=False)
 
     # The released names of two fields.
     epoch = property(lambda self: self.term)
@@ -105,7 +108,7 @@ async def find(connection: Connection, name: str) -> NetworkInfo:
     """
     community = await connection.community()
     if community is not None and (named := community.release_named(name)):
-        return await _community_release(connection, community, named)
+        return await _held_or_found(connection, community, named)
     found = await look_up(connection, name)
     # A charter comes before names, since anybody can name a network after its id.
     if (found is None or found.network_id != name) and (
@@ -187,6 +190,30 @@ async def _check_not_pruned(
 async def _was(connection: Connection, log: ReplicatedLog, release: records_pb2.Release) -> bool:
     manifest = (await read_replicated_log(connection, log)).manifest
     return manifest is not None and is_release(release, manifest)
+
+
+async def _held_or_found(connection: Connection, community: Community, named: str) -> NetworkInfo:
+    """Like `_community_release`, but the release that the user's node holds is always found."""
+    log = await held_log(connection, community)
+    if log is None or log.genesis is None or community.release is None:
+        return await _community_release(connection, community, named)
+    replicated = ReplicatedLog(log.network_id, community.release.name, log.log_replicas, (), ())
+    held = replace(
+        _info_of(replicated, log), charter=community.community_id, release=community.release
+    )
+    try:
+        if named == community.community_id:
+            await Recipients(connection, community).check_any_is_up()
+        found = await _community_release(connection, community, named)
+    except RemoteError:
+        if named == community.community_id:
+            found = held
+        elif (decided := await released(connection, named)) and decided[1] == held.release:
+            found = replace(held, charter=decided[2])
+        else:
+            raise
+    is_held = found.network_id == held.network_id
+    return replace(found, held_graph=log.genesis.graph) if is_held else found
 
 
 async def _community_release(

@@ -104,7 +104,7 @@ async def check_states(session: Session, network: NetworkInfo, states: States) -
 
 async def frozen_graph(session: Session, release: NetworkInfo) -> CompiledGraph:
     """Returns the graph of a release; raises ForgedError if it is not frozen."""
-    graph = from_json((await session.status(release)).graph)
+    graph = from_json(release.held_graph or (await session.status(release)).graph)
     if graph.trainable:
         raise ForgedError(
             f"the release {release.name} can be trained, so its weights may change: do not use it, "

@@ -48,6 +48,7 @@ from p2pnet.orchestrator.heartbeats import LEASE_S
 from p2pnet.orchestrator.leader_takeover import KnownNetwork, closed_by_owner, of_manifest
 from p2pnet.orchestrator.leader_takeover_shell import LeaderTakeoverShell
 from p2pnet.orchestrator.network_calls import NetworkCalls
+from p2pnet.orchestrator.overview import Overview
 from p2pnet.orchestrator.placement.eligibility import eligible
 from p2pnet.orchestrator.training.verifier import Verifier
 from p2pnet.records.community import MOVING
@@ -90,6 +91,7 @@ class Orchestrator:
         state_url: str = "",
         *,
         local_networks: ListNetworks = tuple,
+        logs: Callable[[], Iterable[History]] = tuple,
         serves: Serves = serves_all,
         draw: Callable[[], float] = secret_random,
         records: Path | None = None,
@@ -106,6 +108,7 @@ class Orchestrator:
         self._former: dict[str, m.Stopped] = {}
         self._draining = False
         self._calls = NetworkCalls(swarm, self._find)
+        self._summary = Overview(logs, self._status_of)
         self._tasks = TaskSet("the orchestrator role")
         self._takeover = LeaderTakeoverShell(
             swarm,
@@ -121,6 +124,7 @@ class Orchestrator:
             **self._calls.methods(),
             **served(self._submit, timeout_s=SETTLE_TIMEOUT_S + 10),
             **served(self._leaving, self._lease, self._succeed, self._sight, self._standings),
+            **served(self._overview),
         }
         return {"Orchestrator": methods}
 
@@ -351,6 +355,16 @@ class Orchestrator:
         return 0 if network is None else max(1, network.state.term)
 
     # A community's volunteers
+
+    async def _overview(self, request: pb.OverviewRequest, caller: Caller) -> pb.OverviewReply:
+        self._trusted_key()
+        community = self._swarm.community()
+        assert community is not None
+        return self._summary.reply(request, community, self._swarm.now())
+
+    def _status_of(self, network_id: str) -> pb.StatusReply | None:
+        network = self._networks.get(network_id)
+        return None if network is None else network.core.status()
 
     async def _sight(self, request: pb.SightRequest, caller: Caller) -> pb.SightReply:
         key = self._trusted_key()

@@ -21,11 +21,12 @@ class OrchestratorRole(Orchestrator, Role, LocalOrchestrator):
 
     def __init__(self, node: NodeContext, roles: Roles) -> None:
         self._node, self._peers = node, roles.find(Peers)
-        local = LocalNetworks(roles.find(LogRole).replica, roles.find(LocalHost))
+        replica = roles.find(LogRole).replica
         super().__init__(
             self._peers,
             node.config.state_url,
-            local_networks=local,
+            local_networks=LocalNetworks(replica, roles.find(LocalHost)),
+            logs=replica.histories,
             serves=node.computes_for,
             records=None if node.config.client else node.directory / "hosts",
         )

@@ -10,9 +10,10 @@ import threading
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from functools import partial
 from pathlib import Path
-from typing import Any, TextIO
+from typing import Any, Protocol, TextIO
 
 from p2pnet.base.keys import short
+from p2pnet.base.text import printable
 from p2pnet.base.units import CPU
 from p2pnet.bootstrap.link import ADDRS_CHOSEN, Link
 from p2pnet.cli.node.join_flags import JoinFlags
@@ -35,6 +36,10 @@ class LiveView:
     def begin(self, socket: Path, peer_id: str) -> None:
         """Starts showing the status of the node that has this control socket and peer id."""
 
+    def show_community(self, rows: Sequence[tuple[str, str]]) -> bool:
+        """Replaces the rows about the community. Returns whether it shows rows. Thread-safe."""
+        return False
+
     def end(self) -> None:
         """Stops updating the rows, and leaves them on the screen."""
 
@@ -42,6 +47,19 @@ class LiveView:
         """Stops querying the node."""
 
 
+class CommunityListener(Protocol):
+    """Takes the state of the node's community, on another thread, until it `is_closed`."""
+
+    is_closed: bool
+
+    def show_rows(self, rows: Sequence[tuple[str, str]]) -> bool:
+        """See `LiveView.show_community`."""
+
+    def print_line(self, text: str) -> None:
+        """Prints a change."""
+
+
+_REPORTS: Slot[Callable[[Path, CommunityListener], None]] = Slot("community report")
 _LIVE_VIEWS: Slot[Callable[[TextIO], LiveView]] = Slot("live view")
 #: Describes the community of the node that runs in a data dir, as JSON and as text. Blocks.
 _INTRODUCTIONS: Slot[Callable[[Path], tuple[dict[str, Any], list[str]]]] = Slot("introduction")
@@ -68,7 +86,7 @@ class JoinOutput(NodeListener):
         self._log_event = log_event
         self._invitation: Sequence[str] = ()
         self._service_link: Link | None = None  # of a community that --service has joined
-        self._is_closed = False
+        self.is_closed = False
         self._held: list[Callable[[], None]] | None = []  # None once the node is ready
         is_live = sys.stdout.isatty() and not (as_json or Debug.on) and "join" in _LIVE_VIEWS
         self.live = _LIVE_VIEWS["join"](sys.stdout) if is_live else LiveView()
@@ -97,6 +115,8 @@ class JoinOutput(NodeListener):
 
     def charter_found(self, community_id: str) -> None:
         """See `NodeListener`. Asks the node on a thread, as any command would."""
+        if self._service_link is None and not self._as_json and "join" in _REPORTS:
+            threading.Thread(target=self._report, name="p2pnet-community", daemon=True).start()
         self._service_link = Link(community_id)
 
         def introduce() -> None:
@@ -105,10 +125,25 @@ class JoinOutput(NodeListener):
             except P2PNetError as error:
                 logger.info("could not describe the community: %s", error)
                 return
-            if not self._is_closed:
+            if not self.is_closed:
                 print_result({"event": "community", **row}, self._as_json, lines)
 
         threading.Thread(target=introduce, name="p2pnet-introduction", daemon=True).start()
+
+    def _report(self) -> None:
+        try:
+            _REPORTS["join"](self._config.data_dir, self)
+        except P2PNetError as error:
+            logger.info("could not follow the community: %s", error)
+
+    def show_rows(self, rows: Sequence[tuple[str, str]]) -> bool:
+        """See `CommunityListener`."""
+        return self.live.show_community(rows)
+
+    def print_line(self, text: str) -> None:
+        """See `CommunityListener`."""
+        if not self.is_closed:
+            print_last(printable(text))
 
     def community_founded(self, link: Link) -> None:
         """See `NodeListener`."""
@@ -147,7 +182,7 @@ class JoinOutput(NodeListener):
 
     def close(self) -> None:
         """Prints nothing further, since the node has left."""
-        self._is_closed = True
+        self.is_closed = True
         self.live.close()
 
     def _ready_row(self, info: NodeInfo) -> dict[str, Any]:

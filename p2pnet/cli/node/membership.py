@@ -31,8 +31,8 @@ logger = logging.getLogger(__name__)
 # The charter and the members' addresses are small, and stay: they speed up a return, and
 # `former_swarm` needs them to keep this community apart from the node's next swarm.
 _STORES = {
-    "blobs", "blob_owners", "downloads", "guards", "release", "datasets", "dataset_statuses",
-    "tokens", "runs", "records", "hosts", "standings",
+    "blobs", "blob_owners", "downloads", "guards", "release", "release_log", "datasets",
+    "dataset_statuses", "tokens", "runs", "records", "hosts", "standings",
 }  # fmt: skip
 _LOGS = {"keeper", "hosting", "promised"}
 _DELETING = f"{saved_flags.LEFT}.deleting"

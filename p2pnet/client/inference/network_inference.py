@@ -32,7 +32,8 @@ class NetworkInference:
         """Returns the sender of forward passes. The first call verifies a release's weights."""
         if self._passes is None:
             session, info = self._network.session, self._network.info
-            await with_timeout(Recipients(session, info.manifest).check_any_is_up())
+            if not info.held_graph:
+                await with_timeout(Recipients(session, info.manifest).check_any_is_up())
             await with_timeout(check_hosted(session, info), STEP_TIMEOUT_S)
             graph = await self._network.graph()
             self._passes = self._passes or InferenceRouter(session, info, graph)

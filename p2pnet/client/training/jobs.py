@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 import dataclasses
+import logging
 import math
 from collections.abc import Mapping, Sequence
+from functools import partial
 from typing import Any, TypedDict, Unpack
 
 from p2pnet.base.clock import wall_ms
@@ -12,7 +14,7 @@ from p2pnet.base.keys import KeyPair, peer_id_of
 from p2pnet.base.tasks import ask_each
 from p2pnet.client import datasets
 from p2pnet.client.network_handle import NetworkHandle
-from p2pnet.client.networks import CANCEL_TIMEOUT_S, access_of
+from p2pnet.client.networks import CANCEL_TIMEOUT_S, access_of, describe
 from p2pnet.client.session import NetworkInfo, Session
 from p2pnet.client.training.batches import smallest_batch
 from p2pnet.client.training.data_sources import Data
@@ -22,13 +24,17 @@ from p2pnet.client.training.strategy import strategy_of
 from p2pnet.client.training_version import warn_of_outdated_trainers
 from p2pnet.data.datasets import steps_of
 from p2pnet.data.stored_records import holds_records
-from p2pnet.errors import P2PNetError, RefusedError, UsageError
+from p2pnet.errors import P2PNetError, RefusedError, UnreachableError, UsageError
+from p2pnet.graph.community_presets import check_found
 from p2pnet.graph.compiled import CompiledGraph
 from p2pnet.graph.compiler import from_json
 from p2pnet.graph.draft import USUAL_BATCH
 from p2pnet.graph.lr_schedule import CONSTANT, parse_schedule
 from p2pnet.log.jobs import BY_PROGRAM, KEPT_MAX, STEPS_MAX, STOPPED, begun, sign_end, sign_job
+from p2pnet.orchestrator.training.job_metrics import seconds_left
 from p2pnet.v1 import common_pb2, log_pb2, orchestrator_pb2
+
+logger = logging.getLogger(__name__)
 
 RUNNING, WAITING, INTERRUPTED = "running", "waiting", "interrupted"
 PACKED_BATCH = 8  # samples, by default
@@ -180,17 +186,38 @@ async def stop(session: Session, network: NetworkInfo, key: KeyPair) -> None:
 
 
 async def all_jobs(session: Session) -> list[dict[str, Any]]:
-    """Returns the last job of each network that the swarm's members host."""
+    """Returns the last job of each network that the swarm's members host.
+
+    Raises:
+        UnreachableError: no job was found, but a community's trusted nodes, or the orchestrator of
+            a network, did not answer.
+    """
+    silent: list[str] = []
 
     async def job(name: str) -> dict[str, Any] | None:
         try:
             found = await session.look_up(name)
             return None if found is None else job_json(await session.status(found))
-        except P2PNetError:  # it has no orchestrator now
+        except P2PNetError as error:  # it has no orchestrator now, or was just cancelled
+            if isinstance(error, UnreachableError):
+                silent.append(name)
             return None
 
-    ids = [str(row["network_id"]) for row in await session.networks()]
-    return [row for row in (await ask_each(ids, job)).values() if row is not None]
+    names = {str(row["network_id"]): row["name"] for row in await session.networks()}
+    rows = [row for row in (await ask_each(list(names), job)).values() if row is not None]
+    if not names and (community := await session.community()) is not None:
+        check_found(community)
+        if not await ask_each(community.trusted, partial(describe, session)):
+            raise UnreachableError(
+                f"the trusted nodes of {community.name} are offline, so its jobs are unknown and "
+                "none advances: try again when they are back"
+            )
+    if silent:
+        why = f"the orchestrator of {', '.join(names[each] for each in silent)} does not answer"
+        if not rows:
+            raise UnreachableError(f"{why}, so there may be jobs: try again in a minute")
+        logger.warning("%s, so there may be more jobs", why)
+    return rows
 
 
 async def append(network: NetworkHandle, **statement: Any) -> None:
@@ -234,6 +261,7 @@ def job_json(status: orchestrator_pb2.StatusReply) -> dict[str, Any] | None:
         "epochs": begin.epochs,
         "step": max(0, step),
         "steps": int(begin.steps) if begin.steps < STEPS_MAX else None,
+        "seconds_left": seconds_left(status),
         "model_digest": job.end.model_digest or None,
         "scores": scores,
         "best": min(comparable, key=lambda score: score["loss"], default=None),

@@ -15,6 +15,7 @@ from p2pnet.client.inference.routing import TransientError
 from p2pnet.client.inference.subgraphs import SubgraphCalls
 from p2pnet.client.network_handle import NetworkHandle
 from p2pnet.client.networks import access_of
+from p2pnet.client.session import LocalNodeError
 from p2pnet.client.training import jobs
 from p2pnet.client.training.audits import Audit, AuditedRun, Auditor
 from p2pnet.client.training.batches import as_array
@@ -37,7 +38,7 @@ from p2pnet.client.training.overlap import overlap_message, overlap_warning
 from p2pnet.client.training.runs import AttachedRun, ResumeFile, begin_or_resume_job, how_to_resume
 from p2pnet.client.training.step_queue import QueuedBatch, StepQueue
 from p2pnet.client.training.strategy import strategy_of
-from p2pnet.errors import RefusedError, RemoteError, UnreachableError, UsageError
+from p2pnet.errors import CancelledByUs, RefusedError, RemoteError, UnreachableError, UsageError
 from p2pnet.graph.deadlines import slow_step_s
 from p2pnet.graph.draft import TRAIN
 from p2pnet.hops.tensors import Array
@@ -157,7 +158,12 @@ class NetworkTrainer:
         if not resume:
             file.delete()
         advice = how_to_resume(await network.graph(), terms, resume=resume)
-        done = await with_timeout(begin_or_resume_job(network, terms, samples, notify))
+        left_running = f"its job may still be running: `p2pnet stop {network.name}` ends it"
+        try:
+            done = await with_timeout(begin_or_resume_job(network, terms, samples, notify))
+        except asyncio.CancelledError:
+            notify(left_running)
+            raise
         is_interrupted = False
         try:
             tokens = await tokens_per_sample(network.session, terms.dataset)
@@ -178,11 +184,14 @@ class NetworkTrainer:
             try:
                 async with asyncio.timeout(STOP_S if is_interrupted else None):
                     await self.stop_job()
+            except asyncio.CancelledError:  # by a second Ctrl-C
+                notify(left_running)
+                raise
+            except (RemoteError, TimeoutError, LocalNodeError, CancelledByUs):
+                if is_interrupted:
+                    notify(left_running)
             except UsageError:  # it has usually ended already
                 pass
-            except (RemoteError, TimeoutError):
-                if is_interrupted:
-                    notify(f"its job may still be running: `p2pnet stop {network.name}` ends it")
         file.delete()
         return rows
 

@@ -16,6 +16,12 @@ export const date = ms => new Date(ms).toLocaleString([], {dateStyle: "medium", 
 export const percent = share => `${+(100 * share).toPrecision(3)}%`;
 export const capitalized = text => text.charAt(0).toUpperCase() + text.slice(1);
 
+export function duration(seconds) {
+  const minutes = Math.round(seconds / 60);
+  if (seconds < 60) return `${Math.round(seconds)} s`;
+  return minutes < 60 ? `${minutes} min` : `${Math.floor(minutes / 60)} h${minutes % 60 ? ` ${minutes % 60} min` : ""}`;
+}
+
 export function size(bytes) {
   const power = bytes && Math.min(4, Math.floor(Math.log2(bytes) / 10));
   return `${+(bytes / 1024 ** power).toPrecision(3)} ${["B", "KiB", "MiB", "GiB", "TiB"][power]}`;

@@ -1,6 +1,6 @@
 // Draws a member's community (community_view.py): its model, releases, proposals and contributors.
 
-import {$, capitalized, copyOf, date, figure, hue, isGone, me, name, part, percent, plural, reconcile, setLines, setText, size, view} from "./common.js";
+import {$, capitalized, copyOf, date, duration, figure, hue, isGone, me, name, part, percent, plural, reconcile, setLines, setText, size, view} from "./common.js";
 import {drawCurves} from "./networks.js";
 
 const SCOPES = {
@@ -9,6 +9,7 @@ const SCOPES = {
 };
 const isOffline = ({id}) => view.members && isGone(id);
 const ownNetworks = () => (part("community", "networks") ?? []).map(id => part("network", id)).filter(Boolean);
+const titleOf = ({number, name}) => number ? `v${number}, ${name}` : name;
 const count = number => number.toLocaleString();
 
 export function drawCommunity() {
@@ -59,10 +60,10 @@ function score({loss, accuracy}) {
 
 function drawModel(community, releases) {
   const own = part("community", "networks"), networks = ownNetworks();
-  const latest = releases?.[0], word = community.name_in_commands;
+  const latest = releases?.find(release => release.current), word = community.name_in_commands;
   const base = networks.filter(network => !network.trainable).map(network => network.name).join(", ");
-  setText($("model-name"), latest?.name ?? (releases ? "No release yet" : ""));
-  drawNote("model-note", "decisions", releases, latest ? `The latest release, of ${date(latest.proposed_at_ms)}: ${score(latest)}.`
+  setText($("model-name"), latest ? titleOf(latest) : (releases ? "No release yet" : ""));
+  drawNote("model-note", "decisions", releases, latest ? `The current release, of ${date(latest.proposed_at_ms)}: ${score(latest)}.`
     : own?.length == 0 ? "A governor must first import or submit a model." : base && `The community builds on ${base}.`);
   const canChat = networks.some(network => network.is_language_model);
   const commands = !latest || !networks.length ? [] : [
@@ -73,19 +74,20 @@ function drawModel(community, releases) {
 }
 
 function drawInTraining() {
-  const own = part("community", "networks"), networks = ownNetworks();
-  const trainable = networks.filter(network => network.trainable), active = trainable.filter(network => network.state == "training");
-  const isLoaded = own && networks.length == own.length;
-  drawNote("training-note", "networks", isLoaded || trainable.length, trainable.length ? "" : "Nothing is being trained.");
-  reconcile($("in-training"), active.length ? active : trainable, network => network.id, copyOf("a-training"), drawTraining);
+  const {jobs = [], text} = part("community", "state") ?? {};
+  const active = ownNetworks().filter(network => network.state == "training" || jobs.some(job => job.network_id == network.id));
+  const notes = !text ? ["asking peers"] : [!active.length && text.job, text.note, text.cost];
+  setText($("training-note"), notes.filter(Boolean).map(note => `${capitalized(note)}.`).join(" "));
+  reconcile($("in-training"), active, network => network.id, copyOf("a-training"), drawTraining);
 }
 
 function drawTraining(card, network) {
   const find = kind => card.querySelector(kind), {training, state, step, round} = network;
   const isTraining = state == "training", total = isTraining && training?.steps;
   const done = total && Math.max(0, Math.min(total, step - training.after_step));
+  const left = training?.seconds_left ? `, about ${duration(training.seconds_left)} left` : "";
   setText(find("h3"), network.name);
-  setText(find(".facts"), total ? `Step ${count(done)} of ${count(total)}${round.length ? `, on ${plural(round.length, "machine")}` : ""}.`
+  setText(find(".facts"), total ? `Step ${count(done)} of ${count(total)}${round.length ? `, on ${plural(round.length, "machine")}` : ""}${left}.`
     : `${capitalized(state)}, at step ${count(step)}.`);
   Object.assign(find("progress"), {hidden: !total, max: total || 1, value: done || 0});
   drawCurves(card, network);
@@ -99,13 +101,13 @@ function drawReleases(releases) {
   $("releases").closest(".scroll").hidden = !releases?.length;
   reconcile($("releases"), releases ?? [], release => `${release.proposed_at_ms}`, copyOf("a-release"), (row, release) => {
     const cell = (kind, text) => setText(row.querySelector(kind), text);
-    cell(".name", release.name);
+    cell(".name", titleOf(release));
     cell(".why", release.why);
     cell(".date", date(release.proposed_at_ms));
     cell(".step", count(release.step));
     cell(".loss", figure(release.loss) || "–");
     cell(".accuracy", release.accuracy == null ? "–" : percent(release.accuracy));
-    row.querySelector(".badge").hidden = release != releases[0];
+    row.querySelector(".badge").hidden = !release.current;
     row.querySelector(".name").title = `Model digest ${release.model_digest}`;
   });
 }

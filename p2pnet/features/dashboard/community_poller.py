@@ -2,7 +2,8 @@
 
 `community` comes from the local node alone, so the page opens on it at once. The other parts need
 peers: `community/decisions`, `/networks`, `/trainers` and `/data`. While one of these cannot be
-updated it keeps its value, and `problem/community/NAME` says why.
+updated it keeps its value, and `problem/community/NAME` says why. `community/state` is what
+`p2pnet status` prints.
 """
 
 from __future__ import annotations
@@ -22,6 +23,7 @@ from p2pnet.client.session import Session
 from p2pnet.client.signed_lists import find_names
 from p2pnet.errors import P2PNetError, UnreachableError
 from p2pnet.features.dashboard import community_view
+from p2pnet.features.dashboard.community_state import CommunityState
 from p2pnet.features.dashboard.local_view import REST, pick, repeat
 from p2pnet.features.dashboard.watcher import Board
 from p2pnet.features.governance import communities, credits
@@ -46,7 +48,6 @@ class CommunityPoller:
         self._session, self._data_dir, self._board = session, data_dir, board
         self._community: Community | None = None
         self._me = ""
-        self._credits: dict[str, tuple[int, float, list[dict[str, Any]]]] = {}  # by network
 
     async def run(self) -> None:
         """Polls until cancelled."""
@@ -59,6 +60,7 @@ class CommunityPoller:
         )
         async with asyncio.TaskGroup() as group:
             group.create_task(repeat(self._poll_local_node))
+            group.create_task(repeat(self._poll_state))
             for part in parts:
                 group.create_task(self._keep_current(*part))
 
@@ -70,6 +72,12 @@ class CommunityPoller:
             community = self._community = await self._session.community()
             self._board.put("community", community and await self._summary(community))
             await asyncio.sleep(max(LOCAL_EVERY_S, REST * (now() - began)))
+
+    async def _poll_state(self) -> None:
+        state = CommunityState(self._session)
+        while True:
+            self._board.put("community/state", await state.read())
+            await asyncio.sleep(LOCAL_EVERY_S)
 
     async def _keep_current(
         self,
@@ -114,7 +122,7 @@ class CommunityPoller:
         found = await overview(self._session, community.community_id)
         return {
             "releases": [
-                community_view.release_of(row) | pick(row, "proposed_at_ms why")
+                community_view.release_of(row) | pick(row, "proposed_at_ms why number current")
                 for row in found["releases"]
             ],
             "proposals": list(map(community_view.proposal_of, found["proposals"])),
@@ -145,22 +153,8 @@ class CommunityPoller:
             if network is None or network["trainable"]
         }
 
-    async def _trainers(self, community: Community) -> dict[str, Any] | None:
-        """Sums the networks' credits. A log is read again after a commit, or for new names."""
-        if (commits := self._commits()) is None:
-            return None
-        now = asyncio.get_running_loop().time()
-        known = self._credits = {key: row for key, row in self._credits.items() if key in commits}
-        for each, step in commits.items():
-            last_step, read_at, _ = known.get(each, (0, now, []))
-            if step is not None and (step != last_step or now >= read_at + CONTRIBUTORS_EVERY_S):
-                network = await self._session.find(each)
-                rows = await credits.credits(self._session, self._data_dir, network)
-                known[each] = step, now, rows
-        if not known and None in commits.values():
-            return None
-        found = (row for _, _, rows in known.values() for row in rows)
-        return community_view.trainers_of(found, self._me)
+    async def _trainers(self, community: Community) -> dict[str, Any]:
+        return community_view.trainers_of(await credits.community_credits(self._session), self._me)
 
     def _proposed_data(self) -> list[str]:
         proposals = (self._board.get("community/decisions") or {}).get("proposals", ())

@@ -13,6 +13,7 @@ from typing import Any
 
 from p2pnet.features.dashboard.local_view import pick
 from p2pnet.features.governance.commands.charter_text import changes_text
+from p2pnet.features.governance.credits import shares_of
 from p2pnet.graph.community_presets import charter_access
 from p2pnet.records.community import Community
 from p2pnet.records.training_mix import training_mix
@@ -75,35 +76,35 @@ def proposal_of(proposal: Row) -> dict[str, Any]:
         "release": release and release_of(release),
         "added_data": [each for each in after if each not in before],
         "removed_data": [each for each in before if each not in after],
-        "others": [line.strip() for line in changes_text(changes, proposal.get("names"))],
+        "others": [
+            *(line.strip() for line in changes_text(changes, proposal.get("names"))),
+            *proposal.get("warnings", ()),
+        ],
         "migrates": proposal.get("migrates", False),
     }
 
 
 def trainers_of(credits: Iterable[Row], me: str) -> dict[str, Any]:
-    """Ranks peers by their credits in all networks: the first, and this node wherever it is.
-
-    Shares are of the samples trained in rounds, or without rounds of the operations.
-    """
+    """Ranks peers by their credits in all networks: the first, and this node wherever it is."""
     totals: dict[str, Counter[str]] = {}
     names: dict[str, str] = {}
     for row in credits:
         totals.setdefault(row["peer_id"], Counter()).update({k: row.get(k, 0) for k in _COUNTS})
         names[row["peer_id"]] = row["name"] or ""
-    measure = "samples" if any(sums["samples"] for sums in totals.values()) else "flops_per_sample"
-    whole = sum(sums[measure] for sums in totals.values()) or 1
-    ranked = sorted(totals, key=lambda peer: (-totals[peer][measure], peer))
+    shares = dict(zip(totals, shares_of(list(totals.values())), strict=True))
+    ranked = sorted(totals, key=lambda peer: (-shares[peer], peer))
     rows = [
         {
             "id": peer,
             "name": names[peer],
-            "share": round(totals[peer][measure] / whole, 4),
+            "share": round(shares[peer], 4),
             **pick(totals[peer], "steps samples replays"),
         }
         for place, peer in enumerate(ranked)
         if place < CONTRIBUTORS_MAX or peer == me
     ]
-    return {"rows": rows, "count": len(ranked), "in_rounds": measure == "samples"}
+    in_rounds = any(sums["samples"] for sums in totals.values())
+    return {"rows": rows, "count": len(ranked), "in_rounds": in_rounds}
 
 
 def datasets_of(

@@ -1,11 +1,11 @@
 // Draws the panel for this machine, and pauses and resumes its node (controls.py).
 
-import {$, capitalized, date, me, part, percent, plural, read, setLines, setText, size, view} from "./common.js";
+import {$, capitalized, date, duration, me, part, plural, read, setLines, setText, size, view} from "./common.js";
 
 const ROLES = {
   trusted: "It is a trusted node: it orchestrates, stores the community's weights and data, and answers prompts.",
   host: "It has a governor's credential: it hosts and trains the model, and answers prompts.",
-  trainer: "It trains the community's model, and works for nobody else.",
+  trainer: "It trains the community's model when a job runs, and works for nobody else.",
   router: "It contributes no memory, so it only routes and relays for peers.",
 };
 const STANDINGS = {
@@ -15,13 +15,11 @@ const STANDINGS = {
   suspended: "It is suspended",
   quarantined: "It is in quarantine",
 };
+const ACTIVITIES = {
+  training: "Training", verifying: "Verifying", aggregating: "Aggregating", loading: "Loading", downloading: "Downloading",
+  waiting: "Waiting", routing: "Routing",
+};
 const PENALTIES = new Map([["suspended", "Suspended"], ["quarantined", "In quarantine"]]);
-
-function duration(seconds) {
-  const minutes = Math.round(seconds / 60);
-  if (seconds < 60) return `${seconds} s`;
-  return minutes < 60 ? `${minutes} min` : `${Math.floor(minutes / 60)} h${minutes % 60 ? ` ${minutes % 60} min` : ""}`;
-}
 
 export function drawMachine() {
   const member = me(), {mine} = view;
@@ -30,22 +28,25 @@ export function drawMachine() {
   const networks = (part("community", "networks") ?? view.networks ?? []).map(id => part("network", id)).filter(Boolean);
   const isDrained = !member.hosting && !member.paused && member.memory_bytes > 0;
   const isOff = member.paused || !!mine.paused || isDrained;
+  const {machine, share, text = {}} = part("community", "state") ?? {};
+  const doing = ACTIVITIES[machine?.activity] ?? activity(member, mine, networks);
   const standing = standingOf(member, networks), penalty = PENALTIES.get(standing?.standing);
-  setText($("machine-state"), isOff ? (isDrained && !mine.paused ? "Drained" : "Paused") : penalty ?? activity(member, mine, networks));
+  setText($("machine-state"), isOff ? (isDrained && !mine.paused ? "Drained" : "Paused") : penalty ?? doing);
   $("machine-state").classList.toggle("off", isOff || !!penalty);
   setLines($("machine-facts"), "p", [
     mine.resumes_in_s ? `It resumes in ${duration(mine.resumes_in_s)}.` : mine.paused && `${capitalized(mine.paused)}.`,
+    !isOff && !text.left_out && text.machine && `${capitalized(text.machine)}.`,
+    text.left_out && `Left out: ${text.left_out}.`,
     !isOff && !penalty && view.community?.found && ROLES[role(member, view.community)],
-    standing && (penalty || !isOff) && standingText(standing),
+    standing && !text.left_out && (penalty || !isOff) && standingText(standing),
     member.memory_bytes && `${member.name} offers ${plural(member.cpus, "CPU")} and ${size(member.memory_bytes)}.`,
     mine.hosted.length && `It hosts ${mine.hosted.map(each => each.network).join(", ")}.`,
   ]);
   const {steps = 0, computed_s = 0, lent_s = 0} = mine.today;
-  const share = part("community", "trainers")?.rows.find(row => row.id == member.id)?.share;
   setText($("today-steps"), steps.toLocaleString());
   setText($("today-computed"), duration(computed_s));
   setText($("today-available"), duration(lent_s));
-  setText($("machine-share"), share ? `It has done ${percent(share)} of the community's training. Thank you!` : "");
+  setText($("machine-share"), share?.share ? `It has done ${text.share}. Thank you!` : "");
   setText($("switch"), isOff ? "Resume" : "Pause");
   $("switch").value = isOff ? "resume" : "pause";
   $("pause-for").hidden = isOff;

@@ -86,7 +86,7 @@ def _training_of(reply: orchestrator_pb2.StatusReply) -> dict[str, Any] | None:
         return None
     begin = begun(log_pb2.JobTerms.FromString(reply.job.begin.payload))
     return {
-        **pick(job, "state epochs steps"),
+        **pick(job, "state epochs steps seconds_left"),
         "after_step": int(begin.after_step),
         "scores": [
             (score["step"], _number(score["loss"]), score["accuracy"]) for score in job["scores"]

@@ -59,6 +59,11 @@ class LocalTrainer:
         self._data = WorkerData(swarm, blobs, trusted)
         self._lock = asyncio.Lock()  # there is only memory for one inner loop
 
+    @property
+    def is_computing(self) -> bool:
+        """Whether an inner loop is running."""
+        return self._lock.locked()
+
     async def check_caller(self, caller: str) -> None:
         """Refuses callers other than the orchestrator, which could otherwise cancel its rounds."""
         if caller == self.caller:

@@ -88,6 +88,10 @@ class DilocoWorker(RoundWorker):
         for worker in ended:
             await worker.tidy()
 
+    def activities(self) -> dict[str, str]:
+        """See `RoundWorker`."""
+        return {network_id: worker.activity for network_id, worker in self._communities.items()}
+
     def end_all(self) -> None:
         """Cancels all work in progress. Later requests start it again."""
         for network_id in list(self._networks):

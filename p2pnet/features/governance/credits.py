@@ -1,4 +1,4 @@
-"""Credits for a network's hosts, with their display names and their work before a fork."""
+"""Credits for the hosts of a network or a community, with their names and work before a fork."""
 
 from __future__ import annotations
 
@@ -10,15 +10,22 @@ from typing import Any
 
 from p2pnet.base.clock import wall_ms
 from p2pnet.base.text import cell
+from p2pnet.client.community_overview import ask_overview
+from p2pnet.client.inference.recipients import Recipients
+from p2pnet.client.inspection.describe import fields
 from p2pnet.client.inspection.explain import read_log
+from p2pnet.client.machine_names import machine_names
+from p2pnet.client.replicated_logs import find_logs, read_replicated_log
 from p2pnet.client.session import NetworkInfo, Session
-from p2pnet.client.signed_lists import find, find_all, find_names, publish
-from p2pnet.errors import UsageError
-from p2pnet.features.governance import charters
+from p2pnet.client.signed_lists import NAMES_MAX, find, find_all, find_names, publish
+from p2pnet.errors import UnreachableError, UsageError
+from p2pnet.features.governance import charters, communities
 from p2pnet.features.verification import verdicts
 from p2pnet.graph.compiler import from_json
+from p2pnet.log.community_credits import by_peer, credits_in, current_logs
 from p2pnet.net import identity
 from p2pnet.records.display_names import choose
+from p2pnet.v1.orchestrator_pb2 import OverviewRequest
 
 COUNTS = "steps", "flops_per_sample", "stored_bytes"
 ROUND_COUNTS = "updates", "samples", "replays"  # only where a community has trained in rounds
@@ -50,6 +57,48 @@ async def credits(session: Session, data_dir: Path, network: NetworkInfo) -> lis
         for peer in ranked
         if names.get(peer) != ""
     ]
+
+
+async def community_credits(session: Session) -> list[dict[str, Any]]:
+    """Like `credits`, over all networks that the local node's community has ever trained.
+
+    A peer that has chosen no display name has its machine's.
+
+    Raises:
+        UsageError: the node is not a member of a community.
+        RemoteError: no trusted node answers.
+    """
+    community, _ = await communities.joined(session)
+    await Recipients(session, community).check_any_is_up()
+    live = {each.peer_id for each in await session.live_member_records()}
+    online = [peer for peer in community.trusted if peer in live]
+    try:
+        reply = await ask_overview(session, online, OverviewRequest(all_credits=True))
+        found = list(reply.credits)
+    except UnreachableError:  # earlier versions only serve the logs
+        logs = await find_logs(session) | await find_logs(session, closed=True)
+        if not logs:
+            raise
+        histories = [await read_replicated_log(session, log) for log in logs.values()]
+        own = current_logs(community.community_id, histories)
+        found = list(by_peer(row for log in own for row in credits_in(log)).values())
+    found.sort(key=lambda row: (-row.samples, -row.flops_per_sample, row.peer_id))
+    named = [row.peer_id for row in found[:NAMES_MAX]]  # nobody knows if the others have opted out
+    chosen, machines = await find_names(session, named), await machine_names(session)
+    names = {peer: machines.get(peer) for peer in named} | chosen
+    counts = " ".join(("peer_id", *COUNTS, *ROUND_COUNTS))
+    return [
+        fields(row, counts) | {"name": names.get(row.peer_id)}
+        for row in found
+        if chosen.get(row.peer_id) != ""
+    ]
+
+
+def shares_of(rows: Sequence[Mapping[str, Any]]) -> list[float]:
+    """Each row's share: of the samples trained in rounds, or without rounds of the operations."""
+    measure = "samples" if any(row.get("samples") for row in rows) else "flops_per_sample"
+    whole = sum(row.get(measure, 0) for row in rows) or 1
+    return [row.get(measure, 0) / whole for row in rows]
 
 
 def as_csv(rows: Sequence[Mapping[str, Any]]) -> str:

@@ -19,9 +19,11 @@ import numpy as np
 from p2pnet.base.core import keep_latest
 from p2pnet.base.keys import KeyPair, sha256
 from p2pnet.client import datasets
+from p2pnet.client.inference.held_release import ask_own_node
 from p2pnet.client.session import NetworkInfo, Session
 from p2pnet.client.training_version import outdated_peers
 from p2pnet.data.arrays import Samples
+from p2pnet.data.shards import assemble
 from p2pnet.errors import ForgedError, SpecError, UsageError
 from p2pnet.features.language.checkpoints.checkpoint import Checkpoint
 from p2pnet.features.language.checkpoints.model_files import FILES
@@ -38,6 +40,7 @@ from p2pnet.graph.compiler import packed_as
 from p2pnet.graph.draft import MATRICES, USUAL_CLIP_NORM
 from p2pnet.graph.packable import USUAL_MAX_LENGTH
 from p2pnet.hops.tensors import Array
+from p2pnet.records.datasets import open_dataset
 from p2pnet.vnode.quantization import can_quantize, quantize
 from p2pnet.vnode.state import PARAM, encode_state
 
@@ -265,10 +268,17 @@ async def prepare_bytes(
 
 async def download_bytes(session: Session, dataset_id: str, bytes_max: int, what: str) -> bytes:
     """Downloads the padded content of `prepare_bytes`. Raises as `files_of`."""
-    dataset, holders = await datasets.existing(session, dataset_id)
-    if dataset.about.size_bytes > bytes_max:
-        raise ForgedError(f"{what} is too large")
-    data = await datasets.download(session, dataset, holders)
+    if (held := await ask_own_node(session, dataset_id)).shards:
+
+        async def shard(number: int) -> bytes:
+            return held.shards[number]
+
+        data = await assemble(open_dataset(held.tokenizer).about, range(len(held.shards)), shard)
+    else:
+        dataset, holders = await datasets.existing(session, dataset_id)
+        if dataset.about.size_bytes > bytes_max:
+            raise ForgedError(f"{what} is too large")
+        data = await datasets.download(session, dataset, holders)
     return np.asarray(data.x, np.uint8).tobytes()
 
 

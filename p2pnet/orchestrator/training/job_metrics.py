@@ -2,11 +2,15 @@
 
 from __future__ import annotations
 
+import math
 from dataclasses import dataclass, field
 
-from p2pnet.log.jobs import Job
+from p2pnet.log.jobs import Job, begun
 from p2pnet.orchestrator.training.step_ledger import Decide
-from p2pnet.v1.orchestrator_pb2 import EpochFigures
+from p2pnet.v1.log_pb2 import JobTerms
+from p2pnet.v1.orchestrator_pb2 import EpochFigures, StatusReply
+
+MEASURED_ENOUGH = 0.1  # the share of a job's steps after which their speed beats a forecast
 
 
 @dataclass(slots=True)
@@ -64,6 +68,19 @@ class JobMetrics:
         rows: dict[int, EpochFigures] = {}
         _add(rows, [*self._committed.values(), *self._uncommitted.values()])
         return [rows[epoch] for epoch in sorted(rows)]
+
+
+def seconds_left(status: StatusReply) -> float | None:
+    """The time until a network's job ends; None if it has none in progress, or that is unknown."""
+    if not status.HasField("job") or status.job.HasField("end"):
+        return None
+    begin, epochs = begun(JobTerms.FromString(status.job.begin.payload)), status.job.epochs
+    left, measured = begin.after_step + begin.steps - status.step, sum(row.steps for row in epochs)
+    seconds = sum(row.seconds for row in epochs) * left / measured if measured else 0.0
+    forecast = status.round.seconds_left if status.round.after_step >= begin.after_step else 0.0
+    if measured < MEASURED_ENOUGH * begin.steps:
+        seconds = forecast or seconds
+    return round(seconds, 1) if 0 < seconds < math.inf else None
 
 
 def _add(rows: dict[int, EpochFigures], parts: list[EpochFigures]) -> None:

@@ -27,6 +27,9 @@ class RoundWorker(Protocol):
     async def round(self, request: pnode_pb2.RoundRequest, caller: str) -> pnode_pb2.RoundReply:
         """Advances this host's work on a round and reports its progress."""
 
+    def activities(self) -> dict[str, str]:
+        """What it does for each of its community's networks, by id; see `RoundWork`."""
+
     def end_all(self) -> None:
         """Abandons all work in progress; later requests start it again."""
 

@@ -15,7 +15,15 @@ from p2pnet.base.keys import ACCEPTANCE
 from p2pnet.errors import P2PNetError, RefusedError, ResourceError
 from p2pnet.hops.hops_shell import HopsServer, Screen
 from p2pnet.hops.peers import Peers, may_compute
-from p2pnet.hops.refusals import BUSY, FAILED, NO_MEMORY, STATE_LOST, bad_request, refused
+from p2pnet.hops.refusals import (
+    BUSY,
+    FAILED,
+    NO_MEMORY,
+    NOT_GRANTED,
+    STATE_LOST,
+    bad_request,
+    refused,
+)
 from p2pnet.hops.traffic import Traffic
 from p2pnet.log.entries import HOLDERS_MAX
 from p2pnet.net.rpc.methods import Caller, Method, served
@@ -123,7 +131,7 @@ class Host:
         return {
             "PNode": served(
                 self._register, self._describe, self._heartbeat, self._allocate, self._drop,
-                self._ready, self._serve, self._round,
+                self._ready, self._serve, self._held_release, self._round,
             ),
             "VNode": {
                 "Hops": self._hops.method,
@@ -171,6 +179,10 @@ class Host:
             HostedHere(network_id=net.network_id, name=net.graph.name, vnodes=vnodes, step=step)
             for net, vnodes, step in here
         ]
+
+    def round_activities(self) -> dict[str, str]:
+        """See `RoundWorker.activities`."""
+        return {} if self._worker is None else self._worker.activities()
 
     def claimants(self) -> list[str]:
         """The peer ids of the hosted networks' orchestrators. Thread-safe."""
@@ -310,6 +322,13 @@ class Host:
         if self._limits.me in caller.peer_ids and self._swarm.community() is not None:
             return await self._own_release.serve(request)
         return await self._serving.serve(request, caller.peer_id)
+
+    async def _held_release(
+        self, request: pnode_pb2.HeldReleaseRequest, caller: Caller
+    ) -> pnode_pb2.HeldReleaseReply:
+        if self._limits.me not in caller.peer_ids or self._swarm.community() is None:
+            raise RefusedError("only a member's own user may ask what it holds", code=NOT_GRANTED)
+        return await self._own_release.describe(request.tokenizer)
 
     async def _round(self, request: pnode_pb2.RoundRequest, caller: Caller) -> pnode_pb2.RoundReply:
         if self._hosted.draining:

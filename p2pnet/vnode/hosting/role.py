@@ -73,6 +73,8 @@ class HostRole(Host, Role, LocalHost):
     def report(self, figures: FiguresReply) -> None:
         """See `Role`."""
         figures.hosted.extend(self.working_for())
+        for network_id, activity in self.round_activities().items():
+            figures.rounds.add(network_id=network_id, activity=activity)
         for network_id, sent in self.traffic.networks.items():
             figures.sent.add(
                 network_id=network_id, network=sent.network, size_bytes=sent.size_bytes

@@ -2,7 +2,8 @@
 
 Nothing is downloaded until the user first asks. From then on the node serves the release to itself
 (`serving.py`), and replaces it when governors make a new one. An untrusted member also keeps the
-states on its disk, so that a pause, training or a restart costs no second download.
+states on its disk, so that a pause, training or a restart costs no second download. With its log
+and tokenizer (`held_release.py`), it answers while all other nodes are off.
 """
 
 from __future__ import annotations
@@ -19,10 +20,16 @@ from p2pnet.base.versioned_files import seal, unseal_message
 from p2pnet.errors import LocalError, P2PNetError, RefusedError, UnreachableError
 from p2pnet.hops.peers import Peers, may_compute
 from p2pnet.hops.refusals import NO_MEMORY
+from p2pnet.log.history import History
+from p2pnet.log.network_log import Log
+from p2pnet.log.replication.single_replica import read_from_any
+from p2pnet.records.datasets import dataset_id_of
 from p2pnet.records.keyspace import name_key
 from p2pnet.records.manifest import network_id_of
 from p2pnet.storage.blob_service import BlobService
 from p2pnet.v1 import common_pb2, pnode_pb2, records_pb2
+from p2pnet.vnode.hosting.hosted_network import HostedNetwork
+from p2pnet.vnode.inference.held_release import HeldRelease
 from p2pnet.vnode.inference.serving import Serving
 
 logger = logging.getLogger(__name__)
@@ -30,6 +37,7 @@ logger = logging.getLogger(__name__)
 WANTED_S = 24 * 3600.0  # how long it stays in memory after the user's last request
 CHECK_EVERY_S = 5.0
 LOOKUP_TIMEOUT_S = 10.0
+QUORUM_TIMEOUT_S = 2.0  # for the release's log, if this node has a copy
 FILE_BYTES_MAX = 64 << 10
 _KIND, _VERSION = b"rels", 1
 _NODE = ""  # the holder of the long lease
@@ -47,6 +55,8 @@ class OwnRelease:
     ) -> None:
         self._swarm, self._serving, self._blobs, self._file = swarm, serving, blobs, file
         self._kept = None if file is None else _load(file)  # the release's manifest
+        self._held = HeldRelease(swarm, file and file.with_name(f"{file.name}_log"))
+        serving.read_log, serving.loaded = self._read_log, self._hold
         self._wanted_until = -math.inf
         self._switching = asyncio.Lock()
         self._tasks = TaskSet("the community's release")
@@ -67,6 +77,39 @@ class OwnRelease:
             if not (reply := await self._load(request)).ready:
                 return reply
         return await self._serving.serve(request, self._swarm.keypair.peer_id)
+
+    async def describe(self, tokenizer: str) -> pnode_pb2.HeldReleaseReply:
+        """See `HeldReleaseRequest`."""
+        held = await self._held.read()
+        if not tokenizer:
+            return pnode_pb2.HeldReleaseReply(entries=held.entries)
+        if dataset_id_of(held.tokenizer) != tokenizer:
+            return pnode_pb2.HeldReleaseReply()
+        return pnode_pb2.HeldReleaseReply(tokenizer=held.tokenizer, shards=held.shards)
+
+    def _is_kept(self, network_id: str) -> bool:
+        return self._kept is not None and network_id_of(self._kept) == network_id
+
+    async def _read_log(self, network_id: str, log: Log) -> History:
+        """A release's weights never change, so without a quorum this node's copy will do."""
+        if not self._is_kept(network_id):
+            return await log.history()
+        held, me = await self._held.history(network_id), self._swarm.keypair.peer_id
+        try:
+            async with asyncio.timeout(None if held is None else QUORUM_TIMEOUT_S):
+                return await log.history()
+        except (UnreachableError, TimeoutError):
+            community = self._swarm.community()
+            if held is None and (community is None or me not in community.trusted):
+                raise
+        return held or await read_from_any(self._swarm, network_id, (me,))
+
+    async def _hold(self, history: History, net: HostedNetwork) -> None:
+        if self._is_kept(net.network_id):
+            try:
+                await self._held.keep(history, net.graph.tokenizer)
+            except P2PNetError as error:  # the next request tries again
+                logger.warning("%s still needs a trusted node to start: %s", net.graph.name, error)
 
     def _is_latest(self, manifest: common_pb2.Signed) -> bool:
         community = self._swarm.community()
@@ -95,6 +138,7 @@ class OwnRelease:
                 self._serving.end_lease(network_id_of(self._kept), _NODE)
                 if is_cached:  # a host's states may be the network's own copies
                     await self._blobs.discard(network_id_of(self._kept))
+                await self._held.replace(pnode_pb2.HeldReleaseReply())
             self._kept = manifest
             self.start()
             if self._file is not None:

@@ -12,7 +12,7 @@ import asyncio
 import hashlib
 import logging
 import math
-from collections.abc import Callable, Mapping
+from collections.abc import Awaitable, Callable, Mapping
 from dataclasses import dataclass, replace
 from functools import partial
 from typing import TYPE_CHECKING
@@ -24,6 +24,7 @@ from p2pnet.hops.peers import Peers
 from p2pnet.hops.refusals import BUSY, CLOSED, NOT_HOSTED, bad_request, clip, refused
 from p2pnet.log.cache import LogCache
 from p2pnet.log.frozen import States, is_community_release, pin_of
+from p2pnet.log.history import History
 from p2pnet.log.network_log import Log
 from p2pnet.records.manifest import network_id_of
 from p2pnet.storage.blob_service import BlobService
@@ -103,6 +104,8 @@ class Serving:
         networks: the ids of the loaded networks. Other threads read it, so it is replaced, never
             modified.
         stays_on_disk: the id of a network whose states are not deleted after loading.
+        read_log: reads the log of a network, given its id.
+        loaded: called whenever a network is found to be loaded at its latest commit.
     """
 
     def __init__(
@@ -116,6 +119,8 @@ class Serving:
     ) -> None:
         self.networks: tuple[str, ...] = ()
         self.stays_on_disk = ""
+        self.read_log: Callable[[str, Log], Awaitable[History]] = lambda _, log: log.history()
+        self.loaded: Callable[[History, HostedNetwork], Awaitable[None]] | None = None
         self._swarm = swarm
         self._blobs = blobs
         self._limits = limits
@@ -232,7 +237,10 @@ class Serving:
     async def _update(self, network_id: str, served: _Served) -> None:
         """Loads the latest commit, unless it is already served."""
         try:
-            await self._load_last(network_id, served)
+            history = await self.read_log(network_id, served.log)
+            await self._load_last(history, served)
+            if self.loaded is not None and served.running is not None:
+                await self.loaded(history, served.running.net)
         except P2PNetError as error:
             served.problem = refused(error)
             if served.running is not None and served.problem.code != CLOSED:
@@ -244,8 +252,8 @@ class Serving:
             served.update = None  # so that `_end` does not cancel this task
             self._end(network_id, clip(str(error)))
 
-    async def _load_last(self, network_id: str, served: _Served) -> None:
-        history = await served.log.history()
+    async def _load_last(self, history: History, served: _Served) -> None:
+        network_id = history.network_id
         if history.closing is not None:
             raise RefusedError("the network's owner has closed it", code=CLOSED)
         commit, genesis = history.commit, history.genesis

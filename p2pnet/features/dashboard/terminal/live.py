@@ -170,6 +170,7 @@ class LiveStatus(LiveView):
         self._thread = AsyncioThread("p2pnet-live")
         self._watching: Future[None] | None = None  # asyncio drops a task without a reference
         self._undo = ExitStack()
+        self._view: dict[str, Any] = {}
 
     def begin(self, socket: Path, peer_id: str) -> None:
         """See `LiveView`."""
@@ -188,7 +189,12 @@ class LiveStatus(LiveView):
             self._undo.enter_context(redirect_stderr(above))
         self._undo.enter_context(redirect_stdout(above))
         self._thread.start()
-        self._watching = self._thread.submit(_watch, socket, peer_id, rows)
+        self._watching = self._thread.submit(_watch, socket, peer_id, rows, self._view)
+
+    def show_community(self, rows: Sequence[Row]) -> bool:
+        """See `LiveView`."""
+        self._view["community_rows"] = rows
+        return True
 
     def end(self) -> None:
         """Restores the terminal, and leaves the last rows on the screen."""
@@ -205,11 +211,10 @@ def live_view(out: TextIO) -> LiveView:
     return LiveStatus(out) if is_interactive(out) else LiveView()
 
 
-async def _watch(socket: Path, peer_id: str, rows: LiveRows) -> None:
+async def _watch(socket: Path, peer_id: str, rows: LiveRows, view: dict[str, Any]) -> None:
     """Keeps the rows up to date. Avoids `Watcher`, which would load the whole client."""
     control = unix_channel(socket)
     events: deque[dict[str, Any]] = deque(maxlen=EVENTS_SHOWN)
-    view: dict[str, Any] = {}
     changed = asyncio.Event()
 
     async def ask(request: Asks[ReplyT]) -> ReplyT:

@@ -28,7 +28,7 @@ def fit(rows: Sequence[Row], width: int, height: int) -> list[Row]:
 
 
 def rows_of(view: Mapping[str, Any]) -> list[Row]:
-    """Returns rows for this machine, its swarm, its VNodes, today's totals and recent events."""
+    """Returns rows for this machine, its community, swarm and VNodes, its totals and events."""
     members, mine = view.get("members", ()), view.get("mine", {})
     me = next((member for member in members if member["me"]), None)
     if me is None:
@@ -36,10 +36,12 @@ def rows_of(view: Mapping[str, Any]) -> list[Row]:
     others = [
         member for member in members if not member["me"] and member["state"] in ("alive", "suspect")
     ]
+    community, hosted = view.get("community_rows", ()), mine.get("hosted", ())
     return [
         ("This machine", f"{me['name']}, {_how(me, others)}"),
+        *community,
         ("Swarm", _swarm(others)),
-        ("Hosts", _hosted(mine.get("hosted", ()))),
+        *([("Hosts", _hosted(hosted))] if hosted or not community else []),
         ("Today", _done(mine.get("today", {}))),
         *_events(view.get("events", ())),
     ]

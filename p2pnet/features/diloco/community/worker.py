@@ -88,6 +88,16 @@ class CommunityWorker:
         self._woken = asyncio.Event()
         self._is_over = False
 
+    @property
+    def activity(self) -> str:
+        """What this host is doing, for its owner; see `RoundWork`."""
+        running = {kind for kind, work in self._work.items() if not work.task.done()}
+        if self._trainer.is_computing:
+            return "verifying" if Kind.REPLAY in running else "training"
+        if running & {Kind.AGGREGATE, Kind.COPY}:
+            return "aggregating"
+        return "loading" if running else "waiting"
+
     def cancel(self) -> None:
         """Cancels all work."""
         self._is_over = True

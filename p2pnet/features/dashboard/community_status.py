@@ -1,0 +1,234 @@
+"""A community's state and this machine's part in it, with a sentence for each topic. Sans-I/O.
+
+`p2pnet join`, `p2pnet status` and the dashboard all show this one view model.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import dataclass, field
+from typing import Any
+
+from p2pnet.base.text import counted
+from p2pnet.base.units import format_duration, format_size
+from p2pnet.cli.jobs import progress_text
+from p2pnet.client.community_overview import UNDER_WAY
+from p2pnet.client.inspection.describe import fields
+from p2pnet.records.community import Community
+from p2pnet.v1.control_pb2 import FiguresReply, InfoReply
+from p2pnet.v1.gossip_pb2 import Capabilities
+from p2pnet.v1.orchestrator_pb2 import JobSummary, OverviewReply
+
+HEADINGS = {
+    "job": "Job", "note": "Note", "machine": "Work", "left_out": "Left out", "share": "Share",
+    "release": "Release", "cost": "Cost",
+}  # fmt: skip
+"""The topics of `text`, in order."""
+
+_ACTIVITIES = {
+    "training": "trains {}",
+    "verifying": "verifies another machine's update of {}",
+    "aggregating": "combines the updates of {}",
+    "loading": "loads {}",
+}
+_ENDS = {"done": "is done", "stopped": "was stopped", "failed": "has failed"}
+
+Row = Mapping[str, Any]
+
+
+@dataclass(slots=True)
+class Observed:
+    """What is known of a community.
+
+    Attributes:
+        offer: what this machine contributes; None for a client without a node.
+        online: the trusted nodes that are up.
+        overview: their last answer, or None with the `problem`.
+        release_number: that of the current release, if known.
+    """
+
+    community: Community
+    info: InfoReply = field(default_factory=InfoReply)
+    figures: FiguresReply = field(default_factory=FiguresReply)
+    offer: Capabilities | None = None
+    members: int = 0
+    online: Sequence[str] = ()
+    overview: OverviewReply | None = None
+    problem: str = ""
+    release_number: int | None = None
+
+
+def status_of(seen: Observed) -> dict[str, Any]:
+    """Returns what `p2pnet status --json` prints without a name."""
+    community, overview = seen.community, seen.overview or OverviewReply()
+    jobs = [_job_of(job) for job in overview.jobs]
+    under_way = [job for job in jobs if job["state"] in UNDER_WAY]
+    state = "unknown" if seen.overview is None else "training" if under_way else "idle"
+    if community.charter is not None and 2 * len(seen.online) <= len(community.trusted):
+        state = "offline"
+    release, cost = community.release, overview.cost
+    sizes = "download_bytes round_bytes disk_bytes memory_bytes"
+    status: dict[str, Any] = {
+        "community": community.community_id,
+        "name": community.name,
+        "state": state,
+        "members": seen.members,
+        "trusted": len(community.trusted),
+        "trusted_online": len(seen.online),
+        "jobs": under_way,
+        "last_job": None if under_way else next(iter(jobs), None),
+        "release": release and {"number": seen.release_number, **fields(release, "name step")},
+        "cost": {"network": cost.name, **fields(cost, sizes)} if cost.name else None,
+        "share": _share(overview) if seen.overview and seen.offer else None,
+    }
+    status["machine"] = seen.offer and _machine(seen, seen.offer, status)
+    return status | {"text": dict(_sentences(seen, status))}
+
+
+def _job_of(job: JobSummary) -> dict[str, Any]:
+    return {
+        "network": job.name,
+        **fields(job, "network_id state detail step steps in_rounds note"),
+        "seconds_left": job.seconds_left if 0 < job.seconds_left < 1e10 else None,
+    }
+
+
+def _share(overview: OverviewReply) -> dict[str, Any]:
+    """Shares are of the samples trained in rounds, or without rounds of the operations."""
+    own, total = overview.own, overview.total
+    measure = "samples" if total.samples else "flops_per_sample"
+    share = getattr(own, measure) / (getattr(total, measure) or 1)
+    return {"share": round(share, 4), **fields(own, "samples updates replays")}
+
+
+def _machine(seen: Observed, offer: Capabilities, status: Row) -> dict[str, Any]:
+    """What this machine does, for which network, and why."""
+    figures, jobs = seen.figures, {job["network_id"]: job for job in status["jobs"]}
+    work = {row.network_id: row.activity for row in figures.rounds if row.activity in _ACTIVITIES}
+    for hosted in figures.hosted:
+        job = jobs.get(hosted.network_id)
+        if hosted.vnodes and job and job["state"] == "running" and not job["in_rounds"]:
+            work[hosted.network_id] = "training"
+    network_id, activity = next(iter(work.items()), ("", "waiting"))
+    why = ""
+    if figures.paused or offer.paused:
+        activity, why = "paused", figures.paused
+    elif not offer.memory_bytes:
+        activity = "routing"
+    elif seen.info.downloading and activity in ("loading", "waiting"):
+        activity, why = "downloading", seen.info.downloading
+    elif activity == "waiting":
+        why = _why_waiting(seen, offer, status)
+    return {
+        "activity": activity,
+        "network": jobs[network_id]["network"] if network_id in jobs else None,
+        "why": why,
+    }
+
+
+def _why_waiting(seen: Observed, offer: Capabilities, status: Row) -> str:
+    jobs, cost = status["jobs"], status["cost"]
+    if status["state"] == "offline":
+        return "the trusted nodes must come back first"
+    if not offer.hosting:
+        return "it is drained, until `p2pnet resume`"
+    if status["state"] == "idle":
+        return "no job is running"
+    if jobs and not any(job["in_rounds"] for job in jobs):
+        return "this job does not train in rounds, so volunteers take no part"
+    if cost and cost["memory_bytes"] > offer.memory_bytes:
+        return f"it contributes too little memory for {cost['network']}"
+    if seen.figures.notice.why:
+        return seen.figures.notice.why
+    if seen.figures.rounds:
+        return "its next turn has not come yet"
+    return "no trusted node has asked it to work yet"
+
+
+def _sentences(seen: Observed, status: Row) -> Iterator[tuple[str, str]]:
+    yield "job", _job_text(seen, status)
+    if notes := [job["note"] for job in status["jobs"] if job["note"]]:
+        yield "note", "; ".join(notes)
+    if machine := status["machine"]:
+        yield "machine", _machine_text(machine)
+    if machine and seen.figures.notice.why:
+        yield "left_out", _notice_text(seen.figures)
+    if share := status["share"]:
+        yield "share", _share_text(share)
+    if release := status["release"]:
+        number = f"v{release['number']}, " if release["number"] else ""
+        yield "release", f"{number}{release['name']}"
+    if cost := status["cost"]:
+        yield "cost", _cost_text(cost, seen.offer)
+
+
+def _job_text(seen: Observed, status: Row) -> str:
+    online, trusted = status["trusted_online"], status["trusted"]
+    if seen.community.charter is None:
+        return "unknown, since the community's charter has not been found yet"
+    if status["state"] == "offline":
+        which = f"{trusted - online} of the {trusted} trusted" if online else "the trusted"
+        return f"{which} nodes are offline: training stops until a majority of them is back"
+    if status["state"] == "unknown":
+        return f"unknown, since {seen.problem}: `p2pnet jobs` may tell"
+    if last := status["last_job"]:
+        detail = f": {last['detail']}" if last["detail"] else ""
+        end = _ENDS.get(last["state"], "was interrupted")
+        return f"no job is running; the last one, {last['network']}, {end}{detail}"
+    lines = (
+        f"{job['network']}: {progress_text(job)}"
+        + (f", waiting: {job['detail']}" if job["detail"] else "")
+        for job in status["jobs"]
+    )
+    return "; ".join(lines) or "no job is running"
+
+
+def _machine_text(machine: Row) -> str:
+    activity, why = machine["activity"], machine["why"]
+    if activity in _ACTIVITIES:
+        return f"this machine {_ACTIVITIES[activity].format(machine['network'] or 'the model')}"
+    if activity == "routing":
+        return "this machine only routes and relays, since it contributes no memory"
+    verb = {"paused": "is paused", "downloading": "downloads", "waiting": "waits"}[activity]
+    return f"this machine {verb}{why and ': '}{why}"
+
+
+def _notice_text(figures: FiguresReply) -> str:
+    notice, length = figures.notice, ""
+    if notice.seconds_left >= 2 * 86400:
+        length = f" ({counted(round(notice.seconds_left / 86400), 'day')} left)"
+    elif notice.seconds_left:
+        length = f" ({format_duration(notice.seconds_left)} left)"
+    elif notice.rounds_left:
+        length = f" ({counted(notice.rounds_left, 'round')} left)"
+    return f"{notice.why}{length}{notice.advice and '; '}{notice.advice}"
+
+
+def _share_text(share: Row) -> str:
+    done = [
+        counted(share["samples"], "sample") if share["samples"] else "",
+        f"verified {counted(share['replays'], 'update')}" if share["replays"] else "",
+    ]
+    if not (share["share"] or any(done)):
+        return "none yet: work counts once its round is committed"
+    details = ", ".join(filter(None, done))
+    return f"{share['share']:.2%} of the community's training so far{details and ': '}{details}"
+
+
+def _cost_text(cost: Row, offer: Capabilities | None) -> str:
+    download, disk, memory = (
+        format_size(cost[f"{what}_bytes"]) for what in ("download", "disk", "memory")
+    )
+    text = (
+        f"training {cost['network']} takes a download of {download}, then up to "
+        f"{format_size(cost['round_bytes'])} per round and a part of the data, with about {disk} "
+        f"of disk and {memory} of memory"
+    )
+    if not cost["round_bytes"]:
+        text = (
+            f"a job on {cost['network']} would take a download of at least {download}, as much "
+            f"disk, and about {memory} of memory or more"
+        )
+    if offer is not None and 0 < offer.memory_bytes < cost["memory_bytes"]:
+        text += f"; this machine offers {format_size(offer.memory_bytes)}, so raise --memory"
+    return text

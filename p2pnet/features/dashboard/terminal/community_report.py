@@ -1,0 +1,46 @@
+"""Reports a community's state in `p2pnet join`: as status rows, and as a line for each change."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from datetime import datetime
+from pathlib import Path
+
+from p2pnet.base.driver import loop_time
+from p2pnet.cli.node.join_output import CommunityListener
+from p2pnet.client.query_client import open_query_client
+from p2pnet.client.session import Session
+from p2pnet.errors import P2PNetError
+from p2pnet.features.dashboard.community_state import CommunityState
+from p2pnet.features.dashboard.community_status import HEADINGS
+from p2pnet.features.dashboard.terminal.change_log import ChangeLog
+
+logger = logging.getLogger(__name__)
+
+BUSY_EVERY_S, IDLE_EVERY_S = 2.0, 5.0  # these polls stay on this machine
+ONLY_ROWS = "job", "machine", "share"  # a terminal with status rows needs no lines for these
+
+
+def report(data_dir: Path, listener: CommunityListener) -> None:
+    """Follows the node that runs in a data dir, until the listener is closed. Blocks."""
+    with open_query_client(data_dir, (), None) as client:
+        client.thread.run(_follow(client.session, listener), None)
+
+
+async def _follow(session: Session, listener: CommunityListener) -> None:
+    state, log = CommunityState(session), ChangeLog()
+    while not listener.is_closed:
+        try:
+            status = await state.read()
+        except P2PNetError as error:
+            logger.debug("the community's state will be read again: %s", error)
+            status = None
+        if status is not None:
+            texts, changes = status["text"], log.changes(status, loop_time())
+            rows = [(HEADINGS[topic], text) for topic, text in texts.items() if topic != "cost"]
+            has_rows, at = listener.show_rows(rows), f"{datetime.now():%Y-%m-%d %H:%M:%S}"
+            for topic, text in changes.items():
+                if not (has_rows and topic in ONLY_ROWS):
+                    listener.print_line(f"{at}  {HEADINGS[topic]}: {text}")
+        await asyncio.sleep(BUSY_EVERY_S if status and status["jobs"] else IDLE_EVERY_S)

@@ -1,0 +1,134 @@
+"""A trusted node's summary of its community: jobs, their cost, and credits. Sans-I/O.
+
+Every trusted node has all logs, and so can answer. Only a job's orchestrator adds its time left.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable, Iterable
+from contextlib import suppress
+
+from p2pnet.errors import MalformedError
+from p2pnet.graph.compiler import from_json
+from p2pnet.graph.memory import host_bytes
+from p2pnet.log.community_credits import by_peer, credits_in, current_logs, summed
+from p2pnet.log.history import History
+from p2pnet.log.trusted_nodes import why_not_run
+from p2pnet.orchestrator.training.job_metrics import seconds_left
+from p2pnet.records.community import Community
+from p2pnet.v1 import log_pb2
+from p2pnet.v1 import orchestrator_pb2 as pb
+
+FRESH_S = 2.0  # while no log grows, the summary is computed at most this often
+JOBS_MAX = 16
+# By training version: the bytes that a round moves for each trained parameter, down and up
+# (docs/rounds.md), and about how many times the trained weights are on a volunteer's disk.
+ROUND_BYTES = {1: 9, 2: 2}
+DISK_COPIES = 6
+
+
+class Overview:
+    """Answers `Orchestrator.Overview`.
+
+    Args:
+        logs: returns the logs that this node replicates.
+        status_of: returns a network's status, or None unless this node orchestrates it.
+    """
+
+    def __init__(
+        self,
+        logs: Callable[[], Iterable[History]],
+        status_of: Callable[[str], pb.StatusReply | None],
+    ) -> None:
+        self._logs, self._status_of = logs, status_of
+        self._made_at, self._common = -math.inf, pb.OverviewReply()
+        self._by_log: dict[tuple[str, int], list[log_pb2.Credit]] = {}  # by network and length
+        self._credits: dict[str, log_pb2.Credit] = {}  # by peer
+        self._total = log_pb2.Credit()
+
+    def reply(
+        self, request: pb.OverviewRequest, community: Community, now: float
+    ) -> pb.OverviewReply:
+        """The summary for one member."""
+        logs = current_logs(community.community_id, self._logs())
+        keyed = {(log.network_id, log.next_slot): log for log in logs}
+        if has_grown := keyed.keys() != self._by_log.keys():
+            self._count_credits(keyed)
+        if has_grown or now >= self._made_at + FRESH_S:
+            self._made_at, self._common = now, self._summarize(community, logs)
+        reply = pb.OverviewReply(own=self._credits.get(request.peer_id), total=self._total)
+        reply.MergeFrom(self._common)
+        if request.all_credits:
+            reply.credits.extend(self._credits.values())
+        return reply
+
+    def _count_credits(self, logs: dict[tuple[str, int], History]) -> None:
+        known = self._by_log
+        self._by_log = {key: known[key] if key in known else credits_in(logs[key]) for key in logs}
+        self._credits = by_peer(row for rows in self._by_log.values() for row in rows)
+        self._total = summed(self._credits.values())
+
+    def _summarize(self, community: Community, logs: list[History]) -> pb.OverviewReply:
+        def runs(log: History) -> bool:
+            return bool(log.manifest and not (log.closing or why_not_run(community, log.manifest)))
+
+        logs = sorted(filter(runs, logs), key=_recency, reverse=True)
+        with_job = [log for log in logs if log.job is not None]
+        shown = [log for log in with_job if log.job and log.job.end is None] or with_job[:1]
+        reply = pb.OverviewReply()
+        with suppress(MalformedError):  # a graph from another version
+            reply.jobs.extend(self._job_of(log) for log in shown[:JOBS_MAX])
+            if logs:
+                reply.cost.CopyFrom(cost_of((shown or logs)[0]))
+        return reply
+
+    def _job_of(self, log: History) -> pb.JobSummary:
+        assert log.job is not None
+        assert log.genesis is not None
+        job, graph = log.job, from_json(log.genesis.graph)
+        row = pb.JobSummary(
+            network_id=log.network_id,
+            name=graph.name,
+            state="running",
+            steps=job.begin.steps,
+            orchestrator=log.orchestrator,
+            in_rounds=bool(graph.rounds),
+        )
+        step = 0 if log.commit is None else log.commit.step
+        if job.end is not None:
+            row.state, row.detail = job.end.state, job.end.detail
+        elif (status := self._status_of(log.network_id)) is not None:
+            step, row.seconds_left = status.step, seconds_left(status) or 0.0
+            if status.state != "training":
+                row.state, row.detail = "waiting", status.detail
+            row.note = status.volunteers.note
+        row.step = max(0, min(step - job.begin.after_step, job.begin.steps))
+        return row
+
+
+def _recency(log: History) -> tuple[bool, int]:
+    """Orders networks by the start of their last jobs, after those that have had none."""
+    if log.job is not None:
+        return True, log_pb2.JobTerms.FromString(log.job.signed.payload).issued_at_ms
+    return False, log.parsed_manifest.created_at_ms if log.parsed_manifest else 0
+
+
+def cost_of(log: History) -> pb.TrainingCost:
+    """What a volunteer needs for a network; raises MalformedError for an unknown graph."""
+    assert log.genesis is not None
+    graph, states = from_json(log.genesis.graph), log.states
+    frozen = trained = 0
+    for vnode in graph.vnodes():
+        if not graph.is_frozen(vnode):
+            trained += graph.node(vnode).param_bytes
+        elif vnode in states:
+            frozen += states[vnode].size_bytes
+    version = min(graph.training_version, max(ROUND_BYTES))
+    return pb.TrainingCost(
+        name=graph.name,
+        download_bytes=frozen + trained * (2 if version == 1 else 1),  # 1 has the momentum too
+        round_bytes=ROUND_BYTES[version] * trained // 4 if graph.rounds else 0,
+        disk_bytes=frozen + DISK_COPIES * trained,
+        memory_bytes=host_bytes(graph),
+    )

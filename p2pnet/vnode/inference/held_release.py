@@ -1,0 +1,104 @@
+"""What a release needs besides its weights to answer while no other node is online.
+
+That is its log, which has the graph and names the states, and its tokenizer.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from pathlib import Path
+
+from p2pnet.base.datadir import read_whole, write_whole
+from p2pnet.base.versioned_files import seal, unseal_message
+from p2pnet.errors import LocalError, P2PNetError, UnreachableError
+from p2pnet.hops.peers import Peers
+from p2pnet.log.history import History
+from p2pnet.records.datasets import open_dataset
+from p2pnet.records.keyspace import dataset_key
+from p2pnet.v1 import common_pb2
+from p2pnet.v1.pnode_pb2 import HeldReleaseReply
+
+logger = logging.getLogger(__name__)
+
+BYTES_MAX = 60 << 20  # it must fit into one reply
+LOOKUP_TIMEOUT_S = 10.0
+SHARD_TIMEOUT_S = 300.0
+_KIND, _VERSION = b"rlog", 1
+
+
+class HeldRelease:
+    """The log and tokenizer of one release, read from `file` when they are first needed."""
+
+    def __init__(self, swarm: Peers, file: Path | None) -> None:
+        self._swarm, self._file = swarm, file
+        self._held: HeldReleaseReply | None = None
+
+    async def read(self) -> HeldReleaseReply:
+        """What is held; empty if nothing is."""
+        if self._held is None:
+            loaded = await asyncio.to_thread(self._load)
+            self._held = loaded if self._held is None else self._held
+        return self._held
+
+    async def history(self, network_id: str) -> History | None:
+        """The held log, verified again; None unless it is that network's."""
+        history = History(network_id)
+        try:
+            for signed in (await self.read()).entries:
+                history.add(signed)
+        except P2PNetError:
+            return None
+        return None if history.genesis is None else history
+
+    async def keep(self, history: History, tokenizer: str) -> None:
+        """Holds a log, and the dataset `tokenizer` unless that is "". Raises P2PNetError."""
+        before, held = await self.read(), HeldReleaseReply(entries=history.entries)
+        if before.entries == held.entries:
+            return
+        if tokenizer and before.shards and open_dataset(before.tokenizer).dataset_id == tokenizer:
+            held.MergeFrom(HeldReleaseReply(tokenizer=before.tokenizer, shards=before.shards))
+        elif tokenizer:
+            held.MergeFrom(await self._download(tokenizer))
+        await self.replace(held)
+
+    async def replace(self, held: HeldReleaseReply) -> None:
+        """Replaces what is held; an empty value deletes the file."""
+        self._held = held
+        await asyncio.to_thread(self._save, held)
+
+    async def _download(self, dataset_id: str) -> HeldReleaseReply:
+        community, key = self._swarm.community(), dataset_key(dataset_id)
+        problem: P2PNetError = UnreachableError("no trusted node announces its tokenizer")
+        for record in await self._swarm.find_records(key, timeout_s=LOOKUP_TIMEOUT_S):
+            if community is None or record.author not in community.trusted:
+                continue
+            dataset = open_dataset(common_pb2.Signed.FromString(record.body))
+            if dataset.dataset_id != dataset_id or dataset.about.size_bytes > BYTES_MAX // 4 * 3:
+                raise LocalError("its tokenizer is too large, or not the one that it names")
+            try:
+                shards = [
+                    await self._swarm.get_blob(record.author, digest, timeout_s=SHARD_TIMEOUT_S)
+                    for digest in dataset.about.parts
+                ]
+                return HeldReleaseReply(tokenizer=dataset.signed, shards=shards)
+            except P2PNetError as error:
+                problem = error
+        raise problem
+
+    def _load(self) -> HeldReleaseReply:
+        try:
+            if self._file is not None and (data := read_whole(self._file, BYTES_MAX)):
+                return unseal_message(HeldReleaseReply, _KIND, _VERSION, data, BYTES_MAX)
+        except LocalError as error:
+            logger.warning("cannot read the release's log from %s: %s", self._file, error)
+        return HeldReleaseReply()
+
+    def _save(self, held: HeldReleaseReply) -> None:
+        try:
+            if self._file is not None and held.entries:
+                write_whole(self._file, seal(_KIND, _VERSION, held.SerializeToString()))
+            elif self._file is not None:
+                self._file.unlink(missing_ok=True)
+        except (OSError, LocalError) as error:
+            logger.warning("cannot store the release's log in %s: %s", self._file, error)
