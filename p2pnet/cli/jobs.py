@@ -53,7 +53,7 @@ def progress_text(job: Mapping[str, Any]) -> str:
 
 
 def _time_left(job: Mapping[str, Any]) -> str:
-    seconds = job["seconds_left"]
+    seconds = job.get("seconds_left")
     return f", about {format_duration(max(1, seconds))} left" if seconds else ""
 
 

@@ -36,6 +36,7 @@ if TYPE_CHECKING:
     from p2pnet.client.training.jobs import TrainingOptions
 
 LINE_EVERY_S = 30.0
+ESTIMATE_S_MIN = 60.0  # a shorter job is mostly loading, which the estimate leaves out
 _BASE_NAME_CHARS_MAX = 56  # leaves room for "-adapter"
 
 
@@ -159,7 +160,7 @@ def train(
     {"event": "validated", "step", "loss", "accuracy"}: on the --validate data
     {"event": "done", "steps", "model_digest"}: model_digest is null if you may not read
         the weights; with --adapter also "network", the adapter's name
-    {"network", "steps", "seconds_left"}: all that --detach prints; the estimate may be null
+    {"network", "steps"}: all that --detach prints, with "seconds_left" if it has an estimate
     """
     from p2pnet.client.training.data_sources import TrainingData
     from p2pnet.client.training.jobs import terms_of
@@ -239,13 +240,14 @@ def _print_detached(client: Client, network: Network, steps: int, common: Common
     needs = ", and no longer needs this machine."
     if community is not None and me in community.trusted:
         needs = ". Keep this node running: training needs a majority of the trusted nodes."
-    seconds = client.wait(expected_s(session, network.info))
-    takes = f" That takes about {format_duration(seconds)}." if seconds and seconds >= 60 else ""
+    row, takes = {"network": name, "steps": steps}, ""
+    if (seconds := client.wait(expected_s(session, network.info)) or 0) >= ESTIMATE_S_MIN:
+        row["seconds_left"], takes = seconds, f" That takes about {format_duration(seconds)}."
     text = (
         f"The swarm trains {name} for {steps} steps{needs}{takes} "
         f"`p2pnet attach {name}` shows the progress, `p2pnet stop {name}` ends it."
     )
-    common.print({"network": name, "steps": steps, "seconds_left": seconds}, text)
+    common.print(row, text)
 
 
 def _import_base(client: Client, path: Path, quiet: bool) -> Network:

@@ -29,6 +29,8 @@ from p2pnet.wiring import Slot
 
 logger = logging.getLogger(__name__)
 
+REPORT_END_S = 2.0
+
 
 class LiveView:
     """Status rows below the messages, at the bottom of the terminal. This base class shows none."""
@@ -48,9 +50,9 @@ class LiveView:
 
 
 class CommunityListener(Protocol):
-    """Takes the state of the node's community, on another thread, until it `is_closed`."""
+    """Takes the state of the node's community, on another thread, until `closed` is set."""
 
-    is_closed: bool
+    closed: threading.Event
 
     def show_rows(self, rows: Sequence[tuple[str, str]]) -> bool:
         """See `LiveView.show_community`."""
@@ -86,7 +88,8 @@ class JoinOutput(NodeListener):
         self._log_event = log_event
         self._invitation: Sequence[str] = ()
         self._service_link: Link | None = None  # of a community that --service has joined
-        self.is_closed = False
+        self.closed = threading.Event()
+        self._reporting = threading.Thread(target=self._report, name="p2pnet-report", daemon=True)
         self._held: list[Callable[[], None]] | None = []  # None once the node is ready
         is_live = sys.stdout.isatty() and not (as_json or Debug.on) and "join" in _LIVE_VIEWS
         self.live = _LIVE_VIEWS["join"](sys.stdout) if is_live else LiveView()
@@ -116,7 +119,7 @@ class JoinOutput(NodeListener):
     def charter_found(self, community_id: str) -> None:
         """See `NodeListener`. Asks the node on a thread, as any command would."""
         if self._service_link is None and not self._as_json and "join" in _REPORTS:
-            threading.Thread(target=self._report, name="p2pnet-community", daemon=True).start()
+            self._reporting.start()
         self._service_link = Link(community_id)
 
         def introduce() -> None:
@@ -125,7 +128,7 @@ class JoinOutput(NodeListener):
             except P2PNetError as error:
                 logger.info("could not describe the community: %s", error)
                 return
-            if not self.is_closed:
+            if not self.closed.is_set():
                 print_result({"event": "community", **row}, self._as_json, lines)
 
         threading.Thread(target=introduce, name="p2pnet-introduction", daemon=True).start()
@@ -142,7 +145,7 @@ class JoinOutput(NodeListener):
 
     def print_line(self, text: str) -> None:
         """See `CommunityListener`."""
-        if not self.is_closed:
+        if not self.closed.is_set():
             print_last(printable(text))
 
     def community_founded(self, link: Link) -> None:
@@ -182,7 +185,9 @@ class JoinOutput(NodeListener):
 
     def close(self) -> None:
         """Prints nothing further, since the node has left."""
-        self.is_closed = True
+        self.closed.set()
+        if self._reporting.is_alive():
+            self._reporting.join(REPORT_END_S)
         self.live.close()
 
     def _ready_row(self, info: NodeInfo) -> dict[str, Any]:

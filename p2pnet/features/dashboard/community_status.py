@@ -20,8 +20,8 @@ from p2pnet.v1.gossip_pb2 import Capabilities
 from p2pnet.v1.orchestrator_pb2 import JobSummary, OverviewReply
 
 HEADINGS = {
-    "job": "Job", "note": "Note", "machine": "Work", "left_out": "Left out", "share": "Share",
-    "release": "Release", "cost": "Cost",
+    "job": "Job", "note": "Note", "machine": "Work", "left_out": "Left out", "warning": "Warning",
+    "share": "Share", "release": "Release", "cost": "Cost",
 }  # fmt: skip
 """The topics of `text`, in order."""
 
@@ -131,7 +131,7 @@ def _why_waiting(seen: Observed, offer: Capabilities, status: Row) -> str:
     if status["state"] == "offline":
         return "the trusted nodes must come back first"
     if not offer.hosting:
-        return "it is drained, until `p2pnet resume`"
+        return "it is leaving, or drained until `p2pnet resume`"
     if status["state"] == "idle":
         return "no job is running"
     if jobs and not any(job["in_rounds"] for job in jobs):
@@ -152,7 +152,8 @@ def _sentences(seen: Observed, status: Row) -> Iterator[tuple[str, str]]:
     if machine := status["machine"]:
         yield "machine", _machine_text(machine)
     if machine and seen.figures.notice.why:
-        yield "left_out", _notice_text(seen.figures)
+        is_trusted = seen.info.peer_id in seen.community.trusted
+        yield "warning" if is_trusted else "left_out", _notice_text(seen.figures)
     if share := status["share"]:
         yield "share", _share_text(share)
     if release := status["release"]:

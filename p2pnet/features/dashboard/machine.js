@@ -36,6 +36,7 @@ export function drawMachine() {
   setLines($("machine-facts"), "p", [
     mine.resumes_in_s ? `It resumes in ${duration(mine.resumes_in_s)}.` : mine.paused && `${capitalized(mine.paused)}.`,
     !isOff && !text.left_out && text.machine && `${capitalized(text.machine)}.`,
+    text.warning && `Warning: ${text.warning}.`,
     text.left_out && `Left out: ${text.left_out}.`,
     !isOff && !penalty && view.community?.found && ROLES[role(member, view.community)],
     standing && !text.left_out && (penalty || !isOff) && standingText(standing),

@@ -170,3 +170,21 @@ async def test_weights_that_lack_the_charters_digest_are_not_run(tmp_path: Path)
             await passes.try_once({"x": X})
         assert not loaded(club, "x")
         assert not club.saw_inputs()
+
+
+async def test_held_release_answers_a_new_client_while_the_trusted_node_is_off(
+    tmp_path: Path,
+) -> None:
+    async with a_club(tmp_path) as club:
+        await club.release(2)
+        await factor(await asking(club, "x"))
+        club.swarm.kill(club.swarm["a"].peer_id)
+        host = club.swarm["x"].host
+        host.pause()  # unloads it
+        host.accept_again()
+        await asyncio.sleep(LEASE_S_MAX)
+        for name in ("club", "club@v1"):
+            assert await factor(await asking(club, "x", name)) == 2
+        for member in "xy":
+            found = await MemorySession(club.swarm, member).find("club")
+            assert bool(found.held_graph) == (member == "x")

@@ -30,7 +30,8 @@ def community(text: str) -> dict[str, Any]:
         "members": [member(A, me=True, name=text, hosting=True), member(B, name=text)],
         f"network/{NET}": VIEW[f"network/{NET}"] | {
             "name": text, "detail": text, "errors": {}, "trainable": True, "round": [B],
-            "verification": text, "training": {"steps": 2000, "after_step": 0, "epochs": 1},
+            "verification": text,
+            "training": {"steps": 2000, "after_step": 0, "epochs": 1, "seconds_left": 1150},
             "volunteers": [{"peer_id": A, "standing": "quarantined", "why": text, "until_ms": 1}],
         },
         f"graph/{NET}": [row | {"from": [], "column": 0} for row in VIEW[f"graph/{NET}"]],
@@ -42,7 +43,8 @@ def community(text: str) -> dict[str, Any]:
         },
         "community/networks": [NET],
         "community/decisions": {
-            "releases": [release | {"proposed_at_ms": 1, "why": text}], "proposals": [proposal],
+            "releases": [release | {"proposed_at_ms": 1, "why": text, "number": 2, "current": True}],
+            "proposals": [proposal],
         },
         "community/trainers": {
             "count": 102, "in_rounds": True,
@@ -88,7 +90,7 @@ def test_strangers_text_stays_text_and_fits_a_phone(page: browsers.Page) -> None
     page.set_viewport_size({"width": 320, "height": 640})
     show(page, community(TEXT))
     for section, text in (
-        ("Training", "Step 1,204 of 2,000, on 1 machine."),
+        ("Training", "Step 1,204 of 2,000, on 1 machine, about 19 min left."),
         ("This machine", "It is in quarantine until"),
         ("Releases", TEXT),
         ("Open proposals", f"Train on {TEXT} (1 record, 9 B) from {TEXT} …BBBBBBBB"),
@@ -114,6 +116,20 @@ def test_a_language_model_is_offered_for_chat(page: browsers.Page) -> None:
     show(page, view)
     browsers.expect(page.locator("#model-commands code")).to_have_text(
         ["p2pnet chat club", "p2pnet export club --output model.gguf"]
+    )
+
+
+def test_an_idle_community_says_so_and_shows_no_finished_job(page: browsers.Page) -> None:
+    view = community("plain")
+    view[f"network/{NET}"] |= {"state": "ready", "volunteers": []}
+    text = {"job": "no job is running", "machine": "this machine waits", "share": "25% of it"}
+    state = {"jobs": [], "machine": {"activity": "waiting"}, "share": {"share": 0.25}, "text": text}
+    show(page, view | {"community/state": state})
+    browsers.expect(page.locator("#training-note")).to_have_text("No job is running.")
+    browsers.expect(page.locator("#in-training > *")).to_have_count(0)
+    browsers.expect(page.locator("#machine-state")).to_have_text("Waiting")
+    browsers.expect(page.locator("#machine-share")).to_have_text(
+        "It has done 25% of it. Thank you!"
     )
 
 

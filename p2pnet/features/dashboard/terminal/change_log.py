@@ -76,6 +76,6 @@ def _state(topic: str, texts: Mapping[str, str], status: Mapping[str, Any]) -> o
         ]
     if topic == "machine" and status["machine"]["activity"] == "downloading":
         return "downloading"
-    if topic in ("machine", "left_out", "note"):
+    if topic in ("machine", "left_out", "warning", "note"):
         return re.sub(r" \([^()]* left\)|\d+", "", texts[topic])
     return texts[topic]

@@ -25,17 +25,22 @@ ONLY_ROWS = "job", "machine", "share"  # a terminal with status rows needs no li
 def report(data_dir: Path, listener: CommunityListener) -> None:
     """Follows the node that runs in a data dir, until the listener is closed. Blocks."""
     with open_query_client(data_dir, (), None) as client:
-        client.thread.run(_follow(client.session, listener), None)
+        following = client.thread.submit(_follow, client.session, listener)
+        listener.closed.wait()
+        following.cancel()
 
 
 async def _follow(session: Session, listener: CommunityListener) -> None:
     state, log = CommunityState(session), ChangeLog()
-    while not listener.is_closed:
+    while True:
         try:
             status = await state.read()
         except P2PNetError as error:
             logger.debug("the community's state will be read again: %s", error)
             status = None
+        except Exception:
+            logger.exception("the community's state is no longer shown")
+            return
         if status is not None:
             texts, changes = status["text"], log.changes(status, loop_time())
             rows = [(HEADINGS[topic], text) for topic, text in texts.items() if topic != "cost"]

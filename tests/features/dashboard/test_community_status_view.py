@@ -1,0 +1,98 @@
+"""The sentences about a community's state, and which of their changes `join` logs."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from typing import Any
+
+import pytest
+from communities import GOVERNOR, new_community
+from memory_wire import keypair_of
+
+from p2pnet.features.dashboard.community_status import Observed, status_of
+from p2pnet.features.dashboard.terminal.change_log import DELAY_S_MAX, ChangeLog
+from p2pnet.v1.control_pb2 import FiguresReply, InfoReply
+from p2pnet.v1.gossip_pb2 import Capabilities
+from p2pnet.v1.orchestrator_pb2 import OverviewReply
+
+TRUSTED = [GOVERNOR.peer_id, keypair_of("b").peer_id, keypair_of("c").peer_id]
+COMMUNITY = new_community(TRUSTED)
+COST = {"name": "tuned", "download_bytes": 1 << 28, "round_bytes": 1 << 20, "memory_bytes": 1 << 30}
+DAY_S = 86_400
+
+
+def overview(step: int = 120, network_id: str = "n", **changes: Any) -> OverviewReply:
+    job = {"name": "tuned", "state": "running", "steps": 210, "in_rounds": True, **changes}
+    return OverviewReply(
+        jobs=[job | {"step": step, "network_id": network_id, "seconds_left": 1150}],
+        cost=COST, own={"samples": step, "replays": 3}, total={"samples": 4 * step},
+    )  # fmt: skip
+
+
+def doing(activity: str, **figures: Any) -> FiguresReply:
+    return FiguresReply(rounds=[{"network_id": "n", "activity": activity}], **figures)
+
+
+def status(**changes: Any) -> dict[str, Any]:
+    offer = Capabilities(memory_bytes=1 << 31, hosting=True)
+    seen = Observed(COMMUNITY, offer=offer, online=TRUSTED, overview=overview())
+    return status_of(replace(seen, **changes))
+
+
+SMALL = Capabilities(memory_bytes=1 << 29, hosting=True)
+BENCHED = doing("waiting", notice={"why": "it was late", "advice": "wait", "rounds_left": 2})
+
+
+@pytest.mark.parametrize(
+    ("changes", "topic", "words"),
+    [
+        ({}, "job", "tuned: step 120 of 210 (57%), about 19 min left"),
+        ({"overview": OverviewReply()}, "job", "no job is running"),
+        ({"overview": overview(state="failed", detail="NaN")}, "job", "tuned, has failed: NaN"),
+        ({"overview": None, "online": ()}, "job", "the trusted nodes are offline"),
+        ({"online": TRUSTED[:1]}, "job", "2 of the 3 trusted nodes are offline"),
+        ({"overview": None, "problem": "they are old"}, "job", "unknown, since they are old"),
+        ({"figures": doing("training")}, "machine", "trains tuned"),
+        ({"figures": doing("verifying")}, "machine", "verifies another machine's update"),
+        (
+            {"figures": doing("loading"), "info": InfoReply(downloading="9 B have arrived")},
+            "machine", "downloads: 9 B have arrived",
+        ),
+        ({"figures": doing("waiting", paused="on battery")}, "machine", "is paused: on battery"),
+        ({"overview": overview(in_rounds=False)}, "machine", "volunteers take no part"),
+        ({"offer": SMALL}, "machine", "waits: it contributes too little memory"),
+        ({"offer": SMALL}, "cost", "1.0 GiB of memory; this machine offers 512.0 MiB"),
+        ({"figures": BENCHED}, "left_out", "it was late (2 rounds left); wait"),
+        ({"figures": BENCHED, "info": InfoReply(peer_id=TRUSTED[0])}, "warning", "it was late"),
+        ({}, "share", "25.00% of the community's training so far: 120 samples, verified 3 updates"),
+    ],
+)  # fmt: skip
+def test_each_state_has_its_sentence(changes: dict[str, Any], topic: str, words: str) -> None:
+    assert words in status(**changes)["text"][topic]
+
+
+def test_a_client_without_a_node_is_told_nothing_about_its_machine() -> None:
+    assert list(status(offer=None)["text"]) == ["job", "cost"]
+
+
+def test_the_cost_comes_first_and_what_is_new_is_logged_at_once() -> None:
+    log = ChangeLog()
+    assert list(log.changes(status(), 0)) == ["cost", "job", "machine", "share"]
+    assert log.changes(status(overview=overview(121)), 1) == {}
+    assert list(log.changes(status(figures=BENCHED), 2)) == ["machine", "left_out"]
+    assert log.changes(status(figures=doing("training")), 3) == {
+        "machine": "this machine trains tuned", "left_out": "no longer",
+    }  # fmt: skip
+    later = status(overview=overview(150), figures=doing("training"))
+    assert list(log.changes(later, 4)) == ["job", "share"]
+
+
+def test_a_day_of_short_rounds_takes_few_lines_and_the_last_one_is_true() -> None:
+    log, lines = ChangeLog(), []
+    states = [status(figures=doing(each)) for each in ("training", "verifying", "waiting")]
+    for turn in range(DAY_S // 20):
+        lines += log.changes(states[turn % 3], 20 * turn).values()
+    assert len(lines) < 40
+    for state in states[:2]:  # one of them differs from the last line
+        lines += log.changes(state, DAY_S + DELAY_S_MAX * (1 + states.index(state))).values()
+    assert lines[-1] == states[1]["text"]["machine"]
