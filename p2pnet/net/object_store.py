@@ -220,6 +220,8 @@ class Bucket:
             why = f"it answers {status[1]} {status[2] or ''}".rstrip()
         elif "Range" in detail or "response body" in detail:
             why = "its answer was truncated"
+        elif "kind: Timeout" in detail and "onnect" not in detail:
+            why = "it does not answer in time"
         elif "sending request" in detail or "onnect" in detail:
             why = "it cannot be reached, or closed the connection"
         else:

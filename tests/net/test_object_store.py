@@ -56,13 +56,17 @@ def test_an_object_is_created_once(s3: S3Server) -> None:
 
 
 def test_of_many_creators_one_wins(s3: S3Server) -> None:
-    """Not with moto, whose conditional writes are not atomic."""
+    """Not with moto, whose conditional writes are not atomic.
+
+    Only three compete: SeaweedFS lets one through at a time, and the others back off exponentially,
+    so that the last of eight can wait longer than a request may take.
+    """
     bucket = open_bucket("s3://states")
     bucket.create("first", b"")  # runs the probe first, which would serialize the creators
-    with ThreadPoolExecutor(8) as pool:
+    with ThreadPoolExecutor(3) as pool:
         # No other test has a folder of these names: SeaweedFS removes emptied folders later.
         for key in ("race1", "race2", "race3", "race4"):
-            won = list(pool.map(bucket.create, [key] * 8, (b"%d" % n for n in range(8))))
+            won = list(pool.map(bucket.create, [key] * 3, (b"0", b"1", b"2")))
             assert won.count(True) == 1, key
             assert s3.objects[key] == b"%d" % won.index(True)
 
@@ -114,6 +118,13 @@ def test_store_failure_is_reported_in_one_sentence(s3: S3Server, fault: str, dee
     assert "s3://states" in str(message.value)
     assert "\n" not in str(message.value)
     assert len(str(message.value)) < 250
+
+
+def test_a_timeout_is_named(s3: S3Server, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(object_store, "TIMEOUT_S", 0.05)
+    s3.fault = lambda method, key: "hang"
+    with pytest.raises(ResourceError, match="it does not answer in time"):
+        open_bucket("s3://states/slow").create("k", b"data")
 
 
 def test_transient_failure_is_retried(s3: S3Server) -> None:
