@@ -70,7 +70,7 @@ class ComputePool:
         paused: set while this machine's owner needs it. Callers then run no training or inference,
             but still store the VNodes' states, so that other hosts can continue.
         busy_s: for how long at least one worker has computed so far.
-        steps: the number of training steps computed so far.
+        steps, batches: the number of training steps, and of inference batches, so far.
     """
 
     # Creates a stage runner from (graph, VNodes, device). None means `StageRunner`, which uses
@@ -97,7 +97,7 @@ class ComputePool:
         self.fingerprint = ""  # set by `warm` or `ensure_fingerprint`
         self.shared_weights = SharedWeights()
         self.busy_s = 0.0
-        self.steps = 0
+        self.steps = self.batches = 0
         self._niceness = niceness
         self._stretch = max(1.0, threads / (threads if cpus is None else cpus))
         self._now = now

@@ -36,6 +36,8 @@ from p2pnet.vnode.state import OPTIMIZER, decode_state, encode_state
 from p2pnet.vnode.training.stage_runner import StageRunner
 from p2pnet.vnode.training.step_events import Metrics
 
+INFERENCE_GAP_S = 0.25  # the longest pause between two batches that still holds training back
+
 
 @dataclass(frozen=True, slots=True)
 class RoundStart:
@@ -167,10 +169,23 @@ class InnerLoop:
         while done < count:
             if progress.is_over(done / count):
                 return False
+            began, batches = loop_time(), self._compute.batches
             before, done = done, await self._compute.run_for(self, next, passes, count)
             progress.micro_batches += done - before
+            await self._yield_to_inference(batches, loop_time() - began)
         self._compute.steps += 1
         return True
+
+    async def _yield_to_inference(self, batches: int, seconds: float) -> None:
+        """Waits for at most `seconds`, as long as the count of inference batches keeps growing.
+
+        Otherwise each sample of a validation, and each token of an answer, would wait for a whole
+        micro-batch; and no round is committed during a validation.
+        """
+        until = loop_time() + seconds
+        while batches != self._compute.batches and loop_time() < until:
+            batches = self._compute.batches
+            await asyncio.sleep(min(seconds / 4, INFERENCE_GAP_S))
 
 
 def _with_planned_warmup(graph: CompiledGraph, steps: int) -> CompiledGraph:

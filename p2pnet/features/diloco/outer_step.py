@@ -46,9 +46,8 @@ APART_MAX = 0.15
 # Strangers may use all of it for manipulation, so it is only twice the largest distance that
 # `benchmarks.cpu_tolerance` has found; see docs/rounds.md.
 COMMUNITY_APART_MAX = 0.05
-STABLE_APART_MAX = (
-    COMMUNITY_APART_MAX / 2
-)  # from `perturbed` weights, which is less than a CPU changes
+# From `perturbed` weights, which is less than a CPU changes.
+STABLE_APART_MAX = COMMUNITY_APART_MAX / 2
 MUON_BETA1_MIN = 0.8  # with less, Muon orthogonalizes mostly noise
 _FLOAT32 = np.dtype("<f4")
 

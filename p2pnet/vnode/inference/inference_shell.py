@@ -290,6 +290,7 @@ class Inference:
             raise ResourceError("the VNodes are no longer in memory")
         if first.stage.elsewhere:
             return await self._call_remote(run, first)
+        self._compute.batches += 1
         if not first.common.session:
             return await self._compute.run(
                 run_batch, hosted.do_infer, first.stage, nodes, run.parts

@@ -14,7 +14,9 @@ from p2pnet.features.diloco.rounds import GRACE_S, STALL_S, Contribution
 
 SLOWER_MAX = 16.0  # the most by which volunteers' usual time may exceed a trusted node's
 WRAP_UP, CLOSE, REPLAY = 1.25, 2.0, 3.0  # deadlines, as multiples of the usual time
-PLANNED_WRAP_UP = 1.1  # times the planned time; it costs nobody the steps that are done
+# Times the planned time, before and after half of the peers have finished. A wrap-up costs nobody
+# the steps that are done.
+PLANNED_WRAP_UP, EARLIEST_WRAP_UP = 1.1, 0.8
 
 WITHHELD = "its update could not be fetched"
 
@@ -71,7 +73,9 @@ class TimedRound:
     @property
     def wrap_up_at(self) -> float:
         """When the peers should end their inner loops with the steps that they have done."""
-        return self.began + min(WRAP_UP * self.usual_s + GRACE_S, PLANNED_WRAP_UP * self.planned_s)
+        finished = sum(bool(part.update) for part in self.parts.values())
+        share = EARLIEST_WRAP_UP if 2 * finished >= len(self.parts) else PLANNED_WRAP_UP
+        return self.began + min(WRAP_UP * self.usual_s + GRACE_S, share * self.planned_s)
 
     @property
     def close_at(self) -> float:

@@ -300,6 +300,8 @@ class CommunityWorker:
 
     async def _replay(self, request: RoundRequest) -> RoundReply:
         """Replays another peer's inner loop. Its update is fetched only if the digests differ."""
+        if Kind.AGGREGATE in self._work:  # all trainers wait for the outer step
+            await asyncio.wait([self._work[Kind.AGGREGATE].task])
         task, base = request.replay, await self._base(request.replay.base)
         tests_stability, start = request.HasField("stability_test"), base.start
         if tests_stability:
