@@ -15,7 +15,8 @@ from p2pnet.errors import NotFoundError, RemoteError, UnreachableError
 from p2pnet.log.jobs import FAILED, begun
 from p2pnet.v1 import log_pb2, orchestrator_pb2
 
-EVERY_S = 0.3
+# A status costs the orchestrator milliseconds, so the interval grows to a share of the time so far.
+EVERY_S, EVERY_S_MAX, LATE_SHARE = 0.3, 2.0, 0.02
 SILENT_S = 600.0  # for another orchestrator to take the network over
 OUTLOOK_EVERY_S = 60.0  # at most; nothing is said about a job that ends sooner
 _USUAL_REASONS = {
@@ -52,6 +53,7 @@ async def follow(
     is_noted, outlook, outlook_at = False, "", now()
     wait = Wait(f"the training of {name}", on_notice)
     wait.restart()
+    began = now()
     try:
         while True:
             try:
@@ -108,7 +110,7 @@ async def follow(
                 raise RemoteError(f"the training of {reply.name} has failed: {job['detail']}")
             if job["state"] not in (RUNNING, WAITING):
                 return list(rows.values())
-            await asyncio.sleep(EVERY_S)
+            await asyncio.sleep(min(max(EVERY_S, LATE_SHARE * (now() - began)), EVERY_S_MAX))
     finally:
         wait.end()
         await run_callbacks(callback.on_end() for callback in callbacks)
