@@ -7,7 +7,7 @@ A cosine schedule reaches its loss only at its end. So the single node trains jo
 lengths, between which its time to the community's loss is interpolated. Only its speed needs the
 CPU limit, which is lifted once the community is done.
 
-The simulator then repeats the community's job, with the speeds that were measured meanwhile.
+The simulator then repeats the community's job, on machines as fast as the single node was.
 """
 
 from __future__ import annotations
@@ -41,7 +41,7 @@ MODEL, BATCH = {**workload.SMALL, "max_position_embeddings": 1024}, 4
 BEST: tuple[str, ...] = ()
 LENGTHS = (0.7, 0.35)  # of the single node's jobs, relative to the community's
 VALIDATIONS = 5  # per job
-_REPEATS, _IDLE_S = 15, 5.0  # for measuring costs
+_REPEATS = 15  # for measuring costs
 _WARMUP = 0.03  # of a job
 _LOAD = 0.85  # of the cores, for all nodes; clients and the emulated links need the rest
 
@@ -124,7 +124,6 @@ def measure(directory: Path, run: Run) -> Results:
         longest = jobs.start(single, lengths[0], *BEST)
         single_log.wait_for("decided")
         single.limit(share)
-        idle = _idle_cores(members, run.size(_IDLE_S, 1.0))
         training = jobs.start(trusted, size.steps)
         log.wait_for("round_begun")
         for member in members:
@@ -166,13 +165,13 @@ def measure(directory: Path, run: Run) -> Results:
     }
     lines = _lines(size, sorted(commits.items()), step_s, curve[-1], [*curves.values()])
     remarks = _remarks(size, share, rates, log.events, before, after)
-    setup = Setup(size.nodes, MODEL, size.steps, BATCH, rates, share - idle)
-    predicted = simulated.simulate(setup)
+    cores = (rates.step_s + BATCH * rates.sample_s) / step_s
+    predicted = simulated.simulate(Setup(size.nodes, MODEL, size.steps, BATCH, rates, cores))
     times = {COMMUNITY: summarize([curve[-1][0]]), SIMULATED: summarize([predicted.seconds])}
     name, goal = "the simulator's time for that job", Goal(ratio_min=0.8, ratio_max=1.2)
     lines.append(Line(name, "s", times, ours=SIMULATED, rival=COMMUNITY, goal=goal))
     remarks += [
-        f"{SIMULATED}, with {idle:.3f} cores less for what an idle node uses:",
+        f"{SIMULATED}, with the {cores:.3f} cores that the single node had for its steps:",
         *(f"  {remark}" for remark in predicted.remarks),
     ]
     return Results(lines, remarks, {**samples, "costs": vars(rates)})
@@ -186,15 +185,6 @@ def seconds_to(loss: float, ends: Curve) -> float:
     pairs = list(pairwise(ends))
     (short_s, high), (long_s, low) = next((p for p in pairs if p[1][1] <= loss), pairs[-1])
     return float(short_s * (long_s / short_s) ** (math.log(loss / high) / math.log(low / high)))
-
-
-def _idle_cores(machines: Sequence[Machine], seconds: float) -> float:
-    """What the median node uses without a job, for gossip and the DHT."""
-    before = _Usage.of(machines)
-    time.sleep(seconds)
-    after = _Usage.of(machines)
-    used_s = (b - a for a, b in zip(before.cpu_s, after.cpu_s, strict=True))
-    return statistics.median(used_s) / (after.at - before.at)
 
 
 def _losses(training: Process) -> list[tuple[int, float]]:
