@@ -9,7 +9,6 @@ from contextlib import suppress
 from pathlib import Path
 
 from p2pnet.base.keys import is_peer_id
-from p2pnet.base.owned_files import delete
 from p2pnet.base.text import counted
 from p2pnet.bootstrap import sources
 from p2pnet.bootstrap.link import Link, parse_link
@@ -127,7 +126,7 @@ class JoinFlags:
         try:
             self._write(service_id, self.link)
             if self._has_left:  # otherwise `community leave` has only just written the file
-                delete(self._data_dir, [self._data_dir / saved_flags.LEFT])
+                saved_flags.forget_leaving(self._data_dir)
         except ResourceError as error:
             logger.warning("%s; the next `p2pnet join` needs this run's flags again", error)
 

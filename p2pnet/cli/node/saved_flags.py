@@ -73,6 +73,14 @@ def has_left(data_dir: Path) -> bool:
     return os.path.exists(data_dir / LEFT)
 
 
+def forget_leaving(data_dir: Path) -> None:
+    """Lets a plain `join` start the node again; raises ResourceError."""
+    try:
+        (data_dir / LEFT).unlink(missing_ok=True)
+    except OSError as error:
+        raise ResourceError(f"{data_dir / LEFT} cannot be deleted: {error.strerror}") from error
+
+
 def texts_of(value: object) -> list[str]:
     """Returns a flag's values as a list, whether or not it is repeatable."""
     return [str(text) for text in (value if isinstance(value, list) else [value])]
