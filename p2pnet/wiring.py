@@ -81,6 +81,7 @@ TABLE: Mapping[str, Mapping[str, str]] = {
     "training data": {"language": "p2pnet.features.language.training_data:TokenizedData"},
     # Further subcommands of `p2pnet community`.
     "community command": {
+        "page": "p2pnet.features.dashboard.commands.page:page",
         "leave": "p2pnet.cli.node.leave:leave_community",
     },
     # Subcommands of `p2pnet`.

@@ -145,6 +145,16 @@ def choose_addrs(members: Sequence[Advert], trusted: Collection[str], me: str) -
     return tuple([addr for addr in best if _scope_of(addr) != LOOPBACK] or best)
 
 
+def publishable_addrs(trusted: Sequence[Advert]) -> tuple[str, ...]:
+    """Like `choose_addrs`, for a link on the web: only trusted nodes' own, of the widest scope.
+
+    The public addresses of a node behind NAT are its relays', and so may be volunteers'.
+    """
+    ids = {node.peer_id for node in trusted}
+    addrs = choose_addrs([node for node in trusted if {*node.capabilities.relays} <= ids], ids, "")
+    return tuple(addr for addr in addrs if _scope_of(addr) == _scope_of(addrs[0]))
+
+
 def _by_scope(addrs: Iterable[str]) -> Iterator[tuple[int, int, str]]:
     """Yields a peer's valid addresses, each after its scope's index and its place in that scope."""
     counts = dict.fromkeys(SCOPES, 0)

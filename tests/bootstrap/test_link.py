@@ -9,7 +9,7 @@ import pytest
 
 from p2pnet.base.keys import KeyPair, pasted_peer_id
 from p2pnet.bootstrap import link as links
-from p2pnet.bootstrap.link import Link, choose_addrs, dnsaddr_of, parse_link
+from p2pnet.bootstrap.link import Link, choose_addrs, dnsaddr_of, parse_link, publishable_addrs
 from p2pnet.bootstrap.sources import read_all
 from p2pnet.errors import MalformedError, UsageError
 from p2pnet.v1.gossip_pb2 import Advert, Capabilities
@@ -123,6 +123,13 @@ def chosen(*members: Advert) -> tuple[str, list[str]]:
     """The scope and hosts of a link that B makes while A is trusted. Nothing is dialled."""
     link = parse_link(str(Link(ID, choose_addrs(members, [A], B))))
     return link.scope, [addr.split("/")[2] for addr in link.addrs]
+
+
+def test_a_published_link_has_no_address_of_a_volunteer() -> None:
+    behind_volunteer = member(B, "1.0.0.3", "10.0.0.2", relays=(C,))
+    direct = member(A, "1.0.0.1", "10.0.0.1")
+    assert publishable_addrs([direct, behind_volunteer]) == (f"/ip4/1.0.0.1/tcp/1/p2p/{A}",)
+    assert publishable_addrs([behind_volunteer]) == ()
 
 
 def test_public_addresses_come_first_and_trusted_nodes_among_them() -> None:

@@ -122,6 +122,7 @@ NOT_RUN = (
     "gateway hivemind",
     "community create club",
     "community show",
+    "community page --output site",
     "community leave",
     "invite",
     "charter new club --threshold 2 --governor KEY",

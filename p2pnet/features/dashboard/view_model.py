@@ -96,6 +96,11 @@ def _training_of(reply: orchestrator_pb2.StatusReply) -> dict[str, Any] | None:
     }
 
 
+def jobs_shown(state: Mapping[str, Any] | None) -> list[Mapping[str, Any]]:
+    """Returns the jobs in `community/state` that are under way, or else the last one."""
+    return [job for job in state["jobs"] or [state["last_job"]] if job] if state else []
+
+
 def highest(values: Sequence[float]) -> float:
     """Returns the top of a curve's scale, ignoring single outliers (a median filter of width 3)."""
     threes = zip(values, values[1:], values[2:], strict=False)

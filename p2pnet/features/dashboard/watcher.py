@@ -264,7 +264,11 @@ class _Poller:
         while True:
             self._networks_changed.clear()
             began = now()
-            rows = (await self._session.networks())[:NETWORKS_MAX]
+            rows = await self._session.networks()
+            if len(rows) > NETWORKS_MAX:
+                jobs = view_model.jobs_shown(self._board.get("community/state"))
+                first = {job["network_id"] for job in jobs}
+                rows = sorted(rows, key=lambda row: row["network_id"] not in first)[:NETWORKS_MAX]
             here = {row["network_id"] for row in rows}
             for network_id in [known for known in self._networks if known not in here]:
                 self._networks.pop(network_id).cancel()

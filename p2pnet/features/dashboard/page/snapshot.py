@@ -1,0 +1,92 @@
+"""Reads the dashboard's view model once, and makes a link that may be published."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import aclosing, suppress
+from pathlib import Path
+from typing import Any
+
+from p2pnet.base.waits import waiting
+from p2pnet.bootstrap.link import Link, parse_link, publishable_addrs
+from p2pnet.client.session import Session
+from p2pnet.errors import UnreachableError, UsageError
+from p2pnet.features.dashboard.community_poller import CommunityPoller
+from p2pnet.features.dashboard.view_model import jobs_shown
+from p2pnet.features.dashboard.watcher import Watcher
+from p2pnet.features.governance import communities
+
+logger = logging.getLogger(__name__)
+
+READ_S = 90.0
+_NEEDED = "decisions", "networks", "trainers", "data", "state"
+
+
+async def snapshot(session: Session, data_dir: Path, dnsaddr: Sequence[str]) -> dict[str, Any]:
+    """Returns the view model's parts by name, and `invitation`: {"link", "flags", "scope"}.
+
+    Raises:
+        UnreachableError: a part cannot be read. A page without it would look like a loss.
+        UsageError: the node is not a member, or there is no address to publish.
+    """
+    invitation = await _invitation(session, dnsaddr)
+    watcher = Watcher(session, lambda board: CommunityPoller(session, data_dir, board).run())
+    view: Mapping[str, Any] = {}
+    try:
+        with suppress(TimeoutError), waiting("the trusted nodes"):
+            async with asyncio.timeout(READ_S), aclosing(watcher.views()) as views:
+                async for view in views:
+                    _check_state(view.get("community/state"))
+                    if not any(_missing(view)) and not any(_missing_details(view)):
+                        break
+    finally:
+        watcher.close()
+    for part in _missing(view):
+        why = view.get(f"problem/{part}") or "peers do not answer in time"
+        raise _unreadable(why)
+    if any(_missing_details(view)):
+        logger.warning("some networks do not answer, so the page may lack a curve or a command")
+    return {**view, "invitation": invitation}
+
+
+def _unreadable(why: str) -> UnreachableError:
+    return UnreachableError(f"{why}, so the page was not written: try again later")
+
+
+def _check_state(state: Mapping[str, Any] | None) -> None:
+    if state and state["state"] == "offline":
+        raise _unreadable("too few trusted nodes are online")
+    if state and state["state"] == "unknown":
+        raise _unreadable("the trusted nodes do not answer, or need a newer p2pnet")
+
+
+def _missing(view: Mapping[str, Any]) -> Iterator[str]:
+    parts = "members", "community", *(f"community/{name}" for name in _NEEDED)
+    return (part for part in parts if view.get(part) is None)
+
+
+def _missing_details(view: Mapping[str, Any]) -> Iterator[str]:
+    jobs = jobs_shown(view["community/state"])
+    parts = [f"network/{network_id}" for network_id in view["community/networks"]]
+    parts += [f"steps/{job['network_id']}" for job in jobs]
+    return (part for part in parts if view.get(part) is None)
+
+
+async def _invitation(session: Session, dnsaddr: Sequence[str]) -> dict[str, Any]:
+    """Like `p2pnet invite`, whose link may have any member's address."""
+    invitation = await communities.invite(session, dnsaddr)
+    members = await session.live_member_records()
+    trusted = [member for member in members if member.peer_id in invitation["trusted"]]
+    if not trusted:
+        raise _unreadable("no trusted node is online")
+    names = parse_link(invitation["link"]).names
+    link = Link(invitation["charter"], (*names, *publishable_addrs(trusted)))
+    if not link.hints:
+        raise UsageError(
+            "the trusted nodes are reachable only through volunteers, whose addresses a page must "
+            "not show: give a DNS name with --dnsaddr, or a trusted node a public address"
+        )
+    scope = "public" if names else link.scope
+    return {"link": str(link), "flags": invitation["flags"], "scope": scope}
