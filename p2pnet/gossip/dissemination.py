@@ -15,7 +15,7 @@ from p2pnet.gossip import gossip_events as ev
 from p2pnet.gossip.failure_detector import FailureDetector
 from p2pnet.gossip.member_ring import depth_for
 from p2pnet.gossip.member_states import MemberStates
-from p2pnet.gossip.messages import Kinds, Message, MessageBuilder, Summary
+from p2pnet.gossip.messages import Kinds, Message, MessageBuilder, Summary, write_message
 from p2pnet.gossip.statements import MemberRecord, OpenAccusation, build_accusation, raw_of
 from p2pnet.gossip.vivaldi import Coordinates
 
@@ -181,18 +181,26 @@ class News(Sender):
             self.spread(accusation, now)
             return effects
         # A suspicion only concerns the other observers. The suspect learns of it when probed.
-        data = self._builder.accusation(accusation)
-        for observer in self._table.watchers.observers(peer_id):
-            if observer != self._table.me and not self._pending.full:
-                effects.append(self._pending.send(Purpose.NEWS, observer, data, now))
-        return effects
+        return [*effects, *self._tell_observers(peer_id, self._builder.accusation(accusation), now)]
+
+    def alert(self, peer_id: str, now: float) -> list[ev.Send]:
+        """Asks a member's other observers to probe it now."""
+        data = write_message(Kinds.KIND_NEWS, self._builder.versions, missed=peer_id)
+        return self._tell_observers(peer_id, data, now)
+
+    def _tell_observers(self, peer_id: str, data: bytes, now: float) -> list[ev.Send]:
+        return [
+            self._pending.send(Purpose.NEWS, observer, data, now)
+            for observer in self._table.watchers.observers(peer_id)
+            if observer != self._table.me and not self._pending.full
+        ]
 
 
 # Anti-entropy: periodically compare digests with a random member, to repair what rumours missed
 # (Demers et al., PODC 1987, section 1.3). The requester sends a summary; the reply has the
 # responder's members in the buckets that differ; a second request has what only the requester knows
 # of those buckets. If one summary does not cover the ring, each round continues where the last one
-# ended.
+# ended. While no member comes or goes and syncs find no difference, most rounds are skipped.
 
 
 class AntiEntropy(Sender):
@@ -205,10 +213,16 @@ class AntiEntropy(Sender):
         self._cursor = 0  # the first bucket of the next sync
         self._peer_members = 0  # the number of live members that the last peer reported
         self.at = now + self._pause_s * self._rng.uniform(0.5, 1.5)  # when a round is due
+        self._changed_at = self._synced_at = now
+
+    def changed(self, now: float) -> None:
+        """Notes a change that other members may have missed."""
+        self._changed_at = now
 
     def soon(self, now: float) -> None:
         """Makes the next round due now, as we may have missed much."""
         self.at = min(self.at, now)
+        self.changed(now)
 
     def round(self, now: float, *, left: bool) -> list[ev.Send]:
         """Runs a round that is due. Sends nothing after this node has left."""
@@ -218,7 +232,10 @@ class AntiEntropy(Sender):
             return []
         chosen = self._table.sample(self._rng, 1, ev.State.ALIVE, ev.State.SUSPECT)
         self._rounds += 1
-        if self._rounds % 3 == 0 or not chosen:
+        tries_failed, idle_s = self._rounds % 3 == 0 or not chosen, self._config.idle_sync_s
+        if self._changed_at + idle_s < now < self._synced_at + idle_s:
+            chosen = []
+        if tries_failed:
             # The two halves of a partitioned swarm consider each other failed, so try a
             # failed member from time to time.
             chosen += self._table.sample(self._rng, 1, ev.State.FAILED)
@@ -249,7 +266,9 @@ class AntiEntropy(Sender):
         rest = self._builder.missing_statements(summary.depth, told, theirs)
         if rest is not None:
             effects.append(self._pending.send(Purpose.REST, request.peer_id, rest, now))
-        self._peer_members = result.members
+        self._peer_members, self._synced_at = result.members, now
+        if told or result.more:
+            self.changed(now)
         self._cursor = summary.first + span
         if result.more:
             self._cursor = told[-1] + 1 if told else summary.first

@@ -18,6 +18,9 @@ from p2pnet.gossip.member_states import MemberStates
 # probes, and accused of having failed if the suspicion expires unrefuted. A member that *refuses*
 # connections (its connection broke, and reconnecting fails immediately) is accused after two
 # consecutive refusals: its machine is up, but its process is not.
+#
+# A member that answers is probed only every few seconds, but by K observers at different times. The
+# first one whose probe it misses alerts the others, and then all probe it in every interval.
 
 _BACKOFF_MAX = 3
 
@@ -28,16 +31,18 @@ class Watch:
 
     next_at: float
     rpc_id: int | None = None  # the probe in flight
+    probed_at: float = -math.inf  # when the last probe that was answered was sent
     misses: int = 0  # in a row
     refusals: int = 0  # in a row
     missing_since: float = 0.0  # when the first of these missed probes was sent
     suspected_at: float | None = None  # when our own suspicion began
     backoff: int = 0  # how often our accusations were refuted without a reply to us
+    is_alerted: bool = False  # another observer's probe was missed first
 
     def answered(self) -> None:
         """Handles a reply. The probe has told the member of any accusations, which it refutes."""
         self.misses = self.refusals = self.backoff = 0
-        self.suspected_at = None
+        self.suspected_at, self.is_alerted = None, False
 
     def refuted(self, now: float) -> None:
         """Handles a refutation. We may just be unable to reach the member, so back off."""
@@ -152,6 +157,7 @@ class FailureDetector:
         self._config = config
         self._table = table
         self._rng = rng
+        self._interval_s = config.probe_interval_s
         self._health = LocalHealth(config.probe_interval_s)
         self._watches: dict[str, Watch] = {}
         self._subjects: list[str] = []
@@ -187,6 +193,17 @@ class FailureDetector:
         if watch := self._watches.get(peer_id):
             watch.next_at = min(watch.next_at, now)
 
+    def alerted(self, peer_id: str, now: float) -> None:
+        """Probes a peer that has missed another observer's probe, at most once per interval."""
+        if (watch := self._watches.get(peer_id)) and not watch.misses:
+            watch.is_alerted = True
+            watch.next_at = min(watch.next_at, max(now, watch.probed_at + self._interval_s))
+
+    def should_alert(self, peer_id: str) -> bool:
+        """Whether a peer has just missed its first probe, and the other observers may not know."""
+        watch = self._watches.get(peer_id)
+        return watch is not None and watch.misses == 1 and not (watch.is_alerted or watch.backoff)
+
     def request_received(self, peer_id: str) -> None:
         """Counts a peer's request as proof that it is alive."""
         if watch := self._watches.get(peer_id):
@@ -217,8 +234,14 @@ class FailureDetector:
             return
         watch.answered()
         if watch.rpc_id == rpc_id:
-            watch.rpc_id = None
-            watch.next_at = max(now, sent_at + self._config.probe_interval_s)
+            watch.rpc_id, watch.probed_at = None, sent_at
+            watch.next_at = max(now, sent_at + self._idle_pause_s())
+
+    def _idle_pause_s(self) -> float:
+        """The time until the next probe; random, so that a member's observers take turns."""
+        watched = min(len(self._watches), self._config.observers)
+        mean_s = max(self._interval_s, watched / self._config.idle_probes_per_s)
+        return self._rng.uniform(self._interval_s, 2 * mean_s - self._interval_s)
 
     def unanswered(self, peer_id: str, rpc_id: int, sent_at: float, now: float) -> bool | None:
         """Handles a request that failed or timed out; returns what to accuse the peer of.
@@ -230,12 +253,18 @@ class FailureDetector:
             return None
         watch.rpc_id = None
         watch.missed(sent_at, now, self._config)
+        if watch.misses == (1 if watch.refusals else 2):  # find out whether this node is cut off
+            for other in self._watches.values():
+                if not other.misses:
+                    soonest = max(now, other.probed_at + self._interval_s)
+                    other.next_at = min(other.next_at, soonest)
         # If all monitored members refuse at once, our own connectivity is probably lost.
         if watch.refusing(self._config) and not self.cut_off:
             return True
         factor, extra = self._factor(now), extra_misses(self._table.roster.live)
         if watch.suspected_at is None and watch.silent(now, self._config, factor, extra):
-            watch.suspected_at = now - extra * self._config.probe_interval_s
+            # An alert arrives one interval after the first missed probe was sent.
+            watch.suspected_at = now - (extra + watch.is_alerted) * self._interval_s
             return False
         return None
 

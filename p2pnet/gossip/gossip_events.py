@@ -15,7 +15,8 @@ class GossipConfig:
 
     observers: int = 6  # K: the observers per member
     quorum: int = 3  # L: how many of them must agree, if there are that many
-    probe_interval_s: float = 1.0
+    probe_interval_s: float = 1.0  # for a member that has missed a probe
+    idle_probes_per_s: float = 1.5  # of K members together, while they answer
     probe_timeout_s: float = 1.0
     misses: int = 3  # consecutive misses before an unresponsive member is suspected
     fast_failure_s: float = 0.5  # a probe that fails within this time was refused, not lost
@@ -37,6 +38,7 @@ class GossipConfig:
     fanout: int = 4
     push_interval_s: float = 0.05  # batches news when much happens at once
     sync_interval_s: float = 10.0
+    idle_sync_s: float = 90.0  # once nothing has changed for this long
     sync_again_s: float = 0.5  # after a sync that brought new members; doubles each time
     request_timeout_s: float = 5.0
     digests_max: int = 512  # per message; a larger ring takes several

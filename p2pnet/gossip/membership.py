@@ -129,6 +129,8 @@ class Membership:
         try:
             effects = self._dispatch(event, now)
             effects += self._run_timers(now)
+            if any(isinstance(e, ev.MemberChanged) and e.old is not e.new for e in effects):
+                self._syncing.changed(now)
         finally:
             self._watch(now)
             self._inquiries.plan(now)
@@ -218,8 +220,10 @@ class Membership:
                 self._inquiries.again(peer_id, now)
         elif asked.purpose is Purpose.INQUIRY:
             effects += self._inquiries.unanswered(asked, now)
-        else:
+        elif asked.purpose is Purpose.PROBE:
             failed = self._detector.unanswered(peer_id, rpc_id, asked.sent_at, now)
+            if self._detector.should_alert(peer_id):
+                effects += self._news.alert(peer_id, now)
             if failed is not None:
                 effects += self._news.accuse(peer_id, failed, now)
         return effects

@@ -58,6 +58,7 @@ class Message:
     summary: Summary
     result: SyncResult
     coordinate: Coordinate | None
+    missed: str
 
 
 def read_message(data: bytes) -> Message:
@@ -81,6 +82,7 @@ def read_message(data: bytes) -> Message:
         summary=_read_summary(message.summary) if message.HasField("summary") else _NO_SUMMARY,
         result=message.result,
         coordinate=read_coordinate(message.coordinate) if message.HasField("coordinate") else None,
+        missed=message.missed,
     )
 
 
@@ -118,6 +120,7 @@ def write_message(
     summary: Summary | None = None,
     result: SyncResult | None = None,
     coordinate: Coordinate | None = None,
+    missed: str = "",
 ) -> bytes:
     """Serialises a message. The caller enforces the size limit (see `StatementBatch`).
 
@@ -129,6 +132,7 @@ def write_message(
         detail=detail,
         client=client,
         result=result,
+        missed=missed,
     )
     if summary is not None:
         head.summary.depth, head.summary.first = summary.depth, summary.first

@@ -119,6 +119,8 @@ class Receiver(Sender):
             return self._refuse(peer_id, message.versions)
         member_records, accusations = self.verified(message)
         self._detector.request_received(peer_id)
+        if message.missed and self._table.roster.get(peer_id) is not None:
+            self._detector.alerted(message.missed, now)
         if message.coordinate is not None:
             self._coordinates.coordinate_received(peer_id, message.coordinate)
         rest = message.kind == Kinds.KIND_SYNC_REST
