@@ -1,6 +1,7 @@
 """Reads and writes at the extra holders (`extra_holders`), without a lookup. Sans-I/O.
 
-Each runs beside the ordinary operation on the same key, and the two results are combined.
+Each runs beside the ordinary operation on the same key, and the two results are combined. Records
+that only the extra holders store need no ordinary operation.
 """
 
 from __future__ import annotations
@@ -36,9 +37,19 @@ class Direct(Search):
         self, then: Callable[[Result, float], None], is_lookup: bool, result: Result, now: float
     ) -> None:
         """Takes the result of this operation or of its lookup; calls `then` once it has both."""
+        if self.suffices and is_lookup:
+            return
         self._results[is_lookup] = result
         if len(self._results) == 2:
             then(self._combine(self._results[True]), now)
+        elif self.suffices:
+            then(result, now)
+
+    @property
+    def suffices(self) -> bool:
+        """Whether it has a result to which the lookup could add nothing."""
+        found = self.result.records if isinstance(self.result, Records) else ()
+        return len(self.local.extra.shared(found)) < len(found)
 
     @abstractmethod
     def _combine(self, of_lookup: Result) -> Result:
@@ -92,8 +103,9 @@ class DirectRead(Direct):
         self._records = merge([*self._records, *(r for r in aged if r.expires_in_s > 0)])
 
     def _converged(self, now: float) -> list[Ask]:
-        found = Records(tuple(self._records), self.answers)
-        self._end(found if self.answers else Failed("no peer answered"))
+        own = self.local.store.get(self.key, now) if self._is_holder else ()
+        found = Records(tuple(merge([*self._records, *own])), self.answers)
+        self._end(found if self.answers or own else Failed("no peer answered"))
         return []
 
 
@@ -128,5 +140,6 @@ class DirectWrite(Direct):
         self._refused += not stored
 
     def _converged(self, now: float) -> list[Ask]:
-        self._end(Stored(self._stored) if self._stored else Failed("no peer stored it"))
+        failed = Failed("no peer stored it", self._refused)
+        self._end(Stored(self._stored, self._refused) if self._stored else failed)
         return []

@@ -181,12 +181,12 @@ class Kademlia:
             case ev.FindNode(_, peer_id, timeout_s):
                 search = NodeSearch(local, peer_id_bytes(peer_id), now, timeout_s, peer_id=peer_id)
             case ev.Get(_, key, timeout_s, quorum):
+                search = RecordSearch(local, key, now, timeout_s, quorum=quorum)
                 if holders := local.extra.peers():
                     direct = DirectRead(local, holders, key, now, timeout_s)
-                    callback = self._beside(direct, callback, now)
+                    callback = self._beside(direct, partial(self._read, search, callback), now)
                 if self._join_read(self._gets.get((key, quorum)), callback):
                     return
-                search = RecordSearch(local, key, now, timeout_s, quorum=quorum)
                 self._gets[key, quorum] = search
             case ev.FindProviders(_, key, timeout_s):
                 search = ProviderSearch(local, key, now, timeout_s)
@@ -197,12 +197,22 @@ class Kademlia:
                 search = ProviderWrite(local, key, now, timeout_s)
         self._start(search, callback, now)
 
+    def _read(self, lookup: Search, then: _Callback, result: ev.Result, now: float) -> None:
+        """Delivers the result of a read, and ends its lookup if nobody else waits for that."""
+        if len(self._running.get(lookup) or self._queued.get(lookup) or ()) == 1:
+            lookup.until = now
+        then(result, now)
+
     def _write(self, record: OpenRecord, timeout_s: float, then: _Callback, now: float) -> None:
         """Stores one of our records on the closest holders, and on the extra ones."""
         local = self.local
         record = local.extra.marked(record)
         if holders := local.extra.peers():
-            then = self._beside(DirectWrite(local, holders, record, now, timeout_s), then, now)
+            direct = DirectWrite(local, holders, record, now, timeout_s)
+            if not local.extra.shared([record]):
+                self._start(direct, then, now)
+                return
+            then = self._beside(direct, then, now)
         self._start(RecordWrite(local, [record], now, timeout_s), then, now)
 
     def _beside(self, direct: Direct, then: _Callback, now: float) -> _Callback:
@@ -263,7 +273,7 @@ class Kademlia:
             self._upkeep.keep_failed(record.key, now)
         elif isinstance(result, ev.Failed):
             self._upkeep.keep_failed(record.key, now)
-        else:
+        elif self.local.extra.shared([self.local.extra.marked(record)]):
             self._upkeep.placed(record.key, now)
         if op_id:
             self._done(op_id, result, now)
@@ -478,7 +488,7 @@ class Kademlia:
         for key in upkeep.announcements_due(now):
             self._start(ProviderWrite(local, key, now, _UPKEEP_TIMEOUT_S), _ignore, now)
         for key in upkeep.republish_due(now, self._republishing):
-            records = local.store.get(key, now)
+            records = local.extra.shared(local.store.get(key, now))
             if records:
                 self._republishing += 1
                 upkeep.held(key, min(record.ttl_s for record in records), now)

@@ -21,8 +21,9 @@ from p2pnet.net.network import PeerInfo
 from p2pnet.records.keyspace import common_prefix_bits, position
 from p2pnet.records.record import OpenRecord, serialise_set
 
-REFRESH_S = 600.0
-REFRESH_SMALL_S = 60.0  # while the table is small, as the swarm may be partitioned
+REFRESH_S = 3600.0  # as in Kademlia; between refreshes, membership adds and removes contacts
+REFRESH_SMALL_S = 60.0  # while the table is small and changes, as the swarm may be partitioned
+REFRESH_SMALL_S_MAX = 600.0  # while it is small and stays the same
 # The first interval after joining; it doubles each time. Peers that join at the same time do not
 # know each other yet.
 REFRESH_FIRST_S = 2.0
@@ -49,6 +50,7 @@ class MaintenanceSchedule:
         self._rng = rng
         self._refresh_at: float | None = None
         self._refresh_s = REFRESH_FIRST_S
+        self._table_size = 0  # at the last refresh
         self._expire_at: float | None = None
         self._kept: dict[bytes, OpenRecord] = {}
         self._misses: Counter[bytes] = Counter()  # consecutive read-backs that missed a record
@@ -80,9 +82,10 @@ class MaintenanceSchedule:
         """Whether a self-lookup is due. If so, schedules the next one."""
         if self._refresh_at is None or self._refresh_at > now:
             return False
-        wait_s = self._refresh_s * self._rng.uniform(0.9, 1.1)
-        self._refresh_at = now + wait_s if table_size else None
-        self._refresh_s = min(2 * self._refresh_s, REFRESH_SMALL_S if table_size < K else REFRESH_S)
+        small_s = REFRESH_SMALL_S_MAX if table_size == self._table_size else REFRESH_SMALL_S
+        wait_s = min(self._refresh_s, small_s if table_size < K else REFRESH_S)
+        self._refresh_at = now + wait_s * self._rng.uniform(0.9, 1.1) if table_size else None
+        self._refresh_s, self._table_size = 2 * wait_s, table_size
         return True
 
     def key_in_bucket(self, own_position: int, bits: int) -> bytes:
@@ -231,7 +234,8 @@ class Handover:
                 continue
             examined += 1
             key = keys.popleft()
-            if self._is_our_turn(key, newcomer) and (records := self._local.store.get(key, now)):
+            records = self._local.extra.shared(self._local.store.get(key, now))
+            if records and self._is_our_turn(key, newcomer):
                 out.append((newcomer.info, Message(Kind.PUT_VALUE, key, serialise_set(records))))
         self.next_at = now + _PAUSE_S if self._queue else None
         return out

@@ -233,6 +233,7 @@ class RecordSearch(Search):
         live = self._live(now)
         if not self._end_read(Records(tuple(live), len(self._copies))):
             return []
+        live = self.local.extra.shared(live)
         near = self.lookup.holders()[:REPLICAS]
         names = [peer.peer_id for peer in near]
         if self.local.server and is_among(self.local.peer_id, names, REPLICAS, self.key):

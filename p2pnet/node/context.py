@@ -99,6 +99,7 @@ class NodeContext:
         self.policy = make_policy(dht, events, rng)
         self.link = config.community
         dht.community, dht.addrs_of = self.community, self._addrs_of
+        dht.has_credentials = bool(config.credentials)
         dht.first_peers = _named_peers(config.bootstrap)
         self.discovery = Discovery(config, data.path, keypair, network, gossip, dht, rng)
 

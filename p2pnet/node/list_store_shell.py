@@ -4,8 +4,9 @@ A signed list is a service's manifest, a version of a charter, a proposal or a r
 records expire, but a list must stay available after its publisher has left.
 
 In a community, the trusted nodes are extra holders of all records (`p2pnet.dht.extra_holders`), and
-the records that they sign are pinned. Anyone may sign a record that carries a list, so lists are
-protected differently: every member answers reads of the community's lists from its list store.
+the records that they sign are pinned and stored only by them. Anyone may sign a record that carries
+a list, so lists are protected differently: every member answers reads of the community's lists from
+its list store, and so none needs to republish them.
 """
 
 from __future__ import annotations
@@ -51,7 +52,7 @@ KEPT_TTL_S = 3600  # for the records of a republished list
 PUBLISHED_TTL_S = 24 * 3600  # for those of its original publisher
 ANSWER_TTL_S = 60  # for those that answer a read in a community; too short to count as copies
 CHECK_S = 300.0  # plus up to 50 % jitter
-PAST_CHECKS = 12  # a charter's historical lists are checked this many times less often
+PAST_CHECKS = 12  # this many times less often: a charter's historical lists, and all in a community
 _SAVE_S = 2.0
 _ANSWERS_MAX = 256
 
@@ -71,6 +72,7 @@ class NodeDht(Dht):
         community: returns the community that the node has joined, or None.
         addrs_of: returns a live member's addresses, or None.
         first_peers: stand in for the trusted nodes while none of those is known to be online.
+        has_credentials: whether the node shows any, with which it may be a community's host.
     """
 
     def __init__(
@@ -92,11 +94,13 @@ class NodeDht(Dht):
         self.community: Callable[[], Community | None] = lambda: None
         self.addrs_of: Callable[[str], tuple[str, ...] | None] = lambda peer_id: None
         self.first_peers: Sequence[PeerInfo] = ()
+        self.has_credentials = False
         self.lists = ListStoreShell(self, keypair, directory, rng, wall_ms)
         self._core.local.on_stored = self.lists.known.add_found
         self._core.local.extra = ExtraHolders(
-            self.extra_holders, self._is_by_trusted_node, self._received, self.lists.complete
-        )
+            self.extra_holders, self._is_by_trusted_node, self._received, self.lists.complete,
+            lambda record: record.kind != SERVICE,
+        )  # fmt: skip
         self.spawn(self.lists.run)
 
     async def get(
@@ -123,6 +127,11 @@ class NodeDht(Dht):
         """The trusted nodes of the community that the node has joined, if any."""
         community = self.community()
         return () if community is None else community.trusted
+
+    def is_volunteer(self) -> bool:
+        """Whether the node is a community's member that can host none of its networks."""
+        is_host = self.has_credentials or self._network.peer_id in self.trusted()
+        return self.community() is not None and not is_host
 
     def extra_holders(self) -> Sequence[PeerInfo]:
         """The peers that get all of this node's reads and writes: in a community, trusted nodes."""
@@ -208,7 +217,8 @@ class ListStoreShell:
             for service_id in known:
                 if checks[service_id] <= trio.current_time():
                     wait_s = CHECK_S * self._rng.uniform(1, 1.5)
-                    wait_s *= PAST_CHECKS if self.known.is_past(service_id) else 1
+                    is_rare = self.known.is_past(service_id) or self._dht.community_id()
+                    wait_s *= PAST_CHECKS if is_rare else 1
                     checks[service_id] = trio.current_time() + wait_s
                     await self._check(service_id)
             await trio.sleep(_SAVE_S)
@@ -284,6 +294,9 @@ class ListStoreShell:
 
     async def _check(self, service_id: str) -> None:
         key = service_key(service_id)
+        if self._is_answered(service_id):
+            self.renew(service_id, ())
+            return
         try:
             found = await Dht.get(self._dht, key, TIMEOUT_S)  # without the lists stored here
         except P2PNetError as error:
@@ -291,6 +304,10 @@ class ListStoreShell:
             found = []
         self.known.add_found(found, "others")
         self.renew(service_id, found)
+
+    def _is_answered(self, service_id: str) -> bool:
+        """Whether all members of the community answer reads of the lists under this id."""
+        return all(map(self.known.is_of_community, self.known.of(service_id)))
 
     def renew(self, service_id: str, found: Sequence[OpenRecord]) -> None:
         """Starts or stops republishing a list, depending on how many other peers do."""
@@ -307,6 +324,8 @@ class ListStoreShell:
         current = self._republished.get(service_id)
         if current and all(service.payload != current for service in known):
             self._stop_republishing(service_id)  # the list was replaced, or the proposal decided
+        if self._is_answered(service_id):
+            return
         copies, kept = others.count(rarest.payload), self._republished.get(service_id)
         if copies < COPIES_MIN and kept != rarest.payload:
             self._dht.keep(key, lambda: self.sign(key, rarest, KEPT_TTL_S))

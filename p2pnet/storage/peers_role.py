@@ -96,7 +96,8 @@ class PeersRole(Transfers, Role, Peers):
         await self._on_trio(self._unpublish, key)
 
     async def provide(self, key: bytes) -> None:
-        await self._on_trio(self._node.dht.provide, key)
+        if self.community() is None:  # its volunteers would store a hint for every VNode
+            await self._on_trio(self._node.dht.provide, key)
 
     def emit(self, event: str, **fields: Any) -> None:
         self._node.events.emit(event, **fields)

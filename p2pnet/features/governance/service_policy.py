@@ -35,6 +35,7 @@ from p2pnet.v1 import control_pb2, records_pb2
 logger = logging.getLogger(__name__)
 
 REFRESH_S = 60.0  # plus up to 50 % jitter
+VOLUNTEER_REFRESH_S_MAX = 3600.0  # volunteers learn of decisions by hints, so their polls back off
 RETRY_S = 2.0  # until a manifest is found
 PAST_AT_ONCE = 16
 WATCH_S = 0.5  # how soon a member of a community notices a hint, or a list that was stored here
@@ -55,6 +56,7 @@ class ServicePolicy(HostPolicy):
         self._dht, self._lists, self._events, self._rng = dht, dht.lists, events, rng
         self._newest = ServiceTracker(pin.service_id)
         self._hints = CharterHints()
+        self._pause_s = REFRESH_S
         self._conflicts: set[int] = set()  # versions whose conflict has been reported
         if error := self._lists.unreadable.get(pin.service_id):
             raise error
@@ -94,9 +96,16 @@ class ServicePolicy(HostPolicy):
             self._warn_of_waiting()
         while True:
             await self.refresh()
-            known = self._newest.service is not None
-            with trio.move_on_after(REFRESH_S * self._rng.uniform(1, 1.5) if known else RETRY_S):
+            with trio.move_on_after(self.next_pause_s()):
                 await self._wait_for_hint()
+
+    def next_pause_s(self) -> float:
+        """How long to wait after a poll, unless there is a hint."""
+        if self._newest.service is None:
+            return RETRY_S
+        pause_s = self._pause_s if self._dht.is_volunteer() else REFRESH_S
+        self._pause_s = min(2 * pause_s, VOLUNTEER_REFRESH_S_MAX)
+        return pause_s * self._rng.uniform(1, 1.5)
 
     async def _wait_for_hint(self) -> None:
         """A community's decisions, such as distrusting a node, must not wait for the next poll."""
@@ -110,8 +119,13 @@ class ServicePolicy(HostPolicy):
         """Adopts a newer list that was stored here; returns whether to look for one now."""
         stored = self._lists.known.of(self._newest.found_by)
         if stored and stored[0] != self._newest.service:
+            version = self._newest.service
             self.reload()
-        return self._hints.take_due(now)
+            if self._newest.service is not version:
+                return True  # for what goes with it, and since this node may be trusted now
+        if is_due := self._hints.take_due(now):
+            self._pause_s = REFRESH_S
+        return is_due
 
     def reload(self) -> None:
         """Adopts the newest manifest stored here, following any change of governors."""
