@@ -24,6 +24,7 @@ standings      on a community's trusted node: the volunteers' standings and pena
 hosting/       the newest known claim of each network, one file per network
 services/      the service lists and revocation lists that this node has seen
 today          this machine's contribution since midnight
+traffic        the bytes that the node has sent and received in this month
 runs/          the starting points of this user's unfinished training runs
 downloads/     large states that a command of this user has partly downloaded
 tokens/        the cache of this user's tokenized training data

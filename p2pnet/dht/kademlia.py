@@ -199,7 +199,9 @@ class Kademlia:
 
     def _read(self, lookup: Search, then: _Callback, result: ev.Result, now: float) -> None:
         """Delivers the result of a read, and ends its lookup if nobody else waits for that."""
-        if len(self._running.get(lookup) or self._queued.get(lookup) or ()) == 1:
+        if len(self._queued.get(lookup, ())) == 1:
+            self._deliver(lookup, self._queued.pop(lookup), result, now)
+        elif len(self._running.get(lookup, ())) == 1:
             lookup.until = now
         then(result, now)
 

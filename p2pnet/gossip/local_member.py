@@ -20,7 +20,10 @@ _DUPLICATE_THRESHOLD = 3
 _COORDINATE_ERROR_MAX = 0.5  # a coordinate with a larger error is useless to others
 _PAUSE_S = 5.0  # the minimum pause between refutations of ineligible accusers; doubles
 _PAUSE_S_MAX = 600.0
-_SLOWER, _SLOWER_MAX = 4, 256  # the pause between coordinate changes grows by this factor, up to this
+_SLOWER, _SLOWER_MAX = (
+    4,
+    256,
+)  # factors by which the pause between coordinate changes grows
 _MOVED_S = 0.005  # a coordinate change is gossiped if it exceeds both this
 _MOVED_SHARE = 0.25  # and this fraction of the distance from the origin
 
@@ -79,7 +82,7 @@ class LocalMember(Sender):
         member at once.
         """
         # At first the whole swarm gossips about one such change per second, regardless of its size.
-        pause_s = self._config.coordinate_member_s * self._table.roster.live
+        pause_s = self._config.coordinate_member_s * self._table.roster.live * self._slower
         pause_s = max(pause_s, self._config.coordinate_s) * self._rng.uniform(0.5, 1.5)
         if self._coordinate_at is None:
             self._coordinate_at = now + pause_s
@@ -90,7 +93,7 @@ class LocalMember(Sender):
             moved_s = math.dist(old.axes, here.axes) + abs(old.height - here.height)
             if moved_s < max(_MOVED_S, _MOVED_SHARE * (math.hypot(*old.axes) + old.height)):
                 return []
-        self._coordinate, self._coordinate_at = here, now + pause_s * self._slower
+        self._coordinate, self._coordinate_at = here, now + pause_s
         self._slower = min(_SLOWER * self._slower, _SLOWER_MAX)
         self._sequence += 1
         return self._spread(now)

@@ -181,13 +181,16 @@ class Connections:
                 _log.exception("a watcher of connections failed")
 
 
-def enable_keepalive(tcp: trio.SocketStream) -> None:
-    """Enables TCP keepalive, so that the kernel closes a connection to a dead machine."""
+def enable_keepalive(tcp: trio.SocketStream, others: int = 0) -> None:
+    """Enables TCP keepalive, so that the kernel closes a connection to a dead machine.
+
+    The more `others` are open, the rarer its probes, so that they stay a few per second in all.
+    """
     if tcp.socket.family not in (socket.AF_INET, socket.AF_INET6):
         return  # a local socket
     tcp.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
     for option, value in (
-        ("TCP_KEEPIDLE", 15),  # s
+        ("TCP_KEEPIDLE", min(max(15, others), 240)),  # s
         ("TCP_KEEPINTVL", 5),  # s
         ("TCP_KEEPCNT", 3),
         ("TCP_USER_TIMEOUT", 30_000),  # ms

@@ -30,6 +30,7 @@ from p2pnet.net.muxed_connection import MuxedConnection, SecureChannel
 from p2pnet.net.network import duplicate_identity_warning
 from p2pnet.net.streams import Pipe, StreamReader, agreed, proposal, propose, refusal, settle
 from p2pnet.net.swarm import Swarm
+from p2pnet.net.traffic import LIBP2P
 from p2pnet.net.varint import frame
 from p2pnet.v1.session_pb2 import Credentials
 
@@ -121,6 +122,7 @@ class _Tcp(TrioTCPStream):
 
     async def write(self, data: bytes) -> None:
         data, self._first = self._first + data, b""
+        LIBP2P.sent += len(data)
         await super().write(data)
 
     async def read(self, n: int | None = None) -> bytes:
@@ -131,6 +133,7 @@ class _Tcp(TrioTCPStream):
             self.ahead = reader.unparsed()
         if not self.ahead:
             self.ahead = await super().read(_READ_BYTES)
+            LIBP2P.received += len(self.ahead)
         data, self.ahead = self.ahead[:n], self.ahead[n:] if n is not None else b""
         return data
 

@@ -12,6 +12,7 @@ from typing import Protocol
 import trio
 
 from p2pnet.errors import UnreachableError
+from p2pnet.net.traffic import LIBP2P
 from p2pnet.net.yamux import STREAMS_MAX, GoneAway, Opened, Stream, Yamux
 
 _READ_BYTES = 64 << 10
@@ -54,6 +55,7 @@ class SecureChannel:
             if plain or not (data := await self._tcp.receive_some(_READ_BYTES)):
                 return plain
             self.heard_at = trio.current_time()
+            LIBP2P.received += len(data)
             self._ahead += data
 
     async def write(self, data: bytes) -> None:
@@ -76,6 +78,7 @@ class SecureChannel:
             message = self._cipher.encrypt(data[at : at + _PLAIN_BYTES_MAX])
             messages += (len(message).to_bytes(_LENGTH_BYTES, "big"), message)
         sealed = b"".join(messages)
+        LIBP2P.sent += len(sealed)
         try:
             sent = os.write(self._tcp.socket.fileno(), sealed)
         except OSError:

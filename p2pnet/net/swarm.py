@@ -326,7 +326,7 @@ class Swarm:
         dial.accepted = True
         connection: Connection | None = None
         try:
-            enable_keepalive(tcp)
+            enable_keepalive(tcp, len(self._connections))
             # Record the IP address, not the DNS name, which anyone can point anywhere.
             host, port = tcp.socket.getpeername()[:2]
             where = multiaddr.of_socket(host, port)
@@ -391,7 +391,7 @@ class Swarm:
         muxed: MuxedConnection | None = None
         try:
             with self._handshakes.handshake(group):
-                enable_keepalive(tcp)
+                enable_keepalive(tcp, len(self._connections))
                 if handler := self._plain.get(await tcp.socket.recv(1, socket.MSG_PEEK)):
                     await handler(tcp)
                     return

@@ -1,9 +1,10 @@
 """Measures this node's uplink and downlink bandwidth.
 
 The node sends a peer messages of increasing size until one takes long enough to time, and then has
-that size echoed. It probes about once an hour, and soon after it meets its first nearby peer and
-its first distant peer. Competing traffic can only lower a measurement, so the estimate is the best
-of the last few.
+that size echoed. It probes soon after it meets its first nearby peer and its first distant peer,
+and then at most once an hour, as long as probes are a small share of its traffic: so an idle node
+probes about once a week. Competing traffic can only lower a measurement, so the estimate is the
+best of the last few.
 """
 
 from __future__ import annotations
@@ -19,8 +20,9 @@ from dataclasses import dataclass, replace
 import trio
 
 from p2pnet.base.system import trim_heap
-from p2pnet.errors import MalformedError, P2PNetError
+from p2pnet.errors import MalformedError, P2PNetError, RefusedError
 from p2pnet.gossip.statements import Capabilities
+from p2pnet.net import traffic
 from p2pnet.net.rpc.methods import Caller, Method, served
 from p2pnet.node.context import NodeContext
 from p2pnet.v1 import line_pb2
@@ -33,6 +35,7 @@ NEAR_S = 0.01  # a shorter round trip means the same site; placement uses the sa
 CALL_S = 20.0
 AT_FIRST = 3  # initial probes, seconds apart, in case other peers probe at the same time
 SOON_S, POLL_S, LATER_S = 2.0, 30.0, 3600.0
+TRAFFIC_SHARE_MAX = 0.02
 TRIM_AFTER_S = 0.5
 _WINDOW = 4
 
@@ -101,14 +104,20 @@ class BandwidthProbe:
         estimate = BandwidthEstimate(config.up_bytes_per_s, config.down_bytes_per_s)
         me = node.keypair.peer_id
         targets, pause_s, again_at = ProbeTargets(rng), SOON_S, 0.0
+        again_at_bytes = 0.0
         while True:
             await trio.sleep(rng.uniform(0.5, 1.5) * pause_s)
-            live = (member.peer_id for member in gossip.members() if member.state.live)
+            live = (
+                member.peer_id
+                for member in gossip.members()
+                if member.state.live and not member.member_record.capabilities.paused
+            )
             round_trips_s = {peer: gossip.round_trip_s(me, peer) for peer in live if peer != me}
             if not round_trips_s or not record.accepts_vnodes:
                 continue
             now = trio.current_time()
-            peer_id = targets.peer(round_trips_s, now >= again_at)
+            is_due = now >= again_at and sum(traffic.totals()) >= again_at_bytes
+            peer_id = targets.peer(round_trips_s, is_due)
             pause_s = SOON_S if peer_id else POLL_S
             if not peer_id:
                 continue
@@ -120,6 +129,8 @@ class BandwidthProbe:
             except (P2PNetError, TimeoutError) as error:
                 logger.info("the bandwidth to a peer could not be measured: %s", error)
                 continue
+            probe_bytes = 3 * found.size_bytes  # sent, sent again, and echoed
+            again_at_bytes = sum(traffic.totals()) + probe_bytes / TRAFFIC_SHARE_MAX
             estimate.add(found)
             if (updated := estimate.advertise(record.capabilities)) != record.capabilities:
                 record.change(updated)
@@ -127,6 +138,8 @@ class BandwidthProbe:
     async def _echo(self, request: line_pb2.EchoRequest, caller: Caller) -> line_pb2.EchoReply:
         if len(request.data) > SIZES[-1]:
             raise MalformedError(f"an echo may have at most {SIZES[-1]} bytes")
+        if self._node.record.capabilities.paused:
+            raise RefusedError("this peer is paused")
         self._trim_soon()
         return line_pb2.EchoReply(data=request.data if request.back else b"")
 

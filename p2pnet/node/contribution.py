@@ -1,7 +1,7 @@
 """Decides when this machine computes for others, giving its owner priority. Sans-I/O.
 
 The node pauses when its owner asks, on battery, on a metered connection, while other programs are
-busy, outside the configured hours, and when its own program is broken.
+busy, outside the configured hours, at its traffic limit, and when its own program is broken.
 """
 
 from __future__ import annotations
@@ -94,7 +94,14 @@ class Broken:
     why: str
 
 
-Event = PauseRequested | ResumeRequested | MachineObserved | Broken | Tick
+@dataclass(frozen=True, slots=True)
+class TrafficLimit:
+    """The monthly traffic limit is reached; with an empty `why`, a new month has begun."""
+
+    why: str
+
+
+Event = PauseRequested | ResumeRequested | MachineObserved | Broken | TrafficLimit | Tick
 
 
 # Effects
@@ -130,7 +137,7 @@ class Contribution:
         self._paused_until: float | None = None  # by its owner
         self._reasons: tuple[str, ...] = ()  # from the machine's state
         self._waived: tuple[str, ...] = ()  # reasons that `resume` has overridden, until they end
-        self._broken = ""
+        self._broken = self._limit = ""
         self._busy = False
         self._differs_since: float | None = None  # since when the load has contradicted `_busy`
 
@@ -141,7 +148,9 @@ class Contribution:
                 self._paused_until, self._waived = now + event.for_s, ()
             case ResumeRequested():
                 self._paused_until, self._waived = None, self._reasons
-                self._broken = ""
+                self._broken = self._limit = ""
+            case TrafficLimit():
+                self._limit = event.why
             case Broken():
                 self._broken = event.why
             case MachineObserved():
@@ -150,11 +159,13 @@ class Contribution:
         if self._paused_until is not None and now >= self._paused_until:
             self._paused_until = None
         by_owner = self._paused_until is not None
-        left = [why for why in (self._broken, *self._reasons) if why and why not in self._waived]
+        reasons = (self._broken, self._limit, *self._reasons)
+        left = [why for why in reasons if why and why not in self._waived]
         before, self.why = self.why, BY_OWNER if by_owner else next(iter(left), "")
         if self.why == before:
             return []
-        return [Pause(self.why, at_once=by_owner or bool(self._broken))] if self.why else [Resume()]
+        at_once = by_owner or bool(self._broken or self._limit)
+        return [Pause(self.why, at_once=at_once)] if self.why else [Resume()]
 
     def deadline(self) -> float | None:
         """See `Core`."""

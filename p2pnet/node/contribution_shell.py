@@ -23,6 +23,7 @@ from p2pnet.node.contribution import (
     PauseRequested,
     Resume,
     ResumeRequested,
+    TrafficLimit,
 )
 from p2pnet.node.roles import Drainer, Roles
 from p2pnet.node.system_load import MachineMonitor, substitutes
@@ -92,6 +93,10 @@ class ContributionShell:
     def broken(self, why: str) -> None:
         """Pauses because this node cannot compute."""
         self._driver.feed(Broken(why))
+
+    async def limit_traffic(self, why: str) -> None:
+        """Pauses because the monthly traffic limit is reached; "" ends that pause."""
+        self._driver.feed(TrafficLimit(why))
 
     def advertise_usage(self) -> None:
         """Puts the roles' usage and the node's community into the member record. Runs on trio."""

@@ -28,6 +28,7 @@ from p2pnet.node.contribution_shell import ContributionShell
 from p2pnet.node.daily_totals import DailyTotals
 from p2pnet.node.discovery import DHT_TIMEOUT_S, SETTLE_S_MAX
 from p2pnet.node.health import Health
+from p2pnet.node.monthly_traffic import MonthlyTraffic
 from p2pnet.node.nat.connectivity import Connectivity
 from p2pnet.node.roles import Roles, Services
 from p2pnet.records.keyspace import cid_of, name_key, network_key, vnode_key
@@ -50,6 +51,7 @@ class Control:
     contribution: ContributionShell
     health: Health
     today: DailyTotals
+    traffic: MonthlyTraffic
     connectivity: Connectivity | None = None  # until the node has started, and in a client
 
     def services(self) -> Services:
@@ -276,6 +278,7 @@ class Control:
         figures = pb.FiguresReply(events=events, decided=decided, dht=known, today=today)
         figures.tasks = trio_tasks + len(asyncio.all_tasks())
         figures.allocated_blocks = sys.getallocatedblocks()
+        figures.traffic.CopyFrom(self.traffic.figures())
         self.contribution.report(figures)
         for role in self.roles:
             role.report(figures)

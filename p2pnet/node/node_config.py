@@ -73,6 +73,8 @@ class NodeConfig:
     """The bandwidth for relaying to peers behind NAT; 0 disables relaying."""
     up_bytes_per_s: float = math.inf
     down_bytes_per_s: float = math.inf
+    monthly_traffic_bytes: int = 0
+    """The traffic of both directions at which it pauses until the next month; 0 for no limit."""
     disk_bytes: int = 64 << 30
     """The quota for states and training data that it stores for other peers."""
     faults: bool = False

@@ -47,6 +47,7 @@ from p2pnet.node.health import Health
 from p2pnet.node.host_policy import load_policy
 from p2pnet.node.local_record import hosts_of
 from p2pnet.node.member_watcher import MemberWatcher
+from p2pnet.node.monthly_traffic import MonthlyTraffic
 from p2pnet.node.nat.connectivity import Connectivity
 from p2pnet.node.nat.direct_routes import DirectRoutes
 from p2pnet.node.node_config import NodeConfig, NodeInfo, NodeListener
@@ -127,6 +128,7 @@ class PNode:
             causality=node.events.causality,
             admits=closed.admits,
             refuses=closed.refuses,
+            peer_id=node.keypair.peer_id,
         )
         self._roles = roles = Roles(node, self._serve)
         node.gate.has_runtime = lambda: roles.has_runtime
@@ -140,7 +142,12 @@ class PNode:
             lambda: node.record.accepts_vnodes,
             lambda: sum(role.stored_bytes() for role in roles),
         )
-        self._control = Control(node, roles, self._contribution, self._health, self._today)
+        self._traffic = MonthlyTraffic(
+            node.directory / "traffic", node.config.monthly_traffic_bytes
+        )
+        self._control = Control(
+            node, roles, self._contribution, self._health, self._today, self._traffic
+        )
         self._community = CommunityShell(node, roles, listener)
         self._serve(self._probe.services())
         self._serve(self._community.services())
@@ -216,6 +223,7 @@ class PNode:
                 await self._connectivity.close()
         await self._node.discovery.saved.save()
         await self._today.save()
+        await self._traffic.update(is_last=True)
 
     # Starting
 
@@ -253,9 +261,10 @@ class PNode:
     # Running
 
     async def _maintain(self) -> None:
-        """Polls for changes of addresses, tickets, the allowlist and the roles' usage."""
+        """Polls for changes of addresses, tickets, the allowlist, traffic and the roles' usage."""
         node = self._node
         tickets: Sequence[bytes] = ()
+        why_paused = ""
         while True:
             await trio.sleep(MAINTENANCE_EVERY_S)
             before = node.network.own_addrs()
@@ -267,6 +276,11 @@ class PNode:
             for peer_id in node.network.connected():
                 if not self._closed.admits(peer_id):  # it has been removed from the closed swarm
                     await node.network.drop(peer_id)
+            await self._traffic.update()
+            if (why := self._traffic.why_paused()) != why_paused and self._connectivity is not None:
+                why_paused = why
+                self._connectivity.stop_relaying(why)
+                node.bridge.thread.start_soon(self._contribution.limit_traffic, why)
             self._contribution.advertise_usage()
             self._community.report()
 

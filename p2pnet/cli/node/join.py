@@ -165,6 +165,11 @@ def _parse_link(text: str) -> Link:
     help="Download limit; at least 1Mbit. Default: no limit.",
 )  # fmt: skip
 @option(
+    "--monthly-traffic", "monthly_traffic_bytes", type=_SIZE, default="0", advanced=True,
+    help="Pause until the next month after this much traffic in both directions together, such as "
+    "50GB. Default: no limit.",
+)  # fmt: skip
+@option(
     "--hours", type=Parsed("hours", parse_hours), metavar="FROM-TO",
     help="Host only at these hours, such as 22:00-07:00.",
 )  # fmt: skip

@@ -23,7 +23,7 @@ KEYS = (
     "config", "bootstrap", "kad-protocol", "listen", "announce", "grpc-port", "no-lan",
     "no-port-mapping", "service", "members", "credential", "state", "memory", "cpus", "threads",
     "disk", "bandwidth-up", "bandwidth-down", "relay", "hours", "device", "name",
-    "community",
+    "community", "monthly-traffic",
 )  # fmt: skip
 
 Flags = Mapping[str, object]  # by key; True, a string or a list of strings, as in config.toml

@@ -38,6 +38,7 @@ class Sample:
     decided: Sequence[Mapping[str, Any]]
     sent: Mapping[tuple[str, str], int] = field(default_factory=dict)
     """Bytes sent, by network name and id."""
+    traffic: pb.Traffic = field(default_factory=pb.Traffic)
 
     @property
     def others(self) -> list[Mapping[str, Any]]:
@@ -64,6 +65,7 @@ async def sample_node(session: Session) -> Sample:
         dict(figures.events),
         [json.loads(line) for line in figures.decided],
         {(sent.network, sent.network_id): sent.size_bytes for sent in figures.sent},
+        figures.traffic,
     )
 
 
@@ -87,7 +89,8 @@ class _Families(Collector):
 
     def collect(self) -> Iterator[Metric]:
         """See `Collector`."""
-        for part in (_swarm_metrics, _machine_metrics, _network_metrics, _dht_metrics):
+        parts = _swarm_metrics, _machine_metrics, _traffic_metrics, _network_metrics, _dht_metrics
+        for part in parts:
             yield from part(self._sample)
 
 
@@ -129,6 +132,21 @@ def _machine_metrics(sample: Sample) -> Iterator[Metric]:
     ):
         if value is not None:  # unknown until measured
             yield GaugeMetricFamily(f"p2pnet_{name}", what, value)
+
+
+def _traffic_metrics(sample: Sample) -> Iterator[Metric]:
+    traffic = sample.traffic
+    for verb, by_kind in (("sent", traffic.sent_by_kind), ("received", traffic.received_by_kind)):
+        what = f"Bytes that this node has {verb}: libp2p, grpc, or relayed for others."
+        family = CounterMetricFamily(f"p2pnet_{verb}_bytes", what, labels=["kind"])
+        for kind, size_bytes in sorted(by_kind.items()):
+            family.add_metric([kind], size_bytes)
+        yield family
+    what = "Bytes sent and received in this calendar month."
+    yield GaugeMetricFamily("p2pnet_month_traffic_bytes", what, traffic.month_bytes)
+    if limit_bytes := traffic.month_limit_bytes:
+        what = "The limit of --monthly-traffic."
+        yield GaugeMetricFamily("p2pnet_month_traffic_limit_bytes", what, limit_bytes)
 
 
 def _network_metrics(sample: Sample) -> Iterator[Metric]:

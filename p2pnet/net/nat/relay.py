@@ -29,6 +29,7 @@ from p2pnet.net.nat.relay_selection import KEPT_S, refusal
 from p2pnet.net.network import ConnectionChange, Network
 from p2pnet.net.origins import passed_on
 from p2pnet.net.swarm import Swarm
+from p2pnet.net.traffic import ByteCounter
 from p2pnet.v1 import reach_pb2
 
 RELAY, RELAYED = "/p2pnet/relay/1", "/p2pnet/relayed/1"
@@ -46,16 +47,24 @@ class Pace:
     """Limits the total bytes per second over all connections; with 0, nothing may pass.
 
     Attributes:
-        passed_bytes: the bytes counted so far.
+        passed_bytes: the bytes counted so far; they are also added to `counter`.
     """
 
-    def __init__(self, bytes_per_s: float) -> None:
+    def __init__(self, bytes_per_s: float, counter: ByteCounter | None = None) -> None:
         self.bytes_per_s = bytes_per_s
+        self._counter = counter or ByteCounter()
         self.passed_bytes = 0
         self._free_at = 0.0
 
     async def wait(self, size_bytes: int) -> None:
-        """Counts `size_bytes`, and waits until the rate allows them to pass."""
+        """Counts `size_bytes`, and waits until the rate allows them to pass.
+
+        Raises:
+            trio.BrokenResourceError: the rate has been set to 0.
+        """
+        if not self.bytes_per_s:
+            raise trio.BrokenResourceError("this peer has stopped relaying")
+        self._counter.both_ways(size_bytes)
         now = trio.current_time()
         self.passed_bytes += size_bytes
         self._free_at = max(now, self._free_at) + size_bytes / self.bytes_per_s
@@ -137,7 +146,7 @@ class Relay:
 
     async def _reserve(self, peer_id: str, ports: int) -> reach_pb2.RelayReply:
         reservation = self._reservations.get(peer_id)
-        if reservation is None:
+        if reservation is None or not self.pace.bytes_per_s:
             if reason := refusal(ports, self.peers, self.pace.bytes_per_s) or self.willing():
                 return reach_pb2.RelayReply(refusal=reason)
             reservation = self._reservations[peer_id] = _Reservation()

@@ -43,6 +43,7 @@ from p2pnet.errors import (
     VersionError,
 )
 from p2pnet.net.rpc.free_text import sanitized
+from p2pnet.net.traffic import ByteCounter
 from p2pnet.v1 import Asks
 
 if TYPE_CHECKING:
@@ -182,6 +183,7 @@ class Stream(Generic[M]):
                 return await self._local.write(message)
             except OSError:  # `read` reports the call's status
                 raise UnreachableError(f"the stream to {self._channel.who} has ended") from None
+        self._channel.counter.message_sent(message)
         try:
             await self._call.write(message)
         except grpc.aio.AioRpcError as error:
@@ -196,8 +198,10 @@ class Stream(Generic[M]):
         except grpc.aio.AioRpcError as error:
             await self._raise_reason(error)
             return grpc.aio.EOF
-        if self.received is not None and isinstance(reply, bytes):
-            await self.received(len(reply))
+        if isinstance(reply, bytes):
+            self._channel.counter.message_received(reply)
+            if self.received is not None:
+                await self.received(len(reply))
         return reply
 
     async def _raise_reason(self, error: grpc.aio.AioRpcError) -> None:
@@ -238,6 +242,7 @@ class Channel:
 
     Attributes:
         target: the "host:port" that was dialled; "" for a relay's or a punched route.
+        counter: where its messages are counted.
     """
 
     channel: grpc.aio.Channel
@@ -251,6 +256,7 @@ class Channel:
         self.lost = False  # a call could not reach the server, or timed out
         self.surpassed = False  # a better connection to the server exists
         self.target = ""
+        self.counter = ByteCounter()
 
     async def call(
         self,
@@ -275,7 +281,9 @@ class Channel:
         data = sanitized(request).SerializeToString()
         stamped = self._stamped(metadata)
         call = self._started(lambda: unary(data, timeout=timeout_s, metadata=stamped))
+        self.counter.message_sent(data)
         reply = await self.guard(call)
+        self.counter.message_received(reply)
         if self.causality is not None:
             self.advance_clock(await self.guard(call.trailing_metadata()))
         return sanitized(parse_message(reply_type, reply))

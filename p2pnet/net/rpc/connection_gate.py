@@ -28,6 +28,8 @@ CALLERS_MAX = 3072  # all connections; below gRPC's own limit
 PROVE_S = 20.0  # the time for a handshake and a session, on a slow link
 BEGIN_S = 0.5
 ROUND_S, CALM_S = 0.1, 1.0  # scan intervals: near a limit, and otherwise
+# With so few open files besides unrelated sockets, and no unauthenticated caller, both are slower.
+IDLE_FILES_MAX, IDLE_ROUND_S, IDLE_SCAN_S = 64, 0.5, 5.0
 AT_ONCE = 64
 
 _FILES = "/proc/self/fd"
@@ -52,13 +54,16 @@ class ConnectionGate:
 
     async def run(self) -> None:
         """Watches until it is cancelled."""
-        scanned_at = -CALM_S
+        scanned_at = -IDLE_SCAN_S
         while system.IS_LINUX:
             now = clock.now()
-            if now >= scanned_at + CALM_S or len(os.listdir(_FILES)) > UNAUTHENTICATED_MAX:
+            files = len(os.listdir(_FILES)) - len(self._others)
+            is_idle = files <= IDLE_FILES_MAX and len(self._proven) >= len(self._connections)
+            pause_s = IDLE_SCAN_S if is_idle else CALM_S
+            if now >= scanned_at + pause_s or files > UNAUTHENTICATED_MAX:
                 scanned_at = now
                 await self.close_excess(now)
-            await asyncio.sleep(ROUND_S)
+            await asyncio.sleep(IDLE_ROUND_S if is_idle else ROUND_S)
 
     def proven(self, peer: str) -> None:
         """Marks a caller as authenticated; for `peer` see `multiaddr_of`."""

@@ -47,6 +47,7 @@ from p2pnet.net.rpc.channel import (
     Stream,
     target_uri,
 )
+from p2pnet.net.traffic import GRPC, GRPC_CONNECTION_BYTES
 from p2pnet.v1.session_pb2 import ChallengeReply, ChallengeRequest, OpenReply
 
 if TYPE_CHECKING:
@@ -368,6 +369,9 @@ class TcpDialer:
         channel = Channel(
             raw, f"{_who(contact)} {where}", causality=self.causality, peer_id=contact.peer_id
         )
+        if all(key.peer_id != contact.peer_id for key in (self.keypair, *self.also)):
+            channel.counter = GRPC  # calls to the user's own node stay on this machine
+            GRPC.both_ways(GRPC_CONNECTION_BYTES)
         try:
             return channel, await self._open_session(contact, channel)
         except BaseException:

@@ -13,6 +13,7 @@ import os
 import secrets
 from collections.abc import AsyncIterator, Iterator, Mapping
 from contextlib import closing, contextmanager
+from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, NamedTuple
 
@@ -48,6 +49,7 @@ from p2pnet.net.rpc.channel import (
 from p2pnet.net.rpc.connection_gate import ConnectionGate, multiaddr_of
 from p2pnet.net.rpc.methods import Caller, Method, RawRequests, Write, method_for, refusal_of
 from p2pnet.net.rpc.throttle import CallThrottle
+from p2pnet.net.traffic import GRPC, GRPC_CONNECTION_BYTES, ByteCounter
 from p2pnet.v1 import session_pb2
 
 if TYPE_CHECKING:
@@ -86,10 +88,14 @@ class RpcServer:
         causality: Causality | None = None,
         admits: Admits = admit_all,
         refuses: Refuses | None = None,
+        peer_id: str = "",
     ) -> None:
-        """For `admits` and `refuses`, see `SessionTable`. Expelled callers' streams end."""
+        """For `admits` and `refuses`, see `SessionTable`. Expelled callers' streams end.
+
+        A caller that proves `peer_id` is this node's own user, whose traffic is not counted.
+        """
         self._certificate = certificate
-        self._dispatcher = _Dispatcher(calls_per_peer_max, causality)
+        self._dispatcher = _Dispatcher(calls_per_peer_max, causality, peer_id)
         if certificate is not None:
             self._dispatcher.sessions = SessionTable(
                 certificate.digest, versions, admits=admits, refuses=refuses
@@ -185,8 +191,8 @@ class _Dispatcher(grpc.GenericRpcHandler):
     Callers without a session are refused before their request is read.
     """
 
-    def __init__(self, calls_per_peer_max: int, causality: Causality | None) -> None:
-        self._causality = causality
+    def __init__(self, calls_per_peer_max: int, causality: Causality | None, me: str) -> None:
+        self._causality, self._me = causality, me
         self.methods: dict[str, Method] = {}
         self.sessions: SessionTable | None = None
         self._calls_per_peer_max = calls_per_peer_max
@@ -221,19 +227,31 @@ class _Dispatcher(grpc.GenericRpcHandler):
     def _handler(
         self, method: Method, who: _Proven, offer: object
     ) -> grpc.RpcMethodHandler[Any, Any]:
+        is_remote = self.sessions is not None and not (self._me and self._me in who.peer_ids)
+        counter = GRPC if is_remote else ByteCounter()
+
+        async def write(context: Context, reply: bytes) -> None:
+            counter.message_sent(reply)
+            await context.write(reply)
+
         async def answer_one(request: bytes, context: Context) -> bytes | None:
-            return await self._answer(method, who, _single(request), context.write, context)
+            counter.message_received(request)
+            send = partial(write, context)
+            reply = await self._answer(method, who, _single(request), send, context)
+            if reply is not None:
+                counter.message_sent(reply)
+            return reply
 
         async def answer_stream(requests: RawRequests, context: Context) -> None:
             accepted = ((OPEN_METADATA, "1"), *self._stamp())
             if method.is_limited or (local := self._connect(offer)) is None:
                 await context.send_initial_metadata(accepted)
-                requests = self._while_admitted(who, requests)
-                await self._answer(method, who, requests, context.write, context)
+                requests = self._while_admitted(who, requests, counter)
+                await self._answer(method, who, requests, partial(write, context), context)
                 return
             with closing(local):
                 await context.send_initial_metadata((*accepted, (LOCAL_METADATA, b"1")))
-                requests = self._while_admitted(who, local)
+                requests = self._while_admitted(who, local, ByteCounter())
                 await self._answer(method, who, requests, local.write, context)
 
         if method.is_unary:
@@ -248,8 +266,11 @@ class _Dispatcher(grpc.GenericRpcHandler):
 
         return local.connect(offer, self.addresses, self.sessions.certificate_digest)
 
-    async def _while_admitted(self, who: _Proven, requests: RawRequests) -> AsyncIterator[bytes]:
+    async def _while_admitted(
+        self, who: _Proven, requests: RawRequests, counter: ByteCounter
+    ) -> AsyncIterator[bytes]:
         async for request in requests:
+            counter.message_received(request)
             self._check_admitted(who)
             yield request
 
@@ -323,6 +344,7 @@ def _session_service(sessions: SessionTable) -> dict[str, Method]:
     async def challenge(
         request: session_pb2.ChallengeRequest, caller: Caller
     ) -> session_pb2.ChallengeReply:
+        GRPC.both_ways(GRPC_CONNECTION_BYTES)
         return sessions.challenge(request, clock.now(), secrets.token_bytes(SECRET_BYTES))
 
     async def open_session(

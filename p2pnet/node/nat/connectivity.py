@@ -13,6 +13,7 @@ from p2pnet.net.nat.pcp import PcpClient
 from p2pnet.net.nat.port_mapping import Router
 from p2pnet.net.nat.relay import Pace, Relay, RelayClient
 from p2pnet.net.nat.tunnel import LIBP2P
+from p2pnet.net.traffic import RELAYED
 from p2pnet.node.context import NodeContext
 from p2pnet.node.nat.dial_back import PORTS, DialBack, serve_dial_back
 from p2pnet.node.nat.port_forwarding import PortForwarder
@@ -52,7 +53,8 @@ class Connectivity:
             mirrors=lambda: () if self.reach is None else self.reach.mirrors(),
         )
         self.forwarder = PortForwarder(nursery, self.puncher, node.gossip.member_record_of)
-        self._relaying = Pace(config.relayed_bytes_per_s)
+        self._relaying = Pace(config.relayed_bytes_per_s, RELAYED)
+        self._why_stopped = ""
         Relay(network, nursery, self._relaying, self._why_not_relay)
         if config.announce:  # the user has configured the public address
             return
@@ -78,6 +80,11 @@ class Connectivity:
         """The number of bytes that this node has relayed for others."""
         return self._relaying.passed_bytes
 
+    def stop_relaying(self, why: str) -> None:
+        """Ends all relayed connections and refuses new ones, until it is called with ""."""
+        self._why_stopped = why
+        self._relaying.bytes_per_s = 0 if why else self._node.config.relayed_bytes_per_s
+
     def addrs_changed(self) -> None:
         """Rechecks reachability after this machine's addresses have changed."""
         if self.reach is not None:
@@ -89,7 +96,8 @@ class Connectivity:
         reply = CheckReachReply(
             announces=self.reach is None,
             public=self.reach is None or self._has_public_addr,
-            not_relaying=self._why_not_relay() if self._relaying.bytes_per_s else "--relay is 0",
+            not_relaying=self._why_stopped
+            or (self._why_not_relay() if self._relaying.bytes_per_s else "--relay is 0"),
         )
 
         async def test(route: CheckReachReply.Route, host: str, port: int, behind: str) -> None:
