@@ -7,7 +7,7 @@ import random
 import secrets
 from collections.abc import Awaitable, Callable, Sequence
 from contextlib import ExitStack
-from typing import TypeVar, TypeVarTuple
+from typing import TYPE_CHECKING, TypeVar, TypeVarTuple
 
 import trio
 
@@ -22,7 +22,6 @@ from p2pnet.net.bridge import Bridge
 from p2pnet.net.libp2p import Libp2pNetwork
 from p2pnet.net.multiaddr import parse
 from p2pnet.net.network import PeerInfo
-from p2pnet.net.rpc.bandwidth_limit import Bandwidth
 from p2pnet.net.rpc.dialer import TcpDialer
 from p2pnet.node.community.gate import CommunityGate
 from p2pnet.node.discovery import Discovery
@@ -34,6 +33,9 @@ from p2pnet.node.local_record import LocalRecord
 from p2pnet.node.node_config import NodeConfig
 from p2pnet.node.peers import NodePeers
 from p2pnet.records.community import Community
+
+if TYPE_CHECKING:
+    from p2pnet.net.rpc.bandwidth_limit import Bandwidth
 
 T = TypeVar("T")
 Ts = TypeVarTuple("Ts")
@@ -149,5 +151,7 @@ def _bandwidth(config: NodeConfig) -> Bandwidth | None:
     """The bandwidth limits minus the relay's share, for gRPC; None if there are no limits."""
     if min(config.up_bytes_per_s, config.down_bytes_per_s) == math.inf:
         return None
+    from p2pnet.net.rpc.bandwidth_limit import Bandwidth
+
     relayed = config.relayed_bytes_per_s
     return Bandwidth(config.up_bytes_per_s - relayed, config.down_bytes_per_s - relayed)

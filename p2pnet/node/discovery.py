@@ -7,7 +7,7 @@ import random
 from collections.abc import Awaitable, Callable, Sequence
 from functools import partial
 from pathlib import Path
-from typing import TypeVar
+from typing import TYPE_CHECKING, TypeVar
 
 import trio
 
@@ -23,7 +23,6 @@ from p2pnet.gossip.gossip_shell import Gossip
 from p2pnet.gossip.snapshot import KnownMember
 from p2pnet.net.interfaces import reachable_addrs
 from p2pnet.net.libp2p import Libp2pNetwork
-from p2pnet.net.mdns import MdnsDiscovery
 from p2pnet.net.multiaddr import parse
 from p2pnet.net.network import PeerInfo
 from p2pnet.node.list_store_shell import NodeDht
@@ -31,6 +30,9 @@ from p2pnet.node.node_config import NodeConfig
 from p2pnet.node.persistence import SavedState
 from p2pnet.records.record import OpenRecord
 from p2pnet.wiring import Slot
+
+if TYPE_CHECKING:
+    from p2pnet.net.mdns import MdnsDiscovery
 
 T = TypeVar("T")
 
@@ -192,6 +194,8 @@ class Discovery:
                 logger.debug("could not probe %s: %s", addr, error)
 
     async def _find_neighbour(self, nursery: trio.Nursery, *, alone: bool) -> str:
+        from p2pnet.net.mdns import MdnsDiscovery
+
         def found(peer: PeerInfo) -> None:
             if self._config.joins_lan:
                 self.joining.neighbour_found(peer)

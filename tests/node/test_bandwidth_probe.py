@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import math
 import random
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
@@ -87,7 +88,8 @@ def test_the_heap_is_trimmed_once_after_a_series_of_echoes(monkeypatch: pytest.M
         monkeypatch.setattr(bandwidth_probe, "TRIM_AFTER_S", 0.0)
         monkeypatch.setattr(bandwidth_probe, "trim_heap", lambda: trims.put_nowait(None))
         unused: Any = None
-        probe = BandwidthProbe(unused)
+        node: Any = SimpleNamespace(record=SimpleNamespace(capabilities=Capabilities()))
+        probe = BandwidthProbe(node)
         for size in SIZES:
             await probe._echo(EchoRequest(data=bytes(size)), unused)
         await asyncio.wait_for(trims.get(), 10.0)

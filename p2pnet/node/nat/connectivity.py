@@ -9,8 +9,6 @@ import trio
 from p2pnet.net.interfaces import reachable_addrs
 from p2pnet.net.multiaddr import can_dial, is_private, named, parse
 from p2pnet.net.nat.hole_punching import HolePuncher
-from p2pnet.net.nat.pcp import PcpClient
-from p2pnet.net.nat.port_mapping import Router
 from p2pnet.net.nat.relay import Pace, Relay, RelayClient
 from p2pnet.net.nat.tunnel import LIBP2P
 from p2pnet.net.traffic import RELAYED
@@ -60,6 +58,9 @@ class Connectivity:
             return
         router = None
         if config.maps_ports:
+            from p2pnet.net.nat.pcp import PcpClient
+            from p2pnet.net.nat.port_mapping import Router
+
             pcp = PcpClient(secret=node.keypair.seed)
             router = Router(lambda: reachable_addrs(network.listening), pcp)
         reach = self.reach = Reachability(

@@ -11,6 +11,7 @@ import logging
 import math
 import random
 from collections.abc import Awaitable, Callable, Sequence
+from typing import TYPE_CHECKING
 
 import trio
 
@@ -19,18 +20,20 @@ from p2pnet.base.keys import short
 from p2pnet.errors import RemoteError, UnreachableError
 from p2pnet.gossip.gossip_shell import Gossip
 from p2pnet.net.multiaddr import in_url, of_socket
-from p2pnet.net.nat.port_mapping import LEASE_S, Mapped, Router
 from p2pnet.net.nat.relay import RelayClient, RelayRoute
 from p2pnet.net.nat.relay_selection import ASK_EVERY_S, RELAYS, SOON_S, to_ask
 from p2pnet.net.nat.tunnel import GRPC, LIBP2P
 from p2pnet.net.network import ConnectionChange, Network
 from p2pnet.node.nat.dial_back import DialBack
 
+if TYPE_CHECKING:
+    from p2pnet.net.nat.port_mapping import Mapped, Router
+
 logger = logging.getLogger(__name__)
 
 LATER_S = 120.0
 LACKING_S = 5.0  # how long to be without a relay before telling the user
-MAP_EVERY_S = LEASE_S / 3
+MAP_EVERY_S = 1200.0  # a third of a mapping's lease
 MAP_AGAIN_S = 10.0  # the minimum, however short the lease
 CLOSED_S, CLOSED_MAX = 600.0, 1024
 

@@ -12,6 +12,7 @@ from prometheus_client.metrics_core import Metric
 from prometheus_client.parser import text_string_to_metric_families
 
 from p2pnet.features.dashboard.metrics import Sample, write
+from p2pnet.v1.control_pb2 import Traffic
 
 DOCS = Path(__file__).parents[3] / "docs"
 UNITS = ("_bytes", "_seconds", "_ratio", "_total", "_info")
@@ -46,6 +47,10 @@ SEEN = Sample(
         {"network": "bare", "network_id": "cd", "step": 2},
     ],
     {("bare", "cd"): 4096},
+    Traffic(
+        sent_by_kind={"grpc": 7}, received_by_kind={"relayed": 8}, month_bytes=15,
+        month_limit_bytes=99,
+    ),
 )  # fmt: skip
 
 
@@ -73,6 +78,10 @@ def test_metrics_have_the_nodes_values() -> None:
     assert values(found["p2pnet_network_step"]) == {('di"gits\n', "ab"): 7, ("bare", "cd"): 2}
     assert values(found["p2pnet_matmul_flops"]) == {(): 30e9}
     assert values(found["p2pnet_hop_sent_bytes"]) == {("bare", "cd"): 4096}
+    assert values(found["p2pnet_sent_bytes"]) == {("grpc",): 7}
+    assert values(found["p2pnet_received_bytes"]) == {("relayed",): 8}
+    assert values(found["p2pnet_month_traffic_bytes"]) == {(): 15}
+    assert values(found["p2pnet_month_traffic_limit_bytes"]) == {(): 99}
 
 
 @pytest.mark.parametrize(("wanted", "ready"), [(1, False), (0, True)])
