@@ -139,7 +139,7 @@ def whereis(name: str, common: CommonOptions) -> None:
 @click.argument("name", required=False)
 @client_options
 def status(name: str | None, common: CommonOptions) -> None:
-    """Show a network's state, progress and hosts, or without NAME your community's state.
+    """Show a network's state, or without NAME your community's.
 
     More than 20 VNodes are summarized by host; --json and `p2pnet whereis` list them all.
 

@@ -136,7 +136,7 @@ def finish_leaving(data_dir: Path) -> list[str]:
     if member is not None and (data_dir / _DELETING).exists():
         member.free()
     name = member.community.name if member else "its community"
-    return [f"This machine has left {name}.", *how_to_return(member and member.link)]
+    return [f"This machine has left {name}.", *how_to_return(member.link if member else None)]
 
 
 def how_to_return(link: Link | None) -> list[str]:
