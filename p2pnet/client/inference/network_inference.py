@@ -9,6 +9,7 @@ from typing import Any
 from p2pnet.client.connection import STEP_TIMEOUT_S, with_timeout
 from p2pnet.client.inference import batched
 from p2pnet.client.inference.batched import Chunk, Missing
+from p2pnet.client.inference.own_node import LocalRelease
 from p2pnet.client.inference.recipients import Recipients
 from p2pnet.client.inference.routing import InferenceRouter
 from p2pnet.client.inference.serving import COPIES_MAX, Serving, serve
@@ -16,7 +17,7 @@ from p2pnet.client.release_checks import check_hosted
 from p2pnet.client.training.epochs import all_samples
 from p2pnet.client.training.evaluation import ErrorMetrics, evaluate, score_json
 from p2pnet.client.training.trainer import NetworkTrainer
-from p2pnet.errors import RemoteError, UsageError
+from p2pnet.errors import RemoteError, UnreachableError, UsageError
 from p2pnet.graph.draft import TRAIN
 from p2pnet.hops.tensors import Array
 
@@ -32,12 +33,24 @@ class NetworkInference:
         """Returns the sender of forward passes. The first call verifies a release's weights."""
         if self._passes is None:
             session, info = self._network.session, self._network.info
-            if not info.held_graph:
-                await with_timeout(Recipients(session, info.manifest).check_any_is_up())
+            await self._check_any_answers()
             await with_timeout(check_hosted(session, info), STEP_TIMEOUT_S)
             graph = await self._network.graph()
             self._passes = self._passes or InferenceRouter(session, info, graph)
         return self._passes
+
+    async def _check_any_answers(self) -> None:
+        """Raises UnreachableError if no trusted node is up, unless this machine runs it."""
+        session, info = self._network.session, self._network.info
+        try:
+            await with_timeout(Recipients(session, info.manifest).check_any_is_up())
+        except UnreachableError as error:
+            if not info.held_graph:
+                raise
+            local = LocalRelease(session, info, await self._network.graph())
+            if not await local.places():
+                why = f"this machine has {info.name}, but cannot run it now ({local.why_not})"
+                raise UnreachableError(f"{why}; {error}") from None
 
     async def who_answers(self) -> str:
         """Returns a sentence on who sees the prompts for a community's network; otherwise "".

@@ -21,12 +21,13 @@ from p2pnet.errors import P2PNetError, UnreachableError
 from p2pnet.features.dashboard.community_status import HEADINGS, Observed, status_of
 from p2pnet.records.community import Community, open_community
 from p2pnet.records.release_numbers import numbered
-from p2pnet.v1.control_pb2 import FiguresRequest
+from p2pnet.v1.control_pb2 import FiguresReply, FiguresRequest
 from p2pnet.v1.gossip_pb2 import Advert
 from p2pnet.v1.orchestrator_pb2 import OverviewRequest
 
 BUSY_EVERY_S, IDLE_EVERY_S, RETRY_EVERY_S = 10.0, 300.0, 60.0
 ASKED_PER_S = 4  # by all members together, in a large community
+QUIET_S = 14.0  # without a job, only the node's figures are read for this long
 MEMBERS_EVERY_S = 4.0
 MEMBERS_PER_S = 20  # member records that are read, in a large community
 
@@ -37,21 +38,23 @@ class CommunityState:
     def __init__(self, session: Session) -> None:
         self._session = session
         self._seen: Observed | None = None
-        self._members_due = self._overview_due = -math.inf
+        self._members_due = self._overview_due = self._quiet_until = -math.inf
         self._read_for: object = None  # what the members, and the overview, were last read for
         self._asked_for: object = None
         self._numbered: object = None  # the release whose number is known
 
     async def read(self) -> dict[str, Any] | None:
         """Returns `status_of` the community, or None outside one. Raises if the node is gone."""
+        figures, seen = await self._session.ask_node(FiguresRequest()), self._seen
+        if seen is not None and loop_time() < self._quiet_until and _is_same(figures, seen.figures):
+            return status_of(seen)
         info = await self._session.info()
         if (community := open_community(info.community, info.charter)) is None:
             return None
         if self._seen is None or self._seen.community.community_id != community.community_id:
             self._seen = Observed(community)
         seen = self._seen
-        seen.community, seen.info = community, info
-        seen.figures = figures = await self._session.ask_node(FiguresRequest())
+        seen.community, seen.info, seen.figures = community, info, figures
         local = info.charter, figures.paused
         if local != self._read_for or loop_time() >= self._members_due:
             await self._read_members(seen)
@@ -61,7 +64,10 @@ class CommunityState:
             await self._ask_trusted(seen)
             await self._number_release(seen)
             self._asked_for = causes
-        return status_of(seen)
+        status = status_of(seen)
+        is_quiet = status["state"] == "idle" and not (figures.rounds or info.downloading)
+        self._quiet_until = loop_time() + QUIET_S * is_quiet
+        return status
 
     async def _read_members(self, seen: Observed) -> None:
         rows = [row for row in await self._session.members() if row.state not in GONE]
@@ -88,6 +94,11 @@ class CommunityState:
             self._numbered, seen.release_number = release, None
             with suppress(P2PNetError):  # it is then shown by its name alone
                 seen.release_number = await _number_of(self._session, seen.community)
+
+
+def _is_same(new: FiguresReply, old: FiguresReply) -> bool:
+    """Whether nothing has happened on the node. A new charter or a member's failure is an event."""
+    return (new.events, new.paused, new.rounds) == (old.events, old.paused, old.rounds)
 
 
 async def _number_of(session: Session, community: Community) -> int | None:

@@ -379,7 +379,9 @@ def check_capacity(free_bytes: int, others: Iterable[NetworkRecord], offer: Offe
 
 def leaving() -> RefusedError:
     """The refusal of a host that is draining."""
-    return RefusedError("this peer is leaving and accepts no new VNodes", code=refusals.DRAINING)
+    return RefusedError(
+        "this peer has paused or is leaving, and takes no work", code=refusals.DRAINING
+    )
 
 
 def busy(call: Call, why: str) -> m.Reply:

@@ -10,11 +10,12 @@ from pathlib import Path
 import pytest
 from scripted_model import published
 from swarm import LOOPBACK, START_S, Result, Swarm, until
+from test_community_answers import CHAT as OPTIONS
+from test_community_answers import TALK, ask_api
 
 pytestmark = pytest.mark.more
 
-CHAT = ("chat", "club", "--message", "Hello", "--temperature", "0", "--tokens", "8", "--json")
-TALK = [{"role": "user", "content": "Hello"}, {"role": "assistant", "content": "Good day"}]
+CHAT = ("chat", "club", *OPTIONS)
 
 
 def test_a_volunteer_follows_its_community_through_an_outage(tmp_path: Path) -> None:
@@ -81,6 +82,14 @@ def test_a_volunteer_follows_its_community_through_an_outage(tmp_path: Path) -> 
         volunteer.signal(signal.SIGTERM)
         assert volunteer.wait() == 0
         assert "Traceback" not in volunteer.err
-        swarm.join(data_dir=tmp_path / "volunteer")
+        back = swarm.join("--api", "127.0.0.1:0", data_dir=tmp_path / "volunteer")
         restarted = ask(*CHAT)
         assert (restarted.json, "runs on this machine" in restarted.err) == (answer, True)
+        url = f"{back.ready['api']}/v1"
+        assert [row["id"] for row in ask_api(url, "/models")["data"]] == ["club"]
+        body = {"model": "club", "messages": TALK[:1], "temperature": 0, "max_tokens": 8}
+        (choice,) = ask_api(url, "/chat/completions", body)["choices"]
+        assert choice["message"]["content"] == answer["answer"]
+
+        assert ask("pause").rc == 0
+        assert "cannot run it now (its node has paused)" in ask(*CHAT).sentence()

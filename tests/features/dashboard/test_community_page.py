@@ -43,7 +43,7 @@ def community(text: str) -> dict[str, Any]:
         },
         "community/networks": [NET],
         "community/decisions": {
-            "releases": [release | {"proposed_at_ms": 1, "why": text, "number": 2, "current": True}],
+            "releases": [release | {"proposed_at_ms": 1, "why": text, "current": True}],
             "proposals": [proposal],
         },
         "community/trainers": {
