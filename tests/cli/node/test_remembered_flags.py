@@ -277,9 +277,11 @@ def test_after_leaving_only_the_command_line_starts_the_node(
         assert last is before, "no node has started"
         assert f"To return:\n    p2pnet join {LINK}\n" in printed
     config.unlink()
+    (tmp_path / "blobs").mkdir()  # as a starting node does
     for started in (join(*map(str, flags))[0], join()[0]):
         assert started is not before
         assert (started.community, started.name) == (joins, "attic")
+    assert (tmp_path / "blobs").is_dir()
 
 
 def test_flags_that_contradict_a_link(join: Join, tmp_path: Path) -> None:

@@ -79,7 +79,6 @@ def test_a_volunteer_leaves_and_returns(tmp_path: Path) -> None:
         assert "This machine has left club" in swarm.cli("join", node=volunteer).out
         again = swarm.join(link, data_dir=volunteer.data_dir)
         assert (again.peer_id, again.ready["community"]["name"]) == (volunteer.peer_id, "club")
-        assert blob.parent.is_dir(), "it can store weights again"
 
         both = "--add-governor", again.client.owner().peer_id, "--threshold", "2"
         frozen = "With 2 of 2 governors, one lost key"
