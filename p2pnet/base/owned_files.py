@@ -20,7 +20,7 @@ _OURS = re.compile(
     r"identity|owner|governor|authority|lock|control\.(path|sock)|way\d+\.sock"
     r"|dashboard\.url|peers(\.json)?|ports|records|hosts|today|traffic|charter|blob_owners"
     rf"|charter\.{_ID}|\.charter\.{_ID}\.\w+"
-    r"|dataset_statuses|release|standings|\.(dataset_statuses|release|standings)\.\w+"
+    r"|dataset_statuses|release(_log)?|standings|\.(dataset_statuses|release(_log)?|standings)\.\w+"
     r"|join\.json|\.join\.json\.\d+|\.?left_community(\.deleting)?(\.\d+)?"
     r"|events\.jsonl(\.1)?|capabilities\.(json|part)"
     r"|\.(peers|ports|records|hosts|today|traffic|blob_owners)\.\w+"

@@ -47,6 +47,7 @@ class CommunityState:
         """Returns `status_of` the community, or None outside one. Raises if the node is gone."""
         figures, seen = await self._session.ask_node(FiguresRequest()), self._seen
         if seen is not None and loop_time() < self._quiet_until and _is_same(figures, seen.figures):
+            seen.figures = figures
             return status_of(seen)
         info = await self._session.info()
         if (community := open_community(info.community, info.charter)) is None:

@@ -14,6 +14,7 @@ from p2pnet.base.units import format_duration, format_size
 from p2pnet.cli.jobs import progress_text
 from p2pnet.client.community_overview import UNDER_WAY
 from p2pnet.client.inspection.describe import fields
+from p2pnet.features.dashboard.local_view import traffic_text
 from p2pnet.records.community import Community
 from p2pnet.v1.control_pb2 import FiguresReply, InfoReply
 from p2pnet.v1.gossip_pb2 import Capabilities
@@ -21,7 +22,7 @@ from p2pnet.v1.orchestrator_pb2 import JobSummary, OverviewReply
 
 HEADINGS = {
     "job": "Job", "note": "Note", "machine": "Work", "left_out": "Left out", "warning": "Warning",
-    "share": "Share", "release": "Release", "cost": "Cost",
+    "share": "Share", "release": "Release", "cost": "Cost", "traffic": "Traffic",
 }  # fmt: skip
 """The topics of `text`, in order."""
 
@@ -161,6 +162,8 @@ def _sentences(seen: Observed, status: Row) -> Iterator[tuple[str, str]]:
         yield "release", f"{number}{release['name']}"
     if cost := status["cost"]:
         yield "cost", _cost_text(cost, seen.offer)
+    if machine and (traffic := traffic_text(seen.figures)):
+        yield "traffic", traffic
 
 
 def _job_text(seen: Observed, status: Row) -> str:

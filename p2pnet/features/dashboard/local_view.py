@@ -14,6 +14,7 @@ from contextlib import suppress
 from typing import Any
 
 from p2pnet.base.keys import short
+from p2pnet.base.units import format_size
 from p2pnet.client.inspection.describe import fields
 from p2pnet.client.inspection.event_messages import ROUTINE, sentence
 from p2pnet.client.inspection.timeline import NodeEvent
@@ -64,13 +65,27 @@ def _ms(seconds: float | None) -> float | None:
 
 
 def local_usage_of(reply: control_pb2.FiguresReply) -> dict[str, Any]:
-    """Returns what this node currently hosts, its totals since midnight, and its pause."""
+    """Returns what this node currently hosts, its totals since midnight, pause and traffic."""
     return {
         "hosted": [{"network": row.name, **fields(row, "vnodes step")} for row in reply.hosted],
         "today": {name: round(done) for name, done in sorted(reply.today.items())},
         "paused": reply.paused,
         "resumes_in_s": math.ceil(reply.resumes_in_s) or None,
+        "traffic": traffic_text(reply),
     }
+
+
+def traffic_text(reply: control_pb2.FiguresReply) -> str:
+    """Describes the node's traffic; "" for a node of an earlier version."""
+    if not reply.HasField("traffic"):
+        return ""
+    traffic = reply.traffic
+    limit = f" of {format_size(traffic.month_limit_bytes)}" if traffic.month_limit_bytes else ""
+    return (
+        f"{format_size(traffic.sent_bytes_per_s)}/s up, "
+        f"{format_size(traffic.received_bytes_per_s)}/s down; "
+        f"{format_size(traffic.month_bytes)}{limit} this month"
+    )
 
 
 def event_of(event: NodeEvent, who: str) -> dict[str, Any]:

@@ -41,6 +41,7 @@ export function drawMachine() {
     !isOff && !penalty && view.community?.found && ROLES[role(member, view.community)],
     standing && !text.left_out && (penalty || !isOff) && standingText(standing),
     member.memory_bytes && `${member.name} offers ${plural(member.cpus, "CPU")} and ${size(member.memory_bytes)}.`,
+    mine.traffic && `Traffic: ${mine.traffic}.`,
     mine.hosted.length && `It hosts ${mine.hosted.map(each => each.network).join(", ")}.`,
   ]);
   const {steps = 0, computed_s = 0, lent_s = 0} = mine.today;

@@ -46,6 +46,7 @@ def test_a_volunteer_follows_its_community_through_an_outage(tmp_path: Path) -> 
         )
         logged(r"Cost: training lm takes a download of [\d.]+ .iB.* of disk and .* of memory")
         logged("Job: no job is running")
+        logged("Traffic: .* this month")
 
         job = ("train", "lm", "--data", str(data), "--epochs", "100000", "--batch-size", "8")
         assert "Keep this node running" in govern(*job, "--detach").out

@@ -40,6 +40,9 @@ def status(**changes: Any) -> dict[str, Any]:
 
 
 SMALL = Capabilities(memory_bytes=1 << 29, hosting=True)
+METERED = FiguresReply(
+    traffic={"sent_bytes_per_s": 400, "month_bytes": 1 << 30, "month_limit_bytes": 1 << 32}
+)
 BENCHED = doing("waiting", notice={"why": "it was late", "advice": "wait", "rounds_left": 2})
 
 
@@ -64,6 +67,7 @@ BENCHED = doing("waiting", notice={"why": "it was late", "advice": "wait", "roun
         ({"offer": SMALL}, "cost", "1.0 GiB of memory; this machine offers 512.0 MiB"),
         ({"figures": BENCHED}, "left_out", "it was late (2 rounds left); wait"),
         ({"figures": BENCHED, "info": InfoReply(peer_id=TRUSTED[0])}, "warning", "it was late"),
+        ({"figures": METERED}, "traffic", "400 B/s up, 0 B/s down; 1.0 GiB of 4.0 GiB this month"),
         ({}, "share", "25.00% of the community's training so far: 120 samples, verified 3 updates"),
     ],
 )  # fmt: skip

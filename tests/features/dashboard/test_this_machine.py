@@ -51,6 +51,13 @@ def test_a_busy_machine() -> None:
     assert [text for _, text in rows[4:]] == ["b", "c", "d"]
 
 
+def test_a_member_shows_its_community_and_traffic_instead_of_hosting_nothing() -> None:
+    view = {"members": [ME], "mine": {"traffic": "1 B/s up"}, "community_rows": [("Job", "lm")]}
+    assert [head for head, _ in rows_of(view)] == [
+        "This machine", "Job", "Swarm", "Today", "Traffic",
+    ]  # fmt: skip
+
+
 def test_a_machine_that_has_just_started() -> None:
     assert rows_of({}) == []
     assert rows_of({"members": [ME]}) == [

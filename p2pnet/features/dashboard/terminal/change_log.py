@@ -15,6 +15,7 @@ from typing import Any
 
 DELAY_S_MIN, DELAY_S_MAX = 30.0, 3600.0
 KNOWN_MAX = 64  # states of one topic in one job; further ones count as returns
+TRAFFIC_EVERY_S = 86_400
 PROGRESS_LINES = 10  # per job
 OVER = {"left_out": "no longer"}  # what is printed when a topic disappears
 
@@ -62,7 +63,8 @@ class ChangeLog:
         for name in sorted(texts, key=lambda name: (name != "cost", name != "job")):
             if name == "share" and "job" not in due:
                 continue
-            if self._topics.setdefault(name, _Topic()).is_due(_state(name, texts, status), now):
+            state = now // TRAFFIC_EVERY_S if name == "traffic" else _state(name, texts, status)
+            if self._topics.setdefault(name, _Topic()).is_due(state, now):
                 due[name] = texts[name]
         return due
 

@@ -19,7 +19,8 @@ from p2pnet.features.dashboard.terminal.change_log import ChangeLog
 logger = logging.getLogger(__name__)
 
 BUSY_EVERY_S, IDLE_EVERY_S = 2.0, 5.0  # these polls stay on this machine
-ONLY_ROWS = "job", "machine", "share"  # a terminal with status rows needs no lines for these
+ONLY_ROWS = "job", "machine", "share", "traffic"  # a terminal's status rows replace these lines
+NO_ROWS = "cost", "traffic"  # every node has a row for the latter
 
 
 def report(data_dir: Path, listener: CommunityListener) -> None:
@@ -43,7 +44,7 @@ async def _follow(session: Session, listener: CommunityListener) -> None:
             return
         if status is not None:
             texts, changes = status["text"], log.changes(status, loop_time())
-            rows = [(HEADINGS[topic], text) for topic, text in texts.items() if topic != "cost"]
+            rows = [(HEADINGS[topic], texts[topic]) for topic in texts if topic not in NO_ROWS]
             has_rows, at = listener.show_rows(rows), f"{datetime.now():%Y-%m-%d %H:%M:%S}"
             for topic, text in changes.items():
                 if not (has_rows and topic in ONLY_ROWS):

@@ -43,6 +43,7 @@ def rows_of(view: Mapping[str, Any]) -> list[Row]:
         ("Swarm", _swarm(others)),
         *([("Hosts", _hosted(hosted))] if hosted or not community else []),
         ("Today", _done(mine.get("today", {}))),
+        *([("Traffic", mine["traffic"])] if mine.get("traffic") else []),
         *_events(view.get("events", ())),
     ]
 
