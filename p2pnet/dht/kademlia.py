@@ -32,6 +32,7 @@ from p2pnet.records.record import OpenRecord, Validator
 _UPKEEP_TIMEOUT_S = 20.0
 _FRESH_S = 60.0  # a contact seen within this time is not probed
 _RUNNING_MAX = 64
+_RESERVED = 16  # of those, for callers' reads, which must not wait behind hundreds of renewals
 _QUEUED_MAX = 4096
 _PROBES_MAX = 64
 _REJECTED_S = 60.0
@@ -184,6 +185,7 @@ class Kademlia:
                 search = RecordSearch(local, key, now, timeout_s, quorum=quorum)
                 if holders := local.extra.peers():
                     direct = DirectRead(local, holders, key, now, timeout_s)
+                    direct.is_urgent = True
                     callback = self._beside(direct, partial(self._read, search, callback), now)
                 if self._join_read(self._gets.get((key, quorum)), callback):
                     return
@@ -195,6 +197,7 @@ class Kademlia:
             case ev.Provide(_, key, timeout_s):
                 self._upkeep.provide(key, now)
                 search = ProviderWrite(local, key, now, timeout_s)
+        search.is_urgent = not isinstance(event, ev.Provide)
         self._start(search, callback, now)
 
     def _read(self, lookup: Search, then: _Callback, result: ev.Result, now: float) -> None:
@@ -241,7 +244,10 @@ class Kademlia:
     def _start_queued(self, now: float) -> None:
         # A loop, since many operations may end as soon as they begin.
         while self._queued and len(self._running) < _RUNNING_MAX:
-            search = next(iter(self._queued))
+            search = next((each for each in self._queued if each.is_urgent), None)
+            if search is None and len(self._running) >= _RUNNING_MAX - _RESERVED:
+                return
+            search = search or next(iter(self._queued))
             self._running[search] = self._queued.pop(search)
             self._advance(search, search.start(now), now)
             self.local.table.touch(search.lookup.target, now)

@@ -49,6 +49,7 @@ class Search(ABC):
     holders = 0  # see `Lookup.holders_wanted`
     alpha = ALPHA
     hedge_s_max = HEDGE_S_MAX
+    is_urgent = False  # a caller's read, which starts before writes and upkeep
 
     def __init__(self, local: LocalState, key: bytes, now: float, timeout_s: float) -> None:
         self.local = local

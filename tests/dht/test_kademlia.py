@@ -485,6 +485,17 @@ def test_excess_operations_are_queued() -> None:
     assert all(isinstance(swarm.results[op_id], ev.Records) for op_id in op_ids)
 
 
+def test_a_read_does_not_wait_behind_writes() -> None:
+    swarm = swarm_of(10, seed=17)
+    asker = swarm.ids[0]
+    keys = [record_key(f"/p2pnet/key {n}") for n in range(150)]
+    writes = [swarm.start(asker, partial(ev.Provide, key=key, timeout_s=TIMEOUT_S)) for key in keys]
+    assert isinstance(swarm.ask(asker, get), ev.Records)
+    assert sum(op_id in swarm.results for op_id in writes) < 48
+    swarm.run(lambda: all(op_id in swarm.results for op_id in writes))
+    assert all(isinstance(swarm.results[op_id], ev.Stored) for op_id in writes)
+
+
 def test_concurrent_reads_of_one_key_share_a_lookup() -> None:
     swarm = swarm_of(10, seed=17)
     swarm.ask(swarm.ids[1], lambda op: ev.Put(op, opened(), TIMEOUT_S))
