@@ -112,6 +112,8 @@ class RoundStrategy(TrainingStrategy):
         if (worker := self._workers.by_peer.get(peer)) is None:
             return
         worker.is_polled = False
+        if self._network.history.commit is None:  # all are busy until a large model's first commit
+            worker.heard_at = now
         if isinstance(event, m.HostReplied):
             worker.heard_at, worker.why, worker.invited, worker.code = now, "", True, 0
             worker.kind = event.reply.fingerprint[:FINGERPRINT_CHARS_MAX] or worker.kind
