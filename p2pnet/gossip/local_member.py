@@ -20,10 +20,7 @@ _DUPLICATE_THRESHOLD = 3
 _COORDINATE_ERROR_MAX = 0.5  # a coordinate with a larger error is useless to others
 _PAUSE_S = 5.0  # the minimum pause between refutations of ineligible accusers; doubles
 _PAUSE_S_MAX = 600.0
-_SLOWER, _SLOWER_MAX = (
-    4,
-    256,
-)  # factors by which the pause between coordinate changes grows
+_SLOWER, _SLOWER_MAX = 4, 256  # factors by which the pause between coordinate changes grows
 _MOVED_S = 0.005  # a coordinate change is gossiped if it exceeds both this
 _MOVED_SHARE = 0.25  # and this fraction of the distance from the origin
 

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import logging
-import sys
 import time
 from collections.abc import Iterable
 from contextlib import closing, suppress
@@ -31,21 +30,19 @@ yes_option = click.option("--yes", is_flag=True, help="Do not ask for confirmati
 
 
 @click.command()
-@yes_option
 @data_dir_option
-def leave(yes: bool, data_dir: Path) -> None:
+def leave(data_dir: Path) -> None:
     """Stop the local node gracefully, after relocating its VNodes.
 
-    Returns immediately; the node exits within 30 s. If a community depends on it, this says so,
-    and in a terminal asks first. Its files stay: see `p2pnet community leave`.
+    Returns immediately; the node exits within 30 s. If a community depends on it, this says so.
+    Its files stay: see `p2pnet community leave`.
     """
     from p2pnet.v1 import control_pb2
 
     with query(data_dir) as client:
         if member := membership_or_warn(DataDir(data_dir).path):
             alive = {each.peer_id for each in client.run(client.session.live_member_records())}
-            if warn(member.outage(alive)) and not yes and sys.stdin.isatty():
-                confirm("Stop the node?", "the node keeps running")
+            warn(member.outage(alive))
         client.run(client.session.ask_node(control_pb2.LeaveRequest()))
     click.echo("The node is leaving.")
 
