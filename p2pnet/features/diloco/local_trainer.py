@@ -5,8 +5,10 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections.abc import Awaitable, Callable, Sequence
+from functools import cache
+from importlib import metadata
 
-from p2pnet.base import keys
+from p2pnet.base import keys, source_code
 from p2pnet.errors import P2PNetError, RefusedError, UsageError
 from p2pnet.features.diloco import outer_step, rounds
 from p2pnet.features.diloco.assignments import Assignment
@@ -15,6 +17,7 @@ from p2pnet.features.diloco.round_base import RoundBase
 from p2pnet.features.diloco.worker_data import WorkerData
 from p2pnet.hops.peers import Peers
 from p2pnet.hops.refusals import BAD_REQUEST, BUSY, CLOSED, FAILED, NOT_GRANTED, clip, refused
+from p2pnet.log.entries import FINGERPRINT_CHARS_MAX
 from p2pnet.log.history import History
 from p2pnet.log.network_log import Log
 from p2pnet.storage.blob_service import BlobService
@@ -29,6 +32,12 @@ logger = logging.getLogger(__name__)
 
 FETCHED_AT_ONCE = 4
 WAITS_S = 5.0  # how long a call waits for progress (long polling)
+
+
+@cache
+def _software() -> str:
+    """Identifies the code that computes here. A fingerprint covers only a few of its operations."""
+    return f"{source_code.pin()} {metadata.version('torch')}"[:FINGERPRINT_CHARS_MAX]
 
 
 class LocalTrainer:
@@ -58,6 +67,11 @@ class LocalTrainer:
         self._inner_loop, self._admit = inner_loop, admit
         self._data = WorkerData(swarm, blobs, trusted)
         self._lock = asyncio.Lock()  # there is only memory for one inner loop
+
+    @property
+    def software(self) -> str:
+        """See `Unit`."""
+        return _software() if self.trusted else ""
 
     @property
     def is_computing(self) -> bool:
@@ -132,6 +146,7 @@ class LocalTrainer:
                 base.start, peer, data, assignment, progress
             )
         unit.network_id, unit.base = base.net.network_id, base.digest
+        unit.software = self.software
         return update, unit
 
     async def publish(
@@ -154,6 +169,7 @@ class LocalTrainer:
             micro_batches=progress.micro_batches,
             seconds=progress.seconds,
             fingerprint=self._compute.fingerprint,
+            software=self.software,
         )
 
 

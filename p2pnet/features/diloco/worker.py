@@ -12,12 +12,14 @@ import asyncio
 import logging
 import math
 from collections.abc import Coroutine
+from copy import copy
 from functools import partial
 from typing import Any
 
 from p2pnet.base import keys
 from p2pnet.base.clock import wall_ms
 from p2pnet.base.driver import Alarm, TaskSet, loop_time
+from p2pnet.base.text import printable
 from p2pnet.errors import MalformedError, RefusedError, UsageError
 from p2pnet.features.diloco import assignments, outer_step, rounds
 from p2pnet.features.diloco.assignments import Assignment
@@ -32,6 +34,7 @@ from p2pnet.hops.refusals import BAD_REQUEST, BUSY, DRAINING, NO_MEMORY
 from p2pnet.log.cache import LogCache
 from p2pnet.log.history import History
 from p2pnet.log.trusted_nodes import trusted_nodes
+from p2pnet.log.verdicts import QUARANTINE_MS
 from p2pnet.records.manifest import network_id_of, open_manifest
 from p2pnet.storage.blob_service import BlobService
 from p2pnet.v1 import common_pb2, pnode_pb2
@@ -48,6 +51,8 @@ logger = logging.getLogger(__name__)
 NETWORKS_MAX = 4
 LEASE_S = 60.0  # after the last call
 IDLE_S = 15.0  # without a call, after which a network may be evicted: its job is probably over
+NOTICE_S = 200.0  # for which one without an end applies: two polls of a stranger
+NOTICE_CHARS_MAX = 400
 
 
 class DilocoWorker(RoundWorker):
@@ -78,6 +83,7 @@ class DilocoWorker(RoundWorker):
         self._alarm = Alarm(self._expire)
         self._tasks = TaskSet("networks trained in rounds")
         self._updates = WorkerUpdates(blobs, self._tasks)
+        self._notice, self._noticed_at = common_pb2.Notice(), -math.inf
 
     async def close(self) -> None:
         """Stops training."""
@@ -92,6 +98,14 @@ class DilocoWorker(RoundWorker):
         """See `RoundWorker`."""
         return {network_id: worker.activity for network_id, worker in self._communities.items()}
 
+    def notice(self) -> common_pb2.Notice | None:
+        """See `RoundWorker`."""
+        notice, age_s = copy(self._notice), loop_time() - self._noticed_at
+        if age_s >= (notice.seconds_left or NOTICE_S):
+            return None
+        notice.seconds_left = max(0.0, notice.seconds_left - age_s)
+        return notice
+
     def end_all(self) -> None:
         """Cancels all work in progress. Later requests start it again."""
         for network_id in list(self._networks):
@@ -105,6 +119,8 @@ class DilocoWorker(RoundWorker):
             RefusedError: this host does not take part, or not yet.
         """
         network_id = network_id_of(request.manifest)
+        if request.HasField("notice"):
+            self._take_notice(request.notice, caller)
         if self._compute.paused:
             raise RefusedError("this peer has paused", code=DRAINING)
         if request.steps > assignments.STEPS_MAX or request.samples > assignments.SAMPLES_MAX:
@@ -145,6 +161,16 @@ class DilocoWorker(RoundWorker):
         if entry.repeated is not None and request.repeat.payload == entry.repeats:
             reply.repeated.CopyFrom(entry.repeated)
         return reply
+
+    def _take_notice(self, notice: common_pb2.Notice, caller: str) -> None:
+        """Keeps a trusted node's notice, even if this node cannot read that network."""
+        community = self._swarm.community()
+        if community is not None and caller in community.trusted:
+            self._notice, self._noticed_at = common_pb2.Notice(), loop_time()
+            for name in ("standing", "why", "advice"):
+                setattr(self._notice, name, printable(getattr(notice, name)[:NOTICE_CHARS_MAX]))
+            self._notice.seconds_left = min(max(0.0, notice.seconds_left), QUARANTINE_MS / 1000)
+            self._notice.rounds_left = notice.rounds_left
 
     def _add(self, network_id: str, request: pnode_pb2.RoundRequest) -> WorkerNetwork:
         trusted = trusted_nodes(open_manifest(request.manifest))

@@ -20,6 +20,7 @@ from p2pnet.v1.orchestrator_pb2 import Standing
 HOUR_MS = 3_600_000
 # QUARANTINE_MS is also the longest probation, and how long one is remembered.
 PROBATION_MS, PROBATION_FACTOR = HOUR_MS, 8  # the first one, and the growth of further ones
+FORGIVEN_EVERY_MS = 72 * HOUR_MS  # at most one strike
 GROUPS_MAX = 10_000
 _TIME_MS_MAX = 2**47
 
@@ -64,6 +65,10 @@ class Standings:
         now_ms = self._now_ms()
         found = (each for each in entries if each is not None and each.until_ms > now_ms)
         return max(found, key=lambda each: each.quarantined, default=None)
+
+    def seconds_left(self, penalty: Standing) -> float:
+        """How long a penalty still lasts."""
+        return max(0, penalty.until_ms - self._now_ms()) / 1000
 
     def bars(self, peer: str, group: str = "") -> bool:
         """Whether a peer or its group is in quarantine. One on probation may still train."""
@@ -127,6 +132,15 @@ class Standings:
         if old.until_ms <= self._now_ms():
             for_ms = PROBATION_MS * PROBATION_FACTOR ** min(self._strikes(old), 8)
             self._penalize(old, peer, group, min(for_ms, QUARANTINE_MS), quarantined=False)
+
+    def forgive(self, peer: str, group: str) -> bool:
+        """Takes a strike from the group of a peer with standing, if that is due."""
+        old = self._by_group.get(group, Standing())
+        is_due = self.holder(group) == peer and self._now_ms() >= old.at_ms + FORGIVEN_EVERY_MS
+        if not (is_due and self._strikes(old)):
+            return False
+        self._replace(old, peer, group, version=old.version, strikes=old.strikes - 1)
+        return True
 
     def lift(self, peer: str) -> bool:
         """Ends a peer's penalties and those of its groups; False if it has none."""

@@ -14,7 +14,7 @@ if TYPE_CHECKING:  # some of these need numpy, which a node loads only with its 
     from p2pnet.graph.stages import Stage
     from p2pnet.hops.peers import Peers
     from p2pnet.hops.tensors import Array
-    from p2pnet.v1 import pnode_pb2, vnode_pb2
+    from p2pnet.v1 import common_pb2, pnode_pb2, vnode_pb2
     from p2pnet.vnode.executor import ComputePool
     from p2pnet.vnode.inference.batch_runner import Result
     from p2pnet.vnode.inference.batching import BatchItem
@@ -29,6 +29,9 @@ class RoundWorker(Protocol):
 
     def activities(self) -> dict[str, str]:
         """What it does for each of its community's networks, by id; see `RoundWork`."""
+
+    def notice(self) -> common_pb2.Notice | None:
+        """What its community's orchestrator has last told this node, while that applies."""
 
     def end_all(self) -> None:
         """Abandons all work in progress; later requests start it again."""

@@ -184,6 +184,10 @@ class Host:
         """See `RoundWorker.activities`."""
         return {} if self._worker is None else self._worker.activities()
 
+    def round_notice(self) -> common_pb2.Notice | None:
+        """See `RoundWorker.notice`."""
+        return None if self._worker is None else self._worker.notice()
+
     def claimants(self) -> list[str]:
         """The peer ids of the hosted networks' orchestrators. Thread-safe."""
         return list(self._hosted.claimants)

@@ -75,6 +75,8 @@ class HostRole(Host, Role, LocalHost):
         figures.hosted.extend(self.working_for())
         for network_id, activity in self.round_activities().items():
             figures.rounds.add(network_id=network_id, activity=activity)
+        if (notice := self.round_notice()) is not None:
+            figures.notice.CopyFrom(notice)
         for network_id, sent in self.traffic.networks.items():
             figures.sent.add(
                 network_id=network_id, network=sent.network, size_bytes=sent.size_bytes

@@ -24,7 +24,7 @@ from p2pnet.client.inspection.describe import status_json
 from p2pnet.client.network import AsyncNetwork
 from p2pnet.errors import NotFoundError, RefusedError, UsageError
 from p2pnet.features.demo.faults import Faults
-from p2pnet.features.diloco.community import cases, coordinator, timed_round
+from p2pnet.features.diloco.community import cases, coordinator, notices, timed_round
 from p2pnet.features.diloco.community.polls import Polls
 from p2pnet.features.diloco.rounds import STALL_S
 from p2pnet.features.diloco.worker import LEASE_S, DilocoWorker
@@ -406,7 +406,7 @@ async def test_only_trusted_nodes_train_what_may_not_be_exported(tmp_path: Path)
         network = await start_job(swarm)
         assert (await ended(network))["state"] == DONE
         assert set(counted(swarm)) == {"ab"}
-        assert (await network.status()).volunteers.note == coordinator.NO_VOLUNTEERS
+        assert (await network.status()).volunteers.note == notices.NO_VOLUNTEERS
 
 
 @pytest.mark.more

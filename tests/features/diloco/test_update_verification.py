@@ -20,7 +20,7 @@ from p2pnet.features.diloco.community.cases import (
 )
 from p2pnet.features.diloco.community.timed_round import SLOWER_MAX, WITHHELD, TimedRound
 
-READY = dict.fromkeys("Tauv", "")
+READY = dict.fromkeys("TUauv", "")
 PATIENCE_S, JUDGE_S = 10.0, 100.0
 
 
@@ -108,31 +108,110 @@ def test_a_verifier_that_drops_out_is_replaced_by_a_trusted_node(how: str) -> No
         case.outcomes["u", "a"] = Outcome.MISSING
     else:
         ready = dict.fromkeys("Tv", "")
-    assert core.advance(ready, now) == [DroppedOut("u")] * (ready is READY)
+    assert core.advance(ready, now) == [DroppedOut("u", is_gone=ready is not READY)]
     assert case.awaited == ["T"]
     (ruling,) = answer(core, result("T"))
     assert isinstance(ruling, Ruling)
     assert ruling.faulty == (case.update,)
 
 
-@pytest.mark.parametrize(
-    ("has_begun", "is_busy", "substitutes"), [(True, True, 2), (True, False, 0), (False, True, 0)]
-)
-def test_two_replace_a_verifier_that_leaves_while_trusted_nodes_are_busy(
-    has_begun: bool, is_busy: bool, substitutes: int
-) -> None:
-    core = UpdateVerification("T", random.Random(1), JUDGE_S, lambda: "auvw")
-    core.draw([case := Case(result("a"), 0, PATIENCE_S, may_redraw=True)], "u", 1)
-    if is_busy:
+def crowded(queued: int, slow: str = "", pool: str = "auvwxyz") -> tuple[UpdateVerification, Case]:
+    """A case whose verifier is u, while the trusted node has some other replays to do."""
+
+    def replay_s(peer: str, case: Case) -> float:
+        return 50.0 if peer in slow else 1.0
+
+    core = UpdateVerification("T", random.Random(1), JUDGE_S, lambda: pool, replay_s)
+    for _ in range(queued):
         core.open(Case(result("b"), 0, PATIENCE_S, judge="T"))
-    if has_begun:  # or those that load faster would verify more than their share
+    core.draw([case := Case(result("a"), 0, PATIENCE_S, limit_s=20.0)], "u", 1)
+    return core, case
+
+
+@pytest.mark.parametrize("how", ["leaves", "is late", "is too slow", "is not ready"])
+@pytest.mark.parametrize("queued", [cases.JUDGE_QUEUE_MAX - 1, cases.JUDGE_QUEUE_MAX])
+def test_two_replace_a_verifier_while_trusted_nodes_are_busy(how: str, queued: int) -> None:
+    core, case = crowded(queued, slow="u" * (how == "is too slow"))
+    if how in ("leaves", "is late"):
         core.task_for("u", 0.0)
-    assert core.advance(dict.fromkeys("Tavw", ""), 1.0) == []
-    assert sorted(case.awaited) == (["v", "w"] if substitutes else ["T"])
-    if substitutes:
-        core.task_for("v", 1.0)
-        core.advance(dict.fromkeys("Tauw", ""), 2.0)
-        assert case.judge == "T", "there is no third draw"
+    ready = dict.fromkeys("Tavwxyz" + "u" * (how in ("is late", "is too slow")), "")
+    effects = core.advance(ready, PATIENCE_S * (how == "is late"))
+    blamed = {"leaves": [DroppedOut("u", is_gone=True)], "is late": [DroppedOut("u")]}
+    assert effects == blamed.get(how, [])
+    if queued < cases.JUDGE_QUEUE_MAX:
+        assert case.awaited == ["T"]
+    else:
+        assert len({*case.awaited} & {*"vwxyz"}) == len(case.awaited) == 2
+
+
+def test_substitutes_are_replaced_one_for_one_and_not_for_ever() -> None:
+    ready = dict.fromkeys("Tabcdefghijklmn", "")
+    core, case = crowded(cases.JUDGE_QUEUE_MAX, pool="".join(ready))
+    for _ in range(cases.REDRAWS_MAX):
+        core.advance(ready, 0.0)
+        assert (len(case.awaited), case.judge) == (2, "")
+        del ready[case.awaited[0]]
+    core.advance(ready, 0.0)
+    assert case.judge == "T"
+
+
+def test_substitutes_are_not_drawn_among_a_fast_minority() -> None:
+    core, case = crowded(cases.JUDGE_QUEUE_MAX, slow="uvwx")
+    core.advance(dict.fromkeys("Tauvwxyz", ""), 0.0)
+    assert case.awaited == ["T"]
+
+
+def test_a_slow_verifier_gets_twice_its_expected_time() -> None:
+    core = UpdateVerification("T", random.Random(1), JUDGE_S, tuple, lambda *_: 15.0)
+    core.draw([Case(result("a"), 0, PATIENCE_S, limit_s=20.0)], "u", 1)
+    core.task_for("u", 0.0)
+    assert core.deadline() == 30.0
+
+
+@pytest.mark.parametrize(
+    ("digests", "why", "faulty", "outvoted"),
+    [  # of the author, its verifier, the judge and the second one
+        ("fttt", cases.FALSE, "a", ""),
+        ("tftt", "", "u", ""),
+        ("tfwt", "", "u", "T"),
+        ("fttw", cases.FALSE, "a", "U"),
+        ("ftwt", cases.FALSE, "a", "T"),
+        ("fgwt", cases.FALSE, "au", ""),
+        ("twtw", "", "", ""),  # two camps
+    ],
+)
+def test_a_second_trusted_node_checks_the_judge(
+    digests: str, why: str, faulty: str, outvoted: str
+) -> None:
+    author, *replays = (result(p, d.encode()) for p, d in zip("auTU", digests, strict=True))
+    core = UpdateVerification("TU", random.Random(1), JUDGE_S)
+    core.draw([Case(author, 0, PATIENCE_S)], "u", 1)
+    (ruling,) = answer(core, *replays)
+    assert isinstance(ruling, Ruling)
+    assert (ruling.why, ruling.outvoted) == (why, outvoted)
+    assert "".join(each.peer for each in ruling.faulty) == faulty
+
+
+def test_the_judge_rules_alone_if_the_second_one_leaves() -> None:
+    core = UpdateVerification("TU", random.Random(1), JUDGE_S)
+    core.open(case := Case(result("a", b"false"), 0, PATIENCE_S, judge="T"))
+    assert (answer(core, result("T")), case.awaited) == ([], ["U"])
+    (ruling,) = core.advance({"T": ""}, 1.0)
+    assert isinstance(ruling, Ruling)
+    assert (ruling.faulty, case.second) == ((case.update,), "")
+
+
+def test_a_busy_judge_that_rounds_alike_is_preferred_to_an_idle_one() -> None:
+    core = UpdateVerification("TU", random.Random(1), JUDGE_S)
+    core.open(Case(result("b"), 0, PATIENCE_S, judge="U"))
+    core.open(case := Case(result("a", fingerprint="samestep2"), 0, PATIENCE_S))
+    core.advance({"T": "samestep1", "U": "samestep2"}, 0.0)
+    assert case.judge == "U"
+
+
+def test_other_software_proves_nothing() -> None:
+    assert cases.is_proven_wrong(result("a"), result("T"))
+    assert not cases.is_proven_wrong(replace(result("a"), software="old"), result("T"))
 
 
 def test_followers_mostly_stay_and_all_get_their_turn() -> None:

@@ -60,6 +60,20 @@ def test_probations_grow_although_keys_change_and_standing_is_regained() -> None
     assert table.entries()[0].until_ms == clock.ms + HOUR_MS
 
 
+def test_a_strike_is_forgiven_at_most_every_three_days() -> None:
+    table = Standings(clock := Clock())
+    for _ in range(2):
+        table.put_on_probation("ann", "home")
+        clock.ms = table.entries()[0].until_ms
+    table.grant("ann", "home")
+    assert not table.forgive("ann", "home")
+    clock.ms += standings.FORGIVEN_EVERY_MS
+    assert [table.forgive(peer, "home") for peer in ("bob", "ann", "ann")] == [False, True, False]
+    assert table.has_standing("ann", "home")
+    table.put_on_probation("ann", "home")
+    assert table.seconds_left(table.entries()[0]) == 8 * 3600
+
+
 def test_a_later_grant_elsewhere_does_not_undo_a_penalty_but_a_lifting_does() -> None:
     one, other = Standings(clock := Clock()), Standings(clock)
     one.quarantine("ann", "home")

@@ -21,6 +21,7 @@ from p2pnet.errors import MalformedError
 from p2pnet.features.diloco import outer_step, rounds
 from p2pnet.features.diloco.assignments import assignment_in, samples_of
 from p2pnet.features.diloco.community import short_jobs
+from p2pnet.features.diloco.community.notices import Notices
 from p2pnet.features.diloco.community.open_rounds import UNCOMMITTED_MAX, OpenRound, Starts
 from p2pnet.features.diloco.community.polls import Polls
 from p2pnet.features.diloco.community.review import Review, blind
@@ -47,9 +48,6 @@ SLACK_S = 20.0  # for a transfer, plus its bytes
 # With more members, replies without a result are batched, since each batch scans them all.
 UNBATCHED_MAX, BATCH_EVERY_S, SCANNED_PER_S = 64, 0.25, 500
 SOURCES_MAX = 6  # volunteers that are named as holders of weights
-NO_VOLUNTEERS = (
-    "only trusted nodes train it: volunteers would need its weights, and `export` is restricted"
-)
 DISCARDED = "it has built on a result that was not committed"
 
 
@@ -62,11 +60,14 @@ class CommunityTraining(RoundStrategy):
         super().__init__(network, verifier)
         assert isinstance(verifier, NodeVerifier)
         rng: random.Random = verifier.rng()
-        self._workers = self._roster = roster = Roster(network, verifier.standings.table)
-        self._polls = Polls(network, roster, rng.randbytes(CHALLENGE_BYTES))
+        standings = verifier.standings.table
+        self._workers = self._roster = roster = Roster(network, standings)
+        challenge = rng.randbytes(CHALLENGE_BYTES)
         self._review = Review(network, verifier, roster, rng)
         self._scheduler = Scheduler(network, roster, self._review, rng)
         self._trials = Trials(network, roster, self._review, rng)
+        self._notices = Notices(network.graph.name, roster, standings, self._scheduler.why_idle)
+        self._polls = Polls(network, roster, challenge, self._notices.notice_for)
         self._rng, self._is_published = rng, network.graph.training_version > 1
         self._aggregator = ""
         self._rounds: list[OpenRound] = []  # the earliest first
@@ -88,14 +89,14 @@ class CommunityTraining(RoundStrategy):
     def volunteers_status(self) -> orchestrator_pb2.VolunteersStatus:
         """How updates are verified, what that costs, and each peer's standing."""
         check, verifiers = self._review.terms
-        self._roster.follow_members()
+        self._roster.follow_members(self._working())
         return orchestrator_pb2.VolunteersStatus(
             check=check,
             verifiers=verifiers,
-            peers=self._roster.rows(self._scheduler.why_idle),
+            peers=self._notices.rows(),
             trained_samples=self._review.trained_samples,
             verified_samples=self._review.verified_samples,
-            note="" if self._roster.admits_volunteers else NO_VOLUNTEERS,
+            note=self._notices.note,
         )
 
     @property
@@ -163,7 +164,7 @@ class CommunityTraining(RoundStrategy):
         if not network.ready or network.job is None:
             return
         self._follow_job()
-        self._roster.follow_members()
+        self._roster.follow_members(self._working())
         if self._seen[0] != network.history.next_slot or not self._committed.base:
             self._follow_commits()
         self._choose_aggregator()
@@ -178,7 +179,9 @@ class CommunityTraining(RoundStrategy):
                 self._conclude(each)
         last_s = self._last.clock.replay_s if self._last else math.inf
         trial_s = min(last_s, slow_step_s(network.graph)) + self._slack_s
-        self._trials.advance(self._starts.newest, trial_s)
+        self._trials.advance(
+            self._starts.newest if self._is_published else self._committed, trial_s
+        )
         self._begin()
         self._polls.send(self._involved(), self._task, self._add_starts)
         self._seen = network.history.next_slot, self._wanted
@@ -216,11 +219,11 @@ class CommunityTraining(RoundStrategy):
     def _choose_aggregator(self) -> None:
         """Keeps the aggregator while it holds updates, and otherwise prefers this node."""
         workers, me, old = self._roster.by_peer, self._network.key.peer_id, self._aggregator
-        ready = [p for p in (me, *self._roster.trusted) if p in workers and workers[p].ready]
+        ready = self._roster.ready((me, *self._roster.trusted))
         if self._rounds and self._rounds[0].is_committing and not self.commits.busy:
             self._discard(0)  # a new term has dropped its commit
         if old not in ready and (lost := [each for each in self._rounds if not each.is_committing]):
-            why = workers[old].why if old in workers else "it has left"
+            why = (workers[old].why or "it computes wrongly") if old in workers else "it has left"
             self._give_up(lost[0], f"its aggregator, {short(old)}, has failed: {why}")
         if old not in ready or not (self._rounds or self._review.verification.cases):
             self._aggregator = next(iter(ready), "")
@@ -334,8 +337,7 @@ class CommunityTraining(RoundStrategy):
         self._ended(current.clock, current.after)
         self._account(current)
         updates = [current.updates[peer] for peer in current.clock.counted]
-        for update in updates:
-            self._roster.delivered(update.group)
+        self._review.committed(updates, current.after, current.clock.replay_s)
         for peer in current.failed:  # its start was sound after all
             self._roster.missed(self._roster.groups.get(peer, ""))
         current.is_committing, current.due = True, math.inf
@@ -471,7 +473,7 @@ class CommunityTraining(RoundStrategy):
     def _drop(self, peer: str, request: RoundRequest, why: str) -> None:
         roster = self._roster
         if peer in self._working():
-            roster.missed(roster.groups.get(peer, ""))
+            roster.interrupted(roster.groups.get(peer, ""))
         roster.bases.pop(peer, None)
         self._polls.start_afresh(peer)
         self._trials.running.pop(peer, None)
@@ -491,6 +493,8 @@ class CommunityTraining(RoundStrategy):
         if request.job != rounds.job_digest(rounds.job_statements(self._network.history)):
             return
         worker.ready |= reply.ready
+        if reply.ready:
+            roster.declares(peer, reply.software)
         roster.bases[peer] = reply.has_base[: len(request.job)]
         if request.HasField("replay") and (reply.HasField("repeated") or reply.replay_failed):
             self._review.replayed(peer, request, reply)

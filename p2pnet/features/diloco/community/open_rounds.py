@@ -97,7 +97,9 @@ class OpenRound:
 
     def reported(self, peer: str, signed: common_pb2.Signed, unit: Unit, now: float) -> float:
         """Takes a trainer's valid unit, and returns how long it took. Raises MalformedError."""
-        self.updates[peer] = result_of(signed, unit, peer, self.roster.groups.get(peer, ""))
+        update = result_of(signed, unit, peer, self.roster.groups.get(peer, ""))
+        self.review.check_build(update)
+        self.updates[peer] = update
         self.clock.finished(peer, samples_of(unit), unit.steps, now)
         self.waiting_since = now
         return self._timed(peer, now)
@@ -140,7 +142,8 @@ class OpenRound:
         if not clock.working and not clock.unsure:
             self.is_collecting, self.holding_s = False, now - self.waiting_since
             held = [each for peer, each in self.updates.items() if not clock.parts[peer].why]
-            self.review.begin(held, self.after, clock.replay_s, is_last=self.planner.is_last)
+            is_last, round_s = self.planner.is_last, clock.expected_s or clock.usual_s
+            self.review.begin(held, self.after, clock.replay_s, is_last=is_last, round_s=round_s)
             for case in self.review.verification.cases:
                 if case.blocks and case.update in held:
                     clock.parts[case.update.peer].unsure = True

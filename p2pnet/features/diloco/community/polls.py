@@ -1,7 +1,7 @@
 """Schedules the orchestrator's calls to a community's members. Sans-I/O.
 
-A member that may not train, a *stranger*, is only asked where it is. Strangers are polled a few at
-a time, so that a flood of new keys cannot delay the peers that have standing.
+A member that may not train, a *stranger*, is only told why, and asked where it is. Strangers are
+polled a few at a time, so that a flood of new keys cannot delay the peers that have standing.
 """
 
 from __future__ import annotations
@@ -10,7 +10,7 @@ import math
 from collections.abc import Callable, Container
 
 from p2pnet.features.diloco import rounds
-from p2pnet.features.diloco.community.roster import NEWCOMER, QUARANTINED, STANDING, Roster
+from p2pnet.features.diloco.community.roster import NEWCOMER, STANDING, Roster
 from p2pnet.features.diloco.participants import IDLE_EVERY_S
 from p2pnet.orchestrator.controller_state import ControllerState
 from p2pnet.records.sightings import open_sighting
@@ -27,9 +27,17 @@ class Polls:
 
     Args:
         challenge: unpredictable bytes, which show that a sighting is fresh.
+        notice_for: says why a peer is left out.
     """
 
-    def __init__(self, network: ControllerState, roster: Roster, challenge: bytes) -> None:
+    def __init__(
+        self,
+        network: ControllerState,
+        roster: Roster,
+        challenge: bytes,
+        notice_for: Callable[[str], common_pb2.Notice],
+    ) -> None:
+        self._notice_for = notice_for
         self._network, self._roster, self._challenge = network, roster, challenge
         self._asked: dict[str, RoundRequest] = {}  # the work that each peer was last told of
         self._woken: dict[str, None] = {}  # since their last poll began
@@ -77,17 +85,16 @@ class Polls:
                 continue
             if roster.may_train(peer):
                 self._invite(peer, due[peer], complete)
-            elif roster.standing(peer) == QUARANTINED:
-                worker.at, worker.ready = now + IDLE_EVERY_S, False
             else:
-                worker.ready = False
-                roster.poll(peer, RoundRequest(challenge=self._challenge))
+                worker.ready, notice = False, self._notice_for(peer)
+                roster.poll(peer, RoundRequest(challenge=self._challenge, notice=notice))
 
     def sighted(self, peer: str, sighting: common_pb2.Signed) -> None:
         """Takes a stranger's answer. Raises MalformedError, ForgedError."""
         roster, now = self._roster, self._network.now
+        is_first = not roster.is_seen(peer)  # so it has not been told its standing yet
         roster.groups[peer] = open_sighting(sighting, peer, self._challenge, roster.trusted)
-        roster.by_peer[peer].at = now if roster.may_train(peer) else now + ASK_AGAIN_S
+        roster.by_peer[peer].at = now if is_first or roster.may_train(peer) else now + ASK_AGAIN_S
 
     def rest(self, peer: str, *, is_reserve: bool) -> None:
         """Polls a ready peer seldom, until it has work."""
@@ -120,5 +127,6 @@ class Polls:
             complete(peer, request)
             self._commits[peer] = task.after_step
         request.has_standing = self._roster.standing(peer) != NEWCOMER
+        request.notice.CopyFrom(self._notice_for(peer))
         request.job = rounds.job_digest(rounds.job_statements(network.history))
         self._roster.poll(peer, request)

@@ -5,7 +5,7 @@ from __future__ import annotations
 import math
 import random
 import statistics
-from collections.abc import Container
+from collections.abc import Container, Mapping
 
 from p2pnet.features.diloco.assignments import TRAINERS_MAX
 from p2pnet.features.diloco.community import places
@@ -16,6 +16,7 @@ from p2pnet.features.diloco.round_times import RoundTimes
 from p2pnet.orchestrator.controller_state import ControllerState
 
 FREE_MIN = 0.25  # the share of a round that a verifier must have left to train in it too
+CAPACITY_MIN = 0.6  # of the usual trainers' speed, which a round waits for
 # Rounds overlap while the moving average of the share with a rejection is below the limit.
 REJECTED_MAX, REJECTED_WEIGHT = 0.15, 0.1
 
@@ -109,7 +110,11 @@ class Scheduler:
         drawn.sort(key=lambda peer: -round(free[peer], 1))
         if first := next((peer for peer in drawn if peer in trusted), ""):
             drawn.insert(0, drawn.pop(drawn.index(first)))
-        if not drawn or not (first or self.trusted_speed):
+        if (
+            not drawn
+            or not (first or self.trusted_speed)
+            or self._are_too_few(free, able, trainers)
+        ):
             return {}
         # With more trainers, their verifiers would be missing from the next round.
         most = len(trusted) + math.ceil(len(volunteers) / (1 + replays * self.overlaps))
@@ -133,9 +138,8 @@ class Scheduler:
     ) -> Plan:
         """Assigns the samples. The first of `speeds` is a trusted node, if the clock needs one."""
         plan = planner.begin(after, speeds)
-        has_clock = self._network.graph.training_version > 1 and self.trusted_speed
-        if not (has_clock or any(peer in self._roster.trusted for peer in plan)):
-            plan = planner.begin(after, {next(iter(speeds)): 1.0})  # the job's last few samples
+        if not (self.trusted_speed or any(peer in self._roster.trusted for peer in plan)):
+            plan = planner.begin(after, {next(iter(speeds)): 1.0})  # to learn its speed
         planner.note = UNSTABLE_JOB if self._review.is_unstable else planner.note_for(candidates)
         return plan
 
@@ -145,6 +149,13 @@ class Scheduler:
         backlog_s = self._review.backlog_s(statistics.median(speeds)) if speeds else {}
         free = {peer: 1 - backlog_s.get(peer, 0.0) / max(1e-3, round_s) for peer in peers}
         return {peer: share for peer, share in free.items() if share >= FREE_MIN}
+
+    def _are_too_few(self, free: Mapping[str, float], able: list[str], trainers: float) -> bool:
+        """Whether a round should wait for verifiers: these peers alone would take far longer."""
+        speeds = places.capped({peer: self._roster.speeds.get(peer, 0.0) for peer in able}, ())
+        usual = trainers * statistics.fmean(speeds.values())
+        is_verifying = any(map(self._review.verification.is_busy, able))
+        return is_verifying and sum(speeds[p] * free[p] for p in free) < CAPACITY_MIN * usual
 
     def _can_train(self, peer: str) -> bool:
         roster = self._roster

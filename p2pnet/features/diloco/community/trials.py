@@ -1,7 +1,7 @@
 """Trials: the short inner loops by which newcomers gain standing in training version 2. Sans-I/O.
 
 A trusted node repeats a trial, and its update never counts. So no round waits for a newcomer, or
-builds on its work.
+builds on its work. In both versions, a trial also admits a build that no trusted node has.
 """
 
 from __future__ import annotations
@@ -46,7 +46,7 @@ class Trials:
 
     def offer(self, peer: str) -> None:
         """Queues a peer, if it needs a trial."""
-        if self._network.graph.training_version > 1 and self._is_due(peer):
+        if self._is_due(peer):
             self._waiting[peer] = None
 
     def is_pending(self, peer: str) -> bool:
@@ -96,9 +96,12 @@ class Trials:
 
     def _is_due(self, peer: str) -> bool:
         roster = self._roster
-        if not roster.ready((peer,)) or roster.standing(peer) != NEWCOMER:
+        if peer in roster.trusted or not roster.ready((peer,)) or roster.bench(peer):
             return False
-        return not (roster.rests(peer) or roster.is_on_probation(peer) or self.is_pending(peer))
+        if roster.builds.is_admitted(peer):
+            is_new = roster.has_trials and roster.standing(peer) == NEWCOMER
+            return is_new and not (roster.is_on_probation(peer) or self.is_pending(peer))
+        return not (roster.builds.has_failed(peer) or self.is_pending(peer))
 
     def _assignment(self) -> Assignment:
         graph, job = self._network.graph, self._network.job

@@ -17,6 +17,8 @@ from typing import Any, cast
 
 from p2pnet.features.diloco.assignments import TRAINERS_MAX
 from p2pnet.features.diloco.community.cases import Case, Outcome, Result
+from p2pnet.features.diloco.community.compatibility import Compatibility
+from p2pnet.features.diloco.community.referees import Referees
 from p2pnet.features.diloco.community.review import Review
 from p2pnet.features.sim.sample_networks import chain
 from p2pnet.features.verification.reputation import Reputation
@@ -89,7 +91,15 @@ class Rounds:
             community=lambda: community,
         )
         roster = SimpleNamespace(
-            trusted=self._trusted, pool=lambda: self._all, ready=lambda _: ready
+            trusted=self._trusted,
+            pool=lambda: list(self._all),
+            ready=lambda _: ready,
+            speeds={},
+            groups={},
+            referees=Referees(),
+            builds=Compatibility(self._network.graph),
+            delivered=_ignore,
+            missed=_ignore,
         )
         self._review = Review(cast(Any, self._network), cast(Any, verifier), cast(Any, roster), rng)
 
