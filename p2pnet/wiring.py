@@ -127,6 +127,8 @@ TABLE: Mapping[str, Mapping[str, str]] = {
         "proposals": "p2pnet.features.governance.commands.proposals:proposals",
         "sign": "p2pnet.features.governance.commands.proposals:sign",
         "object": "p2pnet.features.governance.commands.proposals:object_",
+        "releases": "p2pnet.features.governance.commands.releases:releases",
+        "prune": "p2pnet.features.governance.commands.releases:prune",
         "fork": "p2pnet.features.governance.commands.charter:fork",
         "cancel": "p2pnet.cli.networks:cancel",
         "doctor": "p2pnet.cli.node.doctor:doctor",

@@ -40,7 +40,7 @@ _ALL = {
     "Run inference": "infer import chat api generate serve",
     "Inspect": "networks explain events trace dht audit credits",
     "Permissions and trust": "access ticket trust quarantine service",
-    "Governance": "community invite charter propose proposals sign object fork",
+    "Governance": "community invite charter propose proposals sign object releases prune fork",
     "Other": "gateway sim",
 }
 

@@ -32,7 +32,7 @@ def confirmed(
     try:
         return act(given)
     except UnconfirmedError as error:
-        if as_json or not _is_interactive():
+        if as_json or not is_interactive():
             raise
         unconfirmed = error.unconfirmed
     before_asking()
@@ -46,5 +46,6 @@ def confirmed(
     return act([*given, *(fingerprint(key.peer_id) for key, _ in unconfirmed)])
 
 
-def _is_interactive() -> bool:
+def is_interactive() -> bool:
+    """Whether the user can be asked."""
     return sys.stdin.isatty()

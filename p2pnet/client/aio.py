@@ -394,6 +394,8 @@ class AsyncClient:
     proposals = delegate("_governance", Governance.proposals)
     propose = delegate("_governance", Governance.propose)
     sign = delegate("_governance", Governance.sign)
+    releases = delegate("_governance", Governance.releases)
+    prune = delegate("_governance", Governance.prune)
     migrate = delegate("_governance", Governance.migrate)
     object_to = delegate("_governance", Governance.object_to)
     verify_release = delegate("_governance", Governance.verify_release)

@@ -287,6 +287,8 @@ class Client:
     proposals = blocking(AsyncClient.proposals)
     propose = blocking(AsyncClient.propose)
     sign = blocking(AsyncClient.sign)
+    releases = blocking(AsyncClient.releases)
+    prune = blocking(AsyncClient.prune)
     migrate = blocking(AsyncClient.migrate)
     object_to = blocking(AsyncClient.object_to)
     verify_release = blocking(AsyncClient.verify_release)

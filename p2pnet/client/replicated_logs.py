@@ -7,6 +7,7 @@ know and which others are missing.
 
 from __future__ import annotations
 
+from collections.abc import Mapping
 from dataclasses import dataclass
 
 from p2pnet.base.keys import short
@@ -15,8 +16,9 @@ from p2pnet.client.connection import Connection
 from p2pnet.log.history import History
 from p2pnet.log.replication.quorum import majority
 from p2pnet.log.replication.single_replica import read_from_any
+from p2pnet.log.stored_networks import logged_status
 from p2pnet.records.keyspace import by_distance, name_key, network_key
-from p2pnet.v1 import control_pb2, log_pb2, orchestrator_pb2, pnode_pb2
+from p2pnet.v1 import control_pb2, log_pb2, orchestrator_pb2
 
 ASKED_MAX = 256  # the maximum number of members that one query asks
 NEAREST = 8  # the members closest to a network's name or id replicate its log
@@ -101,36 +103,20 @@ async def read_replicated_log(connection: Connection, log: ReplicatedLog) -> His
     return await read_from_any(connection, log.network_id, log.sources)
 
 
+async def read_replicated_logs(
+    connection: Connection, logs: Mapping[str, ReplicatedLog]
+) -> list[History]:
+    """Reads several results of `find_logs`, and omits those that cannot be read."""
+    found = await ask_each(logs, lambda key: read_replicated_log(connection, logs[key]))
+    return list(found.values())
+
+
 def status_of(log: ReplicatedLog, history: History) -> orchestrator_pb2.StatusReply:
     """Builds a network's status from its log alone."""
-    genesis, commit, job = history.genesis, history.commit, history.job
-    assert genesis is not None
-    step = 0 if commit is None else int(commit.step)
+    status = logged_status(history, "waiting", log.explain())
     where = [(vnode, host, False) for vnode, host in history.placement.items()]
     where += [(vnode, host, True) for vnode, them in history.standbys.items() for host in them]
-    return orchestrator_pb2.StatusReply(
-        network_id=log.network_id,
-        name=log.name,
-        state="waiting",
-        detail=log.explain(),
-        epoch=history.term,
-        step=step,
-        committed_step=step,
-        orchestrator=history.orchestrator,
-        locations=[
-            pnode_pb2.Location(vnode=vnode, host=host, epoch=history.term, standby=standby)
-            for vnode, host, standby in where
-        ],
-        states=None if commit is None else commit.states,
-        graph=genesis.graph,
-        access=history.access,
-        job=None
-        if job is None
-        else orchestrator_pb2.JobStatus(
-            begin=job.signed,
-            end=job.end,
-            scores=job.scores,
-            kept=[int(commit.step) for commit in job.kept],
-        ),
-        waits_for=log.waits_for,
-    )
+    for vnode, host, standby in where:
+        status.locations.add(vnode=vnode, host=host, epoch=history.term, standby=standby)
+    status.waits_for.extend(log.waits_for)
+    return status

@@ -1,4 +1,4 @@
-"""Finds the validation score of a commit in a network's log. Sans-I/O."""
+"""Finds a commit's jobs and validation score in a network's log. Sans-I/O."""
 
 from __future__ import annotations
 
@@ -13,6 +13,13 @@ def known_entries(history: History) -> list[log_pb2.LogEntry]:
     """The entries of a log on peers, beginning with those that its checkpoint retains."""
     entries = [parse_entry(signed) for signed in history.entries]
     return [*map(parse_entry, entries[0].checkpoint.entries), *entries] if entries else []
+
+
+def jobs_before(history: History, step: int) -> list[log_pb2.JobBegin]:
+    """The jobs that began before a step, as far as the log still has them; the oldest first."""
+    statements = (entry.job.terms.payload for entry in known_entries(history))
+    jobs = (terms.begin for terms in map(log_pb2.JobTerms.FromString, statements))
+    return [job for job in jobs if job.dataset and job.after_step < step]
 
 
 def score_of(history: History, step: int) -> log_pb2.JobScore | None:

@@ -212,6 +212,8 @@ class Controller:
             case m.Excluded(reason):
                 # Other peers may take over a network that belongs to no community.
                 self._stop(CLOSED if self.network.trusted else DRAINING, reason)
+            case m.Unload():
+                self._unload()
             case m.Request():
                 self._requested(event)
             case Tick():
@@ -288,6 +290,8 @@ class Controller:
             self._recovery.recover("it did not accept its replicas", host)
         if network.ready:
             self._serve_requests()
+        if self._requests.has(m.StatementRequested):  # it arrived before the claim
+            self._write()
 
     # The log
 
@@ -455,7 +459,15 @@ class Controller:
         self._requests.answer_all(m.CancelRequested)
         self._stop(CLOSED, closed_by_owner(self.network.graph.name, closing.reason))
 
-    def _stop(self, code: common_pb2.RefusalCode, reason: str, orchestrator: str = "") -> None:
+    def _unload(self) -> None:
+        network = self.network
+        hosts = dict.fromkeys((*network.current_hosts, *self._recovery.pending.hosts))
+        network.out += [network.release(host, network.term) for host in hosts]
+        self._stop(DRAINING, "it is not in use, and is stored on disk", event="stored")
+
+    def _stop(
+        self, code: common_pb2.RefusalCode, reason: str, orchestrator: str = "", event: str = "over"
+    ) -> None:
         network = self.network
         network.phase, network.why = Phase.OVER, reason
         self._recovery.stop()
@@ -465,5 +477,5 @@ class Controller:
         if code in (CLOSED, STALE_TERM):  # our hosts may not know yet
             term = network.history.term if code == CLOSED else network.term
             network.out += [network.release(host, term) for host in network.current_hosts]
-        network.emit("closed" if code == CLOSED else "over", reason=reason, peer=orchestrator)
+        network.emit("closed" if code == CLOSED else event, reason=reason, peer=orchestrator)
         network.out.append(m.Stopped(code, reason, orchestrator))

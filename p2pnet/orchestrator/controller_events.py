@@ -132,6 +132,11 @@ class Excluded:
 
 
 @dataclass(frozen=True, slots=True)
+class Unload:
+    """Nobody uses the network: its hosts drop it, and it stays on disk."""
+
+
+@dataclass(frozen=True, slots=True)
 class MemberJoined:
     """A member has joined or rejoined."""
 
@@ -223,7 +228,7 @@ class StatementRequested(Request):
 Event = (
     Begin | LogRead | LogReadFailed | Appended | NotAppended | Planned | HostReplied | HostFailed
     | ReportArrived | MemberGone | MemberJoined | FeederConnected | FeederDisconnected
-    | FeederCommand | Request | JobBlocked | HostDistrusted | Excluded | Tick
+    | FeederCommand | Request | JobBlocked | HostDistrusted | Excluded | Unload | Tick
 )  # fmt: skip
 
 

@@ -33,6 +33,7 @@ class LeaderTakeoverShell:
         local_networks: returns the networks whose logs or VNodes are on this node.
         holds: returns the term in which this node orchestrates a network, or 0.
         take_over: starts claiming a network; raises P2PNetError.
+        is_stored: returns whether a network needs no orchestrator until it is used.
         state_url: a state store; the networks whose logs are in it are watched too.
 
     Attributes:
@@ -46,12 +47,14 @@ class LeaderTakeoverShell:
         *,
         holds: Callable[[str], int],
         take_over: Callable[[leader_takeover.KnownNetwork, str], Awaitable[object]],
+        is_stored: Callable[[str], bool],
         state_url: str = "",
     ) -> None:
         self._swarm = swarm
         self._local_networks = local_networks
         self._holds = holds
         self._take_over = take_over
+        self._is_stored = is_stored
         self._state_url = state_url
         self._stored: dict[str, LogInStore] = {}
         self._warned: dict[str, str] = {}
@@ -135,7 +138,10 @@ class LeaderTakeoverShell:
             logger.warning("cannot read the log of network %s: %s", network_id, error)
 
     def _network_seen(self, network: leader_takeover.KnownNetwork) -> None:
-        if self.known(network.network_id) != network:
+        if self._is_stored(network.network_id):
+            if self.known(network.network_id) is not None:
+                self._driver.feed(leader_takeover.Forget(network.network_id))
+        elif self.known(network.network_id) != network:
             self._driver.feed(network)
         if self.known(network.network_id) is not None:
             self._seen_at[network.network_id] = self._swarm.now()

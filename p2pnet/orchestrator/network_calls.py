@@ -10,7 +10,7 @@ from functools import partial
 from google.protobuf.message import DecodeError
 
 from p2pnet.base.keys import peer_id_of
-from p2pnet.errors import RefusedError
+from p2pnet.errors import RefusedError, UnreachableError
 from p2pnet.hops.peers import Peers
 from p2pnet.hops.refusals import BAD_REQUEST, BUSY, NO_ACCESS, STALE_TERM
 from p2pnet.log.permissions import FEED
@@ -18,6 +18,7 @@ from p2pnet.net.rpc.methods import Caller, Method, refusal_for, served
 from p2pnet.orchestrator import controller_events as m
 from p2pnet.orchestrator.controller_shell import ControllerShell
 from p2pnet.orchestrator.controller_state import ControllerState
+from p2pnet.orchestrator.stored_networks import USED_S, WRITTEN_S, StoredNetworks
 from p2pnet.records.access import EXPORT, TRAIN
 from p2pnet.v1 import common_pb2, log_pb2
 from p2pnet.v1 import orchestrator_pb2 as pb
@@ -25,6 +26,7 @@ from p2pnet.v1 import orchestrator_pb2 as pb
 TRAIN_TIMEOUT_S = 7 * 24 * 3600.0
 COMMIT_TIMEOUT_S = 60.0
 CANCEL_TIMEOUT_S = 40.0
+RESOLVE_TIMEOUT_S = 5.0
 
 
 class NetworkCalls:
@@ -33,9 +35,12 @@ class NetworkCalls:
     `find` returns a network by id, and raises RefusedError if this node does not orchestrate it.
     """
 
-    def __init__(self, swarm: Peers, find: Callable[[str], ControllerShell]) -> None:
+    def __init__(
+        self, swarm: Peers, find: Callable[[str], ControllerShell], stored: StoredNetworks
+    ) -> None:
         self._swarm = swarm
         self._find = find
+        self._stored = stored
 
     def methods(self) -> dict[str, Method]:
         """The methods by name."""
@@ -47,7 +52,17 @@ class NetworkCalls:
             ),
         }  # fmt: skip
 
+    async def _use(self, network_id: str, keep_s: float = WRITTEN_S) -> ControllerShell:
+        """Like `find`, but takes a stored network over."""
+        try:
+            await self._stored.use(network_id, keep_s)
+        except UnreachableError as error:
+            raise RefusedError(f"the network cannot be loaded: {error}", code=BUSY) from None
+        return self._find(network_id)
+
     async def _status(self, request: pb.StatusRequest, caller: Caller) -> pb.StatusReply:
+        if (stored := self._stored.status(request.network_id)) is not None:
+            return pb.StatusReply(network_id=request.network_id) if request.traffic_only else stored
         network = self._find(request.network_id)
         traffic = network.core.traffic(self._swarm.now())
         if request.traffic_only:
@@ -57,7 +72,13 @@ class NetworkCalls:
         return status
 
     async def _resolve(self, request: pb.ResolveRequest, caller: Caller) -> pb.ResolveReply:
-        rows, wanted = self._find(request.network_id).state.locations(), request.vnodes
+        network = await self._use(request.network_id, USED_S)
+        with suppress(TimeoutError):
+            await asyncio.wait_for(network.settled.wait(), RESOLVE_TIMEOUT_S)
+        if not network.settled.is_set():  # its log has only the former hosts
+            state = network.state
+            raise RefusedError(f"{state.graph.name} is {state.state}: {state.detail}", code=BUSY)
+        rows, wanted = network.state.locations(), request.vnodes
         return pb.ResolveReply(locations=[row for row in rows if not wanted or row.vnode in wanted])
 
     async def _report(self, request: pb.ReportRequest, caller: Caller) -> pb.ReportReply:
@@ -73,20 +94,20 @@ class NetworkCalls:
         return pb.ReportReply()
 
     async def _commit(self, request: pb.CommitRequest, caller: Caller) -> pb.CommitReply:
-        network = self._find(request.network_id)
+        network = await self._use(request.network_id, USED_S)
         state = network.state
         state.permissions.authorize(caller, EXPORT)
         await network.ask(m.SnapshotRequested, COMMIT_TIMEOUT_S)
         return pb.CommitReply(step=state.committed_step, states=state.states)
 
     async def _cancel(self, request: pb.CancelRequest, caller: Caller) -> pb.CancelReply:
-        network = self._find(_network_id_in(log_pb2.Cancellation, request.cancellation))
+        network = await self._use(_network_id_in(log_pb2.Cancellation, request.cancellation))
         cancel = partial(m.CancelRequested, cancellation=request.cancellation)
         await network.ask(cancel, CANCEL_TIMEOUT_S)
         return pb.CancelReply()
 
     async def _access(self, request: pb.AccessRequest, caller: Caller) -> pb.AccessReply:
-        network = self._find(_network_id_in(log_pb2.AccessTerms, request.terms))
+        network = await self._use(_network_id_in(log_pb2.AccessTerms, request.terms))
         if why := self._too_old(network.state, request.terms):
             raise RefusedError(why, code=BAD_REQUEST)
         statement = partial(m.StatementRequested, what="access", signed=request.terms)
@@ -106,7 +127,7 @@ class NetworkCalls:
         return f"{', '.join(old)} must first be updated: its version {lacks}"
 
     async def _job(self, request: pb.JobRequest, caller: Caller) -> pb.JobReply:
-        network = self._find(_network_id_in(log_pb2.JobTerms, request.terms))
+        network = await self._use(_network_id_in(log_pb2.JobTerms, request.terms))
         key = request.terms.public_key
         # The log is public, and a start or a score would be valid again later.
         if len(key) != 32 or (signer := peer_id_of(key)) not in caller.peer_ids:
@@ -139,7 +160,7 @@ class NetworkCalls:
         if first is None:
             return
         try:
-            network = self._find(first.begin.network_id)
+            network = await self._use(first.begin.network_id, USED_S)
             allowed = self._check_feeder(network, first.begin, caller)
         except RefusedError as error:
             yield pb.TrainEvent(refused=refusal_for(error))

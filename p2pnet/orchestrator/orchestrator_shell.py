@@ -45,11 +45,17 @@ from p2pnet.orchestrator.controller import Controller
 from p2pnet.orchestrator.controller_shell import ControllerShell, call_host
 from p2pnet.orchestrator.controller_state import ControllerState
 from p2pnet.orchestrator.heartbeats import LEASE_S
-from p2pnet.orchestrator.leader_takeover import KnownNetwork, closed_by_owner, of_manifest
+from p2pnet.orchestrator.leader_takeover import (
+    KnownNetwork,
+    closed_by_owner,
+    of_history,
+    of_manifest,
+)
 from p2pnet.orchestrator.leader_takeover_shell import LeaderTakeoverShell
 from p2pnet.orchestrator.network_calls import NetworkCalls
 from p2pnet.orchestrator.overview import Overview
 from p2pnet.orchestrator.placement.eligibility import eligible
+from p2pnet.orchestrator.stored_networks import StoredNetworks
 from p2pnet.orchestrator.training.verifier import Verifier
 from p2pnet.records.community import MOVING
 from p2pnet.records.manifest import grants, network_id_of, open_manifest
@@ -92,6 +98,7 @@ class Orchestrator:
         *,
         local_networks: ListNetworks = tuple,
         logs: Callable[[], Iterable[History]] = tuple,
+        local_log: Callable[[str], History | None] = lambda network_id: None,
         serves: Serves = serves_all,
         draw: Callable[[], float] = secret_random,
         records: Path | None = None,
@@ -107,7 +114,14 @@ class Orchestrator:
         self._logs = LogCache(swarm, LOGS_MAX)  # opened for takeovers, finished or not
         self._former: dict[str, m.Stopped] = {}
         self._draining = False
-        self._calls = NetworkCalls(swarm, self._find)
+        self._stored = StoredNetworks(
+            swarm,
+            self._networks,
+            local_log,
+            read=lambda history: self._read(_known(history)),
+            take_over=lambda history: self._take_over(_known(history), "it is in use again"),
+        )
+        self._calls = NetworkCalls(swarm, self._find, self._stored)
         self._summary = Overview(logs, self._status_of)
         self._tasks = TaskSet("the orchestrator role")
         self._takeover = LeaderTakeoverShell(
@@ -115,6 +129,7 @@ class Orchestrator:
             partial(self._follow_charter, local_networks),
             holds=self._term_of,
             take_over=self._take_over,
+            is_stored=self._stored.__contains__,
             state_url=state_url,
         )
 
@@ -202,6 +217,7 @@ class Orchestrator:
                 vouched = eligible(hosts, community, wall_ms())
                 for host in (host for host in hosts if host not in vouched):
                     network.feed(m.HostDistrusted(host.peer_id))
+        self._stored.unload_unused()
         return [known for known in local_networks() if not why_not_run(community, known.manifest)]
 
     # Starting and taking over networks
@@ -422,6 +438,10 @@ class Orchestrator:
         return pb.SucceedReply(epoch=network.state.term)
 
     async def _lease(self, request: pb.LeaseRequest, caller: Caller) -> pb.LeaseReply:
+        if request.network_id in self._stored and not self._draining:
+            # This node would load it. Term 0 ranks it below a node that has done so, and any reply
+            # keeps earlier versions from taking it over.
+            return pb.LeaseReply(lease_s=LEASE_S)
         network = self._find(request.network_id)
         if not network.core.holds(self._swarm.now()):
             raise RefusedError("this orchestrator cannot write the network's log", code=BUSY)
@@ -486,6 +506,12 @@ class Orchestrator:
         if known is None or known.orchestrator == self._swarm.keypair.peer_id:
             raise RefusedError(detail, code=UNKNOWN_NETWORK)
         raise RefusedError(detail, code=UNKNOWN_NETWORK, epoch=known.term, host=known.orchestrator)
+
+
+def _known(history: History) -> KnownNetwork:
+    known = of_history(history)
+    assert known is not None
+    return known
 
 
 @contextmanager

@@ -27,6 +27,7 @@ class OrchestratorRole(Orchestrator, Role, LocalOrchestrator):
             node.config.state_url,
             local_networks=LocalNetworks(replica, roles.find(LocalHost)),
             logs=replica.histories,
+            local_log=replica.history,
             serves=node.computes_for,
             records=None if node.config.client else node.directory / "hosts",
         )

@@ -33,6 +33,7 @@ from p2pnet.errors import (
 )
 from p2pnet.hops.peers import Peers, network_record_in
 from p2pnet.hops.refusals import BUSY
+from p2pnet.log.frozen import frozen_states
 from p2pnet.log.history import History
 from p2pnet.log.replication.single_replica import CALL_TIMEOUT_S, read_from_any
 from p2pnet.net.rpc.methods import Caller, Method, served
@@ -139,9 +140,15 @@ class GarbageCollector:
 
     async def _may_have_garbage(self) -> bool:
         """A cheap test that saves most nodes from calling every member."""
+        if self._is_trusted():
+            return True  # stored networks have no DHT records, and the trusted nodes are few
         owners = self._needs.owners()
         active = await ask_each(owners, self._is_active)
         return bool(self._needs.without_owner()) or not all(active.get(owner) for owner in owners)
+
+    def _is_trusted(self) -> bool:
+        community = self._swarm.community()
+        return community is not None and self._swarm.keypair.peer_id in community.trusted
 
     async def _is_active(self, owner: str) -> bool:
         """Whether the DHT lists a network or dataset, and no log replica reports it closed."""
@@ -168,6 +175,7 @@ class GarbageCollector:
             logs = {name: listings for name, listings in logs.items() if name not in continued}
             ended = [*await self._closed(logs), *(n for n in needs.owners() if n in continued)]
             deletes, searching = bool(ended or needs.abandoned(began)), bool(needs.without_owner())
+            searching |= self._is_trusted()  # no orchestrator reports a stored network's needs
             for network_id, listings in logs.items():
                 is_open = network_id not in ended and not all(log.closed for _, log in listings)
                 if is_open and (deletes or (searching and network_id not in self._read)):
@@ -230,6 +238,9 @@ class GarbageCollector:
         for ref in refs:
             is_holder = is_open and me in ref.holders
             self._needs.adopt(history.network_id, ref.digest, is_holder=is_holder)
+        if is_open and self._is_trusted():  # without a commit, they would stay evictable
+            for ref in frozen_states(history.genesis).values():
+                self._needs.require(history.network_id, ref.digest)
         for ref in history.journals:
             self._needs.adopt(history.network_id, ref.digest)
         keep_latest(self._read, history.network_id, None, LOGS_MAX)

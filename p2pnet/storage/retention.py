@@ -118,6 +118,11 @@ class BlobRetention:
             self.submitted(network_id)
             self._blobs[digest].note(network_id, Need.NAMED if is_holder else Need.UNKNOWN)
 
+    def require(self, network_id: str, digest: bytes) -> None:
+        """Records that a network needs a stored blob for as long as it is open."""
+        if digest in self._blobs:
+            self._blobs[digest].networks[network_id] = Need.NAMED
+
     def retain(
         self,
         network_id: str,

@@ -12,7 +12,7 @@ KEY = NamedKey(KeyPair.from_seed(b"k" * 32).peer_id, ("attic",))
 
 
 def run(monkeypatch, typed, *, terminal=True, as_json=False):
-    monkeypatch.setattr(fingerprints, "_is_interactive", lambda: terminal)
+    monkeypatch.setattr(fingerprints, "is_interactive", lambda: terminal)
 
     def act(given):
         check_confirmed([(KEY, "a governor")], given)

@@ -3,15 +3,17 @@
 from __future__ import annotations
 
 from abc import ABC, abstractmethod
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
-from typing import Any, Literal
+from typing import Any
 
 from p2pnet.client.networks import NetworkInfo
 from p2pnet.records.charter import LAPSE_MS
 
 Uses = Mapping[str, str | Sequence[str]]
 """Who may `train`, `infer` and `export`, in the format of `access` in a spec."""
+Compared = Callable[[dict[str, Any]], object]
+"""Gets the `comparison` of a release before it is signed, and may raise to prevent that."""
 
 
 class Governance(ABC):
@@ -115,7 +117,7 @@ class Governance(ABC):
         self,
         charter: str = "",
         *,
-        release: int | Literal["latest"] | None = None,
+        release: int | str | None = None,
         of: str = "",
         name: str = "",
         allow: Sequence[str] = (),
@@ -137,11 +139,14 @@ class Governance(ABC):
         release_key: str | Path = "",
         why: str = "",
         lapses_in_s: float = LAPSE_MS / 1000,
+        validation: Sequence[str] = (),
+        compare: bool | Compared = True,
     ) -> dict[str, Any]:
         """Proposes a change to the charter and signs it. Returns the proposal.
 
         Args:
-            release: release the weights as committed after this step, or the latest commit.
+            release: release the weights as committed after this step, or "latest" for the latest
+                commit. A number such as "v2" rolls back to that release.
             of: the network that `release` and `train_on` refer to; by default as last time.
             name: the release's name; by default the network's name plus `-STEP`.
             allow: the peers that may orchestrate the release; by default as for the network.
@@ -161,6 +166,9 @@ class Governance(ABC):
             host, drop: networks that volunteers start or stop hosting.
             release_key: a PEM file with the public P-256 key that signs exported releases.
             lapses_in_s: how long the proposal stays open.
+            validation: the held-out data on which `release` and the current release are compared,
+                named as for `p2pnet evaluate --data`. In a community, by default that of its job.
+            compare: False skips that; True logs a warning if `release` is worse.
 
         Raises:
             UsageError: the proposal is invalid or changes nothing, or you are not a governor.
@@ -168,16 +176,38 @@ class Governance(ABC):
 
     @abstractmethod
     async def sign(
-        self, proposal: str = "", charter: str = "", *, fingerprints: Sequence[str] = ()
+        self,
+        proposal: str = "",
+        charter: str = "",
+        *,
+        fingerprints: Sequence[str] = (),
+        validation: Sequence[str] = (),
+        compare: bool | Compared = True,
     ) -> dict[str, Any]:
         """Signs a proposal, given a prefix of its id or else the only open one. Returns it.
 
         If it proposes a release, the weights are downloaded and verified first. In a community,
-        `fingerprints` must confirm the keys that it adds, as for `propose`.
+        `fingerprints` must confirm the keys that it adds. The options are as for `propose`.
 
         Raises:
             UsageError: the proposal cannot be signed, or you are not a governor.
             ForgedError: the release's weights differ from what the proposal states.
+        """
+
+    @abstractmethod
+    async def releases(self, name: str = "") -> list[dict[str, Any]]:
+        """Lists the releases of a community or a charter's id, oldest first, as `p2pnet releases`.
+
+        Raises:
+            NotFoundError: no online peer knows the charter, or all of its decisions.
+        """
+
+    @abstractmethod
+    async def prune(self, releases: Sequence[str] = (), charter: str = "") -> list[dict[str, Any]]:
+        """Deletes superseded releases, such as "v1", or else undecided ones, as `p2pnet prune`.
+
+        Raises:
+            UsageError: one is current or proposed again, or another governor's. None is deleted.
         """
 
     @abstractmethod
@@ -197,13 +227,13 @@ class Governance(ABC):
 
     @abstractmethod
     async def verify_release(
-        self, path: str | Path = "", charter: str = "", *, step: int | None = None
+        self, path: str | Path = "", charter: str = "", *, step: int | str | None = None
     ) -> dict[str, Any]:
         """Verifies weights against the model digest that the governors signed. Returns the release.
 
         Args:
             path: an exported .safetensors file or directory; by default the weights in the swarm.
-            step: the step of an earlier release; by default the latest release.
+            step: a release's step, or its number such as "v2"; by default the current release.
 
         Raises:
             UsageError: `path` is not this release.

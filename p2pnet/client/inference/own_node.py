@@ -17,6 +17,7 @@ from p2pnet.errors import ForgedError, RefusedError, RemoteError
 from p2pnet.graph.compiled import CompiledGraph
 from p2pnet.hops.refusals import BAD_REQUEST
 from p2pnet.log.frozen import is_community_release
+from p2pnet.log.stored_networks import is_superseded
 from p2pnet.v1 import gossip_pb2, records_pb2
 from p2pnet.vnode.hosting.hosted_network import SERVED_TERM
 from p2pnet.vnode.inference.serving import LEASE_S_MAX
@@ -109,6 +110,8 @@ class LocalRelease:
 
     async def _load(self) -> dict[str, Place]:
         may_host = bool((await self._own_capabilities()).vnodes)
+        if may_host and is_superseded(await self._session.community(), self._network.manifest):
+            may_host = False  # its DHT records outlive its VNodes
         # Once prompts go elsewhere, they do not wait for the node again.
         until = loop_time() + (0.0 if self.why_not else LOADING_S)
         size = format_size(sum(node.param_bytes for node in self._graph.nodes))

@@ -52,6 +52,12 @@ class Recipients:
         """Whether the network belongs to a community. Otherwise any peer may answer."""
         return bool(self._manifest.community)
 
+    async def community(self) -> Community | None:
+        """The network's community, if it has one and its charter can be found."""
+        if self.are_restricted:
+            await self._refresh(FRESH_S)
+        return self._community
+
     async def allow(self, peers: Iterable[str]) -> bool:
         """Whether all of these peers may receive inputs."""
         if not self.are_restricted:

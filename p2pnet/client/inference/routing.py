@@ -22,6 +22,7 @@ from p2pnet.client.connection import RetryBudget
 from p2pnet.client.inference.load_balancer import FAILED_S, LoadBalancer
 from p2pnet.client.inference.own_node import STANDBY, LocalRelease, Place
 from p2pnet.client.inference.recipients import GONE, Recipients
+from p2pnet.client.inference.stored_network import OnDemand
 from p2pnet.client.session import NetworkInfo, Session
 from p2pnet.errors import MalformedError, NotFoundError, P2PNetError, RefusedError, UnreachableError
 from p2pnet.graph.catalogue.losses_and_optimizers import IGNORED
@@ -190,6 +191,7 @@ class InferenceRouter:
         self._network = network
         self._recipients = Recipients(session, network.manifest)
         self._local = LocalRelease(session, network, graph)
+        self._on_demand = OnDemand(session, network, self._recipients)
         self._only = [] if at is None else [_Route(0, dict(at), served=True)]
         self._routes: list[_Route] = []  # empty until they are looked up
         self._moved: dict[str, Place] = {}  # from redirects, which may be newer than the DHT
@@ -240,6 +242,7 @@ class InferenceRouter:
         except (TransientError, MalformedError, NotFoundError, UnreachableError) as error:
             self._routes, self._looked_at = [], -math.inf
             self._local.failed()
+            self._on_demand.failed()
             if isinstance(error, TransientError):
                 raise
             raise TransientError(str(error)) from None
@@ -315,6 +318,8 @@ class InferenceRouter:
         raise TransientError(f"a part of {self._network.name} cannot be asked: {NOT_ALLOWED}")
 
     async def _replica_routes(self) -> list[_Route]:
+        if loaded := await self._on_demand.load():
+            self._routes = [_Route(0, loaded)]
         if self._routes:
             return self._routes
         rows = await self._session.where_is(self._network)

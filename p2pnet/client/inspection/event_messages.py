@@ -61,6 +61,7 @@ _SENTENCES = {
     "left_out": "the update of {host} is left out of the round",
     "uncommitted": "steps after {step} are not committed yet",
     "over": "another peer orchestrates it now",
+    "stored": "nobody uses it, so it is only on disk until it is needed",
     "closed": "its owner has cancelled it",
     # A host or log replica
     "allocated": "{who} hosts {vnodes}",

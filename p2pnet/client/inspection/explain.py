@@ -14,6 +14,7 @@ from typing import Any
 from google.protobuf.message import DecodeError
 
 from p2pnet.base import keys
+from p2pnet.client.replicated_logs import find_logs, read_replicated_log
 from p2pnet.client.session import NetworkInfo, Session
 from p2pnet.errors import ForgedError, MalformedError, NotFoundError
 from p2pnet.log.entries import parse_entry, placement_of
@@ -142,7 +143,12 @@ async def read_log(session: Session, network: NetworkInfo) -> list[VerifiedEntry
 async def entries_of(session: Session, network: NetworkInfo) -> list[common_pb2.Signed]:
     """Reads a network's raw log entries; raises RemoteError."""
     request = control_pb2.LogRequest(network_id=network.network_id)
-    return list((await session.ask_node(request)).entries)
+    try:
+        return list((await session.ask_node(request)).entries)
+    except NotFoundError:  # a stored network has no record in the DHT
+        if (log := (await find_logs(session, network.network_id)).get(network.network_id)) is None:
+            raise
+        return (await read_replicated_log(session, log)).entries
 
 
 async def history_of(session: Session, network: NetworkInfo) -> History:

@@ -6,7 +6,8 @@ local node stores the lists that it has seen, so they can be read while no other
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Awaitable, Callable, Mapping, Sequence
+from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
@@ -19,7 +20,7 @@ from p2pnet.errors import NotFoundError, UsageError
 from p2pnet.features.governance import charter_actions
 from p2pnet.features.governance.charter_actions import SHORT, Governed, Stage
 from p2pnet.features.governance.community_proposals import check_fingerprints
-from p2pnet.features.governance.releases import check_proposed
+from p2pnet.features.governance.releases import check_kept, check_proposed
 from p2pnet.records import charter as charters
 from p2pnet.records.charter import Changes
 from p2pnet.records.charter_risks import risks
@@ -27,6 +28,7 @@ from p2pnet.records.community import Community
 from p2pnet.records.list_store import ListStore
 from p2pnet.records.manifest import is_network_id
 from p2pnet.records.proposals import open_list_or_proposal, version_id
+from p2pnet.records.release_numbers import NumberedRelease, numbered
 from p2pnet.records.service import Service, missing_signatures
 from p2pnet.v1 import log_pb2, records_pb2
 
@@ -90,6 +92,12 @@ async def find_charter(session: Session, charter_id: str) -> tuple[ListStore, Go
             "others are online"
         )
     return lists, state
+
+
+async def find_releases(session: Session, charter_id: str) -> list[NumberedRelease]:
+    """Returns a charter's releases, oldest first; raises like `find_charter` and `numbered`."""
+    lists, state = await find_charter(session, charter_id)
+    return numbered(await find_all(session, lists, current_version(state)))
 
 
 def current_version(state: Governed) -> Service:
@@ -275,8 +283,11 @@ async def sign(
     charter_id: str,
     proposal: str,
     fingerprints: Sequence[str] = (),
+    review: Callable[[Governed, records_pb2.Release], Awaitable[dict[str, Any]]] | None = None,
 ) -> dict[str, Any]:
     """Signs a proposal, given a prefix of its id or else the only open one. Returns it.
+
+    `review` is called with a new release after it is verified, and returns more keys of the result.
 
     Raises:
         UnconfirmedError: `fingerprints` lacks a key that a community's proposal adds.
@@ -284,13 +295,25 @@ async def sign(
     """
     _, state = await find_charter(session, charter_id)
     found = state.find(proposal) if proposal else state.only_open(wall_ms())
-    signed = state.sign(found.signed, governor, wall_ms())
+    signed, more = state.sign(found.signed, governor, wall_ms()), dict[str, Any]()
     if governor.public_key not in found.signers:
         await check_fingerprints(session, governor, state.community, found, fingerprints)
         if (release := _new_release(state, found)) is not None:
-            await check_proposed(session, release, state.community)
+            await _check_release(session, state, release)
+            more = {} if review is None else await review(state, release)
     await publish(session, signed)
-    return proposal_json(state, open_list_or_proposal(signed))
+    return proposal_json(state, open_list_or_proposal(signed)) | more
+
+
+async def _check_release(session: Session, state: Governed, release: records_pb2.Release) -> None:
+    """A rollback's origin was verified when it was first decided, and may be gone by now."""
+    earlier: list[NumberedRelease] = []
+    with suppress(NotFoundError):
+        earlier = await find_releases(session, state.charter_id)
+    if same := [each.number for each in earlier if each.release == release]:
+        await check_kept(session, state.charter_id, same[0])
+    else:
+        await check_proposed(session, release, state.community)
 
 
 def _new_release(state: Governed, proposal: Service) -> records_pb2.Release | None:

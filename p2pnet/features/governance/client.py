@@ -4,19 +4,21 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Sequence
+from contextlib import suppress
 from dataclasses import replace
+from functools import partial
 from pathlib import Path
-from typing import Any, Literal
+from typing import Any
 
 from p2pnet.client import datasets
 from p2pnet.client.connection import with_timeout
-from p2pnet.client.extensions.governance import Governance, Uses
+from p2pnet.client.extensions.governance import Compared, Governance, Uses
 from p2pnet.client.network import AsyncNetwork
 from p2pnet.client.network_handle import Connected
 from p2pnet.client.networks import NetworkInfo
 from p2pnet.client.signed_lists import find_all
 from p2pnet.client.weights import copy_network
-from p2pnet.errors import NotFoundError, UsageError
+from p2pnet.errors import NotFoundError, RemoteError, UsageError
 from p2pnet.features.governance import (
     charters,
     communities,
@@ -25,7 +27,9 @@ from p2pnet.features.governance import (
     data_proposals,
     governed_networks,
     migration,
+    release_comparison,
     release_keys,
+    release_pruning,
     releases,
 )
 from p2pnet.features.governance import credits as credited
@@ -33,7 +37,11 @@ from p2pnet.features.governance.appointments import Appointments
 from p2pnet.features.governance.charter_actions import Governed, Stage
 from p2pnet.features.governance.community_logs import look_up_latest
 from p2pnet.features.governance.release_files import check_export
-from p2pnet.records.charter import LAPSE_MS, Changes, release_shown
+from p2pnet.features.governance.release_list import list_releases
+from p2pnet.log.frozen import pin_of
+from p2pnet.records.charter import LAPSE_MS, Changes, is_release, release_shown
+from p2pnet.records.manifest import is_network_id, open_manifest
+from p2pnet.records.release_numbers import NumberedRelease, number_in, number_of, select
 from p2pnet.records.service import parse_public_key
 from p2pnet.v1.records_pb2 import Release
 
@@ -147,7 +155,7 @@ class CharterGovernance(Governance):
         self,
         charter: str = "",
         *,
-        release: int | Literal["latest"] | None = None,
+        release: int | str | None = None,
         of: str = "",
         name: str = "",
         allow: Sequence[str] = (),
@@ -169,9 +177,13 @@ class CharterGovernance(Governance):
         release_key: str | Path = "",
         why: str = "",
         lapses_in_s: float = LAPSE_MS / 1000,
+        validation: Sequence[str] = (),
+        compare: bool | Compared = True,
     ) -> dict[str, Any]:
         if release is None and (name or allow or (of and not train_on)):
             raise UsageError("--of, --as and --allow describe a release: add --release STEP")
+        if validation and (release is None or not compare):
+            raise UsageError("--validate compares releases: add --release, and omit --no-compare")
         session, me, state = self._session, self._me(), await self._find_charter(charter)
         state.check_governor(me)  # before anything is registered or submitted
         data_proposals.check_options(state, train_on, member_data_bytes)
@@ -199,15 +211,45 @@ class CharterGovernance(Governance):
         changes = await data_proposals.with_mix(
             session, me, state, changes, _as_list(add_data), _as_list(remove_data), lapse_ms
         )
+        more: dict[str, Any] = {}
+        if changes.release is not None and changes.release != state.release:
+            more = await self._review(validation, compare, state, changes.release)
         work = charters.propose(session, me, state.charter_id, changes, why=why, lapse_ms=lapse_ms)
-        return await self._propagate(await with_timeout(work))
+        return await self._propagate(await with_timeout(work) | more)
 
     async def sign(
-        self, proposal: str = "", charter: str = "", *, fingerprints: Sequence[str] = ()
+        self,
+        proposal: str = "",
+        charter: str = "",
+        *,
+        fingerprints: Sequence[str] = (),
+        validation: Sequence[str] = (),
+        compare: bool | Compared = True,
     ) -> dict[str, Any]:
+        if validation and not compare:
+            raise UsageError("--validate compares releases: omit --no-compare")
         charter_id, given = await self._charter_id(charter), _as_list(fingerprints)
-        work = charters.sign(self._session, self._me(), charter_id, proposal, given)
-        return await self._propagate(await with_timeout(work, WEIGHTS_TIMEOUT_S))
+        review = partial(self._review, validation, compare)
+        work = charters.sign(self._session, self._me(), charter_id, proposal, given, review)
+        return await self._propagate(await with_timeout(work, 3 * WEIGHTS_TIMEOUT_S))
+
+    async def releases(self, name: str = "") -> list[dict[str, Any]]:
+        community = await with_timeout(self._session.community())
+        named = (community.release_named(name) if community else "") or name
+        given, at, wanted = named.partition("@")
+        if named and not is_network_id(given):
+            yours = f"{community.name!r}" if community else "its link as --bootstrap"
+            raise NotFoundError(
+                f"{given[:80]!r} is neither your community nor a charter's id: give {yours}"
+            )
+        charter_id = await self._charter_id(given)
+        rows = await with_timeout(list_releases(self._session, charter_id), WEIGHTS_TIMEOUT_S)
+        return [rows[(await self._select(charter_id, wanted)).number - 1]] if at else rows
+
+    async def prune(self, releases: Sequence[str] = (), charter: str = "") -> list[dict[str, Any]]:
+        charter_id = await self._charter_id(charter)
+        work = release_pruning.prune(self._session, self._me(), charter_id, _as_list(releases))
+        return await with_timeout(work, WEIGHTS_TIMEOUT_S)
 
     async def migrate(self) -> list[dict[str, Any]]:
         community, _ = await with_timeout(communities.joined(self._session))
@@ -216,12 +258,14 @@ class CharterGovernance(Governance):
 
     async def object_to(self, proposal: str, why: str, charter: str = "") -> dict[str, Any]:
         charter_id = await self._charter_id(charter)
-        return await with_timeout(
+        row = await with_timeout(
             charters.oppose(self._session, self._me(), charter_id, proposal, why)
         )
+        await self._prune_undecided(charter_id)
+        return row
 
     async def verify_release(
-        self, path: str | Path = "", charter: str = "", *, step: int | None = None
+        self, path: str | Path = "", charter: str = "", *, step: int | str | None = None
     ) -> dict[str, Any]:
         charter_id = (await self._find_charter(charter)).charter_id
         info = await self._find(f"{charter_id}@{step}" if step else charter_id)
@@ -280,7 +324,36 @@ class CharterGovernance(Governance):
         elif proposal["stage"] == Stage.DECIDED:
             work = governed_networks.apply_to_all(self._session, self._me(), proposal["charter"])
             await with_timeout(work, WEIGHTS_TIMEOUT_S)
+        await self._prune_undecided(proposal["charter"])
         return proposal
+
+    async def _prune_undecided(self, charter_id: str) -> None:
+        """Only their owner can delete undecided releases, so each decision tries it."""
+        try:
+            work = release_pruning.prune_undecided(self._session, self._me(), charter_id)
+            for name in await with_timeout(work):
+                logger.warning("%s is deleted, since the governors did not release it", name)
+        except (RemoteError, UsageError) as error:
+            logger.info("undecided releases cannot be deleted now: %s", error)
+
+    async def _select(self, charter_id: str, wanted: str) -> NumberedRelease:
+        name = charters.current_version(await self._find_charter(charter_id)).name
+        found = await with_timeout(charters.find_releases(self._session, charter_id))
+        return select(found, name, wanted)
+
+    async def _review(
+        self, validation: Sequence[str], compare: bool | Compared, state: Governed, release: Release
+    ) -> dict[str, Any]:
+        """Compares a release that is about to be signed. Returns more keys for its proposal."""
+        number = comparison = None
+        with suppress(NotFoundError):
+            earlier = await with_timeout(charters.find_releases(self._session, state.charter_id))
+            number = number_of(earlier, release)
+        if compare:
+            work = release_comparison.compare(self._client, state, release, _as_list(validation))
+            if (comparison := await with_timeout(work, 2 * WEIGHTS_TIMEOUT_S)) is not None:
+                (release_comparison.warn_if_worse if compare is True else compare)(comparison)
+        return {"release_number": number, "comparison": comparison}
 
     async def _network_ids(self, names: Sequence[str]) -> tuple[str, ...]:
         return tuple([(await self._find(name)).network_id for name in _as_list(names)])
@@ -306,15 +379,36 @@ class CharterGovernance(Governance):
         self, state: Governed, of: str, step: int | str, name: str, allow: Sequence[str]
     ) -> Release:
         session, me, access = self._session, self._me(), charters.access_terms(state)
+        if isinstance(step, str) and number_in(step):
+            if of or name or allow:
+                raise UsageError(f"{step} is a release already: omit --of, --as and --allow")
+            return await self._rollback(state, await self._select(state.charter_id, step))
         trained = await self._main_network(state, of)
         if step == "latest":
+            if not (name or allow) and (earlier := await self._decided_as(state, trained)):
+                return await self._rollback(state, earlier)
             step = await with_timeout(releases.latest_step(session, trained), WEIGHTS_TIMEOUT_S)
         elif isinstance(step, str) or step < 1:
-            raise UsageError(f"a release is of a step from 1 on, or 'latest', not {step!r}")
+            raise UsageError(f"a release is of a step from 1 on, 'latest' or 'v1', not {step!r}")
         work = releases.release(session, me, trained, step, access, name, _as_list(allow))
         release = await with_timeout(work, WEIGHTS_TIMEOUT_S)
         await self.apply_charter(release.network_id, state.charter_id)
         return release
+
+    async def _decided_as(self, state: Governed, network: NetworkInfo) -> NumberedRelease | None:
+        """The charter's release that a network is, if any."""
+        signed = network.manifest
+        if signed is None or pin_of(open_manifest(signed)) is None:
+            return None
+        found = await with_timeout(charters.find_releases(self._session, state.charter_id))
+        return next((each for each in found if is_release(each.release, signed)), None)
+
+    async def _rollback(self, state: Governed, earlier: NumberedRelease) -> Release:
+        if earlier.is_current:
+            raise UsageError(f"v{earlier.number} is the current release: see `p2pnet releases`")
+        work = releases.check_kept(self._session, state.charter_id, earlier.number)
+        await with_timeout(work, WEIGHTS_TIMEOUT_S)
+        return earlier.release
 
     async def _dataset_ids(self, state: Governed, of: str, refs: Sequence[str]) -> tuple[str, ...]:
         """Returns the ids of datasets, stored permanently in the form that the network needs."""

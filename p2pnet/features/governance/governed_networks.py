@@ -15,10 +15,15 @@ from p2pnet.client.signed_lists import find_all
 from p2pnet.errors import RemoteError, UsageError
 from p2pnet.features.governance.charter_actions import SHORT
 from p2pnet.features.governance.charters import access_terms, current_version, find_charter
+from p2pnet.log.frozen import is_community_release
 from p2pnet.log.governed import Governed, forward_terms, governed, owner_signed_terms
 from p2pnet.log.new_entries import new_access
+from p2pnet.log.stored_networks import STORED, is_superseded
 from p2pnet.records.access import Access
+from p2pnet.records.charter import differences
+from p2pnet.records.community import Community
 from p2pnet.records.list_store import ListStore
+from p2pnet.records.manifest import open_manifest
 from p2pnet.records.proposals import version_id
 from p2pnet.records.service import Service, open_service, parse_signed
 from p2pnet.v1 import log_pb2, orchestrator_pb2
@@ -80,13 +85,24 @@ async def apply_to_all(session: Session, user: KeyPair, charter_id: str) -> None
     for network in await _candidates(session, decisions):
         how = f"`p2pnet charter apply {network.network_id} --charter {charter_id}`"
         try:
-            by = _governed(await session.status(network))
+            by = _governed(status := await session.status(network))
             if by is not None and _is_among(by, decisions):
-                await apply(session, user, network, charter_id)
+                if status.state != STORED or _concerns_stored(by.newest, last, network):
+                    await apply(session, user, network, charter_id)
             elif by is None and restricts and network.network_id in last.networks:
                 logger.warning("%s ignores the charter until its owner runs %s", network.name, how)
         except (RemoteError, UsageError) as error:
             logger.warning("%s lacks the decision (%s): run %s", network.name, error, how)
+
+
+def _concerns_stored(known: Service, last: Service, network: NetworkInfo) -> bool:
+    """Whether a stored network needs a decision, for which it must be loaded."""
+    if network.manifest is None or not is_superseded(Community.of(last), network.manifest):
+        return True
+    unrelated = {"release", "networks", "release_key", "member_data_bytes"}
+    if is_community_release(open_manifest(network.manifest)):
+        unrelated |= {"datasets", "weights", "check", "verifiers"}
+    return not differences(known.payload, last.payload).keys() <= unrelated
 
 
 async def under(session: Session, charter_id: str) -> list[NetworkInfo]:

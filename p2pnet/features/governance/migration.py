@@ -30,6 +30,7 @@ from p2pnet.graph.compiler import from_json
 from p2pnet.log.entries import access_in
 from p2pnet.log.history import History
 from p2pnet.log.jobs import sign_job
+from p2pnet.log.stored_networks import STORED, is_superseded
 from p2pnet.records.community import Community
 from p2pnet.v1 import common_pb2
 
@@ -37,6 +38,7 @@ logger = logging.getLogger(__name__)
 
 COMMAND = "`p2pnet charter migrate`"
 ADOPTION_S, POLL_S = 30.0, 0.5  # for the trusted nodes to learn of the decision
+UNLOADING_S = 5.0
 
 
 class _StateLostError(UnreachableError):
@@ -146,7 +148,18 @@ class _Migration:
         if successor is None or _is_untrained(successor):
             is_resumed = await self._resume_training(ended, network, step)
         await ownership.reclaim(self._session, ended.network_id)
+        if successor is None and not is_resumed:
+            await self._wait_until_stored(network)
         return row | {"network_id": network.network_id, "step": step, "resumed": is_resumed}
+
+    async def _wait_until_stored(self, network: NetworkInfo) -> None:
+        """Waits a limited time until a superseded network has made room for the next one."""
+        if is_superseded(self._community, network.manifest):
+            with suppress(TimeoutError):
+                async with asyncio.timeout(UNLOADING_S):
+                    while (await self._session.status(network)).state != STORED:  # noqa: ASYNC110
+                        await asyncio.sleep(POLL_S)
+                    await asyncio.sleep(POLL_S)  # for its hosts
 
     async def _resume_training(self, ended: History, network: NetworkInfo, step: int) -> bool:
         """Returns whether a job goes on."""

@@ -163,6 +163,11 @@ async def check_proposed(
         )
 
 
+async def check_kept(session: Session, charter_id: str, number: int) -> None:
+    """Verifies a release before governors roll back to it; raises NotFoundError if it is pruned."""
+    await verify(session, await session.find(f"{charter_id}@v{number}"))
+
+
 def _check_community(community: Community, released: NetworkInfo, proposed: Release) -> None:
     """Raises ForgedError unless the release's `content` pins its weights, wherever it moves."""
     signed = released.manifest

@@ -18,7 +18,9 @@ from p2pnet.log.history import History
 from p2pnet.log.jobs import begun
 from p2pnet.log.replication.quorum import majority
 from p2pnet.log.scores import known_entries, score_of
+from p2pnet.log.stored_networks import is_superseded
 from p2pnet.log.verdicts import unexpired
+from p2pnet.records.charter import is_release
 from p2pnet.records.community import Community
 from p2pnet.records.datasets import OpenDataset
 from p2pnet.records.manifest import PREDECESSORS_MAX, Terms
@@ -37,6 +39,11 @@ def manifest_of(history: History) -> records_pb2.Manifest:
     """The manifest of a log that is not empty."""
     assert history.parsed_manifest is not None
     return history.parsed_manifest
+
+
+def lineage_of(history: History) -> tuple[str, ...]:
+    """A network's id, then those of the networks that it continues."""
+    return history.network_id, *manifest_of(history).predecessors
 
 
 def newest_provable(
@@ -68,7 +75,10 @@ def _age(log: History) -> tuple[int, int, str]:
 
 
 def plan(community: Community, logs: Iterable[History], now_ms: int) -> list[Succession]:
-    """The networks to continue, and the successors whose setup may have been interrupted."""
+    """The networks to continue, and the successors whose setup may have been interrupted.
+
+    The new nodes may not have room for all, so the most needed ones come first.
+    """
     by_id, found = {log.network_id: log for log in logs}, []
     for log in latest_networks(community, by_id.values()):
         manifest = manifest_of(log)
@@ -77,7 +87,18 @@ def plan(community: Community, logs: Iterable[History], now_ms: int) -> list[Suc
                 found.append(Succession(log))
         elif manifest.predecessors and manifest.predecessors[0] in by_id:
             found.append(Succession(by_id[manifest.predecessors[0]], log))
-    return found
+    return sorted(found, key=lambda move: _rank(community, move.ended))
+
+
+def _rank(community: Community, log: History) -> int:
+    """Orders the current release, the networks in training, the others, and the superseded ones."""
+    assert log.manifest is not None
+    if community.release is not None and is_release(community.release, log.manifest):
+        return 0
+    is_origin = community.release is not None and community.release.of in lineage_of(log)
+    if is_origin or (log.job is not None and log.job.end is None):
+        return 1
+    return 3 if is_superseded(community, log.manifest) else 2
 
 
 def needs_dataset(community: Community, networks: Sequence[History], dataset: OpenDataset) -> bool:

@@ -60,6 +60,10 @@ class LogReplicaService:
         """Every log stored here, sorted by network id; read-only."""
         return self._core.histories()
 
+    def history(self, network_id: str) -> History | None:
+        """One of `histories`, or None."""
+        return self._core.history(network_id)
+
     async def _prepare(
         self, request: log_pb2.PrepareRequest, caller: Caller
     ) -> log_pb2.PrepareReply:

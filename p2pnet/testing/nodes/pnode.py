@@ -323,6 +323,7 @@ class SimulatedPNode(Process):
             self,
             self._state_url,
             local_networks=LocalNetworks(self.log_replica, self.host),
+            local_log=self.log_replica.history,
             logs=self.log_replica.histories,
             serves=self.serves,
             draw=machine.world.rng_of("checks", machine.number, machine.boots).random,

@@ -190,10 +190,10 @@ def history(charter_id: str, common: CommonOptions) -> None:
 @charter.command()
 @click.argument("path", metavar="[FILE|DIRECTORY]", required=False,
                 type=AnyPath(exists=True, path_type=Path))  # fmt: skip
-@click.option("--step", type=Integer(1), help="An earlier release's step. Default: the latest.")
+@click.option("--release", "--step", "step", metavar="vN|STEP", help="Default: the current one.")
 @charter_option
 @client_options
-def verify(path: Path | None, step: int | None, charter_id: str, common: CommonOptions) -> None:
+def verify(path: Path | None, step: str | None, charter_id: str, common: CommonOptions) -> None:
     """Verify weights against the digest that the governors signed.
 
     FILE (.safetensors) or DIRECTORY is the output of `p2pnet export CHARTER`. By default, the

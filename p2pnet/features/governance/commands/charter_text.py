@@ -13,9 +13,12 @@ _ROLES = {"trusted": "trusted node", "governors": "governor"}
 
 
 def proposal_text(row: dict[str, Any]) -> Iterator[str]:
-    until = f", until {_date(row['lapses_at_ms'])}" if row["stage"] == "open" else ""
+    until = f", until {date_text(row['lapses_at_ms'])}" if row["stage"] == "open" else ""
     yield f"{row['id']}  {row['stage']}{until}{': ' if row['why'] else ''}{row['why']}"
     yield from changes_text(row["changes"], row.get("names"))
+    if number := row.get("release_number"):
+        verb = "is" if row["stage"] == "decided" else "would be"
+        yield f"    the current release {verb} {row['name']}@v{number}"
     if row.get("migrates") and row["stage"] == "open":
         yield "    every network then continues from its last commit; earlier commits are lost"
     for dataset_id, dataset in row.get("data", {}).items():
@@ -104,18 +107,22 @@ def value_text(value: Any) -> str:
     if isinstance(value, dict):  # a release
         text = f"{value['name']} ({value['network_id']}), model digest {value['model_digest']}"
         if score := value.get("score"):
-            accuracy = "" if score["accuracy"] is None else f", accuracy {score['accuracy']:.1%}"
-            text += f", validation loss {score['loss']:.4g}{accuracy}"
+            text += f", validation {score_text(score)}"
         return text
     if isinstance(value, list):
         return ", ".join(value) or "none"
     return "none" if value is None else str(value)
 
 
+def score_text(score: Mapping[str, Any], digits: int = 4) -> str:
+    accuracy = "" if score["accuracy"] is None else f", accuracy {score['accuracy']:.1%}"
+    return f"loss {score['loss']:.{digits}g}{accuracy}"
+
+
 def decision_text(row: dict[str, Any]) -> str:
     why = f": {row['why']}" if row["why"] else ""
-    return f"{row['decision'][:8]} of {_date(row['proposed_at_ms'])}{why}"
+    return f"{row['decision'][:8]} of {date_text(row['proposed_at_ms'])}{why}"
 
 
-def _date(at_ms: int) -> str:
+def date_text(at_ms: int) -> str:
     return time.strftime("%Y-%m-%d %H:%M", time.localtime(at_ms / 1000))

@@ -28,17 +28,30 @@ from p2pnet.features.governance.commands.charter import charter_option, why_opti
 from p2pnet.features.governance.commands.charter_text import (
     proposal_text,
 )
+from p2pnet.features.governance.commands.releases import (
+    WorseReleaseError,
+    comparison_options,
+    shown_comparison,
+)
 
 
 def _parse_step(text: str) -> int | str:
-    if text != "latest" and not (text.isdecimal() and 0 < int(text) < 2**63):
-        raise UsageError(f"{text[:40]!r} is neither a step from 1 on nor `latest`")
-    return text if text == "latest" else int(text)
+    from p2pnet.records.release_numbers import number_in
+
+    if text == "latest" or number_in(text):
+        return text
+    if not (text.isdecimal() and 0 < int(text) < 2**63):
+        raise UsageError(
+            f"{text[:40]!r} is neither a step from 1 on nor `latest`, nor a number from `p2pnet "
+            "releases` such as v2"
+        )
+    return int(text)
 
 
 @click.command()
-@click.option("--release", type=Parsed("step", _parse_step), metavar="STEP|latest",
-              help="Release the weights of this step under the charter's id.")  # fmt: skip
+@click.option("--release", type=Parsed("step", _parse_step), metavar="STEP|latest|vN",
+              help="Release the weights of this step, or roll back to a release.")  # fmt: skip
+@comparison_options
 @click.option("--of", default="", metavar="NETWORK",
               help="The network for --release and --train-on. Default: as last time.")  # fmt: skip
 @click.option("--as", "name", default="", metavar="NAME",
@@ -86,6 +99,7 @@ def propose(
     any_data: bool,
     access: AccessLists,
     fingerprints: tuple[str, ...],
+    compare: bool,
     charter_id: str,
     common: CommonOptions,
     **changes: Any,
@@ -94,14 +108,31 @@ def propose(
 
     It takes effect once enough governors have signed it. A change of governors needs a quorum of
     both the old and the new ones. Other trusted nodes continue every network from its last commit,
-    even if most former ones are gone. JSON: one item of `proposals`.
+    even if most former ones are gone.
+
+    JSON: one item of `proposals`. With a release also `release_number`, and `comparison`: null or
+    {"data", "samples", "candidate", "current", "worse", "problem"}. `candidate` and `current` are
+    {"name", "step", "loss", "accuracy"}. If `worse` is null, `problem` says why.
     """
     if train_on and any_data:
         raise UsageError("--train-on-any allows all data: use either it or --train-on")
     datasets = train_on if train_on or any_data else None
+
+    def act(given: Sequence[str]) -> dict[str, Any]:
+        send = partial(
+            client.propose, charter_id, access=access, train_on=datasets, fingerprints=given
+        )
+        try:
+            return send(compare=compare and shown_comparison(common), **changes)
+        except WorseReleaseError as worse:
+            if not click.confirm("Propose and sign it anyway?", err=True):
+                raise UsageError("nothing was signed: `p2pnet prune` deletes a new one") from None
+            if changes["release"] == "latest":  # training may have gone on
+                changes["release"] = worse.step or "latest"
+            return send(compare=False, **changes | {"validation": ()})
+
     with common.connect() as client:
-        act = partial(client.propose, charter_id, access=access, train_on=datasets, **changes)
-        row = confirmed(lambda given: act(fingerprints=given), fingerprints, as_json=common.as_json)
+        row = confirmed(act, fingerprints, as_json=common.as_json)
     common.print(row, proposal_text(row))
 
 
@@ -136,19 +167,34 @@ def proposals(charter_id: str, whole: bool, common: CommonOptions) -> None:
 @click.command()
 @click.argument("proposal", metavar="[ID]", default="")
 @fingerprint_option
+@comparison_options
 @charter_option
 @client_options
 def sign(
-    proposal: str, fingerprints: tuple[str, ...], charter_id: str, common: CommonOptions
+    proposal: str,
+    fingerprints: tuple[str, ...],
+    validation: tuple[str, ...],
+    compare: bool,
+    charter_id: str,
+    common: CommonOptions,
 ) -> None:
     """Sign a proposal, as a governor; by default the only open one. This cannot be withdrawn.
 
-    A release's weights are downloaded and verified first. A community's new trusted nodes and
-    governors must be confirmed by their fingerprints. JSON: one item of `proposals`.
+    A release's weights are downloaded, verified and scored first. A community's new trusted nodes
+    and governors must be confirmed by their fingerprints. JSON: as for `propose`.
     """
 
     def act(given: Sequence[str]) -> dict[str, Any]:
-        return client.sign(proposal, charter_id, fingerprints=given)
+        try:
+            shown = compare and shown_comparison(common)
+            return client.sign(
+                proposal, charter_id, fingerprints=given, validation=validation, compare=shown
+            )
+        except WorseReleaseError:
+            show()
+            if not click.confirm("Sign it anyway?", err=True):
+                raise UsageError("nothing was signed: `p2pnet object` tells the others") from None
+            return client.sign(proposal, charter_id, fingerprints=given, compare=False)
 
     def show() -> None:
         nonlocal proposal

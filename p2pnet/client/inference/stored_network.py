@@ -1,0 +1,50 @@
+"""Keeps a superseded network loaded on a community's trusted nodes while a client uses it."""
+
+from __future__ import annotations
+
+import math
+
+from p2pnet.base.driver import loop_time
+from p2pnet.base.waits import waiting
+from p2pnet.client.inference.own_node import Place
+from p2pnet.client.inference.recipients import Recipients
+from p2pnet.client.session import NetworkInfo, Session
+from p2pnet.errors import RefusedError, UnreachableError
+from p2pnet.log.stored_networks import is_superseded
+from p2pnet.v1 import orchestrator_pb2
+
+RENEW_S = 10.0
+
+
+class OnDemand:
+    """See `p2pnet.orchestrator.stored_networks`. It does nothing for other networks."""
+
+    def __init__(self, session: Session, network: NetworkInfo, recipients: Recipients) -> None:
+        self._session, self._network, self._recipients = session, network, recipients
+        self._renew_at = -math.inf
+
+    async def load(self) -> dict[str, Place]:
+        """Has the network loaded, if that is due. Returns the VNodes' places then; otherwise {}.
+
+        Raises:
+            UnreachableError: it is not loaded yet.
+            UsageError: it was pruned.
+        """
+        if loop_time() < self._renew_at:
+            return {}
+        network, places = self._network, {}
+        if is_superseded(await self._recipients.community(), network.manifest):
+            await self._recipients.check_any_is_up()
+            request = orchestrator_pb2.ResolveRequest(network_id=network.network_id)
+            try:
+                with waiting(f"the trusted nodes to load {network.name}"):
+                    rows = (await self._session.ask(network, request)).locations
+            except RefusedError as error:
+                raise UnreachableError(str(error)) from None
+            places = {row.vnode: (row.host, row.epoch) for row in rows if not row.standby}
+        self._renew_at = loop_time() + RENEW_S
+        return places
+
+    def failed(self) -> None:
+        """Notes that a request has failed, since the network may have been unloaded."""
+        self._renew_at = -math.inf

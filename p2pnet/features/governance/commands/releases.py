@@ -1,0 +1,128 @@
+"""The commands `p2pnet releases` and `prune`, and what governors see before they sign a release."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator, Mapping
+from typing import Any, TypeVar
+
+import click
+
+from p2pnet.base.keys import short
+from p2pnet.base.text import printable
+from p2pnet.cli.fingerprints import is_interactive
+from p2pnet.cli.options import CommonOptions, client_options
+from p2pnet.features.governance.commands.charter import charter_option
+from p2pnet.features.governance.commands.charter_text import date_text, score_text
+
+T = TypeVar("T")
+
+CONTRIBUTORS_SHOWN = 5
+
+
+@click.command()
+@click.argument("name", default="")
+@client_options
+def releases(name: str, common: CommonOptions) -> None:
+    """List a community's releases. NAME@v3 names the third wherever a model is named.
+
+    NAME is the community's name or a charter's id; by default yours. With @v3, only that release
+    is listed.
+
+    \b
+    JSON: a list, the oldest first, of
+    number, current: `propose --release v2` makes an earlier one current again
+    network, step: the commit that it was made from
+    name, digest: its own network, and its model digest
+    date, proposed_at_ms, why: of its first proposal; date is in ISO 8601
+    score: {"loss", "accuracy"} on its job's validation data, or null
+    data: what that network's jobs trained on, each {"id", "name"}; either may be null
+    contributors: {"peer_id", "name", "steps", "samples", "replays"}, the most work first
+    pruned: whether its weights are deleted; null if no online peer knows
+    """
+    with common.connect() as client:
+        rows = client.releases(name)
+    lines = [line for row in rows for line in _release_text(row)]
+    common.print(rows, lines or "There is no release yet: see `p2pnet propose --release`.")
+
+
+def _release_text(row: Mapping[str, Any]) -> Iterator[str]:
+    note = {True: "  (pruned)", None: "  (no online peer has it)", False: ""}[row["pruned"]]
+    score = score_text(row["score"]) if row["score"] else "no score"
+    yield (
+        f"v{row['number']}  {date_text(row['proposed_at_ms'])}  {row['network']} after step "
+        f"{row['step']}, {score}{'  (current)' if row['current'] else ''}{note}"
+    )
+    if row["why"]:
+        yield f"    {row['why']}"
+    if row["data"]:
+        yield f"    data: {', '.join(each['name'] or each['id'] for each in row['data'])}"
+    if names := [each["name"] or short(each["peer_id"]) for each in row["contributors"]]:
+        more = f" and {len(names[CONTRIBUTORS_SHOWN:])} more" if names[CONTRIBUTORS_SHOWN:] else ""
+        yield f"    contributors: {', '.join(names[:CONTRIBUTORS_SHOWN])}{more}"
+    yield f"    digest: {row['digest']}"
+
+
+@click.command()
+@click.argument("numbers", metavar="[vNUMBER]...", nargs=-1)
+@charter_option
+@client_options
+def prune(numbers: tuple[str, ...], charter_id: str, common: CommonOptions) -> None:
+    """Delete the weights of superseded releases, permanently.
+
+    Only the governor who proposed a release can. It keeps its number, and weights that another
+    network shares stay on disk. Without numbers, this deletes the releases that you have made in a
+    community but that no proposal can decide any more.
+
+    JSON: a list of {"number", "name"}; number is null for an undecided release.
+    """
+    with common.connect() as client:
+        rows = client.prune(numbers, charter_id)
+    lines = [
+        f"v{row['number']} ({row['name']}) is pruned."
+        if row["number"]
+        else f"{row['name']}, which was never decided, is deleted."
+        for row in rows
+    ]
+    common.print(rows, lines or "There is nothing to delete: name superseded releases, such as v1.")
+
+
+def comparison_options(command: Callable[..., T]) -> Callable[..., T]:
+    """Adds --validate and --no-compare."""
+    command = click.option(
+        "--compare/--no-compare", default=True,
+        help="Score a new release and the current one first, and ask on a terminal if it is worse.",
+    )(command)  # fmt: skip
+    return click.option(
+        "--validate", "validation", multiple=True, metavar="DATA",
+        help="The held-out data for that; repeatable. Default: that of the release's job.",
+    )(command)  # fmt: skip
+
+
+class WorseReleaseError(Exception):
+    """Interrupts a command before it signs, so that the main thread can ask the user."""
+
+    def __init__(self, step: int) -> None:
+        self.step = step
+
+
+def shown_comparison(common: CommonOptions) -> Callable[[Mapping[str, Any]], None]:
+    """Returns a function that prints a comparison, and on a terminal raises WorseReleaseError."""
+
+    def show(row: Mapping[str, Any]) -> None:
+        click.echo("\n".join(map(printable, _comparison_text(row))), err=True)
+        if row["worse"] and not common.as_json and is_interactive():
+            raise WorseReleaseError(row["candidate"]["step"])
+
+    return show
+
+
+def _comparison_text(row: Mapping[str, Any]) -> Iterator[str]:
+    if row["candidate"]:
+        yield f"On {row['data']} ({row['samples']} samples):"
+    for key, role in (("candidate", "proposed"), ("current", "current ")):
+        if row[key]:
+            yield f"    {role}  {score_text(row[key], 6)}  {row[key]['name']}"
+    if row["problem"]:
+        yield f"warning: it is not compared with the current release: {row['problem']}"
+    if row["worse"]:
+        yield f"warning: {row['candidate']['name']} is worse than the current release"

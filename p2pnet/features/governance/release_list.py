@@ -1,0 +1,113 @@
+"""Lists a charter's releases, with what the logs say about their training."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Mapping, Sequence
+from datetime import UTC, datetime
+from typing import Any
+
+from p2pnet.client import datasets
+from p2pnet.client.replicated_logs import find_logs, read_replicated_logs
+from p2pnet.client.session import Session
+from p2pnet.client.signed_lists import find_names
+from p2pnet.client.training.data_sources import KEPT
+from p2pnet.data.token_shards import holds_tokens, token_info
+from p2pnet.features.governance.charters import find_releases
+from p2pnet.features.governance.overview import release_json
+from p2pnet.features.governance.succession import lineage_of, manifest_of
+from p2pnet.graph.compiler import from_json
+from p2pnet.log.credits import credits
+from p2pnet.log.history import History
+from p2pnet.log.scores import jobs_before, known_entries
+from p2pnet.records.charter import is_release
+from p2pnet.records.datasets import open_dataset
+from p2pnet.records.release_numbers import NumberedRelease
+from p2pnet.v1.records_pb2 import Dataset, Release
+
+_STORED_PART = re.compile(rf"(?:{KEPT})?([0-9a-f]{{32}})\b")
+
+
+async def list_releases(session: Session, charter_id: str) -> list[dict[str, Any]]:
+    """Returns what `p2pnet releases --json` prints.
+
+    Raises:
+        NotFoundError: no online peer knows the charter, or all of its versions.
+    """
+    releases = await find_releases(session, charter_id)
+    logs = await _read_logs(session, [each.release for each in releases]) if releases else []
+    known: dict[str, Dataset] = {}
+    if logs and (community := await session.community()) is not None:
+        held, _ = await datasets.held_by_trusted(session, community)
+        known = {dataset_id: dataset.about for dataset_id, (dataset, _) in held.items()}
+    rows = [_row(each, logs, known) for each in releases]
+    peers = dict.fromkeys(peer["peer_id"] for row in reversed(rows) for peer in row["contributors"])
+    names = await find_names(session, list(peers))
+    for row in rows:
+        named = (peer | {"name": names.get(peer["peer_id"])} for peer in row["contributors"])
+        row["contributors"] = [peer for peer in named if peer["name"] != ""]  # "" has opted out
+    return rows
+
+
+async def _read_logs(session: Session, releases: Sequence[Release]) -> list[History]:
+    """Reads all logs of a community, since its networks move; elsewhere only the releases'."""
+    found = await find_logs(session) | await find_logs(session, closed=True)
+    if await session.community() is None:
+        wanted = {each for release in releases for each in (release.network_id, release.of)}
+        found = {network_id: log for network_id, log in found.items() if network_id in wanted}
+    return await read_replicated_logs(session, found)
+
+
+def _row(
+    found: NumberedRelease, logs: Sequence[History], known: Mapping[str, Dataset]
+) -> dict[str, Any]:
+    release, row = found.release, release_json(found)
+    trained = min((log for log in logs if release.of in lineage_of(log)), key=_age, default=None)
+    own = [log for log in logs if log.manifest and is_release(release, log.manifest)]
+    name = release.name.removesuffix(f"-{release.step}")
+    date = datetime.fromtimestamp(found.decision.version // 1000, UTC)
+    return {
+        "number": found.number,
+        "network": name if trained is None else manifest_of(trained).name,
+        "step": release.step,
+        "digest": release.model_digest,
+        "current": found.is_current,
+        "name": release.name,
+        "date": date.isoformat(),
+        "proposed_at_ms": row["proposed_at_ms"],
+        "why": row["why"],
+        "score": row.get("score"),
+        "data": [] if trained is None else _data(trained, release.step, known),
+        "contributors": [] if trained is None else _contributors(trained, release.step),
+        "pruned": max(own, key=_age).closing is not None if own else None,
+    }
+
+
+def _age(log: History) -> tuple[int, int]:
+    return manifest_of(log).generation, manifest_of(log).created_at_ms
+
+
+def _data(trained: History, step: int, known: Mapping[str, Dataset]) -> list[dict[str, Any]]:
+    """The sources of the jobs up to a step. A job's dataset expires, but the log describes it."""
+    found: dict[str, dict[str, Any]] = {}
+    for job in jobs_before(trained, step):
+        signed = {each.dataset_id: each.about for each in map(open_dataset, job.descriptors)}
+        about = signed.get(job.dataset) or known.get(job.dataset) or Dataset()
+        source = token_info(about).source if holds_tokens(about) else about.source
+        for part in source.split(" + ") if source and not about.name else ():
+            dataset_id = match[1] if (match := _STORED_PART.match(part)) else None
+            name = part if dataset_id is None else known.get(dataset_id, Dataset()).name
+            found[dataset_id or part] = {"id": dataset_id, "name": name or None}
+        if about.name or not source:
+            found[job.dataset] = {"id": job.dataset, "name": about.name or None}
+    return list(found.values())
+
+
+def _contributors(trained: History, step: int) -> list[dict[str, Any]]:
+    """The work up to a step, the most first; after log compaction, up to the checkpoint."""
+    assert trained.genesis is not None
+    entries = [entry for entry in known_entries(trained) if entry.commit.step <= step]
+    found = credits(entries, from_json(trained.genesis.graph))
+    found.sort(key=lambda credit: -credit.flops_per_sample)
+    keys = "peer_id", "steps", "samples", "replays"
+    return [{key: getattr(credit, key) for key in keys} for credit in found]

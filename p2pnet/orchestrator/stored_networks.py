@@ -1,0 +1,124 @@
+"""Unloads a community's superseded networks, and loads them again on demand.
+
+A stored network (`p2pnet.log.stored_networks`) has no controller, and therefore no hosts, DHT
+records or lease. Any trusted node reports its status from the log, and takes it over when a call
+needs more. Inference bypasses the orchestrator, so clients show their use by `Resolve` calls.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import math
+from collections.abc import Awaitable, Callable, Mapping
+from contextlib import suppress
+
+from p2pnet.errors import RefusedError, RemoteError
+from p2pnet.hops.peers import Peers
+from p2pnet.hops.refusals import UNKNOWN_NETWORK
+from p2pnet.log.history import History
+from p2pnet.log.stored_networks import STORED, is_storable, logged_status
+from p2pnet.orchestrator import controller_events as m
+from p2pnet.orchestrator.controller_shell import ControllerShell
+from p2pnet.orchestrator.leader_takeover import LEASE_TIMEOUT_S
+from p2pnet.v1 import orchestrator_pb2 as pb
+
+SUPERSEDED_S = 15.0  # how long a network stays loaded for the replies in progress
+USED_S = 120.0  # after a call for its weights or hosts
+WRITTEN_S = 2.0  # after one that only writes to its log
+LOADED_MAX = 2  # any member may have one loaded, and hosting takes memory from training
+LOAD_EVERY_S = 2.0  # while each load evicts another network
+DETAIL = "it is on the trusted nodes' disks, and is loaded when it is used"
+
+
+class StoredNetworks:
+    """The stored networks whose logs this node replicates. Runs on the gRPC thread.
+
+    Args:
+        loaded: this node's controllers, by network id.
+        local_log: returns this node's replica of a log, or None.
+        read: returns the newest entries of a log, given the local replica.
+        take_over: starts a controller, given those.
+    """
+
+    def __init__(
+        self,
+        swarm: Peers,
+        loaded: Mapping[str, ControllerShell],
+        local_log: Callable[[str], History | None],
+        read: Callable[[History], Awaitable[History]],
+        take_over: Callable[[History], Awaitable[object]],
+    ) -> None:
+        self._swarm, self._loaded, self._local_log = swarm, loaded, local_log
+        self._read, self._take_over = read, take_over
+        self._unload_at: dict[str, float] = {}  # by the id of a loaded network
+        self._evicted_at = -math.inf
+        self._loading = asyncio.Lock()
+
+    def __contains__(self, network_id: str) -> bool:
+        """Whether a network is stored, as far as this node knows."""
+        return self._log_of(network_id) is not None
+
+    def _log_of(self, network_id: str) -> History | None:
+        history = None if network_id in self._loaded else self._local_log(network_id)
+        return history if history and is_storable(self._swarm.community(), history) else None
+
+    def status(self, network_id: str) -> pb.StatusReply | None:
+        """The status of a stored network; None for any other."""
+        history = self._log_of(network_id)
+        return None if history is None else logged_status(history, STORED, DETAIL)
+
+    async def use(self, network_id: str, keep_s: float) -> None:
+        """Begins to load a network if it is stored, and keeps it loaded for at least `keep_s`.
+
+        Raises:
+            P2PNetError: this node cannot take it over, or another one has loaded it.
+        """
+        if network_id in self:
+            async with self._loading:
+                if (history := self._log_of(network_id)) is not None:
+                    history = await self._read(history)
+                    await self._check_not_loaded_elsewhere(history)
+                    await self._make_room()
+                    await self._take_over(history)
+        if network_id in self._loaded:
+            until = self._swarm.now() + keep_s
+            self._unload_at[network_id] = max(until, self._unload_at.get(network_id, until))
+
+    async def _check_not_loaded_elsewhere(self, history: History) -> None:
+        holder, term = history.orchestrator, 0
+        if holder != self._swarm.keypair.peer_id:
+            request = pb.LeaseRequest(network_id=history.network_id)
+            with suppress(RemoteError):
+                term = (await self._swarm.call(holder, request, timeout_s=LEASE_TIMEOUT_S)).epoch
+        if term:
+            why = "another orchestrator has that network"
+            raise RefusedError(why, code=UNKNOWN_NETWORK, epoch=term, host=holder)
+
+    async def _make_room(self) -> None:
+        """Unloads the least recently used networks, so that another stays within LOADED_MAX."""
+        self.unload_unused()
+        if len(self._unload_at) >= LOADED_MAX:
+            await asyncio.sleep(self._evicted_at + LOAD_EVERY_S - self._swarm.now())
+            self._evicted_at = self._swarm.now()
+            newest_first = sorted(self._unload_at, key=lambda key: -self._unload_at[key])
+            self._unload_at |= dict.fromkeys(newest_first[LOADED_MAX - 1 :], -math.inf)
+            self.unload_unused()
+
+    def unload_unused(self) -> None:
+        """Stops the controllers of superseded networks whose time is up. Called periodically."""
+        community, now = self._swarm.community(), self._swarm.now()
+        before, self._unload_at = self._unload_at, {}
+        for network_id, network in list(self._loaded.items()):
+            state, is_known = network.state, network_id in before
+            if not is_storable(community, state.history):
+                continue
+            if not (is_known or network.settled.is_set()):
+                continue  # its submitter is waiting
+            # After a move the next network needs the memory, and nobody is using this one.
+            grace_s = 0.0 if state.parsed_manifest.predecessors else SUPERSEDED_S
+            unload_at = before.get(network_id, now + grace_s)
+            placing_s = 0.0 if network.settled.is_set() else USED_S
+            if now < unload_at + placing_s or network.core.training.has_uncommitted_work:
+                self._unload_at[network_id] = unload_at
+            else:
+                network.feed(m.Unload())
