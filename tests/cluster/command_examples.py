@@ -135,6 +135,8 @@ NOT_RUN = (
     "proposals",
     "sign 1c99a292",
     "object 1c99a292 --why 'too early'",
+    "releases",
+    "prune v1",
     "fork my-digits",
     "purge",
 )
