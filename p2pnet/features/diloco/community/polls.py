@@ -10,6 +10,7 @@ import math
 from collections.abc import Callable, Container
 
 from p2pnet.features.diloco import rounds
+from p2pnet.features.diloco.assignments import assignment_in
 from p2pnet.features.diloco.community.roster import NEWCOMER, STANDING, Roster
 from p2pnet.features.diloco.participants import IDLE_EVERY_S
 from p2pnet.orchestrator.controller_state import ControllerState
@@ -73,7 +74,7 @@ class Polls:
             is_new = task is not None and not worker.why and task != self._asked.get(peer)
             if not worker.is_polled and (is_new or now >= worker.at):
                 due[peer] = task
-            elif is_new and peer not in self._woken and self._network.graph.training_version > 1:
+            elif is_new and task is not None and self._should_wake(peer, task):
                 self._woken[peer] = None
                 roster.tell(peer, RoundRequest(wake=True))
         room = self._room() if due else 0
@@ -105,6 +106,17 @@ class Polls:
         """Has these peers load the last commit, even if they have no work."""
         for peer in peers:
             self._commits.pop(peer, None)
+
+    def _should_wake(self, peer: str, task: RoundRequest) -> bool:
+        """Whether to end a peer's long poll for its new task.
+
+        A verifier hears of the next round's weights seconds later, so that trainers get them first.
+        """
+        if peer in self._woken or self._network.graph.training_version == 1:
+            return False
+        replay = self._asked.get(peer, RoundRequest()).replay
+        only_verifies = task.HasField("replay") and assignment_in(task) is None
+        return peer in self._roster.trusted or not (only_verifies and task.replay == replay)
 
     def _is_stranger(self, peer: str) -> bool:
         return not self._roster.by_peer[peer].ready and not self._roster.may_train(peer)

@@ -110,11 +110,8 @@ class Scheduler:
         drawn.sort(key=lambda peer: -round(free[peer], 1))
         if first := next((peer for peer in drawn if peer in trusted), ""):
             drawn.insert(0, drawn.pop(drawn.index(first)))
-        if (
-            not drawn
-            or not (first or self.trusted_speed)
-            or self._are_too_few(free, able, trainers)
-        ):
+        has_clock = first or self.trusted_speed
+        if not (drawn and has_clock) or self._are_too_few(free, able, trainers):
             return {}
         # With more trainers, their verifiers would be missing from the next round.
         most = len(trusted) + math.ceil(len(volunteers) / (1 + replays * self.overlaps))
@@ -125,6 +122,11 @@ class Scheduler:
         spare = places.draw_followers(before, others, max(0, count - len(drawn)), self._rng)
         self.followers, self._followers_max = dict.fromkeys((*trusted, *drawn, *spare)), count
         speeds = places.capped({peer: roster.speeds.get(peer, 0.0) for peer in drawn}, ())
+        # A trainer that must first finish a replay does fewer steps, since smaller batches would
+        # distort its speed. Only a round that waits for all steps gives it a smaller share.
+        plan = self._planned(planner, after, speeds, math.floor(trainers))
+        if planner.patience == 0:
+            return plan
         shares = places.capped({peer: speeds[peer] * free[peer] for peer in drawn}, ())
         return self._planned(planner, after, shares, math.floor(trainers))
 
