@@ -21,7 +21,7 @@ ROUTINE = frozenset(
 
 TROUBLE = frozenset(
     {"clock_apart", "clock_went_back", "condemned", "disputed", "rolled_back", "uncommitted"}
-    | {"unstable", "waiting"}
+    | {"referee_faulty", "referees_doubted", "unstable", "waiting"}
 )
 """Events that may need an operator's attention."""
 
@@ -49,6 +49,9 @@ _SENTENCES = {
     "disputed": "{hosts} disagree on the result of step {step}",
     "condemned": "{peer} is quarantined for a wrong result in step {step}",
     "standing_gained": "{peer} has gained standing: a trusted node reproduced its update",
+    "referee_faulty": "the trusted node {peer} computes wrongly, and is left out",
+    "referee_restored": "the trusted node {peer} computes correctly again",
+    "referees_doubted": "trusted nodes contradict most volunteers, so {hosts} are not penalized",
     "unstable": "the job is unstable: rounding alone changes its updates, so use a lower --lr",
     "committed": "step {step} is committed",
     "cut_dropped": "the snapshot of step {step} was not needed",

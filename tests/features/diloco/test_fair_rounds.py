@@ -6,6 +6,8 @@ import asyncio
 from collections import Counter
 from collections.abc import Callable
 from pathlib import Path
+from types import SimpleNamespace
+from typing import Any, cast
 
 import pytest
 from job_swarm import FedSwarm, ended, submitted
@@ -28,12 +30,16 @@ from test_community_rounds import (
 from test_packed_rounds import data as tokens
 from test_packed_rounds import packed, slow_down
 
-from p2pnet.features.diloco.community import benches, notices, roster
+from p2pnet.features.diloco.community import benches, cases, notices, roster
 from p2pnet.features.diloco.community.benches import Benches
+from p2pnet.features.diloco.community.compatibility import Compatibility
 from p2pnet.features.diloco.community.referees import LIFTED_WITHIN_S, Penalty, Referees
 from p2pnet.features.diloco.local_trainer import LocalTrainer
+from p2pnet.features.verification.standings import Standings
 from p2pnet.log.jobs import DONE
 from p2pnet.log.verdicts import QUARANTINE_MS, unlifted
+from p2pnet.records.access import ANYONE
+from p2pnet.v1 import pnode_pb2
 
 virtual = pytest.mark.runs_on("virtual asyncio")
 
@@ -218,6 +224,59 @@ async def test_software_that_is_declared_after_the_assignment_never_counts(
         await train(await submitted(swarm, **ROUNDS, hosts_min=1), 2)
         assert "x" not in "".join(counted(swarm))
         assert "has not passed a trial" in swarm.emitted("left_out")[0]["reason"]
+
+
+@virtual
+@pytest.mark.more
+async def test_a_verifier_that_rounds_differently_once_keeps_its_standing(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async with community(tmp_path, "a", "xy") as swarm:
+        x, y, tasks = swarm["x"], swarm["y"], list[bytes]()
+
+        def diverge(unit: pnode_pb2.Unit) -> None:
+            tasks.extend({unit.base} - {*tasks})
+            unit.fingerprint, unit.loss = "other", 2 * unit.loss
+
+        tamper(monkeypatch, x, lambda _, reply: resign(x, reply.repeated, diverge))
+        drawn = {y.peer_id: (x.peer_id,), x.peer_id: (y.peer_id,)}
+        monkeypatch.setattr(cases, "draw_verifiers", lambda *_: drawn)
+        probations, put = list[int](), Standings.put_on_probation
+        note = lambda *args: probations.append(len(tasks)) or put(*args)  # noqa: E731
+        monkeypatch.setattr(Standings, "put_on_probation", note)
+        await train(await submitted(swarm, **ROUNDS, hosts_min=1), 3)
+        assert probations == [2]
+
+
+def test_with_dropout_other_random_numbers_need_a_trial() -> None:
+    for layer, is_admitted in (("ReLU", True), ("Dropout", False)):
+        node = SimpleNamespace(type=layer, config={"p": 0.1} if layer == "Dropout" else {})
+        builds = Compatibility(cast(Any, SimpleNamespace(nodes=[node])))
+        gpu, cpu = (builds.build("v1", each * 16) for each in "ab")
+        builds.trusted, builds.declared["x"] = frozenset([gpu]), cpu
+        assert builds.is_admitted("x") == is_admitted
+        builds.agreed(cpu, gpu)
+        assert builds.is_admitted("x")
+
+
+@pytest.mark.parametrize(("loading", "pool"), [("z", "Txy"), ("yz", "Txyz")])
+def test_a_member_that_never_gets_ready_leaves_the_pool_if_most_are(
+    loading: str, pool: str
+) -> None:
+    table = Standings(lambda: 0)
+    hosts = SimpleNamespace(alive="Txyz", is_leaving=lambda _: False, members={})
+    network = SimpleNamespace(
+        trusted=("T",), hosts=hosts, now=0.0, graph=SimpleNamespace(nodes=()),
+        access=SimpleNamespace(export=ANYONE), parsed_manifest=None,
+    )  # fmt: skip
+    core = roster.Roster(cast(Any, network), table)
+    core.follow_members()
+    for peer in "Txyz":
+        core.groups[peer], core.by_peer[peer].ready = peer, peer not in loading
+        table.grant(peer, peer)
+    assert core.pool() == [*"Txyz"]
+    network.now = roster.LOADING_S
+    assert core.pool() == [*pool]
 
 
 async def job_on(

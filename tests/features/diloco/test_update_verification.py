@@ -209,6 +209,13 @@ def test_a_busy_judge_that_rounds_alike_is_preferred_to_an_idle_one() -> None:
     assert case.judge == "U"
 
 
+def test_an_invented_fingerprint_does_not_avoid_the_judge_that_knows_its_software() -> None:
+    core = UpdateVerification("TU", random.Random(1), JUDGE_S, agrees=lambda peer, _: peer == "U")
+    core.open(case := Case(result("a", fingerprint="like T"), 0, PATIENCE_S))
+    core.advance({"T": "like T", "U": "other"}, 0.0)
+    assert case.judge == "U"
+
+
 def test_other_software_proves_nothing() -> None:
     assert cases.is_proven_wrong(result("a"), result("T"))
     assert not cases.is_proven_wrong(replace(result("a"), software="old"), result("T"))

@@ -275,9 +275,14 @@ class UpdateVerification:
         return any(case.awaits(peer) for case in self.cases)
 
     def task_for(self, peer: str, now: float) -> Case | None:
-        """The case that a peer should replay now, if any; its time starts with the first call."""
+        """The case that a peer should replay now, if any; its time starts with the first call.
+
+        Trials come first: they are short, and their authors are idle meanwhile.
+        """
         waiting = [case for case in self.cases if case.awaits(peer)]
-        case = min(waiting, key=lambda each: peer not in each.due, default=None)
+        case = min(
+            waiting, key=lambda each: (peer not in each.due, not each.is_trial), default=None
+        )
         if case is not None:
             case.began.setdefault(peer, now)
             case.due.setdefault(peer, now + self._patience_s(case, peer))
@@ -455,9 +460,9 @@ class UpdateVerification:
 
         def rank(peer: str) -> tuple[object, ...]:
             pair = ready[peer], result.fingerprint
-            unlike = not self._agrees(peer, result), pair[0] != pair[1]
+            unlike = not self._agrees(peer, result), not may_compare(pair), pair[0] != pair[1]
             load = sum(queues[peer]) + self._replay_s(peer, case), len(queues[peer])
-            return not may_compare(pair), unlike if may_blame else (), load, unlike
+            return unlike if may_blame else not may_compare(pair), load, unlike
 
         return min((peer for peer in ready if peer in self._trusted), key=rank, default="")
 
