@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import logging
 import math
+from typing import cast
 
 from p2pnet.graph.adapters import adapters_of
 from p2pnet.graph.compiled import CompiledGraph
@@ -30,7 +31,7 @@ def warn_if_small(graph: CompiledGraph, terms: log_pb2.JobBegin, *, is_first: bo
         flags.append(f"--epochs {math.ceil(STEPS_MIN * terms.epochs / steps)}")
     size = "1 step" if steps == 1 else f"{steps} steps"
     if adapters_of(graph) and graph.optimizer.type == "AdamW":
-        lr = terms.lr if terms.HasField("lr") else graph.optimizer.config["lr"]
+        lr = terms.lr if terms.HasField("lr") else cast("float", graph.optimizer.config["lr"])
         is_known = is_first or terms.HasField("lr")
         # Adam moves a weight by about the learning rate in each step.
         if is_known and lr * max(steps, STEPS_MIN) < STEPS_MIN * ADAPTER_LR / 2:
