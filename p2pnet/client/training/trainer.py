@@ -225,6 +225,7 @@ class NetworkTrainer:
             data: samples and targets, or a reference as for `p2pnet train --data`. Peers store it.
                 In a community, the default is its training mix.
             epochs, batch_size: by default 1 and 32, or the network's largest batch if smaller.
+                For a language model with a `max_length`, the default batch size is 8.
             seed: for shuffling the samples; by default 0.
             schedule: the learning rate schedule: `constant`, `cosine`, which decays to 0, or
                 `step:EVERY:FACTOR`.
