@@ -35,7 +35,7 @@ from p2pnet.errors import RefusedError
 from p2pnet.features.diloco import outer_step
 from p2pnet.features.diloco.assignments import assignment_of, first, samples_of
 from p2pnet.features.diloco.community import cases, coordinator, roster, scheduler
-from p2pnet.features.diloco.community.review import Review
+from p2pnet.features.diloco.community.penalties import Penalties
 from p2pnet.features.diloco.round_strategy import RoundStrategy, opened
 from p2pnet.features.diloco.worker import LEASE_S
 from p2pnet.features.verification import audit
@@ -272,10 +272,10 @@ async def test_an_unstable_job_blames_nobody(
 
 
 def test_instability_excuses_no_update_that_was_assigned_after_it_was_known() -> None:
-    review, update = Review.__new__(Review), cases.Result("x", "x", b"false", "invented")
+    core, update = Penalties.__new__(Penalties), cases.Result("x", "x", b"false", "invented")
     early, late = cases.Case(update, 0, 1.0), cases.Case(update, 5, 1.0)
-    review.is_unstable, review._excused = True, [early]
-    assert (review._is_excused(early, update), review._is_excused(late, update)) == (True, False)
+    core.is_unstable, core._excused = True, [early]
+    assert (core._is_excused(early, update), core._is_excused(late, update)) == (True, False)
 
 
 @pytest.mark.more

@@ -155,10 +155,11 @@ def test_substitutes_are_replaced_one_for_one_and_not_for_ever() -> None:
     assert case.judge == "T"
 
 
-def test_substitutes_are_not_drawn_among_a_fast_minority() -> None:
-    core, case = crowded(cases.JUDGE_QUEUE_MAX, slow="uvwx")
-    core.advance(dict.fromkeys("Tauvwxyz", ""), 0.0)
-    assert case.awaited == ["T"]
+@pytest.mark.parametrize(("slow", "substitutes"), [("ub", 2), ("ubc", 3), ("ubcd", 0)])
+def test_the_fewer_are_fast_the_more_substitutes_are_drawn(slow: str, substitutes: int) -> None:
+    core, case = crowded(cases.JUDGE_QUEUE_MAX, slow, "aubcdefgh")
+    core.advance(dict.fromkeys("Taubcdefgh", ""), 0.0)
+    assert (len(case.replaced.get("u", ())), case.judge) == (substitutes, "T" * (not substitutes))
 
 
 def test_a_slow_verifier_gets_twice_its_expected_time() -> None:

@@ -6,7 +6,7 @@ replays it as the *judge*, and all results are compared with the judge's. So an 
 caught cannot escape. A judge may be faulty too: before it blames anybody, a second one is asked.
 
 A judge also replaces a verifier that cannot deliver. But trusted nodes could not keep up with a
-large community's pauses and slow machines, so while they are busy, two are drawn in its place.
+large community's pauses and slow machines, so while they are busy, several take its place.
 """
 
 from __future__ import annotations
@@ -23,7 +23,9 @@ from p2pnet.graph.attestations import may_compare
 from p2pnet.v1 import common_pb2
 
 LOSS_APART_MAX, LOSS_NOISE = 0.05, 1e-3  # relative, and absolute
-SUBSTITUTES = 2  # for a verifier that cannot deliver; one for a substitute
+# How many must agree in place of one verifier, by the least share of the pool that is able to.
+# The fewer are, the more of them may be accomplices, who agree without computing.
+SUBSTITUTES = {0.8: 2, 0.65: 3}
 REDRAWS_MAX = 4  # in one case
 JUDGE_QUEUE_MAX = 2  # replays, beyond which substitutes are preferred to a trusted node
 PATIENCE = 2.0  # a slow verifier gets this multiple of its expected time
@@ -397,9 +399,10 @@ class UpdateVerification:
         drawn = {case.update.peer, *case.verifiers, *case.replaced, *self._trusted}
         others = sorted({*self._pool()} - drawn)
         able = [peer for peer in others if self._is_able(peer, case, queues)]
-        count = 1 if any(gone in each for each in case.replaced.values()) else SUBSTITUTES
-        if len(able) < max(count, len(others) / 2):  # a few quick ones might all be accomplices
+        needed = [n for share, n in SUBSTITUTES.items() if len(able) >= max(n, share * len(others))]
+        if not needed:
             return False
+        count = 1 if any(gone in each for each in case.replaced.values()) else min(needed)
         case.replaced[gone] = self._rng.sample(able, count)
         case.verifiers = (*(p for p in case.verifiers if p != gone), *case.replaced[gone])
         return True

@@ -8,6 +8,7 @@ work until it has passed a trial, which can be failed without blame.
 from __future__ import annotations
 
 from p2pnet.base.core import keep_latest
+from p2pnet.features.diloco.community.cases import Result
 from p2pnet.features.verification.standings import GROUPS_MAX
 from p2pnet.graph.attestations import STEPS_CHARS
 from p2pnet.graph.compiled import CompiledGraph
@@ -34,8 +35,12 @@ class Compatibility:
         self._failed: dict[str, tuple[Build, frozenset[Build]]] = {}  # by peer
 
     def build(self, software: str, fingerprint: str) -> Build:
-        """The build of a machine, or of a result."""
+        """The build of a machine."""
         return software, fingerprint[:STEPS_CHARS] if self.has_dropout else ""
+
+    def of(self, result: Result) -> Build:
+        """The build that a result states."""
+        return self.build(result.software, result.fingerprint)
 
     def agrees(self, build: Build, trusted: Build) -> bool:
         """Whether a build is known to get the results of a trusted node's."""

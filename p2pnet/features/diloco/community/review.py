@@ -1,6 +1,6 @@
-"""Decides which held updates of a community's rounds count, and who gains or loses by them.
+"""Decides which held updates of a community's rounds count.
 
-Connects `UpdateVerification` to the wire, the standings, the log and the credits. Sans-I/O.
+Connects `UpdateVerification` to the wire, the standings and the credits. Sans-I/O.
 """
 
 from __future__ import annotations
@@ -10,12 +10,10 @@ import random
 import statistics
 from collections.abc import Collection, Sequence
 
-from p2pnet.base.core import keep_latest
 from p2pnet.errors import MalformedError
 from p2pnet.features.diloco import rounds
 from p2pnet.features.diloco.assignments import assignment_of, samples_of
 from p2pnet.features.diloco.community.cases import (
-    UNDECIDED,
     Case,
     DroppedOut,
     Outcome,
@@ -23,10 +21,8 @@ from p2pnet.features.diloco.community.cases import (
     Ruling,
     UpdateVerification,
 )
-from p2pnet.features.diloco.community.compatibility import Build
-from p2pnet.features.diloco.community.referees import Penalty
+from p2pnet.features.diloco.community.penalties import Penalties
 from p2pnet.features.diloco.community.roster import Roster
-from p2pnet.features.verification.standings import GROUPS_MAX
 from p2pnet.features.verification.verifier_shell import NodeVerifier
 from p2pnet.graph.attestations import may_compare
 from p2pnet.graph.deadlines import slow_step_s
@@ -39,7 +35,6 @@ UNIT_BYTES_MAX = 16 << 10
 METRIC_MAX = 2**40  # so that sums of losses and counts cannot overflow
 # The longest expected time for a verifier's replays, in rounds. Without overlap, all wait for it.
 REPLAY_LIMIT, OVERLAPPED_REPLAY_LIMIT = 1.5, 2.25
-FORGIVEN_AFTER = 100  # right results, one that was not reproduced
 
 
 def result_of(signed: common_pb2.Signed, unit: pnode_pb2.Unit, peer: str, group: str) -> Result:
@@ -82,7 +77,6 @@ class Review:
 
     Attributes:
         trained_samples, verified_samples: in the updates that have counted, and in all replays.
-        is_unstable: in this job, rounding alone can change an update beyond the tolerance.
     """
 
     def __init__(
@@ -92,18 +86,12 @@ class Review:
         self.verification = UpdateVerification(
             roster.trusted, rng, judge_s, roster.pool, self._replay_s, self._agrees
         )
-        self.is_unstable = False
+        self._penalties = Penalties(network, verifier, roster)
         self.trained_samples = self.verified_samples = 0
         self._network, self._verifier, self._roster, self._rng = network, verifier, roster, rng
         self._standings = verifier.standings.table
         self._replays: dict[str, int] = {}  # correct ones since the last commit, by peer
         self._judged: list[Result] = []  # the round's updates that a trusted node has reproduced
-        self._excused: list[Case] = []  # were open when the job was found to be unstable
-        self._unstable_by = ""  # the trusted node that has found that
-        self._right: dict[str, int] = {}  # by group: results since its last strike or pardon
-        self._warned: dict[
-            str, None
-        ] = {}  # the groups with a recent replay that was not reproduced
 
     @property
     def terms(self) -> tuple[str, int]:
@@ -113,15 +101,20 @@ class Review:
             return ALL, 1
         return SOME if community.terms.check == SOME else ALL, max(1, community.terms.verifiers)
 
+    @property
+    def is_unstable(self) -> bool:
+        """See `Penalties`."""
+        return self._penalties.is_unstable
+
     def job_begins(self) -> None:
         """Forgets the cases of the last job, and what they have shown about it."""
         self.verification.cases.clear()
-        self.is_unstable, self._excused = False, []
+        self._penalties.job_begins()
 
     def check_build(self, result: Result) -> None:
         """Raises MalformedError if no trusted node could be expected to reproduce a result."""
         roster = self._roster
-        if result.peer not in roster.trusted and not roster.builds.admits(self._build(result)):
+        if result.peer not in roster.trusted and not roster.builds.admits(roster.builds.of(result)):
             raise MalformedError("its result is from software that has not passed a trial")
 
     def begin(
@@ -171,17 +164,14 @@ class Review:
         if (fingerprint := roster.ready((peer,)).get(peer)) is None:
             return math.inf
         if roster.builds.has_dropout and not may_compare((fingerprint, case.update.fingerprint)):
-            builds = roster.builds.declared[peer], self._build(case.update)
+            builds = roster.builds.declared[peer], roster.builds.of(case.update)
             if not roster.builds.admits(*builds):
                 return math.inf
         return case.update.samples / roster.speeds.get(peer, math.inf)
 
-    def _build(self, result: Result) -> Build:
-        return self._roster.builds.build(result.software, result.fingerprint)
-
     def _agrees(self, trusted: str, result: Result) -> bool:
         builds = self._roster.builds
-        return builds.agrees(self._build(result), builds.declared.get(trusted, ("", "")))
+        return builds.agrees(builds.of(result), builds.declared.get(trusted, ("", "")))
 
     def rate(self, peer: str) -> float:
         """The probability that an update of a peer with standing is verified."""
@@ -226,9 +216,8 @@ class Review:
         """How long each verifier will still be busy, by its speed as a trainer."""
         found: dict[str, float] = {}
         for case in self.verification.cases:
-            samples = case.update.samples
             for peer in case.awaited:
-                takes_s = samples / self._roster.speeds.get(peer, usual_speed)
+                takes_s = case.update.samples / self._roster.speeds.get(peer, usual_speed)
                 done_s = self.verification.busy_s(case, peer, self._network.now)
                 found[peer] = found.get(peer, 0.0) + abs(takes_s - done_s)  # overdue: as long again
         return found
@@ -284,7 +273,7 @@ class Review:
                 failed = self._roster.interrupted if effect.is_gone else self._roster.missed
                 failed(self._roster.groups.get(effect.peer, ""))
             elif effect.case.is_control:
-                self._controlled(effect)
+                self._penalties.controlled(effect)
             else:
                 self._enforce(effect)
                 rulings.append(effect)
@@ -315,120 +304,24 @@ class Review:
                 case.due[peer] = self._network.now + patience_s + rounds.STALL_S
                 self.verification.open(case)
 
-    def _controlled(self, ruling: Ruling) -> None:
-        referees, (peer,) = self._roster.referees, ruling.case.verifiers
-        is_decided = peer in referees.faulty and ruling.why != UNDECIDED
-        if is_decided and referees.controlled(peer, has_passed=not ruling.why):
-            self._network.emit("referee_restored", peer=peer)
-
     def penalize(self, ruling: Ruling) -> None:
-        """Takes the standing from the groups of all results that the judges have contradicted."""
-        roster, case, now = self._roster, ruling.case, self._network.now
-        unproven = (each for each in ruling.unproven if not self._is_excused(case, each))
-        if not (wrong := (*ruling.faulty, *unproven)) or case.judge in roster.referees.faulty:
-            return
-        for result in wrong:
-            builds = map(self._build, case.judgements)
-            is_known = any(roster.builds.agrees(self._build(result), each) for each in builds)
-            if not is_known:  # in a trial, or since the trusted nodes were just upgraded
-                roster.builds.failed(result.peer)
-            if roster.referees.are_doubted or not is_known:
-                roster.interrupted(result.group)
-                continue
-            had_standing = self._standings.has_standing(result.peer, result.group)
-            if result in ruling.faulty:
-                self._quarantine(result, ruling)
-            else:
-                self._not_reproduced(result, case)
-            sole_referee = "" if case.second in case.results else case.judge
-            penalty = Penalty(result.peer, result.group, had_standing, now, sole_referee)
-            roster.referees.penalized(penalty)
-        standing_left = sum(peer not in roster.trusted for peer in roster.pool())
-        if lifted := roster.referees.doubt(standing_left, now):
-            self._network.emit("referees_doubted", step=case.after, hosts=self._lift(lifted))
-
-    def _quarantine(self, result: Result, ruling: Ruling) -> None:
-        assert ruling.reference is not None
-        self._verifier.reputation.invalid(result.peer)
-        is_known = self._standings.bars(result.peer)
-        verdict = log_pb2.Verdict(
-            host=result.peer,
-            step=ruling.case.after,
-            units=(result.signed, ruling.reference.signed),
-            ip_group=result.group,
-            version=self._standings.quarantine(result.peer, result.group),
-        )
-        if not is_known:
-            self._network.quarantine(verdict)
-
-    def _not_reproduced(self, result: Result, case: Case) -> None:
-        """Only a result that could have counted must cost the standing at once."""
-        group = result.group
-        self._verifier.reputation.doubt(result.peer)
-        could_count = result is case.update or group in self._warned
-        if could_count and self._standings.has_standing(result.peer, group):
-            self._standings.put_on_probation(result.peer, group)
-        else:  # it has still taken a trusted node's time
-            self._roster.missed(group)
-        self._right.pop(group, None)
-        keep_latest(self._warned, group, None, GROUPS_MAX)
-
-    def _was_right(self, result: Result) -> None:
-        group, count = result.group, self._right.get(result.group, 0) + 1
-        if count >= FORGIVEN_AFTER:
-            self._warned.pop(group, None)
-            count = 0 if self._standings.forgive(result.peer, group) else count
-        keep_latest(self._right, group, count, GROUPS_MAX)
-
-    def _lift(self, penalties: Sequence[Penalty]) -> list[str]:
-        """Undoes penalties, and returns whose they were."""
-        for each in penalties:
-            if self._standings.lift(each.peer) and each.had_standing:
-                self._standings.grant(each.peer, each.group)
-        return sorted(each.peer for each in penalties)
-
-    def _is_excused(self, case: Case, result: Result) -> bool:
-        """Whether an unstable job explains a result.
-
-        Once that is known, only machines that round like a trusted node train. So their updates
-        have no such excuse, or false ones would be free to try.
-        """
-        if case.is_unstable and not self._is_committed(case):
-            return True
-        return self.is_unstable and (result is not case.update or case in self._excused)
-
-    def _is_committed(self, case: Case) -> bool:
-        """Whether a case's start is. Otherwise a false update may have made it unstable."""
-        history, base = self._network.history, blind(case.update).base
-        return any(rounds.base_in(history, each) == base for each in history.commits.commits)
+        """See `Penalties.apply`."""
+        self._penalties.apply(ruling, self.verification.cases)
 
     def _enforce(self, ruling: Ruling) -> None:
         case, update = ruling.case, ruling.case.update
-        if case.is_unstable and not self.is_unstable and self._is_committed(case):
-            self.is_unstable, self._excused = True, [case, *self.verification.cases]
-            self._unstable_by = case.judge
-            self._network.emit("unstable", step=case.after)
         self._network.emit("repeated", step=case.after, peer=update.peer, reason=ruling.why)
-        referees = self._roster.referees
-        if ruling.outvoted and ruling.outvoted not in referees.faulty:
-            lifted = self._lift(referees.outvoted(ruling.outvoted, self._network.now))
-            self.is_unstable &= self._unstable_by != ruling.outvoted
-            self._network.emit("referee_faulty", peer=ruling.outvoted, hosts=lifted)
-        for reference in case.judgements:
-            for result in case.reproduced_by(reference):
-                referees.reproduced()
-                self._roster.builds.agreed(self._build(result), self._build(reference))
         self.penalize(ruling)
         for peer, result in case.results.items():
             is_void = peer in case.excused or peer in case.replaced or peer == ruling.outvoted
             if not is_void and result not in (*ruling.faulty, *ruling.unproven):
                 self._replays[peer] = self._replays.get(peer, 0) + 1
                 self._roster.delivered(result.group)
-                self._was_right(result)
+                self._penalties.was_right(result)
         if ruling.why:
             return
         self._verifier.reputation.valid(update.peer)
-        self._was_right(update)
+        self._penalties.was_right(update)
         if ruling.reference is None:
             return
         self._judged.append(update)
