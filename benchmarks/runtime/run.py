@@ -24,6 +24,7 @@ from benchmarks.runtime import (
     finetune_rounds,
     gateway,
     homes,
+    idle,
     linear,
     pipeline,
     rounds_at_home,
@@ -64,6 +65,7 @@ ROWS: dict[str, tuple[str, Measure]] = {
     "homes-guesses": ("Speculative decoding between homes", homes.measure_speculative_decoding),
     "delays": ("Delays between four nodes", delays.measure),
     "depth": ("Step time by the number of VNodes", depth.measure),
+    "idle": ("An idle community", idle.measure),
     "device": ("A GPU, or else the CPU, against plain torch", device.measure),
 }
 

@@ -63,6 +63,7 @@ logger = logging.getLogger(__name__)
 BLOBS_BYTES_MAX = 64 << 30  # on this disk; also the limit of a shared directory
 WARN_EVERY_S = 600.0
 SHARED_MAX = 64
+OWNERS_MAX = 4096  # whose last use is remembered
 UNCHANGED_HOLDERS = 3  # for a state that successive commits reference
 
 # (network id, caller, its claim): raises RefusedError if it does not orchestrate that network.
@@ -83,6 +84,8 @@ class BlobService:
             `check_claimant`. No orchestrator can have them deleted.
         server, downloads: send blobs to peers, and fetch them.
         reclaimer: once started, deletes the blobs of closed networks.
+        last_trained: the network that has pinned blobs last; "" if none has since the start.
+        own_release: the release that this node keeps for its user, or "".
     """
 
     def __init__(
@@ -101,6 +104,8 @@ class BlobService:
         ago_s, found = clock.wall_ms() / 1000 - swarm.now(), store.written_at()
         written_at = {bytes.fromhex(digest): at - ago_s for digest, at in found.items()}
         self._needs = BlobRetention(written_at, swarm.now())
+        self._written_at, self._used_at = written_at, dict[str, float]()  # at startup; by owner
+        self.last_trained = self.own_release = ""
         self._guards = BlobAccess(swarm, guards, found)
         self.server = BlobServer(store, swarm, self._guards)
         self.downloads = BlobDownloads(swarm, self.server)
@@ -212,6 +217,7 @@ class BlobService:
         if not (self._guards.is_for(ref.digest, network_id) and await self._has(ref.digest)):
             return False
         self._needs.adopt(network_id, ref.digest)
+        self._use(network_id)
         return True
 
     async def hold(
@@ -245,6 +251,7 @@ class BlobService:
     ) -> bytes:
         """Verifies a state on this disk, or else downloads and stores it."""
         digest, is_unreadable = ref.digest.hex(), False
+        self._use(network_id)
 
         def read() -> bytes:
             if returns_data:
@@ -328,8 +335,22 @@ class BlobService:
         at once, unless another network needs it, or the last `Retain` has named it: keep a commit's
         states pinned until the `Retain` that follows the commit.
         """
+        self.last_trained = network_id
+        self._use(network_id)
         for digest in self._needs.pin(network_id, digests, spared):
             await self._delete(digest)
+
+    def last_uses(self) -> dict[str, float]:
+        """When each network or dataset with blobs here last used one; at first, wrote one."""
+        return {
+            name: self._used_at[name]
+            if name in self._used_at
+            else max(self._written_at.get(digest, -math.inf) for digest in owner.digests)
+            for name, owner in self._needs.owners().items()
+        }
+
+    def _use(self, owner: str) -> None:
+        keep_latest(self._used_at, owner, self._swarm.now(), OWNERS_MAX)
 
     @property
     def bytes_max(self) -> int:
@@ -351,7 +372,7 @@ class BlobService:
             await self._keep(owner, file, first.digest, evict=evict)
 
     async def discard(self, owner: str) -> None:
-        """Deletes a dataset's blobs at once, except those that others need."""
+        """Deletes a dataset's or network's blobs at once, except those that others need."""
         for digest in self._needs.forget([owner]):
             await self._delete(digest)
 
@@ -420,6 +441,7 @@ class BlobService:
                     await self._guard(digest, guard)
                     await asyncio.to_thread(self._store.put_received, file, digest.hex())
                     self._needs.put(network_id, digest, self._swarm.now(), uploader)
+                    self._use(network_id)
                 return
             except NoRoomError:
                 old = self._needs.least_needed(self._swarm.now(), network_id) if evict else None

@@ -123,6 +123,10 @@ class DatasetService:
         await self._states.close()
         await self._tasks.close()
 
+    def held(self) -> list[str]:
+        """The ids of the datasets that this node holds, or is fetching."""
+        return [*self._kept, *self._busy]
+
     # Calls
 
     async def _list(

@@ -8,6 +8,7 @@ from p2pnet.node.roles import Role, Roles, Services
 from p2pnet.storage.blob_service import BlobService
 from p2pnet.storage.blob_store import BlobStore
 from p2pnet.storage.community_datasets import CommunityDatasets
+from p2pnet.storage.volunteer_cache import VolunteerCache
 
 
 class StorageRole(Role):
@@ -29,6 +30,7 @@ class StorageRole(Role):
             serves=lambda network_id, owner: node.policy.hosts(network_id, owner),
             state_url=config.state_url,
         )
+        self._cache = VolunteerCache(swarm, self.blobs, self._datasets.held)
 
     def services(self) -> Services:
         return self.blobs.services() | self._datasets.services()
@@ -36,6 +38,7 @@ class StorageRole(Role):
     def start(self) -> None:
         self._datasets.start()
         self.blobs.reclaimer.start()
+        self._cache.start()
 
     def downloading(self) -> str:
         return self.blobs.downloads.history.progress()
@@ -44,5 +47,6 @@ class StorageRole(Role):
         return self._store.used_bytes()
 
     async def close(self) -> None:
+        await self._cache.close()
         await self._datasets.close()
         await self.blobs.reclaimer.close()

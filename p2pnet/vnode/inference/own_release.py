@@ -55,6 +55,7 @@ class OwnRelease:
     ) -> None:
         self._swarm, self._serving, self._blobs, self._file = swarm, serving, blobs, file
         self._kept = None if file is None else _load(file)  # the release's manifest
+        blobs.own_release = network_id_of(self._kept) if self._kept else ""
         self._held = HeldRelease(swarm, file and file.with_name(f"{file.name}_log"))
         serving.read_log, serving.loaded = self._read_log, self._hold
         self._wanted_until = -math.inf
@@ -140,6 +141,7 @@ class OwnRelease:
                     await self._blobs.discard(network_id_of(self._kept))
                 await self._held.replace(pnode_pb2.HeldReleaseReply())
             self._kept = manifest
+            self._blobs.own_release = network_id_of(manifest) if manifest else ""
             self.start()
             if self._file is not None:
                 await asyncio.to_thread(_save, self._file, manifest)

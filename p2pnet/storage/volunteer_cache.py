@@ -1,0 +1,103 @@
+"""Frees a community volunteer's disk of the weights and data that it no longer needs.
+
+A volunteer's blobs are only a cache of what the trusted nodes store. It keeps those of the current
+release, of the network that the release was trained as, and of the network that it trained last,
+from which the next job probably starts. A node may have been a host or a trusted node before, so
+nothing is deleted until a trusted node has shown that it does not rely on this copy.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import Callable, Collection
+
+from p2pnet.base.clock import wall_ms
+from p2pnet.base.driver import TaskSet
+from p2pnet.errors import P2PNetError
+from p2pnet.hops.peers import Peers, may_compute
+from p2pnet.log.replication.single_replica import read_from_any
+from p2pnet.records.community import Community
+from p2pnet.records.keyspace import dataset_key
+from p2pnet.storage.blob_service import BlobService
+from p2pnet.storage.referenced_states import needed_states
+from p2pnet.v1.records_pb2 import Release
+
+logger = logging.getLogger(__name__)
+
+CHECK_EVERY_S = 60.0
+WEIGHTS_KEPT_S, DATA_KEPT_S = 600.0, 24 * 3600.0  # after their last use
+ASK_AGAIN_S = 3600.0  # about blobs that could not be deleted
+LOOKUP_TIMEOUT_S = 10.0
+
+
+class VolunteerCache:
+    """Evicts networks and datasets from a volunteer's disk. Lives on the gRPC thread.
+
+    Args:
+        held: returns the datasets of which this node is a holder.
+    """
+
+    def __init__(
+        self, swarm: Peers, blobs: BlobService, held: Callable[[], Collection[str]] = tuple
+    ) -> None:
+        self._swarm, self._blobs, self._held = swarm, blobs, held
+        self._ask_at: dict[str, float] = {}  # by network or dataset
+        self._tasks = TaskSet("the volunteer's cache")
+
+    def start(self) -> None:
+        """Begins to evict periodically."""
+        self._tasks.spawn(self._run())
+
+    async def close(self) -> None:
+        """Stops evicting."""
+        await self._tasks.close()
+
+    async def _run(self) -> None:
+        await asyncio.sleep(WEIGHTS_KEPT_S)  # a job may go on after a restart
+        while True:
+            await self.evict()
+            await asyncio.sleep(CHECK_EVERY_S)
+
+    async def evict(self) -> None:
+        """Deletes what is no longer needed. Only that costs requests, mostly once."""
+        community, swarm = self._swarm.community(), self._swarm
+        if community is None or community.charter is None:
+            return
+        if may_compute(swarm, swarm.keypair.peer_id, wall_ms()):
+            return
+        used_at, now, blobs = self._blobs.last_uses(), swarm.now(), self._blobs
+        self._ask_at = {owner: at for owner, at in self._ask_at.items() if owner in used_at}
+        release = community.release or Release()
+        kept = {*self._held(), blobs.own_release, release.network_id}
+        for owner in sorted(used_at.keys() - kept, key=lambda name: (-used_at[name], name)):
+            if owner == release.of:
+                blobs.last_trained = blobs.last_trained or owner
+            unused_s = now - used_at[owner]
+            if owner in (release.of, blobs.last_trained) or unused_s < WEIGHTS_KEPT_S:
+                continue
+            if now < self._ask_at.get(owner, now):
+                continue
+            self._ask_at[owner] = now + ASK_AGAIN_S
+            try:
+                is_spare = await self._is_spare(community, owner, unused_s)
+            except P2PNetError as error:
+                logger.info("the blobs of %s stay for now: %s", owner, error)
+                continue
+            if is_spare and blobs.last_uses().get(owner) == used_at[owner]:
+                logger.info("deleting the blobs of %s, which this node no longer needs", owner)
+                await blobs.discard(owner)
+
+    async def _is_spare(self, community: Community, owner: str, unused_s: float) -> bool:
+        """Whether a dataset or network can go, since the trusted nodes have it."""
+        swarm = self._swarm
+        records = await swarm.find_records(dataset_key(owner), timeout_s=LOOKUP_TIMEOUT_S)
+        if any(record.author in community.trusted for record in records):
+            return unused_s >= DATA_KEPT_S
+        history = await read_from_any(swarm, owner, community.trusted)
+        if not self._blobs.last_trained:  # after a restart: the network with the newest blobs
+            self._blobs.last_trained = owner
+            del self._ask_at[owner]
+            return False
+        refs = (ref for states in needed_states(history).values() for ref in states.values())
+        return not any(swarm.keypair.peer_id in ref.holders for ref in refs)
