@@ -16,7 +16,7 @@ class GossipConfig:
     observers: int = 6  # K: the observers per member
     quorum: int = 3  # L: how many of them must agree, if there are that many
     probe_interval_s: float = 1.0  # for a member that has missed a probe
-    idle_probes_per_s: float = 1.5  # of K members together, while they answer
+    idle_probes_per_s: float = 1.0  # of K members together, while they answer
     probe_timeout_s: float = 1.0
     misses: int = 3  # consecutive misses before an unresponsive member is suspected
     fast_failure_s: float = 0.5  # a probe that fails within this time was refused, not lost

@@ -7,6 +7,7 @@ be pinned like that: if one fails to import, the node stops hosting until it is 
 from __future__ import annotations
 
 import asyncio
+import itertools
 import logging
 from collections.abc import Callable
 
@@ -16,7 +17,7 @@ from p2pnet.errors import P2PNetError
 
 logger = logging.getLogger(__name__)
 
-CHECK_EVERY_S = 10.0
+CHECK_EVERY_S, CHECK_EVERY_S_MAX = 10.0, 60.0  # at first, and after some minutes
 ERROR_CHARS_MAX = 300
 
 
@@ -55,8 +56,8 @@ class Health:
         await self._tasks.close()
 
     async def _watch(self, stamp: object) -> None:
-        while True:
-            await asyncio.sleep(CHECK_EVERY_S)
+        for checks in itertools.count():
+            await asyncio.sleep(min(CHECK_EVERY_S * (1 + checks // 6), CHECK_EVERY_S_MAX))
             before, stamp = stamp, await asyncio.to_thread(source_code.installed_stamp)
             if stamp == before:
                 continue

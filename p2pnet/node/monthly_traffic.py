@@ -27,6 +27,7 @@ logger = logging.getLogger(__name__)
 UNSAVED_BYTES_MAX = 1 << 20
 RATE_S = 60.0  # rates are averaged over this time
 _FILE_BYTES_MAX = 4096
+_CLOCK_SET_YEAR = 2025  # a machine without a hardware clock boots in an earlier year
 
 
 class MonthlyTraffic:
@@ -82,15 +83,22 @@ class MonthlyTraffic:
     async def update(self, *, is_last: bool = False) -> None:
         """Adds the traffic since the last call, and saves the total if that is due."""
         now, (sent, received), was_paused = clock.now(), self._totals(), self.why_paused()
-        if (month := self._today().replace(day=1)) != self._month:
-            self._month, self._month_bytes = month, 0
+        if self._is_over(self._month):
+            self._month, self._month_bytes = self._today().replace(day=1), 0
         self._month_bytes += sent + received - sum(self._samples[-1][1:])
         self._samples.append((now, sent, received))
         while self._samples[1][0] <= now - RATE_S:
             self._samples.popleft()
-        is_due = month != self._saved[0] or self._month_bytes >= self._saved[1] + UNSAVED_BYTES_MAX
+        saved_month, saved_bytes = self._saved
+        is_due = self._month != saved_month or self._month_bytes >= saved_bytes + UNSAVED_BYTES_MAX
         if is_due or is_last or self.why_paused() != was_paused:
             await self._save()
+
+    def _is_over(self, month: date) -> bool:
+        """Whether a month has ended. A clock that is unset or set back a little ends none."""
+        today = self._today()
+        was_far_ahead = _CLOCK_SET_YEAR <= today.year and month > today + timedelta(days=62)
+        return today.replace(day=1) > month or was_far_ahead
 
     def _next_month(self) -> datetime:
         day = self._month + timedelta(days=31)
@@ -107,11 +115,10 @@ class MonthlyTraffic:
             self._last_error = str(error)
 
     def _load(self) -> tuple[date, int]:
-        month = self._today().replace(day=1)
         try:
             if (data := read_whole(self._file, _FILE_BYTES_MAX)) is not None:
                 saved = json.loads(data)
-                if date.fromisoformat(saved["month"]) == month:
+                if not self._is_over(month := date.fromisoformat(saved["month"])):
                     return month, min(max(0, int(saved["bytes"])), 1 << 62)
         except (LocalError, ValueError, TypeError, KeyError, OverflowError, RecursionError):
             if self._limit_bytes:
@@ -120,4 +127,4 @@ class MonthlyTraffic:
                     "the file to count this month's traffic from zero"
                 ) from None
             logger.warning("%s is unreadable: this month's traffic counts from zero", self._file)
-        return month, 0
+        return self._today().replace(day=1), 0

@@ -17,6 +17,7 @@ A short-lived client runs the same code, but does not listen, join the membershi
 from __future__ import annotations
 
 import asyncio
+import itertools
 import logging
 from collections.abc import Callable, Coroutine, Sequence
 from contextlib import AsyncExitStack
@@ -57,6 +58,7 @@ from p2pnet.node.roles import Drainer, Roles, Services
 logger = logging.getLogger(__name__)
 
 MAINTENANCE_EVERY_S = 1.0
+ADDRS_EVERY = 3  # rounds of maintenance, since listing the interfaces takes a millisecond
 DRAIN_TIMEOUT_S = 30.0
 GOODBYE_TIMEOUT_S = 2.0
 STOP_TIMEOUT_S = 5.0
@@ -265,10 +267,10 @@ class PNode:
         node = self._node
         tickets: Sequence[bytes] = ()
         why_paused = ""
-        while True:
+        for rounds in itertools.count():
             await trio.sleep(MAINTENANCE_EVERY_S)
             before = node.network.own_addrs()
-            if node.network.refresh_addrs():
+            if rounds % ADDRS_EVERY == 0 and node.network.refresh_addrs():
                 self._addrs_changed(before)
             if (current := self._config.tickets()) != tickets:
                 tickets = current

@@ -111,6 +111,7 @@ class Orchestrator:
         self._reputation_path = records
         self._verifier: Verifier | None = None  # created for the first verified network
         self._networks: dict[str, ControllerShell] = {}
+        self._has_networks = asyncio.Event()
         self._logs = LogCache(swarm, LOGS_MAX)  # opened for takeovers, finished or not
         self._former: dict[str, m.Stopped] = {}
         self._draining = False
@@ -168,6 +169,9 @@ class Orchestrator:
                 if (keys := [job.job.signed.payload for job in jobs]) != last:
                     await asyncio.to_thread(feed, jobs)  # the first call imports large modules
                     last = keys
+                if not (self._networks or last):  # as on most nodes
+                    self._has_networks.clear()
+                    await self._has_networks.wait()
                 await asyncio.sleep(JOBS_EVERY_S)
 
         self._tasks.spawn(watch())
@@ -338,6 +342,7 @@ class Orchestrator:
         log = self._logs.take(network_id, signed)
         network = ControllerShell(self._swarm, core, log, self._stopped)
         self._networks[network_id] = network
+        self._has_networks.set()
         self._former.pop(network_id, None)
         return network
 

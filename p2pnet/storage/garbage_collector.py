@@ -38,10 +38,10 @@ from p2pnet.log.history import History
 from p2pnet.log.replication.single_replica import CALL_TIMEOUT_S, read_from_any
 from p2pnet.net.rpc.methods import Caller, Method, served
 from p2pnet.records.keyspace import dataset_key, network_key
-from p2pnet.records.manifest import check_network_id
+from p2pnet.records.manifest import check_network_id, open_manifest
 from p2pnet.storage.referenced_states import needed_states
 from p2pnet.storage.retention import BlobRetention, Owner
-from p2pnet.v1 import kept_pb2, log_pb2, vnode_pb2
+from p2pnet.v1 import common_pb2, kept_pb2, log_pb2, vnode_pb2
 
 logger = logging.getLogger(__name__)
 
@@ -82,6 +82,7 @@ class GarbageCollector:
         self._hinted = asyncio.Event()
         self._hinted_at: dict[str, float] = {}  # by network
         self._read: dict[str, None] = {}  # logs that were searched for blobs without an owner
+        self._manifests: dict[str, common_pb2.Signed | None] = {}  # so that a log is read once
         self._tasks = TaskSet("reclaiming disk space")
         if file is not None:
             needs.recall(_load(file))
@@ -194,10 +195,12 @@ class GarbageCollector:
             return found
         for network_id, listings in logs.items():
             with suppress(RemoteError):
-                history = await read_from_any(self._swarm, network_id, [p for p, _ in listings])
-                signed, manifest = history.manifest, history.parsed_manifest
-                if signed and manifest and not community.why_excluded(signed):
-                    found |= dict.fromkeys(manifest.predecessors)
+                if (signed := self._manifests.get(network_id)) is None:
+                    replicas = [replica for replica, _ in listings]
+                    signed = (await read_from_any(self._swarm, network_id, replicas)).manifest
+                    keep_latest(self._manifests, network_id, signed, LOGS_MAX)
+                if signed and not community.why_excluded(signed):
+                    found |= dict.fromkeys(open_manifest(signed).predecessors)
         return found
 
     async def _closed(self, logs: Mapping[str, Listings]) -> list[str]:

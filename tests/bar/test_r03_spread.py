@@ -1,6 +1,6 @@
 """R3: one update reaches all members quickly and cheaply.
 
-Short form: 200 nodes with 5 % loss, within 5 s and 4 kB per node and second. Full form: 10,000
+Short form: 200 nodes with 5 % loss, within 5 s and 3 kB per node and second. Full form: 10,000
 nodes, 20 s, 10 kB. One mutant forwards no updates; the other compares no digests and sends its full
 state in each exchange.
 """
@@ -21,7 +21,7 @@ if TYPE_CHECKING:
 
 SEED = 7
 SHORT = {"watched_s": 5.0}
-SHORT_BYTES = 4_000
+SHORT_BYTES = 3_000
 BYTES = 10_000
 SOON_S = 20.0
 

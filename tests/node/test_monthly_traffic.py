@@ -42,6 +42,9 @@ async def test_the_limit_holds_across_crashes_until_the_next_month(tmp_path):
     assert third.month.why_paused() == why
     assert not Run(tmp_path / "traffic", limit_bytes=0).month.why_paused()
     assert not Run(tmp_path / "traffic", date(2027, 1, 1)).month.why_paused()
+    for set_back in (date(2026, 11, 30), date(1970, 1, 1)):
+        assert Run(tmp_path / "traffic", set_back).month.why_paused() == why
+    assert not Run(tmp_path / "traffic", date(2026, 1, 1)).month.why_paused()  # it was far ahead
     third.today = date(2027, 1, 1)
     assert not await third.until(5, 5)
     assert third.month.figures().month_bytes == 10

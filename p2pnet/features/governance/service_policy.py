@@ -38,7 +38,8 @@ REFRESH_S = 60.0  # plus up to 50 % jitter
 VOLUNTEER_REFRESH_S_MAX = 3600.0  # volunteers learn of decisions by hints, so their polls back off
 RETRY_S = 2.0  # until a manifest is found
 PAST_AT_ONCE = 16
-WATCH_S = 0.5  # how soon a member of a community notices a hint, or a list that was stored here
+# How soon a community's host or volunteer notices a list that was stored here, or a delayed hint.
+WATCH_S, VOLUNTEER_WATCH_S = 0.5, 5.0
 
 
 class ServicePolicy(HostPolicy):
@@ -55,7 +56,7 @@ class ServicePolicy(HostPolicy):
         """
         self._dht, self._lists, self._events, self._rng = dht, dht.lists, events, rng
         self._newest = ServiceTracker(pin.service_id)
-        self._hints = CharterHints()
+        self._hints, self._hinted = CharterHints(), trio.Event()
         self._pause_s = REFRESH_S
         self._conflicts: set[int] = set()  # versions whose conflict has been reported
         if error := self._lists.unreadable.get(pin.service_id):
@@ -83,6 +84,7 @@ class ServicePolicy(HostPolicy):
         is_newer = capabilities.charter_version > community.charter.version
         if is_newer and capabilities.community == community.community_id:
             self._hints.heard(is_trusted=peer_id in community.trusted)
+            self._hinted.set()
 
     def describe(self) -> dict[str, Any]:
         """Returns the service as `p2pnet service show --json` prints it."""
@@ -110,7 +112,9 @@ class ServicePolicy(HostPolicy):
     async def _wait_for_hint(self) -> None:
         """A community's decisions, such as distrusting a node, must not wait for the next poll."""
         while self.community() is not None:
-            await trio.sleep(WATCH_S)
+            with trio.move_on_after(VOLUNTEER_WATCH_S if self._dht.is_volunteer() else WATCH_S):
+                await self._hinted.wait()
+            self._hinted = trio.Event()
             if self.follow_hints(trio.current_time()):
                 return
         await trio.sleep_forever()
