@@ -97,7 +97,7 @@ class MonthlyTraffic:
     def _is_over(self, month: date) -> bool:
         """Whether a month has ended. A clock that is unset or set back a little ends none."""
         today = self._today()
-        was_far_ahead = _CLOCK_SET_YEAR <= today.year and month > today + timedelta(days=62)
+        was_far_ahead = today.year >= _CLOCK_SET_YEAR and month > today + timedelta(days=62)
         return today.replace(day=1) > month or was_far_ahead
 
     def _next_month(self) -> datetime:
