@@ -226,8 +226,10 @@ class CharterGovernance(Governance):
         validation: Sequence[str] = (),
         compare: bool | Compared = True,
     ) -> dict[str, Any]:
-        if validation and not compare:
-            raise UsageError("--validate compares releases: omit --no-compare")
+        if validation:
+            rows = [row for row in await self.proposals(charter) if "release" in row["changes"]]
+            if not (compare and any(row["decision"].startswith(proposal) for row in rows)):
+                raise UsageError("--validate is for signing a release, without --no-compare")
         charter_id, given = await self._charter_id(charter), _as_list(fingerprints)
         review = partial(self._review, validation, compare)
         work = charters.sign(self._session, self._me(), charter_id, proposal, given, review)

@@ -126,7 +126,9 @@ def propose(
             return send(compare=compare and shown_comparison(common), **changes)
         except WorseReleaseError as worse:
             if not click.confirm("Propose and sign it anyway?", err=True):
-                raise UsageError("nothing was signed: `p2pnet prune` deletes a new one") from None
+                is_new = not str(changes["release"]).startswith("v")
+                advice = ": `p2pnet prune` deletes the release that was made" if is_new else ""
+                raise UsageError(f"nothing was signed{advice}") from None
             if changes["release"] == "latest":  # training may have gone on
                 changes["release"] = worse.step or "latest"
             return send(compare=False, **changes | {"validation": ()})

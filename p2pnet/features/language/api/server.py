@@ -67,6 +67,7 @@ class Api:
         self._client = client
         self._access = access
         self._networks: dict[str, AsyncNetwork] = {}
+        self._found_at: dict[str, float] = {}  # of releases, by ID@vNUMBER
         self._used_at: dict[str, float] = {}  # of `_networks`, least recent first
         self._listed: tuple[float, list[dict[str, Any]]] = (-LIST_S, [])
         self._notices: list[str] = []
@@ -160,15 +161,16 @@ class Api:
         return self._remember(found.info.network_id if is_network_id(name) else name, found)
 
     async def _release(self, name: str, community: Community) -> AsyncNetwork:
-        """The release that a community's name means now. Only a step is looked up each time."""
+        """The release that a community's name means now. A step is looked up each time."""
         named = community.release_named(name)
         if community.release and named == community.community_id:
             for key, network in self._networks.items():
                 if network.info.release == community.release:
                     return self._use(key)
-        elif "@v" in named and named in self._networks:
-            return self._use(named)
+        elif named in self._networks and time.monotonic() < self._found_at.get(named, 0) + LIST_S:
+            return self._use(named)  # later it may have been pruned
         found = await self._client.network(name)
+        keep_latest(self._found_at, found.info.charter, time.monotonic(), NETWORKS_MAX)
         key = found.info.charter if "@" in named else f"{community.name}@{found.info.network_id}"
         return self._remember(key, found)
 

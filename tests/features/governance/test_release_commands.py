@@ -1,0 +1,72 @@
+"""`propose` and `sign` show a release's comparison first, and ask a terminal if it is worse."""
+
+from __future__ import annotations
+
+from contextlib import nullcontext
+from typing import Any
+
+import pytest
+from click.testing import CliRunner
+
+from p2pnet.cli.options import CommonOptions
+from p2pnet.features.governance.commands import proposals, releases
+
+WORSE = {
+    "data": "held.jsonl", "samples": 8, "worse": True, "problem": None,
+    "candidate": {"name": "w3-9", "step": 9, "loss": 10.07, "accuracy": 0.0},
+    "current": {"name": "w2-9", "step": 9, "loss": 6.49, "accuracy": 0.656},
+}  # fmt: skip
+DECIDED = {
+    "id": "1c99a292", "decision": "1c99a292", "charter": "c" * 32, "name": "atlas", "why": "",
+    "stage": "decided", "changes": {}, "missing": "", "objections": {}, "release_number": 3,
+}  # fmt: skip
+
+
+class Governor:
+    """A client whose every release is worse. `signed` has the `release` of each signature."""
+
+    def __init__(self) -> None:
+        self.signed: list[Any] = []
+
+    def propose(self, *ids: str, compare: Any, release: Any = None, **more: Any) -> dict[str, Any]:
+        if compare:
+            compare(WORSE)
+        self.signed.append(release)
+        return DECIDED
+
+    sign = propose
+
+    def proposals(self, charter: str) -> list[dict[str, Any]]:
+        return [DECIDED]
+
+    def choose_charter(self, charter: str) -> None:
+        pass
+
+
+@pytest.mark.parametrize(
+    ("command", "answer", "signed"),
+    [
+        ("propose", None, ["latest"]),
+        ("propose", "y", [9]),  # the step that was compared
+        ("propose", "n", []),
+        ("sign", None, [None]),
+        ("sign", "y", [None]),
+        ("sign", "n", []),
+    ],
+)
+def test_a_terminal_must_confirm_a_worse_release(
+    monkeypatch: pytest.MonkeyPatch, command: str, answer: str | None, signed: list[Any]
+) -> None:
+    governor = Governor()
+    monkeypatch.setattr(CommonOptions, "connect", lambda self: nullcontext(governor))
+    monkeypatch.setattr(releases, "is_interactive", lambda: answer is not None)
+    args = ["--release", "latest"] if command == "propose" else []
+    done = CliRunner().invoke(getattr(proposals, command), args, input=answer)
+    assert governor.signed == signed
+    assert done.stderr.splitlines()[:4] == [
+        "On held.jsonl (8 samples):",
+        "    proposed  loss 10.07, accuracy 0.0%  w3-9",
+        "    current   loss 6.49, accuracy 65.6%  w2-9",
+        "warning: w3-9 is worse than the current release",
+    ]
+    assert ("the current release is atlas@v3" in done.stdout) == bool(signed)
