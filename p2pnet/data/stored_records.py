@@ -2,6 +2,9 @@
 
 Earlier releases refuse a description with new fields, and would not store its shards. So it
 describes rows of bytes, and the format and the number of records precede the origin in `source`.
+
+The rows of `x`, joined, are JSON lines, padded with newlines: `{"file", "unit"}` names an origin,
+and `[LINE, RECORD]` is a record from it.
 """
 
 from __future__ import annotations

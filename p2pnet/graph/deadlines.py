@@ -1,4 +1,9 @@
-"""How long a slow machine may take for training work, as the basis of timeouts. Sans-I/O."""
+"""How long a slow machine may take for training work, as the basis of timeouts. Sans-I/O.
+
+A step of a packed network may take hours, so its hosts say in heartbeat replies that they are still
+working. The feeder reports a stall when none has said so for a while, or when the step is overdue
+all the same. The orchestrator then blames the hosts that still claim to work.
+"""
 
 from __future__ import annotations
 

@@ -2,6 +2,9 @@
 
 Tiles depend only on shapes, so the bits do not depend on who computes which. They differ from those
 of whole operations, so the formulas here are part of `training_version` 2.
+
+Matrix products, attention and the output layer are split. Norms, activations and Gated DeltaNet's
+recurrence stay on one worker.
 """
 
 from __future__ import annotations
