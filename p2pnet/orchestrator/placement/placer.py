@@ -249,7 +249,7 @@ class _Search:
         hosts, step_s = len({*option, *self._used()}), self._step_s(chain, option)
         if hosts > 1 and has_default_split(self.forecast.graph):
             step_s *= _PIPELINE_MARGIN
-        if self._shared_bytes:
+        if self._shared_bytes:  # loading a base model again must make a step 2 to 3 times as fast
             saved = chain.memory[-1] - sum(map(self._need, chain.units, option))
             step_s *= 3 - saved / self._shared_bytes if saved < self._shared_bytes else 1
         return max(0, self._hosts_min - hosts), round(step_s, 3), hosts
