@@ -76,7 +76,7 @@ async def follow(
             if done < 0:
                 done = first = job["step"]
                 await run_callbacks(callback.on_begin(job["steps"], done) for callback in callbacks)
-            is_this_round = reply.round.after_step == reply.step and job["state"] == RUNNING
+            is_this_round = reply.round.after_step >= reply.step and job["state"] == RUNNING
             if reply.round.note and is_this_round and not is_noted:
                 is_noted = True
                 on_notice(reply.round.note)
@@ -117,12 +117,12 @@ async def follow(
 
 
 def _steps_in_round(status: orchestrator_pb2.StatusReply, begin: log_pb2.JobBegin) -> float:
-    """The batches that peers have trained in the round in progress."""
-    if status.round.after_step != status.step:
+    """The batches that peers have trained in the round in progress, and in uncommitted ones."""
+    if (uncommitted := status.round.after_step - status.step) < 0:
         return 0.0
     counted = (trainer for trainer in status.round.trainers if not trainer.why)
     samples = sum(each.trained or each.samples * each.steps for each in counted)
-    return float(samples / max(1, begin.batch_size))
+    return float(uncommitted + samples / max(1, begin.batch_size))
 
 
 def _progress_of(status: orchestrator_pb2.StatusReply) -> tuple[int, ...]:
