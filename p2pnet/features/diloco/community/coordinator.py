@@ -275,7 +275,8 @@ class CommunityTraining(RoundStrategy):
         """How much longer the job's first round waits for volunteers, at most."""
         if self._last or self._gather_until is None:
             return 0.0
-        given = self._network, self._roster, self._review, self._is_coming
+        verifiers, rate = self._review.terms[1], self._review.rate
+        given = self._network, self._roster, lambda peer: verifiers * rate(peer), self._is_coming
         return short_jobs.wait_s(*given, since=self._gather_until)
 
     def _is_coming(self, peer: str) -> bool:

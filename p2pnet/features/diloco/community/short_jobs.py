@@ -9,7 +9,6 @@ from __future__ import annotations
 from collections.abc import Callable, Collection
 
 from p2pnet.features.diloco.community.places import average_trainers
-from p2pnet.features.diloco.community.review import Review
 from p2pnet.features.diloco.community.roster import STANDING, Roster
 from p2pnet.features.diloco.round_sizes import (
     DELTA_COPIES,
@@ -27,13 +26,14 @@ WAIT_MAX_S = 600.0
 def wait_s(
     network: ControllerState,
     roster: Roster,
-    review: Review,
+    replays_of: Callable[[str], float],
     is_coming: Callable[[str], bool],
     since: float,
 ) -> float:
     """How much longer a job's first round may wait; 0 once enough volunteers can train.
 
     Args:
+        replays_of: how often a volunteer's update is replayed, on average.
         is_coming: whether a peer is getting ready to train.
         since: from when the time for the download counts.
     """
@@ -53,7 +53,7 @@ def wait_s(
     work = Workload.of(graph, job.begin.batch_size, job.begin.steps * job.begin.batch_size)
 
     def would_train(volunteers: Collection[str]) -> bool:
-        replays = review.terms[1] * max(map(review.rate, volunteers), default=1.0)
+        replays = max(map(replays_of, volunteers), default=1.0)
         trainers = average_trainers(trusted, len(volunteers), replays)
         given = Conditions(trusted + len(volunteers), trainers, has_aggregator=True)
         return choose(work, given).trainers > trusted
