@@ -74,7 +74,7 @@ _COARSER: dict[ModuleType, dict[str, float]] = {
     blob_server: {"POLL_S": 8},
     chunk_download: {"TICK_S": 8, "USELESS_S": 8, "BATCH_S": 8},
     chunk_picker: {"PATIENCE_FIRST_S": 8, "PATIENCE_MIN_S": 8},
-    tracker: {"WINDOW_S": 8, "SPREAD_S": 8, "SPREAD_S_MAX": 8, "CROWDED_S": 8},
+    tracker: dict.fromkeys(("WINDOW_S", "QUEUED_S", "SPREAD_S", "SPREAD_S_MAX", "CROWDED_S"), 8),
     polls: {"RESERVE_EVERY_S": 2.5},
     coordinator: {"UNBATCHED_MAX": 0, "BATCH_EVERY_S": 8},
     worker: {"WAITS_S": 3},

@@ -82,6 +82,7 @@ class BlobServer:
         if request.serves and digest in self.downloads:
             self.downloads[digest].reciprocate(caller.peer_id)
         add_count(self._uploads, digest, 1)
+        self._tracker.sending((caller.peer_id, digest))
         try:
             while request is not None:
                 await self._access.check(digest, network_id, caller)

@@ -20,7 +20,9 @@ BLOBS_MAX, PEERS_MAX = 1024, 256  # remembered, and for each blob
 NAMED_PEERS = 16
 # The chunks on their way are WINDOW_MIN, plus those that arrived in the last WINDOW_S. By Little's
 # law, that fills a fast link, and keeps the time of each chunk short on a slow one.
-WINDOW_MIN, WINDOW_S = 3, 0.5
+# Chunks that took longer than QUEUED_S shared a full link. They arrive together, and would widen
+# the window each time.
+WINDOW_MIN, WINDOW_S, QUEUED_S = 3, 0.5, 1.5
 GRANT_MAX = 16  # chunks
 # A chunk is not sent again for SPREAD_S after it has arrived, times the square of the copies of its
 # blob that were sent since the last quiet time of SPREAD_S_MAX.
@@ -56,6 +58,7 @@ class Tracker:
         self._blobs: dict[bytes, _Blob] = {}
         self._waiting: dict[Key, tuple[int, Urgency]] = {}
         self._granted: dict[Key, tuple[int, float]] = {}  # chunks, when
+        self._taken: dict[Key, None] = {}  # the grants whose transfers have begun
         self._arrivals = deque[float]()
         self._patience = Patience()
         self._askers: dict[str, float] = {}  # the last two, and when
@@ -89,14 +92,23 @@ class Tracker:
         if chunks:
             self._waiting[key] = chunks, urgency
 
+    def sending(self, key: Key) -> None:
+        """Records that a transfer begins."""
+        if key in self._granted:
+            self._taken[key] = None
+
     def sent(self, key: Key, began: float, now: float) -> None:
         """Records that a transfer has ended, and so the grant from before it `began`."""
         chunks, granted_at = self._granted.get(key, (0, math.inf))
         if granted_at <= began and (blob := self._blobs.get(key[1])) is not None:
             del self._granted[key]
-            self._patience.add(now - granted_at)
-            self._arrivals.extend([now] * chunks.bit_count())
             blob.spreading.append((now, chunks))
+            # In a crowd, many have found a source while they waited. That says nothing of the link.
+            if key in self._taken:
+                del self._taken[key]
+                self._patience.add(now - granted_at)
+                if now - granted_at <= QUEUED_S:
+                    self._arrivals.extend([now] * chunks.bit_count())
 
     def grant(self, now: float) -> list[tuple[Key, int]]:
         """The downloads that may now fetch chunks, first come, first served."""
@@ -104,6 +116,7 @@ class Tracker:
             self._arrivals.popleft()
         since = now - self._patience.seconds
         self._granted = {key: grant for key, grant in self._granted.items() if grant[1] >= since}
+        self._taken = {key: None for key in self._taken if key in self._granted}
         room = WINDOW_MIN + len(self._arrivals)
         room -= sum(chunks.bit_count() for chunks, _ in self._granted.values())
         count_max = min(GRANT_MAX, math.ceil(room / max(1, len(self._waiting))))
