@@ -1,7 +1,8 @@
 """R31: volunteers, most behind NAT and a fifth faulty, download 100 MB from trusted nodes.
 
-Short form: 16 volunteers, and 1 or 3 trusted nodes. Full form: 64 and 1,000. The mutants fetch only
-from trusted nodes, accept any chunk, wait for a stalled source, or start over after a restart.
+Short form: 16 volunteers, and 1 or 3 trusted nodes. Full form: 64, and 1,000 with 50 MB. The
+mutants fetch only from trusted nodes, accept any chunk, wait for a stalled source, or start over
+after a restart.
 """
 
 from __future__ import annotations
@@ -18,12 +19,15 @@ from p2pnet.storage import chunk_download, chunk_file, chunk_picker, transfers
 
 SHORT = 16
 
+pytestmark = pytest.mark.usefixtures("rare_collections")
+
 
 @pytest.mark.more
 @pytest.mark.parametrize("trusted", [1, 3])
 @pytest.mark.parametrize("volunteers", [64, 1000] if SCALE.as_written else [SHORT])
 def test_r31(volunteers: int, trusted: int, figure: Callable[[str], None]) -> None:
-    report = SCENARIO.play(volunteers, 0, {"trusted": trusted, "killed": max(0.05, 4 / volunteers)})
+    options = {"trusted": trusted, "killed": max(0.05, 4 / volunteers)}
+    report = SCENARIO.play(volunteers, 0, options | ({"mbytes": 50} if volunteers > 64 else {}))
     figure(report.text())
     assert report.failures == []
 

@@ -11,6 +11,7 @@ from collections import deque
 from collections.abc import Callable, Coroutine
 from contextvars import Context
 from typing import Any, TypeVar
+from weakref import WeakSet
 
 from p2pnet.testing.environment.machine import Phase
 from p2pnet.testing.environment.world import Machine
@@ -36,6 +37,7 @@ class ProcessLoop:
         self.errors = errors
         self._loop: Any = self  # untyped, to pass for an AbstractEventLoop
         self._ready: deque[asyncio.Handle] = deque()
+        self._tasks = WeakSet[asyncio.Task[Any]]()  # `all_tasks` would scan every process's
         self._iterating = False
         self._scheduled = False  # an iteration is already scheduled
         self._ended = False
@@ -89,7 +91,7 @@ class ProcessLoop:
         self._iterating = True
         try:
             for _ in range(_ROUNDS_MAX):
-                tasks = asyncio.all_tasks(self._loop)
+                tasks = [task for task in self._tasks if not task.done()]
                 if not tasks:
                     break
                 for task in tasks:
@@ -184,7 +186,9 @@ class ProcessLoop:
         context: Context | None = None,
     ) -> asyncio.Task[T]:
         """See `asyncio`."""
-        return asyncio.Task(coro, loop=self._loop, name=name or "", context=context)
+        task = asyncio.Task(coro, loop=self._loop, name=name or "", context=context)
+        self._tasks.add(task)
+        return task
 
     def run_in_executor(
         self, executor: object, func: Callable[..., T], *args: Any
