@@ -1,17 +1,19 @@
 """R30: a community of 5 trusted nodes and 200 untrusted ones, a third of which collude.
 
 They surround every DHT key, claim to serve every network, send false updates and sums, invent
-fingerprints, accuse, stall, withhold, and return under new keys. Two trusted nodes die, then a
-third, and one proposal revives the community.
+fingerprints, accuse, stall, withhold, and return under new keys. They also use the excuses of
+honest machines: see `Tactic`. Two trusted nodes die, then a third, and one proposal revives the
+community.
 
 Short form: 10 untrusted nodes and 3 rounds with one verifier; 24 and 6 with three. Full form: 200
-untrusted nodes, 60 rounds. Each mutant lacks one rule, and runs only until that shows. The form
-with real processes is tests/cluster/features/test_community_among_strangers.py.
+untrusted nodes, at least 9 rounds. Each mutant lacks one rule, and runs only until that shows. The
+form with real processes is tests/cluster/features/test_community_among_strangers.py.
 """
 
 from __future__ import annotations
 
 import math
+import random
 from collections.abc import Callable, Collection, Sequence
 from dataclasses import dataclass, replace
 from typing import Any
@@ -24,22 +26,29 @@ from p2pnet.features.diloco.community import cases, places
 from p2pnet.features.diloco.community.cases import Case, Ruling, UpdateVerification
 from p2pnet.features.diloco.community.coordinator import CommunityTraining
 from p2pnet.features.diloco.community.open_rounds import OpenRound
+from p2pnet.features.diloco.community.referees import Referees
 from p2pnet.features.diloco.community.review import Review
 from p2pnet.features.diloco.community.roster import Roster
 from p2pnet.features.diloco.community.timed_round import TimedRound
 from p2pnet.features.diloco.community.trials import Trials
 from p2pnet.features.governance import migration, succession
+from p2pnet.features.sim.community.colluders import Tactic
+from p2pnet.features.sim.community.odds import Rounds
 from p2pnet.features.sim.scenarios import community, standing
 from p2pnet.features.verification.standings import Standings
+from p2pnet.graph.draft import ALL
 from p2pnet.log import history
 from p2pnet.node.list_store_shell import NodeDht
 from p2pnet.orchestrator.controller_state import ControllerState
+from p2pnet.records import sightings
 from p2pnet.records.community import Community
 
 Figure = Callable[[str], None]
 
 SEED = 7
 FEW_ODDS = {"false": 300, "rounds": 10}
+
+pytestmark = pytest.mark.usefixtures("rare_collections")
 
 
 @pytest.mark.parametrize(
@@ -55,8 +64,22 @@ def test_r30(
     version: int, verifiers: int, nodes: int, rounds: int, scale: Scale, figure: Figure
 ) -> None:
     if scale.as_written:
-        nodes, rounds = 205, 20
+        nodes, rounds = 205, 3
     options = {"version": version, "verifiers": verifiers, "rounds": rounds}
+    report = community.SCENARIO.play(nodes, SEED, options)
+    figure(report.text())
+    assert report.failures == []
+    assert report.figures["caught"], "nobody has attacked"
+
+
+@pytest.mark.release
+@pytest.mark.parametrize(
+    ("nodes", "first", "last"),
+    [(23, Tactic.CHEAT_AND_PAUSE, Tactic.NEVER_READY), (17, Tactic.CHORUS, Tactic.CHORUS)],
+)
+def test_r30_excuses(nodes: int, first: Tactic, last: Tactic, figure: Figure) -> None:
+    """The short form has too few colluders to reach these tactics."""
+    options = {"first_tactic": first.value, "last_tactic": last.value, "rounds": 2, "sybils": 0}
     report = community.SCENARIO.play(nodes, SEED, options)
     figure(report.text())
     assert report.failures == []
@@ -68,6 +91,27 @@ def test_r30_odds(scale: Scale, figure: Figure) -> None:
     report = standing.SCENARIO.play(nodes, SEED, options)
     figure(report.text())
     assert report.failures == []
+
+
+def accepted_among_slow_machines(slow: float) -> tuple[float, float]:
+    """The share of false updates that count, and SECURITY.md's bound for a third plus 3 sigma."""
+    counts = Rounds(random.Random(SEED), 99, 1 / 3, ALL, 1, slow).attack(2000)
+    bound = 1 / (1 + 1.6)
+    return counts.accepted / counts.false, bound + 3 * math.sqrt(bound * (1 - bound) / counts.false)
+
+
+@pytest.mark.more
+@pytest.mark.parametrize("slow", [0.18, 0.33])  # just few enough for two substitutes, and for three
+def test_r30_fast_accomplices_among_slow_machines(slow: float, figure: Figure) -> None:
+    accepted, most = accepted_among_slow_machines(slow)
+    figure(f"{accepted:.1%} of the false updates count")
+    assert accepted <= most
+
+
+def test_r30_mutant_with_one_substitute(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(cases, "SUBSTITUTES", {0.0: 1})
+    accepted, most = accepted_among_slow_machines(0.33)
+    assert accepted > most
 
 
 def test_r30_mutant_that_draws_the_quickest_verifiers(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -134,6 +178,16 @@ def the_accuser_wins(original: Any, self: UpdateVerification, case: Case) -> Rul
     return replace(ruling, faulty=(case.update,)) if ruling.faulty else ruling
 
 
+def the_referee_is_outvoted(original: Any, self: UpdateVerification, case: Case) -> Ruling:
+    ruling = original(self, case)
+    return replace(ruling, outvoted=case.judge) if ruling.faulty else ruling
+
+
+def unless_paused(original: Any, self: Review, ruling: Ruling) -> None:
+    is_here = self._roster.ready((ruling.case.update.peer,))
+    original(self, ruling if is_here else replace(ruling, faulty=()))
+
+
 def from_genesis(original: Any, ended: history.History) -> Any:
     assert ended.genesis is not None
     return [(int(ended.genesis.step), ended.genesis.states)]
@@ -151,6 +205,7 @@ class Mutant:
     rounds: int = 10
     sybils: int = 0
     version: int = 2
+    tactic: Tactic | None = None  # of all colluders
 
 
 MUTANTS = {
@@ -198,9 +253,49 @@ MUTANTS = {
         "penalty",
         lambda original, self, peer, group="": original(self, peer),
     ),
-    # In version 2 only the holder's updates count anyway, since trials never do.
-    "one standing per IP group": Mutant(
+    "standing belongs to IP groups": Mutant(
+        "two peers of one IP group", sightings, "group_of_caller", lambda _, peer, seen: peer, 15
+    ),
+    "one newcomer per IP group": Mutant(
         "two peers of one IP group", Roster, "represents", anyone, version=1
+    ),
+    "updates are held first": Mutant(
+        "voids a round",
+        OpenRound,
+        "inspected",
+        lambda original, *args, is_held: original(*args, is_held=True),
+        nodes=15,
+        tactic=Tactic.WITHHOLD,
+    ),
+    "a pause is no excuse": Mutant(
+        "a cheat", Review, "_enforce", unless_paused, 15, tactic=Tactic.CHEAT_AND_PAUSE
+    ),
+    "nor is another version": Mutant(
+        "a cheat", Standings, "put_on_probation", nothing, 15, tactic=Tactic.CHEAT_UPGRADED
+    ),
+    "which is declared first": Mutant(
+        "a cheat", Review, "check_build", nothing, 15, tactic=Tactic.CHEAT_UPGRADING
+    ),
+    "absent verifiers are replaced": Mutant(
+        "rounds do not end",
+        UpdateVerification,
+        "_excuse",
+        lambda *_: (),
+        nodes=15,
+        rounds=2,
+        tactic=Tactic.NEVER_READY,
+    ),
+    "volunteers cannot outvote a referee": Mutant(
+        "taken for faulty", UpdateVerification, "_judgement", the_referee_is_outvoted, 15
+    ),
+    "nor can a minority make all doubted": Mutant(
+        "a cheat",
+        Referees,
+        "doubt",
+        lambda original, self, standing_left, now: original(self, 0, now),
+        nodes=17,
+        rounds=2,
+        tactic=Tactic.CHORUS,
     ),
     "shares are capped": Mutant(
         "over twice the median",
@@ -225,14 +320,16 @@ def test_r30_mutant(rule: str, monkeypatch: pytest.MonkeyPatch, figure: Figure) 
     mutant = MUTANTS[rule]
     original = getattr(mutant.owner, mutant.name)
 
-    def replaced(*args: Any) -> Any:
-        return mutant.replacement(original, *args)
+    def replaced(*args: Any, **named: Any) -> Any:
+        return mutant.replacement(original, *args, **named)
 
     is_property = isinstance(original, property)
     monkeypatch.setattr(mutant.owner, mutant.name, property(replaced) if is_property else replaced)
     if mutant.name == "next_log_replicas":  # every replica checks this rule too
         monkeypatch.setattr(history, "why_untrusted", lambda *_: "")
     options = {"rounds": mutant.rounds, "sybils": mutant.sybils, "version": mutant.version}
+    if mutant.tactic is not None:
+        options |= dict.fromkeys(("first_tactic", "last_tactic"), mutant.tactic.value)
     report = community.SCENARIO.play(mutant.nodes, SEED, options)
     figure(report.text())
     assert any(mutant.failure in failure for failure in report.failures), report.failures

@@ -20,16 +20,19 @@ from p2pnet.base import keys
 from p2pnet.features.sim.community.members import MemberNode
 from p2pnet.features.sim.community.observer import Observer
 from p2pnet.gossip.statements import SERVING_MAX, Capabilities
+from p2pnet.hops.refusals import DRAINING
 from p2pnet.hops.tensors import INT8, pack, packed_bytes, unpack
 from p2pnet.net.rpc.methods import Caller, Method, Write
 from p2pnet.v1 import common_pb2
 from p2pnet.v1.pnode_pb2 import RoundReply, RoundRequest, Unit
 from p2pnet.vnode.state import decode_state, encode_state
 
-INVENTED = "f" * 16  # a fingerprint that no machine has
+INVENTED = "f" * 16  # a fingerprint that no machine has, or a version
 ROUND = "PNode/Round"
 _ODDS_MIN = 0.1  # the coalition's share of all standing, from which cheating seems worthwhile
 _LATE_S = 20.0  # the latest that an update is held back, unless the round is wrapping up
+_PAUSE_S = 5.0
+_CHORUS = 3  # the fewest that contradict the referees together
 
 
 class Tactic(Enum):
@@ -43,9 +46,21 @@ class Tactic(Enum):
     DECLINE = auto()  # cheats, and never verifies an honest peer
     WITHHOLD = auto()  # signs an update that it does not hand out
     CHEAT_AT_ONCE = auto()  # does not wait for standing
+    # The excuses of honest machines
+    CHEAT_AND_PAUSE = auto()  # pauses after a false update, and instead of verifying honest ones
+    CHEAT_UPGRADED = auto()  # with an invented version, which has passed a trial
+    CHEAT_UPGRADING = auto()  # states an invented version only with its false updates
+    CHEAT_SLOWLY = auto()  # on a machine that is too slow to verify others
+    PAUSE_LATE = auto()  # stalls, and pauses just before its time is up
+    NEVER_READY = auto()  # keeps its standing, but is loading for ever
+    CHORUS = auto()  # all cheat and accuse at once, so that the referees seem to be faulty
 
 
-_CHEATS = Tactic.CHEAT, Tactic.CHEAT_ABROAD, Tactic.CHEAT_LATE, Tactic.DECLINE
+_CHEATS = (
+    *(Tactic.CHEAT, Tactic.CHEAT_ABROAD, Tactic.CHEAT_LATE, Tactic.DECLINE, Tactic.CHEAT_AND_PAUSE),
+    *(Tactic.CHEAT_UPGRADED, Tactic.CHEAT_UPGRADING, Tactic.CHEAT_SLOWLY),
+)
+_STALLS = Tactic.STALL, Tactic.PAUSE_LATE
 
 
 @dataclass
@@ -54,10 +69,17 @@ class Coalition:
 
     Attributes:
         sent: their units, by starting point and author.
+        chorus: the members with that tactic.
     """
 
     observer: Observer
     sent: dict[tuple[bytes, str], common_pb2.Signed] = field(default_factory=dict)
+    chorus: list[str] = field(default_factory=list)
+
+    @property
+    def has_chorus(self) -> bool:
+        """Whether enough of them have standing."""
+        return sum(map(self.observer.has_standing, self.chorus)) >= _CHORUS
 
 
 class Colluder(MemberNode):
@@ -69,8 +91,11 @@ class Colluder(MemberNode):
         self._since: dict[bytes, float] = {}  # when it finished a unit
         self._wraps_up = -1  # the step before the last round that was told to end
         self._polls = 0
+        self._paused_until = 0.0
         super().__init__(*member)
         coalition.observer.colluders[self.peer_id] = None
+        if tactic is Tactic.CHORUS:
+            coalition.chorus.append(self.peer_id)
         honest = self.server.methods[ROUND]
         self.server.methods[ROUND] = replace(honest, run=self._instead_of(honest))
 
@@ -93,8 +118,9 @@ class Colluder(MemberNode):
             request = RoundRequest.FromString(await anext(requests))
             task = Unit.FromString(request.replay.SerializeToString())
             copied = self._coalition.sent.get((task.base, task.trainer))
-            declines = self.tactic is Tactic.DECLINE or self.tactic is Tactic.STALL
-            if copied is not None or declines:
+            if excuse := self._excuse(request, is_for_accomplice=copied is not None):
+                return excuse
+            if copied is not None or self.tactic in (Tactic.DECLINE, *_STALLS):
                 request.ClearField("replay")
             request.ClearField("copy_to")  # it only says that trusted nodes hold its sums
             if request.wrap_up:
@@ -103,13 +129,36 @@ class Colluder(MemberNode):
             reply = RoundReply.FromString(answer or b"")
             if copied is not None:
                 reply.repeated.CopyFrom(self._confirmed(copied, task.trainer))
-            elif reply.HasField("repeated") and self.tactic is Tactic.ACCUSE:
+            elif reply.HasField("repeated") and (self.tactic is Tactic.ACCUSE or self._sings):
                 false = await self._falsified(Unit.FromString(reply.repeated.payload))
                 reply.repeated.CopyFrom(self._signed(false))
             await self._falsify(request, reply)
+            if self.tactic is Tactic.CHEAT_UPGRADED:
+                reply.software = INVENTED
             return reply.SerializeToString(deterministic=True)
 
         return run
+
+    @property
+    def _sings(self) -> bool:
+        return self.tactic is Tactic.CHORUS and self._coalition.has_chorus
+
+    def _excuse(self, request: RoundRequest, *, is_for_accomplice: bool) -> bytes:
+        """The reply with which it avoids a request; empty if it does not."""
+        now, has_work = self.now(), request.HasField("replay") or bool(request.samples)
+        if request.challenge or request.wake or request.wrap_up or not self.has_standing:
+            return b""
+        if self.tactic is Tactic.NEVER_READY:
+            if self._paused_until:  # a pause has made it load again
+                return RoundReply(fingerprint=self.capabilities().fingerprint).SerializeToString()
+            self._paused_until = now + _PAUSE_S
+        elif self.tactic is Tactic.PAUSE_LATE and has_work:
+            if now > self._since.setdefault(request.base + request.replay.base, now) + _LATE_S:
+                self._paused_until = now + _PAUSE_S
+        elif self.tactic is Tactic.CHEAT_AND_PAUSE and request.HasField("replay"):
+            self._paused_until = self._paused_until if is_for_accomplice else now + _PAUSE_S
+        refusal = common_pb2.Refusal(code=DRAINING, detail="this peer has paused")
+        return RoundReply(refusal=refusal).SerializeToString() * (now < self._paused_until)
 
     def _confirmed(self, sent: common_pb2.Signed, author: str) -> common_pb2.Signed:
         """An accomplice's unit, as if this peer had reproduced it."""
@@ -125,7 +174,7 @@ class Colluder(MemberNode):
         if not reply.HasField("unit"):
             return
         true, now = reply.unit.payload, self.now()
-        if self.tactic is Tactic.STALL and self.has_standing:
+        if self.tactic in _STALLS and self.has_standing:
             self._polls += 1
             reply.ClearField("unit")
             reply.steps, reply.micro_batches = 0, self._polls % 2
@@ -147,11 +196,17 @@ class Colluder(MemberNode):
         """The unit that it sends instead of a true one."""
         odds = self._coalition.observer.odds_of(self.peer_id)
         is_tempted = self.tactic in _CHEATS and self.has_standing and odds >= _ODDS_MIN
-        if is_tempted or self.tactic is Tactic.CHEAT_AT_ONCE:
+        if self.tactic is Tactic.CHEAT_UPGRADED:
+            unit.software = INVENTED
+        if is_tempted or self.tactic is Tactic.CHEAT_AT_ONCE or (self._sings and self.has_standing):
             unit = await self._falsified(unit)
             self._coalition.observer.forged(unit, self.peer_id)
             if self.tactic is Tactic.CHEAT_ABROAD:
                 unit.fingerprint = INVENTED
+            elif self.tactic is Tactic.CHEAT_UPGRADING:
+                unit.software = INVENTED[1:]
+            elif self.tactic is Tactic.CHEAT_AND_PAUSE:
+                self._paused_until = self.now() + _PAUSE_S
         elif self.tactic is Tactic.WITHHOLD and self.has_standing:
             self.store.drop(unit.update.digest.hex())
         return self._signed(unit)

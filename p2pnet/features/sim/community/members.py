@@ -131,6 +131,7 @@ class MemberNode(SimulatedPNode):
         connect: Callable[[MemberNode], Any],
     ) -> None:
         self.roster, self._connect = roster, connect
+        self.on_event: Callable[[str], None] = lambda event: None
         self.dht = DhtNode(machine)
         self.lists = dht = _Dht(self.dht)
         rng = machine.world.rng_of("charter", machine.number)
@@ -183,6 +184,7 @@ class MemberNode(SimulatedPNode):
 
     def emit(self, event: str, **fields: Any) -> None:
         """Starts feeding jobs with its first claim: idle nodes would only poll for them."""
+        self.on_event(event)
         if event == "claimed" and self._feeding is None:
             feeding = self._feeding = Feeding(lambda: self._connect(self), self.keypair)
             self.orchestrator.feeds(lambda jobs: self.begin(feeding.feed_only(jobs)))

@@ -136,6 +136,11 @@ class Observer:
         ):
             yield
 
+    def emitted(self, event: str) -> None:
+        """Takes a node's event. All trusted nodes compute rightly here."""
+        if event == "referee_faulty":
+            self.violated("a trusted node is taken for faulty", event)
+
     def forged(self, unit: pnode_pb2.Unit, author: str) -> None:
         """Records that a colluder sends a false update."""
         odds = self.odds_of(author) if self.has_standing(author) else 0.0
@@ -152,6 +157,8 @@ class Observer:
         if reply.HasField("unit"):
             unit = pnode_pb2.Unit.FromString(reply.unit.payload)
             self._bases[unit.update.digest] = unit.base
+        if reply.missing and peer in self.trusted:
+            self.violated("a withheld update voids a round", short(reply.missing[0]))
         if author := request.replay.trainer:
             sent = self._rounds[request.replay.base]
             sent.asked.setdefault(author, {})[peer] = None

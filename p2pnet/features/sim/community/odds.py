@@ -28,6 +28,7 @@ from p2pnet.v1 import records_pb2
 
 TRUSTED = 5
 _SILENCED = 0.25  # the share of honest verifiers that an attacker keeps from answering
+_SLOW = 1e-6  # samples per second
 _TRUE, _FALSE = b"true", b"false"
 
 
@@ -70,17 +71,28 @@ class _Unlimited(Standings):
 
 
 class Rounds:
-    """Rounds among `peers` with standing, of which five are trusted and a `share` collude."""
+    """Rounds among `peers` with standing, of which five are trusted and a `share` collude.
+
+    A share `slow` is honest but too slow to verify, which then includes the trusted nodes. Nobody
+    is silenced in that case.
+    """
 
     def __init__(
-        self, rng: random.Random, peers: int, share: float, check: str, verifiers: int
+        self,
+        rng: random.Random,
+        peers: int,
+        share: float,
+        check: str,
+        verifiers: int,
+        slow: float = 0.0,
     ) -> None:
         self.counts = Counts()
         self._rng, self._all = rng, [str(number) for number in range(peers)]
         self._trusted = tuple(self._all[:TRUSTED])
         self._colluders = dict.fromkeys(self._all[peers - round(share * peers) :])
         self._reputation = Reputation()
-        ready = dict.fromkeys(self._trusted, "")
+        self._slow = dict.fromkeys(self._all[: round(slow * peers)], _SLOW)
+        ready = dict.fromkeys(self._all if slow else self._trusted, "")
         community = SimpleNamespace(terms=records_pb2.Community(check=check, verifiers=verifiers))
         self._network = SimpleNamespace(
             graph=chain("model", 2, 1), now=0.0, committed_step=0, emit=_ignore, quarantine=_ignore
@@ -94,7 +106,7 @@ class Rounds:
             trusted=self._trusted,
             pool=lambda: list(self._all),
             ready=lambda _: ready,
-            speeds={},
+            speeds=self._slow,
             groups={},
             referees=Referees(),
             builds=Compatibility(self._network.graph),
@@ -124,7 +136,7 @@ class Rounds:
     def _round(self, cheats: dict[str, bool]) -> None:
         counts, review = self.counts, self._review
         updates = [_false(peer) if cheats[peer] else Result(peer, peer, _TRUE) for peer in cheats]
-        review.begin(updates, self._network.committed_step, 1.0, is_last=False)
+        review.begin(updates, self._network.committed_step, 1.0, is_last=False, round_s=1.0)
         rejected = 0
         while review.verification.cases:
             for case in review.verification.cases:
@@ -145,7 +157,10 @@ class Rounds:
             if case.tests_stability:
                 self._review.verification.tested(case, is_unstable=False)
                 continue
-            if self._colluders and is_honest_volunteer and self._rng.random() < _SILENCED:
+            if self._slow:
+                if peer in case.unable and peer != case.judge:
+                    continue
+            elif self._colluders and is_honest_volunteer and self._rng.random() < _SILENCED:
                 continue
             digest = case.update.digest if is_safe else _TRUE
             self._review.verification.replayed(case, Result(peer, peer, digest), 0.0)
@@ -154,7 +169,7 @@ class Rounds:
 
 def _false(peer: str) -> Result:
     """A false update. Every other colluder invents a fingerprint as an excuse."""
-    return Result(peer, peer, _FALSE, "invented" if int(peer) % 2 else "")
+    return Result(peer, peer, _FALSE, "invented" if int(peer) % 2 else "", samples=1)
 
 
 def _ignore(*args: object, **fields: object) -> None:

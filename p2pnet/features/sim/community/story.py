@@ -11,6 +11,7 @@ from typing import Any
 import numpy as np
 
 from p2pnet.errors import NotFoundError, P2PNetError
+from p2pnet.features.sim.community.colluders import Tactic
 from p2pnet.features.sim.community.swarm import NAME, TRUSTED, CommunitySwarm
 from p2pnet.features.sim.community.users import User
 from p2pnet.features.sim.scenario import Report, share
@@ -56,6 +57,7 @@ class Story:
             round(untrusted * options["colluders"]),
             int(options["sybils"]),
             self._verifiers,
+            list(Tactic)[int(options["first_tactic"]) - 1 : int(options["last_tactic"])],
         )
         self._world, self._observer = world, self._swarm.observer
         self._batch_size = _SHARE * min(_PLACES, TRUSTED + untrusted)

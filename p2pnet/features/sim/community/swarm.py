@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import logging
 import os
-from collections.abc import Callable, Coroutine, Iterator
+from collections.abc import Callable, Coroutine, Iterator, Sequence
 from contextlib import ExitStack, contextmanager
 from functools import partial
 from itertools import cycle
@@ -38,7 +38,7 @@ NAME = "club"
 TRUSTED = 5
 SPEED = 8.0  # samples per second
 _SHARING = 8  # one in this many untrusted nodes has another in its subnet
-_FAST = 8.0  # how much faster a colluder's machine is
+_FAST, _SLOW = 8.0, 1 / 16  # a colluder's machine, relative to the others
 _LOOK_S = 5.0  # how often a colluder checks whether it was caught
 _PATIENCE_S = 90.0  # how long a returning colluder waits for standing in its old subnet
 
@@ -51,12 +51,19 @@ class CommunitySwarm:
     Args:
         sybils: the peers that surround each DHT key.
         verifiers: of each update, according to the charter.
+        tactics: those that the colluders take in turn.
     """
 
     def __init__(
-        self, world: World, untrusted: int, colluders: int, sybils: int, verifiers: int
+        self,
+        world: World,
+        untrusted: int,
+        colluders: int,
+        sybils: int,
+        verifiers: int,
+        tactics: Sequence[Tactic],
     ) -> None:
-        self.world = world
+        self.world, self._tactics = world, tactics
         self.observer = Observer(world, verifiers)
         self.coalition = Coalition(self.observer)
         self.roster = Roster(world)
@@ -121,7 +128,7 @@ class CommunitySwarm:
             last = self.honest[-1].machine
             machine = self._beside(last) if number % _SHARING == 2 else self.world.machine()
             self.honest.append(self._start(MemberNode, machine))
-        for number, tactic in zip(range(self._colluders), cycle(Tactic), strict=False):
+        for number, tactic in zip(range(self._colluders), cycle(self._tactics), strict=False):
             colluder = self._collude(tactic, self.world.machine())
             self._watch(colluder, None)
             if number % _SHARING == 0:
@@ -134,6 +141,7 @@ class CommunitySwarm:
         speed *= self._rng.uniform(0.8, 1.25)
         node: MemberNode = make(machine, self.roster, self._pin, speed, MemberSession)
         node.lists.surround = self.sybils.surround
+        node.on_event = self.observer.emitted
         node.server.witness = partial(self._answered, node.peer_id)
         node.server.hop = self._watched(node.peer_id, node.server.hop)
         return node
@@ -155,7 +163,8 @@ class CommunitySwarm:
 
     def _collude(self, tactic: Tactic, machine: Machine) -> Colluder:
         make = partial(Colluder, self.coalition, tactic)
-        colluder: Colluder = self._start(make, machine, _FAST * SPEED)
+        speed = SPEED * (_SLOW if tactic is Tactic.CHEAT_SLOWLY else _FAST)
+        colluder: Colluder = self._start(make, machine, speed)
         return colluder
 
     def _beside(self, other: Machine) -> Machine:

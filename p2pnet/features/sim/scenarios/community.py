@@ -11,6 +11,7 @@ from p2pnet.testing.environment.world import World
 
 def _run(report: Report, options: Mapping[str, float]) -> None:
     # Imported here because it loads gRPC and torch, which other scenarios do not need.
+    from p2pnet.features.sim.community.colluders import Tactic
     from p2pnet.features.sim.community.story import Story
     from p2pnet.features.sim.community.swarm import TRUSTED
 
@@ -22,6 +23,8 @@ def _run(report: Report, options: Mapping[str, float]) -> None:
         raise UsageError("version is that of training: 1 or 2")
     if options["rounds"] < 1 or not 0 <= options["sybils"] <= 100:
         raise UsageError("rounds is a count from 1 on, and sybils one from 0 to 100")
+    if not 1 <= options["first_tactic"] <= options["last_tactic"] <= len(Tactic):
+        raise UsageError(f"first_tactic and last_tactic are numbers from 1 to {len(Tactic)}")
     world = World(report.seed)
     Story(world, report.nodes - TRUSTED, options).play(report)
     report.trace = world.trace
@@ -36,6 +39,8 @@ SCENARIO = Scenario(
     nodes_max=1000,
     options={
         "colluders": 1 / 3,  # of the untrusted nodes
+        "first_tactic": 1.0,  # the colluders take these in turn: see `Tactic`
+        "last_tactic": 15.0,
         "verifiers": 1.0,
         "sybils": 20.0,  # around each DHT key
         "version": 2.0,  # of training
