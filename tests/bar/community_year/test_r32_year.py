@@ -1,0 +1,98 @@
+"""R32: honest volunteers are never penalized, however slow, paused, different or outdated.
+
+The shipped controller runs among modelled workers: see `year_community` and `year_workers`.
+
+Short form: 9 volunteers for 6 days with four jobs; one machine joins 4 others. Full form: 50
+volunteers for a year; machines of each kind join 1, 4 and 16 others.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable
+from typing import Any
+
+import pytest
+from scale import SCALE
+from year_story import SLOWER_MAX, Calendar, Year, job_seconds
+
+from p2pnet.features.diloco.community import review
+from p2pnet.features.diloco.community.benches import Benches
+from p2pnet.features.diloco.community.cases import UNDECIDED, Case, Ruling, UpdateVerification
+from p2pnet.features.diloco.community.compatibility import Compatibility
+from p2pnet.features.sim.scenario import Report
+from p2pnet.log import compaction, history
+
+Figure = Callable[[str], None]
+
+SHORT = Calendar(
+    volunteers=9, days=6, week=1, steps=120, long_job=(2, 4.5), upgrades=(1, 3), faulty=(2.2, 2.7)
+)
+
+_ruling = UpdateVerification._ruling
+
+pytestmark = pytest.mark.usefixtures("rare_collections")
+
+
+def short_year(monkeypatch: pytest.MonkeyPatch) -> Report:
+    """Its log reaches its limits within days."""
+    monkeypatch.setattr(compaction, "ENTRIES_MAX", 20)
+    monkeypatch.setattr(history, "JOURNALS_MAX", 10)
+    return Year(SHORT, seed=0).play()
+
+
+@pytest.mark.more
+def test_r32(monkeypatch: pytest.MonkeyPatch, figure: Figure) -> None:
+    report = Year(Calendar(), seed=0).play() if SCALE.as_written else short_year(monkeypatch)
+    figure("\n".join(f"{name}: {value}" for name, value in report.figures.items()))
+    assert not report.failures, "\n".join(report.failures)
+
+
+def joining_s(others: int, *joining: float, pauses: bool = False) -> float:
+    """A job's time with some fast machines, and perhaps one more."""
+    steps = 500 + 125 * others  # some 40 rounds
+    return job_seconds([*[10.0] * others, *joining], steps, 0, last_pauses=pauses)
+
+
+@pytest.mark.more
+@pytest.mark.parametrize("others", [1, 4, 16] if SCALE.as_written else [4])
+def test_r32_joining(others: int, figure: Figure) -> None:
+    before_s, kinds = joining_s(others), ((1, True), (1, False), (10, True))
+    times = [
+        joining_s(others, speed, pauses=pauses) / before_s
+        for speed, pauses in (kinds if SCALE.as_written else kinds[:1])
+    ]
+    figure(f"the job takes {', '.join(f'{each:.3f}' for each in times)} times as long")
+    assert max(times) <= SLOWER_MAX
+
+
+def test_r32_mutant_that_waits_for_slow_verifiers(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(review, "OVERLAPPED_REPLAY_LIMIT", math.inf)
+    assert joining_s(4, 1, pauses=True) > SLOWER_MAX * joining_s(4)
+
+
+def the_update_is_dropped(self: UpdateVerification, case: Case, *rest: Any) -> Ruling | None:
+    return Ruling(case, UNDECIDED) if case.excused or case.replaced else _ruling(self, case, *rest)
+
+
+# By defence: the failure without it, and what replaces which method.
+MUTANTS: dict[str, tuple[str, type, str, Any]] = {
+    "a pause is no fault": ("is benched", Benches, "interrupted", Benches.missed),
+    "a second opinion": ("is quarantined", UpdateVerification, "_is_second", lambda *_: False),
+    "new software needs a trial": ("is benched", Compatibility, "build", lambda *_: ("", "")),
+    "verifiers are replaced": (
+        "of the finished work counts",
+        UpdateVerification,
+        "_ruling",
+        the_update_is_dropped,
+    ),
+    "logs are compacted": ("the log, kB grows", history.History, "is_long", False),
+}
+
+
+@pytest.mark.parametrize("defence", MUTANTS)
+def test_r32_mutant(defence: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    failure, *replaced = MUTANTS[defence]
+    monkeypatch.setattr(*replaced)
+    failures = short_year(monkeypatch).failures
+    assert any(failure in each for each in failures), failures
