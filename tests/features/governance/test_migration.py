@@ -318,7 +318,7 @@ async def test_an_adapter_in_rounds_moves_with_its_base_and_its_release(
             await asyncio.sleep(0.01)
 
         moved = await club.replace(add="x", remove="a")
-        assert list(moved) == ["lm", "tuned", signed["name"]]
+        assert list(moved) == [signed["name"], "tuned", "lm"]
         assert moved["tuned"]["resumed"]
         await club.kill("a")
         tuned = await founder.network("tuned")

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import math
 from pathlib import Path
 from typing import Any
 
@@ -16,7 +17,6 @@ from test_migration import Club, founded
 from p2pnet.client import AsyncNetwork
 from p2pnet.errors import NotFoundError, RefusedError, UsageError
 from p2pnet.orchestrator.stored_networks import LOADED_MAX, SUPERSEDED_S, USED_S
-from p2pnet.storage.retention import SETTLING_S
 
 pytestmark = pytest.mark.runs_on("virtual asyncio")
 
@@ -136,8 +136,6 @@ async def test_superseded_networks_take_only_disk_until_they_are_used(tmp_path: 
 async def test_numbers_outlast_pruning_and_a_move(tmp_path: Path) -> None:
     async with founded(tmp_path, "a") as club:
         founder, store = club.founder, club.swarm["a"].store
-        for name in "ax":
-            club.swarm[name].collect_garbage(tmp_path / f"owners of {name}")
         for number in (1, 2, 3, 4, 5):
             await release(club, f"w{number}", 0.01 * number)
         listed = await founder.releases()
@@ -174,15 +172,24 @@ async def test_numbers_outlast_pruning_and_a_move(tmp_path: Path) -> None:
         assert await loss(club, "club") == pytest.approx(listed[1]["score"]["loss"])
         assert await loss(club, "club@v3") == pytest.approx(listed[2]["score"]["loss"])
 
+
+@pytest.mark.more
+async def test_full_disk_does_not_evict_a_stored_release_after_a_restart(tmp_path: Path) -> None:
+    async with founded(tmp_path, "a") as club:
+        node = club.swarm["a"]
+        node.collect_garbage(tmp_path / "owners")
+        for number in (1, 2):
+            await release(club, f"w{number}", 0.01 * number)
         await asyncio.sleep(UNUSED_S)
-        await club.kill("x")
-        club.swarm.restart(club.swarm["x"].peer_id)
-        await asyncio.sleep(SETTLING_S + 10)
-        needs, now = club.swarm["x"].blobs._needs, club.swarm["x"].now()
-        while (evicted := needs.least_needed(now, "")) is not None:  # as on a full disk
-            club.swarm["x"].store.drop(evicted.hex())
+        states = (await (await club.bob.network("club@v1")).status()).states
+        for _ in range(2):  # the second start finds no blob without a saved owner
+            await club.kill("axyz")
+            club.swarm.restart(node.peer_id)
+            await asyncio.sleep(60)
+            while (evicted := node.blobs._needs.least_needed(math.inf, "")) is not None:
+                node.store.drop(evicted.hex())
         assert await hosted(club) == {"small", "w2", "w2-7"}
-        assert (await club.bob.verify_release(step="v4"))["model_digest"] == listed[3]["digest"]
+        assert node.store.has(states["fc1"].digest.hex())
 
 
 @pytest.mark.more
