@@ -163,7 +163,6 @@ def status(name: str | None, common: CommonOptions) -> None:
         waiting: for hosts or the log;
         uncommitted: training continues, but cannot be committed;
         stored: superseded, and only on disk until it is used;
-        stored: superseded, and only on disk until it is used;
         lost: no peer has the states of a commit
     detail: the reason for the state
     waits_for: offline holders of its log or states, if it needs some to continue

@@ -18,7 +18,7 @@ from p2pnet.client.network_handle import Connected
 from p2pnet.client.networks import NetworkInfo
 from p2pnet.client.signed_lists import find_all
 from p2pnet.client.weights import copy_network
-from p2pnet.errors import NotFoundError, RemoteError, UsageError
+from p2pnet.errors import NotFoundError, UsageError
 from p2pnet.features.governance import (
     charters,
     communities,
@@ -260,11 +260,9 @@ class CharterGovernance(Governance):
 
     async def object_to(self, proposal: str, why: str, charter: str = "") -> dict[str, Any]:
         charter_id = await self._charter_id(charter)
-        row = await with_timeout(
+        return await with_timeout(
             charters.oppose(self._session, self._me(), charter_id, proposal, why)
         )
-        await self._prune_undecided(charter_id)
-        return row
 
     async def verify_release(
         self, path: str | Path = "", charter: str = "", *, step: int | str | None = None
@@ -326,17 +324,7 @@ class CharterGovernance(Governance):
         elif proposal["stage"] == Stage.DECIDED:
             work = governed_networks.apply_to_all(self._session, self._me(), proposal["charter"])
             await with_timeout(work, WEIGHTS_TIMEOUT_S)
-        await self._prune_undecided(proposal["charter"])
         return proposal
-
-    async def _prune_undecided(self, charter_id: str) -> None:
-        """Only their owner can delete undecided releases, so each decision tries it."""
-        try:
-            work = release_pruning.prune_undecided(self._session, self._me(), charter_id)
-            for name in await with_timeout(work):
-                logger.warning("%s is deleted, since the governors did not release it", name)
-        except (RemoteError, UsageError) as error:
-            logger.info("undecided releases cannot be deleted now: %s", error)
 
     async def _select(self, charter_id: str, wanted: str) -> NumberedRelease:
         name = charters.current_version(await self._find_charter(charter_id)).name

@@ -22,11 +22,8 @@ from p2pnet.features.governance.succession import lineage_of, manifest_of
 from p2pnet.log.frozen import is_community_release
 from p2pnet.log.governed import governed, why_not_closed
 from p2pnet.log.stored_networks import is_storable
-from p2pnet.records.charter import is_release
 from p2pnet.records.release_numbers import NumberedRelease, identity_of, number_in, select
 from p2pnet.v1.records_pb2 import Release
-
-PROPOSING_MS = 86_400_000  # for this long, another command may be about to propose a new release
 
 
 async def prune(
@@ -52,7 +49,7 @@ async def prune(
             await governed_networks.apply(session, owner, network, charter_id)  # its copy is old
         await ownership.cancel(session, network, owner, f"{name}@v{number} was pruned")
     rows = [{"number": number, "name": network.name} for number, network in chosen.items()]
-    undecided = [] if wanted else await prune_undecided(session, owner, charter_id, 0)
+    undecided = [] if wanted else await _prune_undecided(session, owner, charter_id)
     return [*rows, *({"number": None, "name": each} for each in undecided)]
 
 
@@ -79,12 +76,9 @@ async def _prunable(
     return network
 
 
-async def prune_undecided(
-    session: Session, owner: KeyPair, charter_id: str, age_ms: int = PROPOSING_MS
-) -> list[str]:
+async def _prune_undecided(session: Session, owner: KeyPair, charter_id: str) -> list[str]:
     """Deletes a governor's releases in a community that nothing can decide; returns their names.
 
-    Those are the releases of rejected proposals, and those without any proposal after `age_ms`.
     An overtaken proposal is usually made again, so its release stays until it lapses.
     """
     _, state = await find_charter(session, charter_id)
@@ -96,8 +90,7 @@ async def prune_undecided(
     others = {key: log for key, log in (await find_logs(session)).items() if log.name not in names}
     pruned = []
     for log in await read_replicated_logs(session, others):
-        manifest, signed, by = manifest_of(log), log.manifest, governed(log.access)
-        assert signed is not None
+        manifest, by = manifest_of(log), governed(log.access)
         is_mine = is_community_release(manifest) and manifest.owner == owner.public_key
         if not (is_mine and is_storable(community, log)):
             continue
@@ -105,11 +98,9 @@ async def prune_undecided(
             continue  # this node has missed a decision, which may be about it
         if {*lineage_of(log)} & {*last.networks}:
             continue
-        is_rejected = any(is_release(each, signed) for each in _proposed(state, Stage.REJECTED))
-        if is_rejected or manifest.created_at_ms + age_ms <= wall_ms():
-            network = await session.find(log.network_id)
-            await ownership.cancel(session, network, owner, "the governors did not release it")
-            pruned.append(manifest.name)
+        network = await session.find(log.network_id)
+        await ownership.cancel(session, network, owner, "the governors did not release it")
+        pruned.append(manifest.name)
     return pruned
 
 

@@ -206,6 +206,7 @@ async def test_signer_sees_the_comparison_and_rejected_releases_go(tmp_path: Pat
         assert "bad-7" not in await hosted(club)
 
         proposed = await release(club, "next", 0.01)
+        assert await founder.prune() == [{"number": None, "name": "bad-7"}]
         await asyncio.sleep(UNUSED_S)
         assert "bad-7" not in {row["name"] for row in await bob.networks()}
         signed = await bob.sign(proposed["id"])
