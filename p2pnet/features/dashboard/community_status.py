@@ -152,7 +152,11 @@ def _sentences(seen: Observed, status: Row) -> Iterator[tuple[str, str]]:
         yield "note", "; ".join(notes)
     if machine := status["machine"]:
         yield "machine", _machine_text(machine)
-    if machine and seen.figures.notice.why:
+    notice = seen.figures.notice
+    is_on_trial = notice.standing == "newcomer" and not (
+        notice.advice or notice.seconds_left or notice.rounds_left
+    )
+    if machine and notice.why and not is_on_trial:
         is_trusted = seen.info.peer_id in seen.community.trusted
         yield "warning" if is_trusted else "left_out", _notice_text(seen.figures)
     if share := status["share"]:
@@ -216,6 +220,8 @@ def _share_text(share: Row) -> str:
     if not (share["share"] or any(done)):
         return "none yet: work counts once its round is committed"
     details = ", ".join(filter(None, done))
+    if not (share["share"] or share["samples"]):
+        return f"{details}; none of its own has been committed yet"
     return f"{share['share']:.2%} of the community's training so far{details and ': '}{details}"
 
 

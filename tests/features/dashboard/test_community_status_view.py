@@ -75,6 +75,12 @@ def test_each_state_has_its_sentence(changes: dict[str, Any], topic: str, words:
     assert words in status(**changes)["text"][topic]
 
 
+def test_a_newcomer_on_trial_is_not_called_left_out() -> None:
+    figures = doing("waiting", notice={"standing": "newcomer", "why": "it is on trial"})
+    text = status(figures=figures)["text"]
+    assert (text["machine"], "left_out" in text) == ("this machine waits: it is on trial", False)
+
+
 def test_a_client_without_a_node_is_told_nothing_about_its_machine() -> None:
     assert list(status(offer=None)["text"]) == ["job", "cost"]
 
