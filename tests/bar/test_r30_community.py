@@ -73,14 +73,10 @@ def test_r30(
 
 
 @pytest.mark.release
-@pytest.mark.parametrize(
-    ("nodes", "first", "last"),
-    [(23, Tactic.CHEAT_AND_PAUSE, Tactic.NEVER_READY), (17, Tactic.CHORUS, Tactic.CHORUS)],
-)
-def test_r30_excuses(nodes: int, first: Tactic, last: Tactic, figure: Figure) -> None:
+def test_r30_excuses(figure: Figure) -> None:
     """The short form has too few colluders to reach these tactics."""
-    options = {"first_tactic": first.value, "last_tactic": last.value, "rounds": 2, "sybils": 0}
-    report = community.SCENARIO.play(nodes, SEED, options)
+    options = {"first_tactic": Tactic.CHEAT_AND_PAUSE.value, "rounds": 2, "sybils": 0}
+    report = community.SCENARIO.play(26, SEED, options)
     figure(report.text())
     assert report.failures == []
     assert report.figures["caught"], "nobody has attacked"
@@ -146,6 +142,13 @@ def test_r30_mutant_that_believes_fingerprints(monkeypatch: pytest.MonkeyPatch) 
     assert any("a failed attempt costs nothing" in failure for failure in failures)
 
 
+def test_r30_mutant_in_which_a_minority_overrules(monkeypatch: pytest.MonkeyPatch) -> None:
+    doubt = Referees.doubt
+    monkeypatch.setattr(Referees, "doubt", lambda self, standing_left, now: doubt(self, 0, now))
+    failures = standing.SCENARIO.play(60, SEED, FEW_ODDS).failures
+    assert any("a failed attempt costs nothing" in failure for failure in failures)
+
+
 # The other mutants. Each replacement is given the original function first.
 
 
@@ -186,6 +189,11 @@ def the_referee_is_outvoted(original: Any, self: UpdateVerification, case: Case)
 def unless_paused(original: Any, self: Review, ruling: Ruling) -> None:
     is_here = self._roster.ready((ruling.case.update.peer,))
     original(self, ruling if is_here else replace(ruling, faulty=()))
+
+
+def waits_for_ever(original: Any, self: UpdateVerification, case: Case, *rest: Any) -> Any:
+    case.due |= dict.fromkeys(case.verifiers, math.inf)
+    return ()
 
 
 def from_genesis(original: Any, ended: history.History) -> Any:
@@ -280,22 +288,13 @@ MUTANTS = {
         "rounds do not end",
         UpdateVerification,
         "_excuse",
-        lambda *_: (),
+        waits_for_ever,
         nodes=15,
         rounds=2,
         tactic=Tactic.NEVER_READY,
     ),
     "volunteers cannot outvote a referee": Mutant(
         "taken for faulty", UpdateVerification, "_judgement", the_referee_is_outvoted, 15
-    ),
-    "nor can a minority make all doubted": Mutant(
-        "a cheat",
-        Referees,
-        "doubt",
-        lambda original, self, standing_left, now: original(self, 0, now),
-        nodes=17,
-        rounds=2,
-        tactic=Tactic.CHORUS,
     ),
     "shares are capped": Mutant(
         "over twice the median",

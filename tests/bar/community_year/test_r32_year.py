@@ -17,8 +17,8 @@ from scale import SCALE
 from year_story import SLOWER_MAX, Calendar, Year, job_seconds
 
 from p2pnet.features.diloco.community import review
-from p2pnet.features.diloco.community.benches import Benches
-from p2pnet.features.diloco.community.cases import UNDECIDED, Case, Ruling, UpdateVerification
+from p2pnet.features.diloco.community.benches import Bench, Benches
+from p2pnet.features.diloco.community.cases import Case, Outcome, Result, UpdateVerification
 from p2pnet.features.diloco.community.compatibility import Compatibility
 from p2pnet.features.sim.scenario import Report
 from p2pnet.log import compaction, history
@@ -28,8 +28,6 @@ Figure = Callable[[str], None]
 SHORT = Calendar(
     volunteers=9, days=6, week=1, steps=120, long_job=(2, 4.5), upgrades=(1, 3), faulty=(2.2, 2.7)
 )
-
-_ruling = UpdateVerification._ruling
 
 pytestmark = pytest.mark.usefixtures("rare_collections")
 
@@ -71,21 +69,23 @@ def test_r32_mutant_that_waits_for_slow_verifiers(monkeypatch: pytest.MonkeyPatc
     assert joining_s(4, 1, pauses=True) > SLOWER_MAX * joining_s(4)
 
 
-def the_update_is_dropped(self: UpdateVerification, case: Case, *rest: Any) -> Ruling | None:
-    return Ruling(case, UNDECIDED) if case.excused or case.replaced else _ruling(self, case, *rest)
+def test_r32_mutant_that_never_forgives_a_pause(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Either defence alone keeps the benches short for a few days."""
+    monkeypatch.setattr(Benches, "interrupted", Benches.missed)
+    monkeypatch.setattr(Bench, "forgive", lambda *_: None)
+    failures = short_year(monkeypatch).failures
+    assert any("is benched" in each for each in failures), failures
+
+
+def bit_for_bit(self: Case, result: Result, reference: Result) -> Outcome:
+    return Outcome.NEAR if result.digest == reference.digest else Outcome.FAR
 
 
 # By defence: the failure without it, and what replaces which method.
 MUTANTS: dict[str, tuple[str, type, str, Any]] = {
-    "a pause is no fault": ("is benched", Benches, "interrupted", Benches.missed),
     "a second opinion": ("is quarantined", UpdateVerification, "_is_second", lambda *_: False),
     "new software needs a trial": ("is benched", Compatibility, "build", lambda *_: ("", "")),
-    "verifiers are replaced": (
-        "of the finished work counts",
-        UpdateVerification,
-        "_ruling",
-        the_update_is_dropped,
-    ),
+    "a tolerance for other CPUs": ("is benched", Case, "outcome", bit_for_bit),
     "logs are compacted": ("the log, kB grows", history.History, "is_long", False),
 }
 

@@ -112,6 +112,7 @@ class Rounds:
             builds=Compatibility(self._network.graph),
             delivered=_ignore,
             missed=_ignore,
+            interrupted=_ignore,
         )
         self._review = Review(cast(Any, self._network), cast(Any, verifier), cast(Any, roster), rng)
 
