@@ -22,7 +22,7 @@ from benchmarks.runtime.results import Goal, Line, Results, Run, summarize
 from benchmarks.systems import LOOPBACK, ROOT
 
 VOLUNTEER, TRUSTED = "volunteer", "trusted node"
-SETTLE_S, WATCH_S = 300.0, 300.0
+SETTLE_S, WATCH_S = 240.0, 120.0
 COMMAND_S = 900.0
 _P2PNET = (sys.executable, "-m", "p2pnet")
 
@@ -44,7 +44,8 @@ def measure(directory: Path, run: Run) -> Results:
 
         trusted = join(ann, "--no-lan", "--dedicated")
         link = _run(ann, "community", "create", "atlas")["link"]
-        volunteers = [join(directory / name, link) for name in ("bob", "cy")]
+        flags = run.size([link], [link, "--dedicated"])  # at low priority, other tests starve them
+        volunteers = [join(directory / name, *flags) for name in ("bob", "cy")]
         for number in range(run.rounds):
             name = f"job{number}"
             _run(ann, "import", str(model), "--from-scratch", "--name", name)
