@@ -101,6 +101,7 @@ class NodeContext:
         self.policy = make_policy(dht, events, rng)
         self.link = config.community
         dht.community, dht.addrs_of = self.community, self._addrs_of
+        dht.offers = self._offers
         dht.has_credentials = bool(config.credentials)
         dht.first_peers = _named_peers(config.bootstrap)
         self.discovery = Discovery(config, data.path, keypair, network, gossip, dht, rng)
@@ -123,6 +124,10 @@ class NodeContext:
     def _addrs_of(self, peer_id: str) -> tuple[str, ...] | None:
         member = self.gossip.member(peer_id)
         return member.member_record.addrs if member is not None and member.state.live else None
+
+    def _offers(self) -> dict[str, Capabilities]:
+        live = (member for member in self.gossip.members() if member.state.live)
+        return {member.peer_id: member.member_record.capabilities for member in live}
 
     def computes_for(self, network_id: str, owner: bytes) -> str:
         """Like `HostPolicy.hosts`, for hosting and orchestrating, which need torch. Thread-safe."""

@@ -12,8 +12,10 @@ its list store, and so none needs to republish them.
 from __future__ import annotations
 
 import logging
+import math
 import random
-from collections.abc import Callable, Sequence
+from collections import Counter
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
@@ -32,6 +34,7 @@ from p2pnet.dht.snapshot import StoreSnapshot
 from p2pnet.dht.store import PINNED
 from p2pnet.dht.wire import KAD_PROTOCOL
 from p2pnet.errors import LocalError, P2PNetError, RemoteError, ResourceError, UnreachableError
+from p2pnet.gossip.statements import Capabilities
 from p2pnet.net.network import Network, PeerInfo
 from p2pnet.records import proposals
 from p2pnet.records.community import Community
@@ -53,6 +56,7 @@ PUBLISHED_TTL_S = 24 * 3600  # for those of its original publisher
 ANSWER_TTL_S = 60  # for those that answer a read in a community; too short to count as copies
 CHECK_S = 300.0  # plus up to 50 % jitter
 PAST_CHECKS = 12  # this many times less often: a charter's historical lists, and all in a community
+SCANNED_PER_S = 1000  # members, in search of a community's hosts
 _SAVE_S = 2.0
 _ANSWERS_MAX = 256
 
@@ -71,6 +75,7 @@ class NodeDht(Dht):
     Attributes:
         community: returns the community that the node has joined, or None.
         addrs_of: returns a live member's addresses, or None.
+        offers: returns the capabilities of all live members, by peer id.
         first_peers: stand in for the trusted nodes while none of those is known to be online.
         has_credentials: whether the node shows any, with which it may be a community's host.
     """
@@ -93,6 +98,9 @@ class NodeDht(Dht):
         )  # fmt: skip
         self.community: Callable[[], Community | None] = lambda: None
         self.addrs_of: Callable[[str], tuple[str, ...] | None] = lambda peer_id: None
+        self.offers: Callable[[], Mapping[str, Capabilities]] = dict
+        self._visited: Sequence[str] = ()
+        self._visited_until, self._time = -math.inf, now
         self.first_peers: Sequence[PeerInfo] = ()
         self.has_credentials = False
         self.lists = ListStoreShell(self, keypair, directory, rng, wall_ms)
@@ -135,11 +143,23 @@ class NodeDht(Dht):
 
     def extra_holders(self) -> Sequence[PeerInfo]:
         """The peers that get all of this node's reads and writes: in a community, trusted nodes."""
-        if self.community() is None:
-            return ()
-        found = ((peer_id, self.addrs_of(peer_id)) for peer_id in self.trusted())
+        is_member = self.community() is not None
+        holders = self.trusted() if is_member else self._visited_hosts()
+        found = ((peer_id, self.addrs_of(peer_id)) for peer_id in holders)
         online = [PeerInfo(peer_id, addrs) for peer_id, addrs in found if addrs is not None]
-        return online or self.first_peers[:TRUSTED_MAX]
+        return online or self.first_peers[: TRUSTED_MAX * is_member]
+
+    def _visited_hosts(self) -> Sequence[str]:
+        """Without a link, the probable trusted nodes of a community that most members are in."""
+        if self._time() >= self._visited_until:
+            offers = self.offers()
+            counts = Counter(offer.community for offer in offers.values())
+            most = max(counts, key=counts.__getitem__, default="")
+            hosts = [p for p, each in offers.items() if each.community == most and each.vnodes]
+            hosts.sort(key=lambda peer: -offers[peer].vnodes)
+            self._visited = hosts[:TRUSTED_MAX] if most else ()
+            self._visited_until = self._time() + len(offers) / SCANNED_PER_S
+        return self._visited
 
     def _is_by_trusted_node(self, record: OpenRecord) -> bool:
         return record.author in self.trusted()

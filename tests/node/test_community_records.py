@@ -13,6 +13,7 @@ from memory_network import MemoryFabric
 from p2pnet.dht import snapshot
 from p2pnet.dht.extra_holders import ExtraHolders
 from p2pnet.dht.wire import Kind, Message
+from p2pnet.gossip.statements import Capabilities
 from p2pnet.net.network import PeerInfo
 from p2pnet.node.list_store_shell import NodeDht
 from p2pnet.records import charter as charters
@@ -131,6 +132,19 @@ async def test_the_peers_nearest_to_a_key_cannot_hide_its_records(community):
         await nodes[MEMBER].publish(NAME_KEY, lambda: network_of(KEYS[MEMBER]))
         authors = [record.author for record in await nodes[READER].get(NAME_KEY)]
         assert authors == ([TRUSTED, MEMBER] if community else [])
+
+
+@pytest.mark.parametrize("members", [3, 1])
+async def test_a_visitor_without_the_link_asks_the_hosts_if_most_peers_are_members(members):
+    async with eclipsed(CLUB) as nodes:
+        await nodes[TRUSTED].put(network_of(KEYS[TRUSTED]))
+        offers = dict.fromkeys(SYBILS[:2], Capabilities())
+        for peer in (TRUSTED, SECOND, MEMBER)[:members]:
+            offers[peer] = Capabilities(community=CLUB.community_id, vnodes=int(peer == TRUSTED))
+        nodes[READER].community, nodes[READER].offers = lambda: None, lambda: offers
+        await trio.sleep(1)
+        found = [record.author for record in await nodes[READER].get(NAME_KEY)]
+        assert found == [TRUSTED] * (members == 3)
 
 
 async def test_one_trusted_node_suffices():
