@@ -154,7 +154,7 @@ class Process:
         self.command = " ".join(command)
         self.log = log
         self._lines: queue.Queue[str | None] = queue.Queue()
-        self._seen: list[str] = []
+        self.lines: list[str] = []  # of stdout so far
         self.popen: Forked | subprocess.Popen[bytes]
         with log.open("ab") as stderr:
             if server is None:
@@ -222,13 +222,13 @@ class Process:
         """All its output."""
         return (
             f"{self.command}\n  exit code {self.popen.poll()}\n"
-            f"--- stdout\n{''.join(self._seen)}--- stderr\n{self.err}"
+            f"--- stdout\n{''.join(self.lines)}--- stderr\n{self.err}"
         )
 
     def _read(self) -> None:
         assert self.popen.stdout is not None
         for line in self.popen.stdout:
-            self._seen.append(line.decode())
+            self.lines.append(line.decode())
             self._lines.put(line.decode())
         self._lines.put(None)
 
