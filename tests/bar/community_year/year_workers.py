@@ -149,6 +149,8 @@ class Worker:
             is_behind = self._held not in starts
             takes_s = 0.0 if self._held == base else WEIGHTS_S if is_behind else DELTA_S
             self._timed("fetch", base, takes_s, lambda: self._hold(base))
+        elif "fetch" in self._work and self._work["fetch"].key not in starts:
+            del self._work["fetch"]
         replay = request.replay if request.HasField("replay") else None
         self._loop("replay", replay and (replay, request.stability_test), replay)
         own = assignment_in(request)
