@@ -97,6 +97,13 @@ def test_the_cost_comes_first_and_what_is_new_is_logged_at_once() -> None:
     assert list(log.changes(later, 4)) == ["job", "share"]
 
 
+def test_work_after_an_outage_is_logged_at_once() -> None:
+    log, training = ChangeLog(), status(figures=doing("training"))
+    log.changes(training, 0)
+    log.changes(status(overview=None, online=()), 1)
+    assert log.changes(training, 2)["machine"] == "this machine trains tuned"
+
+
 def test_a_day_of_short_rounds_takes_few_lines_and_the_last_one_is_true() -> None:
     log, lines = ChangeLog(), []
     states = [status(figures=doing(each)) for each in ("training", "verifying", "waiting")]

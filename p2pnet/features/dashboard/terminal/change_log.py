@@ -48,7 +48,7 @@ class ChangeLog:
     def __init__(self) -> None:
         self._topics: dict[str, _Topic] = {}
         self._jobs: list[tuple[str, int]] = []
-        self._has_ended = False  # those jobs
+        self._has_ended = False  # those jobs, or an outage has interrupted them
 
     def changes(self, status: Mapping[str, Any], now: float) -> dict[str, str]:
         """The sentences to print now, by topic."""
@@ -57,7 +57,7 @@ class ChangeLog:
             self._jobs, self._has_ended = jobs, False
             for topic in self._topics.values():
                 topic.known, topic.delay_s = [], DELAY_S_MIN
-        self._has_ended |= status["state"] == "idle"
+        self._has_ended |= status["state"] in ("idle", "offline")
         texts = {name: text for name, text in OVER.items() if name in self._topics} | status["text"]
         due: dict[str, str] = {}
         for name in sorted(texts, key=lambda name: (name != "cost", name != "job")):
