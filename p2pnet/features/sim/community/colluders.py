@@ -32,7 +32,7 @@ ROUND = "PNode/Round"
 _ODDS_MIN = 0.1  # the coalition's share of all standing, from which cheating seems worthwhile
 _LATE_S = 20.0  # the latest that an update is held back, unless the round is wrapping up
 _PAUSE_S = 5.0
-_CHORUS = 3  # the fewest that contradict the referees together
+_CONTRADICTING_MIN = 3  # the fewest that contradict the referees together
 
 
 class Tactic(Enum):
@@ -53,7 +53,7 @@ class Tactic(Enum):
     CHEAT_SLOWLY = auto()  # on a machine that is too slow to verify others
     PAUSE_LATE = auto()  # stalls, and pauses just before its time is up
     NEVER_READY = auto()  # keeps its standing, but is loading for ever
-    CHORUS = auto()  # all cheat and accuse at once, so that the referees seem to be faulty
+    CONTRADICT = auto()  # all cheat and accuse at once, so that the referees seem to be faulty
 
 
 _CHEATS = (
@@ -69,17 +69,17 @@ class Coalition:
 
     Attributes:
         sent: their units, by starting point and author.
-        chorus: the members with that tactic.
+        contradicting: the members with that tactic.
     """
 
     observer: Observer
     sent: dict[tuple[bytes, str], common_pb2.Signed] = field(default_factory=dict)
-    chorus: list[str] = field(default_factory=list)
+    contradicting: list[str] = field(default_factory=list)
 
     @property
-    def has_chorus(self) -> bool:
+    def can_contradict(self) -> bool:
         """Whether enough of them have standing."""
-        return sum(map(self.observer.has_standing, self.chorus)) >= _CHORUS
+        return sum(map(self.observer.has_standing, self.contradicting)) >= _CONTRADICTING_MIN
 
 
 class Colluder(MemberNode):
@@ -94,8 +94,8 @@ class Colluder(MemberNode):
         self._paused_until = 0.0
         super().__init__(*member)
         coalition.observer.colluders[self.peer_id] = None
-        if tactic is Tactic.CHORUS:
-            coalition.chorus.append(self.peer_id)
+        if tactic is Tactic.CONTRADICT:
+            coalition.contradicting.append(self.peer_id)
         honest = self.server.methods[ROUND]
         self.server.methods[ROUND] = replace(honest, run=self._instead_of(honest))
 
@@ -129,7 +129,7 @@ class Colluder(MemberNode):
             reply = RoundReply.FromString(answer or b"")
             if copied is not None:
                 reply.repeated.CopyFrom(self._confirmed(copied, task.trainer))
-            elif reply.HasField("repeated") and (self.tactic is Tactic.ACCUSE or self._sings):
+            elif reply.HasField("repeated") and (self.tactic is Tactic.ACCUSE or self._contradicts):
                 false = await self._falsified(Unit.FromString(reply.repeated.payload))
                 reply.repeated.CopyFrom(self._signed(false))
             await self._falsify(request, reply)
@@ -140,8 +140,8 @@ class Colluder(MemberNode):
         return run
 
     @property
-    def _sings(self) -> bool:
-        return self.tactic is Tactic.CHORUS and self._coalition.has_chorus
+    def _contradicts(self) -> bool:
+        return self.tactic is Tactic.CONTRADICT and self._coalition.can_contradict
 
     def _excuse(self, request: RoundRequest, *, is_for_accomplice: bool) -> bytes:
         """The reply with which it avoids a request; empty if it does not."""
@@ -198,7 +198,11 @@ class Colluder(MemberNode):
         is_tempted = self.tactic in _CHEATS and self.has_standing and odds >= _ODDS_MIN
         if self.tactic is Tactic.CHEAT_UPGRADED:
             unit.software = INVENTED
-        if is_tempted or self.tactic is Tactic.CHEAT_AT_ONCE or (self._sings and self.has_standing):
+        if (
+            is_tempted
+            or self.tactic is Tactic.CHEAT_AT_ONCE
+            or (self._contradicts and self.has_standing)
+        ):
             unit = await self._falsified(unit)
             self._coalition.observer.forged(unit, self.peer_id)
             if self.tactic is Tactic.CHEAT_ABROAD:
