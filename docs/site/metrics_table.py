@@ -10,6 +10,7 @@ from sphinx.application import Sphinx
 from sphinx.util.docutils import SphinxDirective
 
 from p2pnet.features.dashboard.metrics import Sample, write
+from p2pnet.v1.control_pb2 import Traffic
 
 CAPABILITIES = ("cpus", "memory_bytes", "memory_used_bytes", "matmul_gflops")
 DHT = ("peers", "records", "record_bytes", "round_trip_s", "records_refused")
@@ -31,7 +32,9 @@ def sample_metrics() -> str:
         for peer_id in ("me", "other")
     ]
     dht = dict.fromkeys((*DHT, *REQUESTS), 1.0)
-    seen = Sample("me", 1, members, dht, {"decided": 1}, [NETWORK], {("n", "i"): 1})
+    by_kind = {"grpc": 1}
+    traffic = Traffic(month_limit_bytes=1, sent_by_kind=by_kind, received_by_kind=by_kind)
+    seen = Sample("me", 1, members, dht, {"decided": 1}, [NETWORK], {("n", "i"): 1}, traffic)
     return write(seen, "")[0].decode()
 
 
