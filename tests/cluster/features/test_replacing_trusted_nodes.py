@@ -24,7 +24,7 @@ def test_replace_the_trusted_node_and_fork(tmp_path: Path) -> None:
         assert "--fingerprint" in swarm.cli(*change, node=attic).sentence()
         read = swarm.cli("charter", "fingerprint", "--json", node=cellar).json["node"]
         row = swarm.cli(*change, "--fingerprint", read["fingerprint"], node=attic).json
-        assert [each["name"] for each in row["migrated"]] == ["digits", release["name"]]
+        assert [each["name"] for each in row["migrated"]] == [release["name"], "digits"]
         assert cellar.client.verify_release() == release
         assert "relies on this trusted node" in swarm.cli("fork", "mine", node=cellar).sentence()
 
