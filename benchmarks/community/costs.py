@@ -21,6 +21,7 @@ from typing import Any, TypeVar
 from unittest.mock import patch
 
 import numpy as np
+import torch
 import zstandard
 
 from benchmarks.community.workload import LENGTH, VOCABULARY, write_model
@@ -92,6 +93,7 @@ def parameters_of(graph: CompiledGraph) -> int:
 
 def measure(graph: CompiledGraph, batch: int, repeats: int = 1) -> Costs:
     """Times each kind of work in this thread, and returns the medians."""
+    torch.set_num_threads(1)  # as in a node; waiting for a second thread would count as work
     times: dict[str, list[float]] = {}
 
     def timed(name: str, function: Callable[..., T], *args: Any) -> T:
