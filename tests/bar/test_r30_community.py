@@ -245,7 +245,7 @@ MUTANTS = {
         lambda _, self, peer, unit: self._review._standings.grant(peer, self._roster.groups[peer]),
     ),
     "nothing provisional is committed": Mutant(
-        "honest verifier's consent", OpenRound, "is_verified", anyone
+        "too few verifiers", OpenRound, "is_verified", anyone
     ),
     "later ones are verified": Mutant("too few verifiers", Review, "rate", nothing),
     "verifiers must agree": Mutant(
