@@ -83,15 +83,20 @@ async def community_credits(session: Session) -> list[dict[str, Any]]:
         own = current_logs(community.community_id, histories)
         found = list(by_peer(row for log in own for row in credits_in(log)).values())
     found.sort(key=lambda row: (-row.samples, -row.flops_per_sample, row.peer_id))
-    named = [row.peer_id for row in found[:NAMES_MAX]]  # nobody knows if the others have opted out
-    chosen, machines = await find_names(session, named), await machine_names(session)
-    names = {peer: machines.get(peer) for peer in named} | chosen
+    names = await credited_names(session, [row.peer_id for row in found])
     counts = " ".join(("peer_id", *COUNTS, *ROUND_COUNTS))
     return [
         fields(row, counts) | {"name": names.get(row.peer_id)}
         for row in found
-        if chosen.get(row.peer_id) != ""
+        if names.get(row.peer_id) != ""
     ]
+
+
+async def credited_names(session: Session, peers: Sequence[str]) -> dict[str, str | None]:
+    """The first peers' display names, or else their machines'; "" for one that has opted out."""
+    named = list(peers[:NAMES_MAX])  # nobody knows if the others have opted out
+    machines = await machine_names(session) if named else {}
+    return {peer: machines.get(peer) for peer in named} | await find_names(session, named)
 
 
 def shares_of(rows: Sequence[Mapping[str, Any]]) -> list[float]:

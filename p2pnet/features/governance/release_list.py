@@ -8,13 +8,12 @@ from datetime import UTC, datetime
 from typing import Any
 
 from p2pnet.client import datasets
-from p2pnet.client.machine_names import machine_names
 from p2pnet.client.replicated_logs import find_logs, read_replicated_logs
 from p2pnet.client.session import Session
-from p2pnet.client.signed_lists import NAMES_MAX, find_names
 from p2pnet.client.training.data_sources import KEPT
 from p2pnet.data.token_shards import holds_tokens, token_info
 from p2pnet.features.governance.charters import find_releases
+from p2pnet.features.governance.credits import credited_names
 from p2pnet.features.governance.overview import release_json
 from p2pnet.features.governance.succession import lineage_of, manifest_of
 from p2pnet.graph.compiler import from_json
@@ -43,9 +42,7 @@ async def list_releases(session: Session, charter_id: str) -> list[dict[str, Any
         known = {dataset_id: dataset.about for dataset_id, (dataset, _) in held.items()}
     rows = [_row(each, logs, known) for each in releases]
     peers = dict.fromkeys(peer["peer_id"] for row in reversed(rows) for peer in row["contributors"])
-    named = list(peers)[:NAMES_MAX]  # nobody knows if the others have opted out
-    machines = await machine_names(session) if named else {}
-    names = {peer: machines.get(peer) for peer in named} | await find_names(session, named)
+    names = await credited_names(session, list(peers))
     for row in rows:
         found = (peer | {"name": names.get(peer["peer_id"])} for peer in row["contributors"])
         row["contributors"] = [peer for peer in found if peer["name"] != ""]  # "" has opted out
