@@ -28,7 +28,7 @@ from p2pnet.orchestrator.placement.parallelism import parallelism_of
 from p2pnet.vnode.executor import ComputePool
 from p2pnet.vnode.quantization import ROWS, can_quantize, quantize
 from p2pnet.vnode.state import PARAM, encode_state
-from p2pnet.vnode.training.replay import Replay
+from p2pnet.vnode.training.local_trainer import LocalTrainer
 from p2pnet.vnode.training.stage_runner import StageRunner
 
 _KEYS = (
@@ -77,18 +77,20 @@ async def measure(case: str, workers: int) -> None:
     took: list[list[float]] = [[] for _ in runs]
     with closing(ComputePool(cpus=workers)) as compute:
         base = await compute.run(random_base, graph)
-        replays = [await compute.run(Replay, each, {}, 0, "cpu", None, base) for each, _ in runs]
-        for replay, (_, count) in zip(replays, runs, strict=True):
-            replay.runner.recomputation.helpers = count - 1
-            replay.runner.recomputation.spare_bytes = 1 << 40
-            await compute.run(replay.step, pack(graph, x[:, :32], y[:, :32]))  # compiles kernels
+        trainers = [
+            await compute.run(LocalTrainer, each, {}, 0, "cpu", None, base) for each, _ in runs
+        ]
+        for trainer, (_, count) in zip(trainers, runs, strict=True):
+            trainer.runner.recomputation.helpers = count - 1
+            trainer.runner.recomputation.spare_bytes = 1 << 40
+            await compute.run(trainer.step, pack(graph, x[:, :32], y[:, :32]))  # compiles kernels
         for _ in range(steps):
-            for replay, times in zip(replays, took, strict=True):
+            for trainer, times in zip(trainers, took, strict=True):
                 began = time.perf_counter()
-                await compute.run(replay.step, pack(graph, x, y))
+                await compute.run(trainer.step, pack(graph, x, y))
                 times.append(time.perf_counter() - began)
         trained = [vnode for vnode in graph.vnodes() if not graph.is_frozen(vnode)]
-        if replays[1].states(trained) != replays[2].states(trained):
+        if trainers[1].states(trained) != trainers[2].states(trained):
             raise SystemExit(f"{case}: the states of 1 and {workers} workers differ")
     whole_s, one_s, all_s = map(median, took)
     print(

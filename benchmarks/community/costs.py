@@ -39,7 +39,7 @@ from p2pnet.testing.environment.event_loop import ProcessLoop, running
 from p2pnet.testing.environment.world import World
 from p2pnet.vnode.executor import ComputePool
 from p2pnet.vnode.state import PARAM, encode_state, view_state
-from p2pnet.vnode.training import replay
+from p2pnet.vnode.training import local_trainer
 from p2pnet.vnode.training.step_events import Metrics
 
 T = TypeVar("T")
@@ -103,12 +103,12 @@ def measure(graph: CompiledGraph, batch: int, repeats: int = 1) -> Costs:
         return result
 
     inner = outer_step.alone(graph, "", 0)
-    before = replay.Replay(inner, {}, 0).states()
+    before = local_trainer.LocalTrainer(inner, {}, 0).states()
     weights = {f"{v}/{k}": a for v in before for k, a in view_state(before[v])[0].items()}
     weights = {key: array for key, array in weights.items() if f"/{PARAM}" in key}
     x, y = np.random.default_rng(0).integers(VOCABULARY, size=(2, batch, LENGTH))
     for _ in range(repeats):
-        trainer = timed("load", replay.Replay, inner, before, 0)
+        trainer = timed("load", local_trainer.LocalTrainer, inner, before, 0)
         trainer.step(pack(inner, x[:1], y[:1]))  # creates the optimizer's state
         timed("sample", trainer.step, pack(inner, x[:1], y[:1]))
         timed("batch", trainer.step, pack(inner, x, y))
@@ -181,7 +181,9 @@ class Meter:
         with ExitStack() as stack:
             for name, owner in _PER_PARAMETER.items():
                 stack.enter_context(patch.object(owner, name, self._metered(owner, name)))
-            stack.enter_context(patch.object(replay, "Replay", partial(_SkippedReplay, self)))
+            stack.enter_context(
+                patch.object(local_trainer, "LocalTrainer", partial(_SkippedTrainer, self))
+            )
             stack.enter_context(patch.object(ProcessLoop, "run_in_executor", in_thread))
             yield
 
@@ -245,8 +247,8 @@ class MeteredCompute(ComputePool):
         return await self._meter.run(running(), lambda: fn(*args))
 
 
-class _SkippedReplay:
-    """Stands for `Replay`. Its result follows from the seed and the steps, like the real one."""
+class _SkippedTrainer:
+    """Stands for `LocalTrainer`. Like the real one's, its result follows from seed and steps."""
 
     runner = None
 

@@ -39,7 +39,7 @@ from p2pnet.graph.packed import PACK_TOKENS
 from p2pnet.log.jobs import Job, TrainingTerms
 from p2pnet.v1 import common_pb2, log_pb2
 from p2pnet.vnode.executor import ComputePool
-from p2pnet.vnode.training.replay import Replay
+from p2pnet.vnode.training.local_trainer import LocalTrainer
 
 MODELS = {"small": SMALL, "large": llama(160, 448, 3, 5)}  # 0.26 and 1 million parameters
 # With verification in the next round, the trainers of successive rounds, by the machines.
@@ -107,7 +107,7 @@ def _network(experiment: Experiment, folder: Path) -> tuple[CompiledGraph, dict[
     optimizer = pretraining_optimizer(model.config, experiment.optimizer)
     graph, plan = network_of(model, "model", train=["*"], optimizer=optimizer, **settings)
     graph = replace(graph, training_version=2)
-    return graph, Replay(graph, States(graph, model, plan), 0).states()
+    return graph, LocalTrainer(graph, States(graph, model, plan), 0).states()
 
 
 def _samples(corpus: str, folder: Path, count: int, *, held_out: bool = False) -> Data:
@@ -132,10 +132,10 @@ def _write_prose(path: Path, samples: int, *, held_out: bool) -> Path:
 
 
 def _alone(start: RoundStart, data: Data, batch: int) -> dict[str, bytes]:
-    replay, (x, y) = Replay(start.graph, start.states, 0), data
+    trainer, (x, y) = LocalTrainer(start.graph, start.states, 0), data
     for at in range(0, len(x), batch):
-        replay.step(pack(start.graph, x[at : at + batch], y[at : at + batch]), start.terms)
-    return replay.states()
+        trainer.step(pack(start.graph, x[at : at + batch], y[at : at + batch]), start.terms)
+    return trainer.states()
 
 
 async def _in_rounds(
@@ -171,7 +171,7 @@ async def _in_rounds(
 
 def _loss(graph: CompiledGraph, states: Mapping[str, bytes], data: Data) -> float:
     """The loss of a step is that of the weights before it."""
-    return Replay(graph, states, 0).step(pack(graph, *data))
+    return LocalTrainer(graph, states, 0).step(pack(graph, *data))
 
 
 def steps_alone(loss: float, alone: Sequence[Outcome]) -> float | None:

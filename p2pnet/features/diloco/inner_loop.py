@@ -120,7 +120,7 @@ class InnerLoop:
         Raises:
             RefusedError: a step fails, or the weights are no longer finite (code BAD_REQUEST).
         """
-        from p2pnet.vnode.training.replay import Replay  # torch
+        from p2pnet.vnode.training.local_trainer import LocalTrainer  # torch
 
         run, run_for, device = self._compute.run, self._compute.run_for, self._compute.device
         start = replace(start, graph=_with_planned_warmup(start.graph, assignment.steps))
@@ -128,21 +128,21 @@ class InnerLoop:
         began = loop_time()
         batches = await asyncio.to_thread(_batches, graph, len(data[0]), assignment)
         states = _without_optimizer(graph, start.states)
-        replay = await run(
-            Replay, graph, states, start.step, device, self._make_runner, self._frozen
+        trainer = await run(
+            LocalTrainer, graph, states, start.step, device, self._make_runner, self._frozen
         )
         done: list[Metrics] = []
         for number, rows in enumerate(batches):
             terms = _terms(start, assignment, number)
-            lent = self._spare.lent_to(replay.runner, len(rows)) if self._spare else nullcontext(1)
+            lent = self._spare.lent_to(trainer.runner, len(rows)) if self._spare else nullcontext(1)
             with _refusing(), lent:
                 micro_batches = await run_for(self, _micro_batches, graph, data, rows)
-                passes = replay.passes(micro_batches, terms)
+                passes = trainer.passes(micro_batches, terms)
                 if not await self._step(passes, len(micro_batches), progress):
                     break
-            done.append(replay.metrics)
+            done.append(trainer.metrics)
             progress.steps, progress.seconds = len(done), loop_time() - began
-        after = await run_for(self, replay.states, outer_step.trained(graph))
+        after = await run_for(self, trainer.states, outer_step.trained(graph))
         try:
             update = await asyncio.to_thread(
                 outer_step.encode_pseudo_gradient, graph, start.states, after, start.step
@@ -238,7 +238,7 @@ def _refusing() -> Iterator[None]:
 
 def time_inner_step(graph: CompiledGraph, batch_size: int) -> float:
     """Measures how long one inner step takes on this machine, in seconds."""
-    from p2pnet.vnode.training.replay import Replay  # torch
+    from p2pnet.vnode.training.local_trainer import LocalTrainer  # torch
 
     size = max(1, batch_size // graph.micro_batches)
     tensors = {**graph.inputs, TARGET: graph.target}
@@ -246,10 +246,10 @@ def time_inner_step(graph: CompiledGraph, batch_size: int) -> float:
         name: np.zeros((size, *spec.shape), spec.dtype) for name, spec in tensors.items()
     }
     batch = [micro_batch] * graph.micro_batches
-    replay = Replay(outer_step.alone(graph, "", 0), {}, 0)
-    replay.step(batch)  # the first one takes longer
+    trainer = LocalTrainer(outer_step.alone(graph, "", 0), {}, 0)
+    trainer.step(batch)  # the first one takes longer
     began = clock.now()
-    replay.step(batch)
+    trainer.step(batch)
     return clock.now() - began
 
 

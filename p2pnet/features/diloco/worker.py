@@ -25,8 +25,8 @@ from p2pnet.features.diloco import assignments, outer_step, rounds
 from p2pnet.features.diloco.assignments import Assignment
 from p2pnet.features.diloco.community.worker import CommunityWorker
 from p2pnet.features.diloco.inner_loop import InnerLoop, Progress
-from p2pnet.features.diloco.local_trainer import WAITS_S, LocalTrainer, refusal_of
 from p2pnet.features.diloco.round_base import RoundBase
+from p2pnet.features.diloco.round_trainer import WAITS_S, RoundTrainer, refusal_of
 from p2pnet.features.diloco.worker_state import LocalRound, WorkerNetwork
 from p2pnet.features.diloco.worker_updates import WorkerUpdates
 from p2pnet.hops.peers import Peers
@@ -178,7 +178,7 @@ class DilocoWorker(RoundWorker):
             why = f"this peer trains {NETWORKS_MAX} networks in rounds already"
             raise RefusedError(why, code=NO_MEMORY)
         spare = SpareMemory(self._memory, self._compute.workers)  # released once idle
-        trainer = LocalTrainer(
+        trainer = RoundTrainer(
             self._swarm,
             self._blobs,
             self._compute,

@@ -8,8 +8,8 @@ from dataclasses import dataclass, field
 from p2pnet.errors import RefusedError
 from p2pnet.features.diloco.assignments import Assignment
 from p2pnet.features.diloco.inner_loop import Progress
-from p2pnet.features.diloco.local_trainer import FETCHED_AT_ONCE, LocalTrainer
 from p2pnet.features.diloco.round_base import RoundBase
+from p2pnet.features.diloco.round_trainer import FETCHED_AT_ONCE, RoundTrainer
 from p2pnet.v1 import common_pb2, pnode_pb2
 
 
@@ -73,7 +73,7 @@ class WorkerNetwork:
         stored: digests of the blobs stored for earlier rounds.
     """
 
-    trainer: LocalTrainer
+    trainer: RoundTrainer
     until: float = 0.0
     local: LocalRound = field(default_factory=LocalRound)
     ahead: LocalRound | None = None

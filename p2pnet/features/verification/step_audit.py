@@ -125,10 +125,10 @@ class StepReplayer(Replayer):
                     yield validate_batch(self.graph, x, y)
 
     async def _restart(self, states: Mapping[str, bytes], step: int) -> None:
-        from p2pnet.vnode.training.replay import Replay  # imports torch
+        from p2pnet.vnode.training.local_trainer import LocalTrainer  # imports torch
 
         self._first_step = step + 1
-        self._local = await self.compute.run(Replay, self.graph, states, step)
+        self._local = await self.compute.run(LocalTrainer, self.graph, states, step)
 
     async def _train_to(self, commit: Commit) -> Mapping[str, bytes]:
         """Trains up to a commit's step, and returns the states after it."""

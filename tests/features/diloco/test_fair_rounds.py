@@ -34,7 +34,7 @@ from p2pnet.features.diloco.community import benches, cases, notices, roster
 from p2pnet.features.diloco.community.benches import Benches
 from p2pnet.features.diloco.community.compatibility import Compatibility
 from p2pnet.features.diloco.community.referees import LIFTED_WITHIN_S, Penalty, Referees
-from p2pnet.features.diloco.local_trainer import LocalTrainer
+from p2pnet.features.diloco.round_trainer import RoundTrainer
 from p2pnet.features.verification.standings import Standings
 from p2pnet.log.jobs import DONE
 from p2pnet.log.verdicts import QUARANTINE_MS, unlifted
@@ -197,7 +197,7 @@ async def test_other_software_takes_a_trial_and_loses_nothing_by_it(
     async with community(tmp_path, "a", "xy") as swarm:
         x, y, software = swarm["x"], swarm["y"], dict[str, str]()
         own = property(lambda self: software.get(self._swarm.keypair.peer_id, "first"))
-        monkeypatch.setattr(LocalTrainer, "software", own)
+        monkeypatch.setattr(RoundTrainer, "software", own)
         miscount(monkeypatch, x, lambda: x.peer_id in software)
         network = await submitted(swarm, **ROUNDS, hosts_min=1, training_version=version)
         await train(network, 2)

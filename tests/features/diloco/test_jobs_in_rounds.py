@@ -27,7 +27,7 @@ from p2pnet.client.network import AsyncNetwork
 from p2pnet.client.training.jobs import epochs_json
 from p2pnet.errors import RefusedError, UsageError
 from p2pnet.features.diloco import worker
-from p2pnet.features.diloco.local_trainer import LocalTrainer
+from p2pnet.features.diloco.round_trainer import RoundTrainer
 from p2pnet.log.jobs import DONE, STOPPED
 from p2pnet.v1.orchestrator_pb2 import StepJournal
 from p2pnet.v1.pnode_pb2 import RoundRequest
@@ -68,13 +68,13 @@ async def test_rounds_are_reproducible_bit_for_bit(tmp_path: Path) -> None:
 async def test_next_round_starts_before_the_commit(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    fetched, start = [], LocalTrainer.with_states
+    fetched, start = [], RoundTrainer.with_states
 
-    async def noted(self: LocalTrainer, *given: Any) -> Any:
+    async def noted(self: RoundTrainer, *given: Any) -> Any:
         fetched.append(self)
         return await start(self, *given)
 
-    monkeypatch.setattr(LocalTrainer, "with_states", noted)
+    monkeypatch.setattr(RoundTrainer, "with_states", noted)
     async with FedSwarm(tmp_path) as swarm:
         await assert_job_succeeds(swarm, await start_job(swarm))
         assert len(swarm.emitted("round_over")) == 5

@@ -11,7 +11,7 @@ from benchmarks.community import loss
 from benchmarks.community.workload import llama
 from p2pnet.features.diloco.outer_step import peers_factor
 from p2pnet.graph.spec import load_spec
-from p2pnet.vnode.training.replay import Replay
+from p2pnet.vnode.training.local_trainer import LocalTrainer
 
 LINEAR = {"in_features": 4, "out_features": 2}
 
@@ -20,13 +20,13 @@ LINEAR = {"in_features": 4, "out_features": 2}
 def test_planned_rounds_learn_with_their_own_warmup(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setitem(loss.MODELS, "small", llama(16, 32, 1, 2))
     monkeypatch.setattr(loss, "HELD_OUT", 8)
-    passes, seen = Replay.passes, []
+    passes, seen = LocalTrainer.passes, []
 
-    def recorded(self: Replay, packs: Any, terms: Any) -> Iterator[int]:
+    def recorded(self: LocalTrainer, packs: Any, terms: Any) -> Iterator[int]:
         seen.append((self.runner.graph.optimizer.config["betas"], terms.share))
         return passes(self, packs, terms)
 
-    monkeypatch.setattr(Replay, "passes", recorded)
+    monkeypatch.setattr(LocalTrainer, "passes", recorded)
     found = loss.train(loss.Experiment(30, machines=8, batch=1))
     assert (found.steps, found.rounds) == (30, 3)
     assert seen[:30] == 3 * [((0.8, 0.95), share) for share in (0.5, *[1.0] * 9)]

@@ -26,8 +26,8 @@ from p2pnet.hops.tensors import Array
 from p2pnet.log.jobs import TrainingTerms
 from p2pnet.vnode.executor import ComputePool
 from p2pnet.vnode.state import OPTIMIZER, PARAM, decode_state, encode_state
+from p2pnet.vnode.training.local_trainer import LocalTrainer
 from p2pnet.vnode.training.optimizers import COUPLED_STEP_MAX, Optimizer
-from p2pnet.vnode.training.replay import Replay
 
 GRAPH = small_graph(rounds={"steps": 3}, cut_every=3)
 
@@ -126,7 +126,7 @@ def test_statistics_are_averaged() -> None:
         {"id": "fc1", "type": "Linear", "config": {"in_features": 6, "out_features": 3}},
         {"id": "norm", "type": "BatchNorm1d", "config": {"num_features": 3}},
     ])  # fmt: skip
-    here = Replay(alone(graph, "", 0), {}, 0).states()
+    here = LocalTrainer(alone(graph, "", 0), {}, 0).states()
     assert trained(graph) == ("fc1", "norm", "loss")
     updates = {}
     for peer, count in (("a", 1), ("b", 3)):
@@ -145,11 +145,11 @@ def test_inner_loop_depends_on_weights_samples_and_peer_id() -> None:
 
     def unit(peer: str) -> bytes:
         graph = alone(GRAPH, peer, 6)
-        replay = Replay(graph, here, 0)
+        trainer = LocalTrainer(graph, here, 0)
         for step in range(GRAPH.rounds):
             x, y = batch(step + 1)
-            replay.step([{"x": x, TARGET: y}])
-        return encode_pseudo_gradient(graph, here, replay.states(), 6)
+            trainer.step([{"x": x, TARGET: y}])
+        return encode_pseudo_gradient(graph, here, trainer.states(), 6)
 
     assert unit("a") == unit("a")
     assert unit("a") != unit("b")  # different rounding noise
@@ -163,7 +163,7 @@ def test_inner_loop_warms_up_adam_in_each_round(
         rounds={"warmup": warmup}, cut_every=30, optimizer={"type": "AdamW", "lr": 0.01},
         nodes=[{"id": "fc", "type": "Linear", "config": {"in_features": 6, "out_features": 3}}],
     )  # fmt: skip
-    here, (x, y) = Replay(alone(graph, "", 0), {}, 0).states(), batch(1)
+    here, (x, y) = LocalTrainer(alone(graph, "", 0), {}, 0).states(), batch(1)
     made: list[Mapping[str, bytes]] = []
     monkeypatch.setattr(
         inner_loop.outer_step, "encode_pseudo_gradient", lambda *given: made.append(given[2])

@@ -34,7 +34,7 @@ from p2pnet.orchestrator.training.journal import Journal
 from p2pnet.storage.blob_server import BlobServer
 from p2pnet.v1 import common_pb2, pnode_pb2
 from p2pnet.vnode.state import decode_state
-from p2pnet.vnode.training.replay import Replay
+from p2pnet.vnode.training.local_trainer import LocalTrainer
 from p2pnet.vnode.training.stage_runner import StageRunner
 
 pytestmark = pytest.mark.runs_on("virtual asyncio")
@@ -258,13 +258,13 @@ async def test_job_stops_early_and_keeps_its_best_commit(tmp_path: Path, batch_s
 async def test_schedule_follows_the_batches_of_all_peers(
     tmp_path: Path, committed: Rounds, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    rates, passes = Counter[float](), Replay.passes
+    rates, passes = Counter[float](), LocalTrainer.passes
 
-    def noted(self: Replay, micro_batches: Any, terms: Any) -> Any:
+    def noted(self: LocalTrainer, micro_batches: Any, terms: Any) -> Any:
         rates[terms.optimizer({"lr": 1.0}, 1)["lr"] / peers_factor(3)] += 1
         return passes(self, micro_batches, terms)
 
-    monkeypatch.setattr(Replay, "passes", noted)
+    monkeypatch.setattr(LocalTrainer, "passes", noted)
     async with FedSwarm(tmp_path, "abc") as swarm:
         for node in swarm.nodes.values():
             slow_down(node, 1.0)

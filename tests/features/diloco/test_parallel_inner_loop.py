@@ -17,7 +17,7 @@ from p2pnet.graph.compiled import CompiledGraph
 from p2pnet.vnode.executor import ComputePool
 from p2pnet.vnode.hosting.reservations import Reservations
 from p2pnet.vnode.hosting.spare_memory import SpareMemory
-from p2pnet.vnode.training.replay import Replay
+from p2pnet.vnode.training.local_trainer import LocalTrainer
 from p2pnet.vnode.training.stage_runner import StageRunner
 
 pytestmark = pytest.mark.runs_on("asyncio")
@@ -34,7 +34,7 @@ async def update(graph: CompiledGraph, workers: int) -> tuple[bytes, Any]:
             barrier.wait()
             return super().do_backward(*given)
 
-    start = RoundStart(graph, 0, Replay(alone(graph, "", 0), {}, 0).states())
+    start = RoundStart(graph, 0, LocalTrainer(alone(graph, "", 0), {}, 0).states())
     spare, progress = SpareMemory(Reservations(1 << 30), workers), Progress()
     with closing(ComputePool(cpus=workers)) as compute:
         loop = InnerLoop(compute, Meeting, spare)

@@ -23,7 +23,7 @@ from p2pnet.base.versions import TRAINING_VERSION
 from p2pnet.data.token_samples import write_samples
 from p2pnet.features.diloco.assignments import Assignment
 from p2pnet.features.diloco.inner_loop import Progress
-from p2pnet.features.diloco.local_trainer import LocalTrainer
+from p2pnet.features.diloco.round_trainer import RoundTrainer
 from p2pnet.v1.pnode_pb2 import Unit
 
 # Digests are compared where torch and the fingerprint are these, and the metrics everywhere.
@@ -55,13 +55,13 @@ async def test_an_inner_loop_is_unchanged(
 ) -> None:
     # It crosses the end of an epoch, and of the warm-up.
     fixed = Assignment.of((range(10, 40),), 10, 3, 4) if optimizer else Assignment(10, 8)
-    found, train = asyncio.Future[tuple[bytes, Unit]](), LocalTrainer.train
+    found, train = asyncio.Future[tuple[bytes, Unit]](), RoundTrainer.train
 
-    async def instead(self: LocalTrainer, base: Any, *_: object) -> None:
+    async def instead(self: RoundTrainer, base: Any, *_: object) -> None:
         found.set_result(await train(self, base, "a peer", fixed, Progress()))
         await asyncio.Future()
 
-    monkeypatch.setattr(LocalTrainer, "train", instead)
+    monkeypatch.setattr(RoundTrainer, "train", instead)
     async with FedSwarm(tmp_path, "a") as swarm:
         swarm.found("a")
         await swarm["a"].host.compute.ensure_fingerprint()

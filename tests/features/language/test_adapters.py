@@ -29,7 +29,7 @@ from p2pnet.graph.compiler import from_json
 from p2pnet.graph.spec import with_access
 from p2pnet.v1 import common_pb2
 from p2pnet.vnode.state import decode_state, weights_of
-from p2pnet.vnode.training.replay import Replay
+from p2pnet.vnode.training.local_trainer import LocalTrainer
 from p2pnet.vnode.training.stage_runner import StageRunner
 
 LR, STEPS = 0.01, 3
@@ -53,11 +53,11 @@ class Tuned:
         return made
 
     def train(self, steps: int) -> None:
-        replay = Replay(self.graph, self.states, 0)
+        trainer = LocalTrainer(self.graph, self.states, 0)
         for step in range(1, steps + 1):
             x, y = batch(step)
-            replay.step(pack(self.graph, x, y))
-        self.states = replay.states()
+            trainer.step(pack(self.graph, x, y))
+        self.states = trainer.states()
 
     def write(self, directory: Path) -> None:
         weights: dict[str, Any] = {}

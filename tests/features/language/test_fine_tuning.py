@@ -24,7 +24,7 @@ from p2pnet.graph.compiled import CompiledGraph
 from p2pnet.graph.spec import load_spec
 from p2pnet.hops.tensors import Array
 from p2pnet.vnode.state import decode_state, weights_of
-from p2pnet.vnode.training.replay import Replay
+from p2pnet.vnode.training.local_trainer import LocalTrainer
 
 SGD = {"type": "SGD", "lr": 0.1}
 
@@ -76,12 +76,12 @@ def test_selected_layers_train_as_in_torch(
         tensor.requires_grad_(any(param.endswith(source.tensor) for source in weights))
     before = {param: tensor.detach().clone() for param, tensor in model.named_parameters()}
     learn(model, 3)
-    replay = Replay(graph, dict(States(graph, checkpoint, plan)), 0)
+    trainer = LocalTrainer(graph, dict(States(graph, checkpoint, plan)), 0)
     for step in range(1, 4):
         x, y = batch(step)
-        replay.step(pack(graph, x, y) if graph.max_length else [{"tokens": x, "y": y}])
+        trainer.step(pack(graph, x, y) if graph.max_length else [{"tokens": x, "y": y}])
     found: dict[str, Any] = {}
-    for vnode, state in replay.states().items():
+    for vnode, state in trainer.states().items():
         for key, array in weights_of(vnode, decode_state(state)[0]).items():
             source = plan.sources[key]
             found[source.tensor] = array.T if source.turned else array

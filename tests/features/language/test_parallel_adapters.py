@@ -15,7 +15,7 @@ from p2pnet.graph.adapters import Adaptation, with_adapters
 from p2pnet.graph.compiled import CompiledGraph
 from p2pnet.graph.spec import load_spec
 from p2pnet.vnode.executor import ComputePool
-from p2pnet.vnode.training.replay import Replay
+from p2pnet.vnode.training.local_trainer import LocalTrainer
 from p2pnet.vnode.training.stage_runner import StageRunner
 
 pytestmark = pytest.mark.runs_on("asyncio")
@@ -30,20 +30,20 @@ LLAMA = {
 
 async def two_adapters(graph: CompiledGraph, workers: int) -> list[dict[str, bytes]]:
     base = StageRunner(graph, graph.vnodes())
-    replays = [Replay(graph, {}, 0) for _ in range(2)]
+    trainers = [LocalTrainer(graph, {}, 0) for _ in range(2)]
     for vnode in filter(graph.is_frozen, graph.vnodes()):
         base.do_make(vnode, random_state(graph, graph.node(vnode)))
-        for replay in replays:
-            replay.runner.do_make_like(vnode, base.component(vnode))
+        for trainer in trainers:
+            trainer.runner.do_make_like(vnode, base.component(vnode))
 
-    def train(replay: Replay, seed: int) -> dict[str, bytes]:
-        replay.runner.recomputation.workers = workers
+    def train(trainer: LocalTrainer, seed: int) -> dict[str, bytes]:
+        trainer.runner.recomputation.workers = workers
         for x, y in np.random.default_rng(seed).integers(0, 128, (2, 2, PACKS, TOKENS)):
-            replay.step(pack(graph, x, y))
-        return replay.states([vnode for vnode in graph.vnodes() if not graph.is_frozen(vnode)])
+            trainer.step(pack(graph, x, y))
+        return trainer.states([vnode for vnode in graph.vnodes() if not graph.is_frozen(vnode)])
 
     with closing(ComputePool(cpus=workers)) as compute:
-        runs = (compute.run_for(each, train, each, seed) for seed, each in enumerate(replays))
+        runs = (compute.run_for(each, train, each, seed) for seed, each in enumerate(trainers))
         return await asyncio.gather(*runs)
 
 

@@ -27,7 +27,7 @@ from p2pnet.vnode.layers import tiles as tiled_layers
 from p2pnet.vnode.parallel import in_parallel
 from p2pnet.vnode.state import PARAM, decode_state
 from p2pnet.vnode.training.concurrency import HELPER_BYTES
-from p2pnet.vnode.training.replay import Replay
+from p2pnet.vnode.training.local_trainer import LocalTrainer
 
 pytestmark = pytest.mark.runs_on("asyncio")
 
@@ -78,15 +78,15 @@ async def trained(graph: CompiledGraph, workers: int, steps: int = 2) -> tuple[A
     vnodes = [vnode for vnode in graph.vnodes() if not graph.is_frozen(vnode)]
     with closing(ComputePool(cpus=workers)) as compute:
         frozen = filter(graph.is_frozen, graph.vnodes())
-        replay = Replay(
+        trainer = LocalTrainer(
             graph, {vnode: random_state(graph, graph.node(vnode)) for vnode in frozen}, 0
         )
-        before = replay.states(vnodes)
+        before = trainer.states(vnodes)
         for _ in range(steps):
-            with spare.lent_to(replay.runner, trained_tokens(y)):
-                await compute.run_for(replay, replay.step, [only])
+            with spare.lent_to(trainer.runner, trained_tokens(y)):
+                await compute.run_for(trainer, trainer.step, [only])
     spare.release()
-    return replay.metrics, before, replay.states(vnodes)
+    return trainer.metrics, before, trainer.states(vnodes)
 
 
 def update(before: dict[str, bytes], after: dict[str, bytes]) -> dict[str, Any]:
@@ -154,7 +154,10 @@ async def test_version_1_has_no_tiles(monkeypatch: pytest.MonkeyPatch) -> None:
 
 @pytest.mark.parametrize(("room", "workers"), [(0, 1), (1, 2), (2, 3)])
 async def test_workers_need_memory_for_tiles(room: int, workers: int) -> None:
-    runner, memory = Replay(network("llama"), {}, 0).runner, Reservations(room * HELPER_BYTES + 1)
+    runner, memory = (
+        LocalTrainer(network("llama"), {}, 0).runner,
+        Reservations(room * HELPER_BYTES + 1),
+    )
     spare = SpareMemory(memory, 8)
     with spare.lent_to(runner, TOKENS) as packs:
         assert (packs, runner.tile_workers) == (1, workers)

@@ -15,7 +15,7 @@ from p2pnet.client.from_torch.models import states_of
 from p2pnet.graph.spec import load_spec
 from p2pnet.vnode.quantization import dequantize, quantize
 from p2pnet.vnode.state import decode_state, encode_state, weights_of
-from p2pnet.vnode.training.replay import Replay
+from p2pnet.vnode.training.local_trainer import LocalTrainer
 
 
 class Speaker(nn.Module):
@@ -61,7 +61,7 @@ def test_every_kind_of_layer_can_be_frozen(name: str) -> None:
     for layer in frozen:  # for running statistics, that is torch's eval mode
         model.get_submodule(layer).requires_grad_(False).eval()
     graph = graph_of(model, input_shape=shape)
-    replay = Replay(graph, states_of(model, graph), 0)
+    trainer = LocalTrainer(graph, states_of(model, graph), 0)
     optimizer = torch.optim.Adam(
         [param for param in model.parameters() if param.requires_grad], lr=0.01
     )
@@ -70,14 +70,14 @@ def test_every_kind_of_layer_can_be_frozen(name: str) -> None:
         x = rng.integers(0, 16, (4, *shape))
         y = rng.integers(0, 3, (4, *(shape if make is Speaker else ())))
         x = x if make is Speaker else x.astype(np.float32)
-        replay.step([{next(iter(graph.inputs)): x, "y": y}])
+        trainer.step([{next(iter(graph.inputs)): x, "y": y}])
         optimizer.zero_grad()
         prediction = model(torch.from_numpy(x)).flatten(0, y.ndim - 1)
         loss = nn.functional.cross_entropy(prediction, torch.from_numpy(y).flatten())
         loss.backward()  # type: ignore[no-untyped-call]
         optimizer.step()
     found: dict[str, Any] = {}
-    for vnode, state in replay.states().items():
+    for vnode, state in trainer.states().items():
         tensors, step = decode_state(state)
         assert step == (0 if vnode in frozen else 3)
         assert not (vnode in frozen and [name for name in tensors if name.startswith("opt.")])
@@ -95,9 +95,9 @@ def test_quantized_frozen_layer_trains_like_its_dequantized_form() -> None:
     parts = {f"param.weight:{name}": part for name, part in packed.items()} | {"param.bias": bias}
     results = []
     for state in (whole, parts):
-        replay = Replay(graph, {"b": encode_state(state, 0)}, 0)
-        replay.step([{"x": matrix, "y": matrix}])
-        results.append(replay.states())
+        trainer = LocalTrainer(graph, {"b": encode_state(state, 0)}, 0)
+        trainer.step([{"x": matrix, "y": matrix}])
+        results.append(trainer.states())
     assert results[0]["a"] == results[1]["a"]
     assert results[1]["b"] == encode_state(parts, 0)
 

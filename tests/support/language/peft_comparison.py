@@ -27,7 +27,7 @@ from p2pnet.graph.compiler import changed
 from p2pnet.hops.tensors import Array
 from p2pnet.vnode.quantization import plain
 from p2pnet.vnode.state import PARAM, decode_state, encode_state, weights_of
-from p2pnet.vnode.training.replay import Replay
+from p2pnet.vnode.training.local_trainer import LocalTrainer
 
 Batch = tuple[Array, Array]
 Tensors = dict[str, Array]
@@ -84,8 +84,8 @@ def _gradients(
 ) -> tuple[float, Tensors]:
     """p2pnet's loss, and its gradient for each trained weight."""
     graph = changed(graph, graph, optimizer=Optimizer("SGD", {"lr": _LARGE_LR}))
-    replay = Replay(graph, states, 0)
-    loss, found = replay.step(pack(graph, *batch)), replay.states()
+    trainer = LocalTrainer(graph, states, 0)
+    loss, found = trainer.step(pack(graph, *batch)), trainer.states()
     trained = [vnode for vnode in states if not graph.is_frozen(vnode)]
     before, after = (
         _weights({vnode: each[vnode] for vnode in trained}) for each in (states, found)
@@ -188,10 +188,10 @@ class AdapterPair:
 
     def train(self, batches: Sequence[Batch]) -> list[tuple[float, float]]:
         """Trains both with AdamW; returns p2pnet's and peft's loss at each step."""
-        replay, losses = Replay(self._graph, self._states, 0), []
+        trainer, losses = LocalTrainer(self._graph, self._states, 0), []
         optimizer = torch.optim.AdamW(self._params.values(), lr=LR)
         for batch in batches:
-            losses.append((replay.step(pack(self._graph, *batch)), _backward(self._model, batch)))
+            losses.append((trainer.step(pack(self._graph, *batch)), _backward(self._model, batch)))
             optimizer.step()
             optimizer.zero_grad()
         return losses

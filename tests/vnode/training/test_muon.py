@@ -16,9 +16,9 @@ from p2pnet.graph.spec import load_spec
 from p2pnet.log.jobs import TrainingTerms
 from p2pnet.orchestrator.placement.cost_model import work_of
 from p2pnet.vnode.training.component_factory import make_component
+from p2pnet.vnode.training.local_trainer import LocalTrainer
 from p2pnet.vnode.training.newton_schulz import orthogonalize
 from p2pnet.vnode.training.optimizers import Optimizer
-from p2pnet.vnode.training.replay import Replay
 
 
 def random(*shape: int, seed: int = 0) -> torch.Tensor:
@@ -114,9 +114,9 @@ def test_training_resumes_from_saved_states(name: str) -> None:
     graph = graph_of(name, "Muon")
     steps = [[{"x": x, "y": y} for x, y in parts(batch, 1)] for batch in batches(name, 2)]
     with one_thread():
-        whole = Replay(graph, {}, 0)
+        whole = LocalTrainer(graph, {}, 0)
         whole.step(steps[0])
-        resumed = Replay(graph, whole.states(), 1)
+        resumed = LocalTrainer(graph, whole.states(), 1)
         assert resumed.step(steps[1]) == whole.step(steps[1])
     assert resumed.states() == whole.states()
     assert any(b"momentum_buffer" in state for state in whole.states().values())

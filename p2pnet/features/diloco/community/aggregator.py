@@ -12,8 +12,8 @@ from p2pnet.base.driver import TaskSet
 from p2pnet.errors import MalformedError, RefusedError, UsageError
 from p2pnet.features.diloco import outer_step
 from p2pnet.features.diloco.community.weights import RoundWeights
-from p2pnet.features.diloco.local_trainer import LocalTrainer
 from p2pnet.features.diloco.round_base import RoundBase
+from p2pnet.features.diloco.round_trainer import RoundTrainer
 from p2pnet.features.diloco.worker_state import LocalRound
 from p2pnet.features.diloco.worker_updates import WorkerUpdates
 from p2pnet.hops.refusals import FAILED
@@ -34,7 +34,7 @@ class Aggregator:
     """
 
     def __init__(
-        self, trainer: LocalTrainer, weights: RoundWeights, blobs: BlobService, tasks: TaskSet
+        self, trainer: RoundTrainer, weights: RoundWeights, blobs: BlobService, tasks: TaskSet
     ) -> None:
         self._trainer, self._weights, self._tasks = trainer, weights, tasks
         self._updates = WorkerUpdates(blobs, tasks)

@@ -25,8 +25,8 @@ from p2pnet.features.diloco.community.inspector import Inspector
 from p2pnet.features.diloco.community.sighting import get_sighted
 from p2pnet.features.diloco.community.weights import RoundWeights
 from p2pnet.features.diloco.inner_loop import Progress
-from p2pnet.features.diloco.local_trainer import WAITS_S, LocalTrainer, refusal_of
 from p2pnet.features.diloco.round_base import RoundBase
+from p2pnet.features.diloco.round_trainer import WAITS_S, RoundTrainer, refusal_of
 from p2pnet.hops.peers import Peers
 from p2pnet.hops.refusals import BUSY
 from p2pnet.storage.blob_service import BlobService
@@ -66,7 +66,7 @@ class CommunityWorker:
     def __init__(
         self,
         network_id: str,
-        trainer: LocalTrainer,
+        trainer: RoundTrainer,
         swarm: Peers,
         blobs: BlobService,
         tasks: TaskSet,

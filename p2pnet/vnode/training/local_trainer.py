@@ -1,7 +1,7 @@
-"""Replays training steps of a whole network in one process (architecture.md, D14).
+"""Trains a whole network in one process: for DiLoCo's inner loop, and to replay steps in an audit.
 
-Training between two commits depends only on the first commit's states and the batches, and is
-bit-identical on machines of one kind. So anybody can verify it, even much later.
+The result depends only on the first states and the batches, and is bit-identical on machines of
+one kind. So anybody can verify it, even much later (architecture.md, D14).
 """
 
 from __future__ import annotations
@@ -28,7 +28,7 @@ from p2pnet.vnode.training.step_events import Metrics, combined
 _HERE = "here"
 
 
-class Replay:
+class LocalTrainer:
     """All VNodes of a network in one process, starting from the states after some step."""
 
     def __init__(
@@ -45,7 +45,7 @@ class Replay:
         Args:
             states: safetensors by VNode; other VNodes are initialized from the seed.
             make_runner: see `Breakpoints`.
-            frozen: has loaded the network's frozen VNodes, which this replay then shares.
+            frozen: has loaded the network's frozen VNodes, which this trainer then shares.
 
         Raises:
             UsageError: this network's steps do not depend on states and batches alone.

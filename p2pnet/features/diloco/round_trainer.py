@@ -40,7 +40,7 @@ def _software() -> str:
     return f"{source_code.pin()} {metadata.version('torch')}"[:FINGERPRINT_CHARS_MAX]
 
 
-class LocalTrainer:
+class RoundTrainer:
     """Trains one network on this host. Runs on the gRPC thread. Methods raise P2PNetError.
 
     Args:
