@@ -16,11 +16,9 @@ class Clocks:
     """The machine's real clocks."""
 
     def now(self) -> float:
-        """See `now`."""
         return time.clock_gettime(_BOOTTIME) if _BOOTTIME is not None else time.monotonic()
 
     def wall_ms(self) -> int:
-        """See `wall_ms`."""
         return time.time_ns() // 1_000_000
 
 

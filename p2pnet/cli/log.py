@@ -87,7 +87,6 @@ class TextLines(logging.Formatter):
         self._template = template
 
     def format(self, record: logging.LogRecord) -> str:
-        """See `logging.Formatter`."""
         lines = [self._template(record, _text(record))]
         lines += ["    " + printable(line) for line in _traceback(self, record).splitlines()]
         return "\n".join(lines)
@@ -97,7 +96,6 @@ class JsonLines(logging.Formatter):
     """Formats a record as JSON: `time`, `level`, `name`, `text`, `fields`, optional `traceback`."""
 
     def format(self, record: logging.LogRecord) -> str:
-        """See `logging.Formatter`."""
         when = datetime.fromtimestamp(record.created, UTC).isoformat(timespec="milliseconds")
         shown = {
             "time": when.replace("+00:00", "Z"),
@@ -141,7 +139,6 @@ class LogWriter(logging.Handler):
         self._thread.start()
 
     def emit(self, record: logging.LogRecord) -> None:
-        """See `logging.Handler`."""
         try:
             self._lines.put_nowait(self.format(record))
         except queue.Full:

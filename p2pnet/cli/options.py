@@ -42,7 +42,6 @@ class Parsed(click.ParamType[Any]):
     def convert(
         self, value: Any, param: click.Parameter | None, context: click.Context | None
     ) -> Any:
-        """See click."""
         try:
             return self._parse(value) if isinstance(value, str) else value
         except UsageError as error:
@@ -118,7 +117,6 @@ class CommandGroup(click.Group):
     def resolve_command(
         self, ctx: click.Context, args: list[str]
     ) -> tuple[str | None, click.Command | None, list[str]]:
-        """See click."""
         name, command, rest = super().resolve_command(ctx, args)
         if command is not None and not ctx.resilient_parsing:
             refuse_repeats(click.Context(command, ctx, name, **command.context_settings), rest)
@@ -129,7 +127,6 @@ class CommandGroup(click.Group):
         return {"Commands": self.list_commands(context)}
 
     def format_commands(self, context: click.Context, formatter: click.HelpFormatter) -> None:
-        """See click."""
         sections = self.sections(context)
         width = max(len(name) for names in sections.values() for name in names)
         for heading, names in sections.items():
@@ -196,7 +193,6 @@ class FiniteFloat(click.FloatRange):
     def convert(
         self, value: Any, param: click.Parameter | None, context: click.Context | None
     ) -> float:
-        """See click."""
         number = float(super().convert(value, param, context))
         if not math.isfinite(number):
             self.fail(f"{value!r} is not a valid number.", param, context)
@@ -209,7 +205,6 @@ class AnyPath(click.Path):
     def convert(
         self, value: Any, param: click.Parameter | None, context: click.Context | None
     ) -> Any:
-        """See click."""
         if value == "":
             self.fail("the name is empty: is a variable unset?", param, context)
         return super().convert(value, param, context)
@@ -224,7 +219,6 @@ class NewFile(AnyPath):
     def convert(
         self, value: Any, param: click.Parameter | None, context: click.Context | None
     ) -> Any:
-        """See click."""
         path = super().convert(value, param, context)
         if not path.parent.is_dir():
             self.fail(f"there is no directory {path.parent}: create it first", param, context)
@@ -347,7 +341,6 @@ class CommonOptions:
             return client.run(question(client.session, *args))
 
     def print(self, value: Any, text: str | Iterable[str], none: str = "") -> None:
-        """See `print_result`."""
         print_result(value, self.as_json, text, none)
 
 

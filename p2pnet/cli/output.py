@@ -157,7 +157,6 @@ class ProgressBar:
         _follow_stderr(before)
 
     def update(self, **changes: Any) -> None:
-        """See `rich.progress.Progress.update`."""
         if self._bar is not None:
             self._start()
             self._bar.update(self._task, visible=True, **changes)

@@ -285,16 +285,13 @@ class Progress(ProgressBar, Callback):
         self._printed_at = time.monotonic()
 
     def on_begin(self, steps: int | None, done: int) -> None:
-        """See `Callback`."""
         self._pace, self._total = Pace(steps, done, time.monotonic()), steps
         self.update(total=steps, completed=done)
 
     def on_step(self, step: int, loss: float) -> None:
-        """See `Callback`."""
         self.update(completed=self.steps_done, description=f"loss {loss:.4f}")
 
     def on_progress(self, done: float, tokens: float) -> None:
-        """See `Callback`."""
         now = time.monotonic()
         self._pace.advance(done, tokens, now)
         self.update(completed=int(done))
@@ -305,11 +302,9 @@ class Progress(ProgressBar, Callback):
             self._bar.console.print(", ".join(filter(None, (step, self._speed()))), highlight=False)
 
     def on_validation(self, score: Mapping[str, Any]) -> None:
-        """See `Callback`."""
         self._print({"event": "validated", **score}, score_line(score))
 
     def on_epoch(self, row: dict[str, Any]) -> None:
-        """See `Callback`."""
         self._print(row, epoch_line(row))
 
     def notice(self, text: str) -> None:

@@ -59,11 +59,9 @@ class FunctionCallback(Callback):
         self._on_step, self._on_epoch = on_step, on_epoch
 
     def on_step(self, step: int, loss: float) -> object:
-        """See `Callback`."""
         return self._on_step and self._on_step(step, loss)
 
     def on_epoch(self, row: dict[str, Any]) -> object:
-        """See `Callback`."""
         return self._on_epoch and self._on_epoch(row)
 
 
@@ -97,22 +95,18 @@ class CsvLogger(Callback):
         self._step = 0
 
     def on_step(self, step: int, loss: float) -> None:
-        """See `Callback`."""
         self._step = step
 
     def on_validation(self, score: Mapping[str, Any]) -> None:
-        """See `Callback`."""
         metrics = {"val_loss": score["loss"], "val_accuracy": score["accuracy"]}
         self._write({"step": score["step"], **metrics})
 
     def on_epoch(self, row: dict[str, Any]) -> None:
-        """See `Callback`."""
         self._write(
             {"step": self._step, **{k: value for k, value in row.items() if k[:4] != "val_"}}
         )
 
     def on_end(self) -> None:
-        """See `Callback`."""
         self._file.close()
 
     def _write(self, row: Mapping[str, Any]) -> None:
@@ -138,22 +132,18 @@ class TensorBoardLogger(Callback):
         self._step = 0
 
     def on_step(self, step: int, loss: float) -> None:
-        """See `Callback`."""
         self._step = step
         self._write("train/loss", loss, step)
 
     def on_validation(self, score: Mapping[str, Any]) -> None:
-        """See `Callback`."""
         for what in ("loss", "accuracy"):
             self._write(f"validation/{what}", score[what], score["step"])
 
     def on_epoch(self, row: dict[str, Any]) -> None:
-        """See `Callback`."""
         for what in ("accuracy", "samples_per_s", "epoch"):
             self._write(f"train/{what}", row[what], self._step)
 
     def on_end(self) -> None:
-        """See `Callback`."""
         self._writer.close()
 
     def _write(self, name: str, value: float | None, step: int) -> None:
@@ -187,7 +177,6 @@ class NotebookBar(Callback):
         self._shown_at = -math.inf
 
     def on_begin(self, steps: int | None, done: int) -> None:
-        """See `Callback`."""
         display = self._display
         if steps:
             self._bar = display.ProgressBar(steps)
@@ -196,16 +185,13 @@ class NotebookBar(Callback):
         self._text = display.display(display.Pretty("training"), display_id=True)
 
     def on_step(self, step: int, loss: float) -> None:
-        """See `Callback`."""
         if time.monotonic() > self._shown_at + SHOWN_EVERY_S:
             self._show(f"step {step}: loss {loss:.4f}")
 
     def on_validation(self, score: Mapping[str, Any]) -> None:
-        """See `Callback`."""
         self._history += f"{score_line(score)}\n"
 
     def on_epoch(self, row: dict[str, Any]) -> None:
-        """See `Callback`."""
         self._history += f"{epoch_line(row)}\n"
         self._show("")
 

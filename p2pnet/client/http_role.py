@@ -29,7 +29,6 @@ class HttpRole(Role):
         node.cleanup.callback(self._thread.stop)
 
     def start(self) -> None:
-        """See `Role`."""
         self._thread.start()
         self._serving = self._thread.submit(self.serve, self._listener)
 

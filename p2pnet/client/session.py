@@ -228,7 +228,6 @@ class Session(Transfers):
     async def stream(
         self, peer_id: str, method: str, reply_type: type[ReplyT], *, timeout_s: float
     ) -> AsyncIterator[Stream[ReplyT]]:
-        """See `Transfers`."""
         contact = await self.contact(peer_id)
         async with self._dialer.stream(contact, method, reply_type, timeout_s=timeout_s) as stream:
             yield stream

@@ -387,14 +387,12 @@ class TextInMemory(Corpus):
         self._done, self._size, self._total = 0, 0, len(text)
 
     def identity(self) -> str:
-        """See `Corpus`."""
         digest = hashlib.sha256()
         for part in self._parts:
             digest.update(np.ascontiguousarray(part).data)
         return digest.hexdigest()
 
     def documents(self) -> Generator[Document]:
-        """See `Corpus`."""
         yield codecs.iterdecode(self._pieces(), "utf-8", "replace")
 
     def _pieces(self) -> Iterator[bytes]:

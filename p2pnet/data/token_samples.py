@@ -301,12 +301,10 @@ class TokenFile(TokenSamples):
         return len(self._index)
 
     def sizes(self, rows: Array) -> Array:
-        """See `TokenSamples`."""
         entries = self._index[rows]
         return np.stack([entries["length"], entries["trained"]], axis=1).astype(np.int64)
 
     def read(self, rows: Array) -> Iterator[Sample]:
-        """See `TokenSamples`."""
         for offset, length, trained in self._index[rows].tolist():
             record = self._bytes(offset, record_bytes(length, trained, self._dtype))
             yield decode_record(record, length, self._dtype)

@@ -261,7 +261,6 @@ class Libp2pNetwork(Swarm):
             self._nursery.start_soon(_identify, connection, _IDENTIFY_S)
 
     async def protocols(self, peer_id: str, *, timeout_s: float) -> tuple[str, ...]:
-        """See `Network.protocols`."""
         connection = self._connections.best(peer_id)
         if connection is None:
             return ()
@@ -269,7 +268,6 @@ class Libp2pNetwork(Swarm):
         return connection.identity.protocols if connection.identity else ()
 
     def listen_addrs(self, peer_id: str) -> tuple[str, ...]:
-        """See `Network.listen_addrs`."""
         connection = self._connections.best(peer_id)
         return connection.identity.addrs if connection and connection.identity else ()
 

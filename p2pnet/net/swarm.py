@@ -251,7 +251,6 @@ class Swarm:
     # Dialling
 
     async def connect(self, peer_id: str, addrs: Sequence[str], *, timeout_s: float) -> None:
-        """See `Network.connect`."""
         dials: dict[str, _Dial] = {}
         with trio.move_on_after(timeout_s) as scope:
             candidates = list(addrs) or self._connections.remembered(peer_id)

@@ -142,7 +142,6 @@ class Contribution:
         self._differs_since: float | None = None  # since when the load has contradicted `_busy`
 
     def handle(self, event: Event, now: float) -> list[Pause | Resume]:
-        """See `Core`."""
         match event:
             case PauseRequested():
                 self._paused_until, self._waived = now + event.for_s, ()
@@ -168,12 +167,10 @@ class Contribution:
         return [Pause(self.why, at_once=at_once)] if self.why else [Resume()]
 
     def deadline(self) -> float | None:
-        """See `Core`."""
         until = self._paused_until
         return None if until is None or math.isinf(until) else until
 
     def check(self) -> None:
-        """See `Core`."""
         assert all(why in self._reasons for why in self._waived)
         assert self._paused_until is None or self.why == BY_OWNER
 

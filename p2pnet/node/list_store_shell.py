@@ -279,7 +279,6 @@ class ListStoreShell:
         return record
 
     def is_spam(self, record: OpenRecord) -> bool:
-        """See `ListStore.is_spam`."""
         signed = record.content
         return isinstance(signed, records_pb2.SignedService) and self.known.is_spam(
             open_draft(signed)

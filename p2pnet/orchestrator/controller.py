@@ -108,7 +108,6 @@ class Controller:
     # The `Core` interface
 
     def handle(self, event: m.Event, now: float) -> list[m.Effect]:
-        """See `p2pnet.base.core.Core`."""
         network = self.network
         network.now = now
         if network.phase is Phase.OVER:
@@ -121,7 +120,6 @@ class Controller:
         return out
 
     def deadline(self) -> float | None:
-        """See `p2pnet.base.core.Core`."""
         times = [self._recovery.resume_at, self._requests.deadline()]
         if self.network.ready:
             times += [self._heartbeats.at, self._improve_at, self._migrations.deadline()]
@@ -129,7 +127,6 @@ class Controller:
         return min((at for at in times if at is not None), default=None)
 
     def check(self) -> None:
-        """See `p2pnet.base.core.Core`."""
         network = self.network
         self.training.check()
         if network.ready:

@@ -126,7 +126,6 @@ class LeaderTakeover:
         self._wakes_at = math.inf  # the next deadline, or earlier
 
     def handle(self, event: Event, now: float) -> list[Effect]:
-        """See `p2pnet.base.core.Core`."""
         match event:
             case Alive(peers):
                 self._members_known(peers, now)
@@ -149,7 +148,6 @@ class LeaderTakeover:
         return [] if watched is None else self._update(watched, now)
 
     def deadline(self) -> float | None:
-        """See `p2pnet.base.core.Core`."""
         return None if self._wakes_at == math.inf else self._wakes_at
 
     def _deadline_of(self, watched: _Watched) -> float:
@@ -170,7 +168,6 @@ class LeaderTakeover:
         return watched.since + (DEPARTED_GRACE_S if has_just_left else UNSEEN_GRACE_S)
 
     def check(self) -> None:
-        """See `p2pnet.base.core.Core`."""
         assert len(self._networks) <= NETWORKS_MAX
         assert self._me in self._alive
         assert all(self._wakes_at <= at for at in map(self._deadline_of, self._networks.values()))

@@ -33,7 +33,6 @@ class OrchestratorRole(Orchestrator, Role, LocalOrchestrator):
         )
 
     def services(self) -> dict[str, Mapping[str, Method]]:
-        """See `Role`."""
         return {**super().services(), "Control": served(self._plan)}
 
     async def _plan(self, request: PlanRequest, caller: Caller) -> PlanReply:

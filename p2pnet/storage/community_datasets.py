@@ -344,7 +344,6 @@ class CommunityDatasets(DatasetService):
         await asyncio.shield(self._copying[name])
 
     async def close(self) -> None:
-        """See `DatasetService`."""
         await super().close()
         for task in self._copying.values():
             task.cancel()

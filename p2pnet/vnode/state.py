@@ -230,7 +230,6 @@ class ShardSum:
     def add(
         self, micro_batch: int, entry: int, gradients: list[Tensor], others: Sequence[Tensor]
     ) -> None:
-        """See `HeldGradients.add`."""
         if not self.own and (micro_batch == self.next or not self.entries):
             self.own = _unshared(gradients, others)
         if not self.entries:

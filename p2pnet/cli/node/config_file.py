@@ -63,7 +63,6 @@ class ConfigurableCommand(click.Command):
     """
 
     def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
-        """See click."""
         given, _, _ = self.make_parser(ctx).parse_args(args=list(args))
         help_option = self.get_help_option(ctx)
         wants_help = given.get("help_all") or (help_option and given.get(str(help_option.name)))

@@ -112,7 +112,6 @@ class JoinOutput(NodeListener):
             self._held.append(show)
 
     def neighbour_joined(self, peer_id: str) -> None:
-        """See `NodeListener`."""
         text = f"Joined PNode {short(peer_id)}, which is on the local network."
         print_result({"event": "joined", "peer_id": peer_id}, self._as_json, text)
 
@@ -140,20 +139,16 @@ class JoinOutput(NodeListener):
             logger.info("could not follow the community: %s", error)
 
     def show_rows(self, rows: Sequence[tuple[str, str]]) -> bool:
-        """See `CommunityListener`."""
         return self.live.show_community(rows)
 
     def print_line(self, text: str) -> None:
-        """See `CommunityListener`."""
         if not self.closed.is_set():
             print_last(printable(text))
 
     def community_founded(self, link: Link) -> None:
-        """See `NodeListener`."""
         self._flags.remember_founded(link)
 
     def addrs_changed(self, addrs: Sequence[str]) -> None:
-        """See `NodeListener`."""
         heading, *commands = self._own_invitation(addrs)
         text = f"This machine's addresses have changed. {heading}"
         self._after_ready({"event": "moved", "addrs": list(addrs)}, [text, *commands])
@@ -161,7 +156,6 @@ class JoinOutput(NodeListener):
     def reachability_changed(
         self, text: str, relays: Sequence[str], invitation: Sequence[str]
     ) -> None:
-        """See `NodeListener`."""
         lines = [text]
         if invitation and set(invitation) != set(self._invitation):
             lines += ["From anywhere, others can join with:", *self._commands(invitation)]
@@ -171,7 +165,6 @@ class JoinOutput(NodeListener):
             self._after_ready(row, lines)
 
     def pause_changed(self, reason: str) -> None:
-        """See `NodeListener`."""
         row, text = {"event": "resumed"}, "Hosting again."
         if reason:
             row = {"event": "paused", "reason": reason}
@@ -179,7 +172,6 @@ class JoinOutput(NodeListener):
         print_last(json.dumps(row) if self._as_json else text)
 
     def event(self, name: str, line: str) -> None:
-        """See `NodeListener`."""
         if self._log_event is not None:
             self._log_event(name, line)
 

@@ -82,7 +82,6 @@ class BatchDriver(StepDriver):
         self._queue, self._batches, self._on_step = queue, batches, on_step
 
     async def train(self, progress: RunProgress) -> bool:
-        """See `StepDriver`."""
         window = (await self._queue.network.graph()).window
         first, steps = progress.done, progress.steps_to_go
         in_flight: deque[QueuedBatch] = deque()
@@ -104,7 +103,6 @@ class BatchDriver(StepDriver):
         return progress.done - first == steps > 0
 
     async def commit(self) -> TrainDone:
-        """See `StepDriver`."""
         return await self._queue.commit()
 
     async def _await_result(self, batch: QueuedBatch, progress: RunProgress) -> None:

@@ -131,7 +131,6 @@ class FeederCore:
         )
 
     def handle(self, event: ev.Event, now: float) -> Sequence[ev.Effect]:
-        """See `p2pnet.base.core.Core`."""
         if self.over:
             return []
         try:
@@ -144,7 +143,6 @@ class FeederCore:
         return effects
 
     def deadline(self) -> float | None:
-        """See `p2pnet.base.core.Core`."""
         if self.over:
             return None
         times = self._link.deadlines()
@@ -157,7 +155,6 @@ class FeederCore:
         return min(times, default=None)
 
     def check(self) -> None:
-        """See `p2pnet.base.core.Core`."""
         assert list(self._held) == list(range(self._sure + 1, self._last + 1))
         assert self._held_bytes == sum(batch.size_bytes for batch in self._held.values())
         assert self._sure <= self._committed <= self._decided <= self._fed <= self._last

@@ -24,7 +24,6 @@ class JobFeederRole(Role):
         self._feeding: Feeding | None = None
 
     def start(self) -> None:
-        """See `Role`."""
         self._roles.find(OrchestratorRole).feeds(self._feed)
 
     def _feed(self, jobs: Sequence[OpenJob]) -> None:

@@ -88,7 +88,6 @@ class _Families(Collector):
         self._sample = sample
 
     def collect(self) -> Iterator[Metric]:
-        """See `Collector`."""
         parts = _swarm_metrics, _machine_metrics, _traffic_metrics, _network_metrics, _dht_metrics
         for part in parts:
             yield from part(self._sample)

@@ -23,11 +23,9 @@ class DashboardRole(HttpRole):
         node.cleanup.callback((node.directory / URL_FILE).unlink, missing_ok=True)
 
     async def serve(self, listener: socket.socket) -> None:
-        """See `HttpRole`."""
         await serve(self._data_dir, listener, asyncio.Event(), in_node=True)
 
     def start(self) -> None:
-        """See `Role`."""
         super().start()
         with suppress(OSError):  # the disk is full
             (self._data_dir / URL_FILE).write_text(self.url)

@@ -76,7 +76,6 @@ class FaultyRunner(StageRunner):
         self._before: dict[object, Array] = {}
 
     def beside(self, vnode: str, step: int) -> Self:
-        """See `StageRunner`."""
         other = super().beside(vnode, step)
         other._fault = self._fault
         return other
@@ -99,7 +98,6 @@ class FaultyRunner(StageRunner):
     def do_forward(
         self, stage: int, step: int, micro_batch: int, inputs: Sequence[Array], *batch: int
     ) -> tuple[tuple[Array, ...], Metrics | None]:
-        """See `StageRunner`."""
         outputs, metrics = super().do_forward(stage, step, micro_batch, inputs, *batch)
         if (how := self._corruption(OUTPUTS, step)) is None:
             return outputs, metrics
@@ -115,7 +113,6 @@ class FaultyRunner(StageRunner):
     def do_backward(
         self, stage: int, step: int, micro_batch: int, gradients: Sequence[Array | None]
     ) -> tuple[Array | None, ...]:
-        """See `StageRunner`."""
         found = [*super().do_backward(stage, step, micro_batch, gradients)]
         if (how := self._corruption(RETURNED, step)) is None:
             return tuple(found)
@@ -138,7 +135,6 @@ class FaultyRunner(StageRunner):
         super()._share(step, vnode, held)
 
     def do_apply(self, step: int, norm: float) -> None:
-        """See `StageRunner`."""
         super().do_apply(step, norm)
         if (how := self._corruption(STATE, step)) is not None:
             for component in self._components.values():

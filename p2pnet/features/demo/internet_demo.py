@@ -58,7 +58,6 @@ class _InternetSwarm(DemoSwarm):
         self.hosts += [internet.home() for _ in range(HOSTS - len(self.hosts))]
 
     def command(self, number: int) -> list[str]:
-        """See `LocalSwarm`."""
         return self.internet.command(self.hosts[number], *P2PNET, "join")
 
     def is_ready(self, row: dict[str, Any]) -> bool:
@@ -66,7 +65,6 @@ class _InternetSwarm(DemoSwarm):
         return super().is_ready(row) and bool(row["capabilities"]["reach"])
 
     def members_ready(self, rows: list[dict[str, Any]], report: Reporter) -> None:
-        """See `DemoSwarm`."""
         found = {row["peer_id"]: row["capabilities"] for row in rows}
         for node in self.nodes:
             relays = " and ".join(map(self._name, found[node.peer_id]["relays"]))

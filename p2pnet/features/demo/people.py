@@ -31,7 +31,6 @@ class People(LocalSwarm):
         self._hosts: list[str] = []
 
     def command(self, number: int) -> list[str]:
-        """See `LocalSwarm`."""
         return self._on(number, "join") if self._internet else super().command(number)
 
     def node_of(self, person: str) -> LocalNode:

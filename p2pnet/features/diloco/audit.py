@@ -39,7 +39,6 @@ class RoundReplayer(Replayer):
     """Replays each peer's inner loop, and then the outer step."""
 
     async def read_commits(self) -> list[Commit]:
-        """See `Replayer`."""
         commits: list[Commit] = []
         # By step, then by `rounds.base_in`: the terms and the job of a round after that step.
         self._bases: dict[int, dict[bytes, tuple[TrainingTerms, log_pb2.JobBegin]]] = {}
@@ -59,7 +58,6 @@ class RoundReplayer(Replayer):
         return commits
 
     async def start(self, commits: Sequence[Commit], resources: AsyncExitStack) -> None:
-        """See `Replayer`."""
         self._data = await self.run.data.samples(await job_data(self.run.data, self.run.batches))
         self._inner_loop = InnerLoop(self.compute)
 
@@ -73,7 +71,6 @@ class RoundReplayer(Replayer):
         self._skipped: dict[str, None] = {}  # peers that round differently
 
     async def replay(self, before: Commit, commit: Commit) -> Audit | None:
-        """See `Replayer`."""
         states = self._states or await self.all_states(before, outer_step.trained(self.graph))
         self._states = {}
         steps, bases = (before.step + 1, commit.step), self._bases[before.step]
@@ -106,7 +103,6 @@ class RoundReplayer(Replayer):
         return None
 
     def summary(self, first: Commit, last: Commit) -> Audit:
-        """See `Replayer`."""
         peers = " and ".join(map(short, self._skipped))
         why = peers and f"{peers} round differently than this machine"
         return Audit(first.step, last.step, {}, is_clear=not peers, why=why)

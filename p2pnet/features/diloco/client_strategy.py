@@ -26,7 +26,6 @@ class DilocoStrategy(TrainingStrategy):
     hosts_read_data = True
 
     async def job_driver(self, network: NetworkHandle, terms: log_pb2.JobBegin) -> StepDriver:
-        """See `TrainingStrategy`."""
         return _RoundsDriver(network)
 
     def measure_step_s(self, graph: CompiledGraph, batch_size: int) -> float:

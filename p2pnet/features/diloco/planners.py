@@ -126,7 +126,6 @@ class DividedBatches(RoundPlanner):
     """Each inner step is a step of the job, whose batch is divided among the peers."""
 
     def begin(self, after: int, speeds: Speeds) -> Plan:
-        """See `RoundPlanner`."""
         self._after, self.steps = after, min(self._graph.rounds, self._job.last_step - after)
         self.is_last = after + self.steps >= self._job.last_step
         self._look_ahead()
@@ -139,7 +138,6 @@ class DividedBatches(RoundPlanner):
         return is_whole and (unit.samples == assigned.samples or is_smaller)
 
     def conclude(self, units: Sequence[pnode_pb2.Unit], speeds: Speeds) -> int:
-        """See `RoundPlanner`."""
         self._measured_batch = _usual_batch(units)
         return self._after + self.steps
 
@@ -148,7 +146,6 @@ class DividedBatches(RoundPlanner):
         return self._divided(speeds) if self._after + 2 * self.steps <= self._job.last_step else {}
 
     def request(self, own: Assignment | None, ahead: Assignment | None) -> pnode_pb2.RoundRequest:
-        """See `RoundPlanner`."""
         return pnode_pb2.RoundRequest(
             steps=self.steps,
             samples=own.samples if own else 0,
@@ -194,7 +191,6 @@ class WholeBatches(RoundPlanner):
 
     @property
     def untrained(self) -> Positions:
-        """See `RoundPlanner`."""
         step, left, _ = self._next
         is_recorded = self._graph.training_version > 1 and step < self._job.last_step
         return merged(left, UNTRAINED_MAX) if is_recorded else ()
@@ -240,7 +236,6 @@ class WholeBatches(RoundPlanner):
         return True
 
     def conclude(self, units: Sequence[pnode_pb2.Unit], speeds: Speeds) -> int:
-        """See `RoundPlanner`."""
         trained = (first(assignment_of(unit).positions, samples_of(unit)) for unit in units)
         left = without(self._untrained, chain.from_iterable(trained))
         step = max(self._after + 1, self._job.last_step - math.ceil(count(left) / self._batch_size))
@@ -250,11 +245,9 @@ class WholeBatches(RoundPlanner):
         return step
 
     def ahead(self, speeds: Speeds) -> Plan:
-        """See `RoundPlanner`."""
         return self._next[2]
 
     def request(self, own: Assignment | None, ahead: Assignment | None) -> pnode_pb2.RoundRequest:
-        """See `RoundPlanner`."""
         return pnode_pb2.RoundRequest(
             assignment=own.to_proto() if own else None,
             next_assignment=ahead.to_proto() if ahead else None,
@@ -286,7 +279,6 @@ class WholeBatches(RoundPlanner):
         return plan
 
     def note_for(self, peers: int) -> str:
-        """See `RoundPlanner`."""
         if self._graph.plans_steps:
             machines = max(peers, self._conditions.machines)
             choice = self._choice(0 if machines == self._conditions.machines else peers)

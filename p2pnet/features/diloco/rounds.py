@@ -290,7 +290,6 @@ class Round:
         return (*self.parts, *self.idle)
 
     def handle(self, event: Event, now: float) -> list[Effect]:
-        """See `p2pnet.base.core.Core`."""
         if self.phase is Phase.OVER:
             return []
         if isinstance(event, Failed):
@@ -328,7 +327,6 @@ class Round:
         return self._tally(now)
 
     def deadline(self) -> float | None:
-        """See `p2pnet.base.core.Core`."""
         if self.phase is Phase.OVER:
             return None
         times = [self._stalls_at(part) for part in self._working() if not part.unsure]
@@ -336,7 +334,6 @@ class Round:
         return min(times, default=None)
 
     def check(self) -> None:
-        """See `p2pnet.base.core.Core`."""
         assert all(self.parts[peer].update for peer in self.counted)
         assert self.phase is Phase.TRAINING or self.counted or self.phase is Phase.OVER
 

@@ -18,7 +18,6 @@ class CommunityPolicy(ServicePolicy):
     """Follows a community's charter. The node is a member even before it has found the charter."""
 
     def hosts(self, network_id: str, owner: bytes) -> str:
-        """See `HostPolicy`."""
         if (community := self.community()).charter is None:
             return f"the charter of the community {community.community_id} has not been found yet"
         return super().hosts(network_id, owner)

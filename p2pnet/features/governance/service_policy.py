@@ -66,18 +66,15 @@ class ServicePolicy(HostPolicy):
         self.reload()
 
     def hosts(self, network_id: str, owner: bytes) -> str:
-        """See `HostPolicy`."""
         return self._newest.serves(network_id, owner)
 
     def community(self) -> Community | None:
-        """See `HostPolicy`."""
         service = self._newest.service
         if service is None or (community := Community.of(service)) is None:
             return None
         return replace(community, revoked=RevokedBy(service.governors, self._lists.known.owners))
 
     def member_seen(self, peer_id: str, capabilities: Capabilities) -> None:
-        """See `HostPolicy`."""
         community = self.community()
         if community is None or community.charter is None:
             return
@@ -140,7 +137,6 @@ class ServicePolicy(HostPolicy):
                 self._list_found(known.signed)
 
     async def look_up(self) -> bool:
-        """See `HostPolicy`."""
         list_id, newest = "", self._newest
         while list_id != newest.found_by:
             list_id = newest.found_by
@@ -262,7 +258,6 @@ class PublisherRole(Role):
         self._node = node
 
     def services(self) -> Services:
-        """See `Role`."""
         return {"Control": served(self._service)}
 
     async def _service(

@@ -25,7 +25,6 @@ class GatewayRole(AttachedGateways, Role):
         super().__init__(changed)
 
     def services(self) -> Services:
-        """See `Role`."""
         attach = served(self._neighbour, timeout_s=ATTACHMENT_S)
         return {"Control": attach | served(self._answer_neighbour)}
 

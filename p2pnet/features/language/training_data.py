@@ -73,23 +73,19 @@ class TokenizedData(LanguageData):
     """Uses the tokenizer that was imported with the model."""
 
     def open_records(self, named: Reference) -> Records | None:
-        """See `LanguageData`."""
         source = open_records(named)
         return None if source is None else _Records(source)
 
     def program_records(self, records: Iterable[Any]) -> Records | None:
-        """See `LanguageData`."""
         source = program_records(records)
         return None if source is None else _Records(source)
 
     async def fetch_records(
         self, session: Session, dataset: OpenDataset, holders: Sequence[str]
     ) -> Records:
-        """See `LanguageData`."""
         return _Records(await fetch_records(session, dataset, holders))
 
     async def tokenize(self, session: Session, graph: CompiledGraph, text: Array) -> Array:
-        """See `LanguageData`."""
         tokenizer = await tokenizer_of(session, graph)
 
         def encode() -> Array:
@@ -102,12 +98,10 @@ class TokenizedData(LanguageData):
     async def tokenize_corpus(
         self, session: Session, graph: CompiledGraph, corpus: Corpus, max_length: int
     ) -> TokenSamples:
-        """See `LanguageData`."""
         tokenizer = await tokenizer_of(session, graph)
         return await tokenize_corpus(corpus, tokenizer, max_length, session.token_cache)
 
     async def vocabulary_id(self, session: Session, graph: CompiledGraph) -> str:
-        """See `LanguageData`."""
         tokenizer = await tokenizer_of(session, graph)
         return await asyncio.to_thread(lambda: tokenizer.vocabulary_id)
 
@@ -120,7 +114,6 @@ class TokenizedData(LanguageData):
         samples: int,
         lines: Sequence[int],
     ) -> dict[str, Any]:
-        """See `LanguageData`."""
         from p2pnet.features.language.data.preview import preview
 
         return await preview(session, model, ref, max_length, samples, lines)

@@ -37,7 +37,6 @@ class ByzantineProgram(Program):
         machine.install(self)
 
     def size_bytes(self, payload: object) -> int:
-        """See `Program`."""
         if isinstance(payload, Message):
             return len(serialise_kad(payload))
         return len(payload) if isinstance(payload, bytes) else 0
@@ -50,7 +49,6 @@ class SilentPeer(ByzantineProgram):
         super().__init__(machine, KAD_PROTOCOL, RECORD_PROTOCOL)
 
     def serve(self, peer_id: str, payload: object) -> NoReply:
-        """See `Program`."""
         return NoReply()
 
 
@@ -82,7 +80,6 @@ class FalseAccuser(ByzantineProgram):
         self.member_record = member_record
 
     def serve(self, peer_id: str, payload: object) -> object:
-        """See `Program`."""
         return write_message(
             Kinds.KIND_PROBE_ACK, Versions(), member_records=[self.member_record.raw]
         )
@@ -138,7 +135,6 @@ class ForgingHolder(DhtNode):
         super().__init__(machine, **kwargs)
 
     def serve(self, peer_id: str, message: Message) -> Message | None:
-        """See `Program`."""
         reply = super().serve(peer_id, message)
         if (
             reply is not None
@@ -158,7 +154,6 @@ class ForgingMember(GossipNode):
         super().__init__(machine, **kwargs)
 
     def serve(self, peer_id: str, payload: bytes) -> bytes | None:
-        """See `Program`."""
         reply = super().serve(peer_id, payload)
         if reply is None or self._forge_rng.random() >= _FORGED_FRACTION:
             return reply

@@ -28,7 +28,6 @@ class Comparison(ResultComparison):
         self._fetches = asyncio.Semaphore(FETCHES_MAX)
 
     async def wrong(self) -> list[str]:
-        """See `ResultComparison.wrong`."""
         request, found = self.request, list[str]()
         for part in request.parts:
             sizes = request.answers, request.micro_batches

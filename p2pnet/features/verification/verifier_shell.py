@@ -95,16 +95,13 @@ class NodeVerifier(Verifier):
     async def serve_standings(
         self, request: StandingsRequest, callers: Sequence[str]
     ) -> StandingsReply:
-        """See `Verifier.serve_standings`."""
         return await self.standings.serve(request, callers)
 
     def for_steps(self, network: ControllerState, journal: Journal) -> VerifiedSteps:
-        """See `Verifier.for_steps`."""
         graph = network.graph
         return VerifiedSteps(network, StepVerification(graph, self.arbiter(graph)), journal)
 
     async def close(self) -> None:
-        """See `Verifier.close`."""
         await self._tasks.close()
         if self._file is not None:
             await self._file.save()

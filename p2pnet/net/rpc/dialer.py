@@ -169,8 +169,6 @@ class TcpDialer:
         *,
         timeout_s: float,
     ) -> M:
-        """See `Dialer`."""
-
         async def ask(channel: Channel, metadata: Metadata, left_s: float) -> M:
             return await channel.call(
                 method, request, reply_type, timeout_s=left_s, metadata=metadata
@@ -184,8 +182,6 @@ class TcpDialer:
     async def stream(
         self, contact: PeerContact, method: str, reply_type: type[M], *, timeout_s: float
     ) -> AsyncIterator[Stream[M]]:
-        """See `Dialer`."""
-
         async def ask(channel: Channel, metadata: Metadata, left_s: float) -> Stream[M]:
             offer = None
             if method == LOCAL_METHOD and self.bandwidth is None:
@@ -208,7 +204,6 @@ class TcpDialer:
                 stream.cancel()
 
     def is_relayed(self, contact: PeerContact) -> bool:
-        """See `Dialer`."""
         link = self._links.get((contact.peer_id, contact.certificate_der))
         return bool(contact.relays) and not (link is not None and link.is_direct)
 
@@ -218,7 +213,6 @@ class TcpDialer:
             self._retire(link)
 
     async def close(self) -> None:
-        """See `Dialer`."""
         self._closed = True
         for link in list(self._links.values()):
             self._retire(link)

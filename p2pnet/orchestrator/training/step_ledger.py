@@ -212,7 +212,6 @@ class StepLedger:
         self._too_old_at = self.began_at + self.age_max_s
 
     def handle(self, event: Event, now: float) -> Sequence[Effect]:
-        """See `p2pnet.base.core.Core`."""
         match event:
             case Reported():
                 return self._reported(event, now)
@@ -244,11 +243,9 @@ class StepLedger:
         return []
 
     def deadline(self) -> float | None:
-        """See `p2pnet.base.core.Core`."""
         return None if self._progress_at is None else self._progress_at + self.patience_s
 
     def check(self) -> None:
-        """See `p2pnet.base.core.Core`."""
         assert self.step <= self.saved <= self.decided
         if self._storing is not None:
             assert self.saved < self._storing <= self.decided

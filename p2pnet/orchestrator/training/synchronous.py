@@ -107,7 +107,6 @@ class SynchronousTraining(TrainingStrategy):
         super().begin_term()
 
     def request_snapshot(self, *, last: bool = False) -> None:
-        """See `TrainingStrategy.request_snapshot`."""
         self._feed(step_ledger.SnapshotWanted(last))
 
     def _reset(self) -> None:

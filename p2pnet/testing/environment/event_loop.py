@@ -120,7 +120,6 @@ class ProcessLoop:
         return self.machine.now
 
     def get_debug(self) -> bool:
-        """See `asyncio`."""
         return False
 
     def is_running(self) -> bool:
@@ -134,7 +133,6 @@ class ProcessLoop:
     def call_soon(
         self, callback: Callable[..., object], *args: Any, context: Context | None = None
     ) -> asyncio.Handle:
-        """See `asyncio`."""
         handle = asyncio.Handle(callback, args, self._loop, context)
         if self.alive or self._iterating:
             self._ready.append(handle)
@@ -151,7 +149,6 @@ class ProcessLoop:
         *args: Any,
         context: Context | None = None,
     ) -> asyncio.TimerHandle:
-        """See `asyncio`."""
         return self.call_at(self.time() + delay, callback, *args, context=context)
 
     def call_at(
@@ -161,7 +158,6 @@ class ProcessLoop:
         *args: Any,
         context: Context | None = None,
     ) -> asyncio.TimerHandle:
-        """See `asyncio`."""
         handle = asyncio.TimerHandle(when, callback, args, self._loop, context)
         if self.alive:
             self.machine.after(max(0.0, when - self.time()) + _LATE_S, self._fire_timer, handle)
@@ -175,7 +171,6 @@ class ProcessLoop:
         pass
 
     def create_future(self) -> asyncio.Future[Any]:
-        """See `asyncio`."""
         return asyncio.Future(loop=self._loop)
 
     def create_task(
@@ -185,7 +180,6 @@ class ProcessLoop:
         name: str | None = None,
         context: Context | None = None,
     ) -> asyncio.Task[T]:
-        """See `asyncio`."""
         task = asyncio.Task(coro, loop=self._loop, name=name or "", context=context)
         self._tasks.add(task)
         return task

@@ -69,13 +69,11 @@ class Relay(Program):
     # As a `Program`
 
     def boot(self) -> None:
-        """See `Program`."""
         for port in self._reserved.values():
             self._machine.world.wire.relay_ports.pop(port.addr, None)
         self._reserved.clear()
 
     def disconnected(self, peer_id: str) -> None:
-        """See `Program`."""
         self._end(peer_id)
 
     def serve(self, peer_id: str, payload: object) -> str:
@@ -166,7 +164,6 @@ class NatClient(Program):
     # As a `Program`
 
     def boot(self) -> None:
-        """See `Program`."""
         self.relay_ports.clear()
         self._announce()
         first = self._machine.boots == 1  # a long-running swarm's refreshes are spread out
@@ -174,7 +171,6 @@ class NatClient(Program):
         self._refresh_in(self._rng.uniform(0.0, ASK_EVERY_S) if first else SOON_S)
 
     def disconnected(self, peer_id: str) -> None:
-        """See `Program`."""
         if peer_id in self.relay_ports and not self._refreshing:
             self._refresh_in(0.0)
 

@@ -47,7 +47,6 @@ class Hosted:
         self._totals: dict[int, dict[str, Array]] = {}  # all-reduced over all shards
 
     def open(self, vnodes: Sequence[str]) -> tuple[int, ...]:
-        """See `StageRunner`."""
         found = stages_of(self.graph, vnodes)
         self.stages = (*self.stages, *(stage for stage in found if stage not in self.stages))
         return tuple(self.stages.index(stage) for stage in found)
@@ -235,7 +234,6 @@ class HashingRunner(Hosted):
         self.repeats = 0
 
     def do_make(self, vnode: str, state: bytes | None) -> int:
-        """See `StageRunner`."""
         if state is None:
             self.do_adopt(vnode, initial(self.graph.seed, vnode), 0)
         else:
@@ -244,12 +242,10 @@ class HashingRunner(Hosted):
         return self._step
 
     def do_adopt(self, vnode: str, state: bytes, step: int) -> None:
-        """See `StageRunner`."""
         self.states[vnode] = state
         self._step = step
 
     def do_save(self, step: int, vnodes: Collection[str]) -> Mapping[str, bytes]:
-        """See `StageRunner`."""
         if step != self._step:
             raise LocalError(f"{self.graph.name} is at step {self._step} here, not {step}")
         return {vnode: stored(self.states[vnode], step) for vnode in sorted(vnodes)}
@@ -257,14 +253,12 @@ class HashingRunner(Hosted):
     def do_forward(
         self, stage: int, step: int, micro_batch: int, inputs: Sequence[Array], *batch: int
     ) -> tuple[tuple[Array, ...], Metrics | None]:
-        """See `StageRunner`."""
         found, metrics = self.forward(stage, step, micro_batch, _digests(inputs))
         return tuple(map(tensor_of, found)), metrics
 
     def do_backward(
         self, stage: int, step: int, micro_batch: int, gradients: Sequence[Array]
     ) -> tuple[Array, ...]:
-        """See `StageRunner`."""
         found = self.backward(stage, step, micro_batch, _digests(gradients))
         self._share(step)
         return tuple(map(tensor_of, found))
@@ -275,7 +269,6 @@ class HashingRunner(Hosted):
                 self.on_sums(step, vnode, sums)
 
     def do_hold(self, step: int, totals: Mapping[str, Array]) -> None:
-        """See `StageRunner`."""
         self._totals[step] = dict(totals)
 
     def do_restart(
@@ -291,11 +284,9 @@ class HashingRunner(Hosted):
             self._share(step)
 
     def do_squared_norms(self, step: int, vnodes: Collection[str]) -> list[float]:
-        """See `StageRunner`."""
         return self.squares(step)
 
     def do_apply(self, step: int, norm: float) -> None:
-        """See `StageRunner`."""
         if step != self._step + 1:
             raise LocalError(f"{self.graph.name} is at step {self._step} here: no {step}")
         for vnode in self.states:

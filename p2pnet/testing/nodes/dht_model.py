@@ -44,12 +44,10 @@ class DhtRecords:
         self._node = node
 
     async def find(self, key: bytes, timeout_s: float) -> Sequence[OpenRecord]:
-        """See `Records`."""
         result = await self.ask(lambda op_id: ev.Get(op_id, key, timeout_s))
         return result.records if isinstance(result, ev.Records) else ()
 
     async def keep(self, key: bytes, make: Callable[[], common_pb2.Signed]) -> int:
-        """See `Records`."""
         machine = self._node.machine
 
         def record() -> OpenRecord:
@@ -59,7 +57,6 @@ class DhtRecords:
         return result.holders if isinstance(result, ev.Stored) else 0
 
     def drop(self, key: bytes) -> None:
-        """See `Records`."""
         self._node.stop_renewing(key)
 
     async def ask(self, make: Callable[[int], ev.Event]) -> ev.Result:
@@ -120,18 +117,15 @@ class ModelRecords:
         self._renewed: dict[bytes, None] = {}
 
     async def find(self, key: bytes, timeout_s: float) -> Sequence[OpenRecord]:
-        """See `Records`."""
         found = self._hints.get(self._machine, key)
         return () if found is None else (found,)
 
     async def keep(self, key: bytes, make: Callable[[], common_pb2.Signed]) -> int:
-        """See `Records`."""
         self._renewed[key] = None
         self._publish(open_record(make(), key, self._machine.wall_ms))
         return 1
 
     def drop(self, key: bytes) -> None:
-        """See `Records`."""
         self._renewed.pop(key, None)
 
     def _publish(self, record: OpenRecord) -> None:

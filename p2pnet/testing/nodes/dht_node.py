@@ -115,7 +115,6 @@ class DhtNode(Driver[ev.Event, ev.Effect]):
                 return self.handle_event(event, 18, repr(event).encode())
 
     def boot(self) -> None:
-        """See `Program`."""
         self._checking.clear()
         self._then.clear()
         self._makers.clear()
@@ -131,11 +130,9 @@ class DhtNode(Driver[ev.Event, ev.Effect]):
         self._save_later()
 
     def connected(self, peer_id: str, addr: str) -> None:
-        """See `Program`."""
         self.seen(peer_id)
 
     def serve(self, peer_id: str, message: Message) -> Message | None:
-        """See `Program`."""
         self._last_id += 1
         self._reply = None
         machine = self.machine
@@ -149,7 +146,6 @@ class DhtNode(Driver[ev.Event, ev.Effect]):
         return None if reply is None else kad_wire.reply_with_us(reply, self._us())
 
     def size_bytes(self, message: Message) -> int:
-        """See `Program`."""
         return len(kad_wire.serialise(message))
 
     def _save_later(self) -> None:

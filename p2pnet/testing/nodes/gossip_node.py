@@ -82,28 +82,23 @@ class GossipNode(Driver[ev.Event, ev.Effect]):
                 return self.handle_event(event, 7, repr(event).encode())
 
     def boot(self) -> None:
-        """See `Program`."""
         self.synced.clear()
         self.core = fresh_membership(self)
         self.booted()
 
     def connected(self, peer_id: str, addr: str) -> None:
-        """See `Program`."""
         self.feed(ev.PeerConnected(peer_id, addr))
 
     def disconnected(self, peer_id: str) -> None:
-        """See `Program`."""
         self.feed(ev.PeerDisconnected(peer_id))
 
     def serve(self, peer_id: str, payload: bytes) -> bytes | None:
-        """See `Program`."""
         for effect in self.feed(ev.Request(peer_id, payload)):
             if isinstance(effect, ev.Reply):
                 return effect.message
         return None
 
     def size_bytes(self, payload: bytes) -> int:
-        """See `Program`."""
         return len(payload)
 
     def _carry_out(self, effect: ev.Effect) -> None:

@@ -97,7 +97,6 @@ class OracleView:
         self._alive = dict.fromkeys(alive)
 
     def alive(self) -> Sequence[str]:
-        """See `View`."""
         return sorted(self._alive)
 
     def set(self, peer_id: str, alive: bool) -> None:
@@ -122,7 +121,6 @@ class GossipView:
         node.watchers.append(self._changed)
 
     def alive(self) -> Sequence[str]:
-        """See `View`."""
         return sorted({*self._node.live(), self._node.peer_id})
 
     def _changed(self, node: GossipNode, change: MemberChanged) -> None:

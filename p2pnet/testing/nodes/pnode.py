@@ -121,20 +121,16 @@ class Process(Transfers):
 
     @property
     def peer_id(self) -> str:
-        """See `Peers`."""
         return self.machine.peer_id
 
     @property
     def keypair(self) -> KeyPair:
-        """See `Peers`."""
         return self.machine.key
 
     def now(self) -> float:
-        """See `Peers`."""
         return self.machine.now
 
     def community(self) -> Community | None:
-        """See `Peers`."""
         return self.joined
 
     def seen_at(self, peer_id: str) -> str:
@@ -142,7 +138,6 @@ class Process(Transfers):
         return self.machine.seen_at(peer_id)
 
     def member_record(self) -> common_pb2.Signed | None:
-        """See `Peers`."""
         return None
 
     async def introduce(self, peer_id: str, member_record: common_pb2.Signed) -> None:
@@ -151,11 +146,9 @@ class Process(Transfers):
             raise RefusedError("the member record belongs to another peer")
 
     def members(self) -> Sequence[MemberView]:
-        """See `Peers`."""
         return ()
 
     async def call(self, peer_id: str, request: Asks[M], *, timeout_s: float) -> M:
-        """See `Peers`."""
         method, reply_type = method_of(request)
         contact = contact_of(peer_id)
         return await self.dialer.call(contact, method, request, reply_type, timeout_s=timeout_s)
@@ -163,29 +156,23 @@ class Process(Transfers):
     async def hop(
         self, peer_id: str, request: Request, payload: Buffer | None, *, timeout_s: float
     ) -> Answer:
-        """See `Peers`."""
         return await self.dialer.hop(contact_of(peer_id), request, payload, timeout_s=timeout_s)
 
     def stream(
         self, peer_id: str, method: str, reply_type: type[M], *, timeout_s: float
     ) -> AbstractAsyncContextManager[Any]:
-        """See `Transfers`."""
         return self.dialer.stream(contact_of(peer_id), method, reply_type, timeout_s=timeout_s)
 
     def is_relayed(self, peer_id: str) -> bool:
-        """See `Peers`."""
         return self.dialer.is_relayed(contact_of(peer_id))
 
     async def find_records(self, key: bytes, *, timeout_s: float) -> Sequence[OpenRecord]:
-        """See `Peers`."""
         return await self.records.find(key, timeout_s)
 
     async def keep_record(self, key: bytes, make: Callable[[], common_pb2.Signed]) -> int:
-        """See `Peers`."""
         return await self.records.keep(key, make)
 
     async def drop_record(self, key: bytes) -> None:
-        """See `Peers`."""
         self.records.drop(key)
 
     async def provide(self, key: bytes) -> None:

@@ -101,14 +101,12 @@ class Server(Program):
     # As a `Program`
 
     def serve(self, peer_id: str, payload: Any) -> DeferredReply:
-        """See `Program`."""
         if self.replays and self._rng.random() < self.replays:
             late_s = self._rng.uniform(0.0, self.replay_s)
             self.machine.after(late_s, self._serve, peer_id, *payload)
         return self._serve(peer_id, *payload)
 
     def size_bytes(self, payload: Any) -> int:
-        """See `Program`."""
         return len(_bytes(payload[1] if isinstance(payload, tuple) else payload))
 
     # Request handling
@@ -268,14 +266,12 @@ class Dialer:
         *,
         timeout_s: float,
     ) -> M:
-        """See `net.rpc.dialer.Dialer`."""
         raw = request.SerializeToString(deterministic=True)
         return reply_type.FromString(await self._ask(contact.peer_id, method, raw, timeout_s))
 
     async def hop(
         self, contact: PeerContact, request: Request, payload: Buffer | None, *, timeout_s: float
     ) -> Answer:
-        """See `Hops`."""
         reply = await self._ask(contact.peer_id, HOP, Packet.of(request, payload), timeout_s)
         return vnode_pb2.HopReply.FromString(reply.message), reply.data
 
@@ -283,7 +279,6 @@ class Dialer:
     async def stream(
         self, contact: PeerContact, method: str, reply_type: type[M], *, timeout_s: float
     ) -> AsyncIterator[MessageStream[M]]:
-        """See `net.rpc.dialer.Dialer`."""
         machine, peer_id = self._machine, contact.peer_id
         if (other := machine.world.by_id.get(peer_id)) is None:
             raise UnreachableError(f"peer {short(peer_id)} is unknown")
@@ -303,7 +298,6 @@ class Dialer:
                 mine.close()
 
     def is_relayed(self, contact: PeerContact) -> bool:
-        """See `net.rpc.dialer.Dialer`."""
         if (connection := self._machine.connections.get(contact.peer_id)) is not None:
             return connection.relay is not None
         other = self._machine.world.by_id.get(contact.peer_id)
@@ -412,12 +406,10 @@ class Clocks(clock.Clocks):
         self._world = world
 
     def now(self) -> float:
-        """See `clock.now`."""
         loop = current()
         return loop.machine.now if loop is not None else self._world.now
 
     def wall_ms(self) -> int:
-        """See `clock.wall_ms`."""
         loop = current()
         return loop.machine.wall_ms if loop is not None else Clock().wall_ms(self._world.now)
 

@@ -321,7 +321,6 @@ def check_call(net: NetworkRecord | None, term: int, vnode: str, now: float, *, 
 
 
 def check_caller(net: NetworkRecord | None, caller: str, term: int | None) -> None:
-    """See `Tenancy.check_caller`."""
     if net is None or not net.position.term:
         raise RefusedError(
             "this peer hosts no VNodes of that network", code=refusals.UNKNOWN_NETWORK

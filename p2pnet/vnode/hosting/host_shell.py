@@ -181,11 +181,9 @@ class Host:
         ]
 
     def round_activities(self) -> dict[str, str]:
-        """See `RoundWorker.activities`."""
         return {} if self._worker is None else self._worker.activities()
 
     def round_notice(self) -> common_pb2.Notice | None:
-        """See `RoundWorker.notice`."""
         return None if self._worker is None else self._worker.notice()
 
     def claimants(self) -> list[str]:

@@ -57,11 +57,9 @@ class HostRole(Host, Role, LocalHost):
         node.cleanup.callback(self.compute.close)
 
     def services(self) -> dict[str, Mapping[str, Method]]:
-        """See `Role`."""
         return {**super().services(), "Control": served(self._break, timeout_s=BREAK_TIMEOUT_S)}
 
     def advertise(self, capabilities: Capabilities) -> Capabilities:
-        """See `Role`."""
         return replace(
             capabilities,
             memory_used_bytes=self.usage.memory_bytes,
@@ -71,7 +69,6 @@ class HostRole(Host, Role, LocalHost):
         )
 
     def report(self, figures: FiguresReply) -> None:
-        """See `Role`."""
         figures.hosted.extend(self.working_for())
         for network_id, activity in self.round_activities().items():
             figures.rounds.add(network_id=network_id, activity=activity)
@@ -83,7 +80,6 @@ class HostRole(Host, Role, LocalHost):
             )
 
     def totals(self) -> Mapping[str, float]:
-        """See `Role`."""
         return {"steps": self.compute.steps, "computed_s": self.compute.busy_s}
 
     async def _break(self, request: BreakRequest, caller: Caller) -> BreakReply:

@@ -113,7 +113,6 @@ class AllReduceShell:
         self.core.repeat(assignment)
 
     def applied(self, step: int) -> None:
-        """See `AllReduce`."""
         self.core.applied(step)
         self._arrived_at = {at: arrivals for at, arrivals in self._arrived_at.items() if at > step}
 

@@ -195,7 +195,6 @@ class TrainingVNodes(LoadedVNodes):
         return found
 
     async def settled(self, step: int) -> bool:
-        """See `LoadedVNodes.settled`."""
         core = self._core
         try:
             async with asyncio.timeout(SETTLE_S):

@@ -152,7 +152,6 @@ class _Above(io.TextIOBase):
         self._partial_line = ""
 
     def write(self, text: str) -> int:
-        """See `io.TextIOBase`."""
         *lines, self._partial_line = (self._partial_line + text).split("\n")
         for line in lines:
             self._rows.print_above(line)
@@ -173,7 +172,6 @@ class LiveStatus(LiveView):
         self._view: dict[str, Any] = {}
 
     def begin(self, socket: Path, peer_id: str) -> None:
-        """See `LiveView`."""
         rows = LiveRows(self._out)
         self._undo.callback(rows.end)
         # After Ctrl-Z and `fg`
@@ -192,7 +190,6 @@ class LiveStatus(LiveView):
         self._watching = self._thread.submit(_watch, socket, peer_id, rows, self._view)
 
     def show_community(self, rows: Sequence[Row]) -> bool:
-        """See `LiveView`."""
         self._view["community_rows"] = rows
         return True
 
@@ -201,7 +198,6 @@ class LiveStatus(LiveView):
         self._undo.close()
 
     def close(self) -> None:
-        """See `LiveView`."""
         self.end()
         self._thread.stop()
 

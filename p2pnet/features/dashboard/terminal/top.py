@@ -115,7 +115,6 @@ class History(ModalScreen[None]):
         self._ask = ask
 
     def compose(self) -> ComposeResult:
-        """See `Screen`."""
         yield Part(self._title, "history")
         yield Footer()
 
@@ -168,7 +167,6 @@ class Top(App[None]):
         self._changed = False
 
     def compose(self) -> ComposeResult:
-        """See `App`."""
         yield Label("", id="about", markup=False)
         yield Networks()
         yield Part("Members")

@@ -124,7 +124,6 @@ class CommunityTraining(RoundStrategy):
     # Time
 
     def begin_term(self) -> None:
-        """See `TrainingStrategy`."""
         self._roster.restore_quarantines()
         super().begin_term()
 

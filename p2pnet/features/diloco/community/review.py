@@ -103,7 +103,6 @@ class Review:
 
     @property
     def is_unstable(self) -> bool:
-        """See `Penalties`."""
         return self._penalties.is_unstable
 
     def job_begins(self) -> None:
@@ -305,7 +304,6 @@ class Review:
                 self.verification.open(case)
 
     def penalize(self, ruling: Ruling) -> None:
-        """See `Penalties.apply`."""
         self._penalties.apply(ruling, self.verification.cases)
 
     def _enforce(self, ruling: Ruling) -> None:

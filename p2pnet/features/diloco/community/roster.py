@@ -193,7 +193,6 @@ class Roster(Participants):
         super().refused(peer, code, clip(reason), after_step)
 
     def decides(self, peer: str) -> bool:
-        """See `Participants`."""
         return peer in self.trusted
 
     def _follow_builds(self) -> None:

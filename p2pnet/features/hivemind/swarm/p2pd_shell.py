@@ -249,7 +249,6 @@ class _Debug(logging.Handler):
     """Logs a library's records of all levels at level debug."""
 
     def emit(self, record: logging.LogRecord) -> None:
-        """See `logging.Handler`."""
         if logger.isEnabledFor(logging.DEBUG):
             logger.debug("%s: %s", record.name, record.getMessage(), exc_info=record.exc_info)
 

@@ -24,6 +24,5 @@ class ApiRole(HttpRole):
         super().__init__(node, "api", listen(node.config.api, token))
 
     async def serve(self, listener: socket.socket) -> None:
-        """See `HttpRole`."""
         async with AsyncClient(data_dir=self._data_dir) as client:
             await serve(client, listener, self._access, asyncio.Event())

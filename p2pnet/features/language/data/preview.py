@@ -59,7 +59,6 @@ async def preview(
     count: int,
     lines: Sequence[int],
 ) -> dict[str, Any]:
-    """See `LanguageData.preview`."""
     if split_weight(ref)[1] is not None:
         raise UsageError(f"{ref}: a weight only repeats samples: leave it out to see them")
     if isinstance(model, str):

@@ -88,7 +88,6 @@ class RecordSource(ABC):
             raise UsageError(f"{self.name} is empty: it needs lines with {NEEDED_KEYS}")
 
     def stored(self) -> tuple[Samples, str]:
-        """See `Records.stored`."""
         origin, count = ("", ""), 0
         try:
             with tempfile.TemporaryFile(prefix="p2pnet-data-") as file:
@@ -139,7 +138,6 @@ class RecordFiles(RecordSource):
             _check(row, CONTEXT_KEYS)  # the model may not read them
 
     def identity(self) -> Any:
-        """See `RecordSource`."""
         with read_errors(Path(self.name)):
             return [[str(path), file_identity(path)] for path in self._paths]
 
@@ -233,7 +231,6 @@ class ProgramRecords(RecordSource):
         self._records = records
 
     def identity(self) -> Any:
-        """See `RecordSource`."""
         digest = hashlib.sha256()
         for row in self._all_rows():
             digest.update(row.text.encode(errors="surrogatepass"))
@@ -273,7 +270,6 @@ class StoredRecords(RecordSource):
             self.date = datetime.fromtimestamp(dataset.about.created_at_ms / 1000, UTC)
 
     def identity(self) -> Any:
-        """See `RecordSource`."""
         return self._id
 
     def _all_rows(self) -> Iterator[Row]:

@@ -205,7 +205,6 @@ class _CachedAttention:
     def plan_with_caches(
         self, found: Array, x: Array
     ) -> tuple[Plan, Callable[[KVCacheBatch], None]]:
-        """See `CapturedGraph`."""
         (samples, tokens, _), heads = x.shape, self._attention.heads
         kept, tables = np.empty((samples, KEPT), np.int64), list[tuple[int, object]]()
 

@@ -420,14 +420,12 @@ class Sandbox(ImmutableSandboxedEnvironment):
             _budget.reset(token)
 
     def call_binop(self, context: Context, operator: str, left: Any, right: Any) -> Any:
-        """See Jinja's `SandboxedEnvironment`."""
         budget = _budget.get()
         if bound := _OPERATORS[operator]:
             budget.allow(bound(left, right))
         return budget.created(self.binop_table[operator](left, right))
 
     def call(self, context: Context, function: Any, /, *args: Any, **named: Any) -> Any:
-        """See Jinja's `SandboxedEnvironment`."""
         budget, method = _budget.get(), getattr(function, "__wrapped__", function)
         given = {key: value for key, value in named.items() if key not in _JINJAS_KEYWORDS}
         owner = method.__self__ if isinstance(method, MethodType | BuiltinMethodType) else None

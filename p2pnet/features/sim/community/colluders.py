@@ -100,7 +100,6 @@ class Colluder(MemberNode):
         self.server.methods[ROUND] = replace(honest, run=self._instead_of(honest))
 
     def capabilities(self) -> Capabilities:
-        """See `MemberNode`."""
         return replace(
             super().capabilities(),
             memory_bytes=1 << 40,

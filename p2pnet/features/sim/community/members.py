@@ -61,7 +61,6 @@ class Roster:
         return self._sorted
 
     def alive(self) -> Sequence[str]:
-        """See `View`."""
         return [view.peer_id for view in self.views() if view.alive]
 
     def addrs_of(self, peer_id: str) -> tuple[str, ...] | None:
@@ -167,19 +166,15 @@ class MemberNode(SimulatedPNode):
         )
 
     def community(self) -> Community:
-        """See `Peers`."""
         return self.policy.community()
 
     def serves(self, network_id: str, owner: bytes) -> str:
-        """See `HostPolicy.hosts`."""
         return self.policy.hosts(network_id, owner)
 
     def members(self) -> Sequence[MemberView]:
-        """See `Peers`."""
         return self.roster.views()
 
     def member_record(self) -> common_pb2.Signed:
-        """See `Peers`."""
         return self.roster.members[self.peer_id].member_record.signed
 
     def emit(self, event: str, **fields: Any) -> None:

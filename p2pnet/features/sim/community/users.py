@@ -31,20 +31,16 @@ class MemberSession(NodeSession):
         self._local = node
 
     def joined(self) -> Community | None:
-        """See `NodeSession`."""
         return self._local.community()
 
     def views(self) -> Sequence[MemberView]:
-        """See `NodeSession`."""
         return self._local.members()
 
     def record_of(self, peer_id: str) -> common_pb2.Signed | None:
-        """See `NodeSession`."""
         member = self._local.roster.members.get(peer_id)
         return None if member is None else member.member_record.signed
 
     async def read_log(self, network_id: str) -> Sequence[common_pb2.Signed]:
-        """See `NodeSession`."""
         node = self._local
         record = network_record_in(await node.find_records(network_key(network_id), timeout_s=10.0))
         if record is None:
@@ -70,5 +66,4 @@ class User(AsyncClient):
         self._session = MemberSession(node, Dialer(machine))
 
     def owner(self) -> KeyPair:
-        """See `AsyncClient`."""
         return self._key

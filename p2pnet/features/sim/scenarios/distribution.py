@@ -144,7 +144,6 @@ class Distribution(Simulation):
             self.world.after(_RETRY_S, machine.restart)
 
     def play(self, report: Report) -> None:
-        """See `Simulation`."""
         world, copy_s = self.world, self._copy_s
         for member in self._members:
             if member.fault == "vanishes":
