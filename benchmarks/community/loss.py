@@ -149,7 +149,7 @@ async def _in_rounds(
     turns = itertools.cycle(counts)
     try:
         while start.step < job.last_step:
-            speeds = {f"peer{n}": speed for n in range(min(next(turns), planner.places))}
+            speeds = {f"peer{n}": speed for n in range(min(next(turns), planner.slots))}
             updates, units = {}, []
             for peer, assigned in planner.begin(start.step, speeds).items():
                 rows = np.concatenate(assigned.positions)

@@ -51,7 +51,7 @@ SESSION = b"p2pnet/v1/session"
 TICKET = b"p2pnet/v1/ticket"
 INTRODUCTION = b"p2pnet/v1/introduction"
 UNIT = b"p2pnet/v1/unit"
-SIGHTING = b"p2pnet/v1/sighting"
+OBSERVED_ADDRESS = b"p2pnet/v1/sighting"
 USER = b"p2pnet/v1/user"
 
 

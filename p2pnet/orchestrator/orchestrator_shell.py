@@ -59,8 +59,8 @@ from p2pnet.orchestrator.stored_networks import StoredNetworks
 from p2pnet.orchestrator.training.verifier import Verifier
 from p2pnet.records.community import MOVING
 from p2pnet.records.manifest import grants, network_id_of, open_manifest
+from p2pnet.records.observed_addresses import sign_observed_address
 from p2pnet.records.service import Serves, serves_all
-from p2pnet.records.sightings import sign_sighting
 from p2pnet.storage.referenced_states import clean
 from p2pnet.v1 import common_pb2, records_pb2
 from p2pnet.v1 import orchestrator_pb2 as pb
@@ -389,7 +389,7 @@ class Orchestrator:
 
     async def _sight(self, request: pb.SightRequest, caller: Caller) -> pb.SightReply:
         key = self._trusted_key()
-        sighting = sign_sighting(key, caller.peer_id, caller.ip_group, request.challenge)
+        sighting = sign_observed_address(key, caller.peer_id, caller.ip_group, request.challenge)
         return pb.SightReply(sighting=sighting)
 
     async def _standings(self, request: pb.StandingsRequest, caller: Caller) -> pb.StandingsReply:

@@ -22,15 +22,15 @@ import pytest
 from scale import Scale
 
 from p2pnet.client.inference.recipients import Recipients
-from p2pnet.features.diloco.community import cases, places
-from p2pnet.features.diloco.community.cases import Case, Ruling, UpdateVerification
+from p2pnet.features.diloco.community import trainer_slots, verification_queue
 from p2pnet.features.diloco.community.coordinator import CommunityTraining
 from p2pnet.features.diloco.community.open_rounds import OpenRound
 from p2pnet.features.diloco.community.referees import Referees
-from p2pnet.features.diloco.community.review import Review
 from p2pnet.features.diloco.community.roster import Roster
 from p2pnet.features.diloco.community.timed_round import TimedRound
 from p2pnet.features.diloco.community.trials import Trials
+from p2pnet.features.diloco.community.verification import CommunityVerification
+from p2pnet.features.diloco.community.verification_queue import Ruling, Task, VerificationQueue
 from p2pnet.features.governance import migration, succession
 from p2pnet.features.sim.community.colluders import Tactic
 from p2pnet.features.sim.community.odds import Rounds
@@ -40,7 +40,7 @@ from p2pnet.graph.draft import ALL
 from p2pnet.log import history
 from p2pnet.node.list_store_shell import NodeDht
 from p2pnet.orchestrator.controller_state import ControllerState
-from p2pnet.records import sightings
+from p2pnet.records import observed_addresses
 from p2pnet.records.community import Community
 
 Figure = Callable[[str], None]
@@ -105,7 +105,7 @@ def test_r30_fast_accomplices_among_slow_machines(slow: float, figure: Figure) -
 
 
 def test_r30_mutant_with_one_substitute(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(cases, "SUBSTITUTES", {0.0: 1})
+    monkeypatch.setattr(verification_queue, "SUBSTITUTES", {0.0: 1})
     accepted, most = accepted_among_slow_machines(0.33)
     assert accepted > most
 
@@ -115,29 +115,29 @@ def test_r30_mutant_that_draws_the_quickest_verifiers(monkeypatch: pytest.Monkey
         accomplices = list(pool)[-count - 1 :]  # they agree without computing
         return {each: tuple(p for p in accomplices if p != each)[:count] for each in authors}
 
-    monkeypatch.setattr(cases, "draw_verifiers", quickest)
+    monkeypatch.setattr(verification_queue, "draw_verifiers", quickest)
     failures = standing.SCENARIO.play(60, SEED, FEW_ODDS).failures
     assert any("too many false updates count" in failure for failure in failures)
 
 
 def test_r30_mutant_that_takes_silence_for_consent(monkeypatch: pytest.MonkeyPatch) -> None:
-    needs_judge = UpdateVerification.needs_judge
+    needs_referee = VerificationQueue.needs_referee
 
-    def unless_silent(self: UpdateVerification, case: Case) -> bool:
-        return needs_judge(self, replace(case, excused={}))
+    def unless_silent(self: VerificationQueue, task: Task) -> bool:
+        return needs_referee(self, replace(task, excused={}))
 
-    monkeypatch.setattr(UpdateVerification, "needs_judge", unless_silent)
+    monkeypatch.setattr(VerificationQueue, "needs_referee", unless_silent)
     failures = standing.SCENARIO.play(60, SEED, FEW_ODDS).failures
     assert any("too many false updates count" in failure for failure in failures)
 
 
 def test_r30_mutant_that_believes_fingerprints(monkeypatch: pytest.MonkeyPatch) -> None:
-    penalize = Review.penalize
+    penalize = CommunityVerification.penalize
 
-    def only_if_proven(self: Review, ruling: Ruling) -> None:
+    def only_if_proven(self: CommunityVerification, ruling: Ruling) -> None:
         penalize(self, replace(ruling, unproven=()))
 
-    monkeypatch.setattr(Review, "penalize", only_if_proven)
+    monkeypatch.setattr(CommunityVerification, "penalize", only_if_proven)
     failures = standing.SCENARIO.play(60, SEED, FEW_ODDS).failures
     assert any("a failed attempt costs nothing" in failure for failure in failures)
 
@@ -176,23 +176,23 @@ def the_fastest_aggregates(original: Any, self: CommunityTraining) -> None:
         self._aggregator = self._aggregator and max(ready, key=lambda peer: members[peer].gflops)
 
 
-def the_accuser_wins(original: Any, self: UpdateVerification, case: Case) -> Ruling:
-    ruling = original(self, case)
-    return replace(ruling, faulty=(case.update,)) if ruling.faulty else ruling
+def the_accuser_wins(original: Any, self: VerificationQueue, task: Task) -> Ruling:
+    ruling = original(self, task)
+    return replace(ruling, faulty=(task.update,)) if ruling.faulty else ruling
 
 
-def the_referee_is_outvoted(original: Any, self: UpdateVerification, case: Case) -> Ruling:
-    ruling = original(self, case)
-    return replace(ruling, outvoted=case.judge) if ruling.faulty else ruling
+def the_referee_is_outvoted(original: Any, self: VerificationQueue, task: Task) -> Ruling:
+    ruling = original(self, task)
+    return replace(ruling, outvoted=task.referee) if ruling.faulty else ruling
 
 
-def unless_paused(original: Any, self: Review, ruling: Ruling) -> None:
-    is_here = self._roster.ready((ruling.case.update.peer,))
+def unless_paused(original: Any, self: CommunityVerification, ruling: Ruling) -> None:
+    is_here = self._roster.ready((ruling.task.update.peer,))
     original(self, ruling if is_here else replace(ruling, faulty=()))
 
 
-def waits_for_ever(original: Any, self: UpdateVerification, case: Case, *rest: Any) -> Any:
-    case.due |= dict.fromkeys(case.verifiers, math.inf)
+def waits_for_ever(original: Any, self: VerificationQueue, task: Task, *rest: Any) -> Any:
+    task.due |= dict.fromkeys(task.verifiers, math.inf)
     return ()
 
 
@@ -233,26 +233,28 @@ MUTANTS = {
         "false sum", CommunityTraining, "_choose_aggregator", the_fastest_aggregates, version=1
     ),
     "they settle disputes": Mutant(
-        "honest node is quarantined", UpdateVerification, "_judgement", the_accuser_wins
+        "honest node is quarantined", VerificationQueue, "_referee_ruling", the_accuser_wins
     ),
     "they verify first updates": Mutant(
-        "first update counts", UpdateVerification, "open", nothing, version=1
+        "first update counts", VerificationQueue, "open", nothing, version=1
     ),
     "newcomers pass a trial": Mutant(
         "first update counts",
         Trials,
         "reported",
-        lambda _, self, peer, unit: self._review._standings.grant(peer, self._roster.groups[peer]),
+        lambda _, self, peer, unit: self._verification._standings.grant(
+            peer, self._roster.groups[peer]
+        ),
     ),
     "nothing provisional is committed": Mutant(
         "too few verifiers", OpenRound, "is_verified", anyone
     ),
-    "later ones are verified": Mutant("too few verifiers", Review, "rate", nothing),
+    "later ones are verified": Mutant("too few verifiers", CommunityVerification, "rate", nothing),
     "verifiers must agree": Mutant(
         "honest verifier's consent",
-        UpdateVerification,
-        "needs_judge",
-        lambda _, self, case: not case.verifiers,
+        VerificationQueue,
+        "needs_referee",
+        lambda _, self, task: not task.verifiers,
     ),
     "cheats lose their standing": Mutant("keeps its standing", Standings, "quarantine", nothing),
     "so does their IP group": Mutant(
@@ -262,7 +264,11 @@ MUTANTS = {
         lambda original, self, peer, group="": original(self, peer),
     ),
     "standing belongs to IP groups": Mutant(
-        "two peers of one IP group", sightings, "group_of_caller", lambda _, peer, seen: peer, 15
+        "two peers of one IP group",
+        observed_addresses,
+        "group_of_caller",
+        lambda _, peer, seen: peer,
+        15,
     ),
     "one newcomer per IP group": Mutant(
         "two peers of one IP group", Roster, "represents", anyone, version=1
@@ -276,17 +282,22 @@ MUTANTS = {
         tactic=Tactic.WITHHOLD,
     ),
     "a pause is no excuse": Mutant(
-        "a cheat", Review, "_enforce", unless_paused, 15, tactic=Tactic.CHEAT_AND_PAUSE
+        "a cheat",
+        CommunityVerification,
+        "_enforce",
+        unless_paused,
+        15,
+        tactic=Tactic.CHEAT_AND_PAUSE,
     ),
     "nor is another version": Mutant(
         "a cheat", Standings, "put_on_probation", nothing, 15, tactic=Tactic.CHEAT_UPGRADED
     ),
     "which is declared first": Mutant(
-        "a cheat", Review, "check_build", nothing, 15, tactic=Tactic.CHEAT_UPGRADING
+        "a cheat", CommunityVerification, "check_build", nothing, 15, tactic=Tactic.CHEAT_UPGRADING
     ),
     "absent verifiers are replaced": Mutant(
         "rounds do not end",
-        UpdateVerification,
+        VerificationQueue,
         "_excuse",
         waits_for_ever,
         nodes=15,
@@ -294,11 +305,11 @@ MUTANTS = {
         tactic=Tactic.NEVER_READY,
     ),
     "volunteers cannot outvote a referee": Mutant(
-        "taken for faulty", UpdateVerification, "_judgement", the_referee_is_outvoted, 15
+        "taken for faulty", VerificationQueue, "_referee_ruling", the_referee_is_outvoted, 15
     ),
     "shares are capped": Mutant(
         "over twice the median",
-        places,
+        trainer_slots,
         "capped",
         lambda _, speeds, new: {peer: speed or 1.0 for peer, speed in speeds.items()},
     ),

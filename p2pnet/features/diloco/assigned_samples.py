@@ -59,13 +59,13 @@ def locate(
         raise MalformedError("an assignment has samples that are not in the job")
     for rest in positions:
         while rest:
-            epoch, place = divmod(rest.start, in_epoch)
+            epoch, offset = divmod(rest.start, in_epoch)
             shards = sample_order(len(sizes), job.seed, epoch + 1)
             ends = np.cumsum(sizes[shards])
-            at = int(np.searchsorted(ends, place % total, side="right"))
+            at = int(np.searchsorted(ends, offset % total, side="right"))
             shard = int(shards[at])
             order = sample_order(int(sizes[shard]), job.seed, (epoch + 1) * len(sizes) + shard)
-            rows = order[place % total - int(ends[at]) :][: min(len(rest), in_epoch - place)]
+            rows = order[offset % total - int(ends[at]) :][: min(len(rest), in_epoch - offset)]
             yield shard, rows
             rest = rest[len(rows) :]
 

@@ -226,15 +226,15 @@ class DilocoTraining(RoundStrategy):
         if self._open:
             part, takes_part = self._open.parts.get(peer), peer in self._open.peers
         over = takes_part and bool(self._units)
-        case = None
+        task = None
         if self._verifier is not None and (part is None or part.update or part.why):
-            case = self._verifier.next_case(peer, network.now)
+            task = self._verifier.next_task(peer, network.now)
         request = pnode_pb2.RoundRequest(
             after_step=self._after if takes_part or not self._wanted else network.committed_step,
             units=(self._units or self._made.values()) if takes_part else (),
             over=over,
             base=self._base if takes_part else b"",
-            repeat=None if case is None else case.made.signed,
+            repeat=None if task is None else task.made.signed,
         )
         if takes_part:
             ahead = self._planner.ahead(self._speeds()) if over else {}
@@ -280,7 +280,7 @@ class DilocoTraining(RoundStrategy):
 
     def _is_verifying(self, peer: str) -> bool:
         """Whether a peer is assigned to recompute another's pseudo-gradient."""
-        return self._verifier is not None and any(case.by == peer for case in self._verifier.cases)
+        return self._verifier is not None and any(task.by == peer for task in self._verifier.tasks)
 
     def _still_polled(self) -> list[str]:
         """The peers to keep polling while no round is wanted.
@@ -291,8 +291,8 @@ class DilocoTraining(RoundStrategy):
         network = self._network
         if not network.ready or self.commits.busy:
             return []
-        cases = [] if self._verifier is None else self._verifier.cases
-        busy = {case.by for case in cases if network.now < case.until}
+        tasks = [] if self._verifier is None else self._verifier.tasks
+        busy = {task.by for task in tasks if network.now < task.until}
         if self._ahead_since < math.inf and network.job is not None and self._round is not None:
             busy.update(self._round.peers)
         here = busy & self._workers.by_peer.keys() & set(network.hosts.alive)
@@ -302,13 +302,13 @@ class DilocoTraining(RoundStrategy):
         self, host: str, request: pnode_pb2.RoundRequest, reply: pnode_pb2.RoundReply
     ) -> None:
         assert self._verifier is not None
-        case = next((c for c in self._verifier.cases if c.made.signed == request.repeat), None)
-        if case is None or case.by != host:
+        task = next((c for c in self._verifier.tasks if c.made.signed == request.repeat), None)
+        if task is None or task.by != host:
             return
         first = pnode_pb2.Unit.FromString(request.repeat.payload)
         try:
             peer, unit = rounds.open_unit(
-                reply.repeated, self._network.network_id, (first.base,), case.made.peer
+                reply.repeated, self._network.network_id, (first.base,), task.made.peer
             )
         except RemoteError as error:
             self._network.hosts.exclude_temporarily(host, self._network.now)
@@ -316,7 +316,7 @@ class DilocoTraining(RoundStrategy):
             return
         made = SignedUpdate(peer, unit.update.digest, unit.fingerprint, reply.repeated)
         if peer == host:
-            self._apply_finding(self._verifier.recomputed(case, made, self._workers.verifiers()))
+            self._apply_finding(self._verifier.recomputed(task, made, self._workers.verifiers()))
 
     def _apply_finding(self, found: Finding) -> None:
         """Acts on a verified pseudo-gradient, from this round or the previous one."""

@@ -6,7 +6,7 @@ from collections.abc import Sequence
 from statistics import fmean, median
 from typing import Any
 
-from p2pnet.features.diloco.community.places import average_trainers
+from p2pnet.features.diloco.community.trainer_slots import average_trainers
 from p2pnet.features.diloco.planners import batch_sizes
 from p2pnet.features.diloco.round_sizes import Conditions, Workload, choose
 from p2pnet.graph.compiled import CompiledGraph
@@ -55,7 +55,7 @@ def forecast(
     work = Workload.of(graph, batch_size, job.samples or LONG_STEPS * batch_size, job.kind)
     # A community draws its trainers, and an open swarm takes the fastest.
     chosen = batch_sizes(
-        median(speeds.values()), speeds, len(able) if job.in_community else work.places
+        median(speeds.values()), speeds, len(able) if job.in_community else work.slots
     )
     linked = own[:1] if job.in_community else [host for host in able if host.peer_id in chosen]
     # For 0, `choose` assumes a home link, as it does for the orchestrator.
@@ -74,7 +74,7 @@ def forecast(
     choice = choose(work, given)
     rate = work.samples / choice.seconds
     return {
-        "peers": min(len(able), work.places),
+        "peers": min(len(able), work.slots),
         "step_ms": round(here_s * 1e3, 1),
         "round_s": round(choice.train_s + choice.overhead_s, 1),
         "sharing_s": round(choice.overhead_s, 1),

@@ -64,14 +64,14 @@ class RoundPlanner(ABC):
         self.note = ""
 
     @property
-    def places(self) -> int:
+    def slots(self) -> int:
         """The most peers that can have a share of a round, or with `plans_steps` that help."""
         if (
             self._graph.plans_steps
             and (best := self._choice().trainers) < self._conditions.trainers
         ):
             return math.ceil(best)
-        return self._work.places
+        return self._work.slots
 
     @property
     def untrained(self) -> Positions:
@@ -79,7 +79,7 @@ class RoundPlanner(ABC):
         return ()
 
     def adapt(self, conditions: Conditions) -> None:
-        """Takes the conditions of the next round, before `places` and `begin`."""
+        """Takes the conditions of the next round, before `slots` and `begin`."""
         self._conditions = conditions
 
     def note_for(self, peers: int) -> str:

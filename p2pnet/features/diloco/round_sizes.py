@@ -75,7 +75,7 @@ class Workload:
     Attributes:
         samples: of all epochs.
         in_step_max: the most samples in one inner step of all peers together.
-        places: the most trainers.
+        slots: the most peers that can train in one round.
         steps: a round's inner steps; 0 if they are to be chosen.
         values: the number of trained values.
         step_cost: the part of a step's time that does not depend on its batch, in samples.
@@ -86,7 +86,7 @@ class Workload:
     samples: int
     batch_size: int
     in_step_max: float
-    places: int
+    slots: int
     steps: int
     values: int
     step_cost: float = 0.0
@@ -104,8 +104,8 @@ class Workload:
             sum(map(graph.gradient_values, vnodes)),
         )
         if not graph.max_length:
-            places = min(TRAINERS_MAX, max(1, batch_size // graph.micro_batches))
-            return cls(samples, batch_size, batch_size, places, steps, values, is_divided=True)
+            slots = min(TRAINERS_MAX, max(1, batch_size // graph.micro_batches))
+            return cls(samples, batch_size, batch_size, slots, steps, values, is_divided=True)
         fixed_ns, one_ns = (
             sum(VNODE_NS + packed_work(graph, v, tokens, kind) / USUAL_GFLOPS for v in vnodes)
             for tokens in (0, min(kind.tokens, graph.max_length))
@@ -113,9 +113,9 @@ class Workload:
         each_ns = max(1.0, one_ns - fixed_ns)
         speed = 1e9 * batch_size / (fixed_ns + batch_size * each_ns)
         in_step_max = max(batch_size, samples / SEQUENTIAL_STEPS_MIN)
-        places = min(TRAINERS_MAX, int(in_step_max))
+        slots = min(TRAINERS_MAX, int(in_step_max))
         return cls(
-            samples, batch_size, in_step_max, places, steps, values, fixed_ns / each_ns, speed
+            samples, batch_size, in_step_max, slots, steps, values, fixed_ns / each_ns, speed
         )
 
 
@@ -162,7 +162,7 @@ def choose(work: Workload, given: Conditions, measured_batch: float = 0.0) -> Ch
     """
     batch = (given.speed and measured_batch) or work.batch_size
     sample_s = batch / (batch + work.step_cost) / (given.speed or work.usual_speed)
-    most = max(1.0, min(given.trainers, work.places))
+    most = max(1.0, min(given.trainers, work.slots))
     counts = [most] if work.steps else [*range(1, math.ceil(most)), most]
     options = [_option(work, given, sample_s, trainers) for trainers in counts]
     best = min(options, key=lambda each: _cost(work, each) * each.trainers**GAIN_MIN)
@@ -172,7 +172,7 @@ def choose(work: Workload, given: Conditions, measured_batch: float = 0.0) -> Ch
     is_shared |= work.in_step_max / most == fullest.batch < work.batch_size
     if fullest.transfer_s > max(transfer_s_max, fullest.overhead_s / 2):
         limit = "bandwidth"
-    elif work.is_divided and work.places < min(given.trainers, TRAINERS_MAX):
+    elif work.is_divided and work.slots < min(given.trainers, TRAINERS_MAX):
         limit = "batch"
     elif not work.is_divided and (is_shared or best is not fullest):
         limit = "length"

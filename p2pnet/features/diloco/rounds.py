@@ -45,8 +45,8 @@ def divide_batch(
     known = [speed for speed in speeds.values() if speed > 0]
     usual = statistics.median(known) if known else 1.0
     rates = {peer: speeds[peer] or usual for peer in sorted(speeds)}
-    places = min(most, max(1, batch_size // smallest))
-    chosen = sorted(rates, key=lambda peer: -rates[peer])[:places]
+    slots = min(most, max(1, batch_size // smallest))
+    chosen = sorted(rates, key=lambda peer: -rates[peer])[:slots]
     total = math.fsum(rates[peer] for peer in chosen)
     exact = {peer: batch_size * rates[peer] / total for peer in sorted(chosen)}
     found = {peer: max(smallest, int(share)) for peer, share in exact.items()}

@@ -39,7 +39,7 @@ class SignedUpdate:
 
 
 @dataclass(slots=True)
-class Case:
+class Task:
     """The verification of one update, from the round after step `after`.
 
     Attributes:
@@ -62,7 +62,7 @@ class Case:
 
     @property
     def is_contested(self) -> bool:
-        """Whether a verifier has answered without settling the case."""
+        """Whether a verifier has answered without settling the task."""
         return self.doubted or len(self.results) > 1
 
     @property
@@ -89,10 +89,10 @@ class Finding:
 
 
 class RoundVerification:
-    """Verifies the updates of one network; `cases` are the open verifications."""
+    """Verifies the updates of one network; `tasks` are the open verifications."""
 
     def __init__(self, arbiter: Arbiter) -> None:
-        self.cases: list[Case] = []
+        self.tasks: list[Task] = []
         self._arbiter = arbiter
 
     def sample(
@@ -109,61 +109,61 @@ class RoundVerification:
         rate = self._arbiter.rate([made.peer], UNITS_REPEATED_MIN)
         if self._arbiter.draw() >= rate:
             return False
-        self.cases.append(Case(made, after, takes_s, self._drawn(made, peers)))
+        self.tasks.append(Task(made, after, takes_s, self._drawn(made, peers)))
         return rate >= 1
 
     def awaits(self, peer: str, after: int) -> bool:
         """Whether this update is being verified, or the peer is party to an open dispute."""
         return any(
             (c.made.peer, c.after) == (peer, after) or (c.is_contested and peer in c.results)
-            for c in self.cases
+            for c in self.tasks
         )
 
     def deadline(self) -> float:
         """When `reassign` must be called next."""
-        return min((case.until for case in self.cases), default=math.inf)
+        return min((task.until for task in self.tasks), default=math.inf)
 
-    def next_case(self, by: str, now: float) -> Case | None:
-        """The case that a verifier should work on, if any: disputes first, then the oldest."""
-        assigned = (case for case in self.cases if case.by == by)
-        case = max(assigned, key=lambda case: case.is_contested, default=None)
-        if case is not None:
-            case.until = min(case.until, now + PATIENCE * case.takes_s + GRACE_S)
-        return case
+    def next_task(self, by: str, now: float) -> Task | None:
+        """The task that a verifier should work on, if any: disputes first, then the oldest."""
+        assigned = (task for task in self.tasks if task.by == by)
+        task = max(assigned, key=lambda task: task.is_contested, default=None)
+        if task is not None:
+            task.until = min(task.until, now + PATIENCE * task.takes_s + GRACE_S)
+        return task
 
-    def recomputed(self, case: Case, made: SignedUpdate, peers: Mapping[str, str]) -> Finding:
+    def recomputed(self, task: Task, made: SignedUpdate, peers: Mapping[str, str]) -> Finding:
         """Handles a verifier's result; `peers` is as for `sample`."""
-        first, me = case.made, self._arbiter.me
-        if made.digest == first.digest or case.can_refute(made.fingerprint):
-            case.results[made.peer] = made
-            is_settled = self._arbiter.is_confirmed(case.agreement) is not None
+        first, me = task.made, self._arbiter.me
+        if made.digest == first.digest or task.can_refute(made.fingerprint):
+            task.results[made.peer] = made
+            is_settled = self._arbiter.is_confirmed(task.agreement) is not None
         else:
-            case.doubted, is_settled = True, False
-        if is_settled or made.peer == me or me not in peers or not case.can_refute(peers[me]):
-            return self._close(case)
-        case.by, case.until = me, math.inf  # this node settles the dispute
-        return Finding(first.peer, case.after, OTHER_RESULT)
+            task.doubted, is_settled = True, False
+        if is_settled or made.peer == me or me not in peers or not task.can_refute(peers[me]):
+            return self._close(task)
+        task.by, task.until = me, math.inf  # this node settles the dispute
+        return Finding(first.peer, task.after, OTHER_RESULT)
 
     def reassign(self, peers: Mapping[str, str], now: float, since: int = 0) -> list[Finding]:
-        """Replaces verifiers that are gone or late; closes the cases that cannot continue.
+        """Replaces verifiers that are gone or late; closes the tasks that cannot continue.
 
         `since` is the earliest step whose states are retained; older rounds cannot be recomputed.
         """
         found = []
-        for case in list(self.cases):
-            if case.by in peers and now < case.until:
+        for task in list(self.tasks):
+            if task.by in peers and now < task.until:
                 continue
-            others = {peer: kind for peer, kind in peers.items() if peer != case.by}
-            if case.after < since:
-                case.by = ""
-            elif case.by in peers and self._arbiter.me in peers:
+            others = {peer: kind for peer, kind in peers.items() if peer != task.by}
+            if task.after < since:
+                task.by = ""
+            elif task.by in peers and self._arbiter.me in peers:
                 # Do not draw again: the author controls the deadline through its claimed speed.
-                case.by = self._arbiter.me
+                task.by = self._arbiter.me
             else:
-                case.by = self._drawn(case.made, others)
-            case.until = math.inf
-            if case.is_contested or not case.by:
-                found.append(self._close(case))
+                task.by = self._drawn(task.made, others)
+            task.until = math.inf
+            if task.is_contested or not task.by:
+                found.append(self._close(task))
         return found
 
     def _drawn(self, made: SignedUpdate, peers: Mapping[str, str]) -> str:
@@ -179,20 +179,20 @@ class RoundVerification:
         if not pool:
             return ""
         choices = [self._arbiter.pick(pool) for _ in range(2)]
-        return min(choices, key=lambda peer: sum(case.by == peer for case in self.cases))
+        return min(choices, key=lambda peer: sum(task.by == peer for task in self.tasks))
 
-    def _close(self, case: Case) -> Finding:
-        """Closes a case. If it is undecided, only repeat offenders are found faulty."""
-        self.cases.remove(case)
-        results, peer, agrees = case.results, case.made.peer, case.agreement
+    def _close(self, task: Task) -> Finding:
+        """Closes a task. If it is undecided, only repeat offenders are found faulty."""
+        self.tasks.remove(task)
+        results, peer, agrees = task.results, task.made.peer, task.agreement
         is_true = self._arbiter.is_confirmed(agrees)
-        if not is_true or (len(results) == 1 and case.doubted):
+        if not is_true or (len(results) == 1 and task.doubted):
             self._arbiter.reputation.doubt(peer)
-        if len(results) == 1 and case.doubted:
-            return Finding(peer, case.after, NOT_REPRODUCED)
+        if len(results) == 1 and task.doubted:
+            return Finding(peer, task.after, NOT_REPRODUCED)
         if len(results) == 1:
             why = "no peer can verify it" if self._arbiter.verifies_all else ""
-            return Finding(peer, case.after, why)
+            return Finding(peer, task.after, why)
         against = {one: [p for p in results if agrees[p] != agrees[one]] for one in results}
         if is_true is None:
             verdicts = self._arbiter.repeat_offenders(against)
@@ -203,4 +203,4 @@ class RoundVerification:
             for one, is_faulty in self._arbiter.record(verdicts).items()
             if is_faulty
         }
-        return Finding(peer, case.after, "" if is_true else OTHER_RESULT, faulty)
+        return Finding(peer, task.after, "" if is_true else OTHER_RESULT, faulty)

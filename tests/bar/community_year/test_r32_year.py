@@ -16,10 +16,15 @@ import pytest
 from scale import SCALE
 from year_story import SLOWER_MAX, Calendar, Year, job_seconds
 
-from p2pnet.features.diloco.community import review
+from p2pnet.features.diloco.community import verification
 from p2pnet.features.diloco.community.benches import Bench, Benches
-from p2pnet.features.diloco.community.cases import Case, Outcome, Result, UpdateVerification
 from p2pnet.features.diloco.community.compatibility import Compatibility
+from p2pnet.features.diloco.community.verification_queue import (
+    Outcome,
+    Result,
+    Task,
+    VerificationQueue,
+)
 from p2pnet.features.sim.scenario import Report
 from p2pnet.log import compaction, history
 
@@ -65,7 +70,7 @@ def test_r32_joining(others: int, figure: Figure) -> None:
 
 
 def test_r32_mutant_that_waits_for_slow_verifiers(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(review, "OVERLAPPED_REPLAY_LIMIT", math.inf)
+    monkeypatch.setattr(verification, "OVERLAPPED_REPLAY_LIMIT", math.inf)
     assert joining_s(4, 1, pauses=True) > SLOWER_MAX * joining_s(4)
 
 
@@ -77,15 +82,15 @@ def test_r32_mutant_that_never_forgives_a_pause(monkeypatch: pytest.MonkeyPatch)
     assert any("is benched" in each for each in failures), failures
 
 
-def bit_for_bit(self: Case, result: Result, reference: Result) -> Outcome:
+def bit_for_bit(self: Task, result: Result, reference: Result) -> Outcome:
     return Outcome.NEAR if result.digest == reference.digest else Outcome.FAR
 
 
 # By defence: the failure without it, and what replaces which method.
 MUTANTS: dict[str, tuple[str, type, str, Any]] = {
-    "a second opinion": ("is quarantined", UpdateVerification, "_is_second", lambda *_: False),
+    "a second opinion": ("is quarantined", VerificationQueue, "_is_second", lambda *_: False),
     "new software needs a trial": ("is benched", Compatibility, "build", lambda *_: ("", "")),
-    "a tolerance for other CPUs": ("is benched", Case, "outcome", bit_for_bit),
+    "a tolerance for other CPUs": ("is benched", Task, "outcome", bit_for_bit),
     "logs are compacted": ("the log, kB grows", history.History, "is_long", False),
 }
 

@@ -18,7 +18,7 @@ from p2pnet.features.diloco.assignments import Assignment, assignment_in, assign
 from p2pnet.hops.refusals import DRAINING
 from p2pnet.log.history import History
 from p2pnet.orchestrator import controller_events as m
-from p2pnet.records.sightings import sign_sighting
+from p2pnet.records.observed_addresses import sign_observed_address
 from p2pnet.testing.environment.scheduler import Scheduler
 from p2pnet.v1.common_pb2 import BlobRef
 from p2pnet.v1.pnode_pb2 import Inspected, Inspection, RoundReply, RoundRequest, RoundStart, Unit
@@ -129,7 +129,7 @@ class Worker:
             self._reply()
         elif request.challenge:
             witness = self._around.workers[self._around.trusted[0]].key
-            sighting = sign_sighting(witness, self.peer_id, "127.0.0.1", request.challenge)
+            sighting = sign_observed_address(witness, self.peer_id, "127.0.0.1", request.challenge)
             self._around.answer(m.HostReplied(call, RoundReply(sighting=sighting)))
         else:
             self._poll = call

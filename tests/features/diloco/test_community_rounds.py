@@ -24,7 +24,7 @@ from p2pnet.client.inspection.describe import status_json
 from p2pnet.client.network import AsyncNetwork
 from p2pnet.errors import NotFoundError, RefusedError, UsageError
 from p2pnet.features.demo.faults import Faults
-from p2pnet.features.diloco.community import cases, coordinator, notices, timed_round
+from p2pnet.features.diloco.community import coordinator, notices, timed_round, verification_queue
 from p2pnet.features.diloco.community.polls import Polls
 from p2pnet.features.diloco.rounds import STALL_S
 from p2pnet.features.diloco.worker import LEASE_S, DilocoWorker
@@ -300,7 +300,7 @@ async def test_an_invented_fingerprint_costs_the_standing(
         assert (quarantined(swarm), await network.quarantined()) == ([], []), "without blame"
         assert (row["standing"], bool(row["until_ms"])) == ("newcomer", True)
         reasons = [e["reason"] for e in swarm.emitted("repeated") if e["peer"] == x.peer_id]
-        assert reasons == ["", cases.NOT_REPRODUCED, "", "", ""]
+        assert reasons == ["", verification_queue.NOT_REPRODUCED, "", "", ""]
         assert ["x" in names for names in counted(swarm)] == [not why for why in reasons]
 
 
@@ -380,7 +380,7 @@ async def test_a_bad_verifier_costs_the_author_nothing(
         tamper(monkeypatch, x, change)
         ring = {"y": "x", "z": "y", "x": "z"}
         ids = {swarm[author].peer_id: (swarm[by].peer_id,) for author, by in ring.items()}
-        monkeypatch.setattr(cases, "draw_verifiers", lambda *_: ids)
+        monkeypatch.setattr(verification_queue, "draw_verifiers", lambda *_: ids)
         await assert_job_succeeds(swarm, await start_job(swarm))
         assert all("yz" in names for names in counted(swarm)[1:])
         assert quarantined(swarm) == ["x"] * (fault == "echoes")

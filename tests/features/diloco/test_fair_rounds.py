@@ -30,7 +30,7 @@ from test_community_rounds import (
 from test_packed_rounds import data as tokens
 from test_packed_rounds import packed, slow_down
 
-from p2pnet.features.diloco.community import benches, cases, notices, roster
+from p2pnet.features.diloco.community import benches, notices, roster, verification_queue
 from p2pnet.features.diloco.community.benches import Benches
 from p2pnet.features.diloco.community.compatibility import Compatibility
 from p2pnet.features.diloco.community.referees import LIFTED_WITHIN_S, Penalty, Referees
@@ -240,7 +240,7 @@ async def test_a_verifier_that_rounds_differently_once_keeps_its_standing(
 
         tamper(monkeypatch, x, lambda _, reply: resign(x, reply.repeated, diverge))
         drawn = {y.peer_id: (x.peer_id,), x.peer_id: (y.peer_id,)}
-        monkeypatch.setattr(cases, "draw_verifiers", lambda *_: drawn)
+        monkeypatch.setattr(verification_queue, "draw_verifiers", lambda *_: drawn)
         probations, put = list[int](), Standings.put_on_probation
         note = lambda *args: probations.append(len(tasks)) or put(*args)  # noqa: E731
         monkeypatch.setattr(Standings, "put_on_probation", note)

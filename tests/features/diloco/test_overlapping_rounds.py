@@ -34,7 +34,7 @@ from p2pnet.client.network import AsyncNetwork
 from p2pnet.errors import RefusedError
 from p2pnet.features.diloco import outer_step
 from p2pnet.features.diloco.assignments import assignment_of, first, samples_of
-from p2pnet.features.diloco.community import cases, coordinator, roster, scheduler
+from p2pnet.features.diloco.community import coordinator, roster, scheduler, verification_queue
 from p2pnet.features.diloco.community.penalties import Penalties
 from p2pnet.features.diloco.round_strategy import RoundStrategy, opened
 from p2pnet.features.diloco.worker import LEASE_S
@@ -262,18 +262,21 @@ async def test_an_unstable_job_blames_nobody(
         assert len(swarm.emitted("unstable")) == is_unstable
         if is_unstable:
             assert (reasons, row["standing"], row["until_ms"]) == (
-                {cases.UNSTABLE},
+                {verification_queue.UNSTABLE},
                 "standing",
                 None,
             )
             assert status.round.note == scheduler.UNSTABLE_JOB
         else:
-            assert (reasons, row["standing"]) == ({cases.NOT_REPRODUCED}, "newcomer")
+            assert (reasons, row["standing"]) == ({verification_queue.NOT_REPRODUCED}, "newcomer")
 
 
 def test_instability_excuses_no_update_that_was_assigned_after_it_was_known() -> None:
-    core, update = Penalties.__new__(Penalties), cases.Result("x", "x", b"false", "invented")
-    early, late = cases.Case(update, 0, 1.0), cases.Case(update, 5, 1.0)
+    core, update = (
+        Penalties.__new__(Penalties),
+        verification_queue.Result("x", "x", b"false", "invented"),
+    )
+    early, late = verification_queue.Task(update, 0, 1.0), verification_queue.Task(update, 5, 1.0)
     core.is_unstable, core._excused = True, [early]
     assert (core._is_excused(early, update), core._is_excused(late, update)) == (True, False)
 

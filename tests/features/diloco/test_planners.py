@@ -178,7 +178,7 @@ def test_planned_rounds_keep_their_length_while_trainers_alternate() -> None:
 def test_machines_behind_slow_links_stay_idle(has_aggregator: bool) -> None:
     rounds = planner(1000, AUTO)
     rounds.adapt(Conditions(5, 5, 40.0, 0.0, 0.0, 100.0, 100.0, has_aggregator))
-    assert rounds.places == 1
+    assert rounds.slots == 1
     assert list(rounds.begin(AFTER, {**peers(4), "fast": 9.0, "slow": 1.0})) == ["fast"]
     assert rounds.note.startswith("5 machines stay idle, as more would not end the job sooner")
     assert rounds.note.endswith("the limit is bandwidth")

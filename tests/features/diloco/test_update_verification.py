@@ -8,45 +8,45 @@ from dataclasses import replace
 
 import pytest
 
-from p2pnet.features.diloco.community import cases, places
-from p2pnet.features.diloco.community.cases import (
-    Case,
+from p2pnet.features.diloco.community import trainer_slots, verification_queue
+from p2pnet.features.diloco.community.timed_round import SLOWER_MAX, WITHHELD, TimedRound
+from p2pnet.features.diloco.community.verification_queue import (
     DroppedOut,
     Outcome,
     Result,
     Ruling,
-    UpdateVerification,
+    Task,
+    VerificationQueue,
     draw_verifiers,
 )
-from p2pnet.features.diloco.community.timed_round import SLOWER_MAX, WITHHELD, TimedRound
 
 READY = dict.fromkeys("TUauv", "")
-PATIENCE_S, JUDGE_S = 10.0, 100.0
+PATIENCE_S, REFEREE_S = 10.0, 100.0
 
 
 def result(peer: str, digest: bytes = b"true", fingerprint: str = "") -> Result:
     return Result(peer, peer, digest, fingerprint)
 
 
-def opened(update: Result, verifiers: str = "uv") -> tuple[UpdateVerification, Case]:
-    core = UpdateVerification("T", random.Random(1), JUDGE_S)
-    core.draw([case := Case(update, 0, PATIENCE_S)], verifiers, len(verifiers))
-    return core, case
+def opened(update: Result, verifiers: str = "uv") -> tuple[VerificationQueue, Task]:
+    core = VerificationQueue("T", random.Random(1), REFEREE_S)
+    core.draw([task := Task(update, 0, PATIENCE_S)], verifiers, len(verifiers))
+    return core, task
 
 
-def answer(core: UpdateVerification, *replays: Result) -> list[Ruling | DroppedOut]:
+def answer(core: VerificationQueue, *replays: Result) -> list[Ruling | DroppedOut]:
     """Delivers replays. Different digests are far apart, unless one begins with the other."""
     effects = []
     for replay in replays:
-        case = core.task_for(replay.peer, 0.0)
-        assert case is not None
-        core.replayed(case, replay, 0.0)
-        for case, one, other in core.comparisons():
+        task = core.task_for(replay.peer, 0.0)
+        assert task is not None
+        core.replayed(task, replay, 0.0)
+        for task, one, other in core.comparisons():
             is_near = one.digest.startswith(other.digest) or other.digest.startswith(one.digest)
-            case.outcomes[one.peer, other.peer] = Outcome.NEAR if is_near else Outcome.FAR
+            task.outcomes[one.peer, other.peer] = Outcome.NEAR if is_near else Outcome.FAR
         effects += core.advance(READY, 0.0)
-        if case.tests_stability:
-            core.tested(case, is_unstable=False)
+        if task.tests_stability:
+            core.tested(task, is_unstable=False)
             effects += core.advance(READY, 0.0)
     return effects
 
@@ -62,25 +62,25 @@ def test_verifiers_are_uniform_and_evenly_loaded() -> None:
 
 
 def test_an_update_counts_once_all_verifiers_agree() -> None:
-    core, case = opened(result("a"))
+    core, task = opened(result("a"))
     assert answer(core, result("u")) == []
-    assert answer(core, result("v", b"true, rounded")) == [Ruling(case)]
+    assert answer(core, result("v", b"true, rounded")) == [Ruling(task)]
 
 
 def test_too_few_verifiers_leave_it_to_a_trusted_node() -> None:
-    core = UpdateVerification("T", random.Random(1), JUDGE_S)
-    core.draw([case := Case(result("a"), 0, PATIENCE_S)], "au", 2)
-    assert (core.advance(READY, 0.0), case.awaited) == ([], ["T"])
+    core = VerificationQueue("T", random.Random(1), REFEREE_S)
+    core.draw([task := Task(result("a"), 0, PATIENCE_S)], "au", 2)
+    assert (core.advance(READY, 0.0), task.awaited) == ([], ["T"])
 
 
 @pytest.mark.parametrize(
     ("author", "accuser", "why", "faulty", "unproven"),
     [
-        (result("a", b"false"), result("v"), cases.FALSE, "au", ""),
+        (result("a", b"false"), result("v"), verification_queue.FALSE, "au", ""),
         (result("a"), result("v", b"false"), "", "v", ""),
-        (result("a", b"false", "other"), result("v"), cases.NOT_REPRODUCED, "u", "a"),
-        (replace(result("a"), loss=9.0), result("v"), cases.FALSE, "au", ""),
-        (result("a", b"true 1"), result("v", b"true 2"), "", "", ""),  # both are near the judge
+        (result("a", b"false", "other"), result("v"), verification_queue.NOT_REPRODUCED, "u", "a"),
+        (replace(result("a"), loss=9.0), result("v"), verification_queue.FALSE, "au", ""),
+        (result("a", b"true 1"), result("v", b"true 2"), "", "", ""),  # both are near the referee
     ],
 )
 def test_a_trusted_node_settles_a_dispute(
@@ -96,141 +96,143 @@ def test_a_trusted_node_settles_a_dispute(
 
 @pytest.mark.parametrize("how", ["is late", "fails", "withholds", "leaves with the author"])
 def test_a_verifier_that_drops_out_is_replaced_by_a_trusted_node(how: str) -> None:
-    core, case = opened(result("a", b"false"), "u")
+    core, task = opened(result("a", b"false"), "u")
     core.task_for("u", 0.0)
     ready, now = READY, 0.0
     if how == "is late":
         now = core.deadline()
     elif how == "fails":
-        core.failed(case, "u")
+        core.failed(task, "u")
     elif how == "withholds":
-        core.replayed(case, result("u", b"secret"), now)
-        case.outcomes["u", "a"] = Outcome.MISSING
+        core.replayed(task, result("u", b"secret"), now)
+        task.outcomes["u", "a"] = Outcome.MISSING
     else:
         ready = dict.fromkeys("Tv", "")
     assert core.advance(ready, now) == [DroppedOut("u", is_gone=ready is not READY)]
-    assert case.awaited == ["T"]
+    assert task.awaited == ["T"]
     (ruling,) = answer(core, result("T"))
     assert isinstance(ruling, Ruling)
-    assert ruling.faulty == (case.update,)
+    assert ruling.faulty == (task.update,)
 
 
-def crowded(queued: int, slow: str = "", pool: str = "auvwxyz") -> tuple[UpdateVerification, Case]:
-    """A case whose verifier is u, while the trusted node has some other replays to do."""
+def crowded(queued: int, slow: str = "", pool: str = "auvwxyz") -> tuple[VerificationQueue, Task]:
+    """A task whose verifier is u, while the trusted node has some other replays to do."""
 
-    def replay_s(peer: str, case: Case) -> float:
+    def replay_s(peer: str, task: Task) -> float:
         return 50.0 if peer in slow else 1.0
 
-    core = UpdateVerification("T", random.Random(1), JUDGE_S, lambda: pool, replay_s)
+    core = VerificationQueue("T", random.Random(1), REFEREE_S, lambda: pool, replay_s)
     for _ in range(queued):
-        core.open(Case(result("b"), 0, PATIENCE_S, judge="T"))
-    core.draw([case := Case(result("a"), 0, PATIENCE_S, limit_s=20.0)], "u", 1)
-    return core, case
+        core.open(Task(result("b"), 0, PATIENCE_S, referee="T"))
+    core.draw([task := Task(result("a"), 0, PATIENCE_S, limit_s=20.0)], "u", 1)
+    return core, task
 
 
 @pytest.mark.parametrize("how", ["leaves", "is late", "is too slow", "is not ready"])
-@pytest.mark.parametrize("queued", [cases.JUDGE_QUEUE_MAX - 1, cases.JUDGE_QUEUE_MAX])
+@pytest.mark.parametrize(
+    "queued", [verification_queue.REFEREE_QUEUE_MAX - 1, verification_queue.REFEREE_QUEUE_MAX]
+)
 def test_two_replace_a_verifier_while_trusted_nodes_are_busy(how: str, queued: int) -> None:
-    core, case = crowded(queued, slow="u" * (how == "is too slow"))
+    core, task = crowded(queued, slow="u" * (how == "is too slow"))
     if how in ("leaves", "is late"):
         core.task_for("u", 0.0)
     ready = dict.fromkeys("Tavwxyz" + "u" * (how in ("is late", "is too slow")), "")
     effects = core.advance(ready, PATIENCE_S * (how == "is late"))
     blamed = {"leaves": [DroppedOut("u", is_gone=True)], "is late": [DroppedOut("u")]}
     assert effects == blamed.get(how, [])
-    if queued < cases.JUDGE_QUEUE_MAX:
-        assert case.awaited == ["T"]
+    if queued < verification_queue.REFEREE_QUEUE_MAX:
+        assert task.awaited == ["T"]
     else:
-        assert len({*case.awaited} & {*"vwxyz"}) == len(case.awaited) == 2
+        assert len({*task.awaited} & {*"vwxyz"}) == len(task.awaited) == 2
 
 
 def test_substitutes_are_replaced_one_for_one_and_not_for_ever() -> None:
     ready = dict.fromkeys("Tabcdefghijklmn", "")
-    core, case = crowded(cases.JUDGE_QUEUE_MAX, pool="".join(ready))
-    for _ in range(cases.REDRAWS_MAX):
+    core, task = crowded(verification_queue.REFEREE_QUEUE_MAX, pool="".join(ready))
+    for _ in range(verification_queue.REDRAWS_MAX):
         core.advance(ready, 0.0)
-        assert (len(case.awaited), case.judge) == (2, "")
-        del ready[case.awaited[0]]
+        assert (len(task.awaited), task.referee) == (2, "")
+        del ready[task.awaited[0]]
     core.advance(ready, 0.0)
-    assert case.judge == "T"
+    assert task.referee == "T"
 
 
 @pytest.mark.parametrize(("slow", "substitutes"), [("ub", 2), ("ubc", 3), ("ubcd", 0)])
 def test_the_fewer_are_fast_the_more_substitutes_are_drawn(slow: str, substitutes: int) -> None:
-    core, case = crowded(cases.JUDGE_QUEUE_MAX, slow, "aubcdefgh")
+    core, task = crowded(verification_queue.REFEREE_QUEUE_MAX, slow, "aubcdefgh")
     core.advance(dict.fromkeys("Taubcdefgh", ""), 0.0)
-    assert (len(case.replaced.get("u", ())), case.judge) == (substitutes, "T" * (not substitutes))
+    assert (len(task.replaced.get("u", ())), task.referee) == (substitutes, "T" * (not substitutes))
 
 
 def test_a_slow_verifier_gets_twice_its_expected_time() -> None:
-    core = UpdateVerification("T", random.Random(1), JUDGE_S, tuple, lambda *_: 15.0)
-    core.draw([Case(result("a"), 0, PATIENCE_S, limit_s=20.0)], "u", 1)
+    core = VerificationQueue("T", random.Random(1), REFEREE_S, tuple, lambda *_: 15.0)
+    core.draw([Task(result("a"), 0, PATIENCE_S, limit_s=20.0)], "u", 1)
     core.task_for("u", 0.0)
     assert core.deadline() == 30.0
 
 
 @pytest.mark.parametrize(
     ("digests", "why", "faulty", "outvoted"),
-    [  # of the author, its verifier, the judge and the second one
-        ("fttt", cases.FALSE, "a", ""),
+    [  # of the author, its verifier, the referee and the second one
+        ("fttt", verification_queue.FALSE, "a", ""),
         ("tftt", "", "u", ""),
         ("tfwt", "", "u", "T"),
-        ("fttw", cases.FALSE, "a", "U"),
-        ("ftwt", cases.FALSE, "a", "T"),
-        ("fgwt", cases.FALSE, "au", ""),
+        ("fttw", verification_queue.FALSE, "a", "U"),
+        ("ftwt", verification_queue.FALSE, "a", "T"),
+        ("fgwt", verification_queue.FALSE, "au", ""),
         ("twtw", "", "", ""),  # two camps
     ],
 )
-def test_a_second_trusted_node_checks_the_judge(
+def test_a_second_trusted_node_checks_the_referee(
     digests: str, why: str, faulty: str, outvoted: str
 ) -> None:
     author, *replays = (result(p, d.encode()) for p, d in zip("auTU", digests, strict=True))
-    core = UpdateVerification("TU", random.Random(1), JUDGE_S)
-    core.draw([Case(author, 0, PATIENCE_S)], "u", 1)
+    core = VerificationQueue("TU", random.Random(1), REFEREE_S)
+    core.draw([Task(author, 0, PATIENCE_S)], "u", 1)
     (ruling,) = answer(core, *replays)
     assert isinstance(ruling, Ruling)
     assert (ruling.why, ruling.outvoted) == (why, outvoted)
     assert "".join(each.peer for each in ruling.faulty) == faulty
 
 
-def test_the_judge_rules_alone_if_the_second_one_leaves() -> None:
-    core = UpdateVerification("TU", random.Random(1), JUDGE_S)
-    core.open(case := Case(result("a", b"false"), 0, PATIENCE_S, judge="T"))
-    assert (answer(core, result("T")), case.awaited) == ([], ["U"])
+def test_the_referee_rules_alone_if_the_second_one_leaves() -> None:
+    core = VerificationQueue("TU", random.Random(1), REFEREE_S)
+    core.open(task := Task(result("a", b"false"), 0, PATIENCE_S, referee="T"))
+    assert (answer(core, result("T")), task.awaited) == ([], ["U"])
     (ruling,) = core.advance({"T": ""}, 1.0)
     assert isinstance(ruling, Ruling)
-    assert (ruling.faulty, case.second) == ((case.update,), "")
+    assert (ruling.faulty, task.second) == ((task.update,), "")
 
 
-def test_a_busy_judge_that_rounds_alike_is_preferred_to_an_idle_one() -> None:
-    core = UpdateVerification("TU", random.Random(1), JUDGE_S)
-    core.open(Case(result("b"), 0, PATIENCE_S, judge="U"))
-    core.open(case := Case(result("a", fingerprint="samestep2"), 0, PATIENCE_S))
+def test_a_busy_referee_that_rounds_alike_is_preferred_to_an_idle_one() -> None:
+    core = VerificationQueue("TU", random.Random(1), REFEREE_S)
+    core.open(Task(result("b"), 0, PATIENCE_S, referee="U"))
+    core.open(task := Task(result("a", fingerprint="samestep2"), 0, PATIENCE_S))
     core.advance({"T": "samestep1", "U": "samestep2"}, 0.0)
-    assert case.judge == "U"
+    assert task.referee == "U"
 
 
-def test_an_invented_fingerprint_does_not_avoid_the_judge_that_knows_its_software() -> None:
-    core = UpdateVerification("TU", random.Random(1), JUDGE_S, agrees=lambda peer, _: peer == "U")
-    core.open(case := Case(result("a", fingerprint="like T"), 0, PATIENCE_S))
+def test_an_invented_fingerprint_does_not_avoid_the_referee_that_knows_its_software() -> None:
+    core = VerificationQueue("TU", random.Random(1), REFEREE_S, agrees=lambda peer, _: peer == "U")
+    core.open(task := Task(result("a", fingerprint="like T"), 0, PATIENCE_S))
     core.advance({"T": "like T", "U": "other"}, 0.0)
-    assert case.judge == "U"
+    assert task.referee == "U"
 
 
 def test_other_software_proves_nothing() -> None:
-    assert cases.is_proven_wrong(result("a"), result("T"))
-    assert not cases.is_proven_wrong(replace(result("a"), software="old"), result("T"))
+    assert verification_queue.is_proven_wrong(result("a"), result("T"))
+    assert not verification_queue.is_proven_wrong(replace(result("a"), software="old"), result("T"))
 
 
 def test_followers_mostly_stay_and_all_get_their_turn() -> None:
     rng, peers, seen = random.Random(1), [str(at) for at in range(100)], set[str]()
-    followers = places.draw_followers((), peers, 32, rng)
+    followers = trainer_slots.draw_followers((), peers, 32, rng)
     for _ in range(200):
-        before, followers = followers, places.draw_followers(followers, peers, 32, rng)
+        before, followers = followers, trainer_slots.draw_followers(followers, peers, 32, rng)
         assert (len({*followers}), len({*followers} - {*before})) == (32, 4)
         seen.update(followers)
     assert seen == {*peers}
-    assert sorted(places.draw_followers("ab", "bcd", 32, rng)) == [*"bcd"]
+    assert sorted(trainer_slots.draw_followers("ab", "bcd", 32, rng)) == [*"bcd"]
 
 
 def test_without_a_trusted_trainer_the_clock_follows_its_known_speed() -> None:
@@ -238,30 +240,36 @@ def test_without_a_trusted_trainer_the_clock_follows_its_known_speed() -> None:
     assert TimedRound({"a": 1}, "T", 5.0, 1e9, trusted_s=10.0).usual_s == SLOWER_MAX * 10.0
 
 
-def test_without_a_judgement_nothing_counts_and_nobody_is_blamed() -> None:
-    core, case = opened(result("a"), "u")
+def test_without_a_referee_nothing_counts_and_nobody_is_blamed() -> None:
+    core, task = opened(result("a"), "u")
     answer(core, result("u", b"false"))
     core.task_for("T", 0.0)
-    assert core.deadline() == PATIENCE_S + JUDGE_S
-    assert core.advance(READY, core.deadline()) == [Ruling(case, cases.UNDECIDED)]
+    assert core.deadline() == PATIENCE_S + REFEREE_S
+    assert core.advance(READY, core.deadline()) == [Ruling(task, verification_queue.UNDECIDED)]
 
 
-def test_places_are_drawn_anew_with_a_trusted_node_and_few_newcomers() -> None:
+def test_trainer_slots_are_drawn_anew_with_a_trusted_node_and_few_newcomers() -> None:
     rng, seen = random.Random(1), set[str]()
     standing, new = ([f"{kind}{at}" for at in range(200)] for kind in "sn")
     for _ in range(60):
-        drawn = places.draw_places(["T", "U"], standing, new, 64, rng)
+        drawn = trainer_slots.draw_trainers(["T", "U"], standing, new, 64, rng)
         assert len({*drawn}) == 64
         assert drawn[0] in "TU"
-        assert sum(peer in new for peer in drawn) == 2 * places.NEWCOMERS_PER_TRUSTED
+        assert sum(peer in new for peer in drawn) == 2 * trainer_slots.NEWCOMERS_PER_TRUSTED
         seen.update(drawn)
     assert seen >= {*standing}
-    assert places.draw_places(["T"], standing, new, 1, rng) == ["T"]
+    assert trainer_slots.draw_trainers(["T"], standing, new, 1, rng) == ["T"]
 
 
 def test_a_share_is_at_most_twice_the_median() -> None:
     speeds = {"a": 1.0, "b": 1.0, "fast": 1e9, "unknown": 0.0, "new": 1e9}
-    assert places.capped(speeds, ["new"]) == {"a": 1, "b": 1, "fast": 2, "unknown": 1, "new": 0.5}
+    assert trainer_slots.capped(speeds, ["new"]) == {
+        "a": 1,
+        "b": 1,
+        "fast": 2,
+        "unknown": 1,
+        "new": 0.5,
+    }
 
 
 def test_quick_volunteers_do_not_end_a_round_and_slow_ones_do_not_prolong_it() -> None:

@@ -43,10 +43,10 @@ def verifiers(author: str, peers: dict[str, str], busy: int = 0) -> Counter[str]
                 SignedUpdate(peer, b"1", peers[peer], common_pb2.Signed()), after, 10, peers
             )
             # the accomplice agrees immediately
-            if peer != author and core.cases[-1].by == "friend":
-                core.cases.pop()
-        drawn[core.cases[-1].by] += 1
-        core.cases.clear()
+            if peer != author and core.tasks[-1].by == "friend":
+                core.tasks.pop()
+        drawn[core.tasks[-1].by] += 1
+        core.tasks.clear()
     return drawn
 
 
@@ -68,56 +68,56 @@ def test_incomparable_update_is_accepted_only_if_reproduced() -> None:
     core = RoundVerification(Arbiter(SOME, records, lambda: 0.0, me=ME))
     for after, result, why, rate in ((0, b"1", "", 2**-0.5), (1, b"2", NOT_REPRODUCED, 1.0)):
         core.sample(made("z", b"1"), after, 10, PEERS)
-        assert core.recomputed(core.cases[0], made("a", result), PEERS) == Finding("z", after, why)
+        assert core.recomputed(core.tasks[0], made("a", result), PEERS) == Finding("z", after, why)
         assert records.rate("z") == pytest.approx(rate)
 
 
 def test_a_verifier_that_claims_to_round_differently_cannot_discard_an_update() -> None:
     core = checks()
     core.sample(made("a", b"1"), 0, 10, {"a": USUAL, "z": FOREIGN})
-    (case,) = core.cases
-    core.recomputed(case, made("z", b"2"), PEERS)
-    assert case.by == ME
-    assert core.recomputed(case, made(ME, b"1"), PEERS) == Finding("a", 0)
+    (task,) = core.tasks
+    core.recomputed(task, made("z", b"2"), PEERS)
+    assert task.by == ME
+    assert core.recomputed(task, made(ME, b"1"), PEERS) == Finding("a", 0)
 
 
 def test_orchestrator_does_not_judge_what_it_cannot_compare() -> None:
     core = checks()
     core.sample(made("z", b"1"), 0, 10, {"z": FOREIGN, "y": FOREIGN})
     other = SignedUpdate("y", b"2", FOREIGN, common_pb2.Signed())
-    (case,) = core.cases
-    assert core.recomputed(case, other, PEERS) == Finding("z", 0, OTHER_RESULT)
+    (task,) = core.tasks
+    assert core.recomputed(task, other, PEERS) == Finding("z", 0, OTHER_RESULT)
 
 
 @pytest.mark.parametrize(("mine", "faulty"), [(b"1", "b"), (b"3", "a")])
 def test_orchestrator_finds_the_faulty_peer_however_it_rounds(mine: bytes, faulty: str) -> None:
     core = checks()
     core.sample(made("a", b"1"), 0, 10, {"a": USUAL, "b": OTHER})
-    (case,) = core.cases
-    assert core.recomputed(case, made("b", b"2"), PEERS) == Finding("a", 0, OTHER_RESULT)
-    assert case.by == ME
-    found = core.recomputed(case, made(ME, mine), PEERS)
+    (task,) = core.tasks
+    assert core.recomputed(task, made("b", b"2"), PEERS) == Finding("a", 0, OTHER_RESULT)
+    assert task.by == ME
+    found = core.recomputed(task, made(ME, mine), PEERS)
     assert (list(found.faulty), bool(found.why)) == ([faulty], faulty == "a")
 
 
-def test_cases_whose_states_are_gone_are_closed() -> None:
+def test_tasks_whose_states_are_gone_are_closed() -> None:
     core = checks()
     core.sample(made("a", b"1"), 30, 10, PEERS)
-    assert core.next_case("b", 0.0) is not None
+    assert core.next_task("b", 0.0) is not None
     late = core.deadline()
     assert late < math.inf
     assert core.reassign(PEERS, late, since=30) == []
-    assert [case.by for case in core.cases] == [ME]
-    core.next_case(ME, late)
+    assert [task.by for task in core.tasks] == [ME]
+    core.next_task(ME, late)
     assert core.reassign(PEERS, core.deadline(), since=60) == [Finding("a", 30)]
-    assert core.cases == []
+    assert core.tasks == []
 
 
 def test_an_author_that_claims_to_be_fast_gets_no_second_draw() -> None:
     peers, core = {"b": USUAL, "friend": USUAL, "a": USUAL, ME: USUAL}, checks()
     core.sample(made("a", b"1"), 0, 0.001, peers)
     for verifier in ("b", ME, ME):
-        assert core.next_case(verifier, 0.0) is not None
+        assert core.next_task(verifier, 0.0) is not None
         assert core.reassign(peers, core.deadline()) == []
 
 
@@ -125,6 +125,6 @@ def test_disputes_are_settled_before_other_work() -> None:
     core = checks()
     core.sample(made("a", b"1"), 0, 10, {"a": USUAL, ME: OTHER})
     core.sample(made("b", b"1"), 0, 10, {"b": OTHER, "a": USUAL})
-    _, disputed = core.cases
+    _, disputed = core.tasks
     core.recomputed(disputed, made("a", b"2"), PEERS)
-    assert core.next_case(ME, 0.0) is disputed
+    assert core.next_task(ME, 0.0) is disputed

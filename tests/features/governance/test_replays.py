@@ -64,8 +64,8 @@ from p2pnet.records.datasets import sign_drop
 from p2pnet.records.keyspace import name_key, service_key
 from p2pnet.records.manifest import open_manifest
 from p2pnet.records.member_keys import sign_node, user_of
+from p2pnet.records.observed_addresses import open_observed_address, sign_observed_address
 from p2pnet.records.record import DATASET, SERVICE, make_record
-from p2pnet.records.sightings import open_sighting, sign_sighting
 from p2pnet.records.validators import open_record
 from p2pnet.v1 import data_pb2, log_pb2, orchestrator_pb2, pnode_pb2, records_pb2, session_pb2
 
@@ -299,17 +299,17 @@ def test_a_users_statement_is_for_one_node() -> None:
     assert (user_of(A.peer_id, statement), user_of(B.peer_id, statement)) == (OWNER.peer_id, "")
 
 
-@replays(keys.SIGHTING)
+@replays(keys.OBSERVED_ADDRESS)
 def test_an_observed_address_is_for_one_peer_and_challenge() -> None:
-    signed = sign_sighting(OWNER, A.peer_id, "9.9.9.0/24", b"c" * 16)
-    assert open_sighting(signed, A.peer_id, b"c" * 16, [OWNER.peer_id])
+    signed = sign_observed_address(OWNER, A.peer_id, "9.9.9.0/24", b"c" * 16)
+    assert open_observed_address(signed, A.peer_id, b"c" * 16, [OWNER.peer_id])
     for other in (
         (B.peer_id, b"c" * 16, [OWNER.peer_id]),
         (A.peer_id, b"d" * 16, [OWNER.peer_id]),
         (A.peer_id, b"c" * 16, [B.peer_id]),
     ):
         with pytest.raises(ForgedError):
-            open_sighting(signed, *other)
+            open_observed_address(signed, *other)
 
 
 # Hosts' statements

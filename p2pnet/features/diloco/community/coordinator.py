@@ -1,6 +1,6 @@
 """The orchestrator's side of rounds in a community. Sans-I/O.
 
-    draw places ─► inner loops ─► hold the updates ─► draw verifiers ─► outer step ─► commit
+    draw slots ─► inner loops ─► hold the updates ─► draw verifiers ─► outer step ─► commit
                                                                            └─► the next round
 
 A trusted node, the *aggregator*, holds the updates, compares them and applies the outer step; that
@@ -24,11 +24,11 @@ from p2pnet.features.diloco.community import short_jobs
 from p2pnet.features.diloco.community.notices import Notices
 from p2pnet.features.diloco.community.open_rounds import UNCOMMITTED_MAX, OpenRound, Starts
 from p2pnet.features.diloco.community.polls import Polls
-from p2pnet.features.diloco.community.review import Review, blind
 from p2pnet.features.diloco.community.roster import Roster
 from p2pnet.features.diloco.community.scheduler import Scheduler
 from p2pnet.features.diloco.community.timed_round import TimedRound
 from p2pnet.features.diloco.community.trials import Trials
+from p2pnet.features.diloco.community.verification import CommunityVerification, blind
 from p2pnet.features.diloco.participants import IDLE_EVERY_S, Participant
 from p2pnet.features.diloco.planners import Plan
 from p2pnet.features.diloco.round_status import report_end, round_detail, round_status
@@ -40,7 +40,7 @@ from p2pnet.orchestrator import controller_events as m
 from p2pnet.orchestrator.controller_state import ControllerState
 from p2pnet.orchestrator.training.commits import UPLOAD_BYTES_PER_S, trusted_holders
 from p2pnet.orchestrator.training.verifier import Verifier
-from p2pnet.records.sightings import CHALLENGE_BYTES
+from p2pnet.records.observed_addresses import CHALLENGE_BYTES
 from p2pnet.v1 import orchestrator_pb2
 from p2pnet.v1.pnode_pb2 import Inspection, RoundReply, RoundRequest, RoundStart
 
@@ -63,9 +63,9 @@ class CommunityTraining(RoundStrategy):
         standings = verifier.standings.table
         self._workers = self._roster = roster = Roster(network, standings)
         challenge = rng.randbytes(CHALLENGE_BYTES)
-        self._review = Review(network, verifier, roster, rng)
-        self._scheduler = Scheduler(network, roster, self._review, rng)
-        self._trials = Trials(network, roster, self._review, rng)
+        self._verification = CommunityVerification(network, verifier, roster, rng)
+        self._scheduler = Scheduler(network, roster, self._verification, rng)
+        self._trials = Trials(network, roster, self._verification, rng)
         self._notices = Notices(network.graph.name, roster, standings, self._scheduler.why_idle)
         self._polls = Polls(network, roster, challenge, self._notices.notice_for)
         self._rng, self._is_published = rng, network.graph.training_version > 1
@@ -88,14 +88,14 @@ class CommunityTraining(RoundStrategy):
 
     def volunteers_status(self) -> orchestrator_pb2.VolunteersStatus:
         """How updates are verified, what that costs, and each peer's standing."""
-        check, verifiers = self._review.terms
+        check, verifiers = self._verification.terms
         self._roster.follow_members(self._working())
         return orchestrator_pb2.VolunteersStatus(
             check=check,
             verifiers=verifiers,
             peers=self._notices.rows(),
-            trained_samples=self._review.trained_samples,
-            verified_samples=self._review.verified_samples,
+            trained_samples=self._verification.trained_samples,
+            verified_samples=self._verification.verified_samples,
             note=self._notices.note,
         )
 
@@ -133,7 +133,7 @@ class CommunityTraining(RoundStrategy):
         times = [math.inf if self.commits.retry_at is None else self.commits.retry_at]
         if network.job is not None:
             times.append(self._batch_at if now < self._batch_at else self._polls.deadline())
-            times += [now + IDLE_EVERY_S, self._review.verification.deadline()]
+            times += [now + IDLE_EVERY_S, self._verification.queue.deadline()]
             times += [self._trials.deadline(), *(each.deadline() for each in self._rounds)]
             times += [at for at in (self._gather_until or 0.0, self._waits_until) if at > now]
             if self._seen != (network.history.next_slot, self._wanted):
@@ -148,13 +148,13 @@ class CommunityTraining(RoundStrategy):
             for each in self._rounds:
                 self._wrap_up(each.clock.working, each.after)
             self._job, self._rounds = b"", []
-            self._review.verification.cases.clear()
+            self._verification.queue.tasks.clear()
         self._advance()
 
     def _forget_rounds(self) -> None:
         self._rounds, self._last, self._starts, self._committed = [], None, Starts(), RoundStart()
-        self._trials = Trials(self._network, self._roster, self._review, self._rng)
-        self._review.job_begins()
+        self._trials = Trials(self._network, self._roster, self._verification, self._rng)
+        self._verification.job_begins()
         self._polls.start_afresh(*self._roster.by_peer)
 
     def _advance(self) -> None:
@@ -169,8 +169,8 @@ class CommunityTraining(RoundStrategy):
         self._choose_aggregator()
         if self._rounds and (newest := self._rounds[-1]).is_collecting:
             self._wrap_up(newest.collect(network.now), newest.after)
-        for ruling in self._review.advance():
-            self._scheduler.offer(ruling.case.update.peer)
+        for ruling in self._verification.advance():
+            self._scheduler.offer(ruling.task.update.peer)
             for each in self._rounds:
                 each.ruled(ruling)
         for each in list(self._rounds):
@@ -224,7 +224,7 @@ class CommunityTraining(RoundStrategy):
         if old not in ready and (lost := [each for each in self._rounds if not each.is_committing]):
             why = (workers[old].why or "it computes wrongly") if old in workers else "it has left"
             self._give_up(lost[0], f"its aggregator, {short(old)}, has failed: {why}")
-        if old not in ready or not (self._rounds or self._review.verification.cases):
+        if old not in ready or not (self._rounds or self._verification.queue.tasks):
             self._aggregator = next(iter(ready), "")
         if old != self._aggregator:
             self._starts.move_to(None)
@@ -263,18 +263,18 @@ class CommunityTraining(RoundStrategy):
             roster.round -= 1
             return
         self._planner = planner
-        self._last = OpenRound(start, planner, plan, self._clock(plan), roster, self._review)
+        self._last = OpenRound(start, planner, plan, self._clock(plan), roster, self._verification)
         self._rounds.append(self._last)
-        cases = (blind(case.update).base for case in self._review.verification.cases)
+        tasks = (blind(task.update).base for task in self._verification.queue.tasks)
         trials = (trial.start.base for trial in self._trials.running.values())
-        self._starts.keep((*cases, *trials, *(each.start.base for each in self._rounds)))
+        self._starts.keep((*tasks, *trials, *(each.start.base for each in self._rounds)))
         self._begun(after, list(plan))
 
     def _download_wait_s(self) -> float:
         """How much longer the job's first round waits for volunteers, at most."""
         if self._last or self._gather_until is None:
             return 0.0
-        verifiers, rate = self._review.terms[1], self._review.rate
+        verifiers, rate = self._verification.terms[1], self._verification.rate
         given = self._network, self._roster, lambda peer: verifiers * rate(peer), self._is_coming
         return short_jobs.wait_s(*given, since=self._gather_until)
 
@@ -315,7 +315,7 @@ class CommunityTraining(RoundStrategy):
             self._discard(self._rounds.index(current) + 1)
             self._starts.move_to(current.start if self._is_published else None)
             clock.counted, current.result = (), None
-        is_sure = (self._review.is_sure(current.updates[peer]) for peer in counted)
+        is_sure = (self._verification.is_sure(current.updates[peer]) for peer in counted)
         if not clock.counted and (
             current.is_verified or (self._scheduler.overlaps and all(is_sure))
         ):
@@ -337,12 +337,12 @@ class CommunityTraining(RoundStrategy):
         self._ended(current.clock, current.after)
         self._account(current)
         updates = [current.updates[peer] for peer in current.clock.counted]
-        self._review.committed(updates, current.after, current.clock.replay_s)
+        self._verification.committed(updates, current.after, current.clock.replay_s)
         for peer in current.failed:  # its start was sound after all
             self._roster.missed(self._roster.groups.get(peer, ""))
         current.is_committing, current.due = True, math.inf
         states = {**self._network.states, **reply.states}
-        credits = self._review.contributions(updates)
+        credits = self._verification.contributions(updates)
         self._commit_round(current.planner, current.new_step, states, current.units, credits)
 
     def _give_up(self, current: OpenRound, why: str) -> None:
@@ -374,16 +374,16 @@ class CommunityTraining(RoundStrategy):
 
     def _working(self) -> set[str]:
         """The peers that train or replay."""
-        working = {peer for case in self._review.verification.cases for peer in case.awaited}
+        working = {peer for task in self._verification.queue.tasks for peer in task.awaited}
         return working.union(self._trials.running, *(each.clock.working for each in self._rounds))
 
     def _involved(self) -> set[str]:
         """The peers that have work, or weights and updates to keep."""
         involved = self._working()
         if self._is_published:
-            cases = self._review.verification.cases
+            tasks = self._verification.queue.tasks
             involved.update(self._scheduler.followers, self._roster.trusted)
-            involved.update(peer for case in cases for peer in (case.update.peer, *case.results))
+            involved.update(peer for task in tasks for peer in (task.update.peer, *task.results))
             involved.update(peer for each in self._rounds for peer in each.clock.unsure)
         elif self._inspections() or any(each.awaits_outer_step for each in self._rounds):
             involved.add(self._aggregator)
@@ -395,7 +395,7 @@ class CommunityTraining(RoundStrategy):
         request = RoundRequest(after_step=(newest or self._committed).step)
         if newest is not None and peer in self._scheduler.followers:
             request.base = newest.base
-        is_replaying = self._review.ask(peer, request)
+        is_replaying = self._verification.ask(peer, request)
         if peer in self._trials.running:
             self._trials.ask(peer, request)
         elif last is not None and peer in last.clock.working:
@@ -427,7 +427,7 @@ class CommunityTraining(RoundStrategy):
     def _inspections(self) -> list[Inspection]:
         unheld = (each for each in self._rounds if each.is_collecting)
         holds = [Inspection(unit=r.updates[peer].signed) for r in unheld for peer in r.clock.unsure]
-        return holds + self._review.inspections()
+        return holds + self._verification.inspections()
 
     def _add_starts(self, peer: str, request: RoundRequest) -> None:
         """Lists the starts, and for a peer that is far behind, volunteers that have them."""
@@ -486,7 +486,7 @@ class CommunityTraining(RoundStrategy):
     ) -> None:
         roster = self._roster
         if request.challenge:
-            self._polls.sighted(peer, reply.sighting)
+            self._polls.address_observed(peer, reply.sighting)
             return
         if not roster.is_seen(peer):  # it has left and returned since it was asked
             return
@@ -497,7 +497,7 @@ class CommunityTraining(RoundStrategy):
             roster.declares(peer, reply.software)
         roster.bases[peer] = reply.has_base[: len(request.job)]
         if request.HasField("replay") and (reply.HasField("repeated") or reply.replay_failed):
-            self._review.replayed(peer, request, reply)
+            self._verification.replayed(peer, request, reply)
         if peer == self._aggregator:
             self._inspected(request, reply)
             self._aggregated(request, reply)
@@ -519,7 +519,7 @@ class CommunityTraining(RoundStrategy):
                 raise MalformedError("it reports an inspection that nobody asked for")
             asked = request.inspect[found.index]
             if asked.HasField("reference"):
-                self._review.inspected(asked, found)
+                self._verification.inspected(asked, found)
             elif self._rounds:
                 self._rounds[-1].inspected(asked.unit, self._network.now, is_held=found.held)
 

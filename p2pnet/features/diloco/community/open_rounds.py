@@ -12,10 +12,10 @@ from collections.abc import Container, Iterable
 from dataclasses import dataclass, field
 
 from p2pnet.features.diloco.assignments import samples_of
-from p2pnet.features.diloco.community.cases import Result, Ruling
-from p2pnet.features.diloco.community.review import Review, result_of
 from p2pnet.features.diloco.community.roster import Roster
 from p2pnet.features.diloco.community.timed_round import WITHHELD, TimedRound
+from p2pnet.features.diloco.community.verification import CommunityVerification, result_of
+from p2pnet.features.diloco.community.verification_queue import Result, Ruling
 from p2pnet.features.diloco.planners import Plan, RoundPlanner
 from p2pnet.v1 import common_pb2
 from p2pnet.v1.pnode_pb2 import RoundStart, Unit
@@ -44,7 +44,7 @@ class OpenRound:
     plan: Plan
     clock: TimedRound
     roster: Roster
-    review: Review
+    verification: CommunityVerification
     asked_at: dict[str, float] = field(default_factory=dict)
     updates: dict[str, Result] = field(default_factory=dict)
     failed: list[str] = field(default_factory=list)
@@ -81,7 +81,7 @@ class OpenRound:
     @property
     def is_verified(self) -> bool:
         """Whether its commit waits for no verifier."""
-        return not self.review.blocks(self.after, self.updates.values())
+        return not self.verification.blocks(self.after, self.updates.values())
 
     def deadline(self) -> float:
         """When it needs attention next."""
@@ -98,7 +98,7 @@ class OpenRound:
     def reported(self, peer: str, signed: common_pb2.Signed, unit: Unit, now: float) -> float:
         """Takes a trainer's valid unit, and returns how long it took. Raises MalformedError."""
         update = result_of(signed, unit, peer, self.roster.groups.get(peer, ""))
-        self.review.check_build(update)
+        self.verification.check_build(update)
         self.updates[peer] = update
         self.clock.finished(peer, samples_of(unit), unit.steps, now)
         self.waiting_since = now
@@ -143,17 +143,19 @@ class OpenRound:
             self.is_collecting, self.holding_s = False, now - self.waiting_since
             held = [each for peer, each in self.updates.items() if not clock.parts[peer].why]
             is_last, round_s = self.planner.is_last, clock.expected_s or clock.usual_s
-            self.review.begin(held, self.after, clock.replay_s, is_last=is_last, round_s=round_s)
-            for case in self.review.verification.cases:
-                if case.blocks and case.update in held:
-                    clock.parts[case.update.peer].unsure = True
+            self.verification.begin(
+                held, self.after, clock.replay_s, is_last=is_last, round_s=round_s
+            )
+            for task in self.verification.queue.tasks:
+                if task.blocks and task.update in held:
+                    clock.parts[task.update.peer].unsure = True
         return stragglers
 
     # Deciding which of them count
 
     def ruled(self, ruling: Ruling) -> None:
         """Takes a ruling, which may be on another round's update."""
-        update = ruling.case.update
+        update = ruling.task.update
         if self.updates.get(update.peer) is update:
             self.clock.parts[update.peer].unsure = False
             if ruling.why:
@@ -163,7 +165,7 @@ class OpenRound:
     def valid(self) -> tuple[str, ...]:
         """The peers whose updates count, as far as is known."""
         for peer, update in self.updates.items():
-            if self.review.is_penalized(update):
+            if self.verification.is_penalized(update):
                 self.clock.leave_out(peer, "has lost its standing")
         return tuple(peer for peer in sorted(self.updates) if not self.clock.parts[peer].why)
 

@@ -14,7 +14,7 @@ from p2pnet.features.diloco.assignments import assignment_in
 from p2pnet.features.diloco.community.roster import NEWCOMER, STANDING, Roster
 from p2pnet.features.diloco.participants import IDLE_EVERY_S
 from p2pnet.orchestrator.controller_state import ControllerState
-from p2pnet.records.sightings import open_sighting
+from p2pnet.records.observed_addresses import open_observed_address
 from p2pnet.v1 import common_pb2
 from p2pnet.v1.pnode_pb2 import RoundRequest
 
@@ -27,7 +27,7 @@ class Polls:
     """The polls of one network's members.
 
     Args:
-        challenge: unpredictable bytes, which show that a sighting is fresh.
+        challenge: unpredictable bytes, which show that an observed address is fresh.
         notice_for: says why a peer is left out.
     """
 
@@ -90,11 +90,11 @@ class Polls:
                 worker.ready, notice = False, self._notice_for(peer)
                 roster.poll(peer, RoundRequest(challenge=self._challenge, notice=notice))
 
-    def sighted(self, peer: str, sighting: common_pb2.Signed) -> None:
+    def address_observed(self, peer: str, signed: common_pb2.Signed) -> None:
         """Takes a stranger's answer. Raises MalformedError, ForgedError."""
         roster, now = self._roster, self._network.now
         is_first = not roster.is_seen(peer)  # so it has not been told its standing yet
-        roster.groups[peer] = open_sighting(sighting, peer, self._challenge, roster.trusted)
+        roster.groups[peer] = open_observed_address(signed, peer, self._challenge, roster.trusted)
         roster.by_peer[peer].at = now if is_first or roster.may_train(peer) else now + ASK_AGAIN_S
 
     def rest(self, peer: str, *, is_reserve: bool) -> None:

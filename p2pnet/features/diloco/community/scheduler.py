@@ -8,9 +8,9 @@ import statistics
 from collections.abc import Container, Mapping
 
 from p2pnet.features.diloco.assignments import TRAINERS_MAX
-from p2pnet.features.diloco.community import places
-from p2pnet.features.diloco.community.review import Review
+from p2pnet.features.diloco.community import trainer_slots
 from p2pnet.features.diloco.community.roster import NEWCOMER, STANDING, TRUSTED, Roster
+from p2pnet.features.diloco.community.verification import CommunityVerification
 from p2pnet.features.diloco.planners import Plan, RoundPlanner
 from p2pnet.features.diloco.round_times import RoundTimes
 from p2pnet.orchestrator.controller_state import ControllerState
@@ -35,10 +35,19 @@ class Scheduler:
     """
 
     def __init__(
-        self, network: ControllerState, roster: Roster, review: Review, rng: random.Random
+        self,
+        network: ControllerState,
+        roster: Roster,
+        verification: CommunityVerification,
+        rng: random.Random,
     ) -> None:
         self.followers: dict[str, None] = {}
-        self._network, self._roster, self._review, self._rng = network, roster, review, rng
+        self._network, self._roster, self._verification, self._rng = (
+            network,
+            roster,
+            verification,
+            rng,
+        )
         self._followers_max = 2 * TRAINERS_MAX
         self._rejected = 0.0
 
@@ -59,7 +68,7 @@ class Scheduler:
 
     def why_idle(self, peer: str) -> str:
         """Why a peer with standing is not asked to train; may be empty."""
-        if self._review.is_unstable and not self._rounds_alike(peer):
+        if self._verification.is_unstable and not self._rounds_alike(peer):
             return UNSTABLE_JOB
         is_full = len(self.followers) >= self._followers_max
         return RESERVE if is_full and peer not in self.followers else ""
@@ -69,15 +78,17 @@ class Scheduler:
         roster = self._roster
         kinds: dict[str, list[str]] = {TRUSTED: [], STANDING: [], NEWCOMER: []}
         for peer in roster.ready():
-            is_free = not roster.rests(peer) and not self._review.verification.is_busy(peer)
+            is_free = not roster.rests(peer) and not self._verification.queue.is_busy(peer)
             if (is_free and self._rounds_alike(peer)) or peer in roster.trusted:
                 kinds[roster.standing(peer)].append(peer)
-        drawn = places.draw_places(
-            kinds[TRUSTED], kinds[STANDING], kinds[NEWCOMER], planner.places, self._rng
+        drawn = trainer_slots.draw_trainers(
+            kinds[TRUSTED], kinds[STANDING], kinds[NEWCOMER], planner.slots, self._rng
         )
         speeds = {peer: roster.speeds.get(peer, 0.0) for peer in drawn}
         candidates = sum(map(len, kinds.values()))
-        return self._planned(planner, after, places.capped(speeds, kinds[NEWCOMER]), candidates)
+        return self._planned(
+            planner, after, trainer_slots.capped(speeds, kinds[NEWCOMER]), candidates
+        )
 
     def plan_beside_replays(
         self,
@@ -94,12 +105,14 @@ class Scheduler:
             recent: a trainer must have one of these starts.
             round_s: how long the last round's inner loops were to take.
         """
-        roster, review = self._roster, self._review
+        roster, verification = self._roster, self._verification
         able = [peer for peer in roster.by_peer if self._can_train(peer)]
         trusted = [peer for peer in able if peer in roster.trusted]
         volunteers = [peer for peer in able if peer not in roster.trusted]
-        replays = review.terms[1] * statistics.fmean(map(review.rate, volunteers or [""]))
-        trainers = places.average_trainers(len(trusted), len(volunteers), replays)
+        replays = verification.terms[1] * statistics.fmean(
+            map(verification.rate, volunteers or [""])
+        )
+        trainers = trainer_slots.average_trainers(len(trusted), len(volunteers), replays)
         link = [self._network.hosts.members.get(aggregator)]
         planner.adapt(times.conditions(len(able), trainers, link, has_aggregator=True))
         free = self._free(
@@ -115,19 +128,19 @@ class Scheduler:
             return {}
         # With more trainers, their verifiers would be missing from the next round.
         most = len(trusted) + math.ceil(len(volunteers) / (1 + replays * self.overlaps))
-        slots = planner.places
+        slots = planner.slots
         drawn, count = drawn[: min(slots, most)], math.ceil(slots * (1 + replays)) * (slots > 1)
         before = [peer for peer in self.followers if peer not in drawn]
         others = [peer for peer in volunteers if peer not in drawn]
-        spare = places.draw_followers(before, others, max(0, count - len(drawn)), self._rng)
+        spare = trainer_slots.draw_followers(before, others, max(0, count - len(drawn)), self._rng)
         self.followers, self._followers_max = dict.fromkeys((*trusted, *drawn, *spare)), count
-        speeds = places.capped({peer: roster.speeds.get(peer, 0.0) for peer in drawn}, ())
+        speeds = trainer_slots.capped({peer: roster.speeds.get(peer, 0.0) for peer in drawn}, ())
         # A trainer that must first finish a replay does fewer steps, since smaller batches would
         # distort its speed. Only a round that waits for all steps gives it a smaller share.
         plan = self._planned(planner, after, speeds, math.floor(trainers))
         if planner.patience == 0:
             return plan
-        shares = places.capped({peer: speeds[peer] * free[peer] for peer in drawn}, ())
+        shares = trainer_slots.capped({peer: speeds[peer] * free[peer] for peer in drawn}, ())
         return self._planned(planner, after, shares, math.floor(trainers))
 
     @property
@@ -142,21 +155,25 @@ class Scheduler:
         plan = planner.begin(after, speeds)
         if not (self.trusted_speed or any(peer in self._roster.trusted for peer in plan)):
             plan = planner.begin(after, {next(iter(speeds)): 1.0})  # to learn its speed
-        planner.note = UNSTABLE_JOB if self._review.is_unstable else planner.note_for(candidates)
+        planner.note = (
+            UNSTABLE_JOB if self._verification.is_unstable else planner.note_for(candidates)
+        )
         return plan
 
     def _free(self, peers: list[str], round_s: float) -> dict[str, float]:
         """The share of a round that these peers have left after their replays, if it is enough."""
         speeds = self._roster.speeds.values()
-        backlog_s = self._review.backlog_s(statistics.median(speeds)) if speeds else {}
+        backlog_s = self._verification.backlog_s(statistics.median(speeds)) if speeds else {}
         free = {peer: 1 - backlog_s.get(peer, 0.0) / max(1e-3, round_s) for peer in peers}
         return {peer: share for peer, share in free.items() if share >= FREE_MIN}
 
     def _are_too_few(self, free: Mapping[str, float], able: list[str], trainers: float) -> bool:
         """Whether a round should wait for verifiers: these peers alone would take far longer."""
-        speeds = places.capped({peer: self._roster.speeds.get(peer, 0.0) for peer in able}, ())
+        speeds = trainer_slots.capped(
+            {peer: self._roster.speeds.get(peer, 0.0) for peer in able}, ()
+        )
         usual = trainers * statistics.fmean(speeds.values())
-        is_verifying = any(map(self._review.verification.is_busy, able))
+        is_verifying = any(map(self._verification.queue.is_busy, able))
         return is_verifying and sum(speeds[p] * free[p] for p in free) < CAPACITY_MIN * usual
 
     def _can_train(self, peer: str) -> bool:
@@ -168,6 +185,6 @@ class Scheduler:
 
     def _rounds_alike(self, peer: str) -> bool:
         """False if the job is unstable, and no trusted node has a peer's fingerprint."""
-        if not self._review.is_unstable:
+        if not self._verification.is_unstable:
             return True
         return self._roster.by_peer[peer].kind in self._roster.ready(self._roster.trusted).values()

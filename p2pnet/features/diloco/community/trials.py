@@ -13,9 +13,9 @@ from dataclasses import dataclass
 from p2pnet.errors import MalformedError
 from p2pnet.features.diloco import rounds
 from p2pnet.features.diloco.assignments import Assignment, assignment_of
-from p2pnet.features.diloco.community.cases import Case
-from p2pnet.features.diloco.community.review import Review, result_of
 from p2pnet.features.diloco.community.roster import NEWCOMER, Roster
+from p2pnet.features.diloco.community.verification import CommunityVerification, result_of
+from p2pnet.features.diloco.community.verification_queue import Task
 from p2pnet.orchestrator.controller_state import ControllerState
 from p2pnet.v1 import common_pb2, pnode_pb2
 
@@ -37,10 +37,19 @@ class Trials:
     """The trials of one network. `running` has those that are not reported yet, by peer."""
 
     def __init__(
-        self, network: ControllerState, roster: Roster, review: Review, rng: random.Random
+        self,
+        network: ControllerState,
+        roster: Roster,
+        verification: CommunityVerification,
+        rng: random.Random,
     ) -> None:
         self.running: dict[str, Trial] = {}
-        self._network, self._roster, self._review, self._rng = network, roster, review, rng
+        self._network, self._roster, self._verification, self._rng = (
+            network,
+            roster,
+            verification,
+            rng,
+        )
         self._waiting: dict[str, None] = {}
         self._round, self._begun = -1, 0  # how many have begun during that round
 
@@ -51,8 +60,8 @@ class Trials:
 
     def is_pending(self, peer: str) -> bool:
         """Whether a peer's trial is running, or is being repeated."""
-        cases = self._review.verification.cases
-        return peer in self.running or any(c.is_trial and c.update.peer == peer for c in cases)
+        tasks = self._verification.queue.tasks
+        return peer in self.running or any(c.is_trial and c.update.peer == peer for c in tasks)
 
     def advance(self, start: pnode_pb2.RoundStart | None, patience_s: float) -> None:
         """Ends the trials that are late, and begins those of random newcomers."""
@@ -87,8 +96,8 @@ class Trials:
             raise MalformedError("sent an update for the wrong share")
         update = result_of(signed, unit, peer, self._roster.groups.get(peer, ""))
         del self.running[peer]
-        case = Case(update, int(trial.start.step), trial.patience_s, is_trial=True)
-        self._review.verification.open(case)
+        task = Task(update, int(trial.start.step), trial.patience_s, is_trial=True)
+        self._verification.queue.open(task)
 
     def deadline(self) -> float:
         """When `advance` must be called next."""

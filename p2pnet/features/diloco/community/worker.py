@@ -21,8 +21,8 @@ from p2pnet.errors import RefusedError
 from p2pnet.features.diloco import outer_step, rounds
 from p2pnet.features.diloco.assignments import Assignment, assignment_in, assignment_of
 from p2pnet.features.diloco.community.aggregator import Aggregator
-from p2pnet.features.diloco.community.inspector import Inspector
-from p2pnet.features.diloco.community.sighting import get_sighted
+from p2pnet.features.diloco.community.comparator import UpdateComparator
+from p2pnet.features.diloco.community.observed_address import observed_address
 from p2pnet.features.diloco.community.weights import RoundWeights
 from p2pnet.features.diloco.inner_loop import Progress
 from p2pnet.features.diloco.round_base import RoundBase
@@ -75,7 +75,7 @@ class CommunityWorker:
         self._network_id, self._trainer, self._swarm = network_id, trainer, swarm
         self._blobs, self._tasks, self._faults = blobs, tasks, faults
         self._weights = RoundWeights(blobs)
-        self._inspector = Inspector(blobs, tasks, self._like, self._stored_for)
+        self._comparator = UpdateComparator(blobs, tasks, self._like, self._stored_for)
         self._aggregator = Aggregator(trainer, self._weights, blobs, tasks)
         self._work: dict[Kind, _Work] = {}
         self._job: RoundBase | None = None  # the last commit that was read, without states
@@ -103,7 +103,7 @@ class CommunityWorker:
         self._is_over = True
         for kind in Kind:
             self._want(kind, None)
-        self._inspector.cancel()
+        self._comparator.cancel()
         self._aggregator.keep_only(())
 
     async def tidy(self) -> None:
@@ -123,7 +123,9 @@ class CommunityWorker:
             return RoundReply()
         if request.challenge:
             witnesses = sorted(self._trainer.trusted, key=lambda peer: peer != self._trainer.caller)
-            return RoundReply(sighting=await get_sighted(self._swarm, witnesses, request.challenge))
+            return RoundReply(
+                sighting=await observed_address(self._swarm, witnesses, request.challenge)
+            )
         self._advance(request)
         await self._pin()
         if (under_way := self._awaited()) and not self._has_news(request):
@@ -163,7 +165,7 @@ class CommunityWorker:
         wanted = base if request.publish else outer
         self._want(Kind.AGGREGATE, wanted, partial(self._aggregate, request))
         self._want(Kind.COPY, request.commit or None, partial(self._copy, request))
-        self._inspector.start(request.inspect)
+        self._comparator.start(request.inspect)
 
     def _want(
         self, kind: Kind, key: object, run: Callable[[], Awaitable[RoundReply | None]] | None = None
@@ -190,13 +192,13 @@ class CommunityWorker:
         """The tasks whose end a poll waits for: those with a result, or else any."""
         running = {kind: work.task for kind, work in self._work.items() if not work.task.done()}
         results = [task for kind, task in running.items() if kind not in (Kind.PREPARE, Kind.FETCH)]
-        return [*results, *self._inspector.under_way] or list(running.values())
+        return [*results, *self._comparator.under_way] or list(running.values())
 
     def _has_news(self, request: RoundRequest) -> bool:
         """Whether there is a result or a problem, so that the reply should not wait."""
         ended = (work.result or work.problem for work in self._work.values())
         return any(each is not None for each in ended) or bool(
-            self._inspector.results(request.inspect)
+            self._comparator.results(request.inspect)
         )
 
     def _reply(self, request: RoundRequest) -> RoundReply:
@@ -204,7 +206,7 @@ class CommunityWorker:
             raise RefusedError("this peer has stopped training it: ask again", code=BUSY)
         reply = self._trainer.reply(self._progress if Kind.TRAIN in self._work else Progress())
         reply.ready, reply.has_base = self._has_job, self._weights.newest
-        reply.inspected.extend(self._inspector.results(request.inspect))
+        reply.inspected.extend(self._comparator.results(request.inspect))
         for kind, work in self._work.items():
             if work.result is not None:
                 reply.MergeFrom(work.result)

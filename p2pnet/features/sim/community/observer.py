@@ -58,13 +58,13 @@ class _Round:
 
     Attributes:
         asked: by author, the peers that were asked to replay its update.
-        judged: the authors whose updates a trusted node has replayed.
+        refereed: the authors whose updates a trusted node has replayed.
     """
 
     after: float = math.inf
     shares: dict[str, int] = field(default_factory=dict)
     asked: dict[str, dict[str, None]] = field(default_factory=dict)
-    judged: dict[str, None] = field(default_factory=dict)
+    refereed: dict[str, None] = field(default_factory=dict)
 
 
 class Observer:
@@ -163,7 +163,7 @@ class Observer:
             sent = self._rounds[request.replay.base]
             sent.asked.setdefault(author, {})[peer] = None
             if peer in self.trusted and reply.HasField("repeated"):
-                sent.judged[author] = self._admitted[author] = None
+                sent.refereed[author] = self._admitted[author] = None
 
     def has_standing(self, peer: str) -> bool:
         """Whether one of a peer's updates has counted, and it has not been caught since."""
@@ -241,7 +241,7 @@ class Observer:
                 self.violated("a false update counts with too few verifiers", author)
         for forgery in self.forgeries.values():
             sent = self._rounds[forgery.base]
-            if forgery.author in sent.judged and sent.after <= after:
+            if forgery.author in sent.refereed and sent.after <= after:
                 self._catch(forgery.author)
 
     def _check_standings(self, authors: Sequence[str], sent: _Round) -> None:
@@ -255,7 +255,7 @@ class Observer:
             cheat, until = self._barred.get(group, ("", 0.0))
             if self._world.now >= until:
                 self.standing[group] = peer
-            elif cheat not in self.quarantined and peer in sent.judged:
+            elif cheat not in self.quarantined and peer in sent.refereed:
                 continue  # on probation, an update counts if a trusted node has replayed it
             elif cheat == peer:
                 self.violated("a cheat keeps its standing", short(peer))

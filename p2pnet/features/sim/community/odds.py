@@ -1,6 +1,6 @@
 """Measures what a false update costs an attacker, and what verification costs everybody. Sans-I/O.
 
-The production `Review` samples updates, draws their verifiers and rules on them. An update is only
+`CommunityVerification` samples updates, draws their verifiers and rules on them. An update is only
 a digest here, and replays take no time. The attacker is as strong as its share of standing allows:
 a lost identity is replaced at once, accomplices lie only if no honest peer verifies with them, and
 some honest verifiers are silenced.
@@ -16,10 +16,10 @@ from types import SimpleNamespace
 from typing import Any, cast
 
 from p2pnet.features.diloco.assignments import TRAINERS_MAX
-from p2pnet.features.diloco.community.cases import Case, Outcome, Result
 from p2pnet.features.diloco.community.compatibility import Compatibility
 from p2pnet.features.diloco.community.referees import Referees
-from p2pnet.features.diloco.community.review import Review
+from p2pnet.features.diloco.community.verification import CommunityVerification
+from p2pnet.features.diloco.community.verification_queue import Outcome, Result, Task
 from p2pnet.features.sim.sample_networks import chain
 from p2pnet.features.verification.reputation import Reputation
 from p2pnet.features.verification.standings import Standings
@@ -114,14 +114,16 @@ class Rounds:
             missed=_ignore,
             interrupted=_ignore,
         )
-        self._review = Review(cast(Any, self._network), cast(Any, verifier), cast(Any, roster), rng)
+        self._verification = CommunityVerification(
+            cast(Any, self._network), cast(Any, verifier), cast(Any, roster), rng
+        )
 
     def attack(self, false_updates: int) -> Counts:
         """Runs rounds of colluders, who cheat whenever they are verified as seldom as can be."""
-        least = 1.0 if self._review.terms[0] == "all" else UNITS_REPEATED_MIN
+        least = 1.0 if self._verification.terms[0] == "all" else UNITS_REPEATED_MIN
         while self.counts.false < false_updates:
             authors = self._drawn(list(self._colluders))
-            self._round({peer: self._review.rate(peer) <= least for peer in authors})
+            self._round({peer: self._verification.rate(peer) <= least for peer in authors})
         return self.counts
 
     def work(self, rounds: int) -> Counts:
@@ -135,36 +137,38 @@ class Rounds:
         return self._rng.sample(peers, min(len(peers), TRAINERS_MAX))
 
     def _round(self, cheats: dict[str, bool]) -> None:
-        counts, review = self.counts, self._review
+        counts, verification = self.counts, self._verification
         updates = [_false(peer) if cheats[peer] else Result(peer, peer, _TRUE) for peer in cheats]
-        review.begin(updates, self._network.committed_step, 1.0, is_last=False, round_s=1.0)
+        verification.begin(updates, self._network.committed_step, 1.0, is_last=False, round_s=1.0)
         rejected = 0
-        while review.verification.cases:
-            for case in review.verification.cases:
-                self._replay(case)
-            for case, result, reference in review.verification.comparisons():
-                case.outcomes[result.peer, reference.peer] = Outcome.FAR
+        while verification.queue.tasks:
+            for task in verification.queue.tasks:
+                self._replay(task)
+            for task, result, reference in verification.queue.comparisons():
+                task.outcomes[result.peer, reference.peer] = Outcome.FAR
             # A ruling that the round does not wait for comes after the update has counted.
-            rejected += sum(bool(ruling.why) and ruling.case.blocks for ruling in review.advance())
+            rejected += sum(
+                bool(ruling.why) and ruling.task.blocks for ruling in verification.advance()
+            )
         self._network.committed_step += 1
         counts.updates += len(updates)
         counts.false += sum(cheats.values())
         counts.accepted += sum(cheats.values()) - rejected
 
-    def _replay(self, case: Case) -> None:
-        is_safe = not case.judge and all(peer in self._colluders for peer in case.verifiers)
-        for peer in case.awaited:
-            is_honest_volunteer = peer != case.judge and peer not in self._colluders
-            if case.tests_stability:
-                self._review.verification.tested(case, is_unstable=False)
+    def _replay(self, task: Task) -> None:
+        is_safe = not task.referee and all(peer in self._colluders for peer in task.verifiers)
+        for peer in task.awaited:
+            is_honest_volunteer = peer != task.referee and peer not in self._colluders
+            if task.tests_stability:
+                self._verification.queue.tested(task, is_unstable=False)
                 continue
             if self._slow:
-                if peer in case.unable and peer != case.judge:
+                if peer in task.unable and peer != task.referee:
                     continue
             elif self._colluders and is_honest_volunteer and self._rng.random() < _SILENCED:
                 continue
-            digest = case.update.digest if is_safe else _TRUE
-            self._review.verification.replayed(case, Result(peer, peer, digest), 0.0)
+            digest = task.update.digest if is_safe else _TRUE
+            self._verification.queue.replayed(task, Result(peer, peer, digest), 0.0)
             self.counts.replays += 1
 
 

@@ -30,7 +30,7 @@ SPEC = {
     "batch_max": 1024,
 }
 ROUND_S_MAX = 180.0
-_SAMPLES, _SHARE, _PLACES = 1024, 4, 64
+_SAMPLES, _SHARE, _SLOTS = 1024, 4, 64
 _READERS, _READ_S = 16, 10.0
 _ASK_S = 5.0  # between a user's questions
 _ACT_S = 300.0  # for one of the governor's commands
@@ -60,7 +60,7 @@ class Story:
             list(Tactic)[int(options["first_tactic"]) - 1 : int(options["last_tactic"])],
         )
         self._world, self._observer = world, self._swarm.observer
-        self._batch_size = _SHARE * min(_PLACES, TRUSTED + untrusted)
+        self._batch_size = _SHARE * min(_SLOTS, TRUSTED + untrusted)
         rng = np.random.default_rng(0)
         y = rng.integers(0, 4, _SAMPLES)
         x = rng.standard_normal((_SAMPLES, 8)).astype(np.float32)

@@ -27,7 +27,7 @@ from p2pnet.features.diloco.rounds import (
     Round,
     Verified,
 )
-from p2pnet.features.diloco.verified_rounds import Case, Finding, RoundVerification, SignedUpdate
+from p2pnet.features.diloco.verified_rounds import Finding, RoundVerification, SignedUpdate, Task
 from p2pnet.features.sim.scenario import Report, Scenario, quantile, share
 from p2pnet.features.verification.arbiter import Arbiter
 from p2pnet.features.verification.reputation import Reputation
@@ -56,7 +56,7 @@ class _Worker:
     sent: int = 0  # the last round whose update others have fetched
     lies: bool = False
     units: int = 0
-    repeats: Case | None = None  # the update that it is recomputing
+    repeats: Task | None = None  # the update that it is recomputing
 
 
 class _Swarm:
@@ -181,20 +181,20 @@ class _Swarm:
             self._found(found)
         for name in self._here():
             worker = self.workers[name]
-            if name in self.running or worker.repeats in self.checks.cases:
+            if name in self.running or worker.repeats in self.checks.tasks:
                 continue
-            case = worker.repeats = self.checks.next_case(name, now)
-            if case is not None:
-                takes_s = case.takes_s * self.workers[case.made.peer].speed / worker.speed
+            task = worker.repeats = self.checks.next_task(name, now)
+            if task is not None:
+                takes_s = task.takes_s * self.workers[task.made.peer].speed / worker.speed
                 self.repeated += takes_s * worker.speed
-                self.world.after(takes_s, self._has_repeated, worker, worker.life, case)
+                self.world.after(takes_s, self._has_repeated, worker, worker.life, task)
 
-    def _has_repeated(self, worker: _Worker, life: int, case: Case) -> None:
+    def _has_repeated(self, worker: _Worker, life: int, task: Task) -> None:
         assert self.checks is not None
-        if worker.life == life and case.by == worker.name and case in self.checks.cases:
+        if worker.life == life and task.by == worker.name and task in self.checks.tasks:
             worker.repeats = None
             made = SignedUpdate(worker.name, b"right", "", common_pb2.Signed())
-            self._found(self.checks.recomputed(case, made, self._here()))
+            self._found(self.checks.recomputed(task, made, self._here()))
         self._repeat()
 
     def _found(self, found: Finding) -> None:

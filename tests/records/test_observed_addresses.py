@@ -7,7 +7,12 @@ import pytest
 from p2pnet.base.keys import KeyPair
 from p2pnet.errors import ForgedError
 from p2pnet.net.origins import observed_group, passed_on
-from p2pnet.records.sightings import INDIRECT, group_of_caller, open_sighting, sign_sighting
+from p2pnet.records.observed_addresses import (
+    INDIRECT,
+    group_of_caller,
+    open_observed_address,
+    sign_observed_address,
+)
 
 TRUSTED, STRANGER = (KeyPair.from_seed(bytes([seed]) * 32) for seed in (1, 2))
 CHALLENGE = bytes(16)
@@ -16,8 +21,8 @@ LOCAL = "/ip4/127.0.0.1/tcp/5000"
 
 def test_only_a_trusted_nodes_answer_to_this_challenge_counts() -> None:
     def opened(key: KeyPair = TRUSTED, peer: str = "ann", challenge: bytes = CHALLENGE) -> str:
-        signed = sign_sighting(key, peer, "9.9.9.0/24", challenge)
-        return open_sighting(signed, "ann", CHALLENGE, [TRUSTED.peer_id])
+        signed = sign_observed_address(key, peer, "9.9.9.0/24", challenge)
+        return open_observed_address(signed, "ann", CHALLENGE, [TRUSTED.peer_id])
 
     assert opened() == "9.9.9.0/24"
     for change in ({"key": STRANGER}, {"peer": "bob"}, {"challenge": b"1" * 16}):

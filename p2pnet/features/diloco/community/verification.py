@@ -1,6 +1,6 @@
 """Decides which held updates of a community's rounds count.
 
-Connects `UpdateVerification` to the wire, the standings and the credits. Sans-I/O.
+Connects `VerificationQueue` to the wire, the standings and the credits. Sans-I/O.
 """
 
 from __future__ import annotations
@@ -13,16 +13,16 @@ from collections.abc import Collection, Sequence
 from p2pnet.errors import MalformedError
 from p2pnet.features.diloco import rounds
 from p2pnet.features.diloco.assignments import assignment_of, samples_of
-from p2pnet.features.diloco.community.cases import (
-    Case,
+from p2pnet.features.diloco.community.penalties import Penalties
+from p2pnet.features.diloco.community.roster import Roster
+from p2pnet.features.diloco.community.verification_queue import (
     DroppedOut,
     Outcome,
     Result,
     Ruling,
-    UpdateVerification,
+    Task,
+    VerificationQueue,
 )
-from p2pnet.features.diloco.community.penalties import Penalties
-from p2pnet.features.diloco.community.roster import Roster
 from p2pnet.features.verification.verifier_shell import NodeVerifier
 from p2pnet.graph.attestations import may_compare
 from p2pnet.graph.deadlines import slow_step_s
@@ -72,7 +72,7 @@ def blind(update: Result) -> pnode_pb2.Unit:
     )
 
 
-class Review:
+class CommunityVerification:
     """The verification of one network's updates.
 
     Attributes:
@@ -82,16 +82,16 @@ class Review:
     def __init__(
         self, network: ControllerState, verifier: NodeVerifier, roster: Roster, rng: random.Random
     ) -> None:
-        judge_s = rounds.STALL_S + slow_step_s(network.graph)
-        self.verification = UpdateVerification(
-            roster.trusted, rng, judge_s, roster.pool, self._replay_s, self._agrees
+        referee_s = rounds.STALL_S + slow_step_s(network.graph)
+        self.queue = VerificationQueue(
+            roster.trusted, rng, referee_s, roster.pool, self._replay_s, self._agrees
         )
         self._penalties = Penalties(network, verifier, roster)
         self.trained_samples = self.verified_samples = 0
         self._network, self._verifier, self._roster, self._rng = network, verifier, roster, rng
         self._standings = verifier.standings.table
         self._replays: dict[str, int] = {}  # correct ones since the last commit, by peer
-        self._judged: list[Result] = []  # the round's updates that a trusted node has reproduced
+        self._reproduced: list[Result] = []  # the round's updates that a referee has confirmed
 
     @property
     def terms(self) -> tuple[str, int]:
@@ -106,8 +106,8 @@ class Review:
         return self._penalties.is_unstable
 
     def job_begins(self) -> None:
-        """Forgets the cases of the last job, and what they have shown about it."""
-        self.verification.cases.clear()
+        """Forgets the tasks of the last job, and what they have shown about it."""
+        self.queue.tasks.clear()
         self._penalties.job_begins()
 
     def check_build(self, result: Result) -> None:
@@ -125,48 +125,48 @@ class Review:
         is_last: bool,
         round_s: float = math.inf,
     ) -> None:
-        """Opens the cases of the round after a step, once all its updates are held.
+        """Opens the tasks of the round after a step, once all its updates are held.
 
         `round_s` is the usual time for its inner loops.
         """
-        roster, sampled, self._judged = self._roster, [], []
+        roster, sampled, self._reproduced = self._roster, [], []
         overlaps = self._network.graph.training_version > 1
         limit_s = (OVERLAPPED_REPLAY_LIMIT if overlaps else REPLAY_LIMIT) * round_s + rounds.GRACE_S
         for update in updates:
             if update.peer in roster.trusted:
                 continue
-            case = Case(update, after, patience_s, limit_s=limit_s)
+            task = Task(update, after, patience_s, limit_s=limit_s)
             has_standing = self._standings.has_standing(update.peer, update.group)
             if not has_standing or roster.referees.are_doubted:
-                self.verification.open(case)
+                self.queue.open(task)
             elif self._rng.random() < (rate := self.rate(update.peer)):
-                case.blocks = rate >= 1 or is_last
-                sampled.append(case)
-        self.verification.draw(sampled, self._pool_for(sampled), self.terms[1], self._network.now)
+                task.blocks = rate >= 1 or is_last
+                sampled.append(task)
+        self.queue.draw(sampled, self._pool_for(sampled), self.terms[1], self._network.now)
 
-    def _pool_for(self, cases: Sequence[Case]) -> list[str]:
-        """The pool, without its slowest volunteer if most of these cases would need substitutes.
+    def _pool_for(self, tasks: Sequence[Task]) -> list[str]:
+        """The pool, without its slowest volunteer if most of these tasks would need substitutes.
 
         That is as safe as if it had not joined. Without all slow ones, fast accomplices would gain.
         """
         roster, pool = self._roster, self._roster.pool()
         known = (peer for peer in pool if peer in roster.speeds and peer not in roster.trusted)
-        if cases and (slowest := min(known, key=roster.speeds.__getitem__, default="")):
-            samples = statistics.median_high(case.update.samples for case in cases)
-            if samples > roster.speeds[slowest] * cases[0].limit_s:
+        if tasks and (slowest := min(known, key=roster.speeds.__getitem__, default="")):
+            samples = statistics.median_high(task.update.samples for task in tasks)
+            if samples > roster.speeds[slowest] * tasks[0].limit_s:
                 pool.remove(slowest)
         return pool
 
-    def _replay_s(self, peer: str, case: Case) -> float:
+    def _replay_s(self, peer: str, task: Task) -> float:
         """A peer's time for a replay, by the speed that the orchestrator has observed."""
         roster = self._roster
         if (fingerprint := roster.ready((peer,)).get(peer)) is None:
             return math.inf
-        if roster.builds.has_dropout and not may_compare((fingerprint, case.update.fingerprint)):
-            builds = roster.builds.declared[peer], roster.builds.of(case.update)
+        if roster.builds.has_dropout and not may_compare((fingerprint, task.update.fingerprint)):
+            builds = roster.builds.declared[peer], roster.builds.of(task.update)
             if not roster.builds.admits(*builds):
                 return math.inf
-        return case.update.samples / roster.speeds.get(peer, math.inf)
+        return task.update.samples / roster.speeds.get(peer, math.inf)
 
     def _agrees(self, trusted: str, result: Result) -> bool:
         builds = self._roster.builds
@@ -179,19 +179,19 @@ class Review:
         return max(UNITS_REPEATED_MIN, self._verifier.reputation.rate(peer))
 
     def blocks(self, after: int, updates: Collection[Result]) -> bool:
-        """Whether a round's commit must wait. Other cases may last until the end of the next."""
-        cases = [case for case in self.verification.cases if not case.is_trial]
+        """Whether a round's commit must wait. Other tasks may last until the end of the next."""
+        tasks = [task for task in self.queue.tasks if not task.is_trial]
         # If two trusted nodes are checking each other, the update of either may be wrong.
-        checked = {peer for case in cases if case.second for peer in (case.judge, case.second)}
-        earlier = (case for case in cases if case.after <= after)
+        checked = {peer for task in tasks if task.second for peer in (task.referee, task.second)}
+        earlier = (task for task in tasks if task.after <= after)
         return any(update.peer in checked for update in updates) or any(
-            case.blocks or case.update not in updates for case in earlier
+            task.blocks or task.update not in updates for task in earlier
         )
 
     def is_sure(self, update: Result) -> bool:
         """Whether a round may build on an update before its ruling: nothing speaks against it."""
-        cases = (case for case in self.verification.cases if case.update is update)
-        is_disputed = any(case.is_disputed for case in cases)
+        tasks = (task for task in self.queue.tasks if task.update is update)
+        is_disputed = any(task.is_disputed for task in tasks)
         has_standing = self._standings.has_standing(update.peer, update.group)
         return update.peer in self._roster.trusted or (has_standing and not is_disputed)
 
@@ -200,24 +200,24 @@ class Review:
         if update.peer in self._roster.trusted:
             return update.peer in self._roster.referees.faulty
         penalty = self._standings.penalty(update.peer, update.group)
-        return penalty is not None and (penalty.quarantined or update not in self._judged)
+        return penalty is not None and (penalty.quarantined or update not in self._reproduced)
 
     def ask(self, peer: str, request: pnode_pb2.RoundRequest) -> bool:
         """Adds a peer's next replay to a request. Returns whether it has one."""
-        if (case := self.verification.task_for(peer, self._network.now)) is None:
+        if (task := self.queue.task_for(peer, self._network.now)) is None:
             return False
-        request.replay.CopyFrom(blind(case.update))
-        if case.tests_stability:
-            request.stability_test.CopyFrom(case.results[peer].signed)
+        request.replay.CopyFrom(blind(task.update))
+        if task.tests_stability:
+            request.stability_test.CopyFrom(task.results[peer].signed)
         return True
 
     def backlog_s(self, usual_speed: float) -> dict[str, float]:
         """How long each verifier will still be busy, by its speed as a trainer."""
         found: dict[str, float] = {}
-        for case in self.verification.cases:
-            for peer in case.awaited:
-                takes_s = case.update.samples / self._roster.speeds.get(peer, usual_speed)
-                done_s = self.verification.busy_s(case, peer, self._network.now)
+        for task in self.queue.tasks:
+            for peer in task.awaited:
+                takes_s = task.update.samples / self._roster.speeds.get(peer, usual_speed)
+                done_s = self.queue.busy_s(task, peer, self._network.now)
                 found[peer] = found.get(peer, 0.0) + abs(takes_s - done_s)  # overdue: as long again
         return found
 
@@ -225,53 +225,56 @@ class Review:
         self, peer: str, request: pnode_pb2.RoundRequest, reply: pnode_pb2.RoundReply
     ) -> None:
         """Takes a peer's answer about a replay. Raises MalformedError, ForgedError."""
-        task = request.replay
-        cases = (case for case in self.verification.cases if case.awaits(peer))
-        case = next((case for case in cases if blind(case.update) == task), None)
-        if case is None:
+        asked = request.replay
+        tasks = (task for task in self.queue.tasks if task.awaits(peer))
+        task = next((task for task in tasks if blind(task.update) == asked), None)
+        if task is None:
             return
         if reply.replay_failed:
-            self.verification.failed(case, peer)
+            self.queue.failed(task, peer)
             return
-        if case.tests_stability:
+        if task.tests_stability:
             if request.HasField("stability_test"):
-                self.verification.tested(case, is_unstable=reply.unstable)
+                self.queue.tested(task, is_unstable=reply.unstable)
             return
         network = self._network
         signer, unit = rounds.open_unit(
-            reply.repeated, network.network_id, (task.base,), task.trainer
+            reply.repeated, network.network_id, (asked.base,), asked.trainer
         )
         result = result_of(reply.repeated, unit, peer, self._roster.groups.get(peer, ""))
-        if signer != peer or (unit.steps, assignment_of(unit)) != (task.steps, assignment_of(task)):
+        if signer != peer or (unit.steps, assignment_of(unit)) != (
+            asked.steps,
+            assignment_of(asked),
+        ):
             raise MalformedError("it has replayed another inner loop than it was asked to")
         self.check_build(result)
         self.verified_samples += samples_of(unit)
-        self.verification.replayed(case, result, network.now)
+        self.queue.replayed(task, result, network.now)
 
     def inspections(self) -> list[pnode_pb2.Inspection]:
         """The comparisons that the aggregator should make."""
         return [
             pnode_pb2.Inspection(unit=result.signed, reference=reference.signed)
-            for _, result, reference in self.verification.comparisons()
+            for _, result, reference in self.queue.comparisons()
         ]
 
     def inspected(self, asked: pnode_pb2.Inspection, found: pnode_pb2.Inspected) -> None:
         """Takes the outcome of a comparison."""
         outcome = Outcome.NEAR if found.near else Outcome.FAR if found.held else Outcome.MISSING
-        for case, result, reference in self.verification.comparisons():
+        for task, result, reference in self.queue.comparisons():
             if (result.signed, reference.signed) == (asked.unit, asked.reference):
-                case.outcomes[result.peer, reference.peer] = outcome
+                task.outcomes[result.peer, reference.peer] = outcome
 
     def advance(self) -> list[Ruling]:
         """Carries out what is decided or due, and returns the rulings."""
-        rulings, cases = [], self.verification.cases
-        involved = (*self._roster.trusted, *(peer for case in cases for peer in case.verifiers))
+        rulings, tasks = [], self.queue.tasks
+        involved = (*self._roster.trusted, *(peer for task in tasks for peer in task.verifiers))
         ready = self._roster.ready(involved)
-        for effect in self.verification.advance(ready, self._network.now):
+        for effect in self.queue.advance(ready, self._network.now):
             if isinstance(effect, DroppedOut):
                 failed = self._roster.interrupted if effect.is_gone else self._roster.missed
                 failed(self._roster.groups.get(effect.peer, ""))
-            elif effect.case.is_control:
+            elif effect.task.is_control:
                 self._penalties.controlled(effect)
             else:
                 self._enforce(effect)
@@ -297,21 +300,21 @@ class Review:
         for update in updates:
             self._roster.delivered(update.group)
         for peer in self._roster.referees.faulty:
-            if not self.verification.is_busy(peer):
-                case = Case(updates[0], after, patience_s, is_trial=True, is_control=True)
-                case.verifiers = (peer,)
-                case.due[peer] = self._network.now + patience_s + rounds.STALL_S
-                self.verification.open(case)
+            if not self.queue.is_busy(peer):
+                task = Task(updates[0], after, patience_s, is_trial=True, is_control=True)
+                task.verifiers = (peer,)
+                task.due[peer] = self._network.now + patience_s + rounds.STALL_S
+                self.queue.open(task)
 
     def penalize(self, ruling: Ruling) -> None:
-        self._penalties.apply(ruling, self.verification.cases)
+        self._penalties.apply(ruling, self.queue.tasks)
 
     def _enforce(self, ruling: Ruling) -> None:
-        case, update = ruling.case, ruling.case.update
-        self._network.emit("repeated", step=case.after, peer=update.peer, reason=ruling.why)
+        task, update = ruling.task, ruling.task.update
+        self._network.emit("repeated", step=task.after, peer=update.peer, reason=ruling.why)
         self.penalize(ruling)
-        for peer, result in case.results.items():
-            is_void = peer in case.excused or peer in case.replaced or peer == ruling.outvoted
+        for peer, result in task.results.items():
+            is_void = peer in task.excused or peer in task.replaced or peer == ruling.outvoted
             if not is_void and result not in (*ruling.faulty, *ruling.unproven):
                 self._replays[peer] = self._replays.get(peer, 0) + 1
                 self._roster.delivered(result.group)
@@ -322,6 +325,6 @@ class Review:
         self._penalties.was_right(update)
         if ruling.reference is None:
             return
-        self._judged.append(update)
+        self._reproduced.append(update)
         if self._standings.grant(update.peer, update.group):
-            self._network.emit("standing_gained", peer=update.peer, step=case.after)
+            self._network.emit("standing_gained", peer=update.peer, step=task.after)

@@ -2,10 +2,10 @@
 
 A verifier is told what to train, but not the author's result, so it cannot agree without computing.
 An update counts if all its verifiers reproduce it. If one gets a different result, a trusted node
-replays it as the *judge*, and all results are compared with the judge's. So an author that is
-caught cannot escape. A judge may be faulty too: before it blames anybody, a second one is asked.
+replays it as the *referee*, and all results are compared with the referee's. So an author that is
+caught cannot escape. A referee may be faulty too: before it blames anybody, a second one is asked.
 
-A judge also replaces a verifier that cannot deliver. But trusted nodes could not keep up with a
+A referee also replaces a verifier that cannot deliver. But trusted nodes could not keep up with a
 large community's pauses and slow machines, so while they are busy, several take its place.
 """
 
@@ -26,8 +26,8 @@ LOSS_APART_MAX, LOSS_NOISE = 0.05, 1e-3  # relative, and absolute
 # How many must agree in place of one verifier, by the least share of the pool that is able to.
 # The fewer are, the more of them may be accomplices, who agree without computing.
 SUBSTITUTES = {0.8: 2, 0.65: 3}
-REDRAWS_MAX = 4  # in one case
-JUDGE_QUEUE_MAX = 2  # replays, beyond which substitutes are preferred to a trusted node
+REDRAWS_MAX = 4  # in one task
+REFEREE_QUEUE_MAX = 2  # replays, beyond which substitutes are preferred to a trusted node
 PATIENCE = 2.0  # a slow verifier gets this multiple of its expected time
 CORRECT_NOISE = 2  # predictions that rounding may flip in any case
 
@@ -70,7 +70,7 @@ class Outcome(Enum):
 
 
 @dataclass(slots=True, eq=False)
-class Case:
+class Task:
     """The verification of one update, from the round after step `after`.
 
     Attributes:
@@ -79,7 +79,7 @@ class Case:
         limit_s: a verifier is too slow if it would need longer, with its earlier replays.
         verifiers: those drawn; empty if a trusted node verifies it.
         unable: those of them that could not be expected to deliver.
-        second: the trusted node that checks the judge.
+        second: the trusted node that checks the referee.
         results: the replays, by peer.
         outcomes: by peer and the peer that it was compared with.
         due: by when each awaited replay or comparison of a peer's result must be done.
@@ -88,7 +88,7 @@ class Case:
         replaced: the others, with their substitutes.
         is_trial: the update is a newcomer's, and only decides on its standing.
         is_control: the update is committed, and only tests its verifier, a faulty trusted node.
-        tests_stability: the judge repeats its replay with other rounding, before it blames a
+        tests_stability: the referee repeats its replay with other rounding, before it blames a
             machine that rounds differently. `is_unstable` is the outcome.
     """
 
@@ -99,7 +99,7 @@ class Case:
     limit_s: float = math.inf
     verifiers: tuple[str, ...] = ()
     unable: tuple[str, ...] = ()
-    judge: str = ""
+    referee: str = ""
     second: str = ""
     results: dict[str, Result] = field(default_factory=dict)
     outcomes: dict[tuple[str, str], Outcome] = field(default_factory=dict)
@@ -116,13 +116,13 @@ class Case:
     def awaited(self) -> list[str]:
         """The peers whose replays are outstanding."""
         if self.tests_stability:
-            return [self.judge]
-        asked = filter(None, (*self.verifiers, self.judge, self.second))
+            return [self.referee]
+        asked = filter(None, (*self.verifiers, self.referee, self.second))
         return [peer for peer in asked if peer not in self.results and peer not in self.excused]
 
     def awaits(self, peer: str) -> bool:
         """Whether a peer is in `awaited`."""
-        is_asked = peer in self.verifiers or peer in (self.judge, self.second)
+        is_asked = peer in self.verifiers or peer in (self.referee, self.second)
         return is_asked and peer in self.awaited
 
     @property
@@ -132,14 +132,14 @@ class Case:
         return [self.update, *(self.results[peer] for peer in delivered)]
 
     @property
-    def judgements(self) -> list[Result]:
-        """The trusted nodes' results, the judge's first."""
-        return [self.results[peer] for peer in (self.judge, self.second) if peer in self.results]
+    def referee_results(self) -> list[Result]:
+        """The trusted nodes' results, the referee's first."""
+        return [self.results[peer] for peer in (self.referee, self.second) if peer in self.results]
 
     @property
     def pairs(self) -> list[tuple[Result, Result]]:
-        """The comparisons that decide the case at this stage: a result, and its reference."""
-        claims, references = self.claims, sorted(self.judgements, key=lambda each: each.peer)
+        """The comparisons that decide the task at this stage: a result, and its reference."""
+        claims, references = self.claims, sorted(self.referee_results, key=lambda each: each.peer)
         if not references:
             return [(result, self.update) for result in claims[1:]]
         pairs = [(result, reference) for reference in references for result in claims]
@@ -153,9 +153,9 @@ class Case:
     @property
     def outvoted(self) -> str:
         """Of two trusted nodes that disagree, the only one that no volunteer agrees with."""
-        if len(self.judgements) < 2 or self.outcome(*self.pairs[-1]) is not Outcome.FAR:
+        if len(self.referee_results) < 2 or self.outcome(*self.pairs[-1]) is not Outcome.FAR:
             return ""
-        alone = [each.peer for each in self.judgements if not self.reproduced_by(each)]
+        alone = [each.peer for each in self.referee_results if not self.reproduced_by(each)]
         return alone[0] if len(alone) == 1 else ""
 
     def reproduced_by(self, *references: Result) -> list[Result]:
@@ -177,15 +177,15 @@ class Case:
 
 @dataclass(frozen=True, slots=True)
 class Ruling:
-    """The end of a case. `why` is set if the update does not count.
+    """The outcome of a verification task. `why` is set if the update does not count.
 
     Attributes:
-        faulty: results that are proven wrong by the judge's, `reference`.
+        faulty: results that are proven wrong by the referee's, `reference`.
         unproven: results that differ from it too, which other rounding or software might explain.
         outvoted: a trusted node that has computed wrongly.
     """
 
-    case: Case
+    task: Task
     why: str = ""
     faulty: tuple[Result, ...] = ()
     unproven: tuple[Result, ...] = ()
@@ -211,25 +211,25 @@ def draw_verifiers(
     """
     ring = sorted({*authors, *pool})
     rng.shuffle(ring)
-    places = {peer: place for place, peer in enumerate(ring)}
+    positions = {peer: index for index, peer in enumerate(ring)}
     drawn, eligible = {}, frozenset(pool)
     for author in authors:
-        others = (ring[(places[author] + ahead) % len(ring)] for ahead in range(1, len(ring)))
+        others = (ring[(positions[author] + ahead) % len(ring)] for ahead in range(1, len(ring)))
         drawn[author] = tuple(islice(filter(eligible.__contains__, others), count))
     return drawn
 
 
 def is_proven_wrong(result: Result, reference: Result) -> bool:
-    """Whether a result that is far from the judge's cannot be blamed on rounding, or an upgrade."""
+    """Whether neither rounding nor other software can explain a difference from the referee."""
     return (result.fingerprint, result.software) == (reference.fingerprint, reference.software)
 
 
-class UpdateVerification:
-    """The open cases of one network.
+class VerificationQueue:
+    """One network's open verification tasks.
 
     Args:
         rng: no other peer may be able to predict it.
-        judge_s: the least time that a trusted node gets for a replay.
+        referee_s: the least time that a trusted node gets for a replay.
         pool: returns all peers with standing.
         replay_s: returns a peer's expected time for a replay: 0 if unknown, infinite if it cannot.
         agrees: returns whether a trusted node's build is known to agree with that of a result.
@@ -239,245 +239,247 @@ class UpdateVerification:
         self,
         trusted: Collection[str],
         rng: random.Random,
-        judge_s: float,
+        referee_s: float,
         pool: Callable[[], Collection[str]] = tuple,
-        replay_s: Callable[[str, Case], float] = lambda peer, case: 0.0,
+        replay_s: Callable[[str, Task], float] = lambda peer, task: 0.0,
         agrees: Callable[[str, Result], bool] = lambda peer, result: True,
     ) -> None:
-        self.cases: list[Case] = []
-        self._trusted, self._rng, self._judge_s, self._pool = trusted, rng, judge_s, pool
+        self.tasks: list[Task] = []
+        self._trusted, self._rng, self._referee_s, self._pool = trusted, rng, referee_s, pool
         self._replay_s, self._agrees = replay_s, agrees
 
-    def open(self, case: Case) -> None:
-        """Opens a case that a trusted node decides, such as a newcomer's."""
-        self.cases.append(case)
+    def open(self, task: Task) -> None:
+        """Opens a task that a trusted node decides, such as a newcomer's."""
+        self.tasks.append(task)
 
     def draw(
-        self, cases: Sequence[Case], pool: Collection[str], count: int, now: float = 0.0
+        self, tasks: Sequence[Task], pool: Collection[str], count: int, now: float = 0.0
     ) -> None:
-        """Opens a round's cases, once all their updates are held.
+        """Opens a round's tasks, once all their updates are held.
 
         `pool` has all peers with standing. A trusted node that is drawn verifies alone.
         """
-        drawn = draw_verifiers([case.update.peer for case in cases], pool, count, self._rng)
+        drawn = draw_verifiers([task.update.peer for task in tasks], pool, count, self._rng)
         queues = self._queues(now)
-        for case in cases:
-            verifiers = drawn[case.update.peer]
-            able = [peer for peer in verifiers if self._is_able(peer, case, queues)]
-            case.judge = next((peer for peer in able if peer in self._trusted), "")
-            if not case.judge and len(verifiers) == count:
-                case.verifiers = verifiers
-                case.unable = tuple(peer for peer in verifiers if peer not in able)
-            for peer in filter(able.__contains__, case.awaited):
-                queues[peer].append(self._replay_s(peer, case))
-            self.cases.append(case)
+        for task in tasks:
+            verifiers = drawn[task.update.peer]
+            able = [peer for peer in verifiers if self._is_able(peer, task, queues)]
+            task.referee = next((peer for peer in able if peer in self._trusted), "")
+            if not task.referee and len(verifiers) == count:
+                task.verifiers = verifiers
+                task.unable = tuple(peer for peer in verifiers if peer not in able)
+            for peer in filter(able.__contains__, task.awaited):
+                queues[peer].append(self._replay_s(peer, task))
+            self.tasks.append(task)
 
     def is_busy(self, peer: str) -> bool:
         """Whether a peer has a replay to do."""
-        return any(case.awaits(peer) for case in self.cases)
+        return any(task.awaits(peer) for task in self.tasks)
 
-    def task_for(self, peer: str, now: float) -> Case | None:
-        """The case that a peer should replay now, if any; its time starts with the first call.
+    def task_for(self, peer: str, now: float) -> Task | None:
+        """The task that a peer should replay now, if any; its time starts with the first call.
 
         Trials come first: they are short, and their authors are idle meanwhile.
         """
-        waiting = [case for case in self.cases if case.awaits(peer)]
-        case = min(
+        waiting = [task for task in self.tasks if task.awaits(peer)]
+        task = min(
             waiting, key=lambda each: (peer not in each.due, not each.is_trial), default=None
         )
-        if case is not None:
-            case.began.setdefault(peer, now)
-            case.due.setdefault(peer, now + self._patience_s(case, peer))
-        return case
+        if task is not None:
+            task.began.setdefault(peer, now)
+            task.due.setdefault(peer, now + self._patience_s(task, peer))
+        return task
 
-    def busy_s(self, case: Case, peer: str, now: float) -> float:
+    def busy_s(self, task: Task, peer: str, now: float) -> float:
         """For how long a peer has been working on a replay."""
-        return now - case.began.get(peer, now)
+        return now - task.began.get(peer, now)
 
-    def replayed(self, case: Case, result: Result, now: float) -> None:
+    def replayed(self, task: Task, result: Result, now: float) -> None:
         """Takes the result of a replay."""
-        if result.peer in case.awaited:
-            case.results[result.peer] = result
-            case.due[result.peer] = now + self._patience_s(case, result.peer)
-            if result.peer == case.second:
-                case.due[case.judge] = case.due[case.second]
+        if result.peer in task.awaited:
+            task.results[result.peer] = result
+            task.due[result.peer] = now + self._patience_s(task, result.peer)
+            if result.peer == task.second:
+                task.due[task.referee] = task.due[task.second]
 
-    def tested(self, case: Case, *, is_unstable: bool) -> None:
-        """Takes the outcome of a judge's test of stability."""
-        case.tests_stability, case.is_unstable = False, is_unstable
+    def tested(self, task: Task, *, is_unstable: bool) -> None:
+        """Takes the outcome of a referee's test of stability."""
+        task.tests_stability, task.is_unstable = False, is_unstable
 
-    def failed(self, case: Case, peer: str) -> None:
+    def failed(self, task: Task, peer: str) -> None:
         """Notes that a peer cannot do a replay."""
-        if peer in case.awaited:
-            case.due[peer] = -math.inf
+        if peer in task.awaited:
+            task.due[peer] = -math.inf
 
-    def comparisons(self) -> list[tuple[Case, Result, Result]]:
+    def comparisons(self) -> list[tuple[Task, Result, Result]]:
         """The updates that must be compared within the tolerance, each with its reference."""
-        return [(c, *pair) for c in self.cases for pair in c.pairs if c.outcome(*pair) is None]
+        return [(c, *pair) for c in self.tasks for pair in c.pairs if c.outcome(*pair) is None]
 
     def deadline(self) -> float:
         """When `advance` must be called next."""
-        times = (case.due.get(peer) for case in self.cases for peer in self._outstanding(case))
+        times = (task.due.get(peer) for task in self.tasks for peer in self._outstanding(task))
         return min((at for at in times if at is not None), default=math.inf)
 
     def advance(self, ready: Mapping[str, str], now: float) -> list[Ruling | DroppedOut]:
-        """Hands failed or disputed replays to trusted nodes, and closes the cases that are decided.
+        """Hands failed or disputed replays to trusted nodes, and closes the tasks that are decided.
 
         `ready` has the peers that can replay now, with their fingerprints.
         """
         effects: list[Ruling | DroppedOut] = []
-        for case in list(self.cases):
-            if case.is_control:
-                ruling = self._control(case, now)
+        for task in list(self.tasks):
+            if task.is_control:
+                ruling = self._control(task, now)
             else:
-                effects += self._excuse(case, ready, now)
-                ruling = self._ruling(case, ready, now)
+                effects += self._excuse(task, ready, now)
+                ruling = self._ruling(task, ready, now)
             if ruling is not None:
-                self.cases.remove(case)
+                self.tasks.remove(task)
                 effects.append(ruling)
         return effects
 
-    def _patience_s(self, case: Case, peer: str) -> float:
+    def _patience_s(self, task: Task, peer: str) -> float:
         if peer in self._trusted:
-            return case.patience_s + self._judge_s
-        expected_s = self._replay_s(peer, case)
-        return max(case.patience_s, PATIENCE * expected_s if expected_s <= case.limit_s else 0.0)
+            return task.patience_s + self._referee_s
+        expected_s = self._replay_s(peer, task)
+        return max(task.patience_s, PATIENCE * expected_s if expected_s <= task.limit_s else 0.0)
 
     def _queues(self, now: float) -> defaultdict[str, list[float]]:
         """The time that each peer still needs for each of its replays."""
         queues = defaultdict[str, list[float]](list)
-        for case in self.cases:
-            for peer in case.awaited:
-                if peer not in case.unable:
-                    left_s = self._replay_s(peer, case) - self.busy_s(case, peer, now)
+        for task in self.tasks:
+            for peer in task.awaited:
+                if peer not in task.unable:
+                    left_s = self._replay_s(peer, task) - self.busy_s(task, peer, now)
                     queues[peer].append(max(0.0, left_s))
         return queues
 
-    def _is_able(self, peer: str, case: Case, queues: Mapping[str, list[float]]) -> bool:
-        total_s = sum(queues.get(peer, ())) + self._replay_s(peer, case)
-        return total_s < math.inf and total_s <= case.limit_s
+    def _is_able(self, peer: str, task: Task, queues: Mapping[str, list[float]]) -> bool:
+        total_s = sum(queues.get(peer, ())) + self._replay_s(peer, task)
+        return total_s < math.inf and total_s <= task.limit_s
 
-    def _outstanding(self, case: Case) -> list[str]:
+    def _outstanding(self, task: Task) -> list[str]:
         """The peers whose replays, or the comparisons that follow them, are outstanding."""
-        if case.second in case.awaited:
-            return [case.second]
-        unknown = [result.peer for result, to in case.pairs if case.outcome(result, to) is None]
-        if case.judge in case.results:
-            return [case.judge] if unknown or case.tests_stability else []
-        return [*case.awaited, *unknown]
+        if task.second in task.awaited:
+            return [task.second]
+        unknown = [result.peer for result, to in task.pairs if task.outcome(result, to) is None]
+        if task.referee in task.results:
+            return [task.referee] if unknown or task.tests_stability else []
+        return [*task.awaited, *unknown]
 
-    def _excuse(self, case: Case, ready: Container[str], now: float) -> Iterable[DroppedOut]:
+    def _excuse(self, task: Task, ready: Container[str], now: float) -> Iterable[DroppedOut]:
         """Gives up on the peers that are too slow, gone or late, or withhold their results."""
-        missing = (pair[0].peer for pair in case.pairs if case.outcome(*pair) is Outcome.MISSING)
-        withheld = [peer for peer in missing if peer in case.verifiers]
-        for peer in dict.fromkeys((*self._outstanding(case), *withheld)):
-            has_failed = peer in withheld or now >= case.due.get(peer, math.inf)
-            is_absent = peer not in case.results and (peer not in ready or peer in case.unable)
-            if peer == case.judge or not (has_failed or is_absent):
+        missing = (pair[0].peer for pair in task.pairs if task.outcome(*pair) is Outcome.MISSING)
+        withheld = [peer for peer in missing if peer in task.verifiers]
+        for peer in dict.fromkeys((*self._outstanding(task), *withheld)):
+            has_failed = peer in withheld or now >= task.due.get(peer, math.inf)
+            is_absent = peer not in task.results and (peer not in ready or peer in task.unable)
+            if peer == task.referee or not (has_failed or is_absent):
                 continue
-            if peer == case.second:
-                case.excused[peer], case.second = None, ""
-                case.due[case.judge] = now + self._patience_s(case, case.judge)
+            if peer == task.second:
+                task.excused[peer], task.second = None, ""
+                task.due[task.referee] = now + self._patience_s(task, task.referee)
                 continue
-            if peer in case.began:
+            if peer in task.began:
                 yield DroppedOut(peer, is_gone=peer not in ready)
-            if self._redraw(case, peer, ready, now):
+            if self._redraw(task, peer, ready, now):
                 continue
             if peer in self._trusted:  # it is too slow, but nobody else can take its place
-                case.verifiers = case.unable = ()
+                task.verifiers = task.unable = ()
                 return
-            case.excused[peer] = None
+            task.excused[peer] = None
 
-    def _redraw(self, case: Case, gone: str, ready: Container[str], now: float) -> bool:
-        """Replaces a verifier by volunteers, unless a trusted node should take its place."""
-        if len(case.replaced) >= REDRAWS_MAX or case.judge or self.needs_judge(case):
+    def _redraw(self, task: Task, gone: str, ready: Container[str], now: float) -> bool:
+        """Draws substitutes for a verifier that dropped out. False if a referee must step in."""
+        if len(task.replaced) >= REDRAWS_MAX or task.referee or self.needs_referee(task):
             return False
         queues = self._queues(now)
-        free = (p for p in self._trusted if p in ready and len(queues[p]) < JUDGE_QUEUE_MAX)
-        if any(self._is_able(peer, case, queues) for peer in free):
+        free = (p for p in self._trusted if p in ready and len(queues[p]) < REFEREE_QUEUE_MAX)
+        if any(self._is_able(peer, task, queues) for peer in free):
             return False
-        drawn = {case.update.peer, *case.verifiers, *case.replaced, *self._trusted}
+        drawn = {task.update.peer, *task.verifiers, *task.replaced, *self._trusted}
         others = sorted({*self._pool()} - drawn)
-        able = [peer for peer in others if self._is_able(peer, case, queues)]
+        able = [peer for peer in others if self._is_able(peer, task, queues)]
         needed = [n for share, n in SUBSTITUTES.items() if len(able) >= max(n, share * len(others))]
         if not needed:
             return False
-        count = 1 if any(gone in each for each in case.replaced.values()) else min(needed)
-        case.replaced[gone] = self._rng.sample(able, count)
-        case.verifiers = (*(p for p in case.verifiers if p != gone), *case.replaced[gone])
+        count = 1 if any(gone in each for each in task.replaced.values()) else min(needed)
+        task.replaced[gone] = self._rng.sample(able, count)
+        task.verifiers = (*(p for p in task.verifiers if p != gone), *task.replaced[gone])
         return True
 
-    def _control(self, case: Case, now: float) -> Ruling | None:
-        (peer,) = case.verifiers
-        outcome = case.outcome(case.results[peer], case.update) if case.pairs else None
-        if outcome is None and now < case.due[peer]:
+    def _control(self, task: Task, now: float) -> Ruling | None:
+        (peer,) = task.verifiers
+        outcome = task.outcome(task.results[peer], task.update) if task.pairs else None
+        if outcome is None and now < task.due[peer]:
             return None
         why = "" if outcome is Outcome.NEAR else FALSE if outcome is Outcome.FAR else UNDECIDED
-        return Ruling(case, why)
+        return Ruling(task, why)
 
-    def _ruling(self, case: Case, ready: Mapping[str, str], now: float) -> Ruling | None:
-        if case.judge in case.results:
-            return None if case.second in case.awaited else self._judged(case, ready, now)
-        if not case.judge and not self.needs_judge(case):
-            return None if self._outstanding(case) else Ruling(case)
-        if now >= case.due.get(case.judge, math.inf):
-            return Ruling(case, UNDECIDED)
-        if case.judge not in ready:
-            case.due.pop(case.judge, None)
-            case.judge = self._judge_for(case, case.update, ready, now)
-        return None if case.judge else Ruling(case, UNDECIDED)
+    def _ruling(self, task: Task, ready: Mapping[str, str], now: float) -> Ruling | None:
+        if task.referee in task.results:
+            return None if task.second in task.awaited else self._refereed(task, ready, now)
+        if not task.referee and not self.needs_referee(task):
+            return None if self._outstanding(task) else Ruling(task)
+        if now >= task.due.get(task.referee, math.inf):
+            return Ruling(task, UNDECIDED)
+        if task.referee not in ready:
+            task.due.pop(task.referee, None)
+            task.referee = self._referee_for(task, task.update, ready, now)
+        return None if task.referee else Ruling(task, UNDECIDED)
 
-    def _judged(self, case: Case, ready: Mapping[str, str], now: float) -> Ruling | None:
-        """Rules on a judge's result, once the checks are done that must precede any blame."""
-        is_late = now >= case.due[case.judge] or (case.tests_stability and case.judge not in ready)
-        if self._outstanding(case) and not is_late:
+    def _refereed(self, task: Task, ready: Mapping[str, str], now: float) -> Ruling | None:
+        """Rules on a referee's result, once the checks are done that must precede any blame."""
+        is_late = now >= task.due[task.referee] or (
+            task.tests_stability and task.referee not in ready
+        )
+        if self._outstanding(task) and not is_late:
             return None
-        if case.outvoted == case.judge:
-            case.judge, case.second = case.second, case.judge
-        ruling = self._judgement(case)
-        wrong = [each for each in case.claims if each in (*ruling.faulty, *ruling.unproven)]
-        if wrong and not (case.second or case.tests_stability):
-            comparable = {p: kind for p, kind in ready.items() if self._is_second(p, case)}
-            case.second = self._judge_for(case, wrong[0], comparable, now)
-            if case.second:
+        if task.outvoted == task.referee:
+            task.referee, task.second = task.second, task.referee
+        ruling = self._referee_ruling(task)
+        wrong = [each for each in task.claims if each in (*ruling.faulty, *ruling.unproven)]
+        if wrong and not (task.second or task.tests_stability):
+            comparable = {p: kind for p, kind in ready.items() if self._is_second(p, task)}
+            task.second = self._referee_for(task, wrong[0], comparable, now)
+            if task.second:
                 return None
-        may_be_rounding = ruling.outvoted and not is_proven_wrong(*case.judgements)
-        if (ruling.unproven or may_be_rounding) and case.is_unstable is None and not is_late:
-            case.tests_stability = True
-            case.due[case.judge] = now + self._patience_s(case, case.judge)
+        may_be_rounding = ruling.outvoted and not is_proven_wrong(*task.referee_results)
+        if (ruling.unproven or may_be_rounding) and task.is_unstable is None and not is_late:
+            task.tests_stability = True
+            task.due[task.referee] = now + self._patience_s(task, task.referee)
             return None
         return ruling
 
-    def _is_second(self, peer: str, case: Case) -> bool:
+    def _is_second(self, peer: str, task: Task) -> bool:
         """Whether a peer could give a second opinion."""
-        is_new = peer != case.judge and peer not in case.excused
-        return peer in self._trusted and is_new and self._replay_s(peer, case) < math.inf
+        is_new = peer != task.referee and peer not in task.excused
+        return peer in self._trusted and is_new and self._replay_s(peer, task) < math.inf
 
-    def needs_judge(self, case: Case) -> bool:
-        """Whether a case cannot end with the agreement of all its verifiers."""
-        return not case.verifiers or bool(case.excused) or case.is_disputed
+    def needs_referee(self, task: Task) -> bool:
+        """Whether a task cannot end with the agreement of all its verifiers."""
+        return not task.verifiers or bool(task.excused) or task.is_disputed
 
-    def _judge_for(self, case: Case, result: Result, ready: Mapping[str, str], now: float) -> str:
+    def _referee_for(self, task: Task, result: Result, ready: Mapping[str, str], now: float) -> str:
         """The trusted node that is done first; if blame is likely, one like a result's author."""
-        queues, may_blame = self._queues(now), case.is_disputed or not case.verifiers
+        queues, may_blame = self._queues(now), task.is_disputed or not task.verifiers
 
         def rank(peer: str) -> tuple[object, ...]:
             pair = ready[peer], result.fingerprint
             unlike = not self._agrees(peer, result), not may_compare(pair), pair[0] != pair[1]
-            load = sum(queues[peer]) + self._replay_s(peer, case), len(queues[peer])
+            load = sum(queues[peer]) + self._replay_s(peer, task), len(queues[peer])
             return unlike if may_blame else not may_compare(pair), load, unlike
 
         return min((peer for peer in ready if peer in self._trusted), key=rank, default="")
 
-    def _judgement(self, case: Case) -> Ruling:
-        reference, right = case.results[case.judge], case.reproduced_by(*case.judgements)
-        far = (each for each in case.claims if case.outcome(each, reference) is Outcome.FAR)
+    def _referee_ruling(self, task: Task) -> Ruling:
+        reference, right = task.results[task.referee], task.reproduced_by(*task.referee_results)
+        far = (each for each in task.claims if task.outcome(each, reference) is Outcome.FAR)
         wrong = [result for result in far if result not in right]
         faulty = tuple(result for result in wrong if is_proven_wrong(result, reference))
         unproven = tuple(result for result in wrong if result not in faulty)
-        why = "" if case.update in right else UNDECIDED
-        if case.update in wrong:
-            why = FALSE if case.update in faulty else NOT_REPRODUCED
-            why = UNSTABLE if case.is_unstable and why != FALSE else why
-        outvoted = "" if case.is_unstable else case.outvoted
-        return Ruling(case, why, faulty, unproven, reference, outvoted)
+        why = "" if task.update in right else UNDECIDED
+        if task.update in wrong:
+            why = FALSE if task.update in faulty else NOT_REPRODUCED
+            why = UNSTABLE if task.is_unstable and why != FALSE else why
+        outvoted = "" if task.is_unstable else task.outvoted
+        return Ruling(task, why, faulty, unproven, reference, outvoted)

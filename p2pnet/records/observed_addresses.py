@@ -1,4 +1,4 @@
-"""Sightings: a trusted node's signed statement of the IP group from which a peer called it.
+"""Observed addresses: a trusted node's signed statement of the IP group that a peer called from.
 
 A member record's addresses prove nothing, and neither does an address that was dialled: it may be
 anybody's relay. So a volunteer calls a trusted node, and shows the answer to the orchestrator, who
@@ -36,17 +36,19 @@ def group_of_caller(peer_id: str, observed: str) -> str:
     return peer_id if is_local else observed or "unknown"
 
 
-def sign_sighting(key: KeyPair, peer_id: str, observed: str, challenge: bytes) -> common_pb2.Signed:
+def sign_observed_address(
+    key: KeyPair, peer_id: str, observed: str, challenge: bytes
+) -> common_pb2.Signed:
     """States where a caller was seen. Raises MalformedError for an invalid challenge."""
     if len(challenge) != CHALLENGE_BYTES:
-        raise MalformedError(f"a sighting's challenge has {CHALLENGE_BYTES} bytes")
+        raise MalformedError(f"the challenge must have {CHALLENGE_BYTES} bytes")
     body = orchestrator_pb2.Sighting(
         peer_id=peer_id, ip_group=group_of_caller(peer_id, observed), challenge=challenge
     )
-    return key.sign(keys.SIGHTING, body.SerializeToString(deterministic=True))
+    return key.sign(keys.OBSERVED_ADDRESS, body.SerializeToString(deterministic=True))
 
 
-def open_sighting(
+def open_observed_address(
     signed: common_pb2.Signed, peer_id: str, challenge: bytes, trusted: Container[str]
 ) -> str:
     """Returns the IP group in which a trusted node has seen a peer.
@@ -54,7 +56,7 @@ def open_sighting(
     Raises:
         MalformedError, ForgedError: it is invalid, old, or about another peer.
     """
-    signer = keys.verify(keys.SIGHTING, signed)
+    signer = keys.verify(keys.OBSERVED_ADDRESS, signed)
     body = parse_canonical(orchestrator_pb2.Sighting, signed.payload, _BYTES_MAX)
     if signer not in trusted or (body.peer_id, body.challenge) != (peer_id, challenge):
         raise ForgedError("no trusted node has confirmed its address")

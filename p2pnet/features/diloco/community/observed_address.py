@@ -1,4 +1,4 @@
-"""A volunteer's side of a sighting: has a trusted node confirm where it is."""
+"""Asks a trusted node to sign the address from which it sees this volunteer connect."""
 
 from __future__ import annotations
 
@@ -9,13 +9,15 @@ from p2pnet.errors import P2PNetError, RefusedError
 from p2pnet.hops.peers import Peers
 from p2pnet.hops.refusals import FAILED, clip, raise_refusal
 from p2pnet.net.origins import VIA
-from p2pnet.records.sightings import open_sighting
+from p2pnet.records.observed_addresses import open_observed_address
 from p2pnet.v1 import common_pb2, orchestrator_pb2
 
-SIGHT_TIMEOUT_S = 5.0
+OBSERVE_TIMEOUT_S = 5.0
 
 
-async def get_sighted(swarm: Peers, trusted: Sequence[str], challenge: bytes) -> common_pb2.Signed:
+async def observed_address(
+    swarm: Peers, trusted: Sequence[str], challenge: bytes
+) -> common_pb2.Signed:
     """Asks the trusted nodes in turn, until one sees this node without a relay between them.
 
     Raises:
@@ -23,7 +25,7 @@ async def get_sighted(swarm: Peers, trusted: Sequence[str], challenge: bytes) ->
     """
     request, me = orchestrator_pb2.SightRequest(challenge=challenge), swarm.keypair.peer_id
     calls = [
-        asyncio.ensure_future(swarm.call(p, request, timeout_s=SIGHT_TIMEOUT_S)) for p in trusted
+        asyncio.ensure_future(swarm.call(p, request, timeout_s=OBSERVE_TIMEOUT_S)) for p in trusted
     ]
     found, why = None, ""
     try:
@@ -32,7 +34,7 @@ async def get_sighted(swarm: Peers, trusted: Sequence[str], challenge: bytes) ->
                 reply = await call
                 if reply.HasField("refusal"):
                     raise_refusal(reply.refusal)
-                group = open_sighting(reply.sighting, me, challenge, trusted)
+                group = open_observed_address(reply.sighting, me, challenge, trusted)
             except P2PNetError as error:
                 why = why or str(error)
                 continue

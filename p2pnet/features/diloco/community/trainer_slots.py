@@ -13,19 +13,19 @@ SHARE_MAX = 2.0  # times the median
 ROTATED = 1 / 8  # of the followers, in each round
 
 
-def draw_places(
+def draw_trainers(
     trusted: Sequence[str],
     standing: Sequence[str],
     newcomers: Sequence[str],
-    places: int,
+    slots: int,
     rng: random.Random,
 ) -> list[str]:
     """Draws a round's trainers. One is trusted, since the round's clock follows its speed."""
     first = rng.choice(trusted)
     others = [peer for peer in (*trusted, *standing) if peer != first]
-    room = max(places // 2, places - 1 - len(others))  # newcomers must not crowd out the others
+    room = max(slots // 2, slots - 1 - len(others))  # newcomers must not crowd out the others
     new = rng.sample(newcomers, min(len(newcomers), newcomers_max(len(trusted)), room))
-    return [first, *new, *rng.sample(others, min(len(others), places - 1 - len(new)))]
+    return [first, *new, *rng.sample(others, min(len(others), slots - 1 - len(new)))]
 
 
 def draw_followers(

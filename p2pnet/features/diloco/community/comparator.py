@@ -20,7 +20,7 @@ logger = logging.getLogger(__name__)
 HEADER_BYTES = 64 << 10  # by which an update may be larger than the states that it changes
 
 
-class Inspector:
+class UpdateComparator:
     """Runs one network's inspections. Runs on the gRPC thread.
 
     All downloads run at once, to the disk, so that a slow peer delays no other.
