@@ -16,7 +16,6 @@ from statistics import median
 
 import numpy as np
 
-from p2pnet.base.system import usable_cpus
 from p2pnet.data.packing import pack
 from p2pnet.features.language.models.families import design
 from p2pnet.graph.adapters import Adaptation, with_adapters
@@ -25,6 +24,7 @@ from p2pnet.graph.compiled import CompiledGraph
 from p2pnet.graph.compiler import packed_as
 from p2pnet.graph.spec import load_spec
 from p2pnet.orchestrator.placement.parallelism import parallelism_of
+from p2pnet.platforms.system import usable_cpus
 from p2pnet.vnode.executor import ComputePool
 from p2pnet.vnode.quantization import ROWS, can_quantize, quantize
 from p2pnet.vnode.state import PARAM, encode_state

@@ -17,7 +17,7 @@ from benchmarks.runtime.models import SMOL, checkpoint
 from benchmarks.runtime.nodes import OneCpu, Swarm, on_core
 from benchmarks.runtime.results import P2PNET, Goal, Line, Results, Run, summarize
 from benchmarks.systems import ROOT
-from p2pnet.base.system import usable_cpus
+from p2pnet.platforms.system import usable_cpus
 
 TOKENS, PROMPT, CHATS = 100, 500, 8
 _SMALLEST = 4, 20  # generated tokens, prompt tokens

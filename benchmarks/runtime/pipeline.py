@@ -18,7 +18,7 @@ from benchmarks.runtime.nodes import SGD, WIDTH, Swarm, chain_of
 from benchmarks.runtime.results import P2PNET, Goal, Line, Results, Run, summarize
 from benchmarks.runtime.steps import mean_s
 from benchmarks.systems import ROOT
-from p2pnet.base.system import usable_cpus
+from p2pnet.platforms.system import usable_cpus
 
 NODES = 4
 LAYERS = 8

@@ -48,8 +48,8 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import IO
 
-from p2pnet.base.file_systems import keeps_permissions
 from p2pnet.errors import NewerError, ResourceError, UsageError
+from p2pnet.platforms.file_systems import keeps_permissions
 
 # sun_path of a Unix socket holds 108 bytes on Linux and 104 on macOS and the BSDs.
 SOCKET_PATH_BYTES_MAX = 100

@@ -15,9 +15,9 @@ from cryptography.hazmat.primitives import hashes, serialization
 from cryptography.hazmat.primitives.asymmetric import ec
 
 from p2pnet.base.datadir import create_private, is_newer
-from p2pnet.base.file_systems import keeps_permissions, why_exposed
 from p2pnet.base.keys import KeyPair, sha256
 from p2pnet.errors import MalformedError, NewerError, ResourceError
+from p2pnet.platforms.file_systems import keeps_permissions, why_exposed
 
 _SEED_BYTES = 32
 

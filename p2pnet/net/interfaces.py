@@ -15,8 +15,8 @@ from pathlib import Path
 
 import psutil
 
-from p2pnet.base.system import read_kernel
 from p2pnet.net.multiaddr import is_loopback, of_socket, parse
+from p2pnet.platforms.system import read_kernel
 
 IPAddress = ipaddress.IPv4Address | ipaddress.IPv6Address
 

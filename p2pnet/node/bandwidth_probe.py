@@ -19,12 +19,12 @@ from dataclasses import dataclass, replace
 
 import trio
 
-from p2pnet.base.system import trim_heap
 from p2pnet.errors import MalformedError, P2PNetError, RefusedError
 from p2pnet.gossip.statements import Capabilities
 from p2pnet.net import traffic
 from p2pnet.net.rpc.methods import Caller, Method, served
 from p2pnet.node.context import NodeContext
+from p2pnet.platforms.system import trim_heap
 from p2pnet.v1 import line_pb2
 
 logger = logging.getLogger(__name__)

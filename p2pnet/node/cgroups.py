@@ -6,7 +6,7 @@ from collections.abc import Iterator
 from dataclasses import dataclass
 from pathlib import Path
 
-from p2pnet.base.system import read_kernel
+from p2pnet.platforms.system import read_kernel
 
 _UNLIMITED_BYTES = 1 << 60  # v1 expresses "unlimited" as a very large number
 # Above `memory.high` a cgroup is throttled so heavily that it is effectively a limit.

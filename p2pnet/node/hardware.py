@@ -23,13 +23,13 @@ import psutil
 import trio
 
 from p2pnet.base.datadir import write_whole
-from p2pnet.base.system import read_kernel, usable_cpus
 from p2pnet.base.units import AUTO, CPU, CUDA, CUDA_ENVIRONMENT, Device, format_size
 from p2pnet.base.versions import TRAINING_VERSION
 from p2pnet.errors import ResourceError, UsageError
 from p2pnet.gossip.statements import ARCH_CHARS_MAX, DEVICE_CHARS_MAX, DEVICES_MAX, Capabilities
 from p2pnet.node.cgroups import own_limits
 from p2pnet.node.node_config import NodeConfig
+from p2pnet.platforms.system import read_kernel, usable_cpus
 
 CACHE_NAME = "capabilities.json"
 _NVIDIA_PROC = Path("/proc/driver/nvidia/gpus")

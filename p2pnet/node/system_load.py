@@ -11,11 +11,11 @@ from pathlib import Path
 
 import psutil
 
-from p2pnet.base import system
 from p2pnet.gossip.gossip_events import Member
 from p2pnet.net import multiaddr
 from p2pnet.net.interfaces import is_our_host
 from p2pnet.node.contribution import MachineState
+from p2pnet.platforms import system
 from p2pnet.records.community import Community
 
 _SUPPLIES = Path("/sys/class/power_supply")

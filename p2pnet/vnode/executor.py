@@ -22,9 +22,9 @@ from functools import partial
 from typing import Any, TypeVar
 
 from p2pnet.base import clock
-from p2pnet.base.system import lower_thread_priority, set_malloc
 from p2pnet.base.units import CPU, CUDA_ENVIRONMENT
 from p2pnet.errors import CancelledByUs, ResourceError
+from p2pnet.platforms.system import lower_thread_priority, set_malloc
 from p2pnet.vnode.parallel import BORROW
 from p2pnet.vnode.shared_weights import SharedWeights
 

@@ -15,11 +15,12 @@ from types import SimpleNamespace
 import psutil
 import pytest
 
-from p2pnet.base import datadir, file_systems
+from p2pnet.base import datadir
 from p2pnet.base.datadir import DataDir, create_private, create_whole
-from p2pnet.base.file_systems import keeps_permissions, mount_of
 from p2pnet.errors import ResourceError
 from p2pnet.net import identity
+from p2pnet.platforms import file_systems
+from p2pnet.platforms.file_systems import keeps_permissions, mount_of
 
 
 @pytest.fixture

@@ -15,11 +15,11 @@ from digits import DIGITS, digits_batches
 from swarm import LOOPBACK, Process, environment
 
 import p2pnet
-from p2pnet.base import system
 from p2pnet.net import interfaces
 from p2pnet.net.nat import pcp
 from p2pnet.node import hardware, system_load
 from p2pnet.node.cgroups import Limits, own_limits
+from p2pnet.platforms import system
 
 
 class MacTimes(NamedTuple):
@@ -68,7 +68,7 @@ def test_node_does_not_count_its_own_cpu_time_as_the_owners(
 
 ON_MACOS = """
 import os, socket, trio
-from p2pnet.base import system
+from p2pnet.platforms import system
 system.IS_LINUX = False
 del os.sched_getaffinity, os.setpriority, os.splice, socket.TCP_USER_TIMEOUT
 from p2pnet.cli import main

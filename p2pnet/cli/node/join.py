@@ -280,7 +280,6 @@ def join(
         import trio
 
         from p2pnet.base.clock import wall_ms
-        from p2pnet.base.system import share_heap
         from p2pnet.cli.node.join_flags import JoinFlags, is_authority
         from p2pnet.cli.node.join_output import JoinOutput
         from p2pnet.client import tickets
@@ -288,6 +287,7 @@ def join(
         from p2pnet.net.interfaces import wildcard_addrs
         from p2pnet.node.node_config import NodeConfig
         from p2pnet.node.system_load import lower_priority
+        from p2pnet.platforms.system import share_heap
         from p2pnet.records.credentials import read_credential
 
     log_event = begin_log(log_level, log_format)

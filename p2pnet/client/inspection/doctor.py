@@ -15,7 +15,6 @@ import trio
 from p2pnet import __version__
 from p2pnet.base.clock import wall_ms
 from p2pnet.base.datadir import why_inaccessible
-from p2pnet.base.file_systems import why_exposed
 from p2pnet.base.keys import short
 from p2pnet.base.text import counted
 from p2pnet.base.units import AUTO, format_size
@@ -30,6 +29,7 @@ from p2pnet.node.cgroups import own_limits
 from p2pnet.node.clock_check import ClockReport, compare, read_clocks
 from p2pnet.node.hardware import choose_device, local_capabilities
 from p2pnet.node.nat.dial_back import accepts
+from p2pnet.platforms.file_systems import why_exposed
 from p2pnet.v1.control_pb2 import CheckReachReply, InfoReply
 
 DISK_BYTES_MIN = 1 << 30

@@ -18,8 +18,8 @@ import tempfile
 from pathlib import Path
 
 from p2pnet.base.datadir import SOCKET_PATH_BYTES_MAX, lock_file, read_ports, write_whole
-from p2pnet.base.file_systems import keeps_permissions
 from p2pnet.errors import ResourceError
+from p2pnet.platforms.file_systems import keeps_permissions
 
 _RUN = "run-"
 _SOCKET_NAME_BYTES = 40  # the longest one, including `run-…/`

@@ -15,10 +15,10 @@ from typing import TypeVar
 import trio
 
 from p2pnet.base.keys import sha256
-from p2pnet.base.system import read_kernel
 from p2pnet.errors import MalformedError, UnreachableError
 from p2pnet.net.nat import port_requests as requests
 from p2pnet.net.nat.port_requests import Port
+from p2pnet.platforms.system import read_kernel
 
 T = TypeVar("T")
 

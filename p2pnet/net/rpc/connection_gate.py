@@ -18,9 +18,10 @@ from dataclasses import dataclass
 from functools import lru_cache
 from urllib.parse import unquote
 
-from p2pnet.base import clock, system
+from p2pnet.base import clock
 from p2pnet.net.connection_limits import group_of, surplus
 from p2pnet.net.multiaddr import of_socket
+from p2pnet.platforms import system
 
 UNAUTHENTICATED_MAX = 256  # unauthenticated connections older than BEGIN_S
 UNAUTHENTICATED_BURST_MAX = 1024  # unauthenticated connections of any age

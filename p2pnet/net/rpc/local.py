@@ -25,8 +25,8 @@ import secrets
 import socket
 from contextlib import suppress
 
-from p2pnet.base import system
 from p2pnet.errors import ForgedError, MalformedError
+from p2pnet.platforms import system
 
 SWITCH = "P2PNET_LOCAL_TRANSPORT"  # an environment variable; "0" turns the transport off
 SECRET_BYTES = 32  # a secret, a token

@@ -10,7 +10,6 @@ from dataclasses import dataclass
 from functools import cached_property
 
 from p2pnet.base.keys import STEP
-from p2pnet.base.system import trim_heap
 from p2pnet.base.units import CPU, format_size
 from p2pnet.errors import ForgedError, P2PNetError
 from p2pnet.graph.attestations import norms_name, pack_norms, pack_result, result_name
@@ -20,6 +19,7 @@ from p2pnet.graph.memory import KERNEL_BYTES, kv_cache_bytes, sharing_key, uses_
 from p2pnet.graph.stages import inference_stages_of
 from p2pnet.hops.peers import Peers
 from p2pnet.hops.refusals import clip
+from p2pnet.platforms.system import trim_heap
 from p2pnet.storage.blob_service import BlobService
 from p2pnet.v1 import common_pb2, orchestrator_pb2
 from p2pnet.vnode.executor import ComputePool

@@ -7,7 +7,6 @@ from collections.abc import Callable, Iterator, Mapping
 from dataclasses import replace
 from functools import partial
 
-from p2pnet.base.system import usable_cpus
 from p2pnet.gossip.statements import Capabilities
 from p2pnet.hops.peers import Peers
 from p2pnet.log.role import LogRole
@@ -15,6 +14,7 @@ from p2pnet.net.rpc.methods import Caller, Method, served
 from p2pnet.node.context import NodeContext
 from p2pnet.node.roles import ROLES, LocalHost, LocalOrchestrator, Role, Roles
 from p2pnet.node.system_load import NICENESS_MAX
+from p2pnet.platforms.system import usable_cpus
 from p2pnet.storage.role import StorageRole
 from p2pnet.v1.control_pb2 import BreakReply, BreakRequest, FiguresReply
 from p2pnet.vnode.executor import ComputePool

@@ -6,8 +6,8 @@ import asyncio
 from collections.abc import Iterator
 from contextlib import contextmanager
 
-from p2pnet.base.system import trim_heap
 from p2pnet.graph.default_split import useful_workers
+from p2pnet.platforms.system import trim_heap
 from p2pnet.vnode.hosting.reservations import Reservations, Use
 from p2pnet.vnode.training.concurrency import HELPER_BYTES, worker_bytes
 from p2pnet.vnode.training.recomputation import Recomputation, spare_bytes_max

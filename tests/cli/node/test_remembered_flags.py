@@ -14,7 +14,6 @@ import pytest
 import trio
 from click.testing import CliRunner, Result
 
-from p2pnet.base import system
 from p2pnet.base.keys import KeyPair
 from p2pnet.base.owned_files import find_owned_files
 from p2pnet.bootstrap.link import Link
@@ -24,6 +23,7 @@ from p2pnet.cli.node.join_output import JoinOutput
 from p2pnet.errors import P2PNetError
 from p2pnet.node import system_load
 from p2pnet.node.node_config import NodeConfig, NodeInfo
+from p2pnet.platforms import system
 
 PEER_ID = KeyPair.from_seed(bytes(32)).peer_id
 PEER = f"/ip4/192.0.2.1/tcp/4001/p2p/{PEER_ID}"

@@ -33,7 +33,7 @@ from p2pnet.graph.compiler import packed_as
 from p2pnet.graph.catalogue.components import COMPONENTS
 from p2pnet.graph.memory import host_bytes
 from p2pnet.graph.spec import load_spec
-from p2pnet.base.system import share_heap, trim_heap
+from p2pnet.platforms.system import share_heap, trim_heap
 from p2pnet.vnode.executor import keep_memory
 from p2pnet.vnode.hosting.loading import loading_order
 from p2pnet.vnode.quantization import can_quantize, quantize

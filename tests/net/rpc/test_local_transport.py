@@ -13,7 +13,6 @@ from contextlib import asynccontextmanager, closing
 
 import pytest
 
-from p2pnet.base import system
 from p2pnet.base.keys import KeyPair, sha256
 from p2pnet.errors import ForgedError, MalformedError, RefusedError, UnreachableError
 from p2pnet.net.allowlist import Admits, admit_all
@@ -24,6 +23,7 @@ from p2pnet.net.rpc.channel import LOCAL_METHOD, Stream
 from p2pnet.net.rpc.dialer import PeerContact, TcpDialer
 from p2pnet.net.rpc.methods import Caller, method_for
 from p2pnet.net.rpc.server import RpcServer
+from p2pnet.platforms import system
 from p2pnet.v1.vnode_pb2 import HopFrame
 
 pytestmark = [

@@ -27,7 +27,7 @@ import sys
 from pathlib import Path
 import numpy as np
 from p2pnet.graph.compiler import from_json
-from p2pnet.base.system import share_heap
+from p2pnet.platforms.system import share_heap
 from p2pnet.vnode.executor import keep_memory
 from p2pnet.vnode.training.stage_runner import StageRunner
 

@@ -10,10 +10,10 @@ from queue import SimpleQueue
 import numpy as np
 import pytest
 
-from p2pnet.base.system import IS_LINUX
 from p2pnet.features.language.kernels import threads
 from p2pnet.features.language.kernels.matmul import PlainProduct
 from p2pnet.features.language.kernels.threads import ThreadGovernor, on_cores, share
+from p2pnet.platforms.system import IS_LINUX
 from p2pnet.vnode.executor import ComputePool
 
 LAUNCH_S = 0.005
