@@ -102,7 +102,7 @@ def measure(graph: CompiledGraph, batch: int, repeats: int = 1) -> Costs:
         times.setdefault(name, []).append(time.thread_time() - began)
         return result
 
-    inner = outer_step.alone(graph, "", 0)
+    inner = outer_step.local_graph(graph, "", 0)
     before = local_trainer.LocalTrainer(inner, {}, 0).states()
     weights = {f"{v}/{k}": a for v in before for k, a in view_state(before[v])[0].items()}
     weights = {key: array for key, array in weights.items() if f"/{PARAM}" in key}

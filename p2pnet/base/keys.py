@@ -50,7 +50,7 @@ SERVICE = b"p2pnet/v1/service"
 SESSION = b"p2pnet/v1/session"
 TICKET = b"p2pnet/v1/ticket"
 INTRODUCTION = b"p2pnet/v1/introduction"
-UNIT = b"p2pnet/v1/unit"
+ROUND_UPDATE = b"p2pnet/v1/unit"
 OBSERVED_ADDRESS = b"p2pnet/v1/sighting"
 USER = b"p2pnet/v1/user"
 

@@ -45,7 +45,7 @@ EVERYTHING, MATRICES = DECAYS = ("all", "matrices")  # the parameters that get w
 USUAL_CLIP_NORM = 1.0  # for language models and adapters, as in transformers' Trainer
 # Verification: other replicas recompute none, a random sample, or all of the steps.
 REPEATED_MIN = 0.02  # share of steps sampled, besides one per snapshot interval
-UNITS_REPEATED_MIN = 0.05  # share of DiLoCo pseudo-gradients
+UPDATES_VERIFIED_MIN = 0.05  # share of DiLoCo pseudo-gradients
 OFF, SOME, ALL = CHECKS = ("off", "auto", "all")
 # What callers may do with a network's subgraphs; each level includes the previous ones.
 CLOSED, FORWARD, GRADIENTS, TRAIN = EXPERTS = ("closed", "forward", "gradients", "train")
@@ -201,7 +201,7 @@ class Settings:
     def repeated(self) -> float:
         """The minimum share of the work that is recomputed for verification."""
         if self.rounds and self.check_mode == SOME:
-            return UNITS_REPEATED_MIN
+            return UPDATES_VERIFIED_MIN
         if self.check_mode != SOME:
             return float(self.check_mode == ALL)
         return 1 - (1 - 1 / self.cut_every) * (1 - REPEATED_MIN)

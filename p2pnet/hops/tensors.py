@@ -238,7 +238,7 @@ def _bytes_of(array: Array) -> memoryview:
 def compressed(data: bytes) -> bytes | None:
     """Compresses arbitrary bytes with zstd; None if that would save little."""
     values = np.frombuffer(data, np.uint8)
-    return bytes(pack(values, ZSTD)) if probe(values)[1] < _WORTH_IT else None
+    return bytes(pack(values, ZSTD)) if probe(values)[1] < _ZSTD_RATIO_MAX else None
 
 
 def decompressed(payload: Buffer, size_bytes: int) -> bytearray:
@@ -272,7 +272,7 @@ BYTES_MAX = 1 << 30
 
 _PROBE_BYTES = 64 << 10
 _PROBE_BYTES_MIN = 1024
-_WORTH_IT = 0.7  # compressed/raw, below which zstd saves more time than it costs
+_ZSTD_RATIO_MAX = 0.7  # compressed/raw, below which zstd saves more time than it costs
 
 _DTYPES: dict[pb.DType, np.dtype[Any]] = {
     pb.DTYPE_FLOAT32: np.dtype("<f4"),
@@ -314,7 +314,7 @@ def encode(
         raise ValueError(f"a tensor has at most {DIMS_MAX} dimensions, not {array.ndim}")
     values = flat(array)
     if codec == AUTO:
-        codec = ZSTD if probe(values)[1] < _WORTH_IT else RAW
+        codec = ZSTD if probe(values)[1] < _ZSTD_RATIO_MAX else RAW
     elif codec in (FP16, INT8) and not applies(codec, values.dtype):
         codec = RAW
     return pb.Tensor(dtype=dtype, shape=array.shape, codec=codec), pack(values, codec)

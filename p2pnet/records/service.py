@@ -350,7 +350,7 @@ class ServiceTracker:
         return (*self._ended, self.found_by)
 
     @property
-    def standing(self) -> tuple[Service, ...]:
+    def in_force(self) -> tuple[Service, ...]:
         """The newest list; two lists if the current governors have equivocated."""
         if self.service is None:
             return ()

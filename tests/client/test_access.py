@@ -31,8 +31,8 @@ ACCESS = {"train": "owner", "infer": [FRIEND]}
 
 async def output(session: Any, network: Any) -> Any:
     x, _ = batch(1)
-    passes = InferenceRouter(session, network, small_graph(access=ACCESS))
-    return (await batched.infer_all(passes, {"x": x})).output
+    router = InferenceRouter(session, network, small_graph(access=ACCESS))
+    return (await batched.infer_all(router, {"x": x})).output
 
 
 async def test_owner_trains_and_listed_peers_infer(tmp_path: Path) -> None:

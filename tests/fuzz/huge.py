@@ -9,7 +9,7 @@ from dataclasses import dataclass
 from random import Random
 
 import trio
-from fuzz.judge import MEASURED
+from fuzz.oracle import MEASURED
 from fuzz.parsers import (
     ECHO,
     HELLO,

@@ -129,10 +129,10 @@ async def a_club(path: Path, trusted: str = "a", others: str = "xyz") -> AsyncIt
         yield club
 
 
-def router(session: MemorySession, network: NetworkInfo) -> InferenceRouter:
+def router_of(session: MemorySession, network: NetworkInfo) -> InferenceRouter:
     return InferenceRouter(session, network, graph_of(network.name))
 
 
-async def factor(passes: InferenceRouter) -> float:
+async def factor(router: InferenceRouter) -> float:
     """What the network multiplies its input by; NaN if it does not answer."""
-    return float((await batched.infer_all(passes, {"x": X})).output[0, 0])
+    return float((await batched.infer_all(router, {"x": X})).output[0, 0])

@@ -75,7 +75,7 @@ def samples_per_request(graph: CompiledGraph) -> int:
 
 
 async def infer(
-    passes: InferenceRouter, inputs: Mapping[str, Array]
+    router: InferenceRouter, inputs: Mapping[str, Array]
 ) -> AsyncGenerator[Chunk | Missing, None]:
     """Yields the network's outputs, in order, for a batch of any size (batch dimension first).
 
@@ -85,13 +85,13 @@ async def infer(
         UsageError: an input has a wrong shape or dtype, or the local node has stopped.
         RefusedError: the owner does not allow this user to run inference.
     """
-    graph = passes.graph
+    graph = router.graph
     arrays = _checked(graph, inputs)
     samples = len(next(iter(arrays.values())))
     step, at_once = min(CHUNK_SAMPLES, samples_per_request(graph)), CHUNKS_AT_ONCE
     if _other_length(graph, arrays):  # hosts reserve memory for one session
         step = at_once = 1
-    work = _ChunkRunner(passes, arrays)
+    work = _ChunkRunner(router, arrays)
     if 0 < samples <= step:  # the usual case needs no task
         for item in await work.get(0, samples):
             yield item
@@ -112,9 +112,9 @@ async def infer(
         await asyncio.gather(*running, return_exceptions=True)
 
 
-async def infer_all(passes: InferenceRouter, inputs: Mapping[str, Array]) -> Outcome:
+async def infer_all(router: InferenceRouter, inputs: Mapping[str, Array]) -> Outcome:
     """Like `infer`, but returns all outputs at once, together with the missing samples."""
-    graph = passes.graph
+    graph = router.graph
     arrays = _checked(graph, inputs)
     spec = graph.tensor(graph.output)
     samples = len(next(iter(arrays.values())))
@@ -122,7 +122,7 @@ async def infer_all(passes: InferenceRouter, inputs: Mapping[str, Array]) -> Out
     shape = (length, *spec.shape[1:]) if length else spec.shape
     outputs = np.full((samples, *shape), np.nan, spec.dtype)
     missing = []
-    async with aclosing(infer(passes, inputs)) as items:
+    async with aclosing(infer(router, inputs)) as items:
         async for item in items:
             if isinstance(item, Missing):
                 missing.append(item)
@@ -158,9 +158,9 @@ def _checked(graph: CompiledGraph, inputs: Mapping[str, Array]) -> dict[str, Arr
 class _ChunkRunner:
     """Runs the chunks of one batch, with retries."""
 
-    def __init__(self, passes: InferenceRouter, arrays: Mapping[str, Array]) -> None:
-        self._passes = passes
-        self._graph = passes.graph
+    def __init__(self, router: InferenceRouter, arrays: Mapping[str, Array]) -> None:
+        self._router = router
+        self._graph = router.graph
         self._arrays = arrays
         self._session = b""
         self._splits = 0
@@ -181,7 +181,7 @@ class _ChunkRunner:
                 return await self._bisect(first, end, error)
             except TransientError as error:
                 try:
-                    await self._passes.wait_to_retry(patience, error)
+                    await self._router.wait_to_retry(patience, error)
                 except UnreachableError as timeout:
                     self._failures += 1
                     return [Missing(first, end - 1, str(timeout), error.vnode, error.host)]
@@ -191,13 +191,13 @@ class _ChunkRunner:
 
     async def _try_once(self, part: Mapping[str, Array]) -> Array:
         if not (length := _other_length(self._graph, part)):
-            return await self._passes.try_once(part)
+            return await self._router.try_once(part)
         # Prefill, like a prompt. After a failure, a new session may choose other replicas.
         session, self._session = self._session or os.urandom(REQUEST_ID_BYTES), b""
         size, outputs = self._graph.part_tokens, []
         for at in range(0, length, size):
             tokens = {name: array[:, at : at + size] for name, array in part.items()}
-            outputs.append(await self._passes.try_once(tokens, TokenChunk(session, at)))
+            outputs.append(await self._router.try_once(tokens, TokenChunk(session, at)))
         self._session = session
         return np.concatenate(outputs, axis=1)
 

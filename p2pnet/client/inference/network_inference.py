@@ -27,17 +27,17 @@ class NetworkInference:
 
     def __init__(self, trainer: NetworkTrainer) -> None:
         self._network, self._data, self._steps = trainer.network, trainer.data, trainer.steps
-        self._passes: InferenceRouter | None = None
+        self._router: InferenceRouter | None = None
 
-    async def passes(self) -> InferenceRouter:
+    async def router(self) -> InferenceRouter:
         """Returns the sender of forward passes. The first call verifies a release's weights."""
-        if self._passes is None:
+        if self._router is None:
             session, info = self._network.session, self._network.info
             await self._check_any_answers()
             await with_timeout(check_hosted(session, info), STEP_TIMEOUT_S)
             graph = await self._network.graph()
-            self._passes = self._passes or InferenceRouter(session, info, graph)
-        return self._passes
+            self._router = self._router or InferenceRouter(session, info, graph)
+        return self._router
 
     async def _check_any_answers(self) -> None:
         """Raises UnreachableError if no trusted node is up, unless this machine runs it."""
@@ -60,7 +60,7 @@ class NetworkInference:
         Raises:
             UnreachableError: no peer that may answer is up.
         """
-        return await (await self.passes()).who_answers()
+        return await (await self.router()).who_answers()
 
     async def __call__(self, x: Any) -> Any:
         """Returns the network's output for a batch: a Tensor for a Tensor, otherwise an array.
@@ -72,7 +72,7 @@ class NetworkInference:
             RemoteError: some samples failed. The message names them.
         """
         await self._steps.finish()
-        work = batched.infer_all(await self.passes(), await self._data.named_inputs(x))
+        work = batched.infer_all(await self.router(), await self._data.named_inputs(x))
         outcome = await with_timeout(work, STEP_TIMEOUT_S)
         if outcome.missing:
             first = outcome.missing[0]
@@ -87,7 +87,7 @@ class NetworkInference:
         For samples that fail, it yields a `Missing` with the reason and continues.
         """
         await self._steps.finish()
-        items = batched.infer(await self.passes(), await self._data.named_inputs(x))
+        items = batched.infer(await self.router(), await self._data.named_inputs(x))
         async with aclosing(items):
             async for item in items:
                 yield item
@@ -105,12 +105,12 @@ class NetworkInference:
             UsageError: the data does not fit the network.
             UnreachableError: the network's hosts do not answer.
         """
-        passes = await self.passes()
+        router = await self.router()
         step = await self._steps.finish() or int((await self._network.status()).committed_step)
         graph = await self._network.graph()
         x, y = await all_samples(self._data, data, whole=True)
         errors = ErrorMetrics(graph)
-        score = await evaluate(passes, x, y, step, errors, progress)
+        score = await evaluate(router, x, y, step, errors, progress)
         if (release := self._network.info.release) is not None:
             score.step = release.step  # the release's own network is always at step 0
         more = {"samples": len(y), "answers": int(score.answers), **errors.figures(score)}

@@ -28,8 +28,8 @@ _NO_LOGITS = TopLogits(best=1)  # the least that a host can be asked for
 class SampleScorer:
     """Scores samples one at a time, with the weights after `step`."""
 
-    def __init__(self, passes: InferenceRouter, step: int) -> None:
-        self._passes, self._step = passes, step
+    def __init__(self, router: InferenceRouter, step: int) -> None:
+        self._router, self._step = router, step
         self._session = os.urandom(REQUEST_ID_BYTES)
 
     async def score(self, tokens: Array, targets: Array) -> Array:
@@ -38,8 +38,8 @@ class SampleScorer:
         Raises:
             RemoteError: the hosts refuse the sample, or do not answer.
         """
-        patience = RetryBudget(f"the hosts of {self._passes.graph.name}", LIMIT_S)
-        size = self._passes.graph.part_tokens
+        patience = RetryBudget(f"the hosts of {self._router.graph.name}", LIMIT_S)
+        size = self._router.graph.part_tokens
         while True:
             try:
                 scores = [
@@ -48,7 +48,7 @@ class SampleScorer:
                 ]
             except TransientError as error:
                 self._session = os.urandom(REQUEST_ID_BYTES)  # which may choose other replicas
-                await self._passes.wait_to_retry(patience, error)
+                await self._router.wait_to_retry(patience, error)
             else:
                 return np.concatenate(scores)
 
@@ -58,8 +58,8 @@ class SampleScorer:
             chunk = TokenChunk(self._session, position, targets=tuple(targets.tolist()))
         else:
             chunk = TokenChunk(self._session, position, last=True, choice=_NO_LOGITS)
-        inputs = {next(iter(self._passes.graph.inputs)): tokens[None].astype(np.int64)}
-        output = await self._passes.try_once(inputs, chunk, after_step=self._step)
+        inputs = {next(iter(self._router.graph.inputs)): tokens[None].astype(np.int64)}
+        output = await self._router.try_once(inputs, chunk, after_step=self._step)
         if not chunk.targets:
             return np.empty((0, 2), np.float32)
         # Older hosts return the logits.

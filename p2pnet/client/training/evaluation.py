@@ -31,7 +31,7 @@ CLASSES_MAX = 1000  # for a confusion matrix
 
 
 async def evaluate(
-    passes: InferenceRouter,
+    router: InferenceRouter,
     x: Any,
     y: Array,
     step: int,
@@ -51,10 +51,10 @@ async def evaluate(
     """
     if not len(y):
         raise UsageError("there is no data to evaluate on")
-    measure = _score_samples if scores_whole_samples(passes.graph) else _score_batches
+    measure = _score_samples if scores_whole_samples(router.graph) else _score_batches
     found, total = log_pb2.JobScore(step=step), 0.0
     progress(0, len(y))
-    async with aclosing(measure(passes, x, y, step, errors)) as parts:
+    async with aclosing(measure(router, x, y, step, errors)) as parts:
         async for done, metrics in parts:
             total += metrics.loss * metrics.samples
             found.correct += metrics.correct
@@ -67,10 +67,10 @@ async def evaluate(
 
 
 async def _score_samples(
-    passes: InferenceRouter, x: Any, y: Array, step: int, errors: ErrorMetrics | None
+    router: InferenceRouter, x: Any, y: Array, step: int, errors: ErrorMetrics | None
 ) -> AsyncGenerator[tuple[int, Metrics], None]:
     """Yields the number of samples done and the last one's metrics, which the hosts compute."""
-    graph, scorer = passes.graph, SampleScorer(passes, step)
+    graph, scorer = router.graph, SampleScorer(router, step)
     tokens = next(iter(x.values())) if isinstance(x, Mapping) else x
     for row in range(len(y)):
         targets = y[row : row + 1]
@@ -90,10 +90,10 @@ async def _score_samples(
 
 
 async def _score_batches(
-    passes: InferenceRouter, x: Any, y: Array, step: int, errors: ErrorMetrics | None
+    router: InferenceRouter, x: Any, y: Array, step: int, errors: ErrorMetrics | None
 ) -> AsyncGenerator[tuple[int, Metrics], None]:
     """Like `_score_samples`, by batch. The hosts compute the outputs, and this machine the loss."""
-    graph = passes.graph
+    graph = router.graph
     inputs, size = inputs_by_name(graph, x), samples_per_request(graph)
     with closing(ComputePool()) as compute:
         from p2pnet.vnode.training.stage_runner import StageRunner  # torch
@@ -105,7 +105,7 @@ async def _score_batches(
             part = slice(first, first + size)
             batch = {name: fitted(graph, name, array[part]) for name, array in inputs.items()}
             target = fitted(graph, TARGET, y[part])
-            output = await _output(passes, batch, step)
+            output = await _output(router, batch, step)
             arrays = [target if source == TARGET else output for source in sources]
             _, metrics = await compute.run(runner.do_forward, 0, number + 1, 0, arrays, len(output))
             assert metrics is not None
@@ -114,11 +114,11 @@ async def _score_batches(
             yield first + len(target), metrics
 
 
-async def _output(passes: InferenceRouter, inputs: dict[str, Array], step: int) -> Array:
-    patience = RetryBudget(f"the hosts of {passes.graph.name}", LIMIT_S)
+async def _output(router: InferenceRouter, inputs: dict[str, Array], step: int) -> Array:
+    patience = RetryBudget(f"the hosts of {router.graph.name}", LIMIT_S)
     while True:
         try:
-            return await passes.try_once(inputs, after_step=step)
+            return await router.try_once(inputs, after_step=step)
         except TransientError as error:
             await patience.wait(error)
 

@@ -158,7 +158,7 @@ async def _feed(network: NetworkHandle, opened: OpenJob) -> log_pb2.JobEnd:
 async def _validate(network: NetworkHandle, data: Samples, step: int) -> log_pb2.JobScore:
     """Scores a step. Raises BatchError if the hosts or the loss keep rejecting the data."""
     graph = await network.graph()
-    passes = InferenceRouter(network.session, network.info, graph)
+    router = InferenceRouter(network.session, network.info, graph)
     if scores_whole_samples(graph):
         try:
             x, y = fit(for_evaluation(graph), data.x, data.y)
@@ -168,7 +168,7 @@ async def _validate(network: NetworkHandle, data: Samples, step: int) -> log_pb2
         x, y = fit_job_data(graph, data, graph.micro_batches)
     for _ in range(TRIES):
         try:
-            return await evaluate(passes, x, y, step)
+            return await evaluate(router, x, y, step)
         except (MalformedError, RefusedError) as error:
             reason = str(error)
     raise BatchError(f"every retry of the validation fails: {reason}")

@@ -132,8 +132,8 @@ class AttachedRun:
 
     async def _score(self, x: Any, y: Array, step: int) -> log_pb2.JobScore:
         network = self._network
-        passes = InferenceRouter(network.session, network.info, await network.graph())
-        return await evaluate(passes, x, y, step)
+        router = InferenceRouter(network.session, network.info, await network.graph())
+        return await evaluate(router, x, y, step)
 
     async def _begin(self, *, resume: bool) -> None:
         queue, network = self._queue, self._network

@@ -147,16 +147,16 @@ class _Demo:
             }
             for move in status.relocations
         ]
-        condemned = network.quarantined()
+        quarantined = network.quarantined()
         self._check(accuracy, exact, moves, rows)
-        if [row["peer_id"] for row in condemned] != self._faulty:
+        if [row["peer_id"] for row in quarantined] != self._faulty:
             raise LocalError(
-                f"the faulty hosts are {self._faulty}, but {condemned} are quarantined"
+                f"the faulty hosts are {self._faulty}, but {quarantined} are quarantined"
             )
         return {
             "nodes": nodes,
             "killed": self._killed,
-            "condemned": condemned,
+            "condemned": quarantined,
             "relocations": moves,
             "accuracy": accuracy,
             "vnodes": rows,

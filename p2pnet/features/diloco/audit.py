@@ -74,7 +74,7 @@ class RoundReplayer(Replayer):
         states = self._states or await self.all_states(before, outer_step.trained(self.graph))
         self._states = {}
         steps, bases = (before.step + 1, commit.step), self._bases[before.step]
-        units = await self._signed_units(commit, bases)
+        units = await self._signed_updates(commit, bases)
         updates: dict[str, tuple[int, bytes]] = {}
         for peer, unit in units.items():
             if unit.fingerprint != self.compute.fingerprint:
@@ -107,7 +107,7 @@ class RoundReplayer(Replayer):
         why = peers and f"{peers} round differently than this machine"
         return Audit(first.step, last.step, {}, is_clear=not peers, why=why)
 
-    async def _signed_units(
+    async def _signed_updates(
         self, commit: Commit, bases: Mapping[bytes, object]
     ) -> dict[str, pnode_pb2.Unit]:
         """Returns each peer's signed description of its work for a commit.
@@ -122,7 +122,7 @@ class RoundReplayer(Replayer):
             )
         data = await self.session.fetch(commit.log.journal, self.network.state_url)
         units = orchestrator_pb2.StepJournal.FromString(data).units
-        return dict(rounds.open_unit(unit, self.network.network_id, bases) for unit in units)
+        return dict(rounds.open_update(unit, self.network.network_id, bases) for unit in units)
 
     async def _data_of(self, job: log_pb2.JobBegin, peer: str, assignment: Assignment) -> Data:
         """Returns the part of the data that a peer trained on."""

@@ -51,7 +51,7 @@ class DilocoTraining(RoundStrategy):
         self._plan: Plan = {}
         self._after = self._new_step = 0  # the steps before and after the round
         self._made: dict[str, common_pb2.Signed] = {}  # signed pseudo-gradients, by peer
-        self._units: tuple[common_pb2.Signed, ...] = ()  # the accepted ones, once that is decided
+        self._updates: tuple[common_pb2.Signed, ...] = ()  # the accepted ones, once that is decided
         self._began = self._concluded_at = 0.0
         self._ahead_since = math.inf  # when peers were told to start the next round
 
@@ -163,7 +163,7 @@ class DilocoTraining(RoundStrategy):
             self._recomputed(peer, request, reply)
         takes_part = self._round is not None and peer in self._round.peers
         if is_now and takes_part:
-            if not self._units and (peer in self._made or peer not in self._plan):
+            if not self._updates and (peer in self._made or peer not in self._plan):
                 worker.at = now + WAITING_EVERY_S
             self._take_progress(peer, worker, request, reply)
         elif takes_part and self._open:
@@ -191,7 +191,7 @@ class DilocoTraining(RoundStrategy):
         shares = {peer: each.samples for peer, each in self._plan.items()}
         assert network.history.commit is not None
         self._base = rounds.base_in(network.history, network.history.commit)
-        self._units = ()
+        self._updates = ()
         self._made.clear()
         # Include peers that are still getting ready; otherwise the quickest would be the majority.
         willing = [peer for peer, trainer in self._workers.present().items() if trainer.invited]
@@ -225,13 +225,13 @@ class DilocoTraining(RoundStrategy):
         part, takes_part = None, False
         if self._open:
             part, takes_part = self._open.parts.get(peer), peer in self._open.peers
-        over = takes_part and bool(self._units)
+        over = takes_part and bool(self._updates)
         task = None
         if self._verifier is not None and (part is None or part.update or part.why):
             task = self._verifier.next_task(peer, network.now)
         request = pnode_pb2.RoundRequest(
             after_step=self._after if takes_part or not self._wanted else network.committed_step,
-            units=(self._units or self._made.values()) if takes_part else (),
+            units=(self._updates or self._made.values()) if takes_part else (),
             over=over,
             base=self._base if takes_part else b"",
             repeat=None if task is None else task.made.signed,
@@ -250,7 +250,7 @@ class DilocoTraining(RoundStrategy):
     ) -> None:
         """Handles a reply from a peer of the current round."""
         network = self._network
-        if request.over and list(request.units) == list(self._units) and _has_outer_step(reply):
+        if request.over and list(request.units) == list(self._updates) and _has_outer_step(reply):
             worker.states = dict(reply.states)
             digest = rounds.digest_of(worker.states) if worker.states else b""
             told = rounds.OuterStepDone(host, digest, tuple(reply.missing), tuple(reply.invalid))
@@ -307,7 +307,7 @@ class DilocoTraining(RoundStrategy):
             return
         first = pnode_pb2.Unit.FromString(request.repeat.payload)
         try:
-            peer, unit = rounds.open_unit(
+            peer, unit = rounds.open_update(
                 reply.repeated, self._network.network_id, (first.base,), task.made.peer
             )
         except RemoteError as error:
@@ -355,14 +355,14 @@ class DilocoTraining(RoundStrategy):
     def _conclude(self, peers: tuple[str, ...]) -> None:
         """Fixes the units that count, and with them the round's last step and the next round."""
         assert self._round is not None
-        now, self._units = self._network.now, tuple(self._made[peer] for peer in peers)
+        now, self._updates = self._network.now, tuple(self._made[peer] for peer in peers)
         self._concluded_at = now
         if self._network.graph.max_length:
             self._ahead_since = now
             for peer, part in self._round.parts.items():
                 if peer not in self._made and not part.steps:
                     self._workers.too_slow(peer, part.samples, now - self._began)
-        self._new_step = self._planner.conclude(opened(self._units), self._speeds())
+        self._new_step = self._planner.conclude(opened(self._updates), self._speeds())
 
     def _commit(self, holders: tuple[str, ...]) -> None:
         network, done = self._network, self._round
@@ -372,7 +372,7 @@ class DilocoTraining(RoundStrategy):
         made = self._workers.by_peer[holders[0]].states
         assert made is not None
         states = with_holders(network, made, holders)
-        self._commit_round(self._planner, self._new_step, states, self._units)
+        self._commit_round(self._planner, self._new_step, states, self._updates)
 
 
 def _has_outer_step(reply: pnode_pb2.RoundReply) -> bool:

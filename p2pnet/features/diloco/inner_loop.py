@@ -124,7 +124,10 @@ class InnerLoop:
 
         run, run_for, device = self._compute.run, self._compute.run_for, self._compute.device
         start = replace(start, graph=_with_planned_warmup(start.graph, assignment.steps))
-        graph, progress = outer_step.alone(start.graph, peer, start.step), progress or Progress()
+        graph, progress = (
+            outer_step.local_graph(start.graph, peer, start.step),
+            progress or Progress(),
+        )
         began = loop_time()
         batches = await asyncio.to_thread(_batches, graph, len(data[0]), assignment)
         states = _without_optimizer(graph, start.states)
@@ -246,7 +249,7 @@ def time_inner_step(graph: CompiledGraph, batch_size: int) -> float:
         name: np.zeros((size, *spec.shape), spec.dtype) for name, spec in tensors.items()
     }
     batch = [micro_batch] * graph.micro_batches
-    trainer = LocalTrainer(outer_step.alone(graph, "", 0), {}, 0)
+    trainer = LocalTrainer(outer_step.local_graph(graph, "", 0), {}, 0)
     trainer.step(batch)  # the first one takes longer
     began = clock.now()
     trainer.step(batch)

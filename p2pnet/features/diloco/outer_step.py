@@ -42,12 +42,12 @@ NORM_MAX = 2.0  # a pseudo-gradient's norm is clipped to this multiple of the ot
 # and 300 steps of a transformer and an MLP: 0.0004 with other threads or instructions, 0.02 where
 # float32 is multiplied in bfloat16, and at least 0.36 with other samples. After quantization these
 # are 0.01, 0.1 and 0.38.
-APART_MAX = 0.15
+DISTANCE_MAX = 0.15
 # Strangers may use all of it for manipulation, so it is only twice the largest distance that
 # `benchmarks.cpu_tolerance` has found; see docs/rounds.md.
-COMMUNITY_APART_MAX = 0.05
+COMMUNITY_DISTANCE_MAX = 0.05
 # From `perturbed` weights, which is less than a CPU changes.
-STABLE_APART_MAX = COMMUNITY_APART_MAX / 2
+STABLE_DISTANCE_MAX = COMMUNITY_DISTANCE_MAX / 2
 MUON_BETA1_MIN = 0.8  # with less, Muon orthogonalizes mostly noise
 _FLOAT32 = np.dtype("<f4")
 
@@ -60,7 +60,7 @@ def trained(graph: CompiledGraph) -> tuple[str, ...]:
     return tuple(vnode for vnode in graph.vnodes() if not graph.is_frozen(vnode))
 
 
-def alone(graph: CompiledGraph, peer: str, step: int) -> CompiledGraph:
+def local_graph(graph: CompiledGraph, peer: str, step: int) -> CompiledGraph:
     """Returns the graph for a peer's inner loop after `step`, seeded by that peer and step."""
     digest = hashlib.sha256(f"{graph.seed}\0{peer}\0{step}".encode()).digest()
     config = dict(graph.optimizer.config)
@@ -106,7 +106,7 @@ def encode_pseudo_gradient(graph: CompiledGraph, before: States, after: States, 
     """Encodes the change between two states: parameter differences in int8, and the new buffers.
 
     Args:
-        graph: from `alone`.
+        graph: from `local_graph`.
         step: the step of `before`.
 
     Raises:
@@ -262,7 +262,11 @@ def check_update(graph: CompiledGraph, states: States, data: bytes) -> None:
 
 
 def is_near(
-    graph: CompiledGraph, states: States, mine: bytes, theirs: bytes, tolerance: float = APART_MAX
+    graph: CompiledGraph,
+    states: States,
+    mine: bytes,
+    theirs: bytes,
+    tolerance: float = DISTANCE_MAX,
 ) -> bool:
     """Whether two pseudo-gradients of the same samples could differ by rounding alone."""
     from p2pnet.features.verification.comparison import is_within  # torch

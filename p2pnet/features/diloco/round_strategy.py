@@ -137,7 +137,7 @@ class RoundStrategy(TrainingStrategy):
         self, peer: str, signed: common_pb2.Signed, base: bytes, assigned: Assignment
     ) -> pnode_pb2.Unit:
         """A peer's unit for its assignment. Raises MalformedError, ForgedError."""
-        signer, unit = rounds.open_unit(signed, self._network.network_id, (base,))
+        signer, unit = rounds.open_update(signed, self._network.network_id, (base,))
         if signer != peer or not self._planner.accepts(assigned, unit):
             raise MalformedError("sent an update for the wrong share")
         return unit

@@ -160,7 +160,9 @@ class RoundTrainer:
 
     def sign(self, unit: pnode_pb2.Unit) -> common_pb2.Signed:
         """Signs the result of an inner loop."""
-        return self._swarm.keypair.sign(keys.UNIT, unit.SerializeToString(deterministic=True))
+        return self._swarm.keypair.sign(
+            keys.ROUND_UPDATE, unit.SerializeToString(deterministic=True)
+        )
 
     def reply(self, progress: Progress) -> pnode_pb2.RoundReply:
         """A reply with the progress of this host's inner loop."""

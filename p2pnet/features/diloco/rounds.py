@@ -99,7 +99,7 @@ def digest_of(states: Mapping[str, common_pb2.BlobRef]) -> bytes:
     return whole.digest()
 
 
-def open_unit(
+def open_update(
     signed: common_pb2.Signed, network_id: str, bases: Container[bytes], trainer: str = ""
 ) -> tuple[str, pnode_pb2.Unit]:
     """Verifies and parses a signed unit. Returns its signer and the unit.
@@ -110,7 +110,7 @@ def open_unit(
     Raises:
         MalformedError, ForgedError: it is invalid, or its round starts from none of `bases`.
     """
-    peer = keys.verify(keys.UNIT, signed)
+    peer = keys.verify(keys.ROUND_UPDATE, signed)
     try:
         unit = pnode_pb2.Unit.FromString(signed.payload)
     except DecodeError:

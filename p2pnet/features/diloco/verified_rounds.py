@@ -20,7 +20,7 @@ from dataclasses import dataclass, field
 
 from p2pnet.features.verification.arbiter import Arbiter
 from p2pnet.graph.attestations import may_compare
-from p2pnet.graph.draft import UNITS_REPEATED_MIN
+from p2pnet.graph.draft import UPDATES_VERIFIED_MIN
 from p2pnet.v1 import common_pb2
 
 PATIENCE, GRACE_S = 8.0, 60.0  # a verifier gets this multiple of the author's time, plus a grace
@@ -106,7 +106,7 @@ class RoundVerification:
             return False
         if self.awaits(made.peer, after) and not self._arbiter.verifies_all:
             return True  # it is party to a dispute that this node is settling
-        rate = self._arbiter.rate([made.peer], UNITS_REPEATED_MIN)
+        rate = self._arbiter.rate([made.peer], UPDATES_VERIFIED_MIN)
         if self._arbiter.draw() >= rate:
             return False
         self.tasks.append(Task(made, after, takes_s, self._drawn(made, peers)))

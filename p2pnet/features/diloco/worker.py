@@ -323,7 +323,7 @@ class DilocoWorker(RoundWorker):
         trainer, base = entry.trainer, entry.local.base
         history = await trainer.log.history()
         commits = {rounds.base_in(history, commit): commit for commit in history.commits.commits}
-        peer, stated = rounds.open_unit(signed, network_id, commits)
+        peer, stated = rounds.open_update(signed, network_id, commits)
         if base is None or base.digest != stated.base:
             base = await trainer.with_states(await trainer.load(history, commits[stated.base]))
         assignment, progress = assignments.assignment_of(stated), Progress(steps_max=stated.steps)

@@ -35,7 +35,7 @@ class WorkerUpdates:
         """Fetches the missing pseudo-gradients. Returns the peers whose fetch failed."""
         wanted: dict[str, asyncio.Task[None]] = {}
         for signed in units[: assignments.TRAINERS_MAX]:
-            peer, unit = rounds.open_unit(signed, base.net.network_id, (base.digest,))
+            peer, unit = rounds.open_update(signed, base.net.network_id, (base.digest,))
             if peer in local.updates:
                 continue
             if peer not in local.fetches or local.fetches[peer].done():

@@ -70,9 +70,9 @@ class Governed:
         self.proposals = lists.of(board_id(self.newest.found_by))
 
     @property
-    def standing(self) -> Sequence[Service]:
+    def in_force(self) -> Sequence[Service]:
         """The current list: none before the first is signed, two if governors have equivocated."""
-        return self.newest.standing
+        return self.newest.in_force
 
     @property
     def community(self) -> Community | None:
@@ -90,7 +90,7 @@ class Governed:
         assert proposal.charter is not None
         if not missing_signatures(proposal):
             return Stage.DECIDED
-        digests = [keys.sha256(current.payload) for current in self.standing]
+        digests = [keys.sha256(current.payload) for current in self.in_force]
         if digests and proposal.charter.previous not in digests:
             return Stage.OVERTAKEN
         if has_lapsed(proposal, now_ms):
@@ -122,12 +122,12 @@ class Governed:
 
     def check_governor(self, governor: KeyPair) -> None:
         """Raises NotFoundError if the charter has no list yet, UsageError for a non-governor."""
-        if not self.standing:
+        if not self.in_force:
             raise NotFoundError(
                 f"there is no charter {self.charter_id} yet: enough of its governors must sign its "
                 "first list, see `p2pnet proposals`"
             )
-        _check_governor(self.standing[0].name, [self.standing[0].governors], governor)
+        _check_governor(self.in_force[0].name, [self.in_force[0].governors], governor)
 
     def propose(
         self,
@@ -144,7 +144,7 @@ class Governed:
             UsageError: the proposal is invalid or changes nothing, or the key is not a governor's.
         """
         self.check_governor(governor)
-        last = self.standing[0]
+        last = self.in_force[0]
         manifest = charters.next_manifest(
             last.payload, changes, proposer=governor.public_key, now_ms=now_ms, why=why,
             lapse_ms=lapse_ms,
@@ -169,7 +169,7 @@ class Governed:
             raise UsageError(f"{name} cannot be signed: {_WHY_NOT[stage]}")
         if proposal.version > now_ms + AHEAD_MS_MAX:  # no list could replace it until that time
             raise UsageError(f"{name} cannot be signed: it is from the future; compare your clocks")
-        if self.standing and (why := why_not_successor(self.standing[0], proposal)):
+        if self.in_force and (why := why_not_successor(self.in_force[0], proposal)):
             raise UsageError(f"{name} cannot be signed: {why}")
         for other in self.proposals:
             if other.version == proposal.version and me in other.signers:

@@ -86,7 +86,7 @@ async def find_charter(session: Session, charter_id: str) -> tuple[ListStore, Go
     """
     lists = await find(session, charter_id)
     state = Governed(lists, charter_id)
-    if not state.standing and not state.proposals:
+    if not state.in_force and not state.proposals:
         raise NotFoundError(
             f"no online peer knows the charter {charter_id}: check the id, or try again when "
             "others are online"
@@ -102,12 +102,12 @@ async def find_releases(session: Session, charter_id: str) -> list[NumberedRelea
 
 def current_version(state: Governed) -> Service:
     """Returns the version in force; raises NotFoundError if there is none yet."""
-    if not state.standing:
+    if not state.in_force:
         raise NotFoundError(
             f"the charter {state.charter_id} is not in force: enough governors must sign its "
             "first version, see `p2pnet proposals`"
         )
-    return state.standing[0]
+    return state.in_force[0]
 
 
 # JSON output
@@ -166,7 +166,7 @@ def proposal_json(state: Governed, proposal: Service) -> dict[str, Any]:
     """Returns a proposal as `p2pnet proposals --json` prints it."""
     charter = proposal.charter
     assert charter is not None
-    was = state.standing[0] if state.standing else None
+    was = state.in_force[0] if state.in_force else None
     return {
         "id": version_id(proposal.payload)[:SHORT],
         "charter": state.charter_id,
@@ -209,10 +209,10 @@ def awaits(state: Governed, governor: KeyPair) -> bool:
 
 async def forked_from(session: Session, lists: ListStore, state: Governed) -> Governed | None:
     """Returns the charter that this one was forked from, or None if there is none to be found."""
-    for each in await find_all(session, lists, state.standing[0]) if state.standing else ():
+    for each in await find_all(session, lists, state.in_force[0]) if state.in_force else ():
         if each.charter is not None and (left := each.charter.origin.charter_id):
             found = Governed(await find(session, left), left)
-            return found if found.standing else None
+            return found if found.in_force else None
     return None
 
 
@@ -230,9 +230,9 @@ async def dashboard_json(session: Session, data_dir: Path) -> dict[str, Any] | N
             return None
         charter_id = served["id"]
     _, state = await find_charter(session, charter_id)
-    if state.standing and state.standing[0].charter is None:
+    if state.in_force and state.in_force[0].charter is None:
         return None  # a plain service, whose governors never change
-    holds = charter_json(state) if state.standing else None
+    holds = charter_json(state) if state.in_force else None
     return {"holds": holds, "proposals": proposals_json(state), "words": WORDS}
 
 
@@ -322,7 +322,7 @@ def _new_release(state: Governed, proposal: Service) -> records_pb2.Release | No
     release = proposal.charter.release
     holds = any(
         version.charter is not None and version.charter.release == release
-        for version in state.standing
+        for version in state.in_force
     )
     return release if proposal.charter.HasField("release") and not holds else None
 

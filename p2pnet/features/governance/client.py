@@ -145,7 +145,7 @@ class CharterGovernance(Governance):
         if original is not None and charters.awaits(original, self._me()):
             logger.warning(
                 "%s, which you have forked, has proposals for you to sign: `p2pnet proposals "
-                "--charter %s`", original.standing[0].name, original.charter_id,
+                "--charter %s`", original.in_force[0].name, original.charter_id,
             )  # fmt: skip
         rows = charters.proposals_json(state, whole=closed)
         await with_timeout(data_proposals.describe(self._session, rows))

@@ -268,13 +268,13 @@ class NetworkLanguageModel(LanguageModel):
         return self._writer
 
     async def _new_writer(self, *, together: bool = False) -> generator.TextGenerator:
-        passes = await self._inference.passes()
+        router = await self._inference.router()
         tokenizer = await self.tokenizer()
         if self._draft_model is None and tokenizer.guesser:
             load = serve_locally(self._network.session, tokenizer.guesser, tokenizer)
             self._draft_model = DraftModel(tokenizer.guesser, load)
         return generator.TextGenerator(
-            passes, tokenizer, together=together, draft_model=self._draft_model
+            router, tokenizer, together=together, draft_model=self._draft_model
         )
 
     async def export_checkpoint(

@@ -138,8 +138,8 @@ class PlacementPlanner:
         groups = [exact, comparable] if 2 * len(exact) > len(comparable) else [comparable]
         if request.disputed:
             for group in groups:
-                if (judged := self._with_own_replica(request, group)) is not None:
-                    return judged
+                if (outcome := self._with_own_replica(request, group)) is not None:
+                    return outcome
         alone: Copies | None = None
         problems: list[SwarmTooSmallError] = []
         for group in groups:

@@ -64,11 +64,11 @@ class Journal:
         self._losses: dict[int, float] = {}
         self._statements: dict[int, dict[tuple[str, int], common_pb2.Signed]] = {}
         self._statement_bytes = 0
-        self._units: dict[int, Sequence[common_pb2.Signed]] = {}
+        self._updates: dict[int, Sequence[common_pb2.Signed]] = {}
 
     def round_finished(self, step: int, units: Sequence[common_pb2.Signed]) -> None:
         """Records the signed pseudo-gradients of the DiLoCo round that ends at `step`."""
-        self._units[step] = units
+        self._updates[step] = units
 
     def stated(self, step: int, statement: Statement, repeats: int) -> None:
         """Records a host's statement; for `repeats`, see `ReplicaAssignment`."""
@@ -83,7 +83,7 @@ class Journal:
 
     def forget(self, step: int | None = None) -> None:
         """Drops the steps up to `step`, or all steps."""
-        for known in (self._losses, self._statements, self._units):
+        for known in (self._losses, self._statements, self._updates):
             for at in [at for at in known if step is None or at <= step]:
                 del known[at]
         self._statement_bytes = sum(
@@ -99,7 +99,7 @@ class Journal:
 
     def statements(self, step: int) -> bytes:
         """Encodes the journal up to a step; beyond `BYTES_MAX`, later steps are omitted."""
-        journal = orchestrator_pb2.StepJournal(units=self._units.get(step, ()))
+        journal = orchestrator_pb2.StepJournal(units=self._updates.get(step, ()))
         size_bytes = 0
         for at in sorted(at for at in self._statements if at <= step):
             in_step = [self._statements[at][place] for place in sorted(self._statements[at])]

@@ -253,7 +253,7 @@ class Worker:
         unit.steps, unit.update.digest = loop.steps, digest
         unit.answers = loop.assignment.samples_in(loop.steps)
         unit.software = self.software.name
-        signed = self.key.sign(keys.UNIT, unit.SerializeToString(deterministic=True))
+        signed = self.key.sign(keys.ROUND_UPDATE, unit.SerializeToString(deterministic=True))
         loop.result = RoundReply(repeated=signed) if task.trainer else RoundReply(unit=signed)
         if task.trainer and (first := loop.key[1]).payload:  # a test of stability
             is_stable = _is_near(unit, Unit.FromString(first.payload))

@@ -17,8 +17,8 @@ import pytest
 from fuzz.gateway_parsers import GATEWAY_PARSERS
 from fuzz.hop_parsers import HOP_PARSERS
 from fuzz.huge import HUGE, check_oversize
-from fuzz.judge import check_parser
 from fuzz.log_parsers import LOG_PARSERS
+from fuzz.oracle import check_parser
 from fuzz.parsers import PARSERS as NET_PARSERS
 from fuzz.parsers import Parser
 from hypothesis import HealthCheck, Phase, given, settings

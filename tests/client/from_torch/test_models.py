@@ -177,8 +177,8 @@ async def test_submitted_model_continues_from_its_own_weights(tmp_path: Path, ki
         expected = mlp()
         assert trained.digest == train_in_torch(expected, 5)
         x, _ = batch(9)
-        passes = InferenceRouter(session, network, load_spec(spec(mlp())))
-        output = (await infer_all(passes, {"x": x})).output
+        router = InferenceRouter(session, network, load_spec(spec(mlp())))
+        output = (await infer_all(router, {"x": x})).output
         with torch.no_grad():
             wanted = expected(torch.from_numpy(x)).numpy()
         np.testing.assert_allclose(output, wanted, rtol=1e-5, atol=1e-6)

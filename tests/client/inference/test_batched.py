@@ -184,15 +184,15 @@ async def test_several_inputs_each_with_its_dtype(tmp_path: Path) -> None:
         # a narrower integer type is accepted
         tokens = rng.integers(0, 9, (300, 4)).astype(np.int32)
         x = rng.standard_normal((300, 4, 6)).astype(np.float32)
-        passes = InferenceRouter(session, network, graph)
-        outcome = await client.infer_all(passes, {"x": x, "tokens": tokens})
+        router = InferenceRouter(session, network, graph)
+        outcome = await client.infer_all(router, {"x": x, "tokens": tokens})
         torch.manual_seed(init_seed(1, "embed"))
         embedded = torch.nn.Embedding(9, 6)(torch.from_numpy(tokens)).detach().numpy()
         np.testing.assert_allclose(outcome.output, embedded + x, rtol=1e-6)
         with pytest.raises(UsageError, match="same number of samples"):
-            await client.infer_all(passes, {"x": x, "tokens": tokens[:7]})
+            await client.infer_all(router, {"x": x, "tokens": tokens[:7]})
         tokens[17, 2] = 9
-        outcome = await client.infer_all(passes, {"x": x, "tokens": tokens})
+        outcome = await client.infer_all(router, {"x": x, "tokens": tokens})
         assert [(lost.first, lost.last) for lost in outcome.missing] == [(17, 17)]
 
 

@@ -6,7 +6,7 @@ import asyncio
 from pathlib import Path
 
 import pytest
-from community_answers import Club, X, a_club, factor, graph_of, router
+from community_answers import Club, X, a_club, factor, graph_of, router_of
 from memory_client import MemorySession
 
 from p2pnet.client.inference.own_node import RETRY_S
@@ -27,7 +27,7 @@ SIZE_BYTES = host_bytes(graph_of("model-1"))
 
 async def asking(club: Club, member: str, name: str = "club") -> InferenceRouter:
     session = MemorySession(club.swarm, member)
-    return router(session, await session.find(name))
+    return router_of(session, await session.find(name))
 
 
 def loaded(club: Club, member: str) -> list[str]:
@@ -43,10 +43,10 @@ async def test_prompts_stay_on_a_member_that_answers_nobody_else(tmp_path: Path)
         network = await club.release(2)
         await asyncio.sleep(60)
         assert (loaded(club, "x"), stored(club, "x")) == ([], 0), "until its user asks"
-        passes = await asking(club, "x")
-        assert await factor(passes) == 2
+        router = await asking(club, "x")
+        assert await factor(router) == 2
         assert club.saw_inputs() == {"x"}
-        assert "your prompts do not leave it" in await passes.who_answers()
+        assert "your prompts do not leave it" in await router.who_answers()
         assert not club.swarm["x"].host.serving
 
         at = dict.fromkeys(network.vnodes, (club.swarm["x"].peer_id, SERVED_TERM))
@@ -58,7 +58,7 @@ async def test_prompts_stay_on_a_member_that_answers_nobody_else(tmp_path: Path)
 
         club.swarm.kill(club.swarm["a"].peer_id)
         await asyncio.sleep(2 * LEASE_S_MAX)
-        assert await factor(passes) == 2, "it needs no trusted node any more"
+        assert await factor(router) == 2, "it needs no trusted node any more"
 
 
 async def test_export_reads_a_release_from_the_local_node_if_it_has_it(tmp_path: Path) -> None:
@@ -129,10 +129,10 @@ async def test_member_without_room_asks_trusted_hosts(
     async with a_club(tmp_path) as club:
         club.swarm.add("m", memory_limit_bytes=room_bytes)
         await club.release(2)
-        passes = await asking(club, "m")
-        assert await factor(passes) == 2
+        router = await asking(club, "m")
+        assert await factor(router) == 2
         assert (club.saw_inputs(), stored(club, "m")) == ({"a"}, 0)
-        said = await passes.who_answers()
+        said = await router.who_answers()
         assert "trusted hosts, which see your prompts" in said
         assert why in said
 
@@ -144,20 +144,20 @@ async def test_release_yields_and_returns_without_a_second_download(
     async with a_club(tmp_path) as club:
         host = club.swarm.add("m", memory_limit_bytes=SIZE_BYTES).host
         await club.release(2)
-        passes = await asking(club, "m")
-        await factor(passes)
+        router = await asking(club, "m")
+        await factor(router)
         if cause == "training":
             assert host._memory.reserve(Use.ROUNDS, "tuned", SIZE_BYTES, lambda: None)
         else:
             host.drain()
             host.pause()
-        assert await factor(passes) == 2
+        assert await factor(router) == 2
         assert "a" in club.saw_inputs()
         assert "trusted hosts answer, and see your prompts" in caplog.text
         host._memory.release(Use.ROUNDS, "tuned")
         host.accept_again()
         await asyncio.sleep(RETRY_S)
-        assert await factor(passes) == 2
+        assert await factor(router) == 2
         assert not [call for call in club.swarm.sent_calls if call.method == "Blob/Get"]
         assert club.saw_inputs() == {"m"}
 
@@ -165,9 +165,9 @@ async def test_release_yields_and_returns_without_a_second_download(
 async def test_weights_that_lack_the_charters_digest_are_not_run(tmp_path: Path) -> None:
     async with a_club(tmp_path) as club:
         await club.release(2, digest="ab" * 32)
-        passes = await asking(club, "x")
+        router = await asking(club, "x")
         with pytest.raises(ForgedError, match="lack the digest that its governors signed"):
-            await passes.try_once({"x": X})
+            await router.try_once({"x": X})
         assert not loaded(club, "x")
         assert not club.saw_inputs()
 

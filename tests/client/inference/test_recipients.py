@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 from background_serving import serve
-from community_answers import LAYERS, Club, Outsider, X, a_club, factor, graph_of, router
+from community_answers import LAYERS, Club, Outsider, X, a_club, factor, graph_of, router_of
 from memory_client import MemorySession
 from memory_swarm import NOTICE_S
 
@@ -44,8 +44,8 @@ def misled(session: MemorySession, *, serving: str = "", hosting: str = "") -> M
 
 async def ask_beside_a_pretender(club: Club, client: Any) -> set[str]:
     network = await club.submit("model", 3)
-    passes = router(misled(client(club.swarm, "user"), serving=club.swarm["x"].peer_id), network)
-    assert [await factor(passes) for _ in range(6)] == [3] * 6
+    router = router_of(misled(client(club.swarm, "user"), serving=club.swarm["x"].peer_id), network)
+    assert [await factor(router) for _ in range(6)] == [3] * 6
     return club.saw_inputs()
 
 
@@ -92,7 +92,7 @@ async def test_forged_allocation_gets_nothing(tmp_path: Path, client: Any) -> No
         network = await club.submit("model", 3)
         session = misled(client(club.swarm, "user"), hosting=club.swarm["x"].peer_id)
         with pytest.raises(TransientError, match="neither a trusted node"):
-            await router(session, network).try_once({"x": X})
+            await router_of(session, network).try_once({"x": X})
         with pytest.raises(TransientError, match="neither a trusted node"):
             await SubgraphCalls(session, network, graph_of("model")).forward("one", [X])
         assert not club.saw_inputs()
@@ -104,7 +104,7 @@ async def test_redirect_to_a_stranger_is_not_followed(tmp_path: Path) -> None:
         moved = refusal(STALE_TERM, "moved", term=9, host=club.swarm["x"].peer_id)
         club.swarm["a"].answer_hop = lambda *_: (vnode_pb2.HopReply(refusal=moved), None)
         with pytest.raises(TransientError, match="neither a trusted node"):
-            await router(club.governor, network).try_once({"x": X})
+            await router_of(club.governor, network).try_once({"x": X})
         assert club.saw_inputs() == {"a"}
 
 
@@ -117,12 +117,12 @@ async def test_host_with_a_credential_answers_until_it_is_revoked(
         club.vouch_for("x")
         async with serve(club.governor, network) as until:
             assert club.swarm.names((await until(1, 0)).peers) == ["x"]
-            passes = router(client(club.swarm, "user"), network)
-            assert [await factor(passes) for _ in range(4)] == [3] * 4
+            router = router_of(client(club.swarm, "user"), network)
+            assert [await factor(router) for _ in range(4)] == [3] * 4
             assert club.saw_inputs() == {"a", "x"}
             await club.revoke("x")
             await asyncio.sleep(FRESH_S)
-            assert [await factor(passes) for _ in range(4)] == [3] * 4
+            assert [await factor(router) for _ in range(4)] == [3] * 4
             assert club.saw_inputs() == {"a"}
             assert "only trusted nodes and hosts with" in (await until(0, 0)).refused
 
@@ -142,12 +142,12 @@ async def test_stage_forwards_nothing_to_a_host_that_it_knows_to_be_revoked(
         rows = await club.governor.where_is(network, LAYERS)
         first, second = club.swarm.names([row.peer_id for row in rows])
         club.tell_revoked(second, to=first)
-        passes = router(club.governor, network)
+        router = router_of(club.governor, network)
         if checks:
             with pytest.raises(TransientError):
-                await passes.try_once({"x": X})
+                await router.try_once({"x": X})
         else:
-            await passes.try_once({"x": X})
+            await router.try_once({"x": X})
         assert (second in club.saw_inputs()) != checks
 
 
@@ -158,7 +158,7 @@ async def test_one_sentence_says_that_no_trusted_node_is_up(tmp_path: Path, clie
         session = misled(client(club.swarm, "user"), serving=club.swarm["x"].peer_id)
         club.swarm.kill(club.swarm["a"].peer_id)
         await asyncio.sleep(2 * NOTICE_S)
-        (missing,) = (await batched.infer_all(router(session, network), {"x": X})).missing
+        (missing,) = (await batched.infer_all(router_of(session, network), {"x": X})).missing
         assert missing.reason.startswith("no trusted node of club is up, and prompts go to no")
         with pytest.raises(UnreachableError, match="no trusted node of club is up"):
             await Recipients(session, network.manifest).check_any_is_up()

@@ -56,9 +56,9 @@ async def test_requests_avoid_a_dead_host(tmp_path: Path) -> None:
         network = await submit(session, swarm["a"].peer_id, replicas=2)
         rows = [row for row in await session.where_is(network) if row.role == "primary"]
         x = np.random.default_rng(2).standard_normal((8, 6)).astype(np.float32)
-        passes = InferenceRouter(session, network, GRAPH)
-        await client.infer_all(passes, {"x": x})
+        router = InferenceRouter(session, network, GRAPH)
+        await client.infer_all(router, {"x": x})
         hosts = [row.peer_id for row in rows if row.peer_id != swarm["a"].peer_id]
         swarm.kill(max(hosts, key=hosts.count))
-        outcome = await client.infer_all(passes, {"x": x})
+        outcome = await client.infer_all(router, {"x": x})
         np.testing.assert_allclose(outcome.output, plain_output(0, x), rtol=1e-5, atol=1e-6)

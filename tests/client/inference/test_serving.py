@@ -36,10 +36,10 @@ def hosts(swarm: MemorySwarm) -> list[str]:
 
 async def ask_only(swarm: MemorySwarm, session: Any, network: Any, peers: Any) -> Any:
     """Returns the output when every request must go to one of these peers."""
-    passes = InferenceRouter(session, network, GRAPH)
-    passes._only = [route for route in await passes._serving_routes() if route.host("fc1") in peers]
-    passes._served = []
-    return (await batched.infer_all(passes, {"x": X})).output
+    router = InferenceRouter(session, network, GRAPH)
+    router._only = [route for route in await router._serving_routes() if route.host("fc1") in peers]
+    router._served = []
+    return (await batched.infer_all(router, {"x": X})).output
 
 
 async def test_each_commit_is_loaded_and_requests_are_spread(tmp_path: Path) -> None:
@@ -54,10 +54,10 @@ async def test_each_commit_is_loaded_and_requests_are_spread(tmp_path: Path) -> 
             assert state.peers == first.peers
             found = await ask_only(swarm, session, network, state.peers)
             np.testing.assert_allclose(found, plain_output(4, X), rtol=1e-5, atol=1e-6)
-            passes = InferenceRouter(session, network, GRAPH)
+            router = InferenceRouter(session, network, GRAPH)
             del swarm.sent_calls[:]
             for _ in range(30):
-                await batched.infer_all(passes, {"x": X})
+                await batched.infer_all(router, {"x": X})
             asked = {call.to for call in swarm.sent_calls if call.method == "VNode/Forward"}
             assert set(state.peers) < asked
         await asyncio.sleep(1)
@@ -101,11 +101,11 @@ async def test_dead_server_is_replaced_and_leases_expire_without_the_caller(tmp_
         network = await submit(session, swarm["a"].peer_id)
         async with serve(session, network, 1) as until:
             (peer,) = (await until(1, 0)).peers
-            passes = InferenceRouter(session, network, GRAPH)
-            await batched.infer_all(passes, {"x": X})
+            router = InferenceRouter(session, network, GRAPH)
+            await batched.infer_all(router, {"x": X})
             swarm.kill(peer)
             for _ in range(4):
-                outcome = await batched.infer_all(passes, {"x": X})
+                outcome = await batched.infer_all(router, {"x": X})
                 assert not outcome.missing
             (other,) = (await until(1, 0, without=peer)).peers
             assert swarm.nodes[other].host.serving == (network.network_id,)

@@ -351,7 +351,7 @@ async def test_callers_train_a_network_like_torch(
         graph = small_graph(**TRAINED, **changes)
         info = await submit(session, graph, swarm["a"].peer_id)
         network = AsyncNetwork(Connected(session), info)
-        passes = InferenceRouter(session, info, graph)
+        router = InferenceRouter(session, info, graph)
         model = modules()
         optimizer = torch.optim.SGD(model.parameters(), lr=0.1, momentum=0.9)
         for step in range(1, 9):
@@ -368,7 +368,7 @@ async def test_callers_train_a_network_like_torch(
             # a call right afterwards sees the step
             parts = await network.parts()
             out = await parts.forward("fc1", [x.detach().numpy()])
-            whole = await passes.try_once({"x": x.detach().numpy()})
+            whole = await router.try_once({"x": x.detach().numpy()})
             with torch.no_grad():
                 for given, expected in ((out[0], model["fc1"](x)), (whole, plain(model, x))):
                     np.testing.assert_allclose(given, expected.numpy(), rtol=1e-5, atol=1e-6)
@@ -468,11 +468,11 @@ async def test_trainer_reads_its_writes_while_steps_are_replayed(tmp_path: Path)
                 except TransientError:
                     await asyncio.sleep(0.1)
 
-        parts, passes = await network.parts(), InferenceRouter(session, info, graph)
+        parts, router = await network.parts(), InferenceRouter(session, info, graph)
         async with asyncio.timeout(120):
             [hidden], output = await asyncio.gather(
                 ask(lambda: parts.forward("fc1", [x], after_step=5)),
-                ask(lambda: passes.try_once({"x": x}, after_step=5)),
+                ask(lambda: router.try_once({"x": x}, after_step=5)),
             )
         with torch.no_grad():
             expected = model["fc1"](torch.from_numpy(x)).numpy()

@@ -72,7 +72,7 @@ def resign(node: Node, signed: Any, edit: Callable[[pnode_pb2.Unit], object]) ->
     if signed.payload:
         unit = pnode_pb2.Unit.FromString(signed.payload)
         edit(unit)
-        signed.CopyFrom(node.keypair.sign(keys.UNIT, unit.SerializeToString()))
+        signed.CopyFrom(node.keypair.sign(keys.ROUND_UPDATE, unit.SerializeToString()))
 
 
 def once(work: Callable[[], Awaitable[None]]) -> Callable[[], Awaitable[None]]:

@@ -11,7 +11,7 @@ from small_network import SMALL, batch, small_graph
 
 from p2pnet.features.diloco.assignments import Assignment
 from p2pnet.features.diloco.inner_loop import InnerLoop, Progress, RoundStart
-from p2pnet.features.diloco.outer_step import alone
+from p2pnet.features.diloco.outer_step import local_graph
 from p2pnet.graph import default_split
 from p2pnet.graph.compiled import CompiledGraph
 from p2pnet.vnode.executor import ComputePool
@@ -34,7 +34,7 @@ async def update(graph: CompiledGraph, workers: int) -> tuple[bytes, Any]:
             barrier.wait()
             return super().do_backward(*given)
 
-    start = RoundStart(graph, 0, LocalTrainer(alone(graph, "", 0), {}, 0).states())
+    start = RoundStart(graph, 0, LocalTrainer(local_graph(graph, "", 0), {}, 0).states())
     spare, progress = SpareMemory(Reservations(1 << 30), workers), Progress()
     with closing(ComputePool(cpus=workers)) as compute:
         loop = InnerLoop(compute, Meeting, spare)

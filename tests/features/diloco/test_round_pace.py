@@ -14,7 +14,7 @@ from p2pnet.base.driver import loop_time
 from p2pnet.features.diloco.assignments import Assignment
 from p2pnet.features.diloco.community.timed_round import TimedRound
 from p2pnet.features.diloco.inner_loop import InnerLoop, RoundStart
-from p2pnet.features.diloco.outer_step import alone
+from p2pnet.features.diloco.outer_step import local_graph
 from p2pnet.vnode.training.local_trainer import LocalTrainer
 
 pytestmark = pytest.mark.runs_on("virtual asyncio")
@@ -42,7 +42,7 @@ async def side_by_side(samples: int) -> tuple[float, float]:
         OneWorker(),
         loop_time(),
     )
-    start = RoundStart(graph, 0, LocalTrainer(alone(graph, "", 0), {}, 0).states())
+    start = RoundStart(graph, 0, LocalTrainer(local_graph(graph, "", 0), {}, 0).states())
 
     async def train() -> float:
         await InnerLoop(compute).train(start, "a", batch(1, 24), Assignment(STEPS, 4))

@@ -60,7 +60,9 @@ async def test_false_accuser_is_quarantined(tmp_path: Path) -> None:
         faulty, honest = swarm["d"], StageRunner
 
         def make(graph: CompiledGraph, vnodes: Any, device: str) -> StageRunner:
-            own = {outer_step.alone(graph, faulty.peer_id, step).seed for step in range(STEPS)}
+            own = {
+                outer_step.local_graph(graph, faulty.peer_id, step).seed for step in range(STEPS)
+            }
             return (honest if graph.seed in own else faulty_runner(lambda: CORRUPTION))(
                 graph, vnodes, device
             )

@@ -206,7 +206,7 @@ def test_lists_with_the_same_version_are_noticed_and_replaced(people: list[Perso
     sync_all(ann, cleo)
     for person in (ann, cleo):
         assert person.sees.newest.clash is not None
-        assert len(person.sees.standing) == 2
+        assert len(person.sees.in_force) == 2
     found = ann.proposes(LATER_MS + 1, networks=(COPY,))
     sync_all(ann, cleo)
     cleo.signs(found, LATER_MS + 1)  # it succeeds one of the two

@@ -111,7 +111,7 @@ async def test_a_node_keeps_running_after_its_proposal_is_decided(
         await dhts[0].get(service_key(ID))
         await trio.sleep(1000)  # its record has to be renewed meanwhile
         seen = Governed(dhts[0].lists.known, ID)
-        assert seen.standing[0].networks == (ONE, TWO)
+        assert seen.in_force[0].networks == (ONE, TWO)
         assert len(seen.proposals) == 1
 
 

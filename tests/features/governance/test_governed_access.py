@@ -51,7 +51,7 @@ def decide(people: tuple[Person, Person], at_ms: int, **changes: Any) -> bytes:
 
 def held(person: Person) -> bytes:
     """The newest list, in the form that access terms embed."""
-    return person.sees.standing[0].signed.SerializeToString(deterministic=True)
+    return person.sees.in_force[0].signed.SerializeToString(deterministic=True)
 
 
 def owners(

@@ -127,7 +127,7 @@ def test_numbers_outlast_equal_steps_rollbacks_moves_and_new_governors() -> None
         with pytest.raises(UsageError, match="does not name one release"):
             resolve(wrong)
 
-    versions = ann.lists.history(ann.lists.newest(ann.charter_id).standing[0])
+    versions = ann.lists.history(ann.lists.newest(ann.charter_id).in_force[0])
     assert [each.is_current for each in numbered(versions)] == [False, True, False]
     with pytest.raises(NotFoundError, match="no online peer has all decisions"):
         numbered(versions[:-2])  # counting these would call w2-9 the first

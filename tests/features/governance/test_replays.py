@@ -33,7 +33,7 @@ from p2pnet.client.training import jobs
 from p2pnet.data.arrays import Samples
 from p2pnet.dht.store import RecordStore
 from p2pnet.errors import ForgedError, P2PNetError, RefusedError, RemoteError
-from p2pnet.features.diloco.rounds import open_unit
+from p2pnet.features.diloco.rounds import open_update
 from p2pnet.features.governance.charter_actions import Stage
 from p2pnet.gossip.gossip_events import GossipConfig, Request, State
 from p2pnet.gossip.membership import Membership
@@ -325,19 +325,19 @@ def test_an_attestation_is_for_one_host_term_and_step() -> None:
             open_statement(signed, *meant[:index], other, *meant[index + 1 :])
 
 
-@replays(keys.UNIT)
+@replays(keys.ROUND_UPDATE)
 def test_an_update_is_for_one_round_and_cannot_verify_itself() -> None:
     body = pnode_pb2.Unit(network_id=given.NETWORK, base=b"round", steps=1, samples=1)
     body.update.digest = bytes(32)
-    signed = A.sign(keys.UNIT, body.SerializeToString())
-    assert open_unit(signed, given.NETWORK, [b"round"])[0] == A.peer_id
+    signed = A.sign(keys.ROUND_UPDATE, body.SerializeToString())
+    assert open_update(signed, given.NETWORK, [b"round"])[0] == A.peer_id
     for other in (
         (OTHER_NETWORK, [b"round"]),
         (given.NETWORK, [b"later"]),
         (given.NETWORK, [b"round"], A.peer_id),
     ):
         with pytest.raises(ForgedError):
-            open_unit(signed, *other)
+            open_update(signed, *other)
 
 
 @replays(keys.ACCEPTANCE)

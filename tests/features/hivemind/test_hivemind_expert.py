@@ -219,7 +219,7 @@ async def test_training_matches_torch_bit_for_bit(tmp_path: Path, names: str) ->
 async def test_inference_calls_the_expert(tmp_path: Path) -> None:
     async with with_gateway(tmp_path) as (swarm, session, gateway):
         network = await submit(session, swarm["a"].peer_id)
-        passes = InferenceRouter(session, network, mixed())
+        router = InferenceRouter(session, network, mixed())
         x = batch(1)[0]
         model = {}
         for node in SPEC["nodes"]:
@@ -229,7 +229,7 @@ async def test_inference_calls_the_expert(tmp_path: Path) -> None:
         with torch.no_grad():
             far = gateway.expert(model["fc1"](torch.from_numpy(x)))
             plain = model["out"](model["fc2"](far.relu()) + far).numpy()
-        answers = await asyncio.gather(*(passes.try_once({"x": x}) for _ in range(20)))
+        answers = await asyncio.gather(*(router.try_once({"x": x}) for _ in range(20)))
         for answer in answers:
             np.testing.assert_allclose(answer, plain, atol=1e-6)
         assert set(gateway.calls) == {"forward"}

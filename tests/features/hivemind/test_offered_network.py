@@ -107,7 +107,7 @@ async def test_a_packed_network_takes_calls_of_eight_samples() -> None:
 
     graph, info = language_graph(max_length=CONTEXT), NetworkInfo("00" * 16, "lm", "", (), 1, "")
     network = OfferedNetwork(cast(Session, None), info, graph, Batcher(), ())
-    cast(Any, network._passes).try_once = try_once
+    cast(Any, network._router).try_once = try_once
     x = np.arange(8 * CONTEXT).reshape(8, CONTEXT)
     assert network.experts[0].samples_max == 8
     np.testing.assert_array_equal(await network.forward(network.experts[0], [x]), [-x])

@@ -56,16 +56,16 @@ def expected(model, x, y):
 async def test_loss_equals_transformers_and_no_logits_are_sent(tmp_path, family, adapter):
     x, y = samples()
     async with MemorySwarm(tmp_path / "swarm", "ab") as swarm:
-        model, _, passes = await hosted(swarm, tmp_path / "model", family, adapter=adapter)
-        try_once, sizes, done = passes.try_once, [], []
+        model, _, router = await hosted(swarm, tmp_path / "model", family, adapter=adapter)
+        try_once, sizes, done = router.try_once, [], []
 
         async def measured(*given, **options):
             output = await try_once(*given, **options)
             sizes.append(output.size)
             return output
 
-        passes.try_once, errors = measured, ErrorMetrics(passes.graph)
-        score = await evaluate(passes, x, y, 0, errors, lambda count, total: done.append(count))
+        router.try_once, errors = measured, ErrorMetrics(router.graph)
+        score = await evaluate(router, x, y, 0, errors, lambda count, total: done.append(count))
     assert (score.loss, score.correct, score.answers) == expected(model, x, y)
     assert np.sum(errors.figures(score)["confusion"]) == score.answers
     assert max(sizes) <= 2 * 128
@@ -75,7 +75,7 @@ async def test_loss_equals_transformers_and_no_logits_are_sent(tmp_path, family,
 async def test_older_hosts_and_a_lost_session_give_the_same_loss(tmp_path):
     x, y = samples()
     async with MemorySwarm(tmp_path / "swarm", "ab") as swarm:
-        model, session, passes = await hosted(swarm, tmp_path / "model", "llama")
+        model, session, router = await hosted(swarm, tmp_path / "model", "llama")
         hop, lost = session.hop, []
 
         async def older(host, request, *rest, **options):
@@ -87,20 +87,20 @@ async def test_older_hosts_and_a_lost_session_give_the_same_loss(tmp_path):
             return await hop(host, request, *rest, **options)
 
         session.hop = older
-        score = await evaluate(passes, x, y, 0)
+        score = await evaluate(router, x, y, 0)
     assert lost
     assert (score.loss, score.correct, score.answers) == expected(model, x, y)
 
 
 async def test_invalid_samples_are_refused(tmp_path):
     async with MemorySwarm(tmp_path / "swarm", "ab") as swarm:
-        _, _, passes = await hosted(swarm, tmp_path / "model", "llama")
+        _, _, router = await hosted(swarm, tmp_path / "model", "llama")
         ones = np.ones((1, 301), np.int64)
         with pytest.raises(UsageError, match="sample 0 has 301 tokens, but the context of lm is"):
-            await evaluate(passes, ones, ones, 0)
+            await evaluate(router, ones, ones, 0)
         with pytest.raises(UsageError, match="every target is -100"):
-            await evaluate(passes, ones, -100 * ones, 0)
+            await evaluate(router, ones, -100 * ones, 0)
         for targets in (1,), (1, 96), (1, -1), (-100, -100):
             chunk = TokenChunk(b"session", 0, targets=targets)
             with pytest.raises(RefusedError, match="the targets do not fit"):
-                await passes.try_once({"tokens": ones[:, :2]}, chunk)
+                await router.try_once({"tokens": ones[:, :2]}, chunk)

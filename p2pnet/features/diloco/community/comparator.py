@@ -82,7 +82,7 @@ class UpdateComparator:
                     states,
                     ours[0],
                     theirs,
-                    outer_step.COMMUNITY_APART_MAX,
+                    outer_step.COMMUNITY_DISTANCE_MAX,
                 )
         except P2PNetError as error:
             peer = keys.peer_id_of(asked.unit.public_key)

@@ -87,17 +87,17 @@ class Notices:
     def notice_for(self, peer: str) -> Notice:
         """What a live peer is told with its next poll."""
         roster, worker = self._roster, self._roster.by_peer[peer]
-        standing, group = roster.standing(peer), roster.groups.get(peer, "")
-        why = self._why(peer, standing)
-        notice = Notice(standing=standing, why="" if why == _UNSEEN else why)
+        status, group = roster.status(peer), roster.groups.get(peer, "")
+        why = self._why(peer, status)
+        notice = Notice(standing=status, why="" if why == _UNSEEN else why)
         notice.advice = _ADVICE.get(why, "")
-        if standing != TRUSTED and (penalty := self._standings.penalty(peer, group)) is not None:
+        if status != TRUSTED and (penalty := self._standings.penalty(peer, group)) is not None:
             notice.seconds_left = self._standings.seconds_left(penalty)
             if penalty.quarantined:
                 lift = (
                     f"ask a governor to run `p2pnet quarantine lift {self._name} {penalty.peer_id}`"
                 )
-                notice.advice = f"{_CHECK}; then {lift}" if standing == QUARANTINED else lift
+                notice.advice = f"{_CHECK}; then {lift}" if status == QUARANTINED else lift
         elif why in (_LATE, _INTERRUPTED) and (bench := roster.bench(peer)) is not None:
             notice.rounds_left = max(1, bench.until_round - roster.round)
         elif worker.code == NO_MEMORY:
@@ -106,7 +106,7 @@ class Notices:
 
     def rows(self) -> list[VolunteerStatus]:
         """Every live peer's standing, the useful ones first, and the absent ones in quarantine."""
-        rows = [self._row(peer, self._roster.standing(peer)) for peer in self._roster.by_peer]
+        rows = [self._row(peer, self._roster.status(peer)) for peer in self._roster.by_peer]
         order = TRUSTED, STANDING, NEWCOMER, QUARANTINED, SUSPENDED, NONE
         rows.sort(key=lambda row: (order.index(row.standing), row.peer_id))
         listed = {row.peer_id: row for row in rows[:LISTED_MAX]}
@@ -115,30 +115,30 @@ class Notices:
                 listed[peer] = self._row(peer, QUARANTINED)
         return list(listed.values())
 
-    def _row(self, peer: str, standing: str) -> VolunteerStatus:
+    def _row(self, peer: str, status: str) -> VolunteerStatus:
         roster = self._roster
-        row = VolunteerStatus(peer_id=peer, standing=standing, why=self._why(peer, standing))
+        row = VolunteerStatus(peer_id=peer, standing=status, why=self._why(peer, status))
         penalty = self._standings.penalty(peer, roster.groups.get(peer, ""))
-        if penalty is not None and standing != TRUSTED:
+        if penalty is not None and status != TRUSTED:
             row.until_ms = penalty.until_ms
-            row.times = penalty.strikes if standing == QUARANTINED else 0
-        if standing not in (QUARANTINED, SUSPENDED):
-            whys = roster.rejected.get(peer, "") if standing != NONE else "", row.why
+            row.times = penalty.strikes if status == QUARANTINED else 0
+        if status not in (QUARANTINED, SUSPENDED):
+            whys = roster.rejected.get(peer, "") if status != NONE else "", row.why
             row.why = roster.by_peer[peer].why or "; ".join(filter(None, whys))
         return row
 
-    def _why(self, peer: str, standing: str) -> str:
+    def _why(self, peer: str, status: str) -> str:
         """Why the orchestrator leaves a peer out; may be empty."""
         roster, group = self._roster, self._roster.groups.get(peer, "")
-        if standing == TRUSTED:
+        if status == TRUSTED:
             return FAULTY if peer in roster.referees.faulty else ""
-        if standing == QUARANTINED:
+        if status == QUARANTINED:
             return "it returned a false result"
-        if standing == SUSPENDED and (penalty := self._standings.penalty(peer, group)) is not None:
+        if status == SUSPENDED and (penalty := self._standings.penalty(peer, group)) is not None:
             return f"its subnet has lost its standing through {short(penalty.peer_id)}"
-        if standing == NONE and not group:
+        if status == NONE and not group:
             return _UNSEEN
-        if standing == NONE:
+        if status == NONE:
             return _RELAYED if group.startswith(VIA) else _SHARED if "/" in group else _PROXIED
         if roster.is_on_probation(peer):
             return _WAITS if roster.has_trials else _PROBATION
@@ -146,6 +146,6 @@ class Notices:
             return _UNLIKE if roster.builds.has_failed(peer) else _UNTESTED
         if (bench := roster.bench(peer)) is not None:
             return _LATE if bench.is_for_fault else _INTERRUPTED
-        if standing == NEWCOMER:
+        if status == NEWCOMER:
             return "a trusted node must repeat its first update"
         return self._why_idle(peer)

@@ -78,9 +78,7 @@ class Polls:
                 self._woken[peer] = None
                 roster.tell(peer, RoundRequest(wake=True))
         room = self._room() if due else 0
-        for peer in sorted(
-            due, key=lambda p: (roster.standing(p) != STANDING, roster.by_peer[p].at)
-        ):
+        for peer in sorted(due, key=lambda p: (roster.status(p) != STANDING, roster.by_peer[p].at)):
             worker = roster.by_peer[peer]
             if self._is_stranger(peer) and (room := room - 1) < 0:
                 continue
@@ -138,7 +136,7 @@ class Polls:
             request.CopyFrom(task)
             complete(peer, request)
             self._commits[peer] = task.after_step
-        request.has_standing = self._roster.standing(peer) != NEWCOMER
+        request.has_standing = self._roster.status(peer) != NEWCOMER
         request.notice.CopyFrom(self._notice_for(peer))
         request.job = rounds.job_digest(rounds.job_statements(network.history))
         self._roster.poll(peer, request)

@@ -106,8 +106,8 @@ class Roster(Participants):
         """The live peers. Quarantines are the community's, and do not end at a step."""
         return self.by_peer
 
-    def standing(self, peer: str) -> str:
-        """A live peer's standing. Until it is seen, that is the one that it had last."""
+    def status(self, peer: str) -> str:
+        """A live peer's status. Until its address is observed, the one that it had last."""
         group = self.groups.get(peer, "")
         if peer in self.trusted:
             return TRUSTED
@@ -131,7 +131,7 @@ class Roster(Participants):
 
     def may_train(self, peer: str) -> bool:
         """Whether a live peer may load the network."""
-        return self.is_seen(peer) and self.standing(peer) in (TRUSTED, STANDING, NEWCOMER)
+        return self.is_seen(peer) and self.status(peer) in (TRUSTED, STANDING, NEWCOMER)
 
     def ready(self, among: Iterable[str] | None = None) -> dict[str, str]:
         """The peers that can run an inner loop now, with their fingerprints."""
@@ -159,7 +159,7 @@ class Roster(Participants):
         pool = [
             peer
             for peer, each in workers.items()
-            if not each.why and self.standing(peer) in (TRUSTED, STANDING) and not self.rests(peer)
+            if not each.why and self.status(peer) in (TRUSTED, STANDING) and not self.rests(peer)
         ]
         if 2 * sum(workers[peer].ready for peer in pool) <= len(pool):
             return pool

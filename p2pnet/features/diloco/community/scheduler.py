@@ -80,7 +80,7 @@ class Scheduler:
         for peer in roster.ready():
             is_free = not roster.rests(peer) and not self._verification.queue.is_busy(peer)
             if (is_free and self._rounds_alike(peer)) or peer in roster.trusted:
-                kinds[roster.standing(peer)].append(peer)
+                kinds[roster.status(peer)].append(peer)
         drawn = trainer_slots.draw_trainers(
             kinds[TRUSTED], kinds[STANDING], kinds[NEWCOMER], planner.slots, self._rng
         )
@@ -180,7 +180,7 @@ class Scheduler:
         roster = self._roster
         if not roster.ready((peer,)) or peer in roster.trusted:
             return peer in roster.ready((peer,))
-        is_willing = roster.standing(peer) == STANDING and not roster.rests(peer)
+        is_willing = roster.status(peer) == STANDING and not roster.rests(peer)
         return is_willing and self._rounds_alike(peer)
 
     def _rounds_alike(self, peer: str) -> bool:

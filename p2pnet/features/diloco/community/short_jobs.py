@@ -48,7 +48,7 @@ def wait_s(
         return 0.0
     coming = {peer for peer in roster.by_peer if peer not in roster.trusted and is_coming(peer)}
     ready = roster.ready()
-    able = [peer for peer in ready if roster.standing(peer) == STANDING and peer not in coming]
+    able = [peer for peer in ready if roster.status(peer) == STANDING and peer not in coming]
     trusted = max(1, len(roster.ready(roster.trusted)))
     work = Workload.of(graph, job.begin.batch_size, job.begin.steps * job.begin.batch_size)
 

@@ -90,7 +90,7 @@ class Trials:
     def reported(self, peer: str, signed: common_pb2.Signed) -> None:
         """Has a trusted node repeat a trial. Raises MalformedError, ForgedError."""
         trial = self.running[peer]
-        signer, unit = rounds.open_unit(signed, self._network.network_id, (trial.start.base,))
+        signer, unit = rounds.open_update(signed, self._network.network_id, (trial.start.base,))
         assigned = peer, trial.assignment, trial.assignment.steps
         if (signer, assignment_of(unit), unit.steps) != assigned:
             raise MalformedError("sent an update for the wrong share")
@@ -108,7 +108,7 @@ class Trials:
         if peer in roster.trusted or not roster.ready((peer,)) or roster.bench(peer):
             return False
         if roster.builds.is_admitted(peer):
-            is_new = roster.has_trials and roster.standing(peer) == NEWCOMER
+            is_new = roster.has_trials and roster.status(peer) == NEWCOMER
             return is_new and not (roster.is_on_probation(peer) or self.is_pending(peer))
         return not (roster.builds.has_failed(peer) or self.is_pending(peer))
 

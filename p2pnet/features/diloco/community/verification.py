@@ -26,12 +26,12 @@ from p2pnet.features.diloco.community.verification_queue import (
 from p2pnet.features.verification.verifier_shell import NodeVerifier
 from p2pnet.graph.attestations import may_compare
 from p2pnet.graph.deadlines import slow_step_s
-from p2pnet.graph.draft import ALL, SOME, UNITS_REPEATED_MIN
+from p2pnet.graph.draft import ALL, SOME, UPDATES_VERIFIED_MIN
 from p2pnet.log.entries import FINGERPRINT_CHARS_MAX
 from p2pnet.orchestrator.controller_state import ControllerState
 from p2pnet.v1 import common_pb2, log_pb2, pnode_pb2
 
-UNIT_BYTES_MAX = 16 << 10
+UPDATE_BYTES_MAX = 16 << 10
 METRIC_MAX = 2**40  # so that sums of losses and counts cannot overflow
 # The longest expected time for a verifier's replays, in rounds. Without overlap, all wait for it.
 REPLAY_LIMIT, OVERLAPPED_REPLAY_LIMIT = 1.5, 2.25
@@ -40,7 +40,7 @@ REPLAY_LIMIT, OVERLAPPED_REPLAY_LIMIT = 1.5, 2.25
 def result_of(signed: common_pb2.Signed, unit: pnode_pb2.Unit, peer: str, group: str) -> Result:
     """A verified unit as a result. Raises MalformedError if what it states is impossible."""
     is_possible = (
-        signed.ByteSize() <= UNIT_BYTES_MAX
+        signed.ByteSize() <= UPDATE_BYTES_MAX
         and max(len(unit.fingerprint), len(unit.software)) <= FINGERPRINT_CHARS_MAX
         and abs(unit.loss) <= METRIC_MAX
         and unit.correct <= unit.answers <= METRIC_MAX
@@ -176,7 +176,7 @@ class CommunityVerification:
         """The probability that an update of a peer with standing is verified."""
         if self.terms[0] == ALL:
             return 1.0
-        return max(UNITS_REPEATED_MIN, self._verifier.reputation.rate(peer))
+        return max(UPDATES_VERIFIED_MIN, self._verifier.reputation.rate(peer))
 
     def blocks(self, after: int, updates: Collection[Result]) -> bool:
         """Whether a round's commit must wait. Other tasks may last until the end of the next."""
@@ -238,7 +238,7 @@ class CommunityVerification:
                 self.queue.tested(task, is_unstable=reply.unstable)
             return
         network = self._network
-        signer, unit = rounds.open_unit(
+        signer, unit = rounds.open_update(
             reply.repeated, network.network_id, (asked.base,), asked.trainer
         )
         result = result_of(reply.repeated, unit, peer, self._roster.groups.get(peer, ""))

@@ -22,7 +22,7 @@ from itertools import islice, pairwise
 from p2pnet.graph.attestations import may_compare
 from p2pnet.v1 import common_pb2
 
-LOSS_APART_MAX, LOSS_NOISE = 0.05, 1e-3  # relative, and absolute
+LOSS_DISTANCE_MAX, LOSS_NOISE = 0.05, 1e-3  # relative, and absolute
 # How many must agree in place of one verifier, by the least share of the pool that is able to.
 # The fewer are, the more of them may be accomplices, who agree without computing.
 SUBSTITUTES = {0.8: 2, 0.65: 3}
@@ -54,8 +54,8 @@ class Result:
 
     def has_metrics_of(self, other: Result) -> bool:
         """Whether the stated metrics agree, which the update's digest does not cover."""
-        is_near = math.isclose(self.loss, other.loss, rel_tol=LOSS_APART_MAX, abs_tol=LOSS_NOISE)
-        most = CORRECT_NOISE + LOSS_APART_MAX * self.answers
+        is_near = math.isclose(self.loss, other.loss, rel_tol=LOSS_DISTANCE_MAX, abs_tol=LOSS_NOISE)
+        most = CORRECT_NOISE + LOSS_DISTANCE_MAX * self.answers
         return (
             is_near and self.answers == other.answers and abs(self.correct - other.correct) <= most
         )

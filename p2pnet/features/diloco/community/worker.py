@@ -314,7 +314,7 @@ class CommunityWorker:
         if tests_stability:
             ref, net = Unit.FromString(request.stability_test.payload).update, base.net
             first = await self._blobs.fetch(ref, net.network_id, "", net.guard)
-            given = start.graph, start.states, first, update, outer_step.STABLE_APART_MAX
+            given = start.graph, start.states, first, update, outer_step.STABLE_DISTANCE_MAX
             is_stable = await asyncio.to_thread(outer_step.is_near, *given)
             return RoundReply(repeated=request.stability_test, unstable=not is_stable)
         unit.trainer, stored = task.trainer, self._stored_for(base.digest)

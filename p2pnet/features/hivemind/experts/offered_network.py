@@ -203,7 +203,7 @@ class OfferedNetwork:
         self.graph = graph
         self.experts = experts_of(graph, taken)
         self._batcher = batcher
-        self._passes = InferenceRouter(session, info, graph)
+        self._router = InferenceRouter(session, info, graph)
         self._parts = SubgraphCalls(session, info, graph)
         self._trainer = Trainer(session, info)
 
@@ -214,7 +214,7 @@ class OfferedNetwork:
         async def whole(tensors: Sequence[Array]) -> Sequence[Array]:
             named = dict(zip((slot.of for slot in expert.inputs), tensors, strict=True))
             step = self._trainer.step
-            return [await self._with_retries(lambda: self._passes.try_once(named, after_step=step))]
+            return [await self._with_retries(lambda: self._router.try_once(named, after_step=step))]
 
         async def part(tensors: Sequence[Array]) -> Sequence[Array]:
             step = self._trainer.step

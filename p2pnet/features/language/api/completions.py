@@ -29,7 +29,7 @@ class Completion(ABC):
     """
 
     def __init__(self, generation: Generation, kind: str, chunk_kind: str, prefix: str) -> None:
-        self._generation, self._tokenizer = generation, generation.writer.tokenizer
+        self._generation, self._tokenizer = generation, generation.generator.tokenizer
         params = generation.params
         self.streams = params.stream
         self._head: dict[str, Any] = {
@@ -162,7 +162,7 @@ class TextCompletion(Completion):
         if not self._params.echo:
             return ""
         if (count := self._params.logprobs) is not None:
-            reply.logprobs += await self._generation.writer.score(reply.prompt, count)
+            reply.logprobs += await self._generation.generator.score(reply.prompt, count)
         decoder = self._tokenizer.decoder(begins=True)
         return "".join(map(decoder.feed, reply.prompt)) + decoder.finish()
 

@@ -69,11 +69,11 @@ class Generation:
         UsageError: the request is invalid for this model.
     """
 
-    def __init__(self, writer: TextGenerator, params: ChatRequest | CompletionRequest) -> None:
-        self.writer, self.params = writer, params
+    def __init__(self, generator: TextGenerator, params: ChatRequest | CompletionRequest) -> None:
+        self.generator, self.params = generator, params
         self.dropped, self.unused = 0, list(params.unused)
         self._top_logprobs = params.logprob_count
-        tokenizer, context = writer.tokenizer, writer.context
+        tokenizer, context = generator.tokenizer, generator.context
         if isinstance(params, ChatRequest):
             grammar = params.grammar_with_tools(tokenizer.calls)
             prompts, tokens = (
@@ -93,7 +93,7 @@ class Generation:
     async def check(self) -> None:
         """Raises the errors that are known before generation, while a status can still be sent."""
         if sampling := self.replies[0].sampling:
-            await self.writer.check(sampling)
+            await self.generator.check(sampling)
 
     async def write(self, reply: Reply) -> AsyncGenerator[list[Part], None]:
         """Generates a reply; yields the new parts after each token."""
@@ -102,7 +102,7 @@ class Generation:
             yield []
             return
         params = self.params
-        written = self.writer.write(
+        written = self.generator.write(
             reply.prompt,
             reply.sampling,
             begins=isinstance(params, ChatRequest),
@@ -114,7 +114,7 @@ class Generation:
                 yield reply.add(piece)
 
     def _conversation(self, params: ChatRequest, grammar: str) -> list[int]:
-        tokenizer, context = self.writer.tokenizer, self.writer.context
+        tokenizer, context = self.generator.tokenizer, self.generator.context
         messages: Sequence[Mapping[str, Any]] = [message.plain() for message in params.messages]
         tools, (settings, unused) = params.offered, params.settings_for(tokenizer)
         self.unused += unused
@@ -131,17 +131,17 @@ class Generation:
         )
 
 
-def count_tokens(writer: TextGenerator, params: ChatRequest) -> int:
+def count_tokens(generator: TextGenerator, params: ChatRequest) -> int:
     """A prompt's length, even beyond the context: agents ask in order to detect that."""
     if params.truncation == "auto":
-        return len(Generation(writer, params).replies[0].prompt)
-    limit = max(writer.context, COUNTED_TOKENS_MAX)
+        return len(Generation(generator, params).replies[0].prompt)
+    limit = max(generator.context, COUNTED_TOKENS_MAX)
     messages = [message.plain() for message in params.messages]
-    settings, _ = params.settings_for(writer.tokenizer)
+    settings, _ = params.settings_for(generator.tokenizer)
     try:
-        prompt = writer.tokenizer.converse(
+        prompt = generator.tokenizer.converse(
             messages, params.offered, settings, limit=limit, continues=params.continue_final_message
         )
     except TooLongError:
-        raise too_long(f"more than {limit}", writer.context) from None
+        raise too_long(f"more than {limit}", generator.context) from None
     return len(prompt)

@@ -121,7 +121,7 @@ class Api:
     async def model(self, request: web.Request) -> web.Response:
         """GET /v1/models/{name}."""
         name = request.match_info["name"]
-        row = _model(name, (await self._writer(name)).tokenizer)
+        row = _model(name, (await self._generator(name)).tokenizer)
         return web.json_response(model_info(row) if _is_anthropic(request) else row)
 
     async def _models(self) -> list[dict[str, Any]]:
@@ -138,7 +138,7 @@ class Api:
     async def _model(self, name: str) -> dict[str, Any]:
         """A model's entry in the list; empty if the network is not a language model."""
         with suppress(P2PNetError):
-            return _model(name, (await self._writer(name)).tokenizer)
+            return _model(name, (await self._generator(name)).tokenizer)
         return {}
 
     async def _network(self, name: str) -> AsyncNetwork:
@@ -185,7 +185,7 @@ class Api:
         keep_latest(self._used_at, name, time.monotonic(), NETWORKS_MAX)
         return self._networks[name]
 
-    async def _writer(self, name: str) -> TextGenerator:
+    async def _generator(self, name: str) -> TextGenerator:
         network = await self._network(name)
         try:
             return cast(TextGenerator, await network.writer())
@@ -196,11 +196,11 @@ class Api:
     async def embed(self, request: web.Request) -> web.Response:
         """POST /v1/embeddings."""
         params = await _read(request, EmbeddingRequest)
-        writer = await self._writer(params.model)
+        generator = await self._generator(params.model)
         texts = await asyncio.to_thread(
-            lambda: [writer.tokenizer.pieces(text, writer.context) for text in params.texts()]
+            lambda: [generator.tokenizer.pieces(text, generator.context) for text in params.texts()]
         )
-        vectors = iter(await all_of(writer.embed(piece) for pieces in texts for piece in pieces))
+        vectors = iter(await all_of(generator.embed(piece) for pieces in texts for piece in pieces))
         rows = [
             params.row(index, [next(vectors) for _ in pieces], list(map(len, pieces)))
             for index, pieces in enumerate(texts)
@@ -244,8 +244,8 @@ class Api:
         return web.json_response({"object": "response.input_tokens", "input_tokens": count})
 
     async def _count(self, params: CountTokensRequest | ResponsesRequest) -> int:
-        writer = await self._writer(params.model)
-        return await asyncio.to_thread(lambda: inference.count_tokens(writer, params.chat()))
+        generator = await self._generator(params.model)
+        return await asyncio.to_thread(lambda: inference.count_tokens(generator, params.chat()))
 
     async def _reply_in_blocks(
         self, request: web.Request, translate: Callable[[], ChatRequest], protocol: BlockEncoder
@@ -263,7 +263,9 @@ class Api:
         self, request: web.Request, params: ChatRequest | CompletionRequest
     ) -> Generation:
         """Prepares the replies, and raises every error that is known before generation."""
-        generation = await asyncio.to_thread(Generation, await self._writer(params.model), params)
+        generation = await asyncio.to_thread(
+            Generation, await self._generator(params.model), params
+        )
         await generation.check()
         if generation.unused:
             self._log_unused(request.path, params.model, generation.unused)

@@ -164,14 +164,14 @@ class DraftModel:
     async def _keep_loaded(self) -> None:
         self._load_at = loop_time() + LOADING_S
         try:
-            passes = await self._load()
+            router = await self._load()
         except P2PNetError as error:
             self._failed(str(error))
             return
-        if passes is not None:
+        if router is not None:
             if self._session is None:
-                self._context = passes.graph.context_tokens
-                self._session = TextSession(passes, together=True)
+                self._context = router.graph.context_tokens
+                self._session = TextSession(router, together=True)
             self._load_at = loop_time() + LEASE_S_MAX / 2
 
     def _failed(self, why: str) -> None:

@@ -99,18 +99,18 @@ class TextGenerator:
 
     def __init__(
         self,
-        passes: InferenceRouter,
+        router: InferenceRouter,
         tokenizer: Tokenizer,
         *,
         together: bool = False,
         draft_model: DraftModel | None = None,
     ) -> None:
         self.tokenizer = tokenizer
-        self.context = context_of(passes.graph)
-        self._passes = passes
+        self.context = context_of(router.graph)
+        self._router = router
         self._together = together
         self._draft_model = draft_model
-        graph = passes.graph
+        graph = router.graph
         cached = sum(map(graph.cache_bytes, graph.vnodes())) or 1
         # The budget assumes that one host has all VNodes. `_fixed` is recurrent state, in tokens.
         self._fixed = sum(map(graph.fixed_bytes, graph.vnodes())) // cached
@@ -251,7 +251,7 @@ class TextGenerator:
         """
         self._check_generates()
         self.check_length(text)
-        session = TextSession(self._passes, self._together, self._budget)
+        session = TextSession(self._router, self._together, self._budget)
         found = [TokenLogprob(text[0], None)]
         await self._budget.reserve(session, len(text))
         try:
@@ -271,11 +271,11 @@ class TextGenerator:
             UnreachableError: the network did not reply in time.
         """
         pooling = self.tokenizer.pooling
-        if (self.tokenizer.writes and not self._passes.graph.hidden) or not pooling:
-            raise UsageError(f"{self._passes.graph.name} generates text and has no embeddings")
+        if (self.tokenizer.writes and not self._router.graph.hidden) or not pooling:
+            raise UsageError(f"{self._router.graph.name} generates text and has no embeddings")
         self.check_length(text)
         tokens = np.array(text, np.int64)
-        session = self._embedding.pop() if self._embedding else TextSession(self._passes, False)
+        session = self._embedding.pop() if self._embedding else TextSession(self._router, False)
         await self._budget.reserve(session, len(tokens))
         try:
             hidden = await session.embed(tokens, last=pooling == LAST)
@@ -288,7 +288,7 @@ class TextGenerator:
 
     def _check_generates(self) -> None:
         if not self.tokenizer.writes:
-            name = self._passes.graph.name
+            name = self._router.graph.name
             raise UsageError(
                 f"{name} is an embedding model and cannot generate text: use /v1/embeddings"
             )
@@ -318,7 +318,7 @@ class TextGenerator:
         """The idle session with the longest common prefix, or a new one."""
         found = max(self._idle, key=lambda idle: idle.shared(window), default=None)
         if found is None or not found.shared(window):
-            return TextSession(self._passes, self._together, self._budget)
+            return TextSession(self._router, self._together, self._budget)
         self._idle.remove(found)
         return found
 

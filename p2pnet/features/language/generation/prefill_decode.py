@@ -109,17 +109,17 @@ class TextSession:
     """Feeds a growing sequence to the network, and restarts the session if it is lost."""
 
     def __init__(
-        self, passes: InferenceRouter, together: bool, room: KVCacheBudget | None = None
+        self, router: InferenceRouter, together: bool, room: KVCacheBudget | None = None
     ) -> None:
         self._room = room
         self._is_running = False  # a chunk of the current text has been computed
         # for evictions since it last reached the text's end
         self._evictions: RetryBudget | None = None
-        self._passes = passes
-        self._graph = passes.graph
-        self._input = next(iter(passes.graph.inputs))
+        self._router = router
+        self._graph = router.graph
+        self._input = next(iter(router.graph.inputs))
         self._together = together
-        self._can_rewind = not any(map(passes.graph.fixed_bytes, passes.graph.vnodes()))
+        self._can_rewind = not any(map(router.graph.fixed_bytes, router.graph.vnodes()))
         self._session = b""
         self._cached = np.empty(0, np.int64)  # the tokens in the hosts' caches
         self._rows = np.empty((0, 0), np.float32)  # the last reply: logits by position, or tokens
@@ -161,7 +161,7 @@ class TextSession:
                 parts = [await self._send_chunk(text, chunk) for chunk in chunks]
             except TransientError as error:
                 self._session = b""
-                await self._passes.wait_to_retry(patience, error)
+                await self._router.wait_to_retry(patience, error)
             else:
                 found: Array = np.concatenate(parts, axis=1)[0]
                 return found[-1:] if last else found
@@ -170,7 +170,7 @@ class TextSession:
         """Sends a chunk of a text; returns the network's output."""
         tokens = text[None, part.position : part.position + self._graph.part_tokens]
         try:
-            return await self._passes.try_once({self._input: tokens}, part)
+            return await self._router.try_once({self._input: tokens}, part)
         except RefusedError as error:
             if error.code == NO_ACCESS:
                 raise
@@ -252,7 +252,7 @@ class TextSession:
         elif self._evictions is None:
             self._evictions = self._patience()
         else:  # the competing sequences belong to another client
-            await self._passes.wait_to_retry(self._evictions, error)
+            await self._router.wait_to_retry(self._evictions, error)
 
     async def _advance(
         self,
@@ -288,7 +288,7 @@ class TextSession:
             output = await self._send_chunk(window, part)
         except TransientError as error:
             if not known:  # otherwise retry at once, with a new session
-                await self._passes.wait_to_retry(patience, error)
+                await self._router.wait_to_retry(patience, error)
             elif self._is_running and EVICTED in str(error):
                 await self._back_off(error)
             return None

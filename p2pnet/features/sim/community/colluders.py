@@ -186,12 +186,12 @@ class Colluder(MemberNode):
             return
         if true not in self._sent:
             unit = Unit.FromString(true)
-            self._sent[true] = await self._unit_for(unit)
+            self._sent[true] = await self._update_for(unit)
             self._coalition.sent[unit.base, self.peer_id] = self._sent[true]
         reply.unit.CopyFrom(self._sent[true])
         reply.fingerprint = Unit.FromString(reply.unit.payload).fingerprint
 
-    async def _unit_for(self, unit: Unit) -> common_pb2.Signed:
+    async def _update_for(self, unit: Unit) -> common_pb2.Signed:
         """The unit that it sends instead of a true one."""
         odds = self._coalition.observer.odds_of(self.peer_id)
         is_tempted = self.tactic in _CHEATS and self.has_standing and odds >= _ODDS_MIN
@@ -220,7 +220,7 @@ class Colluder(MemberNode):
         return unit
 
     def _signed(self, unit: Unit) -> common_pb2.Signed:
-        return self.keypair.sign(keys.UNIT, unit.SerializeToString(deterministic=True))
+        return self.keypair.sign(keys.ROUND_UPDATE, unit.SerializeToString(deterministic=True))
 
 
 def _negated(update: bytes) -> bytes:

@@ -23,7 +23,7 @@ from p2pnet.features.diloco.community.verification_queue import Outcome, Result,
 from p2pnet.features.sim.sample_networks import chain
 from p2pnet.features.verification.reputation import Reputation
 from p2pnet.features.verification.standings import Standings
-from p2pnet.graph.draft import UNITS_REPEATED_MIN
+from p2pnet.graph.draft import UPDATES_VERIFIED_MIN
 from p2pnet.v1 import records_pb2
 
 TRUSTED = 5
@@ -120,7 +120,7 @@ class Rounds:
 
     def attack(self, false_updates: int) -> Counts:
         """Runs rounds of colluders, who cheat whenever they are verified as seldom as can be."""
-        least = 1.0 if self._verification.terms[0] == "all" else UNITS_REPEATED_MIN
+        least = 1.0 if self._verification.terms[0] == "all" else UPDATES_VERIFIED_MIN
         while self.counts.false < false_updates:
             authors = self._drawn(list(self._colluders))
             self._round({peer: self._verification.rate(peer) <= least for peer in authors})

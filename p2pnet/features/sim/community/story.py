@@ -179,8 +179,8 @@ class Story:
         observer = self._observer
         updates = [peer for each in observer.rounds for peer in each.updates]
         accepted = sum(forgery.has_counted for forgery in observer.forgeries.values())
-        chances = [forgery.odds**self._verifiers for forgery in observer.forgeries.values()]
-        bound = sum(chances) + 3 * math.sqrt(sum(p * (1 - p) for p in chances))
+        probabilities = [forgery.odds**self._verifiers for forgery in observer.forgeries.values()]
+        bound = sum(probabilities) + 3 * math.sqrt(sum(p * (1 - p) for p in probabilities))
         answered = share(sum(self._answered), len(self._answered))
         report.figures |= {
             "virtual seconds": self._world.now,
@@ -191,9 +191,9 @@ class Story:
             "colluders' identities": len(observer.colluders),
             "caught": len(observer.caught),
             "quarantined": len(observer.quarantined),
-            "false updates sent": len(chances),
+            "false updates sent": len(probabilities),
             "false updates accepted": accepted,
-            "expected": float(sum(chances)),
+            "expected": float(sum(probabilities)),
             "at most": bound,
             "eclipsed keys": len(self._swarm.sybils.keys),
             "questions": len(self._answered),

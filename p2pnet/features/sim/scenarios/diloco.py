@@ -39,7 +39,7 @@ _DETECTION_S = 12.0  # failure detection time
 _PROGRESS_S = 60.0  # interval between a worker's progress reports
 _RETRY_S = 5.0
 _LEAST = 0.9  # minimum fraction of the computed samples that must count
-_HONEST_UNITS = 3  # correct updates before a faulty worker turns
+_HONEST_UPDATES = 3  # correct updates before a faulty worker turns
 _FALSE_MAX, _REPEATED_MAX = 0.03, 0.17  # upper bounds while no worker has a reputation
 _LONGEST = 3.0  # maximum round time, relative to identical workers without churn
 
@@ -164,7 +164,7 @@ class _Swarm:
     def _must_wait(self, worker: _Worker, took_s: float) -> bool:
         assert self.checks is not None
         worker.units += 1
-        is_false = worker.lies and worker.units > _HONEST_UNITS
+        is_false = worker.lies and worker.units > _HONEST_UPDATES
         if is_false:
             self.false[self.number, worker.name] = False
         made = SignedUpdate(

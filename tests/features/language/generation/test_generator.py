@@ -52,8 +52,8 @@ def two_at_a_time(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(inference_shell, "GENERATION_S", math.inf)
 
 
-def generate(passes: InferenceRouter, prompt: str, **options: Any) -> AsyncGenerator[str, None]:
-    writer = TextGenerator(passes, ByteTokenizer())
+def generate(router: InferenceRouter, prompt: str, **options: Any) -> AsyncGenerator[str, None]:
+    writer = TextGenerator(router, ByteTokenizer())
     sampling = Sampling(**{"tokens": 100, "temperature": 1.0, "top_k": 0, "seed": 0, **options})
     return writer.text(writer.tokenizer.encode(prompt or BEGINNING), sampling, endless=True)
 
