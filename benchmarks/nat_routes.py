@@ -14,10 +14,8 @@ import secrets
 import statistics
 import subprocess
 import sys
-import tempfile
 import time
 from collections.abc import AsyncGenerator
-from pathlib import Path
 
 import trio
 
@@ -29,7 +27,7 @@ from p2pnet.net.identity import make_certificate
 from p2pnet.net.libp2p import open_network
 from p2pnet.net.nat.hole_punching import HolePuncher
 from p2pnet.net.nat.relay import Pace, Relay, RelayClient
-from p2pnet.net.rpc.channel import socket_uri
+from p2pnet.net.rpc.channel import target_uri
 from p2pnet.net.rpc.dialer import PeerContact, TcpDialer
 from p2pnet.net.rpc.methods import Caller
 from p2pnet.net.rpc.server import RpcServer
@@ -98,22 +96,22 @@ async def peer(relay_id: str, relay_addr: str, here: str = LOOPBACK) -> None:
 class _KnownRoute:
     """Stands in for the route finder of a node that already has a direct connection."""
 
-    def __init__(self, path: str) -> None:
-        self._path = path
+    def __init__(self, target: str) -> None:
+        self._target = target
         self.taken = asyncio.Event()
 
     async def find(self, contact: PeerContact) -> AsyncGenerator[tuple[str, str], None]:
-        yield socket_uri(Path(self._path)), ""
+        yield target_uri(self._target), ""
 
     def route_changed(self, peer_id: str, how: str) -> None:
         self.taken.set()
 
 
-async def _measure(there: dict[str, str], by: str, path: str) -> tuple[float, float]:
+async def _measure(there: dict[str, str], by: str, direct: str) -> tuple[float, float]:
     """Returns MB/s, and the latency of an empty request in ms."""
     target = there["target"] if by == "direct" else there["relayed"]
     certificate = bytes.fromhex(there["certificate"])
-    contact = PeerContact(there["peer_id"], (target,), certificate, relays=int(bool(path)))
+    contact = PeerContact(there["peer_id"], (target,), certificate, relays=int(bool(direct)))
     dialer = TcpDialer(_key())
     hops = Hops(dialer)
     payload = secrets.token_bytes(SIZE_BYTES)
@@ -123,8 +121,8 @@ async def _measure(there: dict[str, str], by: str, path: str) -> tuple[float, fl
         await hops.hop(contact, vnode_pb2.TrainRequest(), data, timeout_s=TIMEOUT_S)
         return time.perf_counter() - began
 
-    if path:
-        router = _KnownRoute(path)
+    if direct:
+        router = _KnownRoute(direct)
         dialer.route_finder = router
         await once(None)
         await router.taken.wait()
@@ -141,14 +139,13 @@ async def caller(there: dict[str, str], host: str = LOOPBACK) -> None:
     async with open_network(_key(), listen=listen) as network, trio.open_nursery() as nursery:
         meetings = HolePuncher(network, nursery, [], direct=lambda: True, mirrors=tuple)
         await network.connect(there["peer_id"], there["addrs"], timeout_s=TIMEOUT_S)
-        with tempfile.TemporaryDirectory() as directory, AsyncioThread() as thread:
+        with AsyncioThread() as thread:
             best = 0.0
             for name in ("direct", "called back", "relayed", "direct", "called back", "relayed"):
-                path = ""
+                direct = ""
                 if name == "called back":
-                    path = f"{directory}/way.sock"
-                    await meetings.meet_at_socket(there["peer_id"], 1, Path(path))
-                measured = thread.submit(_measure, there, name, path)
+                    direct, _ = await meetings.meet_at_port(there["peer_id"], 1)
+                measured = thread.submit(_measure, there, name, direct)
                 speed, ms = await trio.to_thread.run_sync(measured.result)
                 best = speed if name == "direct" else best
                 _print_json(

@@ -35,7 +35,8 @@ from p2pnet.errors import (
 from p2pnet.hops.frames import Buffer, Request
 from p2pnet.hops.hops_shell import Hops
 from p2pnet.hops.refusals import CLOSED, NO_ACCESS, STILL_STORING
-from p2pnet.net.rpc.channel import Stream, method_of, unix_channel
+from p2pnet.net.rpc.channel import Stream, method_of
+from p2pnet.net.rpc.control_socket import control_channel
 from p2pnet.net.rpc.dialer import PeerContact, TcpDialer
 from p2pnet.records.community import Community, open_community
 from p2pnet.storage.blob_service import BLOBS_BYTES_MAX
@@ -106,7 +107,7 @@ class Session(Transfers):
         self, socket: Path, keys: Sequence[KeyPair] = (), tickets: Sequence[bytes] = ()
     ) -> None:
         """`keys` and `tickets` identify the user to peers, for networks' access checks."""
-        self._control = unix_channel(socket)
+        self._control = control_channel(socket)
         self._dialer = TcpDialer(KeyPair.from_seed(os.urandom(32)), also=keys, tickets=tickets)
         self._hops = Hops(self._dialer)
         self._contacts: dict[str, PeerContact] = {}

@@ -7,9 +7,9 @@ block and wakes every task that waits on the connection.
 from __future__ import annotations
 
 import logging
-import socket
 from collections import Counter
 from collections.abc import Callable
+from contextlib import suppress
 from dataclasses import dataclass
 
 import trio
@@ -22,6 +22,7 @@ from p2pnet.net.multiaddr import parse
 from p2pnet.net.muxed_connection import MuxedConnection
 from p2pnet.net.network import ConnectionChange
 from p2pnet.net.streams import Pool
+from p2pnet.platforms.sockets import keepalive_options
 
 _log = logging.getLogger(__name__)
 
@@ -186,14 +187,6 @@ def enable_keepalive(tcp: trio.SocketStream, others: int = 0) -> None:
 
     The more `others` are open, the rarer its probes, so that they stay a few per second in all.
     """
-    if tcp.socket.family not in (socket.AF_INET, socket.AF_INET6):
-        return  # a local socket
-    tcp.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
-    for option, value in (
-        ("TCP_KEEPIDLE", min(max(15, others), 240)),  # s
-        ("TCP_KEEPINTVL", 5),  # s
-        ("TCP_KEEPCNT", 3),
-        ("TCP_USER_TIMEOUT", 30_000),  # ms
-    ):
-        if hasattr(socket, option):
-            tcp.setsockopt(socket.IPPROTO_TCP, getattr(socket, option), value)
+    for option in keepalive_options(min(max(15, others), 240), 5, 3, unacknowledged_s=30):
+        with suppress(OSError):  # the connection works without it, and has its own timeouts
+            tcp.setsockopt(*option)

@@ -8,7 +8,6 @@ the excess is closed before any task starts. Runs on trio.
 from __future__ import annotations
 
 import logging
-import os
 import socket
 from collections.abc import Awaitable, Callable, Iterator, Sequence
 from contextlib import contextmanager
@@ -48,15 +47,19 @@ class InboundHandshakes:
 
     async def accept(self, listener: trio.SocketListener) -> None:
         """Accepts connections until cancelled."""
-        with listener.socket, socket.socket(fileno=os.dup(listener.socket.fileno())) as server:
+        own = listener.socket
+        with own, socket.fromfd(own.fileno(), own.family, own.type) as server:
             server.setblocking(False)
             while True:
                 await trio.lowlevel.wait_readable(server.fileno())
                 accepted: list[tuple[socket.socket, str]] = []
                 try:
                     while len(accepted) < _BATCH_MAX:
-                        caller, (host, *_) = server.accept()
-                        accepted.append((caller, group_of(host)))
+                        caller, addr = server.accept()
+                        if addr:
+                            accepted.append((caller, group_of(addr[0])))
+                        else:  # macOS has no address for a caller that has disconnected
+                            caller.close()
                 except BlockingIOError:
                     pass
                 except OSError as error:  # the caller disconnected, or file descriptors ran out

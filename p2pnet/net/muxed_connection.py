@@ -6,7 +6,6 @@ never leaves half a frame behind.
 
 from __future__ import annotations
 
-import os
 from typing import Protocol
 
 import trio
@@ -14,6 +13,7 @@ import trio
 from p2pnet.errors import UnreachableError
 from p2pnet.net.traffic import LIBP2P
 from p2pnet.net.yamux import STREAMS_MAX, GoneAway, Opened, Stream, Yamux
+from p2pnet.platforms.sockets import send_now
 
 _READ_BYTES = 64 << 10
 _PLAIN_BYTES_MAX = 65_535 - 16  # in a Noise message, whose length has two bytes
@@ -79,10 +79,7 @@ class SecureChannel:
             messages += (len(message).to_bytes(_LENGTH_BYTES, "big"), message)
         sealed = b"".join(messages)
         LIBP2P.sent += len(sealed)
-        try:
-            sent = os.write(self._tcp.socket.fileno(), sealed)
-        except OSError:
-            sent = 0  # buffer full or connection broken: `flush` finds out
+        sent = send_now(self._tcp.socket.fileno(), sealed)  # `flush` notices a broken connection
         self._unsent = sealed[sent:]
 
     async def flush(self) -> None:

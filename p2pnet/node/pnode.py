@@ -178,7 +178,7 @@ class PNode:
         if not self._config.client:
             await self._health.start()
         self._node.events.bind(asyncio.get_running_loop())
-        await self._control_server.start_unix(self._node.socket)
+        await self._control_server.start_control(self._node.socket)
 
     async def start(self, nursery: trio.Nursery) -> None:
         """Starts all background tasks, and returns once peers and the user can use the node."""
@@ -245,7 +245,7 @@ class PNode:
         node = self._node
         connectivity = Connectivity(node, nursery, self._listener.reachability_changed)
         self._connectivity = self._control.connectivity = connectivity
-        routes = DirectRoutes(connectivity.puncher, node.bridge, node.events, node.socket.parent)
+        routes = DirectRoutes(connectivity.puncher, node.bridge, node.events)
         node.dialer.route_finder = routes
         if node.device.name == CPU and can_compute():  # a GPU has been measured already
             nursery.start_soon(node.record.measure, node.directory)

@@ -19,9 +19,8 @@ import os
 import socket
 from collections import Counter
 from collections.abc import AsyncIterator, Callable, Sequence
-from contextlib import ExitStack, asynccontextmanager
+from contextlib import ExitStack, asynccontextmanager, suppress
 from dataclasses import KW_ONLY, dataclass, replace
-from pathlib import Path
 from typing import TYPE_CHECKING
 
 import trio
@@ -35,6 +34,7 @@ from p2pnet.net.nat import tunnel
 from p2pnet.net.nat.relay import ExpectedConnections, join, pass_on, read_up_to
 from p2pnet.net.network import NEXT_DIAL_S
 from p2pnet.net.swarm import Swarm
+from p2pnet.platforms.sockets import port_sharing_options
 from p2pnet.v1 import reach_pb2
 
 if TYPE_CHECKING:
@@ -122,24 +122,23 @@ class HolePuncher:
         except (OSError, UnreachableError, trio.BrokenResourceError, trio.TooSlowError):
             return False
 
-    async def meet_at_socket(self, peer_id: str, number: int, path: Path) -> str:
-        """Connects to a peer, and splices the stream to the first client of a new Unix socket.
+    async def meet_at_port(self, peer_id: str, number: int) -> tuple[str, str]:
+        """Connects to a peer, and splices the stream to the first client of a new loopback port.
 
-        This is for gRPC, which opens its connections itself. Returns the kind of connection, and
-        raises like `meet`.
+        This is for gRPC, which opens its connections itself. Returns that "host:port" and the kind
+        of connection, and raises like `meet`.
         """
-        stream, how = await self.meet(peer_id, number)
-        path.unlink(missing_ok=True)  # noqa: ASYNC240
-        server = trio.socket.socket(socket.AF_UNIX)
         try:
-            await server.bind(os.fspath(path))
-            server.listen(1)
+            server = socket.create_server(("127.0.0.1", 0))
         except OSError as error:
-            stream.socket.close()
+            raise UnreachableError(f"no loopback port can be opened: {error}") from error
+        try:
+            stream, how = await self.meet(peer_id, number)
+        except BaseException:
             server.close()
-            raise UnreachableError(f"no socket at {path}: {error}") from error
-        self.nursery.start_soon(_splice_first_client, server, path, stream)
-        return how
+            raise
+        self.nursery.start_soon(_splice_first_client, server, stream)
+        return f"127.0.0.1:{server.getsockname()[1]}", how
 
     async def _ask(self, peer_id: str, request: reach_pb2.MeetRequest) -> reach_pb2.MeetReply:
         message = request.SerializeToString()
@@ -292,14 +291,12 @@ class HolePuncher:
             add_count(self._served, peer_id, -1)
 
 
-async def _splice_first_client(
-    server: trio.socket.SocketType, path: Path, stream: trio.SocketStream
-) -> None:
+async def _splice_first_client(server: socket.socket, stream: trio.SocketStream) -> None:
     async with stream:
         caller = None
-        with server, trio.move_on_after(MEET_S):
-            caller, _ = await server.accept()
-        path.unlink(missing_ok=True)  # noqa: ASYNC240
+        listener = trio.socket.from_stdlib_socket(server)
+        with listener, trio.move_on_after(MEET_S), suppress(OSError):
+            caller, _ = await listener.accept()
         if caller is not None:
             async with trio.SocketStream(caller) as here:
                 await join(here, stream)
@@ -345,9 +342,8 @@ async def _connect(port: int, where: Endpoint) -> trio.SocketStream:
     """Dials from a local port (0 for any), which other connections may share."""
     tcp = trio.socket.socket(socket.AF_INET, socket.SOCK_STREAM)
     try:
-        for option in ("SO_REUSEADDR", "SO_REUSEPORT"):
-            if hasattr(socket, option):
-                tcp.setsockopt(socket.SOL_SOCKET, getattr(socket, option), 1)
+        for option in port_sharing_options():
+            tcp.setsockopt(*option)
         await tcp.bind(("0.0.0.0", port))
         await tcp.connect((where.host, where.port))
     except BaseException:

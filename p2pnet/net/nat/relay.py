@@ -10,7 +10,6 @@ those ports, but any libp2p peer and any earlier version can dial them. Runs on 
 
 from __future__ import annotations
 
-import fcntl
 import math
 import os
 from collections.abc import Awaitable, Callable, Iterator
@@ -30,6 +29,7 @@ from p2pnet.net.network import ConnectionChange, Network
 from p2pnet.net.origins import passed_on
 from p2pnet.net.swarm import Swarm
 from p2pnet.net.traffic import ByteCounter
+from p2pnet.platforms import sockets
 from p2pnet.v1 import reach_pb2
 
 RELAY, RELAYED = "/p2pnet/relay/1", "/p2pnet/relayed/1"
@@ -263,7 +263,7 @@ async def _copy(source: trio.SocketStream, to: trio.SocketStream, pace: Pace) ->
     while data := await source.receive_some(CHUNK_BYTES):
         await pace.wait(len(data))
         await to.send_all(data)
-        if len(data) >= BULK_BYTES and hasattr(os, "splice"):
+        if len(data) >= BULK_BYTES and sockets.CAN_SPLICE:
             await _splice(source, to, pace)
     await to.send_eof()
 
@@ -273,18 +273,15 @@ async def _splice(source: trio.SocketStream, to: trio.SocketStream, pace: Pace) 
 
     It is used only during bulk transfers, because it needs two more file descriptors per direction.
     """
-    flags = os.SPLICE_F_MOVE | os.SPLICE_F_NONBLOCK
-    out, into = os.pipe()
+    out, into = sockets.open_pipe(CHUNK_BYTES)
     try:
-        with suppress(OSError):  # the user's pipe quota is exhausted; a small pipe is only slower
-            fcntl.fcntl(into, fcntl.F_SETPIPE_SZ, CHUNK_BYTES)
         while True:
             with trio.move_on_after(BULK_OVER_S) as timeout:
                 await trio.lowlevel.wait_readable(source.socket.fileno())
             if timeout.cancelled_caught:
                 return
             try:
-                size = os.splice(source.socket.fileno(), into, CHUNK_BYTES, flags=flags)
+                size = sockets.splice(source.socket.fileno(), into, CHUNK_BYTES)
             except BlockingIOError:
                 continue
             except OSError:  # unsupported socket, or a lost connection, which `_copy` detects
@@ -294,7 +291,7 @@ async def _splice(source: trio.SocketStream, to: trio.SocketStream, pace: Pace) 
             await pace.wait(size)
             while size:
                 try:
-                    size -= os.splice(out, to.socket.fileno(), size, flags=flags)
+                    size -= sockets.splice(out, to.socket.fileno(), size)
                 except BlockingIOError:
                     await trio.lowlevel.wait_writable(to.socket.fileno())
                 except OSError:

@@ -8,16 +8,13 @@ from __future__ import annotations
 
 import asyncio
 import ipaddress
-import os
 import re
 import socket
 from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine
 from contextlib import asynccontextmanager
 from dataclasses import KW_ONLY, dataclass
 from functools import cache
-from pathlib import Path
 from typing import TYPE_CHECKING, Any, Generic, TypeVar, cast
-from urllib.parse import quote
 
 import grpc
 import grpc.aio
@@ -276,6 +273,7 @@ class Channel:
             CancelledByUs: the channel was closed meanwhile.
             UsageError, NotFoundError, ResourceError: only from this user's own node.
         """
+        await self._prepare()
         unary: grpc.aio.UnaryUnaryMultiCallable[bytes, bytes]
         unary = self.channel.unary_unary(_path(method))
         data = sanitized(request).SerializeToString()
@@ -303,6 +301,7 @@ class Channel:
         call `done_writing`; for a single reply, `read` it. Cancel the stream at the end.
         With an `offer`, the server may choose the local transport. Raises as `call` does.
         """
+        await self._prepare()
         if offer is not None:
             metadata = (*metadata, (LOCAL_METADATA, offer.metadata))
         open_stream: grpc.aio.StreamStreamMultiCallable[bytes, bytes]
@@ -357,6 +356,9 @@ class Channel:
             if task is not None and task.cancelling():
                 raise
             raise CancelledByUs(_CLOSED) from None
+
+    async def _prepare(self) -> None:
+        """Runs before each call; for subclasses."""
 
     def _started(self, start: Callable[[], T]) -> T:
         try:
@@ -414,20 +416,6 @@ _LOST = (grpc.StatusCode.UNAVAILABLE, grpc.StatusCode.DEADLINE_EXCEEDED)
 _CLOSED = "this side closed the connection"
 _UNSENT = "Internal error from Core"  # gRPC's details for a call whose last message was not sent
 _REASON_S = 5.0  # how long to wait for the peer's status after that
-
-
-def socket_uri(path: Path) -> str:
-    """gRPC's URI for a Unix socket, with characters such as # and % escaped."""
-    return f"unix:{quote(os.fsencode(path))}"
-
-
-def unix_channel(path: Path) -> Channel:
-    """A channel to the local node's control socket. To be called on the asyncio loop.
-
-    It connects at the first call, which raises UnreachableError if no node is running.
-    """
-    raw = grpc.aio.insecure_channel(socket_uri(path), options=CHANNEL_OPTIONS)
-    return Channel(raw, "the local node", local=True)
 
 
 def target_uri(target: str) -> str:

@@ -1,15 +1,14 @@
 """The gRPC server: authenticates callers, limits their calls, and runs the `methods`.
 
 With a certificate the server uses TLS and requires a session (see `authentication`). Without one it
-serves a Unix socket that only this user can open. It may be created on any thread; `start`, `stop`
-and all handlers run on the asyncio loop.
+serves the control socket, which is only for this user. It may be created on any thread; `start`,
+`stop` and all handlers run on the asyncio loop.
 """
 
 from __future__ import annotations
 
 import asyncio
 import logging
-import os
 import secrets
 from collections.abc import AsyncIterator, Iterator, Mapping
 from contextlib import closing, contextmanager
@@ -31,6 +30,7 @@ from p2pnet.errors import (
 from p2pnet.net.allowlist import Admits, Refuses, admit_all
 from p2pnet.net.identity import ServerCertificate
 from p2pnet.net.origins import observed_group
+from p2pnet.net.rpc import control_socket
 from p2pnet.net.rpc.authentication import (
     PROTOCOL_VERSIONS,
     SECRET_BYTES,
@@ -44,7 +44,6 @@ from p2pnet.net.rpc.channel import (
     LOCAL_METADATA,
     LOCAL_METHOD,
     OPEN_METADATA,
-    socket_uri,
 )
 from p2pnet.net.rpc.connection_gate import ConnectionGate, multiaddr_of
 from p2pnet.net.rpc.methods import Caller, Method, RawRequests, Write, method_for, refusal_of
@@ -62,7 +61,6 @@ logger = logging.getLogger(__name__)
 CALLS_MAX = 4096  # in progress, over all callers
 CALLS_PER_PEER_MAX = 1024
 CONNECTIONS_MAX = 4096
-UNIX_PATH_BYTES_MAX = 107  # sun_path in unix(7)
 _ANY_HOST = {"0.0.0.0", "[::]"}
 
 _OPTIONS = (
@@ -142,8 +140,8 @@ class RpcServer:
         self._watching = asyncio.create_task(self._dispatcher.gate.run())
         return f"{address.rpartition(':')[0]}:{port}"
 
-    async def start_unix(self, path: Path) -> None:
-        """Listens on a Unix socket, whose directory should be private to this user.
+    async def start_control(self, path: Path) -> None:
+        """Listens on the control socket, whose directory should be private to this user.
 
         Replaces a dead process's socket.
 
@@ -151,15 +149,9 @@ class RpcServer:
             ResourceError: the socket cannot be created.
         """
         if self._certificate is not None:
-            raise ValueError("a server with a certificate serves networks, not a Unix socket")
-        if len(os.fsencode(path)) > UNIX_PATH_BYTES_MAX:
-            raise ResourceError(f"{path} is too long for a socket: choose a shorter data directory")
+            raise ValueError("a server with a certificate serves networks, not the user")
         server = self._make()
-        try:
-            server.add_insecure_port(socket_uri(path))
-            os.chmod(path, 0o600)
-        except (RuntimeError, OSError) as error:
-            raise ResourceError(f"cannot create the socket {path}: {error}") from error
+        control_socket.bind(server, path)
         await server.start()
 
     async def stop(self, grace_s: float = 1.0) -> None:

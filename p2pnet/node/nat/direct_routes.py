@@ -9,14 +9,13 @@ from __future__ import annotations
 import asyncio
 from collections.abc import AsyncGenerator, Sequence
 from dataclasses import dataclass, field
-from pathlib import Path
 
 from p2pnet.errors import UnreachableError
 from p2pnet.net.bridge import Bridge
 from p2pnet.net.interfaces import in_our_networks
 from p2pnet.net.nat.hole_punching import MEET_S, HolePuncher
 from p2pnet.net.nat.tunnel import GRPC
-from p2pnet.net.rpc.channel import socket_uri, target_uri
+from p2pnet.net.rpc.channel import target_uri
 from p2pnet.net.rpc.dialer import PeerContact
 from p2pnet.node.event_bus import EventBus
 
@@ -26,17 +25,11 @@ AT_ONCE = 4  # concurrent searches
 
 @dataclass
 class DirectRoutes:
-    """The route finder of a node's gRPC dialer.
-
-    Args:
-        directory: where to create Unix sockets; must be private to this user.
-    """
+    """The route finder of a node's gRPC dialer."""
 
     puncher: HolePuncher
     bridge: Bridge
     events: EventBus
-    directory: Path
-    _found: int = 0
     _turns: asyncio.Semaphore = field(default_factory=lambda: asyncio.Semaphore(AT_ONCE))
 
     async def find(self, contact: PeerContact) -> AsyncGenerator[tuple[str, str], None]:
@@ -44,17 +37,15 @@ class DirectRoutes:
         async with self._turns:
             for target in near_targets(contact.targets[contact.relays :]):
                 yield target_uri(target), LOCAL
-            self._found += 1
-            path = self.directory / f"way{self._found % 1000}.sock"
             try:
-                how = await self.bridge.to_trio(
-                    self.puncher.meet_at_socket, contact.peer_id, GRPC, path, timeout_s=2 * MEET_S
+                target, how = await self.bridge.to_trio(
+                    self.puncher.meet_at_port, contact.peer_id, GRPC, timeout_s=2 * MEET_S
                 )
             except TimeoutError:
                 raise UnreachableError(
                     "the peer did not open a direct connection in time"
                 ) from None
-            yield socket_uri(path), how
+            yield target_uri(target), how
 
     def route_changed(self, peer_id: str, how: str) -> None:
         """Emits an event when the route to a peer changes."""

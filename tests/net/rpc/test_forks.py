@@ -10,7 +10,7 @@ from pathlib import Path
 FORKING = """
 import asyncio, multiprocessing, sys, threading
 from pathlib import Path
-from p2pnet.net.rpc.channel import unix_channel
+from p2pnet.net.rpc.control_socket import control_channel
 from p2pnet.net.rpc.methods import method_for
 from p2pnet.net.rpc.server import RpcServer
 from p2pnet.v1 import common_pb2 as pb
@@ -21,8 +21,8 @@ async def answer(request: pb.Refusal, caller: object) -> pb.Refusal:
 async def talk(ready, stop):
     server = RpcServer()
     server.add("Test", {"Echo": method_for(answer)})
-    await server.start_unix(Path(sys.argv[1]))
-    channel = unix_channel(Path(sys.argv[1]))
+    await server.start_control(Path(sys.argv[1]))
+    channel = control_channel(Path(sys.argv[1]))
     while not stop.is_set():
         await channel.call("Test/Echo", pb.Refusal(), pb.Refusal, timeout_s=60)
         ready.set()

@@ -34,7 +34,8 @@ from p2pnet.errors import (
 from p2pnet.net.bridge import open_bridge
 from p2pnet.net.identity import SERVER_NAME, ServerCertificate, make_certificate
 from p2pnet.net.rpc.authentication import SESSION_METADATA, make_proof, version_range
-from p2pnet.net.rpc.channel import CHANNEL_OPTIONS, Channel, NoSessionError, unix_channel
+from p2pnet.net.rpc.channel import CHANNEL_OPTIONS, Channel, NoSessionError
+from p2pnet.net.rpc.control_socket import control_channel
 from p2pnet.net.rpc.dialer import PeerContact, TcpDialer
 from p2pnet.net.rpc.methods import Caller, Method, method_for, served
 from p2pnet.net.rpc.server import RpcServer
@@ -608,8 +609,8 @@ async def on_unix(path: Path, extra: dict[str, Method]) -> AsyncIterator[Channel
     async with asyncio.timeout(LONG_S):
         server = RpcServer()
         server.add("Test", {**methods(), **extra})
-        await server.start_unix(path)
-        channel = unix_channel(path)
+        await server.start_control(path)
+        channel = control_channel(path)
         try:
             yield channel
         finally:
@@ -658,7 +659,7 @@ async def test_the_local_nodes_errors_keep_their_kind(
 
 
 async def test_no_node_on_the_socket(tmp_path: Path) -> None:
-    channel = unix_channel(tmp_path / "nobody.sock")
+    channel = control_channel(tmp_path / "nobody.sock")
     with pytest.raises(UnreachableError, match="the local node"):
         await channel.call("Test/WhoAmI", pb.Refusal(), pb.Refusal, timeout_s=LONG_S)
     await channel.close()
@@ -668,10 +669,10 @@ async def test_no_node_on_the_socket(tmp_path: Path) -> None:
 
 async def test_unusable_socket_path_is_reported(tmp_path: Path) -> None:
     with pytest.raises(ResourceError, match="too long for a socket"):
-        await RpcServer().start_unix(tmp_path / ("x" * 120))
+        await RpcServer().start_control(tmp_path / ("x" * 120))
     (tmp_path / "file").write_text("precious")
     with pytest.raises(ResourceError, match="cannot create the socket"):
-        await RpcServer().start_unix(tmp_path / "file")
+        await RpcServer().start_control(tmp_path / "file")
     assert (tmp_path / "file").read_text() == "precious"
     with pytest.raises(ValueError, match="needs a certificate"):
         await RpcServer().start("127.0.0.1:0")

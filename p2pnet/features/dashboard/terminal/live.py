@@ -33,7 +33,8 @@ from p2pnet.client.inspection.trace import FOLLOW_TIMEOUT_S, since_of
 from p2pnet.features.dashboard import local_view
 from p2pnet.features.dashboard.terminal.this_machine import EVENTS_SHOWN, INDENT, Row, fit, rows_of
 from p2pnet.net.bridge import AsyncioThread
-from p2pnet.net.rpc.channel import method_of, unix_channel
+from p2pnet.net.rpc.channel import method_of
+from p2pnet.net.rpc.control_socket import control_channel
 from p2pnet.v1 import Asks, ReplyT, control_pb2
 
 REDRAW_EVERY_S = 0.5  # how often to check the window size
@@ -209,7 +210,7 @@ def live_view(out: TextIO) -> LiveView:
 
 async def _watch(socket: Path, peer_id: str, rows: LiveRows, view: dict[str, Any]) -> None:
     """Keeps the rows up to date. Avoids `Watcher`, which would load the whole client."""
-    control = unix_channel(socket)
+    control = control_channel(socket)
     events: deque[dict[str, Any]] = deque(maxlen=EVENTS_SHOWN)
     changed = asyncio.Event()
 
