@@ -11,12 +11,12 @@ _AUTO = "auto"
 
 
 def _parse_replicas(text: str) -> int:
-    from p2pnet.client.inference.serving import COPIES_MAX
+    from p2pnet.client.inference.serving import SERVING_PEERS_MAX
 
     if text == _AUTO:
         return 0
-    if not text.isdecimal() or not 1 <= int(text) <= COPIES_MAX:
-        raise UsageError(f"{text!r} is not a number from 1 to {COPIES_MAX}, or {_AUTO}")
+    if not text.isdecimal() or not 1 <= int(text) <= SERVING_PEERS_MAX:
+        raise UsageError(f"{text!r} is not a number from 1 to {SERVING_PEERS_MAX}, or {_AUTO}")
     return int(text)
 
 

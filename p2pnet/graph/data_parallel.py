@@ -21,7 +21,7 @@ from p2pnet.v1 import pnode_pb2
 T = TypeVar("T")
 Span = tuple[int, int]  # a half-open range of shards
 # VNode -> the hosts of its replicas. The first is the primary, which lookups return.
-Copies = Mapping[str, tuple[str, ...]]
+Replicas = Mapping[str, tuple[str, ...]]
 
 
 def halves(span: Span) -> tuple[Span, Span]:
@@ -79,7 +79,7 @@ class ReplicaAssignment:
 
     Attributes:
         shards: the number of shards.
-        copies: the replicas, as in the claim.
+        replicas: the hosts of each VNode, as in the claim.
         gone: hosts that have failed since that claim. Others compute their shards from
             `from_step` on; `number` counts such changes.
         attempts: for each shard, the number of the last change that moved it.
@@ -89,7 +89,7 @@ class ReplicaAssignment:
     """
 
     shards: int
-    copies: Copies
+    replicas: Replicas
     gone: tuple[str, ...] = ()
     number: int = 0
     from_step: int = 0
@@ -102,14 +102,14 @@ class ReplicaAssignment:
         if not self.attempts:
             object.__setattr__(self, "attempts", (0,) * self.shards)
         if not self.rows:  # follow the most replicated VNodes, so that shards stay together
-            most = max(map(len, self.copies.values()), default=1)
+            most = max(map(len, self.replicas.values()), default=1)
             rows = tuple(shard * most // self.shards for shard in range(self.shards))
             object.__setattr__(self, "rows", rows)
 
     @cached_property
     def copied(self) -> bool:
         """Whether any VNode has several replicas."""
-        return any(len(hosts) > 1 for hosts in self.copies.values())
+        return any(len(hosts) > 1 for hosts in self.replicas.values())
 
     def workers(self, holds: Callable[[str], int]) -> tuple[str, ...]:
         """The hosts that a step needs, sorted: those that compute a shard or apply gradients.
@@ -117,18 +117,18 @@ class ReplicaAssignment:
         `holds` returns whether a VNode holds anything for its optimizer.
         """
         found: dict[str, None] = {}
-        for vnode in self.copies:
+        for vnode in self.replicas:
             if holds(vnode):
                 found |= dict.fromkeys(self.living(vnode))
             found |= dict.fromkeys(self.host(vnode, shard) for shard in range(self.shards))
         return tuple(sorted(found))
 
     @cached_property
-    def left(self) -> Copies:
+    def left(self) -> Replicas:
         """The replicas whose hosts have not failed."""
         return {
             vnode: tuple(host for host in hosts if host not in self.gone)
-            for vnode, hosts in self.copies.items()
+            for vnode, hosts in self.replicas.items()
         }
 
     @cached_property
@@ -142,7 +142,7 @@ class ReplicaAssignment:
 
     def copy(self, vnode: str, number: int) -> str:
         """The host of a replica by its index in the claim, or a substitute; "" if there is none."""
-        host = "".join(self.copies.get(vnode, ())[number : number + 1])
+        host = "".join(self.replicas.get(vnode, ())[number : number + 1])
         return "".join(self.living(vnode)[:1]) if host in self.gone else host
 
     def host(self, vnode: str, shard: int) -> str:
@@ -154,10 +154,10 @@ class ReplicaAssignment:
 
         If that host has failed, `number` picks one of the survivors, round-robin.
         """
-        copies = self.copies.get(vnode, ())
-        if not copies:
+        replicas = self.replicas.get(vnode, ())
+        if not replicas:
             return ""
-        usual = copies[row % len(copies)]
+        usual = replicas[row % len(replicas)]
         if usual not in self.gone:
             return usual
         left = self.living(vnode)
@@ -165,7 +165,7 @@ class ReplicaAssignment:
 
     def here(self, host: str, shard: int) -> tuple[str, ...]:
         """The VNodes for which a host computes this shard."""
-        return tuple(vnode for vnode in self.copies if self.host(vnode, shard) == host)
+        return tuple(vnode for vnode in self.replicas if self.host(vnode, shard) == host)
 
     def without(self, host: str, from_step: int) -> ReplicaAssignment:
         """The assignment after a host has failed."""
@@ -177,13 +177,13 @@ class ReplicaAssignment:
 
     def repeated(self, from_step: int) -> ReplicaAssignment | None:
         """An assignment in which other replicas recompute every shard; None if there is none."""
-        most = max(map(len, self.copies.values()), default=1)
+        most = max(map(len, self.replicas.values()), default=1)
         for turn in range(1, most):
             rows = tuple((row + turn) % most for row in self.rows)
             after = replace(self._retried(from_step), rows=rows)
             if all(
                 after.host(vnode, shard) not in ("", self.host(vnode, shard))
-                for vnode in self.copies
+                for vnode in self.replicas
                 for shard in range(self.shards)
             ):
                 return after
@@ -207,7 +207,7 @@ class ReplicaAssignment:
         number = self.number + 1
         attempts = tuple(
             number
-            if any(after.host(vnode, shard) != self.host(vnode, shard) for vnode in self.copies)
+            if any(after.host(vnode, shard) != self.host(vnode, shard) for vnode in self.replicas)
             else attempt
             for shard, attempt in enumerate(self.attempts)
         )
@@ -241,11 +241,11 @@ class ReplicaAssignment:
         )
 
 
-def copies_of(placement: Mapping[str, str], standbys: Mapping[str, Sequence[str]]) -> Copies:
+def replicas_of(placement: Mapping[str, str], standbys: Mapping[str, Sequence[str]]) -> Replicas:
     """Combines a claim's `placement` (first hosts) and `standbys` (further hosts)."""
     return {vnode: (host, *standbys.get(vnode, ())) for vnode, host in placement.items()}
 
 
-def others(copies: Copies) -> Copies:
+def others(replicas: Replicas) -> Replicas:
     """The replicas of each VNode except the first."""
-    return {vnode: hosts[1:] for vnode, hosts in copies.items()}
+    return {vnode: hosts[1:] for vnode, hosts in replicas.items()}

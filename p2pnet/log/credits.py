@@ -6,7 +6,7 @@ from collections.abc import Iterable
 from copy import deepcopy
 
 from p2pnet.graph.compiled import CompiledGraph
-from p2pnet.graph.data_parallel import copies_of
+from p2pnet.graph.data_parallel import replicas_of
 from p2pnet.log.entries import HOSTS_MAX, placement_of, standbys_of
 from p2pnet.v1 import log_pb2
 
@@ -22,10 +22,10 @@ def credits(entries: Iterable[log_pb2.LogEntry], graph: CompiledGraph) -> list[l
 
     def add_work(claim: log_pb2.Claim, steps: int, commits: int) -> None:
         """Adds the work done under one claim to its hosts' totals."""
-        copies = copies_of(placement_of(claim), standbys_of(claim)) if commits else {}
-        for peer in dict.fromkeys(peer for peers in copies.values() for peer in peers):
+        replicas = replicas_of(placement_of(claim), standbys_of(claim)) if commits else {}
+        for peer in dict.fromkeys(peer for peers in replicas.values() for peer in peers):
             totals.setdefault(peer, log_pb2.Credit(peer_id=peer)).steps += steps
-        for vnode, peers in copies.items():
+        for vnode, peers in replicas.items():
             nodes = map(graph.node, graph.entries(vnode))
             per_sample = sum(node.flops_forward + node.flops_backward for node in nodes)
             for peer in peers:

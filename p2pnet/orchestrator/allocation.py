@@ -13,7 +13,7 @@ from google.protobuf.message import DecodeError
 from p2pnet.base.keys import ACCEPTANCE, short, verify
 from p2pnet.errors import MalformedError, RefusedError, RemoteError
 from p2pnet.graph.compiled import CompiledGraph
-from p2pnet.graph.data_parallel import Copies, others
+from p2pnet.graph.data_parallel import Replicas, others
 from p2pnet.hops.refusals import BUSY, STATE_LOST
 from p2pnet.log.history import History
 from p2pnet.orchestrator import controller_events as m
@@ -28,7 +28,7 @@ def allocate_requests(
     history: History,
     graph: CompiledGraph,
     claim: common_pb2.Signed,
-    copies: Copies,
+    replicas: Replicas,
     *,
     lease_s: int,
     step: int,
@@ -40,9 +40,9 @@ def allocate_requests(
     `history` ends with the claim; `step` and `states` are the snapshot to start from.
     """
     terms = history.terms.signed
-    rows, followed = locations(history.term, copies), by_host(others(copies))
+    rows, followed = locations(history.term, replicas), by_host(others(replicas))
     requests: dict[str, pnode_pb2.AllocateRequest] = {}
-    for host, both in by_host(copies).items():
+    for host, both in by_host(replicas).items():
         following = followed.get(host, ())
         vnodes = [vnode for vnode in both if vnode not in following]
         requests[host] = pnode_pb2.AllocateRequest(
@@ -66,7 +66,11 @@ def allocate_requests(
 
 
 def check_accepted(
-    network_id: str, term: int, host: str, acceptances: Sequence[common_pb2.Signed], copies: Copies
+    network_id: str,
+    term: int,
+    host: str,
+    acceptances: Sequence[common_pb2.Signed],
+    replicas: Replicas,
 ) -> None:
     """Raises RemoteError unless the host has signed exactly the requested allocations.
 
@@ -82,9 +86,9 @@ def check_accepted(
             raise MalformedError("the host signed something other than an allocation") from None
         signed.append((row.network_id, row.vnode, row.host, row.epoch, tuple(row.standbys)))
     if sorted(signed) != [
-        (network_id, vnode, host, term, copies[vnode][1:])
-        for vnode in sorted(copies)
-        if copies[vnode][0] == host
+        (network_id, vnode, host, term, replicas[vnode][1:])
+        for vnode in sorted(replicas)
+        if replicas[vnode][0] == host
     ]:
         raise RefusedError("the host signed other allocations than requested")
 
@@ -93,14 +97,14 @@ class PendingAllocation:
     """A new placement, from when it is chosen until every host has answered.
 
     Attributes:
-        copies: the chosen placement.
+        replicas: the chosen placement.
         without: hosts of further replicas that did not accept.
         terms: the training terms that were sent to the hosts.
         why_not: why the allocation failed; "" if it has not.
     """
 
     def __init__(self, network: ControllerState) -> None:
-        self.copies: Copies = {}
+        self.replicas: Replicas = {}
         self.without: dict[str, None] = {}
         self.terms = network.history.terms
         self.why_not = ""
@@ -114,23 +118,23 @@ class PendingAllocation:
     @property
     def hosts(self) -> tuple[str, ...]:
         """Every peer that has a replica in this placement, sorted."""
-        return tuple(by_host(self.copies))
+        return tuple(by_host(self.replicas))
 
     @property
     def pending(self) -> bool:
         """Whether any host has not answered yet."""
         return bool(self._asked)
 
-    def choose(self, copies: Copies) -> None:
+    def choose(self, replicas: Replicas) -> None:
         """Sets the placement to claim, dropping further replicas on ineligible hosts."""
         may_host, now = self._network.hosts.may_host, self._network.now
-        self.copies = {
+        self.replicas = {
             vnode: (first, *(peer for peer in rest if may_host(peer, now)))
-            for vnode, (first, *rest) in copies.items()
+            for vnode, (first, *rest) in replicas.items()
         }
 
     def _needs(self, host: str) -> bool:
-        return any(host == hosts[0] for hosts in self.copies.values())
+        return any(host == hosts[0] for hosts in self.replicas.values())
 
     def ask(self, claim: common_pb2.Signed) -> None:
         """Sends the allocation requests, under the new claim."""
@@ -142,7 +146,7 @@ class PendingAllocation:
             network.history,
             network.graph,
             claim,
-            self.copies,
+            self.replicas,
             lease_s=LEASE_S,
             step=network.committed_step,
             states=network.states,
@@ -161,7 +165,7 @@ class PendingAllocation:
         """Records a host's acceptance. Returns whether that was the last answer."""
         network = self._network
         try:
-            check_accepted(network.network_id, network.term, host, acceptances, self.copies)
+            check_accepted(network.network_id, network.term, host, acceptances, self.replicas)
         except RemoteError as error:
             return self.refused(host, str(error), 0)
         self._acceptances += acceptances
@@ -202,7 +206,7 @@ class PendingAllocation:
         """Makes this the current placement, and publishes it."""
         network = self._network
         network.hosts.lost(network.current_hosts, self.hosts)
-        network.placed(self.copies)
+        network.placed(self.replicas)
         acceptances, log_replicas = tuple(self._acceptances), network.history.log_replicas
         network.out.append(m.Publish(network.term, acceptances, log_replicas))
 

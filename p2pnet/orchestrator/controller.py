@@ -25,7 +25,7 @@ from p2pnet.base.core import Tick
 from p2pnet.base.keys import KeyPair, short
 from p2pnet.errors import RemoteError
 from p2pnet.graph.compiled import CompiledGraph
-from p2pnet.graph.data_parallel import copies_of
+from p2pnet.graph.data_parallel import replicas_of
 from p2pnet.hops.refusals import BAD_REQUEST, CLOSED, DRAINING, FAILED, STALE_TERM
 from p2pnet.log.history import History, open_manifest_of
 from p2pnet.orchestrator import controller_events as m
@@ -131,7 +131,7 @@ class Controller:
         self.training.check()
         if network.ready:
             assert sorted(network.placement) == sorted(network.graph.vnodes())
-            for hosts in network.assignment.copies.values():
+            for hosts in network.assignment.replicas.values():
                 assert len(hosts) == len({*hosts})
         if network.phase is Phase.ALLOCATING:
             assert self._recovery.pending.pending
@@ -321,7 +321,7 @@ class Controller:
             self._superseded()
             return
         self._begin = None
-        network.placed(copies_of(history.placement, history.standbys))
+        network.placed(replicas_of(history.placement, history.standbys))
         network.verdicts_changed()
         self._recovery.load_relocations()
         if history.term:

@@ -13,7 +13,7 @@ from enum import Enum, auto
 from typing import Any
 
 from p2pnet.base.core import Tick
-from p2pnet.graph.data_parallel import Copies
+from p2pnet.graph.data_parallel import Replicas
 from p2pnet.hops.peers import MemberView
 from p2pnet.v1 import common_pb2, orchestrator_pb2
 
@@ -77,7 +77,7 @@ class Planned:
     """
 
     purpose: Purpose
-    copies: Copies | None
+    replicas: Replicas | None
     reason: str = ""
     members: tuple[MemberView, ...] = ()
     absent: tuple[str, ...] = ()
@@ -263,7 +263,7 @@ class MakePlan:
     """
 
     purpose: Purpose
-    current: Copies
+    current: Replicas
     exclude: tuple[str, ...]
     probe: tuple[str, ...] = ()
     disputed: bool = False

@@ -9,7 +9,7 @@ from itertools import product
 
 from p2pnet.base.keys import KeyPair, short
 from p2pnet.graph.compiled import CompiledGraph
-from p2pnet.graph.data_parallel import Copies, ReplicaAssignment
+from p2pnet.graph.data_parallel import ReplicaAssignment, Replicas
 from p2pnet.log.history import History
 from p2pnet.log.jobs import Job
 from p2pnet.log.permissions import Permissions
@@ -25,18 +25,18 @@ from p2pnet.records.access import ANYONE, Access
 from p2pnet.v1 import common_pb2, log_pb2, orchestrator_pb2, pnode_pb2, records_pb2
 
 
-def by_host(copies: Copies) -> dict[str, tuple[str, ...]]:
+def by_host(replicas: Replicas) -> dict[str, tuple[str, ...]]:
     """Maps each host to the VNodes of which it has a replica; both are sorted."""
     hosts: dict[str, list[str]] = {}
-    for vnode in sorted(copies):
-        for host in copies[vnode]:
+    for vnode in sorted(replicas):
+        for host in replicas[vnode]:
             hosts.setdefault(host, []).append(vnode)
     return {host: tuple(hosts[host]) for host in sorted(hosts)}
 
 
-def primaries(copies: Copies) -> dict[str, str]:
+def primaries(replicas: Replicas) -> dict[str, str]:
     """The host of each VNode's first replica."""
-    return {vnode: peers[0] for vnode, peers in copies.items()}
+    return {vnode: peers[0] for vnode, peers in replicas.items()}
 
 
 class Phase(Enum):
@@ -316,9 +316,9 @@ class ControllerState:
             return host in self.current_hosts
         return all(self.placement.get(vnode) == host for vnode in vnodes)
 
-    def may_host(self, copies: Copies) -> bool:
+    def may_host(self, replicas: Replicas) -> bool:
         """Whether every VNode's first host is eligible for placement."""
-        return all(self.hosts.may_host(hosts[0], self.now) for hosts in copies.values())
+        return all(self.hosts.may_host(hosts[0], self.now) for hosts in replicas.values())
 
     def emit(self, event: str, **fields: object) -> None:
         """Adds an event about this network to the event log."""
@@ -327,9 +327,9 @@ class ControllerState:
 
     # Updates
 
-    def placed(self, copies: Copies) -> None:
+    def placed(self, replicas: Replicas) -> None:
         """Makes a placement the current one."""
-        self.assignment = ReplicaAssignment(self.graph.lanes, copies)
+        self.assignment = ReplicaAssignment(self.graph.lanes, replicas)
 
     def roll_back_commit(self, why: str) -> None:
         """Discards the last commit, which may contain wrong results of a quarantined host."""
@@ -369,11 +369,11 @@ class ControllerState:
         self.out.append(m.Answer(ask, refusal))
 
 
-def locations(term: int, copies: Copies) -> list[pnode_pb2.Location]:
+def locations(term: int, replicas: Replicas) -> list[pnode_pb2.Location]:
     """The locations of all first replicas in a term, followed by those of the others."""
     return [
         pnode_pb2.Location(vnode=vnode, host=host, epoch=term, standby=standby)
         for standby in (False, True)
-        for vnode in sorted(copies)
-        for host in (copies[vnode][1:] if standby else copies[vnode][:1])
+        for vnode in sorted(replicas)
+        for host in (replicas[vnode][1:] if standby else replicas[vnode][:1])
     ]

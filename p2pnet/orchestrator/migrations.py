@@ -10,7 +10,7 @@ from __future__ import annotations
 from dataclasses import dataclass, field
 
 from p2pnet.base.keys import short
-from p2pnet.graph.data_parallel import Copies, ReplicaAssignment
+from p2pnet.graph.data_parallel import ReplicaAssignment, Replicas
 from p2pnet.hops.refusals import BUSY, FAILED
 from p2pnet.log.history import claims_left
 from p2pnet.orchestrator import controller_events as m
@@ -34,7 +34,7 @@ class Migration:
 
     purpose: m.Purpose
     reason: str
-    copies: Copies = field(default_factory=dict)
+    replicas: Replicas = field(default_factory=dict)
     waiting: dict[str, None] = field(default_factory=dict)
     snapshotting: bool = False
     tries: int = 0
@@ -102,28 +102,28 @@ class Migrations:
         network, move = self._network, self._move
         if move is None or move.purpose is not event.purpose or not network.ready:
             return False
-        now, copies = network.assignment, event.copies
-        if copies is None or (
+        now, replicas = network.assignment, event.replicas
+        if replicas is None or (
             not event.reason
-            and ReplicaAssignment(now.shards, copies).placement == now.placement
-            and replica_count(copies) == replica_count(now.left)
+            and ReplicaAssignment(now.shards, replicas).placement == now.placement
+            and replica_count(replicas) == replica_count(now.left)
         ):
             self._move = None
             if event.purpose is m.Purpose.MOVE:
                 self._refuse_leaves(event.reason)
-        elif not network.may_host(copies):
+        elif not network.may_host(replicas):
             self._move = None
             return True
         else:
             move.reason = event.reason or move.reason
-            self._prefetch(move, copies)
+            self._prefetch(move, replicas)
         return False
 
-    def _prefetch(self, move: Migration, copies: Copies) -> None:
+    def _prefetch(self, move: Migration, replicas: Replicas) -> None:
         """Asks the hosts of a new placement to fetch the states of the VNodes that they gain."""
         network = self._network
-        move.copies, move.waiting, had = copies, {}, by_host(network.assignment.left)
-        for host, placed in by_host(copies).items():
+        move.replicas, move.waiting, had = replicas, {}, by_host(network.assignment.left)
+        for host, placed in by_host(replicas).items():
             if vnodes := [vnode for vnode in placed if vnode not in had.get(host, ())]:
                 move.waiting[host] = None
                 request = pnode_pb2.ReadyRequest(
@@ -152,13 +152,15 @@ class Migrations:
             move.snapshotting = not move.waiting
         if move.snapshotting:
             current = network.current_hosts
-            self._training.last_snapshot(tuple(h for h in by_host(move.copies) if h not in current))
+            self._training.last_snapshot(
+                tuple(h for h in by_host(move.replicas) if h not in current)
+            )
             self.proceed()
 
     def _prefetch_failed(self, move: Migration, host: str, failed: m.HostFailed) -> None:
         if failed.code != BUSY:
             self._network.hosts.exclude_temporarily(host, self._network.now)
-        move.tries, move.waiting, move.copies = move.tries + 1, {}, {}
+        move.tries, move.waiting, move.replicas = move.tries + 1, {}, {}
         if move.purpose is m.Purpose.IMPROVE:
             self._move = None
         elif move.tries < TRIES:
@@ -172,8 +174,8 @@ class Migrations:
         move = self._move
         if move is None or not move.snapshotting or self._training.has_uncommitted_work:
             return
-        if self._network.may_host(move.copies):
-            self._recovery.move(move.copies, move.reason)
+        if self._network.may_host(move.replicas):
+            self._recovery.move(move.replicas, move.reason)
         else:
             self._recovery.start(move.reason)
 

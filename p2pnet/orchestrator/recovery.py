@@ -10,7 +10,7 @@ from collections.abc import Callable, Mapping
 from itertools import pairwise
 
 from p2pnet.errors import RemoteError
-from p2pnet.graph.data_parallel import Copies, others
+from p2pnet.graph.data_parallel import Replicas, others
 from p2pnet.graph.draft import OFF
 from p2pnet.hops.refusals import FAILED, REASON_CHARS_MAX
 from p2pnet.log.entries import placement_of
@@ -98,9 +98,9 @@ class Recovery:
         else:
             self.plan()
 
-    def move(self, copies: Copies, reason: str) -> None:
+    def move(self, replicas: Replicas, reason: str) -> None:
         """Claims a placement whose hosts have already fetched their states."""
-        self.pending.choose(copies)
+        self.pending.choose(replicas)
         self._interrupt(reason)
         self._network.phase = Phase.CLAIMING
         self._network.flush_log()
@@ -204,15 +204,15 @@ class Recovery:
         network.hosts.planned(event, network.now)
         if event.purpose is not m.Purpose.PLACE or network.phase is not Phase.PLANNING:
             return
-        if event.copies is None:
+        if event.replicas is None:
             if network.history.term == 0:
                 self._over(FAILED, event.reason)
             else:
                 self.wait(event.reason)
-        elif not network.may_host(event.copies):
+        elif not network.may_host(event.replicas):
             self.plan()  # a host failed meanwhile
         else:
-            self.pending.choose(event.copies)
+            self.pending.choose(event.replicas)
             network.phase = Phase.CLAIMING
             network.flush_log()
 
@@ -242,8 +242,8 @@ class Recovery:
             history,
             network.key,
             network.manifest,
-            placement=primaries(self.pending.copies),
-            standbys=others(self.pending.copies),
+            placement=primaries(self.pending.replicas),
+            standbys=others(self.pending.replicas),
             log_replicas=network.next_log_replicas,
             reason=self._reason,
             genesis=genesis,
@@ -318,7 +318,7 @@ class Recovery:
     def _placed(self) -> None:
         network, pending = self._network, self.pending
         since = network.now if self._noticed_at is None else self._noticed_at
-        after, term, why = primaries(pending.copies), network.term, self._reason
+        after, term, why = primaries(pending.replicas), network.term, self._reason
         for row in _relocations(network.placement, after, term, why, network.now - since):
             self.relocations.append(row)
             hosts = {"from_host": row.from_host, "to_host": row.to_host}

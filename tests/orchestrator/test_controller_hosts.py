@@ -177,17 +177,17 @@ async def test_non_hosting_dead_and_silent_peers_get_no_vnodes(
         client = swarm.add("client", hosting=False).peer_id
         b, c = swarm["b"].peer_id, swarm["c"].peer_id
         planned = await plan(swarm)
-        assert planned.copies is not None
-        assert {*planned.copies.values()} == {(swarm["a"].peer_id,), (b,), (c,)}
+        assert planned.replicas is not None
+        assert {*planned.replicas.values()} == {(swarm["a"].peer_id,), (b,), (c,)}
         assert client in [member.peer_id for member in planned.members]  # it may be a log replica
         swarm.freeze(b)
         planned = await plan(swarm, probe=(b, c))
         assert planned.absent == (b,)
-        assert planned.copies is not None
-        assert (b,) not in planned.copies.values()
+        assert planned.replicas is not None
+        assert (b,) not in planned.replicas.values()
         planned = await plan(swarm, exclude=(c,), hosts_min=2)
-        assert planned.copies is not None
-        assert (c,) not in planned.copies.values()
+        assert planned.replicas is not None
+        assert (c,) not in planned.replicas.values()
         swarm.kill(c)
         await asyncio.sleep(10)
         planned = await plan(swarm)
@@ -198,7 +198,7 @@ async def test_lack_of_memory_is_reported_instead_of_raised(tmp_path: Path) -> N
     async with MemorySwarm(tmp_path, "") as swarm:
         swarm.add("a", memory_limit_bytes=1)
         planned = await plan(swarm)
-        assert planned.copies is None
+        assert planned.replicas is None
         assert "the swarm is too small" in planned.reason
 
 
@@ -209,10 +209,10 @@ async def test_probed_memory_overrides_member_records(tmp_path: Path) -> None:
         empty = swarm.add("d").peer_id
         swarm["d"].advertised_used_bytes = 1 << 34
         planned = await plan(swarm)
-        assert planned.copies is not None
-        assert (full,) in planned.copies.values()
-        assert (empty,) not in planned.copies.values()
+        assert planned.replicas is not None
+        assert (full,) in planned.replicas.values()
+        assert (empty,) not in planned.replicas.values()
         planned = await plan(swarm, probe=(full, empty))
-        assert planned.copies is not None
-        assert (full,) not in planned.copies.values()
-        assert (empty,) in planned.copies.values()
+        assert planned.replicas is not None
+        assert (full,) not in planned.replicas.values()
+        assert (empty,) in planned.replicas.values()

@@ -91,12 +91,12 @@ def test_remote_layer_is_replicated_only_on_hosts_with_a_gateway() -> None:
 def test_each_full_replica_has_its_own_hosts() -> None:
     graph = small_graph(replicas=3, lanes=3)
     hosts = [host(name) for name in "abcd"]
-    copies = place_replicas(graph, hosts, current={})
-    used = [{peers[row] for peers in copies.values()} for row in range(3)]
+    replicas = place_replicas(graph, hosts, current={})
+    used = [{peers[row] for peers in replicas.values()} for row in range(3)]
     assert [len(row) for row in used] == [1, 1, 1]
     assert len(set().union(*used)) == 3
     # Nothing moves while all hosts are alive.
-    assert place_replicas(graph, hosts, current=copies) == copies
+    assert place_replicas(graph, hosts, current=replicas) == replicas
     assert {len(peers) for peers in place_replicas(graph, hosts[:2], current={}).values()} == {2}
 
 
@@ -138,26 +138,26 @@ def test_idle_hosts_get_replicas_and_busy_ones_give_them_up() -> None:
     planning = PlacementPlanner(graph)
     ask = m.MakePlan(m.Purpose.PLACE, {}, ())
     first = planning.plan(ask, [*hosts[:3], *(replace(view, vnodes=9) for view in hosts[3:])], 0.0)
-    assert first.copies is not None
-    used = {*first.copies["conv"]}
+    assert first.replicas is not None
+    used = {*first.replicas["conv"]}
     assert used == {"h0", "h1", "h2"}
-    there = m.MakePlan(m.Purpose.IMPROVE, first.copies, ())
+    there = m.MakePlan(m.Purpose.IMPROVE, first.replicas, ())
     mine = [replace(view, vnodes=2 if view.peer_id in used else 9) for view in hosts]
-    assert planning.plan(there, mine, 0.0).copies is None  # nothing better
-    gone = first.copies["conv"][1]
+    assert planning.plan(there, mine, 0.0).replicas is None  # nothing better
+    gone = first.replicas["conv"][1]
     shared = [replace(view, vnodes=5) if view.peer_id == gone else view for view in mine]
     less = planning.plan(there, shared, 0.0)
-    assert less.copies is not None
-    assert gone not in less.copies["conv"]
-    assert less.copies["conv"][0] == first.copies["conv"][0]
+    assert less.replicas is not None
+    assert gone not in less.replicas["conv"]
+    assert less.replicas["conv"][0] == first.replicas["conv"][0]
 
 
 def test_verified_network_gets_two_replicas_even_without_speedup() -> None:
     graph = small_graph(replicas="auto", lanes=4, check="auto")
     busy = [replace(host(name), vnodes=9) for name in "abc"]
     planned = PlacementPlanner(graph).plan(m.MakePlan(m.Purpose.PLACE, {}, ()), busy, 0.0)
-    assert planned.copies is not None
-    assert [len(planned.copies[vnode]) for vnode in graph.vnodes()] == [2] * len(graph.vnodes())
+    assert planned.replicas is not None
+    assert [len(planned.replicas[vnode]) for vnode in graph.vnodes()] == [2] * len(graph.vnodes())
 
 
 def _nodes() -> list[dict[str, Any]]:
@@ -333,7 +333,7 @@ def test_claim_and_allocations_name_all_replicas() -> None:
 def test_replicas_take_over_in_the_same_step() -> None:
     swarm = trained(4)
     network, gone = swarm.core.network, primary(swarm)
-    before = network.assignment.copies
+    before = network.assignment.replicas
     swarm.report(5, but=gone)
     swarm.dies(gone)
     assert (network.phase, network.term) == (Phase.READY, 1)

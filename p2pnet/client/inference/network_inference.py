@@ -12,7 +12,7 @@ from p2pnet.client.inference.batched import Chunk, Missing
 from p2pnet.client.inference.own_node import LocalRelease
 from p2pnet.client.inference.recipients import Recipients
 from p2pnet.client.inference.routing import InferenceRouter
-from p2pnet.client.inference.serving import COPIES_MAX, Serving, serve
+from p2pnet.client.inference.serving import SERVING_PEERS_MAX, Serving, serve
 from p2pnet.client.release_checks import check_hosted
 from p2pnet.client.training.epochs import all_samples
 from p2pnet.client.training.evaluation import ErrorMetrics, evaluate, score_json
@@ -128,8 +128,8 @@ class NetworkInference:
             UsageError: callers train the network (`experts: train`), or it has been cancelled.
         """
         network = self._network
-        if not 0 <= copies <= COPIES_MAX:
-            raise UsageError(f"{copies} peers cannot serve a network: use 1 to {COPIES_MAX}")
+        if not 0 <= copies <= SERVING_PEERS_MAX:
+            raise UsageError(f"{copies} peers cannot serve a network: use 1 to {SERVING_PEERS_MAX}")
         if (await network.graph()).experts == TRAIN:
             raise UsageError(
                 f"{network.name} is trained by its callers, who need its newest weights: only "

@@ -18,7 +18,7 @@ from p2pnet.client.session import Session
 from p2pnet.errors import ForgedError, NotFoundError, RemoteError, UsageError
 from p2pnet.v1 import common_pb2, pnode_pb2
 
-COPIES_MAX = 64
+SERVING_PEERS_MAX = 64
 EVERY_S = 5.0
 LOADING_S = 0.5  # the polling interval while a peer loads the network
 LEASE_S = 20
@@ -74,7 +74,7 @@ def choose(
             sha256(f"{network_id} {volunteer.peer_id}".encode()),
         )
     )
-    return [volunteer.peer_id for volunteer in able[: copies or COPIES_MAX]]
+    return [volunteer.peer_id for volunteer in able[: copies or SERVING_PEERS_MAX]]
 
 
 async def serve(

@@ -198,7 +198,7 @@ class FeederCore:
                 self._norms_kept = min(event.norms, NORMS_MAX)
                 self._keeps_more = event.keeps_more
                 self._usual_stall_s = self._stall_s = STALL_S + event.slow_step_s
-                self._assignment = ReplicaAssignment(event.shards, self._assignment.copies)
+                self._assignment = ReplicaAssignment(event.shards, self._assignment.replicas)
             case ev.BatchGiven():
                 assert self._started
                 assert not self.full

@@ -14,7 +14,7 @@ from google.protobuf.message import Message
 from p2pnet.base.keys import LOG_ENTRY, sha256
 from p2pnet.errors import P2PNetError
 from p2pnet.features.sim.job import Job
-from p2pnet.graph.data_parallel import copies_of
+from p2pnet.graph.data_parallel import replicas_of
 from p2pnet.log.history import History
 from p2pnet.log.new_entries import new_claim, new_commit
 from p2pnet.log.replication.quorum import majority, prove
@@ -68,7 +68,7 @@ class ByzantineOrchestrator:
             ahead,
             self._job.graph,
             claim,
-            copies_of(history.placement, history.standbys),
+            replicas_of(history.placement, history.standbys),
             lease_s=_LEASE_S,
             step=0,
             states={},

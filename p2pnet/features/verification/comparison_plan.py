@@ -29,7 +29,7 @@ def plan_comparisons(attempt: Attempt, pick: Callable[[Sequence[str]], str]) -> 
     stated = {host: {**each.got, **each.made} for host, each in attempt.statements.items()}
     answers = _answers(assignment, stated)
     requests: Comparisons = {}
-    for vnode in assignment.copies:
+    for vnode in assignment.replicas:
         shards: dict[str, list[int]] = {}
         for shard in range(assignment.shards):
             shards.setdefault(assignment.host(vnode, shard), []).append(shard)

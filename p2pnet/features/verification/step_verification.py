@@ -42,7 +42,7 @@ from p2pnet.features.verification.attempts import (
 from p2pnet.features.verification.comparison_plan import Comparisons, plan_comparisons
 from p2pnet.graph.attestations import may_compare
 from p2pnet.graph.compiled import CompiledGraph
-from p2pnet.graph.data_parallel import Copies, ReplicaAssignment
+from p2pnet.graph.data_parallel import ReplicaAssignment, Replicas
 from p2pnet.orchestrator.training.journal import Statement
 from p2pnet.v1 import common_pb2
 
@@ -285,7 +285,7 @@ class StepVerification:
         return {}
 
     def states_agree(
-        self, point: StepPoint, states: Mapping[str, common_pb2.BlobRef], copies: Copies
+        self, point: StepPoint, states: Mapping[str, common_pb2.BlobRef], replicas: Replicas
     ) -> Verdicts:
         """Settles disputes about states, now that all replicas agree; returns verdicts."""
         verdicts: Verdicts = {}
@@ -293,7 +293,7 @@ class StepVerification:
             right = states[known.vnode].digest if known.vnode else b""
             if right in known.states.values():  # otherwise the step itself had another result
                 for host, digest in known.states.items():
-                    if digest == right or self._can_blame(host, copies[known.vnode], copies):
+                    if digest == right or self._can_blame(host, replicas[known.vnode], replicas):
                         verdicts[host] = digest != right
         return self.arbiter.record(verdicts)
 
@@ -303,7 +303,7 @@ class StepVerification:
             spares = self.arbiter.draw() >= REGISTERED_SHARE
             self._interval = _Interval(saved, saved + 1 + within, spares)
         shards = range(assignment.shards)
-        hosts = {assignment.host(vnode, shard) for vnode in assignment.copies for shard in shards}
+        hosts = {assignment.host(vnode, shard) for vnode in assignment.replicas for shard in shards}
         always = not (self._interval.spares and all(map(self.arbiter.registered, hosts)))
         if (
             (always and step == self._interval.secret)
@@ -368,8 +368,8 @@ class StepVerification:
         faulty = {each.host: each for each in disputed if self._order.is_at_fault(each, values)}
         witnesses = [*one.statements.values(), *other.statements.values()]
         against = {host: contradicting(stated, witnesses) for host, stated in faulty.items()}
-        copies = other.assignment.copies
-        unsure = [host for host in faulty if not self._can_blame(host, against[host], copies)]
+        replicas = other.assignment.replicas
+        unsure = [host for host in faulty if not self._can_blame(host, against[host], replicas)]
         if unsure and must_blame:
             return None
         verdicts = {s.host: s.host in faulty for s in disputed if s.host not in unsure}
@@ -396,8 +396,8 @@ class StepVerification:
             verdicts.pop(host, None)
         verdicts |= self.arbiter.repeat_offenders({pair[0]: pair[1:], pair[1]: pair[:1]})
 
-    def _can_blame(self, suspect: str, witnesses: Iterable[str], copies: Copies) -> bool:
-        is_here = any(self.arbiter.me in hosts for hosts in copies.values())
+    def _can_blame(self, suspect: str, witnesses: Iterable[str], replicas: Replicas) -> bool:
+        is_here = any(self.arbiter.me in hosts for hosts in replicas.values())
         return self.arbiter.can_blame(suspect, witnesses, can_recompute=is_here)
 
     def _suspects(self, first: Attempt, again: Attempt) -> tuple[str, ...]:

@@ -73,7 +73,7 @@ class VerifiedSteps(StepVerifier):
             ]
             squares = [
                 square
-                for vnode in assignment.copies
+                for vnode in assignment.replicas
                 if assignment.living(vnode)[:1] == (host,)  # the first replica reports the norm
                 for square in unpack_norms(statement.made.get(norms_name(vnode), b""))
             ]
@@ -177,8 +177,10 @@ class VerifiedSteps(StepVerifier):
 
     def states_agree(self, snapshot: StoredSnapshot) -> None:
         """Records that all replicas stored the same states."""
-        point, copies = self._point(snapshot.step), self._network.assignment.copies
-        self._apply_verdicts(snapshot.step, self._core.states_agree(point, snapshot.states, copies))
+        point, replicas = self._point(snapshot.step), self._network.assignment.replicas
+        self._apply_verdicts(
+            snapshot.step, self._core.states_agree(point, snapshot.states, replicas)
+        )
 
     def states_differ(self, step: int, states: StatesDiffer) -> None:
         """Handles two replicas that stored different states after a step."""

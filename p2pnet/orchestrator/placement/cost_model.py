@@ -249,9 +249,9 @@ class Distances:
         both_ns = sum(self.transfer_ns(*ends, size_bytes) for ends in ((one, other), (other, one)))
         return EDGE_NS + self.between_ns(one, other) + both_ns
 
-    def exchange_ns(self, one: int, other: int, size_bytes: int, copies: int) -> int:
-        """The time of an all-reduce of gradients of this size among `copies` replicas."""
-        sent = 2 * size_bytes * (copies - 1) // copies  # and as many bytes are received
+    def exchange_ns(self, one: int, other: int, size_bytes: int, replicas: int) -> int:
+        """The time of an all-reduce of gradients of this size among that many replicas."""
+        sent = 2 * size_bytes * (replicas - 1) // replicas  # and as many bytes are received
         cpu_ns = 2 * sent * 1_000_000_000 // EXCHANGE_BYTES_PER_S
         line_ns = max(self.transfer_ns(one, other, sent), self.transfer_ns(other, one, sent))
         return 2 * self.between_ns(one, other) + max(cpu_ns, line_ns)

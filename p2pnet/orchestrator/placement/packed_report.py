@@ -8,7 +8,7 @@ from statistics import median
 from typing import Any
 
 from p2pnet.graph.compiled import CompiledGraph
-from p2pnet.graph.data_parallel import Copies
+from p2pnet.graph.data_parallel import Replicas
 from p2pnet.graph.memory import KERNEL_BYTES, host_bytes, lendable_bytes, uses_kernels
 from p2pnet.graph.packed import PACK_TOKENS
 from p2pnet.graph.packed_memory import activation_bytes
@@ -41,7 +41,7 @@ def after_import(
 def training_json(
     graph: CompiledGraph,
     hosts: Sequence[HostView],
-    copies: Copies,
+    replicas: Replicas,
     samples: Samples,
     batch_size: int,
 ) -> dict[str, Any]:
@@ -55,8 +55,8 @@ def training_json(
         able = [host for host in hosts if trains_alone(graph, host)]
         rows = [dict.fromkeys(graph.vnodes(), host.peer_id) for host in able]
     else:
-        count = min(graph.lanes, full_replicas(copies))  # the others only stand by
-        rows = [{vnode: peers[at] for vnode, peers in copies.items()} for at in range(count)]
+        count = min(graph.lanes, full_replicas(replicas))  # the others only stand by
+        rows = [{vnode: peers[at] for vnode, peers in replicas.items()} for at in range(count)]
         tokens = -(-tokens // count)
     found = [_row(graph, hosts, row, samples, tokens) for row in rows]
     rates = [tokens / step_s for step_s, _ in found]

@@ -9,7 +9,7 @@ from dataclasses import fields, replace
 from p2pnet.errors import UsageError
 from p2pnet.graph.attestations import STEPS_CHARS
 from p2pnet.graph.compiled import CompiledGraph
-from p2pnet.graph.data_parallel import Copies, others
+from p2pnet.graph.data_parallel import Replicas, others
 from p2pnet.graph.draft import ALL, AUTO, OFF
 from p2pnet.hops.peers import MemberView
 from p2pnet.orchestrator.controller_events import MakePlan, Planned, Purpose
@@ -63,7 +63,7 @@ class PlacementPlanner:
         if request.purpose is Purpose.IMPROVE:
             return self._improve(request, hosts, now)
         if self._graph.in_rows:
-            copies = self._rows(request, hosts)
+            replicas = self._rows(request, hosts)
         else:
             placed = place(
                 self._graph,
@@ -73,14 +73,14 @@ class PlacementPlanner:
                 hosts_max=self._limits.hosts_max,
                 adds_ns=latencies_ns(hosts, self._me),
             )
-            copies = self._with_copies(request, hosts, placed)
+            replicas = self._with_replicas(request, hosts, placed)
         is_first = not request.current and not request.probe  # later, fewer hosts beat none
-        if is_first and len(vnodes_per_host(copies)) < self._limits.hosts_min:
+        if is_first and len(vnodes_per_host(replicas)) < self._limits.hosts_min:
             raise UsageError(
                 f"it must start on at least {self._limits.hosts_min} hosts, but only "
-                f"{len(vnodes_per_host(copies))} can take VNodes now: add peers, or ask for fewer"
+                f"{len(vnodes_per_host(replicas))} can take VNodes now: add peers, or ask for fewer"
             )
-        return Planned(request.purpose, copies)
+        return Planned(request.purpose, replicas)
 
     def _improve(self, request: MakePlan, hosts: Sequence[HostView], now: float) -> Planned:
         """Plans a better placement, or the same one with lost replicas replaced.
@@ -90,33 +90,33 @@ class PlacementPlanner:
         VNode's other host dies.
         """
         if self._graph.in_rows:
-            copies = self._rows(request, hosts)
-            more = replica_count(copies) - replica_count(request.current)
+            replicas = self._rows(request, hosts)
+            more = replica_count(replicas) - replica_count(request.current)
             why = ""
-            if self._graph.checked != OFF and _fewer_fingerprints(request, hosts, copies):
+            if self._graph.checked != OFF and _fewer_fingerprints(request, hosts, replicas):
                 why = "hosts with identical rounding, for exact verification"
             elif more > 0:
                 why = "another replica"
             elif more < 0 and self._graph.replicas == AUTO:
                 why = "a replica costs more time than it saves, or its host is needed elsewhere"
-            return Planned(request.purpose, copies if why else None, why)
+            return Planned(request.purpose, replicas if why else None, why)
         current = primaries(request.current)
         move = self._rebalancer.improve(hosts, current, now)
         if move is not None:
-            copies = self._with_copies(request, hosts, move.placement)
-            return Planned(request.purpose, copies, move.reason)
+            replicas = self._with_replicas(request, hosts, move.placement)
+            return Planned(request.purpose, replicas, move.reason)
         there = dict.fromkeys(host.peer_id for host in hosts)
         if all(peer in there for peer in current.values()):
-            copies = self._with_copies(request, hosts, current)
-            missing = sorted(v for v in copies if len(copies[v]) > len(request.current[v]))
-            if missing and replica_count(copies) > replica_count(request.current):
+            replicas = self._with_replicas(request, hosts, current)
+            missing = sorted(v for v in replicas if len(replicas[v]) > len(request.current[v]))
+            if missing and replica_count(replicas) > replica_count(request.current):
                 reason = f"a replica for {missing[0]}" + (", and others" if missing[1:] else "")
-                return Planned(request.purpose, copies, reason)
+                return Planned(request.purpose, replicas, reason)
         return Planned(request.purpose, None)
 
-    def _with_copies(
+    def _with_replicas(
         self, request: MakePlan, hosts: Sequence[HostView], placed: Mapping[str, str]
-    ) -> Copies:
+    ) -> Replicas:
         """Adds replicas to the placement of a network with one data-parallel shard."""
         able = {host.peer_id: host for host in hosts if host.copies}
         if not all(peer in able for peer in placed.values()):
@@ -127,7 +127,7 @@ class PlacementPlanner:
             self._graph, there, placed, current=request.current, hosts_max=hosts_max
         )
 
-    def _rows(self, request: MakePlan, hosts: Sequence[HostView]) -> Copies:
+    def _rows(self, request: MakePlan, hosts: Sequence[HostView]) -> Replicas:
         able = self._freed(request, [host for host in hosts if host.copies])
         if self._graph.checked == OFF:
             return self._rows_on(request, able)
@@ -140,7 +140,7 @@ class PlacementPlanner:
             for group in groups:
                 if (outcome := self._with_own_replica(request, group)) is not None:
                     return outcome
-        alone: Copies | None = None
+        alone: Replicas | None = None
         problems: list[SwarmTooSmallError] = []
         for group in groups:
             try:
@@ -160,7 +160,7 @@ class PlacementPlanner:
             )
         return alone
 
-    def _rows_on(self, request: MakePlan, able: Sequence[HostView]) -> Copies:
+    def _rows_on(self, request: MakePlan, able: Sequence[HostView]) -> Replicas:
         graph, current, limits, me = self._graph, request.current, self._limits, self._me
         if graph.replicas != AUTO:
             return place_replicas(graph, able, current=current, limits=limits, me=me)
@@ -168,9 +168,9 @@ class PlacementPlanner:
         steps_s = {count: each_s * size for count, (_, each_s) in self._measured.items() if size}
         return fastest_replication(
             graph, able, current=current, limits=limits, me=me, batch_size=size, measured_s=steps_s
-        ).copies
+        ).replicas
 
-    def _with_own_replica(self, request: MakePlan, hosts: Sequence[HostView]) -> Copies | None:
+    def _with_own_replica(self, request: MakePlan, hosts: Sequence[HostView]) -> Replicas | None:
         """Places one replica on this node, whose results are trusted, and one on other hosts.
 
         Returns None if this node lacks the memory, or there are no other hosts.
@@ -211,9 +211,9 @@ class PlacementPlanner:
         return with_memory_freed(self._graph, hosts, _each(others(request.current)))
 
 
-def _each(copies: Copies) -> list[tuple[str, str]]:
+def _each(replicas: Replicas) -> list[tuple[str, str]]:
     """All (VNode, host) pairs."""
-    return [(vnode, peer) for vnode, peers in copies.items() for peer in peers]
+    return [(vnode, peer) for vnode, peers in replicas.items() for peer in peers]
 
 
 def alike(hosts: Sequence[HostView], *, steps_only: bool = False) -> list[HostView]:
@@ -227,15 +227,15 @@ def alike(hosts: Sequence[HostView], *, steps_only: bool = False) -> list[HostVi
     return [host for host in hosts if host.fingerprint[:chars] in ("", most)]
 
 
-def _fewer_fingerprints(request: MakePlan, hosts: Sequence[HostView], copies: Copies) -> bool:
+def _fewer_fingerprints(request: MakePlan, hosts: Sequence[HostView], replicas: Replicas) -> bool:
     """Whether a placement's hosts have fewer distinct fingerprints than the current one's."""
     kinds = {host.peer_id: host.fingerprint for host in hosts if host.fingerprint}
 
-    def count_kinds(copies: Copies) -> tuple[int, int]:
-        found = {kinds[peer] for _, peer in _each(copies) if peer in kinds}
+    def count_kinds(replicas: Replicas) -> tuple[int, int]:
+        found = {kinds[peer] for _, peer in _each(replicas) if peer in kinds}
         return len({kind[:STEPS_CHARS] for kind in found}), len(found)
 
-    return count_kinds(copies) < count_kinds(request.current)
+    return count_kinds(replicas) < count_kinds(request.current)
 
 
 def unplanned(purpose: Purpose, error: UsageError, hosts: int, usable: int, note: str) -> Planned:

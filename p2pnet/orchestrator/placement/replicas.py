@@ -14,7 +14,7 @@ from dataclasses import dataclass
 from functools import partial
 
 from p2pnet.graph.compiled import CompiledGraph
-from p2pnet.graph.data_parallel import Copies
+from p2pnet.graph.data_parallel import Replicas
 from p2pnet.graph.draft import OFF
 from p2pnet.graph.memory import vnode_bytes
 from p2pnet.orchestrator.placement.cost_model import (
@@ -37,19 +37,19 @@ NO_LIMITS = Limits()
 WORTH = 1.1  # another replica must speed up a step by this factor
 
 
-def replica_count(copies: Copies) -> int:
+def replica_count(replicas: Replicas) -> int:
     """The total number of VNode replicas."""
-    return sum(map(len, copies.values()))
+    return sum(map(len, replicas.values()))
 
 
-def full_replicas(copies: Copies) -> int:
+def full_replicas(replicas: Replicas) -> int:
     """The number of complete replicas of the network; 1 if it is not placed."""
-    return min(map(len, copies.values()), default=1)
+    return min(map(len, replicas.values()), default=1)
 
 
-def vnodes_per_host(copies: Copies) -> Counter[str]:
+def vnodes_per_host(replicas: Replicas) -> Counter[str]:
     """How many VNodes each host has."""
-    return Counter(host for hosts in copies.values() for host in hosts)
+    return Counter(host for hosts in replicas.values() for host in hosts)
 
 
 def add_replicas(
@@ -57,9 +57,9 @@ def add_replicas(
     hosts: Sequence[HostView],
     placed: Mapping[str, str],
     *,
-    current: Copies,
+    current: Replicas,
     hosts_max: int = 0,
-) -> Copies:
+) -> Replicas:
     """Adds further replicas to a placement, as many as the spec asks for and as fit.
 
     Args:
@@ -126,11 +126,11 @@ def place_replicas(
     graph: CompiledGraph,
     hosts: Sequence[HostView],
     *,
-    current: Copies,
+    current: Replicas,
     limits: Limits = NO_LIMITS,
     count: int = 0,
     me: str = "",
-) -> Copies:
+) -> Replicas:
     """Places complete replicas of the network ("rows"), for data parallelism.
 
     Each row gets its own hosts, so a shard stays within them, and its own IP groups if it fits
@@ -187,13 +187,13 @@ def _narrow(attempt: Callable[..., dict[str, str]], fewest: int, most: int) -> d
 
 
 def _exchanges_ns(
-    graph: CompiledGraph, hosts: Sequence[HostView], first: str, copies: int
+    graph: CompiledGraph, hosts: Sequence[HostView], first: str, replicas: int
 ) -> dict[str, int]:
     """For each host, the time of an all-reduce with the host `first`."""
     distances, size = Distances(hosts), gradient_bytes(graph)
     index = distances.index
     return {
-        peer: 0 if peer == first else distances.exchange_ns(index[first], number, size, copies)
+        peer: 0 if peer == first else distances.exchange_ns(index[first], number, size, replicas)
         for peer, number in index.items()
     }
 
@@ -205,21 +205,21 @@ class ReplicatedStep:
     count: int
     step_s: float
     exchange_s: float
-    copies: Copies
+    replicas: Replicas
 
 
 def predict_replicated(
     graph: CompiledGraph,
     hosts: Sequence[HostView],
-    copies: Copies,
+    replicas: Replicas,
     *,
     batch_size: int,
-    current: Copies | None = None,
+    current: Replicas | None = None,
 ) -> ReplicatedStep:
     """Predicts the step time when the replicas divide the data-parallel shards."""
-    count = full_replicas(copies)
+    count = full_replicas(replicas)
     shards = -(-graph.lanes // count)  # on the replica that has the most
-    all_rows = [{vnode: peers[at] for vnode, peers in copies.items()} for at in range(count)]
+    all_rows = [{vnode: peers[at] for vnode, peers in replicas.items()} for at in range(count)]
     free = without_vnodes(hosts, vnodes_per_host(current or {}).elements())
     size, parts = (max(1, n * shards // graph.lanes) for n in (batch_size, graph.micro_batches))
     forecast = Forecast(graph, free, batch_size=size, micro_batches=parts)
@@ -232,9 +232,9 @@ def predict_replicated(
     compute_s = max(*rows_s, slowed(loads) / 1e9)
     exchange_s = 0.0
     if count > 1:
-        ways = _exchanges_ns(graph, hosts, copies[graph.vnodes()[0]][0], count)
+        ways = _exchanges_ns(graph, hosts, replicas[graph.vnodes()[0]][0], count)
         exchange_s = max(ways[peer] for row in all_rows[1:] for peer in row.values()) / 1e9
-    return ReplicatedStep(count, compute_s + exchange_s, exchange_s, copies)
+    return ReplicatedStep(count, compute_s + exchange_s, exchange_s, replicas)
 
 
 def predict_with_replicas(
@@ -243,7 +243,7 @@ def predict_with_replicas(
     count: int,
     *,
     batch_size: int,
-    current: Copies | None = None,
+    current: Replicas | None = None,
     limits: Limits = NO_LIMITS,
     me: str = "",
 ) -> ReplicatedStep:
@@ -256,7 +256,7 @@ def fastest_replication(
     graph: CompiledGraph,
     hosts: Sequence[HostView],
     *,
-    current: Copies,
+    current: Replicas,
     limits: Limits = NO_LIMITS,
     me: str = "",
     batch_size: int = 0,

@@ -15,7 +15,7 @@ from typing import Any
 from p2pnet.base.units import format_size
 from p2pnet.graph.community_presets import as_verified
 from p2pnet.graph.compiled import CompiledGraph
-from p2pnet.graph.data_parallel import Copies
+from p2pnet.graph.data_parallel import Replicas
 from p2pnet.graph.default_split import is_splittable, useful_workers, worthwhile_split
 from p2pnet.graph.draft import OFF, REPLICAS_MAX
 from p2pnet.graph.memory import IN_FLIGHT_MAX, host_bytes, vnode_bytes
@@ -106,11 +106,11 @@ def plan_json(
     except SwarmTooSmallError as error:
         problem = {"error": f"{error}{note}", **asdict(error.shortage)}
         return {"name": graph.name, **problem, "rejected": out}
-    copies = planned.copies or {}
-    placed = primaries(copies)
+    replicas = planned.replicas or {}
+    placed = primaries(replicas)
     step = predict(graph, hosts, placed, batch_size=size)
     by_id = {host.peer_id: host for host in hosts}
-    together = predict_replicated(graph, hosts, copies, batch_size=size)
+    together = predict_replicated(graph, hosts, replicas, batch_size=size)
     predicted_s = together.step_s if graph.lanes > 1 else step.step_s
     out += [
         {"vnode": vnode, "peer_id": peer_id, "reason": reason}
@@ -128,7 +128,7 @@ def plan_json(
             "memory_bytes": vnode_bytes(graph, vnode),
             "step_ms": _ms(compute_ns(work_of(graph, vnode, size), by_id[peer_id]) / 1e9),
         }
-        for vnode, (peer_id, *further) in copies.items()
+        for vnode, (peer_id, *further) in replicas.items()
     ]
     # What decides the network's shape must not depend on the swarm's cores.
     serial = [replace(host, gflops=speed_of(host), workers=1) for host in hosts]
@@ -139,7 +139,7 @@ def plan_json(
         if graph.rounds and not any(trains_alone(graph, host) for host in hosts):
             problem = _too_large_for_rounds(graph, hosts, community)
             return {"name": graph.name, **problem, "rejected": out}
-        training = training_json(graph, hosts, copies, samples, batch_size)
+        training = training_json(graph, hosts, replicas, samples, batch_size)
     verified = as_verified(community, graph)
     replays = verified.repeated * (1 if community is None else community.terms.verifiers)
     job = PlannedJob(
@@ -162,8 +162,8 @@ def plan_json(
         "rejected": out,
         "predicted": _predicted(step, predicted_s, batch_size)
         | {"pipelined": _pipelined(graph, serial, placed, batch_size, me)},
-        "workers": _workers(graph, hosts, copies, size),
-        "copies": list(_with_copies(graph, hosts, size, batch_size, me)),
+        "workers": _workers(graph, hosts, replicas, size),
+        "copies": list(_with_replicas(graph, hosts, size, batch_size, me)),
         "rounds": rounds,
         "checks": checks_json(verified),
         "warnings": _warnings(graph, hosts, placed, size),
@@ -172,14 +172,14 @@ def plan_json(
 
 
 def _workers(
-    graph: CompiledGraph, hosts: Sequence[HostView], copies: Copies, size: int
+    graph: CompiledGraph, hosts: Sequence[HostView], replicas: Replicas, size: int
 ) -> dict[str, Any] | None:
     """How many workers of the largest host a training step keeps busy, and how to use more."""
     if not graph.trainable:
         return None
-    placed_on = vnodes_per_host(copies)
+    placed_on = vnodes_per_host(replicas)
     offered = max(host.workers for host in hosts if graph.rounds or host.peer_id in placed_on)
-    sharing = min(graph.lanes, full_replicas(copies))
+    sharing = min(graph.lanes, full_replicas(replicas))
     step = parallelism_of(graph, max(1, size // sharing), graph.micro_batches // sharing)
     used = step.busy(offered)
     advice = _how_to_use_more(graph, size) if used < min(offered, IN_FLIGHT_MAX) else ""
@@ -226,7 +226,7 @@ def checks_json(graph: CompiledGraph) -> dict[str, Any] | None:
     return {"repeated": round(graph.repeated, 4), "unseen": unseen}
 
 
-def _with_copies(
+def _with_replicas(
     graph: CompiledGraph, hosts: Sequence[HostView], size: int, batch_size: int, me: str
 ) -> Iterator[dict[str, Any]]:
     """The step time with 1, 2, 4, ... replicas, up to the number of shards and hosts."""

@@ -113,8 +113,8 @@ class Commits:
         """Maps each VNode to the host of its second replica, if the network is verified."""
         if self.verifier is None:
             return {}
-        copies = self._network.assignment.left
-        return {vnode: hosts[1] for vnode, hosts in copies.items() if hosts[1:]}
+        replicas = self._network.assignment.left
+        return {vnode: hosts[1] for vnode, hosts in replicas.items() if hosts[1:]}
 
     def _ask(self, vnodes_of: Mapping[str, tuple[str, ...]]) -> None:
         network, graph = self._network, self._network.graph

@@ -53,7 +53,7 @@ class ShardBalance:
     def __init__(self, assignment: ReplicaAssignment) -> None:
         self._assignment = assignment
         self._row_of = {
-            host: row for hosts in assignment.copies.values() for row, host in enumerate(hosts)
+            host: row for hosts in assignment.replicas.values() for row, host in enumerate(hosts)
         }
         self._steps = STEPS << min(assignment.number // assignment.shards, DOUBLED_MAX)
         self._late: dict[tuple[int, int], list[float]] = {}  # by (waiting row, late row)

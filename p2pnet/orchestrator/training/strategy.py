@@ -206,7 +206,7 @@ class TrainingStrategy(ABC):
         Returns False, and changes nothing, if one of its VNodes has no other replica.
         """
         network = self._network
-        vnodes = [vnode for vnode, peers in network.assignment.copies.items() if host in peers]
+        vnodes = [vnode for vnode, peers in network.assignment.replicas.items() if host in peers]
         after = network.assignment.without(host, self.step + 1)
         remaining = min((len(after.living(vnode)) for vnode in vnodes), default=0)
         if not remaining:
@@ -370,7 +370,7 @@ class TrainingStrategy(ABC):
         ready = orchestrator_pb2.TrainReady(
             epoch=network.term,
             step=network.committed_step,
-            locations=locations(network.term, network.assignment.copies),
+            locations=locations(network.term, network.assignment.replicas),
             graph=network.graph.to_json(),
         )
         network.send_to_feeder(TrainEvent(ready=ready))

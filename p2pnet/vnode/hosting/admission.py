@@ -15,7 +15,7 @@ from p2pnet.errors import ForgedError, MalformedError, RefusedError, RemoteError
 from p2pnet.graph.catalogue.components import needs_gateway, neighbour_of
 from p2pnet.graph.compiled import CompiledGraph
 from p2pnet.graph.compiler import from_json
-from p2pnet.graph.data_parallel import Copies, ReplicaAssignment, copies_of
+from p2pnet.graph.data_parallel import ReplicaAssignment, Replicas, replicas_of
 from p2pnet.graph.memory import (
     lendable_bytes,
     sharing_key,
@@ -69,7 +69,7 @@ class Offer:
     slot: int = 0  # the claim's slot in the log; 0 if there is no claim yet
     term: int = 0
     claim: bytes = b""  # SHA-256 of the claim's payload
-    copies: Copies = field(default_factory=dict)  # the hosts of all of the network's VNodes
+    replicas: Replicas = field(default_factory=dict)  # the hosts of all of the network's VNodes
     terms: TrainingTerms = NO_TERMS
     states: Mapping[str, bytes] = field(default_factory=dict)  # digests, by VNode
 
@@ -90,7 +90,7 @@ class Offer:
 
     def network(self, base_step: int) -> HostedNetwork:
         """Creates the hosted network, starting from the states after `base_step`."""
-        assignment = ReplicaAssignment(self.graph.lanes, self.copies)
+        assignment = ReplicaAssignment(self.graph.lanes, self.replicas)
         return HostedNetwork(
             network_id=self.network_id,
             graph=self.graph,
@@ -146,7 +146,7 @@ def validate_allocation(
         slot=entry.slot,
         term=request.epoch,
         claim=sha256(request.claim.payload),
-        copies=copies_of(placed, followed),
+        replicas=replicas_of(placed, followed),
         terms=terms,
     )
 

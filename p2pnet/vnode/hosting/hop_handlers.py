@@ -216,7 +216,7 @@ class HopHandlers:
 def client_group(net: HostedNetwork, request: vnode_pb2.ForwardRequest, caller: Caller) -> str:
     """The IP group that a request is charged to. Only the network's hosts may name another's."""
     if request.ip_group and any(
-        caller.peer_id in hosts for hosts in net.assignment.copies.values()
+        caller.peer_id in hosts for hosts in net.assignment.replicas.values()
     ):
         return request.ip_group[:GROUP_CHARS_MAX]
     return caller.ip_group

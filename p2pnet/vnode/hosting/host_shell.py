@@ -283,7 +283,7 @@ class Host:
             role="primary",
             lease_s=lease_s,
             manifest=net.manifest,
-            standbys=net.assignment.copies[vnode][1:],
+            standbys=net.assignment.replicas[vnode][1:],
         )
         return me.sign(ACCEPTANCE, allocation.SerializeToString(deterministic=True))
 

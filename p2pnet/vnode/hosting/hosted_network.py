@@ -94,7 +94,7 @@ class HostedNetwork:
             home = self.graph.home(source)
         except KeyError:
             return
-        if caller not in self.assignment.copies.get(home, (caller,)):
+        if caller not in self.assignment.replicas.get(home, (caller,)):
             raise RefusedError(f"the sender does not host {source} in this term", code=NOT_GRANTED)
 
 

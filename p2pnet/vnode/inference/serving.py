@@ -270,7 +270,7 @@ class Serving:
         evict = partial(self._end, network_id, "VNodes need its memory")
         reserve_or_refuse(self._memory, Use.SERVED, network_id, size_bytes, evict, weights)
         me = dict.fromkeys(offer.graph.vnodes(), (self._limits.me,))
-        net = replace(offer, term=SERVED_TERM, copies=me).network(newest[1])
+        net = replace(offer, term=SERVED_TERM, replicas=me).network(newest[1])
         net.access_changed(history.access)
         served.running, served.commit = await self._loaded(net, states), newest
         self._publish()

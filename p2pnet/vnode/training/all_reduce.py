@@ -105,8 +105,8 @@ class AllReduce:
         self.vnodes = tuple(
             vnode
             for vnode in graph.vnodes()
-            if me in assignment.copies[vnode]
-            and (len(assignment.copies[vnode]) > 1 or graph.is_rounded or graph.checked != OFF)
+            if me in assignment.replicas[vnode]
+            and (len(assignment.replicas[vnode]) > 1 or graph.is_rounded or graph.checked != OFF)
             and graph.held_values(vnode)
         )
         self._me = me
@@ -220,7 +220,7 @@ class AllReduce:
 
     def _split(self, vnode: str) -> tuple[int, ...]:
         """Splits gradients into equally many parts per replica, or one. Statistics are separate."""
-        size, replicas = self._gradients[vnode], len(self._assignment.copies[vnode])
+        size, replicas = self._gradients[vnode], len(self._assignment.replicas[vnode])
         replicas = 1 if self._all_add else replicas
         parts = replicas * -(-size // (replicas * PART_VALUES_MAX))
         if size < replicas * PART_VALUES_MIN:

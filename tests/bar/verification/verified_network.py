@@ -136,11 +136,11 @@ class VerifiedNetwork:
         rows = [chosen[:2], chosen[2:]] if len(chosen) == 4 else [[host] for host in chosen[:2]]
         if self._checks.disputed and self._judges:
             rows = [[host for host in chosen if host != ME][:2], [ME]]
-        copies = {
+        replicas = {
             vnode: tuple(row[number * len(row) // len(self.graph.vnodes())] for row in rows)
             for number, vnode in enumerate(self.graph.vnodes())
         }
-        return ReplicaAssignment(1, copies)
+        return ReplicaAssignment(1, replicas)
 
     def _is_free(self, host: str) -> bool:
         return self._barred.get(host, 0) <= self.out.computed and (host != ME or self._judges)
@@ -148,7 +148,7 @@ class VerifiedNetwork:
     def _train(self, assignment: ReplicaAssignment) -> None:
         """Trains from the last commit until there is a dispute, or the next commit."""
         states = {
-            (vnode, h): self._state[vnode] for vnode, on in assignment.copies.items() for h in on
+            (vnode, h): self._state[vnode] for vnode, on in assignment.replicas.items() for h in on
         }
         right = dict(self._right)
         for step in range(self._committed + 1, self._committed + SNAPSHOT_EVERY + 1):
@@ -171,7 +171,7 @@ class VerifiedNetwork:
             self._judge(found.verdicts)
             for (vnode, host), state in states.items():
                 states[vnode, host] = self.hosts[host].make("state", step, state, sums[vnode])
-            right = self._honestly(step, right, self.hosts[assignment.copies["loss"][0]].rounds)
+            right = self._honestly(step, right, self.hosts[assignment.replicas["loss"][0]].rounds)
         self._snapshot(assignment, states, right)
 
     def _snapshot(
@@ -181,16 +181,16 @@ class VerifiedNetwork:
         right: dict[str, bytes],
     ) -> None:
         point = StepPoint(self._committed + SNAPSHOT_EVERY, self._committed, 1)
-        for vnode, on in assignment.copies.items():
+        for vnode, on in assignment.replicas.items():
             found = {host: states[vnode, host] for host in on}
             if len(set(found.values())) > 1:
                 verdicts = self._checks.states_differ(point, vnode, found)
                 self._judge(verdicts)
                 self._bar([*verdicts] or on)
                 return
-        new = {vnode: states[vnode, on[0]] for vnode, on in assignment.copies.items()}
+        new = {vnode: states[vnode, on[0]] for vnode, on in assignment.replicas.items()}
         refs = {vnode: common_pb2.BlobRef(digest=state) for vnode, state in new.items()}
-        self._judge(self._checks.states_agree(point, refs, assignment.copies))
+        self._judge(self._checks.states_agree(point, refs, assignment.replicas))
         self.out.commits += 1
         self.out.wrong += new != right
         self._committed += SNAPSHOT_EVERY
@@ -223,7 +223,7 @@ class VerifiedNetwork:
         """Computes a step and records each host's digests. Returns the gradient sums."""
         sums, got, made = self._step(step, assignment, states, self.hosts)
         self.out.computed += 1
-        for host in dict.fromkeys(h for on in assignment.copies.values() for h in on):
+        for host in dict.fromkeys(h for on in assignment.replicas.values() for h in on):
             does = self.hosts[host]
             if host in made and does.faults(step) and host not in self.out.quarantined:
                 self.out.faults[host] = self.out.faults.get(host, 0) + 1

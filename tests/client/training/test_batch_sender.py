@@ -249,7 +249,9 @@ async def test_decision_carried_by_a_batch_is_not_sent_separately(
     decided_step: int, term: int, notifications: list[int]
 ) -> None:
     world = World()
-    world.feeding.send_decision(SendDecision(1, 7, on(**dict.fromkeys(WHERE.copies, "host-a")), ()))
+    world.feeding.send_decision(
+        SendDecision(1, 7, on(**dict.fromkeys(WHERE.replicas, "host-a")), ())
+    )
     await asyncio.sleep(HOLD_S / 2)
     world.feeding.feed(step(9, term=term, decided_step=decided_step))
     await asyncio.sleep(1)

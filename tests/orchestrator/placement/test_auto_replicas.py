@@ -57,7 +57,7 @@ def chosen(graph: CompiledGraph, there: list[HostView]) -> ReplicatedStep:
 
 
 @pytest.mark.parametrize(
-    ("exchange", "line", "apart_s", "copies"),
+    ("exchange", "line", "apart_s", "replicas"),
     [
         ("raw", HOME, 0.05, 1),
         ("raw", LAN, 0.05, 2),
@@ -66,10 +66,10 @@ def chosen(graph: CompiledGraph, there: list[HostView]) -> ReplicatedStep:
     ],
 )
 def test_replicas_are_added_only_if_links_can_carry_the_gradients(
-    exchange: str, line: tuple[int, int], apart_s: float, copies: int
+    exchange: str, line: tuple[int, int], apart_s: float, replicas: int
 ) -> None:
     found = chosen(wide(exchange), hosts(line, apart_s=apart_s))
-    assert found.count == copies
+    assert found.count == replicas
     alone = chosen(wide(exchange), hosts(line)[:1])
     assert found.step_s <= alone.step_s
 
@@ -83,20 +83,20 @@ def test_replica_placement_prefers_a_fast_all_reduce_to_a_fast_host() -> None:
 def planned(
     planning: PlacementPlanner, before: Planned, pace: tuple[float, int], now: float
 ) -> Planned:
-    asked = MakePlan(Purpose.IMPROVE, before.copies or {}, (), pace=pace)
+    asked = MakePlan(Purpose.IMPROVE, before.replicas or {}, (), pace=pace)
     return planning.plan(asked, hosts(LAN), now)
 
 
 def copies_in(found: Planned) -> int:
-    assert found.copies is not None
-    return full_replicas(found.copies)
+    assert found.replicas is not None
+    return full_replicas(found.replicas)
 
 
 def test_replica_that_slows_steps_is_dropped_and_not_retried_soon() -> None:
     planning = PlacementPlanner(wide())
     two = planning.plan(MakePlan(Purpose.PLACE, {}, ()), hosts(LAN), 0.0)
     assert copies_in(two) == 2
-    assert planned(planning, two, (11.5, 1024), 60.0).copies is None, "as forecast"
+    assert planned(planning, two, (11.5, 1024), 60.0).replicas is None, "as forecast"
     # Other traffic makes steps five times slower. A single host would take 21 s.
     slow = PlacementPlanner(wide())
     one = slow.plan(MakePlan(Purpose.PLACE, {}, ()), hosts(LAN)[:1], 0.0)
@@ -104,7 +104,7 @@ def test_replica_that_slows_steps_is_dropped_and_not_retried_soon() -> None:
     back = planned(slow, two, (53.0, 1024), 90.0)
     assert copies_in(back) == 1
     assert "costs more time than it saves" in back.reason
-    assert planned(slow, back, (21.5, 1024), 120.0).copies is None
+    assert planned(slow, back, (21.5, 1024), 120.0).replicas is None
     again = planned(slow, back, (21.5, 1024), 4000.0)
     assert copies_in(again) == 2, "after an hour it is tried again"
 
@@ -112,7 +112,7 @@ def test_replica_that_slows_steps_is_dropped_and_not_retried_soon() -> None:
 def test_small_batches_get_no_replicas() -> None:
     planning = PlacementPlanner(wide())
     one = planning.plan(MakePlan(Purpose.PLACE, {}, ()), hosts(LAN)[:1], 0.0)
-    assert planned(planning, one, (0.3, 8), 30.0).copies is None
+    assert planned(planning, one, (0.3, 8), 30.0).replicas is None
 
 
 def test_tokens_of_a_step_are_not_taken_for_its_batch_size() -> None:
@@ -121,8 +121,8 @@ def test_tokens_of_a_step_are_not_taken_for_its_batch_size() -> None:
     planning = PlacementPlanner(graph)
     one = planning.plan(MakePlan(Purpose.PLACE, {}, ()), hosts(HOME), 0.0)
     assert copies_in(one) == 1
-    again = MakePlan(Purpose.IMPROVE, one.copies or {}, (), pace=(2.5, 4 * 64))
-    assert planning.plan(again, hosts(HOME), 30.0).copies is None
+    again = MakePlan(Purpose.IMPROVE, one.replicas or {}, (), pace=(2.5, 4 * 64))
+    assert planning.plan(again, hosts(HOME), 30.0).replicas is None
 
 
 @pytest.mark.parametrize(("predictions", "samples"), [(0, 0), (1, 1), (256, 4), (250, 4)])

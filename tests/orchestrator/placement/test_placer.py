@@ -387,7 +387,7 @@ def test_in_a_new_swarm_everything_goes_on_the_submitting_node(trainable: bool) 
     hosts = [host(f"p{n}", 8 * GIB, gflops=90.0 + 4 * n) for n in range(4)]  # nothing else is known
     for me in ("p0", "p1", "p3"):
         planned = PlacementPlanner(graph, me=me).plan(MakePlan(Purpose.PLACE, {}, ()), hosts, 0.0)
-        assert planned.copies == dict.fromkeys(graph.vnodes(), (me,))
+        assert planned.replicas == dict.fromkeys(graph.vnodes(), (me,))
 
 
 def test_unreachable_hosts_min_is_refused_only_for_the_first_placement() -> None:
@@ -400,9 +400,9 @@ def test_unreachable_hosts_min_is_refused_only_for_the_first_placement() -> None
         "ask for fewer"
     )
     lost = MakePlan(Purpose.PLACE, dict.fromkeys(DIGITS.vnodes(), ("gone",)), ())
-    copies = planning.plan(lost, hosts, 0.0).copies
-    assert copies is not None
-    assert len({*copies.values()}) == 3
+    replicas = planning.plan(lost, hosts, 0.0).replicas
+    assert replicas is not None
+    assert len({*replicas.values()}) == 3
 
 
 @pytest.mark.parametrize("share", [0.55, 0.65, 0.75, 0.9])

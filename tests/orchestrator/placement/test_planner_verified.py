@@ -23,8 +23,8 @@ def plan(check: str, *hosts: HostView, me: str = "", disputed: bool = False) -> 
 
 
 def used(planned: Planned) -> set[str]:
-    assert planned.copies is not None
-    return {peer for peers in planned.copies.values() for peer in peers}
+    assert planned.replicas is not None
+    return {peer for peers in planned.replicas.values() for peer in peers}
 
 
 ONE = host("one", f"{STEPS_ALIKE}aaaaaaaa")
@@ -55,10 +55,10 @@ def test_machines_whose_replicas_would_diverge_never_verify_each_other() -> None
 
 def test_network_migrates_to_identical_machines_when_they_join() -> None:
     now = plan("auto", ONE, TWO)
-    assert now.copies is not None
-    ask = MakePlan(Purpose.IMPROVE, now.copies, ())
+    assert now.replicas is not None
+    ask = MakePlan(Purpose.IMPROVE, now.replicas, ())
     planning = PlacementPlanner(small_graph(check="auto"))
-    assert planning.plan(ask, (ONE, TWO), 0.0).copies is None
+    assert planning.plan(ask, (ONE, TWO), 0.0).replicas is None
     better = planning.plan(ask, (ONE, TWO, THREE), 0.0)
     assert used(better) == {"two", "three"}
     assert "identical rounding" in better.reason

@@ -66,7 +66,7 @@ def test_secondary_replica_takes_memory_and_calls_like_the_first() -> None:
     assert tenant.sizes == {vnode: SIZES[vnode] for vnode in VNODES[:3]}
     assert tenant.following == {vnode: SIZES[vnode] for vnode in VNODES[3:]}
     assert tenant.size_bytes == sum(SIZES.values())
-    assert {vnode: hosts[1:] for vnode, hosts in begins(rig)[0].offer.copies.items()} == {
+    assert {vnode: hosts[1:] for vnode, hosts in begins(rig)[0].offer.replicas.items()} == {
         vnode: (keypair_of(name).peer_id,) for vnode, name in sorted(FOLLOWED.items())
     }
     for vnode in VNODES:
