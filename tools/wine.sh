@@ -1,0 +1,65 @@
+#!/usr/bin/env bash
+# Windows Python under Wine, in build/windows. Every workaround for Wine is here or in
+# wine_workarounds.py, and none is in the product.
+#
+#     tools/wine.sh setup            needs uv, micromamba, and Debian's wine, wine64 and
+#                                    binutils-mingw-w64-x86-64
+#     tools/wine.sh python ARG...    imports p2pnet from the current directory, or from PYTHONPATH
+#     tools/wine.sh run PROGRAM ARG...
+#     tools/wine.sh stop             ends every program of this installation
+set -euo pipefail
+root=$(cd "$(dirname "$0")/.." && pwd)
+home=$root/build/windows
+site=$home/python/Lib/site-packages
+
+export WINEPREFIX=$home/prefix WINEARCH=win64 WINEDEBUG=${WINEDEBUG:--all}
+export WINEPATH="Z:${home//\//\\}\\python\\Library\\bin"
+export WINEDLLOVERRIDES="mscoree,mshtml,winemenubuilder.exe="  # no Mono, Gecko or desktop menus
+export KMP_AFFINITY=disabled  # torch's OpenMP aborts on Wine's processor topology
+export LC_ALL=C.UTF-8  # Wine decodes file names by the locale
+
+setup() {
+  test -e "$home/python/python.exe" || micromamba create --yes --quiet --prefix "$home/python" \
+    --platform win-64 --channel conda-forge python=3.12
+  local target=(--quiet --python-version 3.12 --python-platform windows)
+  cd "$root"
+  echo pytest hypothesis transformers | tr ' ' '\n' |
+    uv pip compile "${target[@]}" pyproject.toml - -c constraints.txt -o "$home/requirements.txt"
+  uv pip install "${target[@]}" --target "$site" --no-deps -r "$home/requirements.txt"
+
+  wine wineboot --init
+  wine winecfg -v win10
+  # dnspython reads the name servers from the registry, when libp2p is imported.
+  local tcpip='HKLM\System\CurrentControlSet\Services\Tcpip\Parameters'
+  wine reg add "$tcpip\\Interfaces" /f >/dev/null
+  wine reg add "$tcpip" /v NameServer /d 127.0.0.1 /f >/dev/null
+  # Programs written in Rust need this DLL, which Wine 8 lacks.
+  printf 'LIBRARY bcryptprimitives\nEXPORTS\nProcessPrng=advapi32.SystemFunction036\n' >"$home/prng.def"
+  x86_64-w64-mingw32-as -o "$home/empty.o" </dev/null
+  x86_64-w64-mingw32-ld --shared -e 0 "$home/empty.o" "$home/prng.def" \
+    -o "$WINEPREFIX/drive_c/windows/system32/bcryptprimitives.dll"
+  cp tools/wine_workarounds.py "$site"
+  echo 'import wine_workarounds' >"$site/wine_workarounds.pth"
+
+  # Caches the bytecode of the largest imports.
+  run "$home/python/python.exe" -c 'import grpc, libp2p, pytest, torch._dynamo'
+}
+
+run() {
+  # Microsoft's C runtime, which comes with Python: Wine's lacks functions that numpy calls.
+  WINEDLLOVERRIDES+=";ucrtbase,msvcp140,vcruntime140,vcruntime140_1=n,b"
+  unset PYTHONDONTWRITEBYTECODE
+  # Python cannot start with a regular file as a standard stream.
+  if [ -f /dev/stdin ]; then exec < <(cat); fi
+  if [ -f /dev/stdout ]; then exec > >(cat); fi
+  if [ -f /dev/stderr ]; then exec 2> >(cat >&2); fi
+  exec wine "$@"
+}
+
+case ${1:-} in
+  setup) setup ;;
+  python) run "$home/python/python.exe" "${@:2}" ;;
+  run) run "${@:2}" ;;
+  stop) wineserver --kill || true ;;
+  *) sed -n '2,/^set/s/^# \?//p' "$0" >&2; exit 2 ;;
+esac
