@@ -45,8 +45,8 @@ from p2pnet.gossip.statements import Capabilities, build_member_record
 from p2pnet.graph.compiled import CompiledGraph
 from p2pnet.hops.peers import MemberView
 from p2pnet.net.origins import observed_group
+from p2pnet.net.rpc.connection_gate import CONNECTIONS_MAX as _GRPC_MAX
 from p2pnet.net.rpc.methods import Caller
-from p2pnet.net.rpc.server import CONNECTIONS_MAX as _GRPC_MAX
 from p2pnet.orchestrator import leader_takeover_shell
 from p2pnet.records.charter import Changes
 from p2pnet.records.community import Community

@@ -19,6 +19,11 @@ _PATH_IN_TEXT = re.compile(
     r"(?!(?:ip[46]|dns\w*|p2p|ipfs|p2pnet[\w.]*)/)"
     r"(?:[^/:]{0,254}[^/:\s'\"`(\[=]/)+(?:[^\s'\"`]*[^\s:;,.'\"`)\]])?"
 )
+# C:\..., C:/..., \\server\..., ~\... or ..\...; an OSError's message doubles the backslashes.
+_WINDOWS_PATH_IN_TEXT = re.compile(
+    r"(?:(?:\\{2,4}\?\\{1,2})?\b[A-Za-z]:(?:\\+|/(?!/))|(?<![^\s'\"`(\[{<=:,])(?:\\{2,}|(?:~|\.\.?)\\+))"
+    r"(?:[^\\/:]{0,254}[^\\/:\s'\"`(\[=][\\/]+)*(?:[^\s'\"`]*[^\s:;,.'\"`)\]])?"
+)
 
 
 def public_url(url: str) -> str:
@@ -43,10 +48,11 @@ def public_place(place: str) -> str:
 def redacted(text: str) -> str:
     """An error message as peers may see it: one printable line, without paths or URLs' secrets."""
     text = printable(text)
-    if "/" not in text:
+    if "/" not in text and "\\" not in text:
         return text
     home = os.path.expanduser("~")
     if " " in home:  # otherwise its end could not be told from the next word
-        text = text.replace(home, "/home/user")
+        for spelling in (home, home.replace("\\", "\\\\"), home.replace("\\", "/")):
+            text = text.replace(spelling, "/home/user")
     text = _URL_IN_TEXT.sub(lambda url: public_url(url[0]), text)
-    return _PATH_IN_TEXT.sub(HIDDEN_PATH, text)
+    return _PATH_IN_TEXT.sub(HIDDEN_PATH, _WINDOWS_PATH_IN_TEXT.sub(HIDDEN_PATH, text))

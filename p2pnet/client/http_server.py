@@ -14,6 +14,7 @@ from aiohttp import web
 
 from p2pnet.errors import UsageError
 from p2pnet.net.multiaddr import in_url, is_loopback
+from p2pnet.platforms.sockets import accept_all
 
 
 def rejection_reason(request: web.Request, allowed_origin: str = "") -> str:
@@ -68,8 +69,23 @@ async def run_app(app: web.Application, listener: socket.socket, stop: asyncio.E
     """Serves requests on a listening socket until `stop` is set."""
     runner = web.AppRunner(app, handler_cancellation=True, access_log=None, shutdown_timeout=1.0)
     await runner.setup()
+    loop, protocol = asyncio.get_running_loop(), runner.server
+    assert protocol is not None
+
+    async def connect(caller: socket.socket) -> None:
+        try:
+            await loop.connect_accepted_socket(protocol, caller)
+        except OSError:  # it has disconnected
+            caller.close()
+
+    def serve(caller: socket.socket, host: str, port: int) -> None:
+        tasks.create_task(connect(caller))
+
     try:
-        await web.SockSite(runner, listener).start()
-        await stop.wait()
+        async with asyncio.TaskGroup() as tasks:
+            accepting = tasks.create_task(accept_all(listener, serve))
+            await stop.wait()
+            accepting.cancel()
     finally:
+        listener.close()
         await runner.cleanup()

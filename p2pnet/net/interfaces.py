@@ -11,27 +11,22 @@ import ipaddress
 import re
 import socket
 from collections.abc import Iterable, Iterator
-from pathlib import Path
 
 import psutil
 
 from p2pnet.net.multiaddr import is_loopback, of_socket, parse
-from p2pnet.platforms.system import read_kernel
+from p2pnet.platforms.routes import default_route, transient_ip6
 
 IPAddress = ipaddress.IPv4Address | ipaddress.IPv6Address
 
 _FAMILIES = {4: socket.AF_INET, 6: socket.AF_INET6}
-_ROUTES = {4: Path("/proc/net/route"), 6: Path("/proc/net/ipv6_route")}  # Linux only
-_IP6_FLAGS = Path("/proc/net/if_inet6")
-# Temporary and deprecated addresses (RFC 8981) change daily, and those that failed duplicate
-# address detection belong to another machine.
-_TRANSIENT = 0x01 | 0x20 | 0x08
-_REJECTED = 0x200  # RTF_REJECT: an unreachable route
 
-# The interface names of Docker, Podman, Kubernetes, LXC, libvirt, VMware and VirtualBox.
+# The interface names of Docker, Podman, Kubernetes, LXC, libvirt, VMware and VirtualBox; then
+# those of virtual machines and WSL on macOS and Windows.
 _INTERNAL = re.compile(
     r"docker\d+|docker_gwbridge|br-[0-9a-f]{12}|podman\d+|cni[\d-].*|flannel.*|cali.*|kube-.*"
     r"|(lxc|lxd|inc?us|vir)br\d+|veth.*|vnet\d+|vmnet\d+|vboxnet\d+"
+    r"|bridge1\d\d|vEthernet \((WSL.*|Default Switch)\)|VirtualBox Host-Only.*|VMware Network .*"
 )
 
 
@@ -67,10 +62,8 @@ def reachable_addrs(bound: Iterable[tuple[str, int]]) -> tuple[str, ...]:
 
 def machine_ips() -> list[IPAddress]:
     """This machine's externally usable IP addresses, those of the default routes first."""
-    default_interfaces = {
-        version: default_interface(version, read_kernel(_ROUTES[version])) for version in (4, 6)
-    }
-    transient = transient_ip6(read_kernel(_IP6_FLAGS))
+    default_interfaces = {version: default_route(version).interface for version in (4, 6)}
+    transient = transient_ip6()
     first: list[IPAddress] = []
     others: list[IPAddress] = []
     for name, ip in sorted(_all_ips(), key=lambda entry: entry[0]):
@@ -83,33 +76,6 @@ def machine_ips() -> list[IPAddress]:
     return sorted(first, key=lambda ip: ip.version) + others
 
 
-def default_interface(version: int, routes: str) -> str:
-    """The interface of Linux's default route; "" if there is none.
-
-    Args:
-        routes: the text of /proc/net/route for IPv4, or of /proc/net/ipv6_route for IPv6.
-    """
-    found: list[tuple[int, str]] = []
-    for fields in map(str.split, routes.splitlines()):
-        if version == 4 and len(fields) >= 8 and fields[1] == fields[7] == "00000000":
-            name, flags, metric = fields[0], fields[3], int(fields[6])
-        elif version == 6 and len(fields) >= 10 and fields[0] == "0" * 32 and fields[1] == "00":
-            name, flags, metric = fields[9], fields[8], int(fields[5], 16)
-        else:
-            continue
-        if not int(flags, 16) & _REJECTED:
-            found.append((metric, name))
-    return min(found, default=(0, ""))[1]
-
-
-def transient_ip6(flags: str) -> frozenset[IPAddress]:
-    """The temporary, deprecated and failed IPv6 addresses in the text of /proc/net/if_inet6."""
-    rows = [line.split() for line in flags.splitlines()]
-    return frozenset(
-        ipaddress.IPv6Address(int(row[0], 16)) for row in rows if int(row[4], 16) & _TRANSIENT
-    )
-
-
 def in_our_networks(host: str) -> bool:
     """Whether an IP address is in one of this machine's subnets, excluding loopback."""
     ip = ipaddress.ip_address(host)
@@ -117,9 +83,12 @@ def in_our_networks(host: str) -> bool:
         return False
     for entries in psutil.net_if_addrs().values():
         for entry in entries:
-            if entry.family == _FAMILIES[ip.version] and entry.netmask:
+            mask = entry.netmask
+            if ip.version == 6 and ":" not in (mask or ""):
+                mask = "ffff:ffff:ffff:ffff::"  # psutil has none on Windows, or that of IPv4
+            if entry.family == _FAMILIES[ip.version] and mask:
                 ours = ipaddress.ip_address(entry.address.partition("%")[0])
-                if not (int(ip) ^ int(ours)) & int(ipaddress.ip_address(entry.netmask)):
+                if not (int(ip) ^ int(ours)) & int(ipaddress.ip_address(mask)):
                     return True
     return False
 

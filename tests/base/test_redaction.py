@@ -19,6 +19,9 @@ from p2pnet.base.redaction import public_place, redacted
         ("by socks5://ann:pw@proxy:1080", "by socks5://proxy:1080"),
         ("at:/home/ann/a: {../ann/b", "at:<path>: {<path>"),
         ("no ./ann/a.csv", "no <path>"),
+        (r"cannot write C:\Users\Zoë Lee\.p2pnet\0a: full", "cannot write <path>: full"),
+        (r"denied: 'C:\\Users\\ann\\x' -> 'd:/ann'", "denied: '<path>' -> '<path>'"),
+        (r"no \\nas\ann\a.csv, \\?\C:\ann\b: (..\ann\c)", "no <path>, <path>: (<path>)"),
         ("one\n\x1b[2Jtwo\u202e", "one  [2Jtwo "),
     ],
 )  # fmt: skip
@@ -34,6 +37,7 @@ def test_private_parts_are_removed(
     [
         "cannot dial /ip4/192.0.2.1/tcp/4001 or /dnsaddr/example.org for /p2pnet/kad/1.0.0",
         "step 3/4 of user/model at 5 MiB/s, and 1 / 2",
+        r"the token b'\x00\\' is not in 1:2/3",
         "not started with --state s3://bucket/states",
     ],
 )

@@ -8,14 +8,13 @@ from typing import Any
 
 import pytest
 
-from p2pnet.net import interfaces
 from p2pnet.net.interfaces import (
-    default_interface,
+    in_our_networks,
     is_our_host,
     reachable_addrs,
-    transient_ip6,
     wildcard_addrs,
 )
+from p2pnet.platforms import routes
 
 LAST = "ffffffff"
 ROUTES = """Iface\tDestination\tGateway \tFlags\tRefCnt\tUse\tMetric\tMask\t\tMTU\tWindow\tIRTT
@@ -48,7 +47,7 @@ def machine(monkeypatch: pytest.MonkeyPatch) -> dict[str, list[Any]]:
     machine = {"lo": interface("127.0.0.1", "::1")}
     monkeypatch.setattr("psutil.net_if_addrs", lambda: machine)
     texts = {"route": ROUTES, "ipv6_route": ROUTES_6, "if_inet6": FLAGS}
-    monkeypatch.setattr(interfaces, "read_kernel", lambda path: texts[path.name])
+    monkeypatch.setattr(routes, "read_kernel", lambda path: texts[path.name])
     return machine
 
 
@@ -71,6 +70,7 @@ def test_default_routes_come_first_and_container_bridges_are_omitted(
         machine[f"br-{number:012x}"] = interface(f"172.{18 + number}.0.1")
     machine["docker0"] = interface("172.17.0.1", "fd00:d0c::1")
     machine["virbr0"] = interface("192.168.122.1")
+    machine["vEthernet (WSL (Hyper-V firewall))"] = interface("172.30.0.1")
     machine["br0"] = interface("10.0.0.7")  # a machine whose own address is on a bridge
     passing = ("2001:db8::aa", "2001:db8::bb")
     machine["enp3s0"] = interface("192.168.1.23", "2001:db8::7", *passing, "fe80::1%enp3s0")
@@ -86,10 +86,21 @@ def test_default_routes_come_first_and_container_bridges_are_omitted(
 
 
 def test_default_route_is_read_from_proc() -> None:
-    assert default_interface(4, ROUTES) == "enp3s0", "that of the lowest metric"
-    assert default_interface(6, ROUTES_6) == "enp3s0", "not the one that rejects all"
-    assert default_interface(4, "") == default_interface(6, "") == ""
-    assert {str(ip) for ip in transient_ip6(FLAGS)} == {"2001:db8::aa", "2001:db8::bb"}
+    assert routes.of_proc(4, ROUTES) == ("enp3s0", "192.168.1.1"), "that of the lowest metric"
+    assert routes.of_proc(6, ROUTES_6) == ("enp3s0", ""), "not the one that rejects all"
+    assert routes.of_proc(4, "") == routes.of_proc(6, "") == ("", "")
+    vpn = "tun0 00000000 0100080A 0003 0 0 0 00000080 0 0 0"
+    assert routes.of_proc(4, ROUTES + vpn) == ("enp3s0", "10.8.0.1")
+    assert routes.of_proc(4, "eth0 0001A8C0 0901A8C0 0003 0 0 0 00FFFFFF 0 0 0") == ("", "")
+
+
+@pytest.mark.parametrize("mask", [None, "255.255.255.0"])
+def test_ipv6_subnets_as_psutil_reports_them_on_windows(
+    machine: dict[str, list[Any]], mask: str | None
+) -> None:
+    machine["lo"] = [SimpleNamespace(family=socket.AF_INET6, address="2001:db8::7", netmask=mask)]
+    assert in_our_networks("2001:db8::1234:5678")
+    assert not in_our_networks("2001:db8:1::8")
 
 
 def test_a_kernel_without_ipv6(monkeypatch: pytest.MonkeyPatch) -> None:

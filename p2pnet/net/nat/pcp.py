@@ -9,7 +9,6 @@ import secrets
 import socket
 from collections.abc import Callable, Sequence
 from dataclasses import replace
-from pathlib import Path
 from typing import TypeVar
 
 import trio
@@ -18,17 +17,17 @@ from p2pnet.base.keys import sha256
 from p2pnet.errors import MalformedError, UnreachableError
 from p2pnet.net.nat import port_requests as requests
 from p2pnet.net.nat.port_requests import Port
-from p2pnet.platforms.system import read_kernel
+from p2pnet.platforms.routes import default_route
 
 T = TypeVar("T")
 
-_ROUTES = Path("/proc/net/route")
 _WAITS_S = (0.25, 0.5, 1.0)  # as in RFC 6886, section 3.1, but with fewer retries
 
 
 def find_router() -> str:
-    """The address of this machine's router; "" if there is none, or this is not Linux."""
-    return requests.default_router(read_kernel(_ROUTES))
+    """The default gateway, if its address is private; else ""."""
+    gateway = default_route(4).gateway
+    return gateway if gateway and requests.is_rfc1918(gateway) else ""
 
 
 class PcpClient:

@@ -94,19 +94,6 @@ def read_pmp(answer: bytes, port: int) -> Port:
     return Port(outside, lease_s=lease_s)
 
 
-def default_router(routes: str) -> str:
-    """The default gateway from the text of /proc/net/route, if its address is private; else ""."""
-    found: list[tuple[int, str]] = []
-    for line in routes.splitlines()[1:]:
-        fields = line.split()
-        if len(fields) < 8 or int(fields[1], 16) or not int(fields[3], 16) & 2:  # RTF_GATEWAY
-            continue
-        host = str(ipaddress.IPv4Address(struct.pack("=I", int(fields[2], 16))))
-        found.append((int(fields[6]), host))
-    host = min(found, default=(0, ""))[1]
-    return host if host and is_rfc1918(host) else ""
-
-
 def is_rfc1918(host: str) -> bool:
     """Whether an IPv4 address is in a private range (RFC 1918)."""
     ip = ipaddress.IPv4Address(host)

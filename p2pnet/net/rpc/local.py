@@ -26,7 +26,7 @@ import socket
 from contextlib import suppress
 
 from p2pnet.errors import ForgedError, MalformedError
-from p2pnet.platforms import system
+from p2pnet.platforms import sockets, system
 
 SWITCH = "P2PNET_LOCAL_TRANSPORT"  # an environment variable; "0" turns the transport off
 SECRET_BYTES = 32  # a secret, a token
@@ -88,7 +88,7 @@ class Offer:
                 found.setblocking(False)
                 if hmac.compare_digest(found.recv(SECRET_BYTES), self._theirs):
                     with suppress(OSError):  # it has ended the call already; the status says why
-                        found.send(self._ours, socket.MSG_NOSIGNAL)
+                        sockets.send_parts(found, [self._ours])
                     return LocalSocket(found)
             found.close()
         raise MalformedError("a peer claimed to be on this machine, but has not connected")
@@ -104,7 +104,7 @@ def offer(target: str, certificate_digest: bytes) -> Offer | None:
         return None
     listener = None
     try:
-        listener = socket.socket(socket.AF_UNIX)
+        listener = sockets.unix_socket()
         return Offer(listener, target, certificate_digest)
     except OSError:  # a sandbox forbids it
         if listener is not None:
@@ -125,7 +125,7 @@ def connect(offered: bytes, addresses: set[str], certificate_digest: bytes) -> L
     name, theirs, ours = _derive(secret, certificate_digest)
     connection = None
     try:
-        connection = socket.socket(socket.AF_UNIX)
+        connection = sockets.unix_socket()
         connection.setblocking(False)
         connection.connect(name)  # a Unix socket connects at once, or fails
         connection.send(ours)
@@ -189,7 +189,7 @@ class LocalSocket:
             while sent < size_bytes:
                 rest = header[sent:], memoryview(message)[max(0, sent - _HEADER_BYTES) :]
                 with suppress(BlockingIOError):
-                    sent += self._socket.sendmsg(rest, (), socket.MSG_NOSIGNAL)
+                    sent += sockets.send_parts(self._socket, rest)
                 if sent < size_bytes:
                     await self._until_writable()
         except asyncio.CancelledError:

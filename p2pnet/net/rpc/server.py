@@ -45,10 +45,11 @@ from p2pnet.net.rpc.channel import (
     LOCAL_METHOD,
     OPEN_METADATA,
 )
-from p2pnet.net.rpc.connection_gate import ConnectionGate, multiaddr_of
+from p2pnet.net.rpc.connection_gate import CONNECTIONS_MAX, ConnectionGate, DescriptorGate
 from p2pnet.net.rpc.methods import Caller, Method, RawRequests, Write, method_for, refusal_of
 from p2pnet.net.rpc.throttle import CallThrottle
 from p2pnet.net.traffic import GRPC, GRPC_CONNECTION_BYTES, ByteCounter
+from p2pnet.platforms import sockets
 from p2pnet.v1 import session_pb2
 
 if TYPE_CHECKING:
@@ -60,7 +61,6 @@ logger = logging.getLogger(__name__)
 
 CALLS_MAX = 4096  # in progress, over all callers
 CALLS_PER_PEER_MAX = 1024
-CONNECTIONS_MAX = 4096
 _ANY_HOST = {"0.0.0.0", "[::]"}
 
 _OPTIONS = (
@@ -122,22 +122,31 @@ class RpcServer:
         credentials = grpc.ssl_server_credentials([pair])
         hosts = (address.rpartition(":")[0], *other_hosts)
         server = self._make()
+        gate: ConnectionGate
         try:
-            port = server.add_secure_port(address, credentials)
-            for host in other_hosts:
-                if {host, address.rpartition(":")[0]} <= _ANY_HOST:
-                    continue  # to gRPC, either wildcard means all IPv4 and IPv6 addresses
-                address = f"{host}:{port}"
-                server.add_secure_port(address, credentials)
-        except RuntimeError:
+            if sockets.can_list_descriptors():
+                port = server.add_secure_port(address, credentials)
+                for host in other_hosts:
+                    if {host, address.rpartition(":")[0]} <= _ANY_HOST:
+                        continue  # to gRPC, either wildcard means all IPv4 and IPv6 addresses
+                    address = f"{host}:{port}"
+                    server.add_secure_port(address, credentials)
+                gate = DescriptorGate(port)
+            else:
+                from p2pnet.net.rpc.proxy_gate import LOOPBACK, ProxyGate
+
+                inner_port = server.add_secure_port(f"{LOOPBACK}:0", credentials)
+                gate = ProxyGate(hosts, int(address.rpartition(":")[2]), inner_port)
+                port = gate.port
+        except (RuntimeError, OSError):
             raise ResourceError(
                 f"cannot listen on {address}: the port is taken, or this is not an address of "
                 "this machine; choose another, or port 0 for a free port"
             ) from None
         await server.start()
         self._dispatcher.addresses = {f"{host}:{port}" for host in hosts}
-        self._dispatcher.gate = ConnectionGate(port)
-        self._watching = asyncio.create_task(self._dispatcher.gate.run())
+        self._dispatcher.gate = gate
+        self._watching = asyncio.create_task(gate.run())
         return f"{address.rpartition(':')[0]}:{port}"
 
     async def start_control(self, path: Path) -> None:
@@ -156,10 +165,13 @@ class RpcServer:
 
     async def stop(self, grace_s: float = 1.0) -> None:
         """Accepts no more calls, waits up to `grace_s` for those in progress, then cancels them."""
-        if self._watching is not None:
-            self._watching.cancel()
-        if self._server is not None:
-            await self._server.stop(grace_s)
+        try:
+            if self._server is not None:
+                await self._server.stop(grace_s)
+        finally:
+            if self._watching is not None:  # last, as the calls may pass through the gate
+                self._watching.cancel()
+                await asyncio.wait([self._watching])
 
     def _make(self) -> grpc.aio.Server:
         if self._server is not None:
@@ -284,8 +296,9 @@ class _Dispatcher(grpc.GenericRpcHandler):
         timeout_s = method.timeout_s if left_s is None else min(left_s, method.timeout_s)
         wait_s, group = 0.0, ""
         if peer_id and self.gate is not None:  # not for the control socket or session setup
-            self.gate.proven(context.peer())
-            group = observed_group(multiaddr_of(context.peer()))
+            if not (origin := self.gate.proven(context.peer())):
+                await context.abort(grpc.StatusCode.UNAVAILABLE, "the connection has ended")
+            group = observed_group(origin)
             wait_s = self._throttle.wait_s(peer_id, clock.now())
         try:
             with self._counted(peer_id):

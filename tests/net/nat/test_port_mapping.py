@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import ipaddress
 import socket
-import sys
 from typing import Any
 
 import miniupnpc
@@ -13,8 +12,9 @@ import trio
 
 from p2pnet.errors import MalformedError, UnreachableError
 from p2pnet.net.nat import port_requests as requests
-from p2pnet.net.nat.pcp import PcpClient
+from p2pnet.net.nat.pcp import PcpClient, find_router
 from p2pnet.net.nat.port_mapping import LEASE_S, Mapped, Router
+from p2pnet.platforms.routes import Route
 
 pytestmark = pytest.mark.runs_on("trio")
 
@@ -118,18 +118,16 @@ async def test_pcp_and_nat_pmp_replies_are_parsed() -> None:
         requests.read_pmp(PMP[:3] + b"\2" + PMP[4:], 4001)
 
 
-async def test_only_the_default_gateway_of_a_home_network_is_asked() -> None:
-    head = "Iface Destination Gateway Flags RefCnt Use Metric Mask MTU Window IRTT\n"
+def test_only_the_default_gateway_of_a_home_network_is_asked(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    def router(gateway: str) -> str:
+        monkeypatch.setattr("p2pnet.net.nat.pcp.default_route", lambda _: Route("eth0", gateway))
+        return find_router()
 
-    def route(to: str, gateway: str, metric: int) -> str:
-        number = int.from_bytes(ipaddress.ip_address(gateway).packed, sys.byteorder)
-        return f"eth0 {to} {number:08X} 0003 0 0 {metric} 00000000 0 0 0\n"
-
-    home, other = route("00000000", "192.168.1.1", 100), route("00000000", "10.0.0.1", 600)
-    assert requests.default_router(head + other + home) == "192.168.1.1"
-    assert requests.default_router(head + route("0001A8C0", "192.168.1.9", 0)) == ""
-    for outside in ("11.0.0.1", "100.64.0.1", "169.254.169.254", "192.0.2.1", "127.0.0.1"):
-        assert requests.default_router(head + route("00000000", outside, 0)) == ""
+    assert router("192.168.1.1") == "192.168.1.1"
+    for outside in ("", "11.0.0.1", "100.64.0.1", "169.254.169.254", "192.0.2.1", "127.0.0.1"):
+        assert router(outside) == ""
 
 
 async def test_restarted_node_keeps_its_mappings() -> None:
