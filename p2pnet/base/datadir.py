@@ -36,25 +36,25 @@ charter        the id of the default charter for commands; charter.ID in a commu
 from __future__ import annotations
 
 import contextlib
-import errno
-import fcntl
 import hashlib
 import json
 import os
-import pwd
 import shlex
 import tempfile
 from collections.abc import Iterator
 from pathlib import Path
 from typing import IO
 
+from p2pnet.base.owned_files import is_dedicated
 from p2pnet.errors import NewerError, ResourceError, UsageError
+from p2pnet.platforms import files
 from p2pnet.platforms.file_systems import keeps_permissions
+from p2pnet.platforms.permissions import current_user, is_private, protect_folder, why_inaccessible
+from p2pnet.platforms.sockets import HAS_UNIX_SOCKETS
 
 # sun_path of a Unix socket holds 108 bytes on Linux and 104 on macOS and the BSDs.
 SOCKET_PATH_BYTES_MAX = 100
 _PORTS_BYTES_MAX = 4096
-_UNSUPPORTED = (errno.EPERM, errno.ENOTSUP, errno.EOPNOTSUPP, errno.ENOSYS)
 
 
 def default_data_dir() -> Path:
@@ -79,7 +79,7 @@ def lock_file(file: int, directory: Path) -> None:
         ResourceError: the file system does not support locks, like some network file systems.
     """
     try:
-        fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
+        files.lock(file)
     except OSError as error:
         os.close(file)
         if isinstance(error, BlockingIOError):
@@ -91,11 +91,11 @@ def lock_file(file: int, directory: Path) -> None:
 
 
 def open_locked(path: Path) -> IO[bytes] | None:
-    """Opens or creates a partial file for appending, and locks it; None if another has the lock."""
-    file = open(path, "a+b", opener=lambda name, flags: os.open(name, flags, 0o600))  # noqa: SIM115
+    """Opens or creates a partial file at its end, and locks it; None if another has the lock."""
+    file = files.open_shared(path, "a+b")
     # The previous holder may have renamed or deleted the file since we opened it.
     with contextlib.suppress(BlockingIOError, FileNotFoundError):
-        fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
+        files.lock(file.fileno())
         if os.path.samestat(os.fstat(file.fileno()), path.stat()):
             return file
     file.close()
@@ -120,7 +120,12 @@ class DataDir:
             self.path.mkdir(mode=0o700, parents=True, exist_ok=True)
             if why := why_inaccessible(self.path):
                 raise ResourceError(why)
-            lock = os.open(self.path / "lock", os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
+            if not protect_folder(self.path, is_dedicated=is_dedicated(self.path)):
+                raise ResourceError(
+                    f"other users can change the files in {self.path}: choose a new or empty "
+                    "directory on an NTFS disk with --data-dir"
+                )
+            lock = files.open_descriptor(self.path / "lock", os.O_RDWR | os.O_CREAT)
         except OSError as error:
             raise ResourceError(
                 f"cannot use the data dir {self.path} ({error.strerror}): "
@@ -139,14 +144,14 @@ class DataDir:
     def close(self) -> None:
         """Removes the control socket and releases the lock."""
         if self._lock is not None:
-            (self.path / "control.path").unlink(missing_ok=True)
+            files.delete(self.path / "control.path")
             self._remove_socket()
             os.close(self._lock)
             self._lock = None
 
     def _remove_socket(self) -> None:
         if self._socket is not None:
-            self._socket.unlink(missing_ok=True)
+            files.delete(self._socket)
             if self._socket.parent != self.path:
                 with contextlib.suppress(OSError):  # not empty
                     self._socket.parent.rmdir()
@@ -159,12 +164,12 @@ class DataDir:
         Unix permissions, in a private directory in the system's temporary directory.
         """
         socket = self.path / "control.sock"
-        if len(os.fsencode(socket)) > SOCKET_PATH_BYTES_MAX or not keeps_permissions(self.path):
+        is_too_long = len(os.fsencode(socket)) > SOCKET_PATH_BYTES_MAX
+        if HAS_UNIX_SOCKETS and (is_too_long or not keeps_permissions(self.path)):
             name = hashlib.sha256(os.fsencode(self.path)).hexdigest()[:16]
-            private = Path(tempfile.gettempdir()) / f"p2pnet-{os.getuid()}-{name}"
+            private = Path(tempfile.gettempdir()) / f"p2pnet-{current_user()}-{name}"
             private.mkdir(mode=0o700, exist_ok=True)
-            status = private.stat()
-            if status.st_uid != os.getuid() or status.st_mode & 0o077:
+            if str(private.stat().st_uid) != current_user() or not is_private(private):
                 raise ResourceError(
                     f"{private} belongs to another user or is not private: delete it"
                 )
@@ -189,34 +194,6 @@ class DataDir:
                 "another with --data-dir; most commands also work with --bootstrap FILE or "
                 "MULTIADDR"
             ) from None
-
-
-def why_inaccessible(directory: Path) -> str:
-    """Explains why this user cannot use another user's data dir and how to fix it; else "".
-
-    This happens after `sudo p2pnet join`, which leaves root's files in the user's home directory.
-    """
-    with contextlib.suppress(OSError):  # the entry cannot be inspected, or no longer exists
-        found = [directory, *sorted(directory.glob("*")), *sorted(directory.glob("tls/*"))]
-        for path in found:
-            # files are replaced, not modified
-            needed = os.R_OK | (os.W_OK | os.X_OK if path.is_dir() else 0)
-            owner = path.stat().st_uid
-            if owner != os.geteuid() and not os.access(path, needed):
-                here = shlex.quote(str(directory))
-                return (
-                    f"{path} belongs to {_user(owner)}, who has run p2pnet here before: take it "
-                    f"over with `sudo chown -R {_user(os.geteuid())} {here}`, or choose another "
-                    "data dir with --data-dir"
-                )
-    return ""
-
-
-def _user(number: int) -> str:
-    try:
-        return pwd.getpwuid(number).pw_name
-    except KeyError:
-        return f"user {number}"
 
 
 def read_whole(path: Path, size_bytes_max: int) -> bytes | None:
@@ -265,15 +242,6 @@ def finished_files(folder: Path) -> list[Path]:
     return [path for path in paths if not path.name.startswith(".")]
 
 
-def sync_folder(folder: Path) -> None:
-    """Syncs a folder's entries to disk, so that they survive a power cut. Raises OSError."""
-    descriptor = os.open(folder, os.O_RDONLY)
-    try:
-        os.fsync(descriptor)
-    finally:
-        os.close(descriptor)
-
-
 SEALED = b"p2pnet\0"  # the magic bytes of `p2pnet.base.versioned_files`
 _VERSION_AT = len(SEALED) + 4
 
@@ -303,9 +271,9 @@ def write_whole(path: Path, data: bytes) -> None:
         with temporary.open("wb") as file:
             file.write(data)
             file.flush()
-            os.fsync(file.fileno())
-        os.replace(temporary, path)
-        sync_folder(path.parent)
+            files.sync_file(file.fileno())
+        files.replace(temporary, path)
+        files.sync_folder(path.parent)
     except OSError as error:
         with contextlib.suppress(OSError):  # also fails on a broken disk
             temporary.unlink(missing_ok=True)
@@ -318,14 +286,14 @@ def create_whole(path: Path, data: bytes, mode: int) -> bool:
     In either case the file is on disk when this returns. Raises OSError.
     """
     created = True
-    with _temporary_file(path, data) as staged:
-        os.chmod(staged, mode)
+    with _temporary_file(path, data, mode) as staged:
+        os.chmod(staged, mode)  # whatever the umask
         try:
             os.link(staged, path)  # unlike a rename, never replaces an existing file
         except FileExistsError:
             # NFS may have created the link and lost the reply: then both names are the same file.
             created = os.path.samefile(staged, path)
-    sync_folder(path.parent)
+    files.sync_folder(path.parent)
     return created
 
 
@@ -334,31 +302,26 @@ def create_private(path: Path, data: bytes) -> None:
     try:
         create_whole(path, data, 0o600)
     except OSError as error:
-        if error.errno not in _UNSUPPORTED:
+        if error.errno not in files.UNSUPPORTED:
             raise
-        folder = os.open(path.parent, os.O_RDONLY)
-        try:
-            with _temporary_file(path, data) as staged:
-                fcntl.flock(folder, fcntl.LOCK_EX)
-                if not path.exists():
-                    os.rename(staged, path)
-            os.fsync(folder)
-        finally:
-            os.close(folder)
+        with _temporary_file(path, data, 0o600) as staged:
+            files.rename_unless_taken(staged, path)
+        files.sync_folder(path.parent)
 
 
 @contextlib.contextmanager
-def _temporary_file(path: Path, data: bytes) -> Iterator[Path]:
-    """A temporary file beside `path` with this content, on disk and with mode 0600."""
-    descriptor, name = tempfile.mkstemp(prefix=f".{path.name}.", dir=path.parent)
+def _temporary_file(path: Path, data: bytes, mode: int) -> Iterator[Path]:
+    """A temporary file beside `path` with this content, on disk."""
+    staged = path.with_name(f".{path.name}.{os.urandom(8).hex()}")
+    descriptor = files.open_descriptor(staged, os.O_WRONLY | os.O_CREAT | os.O_EXCL, mode)
     try:
         with os.fdopen(descriptor, "wb") as file:
             file.write(data)
             file.flush()
-            os.fsync(file.fileno())
-        yield Path(name)
+            files.sync_file(file.fileno())
+        yield staged
     finally:
-        Path(name).unlink(missing_ok=True)
+        files.delete(staged)
 
 
 def write_private(path: Path, data: bytes) -> None:

@@ -6,6 +6,7 @@ its whole relative path is one that p2pnet writes.
 
 from __future__ import annotations
 
+import os
 import re
 from collections.abc import Iterator
 from contextlib import suppress
@@ -59,10 +60,16 @@ def find_owned_files(data_dir: Path) -> list[Path]:
             paths += [path for folder in inside for path in _entries(folder)]
     found = [path for path in paths if _OURS.fullmatch(path.relative_to(data_dir).as_posix())]
     with suppress(OSError, ValueError):
-        socket = Path((data_dir / "control.path").read_text())
+        socket = Path(os.fsdecode((data_dir / "control.path").read_bytes()))
         if _IN_TEMPORARY.fullmatch(socket.parent.name):
             found += [path for path in _entries(socket.parent) if path.is_socket()]
     return [path for path in found if not path.is_dir()]
+
+
+def is_dedicated(data_dir: Path) -> bool:
+    """Whether a directory has nothing but p2pnet's files and folders."""
+    names = {path.name for path in _entries(data_dir)} - {*_FOLDERS, "config.toml"}
+    return all(map(_OURS.fullmatch, names))
 
 
 def delete(data_dir: Path, files: list[Path]) -> None:

@@ -9,9 +9,13 @@ import signal
 import sys
 import unicodedata
 from contextlib import suppress
+from functools import partial
 from typing import TYPE_CHECKING, Protocol
 
 import click
+
+from p2pnet.platforms.processes import on_signal, stop_signals
+from p2pnet.platforms.terminal import use_utf8_in_pipes
 
 if TYPE_CHECKING:
     import asyncio
@@ -32,6 +36,7 @@ def _substitute(error: UnicodeError) -> tuple[str, int]:
 def accept_any_locale() -> None:
     """Makes output substitute plain ASCII for characters that the encoding lacks."""
     codecs.register_error("substitute", _substitute)
+    use_utf8_in_pipes()
     for stream in (sys.stdout, sys.stderr):
         if isinstance(stream, io.TextIOWrapper):  # None if there is no terminal
             with suppress(OSError):  # the terminal is already closed
@@ -48,15 +53,6 @@ def print_last(text: str, end: str = "\n") -> None:
         click.echo(text + end, nl=False)
     except (OSError, ValueError):  # redirected, so that the buffered rest does not fail at exit
         os.dup2(os.open(os.devnull, os.O_WRONLY), 1)
-
-
-def stop_signals() -> tuple[signal.Signals, ...]:
-    """The signals that stop a node. They include SIGHUP, except under `nohup`."""
-    signals = (signal.SIGINT, signal.SIGTERM)
-    hangup = getattr(signal, "SIGHUP", None)
-    if hangup is None or signal.getsignal(hangup) is signal.SIG_IGN:
-        return signals
-    return (*signals, hangup)
 
 
 class Stop(Protocol):
@@ -88,5 +84,5 @@ def stop_event(as_json: bool) -> asyncio.Event:
 
     stop, loop = asyncio.Event(), asyncio.get_running_loop()
     for number in stop_signals():
-        loop.add_signal_handler(number, stop_requested, stop, number, as_json)
+        on_signal(loop, number, partial(stop_requested, stop, number, as_json))
     return stop

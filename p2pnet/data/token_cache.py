@@ -29,6 +29,7 @@ from p2pnet.base.waits import waiting
 from p2pnet.data.token_samples import Array, TokenFile, TokenWriter
 from p2pnet.data.token_shards import BYTES_MAX, too_large
 from p2pnet.errors import MalformedError, ResourceError
+from p2pnet.platforms import files
 
 log = logging.getLogger(__name__)
 
@@ -147,10 +148,10 @@ def _write(path: Path, file: IO[bytes], write: Callable[[IO[bytes]], TokenFile])
             _discard(file)
             return found
         _evict(path.parent)
-        file.truncate(0)
+        file.truncate(file.seek(0))
         found = write(file)
-        os.fsync(file.fileno())
-        os.replace(file.name, path)
+        files.sync_file(file.fileno())
+        files.replace(file.name, path)
     except BaseException:
         _discard(file)
         raise
@@ -189,4 +190,5 @@ def _evict(folder: Path) -> None:
     room_bytes = min(KEPT_BYTES_MAX, (shutil.disk_usage(folder).free + kept_bytes) // 2)
     for number, (_, size, path) in enumerate(sorted(entries, reverse=True), 1):
         if (room_bytes := room_bytes - size) < 0 or number >= ENTRIES_MAX:
-            path.unlink(missing_ok=True)
+            with suppress(PermissionError):  # Windows keeps an entry that a run has open
+                path.unlink(missing_ok=True)

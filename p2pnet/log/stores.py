@@ -13,13 +13,14 @@ from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Protocol
 
-from p2pnet.base.datadir import create_whole, sync_folder
+from p2pnet.base.datadir import create_whole
 from p2pnet.errors import LocalError, ResourceError, UnreachableError
 from p2pnet.log.entries import SLOT_MAX, STORED_BYTES_MAX, name_of, open_stored, parse_entry
 from p2pnet.log.history import History
 from p2pnet.log.network_log import Log
 from p2pnet.log.restrictions import check_new_entry
 from p2pnet.net.object_store import open_bucket, path_of
+from p2pnet.platforms.files import sync_folder
 from p2pnet.records.manifest import check_network_id, is_network_id
 from p2pnet.v1 import common_pb2
 

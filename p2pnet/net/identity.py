@@ -3,9 +3,7 @@
 from __future__ import annotations
 
 import datetime
-import os
 import secrets
-import stat
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -18,6 +16,8 @@ from p2pnet.base.datadir import create_private, is_newer
 from p2pnet.base.keys import KeyPair, sha256
 from p2pnet.errors import MalformedError, NewerError, ResourceError
 from p2pnet.platforms.file_systems import keeps_permissions, why_exposed
+from p2pnet.platforms.files import open_shared
+from p2pnet.platforms.permissions import describe_access, is_private
 
 _SEED_BYTES = 32
 
@@ -51,9 +51,9 @@ def load_or_create(path: Path) -> KeyPair:
 def load(path: Path) -> KeyPair:
     """The key pair in `path`; raises FileNotFoundError, or ResourceError as `load_or_create`."""
     try:
-        with path.open("rb") as file:
-            mode = stat.S_IMODE(os.fstat(file.fileno()).st_mode)
+        with open_shared(path) as file:
             seed = file.read(_SEED_BYTES + 1)
+        is_exposed = not is_private(path)
     except FileNotFoundError:
         raise
     except OSError as error:
@@ -68,12 +68,13 @@ def load(path: Path) -> KeyPair:
             f"{path} is not a private key of p2pnet, which has {_SEED_BYTES} bytes; "
             "restore it from a backup, or move it away to get a new one"
         )
-    if mode & 0o077:
+    if is_exposed:
         directory = path.resolve().parent
         if keeps_permissions(directory):
+            access, fix = describe_access(path)
             raise ResourceError(
-                f"others can open the private key in {path} (mode {mode:o}); if nobody has "
-                f"copied it, run: chmod 600 {path}; otherwise move it away to get a new one"
+                f"others can open the private key in {path} ({access}); if nobody has "
+                f"copied it, run: {fix}; otherwise move it away to get a new one"
             )
         if why := why_exposed(directory):
             raise ResourceError(why)

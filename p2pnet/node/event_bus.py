@@ -10,7 +10,6 @@ import asyncio
 import contextlib
 import json
 import logging
-import os
 import queue
 import threading
 from bisect import bisect_right
@@ -25,6 +24,7 @@ from p2pnet.base.clock import Causality
 from p2pnet.base.core import keep_latest
 from p2pnet.base.hlc import Timestamp, parse_timestamp
 from p2pnet.errors import MalformedError
+from p2pnet.platforms.files import replace
 
 logger = logging.getLogger(__name__)
 
@@ -79,14 +79,14 @@ class EventFile:
         data = line.encode() + b"\n"
         with self._path.open("ab", buffering=0) as file:
             size = file.tell()
-            if size + len(data) > self._bytes_max:
-                os.replace(self._path, self._old)
-                return self._write(line, False) if size else True
-            if torn and size:
-                data = b"\n" + data
-            if file.write(data) != len(data):
-                raise OSError(0, "the disk is full")
-        return False
+            if size + len(data) <= self._bytes_max:
+                if torn and size:
+                    data = b"\n" + data
+                if file.write(data) != len(data):
+                    raise OSError(0, "the disk is full")
+                return False
+        replace(self._path, self._old)
+        return self._write(line, False) if size else True
 
 
 def read_lines(path: Path) -> list[str]:

@@ -2,11 +2,9 @@
 
 from __future__ import annotations
 
-import os
 import subprocess
 import time
 from collections.abc import Callable, Sequence
-from contextlib import suppress
 from pathlib import Path
 
 import psutil
@@ -33,8 +31,7 @@ def lower_priority() -> None:
 
     Call it before starting any thread, because on Linux each thread has its own priority.
     """
-    with suppress(OSError):
-        os.nice(NICENESS)
+    system.lower_cpu_priority(NICENESS)
     system.lower_io_priority()
 
 

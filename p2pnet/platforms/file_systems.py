@@ -1,4 +1,4 @@
-"""Handles file systems without Unix permissions or hard links, such as exFAT and NTFS.
+"""Handles file systems without permissions or hard links, such as exFAT, and NTFS on Linux.
 
 On these, permissions are set for the whole disk when it is mounted, and chmod has no effect.
 """
@@ -9,12 +9,14 @@ import os
 import shlex
 import stat
 import subprocess
+import sys
 import tempfile
 from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
 
 LSBLK_TIMEOUT_S = 5.0
+_FILE_PERSISTENT_ACLS = 8  # a flag of a volume on Windows
 _FUSE = "fuseblk"  # what Linux calls both ntfs-3g and exfat-fuse
 _FUSE_DRIVERS = {"ntfs": "ntfs-3g", "exfat": "exfat-fuse"}
 # The types that take the mount options uid, gid and umask, with their usual names.
@@ -44,12 +46,12 @@ class Mount:
 
     def private_remount(self) -> str:
         """The command that mounts it so that only this user can read it; "" if none is known."""
-        if self.kind not in _NAMES:
-            return ""
-        kind = "" if self.kind == _FUSE else f"-t {self.kind} "
-        options = f"uid={os.getuid()},gid={os.getgid()},umask=077"
-        device, point = shlex.quote(self.device), shlex.quote(self.point)
-        return f"sudo umount {point} && sudo mount {kind}-o {options} {device} {point}"
+        if sys.platform == "linux" and self.kind in _NAMES:
+            kind = "" if self.kind == _FUSE else f"-t {self.kind} "
+            options = f"uid={os.getuid()},gid={os.getgid()},umask=077"
+            device, point = shlex.quote(self.device), shlex.quote(self.point)
+            return f"sudo umount {point} && sudo mount {kind}-o {options} {device} {point}"
+        return ""
 
 
 def mount_of(path: Path) -> Mount:
@@ -80,11 +82,20 @@ def _format_of(device: str) -> str:
 
 def keeps_permissions(directory: Path) -> bool:
     """Whether new files in a directory keep their mode; True if the directory is not writable."""
-    try:
-        with tempfile.TemporaryFile(dir=directory) as file:
-            return stat.S_IMODE(os.fstat(file.fileno()).st_mode) & ~0o600 == 0
-    except OSError:
-        return True
+    with suppress(OSError):
+        if sys.platform == "win32":
+            import win32api
+            import win32file
+
+            from p2pnet.platforms.win32_errors import os_errors
+
+            with os_errors(directory):
+                volume = win32api.GetVolumeInformation(win32file.GetVolumePathName(str(directory)))
+            return bool(volume[3] & _FILE_PERSISTENT_ACLS)
+        else:
+            with tempfile.TemporaryFile(dir=directory) as file:
+                return stat.S_IMODE(os.fstat(file.fileno()).st_mode) & ~0o600 == 0
+    return True
 
 
 def why_exposed(directory: Path) -> str:
@@ -100,8 +111,9 @@ def why_exposed(directory: Path) -> str:
     fix = "choose a directory on another disk with --data-dir"
     if remount := mount.private_remount():
         fix = f"mount it for you alone with `{remount}`, or {fix}"
+    lacking = "ACLs" if sys.platform == "win32" else "Unix permissions"
     return (
-        f"{directory} is on a file system without Unix permissions ({mount.name}), where other "
+        f"{directory} is on a file system without {lacking} ({mount.name}), where other "
         f"users could read private keys: {fix}"
     )
 

@@ -1,11 +1,12 @@
-"""Linux-only system information and controls. On other systems they are empty or no-ops.
+"""The system's name, kernel files, CPUs, heap and priorities. What it lacks is empty or a no-op.
 
-All other code behaves the same on every system. Tests simulate macOS by patching `IS_LINUX`.
+Tests simulate macOS by patching `IS_LINUX`.
 """
 
 from __future__ import annotations
 
 import ctypes
+import mmap
 import os
 import sys
 import threading
@@ -29,19 +30,18 @@ def read_kernel(path: Path) -> str:
 
 def usable_cpus() -> int:
     """How many CPUs this process may use."""
-    return len(os.sched_getaffinity(0)) if IS_LINUX else os.cpu_count() or 1
+    return len(os.sched_getaffinity(0)) if hasattr(os, "sched_getaffinity") else os.cpu_count() or 1
 
 
 def other_programs_cpu_s(cpu_times: Any) -> float:
     """The user CPU seconds of other programs, from psutil's times, without low-priority ones."""
-    # macOS reports 0 as `nice` and counts those as `user`, so at least subtract this process.
+    # Other systems count those as `user`, so at least subtract this process.
     return float(cpu_times.user - (0.0 if IS_LINUX else os.times().user))
 
 
 def trim_heap() -> None:
     """Returns the free pages of glibc's heap to the kernel, also those between used blocks."""
-    with suppress(AttributeError, OSError):  # not glibc
-        ctypes.CDLL(None).malloc_trim(0)
+    _call_glibc("malloc_trim", 0)
 
 
 def share_heap() -> None:
@@ -58,18 +58,46 @@ def share_heap() -> None:
 
 def set_malloc(parameter: int, value: int) -> None:
     """Sets a parameter of glibc's malloc; see mallopt(3)."""
-    with suppress(AttributeError, OSError):  # not glibc
-        ctypes.CDLL(None).mallopt(parameter, value)
+    _call_glibc("mallopt", parameter, value)
+
+
+def _call_glibc(name: str, *arguments: int) -> None:
+    if IS_LINUX:
+        with suppress(AttributeError, OSError):  # another C library
+            getattr(ctypes.CDLL(None), name)(*arguments)
+
+
+def lower_cpu_priority(niceness: int) -> None:
+    """Lowers this process's CPU priority; on Windows to "below normal", unless it is lower."""
+    with suppress(OSError, psutil.Error):
+        if sys.platform != "win32":
+            os.nice(niceness)
+        elif psutil.Process().nice() != psutil.IDLE_PRIORITY_CLASS:
+            psutil.Process().nice(psutil.BELOW_NORMAL_PRIORITY_CLASS)
 
 
 def lower_io_priority() -> None:
-    """Gives this process the lowest I/O priority."""
-    if IS_LINUX:
-        with suppress(OSError):
+    """Gives this process the lowest I/O priority, where psutil can."""
+    with suppress(OSError, psutil.Error):
+        if sys.platform == "win32":
+            psutil.Process().ionice(psutil.IOPRIO_VERYLOW)
+        elif sys.platform == "linux" and IS_LINUX:
             psutil.Process().ionice(psutil.IOPRIO_CLASS_IDLE)
 
 
 def lower_thread_priority(niceness: int) -> None:
-    """Lowers this thread's CPU priority below that of its process."""
-    if IS_LINUX:
+    """Lowers this thread's CPU priority below that of its process, except on macOS."""
+    if sys.platform == "win32":
+        import win32api
+        import win32process
+
+        lowest = win32process.THREAD_PRIORITY_LOWEST
+        win32process.SetThreadPriority(win32api.GetCurrentThread(), lowest)
+    elif IS_LINUX:
         os.setpriority(os.PRIO_PROCESS, threading.get_native_id(), niceness)
+
+
+def release_pages(mapped: mmap.mmap) -> None:
+    """Takes a mapped file's pages out of this process's memory. Windows does so when needed."""
+    if sys.platform != "win32":
+        mapped.madvise(mmap.MADV_DONTNEED)

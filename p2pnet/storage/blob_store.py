@@ -25,10 +25,11 @@ from functools import partial
 from pathlib import Path
 from typing import IO, Protocol
 
-from p2pnet.base.datadir import open_locked, sync_folder
+from p2pnet.base.datadir import open_locked
 from p2pnet.base.units import format_size
 from p2pnet.errors import MalformedError, NotFoundError, ResourceError
 from p2pnet.net.object_store import Bucket, check_bucket_url, open_bucket, path_of
+from p2pnet.platforms import files
 from p2pnet.storage.chunk_file import chunk_digests
 from p2pnet.storage.transfers import LARGE_BYTES, digest_of_file
 
@@ -153,8 +154,8 @@ class BlobStore:
             NotFoundError: it is missing or damaged.
             ResourceError: it cannot be read.
         """
-        with self._reading(digest) as path:
-            data = path.read_bytes()
+        with self._reading(digest) as path, files.open_shared(path) as file:
+            data = file.read()
         if hashlib.sha256(data).hexdigest() != digest:
             raise self._damaged(digest)
         return data
@@ -162,7 +163,7 @@ class BlobStore:
     def open(self, digest: str) -> IO[bytes]:
         """Like `get`, but returns the open file, so that the blob is never in memory whole."""
         with self._reading(digest) as path, ExitStack() as stack:
-            file = stack.enter_context(path.open("rb"))
+            file = stack.enter_context(files.open_shared(path))
             if digest_of_file(file).hex() != digest:
                 raise self._damaged(digest)
             stack.pop_all()
@@ -171,7 +172,7 @@ class BlobStore:
     def open_unverified(self, digest: str) -> IO[bytes]:
         """Like `open`, without the pass over the whole blob."""
         with self._reading(digest) as path:
-            return path.open("rb")
+            return files.open_shared(path)
 
     def chunk_digests(self, digest: str) -> list[bytes]:
         """The SHA-256 of each chunk of a blob. Verifies it and raises like `get`."""
@@ -209,7 +210,7 @@ class BlobStore:
 
     def drop(self, digest: str) -> None:
         """Deletes a blob if it exists."""
-        self._file(digest).unlink(missing_ok=True)
+        files.delete(self._file(digest))
 
     def written_at(self) -> dict[str, float]:
         """When each blob was written, by digest; seconds since 1970."""
@@ -256,15 +257,15 @@ class BlobStore:
 
     def _is_intact(self, digest: str) -> bool:
         try:
-            with self._file(digest).open("rb") as file:
+            with files.open_shared(self._file(digest)) as file:
                 return digest_of_file(file).hex() == digest
         except OSError:
             return False
 
     def _rename(self, file: IO[bytes], path: Path) -> None:
-        os.fsync(file.fileno())
-        os.replace(file.name, path)
-        sync_folder(self.path)
+        files.sync_file(file.fileno())
+        files.replace(file.name, path)
+        files.sync_folder(self.path)
 
     def _write(self, data: bytes, path: Path) -> None:
         handle, temporary = tempfile.mkstemp(prefix=_TEMPORARY, dir=self.path)
@@ -272,12 +273,12 @@ class BlobStore:
             with os.fdopen(handle, "wb") as file:
                 file.write(data)
                 file.flush()
-                os.fsync(file.fileno())
-            os.replace(temporary, path)
+                files.sync_file(file.fileno())
+            files.replace(temporary, path)
         except BaseException:
             Path(temporary).unlink(missing_ok=True)
             raise
-        sync_folder(self.path)
+        files.sync_folder(self.path)
 
 
 class StateStore(Protocol):

@@ -2,16 +2,15 @@
 
 from __future__ import annotations
 
-import fcntl
 import hashlib
 import io
-import os
 import threading
 from collections.abc import Sequence
 from typing import IO
 
 from p2pnet.base.keys import sha256
 from p2pnet.errors import ResourceError
+from p2pnet.platforms.files import read_into
 from p2pnet.storage import transfers
 
 
@@ -46,15 +45,16 @@ class ChunkFile:
             file.truncate(size_bytes)
         found = zip(chunk_digests(file)[1], digests, strict=False)
         self.have = sum(1 << index for index, (one, other) in enumerate(found) if one == other)
-        if not isinstance(file, io.BytesIO):
-            fcntl.fcntl(file, fcntl.F_SETFL, fcntl.fcntl(file, fcntl.F_GETFL) & ~os.O_APPEND)
 
     def read(self, index: int) -> bytes | None:
         """A chunk that it has; None after `detach`."""
         at, size_bytes = index * transfers.CHUNK_BYTES, transfers.CHUNK_BYTES
         with self._lock:
+            if self._file is None:
+                return None
             if not isinstance(self._file, io.BytesIO):
-                return None if self._file is None else os.pread(self._file.fileno(), size_bytes, at)
+                chunk = memoryview(bytearray(size_bytes))
+                return bytes(chunk[: read_into(chunk, self._file.fileno(), at)])
             with self._file.getbuffer() as view:
                 return bytes(view[at : at + size_bytes])
 

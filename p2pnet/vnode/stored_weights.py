@@ -12,6 +12,7 @@ from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import dataclass
 
 from p2pnet.hops.tensors import Array, raw_bytes
+from p2pnet.platforms.system import release_pages
 from p2pnet.vnode.quantization import INT4, KINDS, dequantize
 from p2pnet.vnode.state import BUFFER, PARAM, digest_header, view_state
 
@@ -82,7 +83,7 @@ def hash_states(digest: hashlib._Hash, states: Mapping[str, bytes | mmap.mmap]) 
         for piece in hashed_pieces(name, weight):
             digest.update(piece)
             if isinstance(data, mmap.mmap):
-                data.madvise(mmap.MADV_DONTNEED)  # or the pages stay in this process
+                release_pages(data)
     return {step for _, step in viewed.values()}
 
 

@@ -18,6 +18,7 @@ import pytest
 from p2pnet.base import datadir
 from p2pnet.base.datadir import DataDir, default_data_dir, finished_files, read_whole, write_whole
 from p2pnet.errors import ResourceError, UsageError
+from p2pnet.platforms import permissions
 
 
 def mode(path: Path) -> int:
@@ -69,7 +70,7 @@ def test_another_users_files_are_reported_with_the_fix(
     monkeypatch.setattr(os, "access", lambda path, mode: path != theirs)
     with pytest.raises(ResourceError, match=f"belongs to {pwd.getpwuid(ours).pw_name}") as error:
         data.open()
-    assert f"sudo chown -R {datadir._user(user)} {data.path}`" in str(error.value)
+    assert f"sudo chown -R {permissions._name_of(user)} {data.path}`" in str(error.value)
     with pytest.raises(UsageError, match="belongs to"):
         data.socket()
 

@@ -12,7 +12,8 @@ import pytest
 
 from p2pnet.cli.log import print_error
 from p2pnet.cli.output import Styled, print_generated, print_result
-from p2pnet.cli.terminal import stop_requested, stop_signals
+from p2pnet.cli.terminal import stop_requested
+from p2pnet.platforms.processes import stop_signals
 
 PRINT_PROGRAM = """
 from p2pnet.cli.terminal import accept_any_locale, print_last

@@ -90,7 +90,7 @@ class InDirectory(Backend):
         def lost(*args: object) -> None:
             raise OSError(5, "Input/output error")
 
-        with mock.patch("p2pnet.base.datadir.sync_folder", lost):
+        with mock.patch("p2pnet.platforms.files.sync_folder", lost):
             yield
 
     def damage(self, slot: int, how: str) -> None:

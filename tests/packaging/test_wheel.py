@@ -143,7 +143,7 @@ def light(home: Path, wheel: Path) -> Path:
     run(home, *pip, "--no-deps", "--no-index", "--no-compile", wheel)
     packages = place / "lib" / f"python{sysconfig.get_python_version()}" / "site-packages"
     lines = (ROOT / "requirements-light.txt").read_text().splitlines()
-    for name in (line for line in lines if line[:1].isalpha()):
+    for name in (line for line in lines if line[:1].isalpha() and ";" not in line):
         for file in distribution(name).files or ():
             if file.suffix != ".pyc" and ".." not in file.parts:
                 (packages / file).parent.mkdir(parents=True, exist_ok=True)

@@ -27,6 +27,7 @@ from p2pnet.errors import (
 from p2pnet.net import object_store
 from p2pnet.net.rpc.dialer import PeerContact
 from p2pnet.net.rpc.methods import Caller
+from p2pnet.platforms import files
 from p2pnet.storage import blob_service, blob_store, transfers
 from p2pnet.storage import blob_service as keeping
 from p2pnet.storage.blob_service import BlobService
@@ -215,7 +216,7 @@ async def test_a_holder_that_cannot_read_its_disk_has_not_lost_a_state(
     async with MemorySwarm(tmp_path, "ab") as swarm:
         ref = await swarm["b"].blobs.store(DATA, NET, [], "")
         with monkeypatch.context() as patched:
-            patched.setattr(Path, "open", unread)
+            patched.setattr(files, "open_shared", unread)
             with pytest.raises(UnreachableError):
                 await swarm["a"].blobs.fetch(ref, NET, "")
         assert await swarm["a"].blobs.fetch(ref, NET, "") == DATA

@@ -12,7 +12,6 @@ from dataclasses import replace
 from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
-from urllib.parse import unquote
 
 import click
 from click.core import ParameterSource
@@ -38,8 +37,10 @@ from p2pnet.cli.options import (
     traces_option,
 )
 from p2pnet.cli.output import print_result
-from p2pnet.cli.terminal import print_last, stop_requested, stop_signals
+from p2pnet.cli.terminal import print_last, stop_requested
 from p2pnet.errors import MalformedError, UsageError, root_of
+from p2pnet.platforms.files import raise_open_files_limit
+from p2pnet.platforms.processes import stop_signals, wait_for_end_of_input
 
 if TYPE_CHECKING:
     from p2pnet.bootstrap.link import Link
@@ -296,6 +297,7 @@ def join(
 
         begin_tracing(traces)
     share_heap()
+    raise_open_files_limit()
     context = click.get_current_context()
     flags = JoinFlags(settings_of(context), last_run_of(context), bootstrap, community, data_dir)
     config = NodeConfig(data_dir, memory_bytes=memory, api_origins=origins, **config_fields)
@@ -364,7 +366,7 @@ def _check(config: NodeConfig) -> None:
         from p2pnet.storage.blob_store import check_state
 
         check_state(config.state_url)
-        if unquote(config.state_url).startswith(f"file://{os.path.expanduser('~')}/"):
+        if config.state_url.startswith("file:") and _is_in_home(config.state_url):
             logging.getLogger(__name__).warning(
                 "all members can read the URL %s, and the user name in it: to keep that private, "
                 "give --state a directory outside your home", config.state_url,
@@ -372,6 +374,12 @@ def _check(config: NodeConfig) -> None:
     source = click.get_current_context().get_parameter_source("origins")
     if config.api_origins and not config.api and source is not ParameterSource.ENVIRONMENT:
         raise UsageError("--allow-origin is for the HTTP API: add --api")
+
+
+def _is_in_home(url: str) -> bool:
+    from p2pnet.net.object_store import path_of
+
+    return Path(os.path.expanduser("~")) in path_of(url).parents[:-1]
 
 
 def _check_member(config: NodeConfig, link: Link) -> None:
@@ -402,9 +410,7 @@ async def _run(config: NodeConfig, output: JoinOutput, as_json: bool, until_eof:
                 stop_requested(stop, number, as_json)
 
     async def stop_at_eof() -> None:
-        async with trio.lowlevel.FdStream(os.dup(0)) as stdin:
-            while await stdin.receive_some(1024):
-                pass
+        await wait_for_end_of_input()
         stop.set()
 
     async with trio.open_nursery() as nursery:

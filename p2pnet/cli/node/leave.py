@@ -11,12 +11,13 @@ from typing import TYPE_CHECKING
 
 import click
 
-from p2pnet.base.datadir import DataDir, why_inaccessible
+from p2pnet.base.datadir import DataDir
 from p2pnet.base.text import counted, printable
 from p2pnet.base.units import format_size
 from p2pnet.cli.options import data_dir_option, json_option, query
 from p2pnet.cli.output import print_result
 from p2pnet.errors import P2PNetError, ResourceError, UsageError
+from p2pnet.platforms.permissions import why_inaccessible
 
 if TYPE_CHECKING:
     from p2pnet.cli.node.membership import Membership

@@ -32,9 +32,10 @@ def purge(yes: bool, data_dir: Path, as_json: bool) -> None:
 
     JSON: {"deleted", "size_bytes"}.
     """
-    from p2pnet.base.datadir import DataDir, why_inaccessible
+    from p2pnet.base.datadir import DataDir
     from p2pnet.base.owned_files import delete, find_owned_files
     from p2pnet.base.units import format_size
+    from p2pnet.platforms.permissions import why_inaccessible
 
     data = DataDir(data_dir)
     if why := why_inaccessible(data.path):

@@ -12,8 +12,9 @@ import shlex
 from collections.abc import Mapping
 from pathlib import Path
 
-from p2pnet.base.datadir import is_newer, read_whole, why_inaccessible, write_whole
+from p2pnet.base.datadir import is_newer, read_whole, write_whole
 from p2pnet.errors import NewerError, ResourceError
+from p2pnet.platforms.permissions import why_inaccessible
 
 NAME = "join.json"
 LEFT = "left_community"  # an empty file: the community in the flags has been left

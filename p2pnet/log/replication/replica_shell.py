@@ -4,14 +4,13 @@ from __future__ import annotations
 
 import asyncio
 import errno
-import os
 from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 
 from google.protobuf.message import Message
 
 from p2pnet.base import clock
-from p2pnet.base.datadir import finished_files, sync_folder
+from p2pnet.base.datadir import finished_files
 from p2pnet.base.keys import KeyPair
 from p2pnet.errors import LocalError, RefusedError, ResourceError
 from p2pnet.hops.refusals import NOT_IN_SERVICE
@@ -20,6 +19,7 @@ from p2pnet.log.history import History, open_manifest_of
 from p2pnet.log.replication.replica import Forget, LogReplica, Persist, Reply, Requested
 from p2pnet.log.trusted_nodes import why_not_run
 from p2pnet.net.rpc.methods import Caller, Method, served
+from p2pnet.platforms import files
 from p2pnet.records.community import Community
 from p2pnet.v1 import ReplyT, common_pb2, log_pb2
 
@@ -151,13 +151,13 @@ class LogReplicaService:
             with temporary.open("wb") as file:
                 file.write(effect.data)
                 file.flush()
-                os.fsync(file.fileno())
-            os.replace(temporary, folder / str(effect.slot))
+                files.sync_file(file.fileno())
+            files.replace(temporary, folder / str(effect.slot))
             following = kept[number + 1] if number + 1 < len(kept) else None
             if not isinstance(following, Persist) or following.network_id != effect.network_id:
-                sync_folder(folder)  # makes the new names durable
+                files.sync_folder(folder)  # makes the new names durable
             if new:
-                sync_folder(self._directory)
+                files.sync_folder(self._directory)
 
     def _forget(self, folder: Path, effect: Forget) -> None:
         if not folder.is_dir():
@@ -165,7 +165,7 @@ class LogReplicaService:
         slots = [int(file.name) for file in folder.iterdir() if file.name.isdigit()]
         going = [slot for slot in slots if effect.covers(folder.name, slot)]
         for slot in sorted(going, reverse=not effect.before):
-            (folder / str(slot)).unlink()
+            files.delete(folder / str(slot))
         if len(going) == len(slots):  # otherwise slot 0 holds the `Tombstone`, which stays
             folder.rmdir()
 

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import os
 import tempfile
 import threading
 import weakref
@@ -15,6 +14,7 @@ import numpy as np
 
 from p2pnet.graph.attestations import parse_name
 from p2pnet.hops.tensors import Array, short_digest
+from p2pnet.platforms.files import read_into
 
 _BACKGROUND_BYTES_MIN = 64 << 10  # smaller tensors are hashed in the calling thread
 
@@ -45,7 +45,7 @@ class _Step:
             return self.kept.get(name)
         offset, dtype, shape = self.written[name]
         array = np.empty(shape, dtype)
-        os.preadv(self.file.fileno(), [array.data], offset)
+        read_into(array.data, self.file.fileno(), offset)
         return array
 
 

@@ -35,7 +35,7 @@ def test_only_an_interactive_foreground_terminal_gets_live_rows(
     for name, value in variables.items():
         monkeypatch.setenv(name, value)
     in_front = True
-    monkeypatch.setattr(live, "_is_foreground", lambda out: in_front)
+    monkeypatch.setattr(live, "is_foreground", lambda out: in_front)
     assert live.is_interactive(Terminal()) == seen
     assert not live.is_interactive(io.StringIO())  # a pipe
     in_front = False  # after `p2pnet join &`

@@ -14,6 +14,7 @@ import click
 from p2pnet.cli.options import data_dir_option, json_option
 from p2pnet.cli.output import print_json
 from p2pnet.errors import UsageError
+from p2pnet.platforms.processes import on_signal
 
 if TYPE_CHECKING:
     from p2pnet.client.session import Session
@@ -95,7 +96,7 @@ async def _show(session: Session) -> None:
         return history_of(await explain(session, of))
 
     shown = Top(Watcher(session).views, history)
-    asyncio.get_running_loop().add_signal_handler(signal.SIGTERM, shown.exit)
+    on_signal(asyncio.get_running_loop(), signal.SIGTERM, shown.exit)
     if sys.stderr.isatty():
         logging.disable()  # messages would garble the screen
     await shown.run_async()

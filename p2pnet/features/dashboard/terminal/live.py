@@ -12,9 +12,7 @@ import io
 import logging
 import math
 import os
-import signal
 import sys
-import termios
 import threading
 import time
 from collections import deque
@@ -35,6 +33,12 @@ from p2pnet.features.dashboard.terminal.this_machine import EVENTS_SHOWN, INDENT
 from p2pnet.net.bridge import AsyncioThread
 from p2pnet.net.rpc.channel import method_of
 from p2pnet.net.rpc.control_socket import control_channel
+from p2pnet.platforms.terminal import (
+    disable_echo,
+    enable_escape_sequences,
+    is_foreground,
+    without_echo,
+)
 from p2pnet.v1 import Asks, ReplyT, control_pb2
 
 REDRAW_EVERY_S = 0.5  # how often to check the window size
@@ -49,17 +53,9 @@ _CUT, _WRAP = "\x1b[?7l", "\x1b[?7h"  # turn line wrapping off and on
 
 def is_interactive(out: TextIO) -> bool:
     """Whether this output is an interactive foreground terminal that can show live rows."""
-    if os.environ.get("TERM", "dumb") == "dumb" or os.environ.get("CI"):
+    if os.environ.get("CI") or not out.isatty():
         return False
-    return out.isatty() and _is_foreground(out)
-
-
-def _is_foreground(out: TextIO) -> bool:
-    """Whether this process is in the foreground: not after `p2pnet join &`, or Ctrl-Z and `bg`."""
-    try:
-        return os.tcgetpgrp(out.fileno()) == os.getpgrp()
-    except OSError:  # the terminal is gone
-        return False
+    return enable_escape_sequences(out) and is_foreground(out)
 
 
 def _size_of(out: TextIO) -> os.terminal_size:
@@ -85,7 +81,7 @@ class LiveRows:
     def print_above(self, line: str) -> None:
         """Prints a line above the rows."""
         with self._lock:
-            if self._ended or not _is_foreground(self._out):
+            if self._ended or not is_foreground(self._out):
                 self._write(f"{line}\n")
             else:
                 self._write(f"{self._back()}{_CLEAR}{line}\n{self._paint()}")
@@ -97,7 +93,7 @@ class LiveRows:
             before, self._new_size = self._new_size, _size_of(self._out)
             if self._ended or self._new_size != before:
                 return  # wait until the resizing has stopped
-            if not _is_foreground(self._out):
+            if not is_foreground(self._out):
                 self.screen_changed()
             elif rows != self._rows or self._new_size != self._size:
                 self._rows = rows
@@ -120,7 +116,7 @@ class LiveRows:
             return f"\x1b[{self._height}A\r" if self._height else "\r"
         # Terminals reflow lines differently after a resize, and a shell may have written its own.
         # So scroll everything off the screen, and reprint as many messages as fit.
-        _disable_echo(self._out)
+        disable_echo(self._out)
         self._size = size
         room, again = size.lines - self._height - 1, ""
         for line in reversed(self._messages):
@@ -175,11 +171,7 @@ class LiveStatus(LiveView):
     def begin(self, socket: Path, peer_id: str) -> None:
         rows = LiveRows(self._out)
         self._undo.callback(rows.end)
-        # After Ctrl-Z and `fg`
-        continued = signal.signal(signal.SIGCONT, lambda number, frame: rows.screen_changed())
-        self._undo.callback(signal.signal, signal.SIGCONT, continued)
-        self._undo.callback(_restore_modes, self._out, termios.tcgetattr(self._out))
-        _disable_echo(self._out)
+        self._undo.enter_context(without_echo(self._out, rows.screen_changed))
         above = _Above(rows)
         if sys.stderr.isatty():
             for handler in logging.getLogger().handlers:
@@ -250,19 +242,3 @@ async def _watch(socket: Path, peer_id: str, rows: LiveRows, view: dict[str, Any
                 await asyncio.sleep(REDRAW_EVERY_S)
     finally:
         await control.close()
-
-
-def _disable_echo(out: TextIO) -> None:
-    """Turns off echo, so that typed keys do not appear in the rows."""
-    if not _is_foreground(out):  # changing the mode in the background would stop this process
-        return
-    with suppress(termios.error):  # the terminal is gone
-        modes = termios.tcgetattr(out)
-        modes[3] &= ~termios.ECHO
-        termios.tcsetattr(out, termios.TCSANOW, modes)
-
-
-def _restore_modes(out: TextIO, modes: list[Any]) -> None:
-    if _is_foreground(out):  # otherwise the shell owns the terminal and its modes
-        with suppress(termios.error):
-            termios.tcsetattr(out, termios.TCSAFLUSH, modes)

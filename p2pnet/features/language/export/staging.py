@@ -2,16 +2,15 @@
 
 from __future__ import annotations
 
-import os
 import shutil
 from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
 from tempfile import TemporaryDirectory
 
-from p2pnet.base.datadir import sync_folder
 from p2pnet.base.units import format_size
 from p2pnet.errors import ResourceError, UsageError
+from p2pnet.platforms import files
 
 
 def check_unused(path: Path, *, is_file: bool = False) -> None:
@@ -46,13 +45,13 @@ def staged(path: Path, size_bytes: int = 0, *, is_file: bool = False) -> Iterato
             yield made
             for file in filter(Path.is_file, Path(name).rglob("*")):
                 with file.open("r+b") as opened:
-                    os.fsync(opened.fileno())
+                    files.sync_file(opened.fileno())
             if folder == path:
                 _move_into(path, made)
             else:
                 check_unused(path, is_file=is_file)
-                made.rename(path)
-        sync_folder(folder)
+                files.replace(made, path)
+        files.sync_folder(folder)
     except OSError as error:
         raise ResourceError(f"{path} cannot be written: {error.strerror or error}") from error
 
@@ -62,4 +61,4 @@ def _move_into(directory: Path, made: Path) -> None:
     for name in names:
         check_unused(directory / name, is_file=True)
     for name in names:
-        (made / name).rename(directory / name)
+        files.replace(made / name, directory / name)

@@ -1,0 +1,84 @@
+"""The terminal's modes and job control, and the encoding of standard streams."""
+
+from __future__ import annotations
+
+import io
+import os
+import signal
+import sys
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager, suppress
+from typing import TextIO
+
+if sys.platform != "win32":
+    import termios
+
+_VIRTUAL_TERMINAL_PROCESSING = 4  # a console mode of Windows
+
+
+def use_utf8_in_pipes() -> None:
+    """On Windows, gives redirected standard streams the encoding and newlines of other systems."""
+    if sys.platform == "win32" and not os.environ.get("PYTHONIOENCODING"):
+        for stream in (sys.stdin, sys.stdout, sys.stderr):
+            if isinstance(stream, io.TextIOWrapper) and not stream.isatty():
+                if stream is sys.stdin:  # PowerShell may send a byte order mark
+                    stream.reconfigure(encoding="utf-8-sig", errors="replace")
+                else:
+                    stream.reconfigure(encoding="utf-8", newline="\n")
+
+
+def enable_escape_sequences(out: TextIO) -> bool:
+    """Whether a terminal follows ANSI escape sequences, which a Windows console is asked to do."""
+    if sys.platform == "win32":
+        import msvcrt
+
+        import pywintypes
+        import win32console
+
+        try:
+            console = win32console.PyConsoleScreenBufferType(msvcrt.get_osfhandle(out.fileno()))
+            console.SetConsoleMode(console.GetConsoleMode() | _VIRTUAL_TERMINAL_PROCESSING)
+        except pywintypes.error:  # such as NUL, which passes for a terminal
+            return False
+        return True
+    else:
+        return os.environ.get("TERM", "dumb") != "dumb"
+
+
+def is_foreground(out: TextIO) -> bool:
+    """Whether this process is in the foreground: not after `p2pnet join &`, or Ctrl-Z and `bg`."""
+    if sys.platform == "win32":
+        return True
+    else:
+        try:
+            return os.tcgetpgrp(out.fileno()) == os.getpgrp()
+        except OSError:  # the terminal is gone
+            return False
+
+
+def disable_echo(out: TextIO) -> None:
+    """Hides typed keys. Windows shows them only while a program reads them."""
+    # Changing the mode in the background would stop this process.
+    if sys.platform != "win32" and is_foreground(out):
+        with suppress(termios.error):  # the terminal is gone
+            modes = termios.tcgetattr(out)
+            modes[3] &= ~termios.ECHO
+            termios.tcsetattr(out, termios.TCSANOW, modes)
+
+
+@contextmanager
+def without_echo(out: TextIO, on_continue: Callable[[], None]) -> Iterator[None]:
+    """Hides typed keys, and calls `on_continue` from a signal handler after Ctrl-Z and `fg`."""
+    if sys.platform == "win32":
+        yield
+    else:
+        modes = termios.tcgetattr(out)
+        before = signal.signal(signal.SIGCONT, lambda number, frame: on_continue())
+        disable_echo(out)
+        try:
+            yield
+        finally:
+            if is_foreground(out):  # otherwise the shell owns the terminal and its modes
+                with suppress(termios.error):
+                    termios.tcsetattr(out, termios.TCSAFLUSH, modes)
+            signal.signal(signal.SIGCONT, before)
